@@ -70,6 +70,12 @@ pub trait ValueRead: Send {
     /// Returns the file to read; `None` in the simulator.
     fn file(&self) -> Option<&OpenFile>;
 
+    /// Returns an [empty string](super::emptied) with the header of the value, if that needs no read.
+    #[doc(hidden)] // Internal.
+    fn header(&self) -> Option<Bytes> {
+        None
+    }
+
     /// Takes the bytes of the extent, and returns the value. Returns `None` if they do not have its checksum: a lookup
     /// with [`super::ReadTier::All`] then finds out whether that is damage. Does not block.
     fn finish(&self, data: &[u8]) -> Option<Bytes>;

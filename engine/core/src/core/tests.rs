@@ -9,6 +9,7 @@ mod collections;
 mod compaction;
 mod full_disks;
 mod growth;
+mod healing;
 mod history;
 #[cfg(not(debug_assertions))]
 mod instructions;

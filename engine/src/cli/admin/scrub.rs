@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use engine_node::cluster::stop_check::replicas_in;
 use net::peer::repair::SCRUB_NODE;
 use serde_json::{Value, json};
@@ -88,6 +88,9 @@ async fn look(client: &Client) -> Result<Replicas> {
         replicas.extend(
             replicas_in(&serde_json::from_slice(&status)?).map(|(shard, it)| ((node.id, shard), it.clone())),
         );
+    }
+    if let Some(((node, _), _)) = replicas.iter().find(|(_, it)| it.get("soundness").is_none()) {
+        bail!("node {node} has a version without a scrubber; upgrade it");
     }
     Ok(replicas)
 }

@@ -145,7 +145,9 @@ impl ApplyBatch {
         }
         // An engine that takes no writes must halt before an entry that has to be durable.
         let gives_up = matches!(self.mode, Mode::GivesUp { .. });
-        let mut prepared = if flushes || gives_up { machine.engine().flush_for_certain() } else { Ok(()) };
+        let must_be_durable = gives_up || self.split.is_some();
+        let mut prepared =
+            if flushes || must_be_durable { machine.engine().flush_for_certain() } else { Ok(()) };
         if let Some(split) = self.split.filter(|split| split.make && !made && prepared.is_ok()) {
             let [entry] = self.entries.as_slice() else { panic!("a split entry must be applied alone") };
             let votes = machine.conf_state().voters.contains(&split.voter);
@@ -169,7 +171,7 @@ impl ApplyBatch {
             }
             (Ok(()), _) => (machine.apply_some(&self.entries, self.places.as_deref()), false),
         };
-        let is_durable = (gives_up || self.split.is_some()) && result.1.is_none();
+        let is_durable = must_be_durable && result.1.is_none();
         if is_durable {
             machine.engine().flush_for_certain()?;
         }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use net::peer::repair::Held;
 use net::protocol::Refusal;
-use raft::{Index, LogStorage, Nanos, NodeId};
+use raft::{Index, LogStorage, Nanos, NodeId, PeerState};
 
 use super::apply::{Halted, Mode};
 use super::read_task::Query;
@@ -158,9 +158,26 @@ impl Replica {
         position.max(self.log().first_index().0 - 1)
     }
 
-    /// True if this replica may give up on the entry at which it is halted, or is doing so. It must get no other member then.
-    pub fn is_halted_alone(&self) -> bool {
-        self.apply.halt.is_some() && !self.has_others()
+    /// True if this leader is the only voter, and is damaged. It must get no learner: it cannot send a snapshot, and with
+    /// another member it cannot give up on an entry.
+    pub(super) fn must_stay_alone(&self) -> bool {
+        self.members.conf.voters == [self.raft.id()]
+            && !self.members.is_joint()
+            && (self.apply.halt.is_some() || self.engine.is_damaged())
+    }
+
+    /// True if a leader that [must stay alone](Self::must_stay_alone) should remove its learners. One that follows the log
+    /// stays: it may have applied what the leader cannot.
+    pub(super) fn drops_learners(&self) -> bool {
+        !self.members.conf.learners.is_empty()
+            && self.must_stay_alone()
+            && self.raft.peers().all(|peer| peer.state == PeerState::Snapshot)
+    }
+
+    /// True if a follower must leave further entries in the log, because its queue counts for no limit. Without a leader it
+    /// must read them, to be electable.
+    pub(super) fn awaits_repair(&self) -> bool {
+        (self.apply.is_parked() || self.apply.halt.is_some()) && self.raft.leader().is_some()
     }
 
     /// Returns how the next entries are applied.
@@ -169,9 +186,11 @@ impl Replica {
             return Mode::Covered;
         }
         let knows_members = || !self.raft.is_changing() || self.members.index == self.raft.last_index();
-        match self.is_halted_alone() && self.raft.is_leader() && knows_members() {
+        match self.apply.halt.is_some() && !self.has_others() && self.raft.is_leader() && knows_members() {
             // The client of an entry from an earlier term may have been told that it has succeeded.
-            true => Mode::GivesUp { may_fail: next.term == self.raft.term() },
+            true => Mode::GivesUp {
+                may_fail: next.term == self.raft.term() && !self.writes.is_answered_early(next.index),
+            },
             false => Mode::Ordinary,
         }
     }
@@ -210,8 +229,8 @@ impl Replica {
         self.keep_history(None);
         self.compact_to(index);
         if has_failed {
-            let why = "the write had no effect: it needs data that is damaged on the only replica; delete or overwrite the \
-                key, which the node's log names";
+            let why = "the write had no effect: it needs data that is damaged on the only replica; overwrite the key, \
+                which the node's log names, with a put or SET";
             self.writes.refuse(index, Refusal::Internal { why: why.to_owned() }, outputs);
         }
     }

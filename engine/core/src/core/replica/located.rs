@@ -37,11 +37,17 @@ impl ReadTask {
     /// Answers the read from memory. After `None`, the task may have [`Self::reads`].
     pub(super) fn start(&mut self) -> Option<ReadDone> {
         match &self.query {
-            Query::Exists { .. } => self.run(ReadTier::Memory),
-            Query::Get { namespace, slot, key } => {
+            Query::Get { namespace, slot, key } | Query::Exists { namespace, slot, key } => {
                 match self.engine.locate(StoredKeyBuf::new(*namespace, *slot, key).as_bytes()) {
                     Ok(Located::Known(lookup)) => return Some(self.end(self.answer_of(lookup)?)),
-                    Ok(Located::InFile(read)) => self.values = Values::One(read),
+                    Ok(Located::InFile(read)) => {
+                        if matches!(self.query, Query::Exists { .. })
+                            && let Some(header) = read.header()
+                        {
+                            return Some(self.end(self.answer_of(Lookup::Found(header))?));
+                        }
+                        self.values = Values::One(read);
+                    }
                     Err(error) => return Some(self.end(Err(failed(&error.into()).into()))),
                 }
                 None

@@ -178,6 +178,12 @@ impl Replica {
         now: Nanos,
     ) -> Vec<u64> {
         self.members.invite_missing(placed);
+        if self.drops_learners() {
+            self.change_members(
+                self.members.conf.learners.iter().copied().map(ConfChangeStep::Remove).collect(),
+            );
+            return Vec::new();
+        }
         let needs_all = self.needs_all_voters(placed, troubled, now);
         let awaits_pair = self.awaits_pair(answering, troubled, now);
         // Raft leaves a joint configuration by itself.
@@ -224,7 +230,7 @@ impl Replica {
 
     /// Proposes a configuration change. Returns false if Raft refuses it; the next round decides again.
     fn change_members(&mut self, steps: Vec<ConfChangeStep>) -> bool {
-        if self.is_halted_alone() {
+        if steps.iter().any(|step| matches!(step, ConfChangeStep::AddLearner(_))) && self.must_stay_alone() {
             return false;
         }
         let (shard, change) = (self.id.shard, ConfChange { steps });

@@ -203,7 +203,8 @@ impl Replica {
 
     /// True if Raft has work. While the apply lane `is_crowded`, a follower with entries in it leaves the next ones in the log.
     pub(crate) fn has_ready(&mut self, is_crowded: bool) -> bool {
-        self.raft.pause_applying(is_crowded && !self.raft.is_leader() && !self.apply.is_drained());
+        let waits = (is_crowded && !self.apply.is_drained()) || self.awaits_repair();
+        self.raft.pause_applying(waits && !self.raft.is_leader());
         self.raft.has_ready()
     }
 

@@ -122,6 +122,8 @@ struct Proposed {
     bytes: u64,
     work: u64,
     is_unbounded: bool,
+    /// True if it has more than puts, and its client does not wait until it is applied.
+    is_answered_early: bool,
     outcomes: usize,
     at: Nanos,
 }
@@ -184,10 +186,18 @@ impl Replica {
             Waiter { index, origin: write.origin, request: write.request, shape, deadline: write.deadline };
         let is_foreseen = matches!(shape, Shape::Puts(_))
             && (self.knows_its_log() || mutation::active(Fault::AckPastSplit));
+        // A single replica may have to give up on a comparison with a damaged value.
+        let may_fail = |mutations: &[Mutation]| {
+            mutations.iter().any(|it| matches!(it, Mutation::CompareAndSwap { .. })) && !self.has_others()
+        };
         match write.change {
-            Change::Mutations { consistency, .. }
-                if is_certain && (is_foreseen || consistency != WriteConsistency::Strong) =>
+            Change::Mutations { consistency, mutations, .. }
+                if is_certain
+                    && (is_foreseen || (consistency != WriteConsistency::Strong && !may_fail(mutations))) =>
             {
+                if let (Shape::Mixed(_), Some(proposed)) = (shape, self.writes.proposed.back_mut()) {
+                    proposed.is_answered_early = true;
+                }
                 self.writes.answer_early(consistency, waiter, outputs);
             }
             _ => self.writes.on_apply.push_back(waiter),
@@ -226,6 +236,7 @@ impl Replica {
             bytes,
             work,
             is_unbounded: false,
+            is_answered_early: false,
             outcomes,
             at: clock.now,
         });
@@ -368,6 +379,11 @@ impl Writes {
     /// True if a write waits for its outcome.
     pub fn awaits_apply(&self) -> bool {
         !self.on_apply.is_empty()
+    }
+
+    /// True if the client of an entry with more than puts may have been told that it has succeeded.
+    pub fn is_answered_early(&self, index: Index) -> bool {
+        self.proposed.iter().any(|entry| entry.index == index && entry.is_answered_early)
     }
 
     /// True if the state machine must return the outcome of an entry.

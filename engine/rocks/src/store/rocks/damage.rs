@@ -42,7 +42,7 @@ pub(super) fn note(database: &Path, detail: &str) {
         path = %database.display(),
         detail,
         "data on this disk is damaged; check the disk; the node verifies all data of the shard, and repairs it from the \
-         other replicas"
+         other replicas; below feature level 7, restart the node for that"
     );
     if let Err(error) = fs::write(database.join(NOTE), detail) {
         tracing::warn!(path = %database.display(), %error, "cannot note the damage for the next start");

@@ -133,7 +133,7 @@ impl StateView for View {
             Ok(vec![0; head.len() + usize_of(extent.bytes)].into())
         };
         let page = self.young.scan(start..end, limit, bytes_max, stored, load);
-        let mut page = page.map_err(|detail| live.failure(detail))?;
+        let mut page = page.map_err(|detail| live.table_failure(detail))?;
         // The last pointer may be that of the first key of the next page.
         let in_page = |(key, head, extent): (Vec<u8>, _, _)| {
             Some(((page.items.binary_search_by(|item| item.0[..].cmp(&key)).ok()?, head), extent))

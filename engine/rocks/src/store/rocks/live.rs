@@ -263,7 +263,7 @@ impl Live {
                 visit(key, self.inline(key, stored))
             })
         };
-        young.visit(start, end, visit, stored).map_err(|detail| self.failure(detail))
+        young.visit(start, end, visit, stored).map_err(|detail| self.table_failure(detail))
     }
 
     pub(super) fn visit_sizes(
@@ -280,7 +280,7 @@ impl Live {
             // A value in a blob file of an earlier release has no known length.
             None => visit(key, stored.map_or(crate::store::values::LOGGED_BYTES_MIN, <[u8]>::len)),
         };
-        young.visit(start, end, &mut sized, stored).map_err(|detail| self.failure(detail))
+        young.visit(start, end, &mut sized, stored).map_err(|detail| self.table_failure(detail))
     }
 
     /// Returns what is stored under a key, unless it is a pointer.
@@ -383,7 +383,7 @@ impl Live {
     }
 
     fn error(&self, error: &rocksdb::Error) -> StoreError {
-        self.failure(error.to_string())
+        self.table_failure(error.to_string())
     }
 
     /// Converts RocksDB's message to an error.

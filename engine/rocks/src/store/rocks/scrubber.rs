@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Time between two saves of a position.
 const SAVE_PAUSE: Duration = Duration::from_secs(60);
 const BYTES_PER_S_MIN: u64 = 1 << 20;
-/// Damage that stays causes the next pass after this time, or after so many times the duration of the last one.
+/// A pass after damage that stays, and a step after an error, wait for this time, or so many times the work of the last one.
 const REPEAT_PAUSE: (Duration, u32) = (Duration::from_secs(2), 10);
 
 /// The scrubber of a node.
@@ -71,9 +71,15 @@ struct Scrub {
     position: Position,
     /// The position in the file, and the last time at which that was current.
     saved: (Option<Position>, Instant),
-    /// The start of the last pass that was not routine, and the earliest time at which damage causes another.
-    hurried_at: Instant,
+    /// The work of the last pass that was not routine, and the earliest time at which damage causes another.
+    worked: Duration,
     repeat_at: Instant,
+    /// The earliest time of the next step.
+    step_at: Instant,
+}
+
+fn repeat_after(work: Duration) -> Instant {
+    Instant::now() + work.saturating_mul(REPEAT_PAUSE.1).max(REPEAT_PAUSE.0)
 }
 
 pub(super) fn now_s() -> u64 {
@@ -87,7 +93,14 @@ impl Scrub {
         let position = saved.clone().unwrap_or(Position { verified_s: now_s, pass: None });
         live.damage().verified_s = Some(position.verified_s);
         let now = Instant::now();
-        Scrub { member: Arc::clone(member), position, saved: (saved, now), hurried_at: now, repeat_at: now }
+        Scrub {
+            member: Arc::clone(member),
+            position,
+            saved: (saved, now),
+            worked: Duration::ZERO,
+            repeat_at: now,
+            step_at: now,
+        }
     }
 
     /// Begins a pass if one is due. Returns true if the pass in progress must not wait.
@@ -101,7 +114,7 @@ impl Scrub {
                 live.findings().clear();
             }
             (damage.is_requested, damage.is_hurried) = (false, true);
-            (self.position.pass, self.hurried_at) = (Some((now_s, Vec::new())), Instant::now());
+            (self.position.pass, self.worked) = (Some((now_s, Vec::new())), Duration::ZERO);
         } else if interval_s == 0 && !damage.is_hurried {
             self.position.pass = None;
         } else if self.position.pass.is_none() && now_s.abs_diff(self.position.verified_s) >= interval_s / 2 {
@@ -113,17 +126,22 @@ impl Scrub {
     /// Takes a step of the pass in progress. Returns the number of bytes that it has read.
     fn step(&mut self, live: &Live) -> u64 {
         let Some((begun_s, next)) = self.position.pass.take() else { return 0 };
+        let begun = Instant::now();
         let step = match next.is_empty() {
             true => live.scrub_tables().map(|bytes| (Some(vec![0]), bytes)),
             false => live.scrub_values(&next),
         };
+        self.worked += begun.elapsed();
         match step {
             Ok((Some(next), bytes)) => {
                 self.position.pass = Some((begun_s, next));
                 bytes
             }
             Ok((None, bytes)) => {
-                live.damage().in_tables = false;
+                // A sign of damage may be newer than the check of the tables.
+                let mut damage = live.damage();
+                damage.in_tables &= damage.is_suspect;
+                drop(damage);
                 self.end(live, begun_s);
                 bytes
             }
@@ -135,8 +153,8 @@ impl Scrub {
             Err(error) => {
                 if !matches!(error, StoreError::Destroyed { .. }) {
                     tracing::warn!(%error, "cannot verify the data of a replica; trying again");
-                    thread::sleep(REPEAT_PAUSE.0);
                 }
+                self.step_at = repeat_after(begun.elapsed());
                 self.position.pass = Some((begun_s, next));
                 0
             }
@@ -146,8 +164,7 @@ impl Scrub {
     fn end(&mut self, live: &Live, begun_s: u64) {
         let mut damage = live.damage();
         if std::mem::take(&mut damage.is_hurried) {
-            let pause = self.hurried_at.elapsed().saturating_mul(REPEAT_PAUSE.1).max(REPEAT_PAUSE.0);
-            self.repeat_at = Instant::now() + pause;
+            self.repeat_at = repeat_after(self.worked);
         }
         (damage.is_checking, damage.verified_s, damage.passes) = (false, Some(begun_s), damage.passes + 1);
         drop(damage);
@@ -212,10 +229,10 @@ impl Worker {
     /// Takes at most one step. Returns the pause after it.
     fn work(&mut self, scrubber: &Scrubber, now_s: u64) -> Duration {
         self.follow(&scrubber.members, now_s);
-        let (interval_s, mut hurried) = (scrubber.interval_s.load(Ordering::Relaxed), None);
+        let (interval_s, mut hurried) = (scrubber.interval_s.load(Ordering::Relaxed), Vec::new());
         for (number, scrub) in self.scrubs.iter_mut().enumerate() {
             Arc::clone(&scrub.member).with(|live| {
-                hurried = hurried.or(scrub.plan(live, interval_s, now_s).then_some(number));
+                hurried.extend(scrub.plan(live, interval_s, now_s).then_some(number));
                 live.tidy_note();
                 if scrub.saved.1.elapsed() >= SAVE_PAUSE {
                     scrub.save(live);
@@ -223,8 +240,16 @@ impl Worker {
             });
         }
         let begun = Instant::now();
-        let due = self.scrubs.iter().enumerate().filter(|(_, scrub)| scrub.position.pass.is_some());
-        let oldest = due.min_by_key(|(_, scrub)| scrub.position.verified_s).map(|(number, _)| number);
+        let next_key = |number: &usize| {
+            let scrub = &self.scrubs[*number];
+            scrub.position.pass.as_ref().filter(|_| begun >= scrub.step_at).map(|(_, next)| next)
+        };
+        let is_due = |number: &usize| next_key(number).is_some();
+        // The tables of all come first: their damage needs the longer repair.
+        let is_at_values = |number: &usize| next_key(number).is_some_and(|next| !next.is_empty());
+        let hurried = hurried.into_iter().filter(is_due).min_by_key(is_at_values);
+        let oldest =
+            (0..self.scrubs.len()).filter(is_due).min_by_key(|it| self.scrubs[*it].position.verified_s);
         let Some(number) = hurried.or(oldest.filter(|_| begun >= self.routine_at)) else {
             return oldest.map_or(PAUSE, |_| (self.routine_at - begun).min(PAUSE));
         };

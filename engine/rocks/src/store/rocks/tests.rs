@@ -177,7 +177,7 @@ fn a_damaged_value_is_corruption_and_not_an_answer() {
     let error = engine.verify_checkpoint(&copy, &|_| ()).expect_err("it has the same files");
     assert!(matches!(error, StoreError::Corrupt { .. }) && engine.is_damaged(), "{error}");
     let error = engine.get(b"\x01key", ReadTier::All).expect_err("a damaged value");
-    assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
+    assert!(matches!(error, StoreError::Corrupt { .. }) && engine.soundness().needs_copy, "{error}");
     drop(engine);
     let engine = open(folder.path());
     assert!(engine.is_damaged() && engine.verify().is_err(), "the next start knows it");

@@ -15,7 +15,7 @@ use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, Located, ValueRead};
 use crate::store::young::{Key, Young};
-use crate::store::{Look, Lookup, ReadTier, StoreError};
+use crate::store::{Look, Lookup, ReadTier, StoreError, emptied};
 use crate::width::usize_of;
 
 /// Values up to this size are copied instead of pinned. That costs the same, and does not keep the database
@@ -309,6 +309,10 @@ impl ValueRead for Pending {
 
     fn file(&self) -> Option<&OpenFile> {
         Some(&self.file)
+    }
+
+    fn header(&self) -> Option<Bytes> {
+        Pointer { head: &self.head, extent: self.extent }.has_start(&self.key).then(|| emptied(&self.head))
     }
 
     fn finish(&self, data: &[u8]) -> Option<Bytes> {

@@ -118,7 +118,7 @@ impl Live {
         }
         keys::verify_tables(self.database()).map_err(|detail| self.table_failure(detail))?;
         match self.check_writable() {
-            Err(StoreError::Corrupt { detail, .. }) => Err(self.table_failure(detail)),
+            Err(error @ StoreError::Corrupt { .. }) => Err(error),
             _ => Ok(bytes),
         }
     }
@@ -148,9 +148,16 @@ impl Live {
         Ok((cursor.key().map(<[u8]>::to_vec), u64_of(bytes)))
     }
 
-    /// Like [`Self::failure`], for an error that proves damage of the tables if it is a sign of any.
-    pub fn table_failure(&self, detail: String) -> StoreError {
-        self.damage().in_tables |= damage::is_reported(&detail);
-        self.failure(detail)
+    /// Like [`Self::failure`], for an error of RocksDB itself, which knows no value files.
+    pub fn table_failure(&self, mut detail: String) -> StoreError {
+        if detail.contains("No such file or directory")
+            && [".sst", ".blob"].iter().any(|it| detail.contains(it))
+        {
+            detail.insert_str(0, "Corruption: ");
+        }
+        let error = self.failure(detail);
+        // After `is_suspect`, so that a pass that is ending does not clear it.
+        self.damage().in_tables |= matches!(error, StoreError::Corrupt { .. });
+        error
     }
 }

@@ -43,7 +43,8 @@ fn file_of(replica: &Logging, key: &[u8]) -> PathBuf {
 }
 
 fn flip(path: PathBuf) {
-    fs::File::options().write(true).open(path).unwrap().write_all_at(b"\xEE", 30).unwrap();
+    let byte = !fs::read(&path).unwrap()[30];
+    fs::File::options().write(true).open(path).unwrap().write_all_at(&[byte], 30).unwrap();
 }
 
 fn damage(replica: &Logging, key: &[u8]) {
@@ -123,6 +124,16 @@ fn scrub_finds_damage_of_cached_values_and_of_tables() {
     let tables = replica.engine.live().unwrap().tables().unwrap();
     flip(replica.database().join(tables[0].name.trim_start_matches('/')));
     assert!(scrub().1 && replica.engine.is_damaged());
+}
+
+#[test]
+fn missing_table_is_damage() {
+    let replica = Logging::new();
+    store(&replica, STRING, &string(1));
+    let live = replica.engine.live().unwrap();
+    fs::remove_file(replica.database().join(live.tables().unwrap()[0].name.trim_start_matches('/'))).unwrap();
+    assert!(matches!(live.scrub_tables(), Err(StoreError::Corrupt { .. })));
+    assert!(replica.engine.soundness().needs_copy);
 }
 
 #[test]

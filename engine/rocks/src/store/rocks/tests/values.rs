@@ -441,7 +441,10 @@ fn a_late_read_returns_its_value_and_does_not_cache_it() {
     store.reclaim().expect("reclaim");
     let file = store.database().join(reads[0].extent().file.name());
     assert!(file.exists(), "the reads need the file");
-    assert!(reads[0].finish(&[0; VALUE_BYTES - HEAD_BYTES]).is_none(), "other bytes are no value");
+    assert!(
+        reads[0].finish(&vec![0; usize_of(reads[0].extent().bytes)]).is_none(),
+        "other bytes are no value"
+    );
     assert!(finish(&*reads[0]) == value(0, 1) && finish(&*reads[1]) == value(1, 1));
     assert!(store.get(&key(0), ReadTier::All).expect("get") == Lookup::Found(value(0, 2).into()));
     assert_eq!(store.get(&key(1), ReadTier::All).expect("get"), Lookup::Missing);

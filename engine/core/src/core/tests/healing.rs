@@ -1,0 +1,81 @@
+//! Tests of replicas that cannot apply an entry. The simulator tests their repair.
+
+use net::protocol::ClusterOp;
+
+use super::operators::operate;
+use super::*;
+use crate::cluster::level::REDIS_LIMITS;
+use crate::machine::command::StoredKeyBuf;
+use crate::store::{Write, WriteSet};
+
+/// Makes the record of the key `k` unreadable on a node.
+fn damage(cluster: &mut Cluster, node: u64) {
+    let engine = &cluster.node(node).core.shards.replica(shard_of("k")).engine;
+    let key = StoredKeyBuf::new(0, slot_of(b"k"), b"k");
+    let writes = [Write::Put { key: key.as_bytes(), value: b"junk" }];
+    engine.apply(&WriteSet { shared: &[], applied: engine.applied().unwrap(), writes: &writes }).unwrap();
+}
+
+/// Returns a write that needs the value of `k`, and also puts `{k}other`.
+fn swap(consistency: WriteConsistency) -> Op {
+    let mutations = vec![
+        Mutation::Put { key: bytes("{k}other"), value: bytes("v"), ttl_ms: None },
+        Mutation::CompareAndSwap { key: bytes("k"), expected: Expected::Absent, new: None },
+    ];
+    Op::Write { session: None, consistency, mutations }
+}
+
+/// Checks that the leader gives up on a swap, says so, and continues.
+fn gives_up(cluster: &mut Cluster, consistency: WriteConsistency) {
+    let leader = cluster.leader_of("k");
+    damage(cluster, leader);
+    let id = cluster.ask(leader, swap(consistency), "k");
+    cluster.pass(5_000);
+    let answer = cluster.answer(leader, id);
+    assert!(matches!(answer, Some(Err(Refusal::Internal { .. }))), "{answer:?}");
+    assert_eq!(value(cluster.do_at_leader("k", get("{k}other", ReadConsistency::Linearizable))), None);
+    cluster.do_at_leader("k", put("k", "new")).unwrap();
+    assert_eq!(value(cluster.do_at_leader("k", get("k", ReadConsistency::Linearizable))).unwrap(), "new");
+}
+
+#[test]
+fn single_replica_acknowledges_no_write_that_it_gives_up_on() {
+    for consistency in [WriteConsistency::Strong, WriteConsistency::Leader, WriteConsistency::Eventual] {
+        gives_up(&mut Cluster::with(Settings { nodes: 1, ..Settings::default() }), consistency);
+    }
+}
+
+#[test]
+fn halted_single_voter_removes_a_learner_without_data() {
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
+    cluster.raise_level(REDIS_LIMITS);
+    let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
+    cluster.holds_offers = true;
+    cluster.do_at_leader("k", put("k", "v")).unwrap();
+    cluster.pass(1_000);
+    let now = cluster.now;
+    let replica = cluster.node(leader).core.shards.replica_mut(shard);
+    replica.engine.flush().unwrap();
+    replica.on_durable(replica.raft.applied(), now);
+    replica.compact_to(replica.raft.applied());
+    operate(&mut cluster, &ClusterOp::Move { shard, nodes: vec![leader % 3 + 1], dry_run: false }).unwrap();
+    cluster.pass_until("the learner needs a snapshot", 10_000, |cluster| !cluster.held_offers.is_empty());
+    gives_up(&mut cluster, WriteConsistency::Strong);
+}
+
+#[test]
+fn halted_follower_leaves_entries_in_the_log() {
+    let mut cluster = Cluster::new();
+    cluster.pass(20_000);
+    let follower = cluster.leader_of("k") % 3 + 1;
+    damage(&mut cluster, follower);
+    cluster.do_at_leader("k", swap(WriteConsistency::Strong)).unwrap();
+    cluster.pass(500);
+    for _ in 0..20 {
+        cluster.do_at_leader("k", put("{k}other", "v")).unwrap();
+        cluster.pass(200);
+    }
+    let replica = cluster.node(follower).core.shards.replica(shard_of("k"));
+    assert!(replica.apply.is_halted());
+    assert!(replica.raft.committed().distance_from(replica.members.index) >= 20);
+}
