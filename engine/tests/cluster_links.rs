@@ -9,8 +9,8 @@ use net::resp::Value;
 
 use crate::client::Http;
 use crate::harness::{
-    Cluster, FakePeer, Hosts, Node, Redis, Secured, Settings, exchange, frames_of, replies_of, time_limit,
-    until,
+    Cluster, FakePeer, Hosts, Node, Redis, Secured, Settings, Wire, exchange, frames_of, replies_of,
+    time_limit, until,
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -131,16 +131,27 @@ fn five_nodes_with_tls_forward_around_several_broken_links() {
     cluster.add_user("other", "~* +@read");
 }
 
+/// Asks node 3, in the name of node `from`, to relay to the binary port of `node`. Returns the address or the refusal.
+fn ask_relay(cluster: &Cluster, from: u64, node: u64) -> Result<Option<String>, String> {
+    let hello = PeerHello { purpose: Purpose::Identity, ..FakePeer::hello(from, "tested") };
+    let (target, mut frame) = (RelayTarget { node, is_binary: true }, BytesMut::new());
+    PeerEncoder::new(0, 1 << 20).relay_hello(&hello, Some(target), &mut frame).unwrap();
+    let reply = frames_of(exchange(cluster.node(3).peer, None, frame)).remove(0);
+    decode_relayed_to(&reply).map_err(|_| decode_error(&reply).unwrap().message)
+}
+
+#[test]
+fn node_relays_although_clients_have_all_connections() {
+    let cluster = Cluster::start(Settings { shards: 1, connections_max: 20, ..Settings::default() });
+    let clients = Vec::from_iter((0..40).filter_map(|_| Wire::connect(cluster.node(3).binary, None).ok()));
+    assert!((1..=20).contains(&clients.len()), "{} clients", clients.len());
+    assert_eq!(ask_relay(&cluster, 1, 2), Ok(Some(cluster.node(2).binary.to_string())));
+}
+
 #[test]
 fn node_relays_only_between_nodes_of_its_cluster() {
     let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
-    let ask = |from, node| {
-        let hello = PeerHello { purpose: Purpose::Identity, ..FakePeer::hello(from, "tested") };
-        let (target, mut frame) = (RelayTarget { node, is_binary: true }, BytesMut::new());
-        PeerEncoder::new(0, 1 << 20).relay_hello(&hello, Some(target), &mut frame).unwrap();
-        let reply = frames_of(exchange(cluster.node(3).peer, None, frame)).remove(0);
-        decode_relayed_to(&reply).map_err(|_| decode_error(&reply).unwrap().message)
-    };
+    let ask = |from, node| ask_relay(&cluster, from, node);
     assert_eq!(ask(1, 2), Ok(Some(cluster.node(2).binary.to_string())));
     assert!(ask(9, 2).unwrap_err().contains("node 9 core 0 is not in this node's cluster map"));
     assert_eq!(ask(1, 9), Err("node 9 is not in its cluster map".to_owned()));

@@ -8,7 +8,10 @@
 //!
 //! The direct probe lies between two that succeed, so a node that stops, starts or stalls meanwhile does not look like a
 //! broken link. While a relay is in use, rounds are repeated. The link is used again when it has worked for a
-//! while, and that time doubles with each failure, so a link that flaps interrupts the service rarely.
+//! while, and that time doubles with each failure, so a link that flaps interrupts the service rarely. If no relay answers,
+//! one direct probe is enough.
+//!
+//! **Invariant: a way is given up only for one that has just answered.** So a node that is down keeps its relay.
 //!
 //! Call [`Routes::tick`] every [`TICK_MS`], and [`Routes::on_probed`] once for each [`Probe`]. Time is counted in ticks, so a
 //! pause of this node is no silence of the others.
@@ -56,6 +59,11 @@ pub struct Link {
 }
 
 impl Link {
+    /// Returns the relay, unless the node is unreachable in spite of it.
+    pub fn working_relay(&self) -> Way {
+        self.relay.filter(|_| self.reachable)
+    }
+
     /// Returns the links in the status of a node. Nodes of earlier releases state none.
     pub fn all_of(status: &Value) -> Vec<Link> {
         Vec::deserialize(&status["links"]).unwrap_or_default()
@@ -82,7 +90,10 @@ pub fn broken_links(statuses: &BTreeMap<u64, &Value>) -> Vec<String> {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Relays,
-    Direct { relay: u64 },
+    /// With the relay that has just answered, if any.
+    Direct {
+        relay: Way,
+    },
     Confirm,
 }
 
@@ -96,6 +107,8 @@ struct Route {
     step: Option<Step>,
     /// The earliest tick of the next round.
     round_at: u64,
+    /// Selects the relays of the next round.
+    turn: usize,
     /// Number of consecutive direct probes that have succeeded.
     good_probes: u32,
     /// Number of recent failures of the link, and the last tick with a relay.
@@ -109,8 +122,6 @@ pub struct Routes {
     routes: BTreeMap<u64, Route>,
     ticks: u64,
     silent_ticks: u64,
-    /// Selects the relays of the next round.
-    rounds: usize,
 }
 
 impl Routes {
@@ -157,26 +168,29 @@ impl Routes {
         let route = self.routes.get_mut(&node).filter(|it| it.step.is_none() && it.round_at <= self.ticks)?;
         let is_suspect = std::mem::take(&mut route.has_lost) || route.quiet_ticks >= self.silent_ticks;
         let step = match route.relay {
-            Some(relay) if AddedMutation::KeepBrokenRelay.is_active() => Step::Direct { relay },
+            relay @ Some(_) if AddedMutation::KeepBrokenRelay.is_active() => Step::Direct { relay },
             None if !is_suspect => return None,
             // Frames prove nothing about a relay, because the other node may have chosen another one.
             _ => Step::Relays,
         };
         (route.step, route.round_at) = (Some(step), self.ticks + ROUND_TICKS);
+        route.turn = route.turn.wrapping_add(RELAYS_MAX - 1);
         let ways = if matches!(step, Step::Relays) { self.relays_for(node) } else { vec![None] };
         Some(Probe { node, ways })
     }
 
     /// Returns the relays to try for a node: the present one first, then others in turn.
-    fn relays_for(&mut self, node: u64) -> Vec<Way> {
+    fn relays_for(&self, node: u64) -> Vec<Way> {
+        let Route { relay: present, turn, .. } = self.routes[&node];
         let is_near = |route: &Route| route.relay.is_none() && route.quiet_ticks < self.silent_ticks;
         let near = self.routes.iter().filter(|(other, route)| **other != node && is_near(route));
-        let mut ways: Vec<Way> = near.map(|(other, _)| Some(*other)).collect();
-        let first = self.rounds % ways.len().max(1);
+        let mut ways: Vec<Way> = near.map(|(other, _)| Some(*other)).filter(|way| *way != present).collect();
+        let first = turn % ways.len().max(1);
         ways.rotate_left(first);
-        ways.sort_by_key(|way| *way != self.routes[&node].relay);
+        if present.is_some() {
+            ways.insert(0, present);
+        }
         ways.truncate(RELAYS_MAX);
-        self.rounds = self.rounds.wrapping_add(1);
         ways
     }
 
@@ -186,22 +200,24 @@ impl Routes {
         let found = working.first().copied().flatten();
         let (step, way) = match route.step.take()? {
             Step::Relays => {
-                // Without any way, the node is probably down, and will be back on the direct one.
-                let relay = found.or(route.relay.filter(|_| route.quiet_ticks < self.silent_ticks));
-                route.relay = route.relay.and(relay);
-                (Step::Direct { relay: relay? }, None)
+                let relay = found.or(route.relay)?;
+                route.relay = route.relay.and(Some(relay));
+                (Step::Direct { relay: found }, None)
             }
-            Step::Direct { .. } if !working.is_empty() => {
+            Step::Direct { relay } if !working.is_empty() => {
                 route.good_probes = route.good_probes.saturating_add(1);
                 let needed = GOOD_PROBES << route.failures.saturating_sub(1).min(DOUBLINGS_MAX);
-                if route.good_probes >= needed || AddedMutation::TrustFlappingLink.is_active() {
+                if relay.is_none()
+                    || route.good_probes >= needed
+                    || AddedMutation::TrustFlappingLink.is_active()
+                {
                     route.relay = None;
                 }
                 return None;
             }
             Step::Direct { relay } => {
                 route.good_probes = 0;
-                route.relay.is_none().then_some((Step::Confirm, Some(relay)))?
+                route.relay.is_none().then_some((Step::Confirm, relay))?
             }
             Step::Confirm => {
                 (route.relay, route.quiet_ticks) = (Some(found?), 0);

@@ -56,7 +56,7 @@ impl StopCheck {
     #[doc(hidden)] // Internal.
     pub fn note_status(&mut self, node: u64, status: &serde_json::Value) {
         self.behind.extend(Backlog::of(status).and_then(|backlog| Some((node, backlog.behind()?))));
-        for link in Link::all_of(status).iter().filter(|link| link.relay == Some(self.node)) {
+        for link in Link::all_of(status).iter().filter(|link| link.working_relay() == Some(self.node)) {
             self.relayed.push(format!("node {node} reaches node {} through node {}", link.node, self.node));
         }
         for (shard, replica) in replicas_in(status) {
@@ -214,10 +214,9 @@ mod tests {
     fn relay_must_keep_running() {
         let obstacles = |node| {
             let mut check = StopCheck::new(node);
-            check.note_status(
-                1,
-                &serde_json::json!({ "links": [Link { node: 2, reachable: true, relay: Some(3) }] }),
-            );
+            let links =
+                [(2, true), (4, false)].map(|(node, reachable)| Link { node, reachable, relay: Some(3) });
+            check.note_status(1, &serde_json::json!({ "links": links }));
             (0..LOOKS_MAX).find_map(|_| check.look(&shard(&voters(3), 100))).expect("a result")
         };
         assert_eq!(obstacles(3), ["node 1 reaches node 2 through node 3"]);

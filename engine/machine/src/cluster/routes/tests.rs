@@ -100,16 +100,48 @@ fn relay_stays_while_it_works_and_is_replaced_when_it_fails() {
 fn every_node_is_tried_as_a_relay() {
     let cuts = [1, 3, 4, 5, 6, 7, 9].map(|other: u64| (other.min(2), other.max(2)));
     assert_eq!(Node::among(9, &cuts).run(8), (true, Some(8)));
+    // As many silent nodes as possible relays, of which only one reaches them.
+    for relay in 6..=9 {
+        let mut cuts =
+            Vec::from_iter((2..=5).flat_map(|far| [(1, far), (far, 6), (far, 7), (far, 8), (far, 9)]));
+        cuts.retain(|cut| cut.1 != relay);
+        assert_eq!(Node::among(9, &cuts).run(3), (true, Some(relay)));
+    }
 }
 
 #[test]
-fn node_without_any_way_is_unreachable_and_returns_directly() {
+fn node_without_any_way_is_unreachable_and_returns_by_the_way_that_works() {
+    for (cut, way) in [((1, 2), Some(3)), ((2, 3), None)] {
+        let mut node = Node::among(3, &[(1, 2)]);
+        assert_eq!(node.run(2), (true, Some(3)));
+        node.cuts.push((2, 3));
+        assert_eq!(node.run(3), (false, Some(3)));
+        assert_eq!(node.routes.links()[0].working_relay(), None);
+        node.cuts = vec![cut];
+        assert_eq!(node.run(1), (true, way));
+    }
+}
+
+#[test]
+fn failed_relay_is_given_up_at_once_for_a_link_that_works() {
     let mut node = Node::among(3, &[(1, 2)]);
     assert_eq!(node.run(2), (true, Some(3)));
-    node.cuts.push((2, 3));
-    assert_eq!(node.run(3), (false, None));
-    node.cuts.clear();
+    // Node 2 has noticed it first, so its frames arrive.
+    node.hears_all = true;
+    node.cuts = vec![(1, 3), (2, 3)];
     assert_eq!(node.run(1), (true, None));
+}
+
+#[test]
+fn silent_relay_is_probed_and_kept() {
+    let mut node = Node::among(3, &[(1, 2)]);
+    assert_eq!(node.run(2), (true, Some(3)));
+    node.cuts.push((1, 3));
+    assert_eq!(node.run(2).1, Some(3));
+    assert_eq!(node.routes.relays_for(2), [Some(3)]);
+    node.cuts.pop();
+    assert_eq!(node.run(1), (true, Some(3)));
+    assert_eq!(node.routes.routes[&2].failures, 1);
 }
 
 #[test]

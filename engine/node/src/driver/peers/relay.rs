@@ -22,6 +22,7 @@ use crate::cluster::routes::Way;
 use crate::driver::clients::report;
 use crate::driver::handshake::{self, CONNECT_TIMEOUT, Greeted, HandshakeError};
 use crate::driver::listeners::refuse;
+use crate::driver::mesh::ConnectionSlot;
 use crate::driver::{Driver, Protocol, executor};
 use crate::lock;
 
@@ -87,17 +88,30 @@ impl Peers {
 }
 
 impl Driver {
+    /// Counts a socket of a relayed connection as a client, so that it takes no file descriptor of the engine. If clients
+    /// have all slots, it uses those for refusals, half of which are left to the connections between peer ports.
+    fn slot_for(&self, target: RelayTarget) -> Option<ConnectionSlot> {
+        let node = &self.mesh.node;
+        let (slot, excess) = self.mesh.take_slot(Protocol::Binary, node.connections_max());
+        if excess > 0 {
+            node.anonymous.close_oldest();
+        }
+        let reserve = if target.is_binary { node.refused_max() / 2 } else { node.refused_max() };
+        (excess <= reserve).then_some(slot)
+    }
+
     /// Relays the connection of another node until it ends.
     pub(in crate::driver) async fn relay(self: Rc<Self>, handoff: Handoff, target: RelayTarget) {
         // A node may pause reading from a client for longer than from a peer.
         let config = if target.is_binary { ConnectionConfig::default() } else { self.peers.connection };
         let Ok(mut near) = Connection::from_handoff(handoff, config) else { return };
-        // The two sockets must not take the file descriptors of the engine.
-        let slots = [(); 2].map(|()| self.mesh.take_slot(Protocol::Binary, self.mesh.node.connections_max()));
+        let slots = [(); 2].map(|()| self.slot_for(target));
         let far = match self.map.node(target.node) {
             None => Err(format!("node {} is not in its cluster map", target.node)),
-            Some(_) if slots.iter().any(|(_, excess)| *excess > 0) => {
-                Err("it has reached limits.connections_max".to_owned())
+            Some(_) if slots.iter().any(Option::is_none) => {
+                let why = "the relay of a broken link has reached limits.connections_max; raise that limit";
+                self.peers.refusals.log(&report(ErrorCode::TooManyConnections, why.to_owned()));
+                Err(why.to_owned())
             }
             Some(node) => {
                 let address = if target.is_binary { node.binary_addr } else { node.peer_addr };

@@ -272,7 +272,7 @@ pub(super) fn render_links(links: &[Link]) -> String {
     let gauges: [Metric<Link>; 2] = [
         ("peer_reachable", "1 while messages of the other node arrive.", |link| link.reachable.into()),
         ("peer_relayed", "1 while a third node relays the connections to the other node.", |link| {
-            link.relay.is_some().into()
+            link.working_relay().is_some().into()
         }),
     ];
     let mut text = Text::default();
