@@ -32,6 +32,11 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
+    /// True if some replica was late at the last tick.
+    pub fn is_under_way(&self) -> bool {
+        self.until.is_some()
+    }
+
     /// Takes the advance of the late replicas in a tick. `is_crowded` is true if their entries wait for room.
     pub fn tick(&mut self, late: &[(u32, Advance)], is_crowded: bool, now: Nanos) {
         if late.is_empty() || AddedMutation::NeverCatchUp.is_active() {

@@ -106,11 +106,11 @@ impl Backlogs {
     ) {
         // The sum begins again, because replicas may have been removed.
         self.total = Load::default();
-        let mut late = Vec::new();
+        let (mut late, is_catching_up) = (Vec::new(), self.catch_up.is_under_way());
         for replica in shards.hosted_mut() {
             replica.load = Load::default();
             self.recount(replica);
-            late.extend(replica.tick_return(now).map(|advance| (replica.id.shard, advance)));
+            late.extend(replica.tick_return(is_catching_up, now).map(|advance| (replica.id.shard, advance)));
         }
         self.catch_up.tick(&late, is_crowded, now);
         let (mut is_late, mut reports) = (false, BTreeMap::<(u64, u32), Vec<Pace>>::new());

@@ -34,6 +34,8 @@ impl std::ops::AddAssign for Advance {
 pub(super) struct Return {
     /// The last tick at which it knew a leader.
     led_at: Option<Nanos>,
+    /// The time until which a lag counts as the result of an absence.
+    watched_until: Nanos,
     /// The time at which it has caught up, unless it is late before.
     until: Nanos,
     /// A commit index of the leader that was not applied at the last tick, and the time since which it is known.
@@ -48,20 +50,26 @@ impl Return {
     }
 
     /// Handles a tick with a leader. Returns the advance in it, if the replica is late.
-    fn tick(&mut self, (applied, committed): (Index, Index), now: Nanos) -> Option<Advance> {
+    fn tick(
+        &mut self,
+        (applied, committed): (Index, Index),
+        is_catching_up: bool,
+        now: Nanos,
+    ) -> Option<Advance> {
         if applied >= self.awaited.0 {
             self.awaited = (committed, now);
         }
         let lag = now.since(self.awaited.1);
-        if self.led_at.replace(now).is_none_or(|at| now.since(at) >= ABSENCE) {
-            (self.until, self.late) = (now.saturating_add(LATE_STAYS), None);
+        // The replicas of a core share its time, so one that has caught up may fall behind again while the others have not.
+        if self.led_at.replace(now).is_none_or(|at| now.since(at) >= ABSENCE) || is_catching_up {
+            self.watched_until = now.saturating_add(LATE_STAYS);
+        }
+        if lag >= LATE && now < self.watched_until {
+            self.until = now.saturating_add(LATE_STAYS);
         }
         let before = self.late.take();
-        if now >= self.until || (before.is_none() && lag < LATE) {
+        if now >= self.until {
             return None;
-        }
-        if lag >= LATE {
-            self.until = now.saturating_add(LATE_STAYS);
         }
         let before = before.unwrap_or((applied, committed));
         self.late = Some((applied, committed));
@@ -107,15 +115,15 @@ impl Brake {
 }
 
 impl Replica {
-    /// Returns the advance of a follower in this tick, if it is late after an absence.
-    pub(crate) fn tick_return(&mut self, now: Nanos) -> Option<Advance> {
+    /// Returns the advance of a follower in this tick, if it is late after an absence, or while its core `is_catching_up`.
+    pub(crate) fn tick_return(&mut self, is_catching_up: bool, now: Nanos) -> Option<Advance> {
         if self.raft.leader().is_none() {
             return self.pacing.back.is_late().then(Advance::default);
         }
         let applied = self.raft.applied();
         let committed =
             if self.raft.is_leader() { applied } else { self.raft.committed().max(self.freshness.known) };
-        self.pacing.back.tick((applied, committed), now)
+        self.pacing.back.tick((applied, committed), is_catching_up, now)
     }
 }
 
@@ -129,16 +137,20 @@ mod tests {
     fn follower_is_late_only_after_an_absence() {
         let mut follower = Return::default();
         // The leader commits two entries per tick.
-        let mut advance = |ticks: std::ops::Range<u64>, applied: fn(u64) -> u64| {
-            let advances =
-                ticks.map(|it| follower.tick((Index(applied(it)), Index(2 * it)), Nanos(it * TICK.0)));
+        let mut advance = |ticks: std::ops::Range<u64>, applied: fn(u64) -> u64, is_other_late: bool| {
+            let advances = ticks.map(|it| {
+                let is_catching_up = is_other_late || follower.is_late();
+                follower.tick((Index(applied(it)), Index(2 * it)), is_catching_up, Nanos(it * TICK.0))
+            });
             Vec::from_iter(advances).pop().unwrap().map(|it| (it.applied, it.committed))
         };
-        assert_eq!(advance(100..150, |tick| tick), Some((1, 2)));
-        assert_eq!(advance(150..160, |tick| 2 * tick), Some((2, 2)));
-        assert_eq!(advance(160..180, |tick| 2 * tick), None);
-        assert_eq!(advance(180..250, |tick| 180 + tick), None, "it is slow");
-        assert_eq!(advance(270..280, |tick| 180 + tick), Some((1, 2)));
+        assert_eq!(advance(100..150, |tick| tick, false), Some((1, 2)));
+        assert_eq!(advance(150..160, |tick| 2 * tick, false), Some((2, 2)));
+        assert_eq!(advance(160..200, |tick| 2 * tick, false), None);
+        assert_eq!(advance(200..250, |tick| 200 + tick, false), None, "it is slow");
+        assert_eq!(advance(270..290, |tick| 200 + tick, false), Some((1, 2)));
+        assert_eq!(advance(290..350, |tick| 2 * tick, true), None);
+        assert_eq!(advance(350..400, |tick| 350 + tick, true), Some((1, 2)));
     }
 
     #[test]
