@@ -57,7 +57,6 @@ pub const REDIS_TYPES_KEY: [u8; 2] = [META_TAG, b'6'];
 
 /// Length of the header of a user's value. It ends with the value's version.
 pub const HEADER_BYTES: usize = 20;
-
 /// First byte of the records of strings. A compressed one has its original length after the header, as u32.
 pub const STRING_KIND: u8 = 1;
 pub const COMPRESSED_KIND: u8 = 2;
@@ -154,10 +153,8 @@ pub enum Lookup {
 
 /// A lookup in one consistent view of an engine; see [`StorageEngine::read_consistently`].
 pub type Look<'a> = dyn Fn(&[u8], ReadTier) -> Result<Lookup, StoreError> + 'a;
-
 /// Receives a key, and its value if that needs no additional disk access. Returns whether to continue.
 pub type KeyVisitor<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
-
 /// Receives a key, and the length of its value. Returns whether to continue.
 pub type SizeVisitor<'a> = dyn FnMut(&[u8], usize) -> ControlFlow<()> + 'a;
 
@@ -480,9 +477,8 @@ pub trait StorageEngine: Send + Sync {
     /// Like [`Self::visit_keys`], with the lengths of the values. One that would need a disk access is guessed.
     #[doc(hidden)] // Internal.
     fn visit_sizes(&self, start: &[u8], end: &[u8], visit: &mut SizeVisitor<'_>) -> Result<(), StoreError> {
-        self.visit_keys(start, end, &mut |key, value| {
-            visit(key, value.map_or(values::LOGGED_BYTES_MIN, <[u8]>::len))
-        })
+        let bytes = |value: Option<&[u8]>| value.map_or(values::LOGGED_BYTES_MIN, <[u8]>::len);
+        self.visit_keys(start, end, &mut |key, value| visit(key, bytes(value)))
     }
 
     /// Makes a durable copy of the engine at `path`. `path` must not exist, and its parent must exist on the

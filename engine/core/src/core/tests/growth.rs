@@ -17,23 +17,16 @@ fn voters(cluster: &mut Cluster) -> Vec<usize> {
 }
 
 #[test]
-fn single_voter_waits_for_two_learners() {
+fn single_voter_gets_two_more_at_once() {
     let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
     cluster.raise_level(LEVEL);
-    cluster.holds_offers = true;
     let dry_run = Assignment { dry_run: true, ..Assignment::new(REPLICAS, 3) };
     assert_eq!(operate(&mut cluster, &dry_run.op()).unwrap().waiting.len(), 5);
     assert_eq!(cluster.node(1).core.known_map().shards[0].plan.copies, 1);
     operate(&mut cluster, &Assignment::new(REPLICAS, 3).op()).unwrap();
-    // The snapshots arrive one at a time, seconds apart.
-    for _ in 0..30 {
-        for _ in 0..20 {
-            cluster.pass(100);
-            assert!(!voters(&mut cluster).contains(&2));
-        }
-        if let Some((from, replica, offer)) = cluster.held_offers.pop() {
-            cluster.send_snapshot(from, replica, offer);
-        }
+    for _ in 0..600 {
+        cluster.pass(100);
+        assert!(!voters(&mut cluster).contains(&2));
     }
     assert_eq!(voters(&mut cluster), [3; 5]);
 }
@@ -71,33 +64,29 @@ fn large_shard_is_split_unless_a_disk_is_full() {
 fn single_voter_does_not_wait_for_ever() {
     let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
     cluster.raise_level(LEVEL);
-    let (leader, full) = (cluster.leader(1).unwrap(), cluster.leader(1).unwrap() % 3 + 1);
-    cluster.holds_offers = true;
-    cluster.node(full).events.push_back(super::Event::DiskFull(true));
-    operate(
-        &mut cluster,
-        &ClusterOp::Move { shard: 1, nodes: vec![leader, full, full % 3 + 1], dry_run: false },
-    )
-    .unwrap();
-    cluster.pass_until("the other learner votes", 90_000, |cluster| {
-        for (from, replica, offer) in std::mem::take(&mut cluster.held_offers) {
-            if offer.node != full {
-                cluster.send_snapshot(from, replica, offer);
-            }
-        }
-        voters(cluster).get(1) == Some(&2)
-    });
+    let leaders = [0, 1].map(|shard| cluster.leader(shard).unwrap());
+    // This node answers, but its learner acknowledges nothing.
+    let stalled = (1..=3).find(|node| !leaders.contains(node)).unwrap();
+    cluster.node(stalled).disk_works = false;
+    cluster.node(stalled).events.push_back(super::Event::DiskFull(true));
+    let nodes = vec![leaders[1], stalled, 6 - leaders[1] - stalled];
+    operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes, dry_run: false }).unwrap();
+    let count =
+        |cluster: &mut Cluster| cluster.node(leaders[1]).core.shards.replica(1).members.conf.voters.len();
+    cluster.pass(30_000);
+    assert_eq!(count(&mut cluster), 1);
+    cluster.pass_until("the other learner votes", 60_000, |cluster| count(cluster) == 2);
 }
 
 #[test]
 fn shard_does_not_shrink_onto_a_troubled_node() {
     let mut cluster = Cluster::at_level(LEVEL);
-    let keeper = cluster.leader(1).unwrap() % 3 + 1;
-    cluster.node(keeper).events.push_back(super::Event::DiskFull(true));
+    let kept = cluster.leader(1).unwrap() % 3 + 1;
+    cluster.node(kept).events.push_back(super::Event::DiskFull(true));
     cluster.pass(1_000);
-    operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes: vec![keeper], dry_run: false }).unwrap();
+    operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes: vec![kept], dry_run: false }).unwrap();
     cluster.pass(10_000);
     assert_eq!(voters(&mut cluster), [3; 5]);
-    cluster.node(keeper).events.push_back(super::Event::DiskFull(false));
+    cluster.node(kept).events.push_back(super::Event::DiskFull(false));
     cluster.pass_until("the shard shrinks", 20_000, |cluster| voters(cluster) == [3, 1, 3, 3, 3]);
 }

@@ -5,7 +5,7 @@
 //! - the request has lasted for half of `split-interval`, and no split was seen for all of it. A new leader of the meta
 //!   shard does not know the last split, and waits that long;
 //! - the shard is not pinned, nothing has to move, and all nodes with replicas answer;
-//! - no core gets more than [`REPLICAS_PER_CORE_MAX`] replicas.
+//! - no core gets more than `REPLICAS_PER_CORE_MAX` replicas.
 
 use std::collections::BTreeMap;
 

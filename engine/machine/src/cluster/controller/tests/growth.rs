@@ -107,6 +107,10 @@ fn split_needs_a_lasting_request_and_a_pause() {
     assert_eq!(world.request_split(2, 9000, 1), None);
     world.change(ChangeKind::EndSplit { shard: 1, nodes: Vec::new() });
     [1, 3].into_iter().for_each(|shard| world.report(shard, vec![1, 2, 3]));
+    // The child has the leader of its parent, so the controller first spreads the leaders.
+    if let Some(order) = world.with_view(|controller, view| controller.next(view)) {
+        world.change(order);
+    }
     assert_eq!(world.request_split(2, 9000, 700), Some(599));
     (world.controller, world.led_for) = (Controller::default(), Nanos::ZERO);
     assert_eq!(world.request_split(2, 9000, 700), Some(600), "a new leader does not know the last split");
