@@ -48,6 +48,8 @@ pub struct StreamPin {
 
 /// Limit on the bytes of a state and a base that are written again.
 const PINS_BYTES: u64 = 2 * (RECORD_HEADER_BYTES as u64) + 8;
+/// Size of the segments from which their purge is worth a batch of its own.
+const HASTENED_BYTES_MIN: u64 = 4 << 20;
 
 impl Wal {
     /// Returns the stream whose entries keep the oldest segment in use, if entries do: flush its state
@@ -79,6 +81,19 @@ impl Wal {
             }
         }
         Some(self.streams.get(&stream)?.range_in(last?)?.1)
+    }
+
+    /// Requests an empty batch if much disk space waits for the next one. Call this when idle: no record may follow.
+    ///
+    /// Internal to RingKV; it may change in any release.
+    #[doc(hidden)]
+    pub fn hasten_purge(&mut self) {
+        let next_batch = self.batch_cursors().0;
+        let Some(purge) = self.purge.filter(|purge| purge.stamped_by == Some(next_batch)) else { return };
+        let purged = self.ledger.iter().take_while(|segment| segment.id < purge.keep);
+        if purged.map(|segment| segment.bytes).sum::<u64>() >= HASTENED_BYTES_MIN {
+            self.want_batch();
+        }
     }
 
     /// Frees what can be freed. Cheap when there is nothing to do. Called after every change that may help.

@@ -237,3 +237,18 @@ fn a_long_history_is_read_from_files_that_are_not_open(io: Io) {
         assert_eq!(rig.wal.borrow().first_index(KEPT), 41);
     });
 }
+
+#[test]
+fn idle_log_completes_a_large_purge() {
+    let mut node = Node::new(tiny(256 * BLOCK), 9);
+    for _ in 0..600 {
+        append(&mut node.wal, 1, (6000, 6000));
+        node.settle();
+    }
+    compact(&mut node.wal, u64::MAX);
+    for _ in 0..20 {
+        node.settle();
+        node.wal.hasten_purge();
+    }
+    assert!(node.wal.used_bytes() <= 5 << 20, "{} bytes", node.wal.used_bytes());
+}

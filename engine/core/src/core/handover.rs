@@ -43,7 +43,7 @@ impl Core {
     pub(super) fn on_shutdown(&mut self) {
         let deadline = self.now.saturating_add(LEAVING_MAX);
         self.shutdown.get_or_insert(Shutdown { deadline, is_complete: false });
-        self.hand_over_all();
+        self.hand_over_all(true);
     }
 
     pub(super) fn tick_handover(&mut self) {
@@ -55,27 +55,25 @@ impl Core {
         // A backlog covers only the apply lane, not the entries that wait in the log.
         let leads_late = self.lack.is_lacking
             && self.shards.hosted().any(|it| it.leads_late(self.config.inflight_bytes_max));
-        let is_due = match self.shutdown {
+        let is_urgent = match self.shutdown {
             Some(_) => self.clocks.every(ATTEMPT_TICKS),
-            None => {
-                is_slow
-                    || self.has_bad_disk()
-                    || self.disks.full_ticks > FULL_TICKS
-                    || self.backlogs.should_hand_over()
-                    || leads_late
-            }
+            None => is_slow || self.has_bad_disk() || self.disks.full_ticks > FULL_TICKS || leads_late,
         };
-        if is_due {
-            self.hand_over_all();
+        if is_urgent || (self.shutdown.is_none() && self.backlogs.should_hand_over()) {
+            self.hand_over_all(is_urgent);
         }
         if self.shutdown.as_mut().is_some_and(|it| it.completes(&self.shards, &self.log, self.now)) {
             self.effects.push(Effect::Stopped);
         }
     }
 
-    fn hand_over_all(&mut self) {
+    fn hand_over_all(&mut self, is_urgent: bool) {
         let is_stopping = self.shutdown.is_some();
         for shard in self.shards.led() {
+            // The next leader would begin the snapshot again. Under overload, a large one would never arrive.
+            if !is_urgent && self.sending.is_awaited(self.shards.replica(shard).id, self.now) {
+                continue;
+            }
             // While a disk stays full, hibernating groups are not woken again and again without effect.
             if !is_stopping && !self.conditions().is_another_node_better(self.shards.replica(shard)) {
                 continue;

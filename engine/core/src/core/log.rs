@@ -185,6 +185,9 @@ impl Log {
         if self.is_idle() && flushed > self.sealed {
             self.sealed = flushed;
             self.wal.borrow_mut().seal();
+        } else if self.is_idle() {
+            // The seal may have ended one purge and begun the next.
+            self.wal.borrow_mut().hasten_purge();
         }
     }
 

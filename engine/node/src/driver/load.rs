@@ -171,8 +171,6 @@ impl Driver {
         loop {
             self.mesh.node.loops.publish(self.mesh.core, &self.load.borrow().event_loop);
             glommio::timer::sleep(INTERVAL).await;
-            self.core.borrow_mut().history_mut().data_bytes =
-                self.load.borrow().sizes.iter().map(|(shard, size)| (*shard, size.bytes)).collect();
             let shards = self.core.borrow().engines().into_iter().map(|(shard, _)| shard);
             let shards = shards.filter(|shard| *shard != META_SHARD);
             let published = self.load.borrow_mut().tick(self.started.elapsed(), shards);

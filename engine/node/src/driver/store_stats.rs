@@ -73,6 +73,8 @@ impl Driver {
                 (figures, sizes)
             });
             let (figures, sizes) = figures.await;
+            self.core.borrow_mut().history_mut().data_bytes =
+                sizes.iter().map(|(shard, size)| (*shard, size.bytes)).collect();
             self.load.borrow_mut().sizes = sizes;
             self.mesh.broadcast(|| MeshMessage::Stores(self.mesh.core, figures.clone()));
             self.on_store_stats(self.mesh.core, figures);
