@@ -199,6 +199,21 @@ fn the_checkers_can_fail() {
     }
 }
 
+/// Also proves that damaged replicas get copies.
+#[cfg(feature = "mutations")]
+#[test]
+fn copy_that_resets_the_log_is_found() {
+    let found = (11..=200).find(|&seed| {
+        let world = std::thread::spawn(move || {
+            raft::mutation::set_added(Some(raft::mutation::AddedMutation::CopyResetsLog));
+            sim::run(&Options::new(seed)).failure.is_some()
+        });
+        world.join().unwrap_or(true)
+    });
+    raft::mutation::set_added(None);
+    must_pass(found.expect("some seed finds the bug"));
+}
+
 /// Also proves that the applications pop, rename, run scripts and wait.
 #[cfg(feature = "mutations")]
 #[test]

@@ -57,7 +57,7 @@ impl World {
         for (id, engine) in self.engines_of(node) {
             let replica = self.replica_on(node, id.shard);
             if replica.is_some_and(|it| it.expects_split() || it.members.conf.voters.len() < 3) {
-                engine.mend();
+                engine.undo_damage();
             }
         }
     }

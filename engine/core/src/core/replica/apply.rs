@@ -10,7 +10,7 @@ use raft::{Entry, EntryKind, Index, Nanos, NodeId};
 
 pub use self::queue::ApplyQueue;
 use self::queue::entry_bytes;
-use super::backlog::work_of;
+use super::backlog::{Backlog, work_of};
 use super::digest::DigestTask;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
@@ -356,12 +356,8 @@ impl Replica {
             }
             if let Some(pending) = self.splits.pending_at(entry.index) {
                 let Some(make) = pending.make.filter(|_| batch.entries.is_empty()) else { break };
-                batch.split = Some(SplitTask {
-                    into: pending.into,
-                    voter: self.raft.id(),
-                    make,
-                    is_made: pending.is_made,
-                });
+                let (into, is_made) = (pending.into, pending.is_made);
+                batch.split = Some(SplitTask { into, voter: self.raft.id(), make, is_made });
             }
             let entry = self.apply.entries.pop_front().expect("just seen");
             batch.bytes += entry_bytes(&entry);

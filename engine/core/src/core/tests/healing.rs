@@ -6,21 +6,28 @@ use super::operators::operate;
 use super::*;
 use crate::cluster::level::REDIS_LIMITS;
 use crate::machine::command::StoredKeyBuf;
-use crate::store::{Write, WriteSet};
+use crate::store::{MemEngine, StorageEngine, Write, WriteSet};
 
 /// Makes the record of the key `k` unreadable on a node.
 fn damage(cluster: &mut Cluster, node: u64) {
     let engine = &cluster.node(node).core.shards.replica(shard_of("k")).engine;
     let key = StoredKeyBuf::new(0, slot_of(b"k"), b"k");
-    let writes = [Write::Put { key: key.as_bytes(), value: b"junk" }];
-    engine.apply(&WriteSet { shared: &[], applied: engine.applied().unwrap(), writes: &writes }).unwrap();
+    let items = engine.scan(&[], &[0xff], usize::MAX, usize::MAX).unwrap().items;
+    let mut writes: Vec<_> = items.iter().map(|(key, value)| Write::Put { key, value }).collect();
+    writes.push(Write::Put { key: key.as_bytes(), value: b"junk" });
+    // A write would advance the applied position.
+    let (copy, folder) = (MemEngine::new(), tempfile::tempdir().unwrap());
+    copy.apply(&WriteSet { shared: &[], applied: engine.applied().unwrap(), writes: &writes }).unwrap();
+    let place = folder.path().join("copy");
+    copy.create_checkpoint(&place).unwrap();
+    engine.install_checkpoint(&place).unwrap();
 }
 
 /// Returns a write that needs the value of `k`, and also puts `{k}other`.
 fn swap(consistency: WriteConsistency) -> Op {
     let mutations = vec![
         Mutation::Put { key: bytes("{k}other"), value: bytes("v"), ttl_ms: None },
-        Mutation::CompareAndSwap { key: bytes("k"), expected: Expected::Absent, new: None },
+        Mutation::CompareAndSwap { key: bytes("k"), expected: Expected::Absent, new: Some(bytes("v")) },
     ];
     Op::Write { session: None, consistency, mutations }
 }
@@ -59,7 +66,7 @@ fn halted_single_voter_removes_a_learner_without_data() {
     replica.on_durable(replica.raft.applied(), now);
     replica.compact_to(replica.raft.applied());
     operate(&mut cluster, &ClusterOp::Move { shard, nodes: vec![leader % 3 + 1], dry_run: false }).unwrap();
-    cluster.pass_until("the learner needs a snapshot", 10_000, |cluster| !cluster.held_offers.is_empty());
+    cluster.pass_until("the learner needs a snapshot", 30_000, |cluster| !cluster.held_offers.is_empty());
     gives_up(&mut cluster, WriteConsistency::Strong);
 }
 
@@ -75,6 +82,7 @@ fn halted_follower_leaves_entries_in_the_log() {
         cluster.do_at_leader("k", put("{k}other", "v")).unwrap();
         cluster.pass(200);
     }
+    cluster.pass(500);
     let replica = cluster.node(follower).core.shards.replica(shard_of("k"));
     assert!(replica.apply.is_halted());
     assert!(replica.raft.committed().distance_from(replica.members.index) >= 20);

@@ -55,7 +55,7 @@ impl SimEngine {
     }
 
     /// Undoes all damage.
-    pub fn mend(&self) {
+    pub fn undo_damage(&self) {
         let mut state = self.state();
         state.needs_copy = false;
         state.content.rotten.clear();

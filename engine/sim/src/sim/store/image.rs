@@ -87,7 +87,7 @@ impl SimEngine {
 
     /// Replaces the content, durably.
     pub fn install(&self, image: &Image) {
-        self.mend();
+        self.undo_damage();
         if !image.is_gathered {
             image.stored.check(&image.names, "a copy");
             return self.reopen(image.stored.clone(), image.names.clone());

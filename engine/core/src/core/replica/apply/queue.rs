@@ -8,8 +8,7 @@ use std::collections::VecDeque;
 use raft::{Entry, EntryKind, Index, Nanos, Term};
 use wal::Checksum;
 
-use super::bare;
-use crate::core::replica::backlog::{Backlog, work_of};
+use super::{Backlog, bare, work_of};
 use crate::machine::command::{Op, bundled_puts, decode, prefetch_puts};
 use crate::machine::{Bare, MachineEntry};
 
