@@ -107,8 +107,9 @@ impl Kept {
     /// Forgets pieces from the front. Returns true if there were any.
     fn forget(&mut self, is_needless: impl Fn(&Piece) -> bool) -> bool {
         let before = self.pieces.len();
-        while let Some(piece) = self.pieces.pop_front_if(|piece| is_needless(piece)) {
+        while let Some(piece) = self.pieces.front().filter(|piece| is_needless(piece)) {
             self.base_term = piece.term;
+            self.pieces.pop_front();
         }
         self.pieces.len() < before
     }
