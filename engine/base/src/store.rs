@@ -425,7 +425,7 @@ pub trait StorageEngine: Send + Sync {
     /// `limit` is not 0. May block.
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
 
-    /// Like [`Self::scan`], but may return an [empty string](emptied) in place of one that is in a file.
+    /// Like [`Self::scan`], but may return an [empty string](emptied) in place of a string in a value file.
     #[doc(hidden)] // Internal.
     fn scan_headers(
         &self,

@@ -220,7 +220,7 @@ impl Controller {
         (moving, waiting.collect())
     }
 
-    /// Returns a node that has held nothing for long enough to be removed: a leaving one, or one that was silent for
+    /// Returns a node that has held nothing for long enough to be removed: a leaving node, or a node that was silent for
     /// `remove-after`. The latter is not marked as leaving, so it stays if it returns in time.
     fn drained(&mut self, view: &View<'_>) -> Option<u64> {
         let hears = |node: u64| {

@@ -11,7 +11,7 @@
 //! while, and that time doubles with each failure, so a link that flaps interrupts the service rarely. If no relay answers,
 //! one direct probe is enough.
 //!
-//! **Invariant: a way is given up only for one that has just answered.** So a node that is down keeps its relay.
+//! **Invariant: a route is replaced only by a route that has just answered.** So a node that is down keeps its relay.
 //!
 //! Call [`Routes::tick`] every [`TICK_MS`], and [`Routes::on_probed`] once for each [`Probe`]. Time is counted in ticks, so a
 //! pause of this node is no silence of the others.

@@ -60,7 +60,7 @@ impl Return {
             self.awaited = (committed, now);
         }
         let lag = now.since(self.awaited.1);
-        // The replicas of a core share its time, so one that has caught up may fall behind again while the others have not.
+        // The replicas of a core share its time, so a replica that has caught up may fall behind again while others are late.
         if self.led_at.replace(now).is_none_or(|at| now.since(at) >= ABSENCE) || is_catching_up {
             self.watched_until = now.saturating_add(LATE_STAYS);
         }
