@@ -76,11 +76,9 @@ pub use effect::{AddedEffect, Effect, Engine, MapNews, SnapshotOffer, SplitMessa
 pub use event::{Event, Input, OpenedChild};
 pub use polls::is_long_poll;
 pub use reach::Reach;
-#[cfg(feature = "testing")]
-pub use replica::End;
 pub use replica::{
-    Applied, ApplyBatch, ConnectionId, Digest, DigestTask, Installed, Origin, ReadDone, ReadStart, ReadTask,
-    ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
+    Applied, ApplyBatch, ConnectionId, Digest, DigestTask, End, Installed, Origin, ReadDone, ReadStart,
+    ReadTask, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
 };
 pub use replica::{is_known, machine_entry};
 pub use stages::{BUCKETS, Durations, Stages};
