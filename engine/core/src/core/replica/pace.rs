@@ -33,7 +33,7 @@ const SPEED_PAUSE: Nanos = Nanos::from_millis(500);
 const FIRST_TICKS: u32 = 3;
 const FIRST_BACKLOG: Nanos = Nanos::from_millis(25);
 /// However quiet a shard was, it may use 1/N of an apply thread during a catch-up.
-const QUIET_PART: u64 = 100;
+const QUIET_PART: u64 = 1_000;
 
 /// What a replica knows about the pace of its group.
 #[derive(Debug, Default)]
