@@ -277,12 +277,16 @@ impl<S: LogStorage> Raft<S> {
         self.leave_joint();
     }
 
+    pub(crate) fn is_for_applying(&self, id: FetchId) -> bool {
+        self.apply_reader.fetch == Some(id)
+    }
+
     pub(crate) fn on_entries_fetched(&mut self, id: FetchId, result: Result<Vec<Entry>, LogReadError>) {
         if let Ok(entries) = &result {
             let low = entries.first().map(|entry| entry.index);
             assert_contiguous(low.expect("a fetch brings at least one entry"), entries);
         }
-        if self.apply_reader.fetch == Some(id) {
+        if self.is_for_applying(id) {
             self.on_apply_fetched(result);
         } else {
             self.on_peer_fetched(id, result);

@@ -76,6 +76,14 @@ impl<S: LogStorage> RawNode<S> {
         self.raft.on_entries_fetched(fetch, result);
     }
 
+    /// True if a fetch is for this node's state machine, and not for a follower.
+    ///
+    /// Internal to RingKV; it may change in any release.
+    #[doc(hidden)]
+    pub fn is_for_applying(&self, fetch: FetchId) -> bool {
+        self.raft.is_for_applying(fetch)
+    }
+
     /// Reports that messages to `node` were probably lost, for example because its connection broke.
     pub fn report_unreachable(&mut self, node: NodeId) {
         self.raft.report_unreachable(node);

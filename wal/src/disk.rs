@@ -14,12 +14,15 @@ pub mod sim;
 pub mod spares;
 mod transfer;
 mod unfinished;
+mod unreadable;
 
 pub use folder::OpenError;
 pub use real::{Io, RealDisk};
 #[doc(hidden)]
 pub use transfer::Transfer;
 pub use unfinished::Fill;
+#[doc(hidden)]
+pub use unreadable::is_lost;
 
 /// Returns how many of the newest segments a disk keeps open: the spares, and those that were written last. It opens older
 /// ones for each read, because a history may have thousands.

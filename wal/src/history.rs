@@ -141,6 +141,10 @@ impl History {
         self.segments.push_back(segment);
     }
 
+    pub(crate) fn segments(&self) -> &VecDeque<SegmentUse> {
+        &self.segments
+    }
+
     fn gap_bytes(&self) -> u32 {
         GAP_BYTES_MIN << self.coarseness
     }
@@ -277,7 +281,7 @@ impl Wal {
         if !(self.oldest_index(stream)..self.first_index(stream)).contains(&low) {
             return None;
         }
-        let (mut plan, mut bytes) = (ReadPlan::new(stream, bytes_max, true), 0);
+        let (mut plan, mut bytes) = (ReadPlan::new(stream, bytes_max), 0);
         for piece in kept.from(low) {
             let mut end = piece.first_index;
             for span in &piece.spans {

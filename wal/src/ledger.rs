@@ -19,6 +19,8 @@ pub(crate) struct SegmentUse {
     pub(crate) seed: SegmentSeed,
     /// Position of the first record.
     pub(crate) first_lsn: Lsn,
+    /// Position at which the next segment begins; the highest position while there is none.
+    pub(crate) end_lsn: Lsn,
     /// Number of entries, of any stream, whose latest record lies here.
     pub(crate) live_entries: u64,
     /// Number of stream states and compaction points whose latest record lies here.
@@ -32,7 +34,8 @@ pub(crate) struct SegmentUse {
 impl SegmentUse {
     pub(crate) fn new(id: SegmentId, bytes: u64, seed: SegmentSeed, first_lsn: Lsn) -> Self {
         let (readers, history_pins) = (Arc::new(()), Arc::new(()));
-        Self { id, bytes, seed, first_lsn, live_entries: 0, live_pins: 0, readers, history_pins }
+        let end_lsn = Lsn(u64::MAX);
+        Self { id, bytes, seed, first_lsn, end_lsn, live_entries: 0, live_pins: 0, readers, history_pins }
     }
 
     pub(crate) fn is_kept(&self) -> bool {
@@ -51,11 +54,12 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     pub(crate) fn push(&mut self, segment: SegmentUse) {
-        if let Some(last) = self.segments.back() {
+        if let Some(last) = self.segments.back_mut() {
             assert!(
                 last.id < segment.id && last.first_lsn <= segment.first_lsn,
                 "segments are used in order"
             );
+            last.end_lsn = segment.first_lsn;
         }
         self.segments.push_back(segment);
     }

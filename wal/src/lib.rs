@@ -19,6 +19,7 @@ mod quarantine;
 mod read;
 mod record;
 mod recovery;
+mod scrub;
 mod segment;
 mod stream;
 mod types;
@@ -34,6 +35,8 @@ pub use purge::StreamPin;
 pub use read::{PayloadPlace, ReadExtent, ReadPlan};
 pub use record::Change;
 pub use recovery::{Damage, ReadRequest, Recovered, Recovery, SegmentFile, TornTail};
+#[doc(hidden)]
+pub use scrub::ScrubPass;
 pub use segment::{
     FORMAT_VERSION, SegmentHeader, SegmentHeaderError, file_name, parse_file_name, parse_unfinished_name,
     unfinished_name,

@@ -8,7 +8,7 @@
 //! Only the disk knows whether a free file has another name. If it has, its `Recycle` ends as a `Delete`: the id that was
 //! meant for it stays unused, and the pool creates a file if it is short of spares.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use crate::segment::SegmentHeader;
 use crate::types::SegmentId;
@@ -74,6 +74,8 @@ pub(crate) struct Pool {
     free: VecDeque<FreeSegment>,
     /// Spares to be deleted.
     surplus: Vec<FreeSegment>,
+    /// The damaged segments, also those in use. Their files are recycled only on a full disk.
+    damaged: BTreeSet<SegmentId>,
     /// True if a spare was taken since [`Pool::shrink`] was last called.
     was_used: bool,
     /// Number of `Recycle` tasks in a row that have ended as a `Delete`.
@@ -88,6 +90,7 @@ impl Pool {
         nonce: u64,
         next_id: SegmentId,
         free: VecDeque<FreeSegment>,
+        damaged: BTreeSet<SegmentId>,
     ) -> Self {
         Self {
             node_id: config.node_id,
@@ -100,6 +103,7 @@ impl Pool {
             ready: VecDeque::new(),
             free,
             surplus: Vec::new(),
+            damaged,
             was_used: false,
             linked: 0,
             running: None,
@@ -109,6 +113,23 @@ impl Pool {
 
     pub(crate) fn ready(&self) -> usize {
         self.ready.len()
+    }
+
+    pub(crate) fn spares(&self) -> impl DoubleEndedIterator<Item = &SegmentHeader> {
+        self.ready.iter()
+    }
+
+    /// Notes that a segment is damaged. A spare is replaced.
+    pub(crate) fn note_damaged(&mut self, id: SegmentId) {
+        self.damaged.insert(id);
+        if let Some(at) = self.ready.iter().position(|header| header.id == id) {
+            self.ready.remove(at);
+            self.free(FreeSegment { id, bytes: self.segment_bytes });
+        }
+    }
+
+    pub(crate) fn is_damaged(&self, id: SegmentId) -> bool {
+        self.damaged.contains(&id)
     }
 
     pub(crate) fn take(&mut self) -> Option<SegmentHeader> {
@@ -174,7 +195,8 @@ impl Pool {
         if self.linked >= LINKED_MAX && self.ready.len() < self.min {
             self.linked = 0;
         } else if let Some(segment) = self.free.pop_front() {
-            let fits = segment.bytes == self.segment_bytes && self.ready.len() < self.max;
+            let is_intact = !self.damaged.remove(&segment.id);
+            let fits = is_intact && segment.bytes == self.segment_bytes && self.ready.len() < self.max;
             let task = if fits {
                 SegmentTask::Recycle { old: segment.id, header: self.next_header() }
             } else {

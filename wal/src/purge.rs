@@ -88,12 +88,16 @@ impl Wal {
     /// Internal to RingKV; it may change in any release.
     #[doc(hidden)]
     pub fn hasten_purge(&mut self) {
-        let next_batch = self.batch_cursors().0;
-        let Some(purge) = self.purge.filter(|purge| purge.stamped_by == Some(next_batch)) else { return };
+        let Some(purge) = self.purge.filter(|_| self.is_purge_waiting()) else { return };
         let purged = self.ledger.iter().take_while(|segment| segment.id < purge.keep);
         if purged.map(|segment| segment.bytes).sum::<u64>() >= HASTENED_BYTES_MIN {
             self.want_batch();
         }
+    }
+
+    /// True if a purge waits for the next batch.
+    pub(crate) fn is_purge_waiting(&self) -> bool {
+        self.purge.is_some_and(|purge| purge.stamped_by == Some(self.batch_cursors().0))
     }
 
     /// Frees what can be freed. Cheap when there is nothing to do. Called after every change that may help.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::batch::{BATCH_HEADER_BYTES, BatchHeader};
 use crate::error::{CorruptRecord, ReadError};
-use crate::record::{Change, RECORD_HEADER_BYTES, RecordView};
+use crate::record::{Change, NO_STREAM, RECORD_HEADER_BYTES, RecordView};
 use crate::segment::{SegmentSeed, file_name};
 use crate::types::{BLOCK, BLOCK_BYTES, Entry, SegmentId, StreamId, StreamState};
 use crate::wal::Wal;
@@ -67,7 +67,7 @@ struct Planned {
 pub struct ReadPlan {
     stream: StreamId,
     bytes_max: u64,
-    is_history: bool,
+    is_for_follower: bool,
     extents: Vec<ReadExtent>,
     /// The sum of the lengths of the extents.
     buffer_bytes: usize,
@@ -76,9 +76,22 @@ pub struct ReadPlan {
 }
 
 impl ReadPlan {
-    pub(crate) fn new(stream: StreamId, bytes_max: u64, is_history: bool) -> Self {
+    pub(crate) fn new(stream: StreamId, bytes_max: u64) -> Self {
         let (extents, entries) = (Vec::new(), Vec::new());
-        Self { stream, bytes_max, is_history, extents, buffer_bytes: 0, entries, _pins: Vec::new() }
+        Self {
+            stream,
+            bytes_max,
+            is_for_follower: false,
+            extents,
+            buffer_bytes: 0,
+            entries,
+            _pins: Vec::new(),
+        }
+    }
+
+    /// Returns a plan that reads bytes, and decodes no entries.
+    pub(crate) fn of_extent(extent: ReadExtent) -> Self {
+        Self { extents: vec![extent], buffer_bytes: extent.len_bytes, ..Self::new(NO_STREAM, 0) }
     }
 
     /// Adds the next entries. `pin` keeps their segment.
@@ -107,12 +120,20 @@ impl ReadPlan {
         self.buffer_bytes
     }
 
-    /// True if the entries are in the history, so that no restart needs them.
+    /// Notes that the entries are read for a follower, which can get a snapshot instead.
     ///
     /// Internal to RingKV; it may change in any release.
     #[doc(hidden)]
-    pub fn is_history(&self) -> bool {
-        self.is_history
+    pub fn set_for_follower(&mut self) {
+        self.is_for_follower = true;
+    }
+
+    /// True after [`set_for_follower`](Self::set_for_follower).
+    ///
+    /// Internal to RingKV; it may change in any release.
+    #[doc(hidden)]
+    pub fn is_for_follower(&self) -> bool {
+        self.is_for_follower
     }
 
     /// Returns the reads to do, in order.
@@ -307,7 +328,7 @@ impl Wal {
         if low <= log.base_index() || low >= high {
             return None;
         }
-        let (mut plan, mut bytes) = (ReadPlan::new(stream, bytes_max, false), 0);
+        let (mut plan, mut bytes) = (ReadPlan::new(stream, bytes_max), 0);
         for index in low..high {
             let (term, location) =
                 log.term(index).zip(log.location(index)).expect("an index inside the stream");

@@ -7,6 +7,7 @@
 //!    began. A generation is void from where the next one began, and must be readable up to there.
 //! 2. *The tail.* In the last generation, the log ends at the first batch that cannot be read. But if any
 //!    batch, wherever it lies, says that more was flushed, then acknowledged records are lost.
+//!    They also count as lost if the disk cannot read a block in which the log may continue.
 //!    Segments are used in order, so after a segment without any batch, only the first batch of the following ones is read.
 //! 3. *The front.* The log begins at the highest `oldest_lsn` in any batch. Earlier segments were purged;
 //!    later ones must exist. If the first batches point to a segment that is gone, recovery assumes that a later batch
@@ -18,6 +19,8 @@
 //! Writing continues in segments with new ids only, in a new generation, so what is cut stays cut: bytes
 //! behind the cut, even complete batches that had landed out of order, are void by rule 1 from the moment the
 //! new generation's first batch is on disk, and are unacknowledged by rule 2 until then.
+
+use std::collections::BTreeSet;
 
 use crate::config::{RecoveryMode, WalConfig};
 use crate::error::RecoveryError;
@@ -101,6 +104,8 @@ pub struct Recovery {
     /// The losses that were dealt with according to the log, once a survey has found them.
     resolved: Vec<(Lsn, Lsn)>,
     requested: Option<ReadRequest>,
+    /// The blocks that the disk has lost, by segment and offset. The caller passes zeros for them.
+    pub(crate) unreadable: BTreeSet<(SegmentId, u64)>,
 }
 
 impl Recovery {
@@ -120,6 +125,7 @@ impl Recovery {
             damage: None,
             resolved: Vec::new(),
             requested: None,
+            unreadable: BTreeSet::new(),
         })
     }
 
@@ -210,8 +216,9 @@ impl Recovery {
         // Only the whole log shows how much of its front was purged.
         let oldest_lsn = self.scan.oldest_lsn().max(self.chain.oldest_lsn);
         let complete = oldest_lsn == self.chain.oldest_lsn;
+        let unreadable_end = self.scan.unreadable_end(&self.unreadable);
         if pass != Pass::Strict {
-            self.scan.end_survey(self.chain.links.last(), self.chain.gap_at_end);
+            self.scan.end_survey(self.chain.links.last(), self.chain.gap_at_end.or(unreadable_end));
             // Only now is it known which losses were dealt with: survey again with that knowledge.
             if self.resolved.is_empty() && !self.scan.resolved().is_empty() {
                 self.resolved = self.scan.resolved().to_vec();
@@ -220,6 +227,7 @@ impl Recovery {
             return;
         }
         let damage = self.chain.defect().or_else(|| self.scan.damage(self.chain.links.last()));
+        let damage = damage.or_else(|| unreadable_end.map(|defect| defect.hole(self.scan.end_lsn())));
         if damage.is_some() && !complete {
             // The damage may lie in a purged segment: read again from where the log begins.
             return self.start(Pass::Strict, oldest_lsn);
@@ -285,6 +293,7 @@ impl Recovery {
                 cache: replay.cache,
                 free: free.into(),
                 held,
+                unreadable: self.unreadable.iter().map(|(segment, _)| *segment).collect(),
                 next_segment: SegmentId(last_id + 1),
                 end_lsn,
                 oldest_lsn: self.chain.oldest_lsn,

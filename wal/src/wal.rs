@@ -109,7 +109,7 @@ impl Wal {
             cache: state.cache,
             history: History::default(),
             prepared_bytes: 0,
-            pool: Pool::new(&config, recovered.nonce, state.next_segment, state.free),
+            pool: Pool::new(&config, recovered.nonce, state.next_segment, state.free, state.unreadable),
             config,
             streams: state.streams,
             ledger: state.ledger,
@@ -535,6 +535,12 @@ impl Wal {
     /// not known to be durable.
     pub(crate) fn batch_cursors(&self) -> (BatchId, BatchId) {
         (self.next_batch, self.flushed_batch)
+    }
+
+    /// Leaves the rest of the segment being written unused, and begins the next one.
+    pub(crate) fn end_segment(&mut self) {
+        self.active = None;
+        self.want_batch();
     }
 
     /// Requests a batch even if no record is queued.

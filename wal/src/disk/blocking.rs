@@ -20,6 +20,7 @@ use std::thread::{self, JoinHandle};
 
 use super::folder::{self, OpenError};
 use super::unfinished::{self, Fill};
+use super::unreadable::read_again;
 use crate::batch::WriteBatch;
 use crate::config::WalConfig;
 use crate::pool::SegmentTask;
@@ -115,6 +116,7 @@ impl BlockingDisk {
         while let Some(request) = recovery.poll_read() {
             let (segment, offset, len) = (request.segment, request.offset_bytes, request.len_bytes);
             let bytes = folder.file_to_read(&files, segment).and_then(|file| read_at(&file, offset, len));
+            let bytes = bytes.or_else(|error| read_again(&folder.dir, request, error, &mut recovery));
             recovery.on_read(&bytes.map_err(|source| folder.failed(segment, offset, source))?)?;
         }
         let recovered = recovery.finish(folder::random().map_err(|source| folder.broken(source))?)?;

@@ -30,6 +30,7 @@ use glommio::io::{DmaFile, OpenOptions, ReadResult};
 use super::folder::{self, OpenError};
 use super::transfer::Transfer;
 use super::unfinished::{self, Fill};
+use super::unreadable::read_again;
 use crate::batch::WriteBatch;
 use crate::config::WalConfig;
 use crate::pool::SegmentTask;
@@ -108,7 +109,10 @@ impl DmaDisk {
                 offset_bytes: request.offset_bytes,
                 len_bytes: request.len_bytes,
             };
-            let bytes = disk.read_ahead(extent, &mut ahead).await;
+            let bytes = disk.read_ahead(extent, &mut ahead).await.or_else(|error| {
+                read_again(disk.dir(), request, error, &mut recovery)
+                    .map(|bytes| DmaRead(Parts::Joined(bytes)))
+            });
             let bytes = bytes.map_err(|source| disk.failed(extent.segment, extent.offset_bytes, source))?;
             recovery.on_read(bytes.as_ref())?;
         }

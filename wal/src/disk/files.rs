@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 use super::blocking::read_at;
+use super::unreadable::read_again;
 use crate::config::WalConfig;
 use crate::error::RecoveryError;
 use crate::recovery::{Recovered, Recovery, SegmentFile};
@@ -61,7 +62,11 @@ pub fn read(dir: &Path, segment: SegmentId, offset: u64, len: usize) -> Result<V
 pub fn recover(dir: &Path, config: &WalConfig) -> Result<Recovered, FilesError> {
     let mut recovery = Recovery::new(config, list(dir)?)?;
     while let Some(request) = recovery.poll_read() {
-        let bytes = read(dir, request.segment, request.offset_bytes, request.len_bytes)?;
+        let bytes = match read(dir, request.segment, request.offset_bytes, request.len_bytes) {
+            Err(FilesError::Io { path, source }) => read_again(dir, request, source, &mut recovery)
+                .map_err(|source| FilesError::Io { path, source })?,
+            read => read?,
+        };
         recovery.on_read(&bytes)?;
     }
     Ok(recovery.finish(0)?)

@@ -58,11 +58,11 @@ impl Head {
     }
 }
 
-/// A file that is damaged as a whole.
+/// A file that is damaged as a whole, or where the log ends.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Defect {
-    segment: SegmentId,
-    why: &'static str,
+    pub(super) segment: SegmentId,
+    pub(super) why: &'static str,
 }
 
 impl Defect {

@@ -1,6 +1,6 @@
 //! The result of recovery.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::cache::Cache;
 use crate::ledger::Ledger;
@@ -60,6 +60,8 @@ pub(crate) struct RecoveredState {
     /// Purged segments older than the log. The batch that recorded the purge may have been cut (it landed
     /// before its predecessor did), so they stay until a batch of the new generation has recorded it again.
     pub(crate) held: Vec<FreeSegment>,
+    /// The files with blocks that cannot be read.
+    pub(crate) unreadable: BTreeSet<SegmentId>,
     pub(crate) next_segment: SegmentId,
     pub(crate) end_lsn: Lsn,
     pub(crate) oldest_lsn: Lsn,
@@ -80,6 +82,7 @@ impl Recovered {
                 cache: Cache::new(u64::MAX),
                 free: VecDeque::new(),
                 held: Vec::new(),
+                unreadable: BTreeSet::new(),
                 next_segment: SegmentId(1),
                 end_lsn: Lsn(0),
                 oldest_lsn: Lsn(0),

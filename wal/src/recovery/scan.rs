@@ -4,6 +4,8 @@
 //! sequence). After the first batch that does not, blocks are only probed for the flushed position that they
 //! record.
 
+use std::collections::BTreeSet;
+
 use super::chain::{Defect, Link};
 use super::replay::Replay;
 use super::salvage::salvage;
@@ -232,6 +234,20 @@ impl Scan {
     fn hole_at_end(&self, last: Option<&Link>) -> Hole {
         let segment = last.map_or(SegmentId(0), |link| link.id);
         Hole { segment, offset: self.at, lsn: self.end_lsn(), why: "the log ends here".to_owned() }
+    }
+
+    /// Returns a defect if the log may continue in one of the `unreadable` blocks. Unlike a torn write, these may hide any
+    /// number of acknowledged batches.
+    pub(super) fn unreadable_end(&self, unreadable: &BTreeSet<(SegmentId, u64)>) -> Option<Defect> {
+        let hole = self.hole.as_ref()?;
+        let continues = |(segment, offset): &&(SegmentId, u64)| match *segment == hole.segment {
+            // A record may reach over many blocks.
+            true if hole.why.starts_with("a record") => *offset + BLOCK > hole.offset,
+            true => *offset == hole.offset,
+            false => *segment > hole.segment && *offset == BLOCK,
+        };
+        let (segment, _) = *unreadable.iter().find(continues)?;
+        Some(Defect { segment, why: "the disk cannot read the end of the log" })
     }
 
     /// Returns the end of the log, if something unacknowledged was dropped there.
