@@ -6,6 +6,7 @@
 //!   values/reads     what reads and restarts cost
 //!   values/copies    snapshots, splits, dumps, digests, recovery and upgrades
 //!   values/damage    flipped bits, their repair, and the scrubber
+//!   values/log_damage  the same in the log, snapshots and small files
 //! ```
 
 #[path = "values/copies.rs"]
@@ -14,6 +15,8 @@ mod copies;
 mod damage;
 #[path = "values/data.rs"]
 mod data;
+#[path = "values/log_damage.rs"]
+mod log_damage;
 #[path = "values/reads.rs"]
 mod reads;
 #[path = "values/space.rs"]

@@ -57,6 +57,7 @@ pub mod replica;
 mod replicas;
 mod requests;
 mod scripts;
+mod scrub;
 mod shard_reports;
 mod shards;
 mod sizes;
@@ -81,6 +82,7 @@ pub use replica::{
     ReadTask, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
 };
 pub use replica::{is_known, machine_entry};
+pub use scrub::Scrub;
 pub use stages::{BUCKETS, Durations, Stages};
 pub use status::{CoreStatus, Counters, FullStatus, ShardLoad};
 pub use throttle::{Cause, OVERLOADED, Pressure, STALLED, wait_max};
@@ -183,6 +185,8 @@ pub struct Core {
     creation: Creation,
     lost: lost::Lost,
     healer: healing::Healer,
+    #[doc(hidden)] // Internal.
+    pub scrub: Scrub,
     sending: snapshots::Sending,
     history: history::History,
     fetches: fetches::Fetches,
@@ -222,6 +226,7 @@ impl Core {
         seeds: Vec<ReplicaSeed>,
         seed: u64,
     ) -> Result<Core, raft::ConfigError> {
+        let log = Log::new(wal);
         let mut core = Core {
             peers: peers::Peers::new(&map, config.node, config.core, config.cores),
             bundles: bundles::Bundles::default(),
@@ -255,7 +260,8 @@ impl Core {
             config,
             shards: Shards::new(map.shards.len()),
             map,
-            log: Log::new(wal),
+            scrub: Scrub::new(log.wal.clone()),
+            log,
             now: Nanos(0),
             clocks: clocks::Clocks::default(),
             counters: Counters::default(),
@@ -286,6 +292,7 @@ impl Core {
             Input::Event(event) => self.handle(event),
             Input::Sibling(status) => self.on_sibling(status),
             Input::Links(links) => self.links = links,
+            Input::DamagedSegment(segment) => self.scrub.note_damaged(segment),
             Input::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
             Input::Repair { node, repair } => {
                 self.heal(|it, shards, parts| it.on_message(node, *repair, shards, parts))

@@ -55,6 +55,7 @@ mod reader_threads;
 mod receivers;
 mod script_calls;
 mod script_threads;
+mod scrub;
 mod snapshot_stores;
 mod snapshot_thread;
 mod snapshots;
@@ -308,6 +309,7 @@ impl Driver {
         glommio::spawn_local(self.clone().watch_ring()).detach();
         glommio::spawn_local(self.clone().keep_store_stats()).detach();
         glommio::spawn_local(self.clone().survey_shards()).detach();
+        glommio::spawn_local(self.clone().keep_scrubbing()).detach();
         glommio::spawn_local(self.clone().publish_load()).detach();
         let (disk, spin) = (self.disk.clone(), Duration::from_micros(self.config.node.spin_us));
         let is_allowed = move || !disk.needs_glommio();

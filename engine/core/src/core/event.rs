@@ -7,7 +7,7 @@ use net::peer::repair::Repair;
 use net::peer::{GroupMessage, Pace, ShardReport};
 use net::protocol::{Reply, Request};
 use raft::{ConfState, Entry, FetchId, Index, LogReadError, Nanos, Term};
-use wal::{BatchId, SegmentTask};
+use wal::{BatchId, SegmentId, SegmentTask};
 
 use super::{
     Applied, ConnectionId, CoreStatus, Digest, Engine, FullStatus, Installed, MapNews, Origin, ReadDone,
@@ -26,6 +26,8 @@ pub enum Input {
     Sibling(Arc<FullStatus>),
     /// The links to the other nodes have changed. The core only states them in the status.
     Links(Vec<Link>),
+    /// A read of the log has met damage in this segment, or near it.
+    DamagedSegment(SegmentId),
     /// Followers on another node have reported to their leaders on this core.
     Paces {
         node: u64,

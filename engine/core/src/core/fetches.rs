@@ -66,10 +66,13 @@ impl Fetches {
 
 /// Begins a read. Returns false if the entries were dropped.
 fn read(replica: &mut Replica, fetch: &Fetch, effects: &mut Vec<Effect>) -> bool {
-    let Some(plan) = replica.log().plan_read(fetch) else {
+    let Some(mut plan) = replica.log().plan_read(fetch) else {
         replica.raft.on_entries_fetched(fetch.id, Err(LogReadError::Compacted));
         return false;
     };
+    if !replica.raft.is_for_applying(fetch.id) {
+        plan.set_for_follower();
+    }
     effects.push(Effect::ReadWal { replica: replica.id, fetch: fetch.id, plan });
     true
 }

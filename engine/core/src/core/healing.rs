@@ -22,7 +22,7 @@ use super::facts::Facts;
 use super::replica::healing::{Done, Fitness, Job};
 use super::replica::{Clock, Outputs, Replica};
 use super::shards::Shards;
-use super::{AddedEffect, Core, Effect, Engine, ReplicaId, SnapshotOffer, Transfer, usize_of};
+use super::{AddedEffect, Core, Effect, Engine, ReplicaId, Scrub, SnapshotOffer, Transfer, usize_of};
 use crate::cluster::{level, replica_id};
 
 /// Ticks between two checks of all replicas for damage, and between two attempts to hand a leadership over.
@@ -59,9 +59,15 @@ pub(super) struct Parts<'a> {
     outputs: &'a mut Outputs,
     effects: &'a mut Vec<Effect>,
     added: &'a mut Vec<AddedEffect>,
+    scrub: &'a mut Scrub,
 }
 
 impl Parts<'_> {
+    fn begin_scrub(&mut self, replica: &Replica) {
+        replica.engine.scrub();
+        self.scrub.is_requested = true;
+    }
+
     fn send(&mut self, replica: &Replica, node: u64, body: Body) {
         let repair = Box::new(Repair { shard: replica.id.shard, from: replica.raft.id().0, body });
         let core = self.facts.peers.core_for(node, replica.id.shard);
@@ -79,6 +85,7 @@ impl Core {
             outputs: &mut self.outputs,
             effects: &mut self.effects,
             added: &mut self.added_effects,
+            scrub: &mut self.scrub,
         };
         work(&mut self.healer, &mut self.shards, &mut parts);
         self.pass_outputs();
@@ -210,7 +217,7 @@ impl Healer {
                 healing.refusals = (healing.refusals + 1).min(DOUBLINGS_MAX);
                 healing.copy_at = now.saturating_add(PAUSE.times(1 << healing.refusals));
             }
-            Body::Scrub => replica.engine.scrub(),
+            Body::Scrub => parts.begin_scrub(replica),
             Body::Values(_) | Body::NoCopy => {}
         }
     }
@@ -260,7 +267,7 @@ impl Healer {
 
 /// Lets all replicas of a shard verify their data.
 pub(super) fn scrub(replica: &Replica, parts: &mut Parts<'_>) {
-    replica.engine.scrub();
+    parts.begin_scrub(replica);
     replica.others().iter().for_each(|other| parts.send(replica, replica_id::node_of(other.0), Body::Scrub));
 }
 

@@ -36,6 +36,8 @@ pub struct History {
     pub data_bytes: BTreeMap<u32, u64>,
     /// By shard and Raft id of the receiver: the bytes of a snapshot that remain to be sent.
     pub unsent_bytes: BTreeMap<(u32, u64), u64>,
+    /// True while this node refuses a snapshot for lack of disk space.
+    pub is_room_wanted: bool,
     pub(super) progress: Progress,
 }
 
@@ -54,6 +56,7 @@ impl History {
             bytes_max: config.wal_retain_bytes.saturating_mul(DEFAULT_BUDGET_LOGS),
             data_bytes: BTreeMap::new(),
             unsent_bytes: BTreeMap::new(),
+            is_room_wanted: false,
             progress: Progress::default(),
         }
     }

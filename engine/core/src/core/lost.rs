@@ -6,8 +6,9 @@
 //! when another replica of this node votes in such a group, or when a leader answers that the group needs no
 //! replica here.
 //!
-//! Until then the sealed stream keeps its log segments, and every start reports damage of the log itself. The
-//! log may exceed its size limit in the meantime.
+//! Until then the sealed stream keeps the whole log of the core, the directory keeps nearly all of its value files, and every
+//! start reports damage of the log itself. If that space is needed, they are deleted as soon as a leader has added the successor
+//! to its group. Without a leader they stay, because `ringkv recover` may need them.
 
 use std::collections::BTreeSet;
 
@@ -55,6 +56,7 @@ impl Lost {
         &mut self,
         config: &CoreConfig,
         clocks: &Clocks,
+        is_room_wanted: bool,
         shards: &Shards,
         log: &mut Log,
         effects: &mut Vec<Effect>,
@@ -63,15 +65,17 @@ impl Lost {
             return;
         }
         let bytes = log.wal.borrow().disk_bytes() - log.wal.borrow().history_bytes();
-        if clocks.every(WARNING_TICKS) && bytes > 2 * config.wal_retain_bytes {
+        let is_long = bytes > 2 * config.wal_retain_bytes;
+        if clocks.every(WARNING_TICKS) && is_long {
             tracing::warn!(core = config.core, bytes, shards = ?self.shards,
                 "the log is larger than wal.retain_bytes: it keeps the entries of lost replicas of these shards until \
                  new replicas have replaced them; check with `ringkv status` why the shards have no leader, or delete \
                  the lost replicas with `ringkv data remove`");
         }
-        for shard in
-            shards.matching(|replica| self.contains(replica.id.shard) && is_replacement(replica, shards, log))
-        {
+        let is_replaced = |replica: &Replica| {
+            is_replacement(replica, shards, log) || ((is_long || is_room_wanted) && is_added(replica))
+        };
+        for shard in shards.matching(|replica| self.contains(replica.id.shard) && is_replaced(replica)) {
             self.forget(shard, shards, log, effects);
         }
     }
@@ -119,6 +123,11 @@ fn is_replacement(replica: &Replica, shards: &Shards, log: &Log) -> bool {
     let is_current = known.map(|state| state.commit).all(|commit| commit <= replica.members.index.0);
     let votes = replica.is_voter() && !replica.members.is_joint();
     votes && is_current && replica.raft.leader().is_some() && serves
+}
+
+/// True if a leader has added this new replica to its group. A majority has committed that without the lost replica.
+fn is_added(replica: &Replica) -> bool {
+    !replica.is_voter() && replica.raft.leader().is_some()
 }
 
 /// Returns the streams of the lost replicas of a shard.

@@ -243,9 +243,10 @@ impl Core {
     /// Returns the status of this core.
     pub fn status(&self) -> CoreStatus {
         let wal = self.log.wal.borrow();
+        let with_log = |it: ShardStatus| ShardStatus { damaged: it.damaged || self.scrub.is_releasing, ..it };
         CoreStatus {
             core: self.config.core,
-            shards: self.shards.hosted().map(Replica::status).collect(),
+            shards: self.shards.hosted().map(Replica::status).map(with_log).collect(),
             counters: self.counters.clone(),
             stages: Box::new(self.stages.clone()),
             inflight_bytes: self.lane.proposed_bytes,
@@ -260,9 +261,15 @@ impl Core {
 
     fn full_status(&self) -> Arc<FullStatus> {
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+        let with_log =
+            |it: Soundness| Soundness { is_scrubbing: it.is_scrubbing || self.scrub.is_busy(), ..it };
         Arc::new(FullStatus {
             released: self.status(),
-            soundness: self.shards.hosted().map(|it| (it.id.shard, it.engine.soundness())).collect(),
+            soundness: self
+                .shards
+                .hosted()
+                .map(|it| (it.id.shard, with_log(it.engine.soundness())))
+                .collect(),
             expired_keys: self.lane.expired_keys,
             voting_shards: self.shards.hosted().filter(|it| it.is_voter()).map(|it| it.id.shard).collect(),
             catching_up: self.startup.pending.map(|pending| pending.to_string()),

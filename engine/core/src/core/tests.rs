@@ -24,6 +24,7 @@ mod programs;
 mod quiet;
 mod readiness;
 mod scripts;
+mod scrub;
 mod snapshots;
 mod split;
 mod throttle;

@@ -57,7 +57,16 @@ impl Core {
         self.collection.tick(&mut self.shards, clock, self.disks.some_are_full, &mut self.effects);
         self.polls.forget_messages(&mut self.shards, self.now);
         split::tick(facts, &self.clocks, &mut self.shards);
-        self.lost.tick(&self.config, &self.clocks, &self.shards, &mut self.log, &mut self.effects);
+        let is_room_wanted = self.history.is_room_wanted || self.has_no_room();
+        self.lost.tick(
+            &self.config,
+            &self.clocks,
+            is_room_wanted,
+            &self.shards,
+            &mut self.log,
+            &mut self.effects,
+        );
+        self.scrub.tick(facts, &self.clocks, self.log.is_confined, &mut self.shards, &mut self.effects);
         self.tick_compaction();
         self.backlogs.tick(
             &mut self.shards,

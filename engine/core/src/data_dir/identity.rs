@@ -15,6 +15,8 @@ use net::map::ClusterMap;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+mod scrub;
+
 use super::map_file::{self, MapFileError};
 use super::{contents, listing, log_owner};
 use crate::cluster::timeline::Timeline;

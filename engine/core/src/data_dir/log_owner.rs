@@ -22,7 +22,7 @@ use super::identity::{DataDir, StoreId};
 use super::listing;
 use crate::host::files;
 
-const NAME: &str = "OWNER";
+pub(super) const NAME: &str = "OWNER";
 
 /// Owner of a log directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use raft::{Entry, FetchId, LogReadError};
+use wal::disk::real::RealRead;
 use wal::disk::{Fill, RealDisk};
 use wal::{ReadPlan, SegmentTask, WriteBatch};
 
@@ -18,7 +19,7 @@ use super::inbox::Inbox;
 use super::log_ring::LogRing;
 use crate::config::Config;
 use crate::convert;
-use crate::core::{Event, ReplicaId};
+use crate::core::{Event, Input, ReplicaId};
 use crate::host::fatal::{self, Reason};
 use crate::width::u64_of;
 
@@ -139,38 +140,37 @@ impl Disk {
     pub fn read(&self, replica: ReplicaId, fetch: FetchId, plan: ReadPlan) {
         let this = self.clone();
         glommio::spawn_local(async move {
-            let result = this.in_glommio(this.fetch(&plan)).await;
+            let result = this.fetch(&plan).await;
             this.inbox.push(Event::EntriesRead { replica, fetch, result });
         })
         .detach();
     }
 
-    async fn fetch(&self, plan: &ReadPlan) -> Result<Vec<Entry>, LogReadError> {
-        let buffers = self.disk.read(plan).await.map_err(|error| {
-            let is_passing = matches!(
-                error.raw_os_error(),
-                Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EAGAIN | libc::EINTR)
-            );
-            if plan.is_history() && !is_passing {
-                return self.lose_history(&error);
+    /// Reads the extents of a plan. Returns no buffers if their data is lost, and an error if another attempt may succeed.
+    pub async fn read_or_lose(&self, plan: &ReadPlan) -> Result<Vec<RealRead>, LogReadError> {
+        self.in_glommio(self.disk.read(plan)).await.or_else(|error| {
+            // A scrub may read a segment while it is freed.
+            if error.kind() == io::ErrorKind::NotFound {
+                return Ok(Vec::new());
             }
-            // The segment may have been deleted in the meantime. Raft asks again, or sends a snapshot
-            // instead.
-            tracing::warn!(dir = %self.dir.display(), %error, "cannot read log entries from disk");
-            LogReadError::Unavailable
-        })?;
-        match plan.decode(&buffers) {
-            Ok(entries) => Ok(entries.into_iter().map(convert::raft_entry).collect()),
-            Err(corrupt) if plan.is_history() => Err(self.lose_history(&corrupt)),
-            Err(corrupt) => fatal::abort(Reason::WalCorrupt { detail: corrupt.to_string() }),
-        }
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot read the log; check the disk");
+            if wal::disk::is_lost(&error) { Ok(Vec::new()) } else { Err(LogReadError::Unavailable) }
+        })
     }
 
-    /// Handles entries of the history that cannot be read. Only a follower needs them.
-    fn lose_history(&self, error: &dyn std::fmt::Display) -> LogReadError {
-        tracing::error!(dir = %self.dir.display(), %error,
+    async fn fetch(&self, plan: &ReadPlan) -> Result<Vec<Entry>, LogReadError> {
+        let corrupt = match plan.decode(&self.read_or_lose(plan).await?) {
+            Ok(entries) => return Ok(entries.into_iter().map(convert::raft_entry).collect()),
+            Err(corrupt) => corrupt,
+        };
+        if !plan.is_for_follower() {
+            // The replica can never apply the entry. The next start replaces it.
+            fatal::abort(Reason::WalCorrupt { detail: corrupt.to_string() });
+        }
+        tracing::error!(dir = %self.dir.display(), error = %corrupt,
             "cannot read the entries that a replica lacks; sending it a snapshot instead; check the disk");
-        LogReadError::Compacted
+        plan.extents().iter().for_each(|extent| self.inbox.push(Input::DamagedSegment(extent.segment)));
+        Err(LogReadError::Compacted)
     }
 }
 

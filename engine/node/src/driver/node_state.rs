@@ -46,6 +46,8 @@ pub struct NodeState {
     pub(crate) slowed_writes: super::pressure::SlowedWrites,
     /// The ways to the other nodes.
     pub(super) routes: Arc<Mutex<Routes>>,
+    /// The scrub of the files outside of the storage engines.
+    pub(super) scrubs: super::scrub::Scrubs,
     /// Unset with an engine other than RocksDB.
     pub(super) stores: OnceLock<RocksShared>,
 }
@@ -105,7 +107,7 @@ impl NodeState {
 
     /// Returns the statistics of the node's value files.
     pub fn value_stats(&self) -> ValueFileStats {
-        self.stores.get().map(RocksShared::value_stats).unwrap_or_default()
+        self.scrubs.add_to(self.stores.get().map(RocksShared::value_stats).unwrap_or_default())
     }
 }
 

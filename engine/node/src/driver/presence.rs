@@ -101,6 +101,16 @@ impl Driver {
             );
         }
         self.saving.unsent.borrow_mut().add(news);
+        self.begin_saving();
+    }
+
+    /// Saves the map although it has not changed.
+    pub(super) fn save_map_again(self: &Rc<Self>) {
+        *self.saving.unsent.borrow_mut() = Unsent::Whole;
+        self.begin_saving();
+    }
+
+    fn begin_saving(self: &Rc<Self>) {
         if !self.saving.is_under_way.replace(true) {
             glommio::spawn_local(self.clone().save_maps()).detach();
         }

@@ -296,7 +296,7 @@ fn read_files(
 
 /// Checks a snapshot that the receiver rejected, or that could not be read. If this disk has damaged it, it is deleted,
 /// so that no other follower gets it. Blocks.
-fn discard_if_damaged(snapshot_store: &SnapshotStore, snapshot: &PinnedSnapshot) {
+pub(super) fn discard_if_damaged(snapshot_store: &SnapshotStore, snapshot: &PinnedSnapshot) {
     let Some(why) = snapshot.find_damage() else { return };
     tracing::error!(why, "deleting a damaged snapshot; check the disk");
     if let Err(error) = snapshot_store.discard(snapshot) {

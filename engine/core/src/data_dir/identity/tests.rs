@@ -245,3 +245,24 @@ fn access_is_checked_unless_the_directory_is_older_than_the_check() {
     drop(older);
     assert!(DataDir::claim(&config).unwrap().is_access_checked());
 }
+
+#[test]
+fn small_files_are_repaired_after_a_flipped_bit() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = DataDir::claim(&config(dir.path())).unwrap();
+    let owner = log_owner::Owner { store: data.store, core: 0, replaces_lost: false };
+    log_owner::write(&data.wal(0), &owner).unwrap();
+    for path in [dir.path().join(NAME), data.wal(0).join("OWNER")] {
+        let whole = fs::read(&path).unwrap();
+        // The second one leaves a valid file with another number.
+        let digit = whole.windows(3).position(|bytes| bytes == b"= 0" || bytes == b"= 1").unwrap() + 2;
+        for (place, bit) in [(0, 0x80), (digit, 1)] {
+            assert!(data.repair_files(0).unwrap().is_empty());
+            let mut damaged = whole.clone();
+            damaged[place] ^= bit;
+            fs::write(&path, damaged).unwrap();
+            assert_eq!(data.repair_files(0).unwrap(), std::slice::from_ref(&path));
+            assert_eq!(fs::read(&path).unwrap(), whole);
+        }
+    }
+}

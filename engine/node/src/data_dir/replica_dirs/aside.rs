@@ -13,8 +13,8 @@
 //! Invariants:
 //! - setting a directory aside never deletes another one: an earlier one of the same name is renamed with a
 //!   number;
-//! - a directory set aside is deleted only when a successor votes in a working group, or when an operator
-//!   orders it.
+//! - a directory set aside is deleted only when a working group has a successor (`core/lost.rs`), or when an
+//!   operator orders it.
 
 use std::io;
 
@@ -132,7 +132,7 @@ impl ReplicaDirs {
         machine.is_ok_and(|machine| machine.applied().index == 0)
     }
 
-    /// Deletes all directories set aside for a shard. Call it when a successor votes in a working group.
+    /// Deletes all directories set aside for a shard. Call it when a working group has a successor.
     pub fn forget_asides(&self, shard: u32) -> io::Result<()> {
         for (name, _) in self.asides()?.into_iter().filter(|(_, replica)| replica.0 == shard) {
             tracing::info!(shard, directory = name, "deleting the data of a replaced replica");
