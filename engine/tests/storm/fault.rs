@@ -58,10 +58,12 @@ pub enum Fault {
     Split,
     /// Bits flip in the stored data of a node.
     Rot,
+    /// Bits flip in the log, the snapshots and the small files of a node.
+    RotLog,
 }
 
 impl Fault {
-    /// All faults but [`Fault::Rot`], which must be named.
+    /// All faults but [`Fault::Rot`] and [`Fault::RotLog`], which must be named.
     pub const ALL: [Fault; 14] = [
         Fault::Split,
         Fault::Move,
@@ -97,6 +99,7 @@ impl Fault {
             Fault::Move => "move",
             Fault::Split => "split",
             Fault::Rot => "rot",
+            Fault::RotLog => "rot-log",
         }
     }
 
@@ -109,9 +112,10 @@ impl Fault {
             return Fault::ALL.to_vec();
         }
         let parse = |name: &str| {
-            let found = Fault::ALL.into_iter().chain([Fault::Rot]).find(|fault| fault.name() == name);
+            let found =
+                Fault::ALL.into_iter().chain([Fault::Rot, Fault::RotLog]).find(|fault| fault.name() == name);
             let known = Fault::ALL.map(Fault::name).join(", ");
-            found.unwrap_or_else(|| panic!("there is no fault `{name}`; there are: {known}, rot"))
+            found.unwrap_or_else(|| panic!("there is no fault `{name}`; there are: {known}, rot, rot-log"))
         };
         names.split(',').map(|name| parse(name.trim())).collect()
     }
@@ -127,11 +131,16 @@ impl Fault {
                 | Fault::Restart
                 | Fault::Kill
                 | Fault::Rot
+                | Fault::RotLog
         )
     }
 
     /// True if the two faults cannot affect a node at the same time.
     pub fn excludes(self, other: Fault) -> bool {
+        // Its scrub needs all nodes.
+        if self == Fault::RotLog || other == Fault::RotLog {
+            return true;
+        }
         let disks = [Fault::Disk, Fault::Disks];
         let stopped = [Fault::Freeze, Fault::Suspend, Fault::Restart, Fault::Kill];
         // SIGHUP ends any process in the moment between its start and its first instruction.
@@ -165,6 +174,7 @@ impl Fault {
             Fault::Move => format!("a replica moves from or to node {node}"),
             Fault::Split => "the widest shard is split".to_owned(),
             Fault::Rot => format!("bits flip in the files of node {node}"),
+            Fault::RotLog => format!("bits flip in the log, snapshots and small files of node {node}"),
         }
     }
 }
@@ -211,6 +221,7 @@ impl Active {
             Fault::Freeze | Fault::Suspend => site.signal(node, Signal::Stop),
             Fault::HangUp | Fault::Restart | Fault::Kill => {}
             Fault::Rot => rot::flip(site, node, u64::from(lasts.subsec_nanos())),
+            Fault::RotLog => rot::flip_log(site, node, u64::from(lasts.subsec_nanos())),
             Fault::Crowd => abuse = Some(abuse::crowd(target, &stop)),
             Fault::Garbage => abuse = Some(abuse::garbage(target, &stop)),
             Fault::Foreign => abuse = Some(abuse::foreign(target, &stop)),
@@ -277,6 +288,7 @@ impl Active {
             Fault::HangUp | Fault::Crowd | Fault::Garbage | Fault::Foreign | Fault::Restart | Fault::Kill => {
             }
             Fault::Rot => rot::scrub(site),
+            Fault::RotLog => rot::heal(site, journal),
             Fault::Move | Fault::Split => {}
         }
         journal.end(self.event);
