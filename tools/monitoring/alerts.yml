@@ -223,7 +223,7 @@ groups:
         expr: max without (core, shard) (ringkv_shard_halted) == 1
         labels: { severity: critical }
         annotations:
-          summary: Node {{ $labels.instance }} has stopped at a log entry of a newer version.
+          summary: Node {{ $labels.instance }} has stopped at a log entry that it cannot apply.
           runbook: docs/monitoring.md#ringkvnodetooold
 
       - alert: RingKVClockSkew

@@ -384,7 +384,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
-              summary: Node a has stopped at a log entry of a newer version.
+              summary: Node a has stopped at a log entry that it cannot apply.
               runbook: docs/monitoring.md#ringkvnodetooold
 
   - interval: 1m

@@ -69,7 +69,7 @@ pub use clock::Times;
 pub use clock::clock_in;
 pub use error::{ApplyError, MachineOpenError};
 pub use garbage::{find_garbage, verify_collections};
-pub use halting::{Partial, given_up, owner_of};
+pub use halting::{ApplyRun, Partial, ReplayGuard, given_up, owner_of};
 pub use hash_order::scan_kind_by_hash;
 pub use hash_order::{HashPage, HashPosition, scan_by_hash};
 pub(crate) use keys::{Changes, Halt};
@@ -177,6 +177,9 @@ pub struct Machine {
     /// Called before each program, so that a driver can let other threads run.
     #[doc(hidden)] // Internal.
     pub before_program: Option<Box<dyn FnMut() + Send>>,
+    /// Set while the entries from before the start of the process are applied.
+    #[doc(hidden)] // Internal.
+    pub replay_guard: Option<Box<dyn ReplayGuard>>,
 }
 
 /// A batch ends after the entry at which the writes of programs exceed this size, because they stay in memory
@@ -254,6 +257,7 @@ impl Machine {
             reports_writes: false,
             misses: Misses::default(),
             before_program: None,
+            replay_guard: None,
         })
     }
 

@@ -1,6 +1,7 @@
 //! The data directory: [`engine_core::data_dir`], and its parts that open storage engines.
 
 pub mod offline;
+pub(crate) mod replay_file;
 pub mod replica_dirs;
 
 pub use engine_core::data_dir::*;

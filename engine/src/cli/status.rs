@@ -320,7 +320,7 @@ impl Report {
             }
             if replica["halted"] == true {
                 faults.push(format!(
-                    "shard {shard}: node {id} has stopped at an entry that needs a repair or a newer version; its log says which"
+                    "shard {shard}: node {id} has stopped at an entry that it cannot apply; its log says why; see docs/recovery.md"
                 ));
             }
         }

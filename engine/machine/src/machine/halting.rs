@@ -22,6 +22,21 @@ pub(super) const GIVEN_UP_KEY: [u8; 2] = [META_TAG, b'l'];
 /// The entries that were applied, and the error of the next one.
 pub type Partial = (AppliedBatch, Option<ApplyError>);
 
+/// Applies at least one of the entries, and returns their number.
+pub type ApplyRun<'a> = dyn FnMut(&[MachineEntry]) -> Result<usize, ApplyError> + 'a;
+
+/// Keeps a machine from applying an entry that has ended earlier processes.
+pub trait ReplayGuard: Send {
+    /// Calls `apply` with the first of the entries, or with more. Or refuses the first one, with an error that halts.
+    fn run(&mut self, entries: &[MachineEntry], apply: &mut ApplyRun<'_>) -> Result<usize, ApplyError>;
+
+    /// Notes the last applied entry. Returns true if later ones need no guard.
+    fn ends_at(&mut self, applied: u64) -> bool;
+
+    /// Notes that the process stops in an orderly way.
+    fn on_stop(&mut self);
+}
+
 impl ApplyError {
     /// True if the data or the entry is at fault, and not the host.
     #[doc(hidden)] // Internal.
@@ -37,6 +52,7 @@ impl Machine {
     pub fn apply_some(&mut self, entries: &[MachineEntry], places: Option<&[Place]>) -> Partial {
         let mut outcomes = BatchOutcomes::default();
         self.report = Report::default();
+        let mut guard = self.replay_guard.take();
         let mut error = if self.is_stale { self.reload().err() } else { None };
         self.sessions.prefetch(entries.iter().flat_map(|entry| command::bundled_clients(&entry.payload)));
         let (mut rest, mut run_max) = (entries, usize::MAX);
@@ -44,7 +60,12 @@ impl Machine {
             let before = (self.applied, self.clock, self.domain, self.report.expired);
             let changes = self.topology_changes.len();
             let (written, run) = (self.report.written.len(), &rest[..rest.len().min(run_max)]);
-            match self.apply_next(run, places, &mut outcomes) {
+            let mut apply = |run: &[MachineEntry]| self.apply_next(run, places, &mut outcomes);
+            let result = match &mut guard {
+                Some(guard) => guard.run(run, &mut apply),
+                None => apply(run),
+            };
+            match result {
                 Ok(count) => rest = &rest[count..],
                 Err(failed) => {
                     (self.applied, self.clock, self.domain, self.report.expired) = before;
@@ -58,6 +79,8 @@ impl Machine {
                 }
             }
         }
+        guard.take_if(|guard| guard.ends_at(self.applied.index));
+        self.replay_guard = guard;
         let changes = std::mem::take(&mut self.topology_changes);
         (AppliedBatch { applied: self.applied, outcomes: outcomes.outcomes, changes }, error)
     }

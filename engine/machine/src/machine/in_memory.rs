@@ -33,6 +33,7 @@ impl Machine {
                 }
             }
         }
-        clock_ms < due_ms && self.engine.applies_in_memory()
+        // A guard writes to a file.
+        clock_ms < due_ms && self.replay_guard.is_none() && self.engine.applies_in_memory()
     }
 }

@@ -439,3 +439,33 @@ fn only_entries_that_read_nothing_are_applied_in_memory() {
     machine.apply(&[lasting]).expect("apply");
     assert!(!machine.applies_in_memory(&[entry(2, 1000, None, &[put("c", "3")])]));
 }
+
+/// Refuses one entry, and is needed up to it.
+struct Refuses(u64);
+
+impl ReplayGuard for Refuses {
+    fn run(&mut self, entries: &[MachineEntry], apply: &mut ApplyRun<'_>) -> Result<usize, ApplyError> {
+        if entries[0].index == self.0 {
+            return Err(StoreError::Corrupt { path: Default::default(), detail: String::new() }.into());
+        }
+        apply(&entries[..1])
+    }
+
+    fn ends_at(&mut self, applied: u64) -> bool {
+        applied >= self.0
+    }
+
+    fn on_stop(&mut self) {}
+}
+
+#[test]
+fn refused_entry_is_neither_applied_nor_given_up_on() {
+    let entries = [1, 2, 3].map(|index| entry(index, 10, None, &[delete("k")]));
+    let mut machine = machine();
+    machine.replay_guard = Some(Box::new(Refuses(2)));
+    let (batch, error) = machine.apply_some(&entries, None);
+    assert_eq!((batch.applied.index, batch.outcomes.len()), (1, 1));
+    assert!(error.is_some_and(|error| error.halts()));
+    let ((batch, error), has_failed) = machine.give_up(&entries[1], None, true);
+    assert!(batch.applied.index == 1 && error.is_some() && !has_failed);
+}

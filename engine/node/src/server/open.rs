@@ -18,6 +18,7 @@ use crate::cluster::{level, placement, replica_id};
 use crate::convert;
 use crate::core::ReplicaSeed;
 use crate::data_dir::log_owner::{self, Owner, Verdict};
+use crate::data_dir::replay_file::ReplayFile;
 use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs, aside};
 use crate::data_dir::start_plan::{Found, Held, Plan, Whole};
 use crate::driver::Hosted;
@@ -328,13 +329,18 @@ impl CoreSetup {
 
     fn replica_of(
         &self,
-        machine: Machine,
+        mut machine: Machine,
         shard: u32,
         generation: u64,
         wal: &Wal,
     ) -> Result<(ReplicaSeed, Hosted), ReplicaDirError> {
         let applied = machine.applied();
         follows(wal, shard, generation, applied.index)?;
+        let last_index = wal.last_index(StreamId(replica_id::stream_id(shard, generation)));
+        if applied.index < last_index {
+            let folder = self.replica_dirs.replica(shard, generation);
+            machine.replay_guard = Some(Box::new(ReplayFile::open(&folder, shard, last_index)));
+        }
         let seed = ReplicaSeed {
             shard,
             generation,

@@ -181,7 +181,11 @@ impl ApplyThreads {
             }
             ApplyJob::Host(machine) => *hosted = Some(machine),
             ApplyJob::Flush(_pending) => {
-                if let Err(error) = hosted.as_ref()?.engine().flush() {
+                let machine = hosted.as_mut()?;
+                if let Some(guard) = &mut machine.replay_guard {
+                    guard.on_stop();
+                }
+                if let Err(error) = machine.engine().flush() {
                     tracing::warn!(shard, %error,
                         "cannot flush the state machine of a shard; the next start replays the log");
                 }
@@ -315,7 +319,9 @@ impl Applier {
             }
         };
         match self.replica_dirs.machine(engine.0, meta.conf_state) {
-            Ok(machine) => {
+            Ok(mut machine) => {
+                // The snapshot may end before a fatal entry.
+                machine.replay_guard = hosted.as_mut().and_then(|former| former.replay_guard.take());
                 let topology = machine.topology().cloned().map(Box::new);
                 let (times, domain) = (machine.times(), machine.domain());
                 let installed = Installed { applied: meta.index, times, topology, domain };
