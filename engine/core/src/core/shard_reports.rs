@@ -58,6 +58,7 @@ pub(super) struct Own {
     pub position: (u64, u64),
     pub applied: u64,
     pub is_voter: bool,
+    pub is_halted: bool,
     members: Vec<u64>,
 }
 
@@ -70,6 +71,7 @@ impl Own {
                 position: (raft.term().0, raft.committed().0),
                 applied: raft.applied().0,
                 is_voter: replica.is_voter(),
+                is_halted: replica.apply.is_halted(),
                 members: replica.members.nodes(),
             });
         }
@@ -80,6 +82,7 @@ impl Own {
             position,
             applied: status.applied,
             is_voter,
+            is_halted: status.halted,
             members: status.members.clone(),
         })
     }

@@ -64,8 +64,8 @@ impl Lack {
 pub(super) struct Startup {
     /// What the node waits for; `None` once the start has ended.
     pub pending: Option<Pending>,
-    /// By shard: the time since which it has had no reachable leader.
-    leaderless_since: BTreeMap<u32, Nanos>,
+    /// By shard: the time since which it has had no reachable leader, or this node's replica has been halted.
+    stuck_since: BTreeMap<u32, Nanos>,
     /// The feature level of the map at the first tick.
     first_level: Option<Level>,
     /// The first epoch that this core saw with a higher level.
@@ -78,7 +78,7 @@ impl Default for Startup {
     fn default() -> Startup {
         Startup {
             pending: Some(Pending::Election(0)),
-            leaderless_since: BTreeMap::new(),
+            stuck_since: BTreeMap::new(),
             first_level: None,
             raised_epoch: None,
             level_awaited_since: None,
@@ -170,23 +170,26 @@ impl Startup {
     fn pending_shard(&mut self, facts: Facts<'_>, shards: &Shards, siblings: &Siblings) -> Option<Pending> {
         let reach = facts.reach(shards, |_| true);
         // A node that misses many leaders is probably cut off itself, and learns nothing about the shards meanwhile.
-        let before = std::mem::take(&mut self.leaderless_since);
+        let before = std::mem::take(&mut self.stuck_since);
         let is_in_contact = reach.obstacle().is_none();
         let since = |shard: &u32| before.get(shard).copied().filter(|_| is_in_contact).unwrap_or(facts.now);
-        let leaderless: BTreeMap<u32, Nanos> =
-            reach.unserved.iter().map(|shard| (*shard, since(shard))).collect();
-        let is_awaited = |shard: &u32| !leaderless.get(shard).is_some_and(|since| is_overdue(*since, facts));
-        let pending = facts.map.shards.iter().map(|shard| shard.id).filter(is_awaited).filter_map(|shard| {
-            let own = Own::of(shard, shards, siblings, facts.config.cores).filter(|own| own.is_voter);
+        let own_of = |shard: u32| Own::of(shard, shards, siblings, facts.config.cores);
+        let all = || facts.map.shards.iter().map(|shard| shard.id);
+        let halted = all().filter(|shard| own_of(*shard).is_some_and(|own| own.is_halted));
+        let stuck: BTreeMap<u32, Nanos> =
+            reach.unserved.iter().copied().chain(halted).map(|shard| (shard, since(&shard))).collect();
+        let is_awaited = |shard: &u32| !stuck.get(shard).is_some_and(|since| is_overdue(*since, facts));
+        let pending = all().filter(is_awaited).filter_map(|shard| {
+            let own = own_of(shard).filter(|own| own.is_voter);
             let evidence = Evidence {
                 report: facts.reports.get(shard),
-                has_leader: !leaderless.contains_key(&shard),
+                has_leader: !reach.unserved.contains(&shard),
                 voter: own.map(|own| (own.position.0, own.applied)),
             };
             evidence.pending(shard, facts.config.node)
         });
         let pending = pending.min();
-        self.leaderless_since = leaderless;
+        self.stuck_since = stuck;
         pending
     }
 
