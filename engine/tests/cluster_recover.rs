@@ -471,3 +471,49 @@ fn a_replica_from_before_a_split_gives_its_keys_to_both_halves() {
     cluster.wait_until_all_shards_have_leaders();
     has_all(&cluster, &[1], &written);
 }
+
+#[test]
+fn fatal_entry_halts_only_its_shard_and_can_be_skipped() {
+    let mut cluster = Cluster::start(Settings { cores: 1, shards: 2, ..Settings::default() });
+    let map = cluster.map();
+    let [key, later, other] = [(1, "fatal"), (1, "later"), (2, "other")].map(|it| key_in(&map, it.0, it.1));
+    let put = |cluster: &Cluster, key: &Bytes, token: u64| {
+        let key = key.clone();
+        with_client(cluster.endpoints(), async move |client| {
+            client.put(key, value_of(token)).await.expect("the shard takes writes")
+        })
+    };
+    put(&cluster, &key, 1);
+    let index: u64 = put(&cluster, &key, 2);
+    put(&cluster, &later, 3);
+    wait_until_applied(&cluster);
+    cluster.kill_all();
+    // No command is known to be fatal, so these are the records that three deaths would leave.
+    for node in cluster.nodes() {
+        let records = index.to_le_bytes().repeat(6);
+        fs::write(node.data_dir().join("core-0/shard-1/REPLAYING"), records).expect("written");
+    }
+    cluster.start_all();
+    for node in cluster.nodes() {
+        until("the node to be ready with one halted replica", SOON, || {
+            match ["ringkv_shard_halted", "ringkv_ready"].map(|name| node.metric(name)) {
+                [Ok(1), Ok(1)] if node.says("has ended repeatedly") > 0 => Ok(()),
+                found => Err(format!("{found:?}")),
+            }
+        });
+    }
+    put(&cluster, &other, 4);
+    until("node 1 to log the write", SOON, || {
+        let status = cluster.node(1).status().map_err(|error| error.to_string())?;
+        let last = Groups::at(cluster.endpoints()).describe(2)?.last_index;
+        status.shard(2).filter(|it| it.flushed >= last).map(drop).ok_or_else(|| "it lags".to_owned())
+    });
+
+    cluster.kill_all();
+    is_refused(&cluster, &["--yes", "--skip", "9:1"], 3, "there is no such shard");
+    is_refused(&cluster, &["--yes", "--skip", "1:1000000"], 3, "cannot be skipped");
+    assert_eq!(recover(&cluster, 1, &["--yes", "--skip", &format!("1:{index}")]).0, Some(0));
+    cluster.node_mut(1).start();
+    replace_two(&mut cluster);
+    has_all(&cluster, &ALL, &[(key, 1), (later, 3), (other, 4)]);
+}

@@ -30,6 +30,10 @@ pub struct Recover {
     /// Use the intact replica of a shard even if a damaged one has later writes. Use this option on all nodes or on none.
     #[arg(long, conflicts_with_all = ["report", "undo", "delete_former"])]
     prefer_intact: bool,
+    /// Leave out a log entry that no replica can apply; its write is lost. May be repeated. Use the same on all nodes.
+    #[arg(long, value_name = "SHARD:INDEX", value_parser = parse_entry)]
+    #[arg(conflicts_with_all = ["report", "undo", "delete_former"])]
+    skip: Vec<(u32, u64)>,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
@@ -87,7 +91,8 @@ impl Recover {
         self.recover(recovery)
     }
 
-    fn recover(&self, recovery: Recovery) -> Result<ExitCode> {
+    fn recover(&self, mut recovery: Recovery) -> Result<ExitCode> {
+        recovery.skip(&self.skip);
         let reports = self.reports.iter().map(|path| read_report(path)).collect::<Result<Vec<Report>>>()?;
         let mut problems: Vec<(u64, String)> = Vec::new();
         for report in if reports.is_empty() { std::slice::from_ref(recovery.report()) } else { &reports } {
@@ -107,6 +112,9 @@ impl Recover {
         };
         if self.output == Output::Text {
             println!("{}", describe(&plan, &problems));
+            for (shard, index) in &self.skip {
+                println!("Entry {index} of shard {shard} is skipped: its write is lost.");
+            }
         }
         recovery.check_others_are_stopped(&plan)?;
         let question = format!("Replace the data of node {node} as described above?");
@@ -148,6 +156,11 @@ impl Recover {
         });
         ExitCode::SUCCESS
     }
+}
+
+fn parse_entry(text: &str) -> Result<(u32, u64), &'static str> {
+    let entry = text.split_once(':').and_then(|(shard, index)| shard.parse().ok().zip(index.parse().ok()));
+    entry.ok_or("expected a shard and an index, such as 3:1200")
 }
 
 fn read_report(path: &Path) -> Result<Report> {

@@ -29,6 +29,7 @@ use wal::disk::files::FilesError;
 mod logs;
 mod remains;
 mod salvage;
+mod skips;
 
 use super::{ServeError, check_level, open_shared};
 use crate::cluster::level;
@@ -50,6 +51,7 @@ use crate::width::usize_of;
 use logs::CoreLog;
 use remains::{CoreData, Remains};
 pub use salvage::RemovedKey;
+use skips::Skips;
 
 /// Reasons why a recovery stops. Unless the variant says otherwise, the data directory is unchanged.
 #[derive(Debug, Error)]
@@ -251,6 +253,8 @@ pub struct Recovery {
     logs: Vec<Option<CoreLog>>,
     remains: Vec<Remains>,
     report: Report,
+    /// The shard and the index of each entry to skip.
+    skips: Vec<(u32, u64)>,
     _alone: File,
 }
 
@@ -309,7 +313,13 @@ impl Recovery {
             replicas: remains.iter().map(|remains| remains.report.clone()).collect(),
             problems,
         };
-        Ok(Recovery { config, data, shared, logs, remains, report, _alone: alone })
+        Ok(Recovery { config, data, shared, logs, remains, report, skips: Vec::new(), _alone: alone })
+    }
+
+    /// Lets the recovery leave out entries, each given by its shard and its index. It then also runs if no disk is lost.
+    #[doc(hidden)] // Internal.
+    pub fn skip(&mut self, entries: &[(u32, u64)]) {
+        self.skips = entries.to_vec();
     }
 
     /// The report of this node.
@@ -346,7 +356,16 @@ impl Recovery {
         if reports.is_empty() {
             reports.push(self.report.clone());
         }
+        let skipped =
+            self.skips.iter().map(|(shard, index)| format!("entry {index} of shard {shard} is fatal"));
+        reports[0].problems.extend(skipped);
         let plan = Plan::of(&reports, prefer_intact)?;
+        if let Some(&(shard, _)) = self.skips.iter().find(|(shard, _)| plan.map.shard(*shard).is_none()) {
+            return Err(RecoverError::Shard {
+                shard,
+                why: "there is no such shard; check --skip".to_owned(),
+            });
+        }
         if plan.timeline == self.report.timeline {
             return Err(RecoverError::Done(node));
         }
@@ -428,7 +447,8 @@ impl Recovery {
         if let Some(Remains { core, report, .. }) = source {
             let stream = StreamId(replica_id::stream_id(report.shard, report.generation));
             let log = self.logs.get(usize_of(*core)).and_then(Option::as_ref);
-            remains::replay(&mut machine, log, stream, report.last.1, level::supported(&self.config))?;
+            let (supported, skips) = (level::supported(&self.config), Skips::of(report.shard, &self.skips));
+            remains::replay(&mut machine, log, stream, report.last.1, supported, skips)?;
         }
         let voters = vec![NodeId(replica_id::raft_id(self.report.node, FOUNDING))];
         let founders = ConfState { voters, ..ConfState::default() };

@@ -16,6 +16,7 @@ use raft::{ConfState, Entry, EntryKind};
 use wal::StreamId;
 
 use super::logs::CoreLog;
+use super::skips::Skips;
 use super::{RecoverError, ServeError, io_error};
 use crate::cluster::level::Level;
 use crate::cluster::recovery::ReplicaReport;
@@ -106,6 +107,7 @@ pub(super) fn replay(
     stream: StreamId,
     last: u64,
     supported: Level,
+    mut skips: Skips,
 ) -> Result<(), String> {
     loop {
         let next = machine.applied().index + 1;
@@ -116,12 +118,23 @@ pub(super) fn replay(
             break;
         }
         let mut members = machine.conf_state().clone();
-        let entries: Vec<MachineEntry> =
+        let mut entries: Vec<MachineEntry> =
             entries.into_iter().map(|entry| machine_entry(entry, &mut members)).collect();
-        machine.apply(&entries).map_err(|error| error.to_string())?;
+        if skips.is_empty() {
+            machine.apply(&entries).map_err(|error| error.to_string())?;
+            continue;
+        }
+        for entry in &mut entries {
+            skips.pass(entry)?;
+            machine.apply(std::slice::from_ref(entry)).map_err(|error| error.to_string())?;
+        }
     }
     let applied = machine.applied().index;
-    if applied == last { Ok(()) } else { Err(format!("its log cannot be read after entry {applied}")) }
+    if applied == last {
+        skips.finish()
+    } else {
+        Err(format!("its log cannot be read after entry {applied}"))
+    }
 }
 
 /// Converts entries of a log.
@@ -208,7 +221,9 @@ impl CoreData<'_> {
         let Some(Opened { mut machine, .. }) = opened else { return Ok(None) };
         let mut end = End::of(&machine, None);
         end.follow(self.log, place.stream(), self.supported)?;
-        if replay(&mut machine, self.log, place.stream(), end.last.1, self.supported).is_err() {
+        if replay(&mut machine, self.log, place.stream(), end.last.1, self.supported, Skips::default())
+            .is_err()
+        {
             return Ok(None);
         }
         Ok(machine.topology().map(|topology| ClusterMap::clone(topology.map())))
