@@ -2,22 +2,45 @@
 //!
 //! Damage occurs only where it can be repaired: a value on one replica at a time, while two others have it durably; tables
 //! while the other replicas are intact. It vanishes if the shard is split, or has fewer than three voters.
+//!
+//! So the replicas that are asked for a damaged value always have it. The answers of those that lag are checked apart from
+//! any damage.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use net::frame::FrameDecoder;
 use net::peer::repair::{self, Repair};
 
+use super::oracle::value_files;
+use super::rng::Rng;
 use super::store::SimEngine;
 use super::trace::note;
 use super::world::{Place, World, index_of};
 use crate::cluster::replica_id;
 use crate::core::{Input, ReplicaId};
 use crate::store::StorageEngine;
+use crate::store::values::repair::{Held, find};
 
 /// Chance, in parts per million, that the damage is in the tables, and that the scrubber verifies a replica in a step.
 const IN_TABLES: u64 = 30_000;
 const SCRUBS: u64 = 20_000;
+
+const SUPPLIED: &str = "a repair gets the value of its key";
+
+/// Checks that no other replica would supply a wrong value for one of the keys of an engine. Changes nothing.
+fn check_supplies(engine: &SimEngine, others: &[Arc<SimEngine>], rng: &mut Rng) -> Option<()> {
+    let (key, _) = engine.pick_value(rng).filter(|_| engine.is_intact())?;
+    let applied = engine.applied().ok()?.index;
+    let own = find(engine, &Held { key, first: applied, last: applied, value: Bytes::new() }).ok()??;
+    let supplied = others.iter().filter(|it| it.is_intact()).filter_map(|it| find(it.as_ref(), &own).ok()?);
+    for Held { key, first, last, .. } in supplied.filter(|held| held.value != own.value) {
+        let (key, wanted) = (key.escape_ascii(), own.first..=own.last);
+        let detail = format!("{key} after the entries {wanted:?} would get its value of {first}..={last}");
+        value_files::report(SUPPLIED, detail);
+    }
+    Some(())
+}
 
 impl World {
     /// Lets the data of a node rot, and its scrubber work.
@@ -31,6 +54,7 @@ impl World {
                 engine.verify_all();
             }
             let others = self.sources(node, replica.shard).unwrap_or_default();
+            check_supplies(&engine, &others, &mut Rng::new(self.now, "supplies"));
             let rng = &mut self.streams.values;
             if self.healed || others.len() < 2 || !rng.chance(chance) {
                 continue;
