@@ -87,3 +87,25 @@ fn halted_follower_leaves_entries_in_the_log() {
     assert!(replica.apply.is_halted());
     assert!(replica.raft.committed().distance_from(replica.members.index) >= 20);
 }
+
+#[test]
+fn halted_single_voter_gives_up_when_its_silent_learner_is_moved_away() {
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
+    cluster.raise_level(REDIS_LIMITS);
+    let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
+    let learner = (1..=3).find(|node| *node != leader && Some(*node) != cluster.leader(0)).unwrap();
+    cluster.do_at_leader("k", put("k", "v")).unwrap();
+    operate(&mut cluster, &ClusterOp::Move { shard, nodes: vec![learner], dry_run: false }).unwrap();
+    cluster.pass_until("the shard has a learner", 30_000, |cluster| {
+        !cluster.node(leader).core.shards.replica(shard).members.conf.learners.is_empty()
+    });
+    cluster.cut = vec![learner];
+    damage(&mut cluster, leader);
+    cluster.ask(leader, swap(WriteConsistency::Strong), "k");
+    cluster.pass(5_000);
+    let is_halted = |cluster: &mut Cluster| cluster.node(leader).core.shards.replica(shard).apply.is_halted();
+    assert!(is_halted(&mut cluster), "the learner may still have the value");
+    operate(&mut cluster, &ClusterOp::Move { shard, nodes: vec![leader], dry_run: false }).unwrap();
+    cluster.pass_until("the replica gives up", 30_000, |cluster| !is_halted(cluster));
+    assert_eq!(value(cluster.do_at_leader("k", get("{k}other", ReadConsistency::Linearizable))), None);
+}
