@@ -48,6 +48,10 @@ impl<K: Keyspace> Keyspace for Erased<'_, K> {
         self.keep(|it| it.exists(namespace, key))
     }
 
+    fn describe(&mut self, namespace: u8, key: &[u8]) -> Result<Option<(usize, Entry)>, Stopped> {
+        self.keep(|it| it.describe(namespace, key))
+    }
+
     fn prefetch(&mut self, namespace: u8, keys: &[Bytes]) {
         self.inner.prefetch(namespace, keys);
     }

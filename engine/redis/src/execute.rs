@@ -69,10 +69,24 @@ impl<'a> Context<'a> {
     pub(crate) fn get_any(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt> {
         let found = self.keyspace.get(self.namespace, key)?;
         if let Some(entry) = &found {
-            let overhead = if entry.kind() == Kind::String { ALLOCATION } else { COLLECTION_BYTES };
-            self.hold(entry.data.len() + overhead)?;
+            self.hold_value(entry.kind(), entry.data.len())?;
         }
         Ok(found)
+    }
+
+    /// Returns the length of a value of any type, and the value, perhaps without its data. It counts like [`Self::get_any`],
+    /// because another replica may have to read the data.
+    pub(crate) fn describe(&mut self, key: &[u8]) -> Result<Option<(usize, Entry)>, Halt> {
+        let found = self.keyspace.describe(self.namespace, key)?;
+        if let Some((bytes, entry)) = &found {
+            self.hold_value(entry.kind(), *bytes)?;
+        }
+        Ok(found)
+    }
+
+    #[inline]
+    fn hold_value(&mut self, kind: Kind, bytes: usize) -> Result<(), Halt> {
+        self.hold(bytes + if kind == Kind::String { ALLOCATION } else { COLLECTION_BYTES })
     }
 
     /// Returns a value whose bytes will all be processed.

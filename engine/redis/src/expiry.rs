@@ -94,7 +94,7 @@ fn expire(context: &mut Context<'_>) -> Outcome {
 
 /// TTL, PTTL, EXPIRETIME and PEXPIRETIME.
 fn ttl(context: &mut Context<'_>) -> Outcome {
-    let Some(entry) = context.get_any(&context.args[1])? else {
+    let Some((_, entry)) = context.describe(&context.args[1])? else {
         return Ok(Value::Integer(-2));
     };
     let Some(when) = present(&entry) else {

@@ -52,9 +52,9 @@ fn exists(context: &mut Context<'_>) -> Outcome {
 
 fn type_of(context: &mut Context<'_>) -> Outcome {
     let kind = match context.keyspace.level() < feature_level::REDIS_TYPES {
-        // `exists` costs a program less than `get`, and entries of these levels must keep their cost.
+        // `exists` costs a program less than `describe`, and entries of these levels must keep their cost.
         true => context.exists(&context.args[1])?.then_some(Kind::String),
-        false => context.get_any(&context.args[1])?.map(|entry| entry.kind()),
+        false => context.describe(&context.args[1])?.map(|(_, entry)| entry.kind()),
     };
     let name = kind.map_or("none", Kind::name);
     Ok(Value::Simple(name.into()))
@@ -293,8 +293,8 @@ fn batch(_: &mut Context<'_>) -> Outcome {
 /// returns 0, and the second [`Keyspace::absence`].
 fn version(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
-    let version = match context.get_any(key)? {
-        Some(entry) => entry.version,
+    let version = match context.describe(key)? {
+        Some((_, entry)) => entry.version,
         None if context.spec.name == "ringkv.version" => 0,
         None => context.keyspace.absence(context.namespace, key)?,
     };

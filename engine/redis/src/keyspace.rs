@@ -163,6 +163,12 @@ pub trait Keyspace {
         Ok(self.get(namespace, key)?.is_some())
     }
 
+    /// Internal to RingKV. Like [`Self::get`], but may leave [`Entry::data`] out. Also returns their length.
+    #[doc(hidden)]
+    fn describe(&mut self, namespace: u8, key: &[u8]) -> Result<Option<(usize, Entry)>, Self::Error> {
+        Ok(self.get(namespace, key)?.map(|entry| (entry.data.len(), entry)))
+    }
+
     /// Announces that these keys will be looked up. It changes no result.
     fn prefetch(&mut self, _namespace: u8, _keys: &[Bytes]) {}
 

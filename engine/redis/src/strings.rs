@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Halt, complaint, count, integer_argument, is_word, syntax};
+use crate::arguments::{Halt, WRONG_TYPE, complaint, count, integer_argument, is_word, syntax};
 use crate::execute::{Context, Outcome, REPLY_BYTES_MAX, commands};
 use crate::keyspace::{ENCODING_RAW, Entry, Kind};
 
@@ -128,7 +128,7 @@ fn set(context: &mut Context<'_>) -> Outcome {
     let looks = options.get || options.only_new || options.only_existing || options.keep_ttl;
     let former = match looks {
         true if options.get => context.get(key)?,
-        true => context.get_any(key)?,
+        true => context.describe(key)?.map(|(_, entry)| entry),
         false => None,
     };
     let refused = (options.only_new && former.is_some()) || (options.only_existing && former.is_none());
@@ -261,7 +261,10 @@ fn append(context: &mut Context<'_>) -> Outcome {
 }
 
 fn strlen(context: &mut Context<'_>) -> Outcome {
-    Ok(count(context.get(&context.args[1])?.map_or(0, |entry| entry.data.len())))
+    match context.describe(&context.args[1])? {
+        Some((_, entry)) if entry.kind() != Kind::String => Err(complaint(WRONG_TYPE)),
+        found => Ok(count(found.map_or(0, |(bytes, _)| bytes))),
+    }
 }
 
 /// GETRANGE and SUBSTR.

@@ -4,7 +4,7 @@ use std::fs;
 
 use net::resp::Value;
 
-use super::data::{alone, crash, inodes, pipeline, resume, start, stop, wait_for};
+use super::data::{VALUE_BYTES, alone, crash, inodes, pipeline, resume, start, stop, wait_for};
 use crate::harness::{MIB, Node, Redis, Settings};
 
 /// Returns the number that follows `field` in a file of /proc.
@@ -63,6 +63,55 @@ fn reads_that_miss_the_cache_wake_no_thread() {
             assert!(replies == [Value::Array(values.to_vec())], "a value is wrong");
         }
     });
+}
+
+#[test]
+fn commands_on_headers_read_no_values() {
+    const KEYS: u64 = 500;
+    const LENGTH: Value = Value::Integer(VALUE_BYTES.cast_signed());
+    let (mut cluster, mut data) = start(Settings { one_shard: true, ..alone() });
+    let ports = [cluster.node(1).resp, cluster.node(1).addresses().resp_one_shard];
+    let keys = Vec::from_iter((0..KEYS).map(|number| format!("{{k}}{number}")));
+    for port in ports {
+        let mut redis = Redis::connect(port);
+        for (key, (_, value)) in keys.iter().zip(data.draw(0..KEYS)) {
+            // With an expiry, a scan must look at each key.
+            let set = vec![&b"SET"[..], key.as_bytes(), &value, b"EX", b"100000"];
+            assert_eq!(pipeline(&mut redis, &[set]), [Value::OK]);
+        }
+    }
+    stop(&mut cluster, 1);
+    resume(&mut cluster, 1);
+    for port in ports {
+        let mut redis = Redis::connect(port);
+        let mut ask = |commands: Vec<String>| {
+            let before = read_bytes(cluster.node(1));
+            let replies = redis.ask_all(&Vec::from_iter(commands.iter().map(String::as_str)));
+            let bytes = read_bytes(cluster.node(1)) - before;
+            assert!(bytes < KEYS * VALUE_BYTES / 4, "{:.30} read {bytes} bytes", commands[0]);
+            assert_eq!(replies.iter().find(|reply| matches!(reply, Value::Error(_))), None);
+            replies
+        };
+        let each = |command: &str| Vec::from_iter(keys.iter().map(|key| command.replace('#', key)));
+        let transaction =
+            |commands: Vec<String>| [vec!["MULTI".into()], commands, vec!["EXEC".into()]].concat();
+        for command in ["STRLEN #", "EVAL return(redis.call('STRLEN',KEYS[1])) 1 #"] {
+            assert!(ask(each(command)).iter().all(|reply| *reply == LENGTH), "{command}");
+        }
+        for command in ["EXISTS # #", "TTL #", "TYPE #", "SET # other NX"] {
+            ask(each(command));
+        }
+        // The first transaction is a read, and the second one a log entry.
+        for last in ["PTTL {k}0", "DEL {k}none"] {
+            let replies =
+                ask([each("WATCH #"), transaction([each("STRLEN #"), vec![last.into()]].concat())].concat());
+            assert!(matches!(replies.last(), Some(Value::Array(all)) if all[0] == LENGTH), "{last}");
+        }
+        ask(vec!["KEYS *".into()]);
+        ask(vec!["SCAN 0 COUNT 100000 TYPE string".into()]);
+        assert_eq!(ask(vec![format!("DEL {}", keys[..250].join(" "))]), [Value::Integer(250)]);
+        ask(vec!["FLUSHDB".into()]);
+    }
 }
 
 #[test]

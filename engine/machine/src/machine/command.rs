@@ -62,8 +62,8 @@ pub(super) use parts::decode_part;
 pub use parts::{DISCARD_PARTS, Parts};
 pub use program::{NewCommand, NewWatched, Program, Watched, encode_program, program_bytes};
 pub use program::{Stamp, encode_request, request_bytes};
-pub use record::Body;
 pub(super) use record::DAMAGED_COLLECTION;
+pub use record::{Body, Lengths};
 pub use record::{RECORD_HEADER_BYTES, Record, RecordError, ValueKind};
 pub use split::SplitEntry;
 

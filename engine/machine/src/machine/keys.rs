@@ -17,7 +17,7 @@ use net::map::SlotRange;
 use net::resp::Value;
 
 use super::ReadError;
-use super::command::{Body, RecordError, StoredKey, StoredKeyBuf};
+use super::command::{Body, Lengths, RecordError, StoredKey, StoredKeyBuf};
 use super::directive::Space;
 use super::read::{LazyValue, visible};
 use super::redis::{self, Collections, Entry, Keyspace};
@@ -45,7 +45,7 @@ pub trait Source {
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Self::Error>;
 
     /// Like [`Self::get`], for a caller that needs only the header: see [`header_of`](super::header_of).
-    fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<usize>), Self::Error> {
+    fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), Self::Error> {
         Ok((self.get(key)?, None))
     }
 
@@ -106,8 +106,8 @@ pub struct Keys<S: Source> {
     lease: Lease,
     /// The last stored value that was looked up, expired or not. Consecutive commands often use the same key.
     last: Option<(Key, Option<LazyValue>)>,
-    /// Its length, if only its header was read.
-    unread_bytes: Option<usize>,
+    /// Its lengths, if only its header was read.
+    unread: Option<Lengths>,
     /// The last compressed value that a command got.
     expanded: Option<Body>,
     /// Number of bodies created, and of random numbers drawn.
@@ -129,7 +129,7 @@ impl<S: Source> Keys<S> {
             changes: Changes::default(),
             lease: Lease::new(),
             last: None,
-            unread_bytes: None,
+            unread: None,
             expanded: None,
             bodies: 0,
             draws: 0,
@@ -245,17 +245,17 @@ impl<S: Source> Keys<S> {
     /// of another key.
     fn load(&mut self, key: &[u8], is_whole: bool) -> Result<bool, S::Error> {
         let is_last = self.last.as_ref().is_some_and(|(last, _)| last[..] == *key);
-        if is_last && !(is_whole && self.unread_bytes.is_some()) {
+        if is_last && !(is_whole && self.unread.is_some()) {
             return Ok(false);
         }
-        let (mut found, mut unread_bytes) = (self.source.decoded(key), None);
+        let (mut found, mut unread) = (self.source.decoded(key), None);
         if found.is_none() {
             let record;
-            (record, unread_bytes) =
+            (record, unread) =
                 if is_whole { (self.source.get(key)?, None) } else { self.source.header(key)? };
             found = record.map_or(Ok(None), |record| visible(record, 0)).map_err(ReadError::from)?;
         }
-        (self.last, self.unread_bytes) = (Some((Key::from_slice(key), found)), unread_bytes);
+        (self.last, self.unread) = (Some((Key::from_slice(key), found)), unread);
         Ok(!is_last)
     }
 
@@ -270,8 +270,8 @@ impl<S: Source> Keys<S> {
         if value.expiry_ms != 0 && self.source.has_expired(value.expiry_ms, self.terms.now_ms)? {
             return Ok((None, 0));
         }
-        let bytes = if was_read { self.unread_bytes.unwrap_or(value.body.original_bytes()) } else { 0 };
-        Ok((Some(value), bytes))
+        let bytes = self.unread.map_or(value.body.original_bytes(), |it| it.original_bytes);
+        Ok((Some(value), if was_read { bytes } else { 0 }))
     }
 
     /// Like [`Self::find_stored`], with the program's changes.
@@ -360,6 +360,23 @@ impl<S: Source> Keyspace for Keys<S> {
             return Err(Halt::WorksTooMuch);
         }
         self.count_memory_with(bytes).map(|()| found.is_some())
+    }
+
+    /// Uses the budgets like [`Self::get`], as earlier releases do for these commands.
+    fn describe(&mut self, namespace: u8, key: &[u8]) -> Result<Option<(usize, Entry)>, Self::Error> {
+        let key = self.stored_key(namespace, key)?;
+        let (value, bytes) = self.find(key.as_bytes(), false).map_err(Halt::Failed)?;
+        let found = value.map(|value| {
+            let LazyValue { flags, expiry_ms, version, .. } = *value;
+            (value.body.original_bytes(), Entry { data: Bytes::new(), flags, expiry_ms, version })
+        });
+        if !self.budget.look_up(bytes) {
+            return Err(Halt::WorksTooMuch);
+        }
+        let Some((length, entry)) = found else { return Ok(None) };
+        let unread = self.unread.filter(|_| !self.changes.keys.contains_key(key.as_bytes()));
+        let length = unread.map_or(length, |it| it.original_bytes);
+        self.budget.read(entry.kind() != redis::Kind::String, length).map(|()| Some((length, entry)))
     }
 
     fn prefetch(&mut self, namespace: u8, keys: &[Bytes]) {

@@ -19,7 +19,7 @@ use net::protocol::ProgramCommand;
 use net::resp::Value;
 use raft::mutation::AddedMutation;
 
-use super::command::{Program, Session};
+use super::command::{Lengths, Program, Session};
 use super::directive::{self, Space};
 use super::keys::{Changes, Halt, Keys, Source, Terms};
 use super::names::BATCH;
@@ -326,7 +326,7 @@ impl Source for Batch<'_, '_> {
         Ok(self.overlay.get(self.engine, key)?)
     }
 
-    fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<usize>), ReadError> {
+    fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), ReadError> {
         match self.overlay.find_held(key).is_some() || self.overlay.find(key).is_some() {
             true => Ok((self.get(key)?, None)),
             false => Ok(stored_header(self.engine, key)?),

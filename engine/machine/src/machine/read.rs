@@ -7,7 +7,7 @@ use net::map::SlotRange;
 use thiserror::Error;
 
 use super::command::{
-    Body, KeyError, RECORD_HEADER_BYTES, Record, RecordError, STORED_KEY_PREFIX_BYTES, StoredKey,
+    Body, KeyError, Lengths, RECORD_HEADER_BYTES, Record, RecordError, STORED_KEY_PREFIX_BYTES, StoredKey,
     StoredKeyBuf, slot_range_end, slot_range_start,
 };
 use super::redis::{self, BodyId, Entry, Kind};
@@ -246,12 +246,12 @@ pub fn count_stored(engine: &dyn StorageEngine, namespace: u8, slots: SlotRange)
 }
 
 /// Looks up a user's key for its header alone. If that saves reading a file, the record is that of an empty string, and
-/// the number is the length of the user's value.
+/// the lengths are those of the real one.
 pub fn header_of(
     engine: &dyn StorageEngine,
     key: &[u8],
     tier: ReadTier,
-) -> Result<(Lookup, Option<usize>), StoreError> {
+) -> Result<(Lookup, Option<Lengths>), StoreError> {
     let (start, left_out) = match engine.get_start(key, tier)? {
         (Lookup::Found(start), left_out @ 1..) => (start, left_out),
         (whole, _) => return Ok((whole, None)),
@@ -261,16 +261,18 @@ pub fn header_of(
         .first_chunk()
         .filter(|_| header[0] == COMPRESSED_KIND)
         .map(|it| usize_of(u32::from_le_bytes(*it)));
-    Ok((Lookup::Found(emptied(header)), Some(original.unwrap_or(rest.len() + left_out))))
+    let stored_bytes = rest.len() + left_out;
+    let lengths = Lengths { original_bytes: original.unwrap_or(stored_bytes), stored_bytes };
+    Ok((Lookup::Found(emptied(header)), Some(lengths)))
 }
 
 /// Like [`header_of`], from memory or disk.
 pub(super) fn stored_header(
     engine: &dyn StorageEngine,
     key: &[u8],
-) -> Result<(Option<Bytes>, Option<usize>), StoreError> {
-    let (lookup, bytes) = header_of(engine, key, ReadTier::All)?;
-    Ok((if let Lookup::Found(record) = lookup { Some(record) } else { None }, bytes))
+) -> Result<(Option<Bytes>, Option<Lengths>), StoreError> {
+    let (lookup, lengths) = header_of(engine, key, ReadTier::All)?;
+    Ok((if let Lookup::Found(record) = lookup { Some(record) } else { None }, lengths))
 }
 
 /// Returns the first position after `key`: the key with a zero byte appended.

@@ -13,10 +13,10 @@ use net::protocol::Watched;
 
 use super::host::Cut;
 use super::{Conditions, Permit, Task};
-use crate::machine::command::{Record, STORED_KEY_PREFIX_BYTES, StoredKey};
-use crate::machine::{ReadError, Source};
+use crate::machine::command::{Lengths, Record, STORED_KEY_PREFIX_BYTES, StoredKey};
+use crate::machine::{ReadError, Source, header_of};
 use crate::store::young::Key;
-use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine};
+use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine, StoreError};
 
 /// Memory of a key in a map, in addition to its bytes.
 const OVERHEAD_BYTES: usize = 96;
@@ -131,6 +131,31 @@ impl<'a> View<'a> {
         })
     }
 
+    /// Returns the record under a stored key, or what `look` finds of it in the engine.
+    fn find(
+        &mut self,
+        stored_key: &[u8],
+        look: impl FnOnce() -> Result<(Lookup, Option<Lengths>), StoreError>,
+    ) -> Result<(Option<Bytes>, Option<Lengths>), Cut> {
+        let (stored, unread) = match self.overlay.records.get(stored_key) {
+            Some(changed) => {
+                (self.has_read_overlay, self.valid_until_ms) = (true, 0);
+                (changed.clone(), None)
+            }
+            None => match look().map_err(ReadError::from)? {
+                (Lookup::Found(stored), unread) => (Some(stored), unread),
+                (Lookup::Missing | Lookup::NotInMemory, _) => (None, None),
+            },
+        };
+        if stored.is_none() && self.expiring.contains(stored_key) {
+            return Err(Cut::NotAlone);
+        }
+        if StoredKey::parse(stored_key).is_ok() && !self.read.contains_key(stored_key) {
+            self.note(stored_key, stored.as_deref())?;
+        }
+        Ok((stored, unread))
+    }
+
     /// Notes the first version that a key had. A later one differs only after an expiry, and then the watch fails.
     fn note(&mut self, stored_key: &[u8], stored: Option<&[u8]>) -> Result<(), Cut> {
         let record = stored.map(Record::parse).transpose().map_err(ReadError::from)?;
@@ -150,23 +175,13 @@ impl Source for View<'_> {
     const IS_STABLE: bool = false;
 
     fn get(&mut self, stored_key: &[u8]) -> Result<Option<Bytes>, Cut> {
-        let stored = match self.overlay.records.get(stored_key) {
-            Some(changed) => {
-                (self.has_read_overlay, self.valid_until_ms) = (true, 0);
-                changed.clone()
-            }
-            None => match self.engine.get(stored_key, ReadTier::All).map_err(ReadError::from)? {
-                Lookup::Found(stored) => Some(stored),
-                Lookup::Missing | Lookup::NotInMemory => None,
-            },
-        };
-        if stored.is_none() && self.expiring.contains(stored_key) {
-            return Err(Cut::NotAlone);
-        }
-        if StoredKey::parse(stored_key).is_ok() && !self.read.contains_key(stored_key) {
-            self.note(stored_key, stored.as_deref())?;
-        }
-        Ok(stored)
+        let engine = self.engine;
+        Ok(self.find(stored_key, || Ok((engine.get(stored_key, ReadTier::All)?, None)))?.0)
+    }
+
+    fn header(&mut self, stored_key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), Cut> {
+        let engine = self.engine;
+        self.find(stored_key, || header_of(engine, stored_key, ReadTier::All))
     }
 
     fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), Cut> {

@@ -115,6 +115,7 @@ impl ShardView {
             engine: self.engine.as_ref(),
             tier: ReadTier::All,
             located: None,
+            applied_index: 0,
             now_ms: self.now_ms,
             ahead_ms: self.ahead_ms,
             seen_ms: self.now_ms,

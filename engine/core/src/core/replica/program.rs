@@ -8,20 +8,17 @@ use net::slot::slot_of;
 
 use super::read_task::program_keys;
 use crate::cluster::level;
-use crate::machine::command::{StoredKey, StoredKeyBuf};
+use crate::machine::command::{Lengths, StoredKey, StoredKeyBuf};
 use crate::machine::directive::{self, Space};
 use crate::machine::{self, Keys, ReadError, Replies, Source, Terms, names};
-use crate::store::{KeyVisitor, Look, Lookup, ReadTier, StorageEngine};
+use crate::store::{KeyVisitor, Look, Lookup, ReadTier, StorageEngine, version_of};
 
-/// Limit on the values that a program expands on the executor. Its reply may be short (`STRLEN`), so the limit on the
+/// Limit on the values that a program expands on the executor. Its reply may be short (`GETBIT`), so the limit on the
 /// answers of a turn does not cover this work. A reader thread repeats a program that needs more.
 const EXPANDED_BYTES_MAX: usize = 256 << 10;
 /// Limit on the rows that a program reads on the executor, likewise, and what each row counts in addition to its size.
 const ROW_BYTES_MAX: usize = 192 << 10;
 const ROW_OVERHEAD_BYTES: usize = 512;
-/// The commands that do not look at the bytes of a string.
-const HEADER_COMMANDS: [&[u8]; 7] =
-    [b"exists", b"touch", b"type", b"ttl", b"pttl", b"expiretime", b"pexpiretime"];
 
 /// Reasons why a program returned no replies.
 #[derive(Debug)]
@@ -50,6 +47,8 @@ pub(super) struct ProgramTask<'e> {
     pub tier: ReadTier,
     /// Lookups in one consistent view, to be used instead of those of the engine.
     pub located: Option<&'e Look<'e>>,
+    /// An entry that was applied before any view was taken.
+    pub applied_index: u64,
     /// The shard's time, and its lead over the wall clocks.
     pub now_ms: u64,
     pub ahead_ms: i64,
@@ -76,12 +75,7 @@ pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<By
     let has_one_key =
         |command: &ProgramCommand| command.args.len() == 2 || program_keys(program).count() == 1;
     if program.watched.is_empty() && matches!(commands, [command] if has_one_key(command)) {
-        let is_header_enough =
-            HEADER_COMMANDS.iter().any(|name| commands[0].args[0].eq_ignore_ascii_case(name));
-        let look = |key: &[u8], tier| match is_header_enough {
-            true => Ok(machine::header_of(task.engine, key, tier)?.0),
-            false => task.engine.get(key, tier),
-        };
+        let look = |key: &[u8], tier| task.engine.get(key, tier);
         match run_over(Stored { is_single: true, ..Stored::new(task, &look) }, program) {
             Err(ReadHalt::NeedsView) => {}
             done => return done,
@@ -219,6 +213,32 @@ impl Source for Stored<'_> {
         Ok(Some(stored))
     }
 
+    fn header(&mut self, stored_key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), ReadHalt> {
+        let ProgramTask { engine, tier, applied_index, .. } = *self.task;
+        let present = || machine::header_of(engine, stored_key, tier).map_err(ReadError::from);
+        let found = match self.is_single {
+            true if std::mem::replace(&mut self.has_read, true) => return Err(ReadHalt::NeedsView),
+            true => present()?,
+            false => match (self.look)(stored_key, ReadTier::Memory).map_err(ReadError::from)? {
+                // A view has only whole values. The present one is the same, if it is older than the view.
+                Lookup::NotInMemory => match present()? {
+                    (Lookup::Found(header), unread)
+                        if version_of(stored_key, &header).is_some_and(|it| it <= applied_index) =>
+                    {
+                        (Lookup::Found(header), unread)
+                    }
+                    _ => return Ok((self.get(stored_key)?, None)),
+                },
+                known => (known, None),
+            },
+        };
+        match found {
+            (Lookup::Found(header), unread) => Ok((Some(header), unread)),
+            (Lookup::Missing, _) => Ok((None, None)),
+            (Lookup::NotInMemory, _) => Err(ReadHalt::NotInMemory),
+        }
+    }
+
     fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), ReadHalt> {
         if self.task.tier == ReadTier::Memory {
             return Err(ReadHalt::NotInMemory);
@@ -253,7 +273,7 @@ mod tests {
     use super::*;
     use crate::machine::command::Body;
     use crate::machine::command::compress::compressed;
-    use crate::store::{Applied, MemEngine, Write, WriteSet};
+    use crate::store::{Applied, MemEngine, StoreError, Write, WriteSet};
 
     #[test]
     fn a_batch_of_reads_ends_after_long_replies_and_a_transaction_does_not() {
@@ -268,6 +288,7 @@ mod tests {
             engine: &engine,
             tier: ReadTier::All,
             located: None,
+            applied_index: 1,
             now_ms: 1,
             ahead_ms: 0,
             seen_ms: 1,
@@ -308,6 +329,7 @@ mod tests {
                 engine: &engine,
                 tier,
                 located: None,
+                applied_index: 1,
                 now_ms: 1,
                 ahead_ms: 0,
                 seen_ms: 1,
@@ -321,8 +343,46 @@ mod tests {
             replies(ReadTier::Memory, ["EXISTS a", "EXISTS b"]).expect("no expansion"),
             ":1\r\n:1\r\n"
         );
-        assert_eq!(replies(ReadTier::Memory, ["STRLEN a", "STRLEN a"]).expect("one expansion"), lengths);
-        assert!(matches!(replies(ReadTier::Memory, ["STRLEN a", "STRLEN b"]), Err(ReadHalt::NotInMemory)));
-        assert_eq!(replies(ReadTier::All, ["STRLEN a", "STRLEN b"]).expect("a thread has no limit"), lengths);
+        assert_eq!(replies(ReadTier::Memory, ["STRLEN a", "STRLEN b"]).expect("no expansion"), lengths);
+        let (a, b, bits) = ("GETBIT a 0", "GETBIT b 0", ":0\r\n:0\r\n");
+        assert_eq!(replies(ReadTier::Memory, [a, a]).expect("one expansion"), bits);
+        assert!(matches!(replies(ReadTier::Memory, [a, b]), Err(ReadHalt::NotInMemory)));
+        assert_eq!(replies(ReadTier::All, [a, b]).expect("a thread has no limit"), bits);
+    }
+
+    #[test]
+    fn header_comes_from_the_view_if_the_key_was_written_since() {
+        let record = |data: &'static str, version| {
+            let body = Body::Plain(data.into());
+            let (header, data) = body.record(0, 0, version);
+            Bytes::from([&header, data].concat())
+        };
+        let (engine, key, newer) =
+            (MemEngine::new(), StoredKeyBuf::new(0, slot_of(b"a"), b"a"), record("newer", 2));
+        let writes = [Write::Put { key: key.as_bytes(), value: &newer }];
+        let applied = Applied { index: 2, term: 1 };
+        engine.apply(&WriteSet { applied, writes: &writes, shared: &[] }).expect("written");
+        let look = |_: &[u8], tier: ReadTier| -> Result<Lookup, StoreError> {
+            Ok(if tier == ReadTier::All { Lookup::Found(record("old", 1)) } else { Lookup::NotInMemory })
+        };
+        let length = |applied_index| {
+            let task = ProgramTask {
+                engine: &engine,
+                tier: ReadTier::All,
+                located: Some(&look),
+                applied_index,
+                now_ms: 1,
+                ahead_ms: 0,
+                seen_ms: 1,
+                value_bytes_max: 1000,
+                seed: 0,
+            };
+            let command =
+                ProgramCommand { namespace: 0, args: vec![Bytes::from("STRLEN"), Bytes::from("a")] };
+            let program = Program { slot: 0, watched: Vec::new(), commands: vec![command] };
+            run(&task, &program).expect("readable").expect("nothing is watched")
+        };
+        assert_eq!(length(1), ":3\r\n");
+        assert_eq!(length(2), ":5\r\n", "the value is not read from the view");
     }
 }

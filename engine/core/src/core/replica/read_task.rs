@@ -395,6 +395,7 @@ impl ReadTask {
             engine: self.engine.as_ref(),
             tier,
             located,
+            applied_index: self.applied_index,
             now_ms: self.now_ms,
             seen_ms: self.seen_ms,
             ahead_ms: self.ahead_ms,

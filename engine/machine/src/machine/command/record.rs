@@ -151,6 +151,15 @@ impl<'a> Record<'a> {
     }
 }
 
+/// The size of a string of which only the header was read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lengths {
+    /// The length of the user's value.
+    pub original_bytes: usize,
+    /// The length of [`Record::value`].
+    pub stored_bytes: usize,
+}
+
 /// The bytes after the header of a record. Compressed ones are expanded when they are first needed.
 #[derive(Clone, Debug)]
 pub enum Body {

@@ -42,8 +42,10 @@ impl<S: Source> Keys<S> {
             let seen = match key.seen {
                 Some(seen) => seen,
                 None => {
-                    let Some(stored) = self.source.get(&key.stored).map_err(Halt::Failed)? else { continue };
-                    Seen::of(Record::parse(&stored).map_err(damaged)?)
+                    let (stored, unread) = self.source.header(&key.stored).map_err(Halt::Failed)?;
+                    let Some(stored) = stored else { continue };
+                    let seen = Seen::of(Record::parse(&stored).map_err(damaged)?);
+                    Seen { bytes: unread.map_or(seen.bytes, |it| it.stored_bytes), ..seen }
                 }
             };
             bytes += seen.bytes;

@@ -113,7 +113,8 @@ impl Live {
         keys.iter().map(locate).collect()
     }
 
-    /// Reads the values of keys into the cache, many at a time.
+    /// Reads the values of keys into the cache, many at a time. Leaves out strings whose pointers describe them: only `DEL`
+    /// announces strings.
     pub fn prefetch(this: &Arc<Self>, keys: &mut dyn Iterator<Item = Vec<u8>>) -> Result<(), StoreError> {
         let _lease = this.leases.take();
         let (mut wanted, mut extents, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -123,6 +124,9 @@ impl Live {
             else {
                 continue;
             };
+            if (Pointer { head: &head, extent }).has_start(&key) {
+                continue;
+            }
             bytes += u64::from(extent.bytes);
             if bytes > PREFETCHED_BYTES_MAX {
                 break;

@@ -412,12 +412,15 @@ fn a_prefetch_brings_values_into_memory() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let store = Logging::open(folder.path(), &shared(4 << 20));
     store.engine.expect_reads(false);
-    store.put(0..20, 1);
+    // Only the values of version 1 begin like strings.
+    store.put(0..20, 3);
+    store.put(9..10, 1);
     store.flush().expect("flush");
     store.put(0..1, 2);
     store.engine.prefetch(&mut (0..10).chain([99]).map(key));
     let get = |number| store.get(&key(number), ReadTier::Memory).expect("get");
-    assert!((1..10).all(|number| get(number) == Lookup::Found(value(number, 1).into())));
+    assert!((1..9).all(|number| get(number) == Lookup::Found(value(number, 3).into())));
+    assert!(get(9) == Lookup::NotInMemory, "the pointer has the header of a string");
     assert!(get(0) == Lookup::Found(value(0, 2).into()) && get(10) == Lookup::NotInMemory);
 }
 
