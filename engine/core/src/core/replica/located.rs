@@ -5,15 +5,30 @@
 //! read, and its slots need no further check.
 
 use bytes::Bytes;
-use net::protocol::Program;
+use net::protocol::{Program, ProgramCommand};
 
 use super::read_task::{Query, ReadDone, ReadTask, failed, program_keys};
 use crate::machine::Times;
 use crate::machine::command::StoredKeyBuf;
-use crate::machine::directive::Space;
+use crate::machine::directive::{self, Space};
 use crate::store::values::{Located, ValueRead};
 use crate::store::{Lookup, ReadTier, StorageEngine};
 use crate::width::usize_of;
+
+/// The commands that do not look at the bytes of a string.
+const HEADER_COMMANDS: [&str; 11] = [
+    "ringkv.batch",
+    "ringkv.version",
+    "ringkv.watch",
+    "exists",
+    "touch",
+    "type",
+    "strlen",
+    "ttl",
+    "pttl",
+    "expiretime",
+    "pexpiretime",
+];
 
 /// The results of a task's lookups.
 #[derive(Default)]
@@ -157,6 +172,12 @@ impl Values {
 impl ProgramValues {
     /// Looks up the keys of a program. Returns `None` unless reads of files are all that is missing.
     fn locate(engine: &dyn StorageEngine, program: &Program) -> Option<ProgramValues> {
+        let needs_no_value = |command: &ProgramCommand| {
+            HEADER_COMMANDS.iter().any(|name| command.args[0].eq_ignore_ascii_case(name.as_bytes()))
+        };
+        if directive::split(program).1.iter().all(needs_no_value) {
+            return None;
+        }
         let space = Space::of(program);
         let stored = |(namespace, key)| StoredKeyBuf::in_space(space, namespace, key);
         let keys: Vec<_> = program_keys(program).map(stored).collect();

@@ -248,6 +248,14 @@ fn a_thread_runs_a_program_that_needs_more_than_its_values() {
 }
 
 #[test]
+fn commands_on_headers_start_no_read_of_a_file() {
+    let mut it = Fixture::new();
+    let task = it.ask(execute("k", READ, &[&["STRLEN", "{k}a"], &["TTL", "{k}b"]]));
+    assert_eq!(task.reads().count(), 0);
+    assert_eq!(replies(answer(task.run(ReadTier::All))), [Value::Integer(1), Value::Integer(-1)]);
+}
+
+#[test]
 fn only_reads_of_unknown_length_may_take_long() {
     let mut it = Fixture::new();
     let count = Op::Count {
