@@ -3,7 +3,7 @@
 use raft::mutation::AddedMutation;
 
 use super::ledger::Ledger;
-use super::{Extent, FileId, ValueStore};
+use super::{Extent, FileId, ValueStore, plan};
 use crate::store::StoreError;
 
 /// A value file that is being written. Dropping it deletes the file.
@@ -37,6 +37,10 @@ impl<S: ValueStore> Output<S> {
 
     pub fn is_full(&self, store: &S) -> bool {
         u64::from(self.bytes) >= store.file_bytes()
+    }
+
+    pub fn is_small(&self, store: &S) -> bool {
+        plan::is_small(u64::from(self.bytes), store.file_bytes())
     }
 
     /// Makes the contents of the file durable, and returns its id. The caller must enter it into the ledger.

@@ -39,7 +39,8 @@ pub struct Progress {
     pub is_done: bool,
 }
 
-/// The keys and pointers of copied survivors may take this share of a file's size in memory.
+/// The keys and pointers of copied survivors may take this share of a file's size in memory. Very long keys take more,
+/// because a small file would be merged again in each round.
 const COPIED_PART: u64 = 4;
 
 /// A value that is moved.
@@ -82,9 +83,12 @@ impl<S: ValueStore> Pass<S> {
 
     /// Takes the next step. Must not be called again after an error, or when the pass is done.
     pub fn step(&mut self, store: &S, stride: Stride) -> Result<Progress, StoreError> {
-        let is_complete =
-            self.next_key.is_none() || self.copied_memory_bytes >= store.file_bytes() / COPIED_PART;
-        if let Some(output) = self.output.take_if(|output| is_complete || output.is_full(store)) {
+        let is_last = self.next_key.is_none();
+        let lacks_memory = self.copied_memory_bytes >= store.file_bytes() / COPIED_PART;
+        let is_complete = |output: &mut Output<S>| {
+            is_last || output.is_full(store) || (lacks_memory && !output.is_small(store))
+        };
+        if let Some(output) = self.output.take_if(is_complete) {
             let file = output.seal(store)?;
             let mut ledger = store.ledger();
             let since = |(survivor, _): &(Survivor, Extent)| ledger.since(survivor.pointer().extent.file);

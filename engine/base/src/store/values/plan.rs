@@ -33,6 +33,8 @@ const FULL_PERCENT: u64 = 101;
 const SPARES: (u64, u64) = (4, 256);
 /// A file is small if it has less than this part of a segment. A replica merges its small files when it has this many.
 const SMALL_PART: u64 = 64;
+/// The same part of the largest file that a pass writes.
+const SMALL_BYTES_MAX: u64 = 4 << 20;
 const SMALL_FILES_MAX: usize = 32;
 /// A round copies at least this many bytes per second, however slow the writes are.
 const BYTES_PER_S_MIN: u64 = 4 << 20;
@@ -230,11 +232,16 @@ impl Outlook {
     }
 }
 
+/// True if a file of this size should be merged with others.
+pub(super) fn is_small(bytes: u64, segment_bytes: u64) -> bool {
+    bytes < (segment_bytes / SMALL_PART).min(SMALL_BYTES_MAX)
+}
+
 /// Returns the files that one replica should merge, given the sizes of its files. Each flush may write a small file,
 /// and one without garbage is never emptied otherwise.
 pub fn small_files(files: impl Iterator<Item = (FileId, u64)>, segment_bytes: u64) -> Vec<FileId> {
     let small: Vec<_> =
-        files.filter(|(_, bytes)| *bytes < segment_bytes / SMALL_PART).map(|(id, _)| id).collect();
+        files.filter(|(_, bytes)| is_small(*bytes, segment_bytes)).map(|(id, _)| id).collect();
     if small.len() >= SMALL_FILES_MAX { small } else { Vec::new() }
 }
 

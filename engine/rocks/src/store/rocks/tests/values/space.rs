@@ -1,6 +1,36 @@
 //! Garbage that is easy to miss: behind small values, and in copies of files.
 
 use super::*;
+use crate::store::values::pass::{Pass, Stride};
+
+/// Applies and flushes an entry, without a log.
+fn write_separated(engine: &RocksEngine, writes: &[Write<'_>]) {
+    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
+    engine.apply_logged(&WriteSet { shared: &[], applied, writes }, &[]).expect("apply");
+    engine.flush().expect("flush");
+}
+
+/// Runs a pass that empties all files, one key per step.
+fn move_all(live: &Live) {
+    let victims = live.ledger().files().map(|(file, _)| file).collect();
+    let mut pass = Pass::begin(live, victims);
+    while !pass.step(live, Stride { keys: 1, bytes: 1, pointers: 1 }).expect("a step").is_done {}
+}
+
+#[test]
+fn long_keys_do_not_make_merged_files_small() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    // Two keys exceed the memory of a pass, and three values are a small file.
+    for number in 0..16 {
+        let key = [key(number), vec![0; 32 << 10]].concat();
+        write_separated(&engine, &[Write::Put { key: &key, value: &[7; 1100] }]);
+    }
+    let live = engine.live().expect("open");
+    move_all(&live);
+    let sizes = Vec::from_iter(live.ledger().files().map(|(_, need)| need.counted));
+    assert_eq!(sizes, [4400; 4]);
+}
 
 #[test]
 fn a_small_value_among_many_makes_a_count_due() {
