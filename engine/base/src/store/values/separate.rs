@@ -33,7 +33,9 @@ impl<'a> Separated<'a> {
         ledger: &mut Ledger,
         bytes_min: usize,
     ) -> Result<Separated<'a>, StoreError> {
-        ledger.note_change();
+        if table.items().any(|(key, _)| pointer::may_point(key)) {
+            ledger.note_change();
+        }
         ledger.advance(table.index());
         let mut separated = Separated::unchanged(table);
         let (mut output, mut copied, mut linked) = (None::<Output<S>>, Vec::new(), BTreeMap::new());

@@ -9,10 +9,10 @@ use librocksdb_sys as ffi;
 use rocksdb::{AsRawPtr, BottommostLevelCompaction};
 
 use super::Live;
-use crate::store::StoreError;
 use crate::store::rocks::collector::Occasion;
 use crate::store::rocks::garbage::{BlobFile, Gain};
 use crate::store::rocks::tidy::lock;
+use crate::store::{META_TAG, StoreError};
 
 /// Limit on the compactions of one garbage collection. It needs several only if there is little disk space.
 const STEPS_MAX: usize = 16;
@@ -92,13 +92,19 @@ impl Live {
         dropped
     }
 
-    /// Merges the tables, which removes deleted keys and all unused blob files. Then rewrites blob files with garbage, as
-    /// far as the free space allows.
+    /// Merges the tables as far as keys have changed, which removes deleted keys and all unused blob files. Then rewrites
+    /// blob files with garbage, as far as the free space allows.
     pub fn reclaim_removed(&self) -> Result<(), StoreError> {
         self.flush()?;
         // Value files come first: freeing one may take no space at all.
         let collected = self.collect_values(Occasion::FullDisk);
-        self.compact(None, 0.0)?;
+        // Many entries write only records of the state machine, which are at the start of the first table.
+        let tables = self.tables()?;
+        let last_level = tables.iter().map(|table| table.level).max().unwrap_or(0).max(1);
+        let changed = tables.iter().filter(|table| table.level < last_level || table.num_deletions > 0);
+        if let Some(end) = changed.filter_map(|table| table.end_key.as_deref()).max() {
+            self.compact_range(&[META_TAG], end)?;
+        }
         self.collect_garbage(Gain::FULL_DISK).and(collected)
     }
 

@@ -104,6 +104,26 @@ fn a_full_disk_gets_the_space_of_scattered_deletes_back() {
     wait_until_smaller(folder.path(), 13 << 19);
 }
 
+#[test]
+fn a_full_disk_rewrites_no_tables_whose_keys_are_unchanged() {
+    let (engine, _folder) = open_new(RocksConfig::default());
+    let live = engine.live().expect("open");
+    live.database().set_options(&[("target_file_size_base", "16384")]).expect("an option");
+    write(&engine, 0..40_000, Some(b"small"));
+    // The first table is only moved to the last level, so this needs a second one.
+    engine.flush().expect("flush");
+    write(&engine, 0..40_000, Some(b"other"));
+    let names_after_reclaim = || {
+        engine.reclaim_removed().expect("compactions");
+        Vec::from_iter(live.tables().expect("tables").into_iter().map(|table| table.name))
+    };
+    let before = names_after_reclaim();
+    apply(&engine, &[Write::Put { key: b"\x00own", value: b"record" }]);
+    let after = names_after_reclaim();
+    let rewritten = before.iter().filter(|name| !after.contains(name)).count();
+    assert!(before.len() > 4 && rewritten <= 2, "{before:?}, then {after:?}");
+}
+
 /// Removes the lower half of the keys, as the trim after a split does.
 fn remove_half(engine: &RocksEngine) {
     apply(engine, &[Write::DeleteRange { start: &[1], end: &[1, 0x80] }]);

@@ -33,6 +33,19 @@ fn long_keys_do_not_make_merged_files_small() {
 }
 
 #[test]
+fn records_of_the_state_machine_make_no_count_due() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    write_separated(&engine, &[Write::Put { key: &key(0), value: &[7; 2000] }]);
+    let live = engine.live().expect("open");
+    move_all(&live);
+    write_separated(&engine, &[Write::Put { key: b"\x00own", value: b"record" }]);
+    assert!(!live.ledger().is_outdated());
+    write_separated(&engine, &[Write::Delete { key: &key(0) }]);
+    assert!(live.ledger().is_outdated());
+}
+
+#[test]
 fn a_small_value_among_many_makes_a_count_due() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     // Without a log, the collector leaves the ledger alone.
