@@ -61,6 +61,14 @@ impl SmallDisk {
         }
     }
 
+    /// Like [`SmallDisk::fill`], but leaves this many bytes free.
+    pub fn fill_except(&self, bytes: u64) {
+        self.fill();
+        let file = OpenOptions::new().write(true).open(self.filler()).expect("the file was just made");
+        let taken = file.metadata().expect("an open file").len();
+        file.set_len(taken - bytes).and_then(|()| file.sync_all()).expect("the file shrinks");
+    }
+
     /// Releases the space allocated by [`SmallDisk::fill`].
     pub fn free(&self) {
         match fs::remove_file(self.filler()) {

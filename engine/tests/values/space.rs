@@ -21,14 +21,17 @@ fn core_bytes(cluster: &Cluster) -> u64 {
     bytes_below(&[cluster.node(1).data_dir().join("core-0")])
 }
 
-/// Starts a node with a small disk at a place. Returns `None`, with a message, if this machine does not support that.
-fn start_on_disk(place: &str, bytes: u64) -> Option<(Cluster, Data, SmallDisk)> {
-    let mut cluster = Cluster::prepare(alone());
+/// Starts a cluster whose first node has a small disk at a place. Returns `None`, with a message, if this machine does not
+/// support that.
+fn start_on_disk(settings: Settings, place: &str, bytes: u64) -> Option<(Cluster, Data, SmallDisk)> {
+    let mut cluster = Cluster::prepare(settings);
     let disk = SmallDisk::mount(&cluster.node(1).config_path().with_file_name("").join(place), bytes);
     let disk = disk
         .inspect_err(|why| eprintln!("SKIPPED, for the test needs a file system of its own: {why}"))
         .ok()?;
-    resume(&mut cluster, 1);
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    cluster.wait_until_all_caught_up(SOON);
     wait_for_value_files(&cluster);
     let data = Data::of(&cluster);
     Some((cluster, data, disk))
@@ -84,7 +87,9 @@ fn results_of_append_get_a_value_file() {
 
 #[test]
 fn a_log_on_another_disk_has_its_values_copied() {
-    let Some((mut cluster, mut data, _disk)) = start_on_disk("data/core-0/wal", 64 * MIB) else { return };
+    let Some((mut cluster, mut data, _disk)) = start_on_disk(alone(), "data/core-0/wal", 64 * MIB) else {
+        return;
+    };
     data.put(0..400);
     data.overwrite_until_moved(400, cluster.node(1));
     crash(&mut cluster);
@@ -202,7 +207,7 @@ fn fill_disk(data: &mut Data, first: u64) -> u64 {
 
 #[test]
 fn a_disk_full_of_values_takes_deletes_and_gives_their_space_back() {
-    let Some((mut cluster, mut data, _disk)) = start_on_disk("data", 160 * MIB) else { return };
+    let Some((mut cluster, mut data, _disk)) = start_on_disk(alone(), "data", 160 * MIB) else { return };
     let mut next = fill_disk(&mut data, 0);
     let fitted = data.bytes();
     assert!(fitted > 4000 * VALUE_BYTES, "only {fitted} bytes fitted");
@@ -216,5 +221,46 @@ fn a_disk_full_of_values_takes_deletes_and_gives_their_space_back() {
         if data.bytes() >= fitted * 7 / 10 { Ok(()) } else { Err(format!("{} of {fitted}", data.bytes())) }
     });
     crash(&mut cluster);
+    data.check();
+}
+
+#[test]
+fn disk_of_a_core_keeps_the_reserve() {
+    let Some((cluster, mut data, _disk)) = start_on_disk(alone(), "data/core-0", 96 * MIB) else { return };
+    fill_disk(&mut data, 0);
+    let node = cluster.node(1);
+    assert!(node.metric("ringkv_disk_reserve_bytes").expect("it runs") < 96 * MIB / 5);
+    assert!(node.says("the disk is nearly full") > 0);
+    data.delete((0..100).map(key));
+    data.check();
+}
+
+#[test]
+fn garbage_gives_way_to_a_snapshot() {
+    const KEYS: u64 = 3000;
+    let settings = Settings {
+        shards: 1,
+        raft: "slow_write_ms = 0\nlog_bytes_max = 2097152",
+        storage: "replay_bytes = 1048576\nhistory_percent = 0",
+        ..Settings::small_files()
+    };
+    // A received snapshot must leave room for the log.
+    let log_bytes = settings.retained_segments * settings.segment_bytes;
+    let Some((mut cluster, mut data, disk)) = start_on_disk(settings, "data", 256 * MIB) else { return };
+    data.put(0..KEYS);
+    data.put((0..KEYS).step_by(2));
+    cluster.wait_until_all_caught_up(SOON);
+    stop(&mut cluster, 1);
+    let held =
+        until("a leader", SOON, || data.client.describe_shard(1).map_err(|it| it.to_string())).last_index;
+    wait_for("the log to pass the stopped node", held + 2.., || {
+        data.put(0..100);
+        data.client.describe_shard(1).map_or(0, |shard| shard.first_index)
+    });
+    // The snapshot needs two thirds of the garbage, which is within all limits.
+    disk.fill_except(data.bytes() + log_bytes - data.bytes() / 3);
+    resume(&mut cluster, 1);
+    let node = cluster.node(1);
+    assert!(node.says("not enough disk space for the snapshot") > 0 && node.says("installed a snapshot") > 0);
     data.check();
 }

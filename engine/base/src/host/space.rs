@@ -10,6 +10,8 @@
 //! the disk fills up anyway (other programs write to it, too), the node deletes the ballast, and recreates it
 //! once there is space again. The ballast counts as free, so its presence does not affect whether writes are
 //! accepted.
+//!
+//! If cores have file systems of their own, the smallest one determines the reserve, and the fullest one the room.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -124,6 +126,7 @@ struct Seen {
     log_free: AtomicU64,
     reserve: AtomicU64,
     ballast: AtomicU64,
+    wanted: AtomicU64,
 }
 
 impl Space {
@@ -131,11 +134,17 @@ impl Space {
     pub fn watch(config: &Config) -> io::Result<Space> {
         let space = Space::default();
         let data = config.node.data_dir.clone();
-        let total = files::space(&data)?.total;
+        let cores = Vec::from_iter((0..config.cores()).map(|core| data.join(format!("core-{core}"))));
+        let device = fs::metadata(&data)?.dev();
+        let is_elsewhere = |core: &&PathBuf| fs::metadata(core).is_ok_and(|about| about.dev() != device);
+        let elsewhere = Vec::from_iter(cores.iter().filter(is_elsewhere).cloned());
+        let totals = elsewhere.iter().filter_map(|core| Some(files::space(core).ok()?.total));
+        let total = totals.fold(files::space(&data)?.total, u64::min);
         let mut watch = Watch {
             gauge: Gauge::new(config, total),
             ballast: data.join(BALLAST),
-            logs: (0..config.cores()).map(|core| data.join(format!("core-{core}")).join("wal")).collect(),
+            logs: cores.iter().map(|core| core.join("wal")).collect(),
+            elsewhere,
             data,
             space: space.clone(),
         };
@@ -164,7 +173,7 @@ impl Space {
         self.log_free_bytes().saturating_sub(2 * self.reserve_bytes()) > wanted
     }
 
-    /// Returns the free bytes on the data directory's file system.
+    /// Returns the free bytes on the data directory's file system, or on that of a core if it has less room.
     pub fn data_free_bytes(&self) -> u64 {
         self.seen.data_free.load(Ordering::Relaxed)
     }
@@ -189,6 +198,18 @@ impl Space {
     #[doc(hidden)] // Internal.
     pub fn room_bytes(&self) -> u64 {
         self.data_free_bytes().saturating_sub(self.free_bytes_min())
+    }
+
+    /// Notes the free bytes that a refused snapshot waits for; 0 if there is none.
+    #[doc(hidden)] // Internal.
+    pub fn set_wanted_bytes(&self, bytes: u64) {
+        self.seen.wanted.store(bytes, Ordering::Relaxed);
+    }
+
+    /// See [`Self::set_wanted_bytes`].
+    #[doc(hidden)] // Internal.
+    pub fn wanted_bytes(&self) -> u64 {
+        self.seen.wanted.load(Ordering::Relaxed)
     }
 
     /// Returns the disk space that the history of each core may take now. What they have taken is no longer free, so all
@@ -260,6 +281,8 @@ struct Watch {
     gauge: Gauge,
     data: PathBuf,
     logs: Vec<PathBuf>,
+    /// The directories of the cores that have other file systems.
+    elsewhere: Vec<PathBuf>,
     ballast: PathBuf,
     space: Space,
 }
@@ -284,18 +307,21 @@ impl Watch {
     fn look(&mut self) {
         // If the file system cannot be queried, keep the last values.
         let Ok(space) = files::space(&self.data) else { return };
+        let ballast = fs::metadata(&self.ballast).map_or(0, |file| occupied_bytes(&file));
+        // The ballast adds to the room, but not on those file systems.
+        let others = self.elsewhere.iter().filter_map(|core| Some(files::space(core).ok()?.free));
+        let free = others.map(|free| free.saturating_sub(ballast)).fold(space.free, u64::min);
         let seen = &self.space.seen;
-        seen.data_free.store(space.free, Ordering::Relaxed);
+        seen.data_free.store(free, Ordering::Relaxed);
         let logs = self.logs.iter().filter_map(|log| Some(files::space(log).ok()?.free));
         seen.log_free.store(logs.min().unwrap_or(space.free), Ordering::Relaxed);
         let was_full = self.gauge.is_full;
-        let ballast = fs::metadata(&self.ballast).map_or(0, |file| occupied_bytes(&file));
         seen.ballast.store(ballast, Ordering::Relaxed);
-        let order = self.gauge.look(space.free, ballast);
+        let order = self.gauge.look(free, ballast);
         // A leader that cannot apply must hand over its leadership, just as if the disk were reported full.
         let is_waiting = WAITING.load(Ordering::Relaxed) > 0;
         seen.is_full.store(self.gauge.is_full || is_waiting, Ordering::Relaxed);
-        let (free_mib, reserve_mib) = (space.free >> 20, self.gauge.reserve >> 20);
+        let (free_mib, reserve_mib) = (free >> 20, self.gauge.reserve >> 20);
         let data_dir = self.data.display();
         match (was_full, self.gauge.is_full) {
             (false, true) => tracing::error!(%data_dir, free_mib, reserve_mib,

@@ -43,6 +43,7 @@ impl Driver {
             node.stores.get().and_then(RocksShared::write_bytes_per_s).map_or(Pressure::NONE, of_a_core),
         );
         let wanted_bytes = self.transfers.wanted_bytes(Instant::now());
+        self.space.set_wanted_bytes(wanted_bytes);
         core.history_mut().bytes_max = self.space.history_bytes_max(&self.config, wanted_bytes);
         let slowed = core.take_slowed();
         node.slowed_writes.waited.add(slowed.waited);

@@ -66,6 +66,7 @@ impl Collector {
             disk_free_bytes: DISK_BYTES,
             disk_bytes: DISK_BYTES,
             reserve_bytes: 0,
+            wanted_bytes: 0,
         };
         let files = file_uses(engines);
         let plan = Plan::of(&files, &situation);

@@ -82,6 +82,8 @@ pub struct Situation {
     pub disk_bytes: u64,
     /// The free space below which writes are refused.
     pub reserve_bytes: u64,
+    /// The free space that a refused snapshot waits for.
+    pub wanted_bytes: u64,
 }
 
 impl Situation {
@@ -100,11 +102,14 @@ impl Situation {
 
     /// Returns the limit in percent of the live data, and the garbage that it allows.
     fn limit(&self, live_bytes: u64, garbage_bytes: u64) -> (u64, u64) {
-        // Garbage may take half of the space that live data leave; otherwise writes would be refused because of it.
-        let room = garbage_bytes.saturating_add(self.disk_free_bytes).saturating_sub(self.reserve_bytes) / 2;
+        // Garbage may take half of the space that live data leave; otherwise writes would be refused because of it. A
+        // snapshot counts like live data, unless it could not fit anyway.
+        let unused_bytes = garbage_bytes.saturating_add(self.disk_free_bytes);
+        let wanted_bytes = if self.wanted_bytes <= unused_bytes { self.wanted_bytes } else { 0 };
+        let room = unused_bytes.saturating_sub(self.reserve_bytes.max(wanted_bytes)) / 2;
         let by_room = 100_u64.saturating_add(room / (live_bytes / 100).max(1)).max(FULL_PERCENT);
         let percent = self.space_percent.min(if self.is_full { FULL_PERCENT } else { by_room });
-        let slack = if self.is_idle || self.is_tight() { 0 } else { self.slack_bytes() };
+        let slack = if self.is_idle || self.is_tight() { 0 } else { self.slack_bytes().min(room) };
         (percent, (live_bytes / 100).saturating_mul(percent.saturating_sub(100)).max(slack))
     }
 
@@ -258,6 +263,7 @@ mod tests {
         disk_free_bytes: 1 << 40,
         disk_bytes: 1 << 40,
         reserve_bytes: 0,
+        wanted_bytes: 0,
     };
     const IDLE: Situation = Situation { is_idle: true, ..BUSY };
 
@@ -317,6 +323,17 @@ mod tests {
         assert_eq!((victims(&all, tight(0)), victims(&all, tight(390))), (vec![], vec![1]));
         let sparse = files(&[5, 10, 20, 20]);
         assert_eq!(victims(&sparse, tight(340)), [1, 2], "the copies leave room for writes");
+    }
+
+    #[test]
+    fn garbage_stays_away_while_a_snapshot_waits_for_room() {
+        let count = |wanted_mib: u64| {
+            let (disk_free_bytes, wanted_bytes) = (500 * MIB, wanted_mib * MIB);
+            victims(&files(&[70; 10]), Situation { disk_free_bytes, wanted_bytes, ..BUSY }).len()
+        };
+        assert_eq!(count(0), 0);
+        assert!(count(600) >= 4, "each file frees 30 MiB");
+        assert_eq!(count(801), 0, "it would not fit anyway");
     }
 
     #[test]

@@ -105,11 +105,12 @@ struct Survey {
     files: BTreeMap<FileId, FileUse>,
     /// The inodes of the value files, and whether each was examined.
     inodes: BTreeMap<(FileId, u64), bool>,
-    /// The inodes of the files in the logs.
-    in_logs: BTreeSet<u64>,
+    /// The devices and inodes of the files in the logs.
+    in_logs: BTreeSet<(u64, u64)>,
     logs: BTreeSet<PathBuf>,
     /// For each file, the number of its users besides the present state of the databases: snapshots, views, sealed replicas.
     other_users: BTreeMap<FileId, u64>,
+    /// The file system with the least free space.
     space: Option<files::Space>,
     /// Size of the young values that stay in the log.
     logged_bytes: u64,
@@ -279,6 +280,7 @@ impl Collector {
             is_idle: occasion != Occasion::Routine || is_full || history.writes.1.elapsed() >= IDLE_AFTER,
             is_full,
             reserve_bytes: self.space.get().map_or(0, Space::free_bytes_min),
+            wanted_bytes: self.space.get().map_or(0, Space::wanted_bytes),
             disk_free_bytes: survey.space.map_or(u64::MAX, |space| space.free),
             disk_bytes: survey.space.map_or(u64::MAX, |space| space.total),
         }
@@ -480,7 +482,9 @@ impl Survey {
     fn add_log(&mut self, log: &Path) {
         if !self.logs.contains(log) {
             self.logs.insert(log.to_owned());
-            self.in_logs.extend(fs::read_dir(log).into_iter().flatten().flatten().map(|entry| entry.ino()));
+            let device = fs::metadata(log).map_or(0, |about| about.dev());
+            let entries = fs::read_dir(log).into_iter().flatten().flatten();
+            self.in_logs.extend(entries.map(|entry| (device, entry.ino())));
         }
     }
 
@@ -489,7 +493,7 @@ impl Survey {
         if !live.has_pointers() {
             return;
         }
-        self.space = self.space.or_else(|| live.space().ok());
+        self.space = self.space.into_iter().chain(live.space().ok()).min_by_key(|space| space.free);
         let ledger = live.ledger();
         let (needs, is_unknown, is_outdated) =
             (Vec::from_iter(ledger.files()), ledger.is_unknown(), ledger.is_outdated());
@@ -506,7 +510,7 @@ impl Survey {
             if is_new && let Some(found) = live.examine(id) {
                 *self.other_users.entry(id).or_default() += found.nlink();
                 file.bytes += found.len();
-                file.is_held |= found.nlink() > 1 && self.in_logs.contains(&found.ino());
+                file.is_held |= found.nlink() > 1 && self.in_logs.contains(&(found.dev(), found.ino()));
             }
             if !pinned.contains(&id) {
                 self.other_users.entry(id).and_modify(|users| *users = users.saturating_sub(1));

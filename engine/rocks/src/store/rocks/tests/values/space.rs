@@ -120,6 +120,41 @@ fn copies_of_a_file_are_collected() {
     }
 }
 
+/// Drops the name of a store's only file. Returns the number of spares that its log gets, and whether the collector may
+/// truncate the file.
+fn unlink_only_file(store: &Logging, is_damaged: bool) -> (usize, bool) {
+    let live = store.engine.live().expect("open");
+    let (file, _) = live.ledger().files().next().expect("a file");
+    live.damage().files.extend(is_damaged.then_some(file));
+    live.unlink(file);
+    let spares = files(store.log().folder.path(), "free").len();
+    (spares, live.take_unlinked().is_some())
+}
+
+#[test]
+fn damaged_file_becomes_no_segment() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(0));
+    let store = Logging::open(folder.path(), &shared);
+    store.put(0..32, 1);
+    store.empty_log();
+    assert_eq!(unlink_only_file(&store, true), (0, true));
+}
+
+#[test]
+fn copy_of_a_file_is_neither_reused_nor_truncated() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(0));
+    let roots = ["first", "second"].map(|name| folder.path().join(name));
+    let store = Logging::open(&roots[0], &shared);
+    store.put(0..32, 1);
+    store.empty_log();
+    drop(store);
+    assert!(Command::new("cp").arg("-r").args(&roots).status().expect("cp").success());
+    let stores = roots.each_ref().map(|root| Logging::open(root, &shared));
+    // A survey finds the copies. Both are dense, so they stay.
+    shared.collect_values().expect("a round");
+    assert_eq!(unlink_only_file(&stores[0], false), (0, false), "the other replica may be reading it");
+}
+
 #[test]
 fn sizes_include_young_values_and_those_in_files() {
     let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(0));
