@@ -264,3 +264,21 @@ fn garbage_gives_way_to_a_snapshot() {
     assert!(node.says("not enough disk space for the snapshot") > 0 && node.says("installed a snapshot") > 0);
     data.check();
 }
+
+#[test]
+fn kept_snapshots_take_the_size_of_their_shards() {
+    let settings = Settings { shards: 4, ..alone() };
+    // Snapshots copy their values only while half of the disk is free.
+    let Some((cluster, mut data, _disk)) = start_on_disk(settings, "data", 512 * MIB) else { return };
+    data.put(0..600);
+    for shard in 1..=4 {
+        data.client.take_snapshot(shard).expect("the snapshot begins");
+        data.put(0..600);
+    }
+    let (node, live) = (cluster.node(1), data.bytes());
+    // With links to the files of its time, each snapshot would keep the values of all shards.
+    wait_for("the replaced files to go", ..=live * 3, || value_file_bytes(node));
+    wait_for("the size of the snapshots", live..=live * 5 / 4, || {
+        node.metric("ringkv_snapshot_bytes").expect("it runs")
+    });
+}

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -269,6 +270,28 @@ impl SnapshotStore {
     /// Metadata of all snapshots, oldest first.
     pub fn list(&self) -> Vec<SnapshotMeta> {
         self.inner.kept().values().map(|snapshot| snapshot.manifest.meta.clone()).collect()
+    }
+
+    /// Returns the size of the files that only the snapshots of these stores keep, including those being taken or received.
+    #[doc(hidden)] // Internal.
+    pub fn own_bytes(stores: &[SnapshotStore]) -> u64 {
+        let inners = stores.iter().map(|store| &store.inner);
+        let mut folders = Vec::from_iter(inners.flat_map(|it| [it.folder.clone(), it.incoming.clone()]));
+        let (mut names, mut bytes) = (BTreeMap::<(u64, u64), u64>::new(), 0);
+        while let Some(folder) = folders.pop() {
+            // Files come and go meanwhile.
+            for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+                let Ok(about) = entry.metadata() else { continue };
+                if about.is_dir() {
+                    folders.push(entry.path());
+                    continue;
+                }
+                let count = names.entry((about.dev(), about.ino())).or_default();
+                *count += 1;
+                bytes += if *count == about.nlink() { about.len() } else { 0 };
+            }
+        }
+        bytes
     }
 
     /// Removes old snapshots. Keeps pinned snapshots, the `keep` newest ones that were taken to be kept, and

@@ -117,4 +117,7 @@ pub struct ValueFileStats {
     pub scrub_age_s: u64,
     /// Bytes that the scrubber has read since the start.
     pub scrubbed_bytes: u64,
+    /// Size of the files that only snapshots keep. The node fills this in.
+    #[doc(hidden)] // Internal.
+    pub snapshot_bytes: u64,
 }
