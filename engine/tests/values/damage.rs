@@ -5,21 +5,34 @@ use std::process::Command;
 
 use net::resp::Value;
 
-use super::data::{Data, SOON, alone, files, key, pipeline, start, stop, wait_for};
+use super::data::{Data, SOON, VALUE_BYTES, alone, files, key, pipeline, start, stop, wait_for};
+use crate::cluster_dump;
 use crate::harness::{Cluster, Groups, Node, Redis, Settings, Wire, until, voters};
 
 const KEYS: u64 = 60;
 const COPIED: &str = "installed a snapshot";
+const HALTED: &str = "stops before it until its data is repaired";
 
-/// Starts a cluster whose values are all in files, and stops it. The comparison of replicas would find damage first.
-fn stopped(nodes: u64) -> (Cluster, Data) {
+/// The comparison of replicas would find damage first.
+fn settings(nodes: u64) -> Settings {
     let raft = "election_timeout_ms = 1000\nslow_write_ms = 0";
-    let (mut cluster, mut data) =
-        start(Settings { nodes, shards: 1, compare_interval_s: Some(0), raft, ..alone() });
+    Settings { nodes, shards: 1, compare_interval_s: Some(0), raft, ..alone() }
+}
+
+/// Starts a cluster whose values are all in files, and stops it.
+fn stopped(nodes: u64) -> (Cluster, Data) {
+    stopped_after(settings(nodes), |_, _| ())
+}
+
+/// Like [`stopped`], and lets `first` write before the other values.
+fn stopped_after(settings: Settings, first: impl FnOnce(&Cluster, &mut Data)) -> (Cluster, Data) {
+    let nodes = settings.nodes;
+    let (mut cluster, mut data) = start(settings);
     for node in cluster.nodes() {
         let level = || Wire::connect(node.binary, None).map_or(0, |(_, hello)| u64::from(hello.map.level.0));
         wait_for("the feature level of repairs", 7.., level);
     }
+    first(&cluster, &mut data);
     data.put(0..KEYS);
     cluster.wait_until_all_caught_up(SOON);
     (1..=nodes).for_each(|node| stop(&mut cluster, node));
@@ -50,9 +63,15 @@ fn flip(node: &Node, data: &Data, numbers: impl IntoIterator<Item = u64>) {
 }
 
 fn scrub(cluster: &Cluster) -> (Option<i32>, String) {
+    run(cluster, &["admin", "scrub", "--wait"])
+}
+
+/// Returns the exit code and the output of a command.
+fn run(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
     let output = command
-        .args(["admin", "scrub", "--wait", "--endpoints", &cluster.endpoints().join(",")])
+        .args(arguments)
+        .args(["--endpoints", &cluster.endpoints().join(",")])
         .output()
         .expect("it runs");
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -118,7 +137,7 @@ fn halted_replica_whose_value_is_gone_gets_a_copy() {
     resume(&mut cluster);
     cluster.node_mut(3).start();
     wait_for("the copy", 1.., || cluster.node(3).says(COPIED) as u64);
-    assert!(cluster.node(3).says("stops before it until its data is repaired") > 0);
+    assert!(cluster.node(3).says(HALTED) > 0);
     is_healed(&mut cluster, &data);
 }
 
@@ -168,4 +187,91 @@ fn single_node_serves_its_intact_keys_and_names_the_lost_ones() {
     data.put(2..3);
     data.check();
     assert_eq!(scrub(&cluster).0, Some(0));
+}
+
+#[test]
+fn damaged_values_expire_on_all_nodes() {
+    let (mut cluster, mut data) = stopped_after(settings(3), |cluster, data| {
+        let mut redis = leader(cluster);
+        for (key, value) in data.draw(KEYS..KEYS + 3) {
+            let set = vec![&b"SET"[..], key.as_bytes(), &value, b"PX", b"4000"];
+            assert_eq!(pipeline(&mut redis, &[set]), [Value::OK]);
+        }
+    });
+    (1..=3).for_each(|node| flip(cluster.node(node), &data, [KEYS + node - 1]));
+    restart(&mut cluster);
+    for node in cluster.nodes() {
+        wait_for("the keys to be removed", KEYS..=KEYS, || node.metric("ringkv_shard_keys").unwrap_or(0));
+        assert_eq!(node.says(HALTED), 0);
+    }
+    data.expected.extend((KEYS..KEYS + 3).map(|number| (key(number), None)));
+    is_healed(&mut cluster, &data);
+}
+
+#[test]
+fn dump_succeeds_with_damage_on_all_nodes() {
+    let (mut cluster, data) = stopped(3);
+    (1..=3).for_each(|node| flip(cluster.node(node), &data, [node]));
+    restart(&mut cluster);
+    let (dump, first) = cluster_dump::blocked(&cluster, &["dump"]);
+    let rest = cluster_dump::succeeded(dump.wait_with_output().expect("it ends"));
+    let dumped = cluster_dump::parse(&[vec![first], rest].concat());
+    let dumped = dumped.into_iter().map(|((_, key), (value, _))| (key, Some(value.into())));
+    assert!(dumped.eq(data.expected.clone()), "the dump has other values");
+}
+
+#[test]
+fn single_node_changes_and_deletes_damaged_keys() {
+    let (mut cluster, data) = stopped(1);
+    flip(cluster.node(1), &data, 0..4);
+    restart(&mut cluster);
+    let mut redis = leader(&cluster);
+    assert_eq!(redis.ask("STRLEN key-0"), Value::Integer(VALUE_BYTES.cast_signed()));
+    assert_eq!(redis.ask("SET key-0 other NX"), Value::Null);
+    assert_eq!(redis.ask("DEL key-1 key-2"), Value::Integer(2));
+    assert_eq!(cluster.node(1).says(HALTED), 0, "these need no value");
+    for command in ["EXPIRE key-0 1000", "RENAME key-0 {key-0}other"] {
+        assert!(format!("{:?}", redis.ask(command)).contains("had no effect"), "{command}");
+    }
+    assert_eq!(redis.ask("FLUSHALL"), Value::OK);
+    assert_eq!(redis.ask("KEYS *"), Value::Array(Vec::new()));
+    assert_eq!(scrub(&cluster).0, Some(0));
+}
+
+#[test]
+fn idle_node_finds_damage_within_its_interval() {
+    let settings = Settings { storage: "scrub_interval_s = 2", ..settings(1) };
+    let (mut cluster, data) = stopped_after(settings, |_, _| ());
+    flip(cluster.node(1), &data, [0]);
+    restart(&mut cluster);
+    let metric = |name| cluster.node(1).metric(name).expect("it runs");
+    wait_for("the damage to be found", 1..=1, || metric("ringkv_damaged_values"));
+    // Passes continue.
+    wait_for("three passes", 3 * data.bytes().., || metric("ringkv_scrubbed_bytes_total"));
+    wait_for("a recent pass", ..=2, || metric("ringkv_scrub_age_seconds"));
+    let (code, said) = run(&cluster, &["status"]);
+    assert!(code == Some(1) && said.contains("node 1 is damaged"), "{said}");
+}
+
+#[test]
+fn single_node_reports_missing_files_and_deletes_their_keys() {
+    let (mut cluster, _) = stopped_after(settings(1), |cluster, _| {
+        let mut redis = leader(cluster);
+        for number in 0..20 {
+            assert_eq!(redis.ask(&format!("HSET hash {number} {}", "x".repeat(900))), Value::Integer(1));
+        }
+    });
+    files(cluster.node(1), "val").into_iter().for_each(|(path, _)| fs::remove_file(path).expect("a file"));
+    restart(&mut cluster);
+    until("the status to report it", SOON, || match run(&cluster, &["status"]) {
+        (Some(1), said) if said.contains("node 1 is damaged") => Ok(()),
+        (_, said) => Err(said),
+    });
+    let mut redis = leader(&cluster);
+    assert!(matches!(redis.ask("HSET hash 0 other"), Value::Error(_)), "its page is lost");
+    assert_eq!(redis.ask("FLUSHALL"), Value::OK);
+    until("the pages to be collected", SOON, || match scrub(&cluster) {
+        (Some(0), _) => Ok(()),
+        (_, said) => Err(said),
+    });
 }
