@@ -332,7 +332,7 @@ mod tests {
             victims(&files(&[70; 10]), Situation { disk_free_bytes, wanted_bytes, ..BUSY }).len()
         };
         assert_eq!(count(0), 0);
-        assert!(count(600) >= 4, "each file frees 30 MiB");
+        assert_eq!(count(600), 3, "the copies take up to half of the free space");
         assert_eq!(count(801), 0, "it would not fit anyway");
     }
 
