@@ -1,0 +1,126 @@
+"""The parts of tools/recovery whose load checks the values: flipped bits, and changes of the number of replicas."""
+
+import argparse
+import contextlib
+import os
+import random
+import re
+import time
+from concurrent import futures
+from pathlib import Path
+
+from large_data_cluster import ENDLESS_S, Failure, page
+from recovery_cluster import Cluster, Json, Load, wait
+
+# Bits per node, by the kind of file. Tables are about 1 % of the data.
+FLIPS = {"val": 98, "sst": 2}
+ATTEMPTS_MAX = 10_000
+# The beginning of a value that was written with --verify. The number of its key follows (bench/src/values.rs).
+STAMP = b"\0ringkv\1"
+# Requests per second. The scrubs and the copies need most of the disk.
+RATE = "4000"
+
+
+def flip(path: Path, node: int, value_bytes: int) -> bool:
+    """Flips a random bit of a file, unless this node keeps the intact copy: of a value's key, or of a table's shard."""
+    with open(path, "r+b", buffering=0) as file:
+        offset = random.randrange(os.fstat(file.fileno()).st_size)
+        start = max(offset + 1 - value_bytes, 0)
+        before = os.pread(file.fileno(), offset + 1 - start, start)
+        if path.suffix == ".sst":
+            number = int(re.findall(r"/shard-(\d+)", str(path))[-1])
+        elif len(key := before.partition(STAMP)[2][:8]) == 8:
+            number = int.from_bytes(key, "little")
+        else:
+            return False
+        if number % 3 == node - 1:
+            return False
+        os.pwrite(file.fileno(), bytes([before[-1] ^ 1 << random.randrange(8)]), offset)
+        os.fsync(file.fileno())
+        return True
+
+
+def flip_all(data: Path, node: int, value_bytes: int) -> None:
+    """Damages a running node. Value files that still belong to the log are left out."""
+    in_log = {entry.inode() for log in data.glob("core-*/wal") for entry in os.scandir(log)}
+    for kind, left in FLIPS.items():
+        paths = list(data.glob(f"core-*/shard-*/store/**/*.{kind}"))
+        for _ in range(ATTEMPTS_MAX if paths else 0):
+            # The node may have deleted the file.
+            with contextlib.suppress(FileNotFoundError):
+                if left and (status := (path := random.choice(paths)).stat()).st_size and status.st_ino not in in_log:
+                    left -= flip(path, node, value_bytes)
+        if left:
+            raise Failure(f"node {node} has too few .{kind} files; use more --keys")
+
+
+def totals(cluster: Cluster) -> tuple[int, int]:
+    """Returns the repaired values and the received snapshots of all nodes."""
+    metrics = "".join(page(cluster.address(node, "http"), "/metrics") for node in cluster.ids)
+    repaired = re.findall(r"^ringkv_repaired_values_total (\d+)", metrics, re.MULTILINE)
+    if len(repaired) != len(cluster.ids):
+        raise Failure(f"a node does not report its repairs; see {cluster.logs}")
+    return sum(map(int, repaired)), sum(len(cluster.snapshots(node)) for node in cluster.ids)
+
+
+def scrub(cluster: Cluster) -> None:
+    """Verifies all replicas, and waits for the repairs."""
+    result = cluster.ask("admin", "scrub", "--wait", "--timeout", "60")
+    cluster.check_nodes()
+    if not result:
+        raise Failure(f"`ringkv admin scrub` has failed; see {cluster.logs}")
+    # The command does not wait for long snapshots.
+    wait("the repairs", lambda: all((own := cluster.replicas(node)) and not any(it["damaged"] for it in own)
+                                    for node in cluster.ids))
+
+
+def damage(options: argparse.Namespace, cluster: Cluster) -> Json:
+    traffic, earlier = -sum(map(cluster.peer_bytes, cluster.ids)), totals(cluster)
+    load = Load(options, cluster, "damage", "--verify", "--no-load", "--rate", RATE, "--read-ratio", "0.9", op="mixed")
+    for node in cluster.ids:
+        flip_all(Path(cluster.path(node, "data")), node, options.value_bytes)
+    time.sleep(options.seconds)
+    scrub(cluster)
+    first_s, first = load.now(), totals(cluster)
+    scrub(cluster)
+    second_s, second = load.now() - first_s, totals(cluster)
+    figures = load.figures(0)
+    # Each write goes to two followers. The rest is an upper bound: it includes all headers and heartbeats.
+    traffic += sum(map(cluster.peer_bytes, cluster.ids)) - 2 * load.report["write"]["requests"] * options.value_bytes
+    return {
+        "flipped_bits_in_values": 3 * FLIPS["val"],
+        "flipped_bits_in_tables": 3 * FLIPS["sst"],
+        # The load overwrites some damaged values, and snapshots replace others.
+        "repaired_values": first[0] - earlier[0],
+        "snapshots": first[1] - earlier[1],
+        "kb_sent_per_repaired_value": traffic / 1e3 / max(second[0] - earlier[0], 1),
+        "seconds_to_repaired": first_s,
+        "seconds_of_second_scrub": second_s,
+        "found_by_second_scrub": sum(second) - sum(first),
+        **figures,
+    }
+
+
+def replicas(options: argparse.Namespace, cluster: Cluster) -> Json:
+    # Each write has a new key, so a lost one shows as a missing key.
+    new_keys = ["--verify", "--namespace", "16", "--distribution", "sequential"]
+    load = Load(argparse.Namespace(**vars(options) | {"keys": 10**9}), cluster, "replicas", *new_keys, "--rate", "1000")
+    figures: Json = {"failed_probes": 0}
+    for before, count in ((1, 3), (3, 5), (5, 3)):
+        begun = load.now()
+        with futures.ThreadPoolExecutor() as threads:
+            change = threads.submit(cluster.admin, "replicas", str(count), "--yes")
+            while futures.wait([change], timeout=0.5).not_done:
+                figures["failed_probes"] += sum(not page(cluster.address(node, "http"), "/ready") for node in cluster.ids)
+            change.result()
+        figures[f"seconds_from_{before}_to_{count}"] = load.now() - begun
+    figures |= load.figures(0)
+
+    def read_all(name: str, keys: int, *more: str) -> int:
+        reads = cluster.load(name, "read", keys, ENDLESS_S, *more, value_bytes=options.value_bytes,
+                             until=lambda reads: reads.completed >= keys)
+        return int(reads.report["errors"])
+
+    figures["failed_requests"] += read_all("new", load.report["requests"], *new_keys)
+    figures["failed_requests"] += read_all("old", options.keys, "--verify", "--distribution", "sequential")
+    return figures
