@@ -7,7 +7,7 @@ use super::ClientError;
 use super::core::Target;
 use crate::map::{ClusterMap, META_SHARD, SlotRange};
 use crate::protocol::{
-    Access, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterOp, Expected, Freshness, Mutation,
+    Access, AddedOp, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterOp, Expected, Freshness, Mutation,
     MutationOutcome, Op, Program, ReadConsistency, ScanItem, ShardDescription, WriteConsistency,
 };
 use crate::types::Value;
@@ -209,6 +209,10 @@ pub(crate) fn cluster(op: ClusterOp) -> Call<impl Read<ClusterAccount>> {
         _ => Err(ClientError::UnexpectedAnswer),
     };
     Call { target: Target::Shard(META_SHARD), op: Op::Cluster(op), read }
+}
+
+pub(crate) fn scrub(shard: u32) -> Call<impl Read<ClusterAccount>> {
+    Call { target: Target::Shard(shard), ..cluster(AddedOp::Scrub {}.op()) }
 }
 
 fn write_one<T>(

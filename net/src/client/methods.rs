@@ -199,6 +199,12 @@ macro_rules! typed_methods {
             self.run(calls::cluster(op))$($await)*
         }
 
+        /// Lets all replicas of a shard verify their data. Returns once that has begun.
+        #[doc(hidden)] // Internal.
+        pub $($async)* fn scrub(&self, shard: u32) -> Result<ClusterAccount, ClientError> {
+            self.run(calls::scrub(shard))$($await)*
+        }
+
         /// Moves the shard to its present nodes and `node`, and pins it there. Returns once that has begun.
         /// The nodes are read first, so change the nodes of one shard from one place at a time.
         ///

@@ -11,10 +11,6 @@ use crate::protocol::{DecodeError, expect_kind, verified};
 /// Limit on the values in one message.
 pub const VALUES_MAX: usize = 256;
 
-/// A request to transfer a leadership to this node, which cannot exist, asks all replicas of the shard to verify their data
-/// instead. The operations of clients are released, and cannot grow.
-pub const SCRUB_NODE: u64 = u64::MAX;
-
 /// A message from one replica of a shard to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repair {

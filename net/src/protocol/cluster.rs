@@ -77,13 +77,65 @@ impl ClusterOp {
     pub fn is_change(&self) -> bool {
         match self {
             ClusterOp::Map { .. } | ClusterOp::Users => false,
-            ClusterOp::Join { .. } | ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. } => true,
+            ClusterOp::Join { .. } | ClusterOp::RemoveUser { .. } => true,
+            ClusterOp::SetUser { .. } => !matches!(AddedOp::of(self), Some(AddedOp::Set { dry_run: true, .. })),
             ClusterOp::Leave { dry_run, .. }
             | ClusterOp::Move { dry_run, .. }
             | ClusterOp::Rebalance { dry_run }
             | ClusterOp::Split { dry_run, .. } => !dry_run,
         }
     }
+}
+
+/// The name in a [`ClusterOp::SetUser`] that holds an [`AddedOp`]. No user can have it.
+const CARRIER: &str = ":";
+
+/// Further operations. [`ClusterOp`] is released and cannot grow, so each new one belongs here.
+///
+/// On the wire they look like the others, and an earlier release refuses them as invalid. Only in memory does a `ClusterOp`
+/// carry them.
+#[doc(hidden)] // Internal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
+pub enum AddedOp {
+    /// Changes a setting of the cluster, or the number of replicas.
+    Set {
+        name: String,
+        value: String,
+        /// Only returns what would happen.
+        dry_run: bool,
+        /// True if the operator has confirmed that shards lose replicas.
+        may_reduce: bool,
+    },
+    /// Lets all replicas of the request's shard verify their data. It goes to the leader of that shard.
+    Scrub {},
+}
+
+impl AddedOp {
+    /// Returns the operation that carries this one. `ACL SETUSER` cannot produce it, because it leaves `exists` open.
+    #[must_use]
+    pub fn op(&self) -> ClusterOp {
+        let json = serde_json::to_string(self).expect("plain data can be written");
+        ClusterOp::SetUser { name: CARRIER.to_owned(), rules: vec![json], exists: Some(true) }
+    }
+
+    /// Returns the operation that `op` carries, if any.
+    #[must_use]
+    pub fn of(op: &ClusterOp) -> Option<AddedOp> {
+        let ClusterOp::SetUser { name, rules, exists: Some(true) } = op else { return None };
+        serde_json::from_str(rules.first().filter(|_| name == CARRIER)?).ok()
+    }
+}
+
+/// Returns the payload of a request.
+pub(super) fn encode_op(op: &ClusterOp) -> Vec<u8> {
+    let json = AddedOp::of(op).map_or_else(|| serde_json::to_vec(op), |added| serde_json::to_vec(&added));
+    json.expect("plain data can be written")
+}
+
+pub(super) fn decode_op(json: &[u8]) -> Option<ClusterOp> {
+    let added = || serde_json::from_slice::<AddedOp>(json).ok().map(|added| added.op());
+    serde_json::from_slice(json).ok().or_else(added)
 }
 
 /// A planned move of a shard.
@@ -134,4 +186,21 @@ pub struct ClusterAccount {
     /// Only for [`ClusterOp::Users`]: all users, including the built-in ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: BTreeMap<String, UserInfo>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn added_operations_look_like_the_others_on_the_wire() {
+        let set = r#"{"op":"set","name":"replicas","value":"3","dry_run":true,"may_reduce":false}"#;
+        for (json, is_change) in [(r#"{"op":"scrub"}"#, true), (set, false)] {
+            let op = decode_op(json.as_bytes()).unwrap();
+            assert!(AddedOp::of(&op).is_some());
+            assert_eq!((encode_op(&op), op.is_change()), (json.as_bytes().to_vec(), is_change));
+        }
+        assert_eq!(decode_op(br#"{"op":"later"}"#), None);
+        assert_eq!(decode_op(br#"{"op":"scrub","later":true}"#), None);
+    }
 }

@@ -5,7 +5,7 @@ use super::checks::{DecodeError, Payload, expect_kind, length64, verified, withi
 use super::{
     AdminAccepted, Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, HelloReply, Mutation,
     MutationOutcome, Op, Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp,
-    WriteConsistency, admin, fixed, program,
+    WriteConsistency, admin, cluster, fixed, program,
 };
 use crate::credentials::Login;
 use crate::frame::{Frame, FrameKind};
@@ -153,7 +153,8 @@ fn op(request: &wire::Request<'_>, payload: &mut Payload, limits: &Limits) -> Re
         return program::decode_count(&count);
     }
     if request.op_as_cluster_command().is_some() {
-        return from_json(&payload.take_rest(), "the cluster operation cannot be decoded").map(Op::Cluster);
+        let op = cluster::decode_op(&payload.take_rest()).map(Op::Cluster);
+        return op.ok_or(DecodeError::Inconsistent { why: "the cluster operation cannot be decoded" });
     }
     match request.op_type() {
         wire::Op::MapQuery => Ok(Op::ClusterMap),

@@ -5,7 +5,7 @@
 
 use super::{
     Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, Mutation, MutationOutcome, Op,
-    Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, WriteConsistency, admin,
+    Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, WriteConsistency, admin, cluster,
     fixed, program,
 };
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, SendBuffer, write_shared};
@@ -109,7 +109,7 @@ impl Encoder {
                 }
             }
             Op::Execute { program, .. } => program.pieces().for_each(|piece| frame.put(piece)),
-            Op::Cluster(op) => frame.put(&to_json(op)),
+            Op::Cluster(op) => frame.put(&cluster::encode_op(op)),
             Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Count { .. } => {}
         })
     }
@@ -239,7 +239,7 @@ fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, u
         Op::Cluster(op) => {
             let args = wire::ClusterCommandArgs { is_change: op.is_change() };
             let command = wire::ClusterCommand::create(builder, &args);
-            (wire::Op::ClusterCommand, command.as_union_value(), to_json(op).len())
+            (wire::Op::ClusterCommand, command.as_union_value(), cluster::encode_op(op).len())
         }
         Op::Admin(op) => {
             let (op_type, op) = admin::encode_op(builder, *op);

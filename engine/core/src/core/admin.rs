@@ -1,14 +1,13 @@
 //! Operator requests to the leader of a shard: transfer its leadership, take a snapshot, compact the log, or
 //! describe the group.
 
-use net::peer::repair::SCRUB_NODE;
 use net::protocol::{AdminAccepted, AdminOp, Answer, Refusal};
 use raft::{NodeId, TransferError};
 
 use super::control::conflict;
 use super::history::Policy;
 use super::replica::Replica;
-use super::{Core, compaction, healing, snapshots};
+use super::{Core, compaction, snapshots};
 use crate::cluster::replica_id;
 
 impl Core {
@@ -18,10 +17,6 @@ impl Core {
         let replica = self.shards.replica(shard);
         if !replica.raft.is_leader() {
             return Err(replica.not_leader(epoch));
-        }
-        if op == (AdminOp::TransferLeader { node: Some(SCRUB_NODE) }) {
-            self.heal(|_, shards, parts| healing::scrub(shards.replica(shard), parts));
-            return Ok(Answer::AdminAccepted(AdminAccepted::default()));
         }
         // A transfer depends on which members are active. A group that hibernated must find that out first.
         if matches!(op, AdminOp::TransferLeader { .. }) && replica.raft.is_waking() {

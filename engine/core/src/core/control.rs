@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use net::map::{ClusterMap, META_SHARD, NodeInfo, Split};
 use net::peer::ShardReport;
-use net::protocol::{Answer, ClusterAccount, ClusterOp, Refusal, Reply, Request};
+use net::protocol::{AddedOp, Answer, ClusterAccount, ClusterOp, Refusal, Reply, Request};
 use net::types::RequestId;
 use raft::{Index, Nanos, Term};
 
@@ -15,7 +15,7 @@ mod summary;
 use super::clocks::Clocks;
 use super::facts::Facts;
 use super::shards::Shards;
-use super::{Core, Effect, Origin};
+use super::{Core, Effect, Origin, healing};
 use crate::access::users;
 use crate::cluster::controller::{self, Controller, View};
 use crate::cluster::settings::{Assignment, REMOVE_AFTER};
@@ -82,6 +82,16 @@ impl Core {
         request: &Request,
         op: &ClusterOp,
     ) -> Result<(), Refusal> {
+        if AddedOp::of(op) == Some(AddedOp::Scrub {}) {
+            let (replica, epoch) = (self.shards.replica(request.shard), self.map.epoch);
+            if !replica.raft.is_leader() {
+                return Err(replica.not_leader(epoch));
+            }
+            self.heal(|_, shards, parts| healing::scrub(shards.replica(request.shard), parts));
+            let account = ClusterAccount { epoch, ..ClusterAccount::default() };
+            self.answer(origin, request, Ok(Answer::Cluster(Box::new(account))));
+            return Ok(());
+        }
         if request.shard != META_SHARD {
             return Err(Refusal::Invalid {
                 why: "cluster operations must be sent to the meta shard".to_owned(),
@@ -302,7 +312,7 @@ impl Control {
         sound::check(&changed).map_err(|why| Refusal::Invalid {
             why: format!("the change would make the cluster map invalid: {why}"),
         })?;
-        if !op.is_change() || Assignment::of(op).is_some_and(|assignment| assignment.dry_run) {
+        if !op.is_change() {
             return Ok(Some(self.dry_run(changed, facts)));
         }
         if self.under_way.is_some() {

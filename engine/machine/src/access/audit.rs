@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use net::protocol::{AdminOp, ClusterOp, Op};
+use net::protocol::{AddedOp, AdminOp, ClusterOp, Op};
 use serde_json::{Value, json};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
@@ -16,7 +16,6 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use super::permission::Denial;
 use super::rules;
 use super::users::USER_BYTES_MAX;
-use crate::cluster::settings::Assignment;
 use crate::host::logging;
 
 /// Stands for a user that does not exist, or a client that has not logged in.
@@ -173,9 +172,6 @@ fn write(mut line: Value) {
 pub fn action_of_op(op: &Op, shard: u32) -> Option<String> {
     Some(match op {
         Op::Admin(op) => match op {
-            AdminOp::TransferLeader { node: Some(net::peer::repair::SCRUB_NODE) } => {
-                format!("scrub shard {shard}")
-            }
             AdminOp::TransferLeader { node: Some(node) } => {
                 format!("transfer the leadership of shard {shard} to node {node}")
             }
@@ -193,9 +189,9 @@ pub fn action_of_op(op: &Op, shard: u32) -> Option<String> {
             }
             ClusterOp::Rebalance { .. } => "rebalance".to_owned(),
             ClusterOp::Split { shard, .. } => format!("split shard {shard}"),
-            ClusterOp::SetUser { name, rules, .. } => match Assignment::of(op) {
-                Some(Assignment { dry_run: true, .. }) => return None,
-                Some(Assignment { name, value, .. }) => line_of("set", [name, value]),
+            ClusterOp::SetUser { name, rules, .. } => match AddedOp::of(op) {
+                Some(AddedOp::Set { name, value, .. }) => line_of("set", [name, value]),
+                Some(AddedOp::Scrub {}) => format!("scrub shard {shard}"),
                 None => set_user(name, rules),
             },
             ClusterOp::RemoveUser { name } => line_of("remove user", [name]),

@@ -6,10 +6,9 @@
 use std::fmt;
 
 use bytes::Bytes;
-use net::protocol::{AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
+use net::protocol::{AddedOp, AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
 
 use super::rules::{KeyUse, User};
-use crate::cluster::settings::Assignment;
 use crate::machine::directive;
 use crate::machine::names::OVERVIEW;
 use crate::machine::redis::glob;
@@ -237,7 +236,7 @@ impl User {
             Op::Status | Op::Admin(AdminOp::Describe) | Op::Cluster(ClusterOp::Map { .. }) => {
                 self.check(METRICS)
             }
-            Op::Cluster(op) if Assignment::of(op).is_some() => self.check(MANAGE),
+            Op::Cluster(op) if AddedOp::of(op).is_some() => self.check(MANAGE),
             Op::Cluster(ClusterOp::Users) => self.check("acl|list"),
             Op::Cluster(ClusterOp::SetUser { .. }) => self.check("acl|setuser"),
             Op::Cluster(ClusterOp::RemoveUser { .. }) => self.check("acl|deluser"),

@@ -1,8 +1,8 @@
 //! Settings of the whole cluster, which operators change while it runs.
 //!
-//! The map, its changes and the operations on it are released types that cannot grow. So a setting is stored and sent like a
-//! user whose name begins with a colon, which no user's name does, and whose rules are the value as text. That replicates,
-//! distributes, saves and recovers it with the map. Only this module knows that form.
+//! The map and its changes are released types that cannot grow. So a setting is stored like a user whose name begins with a
+//! colon, which no user's name does, and whose rules are the value as text. That replicates, distributes, saves and recovers
+//! it with the map. Only this module knows that form.
 //!
 //! To add a setting, add it to [`ALL`] with the next feature level. A setting at its default has no entry. So a default must
 //! keep the behaviour of earlier releases, and must never change.
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use net::map::{ClusterMap, META_SHARD, ShardInfo, UserInfo};
 use net::notation;
-use net::protocol::{ClusterOp, Refusal};
+use net::protocol::{AddedOp, ClusterOp, Refusal};
 use raft::mutation::AddedMutation;
 
 use super::level::{self, Level};
@@ -23,9 +23,6 @@ const PREFIX: char = ':';
 const OFF: &str = "off";
 /// Limit on the length of a value.
 const VALUE_BYTES_MAX: usize = 256;
-/// The words that may follow the value in an operation.
-const DRY_RUN: &str = "dry-run";
-const MAY_REDUCE: &str = "may-reduce";
 
 /// The feature level from which a map may have settings.
 pub const LEVEL: Level = level::REDIS_LIMITS;
@@ -139,25 +136,16 @@ impl Assignment {
         Assignment { name: name.to_owned(), value: value.to_string(), dry_run: false, may_reduce: true }
     }
 
-    /// Returns the request as an operation. `ACL SETUSER` cannot produce one, because it leaves `exists` open.
+    /// Returns the request as an operation.
     pub fn op(&self) -> ClusterOp {
-        let words =
-            [Some(&*self.value), self.dry_run.then_some(DRY_RUN), self.may_reduce.then_some(MAY_REDUCE)];
-        let rules = words.into_iter().flatten().map(str::to_owned).collect();
-        ClusterOp::SetUser { name: entry_name(&self.name), rules, exists: Some(true) }
+        let Assignment { name, value, dry_run, may_reduce } = self.clone();
+        AddedOp::Set { name, value, dry_run, may_reduce }.op()
     }
 
     /// Returns the request in an operation; `None` for any other operation.
     pub fn of(op: &ClusterOp) -> Option<Assignment> {
-        let ClusterOp::SetUser { name, rules, exists: Some(true) } = op else { return None };
-        let (name, (value, words)) = (name_of(name)?, rules.split_first()?);
-        let has = |word: &str| words.iter().any(|other| other == word);
-        words.iter().all(|word| word == DRY_RUN || word == MAY_REDUCE).then(|| Assignment {
-            name: name.to_owned(),
-            value: value.trim().to_owned(),
-            dry_run: has(DRY_RUN),
-            may_reduce: has(MAY_REDUCE),
-        })
+        let AddedOp::Set { name, value, dry_run, may_reduce } = AddedOp::of(op)? else { return None };
+        Some(Assignment { name, value: value.trim().to_owned(), dry_run, may_reduce })
     }
 
     /// Returns the change of the map; `None` if it would have no effect. `answering` is the number of nodes that could take
@@ -317,10 +305,11 @@ mod tests {
     }
 
     #[test]
-    fn setting_needs_the_permission_to_manage() {
-        let op = net::protocol::Op::Cluster(Assignment::new(REPLICAS, 1).op());
-        let may = |rules| crate::access::rules::User::parse(rules).unwrap().check_op(&op, 0).is_ok();
-        assert_eq!([may("on +manage"), may("on +acl|setuser +metrics")], [true, false]);
+    fn added_operations_need_the_permission_to_manage() {
+        for op in [Assignment::new(REPLICAS, 1).op(), AddedOp::Scrub {}.op()].map(net::protocol::Op::Cluster) {
+            let may = |rules| crate::access::rules::User::parse(rules).unwrap().check_op(&op, 0).is_ok();
+            assert_eq!([may("on +manage"), may("on +acl|setuser +metrics")], [true, false]);
+        }
     }
 
     #[test]

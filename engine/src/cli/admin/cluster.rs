@@ -116,7 +116,7 @@ async fn submit(client: &Client, op: &ClusterOp) -> Result<ClusterAccount, Clien
         }
     }
     let result = client.cluster(op.clone()).await;
-    // An earlier release takes a setting for a user with an invalid name.
+    // An earlier release cannot decode a setting.
     if matches!(result, Err(ClientError::Refused(Refusal::Invalid { .. }))) && Assignment::of(op).is_some() {
         check_level(&client.cluster_map(), LEVEL).map_err(ClientError::Refused)?;
     }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use engine_node::cluster::stop_check::replicas_in;
-use net::peer::repair::SCRUB_NODE;
 use serde_json::{Value, json};
 
 use super::{Change, Patience, failure};
@@ -50,7 +49,7 @@ pub async fn run(change: Change) -> Result<ExitCode> {
 
 async fn request(client: &Client, shards: BTreeSet<u32>) -> Result<()> {
     for shard in shards {
-        client.transfer_leader(shard, Some(SCRUB_NODE)).await.map_err(|error| failure(shard, &error))?;
+        client.scrub(shard).await.map_err(|error| failure(shard, &error))?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
-//! Tests of shards that get more replicas, and of requests for splits.
+//! Tests of shards that get more replicas, and of requests for splits and scrubs.
 
-use net::protocol::ClusterOp;
+use net::protocol::{AddedOp, Answer, ClusterOp, Op, Refusal};
 
 use super::cluster::{Cluster, SHARDS, Settings, shard_of};
 use super::operators::operate;
@@ -29,6 +29,17 @@ fn single_voter_gets_two_more_at_once() {
         assert!(!voters(&mut cluster).contains(&2));
     }
     assert_eq!(voters(&mut cluster), [3; 5]);
+}
+
+#[test]
+fn scrub_is_for_the_leader_of_its_shard() {
+    let mut cluster = Cluster::at_level(LEVEL);
+    let shard = (1..=SHARDS).find(|shard| cluster.leader(*shard) != cluster.leader(0)).unwrap();
+    let (scrub, other) = (Op::Cluster(AddedOp::Scrub {}.op()), cluster.leader(0).unwrap());
+    assert!(matches!(cluster.do_at_shard(shard, scrub.clone()), Ok(Answer::Cluster(_))));
+    let asked = cluster.ask_shard(other, scrub, shard);
+    cluster.settle();
+    assert!(matches!(cluster.answer(other, asked), Some(Err(Refusal::NotLeader { .. }))));
 }
 
 #[test]
