@@ -7,8 +7,8 @@ use super::ClientError;
 use super::core::Target;
 use crate::map::{ClusterMap, META_SHARD, SlotRange};
 use crate::protocol::{
-    Access, AddedOp, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterOp, Expected, Freshness, Mutation,
-    MutationOutcome, Op, Program, ReadConsistency, ScanItem, ShardDescription, WriteConsistency,
+    Access, AddedOp, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterOp, Expected, Freshness,
+    Mutation, MutationOutcome, Op, Program, ReadConsistency, ScanItem, ShardDescription, WriteConsistency,
 };
 use crate::types::Value;
 use bytes::Bytes;

@@ -78,7 +78,9 @@ impl ClusterOp {
         match self {
             ClusterOp::Map { .. } | ClusterOp::Users => false,
             ClusterOp::Join { .. } | ClusterOp::RemoveUser { .. } => true,
-            ClusterOp::SetUser { .. } => !matches!(AddedOp::of(self), Some(AddedOp::Set { dry_run: true, .. })),
+            ClusterOp::SetUser { .. } => {
+                !matches!(AddedOp::of(self), Some(AddedOp::Set { dry_run: true, .. }))
+            }
             ClusterOp::Leave { dry_run, .. }
             | ClusterOp::Move { dry_run, .. }
             | ClusterOp::Rebalance { dry_run }

@@ -5,8 +5,8 @@
 
 use super::{
     Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, Mutation, MutationOutcome, Op,
-    Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, WriteConsistency, admin, cluster,
-    fixed, program,
+    Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, WriteConsistency, admin,
+    cluster, fixed, program,
 };
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, SendBuffer, write_shared};
 use crate::generated::{client as wire, frame as wire_frame};

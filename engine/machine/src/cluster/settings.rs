@@ -306,7 +306,8 @@ mod tests {
 
     #[test]
     fn added_operations_need_the_permission_to_manage() {
-        for op in [Assignment::new(REPLICAS, 1).op(), AddedOp::Scrub {}.op()].map(net::protocol::Op::Cluster) {
+        for op in [Assignment::new(REPLICAS, 1).op(), AddedOp::Scrub {}.op()].map(net::protocol::Op::Cluster)
+        {
             let may = |rules| crate::access::rules::User::parse(rules).unwrap().check_op(&op, 0).is_ok();
             assert_eq!([may("on +manage"), may("on +acl|setuser +metrics")], [true, false]);
         }
