@@ -1,9 +1,13 @@
 //! Returning leaderships to the preferred nodes: when the preferred leader of a shard is healthy again and
 //! has caught up, the current one hands over (thesis §3.10). So a restarted node takes its share of the work.
 
+use raft::Nanos;
+
 use super::Core;
 use super::condition::Conditions;
+use super::peers::Peers;
 use super::replica::Replica;
+use crate::cluster::replica_id::node_of;
 
 /// Ticks between two checks, and so between two transfers by one core: each pauses the writes of its shard
 /// for about one round trip.
@@ -12,6 +16,8 @@ const CHECK_TICKS: u32 = 10;
 const HEALTHY_CHECKS: u32 = 6;
 /// Number of entries by which a follower may lag and still count as caught up.
 const BEHIND_MAX: u64 = 1024;
+/// Silence after which a node no longer keeps a leadership at its history. A reboot takes less time.
+const RETURNS_WITHIN: Nanos = Nanos::from_millis(600_000);
 
 impl Core {
     pub(super) fn tick_balance(&mut self) {
@@ -20,7 +26,10 @@ impl Core {
         }
         let mut handed_over = self.shutdown.is_some() || self.has_bad_disk();
         let conditions = self.conditions();
-        for shard in self.shards.matching(|replica| hibernates_misplaced(replica, &conditions)) {
+        let is_due = |replica: &Replica| {
+            hibernates_misplaced(replica, &conditions) && !is_history_awaited(replica, &self.peers, self.now)
+        };
+        for shard in self.shards.matching(is_due) {
             self.shards.wake(shard, self.now);
         }
         for shard in self.shards.awake() {
@@ -30,7 +39,7 @@ impl Core {
                 && self.conditions().is_fit(preferred, replica)
                 && !replica.outpaces(preferred)
                 // The preferred node may lack the history, and would begin the transfer of a snapshot again.
-                && !replica.log().has_history()
+                && !is_history_awaited(replica, &self.peers, self.now)
                 && !self.sending.is_awaited(replica.id, self.now);
             let checks = self.shards.healthy_checks(shard);
             *checks = if is_healthy { *checks + 1 } else { 0 };
@@ -48,11 +57,20 @@ impl Core {
     }
 }
 
+/// True if a leader has a history for a member that is catching up, or that may return soon.
+fn is_history_awaited(leader: &Replica, peers: &Peers, now: Nanos) -> bool {
+    let mut behind = leader.raft.peers().filter(|peer| peer.match_index < leader.retention.compacted);
+    leader.log().has_history()
+        && behind.any(|peer| {
+            let heard = peers.heard_at(node_of(peer.node.0), leader.id.shard);
+            heard.is_some_and(|(at, _)| now.since(at) < RETURNS_WITHIN)
+        })
+}
+
 /// True if a group hibernates under this node because its preferred leader was unfit, and that is fit again.
 fn hibernates_misplaced(replica: &Replica, conditions: &Conditions<'_>) -> bool {
     let preferred = replica.members.preferred_leader.filter(|preferred| *preferred != replica.raft.id());
     !replica.is_awake
         && replica.raft.is_leader()
-        && !replica.log().has_history()
         && preferred.is_some_and(|id| conditions.is_fit(id, replica))
 }

@@ -1,6 +1,6 @@
 //! Tests of what is kept for a node that is absent, and of its return.
 
-use net::protocol::ReadConsistency;
+use net::protocol::{AdminOp, Op, ReadConsistency};
 
 use super::cluster::{Cluster, SHARDS, Settings, shard_of};
 use super::{get, put, value};
@@ -115,6 +115,20 @@ fn follower_that_becomes_the_leader_has_the_history_too() {
     let [own, other] = [away, next].map(|node| cluster.node(node).shard(shard_of(KEY)).unwrap().applied);
     assert_eq!(own, other);
     assert_eq!(cluster.node(away).core.counters.snapshots_installed, 0);
+}
+
+#[test]
+fn history_keeps_a_leadership_only_until_its_member_seems_dead() {
+    let mut cluster = started(100 * MIB);
+    let (shard, preferred) = (shard_of(KEY), cluster.leader_of(KEY));
+    let (away, other) = (preferred % 3 + 1, (preferred + 1) % 3 + 1);
+    lose(&mut cluster, away);
+    write(&mut cluster, 8);
+    cluster.do_at_shard(shard, Op::Admin(AdminOp::TransferLeader { node: Some(other) })).unwrap();
+    cluster.pass(300_000);
+    assert_eq!(cluster.leader(shard), Some(other));
+    cluster.pass_until("the leadership returns", 320_000, |cluster| cluster.leader(shard) == Some(preferred));
+    assert_eq!(bring_back(&mut cluster, away), 0, "the preferred node has the history too");
 }
 
 #[test]
