@@ -70,20 +70,30 @@ impl Link {
     }
 }
 
-/// Describes the broken links between the nodes with these statuses. The links to a node without a status do not count,
-/// because it may be down.
-pub fn broken_links(statuses: &BTreeMap<u64, &Value>) -> Vec<String> {
+/// Returns the broken links between the nodes with these statuses, each with the node that reports it. The links to a node
+/// without a status do not count, because it may be down.
+pub fn find_broken(statuses: &BTreeMap<u64, &Value>) -> Vec<(u64, Link)> {
     let links: BTreeMap<u64, _> = statuses.iter().map(|(id, status)| (*id, Link::all_of(status))).collect();
-    let describe = |id: u64, link: &Link| {
+    let is_broken = |(id, link): &(u64, Link)| {
+        let Some(backs) = links.get(&link.node) else { return false };
         // A node that has just started does not miss the others yet, and they are about to connect.
-        let is_denied = links.get(&link.node)?.iter().any(|back| back.node == id && back.reachable);
-        let text = format!("node {id} cannot reach node {}", link.node);
-        match link.relay {
-            _ if !link.reachable => (!is_denied).then_some(text),
-            relay => Some(format!("{text} directly; node {} relays", relay?)),
-        }
+        let is_denied = backs.iter().any(|back| back.node == *id && back.reachable);
+        if link.reachable { link.relay.is_some() } else { !is_denied }
     };
-    links.iter().flat_map(|(id, links)| links.iter().filter_map(|link| describe(*id, link))).collect()
+    links
+        .iter()
+        .flat_map(|(id, links)| links.iter().map(move |link| (*id, *link)))
+        .filter(is_broken)
+        .collect()
+}
+
+/// Describes the result of [`find_broken`].
+pub fn broken_links(statuses: &BTreeMap<u64, &Value>) -> Vec<String> {
+    let describe = |(id, link): (u64, Link)| match link.working_relay() {
+        Some(relay) => format!("node {id} cannot reach node {} directly; node {relay} relays", link.node),
+        None => format!("node {id} cannot reach node {}", link.node),
+    };
+    find_broken(statuses).into_iter().map(describe).collect()
 }
 
 /// The probe that is under way.

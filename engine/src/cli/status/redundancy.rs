@@ -5,20 +5,37 @@ use std::collections::BTreeSet;
 use engine_node::cluster::backlog::Backlog;
 use engine_node::cluster::controller::splits::has_room;
 use engine_node::cluster::placement::{copies, is_placed};
+use engine_node::cluster::routes::find_broken;
 use serde_json::Value;
 
 use super::{Report, cores, field, replicas_of};
 
 impl Report {
     /// Returns the number of further nodes that may fail, whichever they are, while every shard keeps a majority of voters
-    /// that are running and have caught up.
+    /// that are running, have caught up, and reach each other without a relay, which may be among the nodes that fail.
     pub(super) fn survived_failures(&self) -> usize {
+        let broken = self.broken_pairs();
         let spare = |shard: &u32| {
             let voters = self.voters(*shard);
-            let fit = voters.iter().filter(|node| self.is_fit(**node, *shard)).count();
-            fit.saturating_sub(voters.len() / 2 + 1)
+            let mut fit = Vec::from_iter(voters.iter().copied().filter(|node| self.is_fit(*node, *shard)));
+            // The nodes with the fewest broken links are counted first.
+            fit.sort_by_key(|node| broken.iter().filter(|(from, _)| from == node).count());
+            let mut linked: Vec<u64> = Vec::new();
+            for node in fit {
+                if linked.iter().all(|other| !broken.contains(&(node, *other))) {
+                    linked.push(node);
+                }
+            }
+            linked.len().saturating_sub(voters.len() / 2 + 1)
         };
         self.shards.iter().map(spare).min().unwrap_or(0)
+    }
+
+    /// Returns the ends of the broken links, in both orders.
+    fn broken_pairs(&self) -> BTreeSet<(u64, u64)> {
+        let statuses = self.nodes.keys().filter_map(|id| Some((*id, self.status(*id)?)));
+        let broken = find_broken(&statuses.collect());
+        broken.into_iter().flat_map(|(id, link)| [(id, link.node), (link.node, id)]).collect()
     }
 
     /// Describes the result of [`Self::survived_failures`].
@@ -88,6 +105,9 @@ impl Report {
                 }
                 None => format!("start node {node}, or move its replicas with `ringkv admin leave {node}`"),
             });
+        }
+        if !self.broken_pairs().is_empty() {
+            remedies.push("repair the broken links between the nodes".to_owned());
         }
         if remedies.is_empty() {
             remedies.push("wait until all shards have leaders and have finished their moves".to_owned());
@@ -178,6 +198,17 @@ mod tests {
             wait.contains("node 2") && slot.starts_with("shard 4 ") && slot.contains("slot 9 "),
             "{slot}"
         );
+    }
+
+    #[test]
+    fn voters_behind_broken_links_do_not_count() {
+        for (nodes, failures) in [(3, 0), (5, 1)] {
+            let mut report = report(nodes.into(), nodes, nodes.into(), &[]);
+            let status = report.nodes.get_mut(&2).unwrap().1.as_mut().unwrap();
+            status["links"] = json!([{"node": 3, "reachable": true, "relay": 1}]);
+            assert_eq!(report.survived_failures(), failures);
+            assert_eq!(report.advice().join("").contains("broken links"), failures == 0);
+        }
     }
 
     #[test]
