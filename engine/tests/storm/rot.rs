@@ -67,7 +67,7 @@ fn flip_among(files: &[Listed], bits: usize, seed: u64, is_target: impl Fn(&List
 pub fn scrub(site: &Site) {
     for shard in site.operator().cluster_map().shards {
         // Another fault may be in the way. Then the next scrub finds the damage.
-        let _ = site.operator().transfer_leader(shard.id, Some(net::peer::repair::SCRUB_NODE));
+        let _ = site.operator().scrub(shard.id);
     }
 }
 

@@ -153,7 +153,7 @@ fn damaged_table_of_a_leader_is_replaced_without_a_restart() {
     std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 50)
         .and_then(|()| file.sync_all())
         .expect("written");
-    data.client.transfer_leader(1, Some(net::peer::repair::SCRUB_NODE)).expect("the scrub begins");
+    data.client.scrub(1).expect("the scrub begins");
     wait_for("the copy", 1.., || {
         data.put(0..3);
         cluster.node(damaged).says(COPIED) as u64

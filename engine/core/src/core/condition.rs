@@ -107,7 +107,7 @@ impl Core {
             && replica.fitness_of(replica.raft.id(), self.now) == Fitness::Halted
         {
             return Err(Refusal::Unavailable {
-                why: "the shard's leader waits for the repair of damaged data".to_owned(),
+                why: "the shard's leader has halted at an entry that it cannot apply".to_owned(),
             });
         }
         if !self.disks.some_are_full

@@ -14,6 +14,7 @@ use super::overview::History;
 use crate::cluster::routes::{Link, Routes};
 use crate::host::descriptors::Share;
 use crate::store::{RocksShared, ValueFileStats};
+use crate::width::u64_of;
 
 /// State shared by all threads of a node.
 #[derive(Default)]
@@ -44,6 +45,8 @@ pub struct NodeState {
     pub(super) scripts: super::script_calls::Known,
     /// The writes that were slowed down.
     pub(crate) slowed_writes: super::pressure::SlowedWrites,
+    /// Size of the files that only snapshots keep.
+    pub(super) snapshot_bytes: AtomicUsize,
     /// The ways to the other nodes.
     pub(super) routes: Arc<Mutex<Routes>>,
     /// The scrub of the files outside of the storage engines.
@@ -107,7 +110,9 @@ impl NodeState {
 
     /// Returns the statistics of the node's value files.
     pub fn value_stats(&self) -> ValueFileStats {
-        self.scrubs.add_to(self.stores.get().map(RocksShared::value_stats).unwrap_or_default())
+        let mut stats = self.scrubs.add_to(self.stores.get().map(RocksShared::value_stats).unwrap_or_default());
+        stats.snapshot_bytes = u64_of(self.snapshot_bytes.load(Ordering::Relaxed));
+        stats
     }
 }
 

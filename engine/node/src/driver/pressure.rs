@@ -45,6 +45,7 @@ impl Driver {
         let wanted_bytes = self.transfers.wanted_bytes(Instant::now());
         self.space.set_wanted_bytes(wanted_bytes);
         core.history_mut().bytes_max = self.space.history_bytes_max(&self.config, wanted_bytes);
+        core.history_mut().is_room_wanted = wanted_bytes > 0;
         let slowed = core.take_slowed();
         node.slowed_writes.waited.add(slowed.waited);
         node.slowed_writes.refused.add(slowed.refused);

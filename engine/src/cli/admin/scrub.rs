@@ -97,6 +97,9 @@ async fn look(client: &Client) -> Result<Replicas> {
 fn damage_in(replicas: &Replicas) -> Vec<String> {
     let describe = |((node, shard), replica): (&(u64, u32), &Value)| match &replica["soundness"] {
         found if found["needs_copy"] == true => format!("shard {shard}: node {node} has damaged tables"),
+        found if found["damaged_values"] == 0 => {
+            format!("shard {shard}: node {node} has damage that is not repaired yet; see its log")
+        }
         found => format!(
             "shard {shard}: node {node} has {} damaged values; its log names the keys",
             found["damaged_values"]

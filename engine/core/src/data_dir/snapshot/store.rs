@@ -254,7 +254,9 @@ impl SnapshotStore {
         if newest.0 >= index_min { self.lend(newest) } else { None }
     }
 
-    fn lend(&self, at: (Index, Term)) -> Option<PinnedSnapshot> {
+    /// Pins the snapshot at a position, if it exists.
+    #[doc(hidden)] // Internal.
+    pub fn lend(&self, at: (Index, Term)) -> Option<PinnedSnapshot> {
         let mut kept = self.inner.kept();
         let snapshot = kept.get_mut(&at)?;
         (snapshot.pins, snapshot.used) = (snapshot.pins + 1, Instant::now());

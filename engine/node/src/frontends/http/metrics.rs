@@ -119,7 +119,7 @@ const SHARD_GAUGES: &[Metric<ShardStatus>] = &[
     ("shard_damaged", "1 if data of this replica is damaged on disk.", |shard| u64::from(shard.damaged)),
     (
         "shard_halted",
-        "1 if the replica has stopped at an entry that needs damaged data, or that this version does not know.",
+        "1 if the replica has stopped at an entry that needs damaged data or a newer version, or that ends the process.",
         |shard| u64::from(shard.halted),
     ),
     ("shard_term", "Current Raft term.", |shard| shard.term),
@@ -174,6 +174,7 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
         "Time within which the scrubber should verify all data; 0 if it is off.",
         |values| values.scrub_interval_s,
     ),
+    ("snapshot_bytes", "Bytes of the files that only snapshots keep.", |values| values.snapshot_bytes),
     ("value_files", "Value files of the node.", |values| values.files),
     ("value_file_bytes", "Bytes of value files. A file that several replicas share counts once.", |values| {
         values.file_bytes
