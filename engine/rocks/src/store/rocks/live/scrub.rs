@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::sync::MutexGuard;
 
-use rocksdb::ReadOptions;
+use rocksdb::{DB, Options, ReadOptions};
 
 use super::Live;
 use crate::host::files;
@@ -104,19 +104,26 @@ impl Live {
         StoreError::Corrupt { path, detail }
     }
 
-    /// Verifies all blocks of all tables, and that RocksDB still takes writes. Returns the number of bytes.
+    /// Verifies all blocks of all tables, the manifest, and that RocksDB still takes writes. Returns the number of bytes.
     pub fn scrub_tables(&self) -> Result<u64, StoreError> {
         let mut bytes = 0;
         for name in files::names(&self.folder).unwrap_or_default() {
             let is_table = name.strip_suffix(".sst").or(name.strip_suffix(".blob")).is_some();
+            let is_read = is_table || name.starts_with("MANIFEST-");
             // A compaction may have deleted it.
-            if let Some(Ok(file)) = is_table.then(|| fs::File::open(self.folder.join(name))) {
+            if let Some(Ok(file)) = is_read.then(|| fs::File::open(self.folder.join(name))) {
                 let length = file.metadata().map_or(0, |about| about.len());
                 files::forget_pages(&file, 0, length);
                 bytes += length;
             }
         }
         keys::verify_tables(self.database()).map_err(|detail| self.table_failure(detail))?;
+        // This reads `CURRENT` and all records of the manifest. Other errors mean that RocksDB has just begun a new one.
+        let listed =
+            DB::list_cf(&Options::default(), self.database().path()).map_err(|error| error.into_string());
+        if let Some(detail) = listed.err().filter(|detail| detail.starts_with("Corruption")) {
+            return Err(self.table_failure(detail));
+        }
         match self.check_writable() {
             Err(error @ StoreError::Corrupt { .. }) => Err(error),
             _ => Ok(bytes),

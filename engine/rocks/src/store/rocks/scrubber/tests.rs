@@ -127,6 +127,23 @@ fn scrub_finds_damage_of_cached_values_and_of_tables() {
 }
 
 #[test]
+fn damaged_manifest_is_found() {
+    let replica = Logging::new();
+    store(&replica, STRING, &string(1));
+    let live = replica.engine.live().unwrap();
+    assert!(live.scrub_tables().is_ok());
+    let current = fs::read_to_string(replica.database().join("CURRENT")).unwrap();
+    let manifest =
+        fs::File::options().read(true).write(true).open(replica.database().join(current.trim())).unwrap();
+    // The checksum of the first record.
+    let mut byte = [0];
+    manifest.read_exact_at(&mut byte, 0).unwrap();
+    manifest.write_all_at(&[!byte[0]], 0).unwrap();
+    assert!(matches!(live.scrub_tables(), Err(StoreError::Corrupt { .. })));
+    assert!(replica.engine.soundness().needs_copy);
+}
+
+#[test]
 fn missing_table_is_damage() {
     let replica = Logging::new();
     store(&replica, STRING, &string(1));
