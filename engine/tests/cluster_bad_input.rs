@@ -406,11 +406,10 @@ fn write_marked(cluster: &Cluster, marker: &Bytes) -> Vec<(Bytes, u64)> {
     })
 }
 
-/// Stops a node and flips a byte of the marked value in its log. Returns the name of the file and a function
+/// Kills a node, so that its start needs all entries, and flips a byte of the marked value in its log. Returns the name of the file and a function
 /// that undoes the damage.
 fn damage_log(cluster: &mut Cluster, node: u64, marker: &Bytes) -> (String, impl FnOnce() + use<>) {
-    cluster.node(node).signal(Signal::Terminate);
-    cluster.node_mut(node).wait_exit(EXIT);
+    cluster.node_mut(node).kill();
     let (file, at) =
         find_in_log(&cluster.node(node).wal_dir(0), marker).expect("the node has the value in its log");
     flip(&file, at);
@@ -496,6 +495,25 @@ fn a_damaged_database_is_replaced_and_healed_by_the_others() {
     cluster.wait_until_all_shards_have_leaders();
     let lost = read_back(cluster.endpoints(), written);
     assert!(lost.is_empty(), "{lost:?}");
+}
+
+#[test]
+fn node_without_others_starts_if_it_does_not_need_the_damaged_record() {
+    let mut cluster = Cluster::start(alone());
+    let written = write_marked(&cluster, &marker());
+    // A stop flushes the state machines.
+    cluster.node(1).signal(Signal::Terminate);
+    cluster.node_mut(1).wait_exit(EXIT);
+    let (file, at) = find_in_log(&cluster.node(1).wal_dir(0), &marker()).expect("the log has the value");
+    flip(&file, at);
+    for _ in 0..2 {
+        cluster.node_mut(1).start();
+        cluster.wait_until_all_shards_have_leaders();
+        let lost = read_back(cluster.endpoints(), written.clone());
+        assert!(lost.is_empty(), "{lost:?}");
+        cluster.node_mut(1).kill();
+    }
+    assert!(cluster.node(1).says("that this replica no longer needs") > 0);
 }
 
 #[test]

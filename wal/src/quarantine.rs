@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::record::{Change, NO_STREAM, Record};
+use crate::stream::{Pin, StreamLog};
 use crate::types::{Lsn, StreamId};
 use crate::wal::Wal;
 
@@ -20,6 +21,9 @@ pub(crate) struct Quarantine {
     pub(crate) holes: Vec<(Lsn, Lsn)>,
     /// True if damage was reported, even if no record is missing because of it.
     pub(crate) reported: bool,
+    /// Until the log is created: what is known of lost streams (`recovery::tail`), and the streams that were rescued with that.
+    pub(crate) tails: BTreeMap<StreamId, StreamLog>,
+    pub(crate) rescued: Vec<StreamId>,
 }
 
 impl Quarantine {
@@ -29,6 +33,19 @@ impl Quarantine {
 }
 
 impl Wal {
+    /// Releases the unused tails, and records where the rescued streams begin: no record on disk may say so yet.
+    pub(crate) fn end_rescues(&mut self) {
+        for mut tail in std::mem::take(&mut self.quarantine.tails).into_values() {
+            tail.release(&mut self.ledger);
+        }
+        for stream in std::mem::take(&mut self.quarantine.rescued) {
+            let (index, term) = (self.streams[&stream].base_index(), self.streams[&stream].base_term());
+            let lsn = self.queue_record(stream, Change::Compact { index, term });
+            let log = self.streams.get_mut(&stream).expect("it was rescued");
+            log.pin_base(Pin::Queued(lsn), &mut self.ledger);
+        }
+    }
+
     /// Returns the streams that may have lost records and are not [removed](Self::remove) yet. They are not
     /// among [`streams`](Self::streams).
     pub fn lost(&self) -> impl Iterator<Item = StreamId> + '_ {

@@ -14,7 +14,7 @@
 //!    records its purge, and begins with the oldest segment there is. It reads the log again only if none does.
 //! 4. *Damage.* If acknowledged records are lost, the log is *surveyed*: recovery reads past every hole, to
 //!    find the affected streams. Losses that were dealt with according to the log itself (`resolved`) are not
-//!    reported again.
+//!    reported again. The caller may rescue a stream whose lost records it does not need.
 //!
 //! Writing continues in segments with new ids only, in a new generation, so what is cut stays cut: bytes
 //! behind the cut, even complete batches that had landed out of order, are void by rule 1 from the moment the
@@ -35,6 +35,7 @@ mod replay;
 mod report;
 mod salvage;
 mod scan;
+mod tail;
 
 pub use recovered::{Damage, Recovered, TornTail};
 
@@ -269,6 +270,8 @@ impl Recovery {
                 .filter(|(from, to)| from < to)
                 .collect(),
             reported: !damage.is_empty(),
+            tails: std::mem::take(&mut replay.tails).finish(&mut replay.ledger),
+            rescued: Vec::new(),
         };
         let last_id = self.files.last().map_or(0, |file| file.id.0);
         let first_id = replay.ledger.oldest().map_or(SegmentId(0), |segment| segment.id);

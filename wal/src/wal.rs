@@ -134,6 +134,7 @@ impl Wal {
         };
         let replayed = wal.cache.bytes().min(wal.config.replay_bytes_max);
         wal.cache.set_bytes_max(wal.config.cache_bytes_max + replayed);
+        wal.end_rescues();
         wal.maintain();
         wal
     }

@@ -20,6 +20,7 @@ mod open;
 mod ports;
 pub mod recover;
 mod reload;
+mod rescue;
 mod signals;
 mod waits;
 
@@ -524,11 +525,8 @@ impl CoreSetup {
             // Derived from the segment size, not from the current limits: entries written before the limits
             // were lowered must still fit.
             payload_bytes_max: usize_of(section.segment_bytes - (16 << 10)),
-            // In a cluster of one node, no other node could restore lost records.
-            recovery_mode: match self.map.nodes.len() {
-                1 => RecoveryMode::Refuse,
-                _ => RecoveryMode::Quarantine,
-            },
+            // A cluster of one node refuses lost records later, in `rescue`.
+            recovery_mode: RecoveryMode::Quarantine,
             ..WalConfig::new(
                 self.config.node.id,
                 u16::try_from(self.mesh.core).expect("validated: at most 512"),

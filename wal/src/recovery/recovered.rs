@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::cache::Cache;
+use crate::error::RecoveryError;
 use crate::ledger::Ledger;
 use crate::pool::FreeSegment;
 use crate::quarantine::Quarantine;
+use crate::segment::parse_file_name;
 use crate::stream::StreamLog;
 use crate::types::{BatchId, Lsn, SegmentId, StreamId, StreamState};
 
@@ -60,7 +62,7 @@ pub(crate) struct RecoveredState {
     /// Purged segments older than the log. The batch that recorded the purge may have been cut (it landed
     /// before its predecessor did), so they stay until a batch of the new generation has recorded it again.
     pub(crate) held: Vec<FreeSegment>,
-    /// The files with blocks that cannot be read.
+    /// The files with blocks that cannot be read, or with damage of a rescued stream.
     pub(crate) unreadable: BTreeSet<SegmentId>,
     pub(crate) next_segment: SegmentId,
     pub(crate) end_lsn: Lsn,
@@ -119,5 +121,42 @@ impl Recovered {
     /// no entry; 0 is the index before the first.
     pub fn extent(&self, stream: StreamId) -> (u64, u64) {
         self.state.streams.get(&stream).map_or((0, 0), |log| (log.base_index(), log.last_index()))
+    }
+}
+
+// Internal to RingKV; these methods may change in any release.
+#[doc(hidden)]
+impl Recovered {
+    /// Returns the damaged streams whose state and last entries are known nevertheless.
+    pub fn rescuable(&self) -> Vec<StreamId> {
+        self.state.quarantine.tails.keys().copied().collect()
+    }
+
+    /// Makes such a stream intact by dropping its entries up to `index`, which the caller has durably applied. Returns false
+    /// unless the log has that entry with this `term`, and all later ones.
+    pub fn rescue(&mut self, stream: StreamId, index: u64, term: u64) -> bool {
+        let RecoveredState { streams, ledger, quarantine, unreadable, .. } = &mut self.state;
+        let fits = quarantine.tails.get(&stream).is_some_and(|tail| tail.term(index) == Some(term));
+        if !fits || quarantine.lost.remove(&stream).is_none() {
+            return false;
+        }
+        let mut log = quarantine.tails.remove(&stream).expect("looked at above");
+        log.compact(index, term, ledger);
+        streams.insert(stream, log);
+        quarantine.rescued.push(stream);
+        self.damage.retain_mut(|damage| {
+            unreadable.extend(parse_file_name(&damage.file));
+            let was_last = damage.streams == [stream];
+            damage.streams.retain(|other| *other != stream);
+            !was_last || damage.may_hide_streams
+        });
+        true
+    }
+
+    /// Returns the error of [`RecoveryMode::Refuse`](crate::RecoveryMode::Refuse), if a stream may still have lost records.
+    pub fn refusal(&self) -> Option<RecoveryError> {
+        let first =
+            self.damage.iter().find(|damage| !damage.streams.is_empty() || damage.may_hide_streams)?;
+        Some(super::report::refusal(first, self.state.quarantine.lost.keys().copied().collect()))
     }
 }

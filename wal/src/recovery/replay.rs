@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::chain::Link;
+use super::tail::Tails;
 use crate::cache::Cache;
 use crate::ledger::{Ledger, SegmentUse};
 use crate::record::{Change, NO_STREAM, RecordView};
@@ -36,6 +37,7 @@ pub(super) struct Replay {
     /// The damaged streams, each with the hole that explains the damage. `None`: the records contradict each
     /// other, and no hole explains it.
     damaged: BTreeMap<StreamId, Option<HoleNumber>>,
+    pub(super) tails: Tails,
     /// Losses that were dealt with.
     pub(super) resolved: Vec<(Lsn, Lsn)>,
 }
@@ -63,6 +65,7 @@ impl Replay {
             return;
         }
         self.gap = Some(hole);
+        self.tails.discard_all(&mut self.ledger);
         for stream in self.streams.keys() {
             self.suspects.entry(*stream).or_insert(hole);
         }
@@ -71,6 +74,7 @@ impl Replay {
     /// Notes that a record of this stream is lost.
     pub(super) fn lose(&mut self, stream: StreamId, hole: HoleNumber) {
         assert!(self.surveying, "a log with gaps is only surveyed");
+        self.tails.discard(stream, &mut self.ledger);
         if stream != NO_STREAM {
             let known = self.damaged.entry(stream).or_insert(Some(hole));
             known.get_or_insert(hole);
@@ -105,10 +109,12 @@ impl Replay {
         if let Some(log) = self.streams.get_mut(&view.stream) {
             log.next_sequence = view.sequence.wrapping_add(1);
         }
+        let place = Location::on_disk(segment, offset_u32(offset), to_u32(view.len_bytes()));
         if !follows || (self.damaged.contains_key(&view.stream) && change != Change::Remove) {
+            self.tails.extend(view, change, place, &mut self.ledger);
             return Ok(());
         }
-        let place = Location::on_disk(segment, offset_u32(offset), to_u32(view.len_bytes()));
+        self.tails.discard(view.stream, &mut self.ledger);
         match self.change(view.stream, change, lsn, place) {
             Err(_) if self.surveying => {
                 self.damage(view.stream);

@@ -29,6 +29,9 @@ const IDLE_BYTES_MAX: u64 = 16 << 10;
 /// Time after a restart in which the log does not count as idle. It writes nothing until there are leaders, but replays
 /// and elections need the disk, and the load is about to return.
 const RESTART_PAUSE: Nanos = Nanos::from_millis(10_000);
+/// The state of a replica is written again after so many entries. A start can do without a damaged record only if a later one
+/// shows the term and the vote.
+const STATE_ENTRIES: u64 = 16;
 /// Number of stalls that are remembered. A write that outlasts more of them is slow in any case.
 const STALLS_MAX: usize = 64;
 
@@ -104,6 +107,10 @@ impl Log {
         // A new commit index alone is not worth a write: a restarted replica learns it from the leader.
         if let Some(hard_state) = ready.hard_state.filter(|_| ready.must_sync || !entries.is_empty()) {
             lsn = Some(wal.set_state(stream, convert::stream_state(hard_state)));
+        } else if entries.iter().any(|entry| entry.index.is_multiple_of(STATE_ENTRIES))
+            && let Some(state) = wal.state(stream)
+        {
+            lsn = Some(wal.set_state(stream, state));
         }
         lsn
     }

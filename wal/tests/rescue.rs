@@ -1,0 +1,116 @@
+//! A damaged stream is rescued only if its state and all entries after the applied one are known.
+
+#[path = "support/model.rs"]
+mod model;
+#[path = "support/node.rs"]
+mod node;
+
+use checksum::Checksum;
+use model::Command;
+use node::{Node, tiny};
+use wal::inspect::{Found, inspect};
+use wal::{BLOCK, Entry, Recovered, RecoveryMode, SegmentHeader, StreamId, StreamState, Wal, WalConfig};
+
+const STREAM: StreamId = StreamId(1);
+
+fn append(index: u64, term: u64) -> Command {
+    let payload = model::payload(STREAM, index, term, 50);
+    Command::Append(Entry { index, term, kind: 0, payload, checksum: Checksum::UNKNOWN })
+}
+
+fn vote(term: u64) -> Command {
+    Command::State(StreamState { term, vote: term, ..StreamState::default() })
+}
+
+/// Writes a batch for each command, damages the records with these numbers, and recovers the log.
+fn damaged(commands: &[Command], numbers: &[u32]) -> (Node, Recovered) {
+    let mut node = Node::new(WalConfig { recovery_mode: RecoveryMode::Quarantine, ..tiny(32 * BLOCK) }, 1);
+    for command in commands {
+        node.give(STREAM.0, command.clone());
+        node.settle();
+    }
+    node.wal.seal();
+    node.settle();
+    let (segment, bytes) = node.disk.files().next().map(|(id, bytes)| (id, bytes.to_vec())).unwrap();
+    for found in inspect(&SegmentHeader::decode(&bytes).unwrap(), &bytes) {
+        let Found::Batch { records, .. } = found else { continue };
+        for record in records.iter().filter(|record| numbers.contains(&record.sequence)) {
+            node.disk.flip_bit(segment, record.offset, 0);
+        }
+    }
+    let recovered = node.recover().unwrap();
+    assert!(recovered.refusal().is_some());
+    (node, recovered)
+}
+
+#[test]
+fn rescued_stream_equals_the_intact_one() {
+    let commands = [
+        vote(1),
+        append(1, 1),
+        append(2, 1),
+        append(3, 1),
+        vote(2),
+        Command::Truncate(3),
+        append(3, 2),
+        Command::Compact { index: 1, term: 1 },
+        append(4, 2),
+        vote(3),
+        append(5, 3),
+    ];
+    let mut rescues = 0;
+    for (first, second) in (0..11).flat_map(|first| (first..11).map(move |second| (first, second))) {
+        for (index, term) in [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3)] {
+            let (mut node, mut recovered) = damaged(&commands, &[first, second]);
+            let is_rescued = recovered.rescue(STREAM, index, term);
+            assert_eq!(recovered.refusal().is_none(), is_rescued);
+            node.wal = Wal::new(node.config.clone(), recovered);
+            node.wal.check_invariants();
+            if is_rescued {
+                rescues += 1;
+                node.give(STREAM.0, Command::Compact { index, term });
+                node.assert_holds_model();
+            }
+        }
+    }
+    assert!(rescues > 50, "{rescues}");
+}
+
+#[test]
+fn stream_that_may_have_lost_a_promise_is_not_rescued() {
+    let compact = Command::Compact { index: 1, term: 1 };
+    let cases = [
+        ("a vote", vec![vote(1), append(1, 1), vote(2), append(2, 1)], (2, 1)),
+        ("the last entry", vec![vote(1), append(1, 1), append(2, 1), compact, vote(1)], (1, 1)),
+        ("an unapplied entry", vec![vote(1), append(1, 1), append(2, 1), append(3, 1), vote(1)], (1, 1)),
+        ("another history", vec![vote(1), append(1, 1), append(2, 1), append(3, 1), vote(1)], (3, 2)),
+    ];
+    for (lost, commands, (index, term)) in cases {
+        assert!(!damaged(&commands, &[2]).1.rescue(STREAM, index, term), "{lost}");
+    }
+}
+
+#[test]
+fn rescued_stream_survives_restarts_before_and_after_its_segment_is_freed() {
+    let commands = [vote(1), append(1, 1), append(2, 1), vote(1), append(3, 1), append(4, 1)];
+    let (mut node, mut recovered) = damaged(&commands, &[1]);
+    for _ in 0..2 {
+        assert!(recovered.rescue(STREAM, 3, 1));
+        node.wal = Wal::new(node.config.clone(), recovered);
+        node.wal.resolve_damage();
+        node.settle();
+        recovered = node.recover_clone();
+    }
+    node.wal.append(
+        STREAM,
+        &[Entry { index: 5, term: 1, kind: 0, payload: "5".into(), checksum: Checksum::UNKNOWN }],
+    );
+    node.wal.compact_to(STREAM, 4, 1);
+    for _ in 0..10 {
+        node.wal.leave_damaged_segment();
+        node.settle();
+    }
+    assert_eq!(node.wal.damaged_segment(), None);
+    let recovered = node.recover_clone();
+    assert_eq!((recovered.damage.len(), recovered.extent(STREAM)), (0, (4, 5)));
+}
