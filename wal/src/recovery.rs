@@ -217,7 +217,7 @@ impl Recovery {
         // Only the whole log shows how much of its front was purged.
         let oldest_lsn = self.scan.oldest_lsn().max(self.chain.oldest_lsn);
         let complete = oldest_lsn == self.chain.oldest_lsn;
-        let unreadable_end = self.scan.unreadable_end(&self.unreadable);
+        let unreadable_end = self.scan.unreadable_end(&self.unreadable, &self.chain.links);
         if pass != Pass::Strict {
             self.scan.end_survey(self.chain.links.last(), self.chain.gap_at_end.or(unreadable_end));
             // Only now is it known which losses were dealt with: survey again with that knowledge.

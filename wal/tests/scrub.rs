@@ -1,4 +1,4 @@
-//! The scrub of a running log: it finds damage in any stored byte, and no start needs the segment afterwards.
+//! The scrub of a running log: it finds damage in segment headers and in batches with records, and no start needs the segment afterwards.
 
 #[path = "support/model.rs"]
 mod model;

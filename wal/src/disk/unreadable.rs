@@ -7,10 +7,10 @@ use std::path::Path;
 use super::blocking::read_at;
 use crate::recovery::{ReadRequest, Recovery};
 use crate::segment::file_name;
-use crate::types::BLOCK_BYTES;
+use crate::types::{BLOCK_BYTES, SegmentId};
 use crate::width::to_u64;
 
-/// With more unreadable blocks, the disk or its connection is at fault, and the log is not opened.
+/// With more unreadable blocks, or two unreadable segment headers, the disk or its connection is at fault, and the log is not opened.
 const BLOCKS_MAX: usize = 1024;
 
 /// True if an error of a read means that the disk or the file system has lost the data.
@@ -45,9 +45,12 @@ fn read_blocks(
     let mut bytes = Vec::new();
     for at in (0..request.len_bytes).step_by(BLOCK_BYTES) {
         let offset = request.offset_bytes + to_u64(at);
+        let is_other_header = |lost: &(SegmentId, u64)| lost.0 != request.segment && lost.1 == 0;
+        let is_failing = recovery.unreadable.len() >= BLOCKS_MAX
+            || (offset == 0 && recovery.unreadable.iter().any(is_other_header));
         match read(offset) {
             Ok(block) => bytes.extend(block),
-            Err(error) if is_lost(&error) && recovery.unreadable.len() < BLOCKS_MAX => {
+            Err(error) if is_lost(&error) && !is_failing => {
                 recovery.unreadable.insert((request.segment, offset));
                 bytes.resize(at + BLOCK_BYTES, 0);
             }
@@ -65,7 +68,7 @@ mod tests {
     use crate::disk::sim::{SimConfig, SimDisk, SimDone};
     use crate::types::BLOCK;
     use crate::width::len_of;
-    use crate::{Recovered, RecoveryMode, SegmentFile, SegmentId, StreamId, StreamState, Wal, WalConfig};
+    use crate::{Recovered, RecoveryMode, SegmentFile, StreamId, StreamState, Wal, WalConfig};
 
     fn config() -> WalConfig {
         WalConfig {
@@ -98,14 +101,14 @@ mod tests {
         disk
     }
 
-    /// Opens that log while some blocks of its first segment fail with `code`.
-    fn open(blocks: Range<u64>, code: i32) -> io::Result<Wal> {
+    /// Opens that log while some blocks of some segments fail with `code`.
+    fn open(segments: Range<u64>, blocks: Range<u64>, code: i32) -> io::Result<Wal> {
         let disk = written();
         let files = disk.files().map(|(id, bytes)| SegmentFile { id, bytes: to_u64(bytes.len()) });
         let mut recovery = Recovery::new(&config(), files.collect()).unwrap();
         while let Some(request) = recovery.poll_read() {
             let (id, file) = disk.files().find(|(id, _)| *id == request.segment).unwrap();
-            let read = |offset: u64| match id == SegmentId(1) && blocks.contains(&(offset / BLOCK)) {
+            let read = |offset: u64| match segments.contains(&id.0) && blocks.contains(&(offset / BLOCK)) {
                 true => Err(io::Error::from_raw_os_error(code)),
                 false => Ok(file[len_of(offset)..][..BLOCK_BYTES].to_vec()),
             };
@@ -118,20 +121,28 @@ mod tests {
     #[test]
     fn unreadable_block_is_damage_even_if_no_later_batch_shows_the_loss() {
         for blocks in [0..1, 1..2, 2..3, 4..5, 3..16] {
-            let wal = open(blocks.clone(), libc::EIO).unwrap();
+            let wal = open(1..2, blocks.clone(), libc::EIO).unwrap();
             assert!(wal.is_damaged() && wal.state(StreamId(1)).is_none(), "{blocks:?}");
         }
     }
 
     #[test]
     fn unreadable_block_behind_the_log_loses_nothing_but_its_segment() {
-        let wal = open(9..10, libc::ENODATA).unwrap();
+        let wal = open(1..2, 9..10, libc::ENODATA).unwrap();
         assert_eq!(wal.state(StreamId(1)).map(|state| state.term), Some(4));
         assert_eq!((wal.is_damaged(), wal.damaged_segment()), (false, Some(SegmentId(1))));
     }
 
     #[test]
-    fn other_errors_still_refuse_the_start() {
-        assert_eq!(open(2..3, libc::ENOMEM).unwrap_err().raw_os_error(), Some(libc::ENOMEM));
+    fn unreadable_spare_counts_only_if_the_log_may_continue_in_it() {
+        assert!(open(2..3, 1..2, libc::EIO).unwrap().is_damaged());
+        assert!(!open(3..4, 1..2, libc::EIO).unwrap().is_damaged());
+        assert!(written().files().count() >= 3);
+    }
+
+    #[test]
+    fn failing_disk_and_other_errors_still_refuse_the_start() {
+        assert_eq!(open(1..99, 0..16, libc::EIO).unwrap_err().raw_os_error(), Some(libc::EIO));
+        assert_eq!(open(1..2, 2..3, libc::ENOMEM).unwrap_err().raw_os_error(), Some(libc::ENOMEM));
     }
 }

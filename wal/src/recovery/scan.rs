@@ -238,13 +238,22 @@ impl Scan {
 
     /// Returns a defect if the log may continue in one of the `unreadable` blocks. Unlike a torn write, these may hide any
     /// number of acknowledged batches.
-    pub(super) fn unreadable_end(&self, unreadable: &BTreeSet<(SegmentId, u64)>) -> Option<Defect> {
+    pub(super) fn unreadable_end(
+        &self,
+        unreadable: &BTreeSet<(SegmentId, u64)>,
+        links: &[Link],
+    ) -> Option<Defect> {
+        // A process uses its segments in order.
+        let is_unused = |link: &Link| link.first.is_none() && !unreadable.contains(&(link.id, BLOCK));
+        let follows_spare = |id: SegmentId| {
+            links.windows(2).any(|two| two[1].id == id && two[0].nonce == two[1].nonce && is_unused(&two[0]))
+        };
         let hole = self.hole.as_ref()?;
         let continues = |(segment, offset): &&(SegmentId, u64)| match *segment == hole.segment {
             // A record may reach over many blocks.
             true if hole.why.starts_with("a record") => *offset + BLOCK > hole.offset,
             true => *offset == hole.offset,
-            false => *segment > hole.segment && *offset == BLOCK,
+            false => *segment > hole.segment && *offset == BLOCK && !follows_spare(*segment),
         };
         let (segment, _) = *unreadable.iter().find(continues)?;
         Some(Defect { segment, why: "the disk cannot read the end of the log" })
