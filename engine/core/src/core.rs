@@ -292,6 +292,7 @@ impl Core {
             Input::Event(event) => self.handle(event),
             Input::Sibling(status) => self.on_sibling(status),
             Input::Links(links) => self.links = links,
+            Input::SnapshotOffered(shard) => self.lost.note_offer(shard),
             Input::DamagedSegment(segment) => self.scrub.note_damaged(segment),
             Input::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
             Input::Repair { node, repair } => {

@@ -26,6 +26,8 @@ pub enum Input {
     Sibling(Arc<FullStatus>),
     /// The links to the other nodes have changed. The core only states them in the status.
     Links(Vec<Link>),
+    /// A leader has offered a snapshot to this node's replica of the shard.
+    SnapshotOffered(u32),
     /// A read of the log has met damage in this segment, or near it.
     DamagedSegment(SegmentId),
     /// Followers on another node have reported to their leaders on this core.

@@ -70,7 +70,8 @@ fn read(replica: &mut Replica, fetch: &Fetch, effects: &mut Vec<Effect>) -> bool
         replica.raft.on_entries_fetched(fetch.id, Err(LogReadError::Compacted));
         return false;
     };
-    if !replica.raft.is_for_applying(fetch.id) {
+    // No snapshot could ever replace an entry that is not committed.
+    if fetch.low <= replica.raft.committed() && !replica.raft.is_for_applying(fetch.id) {
         plan.set_for_follower();
     }
     effects.push(Effect::ReadWal { replica: replica.id, fetch: fetch.id, plan });

@@ -7,8 +7,9 @@
 //! replica here.
 //!
 //! Until then the sealed stream keeps the whole log of the core, the directory keeps nearly all of its value files, and every
-//! start reports damage of the log itself. If that space is needed, they are deleted as soon as a leader has added the successor
-//! to its group. Without a leader they stay, because `ringkv recover` may need them.
+//! start reports damage of the log itself. If that space is needed, they are deleted as soon as a leader offers the successor
+//! a snapshot: a majority has then added it without the sealed replica, and has the data. Otherwise they stay, because
+//! `ringkv recover` may need them.
 
 use std::collections::BTreeSet;
 
@@ -31,12 +32,14 @@ const WARNING_TICKS: u32 = 240 * ROUND_TICKS;
 #[derive(Default)]
 pub(super) struct Lost {
     shards: BTreeSet<u32>,
+    /// Those whose successors were offered a snapshot.
+    offered: BTreeSet<u32>,
 }
 
 impl Core {
     /// Sets, before the first turn, the shards for which the node keeps data of a lost replica.
     pub fn keep_lost(&mut self, shards: BTreeSet<u32>) {
-        self.lost = Lost { shards };
+        self.lost = Lost { shards, offered: BTreeSet::new() };
         if mutation::active(Mutation::DestroyDamaged) {
             for shard in std::mem::take(&mut self.lost.shards) {
                 self.lost.forget(shard, &self.shards, &mut self.log, &mut self.effects);
@@ -49,6 +52,10 @@ impl Core {
 impl Lost {
     pub fn contains(&self, shard: u32) -> bool {
         self.shards.contains(&shard)
+    }
+
+    pub fn note_offer(&mut self, shard: u32) {
+        self.offered.insert(shard);
     }
 
     /// Deletes the data that is no longer needed, and logs at intervals why the log is larger than its limit.
@@ -73,7 +80,8 @@ impl Lost {
                  the lost replicas with `ringkv data remove`");
         }
         let is_replaced = |replica: &Replica| {
-            is_replacement(replica, shards, log) || ((is_long || is_room_wanted) && is_added(replica))
+            is_replacement(replica, shards, log)
+                || ((is_long || is_room_wanted) && self.offered.contains(&replica.id.shard))
         };
         for shard in shards.matching(|replica| self.contains(replica.id.shard) && is_replaced(replica)) {
             self.forget(shard, shards, log, effects);
@@ -123,11 +131,6 @@ fn is_replacement(replica: &Replica, shards: &Shards, log: &Log) -> bool {
     let is_current = known.map(|state| state.commit).all(|commit| commit <= replica.members.index.0);
     let votes = replica.is_voter() && !replica.members.is_joint();
     votes && is_current && replica.raft.leader().is_some() && serves
-}
-
-/// True if a leader has added this new replica to its group. A majority has committed that without the lost replica.
-fn is_added(replica: &Replica) -> bool {
-    !replica.is_voter() && replica.raft.leader().is_some()
 }
 
 /// Returns the streams of the lost replicas of a shard.

@@ -41,6 +41,9 @@ pub(super) struct Disk {
 
 /// Time between two log messages about failed segment tasks.
 const LOG_PAUSE: Duration = Duration::from_secs(30);
+/// Number of failed reads after which the data counts as lost, and the pause between them.
+const READ_ATTEMPTS: u32 = 4;
+const READ_PAUSE: Duration = Duration::from_secs(1);
 /// Period for which the log's writes are counted, and the bytes from which that is heavy load.
 const LOAD_PERIOD: Duration = Duration::from_secs(1);
 const HEAVY_BYTES_MIN: u64 = 8 << 20;
@@ -148,14 +151,23 @@ impl Disk {
 
     /// Reads the extents of a plan. Returns no buffers if their data is lost, and an error if another attempt may succeed.
     pub async fn read_or_lose(&self, plan: &ReadPlan) -> Result<Vec<RealRead>, LogReadError> {
-        self.in_glommio(self.disk.read(plan)).await.or_else(|error| {
-            // A scrub may read a segment while it is freed.
-            if error.kind() == io::ErrorKind::NotFound {
-                return Ok(Vec::new());
+        for attempt in 0..READ_ATTEMPTS {
+            if attempt > 0 {
+                glommio::timer::sleep(READ_PAUSE).await;
             }
+            let error = match self.in_glommio(self.disk.read(plan)).await {
+                Ok(buffers) => return Ok(buffers),
+                // A scrub may read a segment while it is freed.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => break,
+                Err(error) => error,
+            };
             tracing::warn!(dir = %self.dir.display(), %error, "cannot read the log; check the disk");
-            if wal::disk::is_lost(&error) { Ok(Vec::new()) } else { Err(LogReadError::Unavailable) }
-        })
+            let passing = [libc::EMFILE, libc::ENFILE, libc::ENOMEM, libc::EAGAIN, libc::EINTR];
+            if error.raw_os_error().is_some_and(|code| passing.contains(&code)) {
+                return Err(LogReadError::Unavailable);
+            }
+        }
+        Ok(Vec::new())
     }
 
     async fn fetch(&self, plan: &ReadPlan) -> Result<Vec<Entry>, LogReadError> {
@@ -164,7 +176,7 @@ impl Disk {
             Err(corrupt) => corrupt,
         };
         if !plan.is_for_follower() {
-            // The replica can never apply the entry. The next start replaces it.
+            // The replica can never apply or commit the entry. The next start replaces it.
             fatal::abort(Reason::WalCorrupt { detail: corrupt.to_string() });
         }
         tracing::error!(dir = %self.dir.display(), error = %corrupt,

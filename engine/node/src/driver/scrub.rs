@@ -4,14 +4,13 @@
 //! put it off, although no position is saved.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::{self, ErrorKind, Read};
 use std::rc::Rc;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::snapshot_stores::SnapshotStores;
-use super::{Driver, snapshots};
+use super::{Driver, Transfers, snapshots};
 use crate::data_dir::identity::DataDir;
 use crate::data_dir::snapshot::PinnedSnapshot;
 use crate::host::background;
@@ -43,10 +42,6 @@ impl Scrubs {
         stats.scrubbed_bytes += self.bytes.load(Ordering::Relaxed);
         stats
     }
-
-    fn count(&self, bytes: usize) {
-        self.bytes.fetch_add(u64_of(bytes), Ordering::Relaxed);
-    }
 }
 
 impl Driver {
@@ -60,7 +55,8 @@ impl Driver {
             }
             begun = (self.scrub_period(), Instant::now());
             self.scrub_log().await;
-            self.scrub_files().await;
+            self.scrub_small_files().await;
+            self.scrub_snapshots().await;
             self.core.borrow_mut().scrub.is_hurried = false;
         }
     }
@@ -79,12 +75,21 @@ impl Driver {
         scrub.is_hurried
     }
 
-    /// Verifies the log within a quarter of the interval. For an operator, it pauses only as long as it works.
+    /// Pauses after a read, so that `all_bytes` take a quarter of the interval. For an operator, the pause is as long as the read.
+    async fn pause_scrub(&self, begun: Instant, bytes: u64, all_bytes: u64) {
+        self.mesh.node.scrubs.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let quarter_s = (self.config.added().scrub_interval_s / 4).max(1);
+        let bytes_per_s = (all_bytes / quarter_s).max(BYTES_PER_S_MIN);
+        let due = begun + Duration::from_millis(bytes * 1000 / bytes_per_s);
+        glommio::timer::sleep(begun.elapsed()).await;
+        while Instant::now() < due && !self.core.borrow().scrub.is_busy() {
+            glommio::timer::sleep(PAUSE.min(due.saturating_duration_since(Instant::now()))).await;
+        }
+    }
+
     async fn scrub_log(&self) {
         let log = self.core.borrow().scrub.wal.clone();
-        let quarter_s = (self.config.added().scrub_interval_s / 4).max(1);
-        let bytes_per_s = (log.borrow().disk_bytes() / quarter_s).max(BYTES_PER_S_MIN);
-        let mut pass = log.borrow().begin_scrub();
+        let (mut pass, all_bytes) = (log.borrow().begin_scrub(), log.borrow().disk_bytes());
         loop {
             let (plan, begun) = (log.borrow().plan_scrub(&mut pass), Instant::now());
             let Some(plan) = plan else { return };
@@ -93,45 +98,62 @@ impl Driver {
                 glommio::timer::sleep(RETRY_PAUSE).await;
                 continue;
             };
-            let bytes: &[u8] = buffers.first().map_or(&[][..], AsRef::as_ref);
-            let found = log.borrow().on_scrubbed(&mut pass, bytes);
+            let found = log.borrow().on_scrubbed(&mut pass, buffers.first().map_or(&[][..], AsRef::as_ref));
+            drop(buffers);
             if let Some((segment, offset, why)) = found {
                 tracing::error!(core = self.mesh.core, file = %wal::file_name(segment), offset, why,
                     "a segment of the log is damaged; releasing it; check the disk");
                 self.core.borrow_mut().scrub.note_damaged(segment);
             }
-            self.mesh.node.scrubs.count(bytes.len());
-            let routine = Duration::from_micros(u64_of(bytes.len()) * 1_000_000 / bytes_per_s);
-            drop(buffers);
-            let is_hurried = self.core.borrow().scrub.is_busy();
-            glommio::timer::sleep(if is_hurried { begun.elapsed() } else { routine }).await;
+            self.pause_scrub(begun, u64_of(plan.extents()[0].len_bytes), all_bytes).await;
         }
     }
 
-    /// Verifies the other files, on a thread of its own.
-    async fn scrub_files(self: &Rc<Self>) {
-        let (core, data, node) = (self.mesh.core, self.data.clone(), self.mesh.node.clone());
-        let (stores, transfers) = (self.store.snapshot_stores.clone(), self.transfers.clone());
-        // The channel closes when the work is done.
-        let (damaged_map, reports) = flume::unbounded();
+    async fn scrub_small_files(self: &Rc<Self>) {
+        let (core, data) = (self.mesh.core, self.data.clone());
         let work = move || {
             repair_files(&data, core);
-            if core == 0 && data.is_map_damaged() {
-                let _ = damaged_map.send(());
-            }
-            verify_snapshots(&stores, &|bytes| {
-                node.scrubs.count(bytes);
-                transfers.pace_reading(bytes);
-            });
-            drop(damaged_map);
+            core == 0 && data.is_map_damaged()
         };
-        if let Err(error) = background::spawn(format!("scrub-{core}"), work) {
-            tracing::warn!(%error, "cannot verify the snapshots: starting a thread failed");
-        }
-        while reports.recv_async().await.is_ok() {
+        if self.on_scrub_thread(work).await == Some(true) {
             tracing::error!("the saved cluster map is damaged; writing it again; check the disk");
             self.save_map_again();
         }
+    }
+
+    /// Deletes the kept snapshots that are damaged. A transfer verifies the others. None is pinned during the pauses.
+    async fn scrub_snapshots(&self) {
+        let mut kept = Vec::new();
+        for store in self.store.snapshot_stores.each() {
+            kept.extend(store.kept_manifests().into_iter().map(|manifest| (store.clone(), manifest)));
+        }
+        let all_bytes: u64 = kept.iter().map(|(_, manifest)| manifest.bytes()).sum();
+        for (store, manifest) in kept {
+            for (number, file) in manifest.files.iter().enumerate() {
+                let Some(snapshot) = store.lend((manifest.meta.index, manifest.meta.term)) else { break };
+                let (store, transfers, begun) = (store.clone(), self.transfers.clone(), Instant::now());
+                let work = move || {
+                    if is_intact(&snapshot, number, &transfers).map_or_else(|it| is_damage(&it), |it| !it) {
+                        snapshots::discard_if_damaged(&store, &snapshot);
+                    }
+                };
+                self.on_scrub_thread(work).await;
+                self.pause_scrub(begun, file.bytes, all_bytes).await;
+            }
+        }
+    }
+
+    async fn on_scrub_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let (done, result) = flume::bounded(1);
+        if let Err(error) =
+            background::spawn(format!("scrub-{}", self.mesh.core), move || _ = done.send(work()))
+        {
+            tracing::warn!(%error, "cannot verify a file: starting a thread failed");
+        }
+        result.recv_async().await.ok()
     }
 }
 
@@ -140,28 +162,24 @@ fn repair_files(data: &DataDir, core: u32) {
         Ok(repaired) => repaired.iter().for_each(|path| {
             tracing::error!(path = %path.display(), "a file was damaged, and is written again; check the disk");
         }),
-        Err(error) => tracing::warn!(core, %error, "cannot verify the files IDENTITY and OWNER; check the disk"),
-    }
-}
-
-/// Deletes the damaged snapshots. Calls `pace` with the number of bytes after each read.
-fn verify_snapshots(stores: &SnapshotStores, pace: &dyn Fn(usize)) {
-    for store in stores.each() {
-        for meta in store.list() {
-            let Some(snapshot) = store.lend((meta.index, meta.term)) else { continue };
-            let mut files = 0..snapshot.manifest().files.len();
-            if !files.all(|file| is_intact(&snapshot, file, pace).unwrap_or(false)) {
-                snapshots::discard_if_damaged(&store, &snapshot);
-            }
+        Err(error) => {
+            tracing::warn!(core, %error, "cannot verify the files IDENTITY and OWNER; check the disk")
         }
     }
 }
 
-fn is_intact(snapshot: &PinnedSnapshot, file: usize, pace: &dyn Fn(usize)) -> io::Result<bool> {
+fn is_intact(snapshot: &PinnedSnapshot, file: usize, transfers: &Transfers) -> io::Result<bool> {
+    // The snapshot may have been deleted, and taken again with other files.
+    let Some(listed) = snapshot.manifest().files.get(file) else { return Ok(true) };
     let (mut reader, mut buffer, mut crc32c) = (snapshot.read(file, 0)?, vec![0; READ_BYTES], 0);
     while let bytes @ 1.. = reader.read(&mut buffer)? {
         crc32c = crc32c::crc32c_append(crc32c, &buffer[..bytes]);
-        pace(bytes);
+        transfers.pace_reading(bytes);
     }
-    Ok(crc32c == snapshot.manifest().files[file].crc32c)
+    Ok(crc32c == listed.crc32c)
+}
+
+/// False for the errors of a host that is short of resources, and of a replica that is being removed.
+fn is_damage(error: &io::Error) -> bool {
+    wal::disk::is_lost(error) || matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
 }

@@ -29,7 +29,7 @@ use super::listeners::refuse;
 use super::{Driver, Transfers};
 use crate::cluster::replica_id;
 use crate::convert;
-use crate::core::{Engine, Event, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
+use crate::core::{Engine, Event, Input, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
 use crate::data_dir::snapshot::{Manifest, PinnedSnapshot, ReceiveError, SnapshotStore, TakenTo};
 use crate::host::background;
 use crate::store::RocksShared;
@@ -386,6 +386,7 @@ impl Driver {
             Ok(snapshot_store) => snapshot_store,
             Err(reason) => return refuse(reason),
         };
+        self.inbox.push(Input::SnapshotOffered(header.shard));
         let Ok(_slot) = within(SLOT_WAIT_MAX, self.transfers.receive_slot()).await else {
             return refuse("this node already receives snapshot.concurrent_max snapshots".to_owned());
         };

@@ -12,7 +12,7 @@ use super::operators::operate;
 use super::{get, put, value};
 use crate::cluster::level::Level;
 use crate::cluster::replica_id;
-use crate::core::Event;
+use crate::core::{Event, Input};
 
 fn admin(cluster: &mut Cluster, shard: u32, op: AdminOp) -> Result<Answer, Refusal> {
     cluster.do_at_shard(shard, Op::Admin(op))
@@ -137,30 +137,18 @@ fn a_replica_that_is_set_aside_stays_until_another_one_knows_as_much() {
 }
 
 #[test]
-fn replica_that_is_set_aside_makes_room_once_a_leader_has_added_its_successor() {
-    let mut cluster = Cluster::with(Settings { log_bytes_max: 16 << 10, ..Settings::default() });
-    let shard = shard_of("key0");
-    cluster.pass(20_000);
-    for _ in 0..100 {
-        assert!(cluster.do_at_leader("key0", put("key0", &"x".repeat(1000))).is_ok());
-        cluster.pass(50);
+fn replica_that_is_set_aside_makes_room_once_its_successor_is_offered_a_snapshot() {
+    for (is_offered, is_room_wanted) in [(false, true), (true, false), (true, true)] {
+        let mut cluster = Cluster::new();
+        let shard = shard_of("key0");
+        // No replica reaches this commit index.
+        set_aside(&mut cluster, [(shard, 1_000_000)].into());
+        let core = &mut cluster.node(2).core;
+        core.history_mut().is_room_wanted = is_room_wanted;
+        core.handle_input(Input::SnapshotOffered(if is_offered { shard } else { META_SHARD }));
+        cluster.pass(2_000);
+        assert_eq!(cluster.node(2).forgotten == [shard], is_offered && is_room_wanted);
     }
-    cluster.pass(2_000);
-    // The successor needs a snapshot, and never gets it.
-    cluster.holds_offers = true;
-    cluster.wipe(2, 78);
-    set_aside(&mut cluster, [(shard, 1)].into());
-    cluster.pass(15_000);
-    assert!(cluster.held_offers.iter().any(|(_, replica, _)| replica.shard == shard));
-    assert!(cluster.node(2).forgotten.is_empty());
-    cluster.cut.push(2);
-    cluster.wipe(2, 79);
-    set_aside(&mut cluster, [(shard, 1)].into());
-    cluster.node(2).core.history_mut().is_room_wanted = true;
-    cluster.pass(10_000);
-    assert!(cluster.node(2).forgotten.is_empty(), "no leader has shown that the group serves");
-    cluster.cut.clear();
-    cluster.pass_until("it is deleted", 60_000, |cluster| cluster.node(2).forgotten == [shard]);
 }
 
 #[test]
