@@ -19,6 +19,7 @@
 
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
+mod error;
 pub mod mem;
 pub mod parts;
 pub mod values;
@@ -29,12 +30,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use thiserror::Error;
 
 use crate::host::space;
 
+pub use error::{OpenError, StoreError};
 pub use mem::MemEngine;
-use values::repair::{Held, Wanted};
+use values::repair::{Held, Rebuild, Span, Wanted};
 use values::{Located, Logged};
 
 /// Start of the name of a RocksDB database's directory.
@@ -240,7 +241,7 @@ pub struct StoreStats {
 /// The damage of an engine's data, and the work of its scrubber. Counts begin when the data is opened or replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Soundness {
-    /// True if only a snapshot can repair the damage.
+    /// True if only a snapshot or new tables can repair the damage.
     pub needs_copy: bool,
     /// Number of values that are known to be damaged now.
     pub damaged_values: u64,
@@ -250,105 +251,6 @@ pub struct Soundness {
     /// Number of complete passes, and the time since the last one began.
     pub scrubs: u64,
     pub scrub_age_s: Option<u64>,
-}
-
-/// Error of an operation on an open engine. The variant determines what happens to the replica.
-#[derive(Debug, Error)]
-pub enum StoreError {
-    /// The data is damaged. The same call may succeed when it was repaired from the other replicas.
-    #[error("{path}: corrupt: {detail}")]
-    Corrupt {
-        /// The engine's directory.
-        path: PathBuf,
-        /// The engine's message.
-        detail: String,
-    },
-    /// The disk is full. Nothing was changed, reads continue to work, and the same call succeeds once there
-    /// is space.
-    #[error("{path}: no space left: {detail}")]
-    NoSpace {
-        /// The engine's directory.
-        path: PathBuf,
-        /// The engine's message.
-        detail: String,
-    },
-    /// Reading or writing failed. Fatal for the process; never retried.
-    #[error("{path}: {detail}")]
-    Io {
-        /// The engine's directory.
-        path: PathBuf,
-        /// The system's message.
-        detail: String,
-    },
-    /// The engine was destroyed, or replaced by a checkpoint during the read. Drop the request.
-    #[error("{path}: the storage engine was deleted")]
-    Destroyed {
-        /// The engine's directory.
-        path: PathBuf,
-    },
-}
-
-/// Error of opening an engine or installing a checkpoint.
-#[derive(Debug, Error)]
-pub enum OpenError {
-    /// The directory contains files that RingKV did not write. An operator must check it.
-    #[error("{path}: not a RingKV store: {detail}")]
-    Foreign {
-        /// The directory.
-        path: PathBuf,
-        /// Description of the unexpected content.
-        detail: String,
-    },
-    /// A newer version of RingKV wrote the data. Run that version.
-    #[error("{path}: store format {found} is newer than format {known}, which this version supports")]
-    Newer {
-        /// The directory.
-        path: PathBuf,
-        /// The format of the data.
-        found: u32,
-        /// The newest format that this version knows.
-        known: u32,
-    },
-    /// The data appears intact, but this build cannot read it on this host. Run the version that wrote it.
-    #[error(
-        "{path}: this version of RingKV cannot read the database ({detail}); start the version that wrote it"
-    )]
-    Unreadable {
-        /// The directory.
-        path: PathBuf,
-        /// The engine's message.
-        detail: String,
-    },
-    /// Another engine has locked the directory.
-    #[error("{path}: in use: {detail}")]
-    Locked {
-        /// The directory.
-        path: PathBuf,
-        /// The system's message.
-        detail: String,
-    },
-    /// The data is damaged. Rebuild the replica from its peers by snapshot.
-    #[error("{path}: corrupt: {detail}")]
-    Corrupt {
-        /// The directory.
-        path: PathBuf,
-        /// Description of the damage.
-        detail: String,
-    },
-    /// Reading or writing failed.
-    #[error("{path}: {detail}")]
-    Io {
-        /// The directory or file.
-        path: PathBuf,
-        /// The system's message.
-        detail: String,
-    },
-    /// The engine was destroyed together with its replica.
-    #[error("{path}: the storage engine was deleted")]
-    Destroyed {
-        /// The directory.
-        path: PathBuf,
-    },
 }
 
 /// Page size of the default [`StorageEngine::visit_keys`].
@@ -546,6 +448,25 @@ pub trait StorageEngine: Send + Sync {
     #[doc(hidden)] // Internal.
     fn restore_values(&self, _values: &[Held]) -> Result<usize, StoreError> {
         Ok(0)
+    }
+
+    /// Takes the next step in rebuilding damaged tables, which changes neither the contents nor the position. The last step
+    /// needs a replica that `is_parked`. One that `is_halted` may never apply another entry. May block for long.
+    #[doc(hidden)] // Internal.
+    fn rebuild(&self, _is_halted: bool, _is_parked: bool) -> Result<Rebuild, StoreError> {
+        Ok(Rebuild::Waits)
+    }
+
+    /// Answers another replica's [`Rebuild::Wants`], if this one can.
+    #[doc(hidden)] // Internal.
+    fn supply_span(&self, _wanted: &Span) -> Result<Option<Span>, StoreError> {
+        Ok(None)
+    }
+
+    /// Takes such an answer.
+    #[doc(hidden)] // Internal.
+    fn take_span(&self, _span: &Span) -> Result<Rebuild, StoreError> {
+        Ok(Rebuild::Waits)
     }
 
     /// Reads everything, and fails if any of it is damaged. May block for long.

@@ -267,10 +267,10 @@ pub struct BodyUnionTableOffset {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_REPAIR_KIND: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_REPAIR_KIND: u8 = 6;
+pub const ENUM_MAX_REPAIR_KIND: u8 = 8;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_REPAIR_KIND: [RepairKind; 7] = [
+pub const ENUM_VALUES_REPAIR_KIND: [RepairKind; 9] = [
   RepairKind::Wanted,
   RepairKind::Values,
   RepairKind::Damaged,
@@ -278,6 +278,8 @@ pub const ENUM_VALUES_REPAIR_KIND: [RepairKind; 7] = [
   RepairKind::WantsCopy,
   RepairKind::NoCopy,
   RepairKind::Scrub,
+  RepairKind::WantedSpan,
+  RepairKind::Span,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -292,9 +294,11 @@ impl RepairKind {
   pub const WantsCopy: Self = Self(4);
   pub const NoCopy: Self = Self(5);
   pub const Scrub: Self = Self(6);
+  pub const WantedSpan: Self = Self(7);
+  pub const Span: Self = Self(8);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 6;
+  pub const ENUM_MAX: u8 = 8;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::Wanted,
     Self::Values,
@@ -303,6 +307,8 @@ impl RepairKind {
     Self::WantsCopy,
     Self::NoCopy,
     Self::Scrub,
+    Self::WantedSpan,
+    Self::Span,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -314,6 +320,8 @@ impl RepairKind {
       Self::WantsCopy => Some("WantsCopy"),
       Self::NoCopy => Some("NoCopy"),
       Self::Scrub => Some("Scrub"),
+      Self::WantedSpan => Some("WantedSpan"),
+      Self::Span => Some("Span"),
       _ => None,
     }
   }

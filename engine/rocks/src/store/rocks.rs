@@ -37,6 +37,7 @@ pub mod logging;
 mod members;
 mod pack;
 mod pinned;
+mod rebuild;
 mod retired;
 mod salvage;
 mod scrubber;
@@ -46,7 +47,7 @@ mod value_cache;
 mod value_files;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 
@@ -54,7 +55,7 @@ pub use config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 pub use library::RocksLibrary;
 pub use shared::RocksShared;
 
-use super::values::repair::{self, Held, Wanted};
+use super::values::repair::{self, Held, Rebuild, Span, Wanted};
 use super::values::{Located, Logged};
 use super::{
     Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness, StateView, StorageEngine,
@@ -74,6 +75,8 @@ pub struct RocksEngine {
     /// `None` after the engine was destroyed. Write-locked only to swap the database, so readers never wait
     /// for a disk here.
     state: RwLock<Option<State>>,
+    /// Held while the database is replaced or destroyed.
+    replacing: Mutex<()>,
 }
 
 struct State {
@@ -124,6 +127,7 @@ impl RocksEngine {
             log: log.map(Path::to_owned),
             shared: shared.clone(),
             state: RwLock::new(Some(state)),
+            replacing: Mutex::default(),
         })
     }
 
@@ -131,6 +135,43 @@ impl RocksEngine {
     /// content.
     pub fn first_database(root: &Path) -> PathBuf {
         folder::database(root, 1)
+    }
+
+    /// Replaces the database with the one at `path`, if it `is_expected`. The caller holds `replacing`.
+    fn replace_if(&self, path: &Path, is_expected: &dyn Fn(&Live) -> bool) -> Result<Applied, OpenError> {
+        let destroyed = || OpenError::Destroyed { path: self.root.clone() };
+        let changed =
+            || OpenError::Io { path: self.root.clone(), detail: "it has changed meanwhile".to_owned() };
+        if !is_expected(self.live().map_err(|_| destroyed())?.as_ref()) {
+            return Err(changed());
+        }
+        Live::check_is_at(path)?;
+        let (database, generation) = self.with_folder(|folder| {
+            let generation = folder.next_generation()?;
+            folder.promote(path, generation)?;
+            Ok((folder.database(generation), generation))
+        })?;
+        let fresh = Live::open(&database, generation, self.log.as_deref(), &self.shared)
+            .map_err(|error| self.withdraw(generation, error))?;
+        let applied = fresh.applied();
+        let fresh = Arc::new(fresh);
+        let replaced = {
+            // No entry is applied while this is locked.
+            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+            let live = &mut state.as_mut().ok_or_else(destroyed)?.live;
+            is_expected(live.as_ref()).then(|| std::mem::replace(live, Arc::clone(&fresh)))
+        };
+        let Some(replaced) = replaced else {
+            drop(fresh);
+            return Err(self.withdraw(generation, changed()));
+        };
+        self.shared.enter(&fresh);
+        replaced.mark_retired();
+        // The replaced database is renamed at once. Otherwise it would become current again if the new one
+        // were destroyed before its files are removed.
+        let remains = self.retire(replaced.generation())?;
+        Live::retire(replaced, remains);
+        Ok(applied)
     }
 
     /// Withdraws a generation that cannot be opened, so that the previous one is current again.
@@ -165,7 +206,7 @@ impl RocksEngine {
     }
 
     /// Calls `work` with the current database, which cannot be replaced meanwhile. So `work` must not wait for a disk,
-    /// except on the thread that applies, which is the only one that replaces it.
+    /// except on the thread that applies, which is idle while it is replaced.
     fn with_live<T>(&self, work: impl FnOnce(&Arc<Live>) -> Result<T, StoreError>) -> Result<T, StoreError> {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         work(&state.as_ref().ok_or_else(|| StoreError::Destroyed { path: self.root.clone() })?.live)
@@ -342,6 +383,18 @@ impl StorageEngine for RocksEngine {
         repair::restore(&*self.live()?, values).inspect(|count| self.shared.scrubber().note_repaired(*count))
     }
 
+    fn rebuild(&self, is_halted: bool, is_parked: bool) -> Result<Rebuild, StoreError> {
+        rebuild::step(self, is_halted, is_parked)
+    }
+
+    fn supply_span(&self, wanted: &Span) -> Result<Option<Span>, StoreError> {
+        rebuild::supply(&self.live()?, wanted)
+    }
+
+    fn take_span(&self, span: &Span) -> Result<Rebuild, StoreError> {
+        rebuild::take(&*self.live()?, span)
+    }
+
     fn verify(&self) -> Result<(), StoreError> {
         self.live()?.verify()
     }
@@ -356,30 +409,8 @@ impl StorageEngine for RocksEngine {
     }
 
     fn install_checkpoint(&self, path: &Path) -> Result<Applied, OpenError> {
-        let destroyed = || OpenError::Destroyed { path: self.root.clone() };
-        self.live().map_err(|_| destroyed())?;
-        Live::check_is_at(path)?;
-        // Only the apply thread installs and destroys, so nothing changes between the locks.
-        let (database, generation) = self.with_folder(|folder| {
-            let generation = folder.next_generation()?;
-            folder.promote(path, generation)?;
-            Ok((folder.database(generation), generation))
-        })?;
-        let fresh = Live::open(&database, generation, self.log.as_deref(), &self.shared)
-            .map_err(|error| self.withdraw(generation, error))?;
-        let applied = fresh.applied();
-        let fresh = Arc::new(fresh);
-        self.shared.enter(&fresh);
-        let replaced = {
-            let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-            std::mem::replace(&mut state.as_mut().ok_or_else(destroyed)?.live, fresh)
-        };
-        replaced.mark_retired();
-        // The replaced database is renamed at once. Otherwise it would become current again if the new one
-        // were destroyed before its files are removed.
-        let remains = self.retire(replaced.generation())?;
-        Live::retire(replaced, remains);
-        Ok(applied)
+        let _replacing = tidy::lock(&self.replacing);
+        self.replace_if(path, &|_| true)
     }
 
     fn flush(&self) -> Result<(), StoreError> {
@@ -395,6 +426,7 @@ impl StorageEngine for RocksEngine {
     }
 
     fn destroy(&self) -> Result<(), StoreError> {
+        let _replacing = tidy::lock(&self.replacing);
         let state = self.state.write().unwrap_or_else(PoisonError::into_inner).take();
         let Some(State { live, folder }) = state else {
             return Err(StoreError::Destroyed { path: self.root.clone() });

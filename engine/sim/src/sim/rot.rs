@@ -133,6 +133,8 @@ impl World {
             repair::Body::WantsCopy { .. } => "copy?",
             repair::Body::NoCopy => "no copy",
             repair::Body::Scrub => "scrub",
+            repair::Body::WantedSpan(_) => "span?",
+            repair::Body::Span(_) => "span",
         };
         note!(self.now, self.nodes[place.node].id, 0, kind, group = repair.shard, from = node);
         self.push(place, Input::Repair { node, repair: Box::new(repair) });

@@ -17,8 +17,8 @@
 //! and only if it also has that pointer's checksum.
 
 use bytes::Bytes;
-pub use net::peer::repair::Held;
 use net::peer::repair::VALUES_MAX;
+pub use net::peer::repair::{Held, RECORDS_MAX, Span};
 use raft::mutation::AddedMutation;
 
 use super::ValueStore;
@@ -37,6 +37,18 @@ pub struct Wanted {
     pub values: Vec<Held>,
     /// The keys that were not reported before.
     pub new_keys: Vec<Bytes>,
+}
+
+/// The result of a step in rebuilding damaged tables.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Rebuild {
+    /// Nothing has changed.
+    Waits,
+    /// The engine needs these records from another replica.
+    Wants(Box<Span>),
+    /// The engine has all records. The replica must apply nothing during the next step.
+    IsReady,
+    HasEnded,
 }
 
 /// What a replica has under a key.

@@ -1,7 +1,7 @@
 //! One replica's part in the repair of damaged data: see `core::healing`.
 
 use bytes::Bytes;
-use net::peer::repair::Held;
+use net::peer::repair::{Held, Span};
 use net::protocol::Refusal;
 use raft::{Index, LogStorage, Nanos, NodeId, PeerState};
 
@@ -10,12 +10,17 @@ use super::read_task::Query;
 use super::{Clock, Output, Outputs, Replica};
 use crate::machine;
 use crate::machine::command::StoredKey;
+use crate::store::values::repair::Rebuild;
 use crate::store::{StorageEngine, StoreError};
 
 /// A shorter halt has no consequences: most end after one round trip.
 const BRIEF_HALT: Nanos = Nanos::from_millis(300);
 /// Time for which the report of an unfit member is valid.
 const REPORT_STAYS: Nanos = Nanos::from_millis(3_000);
+/// A replica rebuilds its tables if its leader has been unfit for this time, in which an intact member would have taken over.
+const REBUILD_AFTER: Nanos = Nanos::from_millis(3_000);
+/// Pause between two steps of a rebuild, and after one that has failed.
+const REBUILD_PAUSES: (Nanos, Nanos) = (Nanos::from_millis(1_000), Nanos::from_millis(15_000));
 /// Limit on the part of a key that the log shows.
 const NAME_BYTES_MAX: usize = 256;
 
@@ -47,6 +52,9 @@ pub struct Healing {
     /// Number of requests for values since the last repair, and of refused snapshots.
     pub asks: u32,
     pub refusals: u32,
+    /// While the replica rebuilds its tables: the time of the next step, and true if it applies nothing for that.
+    rebuild_at: Option<Nanos>,
+    is_rebuild_ready: bool,
     /// The unfit members, each with the time of its report.
     unfit: Vec<(u64, Fitness, Nanos)>,
 }
@@ -60,6 +68,12 @@ pub enum Job {
     Supply(u64, Vec<Held>),
     /// Store the values of another replica.
     Restore(Vec<Held>),
+    /// Take a step in rebuilding the tables.
+    Rebuild { is_halted: bool, is_parked: bool },
+    /// Read the records that a node wants for that.
+    SupplySpan(u64, Box<Span>),
+    /// Take those of another replica.
+    TakeSpan(Box<Span>),
 }
 
 /// The result of a [`Job`].
@@ -68,17 +82,30 @@ pub enum Done {
     Wanted(Vec<Held>),
     Supplied(u64, Vec<Held>),
     Restored(usize),
+    /// `None` after an error.
+    Rebuilt(Option<Rebuild>),
+    SuppliedSpan(u64, Option<Box<Span>>),
     Failed,
 }
 
 impl Job {
     pub(super) fn bytes(&self) -> usize {
+        if let Job::SupplySpan(_, span) | Job::TakeSpan(span) = self {
+            let records = span.records.iter().map(|(key, value)| size_of::<Held>() + key.len() + value.len());
+            return span.start.len() + span.end.len() + records.sum::<usize>();
+        }
         let (Job::Supply(_, values) | Job::Restore(values)) = self else { return 0 };
         values.iter().map(|held| size_of::<Held>() + held.key.len() + held.value.len()).sum()
     }
 
     /// May block.
     pub(super) fn run(&self, engine: &dyn StorageEngine, shard: u32) -> Done {
+        let rebuilt = |step: Result<Rebuild, StoreError>| {
+            let step = step.inspect_err(
+                |error| tracing::warn!(shard, %error, "cannot rebuild damaged tables; trying again"),
+            );
+            Done::Rebuilt(step.ok())
+        };
         let done = match self {
             Job::Survey => engine.wanted_values().map(|wanted| {
                 wanted.new_keys.iter().for_each(|key| name_damaged(engine, shard, key));
@@ -86,6 +113,11 @@ impl Job {
             }),
             Job::Supply(node, wanted) => engine.supply_values(wanted).map(|it| Done::Supplied(*node, it)),
             Job::Restore(values) => engine.restore_values(values).map(Done::Restored),
+            Job::Rebuild { is_halted, is_parked } => Ok(rebuilt(engine.rebuild(*is_halted, *is_parked))),
+            Job::SupplySpan(node, wanted) => {
+                engine.supply_span(wanted).map(|it| Done::SuppliedSpan(*node, it.map(Box::new)))
+            }
+            Job::TakeSpan(span) => Ok(rebuilt(engine.take_span(span))),
         };
         done.unwrap_or_else(|error| {
             // The others are reported elsewhere.
@@ -129,6 +161,8 @@ impl Replica {
         }
         match self.halted_for(now) {
             _ if self.apply.meets_unknown_entry() || self.healing.is_paused => Fitness::Halted,
+            // A follower does not say so, or its leader would rebuild too.
+            _ if self.healing.is_rebuild_ready && self.raft.is_leader() => Fitness::Halted,
             Some(time) if time >= BRIEF_HALT => Fitness::Halted,
             _ if self.healing.needs_copy => Fitness::Damaged,
             _ => Fitness::Fit,
@@ -233,6 +267,57 @@ impl Replica {
                 which the node's log names, with a put or SET";
             self.writes.refuse(index, Refusal::Internal { why: why.to_owned() }, outputs);
         }
+    }
+
+    /// True if this voter has damaged tables, and can expect no snapshot. A rebuild stops the leader's clients, so it leaves
+    /// that to the followers, unless they are halted: they may then be too far behind to use its records.
+    fn must_rebuild(&self, now: Nanos) -> bool {
+        let is_able = self.healing.can_fetch && self.is_voter() && !self.snapshots.is_receiving();
+        let Some(leader) = self.raft.leader().filter(|_| self.healing.needs_copy && is_able) else {
+            return false;
+        };
+        if leader != self.raft.id() {
+            return self.fitness_of(leader, now) != Fitness::Fit;
+        }
+        let voters = &self.members.conf.voters;
+        let any_is = |fitness| voters.iter().any(|id| *id != leader && self.fitness_of(*id, now) == fitness);
+        any_is(Fitness::Halted) && !any_is(Fitness::Damaged)
+    }
+
+    /// Starts the next step of a rebuild, if one is due. Returns true if the replica must apply nothing.
+    pub fn continue_rebuild(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
+        if !self.must_rebuild(clock.now) {
+            (self.healing.rebuild_at, self.healing.is_rebuild_ready) = (None, false);
+            return false;
+        }
+        if clock.now >= *self.healing.rebuild_at.get_or_insert(clock.now.saturating_add(REBUILD_AFTER)) {
+            self.healing.rebuild_at = Some(clock.now.saturating_add(REBUILD_PAUSES.0));
+            let is_parked =
+                self.healing.is_rebuild_ready && self.apply.is_parked() && self.apply.is_drained();
+            self.begin_repair_job(
+                Job::Rebuild { is_halted: self.apply.is_halted(), is_parked },
+                clock,
+                outputs,
+            );
+        }
+        self.healing.is_rebuild_ready
+    }
+
+    /// Takes the result of a step. Returns what to ask the other members for.
+    pub fn on_rebuilt(&mut self, step: Option<Rebuild>, now: Nanos) -> Option<Span> {
+        if step == Some(Rebuild::HasEnded) {
+            tracing::info!(
+                shard = self.id.shard,
+                "rebuilt the damaged tables with records of other replicas"
+            );
+        }
+        let next_at = self.healing.rebuild_at.as_mut().filter(|_| step != Some(Rebuild::Waits))?;
+        if step.is_none() {
+            *next_at = now.saturating_add(REBUILD_PAUSES.1);
+        }
+        self.healing.is_rebuild_ready = step == Some(Rebuild::IsReady);
+        let Some(Rebuild::Wants(span)) = step else { return None };
+        Some(if self.apply.is_halted() { Span { last: self.position().0, ..*span } } else { *span })
     }
 
     /// Starts a job. It may be dropped under overload.

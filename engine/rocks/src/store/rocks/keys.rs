@@ -88,6 +88,10 @@ impl View {
         }
     }
 
+    pub(super) fn index(&self) -> u64 {
+        self.index
+    }
+
     /// See [`StorageEngine::scan_headers`](crate::store::StorageEngine::scan_headers).
     pub(super) fn without_strings(mut self) -> View {
         self.reads_strings = false;

@@ -7,6 +7,7 @@ mod scrub;
 mod values;
 mod write;
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,6 +18,7 @@ use bytes::Bytes;
 use rocksdb::{DB, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, WriteOptions};
 
 use super::levels::Levels;
+use super::rebuild::Fetched;
 use super::retired::RetiredDatabase;
 use super::shared::RocksShared;
 use super::tidy::{Turn, lock};
@@ -95,6 +97,10 @@ pub(super) struct Live {
     reclaiming: Mutex<compact::Reclaiming>,
     damage: Mutex<scrub::Damage>,
     findings: Findings,
+    /// By the number of a table: an entry after which it has no write.
+    written: Mutex<BTreeMap<u64, u64>>,
+    /// Held during each step of a rebuild.
+    pub(super) fetched: Mutex<Option<Fetched>>,
     /// True after the database was replaced or destroyed.
     retired: AtomicBool,
     /// Path of the files to delete, after the database was retired.
@@ -166,6 +172,8 @@ impl Live {
             reclaiming: Mutex::new(compact::Reclaiming::noted_in(folder)),
             damage: Mutex::new(scrub::Damage::at_start(damage::is_noted(folder))),
             findings: Findings::default(),
+            written: Mutex::default(),
+            fetched: Mutex::default(),
             retired: AtomicBool::new(false),
             remains: Mutex::new(PathBuf::new()),
             reaper: shared.reaper(),

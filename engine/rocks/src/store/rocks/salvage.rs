@@ -32,7 +32,7 @@ use crate::store::values::{Extent, FileId, ValueStore};
 use crate::width::u64_of;
 
 /// A key that is greater than all others: no key begins with this byte.
-const AFTER_ALL_KEYS: [u8; 1] = [u8::MAX];
+pub(super) const AFTER_ALL_KEYS: [u8; 1] = [u8::MAX];
 /// A copy is flushed after this many bytes, so that it needs little memory.
 const COPY_BYTES: usize = 16 << 20;
 /// Limit on the memory of the records that wait until their values were read.
@@ -43,13 +43,23 @@ const PREFIX_BYTES_MAX: usize = 256;
 /// A key, and what is stored under it.
 type Record = (Vec<u8>, Vec<u8>);
 /// Receives a record that can be read.
-type Keep<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), StoreError> + 'a;
+pub(super) type Keep<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), StoreError> + 'a;
+
+/// A range of keys in which the database cannot be walked.
+pub(super) struct Part {
+    pub start: Vec<u8>,
+    pub end: Vec<u8>,
+    /// The tables that have failed in it; `None` for an error that names none.
+    pub tables: BTreeSet<Option<u64>>,
+    /// True if the keys that the other tables have in it were all found.
+    pub is_walked: bool,
+}
 
 /// Passes all records that can be read to `keep`, in key order, and pointers as they are stored. Returns the number of
 /// damaged parts.
 pub(super) fn read(live: &Live, shared: &RocksShared, keep: &mut Keep<'_>) -> Result<u64, StoreError> {
     if !live.has_pointers() {
-        return read_stored(live, keep);
+        return read_stored(live, keep).map(|parts| u64_of(parts.len()));
     }
     let (_lease, reader) = (live.leases().take(), Reader::new(live.database().path(), shared));
     let (mut waiting, mut bytes, mut damaged) = (Vec::new(), 0, 0);
@@ -62,7 +72,7 @@ pub(super) fn read(live: &Live, shared: &RocksShared, keep: &mut Keep<'_>) -> Re
         }
         Ok(())
     })?;
-    Ok(damaged_parts + damaged + keep_intact(&reader, &waiting, keep)?)
+    Ok(u64_of(damaged_parts.len()) + damaged + keep_intact(&reader, &waiting, keep)?)
 }
 
 /// Passes records to `keep`, except those that point to a damaged value. Returns the number of these.
@@ -77,9 +87,9 @@ fn keep_intact(reader: &Reader, records: &[Record], keep: &mut Keep<'_>) -> Resu
     Ok(u64_of(damaged.len()))
 }
 
-/// Like [`read`], but does not read value files.
-fn read_stored(live: &Live, keep: &mut Keep<'_>) -> Result<u64, StoreError> {
-    let (mut damaged, mut start) = (0, vec![0]);
+/// Like [`read`], but does not read value files, and returns the damaged parts.
+pub(super) fn read_stored(live: &Live, keep: &mut Keep<'_>) -> Result<Vec<Part>, StoreError> {
+    let (mut damaged, mut start) = (Vec::new(), vec![0]);
     loop {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
@@ -93,15 +103,28 @@ fn read_stored(live: &Live, keep: &mut Keep<'_>) -> Result<u64, StoreError> {
         match cursor.status() {
             Ok(()) => return Ok(damaged),
             Err(error) if !is_damage(&error) => return Err(live.failure(error.to_string())),
-            Err(_) => start = read_part(live, start, keep)?,
+            Err(error) => {
+                let part = read_part(live, start, table_in(error.as_ref()), keep)?;
+                start = part.end.clone();
+                damaged.push(part);
+            }
         }
-        damaged += 1;
     }
 }
 
 /// Writes all records that can be read to a new database at `folder`, which gets its own names for their value files.
 /// Returns the number of damaged parts.
 pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<u64, StoreError> {
+    write_copy(live, folder, shared, |keep| read(live, shared, keep))
+}
+
+/// Like [`copy`], with the records that `source` passes on. Returns its result.
+pub(super) fn write_copy<T>(
+    live: &Live,
+    folder: &Path,
+    shared: &RocksShared,
+    source: impl FnOnce(&mut Keep<'_>) -> Result<T, StoreError>,
+) -> Result<T, StoreError> {
     let failed =
         |error: rocksdb::Error| StoreError::Io { path: folder.to_owned(), detail: error.into_string() };
     let mut options = shared.options().map_err(failed)?;
@@ -115,7 +138,7 @@ pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<u
     };
     let io = |error: std::io::Error| StoreError::Io { path: folder.to_owned(), detail: error.to_string() };
     let (mut batch, mut linked) = (WriteBatch::default(), BTreeSet::<FileId>::new());
-    let damaged = read(live, shared, &mut |key, value| {
+    let result = source(&mut |key, value| {
         if let Some(Pointer { extent, .. }) = Pointer::parse(key, value).filter(|_| live.has_pointers())
             && linked.insert(extent.file)
         {
@@ -127,7 +150,7 @@ pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<u
     })?;
     write(&mut batch)?;
     files::sync(folder).map_err(io)?;
-    Ok(damaged)
+    Ok(result)
 }
 
 /// Writes records, or deletes those without a value, in a database that [`copy`] has written.
@@ -149,14 +172,22 @@ pub(super) fn change(
     database.write_opt(batch, &write_options()).and_then(|()| database.flush()).map_err(failed)
 }
 
-/// Gives a file a second name, or copies it durably if the name is on another file system.
+/// Gives a file a second name, or copies it durably if the name is on another file system. A lost file stays lost.
 fn link_or_copy(from: &Path, to: &Path) -> std::io::Result<()> {
+    if !from.try_exists()? {
+        return Ok(());
+    }
     files::hard_link(from, to).or_else(|_| std::fs::copy(from, to).and_then(|_| files::sync(to)))
 }
 
-/// Passes the records of the damaged part at `start` to `keep` that can be read nevertheless. Returns the end of the
-/// part.
-fn read_part(live: &Live, mut start: Vec<u8>, keep: &mut Keep<'_>) -> Result<Vec<u8>, StoreError> {
+/// Passes the records of the damaged part at `start` to `keep` that can be read nevertheless. `table` has ended the
+/// iteration.
+fn read_part(
+    live: &Live,
+    mut start: Vec<u8>,
+    table: Option<u64>,
+    keep: &mut Keep<'_>,
+) -> Result<Part, StoreError> {
     let database = live.database();
     let end = match first_key(database, &start) {
         // The key can be read, but not its value in a blob file.
@@ -166,7 +197,7 @@ fn read_part(live: &Live, mut start: Vec<u8>, keep: &mut Keep<'_>) -> Result<Vec
         Err(error) if first_key(database, &AFTER_ALL_KEYS).is_err() => return Err(live.failure(error)),
         Err(_) => end_of_part(&start, &|key| first_key(database, key).is_ok()),
     };
-    let mut left_out = Vec::new();
+    let (first, mut tables, mut left_out) = (start.clone(), BTreeSet::from([table]), Vec::new());
     loop {
         let (mut next, mut kept) = (start.clone(), Ok(()));
         let visited = keys::visit(database, &left_out, &start, &end, &mut |key, _| {
@@ -174,7 +205,11 @@ fn read_part(live: &Live, mut start: Vec<u8>, keep: &mut Keep<'_>) -> Result<Vec
             kept = match database.get_pinned(key) {
                 Ok(Some(value)) => keep(key, &value),
                 Err(error) if !is_damage(&error) => Err(live.failure(error.to_string())),
-                Ok(None) | Err(_) => Ok(()),
+                Err(error) => {
+                    tables.insert(table_in(error.as_ref()));
+                    Ok(())
+                }
+                Ok(None) => Ok(()),
             };
             if kept.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
@@ -182,7 +217,10 @@ fn read_part(live: &Live, mut start: Vec<u8>, keep: &mut Keep<'_>) -> Result<Vec
         start = next;
         match visited.map_err(|error| table_in(&error)) {
             Err(Some(table)) if !left_out.contains(&table) => left_out.push(table),
-            Ok(()) | Err(_) => return Ok(end),
+            visited => {
+                tables.extend(left_out.into_iter().map(Some));
+                return Ok(Part { start: first, end, tables, is_walked: visited.is_ok() });
+            }
         }
     }
 }
@@ -236,7 +274,7 @@ fn is_damage(error: &rocksdb::Error) -> bool {
 }
 
 /// Returns the number of the table that an error of RocksDB names.
-fn table_in(error: &str) -> Option<u64> {
+pub(super) fn table_in(error: &str) -> Option<u64> {
     let (before, _) = error.rsplit_once(".sst")?;
     before.rsplit('/').next()?.parse().ok()
 }

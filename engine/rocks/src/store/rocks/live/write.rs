@@ -13,6 +13,7 @@ use super::{
 };
 use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::levels::{Levels, MERGED_FLUSHES};
+use crate::store::rocks::salvage::table_in;
 use crate::store::rocks::tidy::lock;
 use crate::store::rocks::value_cache::ValueCache;
 use crate::store::values::ledger::Ledger;
@@ -233,6 +234,32 @@ impl Live {
             .map_err(|error| self.error(&error))
     }
 
+    /// Returns an entry after which a table has no write.
+    pub fn written_by(&self, table: Option<u64>) -> u64 {
+        let stored = self.stored_index();
+        table.and_then(|table| lock(&self.written).get(&table).copied()).unwrap_or(stored)
+    }
+
+    /// Notes that the present tables have no write after the entry `index`.
+    fn note_tables(&self, index: u64) {
+        let tables = self.database().live_files().unwrap_or_default();
+        let mut written = lock(&self.written);
+        let numbers = tables.iter().filter_map(|table| table_in(&table.name));
+        let present =
+            numbers.map(|number| (number, written.get(&number).copied().unwrap_or(index))).collect();
+        *written = present;
+    }
+
+    fn format(&self) -> u32 {
+        let step = if self.has_redis_types.load(Ordering::SeqCst) { FORMAT_STEP_REDIS_TYPES } else { 0 };
+        step + if self.has_pointers() { FORMAT_POINTERS } else { FORMAT }
+    }
+
+    /// Returns the records of the engine itself, for a copy at this position.
+    pub fn own_records(&self, applied: Applied) -> [([u8; 2], Vec<u8>); 2] {
+        [(APPLIED_KEY, encode_applied(applied).to_vec()), (IDENTITY_KEY, identity(self.format()))]
+    }
+
     /// Writes one batch. It lies in one memtable, so a crash keeps all of it or nothing. Returns its size.
     fn write<'a, I>(&self, writes: impl Fn() -> I, applied: Applied) -> Result<usize, StoreError>
     where
@@ -240,6 +267,7 @@ impl Live {
     {
         let last_index = self.stored_index.load(Ordering::Relaxed);
         assert!(last_index <= applied.index, "write sets reach the database in their order");
+        self.note_tables(last_index);
         let bytes = |write| match write {
             Write::Put { key, value } => BATCH_WRITE_BYTES + key.len() + value.len(),
             Write::Delete { key } => BATCH_WRITE_BYTES + key.len(),
@@ -261,8 +289,7 @@ impl Live {
             }
         }
         batch.put(APPLIED_KEY, encode_applied(applied));
-        let step = if self.has_redis_types.load(Ordering::SeqCst) { FORMAT_STEP_REDIS_TYPES } else { 0 };
-        let format = step + if self.has_pointers() { FORMAT_POINTERS } else { FORMAT };
+        let format = self.format();
         if format != FORMAT {
             batch.put(IDENTITY_KEY, identity(format));
         }

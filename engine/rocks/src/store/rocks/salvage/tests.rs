@@ -9,6 +9,7 @@ use super::*;
 use crate::store::conformance::contents;
 use crate::store::rocks::logging::Logging;
 use crate::store::rocks::{RocksConfig, RocksEngine};
+use crate::store::values::repair::Rebuild;
 use crate::store::{Applied, StorageEngine, Write, WriteSet};
 
 type Records = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -162,4 +163,87 @@ fn the_end_of_a_damaged_part_is_found_exactly() {
     for (first, last) in parts {
         assert_eq!(end_of_part(first, &can_read), [last, &[0]].concat());
     }
+}
+
+/// Opens an engine with many small values, whose table is damaged at these parts, and which knows that.
+fn damaged_at(root: &Path, shared: &RocksShared, percents: &[u64]) -> RocksEngine {
+    let engine = RocksEngine::open(root, shared).expect("open");
+    write(&engine, (0..20_000).map(|number| (number, Some(format!("{number}").repeat(10).into_bytes()))));
+    drop(engine);
+    percents.iter().for_each(|percent| invert(&newest(root, "sst"), *percent));
+    let engine = RocksEngine::open(root, shared).expect("open");
+    assert_eq!(engine.scan(&[1], &[2], usize::MAX, usize::MAX).is_ok(), percents.is_empty());
+    engine
+}
+
+/// Applies an entry without a flush.
+fn apply(engine: &RocksEngine, writes: &[Write<'_>]) {
+    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
+    engine.apply(&WriteSet { shared: &[], applied, writes }).expect("apply");
+}
+
+/// Fetches the damaged parts of an engine from the first of the `others` that answers.
+fn fetch(engine: &RocksEngine, others: &[&RocksEngine]) -> Rebuild {
+    loop {
+        let step = engine.rebuild(false, false).expect("a step");
+        let Rebuild::Wants(wanted) = &step else { return step };
+        let span = others.iter().find_map(|other| other.supply_span(wanted).expect("no error"));
+        let Some(span) = span else { return step };
+        engine.take_span(&span).expect("taken");
+    }
+}
+
+#[test]
+fn rebuild_takes_only_the_unreadable_keys_from_older_states() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let all: [(&str, &[u64]); 4] = [("own", &[30, 60]), ("a", &[30]), ("b", &[60]), ("intact", &[])];
+    let [own, a, b, intact] =
+        all.map(|(name, percents)| damaged_at(&folder.path().join(name), &shared, percents));
+    let keys = Vec::from_iter((0..20_000).map(key));
+    for engine in [&own, &intact] {
+        // The first entry is stored, because it removes ranges, and the second stays young.
+        let (mut stored, mut young) = (Vec::new(), Vec::new());
+        for keys in keys.chunks(40) {
+            stored.push(Write::DeleteRange { start: &keys[0], end: &keys[3] });
+            stored.extend([Write::Put { key: &keys[5], value: b"stored" }, Write::Delete { key: &keys[6] }]);
+            young.extend([Write::Put { key: &keys[8], value: b"young" }, Write::Delete { key: &keys[9] }]);
+        }
+        apply(engine, &stored);
+        apply(engine, &young);
+    }
+    assert_eq!(fetch(&own, &[&a, &b]), Rebuild::IsReady);
+    assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
+    assert!(contents(&own) == contents(&intact) && !own.soundness().needs_copy);
+    assert_eq!(own.applied_durable().expect("a position"), Applied { index: 3, term: 1 });
+    own.verify().expect("nothing is damaged");
+}
+
+#[test]
+fn rebuild_uses_no_state_from_before_the_table_or_after_the_replica() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let own = damaged_at(&folder.path().join("own"), &shared, &[30]);
+    let empty = RocksEngine::open(&folder.path().join("empty"), &shared).expect("open");
+    assert!(matches!(fetch(&own, &[&empty]), Rebuild::Wants(_)));
+
+    let ahead = damaged_at(&folder.path().join("ahead"), &shared, &[]);
+    apply(&ahead, &[]);
+    assert_eq!(fetch(&own, &[&ahead]), Rebuild::Waits);
+    assert_eq!(own.rebuild(false, true).expect("a step"), Rebuild::Waits);
+    apply(&own, &[]);
+    assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
+    assert!(contents(&own) == contents(&ahead));
+}
+
+#[test]
+fn rebuild_fails_if_it_meets_damage_that_it_has_not_fetched() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let root = folder.path().join("own");
+    let (own, other) =
+        (damaged_at(&root, &shared, &[30]), damaged_at(&folder.path().join("other"), &shared, &[]));
+    assert_eq!(fetch(&own, &[&other]), Rebuild::IsReady);
+    invert(&newest(&root, "sst"), 60);
+    assert!(own.rebuild(false, true).is_err() && own.soundness().needs_copy);
+    assert_eq!(fetch(&own, &[&other]), Rebuild::IsReady);
+    assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
+    assert!(contents(&own) == contents(&other));
 }
