@@ -12,8 +12,8 @@ from pathlib import Path
 from large_data_cluster import ENDLESS_S, Failure, page
 from recovery_cluster import Cluster, Json, Load, wait
 
-# Bits per node, by the kind of file. Tables are about 1 % of the data.
-FLIPS = {"val": 98, "sst": 2}
+# Bits per node, by the kind of file. One more is in a table of shard 1, so that no replica of it can send a snapshot.
+FLIPS = {"val": 98, "sst": 1}
 ATTEMPTS_MAX = 10_000
 # The beginning of a value that was written with --verify. The number of its key follows (bench/src/values.rs).
 STAMP = b"\0ringkv\1"
@@ -22,18 +22,15 @@ RATE = "4000"
 
 
 def flip(path: Path, node: int, value_bytes: int) -> bool:
-    """Flips a random bit of a file, unless this node keeps the intact copy: of a value's key, or of a table's shard."""
+    """Flips a random bit of a file, unless this node keeps the intact copy of that value."""
     with open(path, "r+b", buffering=0) as file:
-        offset = random.randrange(os.fstat(file.fileno()).st_size)
+        size, is_table = os.fstat(file.fileno()).st_size, path.suffix == ".sst"
+        # Each node has its own third of a table, so that the nodes lose different keys.
+        offset = random.randrange(size * (node - 1) // 3, size * node // 3) if is_table else random.randrange(size)
         start = max(offset + 1 - value_bytes, 0)
         before = os.pread(file.fileno(), offset + 1 - start, start)
-        if path.suffix == ".sst":
-            number = int(re.findall(r"/shard-(\d+)", str(path))[-1])
-        elif len(key := before.partition(STAMP)[2][:8]) == 8:
-            number = int.from_bytes(key, "little")
-        else:
-            return False
-        if number % 3 == node - 1:
+        key = before.partition(STAMP)[2][:8]
+        if not is_table and (len(key) < 8 or int.from_bytes(key, "little") % 3 == node - 1):
             return False
         os.pwrite(file.fileno(), bytes([before[-1] ^ 1 << random.randrange(8)]), offset)
         os.fsync(file.fileno())
@@ -52,6 +49,12 @@ def flip_all(data: Path, node: int, value_bytes: int) -> None:
                     left -= flip(path, node, value_bytes)
         if left:
             raise Failure(f"node {node} has too few .{kind} files; use more --keys")
+    for _ in range(ATTEMPTS_MAX):
+        with contextlib.suppress(FileNotFoundError):
+            tables = [*data.glob("core-*/shard-1/store/db-*/*.sst"), *data.glob("core-*/shard-1-*/store/db-*/*.sst")]
+            if tables and flip(max(tables, key=lambda it: it.stat().st_size), node, value_bytes):
+                return
+    raise Failure(f"node {node} has no table of shard 1")
 
 
 def totals(cluster: Cluster) -> tuple[int, int]:
@@ -89,7 +92,7 @@ def damage(options: argparse.Namespace, cluster: Cluster) -> Json:
     traffic += sum(map(cluster.peer_bytes, cluster.ids)) - 2 * load.report["write"]["requests"] * options.value_bytes
     return {
         "flipped_bits_in_values": 3 * FLIPS["val"],
-        "flipped_bits_in_tables": 3 * FLIPS["sst"],
+        "flipped_bits_in_tables": 3 * (FLIPS["sst"] + 1),
         # The load overwrites some damaged values, and snapshots replace others.
         "repaired_values": first[0] - earlier[0],
         "snapshots": first[1] - earlier[1],
