@@ -472,19 +472,20 @@ fn a_replica_from_before_a_split_gives_its_keys_to_both_halves() {
     has_all(&cluster, &[1], &written);
 }
 
-#[test]
-fn fatal_entry_halts_only_its_shard_and_can_be_skipped() {
+fn put(cluster: &Cluster, key: &Bytes, token: u64) -> u64 {
+    let key = key.clone();
+    with_client(cluster.endpoints(), async move |client| {
+        client.put(key, value_of(token)).await.expect("the shard takes writes")
+    })
+}
+
+/// Starts a cluster whose shard 1 is halted on all nodes. Returns the index of the fatal entry, its key, and that of the next.
+fn start_halted() -> (Cluster, u64, Bytes, Bytes) {
     let mut cluster = Cluster::start(Settings { cores: 1, shards: 2, ..Settings::default() });
     let map = cluster.map();
-    let [key, later, other] = [(1, "fatal"), (1, "later"), (2, "other")].map(|it| key_in(&map, it.0, it.1));
-    let put = |cluster: &Cluster, key: &Bytes, token: u64| {
-        let key = key.clone();
-        with_client(cluster.endpoints(), async move |client| {
-            client.put(key, value_of(token)).await.expect("the shard takes writes")
-        })
-    };
+    let [key, later] = ["fatal", "later"].map(|prefix| key_in(&map, 1, prefix));
     put(&cluster, &key, 1);
-    let index: u64 = put(&cluster, &key, 2);
+    let index = put(&cluster, &key, 2);
     put(&cluster, &later, 3);
     wait_until_applied(&cluster);
     cluster.kill_all();
@@ -502,6 +503,23 @@ fn fatal_entry_halts_only_its_shard_and_can_be_skipped() {
             }
         });
     }
+    (cluster, index, key, later)
+}
+
+#[test]
+fn orderly_restart_of_one_node_ends_the_halt_of_all() {
+    let (mut cluster, _, key, later) = start_halted();
+    stop(&mut cluster, 1);
+    cluster.node_mut(1).start();
+    wait_until_applied(&cluster);
+    has_all(&cluster, &ALL, &[(key, 2), (later, 3)]);
+    assert!([2, 3].iter().all(|node| cluster.node(*node).says("installed a snapshot") > 0));
+}
+
+#[test]
+fn fatal_entry_halts_only_its_shard_and_can_be_skipped() {
+    let (mut cluster, index, key, later) = start_halted();
+    let other = key_in(&cluster.map(), 2, "other");
     put(&cluster, &other, 4);
     until("node 1 to log the write", SOON, || {
         let status = cluster.node(1).status().map_err(|error| error.to_string())?;
@@ -510,8 +528,8 @@ fn fatal_entry_halts_only_its_shard_and_can_be_skipped() {
     });
 
     cluster.kill_all();
-    is_refused(&cluster, &["--yes", "--skip", "9:1"], 3, "there is no such shard");
-    is_refused(&cluster, &["--yes", "--skip", "1:1000000"], 3, "cannot be skipped");
+    is_refused(&cluster, &["--yes", "--skip", "9:1"], 3, "shard 9: it has no entry 1");
+    is_refused(&cluster, &["--yes", "--skip", "1:1000000"], 3, "it has no entry 1000000");
     assert_eq!(recover(&cluster, 1, &["--yes", "--skip", &format!("1:{index}")]).0, Some(0));
     cluster.node_mut(1).start();
     replace_two(&mut cluster);

@@ -30,7 +30,7 @@ pub struct Recover {
     /// Use the intact replica of a shard even if a damaged one has later writes. Use this option on all nodes or on none.
     #[arg(long, conflicts_with_all = ["report", "undo", "delete_former"])]
     prefer_intact: bool,
-    /// Leave out a log entry that no replica can apply; its write is lost. May be repeated. Use the same on all nodes.
+    /// Leave out a log entry that no replica can apply; its writes are lost. May be repeated. Use the same on all nodes.
     #[arg(long, value_name = "SHARD:INDEX", value_parser = parse_entry)]
     #[arg(conflicts_with_all = ["report", "undo", "delete_former"])]
     skip: Vec<(u32, u64)>,
@@ -113,7 +113,9 @@ impl Recover {
         if self.output == Output::Text {
             println!("{}", describe(&plan, &problems));
             for (shard, index) in &self.skip {
-                println!("Entry {index} of shard {shard} is skipped: its write is lost.");
+                println!(
+                    "Entry {index} of shard {shard} is skipped: its writes are lost, even if they were acknowledged."
+                );
             }
         }
         recovery.check_others_are_stopped(&plan)?;

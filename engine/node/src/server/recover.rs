@@ -360,11 +360,15 @@ impl Recovery {
             self.skips.iter().map(|(shard, index)| format!("entry {index} of shard {shard} is fatal"));
         reports[0].problems.extend(skipped);
         let plan = Plan::of(&reports, prefer_intact)?;
-        if let Some(&(shard, _)) = self.skips.iter().find(|(shard, _)| plan.map.shard(*shard).is_none()) {
-            return Err(RecoverError::Shard {
-                shard,
-                why: "there is no such shard; check --skip".to_owned(),
-            });
+        // All nodes must refuse a wrong entry, before any of them changes its data.
+        for &(shard, index) in &self.skips {
+            let recovered = plan.shards.iter().find(|recovered| recovered.shard == shard);
+            if recovered.is_none_or(|it| it.source.as_ref().is_some_and(|source| source.last.1 < index)) {
+                return Err(RecoverError::Shard {
+                    shard,
+                    why: format!("it has no entry {index}; check --skip"),
+                });
+            }
         }
         if plan.timeline == self.report.timeline {
             return Err(RecoverError::Done(node));
@@ -448,6 +452,9 @@ impl Recovery {
             let stream = StreamId(replica_id::stream_id(report.shard, report.generation));
             let log = self.logs.get(usize_of(*core)).and_then(Option::as_ref);
             let (supported, skips) = (level::supported(&self.config), Skips::of(report.shard, &self.skips));
+            if !self.skips.is_empty() {
+                tracing::warn!(shard = report.shard, "applying the log");
+            }
             remains::replay(&mut machine, log, stream, report.last.1, supported, skips)?;
         }
         let voters = vec![NodeId(replica_id::raft_id(self.report.node, FOUNDING))];

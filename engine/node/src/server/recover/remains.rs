@@ -125,16 +125,13 @@ pub(super) fn replay(
             continue;
         }
         for entry in &mut entries {
-            skips.pass(entry)?;
+            skips.pass(entry);
             machine.apply(std::slice::from_ref(entry)).map_err(|error| error.to_string())?;
         }
     }
+    skips.finish();
     let applied = machine.applied().index;
-    if applied == last {
-        skips.finish()
-    } else {
-        Err(format!("its log cannot be read after entry {applied}"))
-    }
+    if applied == last { Ok(()) } else { Err(format!("its log cannot be read after entry {applied}")) }
 }
 
 /// Converts entries of a log.

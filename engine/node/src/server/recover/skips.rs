@@ -8,14 +8,16 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raft::EntryKind;
 
-use crate::machine::MachineEntry;
+use crate::host::fatal::LAST_WORDS_MAX;
+use crate::host::logging;
 use crate::machine::command::{SplitEntry, decode};
+use crate::machine::{MachineEntry, puts_in};
 
 /// The entries to skip in the log of one shard.
 #[derive(Default)]
 pub(super) struct Skips {
     shard: u32,
-    /// The indexes that the replay has not reached.
+    /// The indexes that are not skipped yet.
     pending: BTreeSet<u64>,
     /// The client and the sequence of each skipped write. Its client got no answer, so the log probably has retries.
     writes: BTreeSet<(u64, u64)>,
@@ -35,37 +37,34 @@ impl Skips {
     }
 
     /// Empties the next entry of the replay, if it is to be skipped.
-    pub fn pass(&mut self, entry: &mut MachineEntry) -> Result<(), String> {
+    pub fn pass(&mut self, entry: &mut MachineEntry) {
         let (shard, index) = (self.shard, entry.index);
-        let is_named = self.pending.remove(&index);
-        // The plan of the recovery relies on these.
-        if entry.kind != EntryKind::Normal || SplitEntry::decode(&entry.payload).is_some() {
-            return if is_named {
-                Err(format!("entry {index} is no write, and cannot be skipped"))
-            } else {
-                Ok(())
-            };
-        }
-        let command = decode(&entry.payload).ok();
-        let is_program = command.as_ref().is_some_and(|command| command.program.is_some());
-        let write = command.and_then(|command| command.session).map(|it| (it.client, it.sequence));
+        // The plan of the recovery relies on the other kinds.
+        let is_write = entry.kind == EntryKind::Normal && SplitEntry::decode(&entry.payload).is_none();
+        let is_named = is_write && self.pending.remove(&index);
+        let session = decode(&entry.payload).ok().filter(|_| is_write).and_then(|command| command.session);
+        let write = session.map(|session| (session.client, session.sequence));
         if is_named || write.is_some_and(|write| self.writes.contains(&write)) {
-            tracing::warn!(shard, index, is_retry = !is_named, "skipping an entry");
+            let writes = puts_in(entry);
+            tracing::warn!(shard, index, writes, is_retry = !is_named, "skipping an entry");
             self.writes.extend(write);
             (self.has_skipped, entry.payload) = (true, Bytes::new());
-        } else if self.has_skipped && is_program {
-            // No replica has come this far, so this one may be fatal too.
+        } else if self.has_skipped && !entry.payload.is_empty() {
+            // No replica has come this far, so this one may end the process too.
             tracing::warn!(shard, index, "applying an entry for the first time");
+            logging::flush(LAST_WORDS_MAX);
         }
-        Ok(())
     }
 
-    /// Fails if the replay has not met an entry.
-    pub fn finish(&self) -> Result<(), String> {
-        let Some(index) = self.pending.first() else { return Ok(()) };
-        Err(format!(
-            "entry {index} cannot be skipped: the replica has applied it already, or its log ends earlier"
-        ))
+    /// Names the entries that were not skipped. That is no error, because other nodes may be recovered already.
+    pub fn finish(&self) {
+        for &index in &self.pending {
+            tracing::warn!(
+                shard = self.shard,
+                index,
+                "the entry is not skipped: it was applied already, or is no write"
+            );
+        }
     }
 }
 
@@ -87,16 +86,16 @@ mod tests {
     fn entry_is_skipped_with_its_retries() {
         let mut skips = Skips::of(3, &[(3, 11), (4, 12)]);
         let mut entries = [write(10, 1), write(11, 2), write(12, 3), write(13, 2)];
-        assert!(skips.finish().is_err());
-        entries.iter_mut().for_each(|entry| skips.pass(entry).expect("a write"));
+        entries.iter_mut().for_each(|entry| skips.pass(entry));
         assert_eq!(entries.map(|entry| entry.payload.is_empty()), [false, true, false, true]);
-        assert_eq!(skips.finish(), Ok(()));
+        assert!(skips.pending.is_empty());
     }
 
     #[test]
     fn split_cannot_be_skipped() {
         let split = SplitEntry::Split { at: 100, into: 7, slots: SlotRange { first: 0, last: 199 } };
         let mut entry = MachineEntry { payload: split.encode(), ..write(5, 1) };
-        assert!(Skips::of(3, &[(3, 5)]).pass(&mut entry).is_err());
+        Skips::of(3, &[(3, 5)]).pass(&mut entry);
+        assert_eq!(entry.payload, split.encode());
     }
 }
