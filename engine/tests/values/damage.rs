@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use net::resp::Value;
 
@@ -191,13 +192,16 @@ fn single_node_serves_its_intact_keys_and_names_the_lost_ones() {
 
 #[test]
 fn damaged_values_expire_on_all_nodes() {
+    let mut set_at = Instant::now();
     let (mut cluster, mut data) = stopped_after(settings(3), |cluster, data| {
         let mut redis = leader(cluster);
+        set_at = Instant::now();
         for (key, value) in data.draw(KEYS..KEYS + 3) {
-            let set = vec![&b"SET"[..], key.as_bytes(), &value, b"PX", b"4000"];
+            let set = vec![&b"SET"[..], key.as_bytes(), &value, b"EX", b"15"];
             assert_eq!(pipeline(&mut redis, &[set]), [Value::OK]);
         }
     });
+    assert!(set_at.elapsed() < Duration::from_secs(15), "the keys have expired before their damage");
     (1..=3).for_each(|node| flip(cluster.node(node), &data, [KEYS + node - 1]));
     restart(&mut cluster);
     for node in cluster.nodes() {

@@ -109,6 +109,12 @@ fn commands_on_headers_read_no_values() {
         }
         ask(vec!["KEYS *".into()]);
         ask(vec!["SCAN 0 COUNT 100000 TYPE string".into()]);
+        let (before, mut other) = (read_bytes(cluster.node(1)), Redis::connect(port));
+        keys[250..].iter().for_each(|key| drop(other.ask(&format!("GET {key}"))));
+        assert!(
+            read_bytes(cluster.node(1)) - before >= KEYS * VALUE_BYTES / 4,
+            "reads of values are counted"
+        );
         assert_eq!(ask(vec![format!("DEL {}", keys[..250].join(" "))]), [Value::Integer(250)]);
         ask(vec!["FLUSHDB".into()]);
     }

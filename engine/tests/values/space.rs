@@ -230,7 +230,7 @@ fn disk_of_a_core_keeps_the_reserve() {
     fill_disk(&mut data, 0);
     let node = cluster.node(1);
     assert!(node.metric("ringkv_disk_reserve_bytes").expect("it runs") < 96 * MIB / 5);
-    assert!(node.says("the disk is nearly full") > 0);
+    assert!(node.says("the disk is nearly full") > 0 && !node.data_dir().join("ballast").exists());
     data.delete((0..100).map(key));
     data.check();
 }

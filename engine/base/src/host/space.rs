@@ -12,6 +12,7 @@
 //! accepted.
 //!
 //! If cores have file systems of their own, the smallest one determines the reserve, and the fullest one the room.
+//! There is no ballast then, because it would free nothing on them.
 
 use std::fmt::Display;
 use std::fs::{self, File};
@@ -44,6 +45,24 @@ const COMPACTION_BYTES_MAX: u64 = 16 << 30;
 const MARGIN_PART: u64 = 16;
 /// Space for reopening every database at a start. The ballast holds this, some log segments and the write buffer.
 const START_BYTES: u64 = 64 << 20;
+
+/// Returns the size of the smallest file system with data of the node.
+#[doc(hidden)] // Internal.
+pub fn disk_bytes(config: &Config) -> io::Result<u64> {
+    let totals = cores_elsewhere(config).into_iter().filter_map(|core| Some(files::space(&core).ok()?.total));
+    Ok(totals.fold(files::space(&config.node.data_dir)?.total, u64::min))
+}
+
+fn core_dirs(config: &Config) -> impl Iterator<Item = PathBuf> {
+    (0..config.cores()).map(move |core| config.node.data_dir.join(format!("core-{core}")))
+}
+
+/// Returns the directories of the cores that have other file systems than the data directory.
+fn cores_elsewhere(config: &Config) -> Vec<PathBuf> {
+    let device = |path: &Path| fs::metadata(path).ok().map(|about| about.dev());
+    let own = device(&config.node.data_dir);
+    core_dirs(config).filter(|core| device(core).is_some_and(|it| Some(it) != own)).collect()
+}
 
 /// Returns how many bytes must stay free on the data directory's file system, which has `total` bytes.
 pub fn reserve_bytes(config: &Config, total: u64) -> u64 {
@@ -134,16 +153,15 @@ impl Space {
     pub fn watch(config: &Config) -> io::Result<Space> {
         let space = Space::default();
         let data = config.node.data_dir.clone();
-        let cores = Vec::from_iter((0..config.cores()).map(|core| data.join(format!("core-{core}"))));
-        let device = fs::metadata(&data)?.dev();
-        let is_elsewhere = |core: &&PathBuf| fs::metadata(core).is_ok_and(|about| about.dev() != device);
-        let elsewhere = Vec::from_iter(cores.iter().filter(is_elsewhere).cloned());
-        let totals = elsewhere.iter().filter_map(|core| Some(files::space(core).ok()?.total));
-        let total = totals.fold(files::space(&data)?.total, u64::min);
+        let (mut gauge, elsewhere) = (Gauge::new(config, disk_bytes(config)?), cores_elsewhere(config));
+        if !elsewhere.is_empty() {
+            gauge.ballast = 0;
+            release_reserve(config)?;
+        }
         let mut watch = Watch {
-            gauge: Gauge::new(config, total),
+            gauge,
             ballast: data.join(BALLAST),
-            logs: cores.iter().map(|core| core.join("wal")).collect(),
+            logs: core_dirs(config).map(|core| core.join("wal")).collect(),
             elsewhere,
             data,
             space: space.clone(),
@@ -281,7 +299,6 @@ struct Watch {
     gauge: Gauge,
     data: PathBuf,
     logs: Vec<PathBuf>,
-    /// The directories of the cores that have other file systems.
     elsewhere: Vec<PathBuf>,
     ballast: PathBuf,
     space: Space,
@@ -308,9 +325,8 @@ impl Watch {
         // If the file system cannot be queried, keep the last values.
         let Ok(space) = files::space(&self.data) else { return };
         let ballast = fs::metadata(&self.ballast).map_or(0, |file| occupied_bytes(&file));
-        // The ballast adds to the room, but not on those file systems.
         let others = self.elsewhere.iter().filter_map(|core| Some(files::space(core).ok()?.free));
-        let free = others.map(|free| free.saturating_sub(ballast)).fold(space.free, u64::min);
+        let free = others.fold(space.free, u64::min);
         let seen = &self.space.seen;
         seen.data_free.store(free, Ordering::Relaxed);
         let logs = self.logs.iter().filter_map(|log| Some(files::space(log).ok()?.free));

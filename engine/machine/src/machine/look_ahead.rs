@@ -12,10 +12,11 @@ use bytes::Bytes;
 use raft::EntryKind;
 
 use self::members::read_members;
-use super::command::{Program, decode};
+use super::command::{Lengths, Program, decode};
 use super::garbage::stored;
 use super::keys::{Keys, Source};
 use super::program::directives_of;
+use super::read::stored_header;
 use super::redis::table::{self, CommandFlags};
 use super::{Machine, MachineEntry, ReadError};
 use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine};
@@ -120,6 +121,14 @@ impl Source for Probe<'_> {
             Ok(Lookup::Missing) | Err(_) => {}
         }
         Err(Stop)
+    }
+
+    fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), Stop> {
+        self.lookups += 1;
+        if self.lookups > LOOKUPS_MAX {
+            return Err(Stop);
+        }
+        stored_header(self.engine, key).map_err(|_| Stop)
     }
 
     fn visit(&mut self, _: &[u8], _: &[u8], _: &mut KeyVisitor<'_>) -> Result<(), Stop> {

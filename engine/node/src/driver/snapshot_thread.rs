@@ -15,6 +15,7 @@ use crate::core::{Engine, Event, ReplicaId, TakenSnapshot};
 use crate::data_dir::snapshot::{Manifest, SnapshotStore, TakenTo};
 use crate::host::background;
 use crate::store::StorageEngine;
+use crate::width::usize_of;
 
 /// Time between two searches for unneeded snapshots.
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
@@ -51,7 +52,7 @@ pub(super) struct SnapshotThread {
 impl SnapshotThread {
     /// Runs jobs until all senders are gone.
     pub fn work(&self, jobs: &flume::Receiver<SnapshotJob>, done: &flume::Sender<Vec<Event>>) {
-        let mut sweep_at = Instant::now() + SWEEP_PAUSE;
+        let (mut sweep_at, mut own_bytes) = (Instant::now() + SWEEP_PAUSE, 0);
         loop {
             match jobs.recv_deadline(sweep_at) {
                 Ok(SnapshotJob::Take { replica, engine, founders }) => {
@@ -66,9 +67,9 @@ impl SnapshotThread {
                 Err(flume::RecvTimeoutError::Disconnected) => return,
             }
             if Instant::now() >= sweep_at {
-                for snapshot_store in self.snapshot_stores.each() {
-                    tidy(&snapshot_store, SENT_STAYS, PART_STAYS);
-                }
+                let stores = self.snapshot_stores.each();
+                stores.iter().for_each(|store| tidy(store, SENT_STAYS, PART_STAYS));
+                self.transfers.replace_own_bytes(&mut own_bytes, usize_of(SnapshotStore::own_bytes(&stores)));
                 sweep_at = Instant::now() + SWEEP_PAUSE;
             }
         }

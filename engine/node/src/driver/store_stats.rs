@@ -9,10 +9,9 @@ use std::time::{Duration, Instant};
 use super::{Driver, MeshMessage};
 use crate::cluster::placement;
 use crate::core::Engine;
-use crate::data_dir::snapshot::SnapshotStore;
 use crate::machine::command::KEYS_RANGE;
 use crate::store::{StorageEngine, StoreStats};
-use crate::width::{u64_of, usize_of};
+use crate::width::u64_of;
 
 /// Interval at which the statistics of the storage engines are read.
 const LOOK: Duration = Duration::from_secs(5);
@@ -60,7 +59,6 @@ impl Driver {
     /// Reads the statistics of this core's storage engines at intervals, and sends them to the other cores:
     /// each of them may be asked for metrics.
     pub(super) async fn keep_store_stats(self: Rc<Self>) {
-        let mut snapshot_bytes = 0;
         loop {
             let engines: Vec<(u32, Engine)> = self.core.borrow().engines();
             let earlier = self.load.borrow().sizes.clone();
@@ -81,12 +79,7 @@ impl Driver {
             self.load.borrow_mut().sizes = sizes;
             self.mesh.broadcast(|| MeshMessage::Stores(self.mesh.core, figures.clone()));
             self.on_store_stats(self.mesh.core, figures);
-            let stores = self.store.snapshot_stores.each();
-            let bytes =
-                usize_of(glommio::executor().spawn_blocking(move || SnapshotStore::own_bytes(&stores)).await);
-            // The addition wraps too.
-            let change = bytes.wrapping_sub(std::mem::replace(&mut snapshot_bytes, bytes));
-            self.mesh.node.snapshot_bytes.fetch_add(change, Ordering::Relaxed);
+            self.mesh.node.snapshot_bytes.store(self.transfers.own_bytes(), Ordering::Relaxed);
             glommio::timer::sleep(LOOK).await;
         }
     }

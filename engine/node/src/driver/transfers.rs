@@ -1,6 +1,7 @@
 //! Limits on taking, sending and receiving snapshots, for all cores of a node: how many at a time, how many
 //! bytes per second, and how much disk space stays free. Client requests have priority.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,7 @@ pub struct Transfers {
     reserve_bytes: u64,
     taking: Arc<Mutex<()>>,
     shortage: Arc<Mutex<Shortage>>,
+    own_bytes: Arc<AtomicUsize>,
 }
 
 /// The latest refusal of a snapshot for lack of disk space.
@@ -50,6 +52,7 @@ impl Transfers {
             reserve_bytes,
             taking: Arc::default(),
             shortage: Arc::default(),
+            own_bytes: Arc::default(),
         }
     }
 
@@ -105,6 +108,17 @@ impl Transfers {
     pub(super) fn wanted_bytes(&self, now: Instant) -> u64 {
         let wanted = self.shortage.lock().unwrap_or_else(PoisonError::into_inner).wanted;
         wanted.filter(|(_, at)| now < *at + WANTED_FOR).map_or(0, |(bytes, _)| bytes)
+    }
+
+    /// Returns the size of the files that only snapshots keep, on all cores.
+    pub(super) fn own_bytes(&self) -> usize {
+        self.own_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Replaces one core's part of [`Self::own_bytes`].
+    pub(super) fn replace_own_bytes(&self, part: &mut usize, bytes: usize) {
+        // The addition wraps too.
+        self.own_bytes.fetch_add(bytes.wrapping_sub(std::mem::replace(part, bytes)), Ordering::Relaxed);
     }
 
     /// Waits until no other core is taking a snapshot to be kept. Blocks.
