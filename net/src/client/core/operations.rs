@@ -2,7 +2,7 @@
 //! number of the attempt, so a late reply to an earlier attempt, or to an ended request, finds nothing.
 
 use super::ConnectionId;
-use crate::protocol::{Access, ClusterOp, Op, ReadConsistency, Request};
+use crate::protocol::{Access, AddedOp, ClusterOp, Op, ReadConsistency, Request};
 use crate::types::{Nanos, RequestId, wide};
 use std::sync::Arc;
 use std::time::Duration;
@@ -141,6 +141,7 @@ impl Operation {
             Op::Execute { consistency, program } => {
                 matches!(consistency, Access::Read(_)) || program.stamp().is_some()
             }
+            Op::Cluster(op) if !op.is_change() || AddedOp::of(op) == Some(AddedOp::Scrub {}) => true,
             // A retry could undo what another administrator has done in between.
             Op::Cluster(ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. }) => false,
             _ => true,
