@@ -275,7 +275,7 @@ def main() -> None:
                 file.write("\n")
     if any(map(has_given_up, report.values())):
         sys.exit("recovery: node 3 has not caught up")
-    for name in ("failed_requests", "failed_probes", "found_by_second_scrub"):
+    for name in ("failed_requests", "failed_probes", "missing_repairs", "found_by_second_scrub"):
         if count := sum(result.get(name, 0) for result in report.values()):
             sys.exit(f"recovery: {name.replace('_', ' ')}: {count}")
 

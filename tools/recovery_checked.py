@@ -77,6 +77,13 @@ def scrub(cluster: Cluster) -> None:
                                     for node in cluster.ids))
 
 
+def read_all(options: argparse.Namespace, cluster: Cluster, name: str, keys: int, *more: str) -> int:
+    """Returns the number of keys that are missing or wrong."""
+    reads = cluster.load(name, "read", keys, ENDLESS_S, "--verify", "--distribution", "sequential", *more,
+                         value_bytes=options.value_bytes, until=lambda reads: reads.completed >= keys)
+    return int(reads.report["errors"])
+
+
 def damage(options: argparse.Namespace, cluster: Cluster) -> Json:
     traffic, earlier = -sum(map(cluster.peer_bytes, cluster.ids)), totals(cluster)
     load = Load(options, cluster, "damage", "--verify", "--no-load", "--rate", RATE, "--read-ratio", "0.9", op="mixed")
@@ -90,12 +97,16 @@ def damage(options: argparse.Namespace, cluster: Cluster) -> Json:
     figures = load.figures(0)
     # Each write goes to two followers. The rest is an upper bound: it includes all headers and heartbeats.
     traffic += sum(map(cluster.peer_bytes, cluster.ids)) - 2 * load.report["write"]["requests"] * options.value_bytes
+    figures["failed_requests"] += read_all(options, cluster, "repaired", options.keys)
+    repaired, snapshots = first[0] - earlier[0], first[1] - earlier[1]
+    # The load overwrites some damaged values, and snapshots replace others. Half of the rest must have been found.
+    least = int(3 * FLIPS["val"] * (1 - snapshots / (3 * options.shards)) / 2)
     return {
         "flipped_bits_in_values": 3 * FLIPS["val"],
         "flipped_bits_in_tables": 3 * (FLIPS["sst"] + 1),
-        # The load overwrites some damaged values, and snapshots replace others.
-        "repaired_values": first[0] - earlier[0],
-        "snapshots": first[1] - earlier[1],
+        "repaired_values": repaired,
+        "missing_repairs": max(least - repaired, 0),
+        "snapshots": snapshots,
         "kb_sent_per_repaired_value": traffic / 1e3 / max(second[0] - earlier[0], 1),
         "seconds_to_repaired": first_s,
         "seconds_of_second_scrub": second_s,
@@ -118,12 +129,6 @@ def replicas(options: argparse.Namespace, cluster: Cluster) -> Json:
             change.result()
         figures[f"seconds_from_{before}_to_{count}"] = load.now() - begun
     figures |= load.figures(0)
-
-    def read_all(name: str, keys: int, *more: str) -> int:
-        reads = cluster.load(name, "read", keys, ENDLESS_S, *more, value_bytes=options.value_bytes,
-                             until=lambda reads: reads.completed >= keys)
-        return int(reads.report["errors"])
-
-    figures["failed_requests"] += read_all("new", load.report["requests"], *new_keys)
-    figures["failed_requests"] += read_all("old", options.keys, "--verify", "--distribution", "sequential")
+    figures["failed_requests"] += read_all(options, cluster, "new", load.report["requests"], "--namespace", "16")
+    figures["failed_requests"] += read_all(options, cluster, "old", options.keys)
     return figures
