@@ -37,7 +37,7 @@ use crate::driver::{
 use crate::frontends::Frontends;
 use crate::host::descriptors::{self, Division};
 use crate::host::space::{self, Space};
-use crate::host::{self, HostError, fatal, files, logging, notify};
+use crate::host::{self, HostError, fatal, logging, notify};
 use crate::store::{RocksConfig, RocksShared, ValuesConfig};
 use crate::width::{u64_of, usize_of};
 use open::Opened;
@@ -417,9 +417,9 @@ fn disk_reserve(config: &Config) -> u64 {
     logs.min(disk_bytes(config) / 10)
 }
 
-/// Returns the size of the data directory's file system.
+/// Returns the size of the node's smallest file system.
 fn disk_bytes(config: &Config) -> u64 {
-    files::space(&config.node.data_dir).map_or(u64::MAX, |space| space.total)
+    space::disk_bytes(config).unwrap_or(u64::MAX)
 }
 
 /// Inputs for starting one core.

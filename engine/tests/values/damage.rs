@@ -164,6 +164,37 @@ fn damaged_table_of_a_leader_is_replaced_without_a_restart() {
 }
 
 #[test]
+fn tables_that_are_damaged_on_all_nodes_are_rebuilt() {
+    let small =
+        Vec::from_iter((0..6_000).map(|number| (format!("small-{number}"), format!("{number:x}-{number}"))));
+    let (mut cluster, mut data) = stopped_after(settings(3), |cluster, _| {
+        let sets = small.iter().map(|(key, value)| vec![&b"SET"[..], key.as_bytes(), value.as_bytes()]);
+        pipeline(&mut leader(cluster), &Vec::from_iter(sets));
+    });
+    for node in cluster.nodes() {
+        let tables =
+            files(node, "sst").into_iter().filter(|(path, _)| path.iter().any(|part| part == "shard-1"));
+        let (path, about) = tables.max_by_key(|(_, about)| about.len()).expect("the shard has a table");
+        let mut bytes = fs::read(&path).expect("a table");
+        bytes[usize::try_from(about.len() * node.id / 4).expect("small")] ^= 4;
+        fs::write(path, bytes).expect("written");
+        flip(node, &data, [KEYS - node.id]);
+    }
+    restart(&mut cluster);
+    data.client.scrub(1).expect("the scrub begins");
+    for node in cluster.nodes() {
+        wait_for("new tables", 1.., || {
+            data.put(0..3);
+            (node.says("rebuilt the damaged tables") + node.says(COPIED)) as u64
+        });
+    }
+    is_healed(&mut cluster, &data);
+    let gets = small.iter().map(|(key, _)| vec![&b"GET"[..], key.as_bytes()]);
+    let expected = small.iter().map(|(_, value)| Value::Bulk(value.clone().into()));
+    assert!(pipeline(&mut leader(&cluster), &Vec::from_iter(gets)).into_iter().eq(expected));
+}
+
+#[test]
 fn single_node_serves_its_intact_keys_and_names_the_lost_ones() {
     let (mut cluster, mut data) = stopped(1);
     flip(cluster.node(1), &data, 0..3);

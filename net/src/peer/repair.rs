@@ -10,6 +10,8 @@ use crate::protocol::{DecodeError, expect_kind, verified};
 
 /// Limit on the values in one message.
 pub const VALUES_MAX: usize = 256;
+/// Limit on the records of a [`Span`], whose bounds travel as a value before them.
+pub const RECORDS_MAX: usize = VALUES_MAX - 1;
 
 /// A message from one replica of a shard to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +36,35 @@ pub enum Body {
     NoCopy,
     /// An operator wants the receiver to verify its data.
     Scrub,
+    /// Asks for the records of a part of the sender's tables that it cannot read.
+    WantedSpan(Span),
+    /// The answer, which may end earlier.
+    Span(Span),
+}
+
+/// All records of `[start, end)` after one of the entries from `first` to `last`. A request has no records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Span {
+    pub start: Bytes,
+    pub end: Bytes,
+    pub first: u64,
+    pub last: u64,
+    pub records: Vec<(Bytes, Bytes)>,
+}
+
+impl Span {
+    fn to_values(&self) -> Vec<Held> {
+        let (first, last) = (self.first, self.last);
+        let all = [(self.start.clone(), self.end.clone())].into_iter().chain(self.records.iter().cloned());
+        all.map(|(key, value)| Held { key, first, last, value }).collect()
+    }
+
+    fn of_values(values: Vec<Held>) -> Result<Span, DecodeError> {
+        let mut values = values.into_iter();
+        let Held { key: start, first, last, value: end } =
+            values.next().ok_or(DecodeError::Inconsistent { why: "a span without bounds" })?;
+        Ok(Span { start, end, first, last, records: values.map(|held| (held.key, held.value)).collect() })
+    }
 }
 
 /// A stored value, which its key had after each of the entries from `first` to `last`.
@@ -50,6 +81,10 @@ pub struct Held {
 /// # Errors
 /// [`FrameTooLong`]; nothing was appended.
 pub fn encode(repair: &Repair, frame_bytes_max: u32, out: &mut BytesMut) -> Result<(), FrameTooLong> {
+    let of_span = match &repair.body {
+        Body::WantedSpan(span) | Body::Span(span) => span.to_values(),
+        _ => Vec::new(),
+    };
     let (kind, index, values) = match &repair.body {
         Body::Wanted(values) => (wire::RepairKind::Wanted, 0, &values[..]),
         Body::Values(values) => (wire::RepairKind::Values, 0, &values[..]),
@@ -58,6 +93,8 @@ pub fn encode(repair: &Repair, frame_bytes_max: u32, out: &mut BytesMut) -> Resu
         Body::WantsCopy { index } => (wire::RepairKind::WantsCopy, *index, &[][..]),
         Body::NoCopy => (wire::RepairKind::NoCopy, 0, &[][..]),
         Body::Scrub => (wire::RepairKind::Scrub, 0, &[][..]),
+        Body::WantedSpan(_) => (wire::RepairKind::WantedSpan, 0, &of_span[..]),
+        Body::Span(_) => (wire::RepairKind::Span, 0, &of_span[..]),
     };
     let mut encoder = PeerEncoder::new(0, frame_bytes_max);
     let builder = &mut encoder.builder;
@@ -104,6 +141,8 @@ pub fn decode(frame: &Frame) -> Result<Option<Repair>, DecodeError> {
         wire::RepairKind::WantsCopy => Body::WantsCopy { index: repair.index() },
         wire::RepairKind::NoCopy => Body::NoCopy,
         wire::RepairKind::Scrub => Body::Scrub,
+        wire::RepairKind::WantedSpan => Body::WantedSpan(Span::of_values(values)?),
+        wire::RepairKind::Span => Body::Span(Span::of_values(values)?),
         _ => return Ok(None),
     };
     Ok(Some(Repair { shard: repair.shard(), from: repair.from(), body }))
@@ -127,7 +166,10 @@ mod tests {
     #[test]
     fn repair_messages_survive_a_round_trip() {
         let held = |bytes| Held { key: "key".into(), first: 4, last: 9, value: vec![1; bytes].into() };
+        let span = |records| Span { start: "a".into(), end: "z".into(), first: 4, last: 9, records };
         for body in [
+            Body::WantedSpan(span(Vec::new())),
+            Body::Span(span(vec![(Bytes::from("key"), Bytes::new()); RECORDS_MAX])),
             Body::Wanted(vec![held(0); VALUES_MAX]),
             Body::Values(vec![held(5), held(2 << 20)]),
             Body::Unfit { is_halted: false },

@@ -5,6 +5,7 @@
 //! an entry fails ─▶ halt ─▶ the value is repaired ─▶ the entry is applied
 //!                     └─▶ no replica has the value any more ─┐
 //! tables are damaged ─▶ pause ───────────────────────────────┴─▶ WantsCopy ─▶ the leader sends a snapshot
+//!   └─▶ the leader's too ─▶ WantedSpan ─▶ Span ─▶ new tables ─▶ it can lead    `store::rocks::rebuild`
 //! ```
 //!
 //! A replica that is halted or paused applies nothing. It still logs, votes and supplies values, and hands its leadership
@@ -139,7 +140,7 @@ impl Healer {
             (self.paused, replica.healing.report_at) = (self.paused.or(Some(replica.id)), now);
         }
         replica.healing.is_paused = is_paused;
-        if is_paused {
+        if replica.continue_rebuild(parts.clock, parts.outputs) || is_paused {
             *parts.queued_bytes -= replica.apply.park();
         } else if replica.apply.is_parked()
             && !replica.snapshots.is_receiving()
@@ -178,6 +179,13 @@ impl Healer {
             }
             Done::Supplied(node, values) if !values.is_empty() => {
                 parts.send(replica, node, Body::Values(values))
+            }
+            Done::SuppliedSpan(node, Some(span)) => parts.send(replica, node, Body::Span(*span)),
+            Done::Rebuilt(step) => {
+                let Some(span) = replica.on_rebuilt(step, now) else { return };
+                for other in replica.others() {
+                    parts.send(replica, replica_id::node_of(other.0), Body::WantedSpan(span.clone()));
+                }
             }
             Done::Restored(count @ 1..) => {
                 tracing::info!(shard = id.shard, count, "repaired damaged values from another replica");
@@ -218,6 +226,12 @@ impl Healer {
                 healing.copy_at = now.saturating_add(PAUSE.times(1 << healing.refusals));
             }
             Body::Scrub => parts.begin_scrub(replica),
+            Body::WantedSpan(wanted) => {
+                replica.begin_repair_job(Job::SupplySpan(node, Box::new(wanted)), parts.clock, parts.outputs);
+            }
+            Body::Span(span) => {
+                replica.begin_repair_job(Job::TakeSpan(Box::new(span)), parts.clock, parts.outputs);
+            }
             Body::Values(_) | Body::NoCopy => {}
         }
     }

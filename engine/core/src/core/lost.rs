@@ -68,6 +68,14 @@ impl Lost {
         log: &mut Log,
         effects: &mut Vec<Effect>,
     ) {
+        if clocks.every(WARNING_TICKS) {
+            let halted = shards.matching(|replica| replica.apply.is_halted());
+            if !halted.is_empty() {
+                tracing::warn!(core = config.core, shards = ?halted,
+                    "replicas are halted, so the log of this core cannot be shortened, and will fill the disk; see \
+                     docs/recovery.md");
+            }
+        }
         if self.shards.is_empty() || !clocks.every(ROUND_TICKS) {
             return;
         }

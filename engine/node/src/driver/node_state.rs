@@ -110,7 +110,8 @@ impl NodeState {
 
     /// Returns the statistics of the node's value files.
     pub fn value_stats(&self) -> ValueFileStats {
-        let mut stats = self.scrubs.add_to(self.stores.get().map(RocksShared::value_stats).unwrap_or_default());
+        let mut stats =
+            self.scrubs.add_to(self.stores.get().map(RocksShared::value_stats).unwrap_or_default());
         stats.snapshot_bytes = u64_of(self.snapshot_bytes.load(Ordering::Relaxed));
         stats
     }

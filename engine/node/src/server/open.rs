@@ -47,9 +47,10 @@ impl CoreSetup {
         let step = self.waits.begin(format!("reading the log in {}", log.display()), DISK);
         let replaces_lost = self.examine_log()?;
         let io = convert::wal_io(self.config.wal.io);
-        let (disk, recovered) = RealDisk::open(&log, &self.wal_config(), io)
+        let (disk, mut recovered) = RealDisk::open(&log, &self.wal_config(), io)
             .await
             .map_err(|source| ServeError::Wal { core, source })?;
+        self.rescue(&mut recovered)?;
         self.own_log(replaces_lost).map_err(begin)?;
         drop(step);
         let step =

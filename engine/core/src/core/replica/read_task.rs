@@ -250,8 +250,8 @@ impl ReadTask {
             Query::Get { .. } | Query::Exists { .. } | Query::Versions(..) => false,
             Query::Program { program, .. } => directive::split(program).1.iter().any(is_slow),
             Query::Scan { .. } | Query::Count { .. } | Query::Page(_) | Query::Garbage { .. } => true,
-            // A halted replica waits for it.
-            Query::Repair(_) => false,
+            // A halted replica waits for the other jobs.
+            Query::Repair(job) => matches!(job, super::healing::Job::Rebuild { .. }),
         }
     }
 

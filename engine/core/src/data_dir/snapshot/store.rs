@@ -264,6 +264,13 @@ impl SnapshotStore {
         Some(PinnedSnapshot { manifest, folder, inner: Arc::clone(&self.inner) })
     }
 
+    /// Returns the manifests of the snapshots that were taken to be kept.
+    #[doc(hidden)] // Internal.
+    pub fn kept_manifests(&self) -> Vec<Arc<Manifest>> {
+        let kept = self.inner.kept();
+        kept.values().filter(|it| it.purpose == TakenTo::Keep).map(|it| Arc::clone(&it.manifest)).collect()
+    }
+
     /// Metadata of the newest snapshot.
     pub fn newest(&self) -> Option<SnapshotMeta> {
         self.inner.kept().values().next_back().map(|snapshot| snapshot.manifest.meta.clone())
