@@ -511,6 +511,10 @@ fn node_without_others_starts_if_it_does_not_need_the_damaged_record() {
         cluster.wait_until_all_shards_have_leaders();
         let lost = read_back(cluster.endpoints(), written.clone());
         assert!(lost.is_empty(), "{lost:?}");
+        let key = key_in(&cluster.map(), 1, "marked-");
+        let found =
+            with_client(cluster.endpoints(), async move |client| client.get(key).await.expect("a read"));
+        assert_eq!(found.map(|value| value.data), Some(marker()));
         cluster.node_mut(1).kill();
     }
     assert!(cluster.node(1).says("that this replica no longer needs") > 0);

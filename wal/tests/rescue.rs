@@ -12,6 +12,8 @@ use wal::inspect::{Found, inspect};
 use wal::{BLOCK, Entry, Recovered, RecoveryMode, SegmentHeader, StreamId, StreamState, Wal, WalConfig};
 
 const STREAM: StreamId = StreamId(1);
+/// Added to the number of a record, it stands for the header of its batch.
+const HEADER: u32 = 100;
 
 fn append(index: u64, term: u64) -> Command {
     let payload = model::payload(STREAM, index, term, 50);
@@ -33,7 +35,10 @@ fn damaged(commands: &[Command], numbers: &[u32]) -> (Node, Recovered) {
     node.settle();
     let (segment, bytes) = node.disk.files().next().map(|(id, bytes)| (id, bytes.to_vec())).unwrap();
     for found in inspect(&SegmentHeader::decode(&bytes).unwrap(), &bytes) {
-        let Found::Batch { records, .. } = found else { continue };
+        let Found::Batch { offset, records, .. } = found else { continue };
+        if records.iter().any(|record| numbers.contains(&(HEADER + record.sequence))) {
+            node.disk.flip_bit(segment, offset + 20, 0);
+        }
         for record in records.iter().filter(|record| numbers.contains(&record.sequence)) {
             node.disk.flip_bit(segment, record.offset, 0);
         }
@@ -88,14 +93,23 @@ fn stream_that_may_have_lost_a_promise_is_not_rescued() {
     for (lost, commands, (index, term)) in cases {
         assert!(!damaged(&commands, &[2]).1.rescue(STREAM, index, term), "{lost}");
     }
+    let commands = [vote(1), append(1, 1), append(2, 1), append(3, 1), vote(1), vote(2)];
+    assert!(damaged(&commands, &[2]).1.rescue(STREAM, 3, 1));
+    assert!(
+        !damaged(&commands, &[2, HEADER + 5]).1.rescue(STREAM, 3, 1),
+        "a vote in a batch without a header"
+    );
 }
 
 #[test]
 fn rescued_stream_survives_restarts_before_and_after_its_segment_is_freed() {
     let commands = [vote(1), append(1, 1), append(2, 1), vote(1), append(3, 1), append(4, 1)];
     let (mut node, mut recovered) = damaged(&commands, &[1]);
-    for _ in 0..2 {
-        assert!(recovered.rescue(STREAM, 3, 1));
+    for is_first in [true, false] {
+        recovered.rescue_compacted();
+        assert_eq!(recovered.refusal().is_some(), is_first, "the log records a rescue");
+        assert!(!is_first || recovered.rescue(STREAM, 3, 1));
+        assert_eq!(recovered.extent(STREAM), (2, 4), "intact entries stay");
         node.wal = Wal::new(node.config.clone(), recovered);
         node.wal.resolve_damage();
         node.settle();

@@ -132,8 +132,8 @@ impl Recovered {
         self.state.quarantine.tails.keys().copied().collect()
     }
 
-    /// Makes such a stream intact by dropping its entries up to `index`, which the caller has durably applied. Returns false
-    /// unless the log has that entry with this `term`, and all later ones.
+    /// Makes such a stream intact by dropping the entries before those. The caller has durably applied the entry at `index`.
+    /// Returns false unless the log has that entry with this `term`, and all later ones.
     pub fn rescue(&mut self, stream: StreamId, index: u64, term: u64) -> bool {
         let RecoveredState { streams, ledger, quarantine, unreadable, .. } = &mut self.state;
         let fits = quarantine.tails.get(&stream).is_some_and(|tail| tail.term(index) == Some(term));
@@ -141,7 +141,9 @@ impl Recovered {
             return false;
         }
         let mut log = quarantine.tails.remove(&stream).expect("looked at above");
-        log.compact(index, term, ledger);
+        let known = (log.base_index()..).find_map(|index| Some((index, log.term(index)?)));
+        let (base_index, base_term) = known.expect("the term of `index` is known");
+        log.compact(base_index, base_term, ledger);
         streams.insert(stream, log);
         quarantine.rescued.push(stream);
         self.damage.retain_mut(|damage| {
@@ -151,6 +153,17 @@ impl Recovered {
             !was_last || damage.may_hide_streams
         });
         true
+    }
+
+    /// Rescues the streams whose lost entries were dropped according to the log itself, as after an earlier rescue.
+    pub fn rescue_compacted(&mut self) {
+        for stream in self.rescuable() {
+            let tail = &self.state.quarantine.tails[&stream];
+            let index = tail.base_index();
+            if let Some(term) = tail.term(index) {
+                self.rescue(stream, index, term);
+            }
+        }
     }
 
     /// Returns the error of [`RecoveryMode::Refuse`](crate::RecoveryMode::Refuse), if a stream may still have lost records.

@@ -4,6 +4,8 @@ use wal::Recovered;
 
 use super::{CoreSetup, ServeError};
 use crate::cluster::{placement, replica_id};
+use crate::data_dir::replica_dirs::ReplicaDirError;
+use crate::host::space;
 
 impl CoreSetup {
     /// Takes these replicas off the list of damaged ones. Fails if records are still lost, and no other node could restore them.
@@ -16,8 +18,17 @@ impl CoreSetup {
                 continue;
             }
             let founders = placement::founders(&self.map, shard);
-            let machine = self.replica_dirs.open_without_log(shard, generation, founders);
-            let Ok(applied) = machine.map(|machine| machine.applied()) else { continue };
+            let open = || self.replica_dirs.open_without_log(shard, generation, founders.clone());
+            let machine = match space::wait_for_room("opening a state machine", open) {
+                Ok(machine) => machine,
+                Err(ReplicaDirError::Damaged(_)) => continue,
+                Err(ReplicaDirError::Refused(detail)) => return Err(ServeError::Store { shard, detail }),
+            };
+            // During a split, it could lead without the entries from which the others make the child (`core/split.rs`).
+            if self.map.nodes.len() > 1 && machine.domain().is_some_and(|domain| !domain.is_trimmed) {
+                continue;
+            }
+            let applied = machine.applied();
             if recovered.rescue(stream, applied.index, applied.term) {
                 tracing::error!(
                     core,

@@ -1,7 +1,7 @@
 //! Reads the log of a stopped core, as far as it can be read.
 //!
 //! If a stream is damaged, only its entries before the first damage are used. Later entries may replace entries that
-//! were lost.
+//! were lost. The exception is a stream that has dropped the damaged entries since.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -39,6 +39,7 @@ impl CoreLog {
             }
             recovered => recovered?,
         };
+        recovered.rescue_compacted();
         let damage = std::mem::take(&mut recovered.damage);
         let first =
             damage.iter().filter_map(|damage| Some((wal::parse_file_name(&damage.file)?, damage.offset)));
