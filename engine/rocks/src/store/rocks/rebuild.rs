@@ -16,7 +16,7 @@
 //! - The new database has the same contents and position as the old one should have. The copy checks the rule above for
 //!   all that it cannot read, because there may be more damage than at the beginning.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -24,12 +24,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::keys::View;
+use super::keys::{self, View};
 use super::live::Live;
 use super::salvage::{self, AFTER_ALL_KEYS, Keep, Part};
 use super::tidy::lock;
 use super::{RocksEngine, damage};
 use crate::host::files;
+use crate::store::values::ValueStore;
 use crate::store::values::repair::{RECORDS_MAX, Rebuild, Span};
 use crate::store::young::Young;
 use crate::store::{Applied, Lookup, StateView, StoreError, Write, WriteSet};
@@ -51,14 +52,18 @@ pub(super) struct Fetched {
     /// The lowest and the highest entry of the fetched states.
     oldest: u64,
     newest: u64,
-    /// The keys that the others have in the parts, with their values if the lookup has failed here.
+    /// The keys that the others have in the parts, with their values if the lookup has failed here. Lacks those that
+    /// the intact tables have, because a small block can span many.
     records: Vec<(Bytes, Option<Bytes>)>,
     bytes: usize,
 }
 
 /// Returns the first records of a wanted range, if this replica can read them in a state that fits.
 pub(super) fn supply(live: &Arc<Live>, wanted: &Span) -> Result<Option<Span>, StoreError> {
+    // The removal of a range changes the database and its index one after the other.
+    let ledger = live.ledger();
     let view = View::new(live);
+    drop(ledger);
     let index = view.index();
     if !(wanted.first..=wanted.last).contains(&index) || wanted.start >= wanted.end {
         return Ok(None);
@@ -99,7 +104,12 @@ pub(super) fn step(engine: &RocksEngine, is_halted: bool, is_parked: bool) -> Re
         return Ok(Rebuild::Waits);
     }
     // A halted replica never reaches a later state.
-    let fetched = match state.take().filter(|fetched| !is_halted || fetched.newest <= live.applied().index) {
+    state.take_if(|fetched| is_halted && fetched.newest > live.applied().index);
+    let alone = (state.is_none() || is_parked).then(|| engine.shared.rebuilding().try_lock());
+    if alone.as_ref().is_some_and(Result::is_err) {
+        return Ok(Rebuild::Waits);
+    }
+    let fetched = match state.take() {
         Some(fetched) => fetched,
         None => Fetched::begin(&live)?,
     };
@@ -126,17 +136,26 @@ fn look_up(live: &Live, key: &[u8]) -> Result<Result<Option<Vec<u8>>, Option<u64
     }
 }
 
-/// Returns an entry after which the tables that fail in these parts have no write.
-fn since(live: &Live, parts: &[Part]) -> u64 {
-    parts.iter().flat_map(|part| &part.tables).map(|table| live.written_by(*table)).max().unwrap_or(0)
+fn check_room(live: &Live) -> Result<(), StoreError> {
+    let stats = live.stats()?;
+    let needed = stats.table_bytes + stats.memtable_bytes + live.blob_bytes();
+    match live.space().is_ok_and(|space| space.free < 2 * needed) {
+        true => Err(failure(live, "there is too little free space for new tables")),
+        false => Ok(()),
+    }
 }
 
 impl Fetched {
     /// Reads all tables to find the damaged parts.
     fn begin(live: &Live) -> Result<Fetched, StoreError> {
+        check_room(live)?;
         let parts = salvage::read_stored(live, &mut |_, _| Ok(()))?;
+        if parts.iter().any(|part| !part.is_walked) {
+            return Err(failure(live, "the damage is in an unknown table; see docs/recovery.md"));
+        }
+        let since = parts.iter().flat_map(|part| &part.tables).map(|table| live.written_by(*table)).max();
         let range = |part: &Part| (Bytes::from(part.start.clone()), Bytes::from(part.end.clone()));
-        let (missing, since) = (parts.iter().map(range).collect(), since(live, &parts));
+        let (missing, since) = (parts.iter().map(range).collect(), since.unwrap_or(0));
         Ok(Fetched { parts, missing, since, oldest: u64::MAX, newest: 0, records: Vec::new(), bytes: 0 })
     }
 
@@ -152,8 +171,18 @@ impl Fetched {
     }
 
     fn add(&mut self, live: &Live, span: &Span) -> Result<(), StoreError> {
+        let part = self.parts.iter().find(|part| span.start[..] < part.end[..]).expect("a part is missing");
+        let (damaged, mut walked) = (Vec::from_iter(part.tables.iter().flatten().copied()), BTreeSet::new());
+        // After an error, more keys are kept.
+        let _ = keys::visit(live.database(), &damaged, &span.start, &span.end, &mut |key, _| {
+            walked.insert(key.to_vec());
+            ControlFlow::Continue(())
+        });
         for (key, value) in &span.records {
             let value = look_up(live, key)?.is_err().then(|| value.clone());
+            if value.is_none() && walked.contains(&key[..]) && !part.failed.contains(&key[..]) {
+                continue;
+            }
             self.bytes += size_of::<Record>() + key.len() + value.as_ref().map_or(0, Bytes::len);
             self.records.push((key.clone(), value));
         }
@@ -177,10 +206,19 @@ impl Fetched {
         let parts = salvage::read_stored(live, &mut |key, stored| {
             if left_out(key) { Ok(()) } else { keep(key, stored) }
         })?;
-        let is_fetched = |part: &Part| {
-            part.is_walked && self.parts.iter().any(|it| it.start <= part.start && part.end <= it.end)
+        // The errors of blob files name no file. With value files, users' values no longer go there.
+        let is_old = |table: Option<u64>| {
+            (table.is_none() && live.separates()) || live.written_by(table) <= self.oldest
         };
-        if !parts.iter().all(is_fetched) || since(live, &parts) > self.oldest {
+        let is_fetched = |part: &Part| {
+            // The keys that `add` has not kept must still be readable.
+            let covers = |known: &Part| {
+                let is_within = known.start <= part.start && part.end <= known.end;
+                is_within && part.tables.is_subset(&known.tables) && part.failed.is_subset(&known.failed)
+            };
+            part.is_walked && self.parts.iter().any(covers) && part.tables.iter().all(|table| is_old(*table))
+        };
+        if !parts.iter().all(is_fetched) {
             return Err(outdated());
         }
         let mut lost = Vec::new();
@@ -189,7 +227,7 @@ impl Fetched {
                 // The walk over a part leaves out all of a damaged table.
                 (Ok(Some(stored)), _) => keep(key, &stored)?,
                 (Ok(None), _) => {}
-                (Err(table), Some(value)) if live.written_by(table) <= self.oldest => {
+                (Err(table), Some(value)) if is_old(table) => {
                     lost.push((key.clone(), value.clone()));
                 }
                 (Err(_), _) => return Err(outdated()),
@@ -201,11 +239,7 @@ impl Fetched {
 
 /// Replaces the database with a complete copy.
 fn replace(engine: &RocksEngine, live: &Live, fetched: &Fetched) -> Result<(), StoreError> {
-    let stats = live.stats()?;
-    let needed = stats.table_bytes + stats.memtable_bytes + live.blob_bytes();
-    if live.space().is_ok_and(|space| space.free < 2 * needed) {
-        return Err(failure(live, "there is too little free space for new tables"));
-    }
+    check_room(live)?;
     let draft = engine.with_folder(|folder| Ok(folder.provisional(folder.next_generation()?)));
     let (draft, applied) = (draft.map_err(|error| failure(live, error))?, live.applied());
     let replaced = write_draft(engine, live, fetched, &draft, applied).and_then(|()| {

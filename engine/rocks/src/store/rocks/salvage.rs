@@ -51,6 +51,8 @@ pub(super) struct Part {
     pub end: Vec<u8>,
     /// The tables that have failed in it; `None` for an error that names none.
     pub tables: BTreeSet<Option<u64>>,
+    /// The keys of other tables whose lookups have failed.
+    pub failed: BTreeSet<Vec<u8>>,
     /// True if the keys that the other tables have in it were all found.
     pub is_walked: bool,
 }
@@ -198,6 +200,7 @@ fn read_part(
         Err(_) => end_of_part(&start, &|key| first_key(database, key).is_ok()),
     };
     let (first, mut tables, mut left_out) = (start.clone(), BTreeSet::from([table]), Vec::new());
+    let mut failed = BTreeSet::new();
     loop {
         let (mut next, mut kept) = (start.clone(), Ok(()));
         let visited = keys::visit(database, &left_out, &start, &end, &mut |key, _| {
@@ -207,6 +210,7 @@ fn read_part(
                 Err(error) if !is_damage(&error) => Err(live.failure(error.to_string())),
                 Err(error) => {
                     tables.insert(table_in(error.as_ref()));
+                    failed.insert(key.to_vec());
                     Ok(())
                 }
                 Ok(None) => Ok(()),
@@ -219,7 +223,7 @@ fn read_part(
             Err(Some(table)) if !left_out.contains(&table) => left_out.push(table),
             visited => {
                 tables.extend(left_out.into_iter().map(Some));
-                return Ok(Part { start: first, end, tables, is_walked: visited.is_ok() });
+                return Ok(Part { start: first, end, tables, failed, is_walked: visited.is_ok() });
             }
         }
     }

@@ -5,7 +5,7 @@ use std::ffi::c_int;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ChecksumType,
@@ -72,6 +72,7 @@ struct Parts {
     budget: Budget,
     collector: Arc<Collector>,
     scrubber: Arc<Scrubber>,
+    rebuilding: Mutex<()>,
     link_guard: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     tidier: Tidier,
     env: Env,
@@ -120,6 +121,7 @@ impl RocksShared {
                 .map_err(|error| failed(error.to_string()))?,
             scrubber: Scrubber::start(members.clone()).map_err(|error| failed(error.to_string()))?,
             members,
+            rebuilding: Mutex::default(),
             link_guard: OnceLock::new(),
             tidier: Tidier::start().map_err(|error| failed(error.to_string()))?,
             config,
@@ -197,6 +199,11 @@ impl RocksShared {
 
     pub(super) fn collector(&self) -> &Collector {
         &self.parts.collector
+    }
+
+    /// Held while a rebuild reads a whole database, so that rebuilds occupy only one of the node's reader threads.
+    pub(super) fn rebuilding(&self) -> &Mutex<()> {
+        &self.parts.rebuilding
     }
 
     pub(super) fn scrubber(&self) -> &Scrubber {

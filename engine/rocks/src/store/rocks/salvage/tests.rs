@@ -247,3 +247,41 @@ fn rebuild_fails_if_it_meets_damage_that_it_has_not_fetched() {
     assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
     assert!(contents(&own) == contents(&other));
 }
+
+#[test]
+fn rebuild_puts_no_fetched_value_in_place_of_a_newer_damaged_one() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let root = folder.path().join("own");
+    let (own, other) =
+        (damaged_at(&root, &shared, &[30]), damaged_at(&folder.path().join("other"), &shared, &[]));
+    let Rebuild::Wants(part) = fetch(&own, &[]) else { panic!("a part is damaged") };
+    assert_eq!(fetch(&own, &[&other]), Rebuild::IsReady);
+    // The new table has many blocks, and its middle lies within the part.
+    let word = |at: u32| crc32c::crc32c(&at.to_le_bytes()).to_le_bytes();
+    let noise = |number: u32| Vec::from_iter((number * 400..(number + 1) * 400).flat_map(word));
+    let within =
+        (0..20_000).filter(|number| part.start[..] <= key(*number)[..] && key(*number)[..] < part.end[..]);
+    write(&own, within.map(|number| (number, Some(noise(number)))));
+    invert(&newest(&root, "sst"), 50);
+    assert!(own.rebuild(false, true).is_err());
+    assert!(
+        matches!(fetch(&own, &[&other]), Rebuild::Wants(_)),
+        "the other replica lacks the new table's entry"
+    );
+}
+
+#[test]
+fn rebuild_keeps_the_older_keys_that_a_damaged_block_spans() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let roots = ["own", "other"].map(|name| folder.path().join(name));
+    for root in &roots {
+        let newer = |number: u32| number.is_multiple_of(20).then(|| number.to_string().into_bytes());
+        write(&damaged_at(root, &shared, &[]), (0..20_000).step_by(10).map(|number| (number, newer(number))));
+    }
+    invert(&newest(&roots[0], "sst"), 40);
+    let [own, other] = roots.map(|root| RocksEngine::open(&root, &shared).expect("open"));
+    assert!(own.scan(&[1], &[2], usize::MAX, usize::MAX).is_err());
+    assert_eq!(fetch(&own, &[&other]), Rebuild::IsReady);
+    assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
+    assert!(contents(&own) == contents(&other));
+}
