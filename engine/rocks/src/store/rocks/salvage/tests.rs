@@ -241,7 +241,10 @@ fn rebuild_fails_if_it_meets_damage_that_it_has_not_fetched() {
     let (own, other) =
         (damaged_at(&root, &shared, &[30]), damaged_at(&folder.path().join("other"), &shared, &[]));
     assert_eq!(fetch(&own, &[&other]), Rebuild::IsReady);
-    invert(&newest(&root, "sst"), 60);
+    // Opening the database may have compacted its first, tiny table into a newer one.
+    let files = fs::read_dir(RocksEngine::first_database(&root)).expect("a database").flatten();
+    let largest = files.max_by_key(|file| file.metadata().map_or(0, |about| about.len()));
+    invert(&largest.expect("a table").path(), 60);
     assert!(own.rebuild(false, true).is_err() && own.soundness().needs_copy);
     assert_eq!(fetch(&own, &[&other]), Rebuild::IsReady);
     assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
@@ -275,7 +278,7 @@ fn rebuild_keeps_the_older_keys_that_a_damaged_block_spans() {
     let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
     let roots = ["own", "other"].map(|name| folder.path().join(name));
     for root in &roots {
-        let newer = |number: u32| number.is_multiple_of(20).then(|| number.to_string().into_bytes());
+        let newer = |number: u32| Some(number.to_string().into_bytes());
         write(&damaged_at(root, &shared, &[]), (0..20_000).step_by(10).map(|number| (number, newer(number))));
     }
     invert(&newest(&roots[0], "sst"), 40);
