@@ -7,10 +7,11 @@ use net::map::SlotRange;
 use super::ReadError;
 use super::command::{DATA_RANGE, Record, StoredKey, namespace_range, slot_range_end, slot_range_start};
 use super::directive::Space;
-use crate::store::{Lookup, ReadTier, StorageEngine};
+use super::read::stored_header;
+use crate::store::{StorageEngine, StoreError};
 use crate::width::u64_of;
 
-/// Limits on the values of a namespace that are read although each costs a disk access.
+/// Limits on the values of a namespace that are read although each may cost a disk access.
 const SAMPLES_MAX: usize = 64;
 const SAMPLED_BYTES_MAX: usize = 4 << 20;
 
@@ -106,9 +107,15 @@ fn of_range(
     })?;
     let (mut sampled, mut bytes) = (Census::default(), 0);
     for key in &apart.keys {
-        if bytes < SAMPLED_BYTES_MAX
-            && let Lookup::Found(stored) = engine.get(key, ReadTier::All)?
-        {
+        if bytes >= SAMPLED_BYTES_MAX {
+            break;
+        }
+        let stored = match stored_header(engine, key) {
+            // The other samples suffice for an estimate.
+            Err(StoreError::Corrupt { .. }) => None,
+            found => found?.0,
+        };
+        if let Some(stored) = stored {
             sampled.count(&stored, now_ms);
             bytes += stored.len();
         }
