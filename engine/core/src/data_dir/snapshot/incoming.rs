@@ -232,7 +232,8 @@ fn install(inner: &Inner, engine: &dyn StorageEngine, place: &Path) -> Result<Sn
         error => damaged(error.to_string()),
     };
     let applied = engine.applied().map_err(|_| InstallError::Destroyed { path: place.to_owned() })?;
-    if applied.index >= meta.index.0 {
+    // On an idle shard, the copy for a damaged replica has that replica's position.
+    if applied.index > meta.index.0 || (applied.index == meta.index.0 && !engine.is_damaged()) {
         return Err(InstallError::Stale { index: meta.index.0, applied: applied.index });
     }
     // The files match the manifest's checksums. Now check that the checkpoint has the position and membership
