@@ -26,6 +26,9 @@ const READ_AHEAD_BYTES: usize = 2 << 20;
 /// Number of bytes between two calls of `pace`. The values among them are read at the same time.
 const PACE_BYTES: usize = 1 << 20;
 
+/// Receives the key and the stored pointer of a damaged value.
+pub(super) type Found<'a> = dyn Fn(&[u8], &[u8]) + 'a;
+
 /// True if an error of RocksDB is a sign of damage.
 pub(super) fn is_reported(detail: &str) -> bool {
     SIGNS.iter().any(|sign| detail.contains(sign))
@@ -58,22 +61,28 @@ pub(super) fn forget(database: &Path) {
 
 /// Reads everything in the database at `path`. The caches of this process are not used: they may hold what the disk has
 /// lost.
-pub(super) fn verify(path: &Path, shared: &RocksShared, pace: &dyn Fn(usize)) -> Result<(), String> {
+pub(super) fn verify(
+    path: &Path,
+    shared: &RocksShared,
+    pace: &dyn Fn(usize),
+    found: &Found<'_>,
+) -> Result<(), String> {
     let (mut options, mut tables) = (Options::default(), BlockBasedOptions::default());
     tables.disable_cache();
     options.set_block_based_table_factory(&tables);
     shared.limit_open_files(&mut options);
-    read_all(&DB::open_for_read_only(&options, path, false)?, path, shared, pace)
+    read_all(&DB::open_for_read_only(&options, path, false)?, path, shared, pace, found)
 }
 
 /// Reads all keys and values of the database in `folder`, including those in value files. The caller must keep these
-/// files from being collected. Calls `pace` with the number of bytes from time to time. Returns an error as a message in
-/// the form of RocksDB's.
+/// files from being collected. Calls `pace` with the number of bytes from time to time, and `found` for each damaged
+/// value. Returns an error as a message in the form of RocksDB's.
 pub(super) fn read_all(
     database: &DB,
     folder: &Path,
     shared: &RocksShared,
     pace: &dyn Fn(usize),
+    found: &Found<'_>,
 ) -> Result<(), String> {
     let (_, has_pointers) = identify(database, folder).map_err(|error| match error {
         OpenError::Corrupt { detail, .. } => {
@@ -85,34 +94,41 @@ pub(super) fn read_all(
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options.set_readahead_size(READ_AHEAD_BYTES);
-    let (mut cursor, mut extents, mut bytes) = (database.raw_iterator_opt(options), Vec::new(), 0);
+    let (mut cursor, mut values, mut bytes) = (database.raw_iterator_opt(options), Vec::new(), 0);
+    let mut first_damaged = None;
     cursor.seek_to_first();
     while let Some((key, stored)) = cursor.item() {
         bytes += key.len() + stored.len();
         if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored).filter(|_| has_pointers) {
             bytes += usize_of(extent.bytes);
-            extents.push(extent);
+            values.push((key.to_vec(), stored.to_vec(), extent));
         }
         if bytes >= PACE_BYTES {
-            read_values(&reader, &std::mem::take(&mut extents))?;
+            first_damaged = first_damaged.or(read_values(&reader, &std::mem::take(&mut values), found)?);
             pace(std::mem::take(&mut bytes));
         }
         cursor.next();
     }
     cursor.status()?;
-    read_values(&reader, &extents)
-}
-
-/// Fails if one of these values is damaged.
-fn read_values(reader: &Reader, extents: &[Extent]) -> Result<(), String> {
-    let damaged = damaged_values(reader, extents).map_err(|error| error.to_string())?;
-    match damaged.first().map(|position| extents[*position]) {
+    match first_damaged.or(read_values(&reader, &values, found)?) {
         None => Ok(()),
         Some(Extent { file, offset, .. }) => Err(format!(
             "Corruption: the value at offset {offset} of {} is damaged or missing",
             reader.path(file).display()
         )),
     }
+}
+
+/// Reads values, each given with its key and its stored pointer. Returns the first that is damaged.
+fn read_values(
+    reader: &Reader,
+    values: &[(Vec<u8>, Vec<u8>, Extent)],
+    found: &Found<'_>,
+) -> Result<Option<Extent>, String> {
+    let extents = Vec::from_iter(values.iter().map(|(.., extent)| *extent));
+    let damaged = damaged_values(reader, &extents).map_err(|error| error.to_string())?;
+    damaged.iter().for_each(|position| found(&values[*position].0, &values[*position].1));
+    Ok(damaged.first().map(|position| extents[*position]))
 }
 
 /// Reads values, and returns the positions of those that are damaged or missing, in order.
@@ -149,6 +165,21 @@ mod tests {
             assert!(error.to_string().contains(&places[0].file.name()), "{error}");
             assert!(replica.engine.is_damaged() && is_noted(&replica.database()));
         }
+    }
+
+    #[test]
+    fn all_damaged_values_of_a_checkpoint_go_to_the_repair() {
+        let replica = Logging::new();
+        let (places, copy) = (replica.put(0..800, 1), replica.folder.path().join("copy"));
+        replica.engine.create_checkpoint(&copy).expect("a checkpoint");
+        [1, 400, 799].into_iter().for_each(|number| replica.damage(places[number]));
+        replica.put(400..401, 2);
+        replica.engine.verify_checkpoint(&copy, &|_| ()).expect_err("damaged values");
+        let mut keys = Vec::from_iter(
+            replica.engine.wanted_values().expect("a list").values.into_iter().map(|it| it.key.to_vec()),
+        );
+        keys.sort_unstable();
+        assert_eq!(keys, [Logging::key(1), Logging::key(799)]);
     }
 
     #[test]
