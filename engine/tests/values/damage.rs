@@ -164,6 +164,25 @@ fn damaged_table_of_a_leader_is_replaced_without_a_restart() {
 }
 
 #[test]
+fn damaged_table_of_an_idle_follower_needs_one_copy() {
+    let (mut cluster, data) = stopped(3);
+    restart(&mut cluster);
+    let follower = cluster.wait_for_preferred_leaders()[&1] % 3 + 1;
+    cluster.wait_until_all_caught_up(SOON);
+    let node = cluster.node(follower);
+    let tables = files(node, "sst").into_iter().filter(|(path, _)| path.iter().any(|part| part == "shard-1"));
+    let (path, _) = tables.max_by_key(|(_, about)| about.len()).expect("the shard has a table");
+    let file = fs::File::options().write(true).open(path).expect("a file");
+    std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 50)
+        .and_then(|()| file.sync_all())
+        .expect("written");
+    data.client.scrub(1).expect("the scrub begins");
+    wait_for("the copy", 1.., || node.says(COPIED) as u64);
+    assert_eq!(node.says("cannot install"), 0);
+    is_healed(&mut cluster, &data);
+}
+
+#[test]
 fn tables_that_are_damaged_on_all_nodes_are_rebuilt() {
     let small =
         Vec::from_iter((0..6_000).map(|number| (format!("small-{number}"), format!("{number:x}-{number}"))));

@@ -240,6 +240,7 @@ impl Healer {
         let (Parts { facts, .. }, node, shard) = (&*parts, replica_id::node_of(to), replica.id.shard);
         // A member that passes over a split makes no replica of the child.
         let is_unable = replica.fitness_of(replica.raft.id(), facts.now) != Fitness::Fit
+            || replica.engine.soundness().damaged_values > 0
             || facts.reports.is_splitting(replica, facts.map);
         if is_unable {
             return parts.send(replica, node, Body::NoCopy);
@@ -273,7 +274,9 @@ impl Healer {
         }
         // A request may still be on its way.
         self.send_at = parts.facts.now.saturating_add(PAUSE);
-        if let Some(replica) = shards.current(sent.0).filter(|_| outcome == Transfer::Refused) {
+        // A damaged value of this replica is usually repaired before the next request, so the receiver need not back off.
+        let is_final = |it: &&Replica| outcome == Transfer::Refused && it.engine.soundness().damaged_values == 0;
+        if let Some(replica) = shards.current(sent.0).filter(is_final) {
             parts.send(replica, replica_id::node_of(sent.1), Body::NoCopy);
         }
     }

@@ -98,6 +98,9 @@ impl Report {
         });
         for node in holders.collect::<BTreeSet<u64>>() {
             remedies.push(match self.status(node) {
+                Some(status) if replicas_of(status).any(|it| it["damaged"] == true) => {
+                    format!("wait until the damaged data of node {node} is repaired")
+                }
                 Some(_) => format!("wait until the replicas of node {node} have caught up"),
                 None if !self.has_leaders() => format!("start node {node}"),
                 None if wanted().any(|copies| copies > running) => {
@@ -198,6 +201,14 @@ mod tests {
             wait.contains("node 2") && slot.starts_with("shard 4 ") && slot.contains("slot 9 "),
             "{slot}"
         );
+    }
+
+    #[test]
+    fn damaged_voter_waits_for_its_repair() {
+        let mut report = report(3, 3, 3, &[]);
+        let status = report.nodes.get_mut(&2).unwrap().1.as_mut().unwrap();
+        status["cores"][0]["shards"][0]["damaged"] = true.into();
+        assert_eq!(report.advice(), ["wait until the damaged data of node 2 is repaired"]);
     }
 
     #[test]

@@ -224,7 +224,9 @@ impl Live {
 
     /// Reads everything in the database at `path`, which has the same files as this one.
     pub(super) fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
-        let verified = damage::verify(path, &self.shared, pace).map_err(|detail| self.failure(detail));
+        let found = |key: &[u8], stored: &[u8]| self.check_value(key, stored);
+        let verified =
+            damage::verify(path, &self.shared, pace, &found).map_err(|detail| self.failure(detail));
         super::folder::remove_info_logs(path).map_err(|error| self.failure(error.to_string()))?;
         verified
     }
@@ -232,7 +234,7 @@ impl Live {
     /// Reads everything, and notes whether anything is damaged.
     pub(super) fn verify(&self) -> Result<(), StoreError> {
         let _lease = self.leases.take();
-        damage::read_all(self.database(), &self.folder, &self.shared, &|_| ())
+        damage::read_all(self.database(), &self.folder, &self.shared, &|_| (), &|_, _| ())
             .map_err(|detail| self.failure(detail))?;
         let mut damage = self.damage();
         (damage.is_suspect, damage.is_checking, damage.in_tables) = (false, false, false);

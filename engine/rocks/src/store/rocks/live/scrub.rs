@@ -19,6 +19,8 @@ use crate::width::{u64_of, usize_of};
 
 /// Limits of one step.
 const STEP_BYTES: usize = 1 << 20;
+/// Each step opens its files again, so a pass in a hurry takes longer ones.
+const HURRIED_STEP_BYTES: usize = 8 << 20;
 const STEP_KEYS: usize = 16 << 10;
 
 /// Never locked during I/O.
@@ -85,7 +87,9 @@ impl Live {
 
     /// Removes the note about damage if none is left.
     pub fn tidy_note(&self) {
-        if !self.is_damaged() && std::mem::take(&mut self.damage().is_noted) {
+        // The pass may find more, and each new note logs an error.
+        let is_hurried = self.damage().is_hurried;
+        if !is_hurried && !self.is_damaged() && std::mem::take(&mut self.damage().is_noted) {
             damage::forget(&self.folder);
         }
     }
@@ -102,6 +106,17 @@ impl Live {
         self.damage().is_suspect |= (is_new && is_urgent) | self.findings.take_overflow();
         self.leave_note(&detail);
         StoreError::Corrupt { path, detail }
+    }
+
+    /// Reads a value that is damaged in a checkpoint, if its key still has that pointer. Notes whether it is damaged here too.
+    pub(super) fn check_value(&self, key: &[u8], stored: &[u8]) {
+        let _lease = self.leases().take();
+        if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored)
+            && self.has_stored(key, stored).unwrap_or(false)
+            && matches!(self.files.read_one(extent), Ok(None))
+        {
+            drop(self.damaged(key, stored, true));
+        }
     }
 
     /// Verifies all blocks of all tables, the manifest, and that RocksDB still takes writes. Returns the number of bytes.
@@ -137,8 +152,9 @@ impl Live {
         // Unlike a walk over the keys, this reads the values in blob files.
         let mut cursor = self.database().raw_iterator_opt(options);
         let (mut records, mut extents, mut bytes, mut keys) = (Vec::new(), Vec::new(), 0, 0);
+        let bytes_max = if self.damage().is_hurried { HURRIED_STEP_BYTES } else { STEP_BYTES };
         cursor.seek(start);
-        while let Some((key, stored)) = cursor.item().filter(|_| bytes < STEP_BYTES && keys < STEP_KEYS) {
+        while let Some((key, stored)) = cursor.item().filter(|_| bytes < bytes_max && keys < STEP_KEYS) {
             (bytes, keys) = (bytes + key.len() + stored.len(), keys + 1);
             if let Some(Pointer { extent, .. }) = self.pointer(key, stored) {
                 bytes += usize_of(extent.bytes);
