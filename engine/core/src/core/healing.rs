@@ -275,7 +275,8 @@ impl Healer {
         // A request may still be on its way.
         self.send_at = parts.facts.now.saturating_add(PAUSE);
         // A damaged value of this replica is usually repaired before the next request, so the receiver need not back off.
-        let is_final = |it: &&Replica| outcome == Transfer::Refused && it.engine.soundness().damaged_values == 0;
+        let is_final =
+            |it: &&Replica| outcome == Transfer::Refused && it.engine.soundness().damaged_values == 0;
         if let Some(replica) = shards.current(sent.0).filter(is_final) {
             parts.send(replica, replica_id::node_of(sent.1), Body::NoCopy);
         }

@@ -71,6 +71,11 @@ impl Pacing {
         self.brake.spend(work);
     }
 
+    /// Returns the bytes that are committed in this time, at the recent rate.
+    pub fn committed_within(&self, time: Nanos) -> u64 {
+        self.committed_bytes.saturating_mul(time.0) / BACKLOG_MAX.0
+    }
+
     /// True while a follower sets the pace.
     pub fn is_paced(&self) -> bool {
         self.credit.is_some() || self.brake.credit.is_some()
