@@ -499,6 +499,8 @@ fn a_damaged_database_is_replaced_and_healed_by_the_others() {
 
 #[test]
 fn node_without_others_starts_if_it_does_not_need_the_damaged_record() {
+    // A larger value would stay in the log, which would then be needed.
+    let marker = || marker().slice(..100);
     let mut cluster = Cluster::start(alone());
     let written = write_marked(&cluster, &marker());
     // A stop flushes the state machines.

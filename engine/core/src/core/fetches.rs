@@ -19,10 +19,10 @@ const READS_MAX: usize = 4;
 const WINDOW_BYTES: u64 = 16 << 20;
 /// Time from which a commit is slow.
 const SLOW_COMMIT: Nanos = Nanos::from_millis(25);
-/// What reads get while most commits are slow: a percentage of their shards' writes, and so much more for quiet shards. A follower
-/// then needs at most 4/3 of the time for which it was away.
+/// What reads get while most commits are slow: a percentage of their shards' writes, but at least this rate. Under a steady
+/// load, a follower then needs at most 4/3 of the time for which it was away.
 const OF_WRITES_PERCENT: u64 = 175;
-const BYTES_PER_MS_MIN: u64 = 4_000;
+const BYTES_PER_MS_MIN: u64 = 20_000;
 
 #[derive(Default)]
 pub(super) struct Fetches {
@@ -49,7 +49,7 @@ impl Allowance {
 
     /// Renews the credit. The late shards have `written` so many bytes in this tick.
     fn tick(&mut self, written: u64, tick: Nanos) {
-        let bytes = written * OF_WRITES_PERCENT / 100 + BYTES_PER_MS_MIN * tick.0 / 1_000_000;
+        let bytes = (written * OF_WRITES_PERCENT / 100).max(BYTES_PER_MS_MIN * tick.0 / 1_000_000);
         let left = self.credit.unwrap_or(0).min(bytes.cast_signed());
         self.credit =
             (std::mem::take(&mut self.slow_commits) > 0).then(|| left.saturating_add_unsigned(bytes));
@@ -84,10 +84,15 @@ impl Fetches {
         }
     }
 
+    /// Must precede the tick of the replicas' pace, which decays their rates.
     pub fn tick(&mut self, shards: &Shards, tick: Nanos) {
         let late = self.waiting.iter().map(|(id, _)| *id).chain(self.reading.iter().map(|(id, _)| *id));
-        let written = late.filter_map(|id| shards.current(id)).map(|it| it.pacing.committed_within(tick));
-        self.allowance.tick(written.sum(), tick);
+        let late = late.filter_map(|id| shards.current(id));
+        // The clients of such a shard wait for the reads.
+        if late.clone().any(Replica::lacks_majority) {
+            self.allowance.slow_commits = 0;
+        }
+        self.allowance.tick(late.map(|it| it.pacing.committed_within(tick)).sum(), tick);
     }
 
     /// Begins the reads that may begin.
@@ -151,8 +156,8 @@ mod tests {
             sum
         };
         assert_eq!(read(&[], 0), 10_000);
-        assert_eq!(read(&[30, 30, 5], 400), 741);
+        assert_eq!(read(&[30, 30, 5], 400), 701);
         assert_eq!(read(&[30, 5, 5], 400), 10_000);
-        assert_eq!(read(&[30], 0), 41);
+        assert_eq!(read(&[30], 0), 201);
     }
 }
