@@ -328,7 +328,7 @@ impl Core {
             Event::SegmentDone { task } => self.log.on_segment_done(task),
             Event::SegmentFailed { task } => self.log.on_segment_failed(task, self.now),
             Event::EntriesRead { replica, fetch, result } => {
-                self.fetches.end(replica, fetch, result.as_deref().unwrap_or_default());
+                self.fetches.end(replica, fetch);
                 if let Some(current) = self.shards.current_mut(replica) {
                     current.raft.on_entries_fetched(fetch, result);
                     self.shards.touch(replica.shard);

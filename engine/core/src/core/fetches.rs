@@ -1,12 +1,10 @@
 //! Reads of the log for followers that catch up. They take turns, and wait while their follower has enough to do. Otherwise
 //! all shards would fill their windows at once: the connection would drop messages, or the follower would refuse them, and
 //! they would be read and sent again.
-//!
-//! While commits are slow, the reads yield to the clients: they get only what the followers need to gain on the writes.
 
 use std::collections::VecDeque;
 
-use raft::{Entry, Fetch, FetchId, LogReadError, Nanos, PeerStatus};
+use raft::{Fetch, FetchId, LogReadError, PeerStatus};
 
 use super::replica::Replica;
 use super::shards::Shards;
@@ -17,51 +15,12 @@ use crate::width::u64_of;
 const READS_MAX: usize = 4;
 /// Unacknowledged bytes of all these followers together. Each may have one more append.
 const WINDOW_BYTES: u64 = 16 << 20;
-/// Time from which a commit is slow.
-const SLOW_COMMIT: Nanos = Nanos::from_millis(25);
-/// What reads get while most commits are slow: a percentage of their shards' writes, but at least this rate. Under a steady
-/// load, a follower then needs at most 4/3 of the time for which it was away.
-const OF_WRITES_PERCENT: u64 = 175;
-const BYTES_PER_MS_MIN: u64 = 20_000;
 
 #[derive(Default)]
 pub(super) struct Fetches {
     /// Raft asks for one read per follower at a time.
     waiting: VecDeque<(ReplicaId, Fetch)>,
     reading: Vec<(ReplicaId, FetchId)>,
-    pub allowance: Allowance,
-}
-
-/// The limit on the rate of the reads.
-#[derive(Default)]
-pub(super) struct Allowance {
-    /// The slow commits since the last tick, less the others.
-    slow_commits: i64,
-    /// The bytes that may still be read, while there is a limit.
-    credit: Option<i64>,
-}
-
-impl Allowance {
-    /// Notes the time from a proposal to its commit.
-    pub fn note_commit(&mut self, time: Nanos) {
-        self.slow_commits += if time >= SLOW_COMMIT { 1 } else { -1 };
-    }
-
-    /// Renews the credit. The late shards have `written` so many bytes in this tick.
-    fn tick(&mut self, written: u64, tick: Nanos) {
-        let bytes = (written * OF_WRITES_PERCENT / 100).max(BYTES_PER_MS_MIN * tick.0 / 1_000_000);
-        let left = self.credit.unwrap_or(0).min(bytes.cast_signed());
-        self.credit =
-            (std::mem::take(&mut self.slow_commits) > 0).then(|| left.saturating_add_unsigned(bytes));
-    }
-
-    fn spend(&mut self, bytes: u64) {
-        self.credit = self.credit.map(|credit| credit.saturating_sub_unsigned(bytes));
-    }
-
-    fn is_spent(&self) -> bool {
-        self.credit.is_some_and(|credit| credit < 0)
-    }
 }
 
 impl Fetches {
@@ -77,27 +36,13 @@ impl Fetches {
     }
 
     /// Notes the end of any read.
-    pub fn end(&mut self, replica: ReplicaId, fetch: FetchId, entries: &[Entry]) {
-        if let Some(position) = self.reading.iter().position(|read| *read == (replica, fetch)) {
-            self.reading.swap_remove(position);
-            self.allowance.spend(entries.iter().map(|entry| u64_of(entry.data.len())).sum());
-        }
-    }
-
-    /// Must precede the tick of the replicas' pace, which decays their rates.
-    pub fn tick(&mut self, shards: &Shards, tick: Nanos) {
-        let late = self.waiting.iter().map(|(id, _)| *id).chain(self.reading.iter().map(|(id, _)| *id));
-        let late = late.filter_map(|id| shards.current(id));
-        // The clients of such a shard wait for the reads.
-        if late.clone().any(Replica::lacks_majority) {
-            self.allowance.slow_commits = 0;
-        }
-        self.allowance.tick(late.map(|it| it.pacing.committed_within(tick)).sum(), tick);
+    pub fn end(&mut self, replica: ReplicaId, fetch: FetchId) {
+        self.reading.retain(|read| *read != (replica, fetch));
     }
 
     /// Begins the reads that may begin.
     pub fn begin(&mut self, shards: &mut Shards, effects: &mut Vec<Effect>) {
-        if self.waiting.is_empty() || self.allowance.is_spent() {
+        if self.waiting.is_empty() {
             return;
         }
         let window_bytes = WINDOW_BYTES / u64_of(self.waiting.len() + self.reading.len());
@@ -131,33 +76,4 @@ fn read(replica: &mut Replica, fetch: &Fetch, effects: &mut Vec<Effect>) -> bool
     }
     effects.push(Effect::ReadWal { replica: replica.id, fetch: fetch.id, plan });
     true
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_yield_to_slow_commits_but_gain_on_the_writes() {
-        let mut allowance = Allowance::default();
-        // Returns the MB that are read in 10 s, of at most 10,000.
-        let mut read = |commits_ms: &[u64], written_mb: u64| {
-            let mut sum = 0;
-            for _ in 0..100 {
-                commits_ms.iter().for_each(|ms| allowance.note_commit(Nanos::from_millis(*ms)));
-                allowance.tick(written_mb * 10_000, Nanos::from_millis(100));
-                for _ in 0..100 {
-                    if !allowance.is_spent() {
-                        allowance.spend(1_000_000);
-                        sum += 1;
-                    }
-                }
-            }
-            sum
-        };
-        assert_eq!(read(&[], 0), 10_000);
-        assert_eq!(read(&[30, 30, 5], 400), 701);
-        assert_eq!(read(&[30, 5, 5], 400), 10_000);
-        assert_eq!(read(&[30], 0), 201);
-    }
 }

@@ -68,7 +68,6 @@ impl Core {
         );
         self.scrub.tick(facts, &self.clocks, self.log.is_confined, &mut self.shards, &mut self.effects);
         self.tick_compaction();
-        self.fetches.tick(&self.shards, self.config.raft.tick);
         self.backlogs.tick(
             &mut self.shards,
             &self.peers,
@@ -187,7 +186,6 @@ impl Core {
         }
         for proposed_at in replica.newly_committed() {
             self.stages.replicate.record(proposed_at, clock.now);
-            self.fetches.allowance.note_commit(clock.now.since(proposed_at));
         }
         self.backlogs.recount(replica);
         let reads_wait = replica.serve_reads(clock, &mut self.outputs);

@@ -71,11 +71,6 @@ impl Pacing {
         self.brake.spend(work);
     }
 
-    /// Returns the bytes that are committed in this time, at the recent rate.
-    pub fn committed_within(&self, time: Nanos) -> u64 {
-        self.committed_bytes.saturating_mul(time.0) / BACKLOG_MAX.0
-    }
-
     /// True while a follower sets the pace.
     pub fn is_paced(&self) -> bool {
         self.credit.is_some() || self.brake.credit.is_some()
@@ -199,23 +194,11 @@ impl Replica {
 
     /// True if a follower has enough to apply, and the group commits without it.
     pub(crate) fn is_saturated(&self, follower: NodeId) -> bool {
-        self.pacing.report_of(follower).is_some_and(|pace| pace.backlog_ms > SATURATED_MS)
-            && self.commits_without(Some(follower))
-    }
-
-    /// True if the group cannot commit until a follower has caught up.
-    pub(crate) fn lacks_majority(&self) -> bool {
-        !self.commits_without(None)
-    }
-
-    fn commits_without(&self, follower: Option<NodeId>) -> bool {
         let commits = |peer: &raft::PeerStatus| {
-            peer.active
-                && !peer.learner
-                && Some(peer.node) != follower
-                && !self.pacing.lagging.contains(&peer.node)
+            peer.active && !peer.learner && peer.node != follower && !self.pacing.lagging.contains(&peer.node)
         };
-        2 * (1 + self.raft.peers().filter(commits).count()) > self.members.conf.voters.len()
+        self.pacing.report_of(follower).is_some_and(|pace| pace.backlog_ms > SATURATED_MS)
+            && 2 * (1 + self.raft.peers().filter(commits).count()) > self.members.conf.voters.len()
     }
 
     /// True if Raft has work. While the apply lane `is_crowded`, a follower with entries in it leaves the next ones in the log.
