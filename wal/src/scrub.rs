@@ -1,7 +1,7 @@
 //! Verifies the segments of a running log, and frees damaged ones before a start has to read them.
 //!
 //! A pass covers the headers of all segments, also of spares, and the flushed batches of the log and of the history. Its reads
-//! keep no segment: the result for one that was freed meanwhile is ignored. Empty batches are verified only once records follow
+//! keep no segment: the result for a segment freed meanwhile is ignored. Empty batches are verified only once records follow
 //! them in their segment.
 //!
 //! A damaged segment leaves the log like any other, once its user has dropped the entries up to there. Its file is then deleted,

@@ -19,7 +19,7 @@ const BRIEF_HALT: Nanos = Nanos::from_millis(300);
 const REPORT_STAYS: Nanos = Nanos::from_millis(3_000);
 /// A replica rebuilds its tables if its leader has been unfit for this time, in which an intact member would have taken over.
 const REBUILD_AFTER: Nanos = Nanos::from_millis(3_000);
-/// Pause between two steps of a rebuild, and after one that has failed.
+/// Pause between two steps of a rebuild, and after a failed rebuild.
 const REBUILD_PAUSES: (Nanos, Nanos) = (Nanos::from_millis(1_000), Nanos::from_millis(15_000));
 /// Limit on the part of a key that the log shows.
 const NAME_BYTES_MAX: usize = 256;

@@ -87,7 +87,7 @@ pub(super) fn supply(live: &Arc<Live>, wanted: &Span) -> Result<Option<Span>, St
     Ok(None)
 }
 
-/// Keeps another replica's answer, if it is the one that is wanted next.
+/// Keeps another replica's answer, if it has the next wanted range.
 pub(super) fn take(live: &Live, span: &Span) -> Result<Rebuild, StoreError> {
     let Ok(mut state) = live.fetched.try_lock() else { return Ok(Rebuild::Waits) };
     let Some(mut fetched) = state.take_if(|fetched| fetched.awaits(span)) else { return Ok(Rebuild::Waits) };
