@@ -28,6 +28,7 @@ mod confusion;
 mod contents;
 mod convergence;
 mod costs;
+mod describe;
 mod expiring;
 mod files;
 mod folders;
@@ -110,7 +111,7 @@ pub struct Report {
 pub struct Failure {
     /// The property and the contradiction.
     pub violation: Violation,
-    /// Report for people: the last events and the command that repeats the run.
+    /// Report for people: the final state, the last events and the command that repeats the run.
     pub text: String,
 }
 
@@ -224,7 +225,7 @@ pub fn run_with_counts(options: &Options) -> (Report, AddedCounts) {
     let verdict = oracle::value_files::verdict().and(verdict);
     let failure = verdict.err().map(|violation| {
         let text = trace::report(&violation.to_string()).unwrap_or_default();
-        Failure { violation, text }
+        Failure { violation, text: format!("final state:\n{}{text}", world.describe()) }
     });
     let (simulated_ns, operations, counts, added) = world.account();
     // Drop the cluster before the trace ends, so that a panic in a destructor is also reported with its seed.

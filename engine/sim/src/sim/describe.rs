@@ -1,0 +1,37 @@
+//! The state of the cluster, for the report of a failure. The last events of a stalled cluster show only heartbeats.
+
+use super::world::World;
+use crate::cluster::replica_id::node_of;
+use crate::core::replica::Replica;
+
+impl World {
+    /// Returns a line for each running core, for each of its replicas, and for each follower of those that lead.
+    pub(super) fn describe(&self) -> String {
+        let mut lines = Vec::new();
+        for node in &self.nodes {
+            for core in node.cores.iter().filter_map(|slot| slot.running.as_ref()) {
+                let status = core.status();
+                lines.push(format!(
+                    "n{}.{}: log of {} bytes, {} queued; slow: {}, full: {}",
+                    node.id,
+                    status.core,
+                    status.wal_disk_bytes,
+                    status.wal_queued_bytes,
+                    status.log_is_slow,
+                    status.disk_is_full
+                ));
+                core.replicas().for_each(|replica| describe_replica(replica, &mut lines));
+            }
+        }
+        lines.iter().flat_map(|line| ["  ", line, "\n"]).collect()
+    }
+}
+
+fn describe_replica(replica: &Replica, lines: &mut Vec<String>) {
+    lines.push(format!("  {:?} {:?}", replica.status(), replica.engine.soundness()));
+    for peer in replica.raft.peers() {
+        let (node, role) = (node_of(peer.node.0), if peer.learner { "learner" } else { "voter" });
+        let (state, matched, is_active) = (peer.state, peer.match_index, peer.active);
+        lines.push(format!("    n{node}: {role}, {state:?}, has {matched}, active: {is_active}"));
+    }
+}
