@@ -161,11 +161,12 @@ impl Conditions<'_> {
     }
 
     /// True if a member on another node is in better condition than this core. A working log is more important than
-    /// room for data.
+    /// room for data. A slow log is still better than one that has no room to grow.
     fn is_better_off(&self, id: NodeId, group: &Replica) -> bool {
-        let other = self.of(id, group.id.shard);
-        let is_better = if self.own.log_is_slow { !other.log_is_slow } else { !other.is_troubled() };
-        is_better && !self.is_surplus(id, group) && group.fitness_of(id, self.facts.now) == Fitness::Fit
+        let trouble = |condition: Condition| (condition.log_is_slow, condition.disk_is_full);
+        trouble(self.of(id, group.id.shard)) < trouble(self.own).max((false, true))
+            && !self.is_surplus(id, group)
+            && group.fitness_of(id, self.facts.now) == Fitness::Fit
     }
 
     /// True if any voter is in better condition than this core, as far as the other cores have reported.

@@ -1,5 +1,6 @@
 //! Tests with full disks: logs that cannot grow, and nodes without room for more data.
 
+use net::peer::{Condition, GroupBody, GroupMessage};
 use net::protocol::{
     Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, Refusal, WriteConsistency,
 };
@@ -69,6 +70,23 @@ fn a_leader_whose_log_cannot_grow_hands_over_within_a_second() {
     }
     cluster.node(leader).disk_has_room = true;
     cluster.pass_until("they come back", 30_000, |cluster| cluster.leader(shard_of(KEY)) == Some(leader));
+}
+
+#[test]
+fn a_leader_whose_log_cannot_grow_hands_over_to_a_slow_log() {
+    let mut cluster = cluster();
+    let leader = cluster.leader_of(KEY);
+    cluster.node(leader).disk_has_room = false;
+    use_up_segments(&mut cluster);
+    let body = GroupBody::Condition(Condition { log_is_slow: true, disk_is_full: false });
+    let messages = vec![GroupMessage { group: 0, from: 0, to: 0, term: 0, body, time_ms: None }];
+    for _ in 0..15 {
+        for node in (1..=3).filter(|node| *node != leader) {
+            cluster.node(leader).events.push_back(Event::Peer { node, core: 0, messages: messages.clone() });
+        }
+        cluster.pass(100);
+    }
+    assert_ne!(cluster.leader_of(KEY), leader);
 }
 
 #[test]
