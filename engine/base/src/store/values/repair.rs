@@ -9,9 +9,12 @@
 //! other replica      first ├───────────┤ stored         ▲ overwritten by a young value
 //! ```
 //!
-//! A range begins at the value's version. Rows of collections have none, and an unreadable one is unknown; the range then begins
-//! at the last flush that pointed into the value's file. It ends at the applied entry, or at the stored one if a young
-//! value hides the key. So a replica still has the value that another one needs to apply the entry that has replaced it.
+//! A range begins at the value's version. Rows of collections have none; their range begins at the last flush that pointed
+//! into their file. It ends at the applied entry, or at the stored one if a young value hides the key. So a replica still has
+//! the value that another one needs to apply the entry that has replaced it.
+//!
+//! Some pointers leave the version in the file, where it cannot be read any more. But then their checksum covers it, so that two
+//! values of the key collide only by chance, even if each ends with its own checksum. Such a range is [open](OPEN).
 //!
 //! Invariant: a repair changes where a value is, never the value. It is stored only while its key has the damaged pointer,
 //! and only if it also has that pointer's checksum.
@@ -25,10 +28,12 @@ use super::ValueStore;
 use super::ledger::Ledger;
 use super::output::{self, Output};
 use super::pointer::Pointer;
-use crate::store::{Lookup, StoreError, version_of};
+use crate::store::{Lookup, StoreError, is_users, version_of};
 
 /// Limit on the keys and values of one message, unless it has only one.
 const BYTES_MAX: usize = 1 << 20;
+/// The beginning of a range in which only the checksum tells the versions apart.
+const OPEN: u64 = 0;
 
 /// The damaged values to ask for next.
 #[derive(Debug, Default)]
@@ -67,7 +72,10 @@ impl State {
         let held = |value: Bytes| {
             let pointer = Pointer::parse(key, &value);
             let first = version_of(key, pointer.map_or(&value[..], |pointer| pointer.head))
-                .or_else(|| ledger.since(pointer?.extent.file))
+                .or_else(|| {
+                    pointer
+                        .and_then(|it| if is_users(key) { Some(OPEN) } else { ledger.since(it.extent.file) })
+                })
                 .unwrap_or(index);
             Held { key: key.clone(), first, last: if young.is_some() { index } else { applied }, value }
         };
@@ -158,7 +166,10 @@ pub fn restore<S: ValueStore>(store: &S, values: &[Held]) -> Result<usize, Store
         let Some(Pointer { head, extent }) = Pointer::parse(key, &own.value).filter(|_| is_damaged) else {
             continue;
         };
-        let data = offered.value.strip_prefix(head).filter(|data| store.is_same(extent, data));
+        let is_same = |data: &&[u8]| {
+            if own.first == OPEN { extent.is_intact(data) } else { store.is_same(extent, data) }
+        };
+        let data = offered.value.strip_prefix(head).filter(is_same);
         let Some((data, index)) = data.zip(common(&own, offered)) else { continue };
         let extent = Output::append(&mut output, store, data, extent.crc32c)?;
         (since, bytes) = (since.max(index), bytes + u64::from(extent.bytes));

@@ -93,6 +93,21 @@ fn repair_takes_only_the_value_of_a_common_entry() {
 }
 
 #[test]
+fn lagging_replica_repairs_a_value_whose_pointer_has_no_version() {
+    // No start is known for this kind, so the header stays in the file, as earlier releases left it.
+    let record = |version| [&[9][..], &string(version)[1..]].concat();
+    let (damaged, other) = (Logging::new(), Logging::new());
+    [1, 2].into_iter().for_each(|version| apply(&damaged, STRING, Some(&record(version))));
+    store(&damaged, ROW, b"later");
+    damage(&damaged, STRING);
+    store(&other, STRING, &record(1));
+    assert_eq!(repair(&damaged, &other), 0, "only the version differs");
+    store(&other, STRING, &record(2));
+    assert_eq!(repair(&damaged, &other), 1);
+    assert_eq!(value(&damaged, STRING).unwrap(), record(2));
+}
+
+#[test]
 fn repair_revives_no_key() {
     let (damaged, other) = (Logging::new(), Logging::new());
     [&damaged, &other].into_iter().for_each(|replica| store(replica, STRING, &string(1)));
