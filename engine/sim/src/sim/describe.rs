@@ -5,9 +5,11 @@ use crate::cluster::replica_id::node_of;
 use crate::core::replica::Replica;
 
 impl World {
-    /// Returns a line for each running core, for each of its replicas, and for each follower of those that lead.
+    /// Returns a line for the map, for each running core, for each of its replicas, and for each follower of those that lead.
     pub(super) fn describe(&self) -> String {
-        let mut lines = Vec::new();
+        let map = self.newest_map();
+        let nodes = Vec::from_iter(map.nodes.iter().map(|node| node.id));
+        let mut lines = vec![format!("feature level {}, nodes {nodes:?}", map.level.0)];
         for node in &self.nodes {
             for core in node.cores.iter().filter_map(|slot| slot.running.as_ref()) {
                 let status = core.status();
@@ -28,7 +30,11 @@ impl World {
 }
 
 fn describe_replica(replica: &Replica, lines: &mut Vec<String>) {
-    lines.push(format!("  {:?} {:?}", replica.status(), replica.engine.soundness()));
+    lines.push(format!("  {:?}", replica.status()));
+    lines.extend(replica.engine.soundness().needs_copy.then(|| "    has damaged tables".to_owned()));
+    for held in replica.engine.wanted_values().unwrap_or_default().values {
+        lines.push(format!("    wants {} as of {}..={}", held.key.escape_ascii(), held.first, held.last));
+    }
     for peer in replica.raft.peers() {
         let (node, role) = (node_of(peer.node.0), if peer.learner { "learner" } else { "voter" });
         let (state, matched, is_active) = (peer.state, peer.match_index, peer.active);

@@ -130,6 +130,9 @@ impl World {
         let slot = &mut self.nodes[node].cores[core];
         let (disk, owner) =
             instead.unwrap_or_else(|| (SimDisk::new(speed, self.streams.folders.next()), None));
+        // The end of a fault would reach only the disk that takes this one's place.
+        slot.disk.set_slow(1);
+        slot.disk.set_full(false);
         let own = (std::mem::replace(&mut slot.disk, disk), std::mem::replace(&mut slot.owner, owner));
         slot.away.log = Some(own);
     }

@@ -16,7 +16,7 @@ use crate::width::u64_of;
 
 impl World {
     /// True if a node may lose its data now: every group has a leader, no group relies on a replica that was
-    /// lost before, all groups have and keep a majority without this node, also on the nodes where they are
+    /// lost before or has damaged tables, all groups have and keep a majority without this node, also on the nodes where they are
     /// placed, and all other nodes know the current members durably. (A node that has just committed the removal of a lost replica may be the only
     /// one to know it. Without that node, the others would rely on two lost replicas.)
     pub(super) fn may_lose(&self, node: usize) -> bool {
@@ -38,7 +38,11 @@ impl World {
                 let left = nodes.iter().filter(|node| **node != id).count();
                 nodes.is_empty() || left > nodes.len() / 2
             };
-            self.lost_voters(shard, &conf_state).next().is_none() && groups.iter().all(outlives)
+            // The node may have the only intact copy of the entries that another one has applied.
+            let mut others = (0..self.nodes.len()).filter_map(|other| self.replica_on(other, shard));
+            self.lost_voters(shard, &conf_state).next().is_none()
+                && groups.iter().all(outlives)
+                && !others.any(|replica| replica.engine.soundness().needs_copy)
         })
     }
 

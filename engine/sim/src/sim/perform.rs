@@ -219,13 +219,7 @@ impl World {
         match self.network.fate(from, to, self.now) {
             Fate::Lost { reported } => {
                 if reported {
-                    // The nodes connect again, with new hellos.
-                    let is_broken = |link: &(usize, usize, u64, usize, usize, u64)| {
-                        (link.0, link.3) == (place.node, to.0) || (link.3, link.0) == (place.node, to.0)
-                    };
-                    self.links.retain(|link| !is_broken(link));
-                    let lost = Event::PeerLost { node, is_connected: false };
-                    self.after(MS, Happening::Local(place, Box::new(lost.into())));
+                    self.after(MS, Happening::Disconnect(place, to.0));
                 }
             }
             Fate::Arrives(mut arrivals) => {
@@ -236,6 +230,12 @@ impl World {
                 self.at(last, Happening::Deliver { to, from, wall_ms, frame });
             }
         }
+    }
+
+    /// Ends the connections to another node, and tells a core so. The next frame brings a new hello.
+    pub(super) fn disconnect(&mut self, place: Place, other: usize) {
+        self.links.retain(|link| ![(place.node, other), (other, place.node)].contains(&(link.0, link.3)));
+        self.push(place, Event::PeerLost { node: self.nodes[other].id, is_connected: false });
     }
 
     /// Handles a frame that arrives.

@@ -1,7 +1,8 @@
 //! Damage of stored values and tables, on any replica at any time, and the scrubber that finds it.
 //!
 //! Damage occurs only where it can be repaired: a value on one replica at a time, while two others have it durably; tables
-//! while the other replicas are intact. It vanishes if the shard is split, or has fewer than three voters.
+//! while the other replicas are intact. It vanishes if the shard is split, or has fewer than three voters. That of a row also
+//! vanishes after the faults, if all other voters are stuck before its range: nothing shows then that they have its value.
 //!
 //! So the replicas that are asked for a damaged value always have it. The answers of those that lag are checked apart from
 //! any damage.
@@ -18,6 +19,7 @@ use super::store::SimEngine;
 use super::trace::note;
 use super::world::{Place, World, index_of};
 use crate::cluster::replica_id;
+use crate::core::replica::Replica;
 use crate::core::{Input, ReplicaId};
 use crate::store::StorageEngine;
 use crate::store::values::repair::{Held, find};
@@ -79,11 +81,23 @@ impl World {
             return;
         }
         for (id, engine) in self.engines_of(node) {
-            let replica = self.replica_on(node, id.shard);
-            if replica.is_some_and(|it| it.expects_split() || it.members.conf.voters.len() < 3) {
+            let Some(replica) = self.replica_on(node, id.shard) else { continue };
+            if replica.expects_split() || replica.members.conf.voters.len() < 3 {
                 engine.undo_damage();
+            } else if let Some(index) = self.others_stuck_at(replica).filter(|_| self.healed) {
+                engine.undo_damage_after(index);
             }
         }
+    }
+
+    /// Returns the last entry that another voter has applied, if each is halted or needs a snapshot of this replica.
+    fn others_stuck_at(&self, own: &Replica) -> Option<u64> {
+        let stuck_at = |voter: &raft::NodeId| {
+            let other = self.replica_on(index_of(replica_id::node_of(voter.0)), own.id.shard)?.status();
+            (other.halted || other.last_index + 1 < own.status().first_index).then_some(other.applied)
+        };
+        let others = own.members.conf.voters.iter().filter(|voter| **voter != own.raft.id());
+        others.map(stuck_at).try_fold(0, |last, index| Some(index?.max(last)))
     }
 
     fn engines_of(&self, node: usize) -> Vec<(ReplicaId, Arc<SimEngine>)> {

@@ -39,6 +39,8 @@ pub enum Happening {
     Turn(Place),
     /// An event arrives at a core from its own node.
     Local(Place, Box<Input>),
+    /// A core notices that its connection to a node has broken.
+    Disconnect(Place, usize),
     /// The disk may have completed an operation.
     Disk(Place),
     /// The apply thread completes its next job.
@@ -296,6 +298,7 @@ impl World {
             Happening::Clock(place) => return self.on_clock(place),
             Happening::Turn(place) if self.is_current(place) => return self.turn(place),
             Happening::Local(place, event) if self.is_current(place) => self.push(place, *event),
+            Happening::Disconnect(place, other) if self.is_current(place) => self.disconnect(place, other),
             Happening::Disk(place) if self.is_current(place) => self.on_disk(place),
             Happening::Lane(place) if self.is_current(place) => return self.on_lane(place),
             Happening::Task(place, task) => return self.on_task(place, *task),
@@ -303,6 +306,7 @@ impl World {
             Happening::Collect(place) if self.is_current(place) => self.on_collect(place),
             Happening::Turn(_)
             | Happening::Local(..)
+            | Happening::Disconnect(..)
             | Happening::Disk(_)
             | Happening::Lane(_)
             | Happening::Store(_)

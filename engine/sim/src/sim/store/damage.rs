@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{Content, Item, SimEngine};
 use crate::sim::rng::Rng;
 use crate::store::StoreError;
-use crate::store::values::Extent;
+use crate::store::values::{Extent, repair};
 
 impl Content {
     pub(super) fn is_rotten(&self, extent: Extent) -> bool {
@@ -52,6 +52,17 @@ impl SimEngine {
 
     pub fn damage_tables(&self) {
         self.state().needs_copy = true;
+    }
+
+    /// Undoes the damage of the values whose ranges begin after this entry.
+    pub fn undo_damage_after(&self, index: u64) {
+        for held in repair::wanted(self).unwrap_or_default().values.iter().filter(|held| held.first > index) {
+            let content = &mut self.state().content;
+            let item = &content.stored.items[&held.key];
+            let extent = item.pointer(&held.key).expect("its value is in a file").extent;
+            self.findings.remove(&held.key, item.stored(), false);
+            content.rotten.remove(&(extent.file, extent.offset));
+        }
     }
 
     /// Undoes all damage.
