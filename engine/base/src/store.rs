@@ -61,24 +61,31 @@ pub const HEADER_BYTES: usize = 20;
 /// First byte of the records of strings. A compressed one has its original length after the header, as u32.
 pub const STRING_KIND: u8 = 1;
 pub const COMPRESSED_KIND: u8 = 2;
+/// After its header, a collection's head has flags and the id of its body, and then the number of its last row.
+const BODY_ID_BYTES: usize = 15;
+const LAST_ROW_BYTES: usize = 8;
 
 fn is_users(key: &[u8]) -> bool {
     key.first().is_some_and(|tag| (META_TAG + 1..ROW_TAG).contains(tag))
 }
 
-/// Returns the length of the **start** of a user's string, which describes it; `None` for other values. `value` may be cut
-/// after the header.
+/// Returns the length of the **start** of a user's string or head, which describes it; `None` for other values. `value` may
+/// be cut after the header.
 pub fn start_bytes(key: &[u8], value: &[u8]) -> Option<usize> {
     match value.first_chunk().filter(|_| is_users(key))? {
         [STRING_KIND, _, 0, 0] => Some(HEADER_BYTES),
         [COMPRESSED_KIND, _, 0, 0] => Some(HEADER_BYTES + 4),
+        [HEAD_KIND, _, 0, 0] => Some(HEADER_BYTES + BODY_ID_BYTES),
         _ => None,
     }
 }
 
-/// Returns the record of an empty string that has the header in `start`.
+/// Returns the record of an empty string that has the header in `start`, or that of a head which only names its body.
 pub fn emptied(start: &[u8]) -> Bytes {
-    [&[STRING_KIND][..], &start[1..HEADER_BYTES]].concat().into()
+    match start[0] {
+        HEAD_KIND => [&start[..HEADER_BYTES + BODY_ID_BYTES], &[0; LAST_ROW_BYTES][..]].concat().into(),
+        _ => [&[STRING_KIND][..], &start[1..HEADER_BYTES]].concat().into(),
+    }
 }
 
 /// Returns the index of the entry that wrote a value, if the key is a user's and `start` includes the header.
@@ -327,7 +334,7 @@ pub trait StorageEngine: Send + Sync {
     /// `limit` is not 0. May block.
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
 
-    /// Like [`Self::scan`], but may return an [empty string](emptied) in place of a string in a value file.
+    /// Like [`Self::scan`], but may return an [emptied] record in place of one in a value file.
     #[doc(hidden)] // Internal.
     fn scan_headers(
         &self,

@@ -329,3 +329,32 @@ fn single_node_reports_missing_files_and_deletes_their_keys() {
         (_, said) => Err(said),
     });
 }
+
+#[test]
+fn single_node_lists_and_deletes_collections_whose_heads_are_lost() {
+    let (mut cluster, _) = stopped_after(settings(1), |cluster, _| {
+        let mut redis = leader(cluster);
+        // Some of these sizes give a head that is too large for a table, with a body or without.
+        for count in 1..=40 {
+            let fields = Vec::from_iter((0..count * 3).map(|field| format!("{field} {field:050}")));
+            let reply = redis.ask(&format!("HSET {{h}}{count} {}", fields.join(" ")));
+            assert_eq!(reply, Value::Integer(count * 3));
+        }
+    });
+    files(cluster.node(1), "val").into_iter().for_each(|(path, _)| fs::remove_file(path).expect("a file"));
+    restart(&mut cluster);
+    let mut redis = leader(&cluster);
+    // HLEN reads only the head.
+    let lost = (1..=40).find(|count| matches!(redis.ask(&format!("HLEN {{h}}{count}")), Value::Error(_)));
+    let lost = lost.expect("a head was in a value file");
+    assert!(matches!(redis.ask("KEYS *"), Value::Array(keys) if keys.len() as u64 == KEYS + 40));
+    assert!(matches!(redis.ask("SCAN 0 COUNT 1000"), Value::Array(_)));
+    assert_eq!(redis.ask(&format!("TYPE {{h}}{lost}")), Value::Simple("hash".into()));
+    assert_eq!(redis.ask(&format!("DEL {{h}}{lost} {{h}}none")), Value::Integer(1));
+    assert_eq!(redis.ask("FLUSHALL"), Value::OK);
+    assert_eq!(redis.ask("KEYS *"), Value::Array(Vec::new()));
+    until("the pages to be collected", SOON, || match scrub(&cluster) {
+        (Some(0), _) => Ok(()),
+        (_, said) => Err(said),
+    });
+}

@@ -22,6 +22,7 @@ use super::command::{
 use super::directive::Space;
 use super::keys::{Halt, Keys, Source, Terms};
 use super::overlay::Overlay;
+use super::read::stored_header;
 use super::redis::{self, BodyId, Kind};
 use super::{Machine, ReadError, visible};
 use crate::cluster::level;
@@ -88,7 +89,7 @@ pub fn find_garbage(
     let mut garbage = Vec::new();
     for (key, record) in &page.items {
         let (body, owner) = owned_body(key).zip(Owner::decode(record)).ok_or(DAMAGED_COLLECTION)?;
-        if !points_to(stored(engine, owner.key)?, body)? {
+        if !points_to(stored_header(engine, owner.key)?.0, body)? {
             garbage.push(body);
         }
     }

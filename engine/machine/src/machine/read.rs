@@ -186,7 +186,7 @@ pub fn scan_values(
     ScanValues::of(engine.scan(from.as_bytes(), &end, limit, bytes_max)?, start, now_ms, bytes_max)
 }
 
-/// Like [`scan_values`], but the data of strings may be left out.
+/// Like [`scan_values`], but the data may be left out.
 pub fn scan_keys(
     engine: &dyn StorageEngine,
     namespace: u8,
@@ -245,7 +245,7 @@ pub fn count_stored(engine: &dyn StorageEngine, namespace: u8, slots: SlotRange)
     Ok(count)
 }
 
-/// Looks up a user's key for its header alone. If that saves reading a file, the record is that of an empty string, and
+/// Looks up a user's key for its header alone. If that saves reading a file, the record is [emptied], and
 /// the lengths are those of the real one.
 pub fn header_of(
     engine: &dyn StorageEngine,
@@ -263,7 +263,7 @@ pub fn header_of(
         .map(|it| usize_of(u32::from_le_bytes(*it)));
     let stored_bytes = rest.len() + left_out;
     let lengths = Lengths { original_bytes: original.unwrap_or(stored_bytes), stored_bytes };
-    Ok((Lookup::Found(emptied(header)), Some(lengths)))
+    Ok((Lookup::Found(emptied(&start)), Some(lengths)))
 }
 
 /// Like [`header_of`], from memory or disk.

@@ -113,8 +113,8 @@ impl Live {
         keys.iter().map(locate).collect()
     }
 
-    /// Reads the values of keys into the cache, many at a time. Leaves out strings whose pointers describe them: only `DEL`
-    /// announces strings.
+    /// Reads the values of keys into the cache, many at a time. Leaves out values whose pointers describe them: only `DEL`
+    /// announces those.
     pub fn prefetch(this: &Arc<Self>, keys: &mut dyn Iterator<Item = Vec<u8>>) -> Result<(), StoreError> {
         let _lease = this.leases.take();
         let (mut wanted, mut extents, mut bytes) = (Vec::new(), Vec::new(), 0);
