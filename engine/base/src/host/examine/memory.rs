@@ -57,8 +57,9 @@ impl Needs {
     fn with_peers(config: &Config, peers: u64) -> Needs {
         let (cores, storage, limits) = (u64::from(config.cores()), &config.storage, &config.limits);
         let (stored, working) = match storage.engine {
-            // The cache includes indexes and filters, and large values may use the free part of the write buffer. Writes
-            // wait only when the flushes of two databases are overdue, and each flush copies its values once more.
+            // The cache includes indexes, filters and the records that rebuilds have fetched. Large values may use the free
+            // part of the write buffer. Writes wait only when the flushes of two databases are overdue, and each flush
+            // copies its values once more.
             EngineKind::Rocksdb => {
                 let (buffer, threads) = (storage.write_buffer_bytes, u64_of(config.store_threads()));
                 let flushing = buffer.min((buffer / 8).max(64 * MIB)).saturating_mul(2 + threads);

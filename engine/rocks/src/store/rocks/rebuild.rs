@@ -16,6 +16,8 @@
 //! - The new database has the same contents and position as the old one should have. The copy checks the rule above for
 //!   all that it cannot read, because there may be more damage than at the beginning.
 
+pub(super) mod loan;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::ops::ControlFlow;
@@ -24,6 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use self::loan::Loan;
 use super::keys::{self, View};
 use super::live::Live;
 use super::salvage::{self, AFTER_ALL_KEYS, Keep, Part};
@@ -37,8 +40,6 @@ use crate::store::{Applied, Lookup, StateView, StoreError, Write, WriteSet};
 
 /// Limit on the records of one message, unless it has only one.
 const SPAN_BYTES_MAX: usize = 1 << 20;
-/// Limit on all fetched records. Beyond it, the rebuild fails.
-const FETCHED_BYTES_MAX: usize = 64 << 20;
 
 type Record = (Bytes, Bytes);
 
@@ -55,7 +56,8 @@ pub(super) struct Fetched {
     /// The keys that the others have in the parts, with their values if the lookup has failed here. Lacks those that
     /// the intact tables have, because a small block can span many.
     records: Vec<(Bytes, Option<Bytes>)>,
-    bytes: usize,
+    /// Their memory. If the node has no more to lend, this rebuild fails, so that the others can end.
+    loan: Loan,
 }
 
 /// Returns the first records of a wanted range, if this replica can read them in a state that fits.
@@ -111,7 +113,7 @@ pub(super) fn step(engine: &RocksEngine, is_halted: bool, is_parked: bool) -> Re
     }
     let fetched = match state.take() {
         Some(fetched) => fetched,
-        None => Fetched::begin(&live)?,
+        None => Fetched::begin(&live, engine.shared.loan())?,
     };
     let next = match fetched.wanted() {
         Some(span) => Rebuild::Wants(span),
@@ -121,6 +123,14 @@ pub(super) fn step(engine: &RocksEngine, is_halted: bool, is_parked: bool) -> Re
     };
     *state = Some(fetched);
     Ok(next)
+}
+
+/// Frees the records of a rebuild that is no longer needed: a compaction may have rewritten the damaged table.
+pub(super) fn tidy(live: &Live) {
+    let is_needed = live.damage().in_tables;
+    if !is_needed && let Ok(mut state) = live.fetched.try_lock() {
+        *state = None;
+    }
 }
 
 fn failure(live: &Live, detail: impl ToString) -> StoreError {
@@ -147,7 +157,7 @@ fn check_room(live: &Live) -> Result<(), StoreError> {
 
 impl Fetched {
     /// Reads all tables to find the damaged parts.
-    fn begin(live: &Live) -> Result<Fetched, StoreError> {
+    fn begin(live: &Live, loan: Loan) -> Result<Fetched, StoreError> {
         check_room(live)?;
         let parts = salvage::read_stored(live, &mut |_, _| Ok(()))?;
         if parts.iter().any(|part| !part.is_walked) {
@@ -156,7 +166,7 @@ impl Fetched {
         let since = parts.iter().flat_map(|part| &part.tables).map(|table| live.written_by(*table)).max();
         let range = |part: &Part| (Bytes::from(part.start.clone()), Bytes::from(part.end.clone()));
         let (missing, since) = (parts.iter().map(range).collect(), since.unwrap_or(0));
-        Ok(Fetched { parts, missing, since, oldest: u64::MAX, newest: 0, records: Vec::new(), bytes: 0 })
+        Ok(Fetched { parts, missing, since, oldest: u64::MAX, newest: 0, records: Vec::new(), loan })
     }
 
     fn wanted(&self) -> Option<Box<Span>> {
@@ -179,15 +189,15 @@ impl Fetched {
             ControlFlow::Continue(())
         });
         for (key, value) in &span.records {
-            let value = look_up(live, key)?.is_err().then(|| value.clone());
+            // A slice might keep the whole message in memory.
+            let value = look_up(live, key)?.is_err().then(|| Bytes::copy_from_slice(value));
             if value.is_none() && walked.contains(&key[..]) && !part.failed.contains(&key[..]) {
                 continue;
             }
-            self.bytes += size_of::<Record>() + key.len() + value.as_ref().map_or(0, Bytes::len);
-            self.records.push((key.clone(), value));
-        }
-        if self.bytes > FETCHED_BYTES_MAX {
-            return Err(failure(live, "too much of the tables is damaged; see docs/recovery.md"));
+            if !self.loan.grow(size_of::<Record>() + key.len() + value.as_ref().map_or(0, Bytes::len)) {
+                return Err(failure(live, "too much of the node's tables is damaged; see docs/recovery.md"));
+            }
+            self.records.push((Bytes::copy_from_slice(key), value));
         }
         (self.oldest, self.newest) = (self.oldest.min(span.first), self.newest.max(span.last));
         self.missing[0].0 = span.end.clone();

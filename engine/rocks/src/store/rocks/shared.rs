@@ -18,6 +18,7 @@ use super::config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 use super::levels::{Levels, MERGED_FLUSHES};
 use super::live::Live;
 use super::members::Members;
+use super::rebuild::loan::{Lender, Loan};
 use super::retired::RetiredDatabase;
 use super::scrubber::Scrubber;
 use super::tidy::Tidier;
@@ -73,6 +74,7 @@ struct Parts {
     collector: Arc<Collector>,
     scrubber: Arc<Scrubber>,
     rebuilding: Mutex<()>,
+    lender: Arc<Lender>,
     link_guard: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     tidier: Tidier,
     env: Env,
@@ -111,8 +113,10 @@ impl RocksShared {
             Arc::new(ValueCache::new(config.blob_cache_bytes, Budget::young_bytes_max(&config)));
         let budget =
             Budget::start(&config, values.logged_bytes, threads, members.clone(), Arc::clone(&value_cache));
+        let block_cache = Cache::new_lru_cache(config.block_cache_bytes);
         let parts = Parts {
-            block_cache: Cache::new_lru_cache(config.block_cache_bytes),
+            lender: Arc::new(Lender::new(block_cache.clone(), config.block_cache_bytes)),
+            block_cache,
             value_cache,
             open_files: Arc::new(OpenFiles::new(values.open_files_max.max(1))),
             memtables: WriteBufferManager::new_write_buffer_manager(2 * config.memtables_bytes, false),
@@ -204,6 +208,11 @@ impl RocksShared {
     /// Held while a rebuild reads a whole database, so that rebuilds occupy only one of the node's reader threads.
     pub(super) fn rebuilding(&self) -> &Mutex<()> {
         &self.parts.rebuilding
+    }
+
+    /// Returns an empty loan from the block cache.
+    pub(super) fn loan(&self) -> Loan {
+        Loan::new(Arc::clone(&self.parts.lender))
     }
 
     pub(super) fn scrubber(&self) -> &Scrubber {

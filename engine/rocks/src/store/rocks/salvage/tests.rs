@@ -288,3 +288,19 @@ fn rebuild_keeps_the_older_keys_that_a_damaged_block_spans() {
     assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
     assert!(contents(&own) == contents(&other));
 }
+
+#[test]
+fn rebuilds_of_a_node_share_one_limit_on_their_memory() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let own = damaged_at(&folder.path().join("own"), &shared, &[30]);
+    let other = damaged_at(&folder.path().join("other"), &shared, &[]);
+    let mut elsewhere = shared.loan();
+    assert!(elsewhere.grow(64 << 20));
+    let Rebuild::Wants(wanted) = fetch(&own, &[]) else { panic!("a part is damaged") };
+    assert!(own.take_span(&other.supply_span(&wanted).expect("no error").expect("a span")).is_err());
+    drop(elsewhere);
+    assert_eq!(fetch(&own, &[&other]), Rebuild::IsReady);
+    assert!(!shared.loan().grow(64 << 20));
+    assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
+    assert!(shared.loan().grow(64 << 20));
+}
