@@ -255,6 +255,8 @@ pub struct Soundness {
     pub repaired_values: u64,
     /// True until the pass ends that a request or a sign of damage has caused.
     pub is_scrubbing: bool,
+    /// True during a long step of a repair: a rebuild reads or writes all tables, or a snapshot is sent or installed.
+    pub is_repairing: bool,
     /// Number of complete passes, and the time since the last one began.
     pub scrubs: u64,
     pub scrub_age_s: Option<u64>,

@@ -37,6 +37,8 @@ const PAUSE: Nanos = Nanos::from_millis(1_000);
 const COPY_AFTER: Nanos = Nanos::from_millis(3_000);
 /// The pause after a refused copy doubles so often.
 const DOUBLINGS_MAX: u32 = 6;
+/// A copy is no progress after so many have failed, each within this time after the previous one.
+const FAILURES_MAX: (u32, Nanos) = (5, Nanos::from_millis(15_000));
 
 /// The repairs of a core.
 #[derive(Default)]
@@ -48,6 +50,8 @@ pub(super) struct Healer {
     /// The copy that a leader of this core is sending, with the Raft id of its receiver; and the earliest time of the next.
     sending: Option<(ReplicaId, u64)>,
     send_at: Nanos,
+    /// Number of copies that have failed in a row.
+    failures: u32,
     /// True if a leader of this core is halted.
     pub has_halted_leader: bool,
 }
@@ -104,6 +108,12 @@ impl Core {
 }
 
 impl Healer {
+    /// True while a replica sends a copy that is likely to arrive, or installs a snapshot. A transfer that stalls fails.
+    pub fn is_copying(&self, replica: &Replica) -> bool {
+        let sends = self.sending.is_some_and(|(id, _)| id == replica.id) && self.failures < FAILURES_MAX.0;
+        sends || replica.snapshots.is_installing()
+    }
+
     fn tick(&mut self, checks: bool, shards: &mut Shards, parts: &mut Parts<'_>) {
         if checks {
             let is_allowed = parts.facts.map.level >= level::REDIS_LIMITS;
@@ -253,6 +263,9 @@ impl Healer {
             (replica.raft.id().0, replica.raft.term().0, replica.copy_index_min(position));
         tracing::info!(shard, node, index_min, "sending a snapshot to replace damaged data");
         self.sending = Some((replica.id, to));
+        if facts.now >= self.send_at.saturating_add(FAILURES_MAX.1) {
+            self.failures = 0;
+        }
         let offer = SnapshotOffer { shard, from, to, node, core, term, index_min };
         parts.effects.push(Effect::SendSnapshot {
             replica: replica.id,
@@ -272,6 +285,7 @@ impl Healer {
         if self.sending.take_if(|sending| *sending == sent).is_none() {
             return;
         }
+        self.failures = if outcome == Transfer::Complete { 0 } else { self.failures.saturating_add(1) };
         // A request may still be on its way.
         self.send_at = parts.facts.now.saturating_add(PAUSE);
         // A damaged value of this replica is usually repaired before the next request, so the receiver need not back off.

@@ -261,15 +261,15 @@ impl Core {
 
     fn full_status(&self) -> Arc<FullStatus> {
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
-        let with_log =
-            |it: Soundness| Soundness { is_scrubbing: it.is_scrubbing || self.scrub.is_busy(), ..it };
+        let soundness = |replica: &Replica| {
+            let mut it = replica.engine.soundness();
+            it.is_scrubbing |= self.scrub.is_busy();
+            it.is_repairing |= self.healer.is_copying(replica);
+            (replica.id.shard, it)
+        };
         Arc::new(FullStatus {
             released: self.status(),
-            soundness: self
-                .shards
-                .hosted()
-                .map(|it| (it.id.shard, with_log(it.engine.soundness())))
-                .collect(),
+            soundness: self.shards.hosted().map(soundness).collect(),
             expired_keys: self.lane.expired_keys,
             voting_shards: self.shards.hosted().filter(|it| it.is_voter()).map(|it| it.id.shard).collect(),
             catching_up: self.startup.pending.map(|pending| pending.to_string()),

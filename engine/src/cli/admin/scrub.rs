@@ -13,7 +13,7 @@ use crate::cli::{Client, executor};
 
 /// Time between two looks. The first one must show the request, and the cores of a node exchange their status each second.
 const PAUSE: Duration = Duration::from_millis(1500);
-/// Time for which the command waits while the damage that is left does not change.
+/// Time for which the command waits while the damage that is left does not change, and no repair is under way.
 const REPAIR_MAX: Duration = Duration::from_secs(15);
 
 /// The replicas by node and shard, as in the status of their nodes.
@@ -68,7 +68,7 @@ async fn wait(client: &Client, begun: Instant) -> Result<Replicas> {
         let missed = replicas.iter().filter(|(_, it)| is_old(it) && !is_working(it));
         request(client, missed.map(|((_, shard), _)| *shard).collect()).await?;
         let damaged = damage_in(&replicas);
-        if damaged != left.0 || replicas.values().any(is_old) {
+        if damaged != left.0 || replicas.values().any(|it| is_old(it) || is_progressing(it)) {
             left = (damaged, Instant::now());
         }
         let has_ended = left.0.is_empty() && !replicas.values().any(|it| is_old(it) || is_working(it));
@@ -76,6 +76,15 @@ async fn wait(client: &Client, begun: Instant) -> Result<Replicas> {
             return Ok(replicas);
         }
     }
+}
+
+/// True if a replica's work may end some damage. That of any shard counts, because repairs wait for each other.
+fn is_progressing(replica: &Value) -> bool {
+    let found = &replica["soundness"];
+    // A repaired replica counts as damaged until it is verified. Passes over damage that stays are repeated forever.
+    let is_verifying =
+        found["is_scrubbing"] == true && found["needs_copy"] == false && found["damaged_values"] == 0;
+    found["is_repairing"] == true || is_verifying
 }
 
 async fn look(client: &Client) -> Result<Replicas> {
@@ -106,4 +115,28 @@ fn damage_in(replicas: &Replicas) -> Vec<String> {
         ),
     };
     replicas.iter().filter(|(_, replica)| replica["damaged"] == true).map(describe).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repair_and_its_verification_are_progress() {
+        for (is_repairing, is_scrubbing, needs_copy, damaged_values, expected) in [
+            (true, false, true, 0, true),
+            (false, true, false, 0, true),
+            (false, true, true, 0, false),
+            (false, true, false, 3, false),
+            (false, false, false, 0, false),
+        ] {
+            let replica = json!({"soundness": {
+                "is_repairing": is_repairing,
+                "is_scrubbing": is_scrubbing,
+                "needs_copy": needs_copy,
+                "damaged_values": damaged_values,
+            }});
+            assert_eq!(is_progressing(&replica), expected, "{replica}");
+        }
+    }
 }

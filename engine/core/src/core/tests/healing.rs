@@ -1,10 +1,13 @@
 //! Tests of replicas that cannot apply an entry. The simulator tests their repair.
 
+use net::peer::repair::{Body, Repair};
 use net::protocol::ClusterOp;
 
 use super::operators::operate;
 use super::*;
 use crate::cluster::level::REDIS_LIMITS;
+use crate::cluster::stop_check::replicas_in;
+use crate::core::Transfer;
 use crate::machine::command::StoredKeyBuf;
 use crate::store::{MemEngine, StorageEngine, Write, WriteSet};
 
@@ -108,4 +111,29 @@ fn halted_single_voter_gives_up_when_its_silent_learner_is_moved_away() {
     operate(&mut cluster, &ClusterOp::Move { shard, nodes: vec![leader], dry_run: false }).unwrap();
     cluster.pass_until("the replica gives up", 30_000, |cluster| !is_halted(cluster));
     assert_eq!(value(cluster.do_at_leader("k", get("{k}other", ReadConsistency::Linearizable))), None);
+}
+
+#[test]
+fn status_shows_a_copy_as_a_repair_until_several_have_failed() {
+    let mut cluster = Cluster::new();
+    cluster.holds_offers = true;
+    cluster.pass(20_000);
+    let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
+    let follower = leader % 3 + 1;
+    let from = cluster.node(follower).core.shards.replica(shard).raft.id().0;
+    let id = cluster.node(leader).core.shards.replica(shard).id;
+    let is_repairing = |core: &crate::core::Core| {
+        let status: serde_json::Value = serde_json::from_slice(&core.status_json()).unwrap();
+        replicas_in(&status).any(|(_, it)| it["soundness"]["is_repairing"] == true)
+    };
+    for attempt in 0..6 {
+        cluster.do_at_leader("k", put("k", "v")).unwrap();
+        let core = &mut cluster.node(leader).core;
+        let repair = Repair { shard, from, body: Body::WantsCopy { index: 0 } };
+        core.heal(|healer, shards, parts| healer.on_message(follower, repair, shards, parts));
+        assert_eq!(is_repairing(core), attempt < 5, "{attempt}");
+        core.heal(|healer, shards, parts| healer.on_sent((id, from), Transfer::Broken, shards, parts));
+        assert!(!is_repairing(core));
+        cluster.pass(1_500);
+    }
 }

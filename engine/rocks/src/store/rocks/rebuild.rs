@@ -113,16 +113,24 @@ pub(super) fn step(engine: &RocksEngine, is_halted: bool, is_parked: bool) -> Re
     }
     let fetched = match state.take() {
         Some(fetched) => fetched,
-        None => Fetched::begin(&live, engine.shared.loan())?,
+        None => long_step(&live, || Fetched::begin(&live, engine.shared.loan()))?,
     };
     let next = match fetched.wanted() {
         Some(span) => Rebuild::Wants(span),
         None if fetched.newest > live.applied().index => Rebuild::Waits,
         None if !is_parked => Rebuild::IsReady,
-        None => return replace(engine, &live, &fetched).map(|()| Rebuild::HasEnded),
+        None => return long_step(&live, || replace(engine, &live, &fetched)).map(|()| Rebuild::HasEnded),
     };
     *state = Some(fetched);
     Ok(next)
+}
+
+/// Does work that the replica's status shows.
+fn long_step<T>(live: &Live, work: impl FnOnce() -> T) -> T {
+    live.damage().is_rebuilding = true;
+    let result = work();
+    live.damage().is_rebuilding = false;
+    result
 }
 
 /// Frees the records of a rebuild that is no longer needed: a compaction may have rewritten the damaged table.

@@ -36,6 +36,8 @@ pub struct Damage {
     /// True if an operator wants a pass, and true during that pass.
     pub is_requested: bool,
     pub is_hurried: bool,
+    /// True while a rebuild reads or writes all tables.
+    pub is_rebuilding: bool,
     /// True while the directory has the note about damage.
     is_noted: bool,
     /// Number of complete passes since the database was opened.
@@ -68,6 +70,7 @@ impl Live {
             damaged_values: u64_of(self.findings.count()),
             repaired_values: self.findings.repaired(),
             is_scrubbing: damage.is_requested || damage.is_hurried,
+            is_repairing: damage.is_rebuilding,
             scrubs: damage.passes,
             scrub_age_s: damage.verified_s.map(|verified_s| now_s.abs_diff(verified_s)),
         }
