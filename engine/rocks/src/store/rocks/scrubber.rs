@@ -3,7 +3,7 @@
 //!
 //! A *pass* over a database is due half an interval after the last one began, and the passes of the node are paced to take
 //! the other half. So no byte stays unverified for longer than the interval. After a sign of damage, and on request, a pass
-//! begins at once and pauses only as long as it works.
+//! begins at once, pauses only as long as it works, and reads in the order of the files: see [`sweep`].
 //!
 //! The file `SCRUBBED` in the directory of a database keeps the position over restarts:
 //!
@@ -11,11 +11,14 @@
 //! start of the last complete pass u64 | start of this pass u64, or 0 | next key        seconds since 1970, little-endian
 //! ```
 
+mod sweep;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io, thread};
 
+use self::sweep::Sweep;
 use super::config::ValueFileStats;
 use super::live::Live;
 use super::members::{Member, Members};
@@ -69,6 +72,8 @@ impl Position {
 struct Scrub {
     member: Arc<Member>,
     position: Position,
+    /// In a hurry: the values from the next key on, while they are read.
+    sweep: Option<Sweep>,
     /// The position in the file, and the last time at which that was current.
     saved: (Option<Position>, Instant),
     /// The work of the last pass that was not routine, and the earliest time at which damage causes another.
@@ -96,6 +101,7 @@ impl Scrub {
         Scrub {
             member: Arc::clone(member),
             position,
+            sweep: None,
             saved: (saved, now),
             worked: Duration::ZERO,
             repeat_at: now,
@@ -127,8 +133,10 @@ impl Scrub {
     fn step(&mut self, live: &Live) -> u64 {
         let Some((begun_s, next)) = self.position.pass.take() else { return 0 };
         let begun = Instant::now();
+        let is_hurried = live.damage().is_hurried;
         let step = match next.is_empty() {
             true => live.scrub_tables().map(|bytes| (Some(vec![0]), bytes)),
+            false if is_hurried => self.continue_sweep(live, &next),
             false => live.scrub_values(&next),
         };
         self.worked += begun.elapsed();
@@ -159,6 +167,20 @@ impl Scrub {
                 0
             }
         }
+    }
+
+    /// Like [`Live::scrub_values`]. The next key stays `start` until the sweep ends.
+    fn continue_sweep(&mut self, live: &Live, start: &[u8]) -> Result<(Option<Vec<u8>>, u64), StoreError> {
+        let (mut sweep, mut bytes) = match self.sweep.take() {
+            Some(sweep) => (sweep, 0),
+            None => Sweep::begin(live, start)?,
+        };
+        bytes += sweep.step(live)?;
+        if sweep.is_read() {
+            return Ok((sweep.end(live, start)?, bytes));
+        }
+        self.sweep = Some(sweep);
+        Ok((Some(start.to_vec()), bytes))
     }
 
     fn end(&mut self, live: &Live, begun_s: u64) {
@@ -248,7 +270,9 @@ impl Worker {
         let is_due = |number: &usize| next_key(number).is_some();
         // The tables of all come first: their damage needs the longer repair.
         let is_at_values = |number: &usize| next_key(number).is_some_and(|next| !next.is_empty());
-        let hurried = hurried.into_iter().filter(is_due).min_by_key(is_at_values);
+        // A sweep ends before another begins, because it takes memory.
+        let rank = |number: &usize| (is_at_values(number), self.scrubs[*number].sweep.is_none());
+        let hurried = hurried.into_iter().filter(is_due).min_by_key(rank);
         let oldest =
             (0..self.scrubs.len()).filter(is_due).min_by_key(|it| self.scrubs[*it].position.verified_s);
         let Some(number) = hurried.or(oldest.filter(|_| begun >= self.routine_at)) else {

@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -127,6 +127,43 @@ impl Reader {
         }
         Ok(())
     }
+
+    /// Reads each run of extents, which are sorted and in one file, as a whole. Returns those that may be damaged: if a read
+    /// fails, all of its run.
+    pub(super) fn failing(&self, runs: &[&[Extent]]) -> Result<Vec<Extent>, StoreError> {
+        let mut failing = Vec::new();
+        let by_file = Vec::from_iter(runs.chunk_by(|one, next| one[0].file == next[0].file));
+        for batch in by_file.chunks(BATCH_FILES_MAX) {
+            let opened = batch.iter().map(|runs| self.open(runs[0][0].file));
+            let opened = opened.collect::<Result<Vec<_>, _>>()?;
+            let (mut reads, mut wanted) = (Vec::new(), Vec::new());
+            for (open, runs) in opened.iter().zip(batch) {
+                for &run in *runs {
+                    let Some(open) = open else {
+                        failing.extend_from_slice(run);
+                        continue;
+                    };
+                    let bytes = run.iter().map(|extent| within(run, extent).end).max().unwrap_or(0);
+                    reads.push((&**open, u64::from(run[0].offset), bytes));
+                    wanted.push(run);
+                }
+            }
+            ring::read_all(&reads, &mut |read, data| {
+                let run = wanted[read];
+                let fails =
+                    |it: &&Extent| !data.as_ref().is_ok_and(|data| it.is_intact(&data[within(run, it)]));
+                failing.extend(run.iter().filter(fails).copied());
+                ControlFlow::Continue(())
+            });
+        }
+        Ok(failing)
+    }
+}
+
+/// Returns the place of an extent in the bytes that begin with the first of its run.
+fn within(run: &[Extent], extent: &Extent) -> Range<usize> {
+    let start = usize_of(extent.offset - run[0].offset);
+    start..start + usize_of(extent.bytes)
 }
 
 /// A value file that is being written. Dropping it deletes the file, unless it was sealed.

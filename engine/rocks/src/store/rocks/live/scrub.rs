@@ -17,10 +17,8 @@ use crate::store::values::{FileId, ValueStore};
 use crate::store::{Soundness, StoreError};
 use crate::width::{u64_of, usize_of};
 
-/// Limits of one step.
+/// Limits of one step of a routine pass.
 const STEP_BYTES: usize = 1 << 20;
-/// Each step opens its files again, so a pass in a hurry takes longer ones.
-const HURRIED_STEP_BYTES: usize = 8 << 20;
 const STEP_KEYS: usize = 16 << 10;
 
 /// Never locked during I/O.
@@ -155,9 +153,8 @@ impl Live {
         // Unlike a walk over the keys, this reads the values in blob files.
         let mut cursor = self.database().raw_iterator_opt(options);
         let (mut records, mut extents, mut bytes, mut keys) = (Vec::new(), Vec::new(), 0, 0);
-        let bytes_max = if self.damage().is_hurried { HURRIED_STEP_BYTES } else { STEP_BYTES };
         cursor.seek(start);
-        while let Some((key, stored)) = cursor.item().filter(|_| bytes < bytes_max && keys < STEP_KEYS) {
+        while let Some((key, stored)) = cursor.item().filter(|_| bytes < STEP_BYTES && keys < STEP_KEYS) {
             (bytes, keys) = (bytes + key.len() + stored.len(), keys + 1);
             if let Some(Pointer { extent, .. }) = self.pointer(key, stored) {
                 bytes += usize_of(extent.bytes);
@@ -166,12 +163,16 @@ impl Live {
             }
             cursor.next();
         }
-        // The files that the node has open would hide the loss of their names.
-        for position in damage::damaged_values(&Reader::new(&self.folder, &self.shared), &extents)? {
+        for position in damage::damaged_values(&self.own_reader(), &extents)? {
             drop(self.damaged(&records[position].0, &records[position].1, false));
         }
         cursor.status().map_err(|error| self.table_failure(error.into_string()))?;
         Ok((cursor.key().map(<[u8]>::to_vec), u64_of(bytes)))
+    }
+
+    /// Returns a reader that opens its files anew. Those that the node has open would hide the loss of their names.
+    pub fn own_reader(&self) -> Reader {
+        Reader::new(&self.folder, &self.shared)
     }
 
     /// Like [`Self::failure`], for an error of RocksDB itself, which knows no value files.
