@@ -511,7 +511,7 @@ impl Driver {
     fn reload(&self, config: &Config) {
         self.inbox.push(Event::Tune(tuning(config)));
         if self.mesh.core == 0 {
-            self.transfers.set_rates(&config.snapshot);
+            self.transfers.set_rates(config);
         }
     }
 

@@ -245,6 +245,7 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
         state.set_stores(shared.clone());
     }
     let transfers = Transfers::new(&config.snapshot, disk_reserve(&config));
+    transfers.set_rates(&config);
     let (news, all_news) = flume::unbounded();
     let mut listeners = Some(listeners);
     for (mesh, frontends) in meshes.into_iter().zip(Frontends::with_sockets(config.cores(), ports)) {

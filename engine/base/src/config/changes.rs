@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use toml::{Table, Value};
 
-use super::{AddedKeys, Config};
+use super::{AddedKeys, Config, Snapshot};
 
 /// Keys that take effect when the configuration is reloaded; all others need a restart.
 const LIVE: &[&str] = &[
@@ -56,6 +56,18 @@ impl Config {
         let (live, restart) = keys.into_iter().partition(|key| LIVE.contains(&key.as_str()));
         Changes { live, restart }
     }
+
+    /// Returns whether the file or a program has chosen the rate for sending snapshots, and that for receiving them.
+    #[doc(hidden)] // Internal.
+    pub fn has_snapshot_rates(&self) -> (bool, bool) {
+        let is_written =
+            |key: &str| self.origin.table.get("snapshot").is_some_and(|it| it.get(key).is_some());
+        let (own, default) = (&self.snapshot, Snapshot::default());
+        (
+            is_written("send_bytes_per_s") || own.send_bytes_per_s != default.send_bytes_per_s,
+            is_written("receive_bytes_per_s") || own.receive_bytes_per_s != default.receive_bytes_per_s,
+        )
+    }
 }
 
 fn differing(section: &str, old: &Table, new: &Table, found: &mut BTreeSet<String>) {
@@ -98,7 +110,8 @@ mod tests {
 
     #[test]
     fn every_live_key_exists() {
-        let shipped: Table = include_str!("../../../../ringkv.toml").parse().expect("TOML");
+        let text = include_str!("../../../../ringkv.toml").replace("# send_bytes", "send_bytes");
+        let shipped: Table = text.replace("# receive_bytes", "receive_bytes").parse().expect("TOML");
         for key in LIVE {
             let (section, name) = key.split_once('.').expect("a section and a name");
             assert!(shipped[section].get(name).is_some(), "{key} is not in the shipped configuration");

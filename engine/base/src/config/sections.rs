@@ -296,10 +296,11 @@ pub struct Snapshot {
     pub threshold_bytes: u64,
     /// Number of snapshots to keep per shard; 0 to keep none.
     pub keep: u32,
-    /// Limit on the rate at which the node sends snapshots, in bytes per second; 0 for no limit.
+    /// Limit on the rate at which the node sends snapshots, in bytes per second; 0 for no limit. The default holds
+    /// only while clients use the node, unless the file states it.
     #[serde(deserialize_with = "units::bytes")]
     pub send_bytes_per_s: u64,
-    /// Limit on the rate at which the node receives snapshots, in bytes per second; 0 for no limit.
+    /// The same for the snapshots that the node receives.
     #[serde(deserialize_with = "units::bytes")]
     pub receive_bytes_per_s: u64,
     /// Maximum number of snapshots that the node sends at the same time, and of those that it receives.

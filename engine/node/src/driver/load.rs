@@ -24,6 +24,11 @@ use crate::width::{u64_of, usize_of};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Number of intervals that a rate covers.
 const RATE_INTERVALS: usize = 5;
+/// A core is busy while it has more than one operation per this time, beyond a burst.
+const OPERATION_TIME: Duration = Duration::from_millis(10);
+const BURST: Duration = Duration::from_secs(1);
+/// Limit on the time for which it stays busy afterwards.
+const BUSY_STAYS: Duration = Duration::from_secs(2);
 
 /// The latest figures of all cores, by core.
 #[derive(Debug, Default)]
@@ -60,6 +65,8 @@ pub(super) struct Load {
     pub sizes: BTreeMap<u32, Size>,
     /// The delays of the core's event loop.
     pub event_loop: Loop,
+    /// The operations at the last call of [`Self::is_busy`], and the time by which they have had their [`OPERATION_TIME`].
+    operations: (u64, Duration),
 }
 
 #[derive(Clone, Copy, Default)]
@@ -78,7 +85,17 @@ impl Load {
             sampler: Sampler::new(now),
             sizes: BTreeMap::new(),
             event_loop: Loop::default(),
+            operations: (0, now),
         }
+    }
+
+    /// True if clients use this core. Its operations are their requests, and the `log_writes` so far: a follower has only these.
+    pub fn is_busy(&mut self, log_writes: u64, now: Duration) -> bool {
+        let all = log_writes + self.counts.iter().map(|it| it.reads + it.writes).sum::<u64>();
+        let (before, until) = self.operations;
+        let time = OPERATION_TIME * u32::try_from(all.saturating_sub(before)).unwrap_or(u32::MAX);
+        self.operations = (all, (until.max(now) + time).min(now + BURST + BUSY_STAYS));
+        self.operations.1 > now + BURST
     }
 
     /// Counts a request for a shard that exists. Each command of a batch counts as a request.
@@ -229,5 +246,15 @@ mod tests {
         let hot_keys = load.tick(INTERVAL, [1].into_iter()).hot_keys;
         let found: Vec<_> = hot_keys.iter().map(|it| (it.space, it.requests_per_s)).collect();
         assert_eq!(found, [(Space::OneShard, 3.0), (Space::Sharded, 2.0)]);
+    }
+
+    #[test]
+    fn core_is_busy_beyond_a_hundred_operations_per_second() {
+        let mut load = Load::new(Duration::ZERO);
+        let mut is_busy = |log_writes, second| load.is_busy(log_writes, Duration::from_secs(second));
+        assert!((1..10).all(|second| !is_busy(90 * second, second)));
+        assert_eq!([10, 11, 12].map(|second| is_busy(1_000_000, second)), [true, true, false]);
+        load.counts.push(Counts { reads: 101, writes: 0 });
+        assert!(load.is_busy(1_000_000, Duration::from_secs(20)));
     }
 }

@@ -36,6 +36,7 @@ impl ByCause {
 
 impl Driver {
     /// Gives the core its shares of the rate that the collector allows and of the disk space, and takes its counts.
+    /// Tells the transfers whether it is busy.
     pub(super) fn pass_pressure(&self) {
         let (node, mut core) = (&self.mesh.node, self.core.borrow_mut());
         let of_a_core = |bytes_per_s: u64| Pressure::allowing(bytes_per_s / u64::from(self.mesh.cores()));
@@ -46,6 +47,9 @@ impl Driver {
         self.space.set_wanted_bytes(wanted_bytes);
         core.history_mut().bytes_max = self.space.history_bytes_max(&self.config, wanted_bytes);
         core.history_mut().is_room_wanted = wanted_bytes > 0;
+        if self.load.borrow_mut().is_busy(core.counters().wal_batches, self.started.elapsed()) {
+            self.transfers.note_busy(Instant::now());
+        }
         let slowed = core.take_slowed();
         node.slowed_writes.waited.add(slowed.waited);
         node.slowed_writes.refused.add(slowed.refused);

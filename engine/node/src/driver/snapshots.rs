@@ -36,8 +36,8 @@ use crate::store::RocksShared;
 use crate::width::{u64_of, usize_of};
 
 /// Size of a chunk: large enough for a low cost, small enough not to delay others.
-const CHUNK_BYTES: usize = 64 << 10;
-/// Number of chunks queued between a thread and its executor.
+const CHUNK_BYTES: usize = 128 << 10;
+/// Number of chunks queued between a thread and its executor. They cover the wait for the next batch of values from the disk.
 const CHUNKS_QUEUED_MAX: usize = 16;
 /// Bytes of a snapshot that are queued for the network. A short queue keeps the data at the node's send rate.
 const SEND_QUEUE_BYTES_MAX: usize = 1 << 20;

@@ -1,16 +1,19 @@
 //! Limits on taking, sending and receiving snapshots, for all cores of a node: how many at a time, how many
-//! bytes per second, and how much disk space stays free. Client requests have priority.
+//! bytes per second, and how much disk space stays free. Client requests have priority: a rate that the operator
+//! has not chosen holds only while they keep the node busy.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::config::Snapshot;
+use crate::config::{Config, Snapshot};
 use crate::width::{u64_of, usize_of};
 
 /// Burst after a pause, as time at the full rate. It is short, because a pause usually means that the
 /// executor was busy.
 const BURST: Duration = Duration::from_millis(5);
+/// Time for which the node counts as busy after a core has said so. That must exceed the pause between two such reports.
+const BUSY_STAYS: Duration = Duration::from_secs(1);
 /// Time for which disk space is left to a refused snapshot. Its sender tries again at least every minute.
 const WANTED_FOR: Duration = Duration::from_secs(120);
 /// Time between two collections of garbage for such snapshots. Each one reads all keys of the node.
@@ -42,7 +45,7 @@ struct Shortage {
 impl Transfers {
     /// Creates the limits from the configuration. Receiving leaves `reserve_bytes` of the disk free.
     pub fn new(config: &Snapshot, reserve_bytes: u64) -> Transfers {
-        let rate = |bytes_per_s| Arc::new(Mutex::new(Rate { bytes_per_s, free_at: None }));
+        let rate = |bytes_per_s| Arc::new(Mutex::new(Rate::fixed(bytes_per_s)));
         Transfers {
             sending: Slots::new(config.concurrent_max),
             receiving: Slots::new(config.concurrent_max),
@@ -56,15 +59,24 @@ impl Transfers {
         }
     }
 
-    /// Applies the rates of a new configuration.
-    pub(super) fn set_rates(&self, config: &Snapshot) {
+    /// Applies the rates of a configuration.
+    pub(crate) fn set_rates(&self, config: &Config) {
+        let (has_send_rate, has_receive_rate) = config.has_snapshot_rates();
         let rates = [
-            (&self.sent, config.send_bytes_per_s),
-            (&self.summed, config.send_bytes_per_s),
-            (&self.received, config.receive_bytes_per_s),
+            (&self.sent, config.snapshot.send_bytes_per_s, has_send_rate),
+            (&self.summed, config.snapshot.send_bytes_per_s, has_send_rate),
+            (&self.received, config.snapshot.receive_bytes_per_s, has_receive_rate),
         ];
-        for (rate, bytes_per_s) in rates {
-            rate.lock().expect("nothing panics while holding it").bytes_per_s = bytes_per_s;
+        for (rate, bytes_per_s, is_fixed) in rates {
+            let mut rate = rate.lock().expect("nothing panics while holding it");
+            (rate.bytes_per_s, rate.is_fixed) = (bytes_per_s, is_fixed);
+        }
+    }
+
+    /// Notes that clients keep a core busy.
+    pub(super) fn note_busy(&self, now: Instant) {
+        for rate in [&self.sent, &self.summed, &self.received] {
+            rate.lock().expect("nothing panics while holding it").busy_until = Some(now + BUSY_STAYS);
         }
     }
 
@@ -176,13 +188,21 @@ impl Slots {
 struct Rate {
     /// 0: no limit.
     bytes_per_s: u64,
+    /// False if the limit holds only until `busy_until`.
+    is_fixed: bool,
+    busy_until: Option<Instant>,
     /// Time at which all granted bytes have used up their share.
     free_at: Option<Instant>,
 }
 
 impl Rate {
+    fn fixed(bytes_per_s: u64) -> Rate {
+        Rate { bytes_per_s, is_fixed: true, busy_until: None, free_at: None }
+    }
+
     fn pause(&mut self, bytes: usize, now: Instant) -> Duration {
-        if self.bytes_per_s == 0 {
+        let holds = self.is_fixed || self.busy_until.is_some_and(|until| now < until);
+        if self.bytes_per_s == 0 || !holds {
             return Duration::ZERO;
         }
         let bytes = u64_of(bytes);
@@ -203,13 +223,31 @@ mod tests {
     #[test]
     fn bytes_leave_at_the_rate_and_a_pause_is_not_made_up_for() {
         let start = Instant::now() + Duration::from_secs(1000);
-        let mut rate = Rate { bytes_per_s: 1_000_000, free_at: None };
+        let mut rate = Rate::fixed(1_000_000);
         assert_eq!(rate.pause(5_000, start), Duration::ZERO, "a burst of 5 ms");
         assert_eq!(rate.pause(100_000, start), Duration::from_millis(100));
         assert_eq!(rate.pause(100_000, start), Duration::from_millis(200), "behind those before it");
         let later = start + Duration::from_secs(60);
         assert_eq!(rate.pause(105_000, later), Duration::from_millis(100));
-        assert_eq!(Rate { bytes_per_s: 0, free_at: None }.pause(1 << 30, later), Duration::ZERO);
+        assert_eq!(Rate::fixed(0).pause(1 << 30, later), Duration::ZERO);
+    }
+
+    #[test]
+    fn default_rate_holds_only_on_a_busy_node() {
+        let shipped = include_str!("../../../../ringkv.toml");
+        let text = shipped.replace("# receive_bytes_per_s", "receive_bytes_per_s");
+        let mut config = Config::parse(&text, std::path::Path::new("ringkv.toml")).unwrap();
+        let (transfers, start) = (Transfers::new(&config.snapshot, 0), Instant::now());
+        let limited = |now: Instant| {
+            [&transfers.sent, &transfers.received].map(|it| !it.lock().unwrap().pause(1 << 30, now).is_zero())
+        };
+        transfers.set_rates(&config);
+        assert_eq!(limited(start), [false, true], "the file states one rate");
+        transfers.note_busy(start);
+        assert_eq!([limited(start), limited(start + BUSY_STAYS)], [[true, true], [false, true]]);
+        config.snapshot.send_bytes_per_s = 1 << 20;
+        transfers.set_rates(&config);
+        assert_eq!(limited(start + BUSY_STAYS), [true, true], "a program has set the other");
     }
 
     #[test]
