@@ -323,6 +323,13 @@ pub struct Pace {
     pub slowness: u32,
     /// The share of its rate that the leader should keep so that the follower catches up; 0 for no limit.
     pub rate_percent: u32,
+    /// The level of pressure that the leader should keep so that the follower's core can finish a snapshot; 0 for none.
+    pub pressure: u8,
+}
+
+impl Pace {
+    /// On the wire, the pressure is the highest byte of `rate_percent`.
+    const PRESSURE_SHIFT: u32 = 24;
 }
 
 /// A leader's report about its group.

@@ -248,6 +248,13 @@ impl Wal {
         self.history.bytes
     }
 
+    /// Returns the least budget with which the history of a stream keeps its entries after `index`.
+    pub fn history_budget_for(&self, stream: StreamId, index: u64) -> u64 {
+        let kept = self.history.streams.get(&stream);
+        let Some(first) = kept.and_then(|kept| kept.from(index.saturating_add(1)).next()) else { return 0 };
+        self.history.segments.iter().filter(|it| it.id >= first.segment).map(|it| it.bytes).sum()
+    }
+
     /// Returns the first index of the history, or else of the log.
     pub fn oldest_index(&self, stream: StreamId) -> u64 {
         let kept = self.history.streams.get(&stream);

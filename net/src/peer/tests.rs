@@ -152,7 +152,10 @@ proptest! {
 #[test]
 fn paces_travel_once_in_a_frame_without_messages() {
     let (mut encoder, mut bytes) = (PeerEncoder::new(1 << 16, 1 << 20), BytesMut::new());
-    let paces = [Pace { shard: 1, backlog_ms: 2, work_us: 3, slowness: 4, rate_percent: 5 }, Pace::default()];
+    let paces = [
+        Pace { shard: 1, backlog_ms: 2, work_us: 3, slowness: 4, rate_percent: 5, pressure: 6 },
+        Pace::default(),
+    ];
     encoder.set_paces(&paces);
     (0..2).for_each(|_| _ = encoder.messages(&[], &mut bytes).unwrap());
     let (frames, mut messages) = (frames(&bytes), Vec::new());

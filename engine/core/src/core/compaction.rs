@@ -17,7 +17,7 @@
 
 use raft::{Index, Nanos, PeerStatus};
 
-use super::history::{History, Policy, Progress};
+use super::history::{History, Policy, Progress, Transfers};
 use super::replica::{COMPACTION_ENTRIES_MIN, Replica};
 use super::snapshots;
 use super::{Core, CoreConfig, Effect, Engine, Pressure, Tuning};
@@ -72,7 +72,10 @@ impl Core {
         let is_round = self.clocks.every(ROUND_TICKS);
         let policy =
             Policy { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
-        let progress = self.clocks.every(PROGRESS_TICKS).then(|| Progress::measure(policy, &self.shards));
+        let measured = self.clocks.every(PROGRESS_TICKS).then(|| {
+            let wal = self.log.wal.borrow();
+            (Progress::measure(policy, &self.shards), Transfers::measure(policy, &self.shards, &wal))
+        });
         if is_round || self.log.is_confined {
             policy.limit(
                 &mut self.shards,
@@ -83,8 +86,9 @@ impl Core {
             self.log.count_unapplied(&self.shards, &self.config, self.disks.are_full);
             self.release_oldest_segments(pressed_bytes);
         }
-        if let Some(progress) = progress {
-            self.history.progress = progress;
+        if let Some((progress, transfers)) = measured {
+            self.backlogs.asked = transfers.pressure;
+            (self.history.progress, self.history.transfers) = (progress, transfers);
         }
         if !is_round {
             return;

@@ -4,9 +4,11 @@
 //! - A leader keeps what a member lacks until that is more than the shard's data: a snapshot is cheaper then. From the start
 //!   of a snapshot's transfer until its receiver has caught up, it keeps everything.
 //! - A follower keeps what its leader has not proposed to drop, because it may become the leader.
-//! - Beyond the budget of disk space, the oldest entries are dropped even if a member needs them.
+//! - Beyond the budget of disk space, the oldest entries are dropped even if a member needs them. Writes slow down before that
+//!   would waste a snapshot (`transfers`).
 
 mod progress;
+mod transfers;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,6 +23,7 @@ use super::shards::Shards;
 use super::snapshots::Sending;
 use crate::cluster::replica_id::node_of;
 pub(super) use progress::Progress;
+pub(super) use transfers::Transfers;
 
 /// The budget of a core whose driver sets none, in multiples of the limit on its log.
 const DEFAULT_BUDGET_LOGS: u64 = 3;
@@ -39,6 +42,7 @@ pub struct History {
     /// True while this node refuses a snapshot for lack of disk space.
     pub is_room_wanted: bool,
     pub(super) progress: Progress,
+    pub(super) transfers: Transfers,
 }
 
 /// What a leader's decisions depend on.
@@ -58,6 +62,7 @@ impl History {
             unsent_bytes: BTreeMap::new(),
             is_room_wanted: false,
             progress: Progress::default(),
+            transfers: Transfers::default(),
         }
     }
 }

@@ -13,7 +13,7 @@ use super::catch_up::CatchUp;
 use super::peers::Peers;
 use super::replica::{Load, Replica};
 use super::shards::Shards;
-use super::{AddedEffect, Cause};
+use super::{AddedEffect, Cause, Pressure};
 use crate::cluster::replica_id;
 
 /// The backlog that a leader may have. It is less than a follower's, because clients wait for it, and must get their answers
@@ -40,6 +40,8 @@ pub(super) struct Backlogs {
     late_for: Nanos,
     behind_until: Nanos,
     catch_up: CatchUp,
+    /// The pressure that the core asks of the leaders of all its replicas (`history/transfers`).
+    pub asked: Pressure,
 }
 
 impl Backlogs {
@@ -125,7 +127,8 @@ impl Backlogs {
             let age = replica.apply.backlog.age(now);
             is_late |= age >= LATE_AGE
                 || (age >= tick && backlog.0 >= OWN_BACKLOG_MAX.0 / 2 && replica.is_outpaced());
-            if let Some(pace) = replica.report_pace(backlog, self.catch_up.rate_percent, (now, tick))
+            if let Some(pace) =
+                replica.report_pace(backlog, (self.catch_up.rate_percent, self.asked), (now, tick))
                 && let Some(leader) = replica.raft.leader().map(|id| replica_id::node_of(id.0))
                 && let Some(core) = peers.core_for(leader, pace.shard)
             {

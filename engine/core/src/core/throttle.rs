@@ -10,7 +10,8 @@
 //!
 //! ```text
 //! collector ─▶ pressure of a core ─▶ reported with its condition ─▶ that of the fastest majority ─┐
-//! expiry    ─▶ pressure of a shard, on its leader ────────────────────────────────────────────────┴▶ the higher one
+//! history   ─▶ pressure of a core ─▶ reported with its paces ─────▶ that of any member ───────────┤
+//! expiry    ─▶ pressure of a shard, on its leader ────────────────────────────────────────────────┴▶ the highest one
 //! ```
 //!
 //! Invariant: waiting writes count as in flight, and never take all of that limit. So they need no further memory, and
@@ -89,7 +90,7 @@ impl Cause {
                 "writes arrive faster than a majority stores them in its logs; send fewer, or check the disks and the network"
             }
             Cause::CatchUp => {
-                "a replica that was away cannot catch up at the full rate; this ends when it has"
+                "a replica that is new or was away cannot catch up at the full rate; this ends when it has"
             }
         }
     }
@@ -235,6 +236,7 @@ impl Core {
         let pressures = led.filter_map(|replica| {
             let of_cores = if has_reports { of_majority(replica) } else { Pressure::NONE };
             let highest = (of_cores, Cause::Collector)
+                .max((self.backlogs.asked.max(replica.pacing.asked(self.now)), Cause::CatchUp))
                 .max((expiry_pressure(replica.clock.expiry_excess), Cause::Expiry));
             (highest.0 > Pressure::NONE).then_some((replica.id.shard, highest))
         });

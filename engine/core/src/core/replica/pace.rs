@@ -13,6 +13,7 @@ use super::Replica;
 use super::backlog::COMMAND_WORK;
 use super::catch_up::{Brake, Return};
 use crate::cluster::replica_id;
+use crate::core::Pressure;
 use crate::width::usize_of;
 
 /// The backlog that a follower may have under overload. It keeps the apply threads busy between two reports.
@@ -86,6 +87,12 @@ impl Pacing {
         self.brake.credit.is_some_and(|credit| credit < 0)
     }
 
+    /// Returns the highest pressure that a follower asks for.
+    pub fn asked(&self, now: Nanos) -> Pressure {
+        let valid = self.reports.iter().filter(|(.., expiry)| now < *expiry);
+        Pressure::of_level(valid.map(|(_, pace, _)| u64::from(pace.pressure)).max().unwrap_or(0))
+    }
+
     fn report_of(&self, id: NodeId) -> Option<&Pace> {
         self.reports.iter().find(|(node, ..)| *node == replica_id::node_of(id.0)).map(|(_, pace, _)| pace)
     }
@@ -146,11 +153,11 @@ impl Replica {
     }
 
     /// Returns a follower's report, if one is due. It needs `backlog` to apply its entries, and its core asks for
-    /// `rate_percent`.
+    /// `rate_percent` and `pressure`.
     pub(crate) fn report_pace(
         &mut self,
         backlog: Nanos,
-        rate_percent: u32,
+        (rate_percent, pressure): (u32, Pressure),
         (now, tick): (Nanos, Nanos),
     ) -> Option<Pace> {
         let rate_percent = if self.pacing.back.is_late() { rate_percent } else { 0 };
@@ -161,8 +168,9 @@ impl Replica {
         }
         let has_backlog = now < self.pacing.backlog_until;
         let (had_backlog, at) = self.pacing.reported;
+        let asks = rate_percent > 0 || pressure > Pressure::NONE;
         if self.raft.is_leader()
-            || !(has_backlog || had_backlog || rate_percent > 0 || (work > 0 && now.since(at) >= SPEED_PAUSE))
+            || !(has_backlog || had_backlog || asks || (work > 0 && now.since(at) >= SPEED_PAUSE))
         {
             return None;
         }
@@ -174,6 +182,7 @@ impl Replica {
             work_us: narrow(work / 1_000),
             slowness: narrow(self.apply.backlog.slowness()),
             rate_percent,
+            pressure: u8::try_from(pressure.level()).expect("six bits"),
         })
     }
 

@@ -1,6 +1,7 @@
 //! Tests of what is kept for a node that is absent, and of its return.
 
 use net::protocol::{AdminOp, Op, ReadConsistency};
+use raft::LogStorage;
 
 use super::cluster::{Cluster, SHARDS, Settings, shard_of};
 use super::{get, put, value};
@@ -193,6 +194,37 @@ fn node_that_waits_for_a_snapshot_is_listed_and_gets_no_leadership() {
         (0..=SHARDS).map(|shard| cluster.leader(shard)).eq(preferred.iter().copied().map(Some))
     });
     assert_eq!(listed(&mut cluster), []);
+}
+
+#[test]
+fn writes_slow_down_for_a_snapshot_only_while_it_moves() {
+    let mut cluster = started(MIB);
+    let sender = cluster.leader_of(KEY);
+    let (away, other) = (sender % 3 + 1, (sender + 1) % 3 + 1);
+    lose(&mut cluster, away);
+    write(&mut cluster, 4);
+    (cluster.holds_offers, cluster.cut) = (true, Vec::new());
+    cluster.pass(15_000);
+    let (_, _, offer) = cluster.held_offers.pop().unwrap();
+    cluster.node(sender).core.history_mut().bytes_max = 32 * MIB;
+    // The sender follows the shard of this key, whose entries fill the same segments.
+    let second = (0..100).map(|it| it.to_string()).find(|key| cluster.leader_of(key) == other).unwrap();
+    // Each of the two shards alone is offered more than the budget.
+    for tick in 0..600 {
+        let unsent = [((offer.shard, offer.to), (700 - tick) * MIB)];
+        cluster.node(sender).core.history_mut().unsent_bytes = unsent.into();
+        for (node, key) in [(sender, KEY), (other, second.as_str())] {
+            cluster.ask(node, put(key, &"x".repeat(60 << 10)), key);
+        }
+        cluster.pass(50);
+    }
+    let first = cluster.node(sender).core.shards.replica_mut(offer.shard).log().first_index();
+    assert!(first.0 <= offer.index_min + 1, "the log continues from the snapshot");
+    let slowing =
+        |cluster: &mut Cluster| [sender, other].map(|it| cluster.node(it).core.throttle.is_active());
+    assert_eq!(slowing(&mut cluster), [true; 2]);
+    cluster.pass(9_000);
+    assert_eq!(slowing(&mut cluster), [false; 2], "the transfer has stalled");
 }
 
 #[test]
