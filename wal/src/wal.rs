@@ -7,6 +7,8 @@
 //! Invariants: `oldest_lsn <= flushed_lsn <= queue_lsn <= end_lsn`; a batch is counted flushed only when
 //! it and every batch before it are durable; everything from `flushed_lsn` on is in memory.
 
+mod rewrite;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
@@ -95,6 +97,7 @@ pub struct Wal {
     seal_wanted: bool,
     /// The newest `flushed_lsn` in any batch handed out.
     flushed_lsn_stamped: Lsn,
+    rewrite: rewrite::Rewrite,
 }
 
 impl Wal {
@@ -131,6 +134,7 @@ impl Wal {
             active: None,
             seal_wanted: false,
             flushed_lsn_stamped: Lsn(0),
+            rewrite: rewrite::Rewrite::default(),
         };
         let replayed = wal.cache.bytes().min(wal.config.replay_bytes_max);
         wal.cache.set_bytes_max(wal.config.cache_bytes_max + replayed);
@@ -312,10 +316,18 @@ impl Wal {
     /// segment is ready (see [`poll_segment_task`](Self::poll_segment_task)). A batch takes all queued
     /// records, up to `batch_bytes_max`, and is formed as soon as another write may start.
     pub fn poll_write(&mut self) -> Option<WriteBatch> {
+        if self.rewrite.withheld.is_some() {
+            return self.poll_rewrite();
+        }
         let window = LANDED_EARLY_FACTOR * self.config.inflight_max;
         if self.writing >= self.config.inflight_max || self.inflight.len() >= window || !self.has_queued() {
             return None;
         }
+        let batch = self.next_write()?;
+        self.withhold_first(batch)
+    }
+
+    fn next_write(&mut self) -> Option<WriteBatch> {
         let (count, records_bytes) = loop {
             let active = self.activate()?;
             let room = len_of(active.bytes - active.offset);
@@ -557,7 +569,7 @@ impl Wal {
         let queued: u64 = self.queue.iter().map(|record| to_u64(record.len_bytes())).sum();
         assert_eq!(queued, self.queued_bytes());
         assert_eq!(self.writing, self.inflight.iter().filter(|inflight| !inflight.durable).count());
-        assert!(self.writing <= self.config.inflight_max);
+        assert!(self.writing <= self.config.inflight_max + usize::from(self.rewrite.withheld.is_some()));
         let (mut entries, mut pins) = (BTreeMap::new(), BTreeMap::new());
         for log in self.streams.values() {
             log.check_invariants();

@@ -151,6 +151,26 @@ proptest! {
     }
 
     #[test]
+    fn rewrites_change_no_stream_through_commands_and_crashes(
+        steps in steps(),
+        rewritten in prop::collection::vec(1..24_u64, 160),
+        seed in any::<u64>(),
+        segment_blocks in 5..12_u64,
+    ) {
+        let mut node = Node::new(tiny(segment_blocks * wal::BLOCK), seed);
+        for (step, stream) in steps.iter().zip(rewritten.into_iter().map(StreamId)) {
+            run(&mut node, step);
+            if let Some(log) = node.model.now.get(&stream) {
+                let is_free = node.wal.rewriting().is_none();
+                prop_assert_eq!(node.wal.rewrite(stream, &log.entries), is_free);
+            }
+            node.assert_holds_model();
+        }
+        node.settle();
+        node.restart();
+    }
+
+    #[test]
     fn after_flipped_bits_served_streams_are_complete_and_others_are_reported_once(
         steps in steps(),
         seed in any::<u64>(),

@@ -66,6 +66,7 @@ mod split;
 mod stages;
 mod startup;
 mod status;
+mod stuck;
 mod suspicion;
 mod throttle;
 mod turn;
@@ -184,6 +185,7 @@ pub struct Core {
     sizes: sizes::Sizes,
     creation: Creation,
     lost: lost::Lost,
+    stuck: stuck::Stuck,
     healer: healing::Healer,
     #[doc(hidden)] // Internal.
     pub scrub: Scrub,
@@ -241,6 +243,7 @@ impl Core {
             sizes: sizes::Sizes::default(),
             creation: Creation::new(seed ^ (config.node << 48) ^ (u64::from(config.core) << 32)),
             lost: lost::Lost::default(),
+            stuck: stuck::Stuck::default(),
             healer: healing::Healer::default(),
             sending: snapshots::Sending::default(),
             history: history::History::new(&config),
@@ -327,6 +330,9 @@ impl Core {
             Event::WalWritten { batch } => self.on_wal_written(batch),
             Event::SegmentDone { task } => self.log.on_segment_done(task),
             Event::SegmentFailed { task } => self.log.on_segment_failed(task, self.now),
+            Event::EntriesRead { replica: stuck::READER, result, .. } => {
+                self.stuck.on_read(result, &self.shards, &self.log, &mut self.effects);
+            }
             Event::EntriesRead { replica, fetch, result } => {
                 self.fetches.end(replica, fetch);
                 if let Some(current) = self.shards.current_mut(replica) {

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use raft::{Fetch, FetchId, LogReadError, PeerStatus};
+use raft::{Fetch, FetchId, LogReadError, LogStorage, PeerStatus};
 
 use super::replica::Replica;
 use super::shards::Shards;
@@ -64,10 +64,12 @@ impl Fetches {
     }
 }
 
-/// Begins a read. Returns false if the entries were dropped.
+/// Begins a read. Returns false if it has ended at once: the entries were dropped, or a rewrite has brought them into memory.
 fn read(replica: &mut Replica, fetch: &Fetch, effects: &mut Vec<Effect>) -> bool {
     let Some(mut plan) = replica.log().plan_read(fetch) else {
-        replica.raft.on_entries_fetched(fetch.id, Err(LogReadError::Compacted));
+        let cached = replica.log().entries(fetch.low, fetch.high, fetch.bytes_max).ok();
+        let result = cached.filter(|entries| !entries.is_empty()).ok_or(LogReadError::Compacted);
+        replica.raft.on_entries_fetched(fetch.id, result);
         return false;
     };
     // No snapshot could ever replace an entry that is not committed.

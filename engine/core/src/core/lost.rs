@@ -6,10 +6,10 @@
 //! when another replica of this node votes in such a group, or when a leader answers that the group needs no
 //! replica here.
 //!
-//! Until then the sealed stream keeps the whole log of the core, the directory keeps nearly all of its value files, and every
-//! start reports damage of the log itself. If that space is needed, they are deleted as soon as a leader offers the successor
-//! a snapshot: a majority has then added it without the sealed replica, and has the data. Otherwise they stay, because
-//! `ringkv recover` may need them.
+//! Until then the sealed stream moves along with the log (`super::stuck`), and the directory keeps nearly all of its value files.
+//! If the log itself is damaged, it frees nothing, and every start reports that. If the space is needed, stream and directory
+//! are deleted as soon as a leader offers the successor a snapshot: a majority has then added it without the sealed replica, and
+//! has the data. Otherwise they stay, because `ringkv recover` may need them.
 
 use std::collections::BTreeSet;
 
@@ -54,6 +54,11 @@ impl Lost {
         self.shards.contains(&shard)
     }
 
+    /// Returns the streams of all lost replicas.
+    pub fn streams(&self, shards: &Shards, log: &Log) -> impl Iterator<Item = StreamId> {
+        self.shards.iter().flat_map(move |shard| lost_streams(*shard, shards, log))
+    }
+
     pub fn note_offer(&mut self, shard: u32) {
         self.offered.insert(shard);
     }
@@ -68,20 +73,24 @@ impl Lost {
         log: &mut Log,
         effects: &mut Vec<Effect>,
     ) {
-        if clocks.every(WARNING_TICKS) {
-            let halted = shards.matching(|replica| replica.apply.is_halted());
-            if !halted.is_empty() {
-                tracing::warn!(core = config.core, shards = ?halted,
-                    "replicas are halted, so the log of this core cannot be shortened, and will fill the disk; see \
-                     docs/recovery.md");
-            }
-        }
-        if self.shards.is_empty() || !clocks.every(ROUND_TICKS) {
+        if !clocks.every(ROUND_TICKS) {
             return;
         }
         let bytes = log.wal.borrow().disk_bytes() - log.wal.borrow().history_bytes();
         let is_long = bytes > 2 * config.wal_retain_bytes;
-        if clocks.every(WARNING_TICKS) && is_long {
+        let warns = clocks.every(WARNING_TICKS) && is_long;
+        if warns {
+            let halted = shards.matching(|replica| replica.apply.is_halted());
+            if !halted.is_empty() {
+                tracing::warn!(core = config.core, bytes, shards = ?halted,
+                    "the log is larger than wal.retain_bytes: it keeps the entries of halted replicas of these shards, \
+                     and may fill the disk; see docs/recovery.md");
+            }
+        }
+        if self.shards.is_empty() {
+            return;
+        }
+        if warns {
             tracing::warn!(core = config.core, bytes, shards = ?self.shards,
                 "the log is larger than wal.retain_bytes: it keeps the entries of lost replicas of these shards until \
                  new replicas have replaced them; check with `ringkv status` why the shards have no leader, or delete \

@@ -27,6 +27,7 @@ mod scripts;
 mod scrub;
 mod snapshots;
 mod split;
+mod stuck;
 mod throttle;
 mod value_reads;
 mod views;

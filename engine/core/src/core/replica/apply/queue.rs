@@ -65,6 +65,11 @@ impl ApplyQueue {
         self.meets_unknown
     }
 
+    /// True while a task with entries of this replica is in flight.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+
     pub fn is_parked(&self) -> bool {
         self.is_parked
     }

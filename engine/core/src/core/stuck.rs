@@ -1,0 +1,150 @@
+//! Keeps stuck streams from growing the log of their core.
+//!
+//! The stream of a sealed or halted replica is **stuck**: its entries cannot be dropped, and `ringkv recover` may need them. The log
+//! frees only its oldest segments, so they would keep all that the other shards write. When the log exceeds its limit, such a
+//! stream is therefore read, and written again at its end.
+//!
+//! This does not help while the log itself has unresolved damage, because it then frees nothing.
+
+use raft::{Entry, FetchId, LogReadError, Nanos};
+use wal::{ReadError, StreamId};
+
+use super::clocks::Clocks;
+use super::compaction::query_durable;
+use super::log::Log;
+use super::lost::Lost;
+use super::replica::Replica;
+use super::shards::Shards;
+use super::{Effect, ReplicaId};
+use crate::convert;
+
+/// The id in these reads of the log. No replica has it.
+pub(super) const READER: ReplicaId = ReplicaId { shard: 0, incarnation: 0 };
+
+/// Ticks between two rounds.
+const ROUND_TICKS: u32 = 5;
+/// Rounds that are left out after a failed read.
+const PAUSE_ROUNDS: u32 = 240;
+/// A larger stream stays where it is. A rewrite holds all of it in memory, and the other shards wait until it is written.
+const STREAM_BYTES_MAX: u64 = 256 << 20;
+/// The log may grow to this multiple of a segment and the stuck streams, so that a rewrite frees much more than it writes.
+const GROWTH_FACTOR: u64 = 4;
+/// Limits on one read. Each small entry may need a block of its own.
+const READ_ENTRIES_MAX: u64 = 256;
+const READ_BYTES_MAX: u64 = 4 << 20;
+
+/// The progress of the rewrites.
+#[derive(Default)]
+pub(super) struct Stuck {
+    /// The stream for which a read is in flight, and its entries before that read.
+    reading: Option<(StreamId, Vec<wal::Entry>)>,
+    pause_rounds: u32,
+}
+
+impl Stuck {
+    /// Returns a stuck stream to rewrite, if one keeps the log from being smaller than `bytes_max`.
+    pub fn choose(
+        &mut self,
+        clocks: &Clocks,
+        bytes_max: u64,
+        lost: &Lost,
+        shards: &Shards,
+        log: &Log,
+    ) -> Option<StreamId> {
+        if !clocks.every(ROUND_TICKS) {
+            return None;
+        }
+        self.pause_rounds = self.pause_rounds.saturating_sub(1);
+        let wal = log.wal.borrow();
+        if self.pause_rounds > 0 || self.reading.is_some() || wal.rewriting().is_some() || wal.is_damaged() {
+            return None;
+        }
+        // Each with the last entry that `super::compaction` drops.
+        let halted = shards.hosted().filter(|replica| replica.apply.is_halted());
+        let halted = halted.map(|replica| (replica.log().stream(), replica.raft.applied().0));
+        let stuck: Vec<_> = halted.chain(lost.streams(shards, log).map(|stream| (stream, 0))).collect();
+        let stuck_bytes: u64 = stuck.iter().map(|(stream, _)| wal.stream_bytes(*stream) + wal::BLOCK).sum();
+        let bytes_max = bytes_max.max(GROWTH_FACTOR * (wal.config().segment_bytes + stuck_bytes));
+        let (stream, _) = stuck.into_iter().find(|(stream, droppable)| {
+            wal.used_bytes() >= bytes_max
+                && has_room(*stream, log)
+                && wal.last_index_beyond(*stream, bytes_max).is_some_and(|index| index > *droppable)
+        })?;
+        Some(stream)
+    }
+
+    /// Begins to rewrite a stream. If its replica needs a flush first, a later round chooses it again.
+    pub fn begin(
+        &mut self,
+        stream: StreamId,
+        now: Nanos,
+        shards: &mut Shards,
+        log: &Log,
+        effects: &mut Vec<Effect>,
+    ) {
+        let unflushed = shards.hosted_mut().find(|replica| may_point_into(replica, stream));
+        match unflushed {
+            Some(replica) => query_durable(replica, true, now, effects),
+            None => self.advance(stream, Vec::new(), shards, log, effects),
+        }
+    }
+
+    /// Handles the result of a read for [`READER`].
+    pub fn on_read(
+        &mut self,
+        result: Result<Vec<Entry>, LogReadError>,
+        shards: &Shards,
+        log: &Log,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some((stream, mut entries)) = self.reading.take() else { return };
+        let Ok(read) = result else {
+            self.pause_rounds = PAUSE_ROUNDS;
+            return;
+        };
+        entries.extend(read.into_iter().map(convert::wal_entry));
+        self.advance(stream, entries, shards, log, effects);
+    }
+
+    /// Reads what follows `entries`, or rewrites the stream if nothing does. Gives up if the stream has changed meanwhile.
+    fn advance(
+        &mut self,
+        stream: StreamId,
+        mut entries: Vec<wal::Entry>,
+        shards: &Shards,
+        log: &Log,
+        effects: &mut Vec<Effect>,
+    ) {
+        let may_rewrite = has_room(stream, log) && !shards.hosted().any(|it| may_point_into(it, stream));
+        let mut wal = log.wal.borrow_mut();
+        let next = entries.last().map_or(wal.first_index(stream), |last| last.index + 1);
+        match wal.entries(stream, next, wal.last_index(stream) + 1, u64::MAX) {
+            Ok(cached) if may_rewrite => {
+                entries.extend(cached);
+                wal.rewrite(stream, &entries);
+            }
+            Err(ReadError::OnDisk) => {
+                let plan = wal.plan_read(stream, next, next + READ_ENTRIES_MAX, READ_BYTES_MAX);
+                let mut plan = plan.expect("the entry is on disk");
+                // Damage must not end the process.
+                plan.set_for_follower();
+                effects.push(Effect::ReadWal { replica: READER, fetch: FetchId::default(), plan });
+                self.reading = Some((stream, entries));
+            }
+            Ok(_) | Err(ReadError::Compacted | ReadError::Unavailable) => {}
+        }
+    }
+}
+
+/// True if the log can take a copy of a stream. Large entries may leave half of each segment unused.
+fn has_room(stream: StreamId, log: &Log) -> bool {
+    let wal = log.wal.borrow();
+    let bytes = wal.stream_bytes(stream);
+    bytes <= STREAM_BYTES_MAX && (wal.has_room_for(2 * bytes) || (log.has_ample_space && !log.is_confined))
+}
+
+/// True if young values of a replica may point to the present places of a stream's entries.
+fn may_point_into(replica: &Replica, stream: StreamId) -> bool {
+    replica.log().stream() == stream
+        && (replica.apply.is_busy() || replica.retention.durable < replica.raft.applied())
+}

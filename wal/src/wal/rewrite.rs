@@ -1,0 +1,80 @@
+//! Writes the entries of a stream again at the end of the log, so that they no longer keep old segments.
+//!
+//! The records are ordinary ones: a reset, the entries, and the state. Only all of them together leave the stream unchanged, and
+//! they may need many batches. So the first of these batches is withheld until the others are durable. After a crash before that,
+//! the log ends where it is missing, as with any batches that land out of order.
+//!
+//! Invariant: neither `flushed_lsn` nor the end of a recovered log lies inside a rewrite.
+
+use super::Wal;
+use crate::batch::WriteBatch;
+use crate::record::Change;
+use crate::stream::Pin;
+use crate::types::{Entry, Lsn, StreamId};
+
+/// The latest rewrite.
+#[derive(Debug, Default)]
+pub(super) struct Rewrite {
+    stream: Option<StreamId>,
+    start_lsn: Lsn,
+    end_lsn: Lsn,
+    /// Its first batch. It counts as being written, but takes none of the `inflight_max` places.
+    pub(super) withheld: Option<WriteBatch>,
+}
+
+// Internal to RingKV; these methods may change in any release.
+#[doc(hidden)]
+impl Wal {
+    /// Writes a stream again. `entries` were read from it. Returns false, and does nothing, if they are not all of its entries
+    /// any more, or while another rewrite is not flushed.
+    ///
+    /// Until this one is, no later record is flushed, and the entries count as not flushed. They get new
+    /// [places](Self::payload_place), and the old ones may be overwritten.
+    pub fn rewrite(&mut self, stream: StreamId, entries: &[Entry]) -> bool {
+        let Some(log) = self.streams.get(&stream) else { return false };
+        let (index, term, state) = (log.base_index(), log.base_term(), log.state());
+        let held = (index + 1..=log.last_index()).map(|index| (index, log.term(index)));
+        if self.rewriting().is_some() || !held.eq(entries.iter().map(|entry| (entry.index, Some(entry.term))))
+        {
+            return false;
+        }
+        // Unlike `reset`, this keeps the history.
+        let start_lsn = self.queue_record(stream, Change::Reset { index, term });
+        let log = self.streams.get_mut(&stream).expect("looked up above");
+        self.cache.forget(&log.reset(index, term, &mut self.ledger));
+        log.pin_base(Pin::Queued(start_lsn), &mut self.ledger);
+        self.append(stream, entries);
+        if let Some(state) = state {
+            self.set_state(stream, state);
+        }
+        self.rewrite = Rewrite { stream: Some(stream), start_lsn, end_lsn: self.end_lsn, withheld: None };
+        true
+    }
+
+    /// Returns the stream whose rewrite is not flushed yet.
+    pub fn rewriting(&self) -> Option<StreamId> {
+        self.rewrite.stream.filter(|_| self.flushed_lsn < self.rewrite.end_lsn)
+    }
+}
+
+impl Wal {
+    /// Returns `batch`, or the next one if it begins a rewrite and does not end it.
+    pub(super) fn withhold_first(&mut self, batch: WriteBatch) -> Option<WriteBatch> {
+        let Rewrite { start_lsn, end_lsn, .. } = self.rewrite;
+        let records = batch.header.first_lsn..batch.header.end_lsn();
+        if !records.contains(&start_lsn) || records.end >= end_lsn {
+            return Some(batch);
+        }
+        self.rewrite.withheld = Some(batch);
+        self.poll_rewrite()
+    }
+
+    /// Returns the next write while a batch is withheld.
+    pub(super) fn poll_rewrite(&mut self) -> Option<WriteBatch> {
+        let others = self.writing - 1;
+        if self.queue_lsn >= self.rewrite.end_lsn {
+            return self.rewrite.withheld.take_if(|_| others == 0);
+        }
+        if others < self.config.inflight_max { self.next_write() } else { None }
+    }
+}

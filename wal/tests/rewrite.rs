@@ -1,0 +1,91 @@
+//! A rewrite frees the old segments of a stream, and no crash changes the stream.
+
+#[path = "support/model.rs"]
+mod model;
+#[path = "support/node.rs"]
+mod node;
+
+use checksum::Checksum;
+use model::Command;
+use node::{Node, tiny};
+use wal::{BLOCK, Entry, StreamId, StreamState, WalConfig};
+
+const STUCK: StreamId = StreamId(1);
+const BUSY: StreamId = StreamId(2);
+const SEGMENT_BYTES: u64 = 8 * BLOCK;
+
+fn append(node: &mut Node, stream: StreamId, index: u64, term: u64) {
+    let payload = model::payload(stream, index, term, 3000);
+    node.give(
+        stream.0,
+        Command::Append(Entry { index, term, kind: 0, payload, checksum: Checksum::UNKNOWN }),
+    );
+    node.settle();
+}
+
+/// Returns a log whose stuck stream needs several segments, and keeps many more; and the entries of that stream.
+fn pinned(seed: u64, inflight_max: usize) -> (Node, Vec<Entry>) {
+    let mut node = Node::new(WalConfig { inflight_max, ..tiny(SEGMENT_BYTES) }, seed);
+    node.give(STUCK.0, Command::State(StreamState { term: 3, vote: 2, ..StreamState::default() }));
+    (1..=20).for_each(|index| append(&mut node, STUCK, index, 1 + index / 8));
+    node.give(STUCK.0, Command::Compact { index: 2, term: 1 });
+    (1..=60).for_each(|index| append(&mut node, BUSY, index, 1));
+    node.give(BUSY.0, Command::Compact { index: 60, term: 1 });
+    node.settle();
+    let entries = node.model.now[&STUCK].entries.clone();
+    (node, entries)
+}
+
+#[test]
+fn rewrite_frees_the_old_segments() {
+    let (mut node, entries) = pinned(1, 3);
+    assert!(node.wal.used_bytes() > 10 * SEGMENT_BYTES);
+    assert!(node.wal.rewrite(STUCK, &entries));
+    // A purge waits for later batches.
+    (61..=66).for_each(|index| append(&mut node, BUSY, index, 1));
+    assert!(node.wal.used_bytes() <= 6 * SEGMENT_BYTES, "{}", node.wal.used_bytes());
+    node.restart();
+}
+
+#[test]
+fn rewrite_survives_a_crash_at_every_step() {
+    for (seed, inflight_max) in [(1, 1), (2, 3), (3, 3), (4, 8)] {
+        for completions in 0..40 {
+            let (mut node, entries) = pinned(seed, inflight_max);
+            assert!(node.wal.rewrite(STUCK, &entries));
+            node.start();
+            for _ in 0..completions {
+                node.complete_one();
+                node.start();
+                node.wal.check_invariants();
+            }
+            node.disk.crash();
+            node.restart();
+            // The batches behind the cut must stay void.
+            append(&mut node, STUCK, 21, 3);
+            node.restart();
+        }
+    }
+}
+
+#[test]
+fn rewrite_refuses_entries_that_are_out_of_date() {
+    let (mut node, entries) = pinned(1, 3);
+    assert!(!node.wal.rewrite(STUCK, &entries[1..]));
+    assert!(!node.wal.rewrite(STUCK, &entries[..17]));
+    append(&mut node, STUCK, 20, 4);
+    assert!(!node.wal.rewrite(STUCK, &entries));
+    node.assert_holds_model();
+}
+
+#[test]
+fn history_survives_a_rewrite_but_takes_no_unflushed_entries() {
+    let (mut node, entries) = pinned(1, 3);
+    node.wal.compact_into_history(STUCK, 4, 1, 0);
+    assert!(node.wal.rewrite(STUCK, &entries[2..]));
+    assert_eq!(node.wal.oldest_index(STUCK), 3);
+    node.wal.compact_into_history(STUCK, 6, 1, 0);
+    assert_eq!(node.wal.oldest_index(STUCK), 7);
+    node.settle();
+    node.wal.check_invariants();
+}
