@@ -433,7 +433,7 @@ impl Machine {
             }
             self.applied = Applied { index: entry.index, term: entry.term };
             count += 1;
-            if split.is_some() {
+            if split.is_some() || !overlay.headers.is_empty() {
                 break;
             }
         }
@@ -451,12 +451,15 @@ impl Machine {
         let horizon = self.sessions.drain_horizon();
         let topology = std::mem::take(&mut self.topology_records);
         let (held, replies) = (overlay.take_held(), self.sessions.drain_replies());
+        let headers = std::mem::take(&mut overlay.headers);
         let (members, domain, index);
         // Rebound, so that the writes may also borrow from the locals above.
         let mut writes: Vec<Write<'_>> = overlay.into_writes();
         writes.extend(held.iter().map(|(key, record)| write_of(key, record.as_deref())));
         if self.reports_writes {
             self.report.written.extend(writes.iter().filter_map(Written::of));
+            let emptied = headers.iter().map(|(key, value)| Write::Put { key, value });
+            self.report.written.extend(emptied.filter_map(|write| Written::of(&write)));
         }
         writes.extend(replies.iter().flatten().map(|(key, record)| write_of(key, record.as_deref())));
         writes.reserve(records.len() + 2);
@@ -487,7 +490,11 @@ impl Machine {
         sources.shared.extend(held.iter().filter_map(|(_, record)| record.clone()));
         let (set, logged) =
             (WriteSet { shared: &sources.shared, applied: self.applied, writes: &writes }, sources.logged());
-        logged.map_or_else(|| self.engine.apply(&set), |logged| self.engine.apply_logged(&set, logged))?;
+        match logged {
+            _ if !headers.is_empty() => self.engine.apply_with_headers(&set, logged, &headers)?,
+            Some(logged) => self.engine.apply_logged(&set, logged)?,
+            None => self.engine.apply(&set)?,
+        }
         drop(writes);
         self.expiries.written();
         self.clock_stored = true;

@@ -60,6 +60,10 @@ impl<K: Keyspace> Keyspace for Erased<'_, K> {
         self.keep(|it| it.put(namespace, key, value))
     }
 
+    fn put_expiry(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Stopped> {
+        self.keep(|it| it.put_expiry(namespace, key, value))
+    }
+
     fn work(&mut self, bytes: usize) -> Result<(), Stopped> {
         self.keep(|it| it.work(bytes))
     }

@@ -128,6 +128,17 @@ impl<'a> Context<'a> {
         Ok(self.keyspace.put(namespace, key, value)?)
     }
 
+    /// Like [`Self::put`], for the value of this length that was just looked up, with another expiry.
+    pub(crate) fn put_expiry(&mut self, key: &[u8], bytes: usize, value: Entry) -> Result<(), Halt> {
+        if value.expiry_ms != 0 && value.expiry_ms <= self.keyspace.now_ms() {
+            return self.delete(key);
+        }
+        if value.kind() == Kind::String {
+            self.check_length(bytes)?;
+        }
+        Ok(self.keyspace.put_expiry(self.namespace, key, value)?)
+    }
+
     pub(crate) fn delete(&mut self, key: &[u8]) -> Result<(), Halt> {
         Ok(self.keyspace.delete(self.namespace, key)?)
     }

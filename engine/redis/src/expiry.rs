@@ -77,7 +77,7 @@ fn expire(context: &mut Context<'_>) -> Outcome {
         false => milliseconds.checked_add(context.now_ms()).ok_or_else(invalid)?,
     };
     let key = &context.args[1];
-    let Some(entry) = context.get_any(key)? else {
+    let Some((bytes, entry)) = context.describe(key)? else {
         return Ok(Value::Integer(0));
     };
     if !conditions.allow(when, present(&entry)) {
@@ -85,7 +85,7 @@ fn expire(context: &mut Context<'_>) -> Outcome {
     }
     match u64::try_from(when) {
         Ok(when) if when > context.keyspace.now_ms() => {
-            context.put(key, Entry { expiry_ms: when, ..entry })?
+            context.put_expiry(key, bytes, Entry { expiry_ms: when, ..entry })?
         }
         _ => context.delete(key)?,
     }
@@ -113,9 +113,9 @@ fn ttl(context: &mut Context<'_>) -> Outcome {
 
 fn persist(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
-    match context.get_any(key)? {
-        Some(entry) if entry.expiry_ms != 0 => {
-            context.put(key, Entry { expiry_ms: 0, ..entry })?;
+    match context.describe(key)? {
+        Some((bytes, entry)) if entry.expiry_ms != 0 => {
+            context.put_expiry(key, bytes, Entry { expiry_ms: 0, ..entry })?;
             Ok(Value::Integer(1))
         }
         _ => Ok(Value::Integer(0)),

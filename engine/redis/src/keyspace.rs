@@ -176,6 +176,13 @@ pub trait Keyspace {
     /// stored too, but is never visible.
     fn put(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error>;
 
+    /// Internal to RingKV. Like [`Self::put`], for what [`Self::get`] or [`Self::describe`] has just returned for this key,
+    /// with another expiry.
+    #[doc(hidden)]
+    fn put_expiry(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
+        self.put(namespace, key, value)
+    }
+
     /// Counts bytes that a command is about to process, in addition to the values that it gets and puts.
     /// Called before the command changes anything.
     fn work(&mut self, _bytes: usize) -> Result<(), Self::Error> {

@@ -190,7 +190,7 @@ fn getex(context: &mut Context<'_>) -> Outcome {
         None => entry.expiry_ms,
     };
     if expiry != entry.expiry_ms {
-        context.put(key, Entry { expiry_ms: expiry, ..entry.clone() })?;
+        context.put_expiry(key, entry.data.len(), Entry { expiry_ms: expiry, ..entry.clone() })?;
     }
     Ok(Value::Bulk(entry.data))
 }

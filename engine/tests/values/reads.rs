@@ -98,7 +98,7 @@ fn commands_on_headers_read_no_values() {
         for command in ["STRLEN #", "EVAL return(redis.call('STRLEN',KEYS[1])) 1 #"] {
             assert!(ask(each(command)).iter().all(|reply| *reply == LENGTH), "{command}");
         }
-        for command in ["EXISTS # #", "TTL #", "TYPE #", "SET # other NX"] {
+        for command in ["EXISTS # #", "TTL #", "TYPE #", "SET # other NX", "PERSIST #", "EXPIRE # 200000"] {
             ask(each(command));
         }
         // The first transaction is a read, and the second one a log entry.
@@ -118,6 +118,42 @@ fn commands_on_headers_read_no_values() {
         assert_eq!(ask(vec![format!("DEL {}", keys[..250].join(" "))]), [Value::Integer(250)]);
         ask(vec!["FLUSHDB".into()]);
     }
+}
+
+#[test]
+fn strings_keep_their_data_when_their_expiry_changes() {
+    let (mut cluster, mut data) = start(alone());
+    let values = data.draw(0..3);
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    for (key, (_, value)) in ["{k}0", "{k}1", "{k}2"].iter().zip(&values) {
+        assert_eq!(pipeline(&mut redis, &[vec![&b"SET"[..], key.as_bytes(), &value[..]]]), [Value::OK]);
+    }
+    stop(&mut cluster, 1);
+    resume(&mut cluster, 1);
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    let whole = |number: usize| Value::Bulk(values[number].1.clone());
+    let (one, length) = (|| Value::Integer(1), || Value::Integer(VALUE_BYTES.cast_signed()));
+    // Later commands of a program need the data that the first one has not read.
+    let commands =
+        ["MULTI", "EXPIRE {k}0 100", "STRLEN {k}0", "GET {k}0", "EXPIREAT {k}0 4000000000", "EXEC"];
+    assert_eq!(redis.ask_all(&commands).pop(), Some(Value::Array(vec![one(), length(), whole(0), one()])));
+    let commands = ["MULTI", "EXPIREAT {k}1 4000000001", "RENAME {k}1 {k}other", "EXEC"];
+    assert_eq!(redis.ask_all(&commands).pop(), Some(Value::Array(vec![one(), Value::OK])));
+    assert_eq!(redis.ask("GETEX {k}2 EXAT 4000000002"), whole(2));
+    let check = |node: &Node| {
+        let mut redis = Redis::connect(node.resp);
+        for (number, key) in ["{k}0", "{k}other", "{k}2"].into_iter().enumerate() {
+            let expiry = Value::Integer(4_000_000_000 + i64::try_from(number).expect("small"));
+            assert_eq!(redis.ask(&format!("EXPIRETIME {key}")), expiry);
+            assert_eq!(redis.ask(&format!("GET {key}")), whole(number));
+        }
+    };
+    check(cluster.node(1));
+    crash(&mut cluster);
+    check(cluster.node(1));
+    stop(&mut cluster, 1);
+    resume(&mut cluster, 1);
+    check(cluster.node(1));
 }
 
 #[test]

@@ -19,7 +19,7 @@
 //! - A pointer is written only when its value and the name of its file are durable.
 //! - A replica drops its name of a file only when no durable pointer, view or read in flight needs the file.
 //! - A file is overwritten only when it has a single name left (`may_recycle`).
-//! - A survivor gets its new pointer only if its key still has the old one.
+//! - A survivor gets its new pointer only if its key still points to the old extent.
 
 pub mod findings;
 pub mod ledger;
@@ -35,6 +35,7 @@ use std::sync::MutexGuard;
 use bytes::Bytes;
 use raft::mutation::AddedMutation;
 
+use super::young::headers::Header;
 use super::{KeyVisitor, Lookup, StoreError};
 use crate::host::ring::OpenFile;
 use findings::Findings;
@@ -109,8 +110,8 @@ pub trait ValueStore {
     /// Returns the index of the stored state.
     fn stored_index(&self) -> u64;
 
-    /// Returns the young write of a key, and the index of the last young write set, as of one moment.
-    fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<u64>);
+    /// Returns the young write of a key, its young header, and the index of the last young write set, as of one moment.
+    fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<Header>, Option<u64>);
 
     fn findings(&self) -> &Findings;
 

@@ -14,18 +14,21 @@
 //! - The frozen table stays until it is stored. Reads give the same result whether it is stored yet or not.
 //! - A removed key stays in its table, without a value, and hides older values.
 
+pub mod headers;
 mod map;
 
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use imbl::OrdMap;
 use raft::mutation::{self, Mutation};
 use smallvec::SmallVec;
 
 use super::values::{Extent, Logged};
 use super::{Applied, HEAD_KIND, KeyVisitor, Lookup, META_TAG, ROW_TAG, ScanPage, Write, WriteSet};
 use crate::width::usize_of;
+use headers::Header;
 use map::{Hash, Map, PREPARED_KEYS};
 
 /// Memory that a write takes in addition to its key and value, here and in the index of the log.
@@ -106,6 +109,7 @@ impl Item {
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     items: Arc<Map<Item>>,
+    headers: OrdMap<Key, Header>,
     /// The ids of the items in key order. Only the clone that [`Young::freeze`] returns is ever sorted.
     sorted: OnceLock<Vec<u32>>,
     /// The position after the last write set; `None` if there was none.
@@ -259,7 +263,7 @@ impl Young {
         self.active.apply(set, logged);
     }
 
-    /// Looks a key up. Returns `None` if the stored state has the answer.
+    /// Looks a key up. Returns `None` if the stored state has the answer, but for its [header](Self::header).
     pub fn get(&self, key: &[u8]) -> Option<Lookup> {
         let frozen = || self.frozen.items.get(key).filter(|_| !mutation::active(Mutation::SkipFrozenTable));
         let item = self.active.items.get(key).or_else(frozen)?;

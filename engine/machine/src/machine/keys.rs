@@ -17,7 +17,7 @@ use net::map::SlotRange;
 use net::resp::Value;
 
 use super::ReadError;
-use super::command::{Body, Lengths, RecordError, StoredKey, StoredKeyBuf};
+use super::command::{Body, Lengths, RECORD_HEADER_BYTES, RecordError, StoredKey, StoredKeyBuf};
 use super::directive::Space;
 use super::read::{LazyValue, visible};
 use super::redis::{self, Collections, Entry, Keyspace};
@@ -25,6 +25,7 @@ use super::removals::History;
 use crate::cluster::level::{self, Level};
 use crate::host::command_memory::Lease;
 use crate::store::KeyVisitor;
+use crate::store::values::LOGGED_BYTES_MIN;
 use crate::store::young::Key;
 
 use budget::Budget;
@@ -47,6 +48,12 @@ pub trait Source {
     /// Like [`Self::get`], for a caller that needs only the header: see [`header_of`](super::header_of).
     fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), Self::Error> {
         Ok((self.get(key)?, None))
+    }
+
+    /// True if a change of the key's string may leave its data out: see
+    /// [`StorageEngine::takes_header`](crate::store::StorageEngine::takes_header).
+    fn takes_header(&mut self, _key: &[u8]) -> Result<bool, Self::Error> {
+        Ok(false)
     }
 
     /// Returns the value in the record of [`Self::get`], if the source has it in this form.
@@ -280,8 +287,45 @@ impl<S: Source> Keys<S> {
             return self.find_stored(key, is_whole);
         }
         let now_ms = self.terms.now_ms;
-        let value = self.changes.keys.get_mut(key).and_then(|change| change.value.as_mut());
-        Ok((value.filter(|value| value.expiry_ms == 0 || now_ms < value.expiry_ms), 0))
+        let Some(Change { value: Some(value), unread_bytes, .. }) = self.changes.keys.get_mut(key) else {
+            return Ok((None, 0));
+        };
+        if is_whole && unread_bytes.is_some() {
+            // `last` stays, because the budgets depend on it.
+            let record = self.source.get(key)?.expect("a source that takes headers is stable");
+            let stored = visible(record, 0).map_err(ReadError::from)?.expect("nothing has expired at time 0");
+            (value.body, *unread_bytes) = (stored.body, None);
+        }
+        Ok((Some(value).filter(|value| value.expiry_ms == 0 || now_ms < value.expiry_ms), 0))
+    }
+
+    /// Returns the length of the string that [`Self::find`] has just returned, if that lacks its data.
+    fn unread_bytes(&self, key: &[u8]) -> Option<usize> {
+        match self.changes.keys.get(key) {
+            Some(change) => change.unread_bytes,
+            None => self.unread.map(|it| it.original_bytes),
+        }
+    }
+
+    /// True if a new expiry of the key needs only a new header.
+    fn keeps_data(&mut self, key: &[u8]) -> Result<bool, S::Error> {
+        if let Some(change) = self.changes.keys.get(key) {
+            return Ok(change.keeps_data);
+        }
+        let string = self.find_stored(key, false)?.0.filter(|value| value.kind() == redis::Kind::String);
+        let Some(bytes) = string.map(|value| value.body.original_bytes()) else { return Ok(false) };
+        // The question costs a lookup, which a small value is not worth.
+        let is_large = self.unread.is_some() || RECORD_HEADER_BYTES + bytes >= LOGGED_BYTES_MIN;
+        Ok(is_large && self.source.takes_header(key)?)
+    }
+
+    /// Counts a put of `bytes`.
+    fn count_put(&mut self, is_string: bool, bytes: usize) -> Result<(), Halt<S::Error>> {
+        match is_string {
+            true => self.budget.write_string(bytes)?,
+            false => self.budget.write_collection(bytes, self.changes.collection_bytes)?,
+        }
+        self.count_memory()
     }
 
     fn find_version(&mut self, key: &[u8]) -> Result<(Option<u64>, usize), S::Error> {
@@ -311,18 +355,19 @@ impl<S: Source> Keys<S> {
     }
 
     /// Stores or deletes a value. If the old one is at hand and had another body, that body may be garbage now.
-    fn change(&mut self, key: &[u8], value: Option<LazyValue>, removed: Option<u64>) {
+    fn change(&mut self, key: &[u8], change: Change) {
+        let Change { value, removed, .. } = &change;
         let (old, removed) = match (self.changes.keys.get(key), &self.last) {
             (Some(old), _) => (old.value.as_ref(), removed.or(old.removed)),
-            (None, Some((last, old))) if last[..] == *key => (old.as_ref(), removed),
-            (None, _) => (None, removed),
+            (None, Some((last, old))) if last[..] == *key => (old.as_ref(), *removed),
+            (None, _) => (None, *removed),
         };
         if let Some(old) = old.and_then(LazyValue::body_id)
             && Some(old) != value.as_ref().and_then(LazyValue::body_id)
         {
             self.changes.garbage.push(old);
         }
-        self.changes.set_key(key, Change { value, removed });
+        self.changes.set_key(key, Change { removed, ..change });
     }
 }
 
@@ -374,8 +419,7 @@ impl<S: Source> Keyspace for Keys<S> {
             return Err(Halt::WorksTooMuch);
         }
         let Some((length, entry)) = found else { return Ok(None) };
-        let unread = self.unread.filter(|_| !self.changes.keys.contains_key(key.as_bytes()));
-        let length = unread.map_or(length, |it| it.original_bytes);
+        let length = self.unread_bytes(key.as_bytes()).unwrap_or(length);
         self.budget.read(entry.kind() != redis::Kind::String, length).map(|()| Some((length, entry)))
     }
 
@@ -396,12 +440,23 @@ impl<S: Source> Keyspace for Keys<S> {
             self.load(stored.as_bytes(), false).map_err(Halt::Failed)?;
         }
         let value = LazyValue { body, flags, expiry_ms, version: self.terms.index };
-        self.change(stored.as_bytes(), Some(value), None);
-        match is_string {
-            true => self.budget.write_string(bytes)?,
-            false => self.budget.write_collection(bytes, self.changes.collection_bytes)?,
-        }
-        self.count_memory()
+        self.change(stored.as_bytes(), Change { value: Some(value), ..Change::default() });
+        self.count_put(is_string, bytes)
+    }
+
+    /// Uses the budgets like [`Self::put`], because another replica may have to write the data.
+    fn put_expiry(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
+        let stored = self.stored_key(namespace, key)?;
+        let keeps_data = self.keeps_data(stored.as_bytes()).map_err(Halt::Failed)?;
+        let found = self.find(stored.as_bytes(), !keeps_data).map_err(Halt::Failed)?.0;
+        // Only a script can have lost the value since it was described, and then its watch fails.
+        let Some(old) = found.cloned() else { return Ok(()) };
+        let unread_bytes = self.unread_bytes(stored.as_bytes());
+        let is_string = old.kind() == redis::Kind::String;
+        let bytes = key.len() + unread_bytes.unwrap_or(old.body.original_bytes());
+        let value = Some(LazyValue { expiry_ms: value.expiry_ms, version: self.terms.index, ..old });
+        self.change(stored.as_bytes(), Change { value, removed: None, keeps_data, unread_bytes });
+        self.count_put(is_string, bytes)
     }
 
     fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Self::Error> {
@@ -413,7 +468,7 @@ impl<S: Source> Keyspace for Keys<S> {
             let version = self.find_version(stored.as_bytes()).map_err(Halt::Failed)?.0;
             removed = Some(version.unwrap_or(self.terms.index));
         }
-        self.change(stored.as_bytes(), None, removed);
+        self.change(stored.as_bytes(), Change { removed, ..Change::default() });
         self.count_memory()
     }
 

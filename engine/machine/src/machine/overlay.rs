@@ -19,6 +19,7 @@ use super::garbage::stored;
 use super::keys::visit_over;
 use super::read::LazyValue;
 use crate::store::young::Key;
+use crate::store::young::headers::NewHeader;
 use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write};
 
 #[derive(Debug, Default)]
@@ -36,6 +37,8 @@ pub(super) struct Overlay<'a> {
     held_bytes: usize,
     /// Number of rows that lookups did not find in memory.
     pub(super) missed_pages: usize,
+    /// The new headers of stored strings. Lookups do not see them, so the batch ends with the entry that adds any.
+    pub(super) headers: Vec<NewHeader>,
 }
 
 #[derive(Debug)]
@@ -170,6 +173,11 @@ impl<'a> Overlay<'a> {
     /// Returns the last write of `key` in this batch that is not held.
     pub(super) fn find(&mut self, key: &[u8]) -> Option<Write<'a>> {
         self.position(key).map(|at| self.writes[at])
+    }
+
+    /// True if the batch has written `key`.
+    pub(super) fn has(&mut self, key: &[u8]) -> bool {
+        self.held.contains_key(key) || self.position(key).is_some()
     }
 
     fn position(&mut self, key: &[u8]) -> Option<usize> {

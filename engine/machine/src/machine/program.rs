@@ -185,6 +185,10 @@ impl Machine {
                 continue;
             };
             self.expiries.note(&key, value.expiry_ms, self.clock.ms);
+            if change.keeps_data {
+                overlay.headers.push((key, value.header()));
+                continue;
+            }
             if value.kind() != Kind::String {
                 overlay.hold_head(key, value);
                 continue;
@@ -327,10 +331,14 @@ impl Source for Batch<'_, '_> {
     }
 
     fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), ReadError> {
-        match self.overlay.find_held(key).is_some() || self.overlay.find(key).is_some() {
+        match self.overlay.has(key) {
             true => Ok((self.get(key)?, None)),
             false => Ok(stored_header(self.engine, key)?),
         }
+    }
+
+    fn takes_header(&mut self, key: &[u8]) -> Result<bool, ReadError> {
+        Ok(!self.overlay.has(key) && self.engine.takes_header(key)?)
     }
 
     fn decoded(&mut self, key: &[u8]) -> Option<LazyValue> {

@@ -57,6 +57,7 @@ pub use shared::RocksShared;
 
 use super::values::repair::{self, Held, Rebuild, Span, Wanted};
 use super::values::{Located, Logged};
+use super::young::headers::{self, NewHeader};
 use super::{
     Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness, StateView, StorageEngine,
     StoreError, StoreStats, WriteSet,
@@ -242,6 +243,21 @@ impl StorageEngine for RocksEngine {
 
     fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
         space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, Some(logged))))
+    }
+
+    fn takes_header(&self, key: &[u8]) -> Result<bool, StoreError> {
+        let live = self.live()?;
+        Ok(live.has_pointers() && headers::takes_header(&*live, key)?)
+    }
+
+    fn apply_with_headers(
+        &self,
+        writes: &WriteSet<'_>,
+        logged: Option<&[Logged]>,
+        headers: &[NewHeader],
+    ) -> Result<(), StoreError> {
+        // Only the removal of a range needs disk space.
+        self.with_live(|live| live.apply_with_headers(writes, logged, headers))
     }
 
     fn expect_reads(&self, is_expected: bool) {

@@ -32,6 +32,7 @@ use crate::store::values::repair::{self, Held, Wanted};
 use crate::store::values::separate::Separated;
 use crate::store::values::{Extent, FileId, LOGGED_BYTES_MIN, Located, Logged, ValueStore};
 use crate::store::young::Young;
+use crate::store::young::headers::{self, NewHeader, with_header};
 use crate::store::{
     Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness, StateView, StorageEngine,
     StoreError, StoreStats, Write, WriteSet,
@@ -103,7 +104,8 @@ struct Content {
 impl Content {
     /// Looks a key up, without reading a file.
     fn peek(&self, key: &[u8]) -> Lookup {
-        let stored = || self.stored.items.get(key).map(|item| Lookup::Found(item.value.clone()));
+        let found = |item: &Item| Lookup::Found(self.young.update(key, item.value.clone()));
+        let stored = || self.stored.items.get(key).map(found);
         self.young.get(key).or_else(stored).unwrap_or(Lookup::Missing)
     }
 
@@ -116,7 +118,7 @@ impl Content {
         if item.pointer.is_some() {
             self.folder.look(|names| value_files::check(names, key, item, "a read"));
         }
-        self.verify(key, item).map(|()| item.value.clone())
+        self.verify(key, item).map(|()| self.young.update(key, item.value.clone()))
     }
 
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
@@ -200,7 +202,7 @@ impl State {
         self.content.young.apply(&set, logged.as_slice());
     }
 
-    fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged]) {
+    fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged], headers: &[NewHeader]) {
         assert!(set.applied.index > self.applied.index, "the applied position must grow");
         self.applied = set.applied;
         self.content.young.apply(&WriteSet { writes: &[], ..*set }, &[]);
@@ -225,6 +227,12 @@ impl State {
             }
         }
         assert_eq!(logged.next(), None, "logged values belong to puts, in their order");
+        for (key, header) in headers {
+            let Lookup::Found(old) = self.content.peek(key) else { panic!("only a string gets a header") };
+            let new = item_hash(key, &with_header(&old, header));
+            self.hash = self.hash.wrapping_sub(item_hash(key, &old)).wrapping_add(new);
+        }
+        self.content.young.add_headers(headers);
         if self.rng.chance(FREEZE) {
             self.content.young.freeze();
         }
@@ -248,7 +256,10 @@ impl State {
             Some(item) if item.pointer(key).is_some_and(|it| self.content.is_rotten(it.extent)) => {
                 Located::Known(Lookup::NotInMemory)
             }
-            Some(item) => Located::InFile(Box::new(values::Read::new(key, item, leases.take()))),
+            Some(item) => {
+                let read = Box::new(values::Read::new(key, item, leases.take()));
+                self.content.young.update_located(key, Located::InFile(read))
+            }
             None => Located::Known(self.content.peek(key)),
         }
     }
@@ -315,6 +326,13 @@ impl SimEngine {
             }
             state.content.stored.set(key, item);
         }
+        for ((key, header), (_, pointer)) in table.headers().zip(separated.updated()) {
+            let value = with_header(&state.content.stored.items[key].value, header);
+            state
+                .content
+                .stored
+                .set(key, Some(Item { value, pointer: Some(Bytes::copy_from_slice(pointer)) }));
+        }
         state.content.stored.applied = applied;
         state.content.young.release();
         state.note_version();
@@ -359,14 +377,27 @@ impl SimEngine {
 
 impl StorageEngine for SimEngine {
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
-        self.live()?.apply(writes, &[]);
+        self.live()?.apply(writes, &[], &[]);
         Ok(())
     }
 
     fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
+        self.apply_with_headers(writes, Some(logged), &[])
+    }
+
+    fn takes_header(&self, key: &[u8]) -> Result<bool, StoreError> {
+        headers::takes_header(self, key)
+    }
+
+    fn apply_with_headers(
+        &self,
+        writes: &WriteSet<'_>,
+        logged: Option<&[Logged]>,
+        headers: &[NewHeader],
+    ) -> Result<(), StoreError> {
         let mut state = self.live()?;
-        state.separates = true;
-        state.apply(writes, logged);
+        state.separates |= logged.is_some();
+        state.apply(writes, logged.unwrap_or_default(), headers);
         Ok(())
     }
 
@@ -392,11 +423,12 @@ impl StorageEngine for SimEngine {
     }
 
     fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
-        let start = |item: &Item| {
-            let pointer = item.pointer(key).filter(|pointer| pointer.has_start(key))?;
-            Some((Lookup::Found(Bytes::copy_from_slice(pointer.head)), usize_of(pointer.extent.bytes)))
+        let start = |content: &Content| {
+            let pointer = content.in_file(key)?.pointer(key).filter(|pointer| pointer.has_start(key))?;
+            let start = content.young.update(key, Bytes::copy_from_slice(pointer.head));
+            Some((Lookup::Found(start), usize_of(pointer.extent.bytes)))
         };
-        let start = self.live()?.content.in_file(key).and_then(start);
+        let start = start(&self.live()?.content);
         start.map_or_else(|| Ok((self.get(key, tier)?, 0)), Ok)
     }
 

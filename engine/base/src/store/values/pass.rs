@@ -167,18 +167,24 @@ impl<S: ValueStore> Pass<S> {
         Ok(bytes)
     }
 
-    /// Points some keys to their copies, unless they were overwritten or removed since the scan.
+    /// Points some keys to their copies, unless they were overwritten or removed since the scan. A key that has got a new
+    /// header keeps it.
     fn point(&mut self, store: &S, count: usize) -> Result<(), StoreError> {
         let some = self.copied.split_off(self.copied.len().saturating_sub(count));
         let ledger = store.ledger();
         let mut pointers = Vec::with_capacity(some.len());
         for (survivor, copy) in &some {
-            let Pointer { head, extent } = survivor.pointer();
+            let extent = survivor.pointer().extent;
             *self.counts.entry(extent.file).or_default() -= u64::from(extent.bytes);
-            if survivor.changes == ledger.changes()
-                || store.has_stored(&survivor.key, &survivor.stored)?
-                || AddedMutation::MoveOverwrittenValue.is_active()
-            {
+            let stored;
+            let pointer =
+                if survivor.changes == ledger.changes() || AddedMutation::MoveOverwrittenValue.is_active() {
+                    Some(survivor.pointer())
+                } else {
+                    stored = store.stored_value(&survivor.key)?;
+                    stored.as_deref().and_then(|stored| Pointer::parse(&survivor.key, stored))
+                };
+            if let Some(Pointer { head, .. }) = pointer.filter(|it| it.extent == extent) {
                 ledger.assert_in_use(copy.file);
                 *self.counts.entry(copy.file).or_default() += u64::from(copy.bytes);
                 pointers.push((&survivor.key[..], Pointer { head, extent: *copy }.stored()));

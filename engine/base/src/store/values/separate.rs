@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::PathBuf;
 
 use super::ledger::Ledger;
 use super::output::{self, Output};
 use super::pointer::{self, Pointer};
 use super::{Extent, ValueStore};
 use crate::store::young::Table;
+use crate::store::young::headers::pointer_with_header;
 use crate::store::{StoreError, Write, start_bytes};
 use crate::width::usize_of;
 
@@ -17,12 +19,19 @@ pub struct Separated<'a> {
     /// For each write of the table, its part of `encoded`; empty if it has no pointer.
     pointers: Vec<Range<usize>>,
     encoded: Vec<u8>,
+    /// The keys of the table's headers, with their new pointers.
+    updated: Vec<(&'a [u8], Vec<u8>)>,
 }
 
 impl<'a> Separated<'a> {
     /// Returns the table as it is.
     pub fn unchanged(table: &'a Table) -> Separated<'a> {
-        Separated { table, pointers: Vec::new(), encoded: Vec::new() }
+        assert!(!table.has_headers(), "only a replica with pointers takes headers");
+        Separated::empty(table)
+    }
+
+    fn empty(table: &'a Table) -> Separated<'a> {
+        Separated { table, pointers: Vec::new(), encoded: Vec::new(), updated: Vec::new() }
     }
 
     /// Makes sure that the values in the log, and all others of at least `bytes_min`, are durable in files of the
@@ -33,11 +42,19 @@ impl<'a> Separated<'a> {
         ledger: &mut Ledger,
         bytes_min: usize,
     ) -> Result<Separated<'a>, StoreError> {
-        if table.items().any(|(key, _)| pointer::may_point(key)) {
+        if table.has_headers() || table.items().any(|(key, _)| pointer::may_point(key)) {
             ledger.note_change();
         }
         ledger.advance(table.index());
-        let mut separated = Separated::unchanged(table);
+        let mut separated = Separated::empty(table);
+        // The extents stay the same, and the ledger has them already.
+        for (key, header) in table.headers() {
+            let pointer =
+                store.stored_value(key)?.and_then(|stored| pointer_with_header(key, &stored, header));
+            let detail = "a string has lost its pointer before its new header was stored";
+            let lost = || StoreError::Corrupt { path: PathBuf::new(), detail: detail.to_owned() };
+            separated.updated.push((key, pointer.ok_or_else(lost)?));
+        }
         let (mut output, mut copied, mut linked) = (None::<Output<S>>, Vec::new(), BTreeMap::new());
         for (key, item) in table.items() {
             let start = separated.encoded.len();
@@ -87,12 +104,19 @@ impl<'a> Separated<'a> {
         Some(&self.encoded[part.clone()])
     }
 
-    /// Returns the writes to store, in key order.
+    /// Returns the keys of the table's headers, with the pointers that they get.
+    pub fn updated(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.updated.iter().map(|(key, pointer)| (*key, &pointer[..]))
+    }
+
+    /// Returns the writes to store: those of the table in key order, then those of its headers.
     pub fn writes(&self) -> impl Iterator<Item = Write<'_>> {
-        self.table.writes().enumerate().map(|(position, write)| match (write, self.pointer(position)) {
-            (Write::Put { key, .. }, Some(value)) => Write::Put { key, value },
-            _ => write,
-        })
+        let writes =
+            self.table.writes().enumerate().map(|(position, write)| match (write, self.pointer(position)) {
+                (Write::Put { key, .. }, Some(value)) => Write::Put { key, value },
+                _ => write,
+            });
+        writes.chain(self.updated().map(|(key, value)| Write::Put { key, value }))
     }
 }
 

@@ -19,12 +19,16 @@ const ROW_BYTES: usize = 256;
 const KEY_BYTES: usize = 512;
 
 /// The last write of a key.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::machine) struct Change {
     /// `None` for a deleted key.
     pub value: Option<LazyValue>,
     /// The version of the last value that the program deleted, if removals are recorded.
     pub removed: Option<u64>,
+    /// True if only the header of the stored string changes.
+    pub keeps_data: bool,
+    /// The length of that string, while `value` lacks its data.
+    pub unread_bytes: Option<usize>,
 }
 
 /// The changes of a program.
@@ -109,7 +113,7 @@ impl Changes {
             let (name, data) = (KEY_BYTES + 2 * key.len(), |value: &LazyValue| value.body.original_bytes());
             match &change.value {
                 Some(head) if head.kind() != Kind::String => (OVERHEAD_BYTES + key.len() + data(head), name),
-                string => (0, name + string.as_ref().map_or(0, data)),
+                string => (0, name + change.unread_bytes.or(string.as_ref().map(data)).unwrap_or(0)),
             }
         };
         let added = bytes(&change);

@@ -157,10 +157,16 @@ impl StateView for View {
         for (item, pointer) in damaged {
             let (key, value) = &mut page.items[item];
             // A view keeps its pointers when their values are repaired.
-            match repair::repaired(&**live, key, pointer, self.index)? {
+            let head = self.young.update(key, Bytes::copy_from_slice(pointer.head));
+            match repair::repaired(&**live, key, Pointer { head: &head, ..pointer }, self.index)? {
                 Some(repaired) => *value = repaired,
                 None => result = Err(live.damaged(key, &pointer.stored(), true)),
             }
+        }
+        if self.young.has_headers() {
+            page.items
+                .iter_mut()
+                .for_each(|(key, value)| *value = self.young.update(key, std::mem::take(value)));
         }
         result.map(|()| page)
     }

@@ -9,6 +9,7 @@ use crate::machine::SessionLimits;
 use crate::sim::files::Names;
 use crate::sim::open_machine;
 use crate::store::values::checkpoint;
+use crate::store::young::Young;
 use crate::store::{Applied, StorageEngine, Write, WriteSet};
 use crate::width::u64_of;
 
@@ -62,7 +63,8 @@ impl SimEngine {
     pub fn image(&self) -> Image {
         // Like a real checkpoint, the copy points into the log. Other young values stay young, which is the harder case
         // for the core.
-        if self.state().content.young.logged_bytes() > 0 {
+        let is_in_files = |young: &Young| young.logged_bytes() > 0 || young.has_headers();
+        if is_in_files(&self.state().content.young) {
             self.flush().expect("a simulated engine always can");
         }
         let copy = || {

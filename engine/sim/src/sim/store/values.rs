@@ -14,6 +14,7 @@ use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Lease, Leases, Ledger};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Arrival, Extent, FileId, ValueRead, ValueStore};
+use crate::store::young::headers::Header;
 use crate::store::{KeyVisitor, Lookup, StoreError};
 
 /// A read in flight.
@@ -140,9 +141,9 @@ impl ValueStore for SimEngine {
         self.state().content.stored.applied.index
     }
 
-    fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<u64>) {
+    fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<Header>, Option<u64>) {
         let young = &self.state().content.young;
-        (young.get(key), young.index())
+        (young.get(key), young.header(key), young.index())
     }
 
     fn findings(&self) -> &Findings {

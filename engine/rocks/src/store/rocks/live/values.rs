@@ -18,6 +18,7 @@ use crate::store::rocks::value_files::{self, Draft};
 use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::{self, Arrival, Extent, FileId, ValueStore, pointer};
+use crate::store::young::headers::Header;
 use crate::store::{KeyVisitor, Lookup, StoreError};
 
 /// A key that is greater than all others: no key begins with this byte.
@@ -127,9 +128,9 @@ impl ValueStore for Live {
         self.stored_index.load(Ordering::Relaxed)
     }
 
-    fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<u64>) {
+    fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<Header>, Option<u64>) {
         let young = self.young();
-        (young.get(key), young.index())
+        (young.get(key), young.header(key), young.index())
     }
 
     fn findings(&self) -> &Findings {

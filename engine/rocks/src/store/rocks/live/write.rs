@@ -19,6 +19,7 @@ use crate::store::rocks::value_cache::ValueCache;
 use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
+use crate::store::young::headers::{NewHeader, with_header};
 use crate::store::young::{Table, Young};
 use crate::store::{Applied, REDIS_TYPES_KEY, ROW_TAG, StoreError, Write, WriteSet};
 use crate::width::usize_of;
@@ -37,11 +38,22 @@ const OWN_ENTRY_BYTES_MIN: usize = 33 << 10;
 impl Live {
     /// Applies a write set. With `logged`, large values go into value files from now on.
     pub fn apply(&self, set: &WriteSet<'_>, logged: Option<&[Logged]>) -> Result<(), StoreError> {
+        self.apply_with_headers(set, logged, &[])
+    }
+
+    /// See [`StorageEngine::apply_with_headers`](crate::store::StorageEngine::apply_with_headers).
+    pub fn apply_with_headers(
+        &self,
+        set: &WriteSet<'_>,
+        logged: Option<&[Logged]>,
+        headers: &[NewHeader],
+    ) -> Result<(), StoreError> {
         if logged.is_some() {
             self.separates.store(true, Ordering::Relaxed);
         }
         assert!(set.applied.index > self.applied().index, "the applied position must grow");
         if set.writes.iter().any(|write| matches!(write, Write::DeleteRange { .. })) {
+            assert!(headers.is_empty(), "a write set with headers removes no range");
             self.store_young()?;
             assert!(
                 self.young().bytes() == 0,
@@ -49,7 +61,10 @@ impl Live {
             );
             self.remove_ranges(set)?;
         } else {
-            self.change_young(|young| young.apply(set, logged.unwrap_or_default()));
+            self.change_young(|young| {
+                young.apply(set, logged.unwrap_or_default());
+                young.add_headers(headers);
+            });
         }
         *lock(&self.applied) = set.applied;
         self.writes.fetch_add(1, Ordering::Relaxed);
@@ -87,7 +102,11 @@ impl Live {
             let Some((table, applied)) = self.change_young(freeze) else { break };
             self.store(&table, applied, &mut ledger)?;
             // `table` outlives the lock, so the values are not freed while readers wait.
-            self.change_young(Young::release);
+            self.change_young(|young| {
+                young.release();
+                // A read that has found an old header must not cache it.
+                self.cache_epoch.fetch_add(u64::from(table.has_headers()), Ordering::SeqCst);
+            });
         }
         Ok(())
     }
@@ -101,12 +120,15 @@ impl Live {
         };
         self.has_pointers.fetch_or(separated.has_pointers(), Ordering::SeqCst);
         let bytes = self.write(|| separated.writes(), applied)?;
+        // The cache may have pointers even if all files are lost.
+        if self.has_pointers() {
+            self.update_cache(table, &separated);
+        }
         if ledger.files().len() == 0 {
             return Ok(());
         }
         self.publish(ledger);
         self.shared.collector().note_stored(table.bytes());
-        self.update_cache(table, &separated);
         if let Some(levels) = Levels::for_flush(bytes, separated.has_pointers()) {
             self.change_levels(|_| Some(levels));
         }
@@ -122,6 +144,12 @@ impl Live {
         let adds_any = adds || self.has_redis_types.load(Ordering::SeqCst);
         if !self.is_cached.fetch_or(adds_any, Ordering::SeqCst) && !adds_any {
             return;
+        }
+        for ((key, header), (_, pointer)) in table.headers().zip(separated.updated()) {
+            cache.update_pointer(name, key, pointer);
+            if let Some(value) = cache.get(name, key) {
+                cache.insert(name, key, with_header(&value, header));
+            }
         }
         let mut room_bytes = cache.room_bytes();
         let has_room = room_bytes >= table.bytes();

@@ -1,0 +1,131 @@
+//! Young headers: a string in a value file gets a new header, and its data stay where they are.
+//!
+//! A young header does not hide the stored value, and knows no file. A read looks up the stored value as usual, and replaces its
+//! header. The flush does the same with the pointer that the key has by then, so the collector and the repair may move the data
+//! in the meantime.
+//!
+//! Invariants:
+//! - A key gets a young header only if it has no young value, and its stored pointer has the start of a string. So it has such
+//!   a pointer to the same data until the header is stored.
+//! - A young value of the key is newer than its young header, and hides it.
+//! - A read takes the young header and the stored value from the same moment. It does not matter whether the header is
+//!   stored by then.
+
+use bytes::Bytes;
+
+use super::{Key, Table, WRITE_OVERHEAD_BYTES, Young};
+use crate::host::ring::OpenFile;
+use crate::store::values::pointer::Pointer;
+use crate::store::values::{Extent, Located, ValueRead, ValueStore};
+use crate::store::{HEADER_BYTES, Lookup, StoreError};
+
+/// The header of a string. Its first byte is ignored, because the kind belongs to the data.
+pub type Header = [u8; HEADER_BYTES];
+/// A key, and the header that its string gets.
+pub type NewHeader = (Key, Header);
+
+/// True if a key may get a young header. Only the thread that applies can rely on it.
+pub fn takes_header(store: &impl ValueStore, key: &[u8]) -> Result<bool, StoreError> {
+    if store.young_value(key).0.is_some() {
+        return Ok(false);
+    }
+    let stored = store.stored_value(key)?;
+    Ok(stored.is_some_and(|stored| Pointer::parse(key, &stored).is_some_and(|it| it.has_start(key))))
+}
+
+/// Returns a string, or its start, with another header.
+pub fn with_header(value: &[u8], header: &Header) -> Bytes {
+    [&value[..1], &header[1..], &value[HEADER_BYTES..]].concat().into()
+}
+
+/// Like [`with_header`], for a stored pointer. Returns `None` unless it has the start of a string.
+pub fn pointer_with_header(key: &[u8], stored: &[u8], header: &Header) -> Option<Vec<u8>> {
+    let Pointer { head, extent } = Pointer::parse(key, stored).filter(|it| it.has_start(key))?;
+    Some(Pointer { head: &with_header(head, header), extent }.stored())
+}
+
+impl Table {
+    /// Returns the headers that no write of this table hides.
+    pub fn headers(&self) -> impl Iterator<Item = (&[u8], &Header)> {
+        let all = self.headers.iter().map(|(key, header)| (&key[..], header));
+        all.filter(|(key, _)| self.items.get(key).is_none())
+    }
+
+    /// True if the table has any header, hidden or not.
+    pub fn has_headers(&self) -> bool {
+        !self.headers.is_empty()
+    }
+}
+
+impl Young {
+    /// Adds headers to the last write set. No table may have been frozen since.
+    pub fn add_headers(&mut self, headers: &[NewHeader]) {
+        for (key, header) in headers {
+            assert!(self.active.applied.is_some(), "a header belongs to a write set");
+            assert!(self.get(key).is_none(), "a young value would hide the header");
+            self.active.bytes += WRITE_OVERHEAD_BYTES + key.len() + HEADER_BYTES;
+            self.active.headers.insert(key.clone(), *header);
+        }
+    }
+
+    pub fn has_headers(&self) -> bool {
+        self.active.has_headers() || self.has_frozen_headers()
+    }
+
+    /// True while stored values may change whose keys have no young value.
+    pub fn has_frozen_headers(&self) -> bool {
+        self.frozen.has_headers()
+    }
+
+    /// Returns the header that replaces that of the key's stored value.
+    pub fn header(&self, key: &[u8]) -> Option<Header> {
+        let header = self.active.headers.get(key).or_else(|| self.frozen.headers.get(key))?;
+        self.get(key).is_none().then_some(*header)
+    }
+
+    /// Returns a stored value, or its start, with the young header of its key, if there is one.
+    pub fn update(&self, key: &[u8], stored: Bytes) -> Bytes {
+        self.header(key).map(|header| with_header(&stored, &header)).unwrap_or(stored)
+    }
+
+    /// Like [`Self::update`].
+    pub fn update_lookup(&self, key: &[u8], stored: Lookup) -> Lookup {
+        match stored {
+            Lookup::Found(value) => Lookup::Found(self.update(key, value)),
+            other => other,
+        }
+    }
+
+    /// Like [`Self::update`].
+    pub fn update_located(&self, key: &[u8], stored: Located) -> Located {
+        match (stored, self.header(key)) {
+            (Located::Known(found), Some(_)) => Located::Known(self.update_lookup(key, found)),
+            (Located::InFile(read), Some(header)) => Located::InFile(Box::new(UpdatedRead { read, header })),
+            (stored, None) => stored,
+        }
+    }
+}
+
+/// The read of a stored value whose key has a young header.
+struct UpdatedRead {
+    read: Box<dyn ValueRead>,
+    header: Header,
+}
+
+impl ValueRead for UpdatedRead {
+    fn extent(&self) -> Extent {
+        self.read.extent()
+    }
+
+    fn file(&self) -> Option<&OpenFile> {
+        self.read.file()
+    }
+
+    fn header(&self) -> Option<Bytes> {
+        self.read.header().map(|empty| with_header(&empty, &self.header))
+    }
+
+    fn finish(&self, data: &[u8]) -> Option<Bytes> {
+        self.read.finish(data).map(|value| with_header(&value, &self.header))
+    }
+}
