@@ -37,6 +37,7 @@ pub use error::{OpenError, StoreError};
 pub use mem::MemEngine;
 use values::repair::{Held, Rebuild, Span, Wanted};
 use values::{Located, Logged};
+use young::headers::NewHeader;
 
 /// Start of the name of a RocksDB database's directory.
 pub const DATABASE_PREFIX: &str = "db-";
@@ -281,6 +282,24 @@ pub trait StorageEngine: Send + Sync {
     fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
         let _ = logged;
         self.apply(writes)
+    }
+
+    /// True if the next write set may give the key's string a [new header](young::headers) without its data. May block.
+    #[doc(hidden)] // Internal.
+    fn takes_header(&self, _key: &[u8]) -> Result<bool, StoreError> {
+        Ok(false)
+    }
+
+    /// Like [`Self::apply_logged`], or [`Self::apply`] without `logged`. Atomically with `writes`, it replaces the headers of
+    /// strings for which [`Self::takes_header`] is true. `writes` have none of these keys, and remove no range.
+    #[doc(hidden)] // Internal.
+    fn apply_with_headers(
+        &self,
+        _writes: &WriteSet<'_>,
+        _logged: Option<&[Logged]>,
+        _headers: &[NewHeader],
+    ) -> Result<(), StoreError> {
+        unreachable!("this engine takes no headers")
     }
 
     /// Says whether the replica leads, so that the values that it stores are likely to be read. An engine may cache them

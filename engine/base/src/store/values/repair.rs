@@ -16,6 +16,8 @@
 //! Some pointers leave the version in the file, where it cannot be read any more. But then their checksum covers it, so that two
 //! values of the key collide only by chance, even if each ends with its own checksum. Such a range is [open](OPEN).
 //!
+//! A [young header](crate::store::young::headers) changes no data. So the damaged replica takes them with any header of its range.
+//!
 //! Invariant: a repair changes where a value is, never the value. It is stored only while its key has the damaged pointer,
 //! and only if it also has that pointer's checksum.
 
@@ -28,7 +30,8 @@ use super::ValueStore;
 use super::ledger::Ledger;
 use super::output::{self, Output};
 use super::pointer::Pointer;
-use crate::store::{Lookup, StoreError, is_users, version_of};
+use crate::store::young::headers::{Header, with_header};
+use crate::store::{HEADER_BYTES, Lookup, StoreError, is_users, version_of};
 
 /// Limit on the keys and values of one message, unless it has only one.
 const BYTES_MAX: usize = 1 << 20;
@@ -62,11 +65,13 @@ struct State {
     stored: Option<Held>,
     /// The young write that hides it, and the applied index.
     young: Option<(Lookup, u64)>,
+    /// Its young header, and the stored index.
+    header: Option<(Header, u64)>,
 }
 
 impl State {
     fn of(store: &impl ValueStore, ledger: &Ledger, key: &Bytes) -> Result<State, StoreError> {
-        let (young, applied) = store.young_value(key);
+        let (young, header, applied) = store.young_value(key);
         let index = store.stored_index();
         let applied = applied.unwrap_or(index);
         let held = |value: Bytes| {
@@ -79,7 +84,8 @@ impl State {
                 .unwrap_or(index);
             Held { key: key.clone(), first, last: if young.is_some() { index } else { applied }, value }
         };
-        Ok(State { stored: store.stored_value(key)?.map(held), young: young.map(|young| (young, applied)) })
+        let (stored, header) = (store.stored_value(key)?.map(held), header.map(|header| (header, index)));
+        Ok(State { stored, young: young.map(|young| (young, applied)), header })
     }
 }
 
@@ -95,7 +101,15 @@ fn common(own: &Held, other: &Held) -> Option<u64> {
 pub fn wanted(store: &impl ValueStore) -> Result<Wanted, StoreError> {
     let (mut wanted, mut bytes) = (Wanted::default(), 0);
     for finding in store.findings().next(VALUES_MAX) {
-        let State { stored, young } = State::of(store, &store.ledger(), &finding.key)?;
+        let State { stored, young, .. } = State::of(store, &store.ledger(), &finding.key)?;
+        let extent = |stored: &[u8]| Pointer::parse(&finding.key, stored).map(|it| it.extent);
+        if let Some(Held { value, .. }) = &stored
+            && *value != finding.pointer
+            && extent(value) == extent(&finding.pointer)
+        {
+            // The pointer has got a new header.
+            store.findings().note(&finding.key, value, false);
+        }
         let Some(held) = stored.filter(|held| held.value == finding.pointer && young.is_none()) else {
             store.findings().remove(&finding.key, &finding.pointer, false);
             continue;
@@ -130,7 +144,7 @@ pub fn supply(store: &impl ValueStore, wanted: &[Held]) -> Result<Vec<Held>, Sto
 /// Returns the value that a key had within the range of `wanted`, if this replica still has it.
 pub fn find(store: &impl ValueStore, wanted: &Held) -> Result<Option<Held>, StoreError> {
     let (key, _lease) = (&wanted.key, store.leases().take());
-    let State { stored, young } = State::of(store, &store.ledger(), key)?;
+    let State { stored, young, header } = State::of(store, &store.ledger(), key)?;
     // The records of the state machine itself may differ between versions.
     let fits = |held: &Held| common(wanted, held).is_some() && super::pointer::may_point(key);
     if let Some((Lookup::Found(value), last)) = young {
@@ -151,7 +165,11 @@ pub fn find(store: &impl ValueStore, wanted: &Held) -> Result<Option<Held>, Stor
         return Ok(None);
     };
     let first = version_of(key, &value).unwrap_or(stored.first);
-    Ok(Some(Held { first, value, ..stored }).filter(fits))
+    let held = Held { first, value, ..stored };
+    let Some((header, index)) = header else { return Ok(Some(held).filter(fits)) };
+    let value = with_header(&held.value, &header);
+    let newer = Held { first: version_of(key, &value).unwrap_or(held.last), value, ..held.clone() };
+    Ok([newer, Held { last: index, ..held }].into_iter().find(fits))
 }
 
 /// Stores those of `values` that are damaged here in a new file, durably. Returns their number.
@@ -161,7 +179,7 @@ pub fn restore<S: ValueStore>(store: &S, values: &[Held]) -> Result<usize, Store
     for offered in values {
         let key = &offered.key;
         // A young value may hide the stored one by now. That stays right for the stored state.
-        let Some(own) = State::of(store, &ledger, key)?.stored else { continue };
+        let State { stored: Some(own), header, .. } = State::of(store, &ledger, key)? else { continue };
         let is_damaged = store.findings().contains(key, &own.value);
         let Some(Pointer { head, extent }) = Pointer::parse(key, &own.value).filter(|_| is_damaged) else {
             continue;
@@ -169,7 +187,9 @@ pub fn restore<S: ValueStore>(store: &S, values: &[Held]) -> Result<usize, Store
         let is_same = |data: &&[u8]| {
             if own.first == OPEN { extent.is_intact(data) } else { store.is_same(extent, data) }
         };
-        let data = offered.value.strip_prefix(head).filter(is_same);
+        let start = if header.is_some() { HEADER_BYTES } else { 0 };
+        let data =
+            offered.value.get(start..).and_then(|rest| rest.strip_prefix(&head[start..])).filter(is_same);
         let Some((data, index)) = data.zip(common(&own, offered)) else { continue };
         let extent = Output::append(&mut output, store, data, extent.crc32c)?;
         (since, bytes) = (since.max(index), bytes + u64::from(extent.bytes));

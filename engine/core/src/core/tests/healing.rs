@@ -12,7 +12,7 @@ use crate::machine::command::StoredKeyBuf;
 use crate::store::{MemEngine, StorageEngine, Write, WriteSet};
 
 /// Makes the record of the key `k` unreadable on a node.
-fn damage(cluster: &mut Cluster, node: u64) {
+pub(super) fn damage(cluster: &mut Cluster, node: u64) {
     let engine = &cluster.node(node).core.shards.replica(shard_of("k")).engine;
     let key = StoredKeyBuf::new(0, slot_of(b"k"), b"k");
     let items = engine.scan(&[], &[0xff], usize::MAX, usize::MAX).unwrap().items;
@@ -27,7 +27,7 @@ fn damage(cluster: &mut Cluster, node: u64) {
 }
 
 /// Returns a write that needs the value of `k`, and also puts `{k}other`.
-fn swap(consistency: WriteConsistency) -> Op {
+pub(super) fn swap(consistency: WriteConsistency) -> Op {
     let mutations = vec![
         Mutation::Put { key: bytes("{k}other"), value: bytes("v"), ttl_ms: None },
         Mutation::CompareAndSwap { key: bytes("k"), expected: Expected::Absent, new: Some(bytes("v")) },

@@ -20,8 +20,8 @@ pub(super) fn read(written: &[wal::WriteBatch], plan: &wal::ReadPlan) -> Vec<raf
         for batch in written.iter().filter(|batch| batch.segment == extent.segment) {
             let at = usize_of(batch.offset_bytes);
             if at < end && at + batch.len_bytes > start {
-                file.resize(at + batch.len_bytes, 0);
-                batch.encode_into(&mut file[at..]);
+                file.resize(file.len().max(at + batch.len_bytes), 0);
+                batch.encode_into(&mut file[at..at + batch.len_bytes]);
             }
         }
         file[start..end].to_vec()

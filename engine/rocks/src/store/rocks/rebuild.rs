@@ -36,6 +36,7 @@ use crate::host::files;
 use crate::store::values::ValueStore;
 use crate::store::values::repair::{RECORDS_MAX, Rebuild, Span};
 use crate::store::young::Young;
+use crate::store::young::headers::pointer_with_header;
 use crate::store::{Applied, Lookup, StateView, StoreError, Write, WriteSet};
 
 /// Limit on the records of one message, unless it has only one.
@@ -290,8 +291,12 @@ fn write_draft(
     let left_out = |key: &[u8]| young.get(key).is_some() || own.iter().any(|(own, _)| own[..] == *key);
     let mut records = salvage::write_copy(live, draft, &engine.shared, |keep| {
         own.iter().try_for_each(|(key, record)| keep(key, record))?;
-        fetched.merge(live, &left_out, keep)
+        fetched.merge(live, &left_out, &mut |key, stored| {
+            let updated = young.header(key).and_then(|header| pointer_with_header(key, stored, &header));
+            keep(key, updated.as_deref().unwrap_or(stored))
+        })
     })?;
+    records.iter_mut().for_each(|(key, value)| *value = young.update(key, std::mem::take(value)));
     records.extend(young_records(&young));
     let writes = Vec::from_iter(records.iter().map(|(key, value)| Write::Put { key, value }));
     let copy = Live::open(draft, 0, None, &engine.shared).map_err(|error| failure(live, error))?;

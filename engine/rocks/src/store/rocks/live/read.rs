@@ -60,7 +60,12 @@ impl Live {
     pub fn get(this: &Arc<Self>, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
         let cache = match this.in_memory(key) {
             Ok(found) => return Ok(found),
-            Err(cache) => cache,
+            Err(Some(cache)) => cache,
+            Err(None) => {
+                let mut found = Ok(Lookup::NotInMemory);
+                Self::read_consistently(this, &mut |look| found = look(key, tier));
+                return found;
+            }
         };
         let _lease = this.leases.take();
         let stored = match tier {
@@ -73,7 +78,8 @@ impl Live {
     pub fn get_start(this: &Arc<Self>, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
         let cache = match this.in_memory(key) {
             Ok(found) => return Ok((found, 0)),
-            Err(cache) => cache,
+            Err(Some(cache)) => cache,
+            Err(None) => return Self::get_updated_start(this, key, tier),
         };
         let options = if tier == ReadTier::Memory { &this.read_memory } else { &this.read_all };
         match Self::cached_or_stored(this, key, cache, options)? {
@@ -85,10 +91,29 @@ impl Live {
         }
     }
 
+    /// Like [`Self::get_start`], for a key that had a young header.
+    fn get_updated_start(
+        this: &Arc<Self>,
+        key: &[u8],
+        tier: ReadTier,
+    ) -> Result<(Lookup, usize), StoreError> {
+        let frame = this.frame();
+        let options =
+            frame.options(if tier == ReadTier::Memory { RocksTier::BlockCache } else { RocksTier::All });
+        if frame.young.header(key).is_some()
+            && let Stored::Pointer(head, extent) = Self::cached_or_stored(this, key, frame.cache, &options)?
+        {
+            let start = frame.young.update(key, Bytes::copy_from_slice(&head));
+            return Ok((Lookup::Found(start), usize_of(extent.bytes)));
+        }
+        Ok((Self::get(this, key, tier)?, 0))
+    }
+
     pub fn locate(this: &Arc<Self>, key: &[u8]) -> Result<Located, StoreError> {
         let cache = match this.in_memory(key) {
             Ok(found) => return Ok(Located::Known(found)),
-            Err(cache) => cache,
+            Err(Some(cache)) => cache,
+            Err(None) => return Ok(Self::locate_all(this, &[key])?.remove(0)),
         };
         let lease = this.leases.take();
         Ok(Self::located(
@@ -108,7 +133,9 @@ impl Live {
                 Some(found) => Stored::Known(found),
                 None => Self::cached_or_stored(this, key, frame.cache, &options)?,
             };
-            Ok(Self::located(this, key, stored, frame.cache, frame.lease.clone()))
+            Ok(frame
+                .young
+                .update_located(key, Self::located(this, key, stored, frame.cache, frame.lease.clone())))
         };
         keys.iter().map(locate).collect()
     }
@@ -119,7 +146,7 @@ impl Live {
         let _lease = this.leases.take();
         let (mut wanted, mut extents, mut bytes) = (Vec::new(), Vec::new(), 0);
         for key in keys {
-            let Err(cache) = this.in_memory(&key) else { continue };
+            let Err(Some(cache)) = this.in_memory(&key) else { continue };
             let Stored::Pointer(head, extent) = Self::cached_or_stored(this, &key, cache, &this.read_all)?
             else {
                 continue;
@@ -149,10 +176,13 @@ impl Live {
         let (memory, all) = (frame.options(RocksTier::BlockCache), frame.options(RocksTier::All));
         read(&|key, tier| {
             let options = if tier == ReadTier::Memory { &memory } else { &all };
-            match this.in_frame(&frame, key) {
-                Some(found) => Ok(found),
-                None => this.resolve(key, Self::stored(this, key, frame.cache, options)?, frame.cache, tier),
-            }
+            let found = match this.in_frame(&frame, key) {
+                Some(found) => found,
+                None => {
+                    this.resolve(key, Self::stored(this, key, frame.cache, options)?, frame.cache, tier)?
+                }
+            };
+            Ok(frame.young.update_lookup(key, found))
         });
     }
 
@@ -188,15 +218,19 @@ impl Live {
         }
     }
 
-    /// Looks among the young values and in the cache. Returns the state of the cache if RocksDB has the answer.
-    fn in_memory(&self, key: &[u8]) -> Result<Lookup, CacheState> {
+    /// Looks among the young values and in the cache. Returns the state of the cache if RocksDB has the answer, but none
+    /// for a key with a young header: that needs a [`Frame`].
+    fn in_memory(&self, key: &[u8]) -> Result<Lookup, Option<CacheState>> {
         let young = self.young();
         if let Some(found) = young.get(key) {
             return Ok(found);
         }
+        if young.header(key).is_some() {
+            return Err(None);
+        }
         let cache = self.cache_state();
         drop(young);
-        self.cached(key, cache).ok_or(cache)
+        self.cached(key, cache).ok_or(Some(cache))
     }
 
     fn cached(&self, key: &[u8], cache: CacheState) -> Option<Lookup> {
@@ -212,8 +246,8 @@ impl Live {
 
     /// Lets `insert` cache what a lookup has found, unless a flush or the collector may have replaced it meanwhile.
     fn remember(&self, cache: CacheState, insert: impl FnOnce(&ValueCache)) {
-        let _young = self.young();
-        if cache.name != 0 && self.cache_state() == cache {
+        let young = self.young();
+        if cache.name != 0 && self.cache_state() == cache && !young.has_frozen_headers() {
             self.is_cached.store(true, Ordering::SeqCst);
             insert(self.shared.value_cache());
         }
