@@ -327,11 +327,6 @@ pub struct Pace {
     pub pressure: u8,
 }
 
-impl Pace {
-    /// On the wire, the pressure is the highest byte of `rate_percent`.
-    const PRESSURE_SHIFT: u32 = 24;
-}
-
 /// A leader's report about its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardReport {

@@ -824,10 +824,10 @@ impl<'a> MapChange {
 // struct Pace, aligned to 4
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq)]
-pub struct Pace(pub [u8; 20]);
+pub struct Pace(pub [u8; 24]);
 impl Default for Pace { 
   fn default() -> Self { 
-    Self([0; 20])
+    Self([0; 24])
   }
 }
 impl ::core::fmt::Debug for Pace {
@@ -838,6 +838,7 @@ impl ::core::fmt::Debug for Pace {
       .field("work_us", &self.work_us())
       .field("slowness", &self.slowness())
       .field("rate_percent", &self.rate_percent())
+      .field("pressure", &self.pressure())
       .finish()
   }
 }
@@ -887,13 +888,15 @@ impl<'a> Pace {
     work_us: u32,
     slowness: u32,
     rate_percent: u32,
+    pressure: u8,
   ) -> Self {
-    let mut s = Self([0; 20]);
+    let mut s = Self([0; 24]);
     s.set_shard(shard);
     s.set_backlog_ms(backlog_ms);
     s.set_work_us(work_us);
     s.set_slowness(slowness);
     s.set_rate_percent(rate_percent);
+    s.set_pressure(pressure);
     s
   }
 
@@ -1038,6 +1041,35 @@ impl<'a> Pace {
         &x_le as *const _ as *const u8,
         self.0[16..].as_mut_ptr(),
         ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn pressure(&self) -> u8 {
+    let mut mem = ::core::mem::MaybeUninit::<<u8 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[20..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_pressure(&mut self, x: u8) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[20..].as_mut_ptr(),
+        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
       );
     }
   }

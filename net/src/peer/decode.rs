@@ -154,8 +154,8 @@ pub fn decode_paces(frame: &Frame) -> Result<Vec<Pace>, DecodeError> {
         backlog_ms: it.backlog_ms(),
         work_us: it.work_us(),
         slowness: it.slowness(),
-        rate_percent: it.rate_percent() % (1 << Pace::PRESSURE_SHIFT),
-        pressure: it.rate_percent().to_be_bytes()[0],
+        rate_percent: it.rate_percent(),
+        pressure: it.pressure(),
     };
     Ok(paces.map(pace).collect())
 }

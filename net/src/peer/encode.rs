@@ -68,8 +68,7 @@ impl PeerEncoder {
     #[doc(hidden)] // Internal.
     pub fn set_paces(&mut self, paces: &[super::Pace]) {
         let pace = |it: &super::Pace| {
-            let limits = it.rate_percent | (u32::from(it.pressure) << super::Pace::PRESSURE_SHIFT);
-            wire::Pace::new(it.shard, it.backlog_ms, it.work_us, it.slowness, limits)
+            wire::Pace::new(it.shard, it.backlog_ms, it.work_us, it.slowness, it.rate_percent, it.pressure)
         };
         self.paces = paces.iter().map(pace).collect();
     }
