@@ -206,14 +206,14 @@ fn writes_slow_down_for_a_snapshot_only_while_it_moves() {
     (cluster.holds_offers, cluster.cut) = (true, Vec::new());
     cluster.pass(15_000);
     let (_, _, offer) = cluster.held_offers.pop().unwrap();
-    cluster.node(sender).core.history_mut().bytes_max = 32 * MIB;
+    cluster.node(sender).core.history_mut().bytes_max = 96 * MIB;
     // The sender follows the shard of this key, whose entries fill the same segments.
     let second = (0..100).map(|it| it.to_string()).find(|key| cluster.leader_of(key) == other).unwrap();
-    // Each of the two shards alone is offered more than the budget.
-    for tick in 0..600 {
-        let unsent = [((offer.shard, offer.to), (700 - tick) * MIB)];
+    // The clients offer more than the budget.
+    for tick in 0..260 {
+        let unsent = [((offer.shard, offer.to), (280 - tick) * MIB)];
         cluster.node(sender).core.history_mut().unsent_bytes = unsent.into();
-        for (node, key) in [(sender, KEY), (other, second.as_str())] {
+        for (node, key) in [(sender, KEY), (other, second.as_str())].repeat(4) {
             cluster.ask(node, put(key, &"x".repeat(60 << 10)), key);
         }
         cluster.pass(50);
