@@ -434,8 +434,8 @@ impl Driver {
             return ReadStart::NeedsTurn;
         }
         let start = self.core.borrow_mut().start_read(|| time.read(&self.clock), asker, shard, namespace, op);
-        match start {
-            ReadStart::Answered(_) => {}
+        match &start {
+            ReadStart::Answered(answer) => self.load.borrow_mut().count_answer(answer),
             ReadStart::Pending => self.inbox.tick(),
             ReadStart::NeedsTurn => return start,
         }
@@ -444,6 +444,7 @@ impl Driver {
     }
 
     fn perform(self: &Rc<Self>, effect: Effect) {
+        self.load.borrow_mut().count_effect(&effect);
         match effect {
             Effect::Reply { origin, reply } if origin.core == self.mesh.core => {
                 if origin.connection == gateway::CONNECTION {

@@ -9,13 +9,13 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use net::map::META_SHARD;
-use net::protocol::{Access, Op, ProgramCommand};
+use net::protocol::{Access, Answer, Op, ProgramCommand, Reply};
 
 use super::Driver;
 use super::cpu::Loop;
 use super::hot_keys::{HotKey, Sampler, busiest, per_second};
 use super::store_stats::Size;
-use crate::core::ShardLoad;
+use crate::core::{Effect, ShardLoad};
 use crate::lock;
 use crate::machine::directive::Space;
 use crate::machine::redis::table;
@@ -27,6 +27,8 @@ const RATE_INTERVALS: usize = 5;
 /// A core is busy while it has more than one operation per this time, beyond a burst.
 const OPERATION_TIME: Duration = Duration::from_millis(10);
 const BURST: Duration = Duration::from_secs(1);
+/// So many bytes of log writes or answers count as a further operation.
+const OPERATION_BYTES: usize = 64 << 10;
 /// Limit on the time for which it stays busy afterwards.
 const BUSY_STAYS: Duration = Duration::from_secs(2);
 
@@ -67,6 +69,8 @@ pub(super) struct Load {
     pub event_loop: Loop,
     /// The operations at the last call of [`Self::is_busy`], and the time by which they have had their [`OPERATION_TIME`].
     operations: (u64, Duration),
+    /// The operations that are not in `counts`.
+    further: u64,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -86,12 +90,36 @@ impl Load {
             sizes: BTreeMap::new(),
             event_loop: Loop::default(),
             operations: (0, now),
+            further: 0,
         }
     }
 
-    /// True if clients use this core. Its operations are their requests, and the `log_writes` so far: a follower has only these.
-    pub fn is_busy(&mut self, log_writes: u64, now: Duration) -> bool {
-        let all = log_writes + self.counts.iter().map(|it| it.reads + it.writes).sum::<u64>();
+    /// Counts the operations of an effect. A follower has no others than its log writes.
+    pub fn count_effect(&mut self, effect: &Effect) {
+        match effect {
+            Effect::WriteWal(batch) => self.further += u64_of(1 + batch.len_bytes / OPERATION_BYTES),
+            Effect::Reply { reply: Reply { result: Ok(answer), .. }, .. } => self.count_answer(answer),
+            _ => {}
+        }
+    }
+
+    /// Counts the operations of a large answer.
+    pub fn count_answer(&mut self, answer: &Answer) {
+        let bytes = match answer {
+            Answer::Value { value: Some(value), .. } => value.data.len(),
+            Answer::Executed { replies: Some(replies), .. } => replies.len(),
+            Answer::Scan { items, .. } => items
+                .iter()
+                .map(|it| it.key.len() + it.value.as_ref().map_or(0, |value| value.data.len()))
+                .sum(),
+            _ => 0,
+        };
+        self.further += u64_of(bytes / OPERATION_BYTES);
+    }
+
+    /// True if clients use this core.
+    pub fn is_busy(&mut self, now: Duration) -> bool {
+        let all = self.further + self.counts.iter().map(|it| it.reads + it.writes).sum::<u64>();
         let (before, until) = self.operations;
         let time = OPERATION_TIME * u32::try_from(all.saturating_sub(before)).unwrap_or(u32::MAX);
         self.operations = (all, (until.max(now) + time).min(now + BURST + BUSY_STAYS));
@@ -251,10 +279,14 @@ mod tests {
     #[test]
     fn core_is_busy_beyond_a_hundred_operations_per_second() {
         let mut load = Load::new(Duration::ZERO);
-        let mut is_busy = |log_writes, second| load.is_busy(log_writes, Duration::from_secs(second));
+        let mut is_busy = |reads, second| {
+            load.counts = vec![Counts { reads, writes: 0 }];
+            load.is_busy(Duration::from_secs(second))
+        };
         assert!((1..10).all(|second| !is_busy(90 * second, second)));
         assert_eq!([10, 11, 12].map(|second| is_busy(1_000_000, second)), [true, true, false]);
-        load.counts.push(Counts { reads: 101, writes: 0 });
-        assert!(load.is_busy(1_000_000, Duration::from_secs(20)));
+        let item = net::protocol::ScanItem { key: Bytes::from(vec![0; 8 << 20]), value: None };
+        load.count_answer(&Answer::Scan { items: vec![item], next: None, freshness: None });
+        assert!(load.is_busy(Duration::from_secs(20)), "one large answer");
     }
 }

@@ -47,7 +47,7 @@ impl Driver {
         self.space.set_wanted_bytes(wanted_bytes);
         core.history_mut().bytes_max = self.space.history_bytes_max(&self.config, wanted_bytes);
         core.history_mut().is_room_wanted = wanted_bytes > 0;
-        if self.load.borrow_mut().is_busy(core.counters().wal_batches, self.started.elapsed()) {
+        if self.load.borrow_mut().is_busy(self.started.elapsed()) {
             self.transfers.note_busy(Instant::now());
         }
         let slowed = core.take_slowed();
