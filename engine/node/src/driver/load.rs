@@ -108,10 +108,7 @@ impl Load {
         let bytes = match answer {
             Answer::Value { value: Some(value), .. } => value.data.len(),
             Answer::Executed { replies: Some(replies), .. } => replies.len(),
-            Answer::Scan { items, .. } => items
-                .iter()
-                .map(|it| it.key.len() + it.value.as_ref().map_or(0, |value| value.data.len()))
-                .sum(),
+            Answer::Scan { items, .. } => items.iter().map(|it| it.key.len() + it.value.data.len()).sum(),
             _ => 0,
         };
         self.further += u64_of(bytes / OPERATION_BYTES);
@@ -285,8 +282,8 @@ mod tests {
         };
         assert!((1..10).all(|second| !is_busy(90 * second, second)));
         assert_eq!([10, 11, 12].map(|second| is_busy(1_000_000, second)), [true, true, false]);
-        let item = net::protocol::ScanItem { key: Bytes::from(vec![0; 8 << 20]), value: None };
-        load.count_answer(&Answer::Scan { items: vec![item], next: None, freshness: None });
+        let value = Some(net::types::Value { data: Bytes::from(vec![0; 8 << 20]), version: 1 });
+        load.count_answer(&Answer::Value { value, freshness: None });
         assert!(load.is_busy(Duration::from_secs(20)), "one large answer");
     }
 }
