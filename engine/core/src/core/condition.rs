@@ -67,7 +67,10 @@ impl Core {
 
     /// Returns the last known conditions of this core and of the others.
     pub(super) fn conditions(&self) -> Conditions<'_> {
-        let log_is_slow = self.has_bad_disk() || self.backlogs.is_behind(self.now) || self.lack.is_lacking;
+        let log_is_slow = self.has_bad_disk()
+            || self.log.is_full()
+            || self.backlogs.is_behind(self.now)
+            || self.lack.is_lacking;
         let own = Condition { log_is_slow, disk_is_full: self.has_no_room() };
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
         Conditions { own, clocks: &self.clocks, facts }

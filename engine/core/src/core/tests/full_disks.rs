@@ -74,7 +74,9 @@ fn a_leader_whose_log_cannot_grow_hands_over_within_a_second() {
 
 #[test]
 fn a_leader_whose_log_cannot_grow_hands_over_to_a_slow_log() {
-    let mut cluster = cluster();
+    // That must not depend on the watch for slow writes, which is off here.
+    let mut cluster = Cluster::new();
+    cluster.pass(20_000);
     let leader = cluster.leader_of(KEY);
     cluster.node(leader).disk_has_room = false;
     use_up_segments(&mut cluster);
