@@ -23,6 +23,7 @@ use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -41,6 +42,12 @@ use crate::store::{Applied, Lookup, StateView, StoreError, Write, WriteSet};
 
 /// Limit on the records of one message, unless it has only one.
 const SPAN_BYTES_MAX: usize = 1 << 20;
+/// Memory of a fetched record besides its bytes: its place in a list that doubles, and the rounding of two allocations.
+const RECORD_BYTES: usize = 2 * size_of::<Record>() + 32;
+/// The status shows only so many attempts as progress.
+const SHOWN_ATTEMPTS_MAX: u32 = 3;
+/// A rebuild that stalls for this time frees its memory, and leaves it to the node's other rebuilds for as long.
+const STALL_MAX: Duration = Duration::from_secs(60);
 
 type Record = (Bytes, Bytes);
 
@@ -95,6 +102,7 @@ pub(super) fn take(live: &Live, span: &Span) -> Result<Rebuild, StoreError> {
     let Ok(mut state) = live.fetched.try_lock() else { return Ok(Rebuild::Waits) };
     let Some(mut fetched) = state.take_if(|fetched| fetched.awaits(span)) else { return Ok(Rebuild::Waits) };
     fetched.add(live, span)?;
+    note_progress(live);
     Ok(state.insert(fetched).wanted().map_or(Rebuild::Waits, Rebuild::Wants))
 }
 
@@ -103,8 +111,13 @@ pub(super) fn step(engine: &RocksEngine, is_halted: bool, is_parked: bool) -> Re
     let live = engine.live()?;
     // An earlier step may still be running.
     let Ok(mut state) = live.fetched.try_lock() else { return Ok(Rebuild::Waits) };
-    if !live.damage().in_tables {
+    let rests = live.damage().rebuild_at.is_some_and(|at| Instant::now() < at);
+    if rests || !live.damage().in_tables {
         return Ok(Rebuild::Waits);
+    }
+    // Waiting for another rebuild, or for entries, is no stall.
+    if state.as_ref().is_some_and(|fetched| fetched.missing.is_empty()) {
+        note_progress(&live);
     }
     // A halted replica never reaches a later state.
     state.take_if(|fetched| is_halted && fetched.newest > live.applied().index);
@@ -114,7 +127,10 @@ pub(super) fn step(engine: &RocksEngine, is_halted: bool, is_parked: bool) -> Re
     }
     let fetched = match state.take() {
         Some(fetched) => fetched,
-        None => long_step(&live, || Fetched::begin(&live, engine.shared.loan()))?,
+        None => {
+            live.damage().rebuilds += 1;
+            long_step(&live, || Fetched::begin(&live, engine.shared.loan()))?
+        }
     };
     let next = match fetched.wanted() {
         Some(span) => Rebuild::Wants(span),
@@ -126,19 +142,35 @@ pub(super) fn step(engine: &RocksEngine, is_halted: bool, is_parked: bool) -> Re
     Ok(next)
 }
 
+fn note_progress(live: &Live) {
+    live.damage().rebuild_stalls_at = Some(Instant::now() + STALL_MAX);
+}
+
 /// Does work that the replica's status shows.
-fn long_step<T>(live: &Live, work: impl FnOnce() -> T) -> T {
-    live.damage().is_rebuilding = true;
+pub(super) fn long_step<T>(live: &Live, work: impl FnOnce() -> T) -> T {
+    let attempts = live.damage().rebuilds;
+    live.damage().is_rebuilding = attempts <= SHOWN_ATTEMPTS_MAX;
     let result = work();
     live.damage().is_rebuilding = false;
     result
 }
 
-/// Frees the records of a rebuild that is no longer needed: a compaction may have rewritten the damaged table.
-pub(super) fn tidy(live: &Live) {
-    let is_needed = live.damage().in_tables;
-    if !is_needed && let Ok(mut state) = live.fetched.try_lock() {
-        *state = None;
+/// Frees the records of a rebuild that has stalled, or is no longer needed: a compaction may have rewritten the damaged table.
+pub(super) fn tidy(live: &Live, now: Instant) {
+    let damage = live.damage();
+    let (is_needed, has_stalled) = (damage.in_tables, damage.rebuild_stalls_at.is_some_and(|at| now >= at));
+    drop(damage);
+    // A step or an answer that finds the state locked is lost, so it is locked only when necessary.
+    if (!is_needed || has_stalled)
+        && let Ok(mut state) = live.fetched.try_lock()
+    {
+        let has_freed = state.take_if(|fetched| !is_needed || !fetched.records.is_empty()).is_some();
+        let mut damage = live.damage();
+        damage.rebuild_stalls_at = None;
+        damage.rebuild_at = (is_needed && has_freed).then(|| now + STALL_MAX);
+        if !is_needed {
+            damage.rebuilds = 0;
+        }
     }
 }
 
@@ -203,7 +235,7 @@ impl Fetched {
             if value.is_none() && walked.contains(&key[..]) && !part.failed.contains(&key[..]) {
                 continue;
             }
-            if !self.loan.grow(size_of::<Record>() + key.len() + value.as_ref().map_or(0, Bytes::len)) {
+            if !self.loan.grow(RECORD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)) {
                 return Err(failure(live, "too much of the node's tables is damaged; see docs/recovery.md"));
             }
             self.records.push((Bytes::copy_from_slice(key), value));

@@ -256,7 +256,7 @@ impl Worker {
             Arc::clone(&scrub.member).with(|live| {
                 hurried.extend(scrub.plan(live, interval_s, now_s).then_some(number));
                 live.tidy_note();
-                super::rebuild::tidy(live);
+                super::rebuild::tidy(live, Instant::now());
                 if scrub.saved.1.elapsed() >= SAVE_PAUSE {
                     scrub.save(live);
                 }

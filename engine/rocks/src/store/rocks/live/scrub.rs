@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::sync::MutexGuard;
+use std::time::Instant;
 
 use rocksdb::{DB, Options, ReadOptions};
 
@@ -34,8 +35,13 @@ pub struct Damage {
     /// True if an operator wants a pass, and true during that pass.
     pub is_requested: bool,
     pub is_hurried: bool,
-    /// True while a rebuild reads or writes all tables.
+    /// True while one of the first attempts of a rebuild reads or writes all tables.
     pub is_rebuilding: bool,
+    /// Number of attempts to rebuild the tables, and the earliest time of the next.
+    pub rebuilds: u32,
+    pub rebuild_at: Option<Instant>,
+    /// The time at which a rebuild without further progress has stalled.
+    pub rebuild_stalls_at: Option<Instant>,
     /// True while the directory has the note about damage.
     is_noted: bool,
     /// Number of complete passes since the database was opened.

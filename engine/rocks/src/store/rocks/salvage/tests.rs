@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use super::*;
 use crate::store::conformance::contents;
 use crate::store::rocks::logging::Logging;
-use crate::store::rocks::{RocksConfig, RocksEngine};
+use crate::store::rocks::{RocksConfig, RocksEngine, rebuild};
 use crate::store::values::repair::Rebuild;
 use crate::store::{Applied, StorageEngine, Write, WriteSet};
 
@@ -303,4 +304,22 @@ fn rebuilds_of_a_node_share_one_limit_on_their_memory() {
     assert!(!shared.loan().grow(64 << 20));
     assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
     assert!(shared.loan().grow(64 << 20));
+}
+
+#[test]
+fn stalled_rebuild_leaves_its_memory_to_others_and_is_soon_no_progress() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let own = damaged_at(&folder.path().join("own"), &shared, &[30, 60]);
+    let other = damaged_at(&folder.path().join("other"), &shared, &[60]);
+    let live = own.live().expect("open");
+    for attempt in 1..=4 {
+        assert!(matches!(fetch(&own, &[&other]), Rebuild::Wants(_)));
+        assert_eq!(rebuild::long_step(&live, || own.soundness().is_repairing), attempt <= 3);
+        rebuild::tidy(&live, Instant::now());
+        assert!(!shared.loan().grow(64 << 20));
+        rebuild::tidy(&live, Instant::now() + Duration::from_secs(61));
+        assert!(shared.loan().grow(64 << 20));
+        assert_eq!(own.rebuild(false, false).expect("a step"), Rebuild::Waits);
+        live.damage().rebuild_at = None;
+    }
 }
