@@ -8,7 +8,7 @@ use crate::host::command_memory::{FREE_BYTES, POOL_PART, STEP_BYTES, STEPS_MAX, 
 use crate::host::{APPLY_THREADS, IO_MEMORY_BYTES, SCRIPTS_RUNNING_MAX, ring};
 use crate::width::{u64_of, usize_of};
 
-/// Code, libraries, stacks, the queue of log lines, and the buffers of flushes and compactions.
+/// Code, libraries, stacks, the queue of log lines, the scrubber's list of 12 MiB, and the buffers of flushes and compactions.
 const PROCESS_BYTES: u64 = 96 * MIB;
 /// Buffers and pointers of each thread of the collector of value files. Keys that are over 16 times as long as their
 /// values can make it hold up to a segment.

@@ -175,7 +175,7 @@ impl Scrub {
             Some(sweep) => (sweep, 0),
             None => Sweep::begin(live, start)?,
         };
-        bytes += sweep.step(live)?;
+        bytes += sweep.step(live);
         if sweep.is_read() {
             return Ok((sweep.end(live, start)?, bytes));
         }

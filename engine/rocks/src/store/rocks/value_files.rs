@@ -128,14 +128,13 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads each run of extents, which are sorted and in one file, as a whole. Returns those that may be damaged: if a read
-    /// fails, all of its run.
-    pub(super) fn failing(&self, runs: &[&[Extent]]) -> Result<Vec<Extent>, StoreError> {
+    /// Reads each run of extents, which are sorted and in one file, as a whole. Returns those that may be damaged: after
+    /// any error, all of its run.
+    pub(super) fn failing(&self, runs: &[&[Extent]]) -> Vec<Extent> {
         let mut failing = Vec::new();
         let by_file = Vec::from_iter(runs.chunk_by(|one, next| one[0].file == next[0].file));
         for batch in by_file.chunks(BATCH_FILES_MAX) {
-            let opened = batch.iter().map(|runs| self.open(runs[0][0].file));
-            let opened = opened.collect::<Result<Vec<_>, _>>()?;
+            let opened = Vec::from_iter(batch.iter().map(|runs| self.open(runs[0][0].file).ok().flatten()));
             let (mut reads, mut wanted) = (Vec::new(), Vec::new());
             for (open, runs) in opened.iter().zip(batch) {
                 for &run in *runs {
@@ -156,7 +155,7 @@ impl Reader {
                 ControlFlow::Continue(())
             });
         }
-        Ok(failing)
+        failing
     }
 }
 

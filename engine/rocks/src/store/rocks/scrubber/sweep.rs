@@ -18,6 +18,8 @@ use crate::width::u64_of;
 /// Limits on the keys of a sweep, whose extents then take 12 MiB, and on their bytes in the tables.
 const KEYS_MAX: usize = 512 << 10;
 const LISTED_BYTES_MAX: usize = 64 << 20;
+/// Limit on the bytes of its values, because damage is noted only at its end.
+const VALUE_BYTES_MAX: u64 = 2 << 30;
 /// Limit on the reads of one step.
 const STEP_BYTES: u64 = 8 << 20;
 /// Values share a read if so few bytes lie between them, which cost about as much as another read. Limit on its length.
@@ -71,12 +73,15 @@ fn first_read(extents: &[Extent]) -> (usize, u64) {
 impl Sweep {
     /// Lists the values from the key `start` on. Also returns the number of bytes that this has read.
     pub fn begin(live: &Live, start: &[u8]) -> Result<(Sweep, u64), StoreError> {
-        let (mut extents, mut keys, mut bytes) = (Vec::new(), 0, 0);
+        let (mut extents, mut keys, mut bytes, mut value_bytes) = (Vec::new(), 0, 0, 0);
         let end = walk(live, start, |key, stored| {
-            let fits = keys < KEYS_MAX && bytes < LISTED_BYTES_MAX;
+            let fits = keys < KEYS_MAX && bytes < LISTED_BYTES_MAX && value_bytes < VALUE_BYTES_MAX;
             if fits {
                 (keys, bytes) = (keys + 1, bytes + key.len() + stored.len());
-                extents.extend(live.pointer(key, stored).map(|pointer| pointer.extent));
+                if let Some(pointer) = live.pointer(key, stored) {
+                    value_bytes += u64::from(pointer.extent.bytes);
+                    extents.push(pointer.extent);
+                }
             }
             fits
         })?;
@@ -89,22 +94,22 @@ impl Sweep {
     }
 
     /// Reads some values. Returns their bytes.
-    pub fn step(&mut self, live: &Live) -> Result<u64, StoreError> {
+    pub fn step(&mut self, live: &Live) -> u64 {
         let (mut runs, mut next, mut read_bytes) = (Vec::new(), self.read, 0);
         while next < self.extents.len() && read_bytes < STEP_BYTES {
             let (count, bytes) = first_read(&self.extents[next..]);
             runs.push(&self.extents[next..next + count]);
             (next, read_bytes) = (next + count, read_bytes + bytes);
         }
-        let mut suspects = live.own_reader().failing(&runs)?;
+        let mut suspects = live.own_reader().failing(&runs);
         let bytes = self.extents[self.read..next].iter().map(|extent| u64::from(extent.bytes)).sum();
         suspects.sort_unstable_by_key(place);
         self.extents[self.suspects..][..suspects.len()].copy_from_slice(&suspects);
         (self.suspects, self.read) = (self.suspects + suspects.len(), next);
-        Ok(bytes)
+        bytes
     }
 
-    /// Notes the suspects that are damaged. `start` is that of [`Self::begin`]. Returns the next key.
+    /// Notes the suspects that are damaged, also if others cannot be read. `start` is that of [`Self::begin`]. Returns the next key.
     pub fn end(self, live: &Live, start: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let suspects = &self.extents[..self.suspects];
         if suspects.is_empty() {
@@ -120,7 +125,7 @@ impl Sweep {
                     Err(error) => result = Err(error),
                 }
             }
-            result.is_ok() && self.end.as_deref().is_none_or(|end| key < end)
+            self.end.as_deref().is_none_or(|end| key < end)
         })?;
         result.map(|()| self.end)
     }
@@ -143,6 +148,21 @@ mod tests {
     }
 
     #[test]
+    fn file_that_cannot_be_opened_hides_no_damage() {
+        let replica = Logging::new();
+        let (closed, places) = (replica.put(0..3, 1), replica.put(3..6, 1));
+        replica.damage(places[1]);
+        let path = replica.database().join(closed[0].file.name());
+        std::fs::remove_file(&path).and_then(|()| std::os::unix::fs::symlink(&path, &path)).unwrap();
+        let live = replica.engine.live().unwrap();
+        let mut sweep = Sweep::begin(&live, &[0]).unwrap().0;
+        assert_eq!(sweep.step(&live), 6 * 3000);
+        assert!(matches!(sweep.end(&live, &[0]), Err(StoreError::Io { .. })));
+        let wanted = replica.engine.wanted_values().unwrap().values;
+        assert!(wanted.iter().any(|it| it.key == Logging::key(4)));
+    }
+
+    #[test]
     fn only_damaged_values_that_are_still_stored_are_noted() {
         let replica = Logging::new();
         let places = replica.put(0..2000, 1);
@@ -153,7 +173,7 @@ mod tests {
         let live = replica.engine.live().unwrap();
         let (mut sweep, mut bytes) = (Sweep::begin(&live, &[0]).unwrap().0, Vec::new());
         while !sweep.is_read() {
-            bytes.push(sweep.step(&live).unwrap());
+            bytes.push(sweep.step(&live));
         }
         assert_eq!((bytes.len(), bytes.iter().sum::<u64>()), (3, 2000 * 3000));
         replica.put(700..701, 2);
