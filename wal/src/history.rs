@@ -180,8 +180,6 @@ impl Wal {
     /// Like [`compact_to`](Self::compact_to), but the entries after `needed_after` go into the history. All entries up to
     /// `index` must be flushed.
     pub fn compact_into_history(&mut self, stream: StreamId, index: u64, term: u64, needed_after: u64) {
-        // The entries of a rewrite cannot be read from the disk yet.
-        let needed_after = if self.rewriting() == Some(stream) { u64::MAX } else { needed_after };
         self.forget_history(stream, needed_after);
         let Some(log) = self.streams.get(&stream) else { return };
         let after = needed_after.max(log.base_index());

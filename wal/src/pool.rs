@@ -68,6 +68,8 @@ pub(crate) struct Pool {
     segment_bytes: u64,
     min: usize,
     max: usize,
+    /// Spares that a rewrite needs, even beyond `max`.
+    pub(crate) reserved: usize,
     nonce: u64,
     next_id: u64,
     ready: VecDeque<SegmentHeader>,
@@ -98,6 +100,7 @@ impl Pool {
             segment_bytes: config.segment_bytes,
             min: config.pool_min,
             max: config.pool_max,
+            reserved: 0,
             nonce,
             next_id: next_id.0,
             ready: VecDeque::new(),
@@ -142,7 +145,7 @@ impl Pool {
         if std::mem::take(&mut self.was_used) {
             return;
         }
-        let unused = self.ready.drain(self.min.min(self.ready.len())..);
+        let unused = self.ready.drain(self.min.max(self.reserved).min(self.ready.len())..);
         self.surplus.extend(unused.map(|header| FreeSegment { id: header.id, bytes: header.segment_bytes }));
     }
 
@@ -204,7 +207,7 @@ impl Pool {
             };
             return Some((task, segment));
         }
-        if self.ready.len() >= if wants_more { self.max } else { self.min } {
+        if self.ready.len() >= self.reserved.max(if wants_more { self.max } else { self.min }) {
             return None;
         }
         let header = self.next_header();

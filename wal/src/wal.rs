@@ -455,6 +455,7 @@ impl Wal {
             self.inflight.pop_front();
         }
         self.cache.evict(&mut self.streams, self.flushed_lsn);
+        self.seal_rewrite();
         self.maintain();
         self.flushed_lsn
     }

@@ -79,13 +79,46 @@ fn rewrite_refuses_entries_that_are_out_of_date() {
 }
 
 #[test]
-fn history_survives_a_rewrite_but_takes_no_unflushed_entries() {
+fn history_survives_a_rewrite() {
     let (mut node, entries) = pinned(1, 3);
     node.wal.compact_into_history(STUCK, 4, 1, 0);
     assert!(node.wal.rewrite(STUCK, &entries[2..]));
-    assert_eq!(node.wal.oldest_index(STUCK), 3);
-    node.wal.compact_into_history(STUCK, 6, 1, 0);
-    assert_eq!(node.wal.oldest_index(STUCK), 7);
     node.settle();
+    node.wal.compact_into_history(STUCK, 6, 1, 0);
+    assert_eq!(node.wal.oldest_index(STUCK), 3);
     node.wal.check_invariants();
+}
+
+#[test]
+fn rewrite_refuses_entries_beyond_a_lowered_limit() {
+    let (mut node, entries) = pinned(1, 3);
+    node.config.payload_bytes_max = 2000;
+    node.restart();
+    assert!(!node.wal.rewrite(STUCK, &entries));
+    node.assert_holds_model();
+}
+
+#[test]
+fn rewrite_is_sealed_at_once() {
+    // Enough spares that no purge asks for a batch.
+    let (mut node, entries) = pinned(1, 3);
+    node.wal.reserve_spares(8 * SEGMENT_BYTES);
+    node.settle();
+    assert!(node.wal.rewrite(STUCK, &entries));
+    node.settle();
+    node.wal.seal();
+    assert!(!node.wal.has_queued(), "the disk does not record the flush");
+}
+
+#[test]
+fn reserved_spares_stay_until_they_are_released() {
+    let (mut node, _) = pinned(1, 3);
+    for (bytes, spares) in [(5 * SEGMENT_BYTES, 6), (0, 1)] {
+        node.wal.reserve_spares(bytes);
+        for _ in 0..2 {
+            node.wal.release_spares();
+            node.settle();
+        }
+        assert_eq!(node.wal.spare_segments(), spares);
+    }
 }

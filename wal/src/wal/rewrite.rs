@@ -11,6 +11,7 @@ use crate::batch::WriteBatch;
 use crate::record::Change;
 use crate::stream::Pin;
 use crate::types::{Entry, Lsn, StreamId};
+use crate::width::len_of;
 
 /// The latest rewrite.
 #[derive(Debug, Default)]
@@ -26,7 +27,7 @@ pub(super) struct Rewrite {
 #[doc(hidden)]
 impl Wal {
     /// Writes a stream again. `entries` were read from it. Returns false, and does nothing, if they are not all of its entries
-    /// any more, or while another rewrite is not flushed.
+    /// any more, if one exceeds the present `payload_bytes_max`, or while another rewrite is not flushed.
     ///
     /// Until this one is, no later record is flushed, and the entries count as not flushed. They get new
     /// [places](Self::payload_place), and the old ones may be overwritten.
@@ -34,8 +35,9 @@ impl Wal {
         let Some(log) = self.streams.get(&stream) else { return false };
         let (index, term, state) = (log.base_index(), log.base_term(), log.state());
         let held = (index + 1..=log.last_index()).map(|index| (index, log.term(index)));
-        if self.rewriting().is_some() || !held.eq(entries.iter().map(|entry| (entry.index, Some(entry.term))))
-        {
+        let is_current = held.eq(entries.iter().map(|entry| (entry.index, Some(entry.term))));
+        let fits = entries.iter().all(|entry| entry.payload.len() <= self.config.payload_bytes_max);
+        if !is_current || !fits || self.rewriting().is_some() {
             return false;
         }
         // Unlike `reset`, this keeps the history.
@@ -49,6 +51,11 @@ impl Wal {
         }
         self.rewrite = Rewrite { stream: Some(stream), start_lsn, end_lsn: self.end_lsn, withheld: None };
         true
+    }
+
+    /// Creates and keeps spare segments for so many bytes, besides the usual ones. Applies until the next call.
+    pub fn reserve_spares(&mut self, bytes: u64) {
+        self.pool.reserved = self.config.pool_min + len_of(bytes.div_ceil(self.config.segment_bytes));
     }
 
     /// Returns the stream whose rewrite is not flushed yet.
@@ -67,6 +74,11 @@ impl Wal {
         }
         self.rewrite.withheld = Some(batch);
         self.poll_rewrite()
+    }
+
+    /// Requests a batch that records the flush of a rewrite. Until then, damage anywhere in it would pass for a torn write.
+    pub(super) fn seal_rewrite(&mut self) {
+        self.seal_wanted |= self.rewriting().is_none() && self.flushed_lsn_stamped < self.rewrite.end_lsn;
     }
 
     /// Returns the next write while a batch is withheld.

@@ -64,6 +64,8 @@ pub(super) struct Log {
     period: (Nanos, Lsn),
     /// Time from which spares may be prepared; set at the first tick.
     prepare_from: Option<Nanos>,
+    /// The last check during a rewrite (`super::stuck`). Until then, records did not wait because the disk is slow.
+    rewriting_at: Nanos,
 }
 
 /// A `Ready` whose log records are not flushed yet.
@@ -93,6 +95,7 @@ impl Log {
             has_ample_space: false,
             period: (Nanos::ZERO, Lsn::default()),
             prepare_from: None,
+            rewriting_at: Nanos::ZERO,
         }
     }
 
@@ -218,10 +221,13 @@ impl Log {
 
     /// Checks whether writes take longer than `limit` (zero: no limit), and logs a warning when that begins.
     pub fn check(&mut self, now: Nanos, limit: Nanos) -> Slowness {
+        if self.wal.borrow().rewriting().is_some() {
+            self.rewriting_at = now;
+        }
         // A disk may complete each write in time, and still fall further and further behind. On a full disk, records wait
         // for another reason.
         let oldest = self.unflushed.front().filter(|_| !self.is_confined && self.watch.stuck_since.is_none());
-        let waiting_since = oldest.map(|(_, waiting)| waiting.since);
+        let waiting_since = oldest.map(|(_, waiting)| waiting.since.max(self.rewriting_at));
         let backlog = waiting_since.map_or(Nanos::ZERO, |since| now.since(since));
         let (slowest, stuck) = (self.watch.slowest(now).max(backlog), self.watch.stuck_for(now));
         let over = |time: Nanos| limit > Nanos::ZERO && time >= limit;

@@ -7,7 +7,7 @@
 //! This does not help while the log itself has unresolved damage, because it then frees nothing.
 
 use raft::{Entry, FetchId, LogReadError, Nanos};
-use wal::{ReadError, StreamId};
+use wal::{ReadError, StreamId, Wal};
 
 use super::clocks::Clocks;
 use super::compaction::query_durable;
@@ -23,10 +23,12 @@ pub(super) const READER: ReplicaId = ReplicaId { shard: 0, incarnation: 0 };
 
 /// Ticks between two rounds.
 const ROUND_TICKS: u32 = 5;
-/// Rounds that are left out after a failed read.
+/// Rounds that are left out after a failed read or rewrite.
 const PAUSE_ROUNDS: u32 = 240;
 /// A larger stream stays where it is. A rewrite holds all of it in memory, and the other shards wait until it is written.
 const STREAM_BYTES_MAX: u64 = 256 << 20;
+/// What an entry counts for that limit besides its record: its slots in the read, the queue and the cache.
+const ENTRY_OVERHEAD_BYTES: u64 = 300;
 /// The log may grow to this multiple of a segment and the stuck streams, so that a rewrite frees much more than it writes.
 const GROWTH_FACTOR: u64 = 4;
 /// Limits on one read. Each small entry may need a block of its own.
@@ -42,35 +44,25 @@ pub(super) struct Stuck {
 }
 
 impl Stuck {
-    /// Returns a stuck stream to rewrite, if one keeps the log from being smaller than `bytes_max`.
+    /// Returns a stuck stream to rewrite, if one keeps the log from being smaller than `bytes_max`, and the log has room for its
+    /// copy. `None` stands for a full disk: the log should be as small as possible, and can get no more spare segments.
     pub fn choose(
         &mut self,
         clocks: &Clocks,
-        bytes_max: u64,
+        bytes_max: Option<u64>,
         lost: &Lost,
         shards: &Shards,
         log: &Log,
     ) -> Option<StreamId> {
-        if !clocks.every(ROUND_TICKS) {
+        if !clocks.every(ROUND_TICKS) || self.reading.is_some() {
             return None;
         }
         self.pause_rounds = self.pause_rounds.saturating_sub(1);
-        let wal = log.wal.borrow();
-        if self.pause_rounds > 0 || self.reading.is_some() || wal.rewriting().is_some() || wal.is_damaged() {
-            return None;
-        }
-        // Each with the last entry that `super::compaction` drops.
-        let halted = shards.hosted().filter(|replica| replica.apply.is_halted());
-        let halted = halted.map(|replica| (replica.log().stream(), replica.raft.applied().0));
-        let stuck: Vec<_> = halted.chain(lost.streams(shards, log).map(|stream| (stream, 0))).collect();
-        let stuck_bytes: u64 = stuck.iter().map(|(stream, _)| wal.stream_bytes(*stream) + wal::BLOCK).sum();
-        let bytes_max = bytes_max.max(GROWTH_FACTOR * (wal.config().segment_bytes + stuck_bytes));
-        let (stream, _) = stuck.into_iter().find(|(stream, droppable)| {
-            wal.used_bytes() >= bytes_max
-                && has_room(*stream, log)
-                && wal.last_index_beyond(*stream, bytes_max).is_some_and(|index| index > *droppable)
-        })?;
-        Some(stream)
+        let stream = pinning(bytes_max.unwrap_or(0), lost, shards, log).filter(|_| self.pause_rounds == 0);
+        let mut wal = log.wal.borrow_mut();
+        let bytes = stream.map_or(0, |stream| copy_bytes(stream, &wal));
+        wal.reserve_spares(if bytes_max.is_some() { bytes } else { 0 });
+        stream.filter(|_| wal.has_room_for(bytes))
     }
 
     /// Begins to rewrite a stream. If its replica needs a flush first, a later round chooses it again.
@@ -115,13 +107,19 @@ impl Stuck {
         log: &Log,
         effects: &mut Vec<Effect>,
     ) {
-        let may_rewrite = has_room(stream, log) && !shards.hosted().any(|it| may_point_into(it, stream));
         let mut wal = log.wal.borrow_mut();
+        if !fits_in_memory(stream, &wal) {
+            return;
+        }
+        let has_room = wal.has_room_for(copy_bytes(stream, &wal));
+        let may_rewrite = has_room && !shards.hosted().any(|it| may_point_into(it, stream));
         let next = entries.last().map_or(wal.first_index(stream), |last| last.index + 1);
         match wal.entries(stream, next, wal.last_index(stream) + 1, u64::MAX) {
             Ok(cached) if may_rewrite => {
                 entries.extend(cached);
-                wal.rewrite(stream, &entries);
+                if !wal.rewrite(stream, &entries) {
+                    self.pause_rounds = PAUSE_ROUNDS;
+                }
             }
             Err(ReadError::OnDisk) => {
                 let plan = wal.plan_read(stream, next, next + READ_ENTRIES_MAX, READ_BYTES_MAX);
@@ -136,11 +134,34 @@ impl Stuck {
     }
 }
 
-/// True if the log can take a copy of a stream. Large entries may leave half of each segment unused.
-fn has_room(stream: StreamId, log: &Log) -> bool {
+/// Returns a stuck stream that keeps the log from being smaller than `bytes_max`, if a rewrite would help.
+fn pinning(bytes_max: u64, lost: &Lost, shards: &Shards, log: &Log) -> Option<StreamId> {
     let wal = log.wal.borrow();
-    let bytes = wal.stream_bytes(stream);
-    bytes <= STREAM_BYTES_MAX && (wal.has_room_for(2 * bytes) || (log.has_ample_space && !log.is_confined))
+    if wal.rewriting().is_some() || wal.is_damaged() {
+        return None;
+    }
+    // Each with the last entry that `super::compaction` drops.
+    let halted = shards.hosted().filter(|replica| replica.apply.is_halted());
+    let halted = halted.map(|replica| (replica.log().stream(), replica.raft.applied().0));
+    let stuck: Vec<_> = halted.chain(lost.streams(shards, log).map(|stream| (stream, 0))).collect();
+    let stuck_bytes: u64 = stuck.iter().map(|(stream, _)| wal.stream_bytes(*stream) + wal::BLOCK).sum();
+    let bytes_max = bytes_max.max(GROWTH_FACTOR * (wal.config().segment_bytes + stuck_bytes));
+    let (stream, _) = stuck.into_iter().find(|(stream, droppable)| {
+        wal.used_bytes() >= bytes_max
+            && fits_in_memory(*stream, &wal)
+            && wal.last_index_beyond(*stream, bytes_max).is_some_and(|index| index > *droppable)
+    })?;
+    Some(stream)
+}
+
+fn fits_in_memory(stream: StreamId, wal: &Wal) -> bool {
+    let entries = wal.last_index(stream) + 1 - wal.first_index(stream);
+    wal.stream_bytes(stream) + entries * ENTRY_OVERHEAD_BYTES <= STREAM_BYTES_MAX
+}
+
+/// Returns the room that a copy of a stream needs. Large entries may leave half of each segment unused.
+fn copy_bytes(stream: StreamId, wal: &Wal) -> u64 {
+    2 * wal.stream_bytes(stream)
 }
 
 /// True if young values of a replica may point to the present places of a stream's entries.

@@ -69,7 +69,7 @@ impl Core {
         self.scrub.tick(facts, &self.clocks, self.log.is_confined, &mut self.shards, &mut self.effects);
         self.tick_compaction();
         let is_short = self.has_no_room() || self.log.is_confined;
-        let bytes_max = if is_short { 0 } else { self.config.wal_retain_bytes };
+        let bytes_max = (!is_short).then_some(self.config.wal_retain_bytes);
         if let Some(stream) = self.stuck.choose(&self.clocks, bytes_max, &self.lost, &self.shards, &self.log)
         {
             self.stuck.begin(stream, self.now, &mut self.shards, &self.log, &mut self.effects);

@@ -61,9 +61,12 @@ impl WalLog {
     }
 
     /// Drops the entries up to `index` from the log. Those after `needed_after` move to the history. Returns false if the log
-    /// does not know that entry.
+    /// does not know that entry, or if the history must wait until a rewrite is on disk.
     pub fn compact_to(&self, index: Index, needed_after: Option<Index>) -> bool {
         let mut wal = self.wal.borrow_mut();
+        if needed_after.is_some() && wal.rewriting() == Some(self.stream) {
+            return false;
+        }
         let (term, after) = (wal.term(self.stream, index.0), needed_after.map_or(u64::MAX, |it| it.0));
         term.map(|term| wal.compact_into_history(self.stream, index.0, term, after)).is_ok()
     }

@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 use net::protocol::WriteConsistency;
-use raft::{EntryKind, LogStorage};
-use wal::{Checksum, StreamId, StreamState};
+use raft::{EntryKind, Index, LogStorage, Nanos, ReadyId};
+use wal::{Checksum, Recovered, StreamId, StreamState, Wal, WalConfig};
 
 use super::cluster::{Cluster, Settings, shard_of};
 use super::healing::{damage, swap};
 use super::put;
 use crate::cluster::replica_id;
+use crate::core::log::{Log, Unflushed};
+use crate::core::stuck::READER;
 
 const MIB: u64 = 1 << 20;
 
@@ -24,22 +26,21 @@ fn entries(count: u64, payload: impl Fn(u64) -> Bytes) -> Vec<wal::Entry> {
 }
 
 /// Writes more to a node's log than its cache holds, and waits until the log is short again.
-fn flood(cluster: &mut Cluster, node: u64) {
+fn flood(cluster: &mut Cluster, node: u64, bytes_max: u64) {
     let (other, payload) = (StreamId(replica_id::stream_id(1, 99)), Bytes::from(vec![0; 256 << 10]));
     let wal = cluster.node(node).core.log.wal.clone();
     wal.borrow_mut().append(other, &entries(260, |_| payload.clone()));
     let end = wal.borrow_mut().remove(other);
     cluster.pass_until("the log is short", 60_000, |_| {
-        wal.borrow().flushed_lsn() >= end && wal.borrow().used_bytes() <= 8 * MIB
+        wal.borrow().flushed_lsn() >= end && wal.borrow().used_bytes() <= bytes_max
     });
     wal.borrow().check_invariants();
 }
 
-#[test]
-fn sealed_replica_keeps_its_entries_but_not_the_log() {
+fn seal_and_flood(count: u64, bytes_max: u64) {
     let (mut cluster, shard) = (started(), shard_of("k"));
     let stream = StreamId(replica_id::stream_id(shard, 77));
-    let sealed = entries(300, |index| Bytes::from(format!("{index:2000}")));
+    let sealed = entries(count, |index| Bytes::from(format!("{index:2000}")));
     // No replica reaches this commit index.
     let state = StreamState { term: 1, commit: 1_000_000, ..StreamState::default() };
     let wal = cluster.node(2).core.log.wal.clone();
@@ -47,10 +48,20 @@ fn sealed_replica_keeps_its_entries_but_not_the_log() {
     wal.borrow_mut().set_state(stream, state);
     cluster.node(2).core.keep_lost([shard].into());
     cluster.pass(500);
-    flood(&mut cluster, 2);
+    flood(&mut cluster, 2, bytes_max);
     assert!(cluster.node(2).forgotten.is_empty());
     assert_eq!(wal.borrow().state(stream), Some(state));
-    assert!(wal.borrow().entries(stream, 1, 301, u64::MAX) == Ok(sealed));
+    assert!(wal.borrow().entries(stream, 1, count + 1, u64::MAX) == Ok(sealed));
+}
+
+#[test]
+fn sealed_replica_keeps_its_entries_but_not_the_log() {
+    seal_and_flood(300, 8 * MIB);
+}
+
+#[test]
+fn stream_larger_than_the_spares_is_rewritten() {
+    seal_and_flood(3_000, 32 * MIB);
 }
 
 #[test]
@@ -71,6 +82,42 @@ fn halted_replica_keeps_its_entries_but_not_the_log() {
         Vec::from_iter(entries.into_iter().map(|entry| (entry.index, entry.term, entry.data)))
     };
     let before = waiting(&mut cluster);
-    flood(&mut cluster, follower);
+    flood(&mut cluster, follower, 8 * MIB);
     assert_eq!(waiting(&mut cluster), before);
+}
+
+#[test]
+fn history_waits_for_a_rewrite() {
+    let (mut cluster, shard) = (started(), shard_of("k"));
+    let leader = cluster.leader_of("k");
+    cluster.do_at_leader("k", put("k", "v")).unwrap();
+    cluster.pass(500);
+    let wal = cluster.node(leader).core.log.wal.clone();
+    let stream = cluster.node(leader).core.shards.replica(shard).log().stream();
+    let (first, last) = (wal.borrow().first_index(stream), wal.borrow().last_index(stream));
+    let held = wal.borrow().entries(stream, first, last + 1, u64::MAX).unwrap();
+    assert!(wal.borrow_mut().rewrite(stream, &held));
+    let compact = |cluster: &mut Cluster| {
+        cluster.node(leader).core.shards.replica(shard).log().compact_to(Index(last), Some(Index::ZERO))
+    };
+    assert!(!compact(&mut cluster));
+    cluster.pass(500);
+    assert!(compact(&mut cluster));
+    assert_eq!(wal.borrow().oldest_index(stream), first);
+}
+
+#[test]
+fn wait_for_a_rewrite_does_not_make_the_log_slow() {
+    for rewrites in [false, true] {
+        let mut log = Log::new(Wal::new(WalConfig::new(1, 0), Recovered::empty(1)));
+        let (stream, held) = (StreamId(1), entries(1, |_| Bytes::new()));
+        let lsn = log.wal.borrow_mut().append(stream, &held);
+        if rewrites {
+            assert!(log.wal.borrow_mut().rewrite(stream, &held));
+        }
+        let waiting =
+            Unflushed { replica: READER, ready: ReadyId(1), since: Nanos::ZERO, messages: Vec::new() };
+        assert!(log.await_flush(Some(lsn), waiting).is_none());
+        assert_eq!(log.check(Nanos::from_millis(1_000), Nanos::from_millis(500)).is_slow, !rewrites);
+    }
 }
