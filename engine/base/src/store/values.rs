@@ -101,9 +101,6 @@ pub trait ValueStore {
     /// Calls `visit` with the stored keys from `start` on, in order, until it breaks. It gets pointers as they are stored.
     fn visit_stored(&self, start: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError>;
 
-    /// True if exactly this is stored under the key.
-    fn has_stored(&self, key: &[u8], pointer: &[u8]) -> Result<bool, StoreError>;
-
     /// Returns what is stored under the key: the value, or its pointer.
     fn stored_value(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 

@@ -109,7 +109,8 @@ impl Item {
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     items: Arc<Map<Item>>,
-    headers: OrdMap<Key, Header>,
+    /// Each header with the pointer that its key had when it came.
+    headers: OrdMap<Key, (Header, Bytes)>,
     /// The ids of the items in key order. Only the clone that [`Young::freeze`] returns is ever sorted.
     sorted: OnceLock<Vec<u32>>,
     /// The position after the last write set; `None` if there was none.

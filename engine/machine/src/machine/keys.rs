@@ -449,7 +449,8 @@ impl<S: Source> Keyspace for Keys<S> {
         let stored = self.stored_key(namespace, key)?;
         let keeps_data = self.keeps_data(stored.as_bytes()).map_err(Halt::Failed)?;
         let found = self.find(stored.as_bytes(), !keeps_data).map_err(Halt::Failed)?.0;
-        // Only a script can have lost the value since it was described, and then its watch fails.
+        // Only a script can have lost the value since it was described, by its expiry. The script's reply is then no longer
+        // valid without the log, where its watch fails.
         let Some(old) = found.cloned() else { return Ok(()) };
         let unread_bytes = self.unread_bytes(stored.as_bytes());
         let is_string = old.kind() == redis::Kind::String;

@@ -1,8 +1,9 @@
 //! Damage of stored values and tables, on any replica at any time, and the scrubber that finds it.
 //!
 //! Damage occurs only where it can be repaired: a value on one replica at a time, while two others have it durably; tables
-//! while the other replicas are intact. It vanishes if the shard is split, or has fewer than three voters. That of a row also
-//! vanishes after the faults, if all other voters are stuck before its range: nothing shows then that they have its value.
+//! while the other replicas are intact. It vanishes if the shard is split, or has fewer than three voters. That of a row, or of a
+//! string that has got a new header, also vanishes after the faults if all other voters are stuck before its range: nothing shows
+//! then that they have its data.
 //!
 //! So the replicas that are asked for a damaged value always have it. The answers of those that lag are checked apart from
 //! any damage.

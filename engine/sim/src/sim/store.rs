@@ -202,7 +202,7 @@ impl State {
         self.content.young.apply(&set, logged.as_slice());
     }
 
-    fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged], headers: &[NewHeader]) {
+    fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged], headers: &[NewHeader], pointers: Vec<Bytes>) {
         assert!(set.applied.index > self.applied.index, "the applied position must grow");
         self.applied = set.applied;
         self.content.young.apply(&WriteSet { writes: &[], ..*set }, &[]);
@@ -232,7 +232,7 @@ impl State {
             let new = item_hash(key, &with_header(&old, header));
             self.hash = self.hash.wrapping_sub(item_hash(key, &old)).wrapping_add(new);
         }
-        self.content.young.add_headers(headers);
+        self.content.young.add_headers(headers, pointers);
         if self.rng.chance(FREEZE) {
             self.content.young.freeze();
         }
@@ -377,7 +377,7 @@ impl SimEngine {
 
 impl StorageEngine for SimEngine {
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
-        self.live()?.apply(writes, &[], &[]);
+        self.live()?.apply(writes, &[], &[], Vec::new());
         Ok(())
     }
 
@@ -395,9 +395,10 @@ impl StorageEngine for SimEngine {
         logged: Option<&[Logged]>,
         headers: &[NewHeader],
     ) -> Result<(), StoreError> {
+        let pointers = headers::pointers_of(self, headers)?;
         let mut state = self.live()?;
         state.separates |= logged.is_some();
-        state.apply(writes, logged.unwrap_or_default(), headers);
+        state.apply(writes, logged.unwrap_or_default(), headers, pointers);
         Ok(())
     }
 

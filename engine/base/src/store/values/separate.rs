@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::PathBuf;
 
 use super::ledger::Ledger;
 use super::output::{self, Output};
@@ -47,13 +46,18 @@ impl<'a> Separated<'a> {
         }
         ledger.advance(table.index());
         let mut separated = Separated::empty(table);
-        // The extents stay the same, and the ledger has them already.
         for (key, header) in table.headers() {
-            let pointer =
-                store.stored_value(key)?.and_then(|stored| pointer_with_header(key, &stored, header));
-            let detail = "a string has lost its pointer before its new header was stored";
-            let lost = || StoreError::Corrupt { path: PathBuf::new(), detail: detail.to_owned() };
-            separated.updated.push((key, pointer.ok_or_else(lost)?));
+            let stored = match store.stored_value(key) {
+                Err(StoreError::Corrupt { .. }) => {
+                    table.former_pointer(key).inspect(|it| keep_file(ledger, key, it))
+                }
+                // The ledger has this extent already.
+                stored => stored?,
+            };
+            let pointer = stored.and_then(|stored| pointer_with_header(key, &stored, header));
+            separated
+                .updated
+                .push((key, pointer.expect("a key keeps its pointer until its header is stored")));
         }
         let (mut output, mut copied, mut linked) = (None::<Output<S>>, Vec::new(), BTreeMap::new());
         for (key, item) in table.items() {
@@ -117,6 +121,15 @@ impl<'a> Separated<'a> {
                 _ => write,
             });
         writes.chain(self.updated().map(|(key, value)| Write::Put { key, value }))
+    }
+}
+
+/// Keeps the file of a former pointer, if the replica still has it: the collector may have emptied it.
+fn keep_file(ledger: &mut Ledger, key: &[u8], stored: &[u8]) {
+    if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored)
+        && ledger.claim(extent.file)
+    {
+        ledger.add(extent.file, u64::from(extent.bytes));
     }
 }
 

@@ -1,8 +1,11 @@
 //! Young headers: a string in a value file gets a new header, and its data stay where they are.
 //!
-//! A young header does not hide the stored value, and knows no file. A read looks up the stored value as usual, and replaces its
+//! A young header does not hide the stored value, and keeps no file. A read looks up the stored value as usual, and replaces its
 //! header. The flush does the same with the pointer that the key has by then, so the collector and the repair may move the data
 //! in the meantime.
+//!
+//! Damaged tables must not stop flushes. If that pointer cannot be read any more, the flush takes the one that the key had when
+//! the header came. Should the data have moved since and their old file be gone, the result is a damaged value, never a wrong one.
 //!
 //! Invariants:
 //! - A key gets a young header only if it has no young value, and its stored pointer has the start of a string. So it has such
@@ -33,6 +36,12 @@ pub fn takes_header(store: &impl ValueStore, key: &[u8]) -> Result<bool, StoreEr
     Ok(stored.is_some_and(|stored| Pointer::parse(key, &stored).is_some_and(|it| it.has_start(key))))
 }
 
+/// Returns the stored pointers of the keys of new headers, for [`Young::add_headers`].
+pub fn pointers_of(store: &impl ValueStore, headers: &[NewHeader]) -> Result<Vec<Bytes>, StoreError> {
+    let stored = headers.iter().map(|(key, _)| store.stored_value(key));
+    stored.map(|stored| stored.map(|it| it.expect("a key that takes a header has a pointer"))).collect()
+}
+
 /// Returns a string, or its start, with another header.
 pub fn with_header(value: &[u8], header: &Header) -> Bytes {
     [&value[..1], &header[1..], &value[HEADER_BYTES..]].concat().into()
@@ -47,8 +56,13 @@ pub fn pointer_with_header(key: &[u8], stored: &[u8], header: &Header) -> Option
 impl Table {
     /// Returns the headers that no write of this table hides.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], &Header)> {
-        let all = self.headers.iter().map(|(key, header)| (&key[..], header));
+        let all = self.headers.iter().map(|(key, (header, _))| (&key[..], header));
         all.filter(|(key, _)| self.items.get(key).is_none())
+    }
+
+    /// Returns the pointer that a key had when it got its header.
+    pub fn former_pointer(&self, key: &[u8]) -> Option<Bytes> {
+        self.headers.get(key).map(|(_, pointer)| pointer.clone())
     }
 
     /// True if the table has any header, hidden or not.
@@ -59,12 +73,13 @@ impl Table {
 
 impl Young {
     /// Adds headers to the last write set. No table may have been frozen since.
-    pub fn add_headers(&mut self, headers: &[NewHeader]) {
-        for (key, header) in headers {
+    pub fn add_headers(&mut self, headers: &[NewHeader], pointers: Vec<Bytes>) {
+        assert_eq!(headers.len(), pointers.len(), "each header has a pointer");
+        for ((key, header), pointer) in headers.iter().zip(pointers) {
             assert!(self.active.applied.is_some(), "a header belongs to a write set");
             assert!(self.get(key).is_none(), "a young value would hide the header");
-            self.active.bytes += WRITE_OVERHEAD_BYTES + key.len() + HEADER_BYTES;
-            self.active.headers.insert(key.clone(), *header);
+            self.active.bytes += WRITE_OVERHEAD_BYTES + key.len() + HEADER_BYTES + pointer.len();
+            self.active.headers.insert(key.clone(), (*header, pointer));
         }
     }
 
@@ -79,7 +94,7 @@ impl Young {
 
     /// Returns the header that replaces that of the key's stored value.
     pub fn header(&self, key: &[u8]) -> Option<Header> {
-        let header = self.active.headers.get(key).or_else(|| self.frozen.headers.get(key))?;
+        let (header, _) = self.active.headers.get(key).or_else(|| self.frozen.headers.get(key))?;
         self.get(key).is_none().then_some(*header)
     }
 

@@ -129,10 +129,6 @@ impl ValueStore for SimEngine {
         Ok(())
     }
 
-    fn has_stored(&self, key: &[u8], pointer: &[u8]) -> Result<bool, StoreError> {
-        Ok(self.live()?.content.stored.items.get(key).is_some_and(|item| item.stored() == pointer))
-    }
-
     fn stored_value(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         Ok(self.live()?.content.stored.items.get(key).map(|item| Bytes::copy_from_slice(item.stored())))
     }

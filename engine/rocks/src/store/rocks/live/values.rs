@@ -112,12 +112,6 @@ impl ValueStore for Live {
         visited.map_err(|detail| self.table_failure(detail))
     }
 
-    fn has_stored(&self, key: &[u8], pointer: &[u8]) -> Result<bool, StoreError> {
-        let stored =
-            self.database().get_pinned_opt(key, &self.read_all).map_err(|error| self.error(&error))?;
-        Ok(stored.is_some_and(|stored| *stored == *pointer))
-    }
-
     fn stored_value(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let stored = self.database().get_opt(key, &self.read_all).map_err(|error| self.error(&error))?;
         // Without value files, a value may look like a pointer.

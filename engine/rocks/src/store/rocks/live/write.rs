@@ -19,7 +19,7 @@ use crate::store::rocks::value_cache::ValueCache;
 use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
-use crate::store::young::headers::{NewHeader, with_header};
+use crate::store::young::headers::{NewHeader, pointers_of, with_header};
 use crate::store::young::{Table, Young};
 use crate::store::{Applied, REDIS_TYPES_KEY, ROW_TAG, StoreError, Write, WriteSet};
 use crate::width::usize_of;
@@ -61,9 +61,10 @@ impl Live {
             );
             self.remove_ranges(set)?;
         } else {
+            let pointers = pointers_of(self, headers)?;
             self.change_young(|young| {
                 young.apply(set, logged.unwrap_or_default());
-                young.add_headers(headers);
+                young.add_headers(headers, pointers);
             });
         }
         *lock(&self.applied) = set.applied;

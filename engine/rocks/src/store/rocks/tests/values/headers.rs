@@ -41,6 +41,12 @@ fn stored(folder: &Path, cache_bytes: usize) -> RocksEngine {
     engine
 }
 
+/// Inverts a byte near the start of a file.
+fn flip(path: &Path) {
+    let byte = !fs::read(path).expect("a file")[30];
+    File::options().write(true).open(path).expect("a file").write_all_at(&[byte], 30).expect("a write");
+}
+
 /// Reads the key in every way.
 fn check(engine: &RocksEngine, expected: &Bytes) {
     let found = Lookup::Found(expected.clone());
@@ -133,8 +139,7 @@ fn a_damaged_value_is_repaired_wherever_its_new_header_is() {
     for (flushes_damaged, flushes_other) in [(false, false), (false, true), (true, false), (true, true)] {
         let folders = [(); 2].map(|()| tempfile::tempdir().expect("a temporary folder"));
         let (damaged, other) = (stored(folders[0].path(), 0), stored(folders[1].path(), 0));
-        let path = files(&RocksEngine::first_database(folders[0].path()), "val").remove(0);
-        File::options().write(true).open(path).expect("a file").write_all_at(&[0], 30).expect("a write");
+        flip(&files(&RocksEngine::first_database(folders[0].path()), "val")[0]);
         set_header(&damaged);
         set_header(&other);
         assert!(matches!(damaged.get(KEY, ReadTier::All), Err(StoreError::Corrupt { .. })));
@@ -150,4 +155,35 @@ fn a_damaged_value_is_repaired_wherever_its_new_header_is() {
         damaged.flush().expect("flush");
         check(&damaged, &string(2, 7));
     }
+}
+
+#[test]
+fn a_damaged_table_does_not_stop_the_flush_of_a_header() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    // No block stays in the cache.
+    let shared = RocksShared::new(RocksConfig { block_cache_bytes: 1, ..RocksConfig::default() });
+    let engine = RocksEngine::open(folder.path(), &shared.expect("the shared parts")).expect("open");
+    put(&engine, 7);
+    engine.flush().expect("flush");
+    set_header(&engine);
+    for table in files(&RocksEngine::first_database(folder.path()), "sst") {
+        flip(&table);
+    }
+    let live = engine.live().expect("open");
+    assert!(matches!(live.stored_value(KEY), Err(StoreError::Corrupt { .. })));
+    live.store_young().expect("the header is stored");
+    assert_eq!(engine.get(KEY, ReadTier::All).expect("get"), Lookup::Found(string(2, 7)));
+}
+
+#[test]
+fn damage_in_a_checkpoint_is_noted_for_a_key_that_has_got_a_new_header() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (root, copy) = (folder.path().join("engine"), folder.path().join("copy"));
+    let engine = stored(&root, 0);
+    engine.create_checkpoint(&copy).expect("a checkpoint");
+    set_header(&engine);
+    engine.flush().expect("flush");
+    flip(&files(&copy, "val")[0]);
+    assert!(engine.verify_checkpoint(&copy, &|_| ()).is_err());
+    assert_eq!(engine.wanted_values().expect("wanted").values.len(), 1);
 }
