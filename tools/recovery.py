@@ -152,11 +152,14 @@ def catch_up(options: argparse.Namespace, cluster: Cluster) -> Json:
 def half_load(options: argparse.Namespace, cluster: Cluster) -> list[str]:
     """Returns the options of the load generator for half of the rate of steady overwrites, which is measured once."""
     if not options.rate:
-        # The collector begins when the garbage is about as large as the data.
-        cluster.write_all("garbage", options)
-        full = cluster.load("full", "write", options.keys, options.seconds, value_bytes=options.value_bytes,
-                            clients=options.clients, pipeline=options.pipeline, warmup=WARM_UP_S)
-        options.rate = round(full.report["qps"] / 2)
+        def full_rate(seconds: int, warmup: int) -> float:
+            load = cluster.load("full", "write", options.keys, seconds, value_bytes=options.value_bytes,
+                                clients=options.clients, pipeline=options.pipeline, warmup=warmup)
+            return float(load.report["qps"])
+
+        # The collector begins when the garbage is about as large as the data. Only random overwrites leave it values to move.
+        filling_s = round(1.5 * options.keys / full_rate(options.seconds, WARM_UP_S))
+        options.rate = round(full_rate(3 * options.seconds, filling_s) / 2)
     return ["--rate", str(options.rate)]
 
 
