@@ -115,14 +115,15 @@ impl Live {
         StoreError::Corrupt { path, detail }
     }
 
-    /// Reads a value that is damaged in a checkpoint, if its key still has that pointer. Notes whether it is damaged here too.
+    /// Reads a value that is damaged in a checkpoint, if its key still points there. Notes whether it is damaged here too.
     pub(super) fn check_value(&self, key: &[u8], stored: &[u8]) {
         let _lease = self.leases().take();
         if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored)
-            && self.has_stored(key, stored).unwrap_or(false)
+            && let Ok(Some(present)) = self.stored_value(key)
+            && Pointer::parse(key, &present).is_some_and(|it| it.extent == extent)
             && matches!(self.files.read_one(extent), Ok(None))
         {
-            drop(self.damaged(key, stored, true));
+            drop(self.damaged(key, &present, true));
         }
     }
 
