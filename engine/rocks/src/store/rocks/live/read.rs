@@ -15,7 +15,7 @@ use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, Located, ValueRead};
 use crate::store::young::{Key, Young};
-use crate::store::{Look, Lookup, ReadTier, StoreError, emptied};
+use crate::store::{HEAD_KIND, Look, Lookup, ReadTier, StoreError, emptied};
 use crate::width::usize_of;
 
 /// Values up to this size are copied instead of pinned. That costs the same, and does not keep the database
@@ -140,8 +140,8 @@ impl Live {
         keys.iter().map(locate).collect()
     }
 
-    /// Reads the values of keys into the cache, many at a time. Leaves out values whose pointers describe them: only `DEL`
-    /// announces those.
+    /// Reads the values of keys into the cache, many at a time. Leaves out strings whose pointers describe them: only `DEL`
+    /// announces strings.
     pub fn prefetch(this: &Arc<Self>, keys: &mut dyn Iterator<Item = Vec<u8>>) -> Result<(), StoreError> {
         let _lease = this.leases.take();
         let (mut wanted, mut extents, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -151,7 +151,7 @@ impl Live {
             else {
                 continue;
             };
-            if (Pointer { head: &head, extent }).has_start(&key) {
+            if (Pointer { head: &head, extent }).has_start(&key) && head[0] != HEAD_KIND {
                 continue;
             }
             bytes += u64::from(extent.bytes);
