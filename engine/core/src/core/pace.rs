@@ -128,7 +128,7 @@ impl Backlogs {
             is_late |= age >= LATE_AGE
                 || (age >= tick && backlog.0 >= OWN_BACKLOG_MAX.0 / 2 && replica.is_outpaced());
             if let Some(pace) =
-                replica.report_pace(backlog, (self.catch_up.rate_percent, self.asked), (now, tick))
+                replica.report_pace(backlog, (self.catch_up.rate_percent, self.asked.level()), (now, tick))
                 && let Some(leader) = replica.raft.leader().map(|id| replica_id::node_of(id.0))
                 && let Some(core) = peers.core_for(leader, pace.shard)
             {

@@ -236,7 +236,10 @@ impl Core {
         let pressures = led.filter_map(|replica| {
             let of_cores = if has_reports { of_majority(replica) } else { Pressure::NONE };
             let highest = (of_cores, Cause::Collector)
-                .max((self.backlogs.asked.max(replica.pacing.asked(self.now)), Cause::CatchUp))
+                .max((
+                    self.backlogs.asked.max(Pressure::of_level(replica.pacing.asked(self.now))),
+                    Cause::CatchUp,
+                ))
                 .max((expiry_pressure(replica.clock.expiry_excess), Cause::Expiry));
             (highest.0 > Pressure::NONE).then_some((replica.id.shard, highest))
         });

@@ -13,7 +13,6 @@ use super::Replica;
 use super::backlog::COMMAND_WORK;
 use super::catch_up::{Brake, Return};
 use crate::cluster::replica_id;
-use crate::core::Pressure;
 use crate::width::usize_of;
 
 /// The backlog that a follower may have under overload. It keeps the apply threads busy between two reports.
@@ -87,10 +86,10 @@ impl Pacing {
         self.brake.credit.is_some_and(|credit| credit < 0)
     }
 
-    /// Returns the highest pressure that a follower asks for.
-    pub fn asked(&self, now: Nanos) -> Pressure {
+    /// Returns the highest level of pressure that a follower asks for.
+    pub fn asked(&self, now: Nanos) -> u64 {
         let valid = self.reports.iter().filter(|(.., expiry)| now < *expiry);
-        Pressure::of_level(valid.map(|(_, pace, _)| u64::from(pace.pressure)).max().unwrap_or(0))
+        valid.map(|(_, pace, _)| u64::from(pace.pressure)).max().unwrap_or(0)
     }
 
     fn report_of(&self, id: NodeId) -> Option<&Pace> {
@@ -153,11 +152,11 @@ impl Replica {
     }
 
     /// Returns a follower's report, if one is due. It needs `backlog` to apply its entries, and its core asks for
-    /// `rate_percent` and `pressure`.
+    /// `rate_percent` and this level of `pressure`.
     pub(crate) fn report_pace(
         &mut self,
         backlog: Nanos,
-        (rate_percent, pressure): (u32, Pressure),
+        (rate_percent, pressure): (u32, u64),
         (now, tick): (Nanos, Nanos),
     ) -> Option<Pace> {
         let rate_percent = if self.pacing.back.is_late() { rate_percent } else { 0 };
@@ -168,7 +167,7 @@ impl Replica {
         }
         let has_backlog = now < self.pacing.backlog_until;
         let (had_backlog, at) = self.pacing.reported;
-        let asks = rate_percent > 0 || pressure > Pressure::NONE;
+        let asks = rate_percent > 0 || pressure > 0;
         if self.raft.is_leader()
             || !(has_backlog || had_backlog || asks || (work > 0 && now.since(at) >= SPEED_PAUSE))
         {
@@ -182,7 +181,7 @@ impl Replica {
             work_us: narrow(work / 1_000),
             slowness: narrow(self.apply.backlog.slowness()),
             rate_percent,
-            pressure: u8::try_from(pressure.level()).expect("six bits"),
+            pressure: u8::try_from(pressure).expect("six bits"),
         })
     }
 
