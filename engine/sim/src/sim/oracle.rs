@@ -325,7 +325,7 @@ impl Shard {
         if is_new {
             open_changes::check(seen.raft_id, &seen.mirror, replica.raft.committed().0)?;
         }
-        self.observe_flushes(seen, core, replica);
+        self.observe_flushes(seen, core, replica, disk);
         self.observe_commits(seen, replica)?;
         if seen.conf_index != replica.members.index.0 {
             (seen.conf_index, seen.conf_state) = (replica.members.index.0, replica.raft.conf_state());
@@ -361,13 +361,17 @@ impl Shard {
         Ok(())
     }
 
-    fn observe_flushes(&mut self, seen: &mut Seen, core: &Core, replica: &Replica) {
+    fn observe_flushes(&mut self, seen: &mut Seen, core: &Core, replica: &Replica, disk: &SimDisk) {
         let log = core.log();
         if seen.flushed_lsn == log.flushed_lsn() {
             return;
         }
         seen.flushed_lsn = log.flushed_lsn();
-        let flushed = log.flushed_index(replica.log().stream()).min(seen.mirror.last());
+        let stream = replica.log().stream();
+        let flushed = match log.rewriting() == Some(stream) {
+            true => seen.mirror.last_after_crash(&log, stream, disk.clone()),
+            false => log.flushed_index(stream).min(seen.mirror.last()),
+        };
         for index in seen.flushed.max(seen.mirror.base()) + 1..=flushed {
             let term = seen.mirror.term(index).expect("inside the mirror");
             self.commitment.flushed(index, seen.raft_id, term);

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use raft::testing::checker::Violation;
 use raft::{Entry, Term};
-use wal::disk::sim::SimDisk;
+use wal::disk::sim::{Landing, SimDisk};
 use wal::{ReadError, StreamId, Wal};
 
 use crate::convert;
@@ -43,6 +43,15 @@ impl Mirror {
     /// Returns the term of an entry or of the base.
     pub fn term(&self, index: u64) -> Option<Term> {
         if index == self.base { Some(self.base_term) } else { self.entry(index).map(|entry| entry.term) }
+    }
+
+    /// Returns the last of these entries that the disk would have after a crash. A log that rewrites the stream cannot tell.
+    pub fn last_after_crash(&self, log: &Wal, stream: StreamId, mut disk: SimDisk) -> u64 {
+        disk.crash_with(|_, _| Landing::Lost);
+        let recovered = disk.recover(log.config()).expect("a damaged log is not rewritten");
+        let found = Wal::new(log.config().clone(), recovered);
+        let is_there = |index: &u64| found.term(stream, *index).ok().map(Term) == self.term(*index);
+        (self.base..=self.last()).rev().find(is_there).unwrap_or(self.base)
     }
 
     /// Updates the copy from the log. Returns the index up to which entries are unchanged; all later ones are new.
