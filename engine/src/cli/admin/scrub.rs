@@ -33,18 +33,35 @@ pub async fn run(change: Change) -> Result<ExitCode> {
         });
         return Ok(ExitCode::SUCCESS);
     }
-    let after = wait(&client, begun).await?;
-    let count = |replica: &Value| replica["soundness"]["repaired_values"].as_u64().unwrap_or(0);
-    let repaired: u64 =
-        after.iter().map(|(at, it)| count(it).saturating_sub(before.get(at).map_or(0, count))).sum();
+    let mut seen = BTreeSet::new();
+    let after = wait(&client, begun, &mut seen).await?;
+    let (repaired, healed) = repairs(&before, &after, &seen);
     let damaged = damage_in(&after);
-    let result =
-        json!({"replicas": after.len(), "done": true, "repaired_values": repaired, "damaged": damaged});
+    let result = json!({
+        "replicas": after.len(), "done": true, "repaired_values": repaired, "repaired": healed, "damaged": damaged,
+    });
     output.show(&result, || {
         let summary = format!("verified {} replicas; repaired {repaired} values", after.len());
-        [summary].iter().chain(&damaged).cloned().collect::<Vec<_>>().join("\n")
+        [summary].iter().chain(&healed).chain(&damaged).cloned().collect::<Vec<_>>().join("\n")
     });
     Ok(ExitCode::from(u8::from(!damaged.is_empty())))
+}
+
+/// Returns the number of repaired values, and a line for each node whose damage is gone. `seen` has the replicas that were damaged meanwhile.
+fn repairs(before: &Replicas, after: &Replicas, seen: &BTreeSet<(u64, u32)>) -> (u64, Vec<String>) {
+    let count = |replica: &Value| replica["soundness"]["repaired_values"].as_u64().unwrap_or(0);
+    let (mut values, mut shards) = (0, BTreeMap::<u64, Vec<String>>::new());
+    for (at @ (node, shard), replica) in after {
+        let repaired = count(replica).saturating_sub(before.get(at).map_or(0, count));
+        values += repaired;
+        if (repaired > 0 || seen.contains(at)) && replica["damaged"] != true {
+            shards.entry(*node).or_default().push(shard.to_string());
+        }
+    }
+    let describe = |(node, shards): (u64, Vec<String>)| {
+        format!("node {node} has repaired damage (shards: {}); check its disk", shards.join(", "))
+    };
+    (values, shards.into_iter().map(describe).collect())
 }
 
 async fn request(client: &Client, shards: BTreeSet<u32>) -> Result<()> {
@@ -54,12 +71,14 @@ async fn request(client: &Client, shards: BTreeSet<u32>) -> Result<()> {
     Ok(())
 }
 
-/// Waits until each replica has completed a pass since the command has `begun`, and the repairs have ended.
-async fn wait(client: &Client, begun: Instant) -> Result<Replicas> {
+/// Waits until each replica has completed a pass since the command has `begun`, and the repairs have ended. Adds the
+/// damaged replicas to `seen`.
+async fn wait(client: &Client, begun: Instant, seen: &mut BTreeSet<(u64, u32)>) -> Result<Replicas> {
     let mut left = (Vec::new(), Instant::now());
     loop {
         executor::pause(PAUSE).await;
         let replicas = look(client).await?;
+        seen.extend(replicas.iter().filter(|(_, it)| it["damaged"] == true).map(|(at, _)| *at));
         let is_working = |replica: &Value| replica["soundness"]["is_scrubbing"] == true;
         // The request is lost if a node restarts.
         let is_old = |replica: &Value| {
@@ -120,6 +139,20 @@ fn damage_in(replicas: &Replicas) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nodes_whose_values_or_tables_were_repaired_are_named() {
+        let replica = |values: u64, is_damaged| json!({"damaged": is_damaged, "soundness": {"repaired_values": values}});
+        let before = Replicas::from([((1, 1), replica(5, false)), ((2, 1), replica(5, false))]);
+        let after = [
+            ((1, 1), replica(7, false)),
+            ((1, 4), replica(0, false)),
+            ((2, 1), replica(5, false)),
+            ((3, 1), replica(1, true)),
+        ];
+        let lines = vec!["node 1 has repaired damage (shards: 1, 4); check its disk".to_owned()];
+        assert_eq!(repairs(&before, &after.into(), &[(1, 4), (3, 1)].into()), (3, lines));
+    }
 
     #[test]
     fn repair_and_its_verification_are_progress() {
