@@ -14,7 +14,7 @@
 //! the value that another one needs to apply the entry that has replaced it.
 //!
 //! Some pointers leave the version in the file, where it cannot be read any more. But then their checksum covers it, so that two
-//! values of the key collide only by chance, even if each ends with its own checksum. Such a range is [open](OPEN).
+//! values of the key collide only by chance, even if each ends with its own checksum. Such a range is `OPEN`.
 //!
 //! A [young header](crate::store::young::headers) changes no data. So the damaged replica takes them with any header of its range.
 //!
