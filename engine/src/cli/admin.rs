@@ -159,7 +159,7 @@ pub enum Admin {
     },
     /// Verify the stored data of all replicas now, and repair what is damaged.
     ///
-    /// With --wait, the exit code is 1 if damage is left.
+    /// The exit code is 1 if a node does not answer, or, with --wait, if damage is left.
     Scrub {
         #[command(flatten)]
         change: Change,

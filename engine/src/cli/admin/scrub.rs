@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use engine_node::cluster::stop_check::replicas_in;
+use net::ClientError;
+use net::protocol::Refusal;
 use serde_json::{Value, json};
 
 use super::{Change, Patience, failure};
@@ -19,32 +21,52 @@ const REPAIR_MAX: Duration = Duration::from_secs(15);
 /// The replicas by node and shard, as in the status of their nodes.
 type Replicas = BTreeMap<(u64, u32), Value>;
 
-/// Carries out the command. The exit code is 1 if damage is left.
+/// The nodes that did not answer, each with its error. The command leaves them out.
+type Silent = BTreeMap<u64, String>;
+
+/// Carries out the command. The exit code is 1 if damage is left, or a node does not answer.
 pub async fn run(change: Change) -> Result<ExitCode> {
     let (output, client) = (change.access.output, change.access.cluster.clone().connect().await?);
-    let (before, begun) = (look(&client).await?, Instant::now());
+    let mut silent = Silent::new();
+    let (before, begun) = (look(&client, &mut silent).await?, Instant::now());
     if !change.dry_run {
         request(&client, before.keys().map(|(_, shard)| *shard).collect()).await?;
     }
     if Patience::of(&change).is_none() {
         let verb = if change.dry_run { "would verify" } else { "began to verify" };
-        output.show(&json!({"replicas": before.len(), "done": false}), || {
-            format!("{verb} {} replicas", before.len())
+        let unreached = unreached(&silent);
+        output.show(&json!({"replicas": before.len(), "done": false, "unreached": unreached}), || {
+            [vec![format!("{verb} {} replicas", before.len())], unreached.clone()].concat().join("\n")
         });
-        return Ok(ExitCode::SUCCESS);
+        return Ok(ExitCode::from(u8::from(!silent.is_empty())));
     }
     let mut seen = BTreeSet::new();
-    let after = wait(&client, begun, &mut seen).await?;
+    let after = wait(&client, begun, &mut seen, &mut silent).await?;
     let (repaired, healed) = repairs(&before, &after, &seen);
-    let damaged = damage_in(&after);
+    let (damaged, unreached) = (damage_in(&after), unreached(&silent));
     let result = json!({
         "replicas": after.len(), "done": true, "repaired_values": repaired, "repaired": healed, "damaged": damaged,
+        "unreached": unreached,
     });
     output.show(&result, || {
         let summary = format!("verified {} replicas; repaired {repaired} values", after.len());
-        [summary].iter().chain(&healed).chain(&damaged).cloned().collect::<Vec<_>>().join("\n")
+        [summary]
+            .iter()
+            .chain(&healed)
+            .chain(&damaged)
+            .chain(&unreached)
+            .cloned()
+            .collect::<Vec<_>>()
+            .join("\n")
     });
-    Ok(ExitCode::from(u8::from(!damaged.is_empty())))
+    Ok(ExitCode::from(u8::from(!damaged.is_empty() || !silent.is_empty())))
+}
+
+fn unreached(silent: &Silent) -> Vec<String> {
+    let describe = |(node, error): (&u64, &String)| {
+        format!("node {node} does not answer, so it is not verified ({error}); scrub again when it is up")
+    };
+    silent.iter().map(describe).collect()
 }
 
 /// Returns the number of repaired values, and a line for each node whose damage is gone. `seen` has the replicas that were damaged meanwhile.
@@ -73,11 +95,16 @@ async fn request(client: &Client, shards: BTreeSet<u32>) -> Result<()> {
 
 /// Waits until each replica has completed a pass since the command has `begun`, and the repairs have ended. Adds the
 /// damaged replicas to `seen`.
-async fn wait(client: &Client, begun: Instant, seen: &mut BTreeSet<(u64, u32)>) -> Result<Replicas> {
+async fn wait(
+    client: &Client,
+    begun: Instant,
+    seen: &mut BTreeSet<(u64, u32)>,
+    silent: &mut Silent,
+) -> Result<Replicas> {
     let mut left = (Vec::new(), Instant::now());
     loop {
         executor::pause(PAUSE).await;
-        let replicas = look(client).await?;
+        let replicas = look(client, silent).await?;
         seen.extend(replicas.iter().filter(|(_, it)| it["damaged"] == true).map(|(at, _)| *at));
         let is_working = |replica: &Value| replica["soundness"]["is_scrubbing"] == true;
         // The request is lost if a node restarts.
@@ -106,12 +133,21 @@ fn is_progressing(replica: &Value) -> bool {
     found["is_repairing"] == true || is_verifying
 }
 
-async fn look(client: &Client) -> Result<Replicas> {
+/// Returns the replicas of the nodes that answer. The others are asked only once, because each attempt takes a timeout.
+async fn look(client: &Client, silent: &mut Silent) -> Result<Replicas> {
     let mut replicas = Replicas::new();
     for node in client.cluster_map().nodes {
-        let status = client.status(&node.binary_addr).await;
-        let status =
-            status.with_context(|| format!("node {} does not answer; see `ringkv status`", node.id))?;
+        if silent.contains_key(&node.id) {
+            continue;
+        }
+        let status = match client.status(&node.binary_addr).await {
+            Ok(status) => status,
+            Err(error @ ClientError::Refused(Refusal::Denied { .. })) => return Err(error.into()),
+            Err(error) => {
+                silent.insert(node.id, error.to_string());
+                continue;
+            }
+        };
         replicas.extend(
             replicas_in(&serde_json::from_slice(&status)?).map(|(shard, it)| ((node.id, shard), it.clone())),
         );
