@@ -92,7 +92,16 @@ impl Report {
                 "shards have fewer than three replicas; {first}run `ringkv admin replicas {count}`"
             ));
         }
-        let holders = self.map.shards.iter().flat_map(|shard| {
+        let (lost, others): (Vec<_>, Vec<_>) =
+            self.map.shards.iter().partition(|shard| self.may_have_lost_values(shard.id));
+        remedies.extend(lost.iter().map(|shard| {
+            format!(
+                "shard {} has damaged values on all replicas; if that stays, they are lost: overwrite the keys that the \
+                 nodes' logs name with a put or SET; see docs/recovery.md#damage-that-stays",
+                shard.id
+            )
+        }));
+        let holders = others.iter().flat_map(|shard| {
             let nodes = self.voters(shard.id).into_iter().chain(shard.plan.placed.iter().copied());
             nodes.filter(|node| !self.is_fit(*node, shard.id))
         });
@@ -116,6 +125,18 @@ impl Report {
             remedies.push("wait until all shards have leaders and have finished their moves".to_owned());
         }
         remedies
+    }
+
+    /// True if all voters of a shard have damaged values. The statuses do not say whether they are the same.
+    fn may_have_lost_values(&self, shard: u32) -> bool {
+        let has_damage = |node: &u64| {
+            let mut replicas = self.status(*node).into_iter().flat_map(replicas_of);
+            replicas.any(|it| {
+                field(it, "shard") == u64::from(shard) && field(&it["soundness"], "damaged_values") > 0
+            })
+        };
+        let voters = self.voters(shard);
+        !voters.is_empty() && voters.iter().all(has_damage)
     }
 
     fn status(&self, node: u64) -> Option<&Value> {
@@ -209,6 +230,24 @@ mod tests {
         let status = report.nodes.get_mut(&2).unwrap().1.as_mut().unwrap();
         status["cores"][0]["shards"][0]["damaged"] = true.into();
         assert_eq!(report.advice(), ["wait until the damaged data of node 2 is repaired"]);
+    }
+
+    #[test]
+    fn values_that_are_damaged_on_all_voters_must_be_overwritten() {
+        for (nodes, down, is_lost) in [(1, None, true), (3, None, true), (3, Some(3), false)] {
+            let mut report = report(nodes.into(), nodes, nodes.into(), down.as_slice());
+            for status in report.nodes.values_mut().filter_map(|(_, status)| status.as_mut().ok()) {
+                let replica = &mut status["cores"][0]["shards"][0];
+                replica["damaged"] = true.into();
+                replica["soundness"] = json!({"damaged_values": 1});
+            }
+            let advice = report.advice().join("\n");
+            assert_eq!(
+                (advice.contains("overwrite"), advice.contains("wait")),
+                (is_lost, !is_lost),
+                "{advice}"
+            );
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ use super::located::Values;
 use super::program::{self, ProgramTask, ReadHalt};
 use super::waiters::{self, WaiterId};
 use super::{Origin, PageStart, ReplicaId, Scan, ShardView};
-use crate::convert::{SPLITTING, wrong_type};
+use crate::convert::{DAMAGED, SPLITTING, wrong_type};
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
@@ -26,8 +26,9 @@ use crate::machine::{self, names, split};
 use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError};
 use crate::width::u64_of;
 
-/// The start of the refusal of a read that has found damage.
-const DAMAGED: &str = "the data is damaged on this replica";
+/// The end of the refusal of a read that has found damage.
+const IF_IT_STAYS: &str =
+    "if a value stays damaged, overwrite its key with a put or SET; see docs/recovery.md#damage-that-stays";
 
 /// Operation of a read. Its keys are copies: a request may wait long, and must not keep its receive buffer
 /// alive.
@@ -273,6 +274,9 @@ impl ReadTask {
             Err(Unread::Refused(Refusal::Internal { why }))
                 if self.expects_repair && why.starts_with(DAMAGED) =>
             {
+                // The replica cannot tell a lost value from one that is about to arrive.
+                let rest = &why[DAMAGED.len()..];
+                let why = format!("{DAMAGED}, and no reachable replica has supplied it so far{rest}");
                 Err(Refusal::Unavailable { why })
             }
             Err(Unread::Refused(refusal)) => Err(refusal),
@@ -429,7 +433,7 @@ pub(super) fn failed(error: &machine::ReadError) -> Refusal {
         // succeed or be redirected.
         machine::ReadError::Store(StoreError::Destroyed { .. }) => Refusal::Unavailable { why },
         machine::ReadError::Store(StoreError::Corrupt { .. }) => {
-            Refusal::Internal { why: format!("{DAMAGED}: {why}") }
+            Refusal::Internal { why: format!("{DAMAGED}: {why}; {IF_IT_STAYS}") }
         }
         _ => Refusal::Internal { why },
     }

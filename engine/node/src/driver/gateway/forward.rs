@@ -14,6 +14,7 @@ use net::transport::client::Target;
 use net::{Client, ClientConfig, ClientError, ConnectError};
 
 use super::{Gateway, GatewayError, OVERLOADED, State};
+use crate::convert::DAMAGED;
 use crate::core::is_long_poll;
 use crate::driver::{Driver, users};
 use crate::scripting::has_scripts;
@@ -220,7 +221,11 @@ pub(super) fn error_of(error: ClientError) -> GatewayError {
     GatewayError::Refused(match error {
         error if error.is_busy() => OVERLOADED,
         ClientError::Indeterminate { cause } => return GatewayError::Indeterminate { cause },
-        ClientError::TimedOut { last } => return GatewayError::TimedOut { last },
+        ClientError::TimedOut { last } => match last.find(DAMAGED) {
+            // The shard serves, but no repair came in time. The client gets the error of a single replica.
+            Some(start) => Refusal::Internal { why: last[start..].to_owned() },
+            None => return GatewayError::TimedOut { last },
+        },
         ClientError::Refused(refusal) => refusal,
         ClientError::TooLarge { what, limit, .. } => Refusal::TooLarge { what, limit },
         ClientError::Overloaded { .. } => Refusal::Busy { retry_after_ms: 20 },
@@ -236,6 +241,13 @@ pub(super) fn error_of(error: ClientError) -> GatewayError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn read_that_stayed_damaged_ends_as_on_a_single_replica() {
+        let why = format!("{DAMAGED}: a value is missing");
+        let last = Refusal::Unavailable { why: why.clone() }.to_string();
+        assert!(error_of(ClientError::TimedOut { last }) == GatewayError::Refused(Refusal::Internal { why }));
+    }
 
     #[test]
     fn request_that_stayed_busy_ends_as_busy() {
