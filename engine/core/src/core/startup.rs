@@ -95,7 +95,7 @@ pub(super) enum Pending {
     Apply(u32),
     /// The leader replays its log.
     Replay(u32),
-    /// The shard has no leader.
+    /// The node knows no leader of the shard. After an outage, the other nodes usually do.
     Election(u32),
     /// The feature level is about to rise. Until then, the nodes refuse the commands of the new level.
     Level,
@@ -107,7 +107,9 @@ impl fmt::Display for Pending {
             Pending::Vote(shard) => write!(f, "the node has no voting replica of shard {shard} yet"),
             Pending::Apply(shard) => write!(f, "the node is still applying the log of shard {shard}"),
             Pending::Replay(shard) => write!(f, "the leader of shard {shard} is still applying its log"),
-            Pending::Election(shard) => write!(f, "shard {shard} has not elected a leader yet"),
+            Pending::Election(shard) => {
+                write!(f, "the node has not heard from a leader of shard {shard} yet")
+            }
             Pending::Level => write!(f, "the cluster is still raising its feature level"),
         }
     }
@@ -216,6 +218,12 @@ impl Startup {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn returning_node_does_not_claim_that_a_shard_has_no_leader() {
+        let why = Startup::default().pending.expect("a start").to_string();
+        assert_eq!(why, "the node has not heard from a leader of shard 0 yet");
+    }
 
     #[test]
     fn a_start_waits_for_what_the_shard_needs_of_the_node() {

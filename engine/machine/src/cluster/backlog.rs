@@ -72,7 +72,9 @@ impl fmt::Display for CatchUp {
                     seconds => write!(f, "about {} min", seconds / 60),
                 }
             }
-            _ => write!(f, "not gaining yet"),
+            // The first measurement has no rate, nor has a snapshot that waits for its turn.
+            Ok(0) => write!(f, "no rate measured yet"),
+            Err(_) => write!(f, "and that has grown lately"),
         }
     }
 }
@@ -91,14 +93,15 @@ mod tests {
             bytes_per_s: mib_per_s << 19,
         };
         let statuses = [
-            json!({"cores": [{"catch_ups": [part(3, 100, 30), part(4, 9, -1)]}, {"catch_ups": [part(5, 600, 2)]}]}),
+            json!({"cores": [{"catch_ups": [part(3, 100, 30), part(4, 9, -1)]}, {"catch_ups": [part(5, 600, 2), part(6, 1, 0)]}]}),
             json!({"cores": [{"catch_ups": [part(3, 150, -5)]}]}),
             json!({"cores": [{}]}),
         ];
         let lines = [
             "node 3 catches up: 250 MiB left, 12.5 MiB/s, about 20 s",
-            "node 4 catches up: 9 MiB left, not gaining yet",
+            "node 4 catches up: 9 MiB left, and that has grown lately",
             "node 5 catches up: 600 MiB left, 1.0 MiB/s, about 10 min",
+            "node 6 catches up: 1 MiB left, no rate measured yet",
         ];
         assert_eq!(Vec::from_iter(CatchUp::of(statuses.iter()).iter().map(CatchUp::to_string)), lines);
     }

@@ -126,7 +126,7 @@ function alerts(view, sample) {
       found.push(["bad", `Node ${node.id} cannot reach node ${number(link.node)}${link.reachable ? ` directly; node ${number(link.relay)} relays` : ""}. Check the network between them`]);
     const parts = [...nodes.values()].flatMap(other => items(other.status?.cores)).flatMap(core => items(core.catch_ups)).filter(part => part.node === node.id);
     const [left, rate] = ["bytes_left", "bytes_per_s"].map(field => sum(parts.map(part => part[field])));
-    const rest = rate > 0 ? `${bytes(rate)}/s, about ${left < 120 * rate ? Math.ceil(left / rate) + " s" : Math.floor(left / rate / 60) + " min"}` : "not gaining yet";
+    const rest = rate > 0 ? `${bytes(rate)}/s, about ${left < 120 * rate ? Math.ceil(left / rate) + " s" : Math.floor(left / rate / 60) + " min"}` : rate < 0 ? "and that has grown lately" : "no rate measured yet";
     if (left) found.push(["warn", `Node ${node.id} catches up: ${bytes(left)} left, ${rest}`]);
     const late = [...view.values()].filter(entry => isLagging(entry.shard.id, node.id)).map(entry => entry.shard.id);
     if (late.length) found.push(["warn", `Replicas on node ${node.id} lag: shard ${list(late)}`]);
