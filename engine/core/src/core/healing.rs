@@ -120,7 +120,16 @@ impl Healer {
             for replica in shards.hosted_mut() {
                 replica.healing.can_fetch = is_allowed && replica.has_others();
                 replica.healing.forget_old_reports(parts.facts.now);
-                replica.healing.is_active |= replica.engine.is_damaged();
+                let is_damaged = replica.engine.is_damaged();
+                replica.healing.is_active |= is_damaged;
+                let needs_restart = is_damaged && !is_allowed && replica.has_others();
+                if needs_restart && !replica.healing.needs_restart {
+                    tracing::warn!(
+                        shard = replica.id.shard,
+                        "damaged data is not repaired below feature level 7; restart the node, which replaces the replica"
+                    );
+                }
+                replica.healing.needs_restart = needs_restart;
             }
             self.active = shards.matching(|replica| replica.healing.is_active);
         }

@@ -39,6 +39,8 @@ pub enum Fitness {
 pub struct Healing {
     /// True if there are other members, and the cluster's level allows to ask them.
     pub can_fetch: bool,
+    /// True if the data is damaged, and only the cluster's level prevents the repair.
+    pub needs_restart: bool,
     /// True while the data is damaged, or entries wait because of that.
     pub is_active: bool,
     /// True if only a snapshot can repair the data, and true while the replica applies nothing in order to get one.

@@ -19,6 +19,8 @@ use crate::store::{OpenError, StoreError};
 use crate::width::usize_of;
 
 const NOTE: &str = "DAMAGED";
+/// The detail of the note in a rebuilt database. It is no new damage.
+pub(super) const REBUILT: &str = "the tables were rebuilt, and the values are not verified yet";
 /// Parts of RocksDB's messages about data that the disk has lost or changed.
 const SIGNS: [&str; 3] = ["Corruption:", "Input/output error", "Structure needs cleaning"];
 /// Size of each read. Data is read in the order of its keys, which is mostly that of the files.
@@ -41,12 +43,14 @@ pub(super) fn is_noted(database: &Path) -> bool {
 
 /// Notes damage for the next start.
 pub(super) fn note(database: &Path, detail: &str) {
-    tracing::error!(
-        path = %database.display(),
-        detail,
-        "data on this disk is damaged; check the disk; the node verifies all data of the shard, and repairs it from the \
-         other replicas; below feature level 7, restart the node for that"
-    );
+    if detail != REBUILT {
+        tracing::error!(
+            path = %database.display(),
+            detail,
+            "data on this disk is damaged; check the disk; the node verifies all data of the shard, and repairs it from \
+             the other replicas"
+        );
+    }
     if let Err(error) = fs::write(database.join(NOTE), detail) {
         tracing::warn!(path = %database.display(), %error, "cannot note the damage for the next start");
     }

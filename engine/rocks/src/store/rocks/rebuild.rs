@@ -303,7 +303,7 @@ fn replace(engine: &RocksEngine, live: &Live, fetched: &Fetched) -> Result<(), S
         let _ = files::remove(&draft);
     }
     replaced?;
-    engine.live()?.suspect("the tables were rebuilt, and the values are not verified yet");
+    engine.live()?.suspect(damage::REBUILT);
     Ok(())
 }
 
