@@ -208,6 +208,9 @@ fn tables_that_are_damaged_on_all_nodes_are_rebuilt() {
         });
     }
     is_healed(&mut cluster, &data);
+    for node in cluster.nodes() {
+        assert_eq!([node.says("are not verified yet"), node.says("below feature level 7")], [0, 0]);
+    }
     let gets = small.iter().map(|(key, _)| vec![&b"GET"[..], key.as_bytes()]);
     let expected = small.iter().map(|(_, value)| Value::Bulk(value.clone().into()));
     assert!(pipeline(&mut leader(&cluster), &Vec::from_iter(gets)).into_iter().eq(expected));
@@ -238,6 +241,34 @@ fn single_node_serves_its_intact_keys_and_names_the_lost_ones() {
     data.put(2..3);
     data.check();
     assert_eq!(scrub(&cluster).0, Some(0));
+}
+
+#[test]
+fn lost_value_is_named_and_a_scrub_leaves_out_a_node_that_is_down() {
+    let (mut cluster, mut data) =
+        stopped_after(Settings { request_timeout_ms: 2_000, ..settings(3) }, |_, _| ());
+    (1..=3).for_each(|node| flip(cluster.node(node), &data, [0]));
+    restart(&mut cluster);
+    let mut redis = leader(&cluster);
+    until("the error of a lost value", SOON, || match redis.ask("GET key-0") {
+        Value::Error(text) if text.starts_with("ERR") && text.contains("no reachable replica") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    data.put(0..1);
+    data.check();
+    cluster.wait_until_all_caught_up(SOON);
+
+    stop(&mut cluster, 3);
+    until("a scrub of two nodes", SOON, || {
+        match run(&cluster, &["admin", "scrub", "--wait", "--timeout", "3"]) {
+            (Some(1), said)
+                if said.contains("verified 4 replicas") && said.contains("node 3 does not answer") =>
+            {
+                Ok(())
+            }
+            other => Err(format!("{other:?}")),
+        }
+    });
 }
 
 #[test]
