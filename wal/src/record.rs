@@ -70,6 +70,7 @@ pub enum Change {
         term: u64,
     },
     /// A record of no stream: the range `from..to` of the log is lost, and the affected streams are removed.
+    /// An empty range instead marks the start of a rewrite, and names its end.
     Resolved {
         /// Start of the lost range.
         from: Lsn,

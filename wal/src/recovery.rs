@@ -7,7 +7,7 @@
 //!    began. A generation is void from where the next one began, and must be readable up to there.
 //! 2. *The tail.* In the last generation, the log ends at the first batch that cannot be read. But if any
 //!    batch, wherever it lies, says that more was flushed, then acknowledged records are lost.
-//!    They also count as lost if the disk cannot read a block in which the log may continue.
+//!    They also count as lost if the log ends inside a rewrite, or the disk cannot read a block in which it may continue.
 //!    Segments are used in order, so after a segment without any batch, only the first batch of the following ones is read.
 //! 3. *The front.* The log begins at the highest `oldest_lsn` in any batch. Earlier segments were purged;
 //!    later ones must exist. If the first batches point to a segment that is gone, recovery assumes that a later batch

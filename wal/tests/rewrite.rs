@@ -8,7 +8,8 @@ mod node;
 use checksum::Checksum;
 use model::Command;
 use node::{Node, tiny};
-use wal::{BLOCK, Entry, StreamId, StreamState, WalConfig};
+use wal::disk::sim::Landing;
+use wal::{BLOCK, BLOCK_BYTES, Entry, StreamId, StreamState, Wal, WalConfig};
 
 const STUCK: StreamId = StreamId(1);
 const BUSY: StreamId = StreamId(2);
@@ -66,6 +67,30 @@ fn rewrite_survives_a_crash_at_every_step() {
             node.restart();
         }
     }
+}
+
+#[test]
+fn damage_in_a_rewrite_never_passes_for_a_torn_tail() {
+    let (mut node, entries) = pinned(1, 3);
+    assert!(node.wal.rewrite(STUCK, &entries));
+    while node.wal.rewriting().is_some() {
+        node.start();
+        assert!(node.complete_one());
+    }
+    // No later batch records the flush.
+    node.disk.crash_with(|_, _| Landing::Lost);
+    for (segment, bytes) in node.disk.files() {
+        // The header of a batch, and a record.
+        for offset in (0..bytes.len()).step_by(BLOCK_BYTES).flat_map(|block| [block + 20, block + 200]) {
+            let mut disk = node.disk.clone();
+            disk.flip_bit(segment, u64::try_from(offset).unwrap(), 0);
+            if let Ok(recovered) = disk.recover(&node.config) {
+                let wal = Wal::new(node.config.clone(), recovered);
+                assert_eq!(wal.last_index(STUCK), 20, "{segment}, offset {offset}");
+            }
+        }
+    }
+    node.restart();
 }
 
 #[test]

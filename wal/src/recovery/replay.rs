@@ -40,6 +40,8 @@ pub(super) struct Replay {
     pub(super) tails: Tails,
     /// Losses that were dealt with.
     pub(super) resolved: Vec<(Lsn, Lsn)>,
+    /// The end of the latest rewrite whose marker was applied.
+    pub(super) rewrite_end_lsn: Lsn,
 }
 
 impl Replay {
@@ -95,7 +97,11 @@ impl Replay {
     ) -> Result<(), Fault> {
         let change = view.change();
         if let Change::Resolved { from, to } = change {
-            self.resolved.push((from, to));
+            if from == to {
+                self.rewrite_end_lsn = to;
+            } else {
+                self.resolved.push((from, to));
+            }
             return Ok(());
         }
         let follows = match self.admit(view, &change) {

@@ -432,6 +432,8 @@ impl Scan {
             lsn.0 += view.len_lsn();
         }
         assert_eq!(lsn, header.end_lsn());
+        // A batch with a marker is written only when the rest of its rewrite is durable.
+        self.note_flushed(self.replay.rewrite_end_lsn);
         self.go_on_after(header);
     }
 

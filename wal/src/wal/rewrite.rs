@@ -4,11 +4,15 @@
 //! they may need many batches. So the first of these batches is withheld until the others are durable. After a crash before that,
 //! the log ends where it is missing, as with any batches that land out of order.
 //!
+//! None of the batches can state that the others are flushed, so damage in one would pass for a torn tail, and drop old entries. A
+//! **marker** before the reset therefore names the end of the rewrite. It is a `resolved` record with an empty range, which changes
+//! nothing for earlier releases. If its batch is intact, the log must reach that end.
+//!
 //! Invariant: neither `flushed_lsn` nor the end of a recovered log lies inside a rewrite.
 
 use super::Wal;
 use crate::batch::WriteBatch;
-use crate::record::Change;
+use crate::record::{Change, NO_STREAM, Record};
 use crate::stream::Pin;
 use crate::types::{Entry, Lsn, StreamId};
 use crate::width::len_of;
@@ -40,15 +44,20 @@ impl Wal {
         if !is_current || !fits || self.rewriting().is_some() {
             return false;
         }
+        let marker =
+            |to| Record { stream: NO_STREAM, sequence: 0, change: Change::Resolved { from: to, to } };
+        let (start_lsn, marker_at) = (self.end_lsn, self.queue.len());
+        self.push(marker(start_lsn));
         // Unlike `reset`, this keeps the history.
-        let start_lsn = self.queue_record(stream, Change::Reset { index, term });
+        let reset_lsn = self.queue_record(stream, Change::Reset { index, term });
         let log = self.streams.get_mut(&stream).expect("looked up above");
         self.cache.forget(&log.reset(index, term, &mut self.ledger));
-        log.pin_base(Pin::Queued(start_lsn), &mut self.ledger);
+        log.pin_base(Pin::Queued(reset_lsn), &mut self.ledger);
         self.append(stream, entries);
         if let Some(state) = state {
             self.set_state(stream, state);
         }
+        self.queue[marker_at] = marker(self.end_lsn);
         self.rewrite = Rewrite { stream: Some(stream), start_lsn, end_lsn: self.end_lsn, withheld: None };
         true
     }
@@ -76,7 +85,7 @@ impl Wal {
         self.poll_rewrite()
     }
 
-    /// Requests a batch that records the flush of a rewrite. Until then, damage anywhere in it would pass for a torn write.
+    /// Requests a batch that records the flush of a rewrite. Until then, damage in its first batch would pass for a torn write.
     pub(super) fn seal_rewrite(&mut self) {
         self.seal_wanted |= self.rewriting().is_none() && self.flushed_lsn_stamped < self.rewrite.end_lsn;
     }
