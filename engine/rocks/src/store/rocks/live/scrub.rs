@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::sync::MutexGuard;
 use std::time::Instant;
 
@@ -132,7 +133,7 @@ impl Live {
         let mut bytes = 0;
         for name in files::names(&self.folder).unwrap_or_default() {
             let is_table = name.strip_suffix(".sst").or(name.strip_suffix(".blob")).is_some();
-            let is_read = is_table || name.starts_with("MANIFEST-");
+            let is_read = is_table || name == "CURRENT" || name.starts_with("MANIFEST-");
             // A compaction may have deleted it.
             if let Some(Ok(file)) = is_read.then(|| fs::File::open(self.folder.join(name))) {
                 let length = file.metadata().map_or(0, |about| about.len());
@@ -146,6 +147,11 @@ impl Live {
             DB::list_cf(&Options::default(), self.database().path()).map_err(|error| error.into_string());
         if let Some(detail) = listed.err().filter(|detail| detail.starts_with("Corruption")) {
             return Err(self.table_failure(detail));
+        }
+        if let Some(name) = missing_manifest(self.database().path()) {
+            return Err(
+                self.table_failure(format!("Corruption: CURRENT names {name:?}, which does not exist"))
+            );
         }
         match self.check_writable() {
             Err(error @ StoreError::Corrupt { .. }) => Err(error),
@@ -194,4 +200,14 @@ impl Live {
         self.damage().in_tables |= matches!(error, StoreError::Corrupt { .. });
         error
     }
+}
+
+/// Returns the name in `CURRENT`, which has no checksum, if there is no such file.
+fn missing_manifest(database: &Path) -> Option<String> {
+    let current = || fs::read(database.join("CURRENT")).ok();
+    let before = current()?;
+    let name = String::from_utf8_lossy(&before).trim_end_matches('\n').to_owned();
+    let is_missing = matches!(database.join(&name).try_exists(), Ok(false));
+    // RocksDB deletes a manifest only after `CURRENT` names the next one.
+    (is_missing && current()? == before).then_some(name)
 }

@@ -159,6 +159,19 @@ fn damaged_manifest_is_found() {
 }
 
 #[test]
+fn damaged_name_of_the_manifest_is_found() {
+    let replica = Logging::new();
+    store(&replica, STRING, &string(1));
+    let path = replica.database().join("CURRENT");
+    let mut current = fs::read(&path).unwrap();
+    // The first digit stays a digit.
+    current["MANIFEST-".len()] ^= 1;
+    fs::write(&path, current).unwrap();
+    assert!(matches!(replica.engine.live().unwrap().scrub_tables(), Err(StoreError::Corrupt { .. })));
+    assert!(replica.engine.soundness().needs_copy);
+}
+
+#[test]
 fn missing_table_is_damage() {
     let replica = Logging::new();
     store(&replica, STRING, &string(1));
