@@ -14,6 +14,8 @@ use crate::harness::{files_below, noise};
 const BITS: [(&str, usize); 3] = [("val", 50), ("sst", 1), ("blob", 1)];
 const LOG_BITS: usize = 10;
 const SMALL_FILES: [&str; 3] = ["IDENTITY", "OWNER", "cluster.map"];
+/// How the names begin of the files in which RocksDB lists its tables.
+const TABLE_LISTS: [&str; 2] = ["CURRENT", "MANIFEST-"];
 
 type Listed = (PathBuf, Metadata);
 
@@ -36,6 +38,12 @@ pub fn flip_log(site: &Site, node: u64, seed: u64) {
     flip_among(&files, 1, seed + 1, |(path, _)| is_in(path, "snapshots"));
     for (seed, name) in (seed + 2..).zip(SMALL_FILES) {
         flip_among(&files, 1, seed, |(path, _)| path.ends_with(name));
+    }
+    for (seed, start) in (seed + 5..).zip(TABLE_LISTS) {
+        flip_among(&files, 1, seed, |(path, _)| {
+            is_in(path, "store")
+                && path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(start))
+        });
     }
 }
 
