@@ -202,6 +202,14 @@ groups:
           summary: Data of shard {{ $labels.shard }} is damaged on node {{ $labels.instance }}.
           runbook: docs/monitoring.md#ringkvdatadamaged
 
+      # A quick repair may fall between two scrapes of ringkv_shard_damaged.
+      - alert: RingKVDamageRepaired
+        expr: increase(ringkv_repaired_values_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.instance }} has repaired damaged values.
+          runbook: docs/monitoring.md#ringkvdamagerepaired
+
       - alert: RingKVScrubOverdue
         expr: ringkv_scrub_age_seconds > 1.5 * (ringkv_scrub_interval_seconds > 0)
         for: 1h

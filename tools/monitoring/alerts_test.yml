@@ -348,6 +348,19 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'ringkv_repaired_values_total{instance="a"}', values: 0 0 2 2 }
+      - { series: 'ringkv_repaired_values_total{instance="b"}', values: 5 5 5 5 }
+    alert_rule_test:
+      - alertname: RingKVDamageRepaired
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations:
+              summary: Node a has repaired damaged values.
+              runbook: docs/monitoring.md#ringkvdamagerepaired
+
+  - interval: 1m
+    input_series:
       - { series: 'ringkv_scrub_age_seconds{instance="a"}', values: 200x70 }
       - { series: 'ringkv_scrub_interval_seconds{instance="a"}', values: 100x70 }
       - { series: 'ringkv_scrub_age_seconds{instance="b"}', values: 200x70 }
