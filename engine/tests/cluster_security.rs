@@ -75,6 +75,7 @@ fn the_status_page_shows_no_markup_from_other_nodes() {
         "{shown}"
     );
     assert!(!shown.contains("<img"), "{shown}");
+    assert!(shown.contains("Node 3 catches up: 200 MiB left, 10 MiB/s, about 20 s"), "{shown}");
 }
 
 #[test]

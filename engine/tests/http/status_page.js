@@ -1,5 +1,5 @@
 // Runs the script of the status page without a browser, against a real node. Another node of the cluster sends markup in
-// every field of its status. Prints all markup that the page would show.
+// every field of its status, and node 3 seems to catch up. Prints all markup that the page would show.
 //
 // usage: node status_page.js SCRIPT HOST:PORT ID_OF_THE_LYING_NODE
 "use strict";
@@ -19,6 +19,7 @@ globalThis.fetch = async (address, options) => {
   const answer = await real(url, options);
   if (url.pathname !== "/v1/overview") return answer;
   const { nodes } = await answer.json();
+  nodes.find(it => it.id === 1).status?.cores[0].catch_ups.push({ node: 3, bytes_left: 200 << 20, bytes_per_s: 10 << 20 });
   const told = nodes.map(it => it.id === Number(liar) ? JSON.parse(JSON.stringify(it), lie) : it);
   return new Response(JSON.stringify({ nodes: told }), { status: answer.status });
 };
