@@ -79,8 +79,8 @@ pub use event::{Event, Input, OpenedChild};
 pub use polls::is_long_poll;
 pub use reach::Reach;
 pub use replica::{
-    Applied, ApplyBatch, ConnectionId, Digest, DigestTask, End, Installed, Origin, ReadDone, ReadStart,
-    ReadTask, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
+    Applied, ApplyBatch, Arrival, ConnectionId, Digest, DigestTask, End, Installed, Origin, ReadDone,
+    ReadStart, ReadTask, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
 };
 pub use replica::{is_known, machine_entry};
 pub use scrub::Scrub;
@@ -295,7 +295,11 @@ impl Core {
             Input::Event(event) => self.handle(event),
             Input::Sibling(status) => self.on_sibling(status),
             Input::Links(links) => self.links = links,
-            Input::SnapshotOffered(shard) => self.lost.note_offer(shard),
+            Input::SnapshotOffered(arrival) => {
+                self.lost.note_offer(arrival.shard);
+                snapshots::note_arrival(&mut self.shards, arrival, true);
+            }
+            Input::SnapshotEnded(arrival) => snapshots::note_arrival(&mut self.shards, arrival, false),
             Input::DamagedSegment(segment) => self.scrub.note_damaged(segment),
             Input::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
             Input::Repair { node, repair } => {

@@ -10,8 +10,8 @@ use raft::{ConfState, Entry, FetchId, Index, LogReadError, Nanos, Term};
 use wal::{BatchId, SegmentId, SegmentTask};
 
 use super::{
-    Applied, ConnectionId, CoreStatus, Digest, Engine, FullStatus, Installed, MapNews, Origin, ReadDone,
-    ReceivedSnapshot, ReplicaId, SplitMessage, TakenSnapshot, Transfer, Tuning,
+    Applied, Arrival, ConnectionId, CoreStatus, Digest, Engine, FullStatus, Installed, MapNews, Origin,
+    ReadDone, ReceivedSnapshot, ReplicaId, SplitMessage, TakenSnapshot, Transfer, Tuning,
 };
 use crate::cluster::level::Level;
 use crate::cluster::routes::Link;
@@ -26,8 +26,10 @@ pub enum Input {
     Sibling(Arc<FullStatus>),
     /// The links to the other nodes have changed. The core only states them in the status.
     Links(Vec<Link>),
-    /// A leader has offered a snapshot to this node's replica of the shard.
-    SnapshotOffered(u32),
+    /// A leader has offered a snapshot to a replica of this core.
+    SnapshotOffered(Arrival),
+    /// That transfer has failed, or its [`Event::SnapshotReceived`] came before.
+    SnapshotEnded(Arrival),
     /// A read of the log has met damage in this segment, or near it.
     DamagedSegment(SegmentId),
     /// Followers on another node have reported to their leaders on this core.

@@ -71,7 +71,7 @@ pub use read_task::{ReadDone, ReadTask};
 pub use reads::ReadStart;
 pub(crate) use retention::COMPACTION_ENTRIES_MIN;
 pub use scan::Scan;
-pub use snapshots::{Installed, ReceivedSnapshot, TakenSnapshot};
+pub use snapshots::{Arrival, Installed, ReceivedSnapshot, TakenSnapshot};
 pub use start::ReplicaSeed;
 pub(crate) use view::ShardView;
 pub(crate) use view::position::PageStart;
@@ -149,6 +149,9 @@ impl Replica {
     pub fn step(&mut self, message: Message, time_ms: Option<u64>, now: Nanos) -> Result<(), StepError> {
         let (from, term) = (message.from, message.term);
         let commit = match message.body {
+            MessageBody::Append { prev_index, .. } if self.waits_for_arrival(term, prev_index) => {
+                return Ok(());
+            }
             MessageBody::Append { commit, .. } | MessageBody::Heartbeat { commit, .. } => Some(commit),
             _ => None,
         };

@@ -23,8 +23,8 @@ use raft::{Index, LogStorage, Message, MessageBody, Nanos, NodeId, PeerState, Pe
 use super::replica::Replica;
 use super::shards::Shards;
 use super::{
-    Core, CoreConfig, Effect, Engine, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer, TakenSnapshot,
-    Transfer,
+    Arrival, Core, CoreConfig, Effect, Engine, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer,
+    TakenSnapshot, Transfer,
 };
 use crate::cluster::{placement, replica_id};
 
@@ -280,6 +280,14 @@ fn report(shards: &mut Shards, id: ReplicaId, to: NodeId, sent: bool, now: Nanos
     if let Some(replica) = shards.current_mut(id) {
         replica.raft.report_snapshot(to, sent);
         shards.note_activity(id.shard, now);
+    }
+}
+
+/// Notes the start or the end of a transfer to this core. A later transfer replaces an earlier one.
+pub(super) fn note_arrival(shards: &mut Shards, arrival: Arrival, is_under_way: bool) {
+    let Some(replica) = shards.get_mut(arrival.shard) else { return };
+    if is_under_way || replica.snapshots.arrival == Some(arrival) {
+        replica.snapshots.arrival = is_under_way.then_some(arrival);
     }
 }
 

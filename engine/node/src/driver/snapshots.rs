@@ -29,7 +29,7 @@ use super::listeners::refuse;
 use super::{Driver, Transfers};
 use crate::cluster::replica_id;
 use crate::convert;
-use crate::core::{Engine, Event, Input, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
+use crate::core::{Arrival, Engine, Event, Input, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
 use crate::data_dir::snapshot::{Manifest, PinnedSnapshot, ReceiveError, SnapshotStore, TakenTo};
 use crate::host::background;
 use crate::store::RocksShared;
@@ -186,7 +186,10 @@ impl Driver {
                 Ok(Transferred { index: manifest.meta.index.0, bytes: manifest.bytes(), resumed_bytes })
             }
             Ok(SnapshotEnd { result: Err(why) }) => {
-                let _ = verdict.send(Verdict::MayBeDamaged);
+                // The check reads the whole snapshot, which would slow down the transfer that has replaced this one.
+                if why != ReceiveError::Superseded.to_string() {
+                    let _ = verdict.send(Verdict::MayBeDamaged);
+                }
                 let sent_bytes = manifest.bytes() - resumed_bytes - unsent_bytes;
                 let is_begun = streamed.is_err() && sent_bytes >= PROGRESS_BYTES_MIN;
                 let outcome = if is_begun { Transfer::Broken } else { Transfer::Refused };
@@ -344,6 +347,22 @@ enum Written {
     Failed(String),
 }
 
+/// A transfer that the core knows of, until this is dropped.
+struct Announced<'a>(&'a Driver, Arrival);
+
+impl Announced<'_> {
+    fn new(driver: &Driver, arrival: Arrival) -> Announced<'_> {
+        driver.inbox.push(Input::SnapshotOffered(arrival));
+        Announced(driver, arrival)
+    }
+}
+
+impl Drop for Announced<'_> {
+    fn drop(&mut self) {
+        self.0.inbox.push(Input::SnapshotEnded(self.1));
+    }
+}
+
 impl Driver {
     /// Receives a snapshot from another node on a connection of its own.
     pub(super) async fn receive_snapshot(self: Rc<Self>, handoff: Handoff, hello: PeerHello) {
@@ -386,15 +405,15 @@ impl Driver {
             Ok(snapshot_store) => snapshot_store,
             Err(reason) => return refuse(reason),
         };
-        self.inbox.push(Input::SnapshotOffered(header.shard));
+        let manifest = convert::manifest(&header);
+        let (index, bytes) = (manifest.meta.index.0, manifest.bytes());
+        let _announced = Announced::new(self, Arrival { shard: header.shard, term: header.term, index });
         let Ok(_slot) = within(SLOT_WAIT_MAX, self.transfers.receive_slot()).await else {
             return refuse("this node already receives snapshot.concurrent_max snapshots".to_owned());
         };
         let begun = Instant::now();
         let (chunks, incoming) = flume::bounded(CHUNKS_QUEUED_MAX);
         let (reports, written) = flume::unbounded();
-        let manifest = convert::manifest(&header);
-        let (index, bytes) = (manifest.meta.index.0, manifest.bytes());
         let work = (manifest.clone(), self.transfers.clone(), self.mesh.node.stores.get().cloned());
         spawn(format!("receive-{}", header.shard), move || {
             write_files(&snapshot_store, work, &incoming, &reports);
@@ -466,7 +485,8 @@ async fn feed(
         let bytes = chunk.data.len();
         missing = missing.saturating_sub(u64_of(bytes));
         if chunks.send_async((chunk.file, chunk.offset, chunk.data)).await.is_err() {
-            return Err("the writing thread gave up".to_owned());
+            // The thread has failed, and reports why.
+            return Ok(());
         }
         // While this does not read, TCP slows the sender down.
         let pause = transfers.pause_receiving(bytes);

@@ -12,7 +12,7 @@ use super::perform::Task;
 use super::store::Image;
 use super::trace::note;
 use super::world::{Place, World};
-use crate::core::{Event, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
+use crate::core::{Arrival, Event, Input, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
 use crate::store::StorageEngine;
 
 impl World {
@@ -89,6 +89,7 @@ impl World {
         match image.filter(|image| image.applied().index >= offer.index_min) {
             Some(image) => {
                 let (fastest, slowest) = self.setup.plan.store.transfer;
+                self.tell_receiver(offer, &image, Input::SnapshotOffered);
                 self.task(place, fastest, slowest, Task::Arrive { replica, offer, image });
             }
             None => {
@@ -96,6 +97,19 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Queues the start or the end of a transfer, which needs no turn of its own.
+    fn tell_receiver(&mut self, offer: SnapshotOffer, image: &Image, input: fn(Arrival) -> Input) {
+        let node = &mut self.nodes[usize::try_from(offer.node - 1).expect("few nodes")];
+        let slot = &mut node.cores[usize::try_from(offer.core).expect("few cores")];
+        if slot.running.is_some() {
+            slot.inbox.push_back(input(Arrival {
+                shard: offer.shard,
+                term: offer.term,
+                index: image.applied().index,
+            }));
+        }
     }
 
     pub(super) fn on_arrival(
@@ -120,6 +134,7 @@ impl World {
                 Event::SnapshotReceived { from: offer.from, to: offer.to, term: offer.term, snapshot };
             self.push(receiver, event);
         }
+        self.tell_receiver(offer, image, Input::SnapshotEnded);
         if self.is_current(place) {
             let outcome = match arrives {
                 true => Transfer::Complete,

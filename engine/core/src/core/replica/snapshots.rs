@@ -19,6 +19,17 @@ use super::Replica;
 use crate::cluster::topology::Topology;
 use crate::machine::{Domain, Times};
 
+/// A snapshot on its way to a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Arrival {
+    /// The shard.
+    pub shard: u32,
+    /// The term of the leader that has begun to send it.
+    pub term: u64,
+    /// Its last entry.
+    pub index: u64,
+}
+
 /// A snapshot from a leader, complete and verified on this node's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedSnapshot {
@@ -71,6 +82,8 @@ enum Incoming {
 /// The snapshots of one replica.
 #[derive(Debug, Default)]
 pub struct Snapshots {
+    /// The transfer in progress.
+    pub arrival: Option<Arrival>,
     /// A received snapshot that is not installed yet.
     incoming: Option<Incoming>,
     /// True while a snapshot is being taken.
@@ -146,6 +159,14 @@ impl Incoming {
 }
 
 impl Replica {
+    /// True if an append of a new leader stays unanswered, because a former leader is still sending a snapshot. After a
+    /// rejection, the new one would drop its history and begin again, so a large shard might never arrive.
+    pub(super) fn waits_for_arrival(&self, term: Term, prev_index: Index) -> bool {
+        self.snapshots.arrival.is_some_and(|arrival| {
+            arrival.term < term.0 && self.raft.last_index().0 < arrival.index.min(prev_index.0)
+        })
+    }
+
     /// Keeps a snapshot that Raft does not want as a copy, for as long as it would repair this replica.
     pub fn consider_copy(&mut self) {
         let is_open = |incoming: &mut Incoming| matches!(incoming, Incoming::Offered(_) | Incoming::Copy(_));

@@ -352,7 +352,7 @@ impl Node {
     }
 
     /// Takes a snapshot of a replica, and returns it with its directory.
-    fn checkpoint(&mut self, replica: ReplicaId) -> (SnapshotMeta, std::path::PathBuf) {
+    pub fn checkpoint(&mut self, replica: ReplicaId) -> (SnapshotMeta, std::path::PathBuf) {
         let machine = &self.machines[&replica];
         self.files += 1;
         let place = self.folder.path().join(format!("checkpoint-{}", self.files));

@@ -6,7 +6,7 @@ use raft::LogStorage;
 use super::cluster::{Cluster, SHARDS, Settings, shard_of};
 use super::{get, put, value};
 use crate::cluster::backlog::CatchUp;
-use crate::core::Event;
+use crate::core::{Arrival, Event, Input, ReceivedSnapshot};
 use crate::width::usize_of;
 
 const KEY: &str = "k";
@@ -194,6 +194,38 @@ fn node_that_waits_for_a_snapshot_is_listed_and_gets_no_leadership() {
         (0..=SHARDS).map(|shard| cluster.leader(shard)).eq(preferred.iter().copied().map(Some))
     });
     assert_eq!(listed(&mut cluster), []);
+}
+
+#[test]
+fn transfer_outlasts_a_change_of_the_leader() {
+    for is_complete in [true, false] {
+        let mut cluster = started(4 * MIB);
+        let (sender, shard) = (cluster.leader_of(KEY), shard_of(KEY));
+        let (away, next) = (sender % 3 + 1, (sender + 1) % 3 + 1);
+        lose(&mut cluster, away);
+        write(&mut cluster, 8);
+        (cluster.holds_offers, cluster.cut) = (true, Vec::new());
+        cluster.pass(15_000);
+        let (_, replica, offer) = cluster.held_offers.pop().unwrap();
+        let (meta, place) = cluster.node(sender).checkpoint(replica);
+        let arrival = Arrival { shard, term: offer.term, index: meta.index.0 };
+        cluster.node(away).core.handle_input(Input::SnapshotOffered(arrival));
+        write(&mut cluster, 1);
+        cluster.node(sender).events.push_back(Event::Shutdown);
+        cluster.pass_until("the next leader", 3_000, |cluster| cluster.leader(shard) == Some(next));
+        write(&mut cluster, 2);
+        cluster.pass(20_000);
+        assert!(cluster.held_offers.is_empty(), "{:?}", cluster.held_offers);
+        if is_complete {
+            let snapshot = ReceivedSnapshot { shard, meta, place };
+            let (from, to, term) = (offer.from, offer.to, offer.term);
+            cluster.node(away).core.handle(Event::SnapshotReceived { from, to, term, snapshot });
+        }
+        cluster.node(away).core.handle_input(Input::SnapshotEnded(arrival));
+        cluster.pass(5_000);
+        let [own, other] = [away, next].map(|node| cluster.node(node).shard(shard).unwrap().applied);
+        assert_eq!((own == other, cluster.held_offers.is_empty()), (is_complete, is_complete));
+    }
 }
 
 #[test]

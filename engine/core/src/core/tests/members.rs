@@ -145,7 +145,8 @@ fn replica_that_is_set_aside_makes_room_once_its_successor_is_offered_a_snapshot
         set_aside(&mut cluster, [(shard, 1_000_000)].into());
         let core = &mut cluster.node(2).core;
         core.history_mut().is_room_wanted = is_room_wanted;
-        core.handle_input(Input::SnapshotOffered(if is_offered { shard } else { META_SHARD }));
+        let offered = if is_offered { shard } else { META_SHARD };
+        core.handle_input(Input::SnapshotOffered(crate::core::Arrival { shard: offered, term: 1, index: 1 }));
         cluster.pass(2_000);
         assert_eq!(cluster.node(2).forgotten == [shard], is_offered && is_room_wanted);
     }
