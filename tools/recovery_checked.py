@@ -85,18 +85,21 @@ def read_all(options: argparse.Namespace, cluster: Cluster, name: str, keys: int
 
 
 def damage(options: argparse.Namespace, cluster: Cluster) -> Json:
-    traffic, earlier = -sum(map(cluster.peer_bytes, cluster.ids)), totals(cluster)
+    def traffic() -> int:
+        return sum(map(cluster.peer_bytes, cluster.ids))
+
+    earlier_bytes, earlier = traffic(), totals(cluster)
     load = Load(options, cluster, "damage", "--verify", "--no-load", "--rate", RATE, "--read-ratio", "0.9", op="mixed")
     for node in cluster.ids:
         flip_all(Path(cluster.path(node, "data")), node, options.value_bytes)
     time.sleep(options.seconds)
     scrub(cluster)
-    first_s, first = load.now(), totals(cluster)
+    first_s, first_bytes, first = load.now(), traffic(), totals(cluster)
     scrub(cluster)
-    second_s, second = load.now() - first_s, totals(cluster)
+    second_s, second_bytes, second = load.now() - first_s, traffic() - first_bytes, totals(cluster)
     figures = load.figures(0)
-    # Each write goes to two followers. The rest is an upper bound: it includes all headers and heartbeats.
-    traffic += sum(map(cluster.peer_bytes, cluster.ids)) - 2 * load.report["write"]["requests"] * options.value_bytes
+    # The second scrub shows what the load and the heartbeats send without repairs.
+    repair_bytes = first_bytes - earlier_bytes - second_bytes * first_s / second_s
     figures["failed_requests"] += read_all(options, cluster, "repaired", options.keys)
     repaired, snapshots = first[0] - earlier[0], first[1] - earlier[1]
     # The load overwrites some damaged values, and snapshots replace others. Half of the rest must have been found.
@@ -107,7 +110,7 @@ def damage(options: argparse.Namespace, cluster: Cluster) -> Json:
         "repaired_values": repaired,
         "missing_repairs": max(least - repaired, 0),
         "snapshots": snapshots,
-        "kb_sent_per_repaired_value": traffic / 1e3 / max(second[0] - earlier[0], 1),
+        "kb_sent_per_repaired_value": repair_bytes / 1e3 / max(repaired, 1),
         "seconds_to_repaired": first_s,
         "seconds_of_second_scrub": second_s,
         "found_by_second_scrub": sum(second) - sum(first),
