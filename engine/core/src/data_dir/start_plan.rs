@@ -14,10 +14,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wal::{Recovered, StreamId};
+use wal::{Recovered, StreamId, Wal};
 
 use super::identity::Stage;
 use crate::cluster::replica_id::{self, FOUNDING};
+use crate::store::Applied;
 
 /// A replica of this core: shard and generation.
 pub type Held = (u32, u64);
@@ -78,18 +79,28 @@ pub struct SecondLook {
     pub successors: Vec<Held>,
 }
 
-/// Facts about a sealed replica whose log continues where its state machine ends.
+/// The newest entry of a sealed replica whose log continues where its state machine ends. Ordered as Raft orders logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Whole {
-    /// True if it votes in its group, according to its own state.
-    pub votes: bool,
-    /// Index of the last applied entry.
-    pub applied: u64,
+    term: u64,
+    index: u64,
+}
+
+impl Whole {
+    /// Returns the end of the replica's log, or of its state machine if a snapshot has taken that further.
+    pub fn of((shard, generation): Held, wal: &Wal, applied: Applied) -> Whole {
+        let stream = StreamId(replica_id::stream_id(shard, generation));
+        let index = wal.last_index(stream);
+        let logged = Whole { term: wal.term(stream, index).unwrap_or(0), index };
+        logged.max(Whole { term: applied.term, index: applied.index })
+    }
 }
 
 impl SecondLook {
-    /// Returns the replica to restore: voters are preferred, then the one with the highest applied index.
-    /// `examine` returns `None` for a replica that is not intact.
+    /// Returns the replica to restore: the one with the newest entry. `examine` returns `None` for a replica that is not intact.
+    ///
+    /// A group promotes a successor only after it has overtaken its predecessor. The state machines cannot show which one
+    /// votes: the predecessor never learns of its removal, and a crash may have undone the applying of the promotion.
     pub fn choose(&self, mut examine: impl FnMut(Held) -> Option<Whole>) -> Option<Held> {
         let whole = self.sealed.iter().filter_map(|held| Some((examine(*held)?, *held)));
         whole.max().map(|(_, held)| held)
@@ -388,18 +399,23 @@ mod tests {
     }
 
     #[test]
-    fn of_several_sealed_replicas_the_newest_voter_is_restored() {
+    fn of_several_sealed_replicas_the_one_with_the_newest_entry_is_restored() {
         let look = SecondLook { sealed: vec![(2, 0), (2, 5), (2, 9)], successors: vec![] };
-        let choose = |known: &[(u64, bool, u64)]| {
-            let examine = |held: Held| {
-                let known = known.iter().find(|(generation, ..)| *generation == held.1);
-                known.map(|&(_, votes, applied)| Whole { votes, applied })
-            };
-            look.choose(examine)
+        // Each intact replica has a generation, and the terms and indexes at which its log and its state machine end.
+        let choose = |intact: &[(u64, [u64; 4])]| {
+            look.choose(|held| {
+                let &(_, [log_term, log_index, term, index]) = intact.iter().find(|it| it.0 == held.1)?;
+                let mut wal = Wal::new(wal::WalConfig::new(1, 0), Recovered::empty(1));
+                wal.reset(StreamId(replica_id::stream_id(held.0, held.1)), log_index, log_term);
+                Some(Whole::of(held, &wal, Applied { index, term }))
+            })
         };
+        let founder = (0, [1, 10, 1, 10]);
         assert_eq!(choose(&[]), None);
-        assert_eq!(choose(&[(0, true, 10), (5, true, 20), (9, false, 30)]), Some((2, 5)));
-        assert_eq!(choose(&[(0, true, 10), (9, false, 30)]), Some((2, 0)));
-        assert_eq!(choose(&[(9, false, 0)]), Some((2, 9)));
+        assert_eq!(choose(&[(9, [1, 1, 0, 0])]), Some((2, 9)));
+        assert_eq!(choose(&[founder, (9, [1, 8, 1, 8])]), Some((2, 0)), "it cannot have been promoted");
+        assert_eq!(choose(&[founder, (9, [1, 14, 1, 2])]), Some((2, 9)), "only its log has the promotion");
+        assert_eq!(choose(&[founder, (9, [1, 3, 1, 14])]), Some((2, 9)), "it has installed a snapshot");
+        assert_eq!(choose(&[(5, [3, 20, 1, 2]), (9, [2, 30, 2, 9])]), Some((2, 5)), "terms count first");
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use net::map::{ClusterMap, ShardInfo};
-use raft::{Index, NodeId, Term};
+use raft::{Index, Term};
 use wal::disk::RealDisk;
 use wal::{Recovered, StreamId, StreamState, Wal};
 
@@ -278,10 +278,8 @@ impl CoreSetup {
         }
         let machine =
             self.replica_dirs.open_sealed(shard, generation, placement::founders(&self.map, shard))?;
-        let applied = machine.applied().index;
-        follows(wal, shard, generation, applied)?;
-        let own = NodeId(replica_id::raft_id(self.config.node.id, generation));
-        Ok(Whole { votes: machine.conf_state().voters.contains(&own), applied })
+        follows(wal, shard, generation, machine.applied().index)?;
+        Ok(Whole::of((shard, generation), wal, machine.applied()))
     }
 
     /// Reads all data of a replica if damage was found in it before this start, and the feature level allows no repair. The
