@@ -97,7 +97,8 @@ impl Core {
                 self.lane.next_shard = shard;
                 break;
             }
-            let (since, slice) = (replica.apply.since, self.backlogs.part_of(ROUND, replica).max(SLICE_MIN));
+            let since = replica.apply.since;
+            let slice = self.backlogs.part_of(ROUND, replica, self.now).max(SLICE_MIN);
             if let Some(mut batch) =
                 replica.take_batch((TASK_BYTES_MAX - bytes, slice), self.config.level, large, self.now)
             {

@@ -57,10 +57,13 @@ impl Backlogs {
 
     /// Returns a replica's part of a round: an equal one, or its part of the backlog if that is more. With equal parts
     /// alone, a long backlog would take many times its estimate beside shards that are refilled.
-    pub fn part_of(&self, round: Nanos, replica: &Replica) -> Nanos {
+    pub fn part_of(&self, round: Nanos, replica: &Replica, now: Nanos) -> Nanos {
         let percent = replica.load.backlog / self.total.backlog.div_ceil(100).max(1);
         // Clients wait for a leader, whose estimate must hold although the other parts add up to more than a round.
-        let parts = self.total.replicas.div_ceil(if replica.raft.is_leader() { 2 } else { 1 });
+        // If it has failed, they must get their answers before they repeat their writes, also after a handover.
+        let is_overdue = replica.is_awaited() && replica.apply.backlog.age(now) >= LATE_AGE;
+        let weight = if is_overdue { 4 } else { 1 + u64::from(replica.raft.is_leader()) };
+        let parts = self.total.replicas.div_ceil(weight);
         Nanos((round.0 / parts.max(1)).max(round.0 * percent / 100))
     }
 

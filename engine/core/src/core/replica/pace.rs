@@ -193,6 +193,11 @@ impl Replica {
         usize_of(self.apply.backlog.work_within(BACKLOG_MIN).min(credit) / (2 * COMMAND_WORK)).max(1)
     }
 
+    /// True if a client waits until this replica has applied its write.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.writes.awaits_apply()
+    }
+
     /// True if a follower has a backlog and is much slower than this leader. It would pass the leadership back.
     pub(crate) fn outpaces(&self, follower: NodeId) -> bool {
         let is_slower =

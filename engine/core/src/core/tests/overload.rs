@@ -5,6 +5,8 @@ use net::resp::Value;
 use super::collections::{self, SHARD};
 use super::programs::WRITE;
 use super::*;
+use crate::core::pace::Backlogs;
+use crate::core::replica::Load;
 use crate::core::{Effect, STALLED};
 use crate::machine::directive::Space;
 
@@ -61,6 +63,27 @@ fn leader_logs_only_what_it_can_apply_in_time_and_other_shards_continue() {
     resume_applying(&mut cluster, &[leader]);
     cluster.settle();
     assert_eq!(successes(&mut cluster, leader, &asked), 14);
+}
+
+#[test]
+fn replica_whose_clients_have_waited_long_gets_a_larger_slice() {
+    let (mut cluster, leader, [follower, _]) = cluster();
+    stop_applying(&mut cluster, &[leader, follower]);
+    ask_large(&mut cluster, leader, 2);
+    cluster.pass(150);
+    let slices = [leader, follower].map(|node| {
+        let core = &mut cluster.node(node).core;
+        let (now, replica) = (core.now, core.shards.replica_mut(SHARD));
+        // A core with four such replicas.
+        let mut backlogs = Backlogs::default();
+        for _ in 0..4 {
+            replica.load = Load::default();
+            backlogs.recount(replica);
+        }
+        let times = [now, now.saturating_add(Nanos::from_millis(1_000))];
+        times.map(|time| backlogs.part_of(Nanos::from_millis(60), replica, time).0 / 1_000_000)
+    });
+    assert_eq!(slices, [[30, 60], [15, 15]]);
 }
 
 #[test]
