@@ -136,6 +136,9 @@ pub struct Plan {
     pub excess_bytes: u64,
     /// The bytes that rounds could free on a full disk, if all new pointers have replaced others.
     pub garbage_bytes: u64,
+    /// The bytes that may be written between two counts, while the log holds more than the live data. Its history is
+    /// limited by the size of the data, and without counts each overwrite would seem to add to that.
+    pub recount_bytes: Option<u64>,
 }
 
 impl Plan {
@@ -160,7 +163,11 @@ impl Plan {
             false => 0,
         };
         let excess_bytes = bytes.saturating_sub(begin_at);
-        let mut plan = Plan { headroom_bytes, excess_bytes, garbage_bytes, ..Plan::default() };
+        let counted_bytes: u64 = files.iter().map(|file| file.counted_bytes).sum();
+        let held_bytes: u64 = files.iter().filter(|file| file.is_held).map(|file| file.bytes).sum();
+        let recount_bytes =
+            (held_bytes > counted_bytes).then(|| headroom_bytes.max(counted_bytes / HEADROOM_PART));
+        let mut plan = Plan { headroom_bytes, excess_bytes, garbage_bytes, recount_bytes, ..Plan::default() };
         if plan.excess_bytes == 0 {
             return plan;
         }
@@ -197,7 +204,8 @@ impl Plan {
     /// `since` ago, and worked for `took`; `written_bytes` were stored since it began.
     pub fn is_count_due(&self, is_idle: bool, written_bytes: u64, since: Duration, took: Duration) -> bool {
         let (least, factor) = if is_idle { IDLE_REST } else { BUSY_REST };
-        (self.excess_bytes > 0 && !is_idle && written_bytes > self.headroom_bytes)
+        let written_max = if self.excess_bytes > 0 { Some(self.headroom_bytes) } else { self.recount_bytes };
+        (!is_idle && written_max.is_some_and(|most| written_bytes > most))
             || since >= least.max(took * factor)
     }
 }
@@ -379,6 +387,16 @@ mod tests {
         };
         assert!(is_due(5, 0, 0) && is_due(0, 20, 0) && is_due(0, 300, 3));
         assert!(!is_due(4, 19, 0) && !is_due(29, 299, 3), "counts take a small part of the time");
+    }
+
+    #[test]
+    fn data_are_counted_while_the_log_holds_more_than_their_size() {
+        let is_due = |held: usize, written_mib: u64| {
+            let mut files = files(&[100; 6]);
+            files.extend(vec![FileUse { counted_bytes: 0, is_held: true, ..files[0] }; held]);
+            Plan::of(&files, &BUSY).is_count_due(false, written_mib * MIB, Duration::ZERO, Duration::ZERO)
+        };
+        assert_eq!([is_due(6, 1_000), is_due(7, 100), is_due(7, 101)], [false, false, true]);
     }
 
     #[test]
