@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::time::Instant;
 
 use crate::width::u64_of;
 
@@ -146,23 +147,35 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
 /// Removes the file or directory at `path` with all its contents, if it exists. Tolerates concurrent removal.
 /// Not atomic.
 pub fn remove(path: &Path) -> io::Result<()> {
+    remove_pausing(path, 0)
+}
+
+/// Like [`remove`], but leaves two thirds of the time to others. If the file system discards blocks at once, removing large
+/// files without a pause stalls the writes of the log for seconds.
+pub fn remove_gently(path: &Path) -> io::Result<()> {
+    remove_pausing(path, 2)
+}
+
+/// Pauses after each file for this multiple of the time that it took.
+fn remove_pausing(path: &Path, pause_factor: u32) -> io::Result<()> {
     for _ in 0..REMOVALS_MAX {
-        match remove_once(path) {
+        match remove_once(path, pause_factor) {
             // A database that is being closed writes a last line to its info log.
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
             result => return gone_is_fine(result),
         }
     }
-    remove_once(path)
+    remove_once(path, pause_factor)
 }
 
-fn remove_once(path: &Path) -> io::Result<()> {
+fn remove_once(path: &Path, pause_factor: u32) -> io::Result<()> {
     stop::here()?;
     if !fs::symlink_metadata(path)?.is_dir() {
-        return fs::remove_file(path);
+        let begun = Instant::now();
+        return fs::remove_file(path).map(|()| std::thread::sleep(begun.elapsed() * pause_factor));
     }
     for entry in fs::read_dir(path)? {
-        gone_is_fine(remove_once(&entry?.path()))?;
+        gone_is_fine(remove_once(&entry?.path(), pause_factor))?;
     }
     stop::here()?;
     fs::remove_dir(path)

@@ -385,7 +385,7 @@ impl Inner {
         let Some(snapshot) = self.kept().remove(&at) else { return Ok(()) };
         let gone = self.folder.join(format!("{GONE}{}", snapshot.manifest.name()));
         files::rename(&snapshot.folder, &gone).map_err(take_io(&gone))?;
-        files::remove(&gone).map_err(take_io(&gone))
+        files::remove_gently(&gone).map_err(take_io(&gone))
     }
 }
 

@@ -38,7 +38,7 @@ impl RetiredDatabase {
         let closing = CLOSING.read();
         drop(self.database);
         drop((closing, self.young, self.value_files));
-        if let Err(error) = files::remove(&self.folder) {
+        if let Err(error) = files::remove_gently(&self.folder) {
             // Not fatal: the next open of the replica's directory tries again.
             tracing::warn!(%error, "cannot delete a database that is no longer used");
         }
