@@ -283,11 +283,14 @@ fn report(shards: &mut Shards, id: ReplicaId, to: NodeId, sent: bool, now: Nanos
     }
 }
 
-/// Notes the start or the end of a transfer to this core. A later transfer replaces an earlier one.
+/// Notes the start or the end of a transfer to this core.
 pub(super) fn note_arrival(shards: &mut Shards, arrival: Arrival, is_under_way: bool) {
     let Some(replica) = shards.get_mut(arrival.shard) else { return };
-    if is_under_way || replica.snapshots.arrival == Some(arrival) {
-        replica.snapshots.arrival = is_under_way.then_some(arrival);
+    let arrivals = &mut replica.snapshots.arrivals;
+    if is_under_way {
+        arrivals.push(arrival);
+    } else if let Some(position) = arrivals.iter().position(|it| *it == arrival) {
+        arrivals.remove(position);
     }
 }
 

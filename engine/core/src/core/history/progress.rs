@@ -42,16 +42,23 @@ impl Progress {
     pub fn measure(policy: Policy<'_>, shards: &Shards) -> Progress {
         let before = &policy.history.progress;
         let (mut members, mut sums) = (BTreeMap::new(), BTreeMap::<u64, (u64, i64)>::new());
+        let mut add = |member: (u32, u64), left: Left| {
+            let earlier =
+                before.members.get(&member).filter(|earlier| !(earlier.is_estimate && left.is_estimate));
+            let (bytes, gained) = sums.entry(node_of(member.1)).or_default();
+            *bytes += left.bytes;
+            *gained += earlier.map_or(0, |earlier| earlier.bytes.cast_signed() - left.bytes.cast_signed());
+            members.extend((left.bytes > 0).then_some((member, left)));
+        };
         for leader in shards.hosted().filter(|replica| replica.is_awake) {
             for peer in leader.raft.peers().filter(|peer| peer.active) {
-                let (member, left) = ((leader.id.shard, peer.node.0), left(policy, leader, peer));
-                let earlier =
-                    before.members.get(&member).filter(|earlier| !(earlier.is_estimate && left.is_estimate));
-                let (bytes, gained) = sums.entry(node_of(peer.node.0)).or_default();
-                *bytes += left.bytes;
-                *gained +=
-                    earlier.map_or(0, |earlier| earlier.bytes.cast_signed() - left.bytes.cast_signed());
-                members.extend((left.bytes > 0).then_some((member, left)));
+                add((leader.id.shard, peer.node.0), left(policy, leader, peer));
+            }
+        }
+        // A former leader completes its transfers, and the new one does not know of them.
+        for (&member, &bytes) in &policy.history.unsent_bytes {
+            if shards.get(member.0).is_some_and(|replica| !replica.raft.is_leader()) {
+                add(member, Left { bytes, is_estimate: false });
             }
         }
         let millis = (policy.now.since(before.measured_at).0 / 1_000_000).max(1).cast_signed();

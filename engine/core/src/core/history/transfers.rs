@@ -77,12 +77,12 @@ impl Transfers {
         let Policy { history, sending, now, .. } = policy;
         let mut next = Transfers::default();
         for (&(shard, to), &bytes) in &history.unsent_bytes {
-            let Some(leader) = shards.get(shard).filter(|it| it.raft.is_leader()) else { continue };
-            let kept_after = sending.kept_after(leader.id, NodeId(to), now);
-            let Some(index) = kept_after.filter(|it| it.next() >= leader.log().first_index()) else {
+            let Some(sender) = shards.get(shard) else { continue };
+            let kept_after = sending.kept_after(sender.id, NodeId(to), now);
+            let Some(index) = kept_after.filter(|it| it.next() >= sender.log().first_index()) else {
                 continue;
             };
-            let needed_bytes = wal.history_budget_for(leader.log().stream(), index.0);
+            let needed_bytes = wal.history_budget_for(sender.log().stream(), index.0);
             let earlier = history.transfers.courses.get(&(shard, to)).filter(|it| it.latest.0 >= bytes);
             let mut course = earlier.copied().unwrap_or(Course::new(bytes, needed_bytes, now));
             if course.latest.0 - bytes >= STEP_BYTES {

@@ -82,8 +82,8 @@ enum Incoming {
 /// The snapshots of one replica.
 #[derive(Debug, Default)]
 pub struct Snapshots {
-    /// The transfer in progress.
-    pub arrival: Option<Arrival>,
+    /// The transfers in progress. One that is resumed may be here twice, until its first connection times out.
+    pub arrivals: Vec<Arrival>,
     /// A received snapshot that is not installed yet.
     incoming: Option<Incoming>,
     /// True while a snapshot is being taken.
@@ -162,9 +162,15 @@ impl Replica {
     /// True if an append of a new leader stays unanswered, because a former leader is still sending a snapshot. After a
     /// rejection, the new one would drop its history and begin again, so a large shard might never arrive.
     pub(super) fn waits_for_arrival(&self, term: Term, prev_index: Index) -> bool {
-        self.snapshots.arrival.is_some_and(|arrival| {
+        let is_ahead = |arrival: &Arrival| {
             arrival.term < term.0 && self.raft.last_index().0 < arrival.index.min(prev_index.0)
-        })
+        };
+        // A replica that waits for a copy continues from the log, and commits may need it.
+        self.snapshots.arrivals.iter().any(is_ahead) && !self.needs_copy_now()
+    }
+
+    fn needs_copy_now(&self) -> bool {
+        self.apply.halt.is_some() || self.apply.is_parked()
     }
 
     /// Keeps a snapshot that Raft does not want as a copy, for as long as it would repair this replica.
@@ -173,7 +179,7 @@ impl Replica {
         let Some(snapshot) = self.snapshots.incoming.take_if(is_open).and_then(Incoming::received) else {
             return;
         };
-        let is_needed = self.apply.halt.is_some() || self.apply.is_parked();
+        let is_needed = self.needs_copy_now();
         self.snapshots.incoming = Some(
             match is_needed && (self.position()..=self.raft.committed()).contains(&snapshot.meta.index) {
                 true => Incoming::Copy(snapshot),

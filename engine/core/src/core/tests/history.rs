@@ -213,9 +213,12 @@ fn transfer_outlasts_a_change_of_the_leader() {
         write(&mut cluster, 1);
         cluster.node(sender).events.push_back(Event::Shutdown);
         cluster.pass_until("the next leader", 3_000, |cluster| cluster.leader(shard) == Some(next));
+        cluster.node(sender).core.history_mut().unsent_bytes = [((shard, offer.to), MIB)].into();
         write(&mut cluster, 2);
         cluster.pass(20_000);
         assert!(cluster.held_offers.is_empty(), "{:?}", cluster.held_offers);
+        let listed = CatchUp { node: away, bytes_left: MIB, bytes_per_s: 0 };
+        assert_eq!(cluster.node(sender).core.history.progress.nodes(), [listed]);
         if is_complete {
             let snapshot = ReceivedSnapshot { shard, meta, place };
             let (from, to, term) = (offer.from, offer.to, offer.term);
