@@ -204,7 +204,8 @@ impl Plan {
     /// `since` ago, and worked for `took`; `written_bytes` were stored since it began.
     pub fn is_count_due(&self, is_idle: bool, written_bytes: u64, since: Duration, took: Duration) -> bool {
         let (least, factor) = if is_idle { IDLE_REST } else { BUSY_REST };
-        let written_max = if self.excess_bytes > 0 { Some(self.headroom_bytes) } else { self.recount_bytes };
+        let recount_bytes = self.recount_bytes.filter(|_| since >= took * IDLE_REST.1);
+        let written_max = if self.excess_bytes > 0 { Some(self.headroom_bytes) } else { recount_bytes };
         (!is_idle && written_max.is_some_and(|most| written_bytes > most))
             || since >= least.max(took * factor)
     }
@@ -391,12 +392,18 @@ mod tests {
 
     #[test]
     fn data_are_counted_while_the_log_holds_more_than_their_size() {
-        let is_due = |held: usize, written_mib: u64| {
+        let is_due = |held: usize, written_mib: u64, since_s: u64| {
             let mut files = files(&[100; 6]);
             files.extend(vec![FileUse { counted_bytes: 0, is_held: true, ..files[0] }; held]);
-            Plan::of(&files, &BUSY).is_count_due(false, written_mib * MIB, Duration::ZERO, Duration::ZERO)
+            Plan::of(&files, &BUSY).is_count_due(
+                false,
+                written_mib * MIB,
+                Duration::from_secs(since_s),
+                Duration::from_secs(1),
+            )
         };
-        assert_eq!([is_due(6, 1_000), is_due(7, 100), is_due(7, 101)], [false, false, true]);
+        assert_eq!([is_due(6, 1_000, 10), is_due(7, 100, 10), is_due(7, 101, 10)], [false, false, true]);
+        assert!(!is_due(7, 1_000, 9), "counts take a small part of the time");
     }
 
     #[test]
