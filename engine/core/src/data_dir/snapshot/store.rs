@@ -319,30 +319,33 @@ impl SnapshotStore {
             let old = kept.iter().rev().filter(|(_, snapshot)| !stays(snapshot) && snapshot.pins == 0);
             old.map(|(at, _)| *at).collect()
         };
-        old.into_iter().try_for_each(|at| self.inner.remove(at))
+        old.into_iter().try_for_each(|at| self.inner.remove(at, files::remove))
     }
 
     /// Removes snapshots taken to be sent that were not used for `sent_stays`, and a partly received snapshot
     /// that got no data for `part_stays`.
     pub fn drop_unused(&self, sent_stays: Duration, part_stays: Duration) -> Result<(), TakeError> {
         self.drop_stale_part(part_stays);
-        self.drop_if(|snapshot| snapshot.is_unused(sent_stays))
+        self.drop_if(sent_stays, |_| true)
     }
 
     /// Removes snapshots taken to be sent that were not used for `stays`, if all replicas to which they were offered have
     /// received them. A snapshot keeps the value files of all shards of its core from being freed.
     pub fn drop_delivered(&self, stays: Duration) -> Result<(), TakeError> {
-        self.drop_if(|snapshot| snapshot.is_unused(stays) && snapshot.is_delivered())
+        self.drop_if(stays, Snapshot::is_delivered)
     }
 
-    fn drop_if(&self, is_needless: impl Fn(&Snapshot) -> bool) -> Result<(), TakeError> {
+    /// Removes the chosen snapshots that were not used for `stays`. If that is zero, the caller needs their space at once.
+    fn drop_if(&self, stays: Duration, is_chosen: impl Fn(&Snapshot) -> bool) -> Result<(), TakeError> {
+        let is_needless = |snapshot: &Snapshot| snapshot.is_unused(stays) && is_chosen(snapshot);
+        let delete = if stays.is_zero() { files::remove } else { files::remove_gently };
         let next = || self.inner.kept().iter().find(|(_, snapshot)| is_needless(snapshot)).map(|(at, _)| *at);
         // Taking a snapshot may hold the lock for minutes.
         if next().is_none() {
             return Ok(());
         }
         let _turn = self.inner.taking.lock().unwrap_or_else(PoisonError::into_inner);
-        std::iter::from_fn(next).try_for_each(|at| self.inner.remove(at))
+        std::iter::from_fn(next).try_for_each(|at| self.inner.remove(at, delete))
     }
 
     /// Removes a snapshot whose files do not match its manifest, because the disk has corrupted them. Other
@@ -352,7 +355,7 @@ impl SnapshotStore {
         let _turn = self.inner.taking.lock().unwrap_or_else(PoisonError::into_inner);
         // Another transfer may have discarded it, and taken an intact one at the same position.
         match snapshot.change(|_| ()) {
-            Some(()) => self.inner.remove(position(&snapshot.manifest.meta)),
+            Some(()) => self.inner.remove(position(&snapshot.manifest.meta), files::remove),
             None => Ok(()),
         }
     }
@@ -381,11 +384,11 @@ impl Inner {
 
     /// Removes a snapshot, first from the list. It is renamed before its files are deleted, so that a crash
     /// leaves no directory that looks complete.
-    fn remove(&self, at: (Index, Term)) -> Result<(), TakeError> {
+    fn remove(&self, at: (Index, Term), delete: fn(&Path) -> io::Result<()>) -> Result<(), TakeError> {
         let Some(snapshot) = self.kept().remove(&at) else { return Ok(()) };
         let gone = self.folder.join(format!("{GONE}{}", snapshot.manifest.name()));
         files::rename(&snapshot.folder, &gone).map_err(take_io(&gone))?;
-        files::remove_gently(&gone).map_err(take_io(&gone))
+        delete(&gone).map_err(take_io(&gone))
     }
 }
 
