@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raft::{ConfChange, ConfChangeStep, ConfState, EntryKind, NodeId};
 use wal::{Recovered, StreamId, Wal};
 
 use super::identity::Stage;
@@ -79,28 +80,46 @@ pub struct SecondLook {
     pub successors: Vec<Held>,
 }
 
-/// The newest entry of a sealed replica whose log continues where its state machine ends. Ordered as Raft orders logs.
+/// Facts about a sealed replica whose log continues where its state machine ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Whole {
+    /// True if its state or its log makes it a voter. A replaced voter never learns of its removal.
+    votes: bool,
+    /// Its newest entry: in the log, or in the state machine if a snapshot has taken that further.
     term: u64,
     index: u64,
 }
 
 impl Whole {
-    /// Returns the end of the replica's log, or of its state machine if a snapshot has taken that further.
-    pub fn of((shard, generation): Held, wal: &Wal, applied: Applied) -> Whole {
+    /// Returns the facts about a replica of this node, given the position and the members in its state machine.
+    pub fn of(
+        node: u64,
+        (shard, generation): Held,
+        wal: &Wal,
+        applied: Applied,
+        members: &ConfState,
+    ) -> Whole {
         let stream = StreamId(replica_id::stream_id(shard, generation));
-        let index = wal.last_index(stream);
-        let logged = Whole { term: wal.term(stream, index).unwrap_or(0), index };
-        logged.max(Whole { term: applied.term, index: applied.index })
+        let (own, last) = (NodeId(replica_id::raft_id(node, generation)), wal.last_index(stream));
+        let promotes = |entry: &wal::Entry| {
+            entry.kind == u8::from(EntryKind::ConfChange)
+                && ConfChange::decode(&entry.payload)
+                    .is_ok_and(|it| it.steps.contains(&ConfChangeStep::AddVoter(own)))
+        };
+        // A crash may have undone the applying of a promotion. A learner is promoted as soon as it has caught up, so a log
+        // that is too long for the memory probably has one.
+        let may_promote = |index| {
+            wal.entries(stream, index, index + 1, u64::MAX).ok().is_none_or(|it| it.iter().any(promotes))
+        };
+        let votes = members.voters.contains(&own) || (applied.index + 1..=last).any(may_promote);
+        let (term, index) = (wal.term(stream, last).unwrap_or(0), last).max((applied.term, applied.index));
+        Whole { votes, term, index }
     }
 }
 
 impl SecondLook {
-    /// Returns the replica to restore: the one with the newest entry. `examine` returns `None` for a replica that is not intact.
-    ///
-    /// A group promotes a successor only after it has overtaken its predecessor. The state machines cannot show which one
-    /// votes: the predecessor never learns of its removal, and a crash may have undone the applying of the promotion.
+    /// Returns the replica to restore: a voter if possible, and of these the one with the newest entry, because a group promotes
+    /// a successor only after it has overtaken its predecessor. `examine` returns `None` for a replica that is not intact.
     pub fn choose(&self, mut examine: impl FnMut(Held) -> Option<Whole>) -> Option<Held> {
         let whole = self.sealed.iter().filter_map(|held| Some((examine(*held)?, *held)));
         whole.max().map(|(_, held)| held)
@@ -399,23 +418,40 @@ mod tests {
     }
 
     #[test]
-    fn of_several_sealed_replicas_the_one_with_the_newest_entry_is_restored() {
+    fn of_several_sealed_replicas_the_newest_voter_is_restored() {
         let look = SecondLook { sealed: vec![(2, 0), (2, 5), (2, 9)], successors: vec![] };
-        // Each intact replica has a generation, and the terms and indexes at which its log and its state machine end.
-        let choose = |intact: &[(u64, [u64; 4])]| {
+        // Each intact replica has a generation, a term, an applied index, and the index of its promotion. Its log has two more entries.
+        let choose = |intact: &[[u64; 4]]| {
             look.choose(|held| {
-                let &(_, [log_term, log_index, term, index]) = intact.iter().find(|it| it.0 == held.1)?;
+                let &[generation, term, index, promoted] = intact.iter().find(|it| it[0] == held.1)?;
+                let (stream, own) = (
+                    StreamId(replica_id::stream_id(2, generation)),
+                    NodeId(replica_id::raft_id(1, generation)),
+                );
                 let mut wal = Wal::new(wal::WalConfig::new(1, 0), Recovered::empty(1));
-                wal.reset(StreamId(replica_id::stream_id(held.0, held.1)), log_index, log_term);
-                Some(Whole::of(held, &wal, Applied { index, term }))
+                wal.reset(stream, index, term);
+                for index in index + 1..=index + 2 {
+                    let step = ConfChangeStep::AddVoter(if index == promoted { own } else { NodeId(7) });
+                    let payload = ConfChange::one(step).encode();
+                    let (kind, checksum) = (EntryKind::ConfChange.into(), wal::Checksum::of(&payload));
+                    wal.append(stream, &[wal::Entry { index, term, kind, payload, checksum }]);
+                }
+                let voters = (promoted <= index).then_some(own).into_iter().collect();
+                Some(Whole::of(
+                    1,
+                    held,
+                    &wal,
+                    Applied { index, term },
+                    &ConfState { voters, ..ConfState::default() },
+                ))
             })
         };
-        let founder = (0, [1, 10, 1, 10]);
+        let (founder, learner) = ([0, 1, 10, 0], [9, 1, 30, 99]);
         assert_eq!(choose(&[]), None);
-        assert_eq!(choose(&[(9, [1, 1, 0, 0])]), Some((2, 9)));
-        assert_eq!(choose(&[founder, (9, [1, 8, 1, 8])]), Some((2, 0)), "it cannot have been promoted");
-        assert_eq!(choose(&[founder, (9, [1, 14, 1, 2])]), Some((2, 9)), "only its log has the promotion");
-        assert_eq!(choose(&[founder, (9, [1, 3, 1, 14])]), Some((2, 9)), "it has installed a snapshot");
-        assert_eq!(choose(&[(5, [3, 20, 1, 2]), (9, [2, 30, 2, 9])]), Some((2, 5)), "terms count first");
+        assert_eq!(choose(&[founder, [5, 1, 20, 15], learner]), Some((2, 5)));
+        assert_eq!(choose(&[founder, learner]), Some((2, 0)));
+        assert_eq!(choose(&[learner]), Some((2, 9)));
+        assert_eq!(choose(&[founder, [9, 1, 30, 32]]), Some((2, 9)), "only its log has the promotion");
+        assert_eq!(choose(&[[5, 3, 20, 1], [9, 2, 30, 1]]), Some((2, 5)), "terms count first");
     }
 }

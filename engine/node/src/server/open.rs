@@ -279,7 +279,7 @@ impl CoreSetup {
         let machine =
             self.replica_dirs.open_sealed(shard, generation, placement::founders(&self.map, shard))?;
         follows(wal, shard, generation, machine.applied().index)?;
-        Ok(Whole::of((shard, generation), wal, machine.applied()))
+        Ok(Whole::of(self.config.node.id, (shard, generation), wal, machine.applied(), machine.conf_state()))
     }
 
     /// Reads all data of a replica if damage was found in it before this start, and the feature level allows no repair. The

@@ -50,12 +50,12 @@ impl CoreSlot {
     }
 
     /// Checks a sealed replica, as a starting node does.
-    pub fn examine(&self, (shard, generation): Held, wal: &Wal, misread: bool) -> Option<Whole> {
+    pub fn examine(&self, (shard, generation): Held, wal: &Wal, node: u64, misread: bool) -> Option<Whole> {
         let engine = self.sealed.get(&(shard, generation))?.clone().filter(|_| !misread)?;
         let applied = engine.applied().expect("a live engine").index;
         let founders = raft::ConfState::default();
         let machine = super::open_machine(engine, &founders, SessionLimits::STANDARD);
-        let whole = Whole::of((shard, generation), wal, machine.applied());
+        let whole = Whole::of(node, (shard, generation), wal, machine.applied(), machine.conf_state());
         (applied + 1 >= wal.first_index(stream(shard, generation))).then_some(whole)
     }
 

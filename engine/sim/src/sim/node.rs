@@ -269,7 +269,7 @@ impl CoreSlot {
             self.seal(duplicate);
             found.seal(duplicate);
         }
-        self.look_again(&mut found, &mut wal, misread);
+        self.look_again(&mut found, &mut wal, node, misread);
         let mut plan = Replicas::of(&found);
         if !plan.missing.is_empty() {
             return Err("refuses to start: a replica is missing");
@@ -336,9 +336,9 @@ impl CoreSlot {
     }
 
     /// Restores lost replicas that turn out to be intact.
-    fn look_again(&mut self, found: &mut Found, wal: &mut Wal, misread: bool) {
+    fn look_again(&mut self, found: &mut Found, wal: &mut Wal, node: u64, misread: bool) {
         for look in found.second_looks() {
-            let examine = |held| self.examine(held, wal, misread);
+            let examine = |held| self.examine(held, wal, node, misread);
             let Some(whole) = look.choose(examine) else { continue };
             for (shard, generation) in &look.successors {
                 wal.remove(stream(*shard, *generation));
