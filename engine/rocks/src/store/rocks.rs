@@ -22,7 +22,7 @@
 //! - Every database holds an identity record, written before it got its name. A database without one was not
 //!   written by RingKV.
 
-mod blob_ends;
+mod blob_files;
 mod budget;
 mod collector;
 mod config;

@@ -13,7 +13,7 @@ use super::Live;
 use crate::host::files;
 use crate::store::rocks::tidy::lock;
 use crate::store::rocks::value_files::Reader;
-use crate::store::rocks::{blob_ends, damage, keys};
+use crate::store::rocks::{blob_files, damage, keys};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{FileId, ValueStore};
 use crate::store::{Soundness, StoreError};
@@ -128,7 +128,7 @@ impl Live {
         }
     }
 
-    /// Verifies all blocks of all tables, the ends of blob files, the manifest, and that RocksDB still takes writes. Returns the number of bytes.
+    /// Verifies all tables and blob files, the manifest, and that RocksDB still takes writes. Returns the number of bytes.
     pub fn scrub_tables(&self) -> Result<u64, StoreError> {
         let mut bytes = 0;
         for name in files::names(&self.folder).unwrap_or_default() {
@@ -142,7 +142,7 @@ impl Live {
             }
         }
         keys::verify_tables(self.database()).map_err(|detail| self.table_failure(detail))?;
-        blob_ends::verify(self.database()).map_err(|detail| self.table_failure(detail))?;
+        blob_files::verify(self.database()).map_err(|detail| self.table_failure(detail))?;
         // This reads `CURRENT` and all records of the manifest. Other errors mean that RocksDB has just begun a new one.
         let listed =
             DB::list_cf(&Options::default(), self.database().path()).map_err(|error| error.into_string());

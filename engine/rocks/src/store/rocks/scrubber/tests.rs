@@ -172,23 +172,20 @@ fn damaged_name_of_the_manifest_is_found() {
 }
 
 #[test]
-fn damaged_ends_of_an_open_blob_file_are_found() {
+fn damage_of_an_open_and_cached_blob_file_is_found() {
     let replica = Logging::new();
     replica.put_unlogged(0..3, 1);
     let live = replica.engine.live().unwrap();
-    assert!(live.scrub_values(&[0]).is_ok(), "this opens the file");
+    assert!((0..3).all(|key| live.database().get(Logging::key(key)).is_ok_and(|it| it.is_some())));
     let paths = fs::read_dir(replica.database()).unwrap().map(|entry| entry.unwrap().path());
     let path = paths.into_iter().find(|path| path.extension().is_some_and(|it| it == "blob")).unwrap();
     fs::write(replica.database().join("999999.blob"), b"still being written").unwrap();
     let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(&path).unwrap());
     assert!(live.scrub_tables().is_ok());
-    for at in (0..30).chain(bytes.len() - 32..bytes.len()) {
+    for at in (0..70).chain(bytes.len() - 40..bytes.len()) {
         file.write_all_at(&[bytes[at] ^ 0x20], u64_of(at)).unwrap();
         let error = live.scrub_tables().unwrap_err().to_string();
-        assert!(
-            error.contains("the header or the footer") && replica.engine.soundness().needs_copy,
-            "{at}: {error}"
-        );
+        assert!(error.contains("the blob file") && replica.engine.soundness().needs_copy, "{at}: {error}");
         file.write_all_at(&bytes, 0).unwrap();
     }
 }
