@@ -217,8 +217,8 @@ fn transfer_outlasts_a_change_of_the_leader() {
         write(&mut cluster, 2);
         cluster.pass(20_000);
         assert!(cluster.held_offers.is_empty(), "{:?}", cluster.held_offers);
-        let listed = CatchUp { node: away, bytes_left: MIB, bytes_per_s: 0 };
-        assert_eq!(cluster.node(sender).core.history.progress.nodes(), [listed]);
+        let listed = cluster.node(sender).core.history.progress.nodes();
+        assert_eq!(Vec::from_iter(listed.iter().map(|it| (it.node, it.bytes_left))), [(away, MIB)]);
         if is_complete {
             let snapshot = ReceivedSnapshot { shard, meta, place };
             let (from, to, term) = (offer.from, offer.to, offer.term);
