@@ -130,12 +130,11 @@ impl Driver {
     async fn send(&self, engine: Engine, offer: SnapshotOffer) -> Result<Transferred, NotSent> {
         let (_, snapshot_store) =
             self.store.snapshot_stores.get(offer.shard).ok_or("the replica was removed")?;
-        let founders = self.map.founders(offer.shard);
+        let (founders, keep) = (self.map.founders(offer.shard), usize_of(self.config.snapshot.keep));
         let (manifests, manifest) = flume::bounded(1);
         let (have, haves) = flume::bounded::<Vec<u64>>(1);
         let (pieces, chunks) = flume::bounded(CHUNKS_QUEUED_MAX);
         let (verdict, verdicts) = flume::bounded(1);
-        let keep = usize_of(self.config.snapshot.keep);
         let transfers = self.transfers.clone();
         spawn(format!("send-{}", offer.shard), move || {
             let pace = |bytes| transfers.pace_reading(bytes);
@@ -180,16 +179,16 @@ impl Driver {
         })?;
         // A receiver that gives up sends the reason before it closes.
         let end = read(&mut reader, if streamed.is_ok() { VERIFY_MAX } else { STALL_MAX }).await;
-        match end.and_then(|frame| decode_snapshot_end(&frame).map_err(|error| error.to_string())) {
-            Ok(SnapshotEnd { result: Ok(()) }) => {
+        let end = end.and_then(|frame| decode_snapshot_end(&frame).map_err(|error| error.to_string()));
+        match end.map(|end| end.result) {
+            Ok(Ok(())) => {
                 let _ = verdict.send(Verdict::Delivered);
                 Ok(Transferred { index: manifest.meta.index.0, bytes: manifest.bytes(), resumed_bytes })
             }
-            Ok(SnapshotEnd { result: Err(why) }) => {
-                // The check reads the whole snapshot, which would slow down the transfer that has replaced this one.
-                if why != ReceiveError::Superseded.to_string() {
-                    let _ = verdict.send(Verdict::MayBeDamaged);
-                }
+            // A check for damage reads the whole snapshot, which would slow down the transfer that has replaced this one.
+            Ok(Err(why)) if why == ReceiveError::Superseded.to_string() => Err(why.into()),
+            Ok(Err(why)) => {
+                let _ = verdict.send(Verdict::MayBeDamaged);
                 let sent_bytes = manifest.bytes() - resumed_bytes - unsent_bytes;
                 let is_begun = streamed.is_err() && sent_bytes >= PROGRESS_BYTES_MIN;
                 let outcome = if is_begun { Transfer::Broken } else { Transfer::Refused };
