@@ -41,8 +41,12 @@ fn write(engine: &RocksEngine, records: impl Iterator<Item = (u32, Option<Vec<u8
 
 /// Returns the newest file of an engine with this extension.
 fn newest(root: &Path, extension: &str) -> PathBuf {
+    newest_above(root, extension, 0)
+}
+
+fn newest_above(root: &Path, extension: &str, bytes: u64) -> PathBuf {
     let entries = fs::read_dir(RocksEngine::first_database(root)).expect("a database").flatten();
-    let files = entries.map(|entry| entry.path());
+    let files = entries.filter(|it| it.metadata().is_ok_and(|it| it.len() > bytes)).map(|entry| entry.path());
     files.filter(|path| path.extension().is_some_and(|found| found == extension)).max().expect("a file")
 }
 
@@ -282,7 +286,8 @@ fn rebuild_keeps_the_older_keys_that_a_damaged_block_spans() {
         let newer = |number: u32| Some(number.to_string().into_bytes());
         write(&damaged_at(root, &shared, &[]), (0..20_000).step_by(10).map(|number| (number, newer(number))));
     }
-    invert(&newest(&roots[0], "sst"), 40);
+    // On a busy machine, a table with a few records may follow. It consists mostly of its properties.
+    invert(&newest_above(&roots[0], "sst", 4096), 40);
     let [own, other] = roots.map(|root| RocksEngine::open(&root, &shared).expect("open"));
     assert!(own.scan(&[1], &[2], usize::MAX, usize::MAX).is_err());
     assert_eq!(fetch(&own, &[&other]), Rebuild::IsReady);
