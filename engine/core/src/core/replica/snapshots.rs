@@ -82,7 +82,7 @@ enum Incoming {
 /// The snapshots of one replica.
 #[derive(Debug, Default)]
 pub struct Snapshots {
-    /// The transfers in progress. One that is resumed may be here twice, until its first connection times out.
+    /// The transfers in progress. A resumed transfer may be listed twice, until its first connection times out.
     pub arrivals: Vec<Arrival>,
     /// A received snapshot that is not installed yet.
     incoming: Option<Incoming>,
