@@ -55,7 +55,7 @@ impl Progress {
                 add((leader.id.shard, peer.node.0), left(policy, leader, peer));
             }
         }
-        // A former leader completes its transfers, and the new one does not know of them.
+        // A former leader completes its transfers, and the new leader does not know of them.
         for (&member, &bytes) in &policy.history.unsent_bytes {
             if shards.get(member.0).is_some_and(|replica| !replica.raft.is_leader()) {
                 add(member, Left { bytes, is_estimate: false });

@@ -160,7 +160,7 @@ impl Incoming {
 
 impl Replica {
     /// True if an append of a new leader stays unanswered, because a former leader is still sending a snapshot. After a
-    /// rejection, the new one would drop its history and begin again, so a large shard might never arrive.
+    /// rejection, the new leader would drop its history and begin again, so a large shard might never arrive.
     pub(super) fn waits_for_arrival(&self, term: Term, prev_index: Index) -> bool {
         let is_ahead = |arrival: &Arrival| {
             arrival.term < term.0 && self.raft.last_index().0 < arrival.index.min(prev_index.0)
