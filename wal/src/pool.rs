@@ -162,9 +162,18 @@ impl Pool {
 
     /// Returns the next task. With `wants_more`, it also creates spares beyond the minimum.
     pub(crate) fn poll_task(&mut self, wants_more: bool) -> Option<SegmentTask> {
-        if self.running.is_some() {
-            return None;
-        }
+        let has_files = self.failed.is_some() || !self.surplus.is_empty() || !self.free.is_empty();
+        let has_work = has_files || self.ready.len() < self.wanted(wants_more);
+        if self.running.is_none() && has_work { self.begin_task(wants_more) } else { None }
+    }
+
+    /// Returns the number of segments that should be ready.
+    fn wanted(&self, wants_more: bool) -> usize {
+        self.reserved.max(if wants_more { self.max } else { self.min })
+    }
+
+    #[cold]
+    fn begin_task(&mut self, wants_more: bool) -> Option<SegmentTask> {
         let (task, segment) = self.failed_task().or_else(|| self.next_task(wants_more))?;
         self.running = Some((task.clone(), segment));
         Some(task)
@@ -207,7 +216,7 @@ impl Pool {
             };
             return Some((task, segment));
         }
-        if self.ready.len() >= self.reserved.max(if wants_more { self.max } else { self.min }) {
+        if self.ready.len() >= self.wanted(wants_more) {
             return None;
         }
         let header = self.next_header();

@@ -315,6 +315,7 @@ impl Wal {
     /// Returns the next write. `None` if nothing is queued, `inflight_max` writes are in flight, or no
     /// segment is ready (see [`poll_segment_task`](Self::poll_segment_task)). A batch takes all queued
     /// records, up to `batch_bytes_max`, and is formed as soon as another write may start.
+    #[inline]
     pub fn poll_write(&mut self) -> Option<WriteBatch> {
         if self.rewrite.withheld.is_some() {
             return self.poll_rewrite();
@@ -341,6 +342,7 @@ impl Wal {
     }
 
     /// Returns work on segment files, one task at a time. Call this after every input.
+    #[inline]
     pub fn poll_segment_task(&mut self) -> Option<SegmentTask> {
         let wants_more = self.prepared_bytes > 0 && self.disk_bytes() < self.prepared_bytes;
         self.pool.poll_task(wants_more)

@@ -30,6 +30,7 @@ impl Unstable {
         self.offset
     }
 
+    #[inline]
     pub(super) fn last_index(&self) -> Index {
         self.entries.last().map_or(self.offset.prev(), |entry| entry.index)
     }

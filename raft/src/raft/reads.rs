@@ -48,8 +48,10 @@ impl<S: LogStorage> Raft<S> {
         if mutated!(SkipLeaseCheck) {
             return true;
         }
-        let is_trusted = leader.quorum_round(self.config.id, &self.membership) > leader.lease_after;
-        is_trusted && self.was_followed_within(self.config.lease_length().min(self.lease_limit))
+        let round = leader.quorum_round(self.config.id, &self.membership);
+        let length = self.config.lease_length().min(self.lease_limit);
+        round > leader.lease_after
+            && leader.rounds.opened_at(round).is_some_and(|at| self.timers.now.since(at) < length)
     }
 
     /// Restarts the lease with the next round that a quorum answers, because the clock may have been wrong
@@ -66,13 +68,9 @@ impl<S: LogStorage> Raft<S> {
     /// True if a quorum answered so recently that it cannot have elected another leader yet, provided that
     /// the members are configured like this node.
     pub(super) fn was_recently_followed(&self) -> bool {
-        self.was_followed_within(self.config.lease_length())
-    }
-
-    fn was_followed_within(&self, length: Nanos) -> bool {
         let State::Leader(leader) = &self.state else { return false };
         let opened = leader.quorum_opened_at(self.config.id, &self.membership);
-        opened.is_some_and(|at| self.timers.now.since(at) < length)
+        opened.is_some_and(|at| self.timers.now.since(at) < self.config.lease_length())
     }
 
     /// Returns the commit index if it is known to cover everything ever committed: a new leader knows this

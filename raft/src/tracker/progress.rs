@@ -245,6 +245,7 @@ impl Progress {
     /// True if the follower should learn about `committed` although there is nothing else to send. While
     /// appends are in flight, the next append or the answer to the last one is early enough; so the number of
     /// messages does not double under load.
+    #[inline]
     pub(crate) fn commit_due(&self, last: Index, committed: Index) -> bool {
         match &self.flow {
             Flow::Replicate { inflights } => {

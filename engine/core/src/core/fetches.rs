@@ -42,9 +42,13 @@ impl Fetches {
 
     /// Begins the reads that may begin.
     pub fn begin(&mut self, shards: &mut Shards, effects: &mut Vec<Effect>) {
-        if self.waiting.is_empty() {
-            return;
+        if !self.waiting.is_empty() {
+            self.begin_waiting(shards, effects);
         }
+    }
+
+    #[cold]
+    fn begin_waiting(&mut self, shards: &mut Shards, effects: &mut Vec<Effect>) {
         let window_bytes = WINDOW_BYTES / u64_of(self.waiting.len() + self.reading.len());
         self.waiting.retain(|(id, fetch)| {
             let Some(replica) = shards.current_mut(*id) else { return false };

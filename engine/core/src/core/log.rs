@@ -167,6 +167,7 @@ impl Log {
     }
 
     /// Starts the writes and segment tasks that are due.
+    #[inline]
     pub fn write(&mut self, now: Nanos, effects: &mut Vec<Effect>) {
         let mut wal = self.wal.borrow_mut();
         self.accepted_bytes = 0;

@@ -127,6 +127,9 @@ impl Core {
 
     /// Queues the messages of a replica, together with the shard's time.
     fn send(&mut self, shard: u32, messages: Vec<raft::Message>) {
+        if messages.is_empty() {
+            return;
+        }
         let clock = self.clock();
         let time_ms = self.shards.replica_mut(shard).clock.known(clock);
         self.peers.extend(shard, time_ms, messages);
@@ -184,8 +187,10 @@ impl Core {
             self.take_ready(shard, ready);
         }
         let replica = self.shards.replica_mut(shard);
-        replica.consider_copy();
-        snapshots::advance_snapshot(replica, &mut self.effects);
+        if replica.snapshots.has_incoming() {
+            replica.consider_copy();
+            snapshots::advance_snapshot(replica, &mut self.effects);
+        }
         self.lane.proposed_bytes -= replica.answer_progress(clock.now, &mut self.outputs);
         if !replica.raft.is_leader() {
             replica.release_held(clock.epoch, &mut self.outputs);
@@ -194,9 +199,9 @@ impl Core {
             self.stages.replicate.record(proposed_at, clock.now);
         }
         self.backlogs.recount(replica);
-        let reads_wait = replica.serve_reads(clock, &mut self.outputs);
-        // Reads that found an expired value have proposed an entry.
-        let has_more = reads_wait || replica.raft.has_ready();
+        // Reads that find an expired value propose an entry.
+        let has_more = replica.has_confirmed_reads()
+            && (replica.serve_reads(clock, &mut self.outputs) || replica.raft.has_ready());
         self.pass_outputs();
         has_more
     }
@@ -235,9 +240,10 @@ impl Core {
         replica.reads_dropped(&ready.reads_dropped, self.map.epoch, &mut self.outputs);
         let id = replica.id;
         self.pass_outputs();
-        self.prepare_children(shard, &ready.committed);
-        let replica = self.shards.replica_mut(shard);
-        self.lane.queued_bytes += replica.apply.push(ready.committed, self.now);
+        if !ready.committed.is_empty() {
+            self.prepare_children(shard, &ready.committed);
+            self.lane.queued_bytes += self.shards.replica_mut(shard).apply.push(ready.committed, self.now);
+        }
         let waiting =
             Unflushed { replica: id, ready: ready.id, since: self.now, messages: ready.persisted_messages };
         if let Some(flushed) = self.log.await_flush(lsn, waiting) {

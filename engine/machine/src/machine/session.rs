@@ -264,9 +264,13 @@ impl SessionTable {
     /// Starts to load the sessions of the first clients. Each loop is short, so that its misses overlap.
     pub(super) fn prefetch(&self, clients: impl Iterator<Item = u64>) {
         const CLIENTS_MAX: usize = 64;
-        let mut clients: SmallVec<[_; CLIENTS_MAX]> = clients.take(CLIENTS_MAX).collect();
-        clients.dedup();
-        let sessions = clients.iter().filter_map(|client| self.sessions.get(client));
+        let mut distinct = SmallVec::<[_; CLIENTS_MAX]>::new();
+        clients.take(CLIENTS_MAX).for_each(|client| {
+            if distinct.last() != Some(&client) {
+                distinct.push(client);
+            }
+        });
+        let sessions = distinct.iter().filter_map(|client| self.sessions.get(client));
         sessions.clone().for_each(cpu_cache::load);
         for ClientSession { outcomes, .. } in sessions {
             outcomes.front().into_iter().chain(outcomes.back()).for_each(cpu_cache::load);

@@ -140,6 +140,11 @@ impl Replica {
         self.reads.bytes
     }
 
+    /// True if reads wait only for entries to be applied.
+    pub fn has_confirmed_reads(&self) -> bool {
+        !self.reads.confirmed.is_empty()
+    }
+
     /// Ends the read context of this turn: its request to the quorum is on its way, so later reads need a new
     /// one.
     pub fn close_read_context(&mut self) {

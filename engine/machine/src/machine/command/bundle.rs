@@ -161,8 +161,12 @@ pub fn prefetch_puts(payload: &[u8]) {
 /// Returns the clients of the sessions in a bundle. The payload is not checked, so they serve only as hints.
 pub(crate) fn bundled_clients(payload: &[u8]) -> impl Iterator<Item = u64> {
     let mut cursor = Cursor { payload, at: HEADER_BYTES };
-    let puts = (0..bundled_puts(payload).unwrap_or(0)).map_while(move |op| take_put(&mut cursor, op).ok());
-    puts.filter_map(|put| Some(put.session?.client))
+    let sessions = (0..bundled_puts(payload).unwrap_or(0)).map_while(move |_| {
+        let header = cursor.take_array::<PUT_HEADER_BYTES>("a put's header").ok()?;
+        let session = cursor.take_session(header[0]).ok()?;
+        cursor.take(lengths_in(header).iter().sum(), "a put").ok().map(|_| session)
+    });
+    sessions.filter_map(|session| Some(session?.client))
 }
 
 /// Decodes a payload, and checks all of it. Returns `None` for the payloads of other entries.
@@ -192,6 +196,12 @@ fn check(bundle: &Bundle<'_>) -> Result<(), DecodeError> {
     }
 }
 
+/// Returns the lengths of a put's key and record.
+#[inline(always)]
+fn lengths_in(header: &[u8; PUT_HEADER_BYTES]) -> [usize; 2] {
+    [2, 4].map(|at| usize::from(u16::from_le_bytes([header[at], header[at + 1]])))
+}
+
 #[inline(always)]
 fn take_put<'a>(cursor: &mut Cursor<'a>, op: usize) -> Result<BundledPut<'a>, DecodeError> {
     let at = cursor.at;
@@ -202,8 +212,7 @@ fn take_put<'a>(cursor: &mut Cursor<'a>, op: usize) -> Result<BundledPut<'a>, De
     if header[1] != 0 {
         return Err(DecodeError::Reserved { at: at + 1 });
     }
-    let [key_bytes, record_bytes] =
-        [2, 4].map(|at| usize::from(u16::from_le_bytes([header[at], header[at + 1]])));
+    let [key_bytes, record_bytes] = lengths_in(header);
     let session = cursor.take_session(header[0])?;
     let key = StoredKey::parse(cursor.take(key_bytes, "a key")?)
         .map_err(|source| DecodeError::Key { op, source })?;

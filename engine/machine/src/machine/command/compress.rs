@@ -98,15 +98,15 @@ fn has_repeats(value: &[u8]) -> bool {
     let part_bytes = value.len() / WINDOWS;
     let mut seen = [0_u32; 1 << TABLE_BITS];
     let mut repeats = 0;
-    for part in value.chunks_exact(part_bytes) {
+    value.chunks_exact(part_bytes).any(|part| {
         for sequence in part[(part_bytes - WINDOW_BYTES) / 2..][..WINDOW_BYTES].windows(4) {
             let word = u32::from_le_bytes([sequence[0], sequence[1], sequence[2], sequence[3]]);
             let slot = &mut seen[usize_of(word.wrapping_mul(0x9E37_79B1) >> (32 - TABLE_BITS))];
             repeats += usize::from(*slot == word);
             *slot = word;
         }
-    }
-    repeats >= REPEATS_MIN
+        repeats >= REPEATS_MIN
+    })
 }
 
 #[cfg(any(test, feature = "testing"))]

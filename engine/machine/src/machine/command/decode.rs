@@ -56,6 +56,15 @@ pub fn count_of(payload: &[u8]) -> Option<(Level, usize)> {
     level_of(payload)?.map(|level| (level, usize_of(u32_at(payload, 4))))
 }
 
+/// True if the payload has one put, and nothing else. Reads only the headers.
+pub fn is_one_put(payload: &[u8]) -> bool {
+    let mut cursor = Cursor { payload, at: HEADER_BYTES };
+    matches!(count_of(payload), Some((_, 1)))
+        && payload[1] & (FLAG_PROGRAM | FLAG_BUNDLE) == 0
+        && cursor.take_session(payload[1]).is_ok()
+        && payload.get(cursor.at) == Some(&KIND_PUT)
+}
+
 /// Reason why a payload is not a command. The log is checksummed, so this is a bug or an entry of a newer
 /// version. The replica must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -247,6 +256,7 @@ impl<'a> Cursor<'a> {
         Ok(Some(Session { client, sequence, acked_below, since }))
     }
 
+    #[inline(always)]
     fn take_op(&mut self, op: usize) -> Result<Op<'a>, DecodeError> {
         let at = self.at;
         let header = self.take_array::<OP_HEADER_BYTES>("an operation's header")?;
