@@ -7,9 +7,10 @@ use feature_level as level;
 use resp::Value;
 
 use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax};
-use crate::elements::{Budget, all};
+use crate::elements::{Budget, plain};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
+use crate::held::ALLOCATION;
 use crate::keyspace::{Entry, Kind};
 use crate::list::{self, End};
 use crate::rdb::{self, Piece, RdbError, Unsupported, put_length, put_string};
@@ -43,18 +44,34 @@ fn dump(context: &mut Context<'_>) -> Outcome {
                 Ok(true)
             })?;
         }
-        kind => {
-            put_length(&mut out, collection.len());
-            for element in all(context, &mut collection)? {
-                context.hold(2 * (element.key.len() + element.value.len()))?;
-                put_string(&mut out, &element.key);
-                if kind == Kind::Hash {
-                    put_string(&mut out, &element.value);
-                }
-            }
-        }
+        _ => put_elements(context, &mut collection, &mut out)?,
     }
     Ok(Value::Bulk(rdb::with_footer(out)))
+}
+
+/// Appends a list, a hash or a set. Each element is copied while its page is still in the CPU's cache.
+fn put_elements(
+    context: &mut Context<'_>,
+    collection: &mut Collection,
+    out: &mut Vec<u8>,
+) -> Result<(), Halt> {
+    let Collection { trees, body, kind, is_large, .. } = collection;
+    let len = trees[0].len();
+    context.hold_each(len, ALLOCATION)?;
+    trees[0].expect_long(context, body, 0..len)?;
+    put_length(out, len);
+    let (mut elements, mut budget) = (trees[0].iter(0..len, false), Budget::default());
+    while let Some(element) = elements.next(context, body)? {
+        let bytes = element.key.len() + element.value.len();
+        budget.take_with(context, bytes, 2 * bytes)?;
+        let element = plain(element, *kind, *is_large);
+        put_string(out, &element.key);
+        if *kind == Kind::Hash {
+            put_string(out, &element.value);
+        }
+        context.expect_range(out.len())?;
+    }
+    Ok(())
 }
 
 #[derive(Default)]

@@ -201,9 +201,7 @@ impl Tree {
         let (mut cursor, mut budget) = (self.iter(ranks, reverse), Budget::default());
         let count = cursor.ranks.end.saturating_sub(cursor.ranks.start);
         let mut elements = Vec::with_capacity(context.hold_each(count, ELEMENT)?);
-        if self.has_long && count >= LONG_RANGE && context.is_economical() {
-            self.expect_long(context, body, cursor.ranks.clone())?;
-        }
+        self.expect_long(context, body, cursor.ranks.clone())?;
         let mut long_bytes = 0;
         while let Some(element) = cursor.next_to_keep(context, body)? {
             let bytes = element.key.len() + element.value.len();
@@ -218,7 +216,15 @@ impl Tree {
     }
 
     /// Finds out from the leaves alone whether a range has too many long elements for a reply. Each would cost a lookup.
-    fn expect_long(&self, context: &mut Context<'_>, body: &mut Body, ranks: Range<u64>) -> Result<(), Halt> {
+    pub(crate) fn expect_long(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        ranks: Range<u64>,
+    ) -> Result<(), Halt> {
+        if !self.has_long || ranks.end.saturating_sub(ranks.start) < LONG_RANGE || !context.is_economical() {
+            return Ok(());
+        }
         let (mut cursor, mut bytes) = (self.iter(ranks, false), 0);
         while let Some(index) = cursor.step(context, body)? {
             if parts(context, cursor.leaf.cell(index))?.iter().any(|part| part.row.is_some()) {

@@ -347,12 +347,22 @@ fn pending_entries_that_change_in_batches_equal_those_of_level_6() {
 }
 
 #[test]
+fn dump_keeps_no_elements() {
+    let mut disk = Disk::default();
+    disk.write(&format!("RPUSH list{}", " abc".repeat(100_000)));
+    let Ran { reply, allocated_bytes, .. } = disk.run(level::NEWEST, &words("DUMP list"));
+    assert!(allocated_bytes <= 8 * reply.len(), "{allocated_bytes} used, {} sent", reply.len());
+}
+
+#[test]
 fn a_reply_far_beyond_the_limit_is_refused_early() {
     let mut disk = Disk::default();
     for (key, count, bytes) in [("many", 20_000, 1100), ("long", 1000, 40_000)] {
         disk.write(&format!("RPUSH {key}{}", format!(" {}", "x".repeat(bytes)).repeat(count)));
     }
-    for (line, reads_max) in [("LRANGE many 0 -1", 1000), ("RPOP long 1000", 500)] {
+    for (line, reads_max) in
+        [("LRANGE many 0 -1", 1000), ("RPOP long 1000", 500), ("DUMP many", 1000), ("DUMP long", 500)]
+    {
         let mut keys = disk.keys(level::NEWEST);
         keys.budget.limit_memory(64 << 20);
         disk.reads.set(0);
