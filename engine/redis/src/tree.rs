@@ -290,6 +290,11 @@ impl Cursor<'_> {
         self.ranks.start = rank;
     }
 
+    /// Makes the next step search from the root, as [`Tree::at`] does.
+    pub(crate) fn forget_leaf(&mut self) {
+        self.leaf = Page::default();
+    }
+
     /// Advances to the next element with this key, and returns its rank. The keys need not be in order.
     pub(crate) fn find(
         &mut self,

@@ -57,11 +57,11 @@ pub(super) fn pending(context: &mut Context<'_>) -> Outcome {
     let consumer = rest.first().map(|name| &name[..]);
     let (mut stream, group) = open(context)?;
     let (mut replies, mut budget) = (Vec::new(), Budget::default());
-    for rank in group.pending_ranks(context, stream.body(), consumer, ids)? {
-        if replies.len() == count {
-            break;
-        }
-        let pending = group.pending_at(context, stream.body(), consumer.is_some(), rank)?;
+    let ranks = group.pending_ranks(context, stream.body(), consumer, ids)?;
+    let mut entries = group.pending_iter(consumer.is_some(), ranks);
+    while replies.len() < count
+        && let Some(pending) = entries.next(context, stream.body())?
+    {
         let idle = pending.idle_ms(context);
         if idle >= idle_ms {
             let bytes = pending.consumer.len();

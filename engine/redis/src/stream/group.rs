@@ -19,7 +19,7 @@ use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
 use crate::held::detached;
-use crate::tree::{Batch, Body, Bundle, Element, Shape, Tree};
+use crate::tree::{Batch, Body, Bundle, Cursor, Element, Shape, Tree};
 
 const BY_ID: usize = 0;
 const BY_CONSUMER: usize = 1;
@@ -71,6 +71,37 @@ pub(super) struct Change {
     pub(super) former: Bytes,
     /// `None` removes the entry.
     pub(super) new: Option<Pending>,
+}
+
+/// Reads pending entries in the order of their ranks.
+pub(super) struct PendingCursor<'g> {
+    group: &'g Group,
+    is_by_consumer: bool,
+    elements: Cursor<'g>,
+}
+
+impl PendingCursor<'_> {
+    pub(super) fn next(
+        &mut self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+    ) -> Result<Option<Pending>, Halt> {
+        if !context.is_economical() {
+            self.elements.forget_leaf();
+        }
+        let Some(element) = self.elements.next(context, body)? else { return Ok(None) };
+        self.group.pending_of(context, body, self.is_by_consumer, element).map(Some)
+    }
+
+    /// Like [`Self::next`], but does not look a consumer's entry up by its id.
+    pub(super) fn next_id(&mut self, context: &mut Context<'_>, body: &mut Body) -> Result<Option<Id>, Halt> {
+        if !context.is_economical() {
+            return Ok(self.next(context, body)?.map(|pending| pending.id));
+        }
+        let Some(key) = self.elements.next_key(context, body)? else { return Ok(None) };
+        context.work(READ_WORK + key.len())?;
+        Id::of_key(&key).map(Some).ok_or_else(|| damaged(context, OWNED))
+    }
 }
 
 pub(super) struct Consumer {
@@ -156,6 +187,12 @@ impl Group {
     ) -> Result<Pending, Halt> {
         let element = self.trees[if is_by_consumer { BY_CONSUMER } else { BY_ID }].at(context, body, rank)?;
         self.pending_of(context, body, is_by_consumer, element)
+    }
+
+    /// Returns a cursor over ranks of [`Group::pending_ranks`].
+    pub(super) fn pending_iter(&self, is_by_consumer: bool, ranks: Range<u64>) -> PendingCursor<'_> {
+        let elements = self.trees[if is_by_consumer { BY_CONSUMER } else { BY_ID }].iter(ranks, false);
+        PendingCursor { group: self, is_by_consumer, elements }
     }
 
     /// Returns the first pending entries at these ranks: at least one if there is any, and at most a few hundred.

@@ -208,8 +208,8 @@ fn full_group(
         |context: &mut Context<'_>, stream: &mut Stream, ranks: Range<u64>, consumer: Option<&[u8]>| {
             budget.take(context, DESCRIPTION_BYTES + consumer.map_or(0, <[u8]>::len))?;
             let mut replies = Vec::new();
-            for rank in limited(ranks.clone(), count, false) {
-                let pending = group.pending_at(context, stream.body(), consumer.is_some(), rank)?;
+            let mut entries = group.pending_iter(consumer.is_some(), limited(ranks.clone(), count, false));
+            while let Some(pending) = entries.next(context, stream.body())? {
                 budget.take(context, DESCRIPTION_BYTES + pending.consumer.len())?;
                 let mut parts = vec![pending.id.reply()];
                 parts.extend(consumer.is_none().then_some(Value::Bulk(pending.consumer)));

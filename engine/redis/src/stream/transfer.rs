@@ -281,8 +281,8 @@ impl Stream {
         put_id(out, group.last);
         put_length(out, group.read.cast_unsigned());
         put_length(out, group.pending_count());
-        for rank in 0..group.pending_count() {
-            let pending = group.pending_at(context, self.body(), false, rank)?;
+        let mut entries = group.pending_iter(false, 0..group.pending_count());
+        while let Some(pending) = entries.next(context, self.body())? {
             budget.take(context, 3 * Id::BYTES)?;
             out.extend(pending.id.key());
             out.extend(context.time_of(pending.time_ms).to_le_bytes());
@@ -296,8 +296,9 @@ impl Stream {
             out.extend(context.time_of(consumer.seen_ms).to_le_bytes());
             let owned = group.owned_ranks(context, self.body(), &consumer.name)?;
             put_length(out, owned.end - owned.start);
-            for rank in owned {
-                out.extend(group.pending_at(context, self.body(), true, rank)?.id.key());
+            let mut ids = group.pending_iter(true, owned);
+            while let Some(id) = ids.next_id(context, self.body())? {
+                out.extend(id.key());
             }
         }
         Ok(())
