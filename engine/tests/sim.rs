@@ -181,6 +181,50 @@ fn the_checkers_of_growth_can_fail() {
     }
 }
 
+/// Demands that one of the seeds violates `property` with the bug, and passes without it.
+#[cfg(feature = "mutations")]
+fn must_find(mutation: raft::mutation::AddedMutation, seeds: impl IntoIterator<Item = u64>, property: &str) {
+    let found = seeds.into_iter().find(|&seed| {
+        let world = std::thread::spawn(move || {
+            raft::mutation::set_added(Some(mutation));
+            sim::run(&Options::new(seed)).failure.map(|it| it.violation.property)
+        });
+        world.join().is_ok_and(|violated| violated == Some(property))
+    });
+    must_pass(found.unwrap_or_else(|| panic!("{mutation:?} was not found")));
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_the_log_can_fail() {
+    use raft::mutation::AddedMutation::{HoleHidesVote, ServeTruncatedEntry};
+    must_find(ServeTruncatedEntry, 1..=200, "the history has the entries of the log");
+    must_find(HoleHidesVote, 1..=200, "a hole hides no promise");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_repairs_can_fail() {
+    use raft::mutation::AddedMutation::{RepairRevivesKey, SkipFailedEntry};
+    must_find(RepairRevivesKey, 18..=200, "a pointer leads to the value of its key");
+    must_find(SkipFailedEntry, 18..=200, "equal state at equal applied index");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_probes_can_fail() {
+    use raft::mutation::AddedMutation::{ReadyBeforeApply, UnservedWithoutAllVoters};
+    must_find(ReadyBeforeApply, 7..=200, "a ready node has caught up");
+    must_find(UnservedWithoutAllVoters, 7..=200, "probes show which shards serve");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+fn split_at_a_large_slot_is_found() {
+    let mutation = raft::mutation::AddedMutation::SplitAtLargeSlot;
+    must_find(mutation, (29..200).step_by(40), "only a large shard is split, and near its middle");
+}
+
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.
 #[cfg(feature = "mutations")]
 #[test]

@@ -216,6 +216,22 @@ pub enum AddedMutation {
     RepairWithNewerValue,
     /// Repair: a snapshot for a halted replica resets its log.
     CopyResetsLog,
+    /// The history: searches a segment for an entry by its index alone, and so finds one that was truncated.
+    ServeTruncatedEntry,
+    /// The log: a damaged stream is rescued although its last vote may lie in the hole.
+    HoleHidesVote,
+    /// Repair: stores a value although its key was overwritten or deleted since the damage was found.
+    RepairRevivesKey,
+    /// Repair: a replica passes over an entry that it cannot apply, instead of halting.
+    SkipFailedEntry,
+    /// Repair: rebuilt tables omit the young values.
+    RebuildWithoutYoungValues,
+    /// The scrubber: a start forgets its position and the time of its last pass.
+    StartResetsScrubber,
+    /// Growth: a shard is split although one slot has most of its data.
+    SplitAtLargeSlot,
+    /// Probes: a shard counts as unserved as soon as the node misses one of its voters.
+    UnservedWithoutAllVoters,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -253,6 +269,14 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("repair-with-older-value", AddedMutation::RepairWithOlderValue),
     ("repair-with-newer-value", AddedMutation::RepairWithNewerValue),
     ("copy-resets-log", AddedMutation::CopyResetsLog),
+    ("serve-truncated-entry", AddedMutation::ServeTruncatedEntry),
+    ("hole-hides-vote", AddedMutation::HoleHidesVote),
+    ("repair-revives-key", AddedMutation::RepairRevivesKey),
+    ("skip-failed-entry", AddedMutation::SkipFailedEntry),
+    ("rebuild-without-young-values", AddedMutation::RebuildWithoutYoungValues),
+    ("start-resets-scrubber", AddedMutation::StartResetsScrubber),
+    ("split-at-large-slot", AddedMutation::SplitAtLargeSlot),
+    ("unserved-without-all-voters", AddedMutation::UnservedWithoutAllVoters),
 ];
 
 impl AddedMutation {

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::ledger::SegmentUse;
+use crate::mutation::Mutation;
 use crate::pool::FreeSegment;
 use crate::read::{Place, ReadPlan};
 use crate::segment::SegmentSeed;
@@ -301,8 +302,9 @@ impl Wal {
                 if first > low && (bytes > bytes_max || plan.buffer_bytes() >= PLAN_BYTES_MAX) {
                     return Some(plan);
                 }
-                let place =
-                    Place { segment: piece.segment, seed: piece.seed, offset: span.offset, len: span.len };
+                let offset = if Mutation::ServeTruncatedEntry.is_active() { 0 } else { span.offset };
+                let len = span.offset + span.len - offset;
+                let place = Place { segment: piece.segment, seed: piece.seed, offset, len };
                 plan.add(first..end, piece.term, place, &piece.pin);
             }
         }

@@ -13,6 +13,8 @@ mod error;
 mod history;
 pub mod inspect;
 mod ledger;
+#[doc(hidden)] // Internal.
+pub mod mutation;
 mod pool;
 mod purge;
 mod quarantine;

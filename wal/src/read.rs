@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::batch::{BATCH_HEADER_BYTES, BatchHeader};
 use crate::error::{CorruptRecord, ReadError};
+use crate::mutation::Mutation;
 use crate::record::{Change, NO_STREAM, RECORD_HEADER_BYTES, RecordView};
 use crate::segment::{SegmentSeed, file_name};
 use crate::types::{BLOCK, BLOCK_BYTES, Entry, SegmentId, StreamId, StreamState};
@@ -200,7 +201,8 @@ impl ReadPlan {
                     *at += view.len_bytes();
                     if view.stream == self.stream
                         && let Change::Append(entry) = view.change()
-                        && (entry.index, entry.term) == (index, planned.term)
+                        && entry.index == index
+                        && (entry.term == planned.term || Mutation::ServeTruncatedEntry.is_active())
                     {
                         return Ok(entry);
                     }

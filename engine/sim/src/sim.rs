@@ -36,6 +36,7 @@ mod full_disks;
 mod growth;
 mod harm;
 pub mod history;
+mod holes;
 mod links;
 mod network;
 mod node;
@@ -218,6 +219,8 @@ pub fn run(options: &Options) -> Report {
 /// Like [`run`], and also returns the numbers that are not in the report.
 pub fn run_with_counts(options: &Options) -> (Report, AddedCounts) {
     trace::begin(options.seed, options.rerun.clone(), options.trace);
+    #[cfg(feature = "mutations")]
+    mutate_log();
     let plan = Plan::new(options.seed, options.seconds.saturating_mul(SECOND));
     let mut world = world::World::new(options.seed, plan);
     let verdict = world.run();
@@ -231,6 +234,18 @@ pub fn run_with_counts(options: &Options) -> (Report, AddedCounts) {
     // Drop the cluster before the trace ends, so that a panic in a destructor is also reported with its seed.
     drop(world);
     (Report { hash: trace::end(), simulated_ns, operations, counts, failure }, added)
+}
+
+/// Passes the active mutation on to the log, which has a switch of its own.
+#[cfg(feature = "mutations")]
+fn mutate_log() {
+    use raft::mutation::AddedMutation;
+    use wal::mutation::Mutation;
+    let pairs = [
+        (AddedMutation::ServeTruncatedEntry, Mutation::ServeTruncatedEntry),
+        (AddedMutation::HoleHidesVote, Mutation::HoleHidesVote),
+    ];
+    wal::mutation::set(pairs.into_iter().find_map(|(added, own)| added.is_active().then_some(own)));
 }
 
 /// Opens a state machine in the same way as a starting node.

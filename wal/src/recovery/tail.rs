@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use crate::ledger::Ledger;
+use crate::mutation::Mutation;
 use crate::record::{Change, RecordView};
 use crate::stream::{Location, Pin, StreamLog};
 use crate::types::StreamId;
@@ -70,7 +71,7 @@ impl Tails {
     pub(super) fn finish(self, ledger: &mut Ledger) -> BTreeMap<StreamId, StreamLog> {
         let mut complete = BTreeMap::new();
         for (stream, Tail { mut log, has_end }) in self.0 {
-            if has_end && log.state().is_some() {
+            if has_end && (log.state().is_some() || Mutation::HoleHidesVote.is_active()) {
                 log.settle();
                 complete.insert(stream, log);
             } else {

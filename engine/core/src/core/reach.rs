@@ -66,7 +66,9 @@ impl Facts<'_> {
         let contacts: BTreeSet<u64> = others.chain([self.config.node]).collect();
         let is_served = |shard: &ShardInfo| {
             let has_majority = self.reports.get(shard.id).is_none_or(|report| {
-                2 * report.voters.iter().filter(|node| contacts.contains(*node)).count() > report.voters.len()
+                let reached = report.voters.iter().filter(|node| contacts.contains(*node)).count();
+                let needs_all = AddedMutation::UnservedWithoutAllVoters.is_active();
+                if needs_all { reached == report.voters.len() } else { 2 * reached > report.voters.len() }
             });
             (has_majority || AddedMutation::ServedWithoutMajority.is_active())
                 && shards.leader(shard.id).is_some_and(|leader| contacts.contains(&leader))

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::EntryKind;
+use raft::mutation::AddedMutation;
 
 use super::command::{
     META_TAG, Op, Owner, StoredKey, body_of_row, bundled_puts, decode, decode_collect, owner_key,
@@ -75,6 +76,13 @@ impl Machine {
                     outcomes.outcomes.retain(|(index, _)| *index <= self.applied.index);
                     // Nothing of the run was written. Its entries are applied one by one, up to the one that fails.
                     let continues = self.reload().is_ok() && failed.halts() && run.len() > 1;
+                    if !continues
+                        && AddedMutation::SkipFailedEntry.is_active()
+                        && self.apply_next(&[without_effect(&run[0])], places, &mut outcomes).is_ok()
+                    {
+                        rest = &rest[1..];
+                        continue;
+                    }
                     (error, run_max) = ((!continues).then_some(failed), 1);
                 }
             }
@@ -98,8 +106,7 @@ impl Machine {
         let mut result = self.apply_some(std::slice::from_ref(entry), places);
         let fails = may_fail && result.1.as_ref().is_some_and(ApplyError::halts) && is_answered_late(entry);
         if fails {
-            let empty = MachineEntry { payload: Bytes::new(), want_outcome: false, ..*entry };
-            result = self.apply_some(&[empty], places);
+            result = self.apply_some(&[without_effect(entry)], places);
         }
         self.gives_up = false;
         let has_failed = fails && result.1.is_none();
@@ -123,6 +130,10 @@ impl Machine {
         (self.reports_writes, self.sweep_every, self.gives_up) = (reports_writes, sweep_every, gives_up);
         Ok(())
     }
+}
+
+fn without_effect(entry: &MachineEntry) -> MachineEntry {
+    MachineEntry { payload: Bytes::new(), want_outcome: false, ..*entry }
 }
 
 /// True if no client is told that the entry has succeeded before it is applied, as it is for puts.

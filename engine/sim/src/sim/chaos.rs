@@ -293,6 +293,7 @@ impl World {
         self.counts.crashes += 1;
         self.nodes[node].crash(&mut self.streams.disk);
         self.oracle.forget(self.nodes[node].id);
+        self.check_rescue(node);
     }
 
     fn partition(&mut self) {

@@ -4,6 +4,7 @@
 //! recovered, it goes through each of the three under load, and the promises of each are checked.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use net::map::{ShardInfo, SlotRange};
 use net::protocol::ClusterOp;
@@ -16,10 +17,11 @@ use super::world::{Place, World, index_of};
 use crate::cluster::placement::voter_nodes;
 use crate::cluster::replica_id::node_of;
 use crate::cluster::settings::{Assignment, REMOVE_AFTER, REPLICAS, SPLIT_BYTES, SPLIT_INTERVAL, Setting};
-use crate::machine::command::COMPARED_RANGE;
+use crate::machine::command::{COMPARED_RANGE, StoredKeyBuf};
 use crate::machine::survey::{ShardSize, owner_slot};
-use crate::store::StorageEngine;
-use crate::width::u64_of;
+use crate::store::mem::MemEngine;
+use crate::store::{Applied, StorageEngine, Write, WriteSet};
+use crate::width::{u64_of, usize_of};
 
 /// Time within which each step must be complete.
 const BOUND: u64 = 120 * SECOND;
@@ -37,6 +39,10 @@ pub struct Growth {
     is_enabled: bool,
     /// True once the operator lets the recovered cluster split its shards.
     awaits_splits: bool,
+    /// True if the splits end with a key in each shard that is larger than the limit; and its size, from then on. Only the
+    /// surveys see that key, because clients cannot write one.
+    gets_large_keys: bool,
+    large_key_bytes: Option<u64>,
     rng: Rng,
     operate_at: u64,
     /// By node and core: the time of its next look for large shards.
@@ -53,8 +59,16 @@ impl Growth {
             (plan.members.joiners, plan.members.moves_max) = (5 - plan.nodes, plan.members.moves_max.max(2));
             plan.store.transfer.1 = plan.store.transfer.1.min(SECOND);
         }
-        let (rng, survey_at) = (Rng::new(seed, "growth"), BTreeMap::new());
-        Growth { is_enabled, awaits_splits: false, rng, operate_at: 0, survey_at, surveyed: Vec::new() }
+        Growth {
+            is_enabled,
+            awaits_splits: false,
+            gets_large_keys: seed % 40 == 29,
+            large_key_bytes: None,
+            rng: Rng::new(seed, "growth"),
+            operate_at: 0,
+            survey_at: BTreeMap::new(),
+            surveyed: Vec::new(),
+        }
     }
 }
 
@@ -68,6 +82,18 @@ fn count(engine: &dyn StorageEngine, slots: Option<SlotRange>) -> Slots {
         }
     }
     bytes
+}
+
+/// Returns a copy of the data of an engine, with one more key in the middle of these slots.
+fn with_large_key(engine: &dyn StorageEngine, slots: SlotRange, bytes: u64) -> MemEngine {
+    let page = engine.scan(&COMPARED_RANGE.0, &COMPARED_RANGE.1, usize::MAX, usize::MAX).unwrap_or_default();
+    let key = StoredKeyBuf::new(0, slots.first.midpoint(slots.last), b"large");
+    let value = vec![0; usize_of(bytes)];
+    let mut writes = Vec::from_iter(page.items.iter().map(|(key, value)| Write::Put { key, value }));
+    writes.push(Write::Put { key: key.as_bytes(), value: &value });
+    let (copy, applied) = (MemEngine::new(), Applied { index: 1, term: 1 });
+    copy.apply(&WriteSet { applied, writes: &writes, shared: &[] }).expect("it is in memory");
+    copy
 }
 
 /// True if these bytes exceed the limit, and a split at this slot gives each half a quarter.
@@ -106,7 +132,12 @@ impl World {
         let engines = core.engines().into_iter();
         let estimates: BTreeMap<u32, u64> =
             engines.map(|(shard, engine)| (shard, count(&*engine.0, None).values().sum())).collect();
-        let Some((replica, engine, mut survey)) = core.next_survey(|shard| estimates[&shard]) else { return };
+        let large = self.growth.large_key_bytes;
+        let estimate = |shard: u32| estimates[&shard] + large.unwrap_or(0);
+        let Some((replica, mut engine, mut survey)) = core.next_survey(estimate) else { return };
+        if let Some((bytes, slots)) = large.zip(core.replica(replica.shard).and_then(|it| it.slots)) {
+            engine.0 = Arc::new(with_large_key(&*engine.0, slots, bytes));
+        }
         let mut size = std::iter::repeat_with(|| survey.step(&*engine.0))
             .find_map(Result::transpose)
             .and_then(Result::ok);
@@ -174,8 +205,7 @@ impl World {
     }
 
     fn split_large_shards(&mut self) -> Verdict {
-        let sizes = self.newest_map().shards.iter().map(|shard| self.bytes_of(shard).values().sum::<u64>());
-        let limit = (sizes.max().unwrap_or(0) * 3 / 4).max(1);
+        let limit = (self.largest_shard_bytes() * 3 / 4).max(1);
         self.set(&SPLIT_INTERVAL, "1s")?;
         self.growth.awaits_splits = true;
         self.set(&SPLIT_BYTES, &format!("{limit}B"))?;
@@ -199,7 +229,18 @@ impl World {
             })
         };
         self.watch("large shards are split", is_done, check)?;
+        if self.growth.gets_large_keys {
+            // No split can give each half a quarter now.
+            self.growth.large_key_bytes = Some(4 * self.largest_shard_bytes() + limit);
+            let end = self.now + 8 * SECOND;
+            self.watch("time passes", |world| world.now >= end, check)?;
+        }
         self.set(&SPLIT_BYTES, "off")
+    }
+
+    fn largest_shard_bytes(&self) -> u64 {
+        let sizes = self.newest_map().shards.iter().map(|shard| self.bytes_of(shard).values().sum::<u64>());
+        sizes.max().unwrap_or(0)
     }
 
     fn bytes_of(&self, shard: &ShardInfo) -> Slots {

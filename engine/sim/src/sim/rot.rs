@@ -5,8 +5,8 @@
 //! string that has got a new header, also vanishes after the faults if all other voters are stuck before its range: nothing shows
 //! then that they have its data.
 //!
-//! So the replicas that are asked for a damaged value always have it. The answers of those that lag are checked apart from
-//! any damage.
+//! So the replicas that are asked for a damaged value always have it. The answers of those that lag, and answers that
+//! arrive after their key has changed, are checked apart from any damage.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use net::frame::FrameDecoder;
 use net::peer::repair::{self, Repair};
 
 use super::oracle::value_files;
+use super::plan::SECOND;
 use super::rng::Rng;
 use super::store::SimEngine;
 use super::trace::note;
@@ -23,6 +24,7 @@ use crate::cluster::replica_id;
 use crate::core::replica::Replica;
 use crate::core::{Input, ReplicaId};
 use crate::store::StorageEngine;
+use crate::store::values::ValueStore;
 use crate::store::values::repair::{Held, find};
 
 /// Chance, in parts per million, that the damage is in the tables, and that the scrubber verifies a replica in a step.
@@ -31,8 +33,30 @@ const SCRUBS: u64 = 20_000;
 
 const SUPPLIED: &str = "a repair gets the value of its key";
 
-/// Checks that no other replica would supply a wrong value for one of the keys of an engine. Changes nothing.
-fn check_supplies(engine: &SimEngine, others: &[Arc<SimEngine>], rng: &mut Rng) -> Option<()> {
+/// The value for a repair, with the pointer that was found damaged.
+pub struct LateAnswer {
+    held: Held,
+    pointer: Bytes,
+    due_at: u64,
+}
+
+impl LateAnswer {
+    /// Offers the value if its key has lost the pointer. A correct repair then changes nothing; the engine checks any
+    /// pointer that a wrong one stores.
+    fn deliver(self, engine: &SimEngine) {
+        let (findings, key) = (engine.findings(), &self.held.key);
+        let has_changed = engine.stored_value(key).is_ok_and(|now| now.as_ref() != Some(&self.pointer));
+        if has_changed && findings.count() == 0 {
+            findings.note(key, &self.pointer, false);
+            engine.restore_values(std::slice::from_ref(&self.held)).expect("a simulated engine always can");
+            findings.remove(key, &self.pointer, false);
+        }
+    }
+}
+
+/// Checks that no other replica would supply a wrong value for one of the keys of an engine. Returns the right one. Changes
+/// nothing.
+fn check_supplies(engine: &SimEngine, others: &[Arc<SimEngine>], rng: &mut Rng) -> Option<Held> {
     let (key, _) = engine.pick_value(rng).filter(|_| engine.is_intact())?;
     let applied = engine.applied().ok()?.index;
     let own = find(engine, &Held { key, first: applied, last: applied, value: Bytes::new() }).ok()??;
@@ -42,7 +66,7 @@ fn check_supplies(engine: &SimEngine, others: &[Arc<SimEngine>], rng: &mut Rng) 
         let detail = format!("{key} after the entries {wanted:?} would get its value of {first}..={last}");
         value_files::report(SUPPLIED, detail);
     }
-    Some(())
+    Some(own)
 }
 
 impl World {
@@ -57,7 +81,8 @@ impl World {
                 engine.verify_all();
             }
             let others = self.sources(node, replica.shard).unwrap_or_default();
-            check_supplies(&engine, &others, &mut Rng::new(self.now, "supplies"));
+            let own = check_supplies(&engine, &others, &mut Rng::new(self.now, "supplies"));
+            self.answer_late((node, replica.shard), &engine, own);
             let rng = &mut self.streams.values;
             if self.healed || others.len() < 2 || !rng.chance(chance) {
                 continue;
@@ -74,6 +99,21 @@ impl World {
             }
         }
         self.limit_rot(node);
+    }
+
+    /// Delivers the late answer of a replica if it is due, and then sends the `next` one.
+    fn answer_late(&mut self, to: (usize, u32), engine: &SimEngine, next: Option<Held>) {
+        if self.late_answers.get(&to).is_some_and(|answer| self.now < answer.due_at) {
+            return;
+        }
+        if let Some(answer) = self.late_answers.remove(&to) {
+            answer.deliver(engine);
+        }
+        if let Some(held) = next
+            && let Ok(Some(pointer)) = engine.stored_value(&held.key)
+        {
+            self.late_answers.insert(to, LateAnswer { held, pointer, due_at: self.now + SECOND });
+        }
     }
 
     /// Undoes the damage that a node's replicas may be unable to repair.

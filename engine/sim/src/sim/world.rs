@@ -18,6 +18,7 @@ use super::perform::{Frame, Task};
 use super::plan::{MS, Plan};
 use super::queues::Queues;
 use super::rng::Rng;
+use super::rot::LateAnswer;
 use super::trace::note;
 use super::users::Users;
 use super::workload::Workload;
@@ -137,6 +138,8 @@ pub struct World {
     pub(super) added_counts: AddedCounts,
     /// Replicas whose data are permanently lost, by shard and Raft id.
     pub(super) lost: BTreeSet<(u32, u64)>,
+    /// By node and shard: the answer for a repair that is on its way.
+    pub(super) late_answers: BTreeMap<(usize, u32), LateAnswer>,
     /// The nodes to which operators have last moved each shard. The map may not show that yet.
     pub(super) wanted: BTreeMap<u32, Vec<u64>>,
     /// Pairs of processes that have exchanged a frame: node, core and process number of both.
@@ -204,6 +207,7 @@ impl World {
             counts: Counts::default(),
             added_counts: AddedCounts::default(),
             lost: BTreeSet::new(),
+            late_answers: BTreeMap::new(),
             wanted: BTreeMap::new(),
             links: BTreeSet::new(),
             met_splits: BTreeSet::new(),

@@ -7,6 +7,7 @@ use raft::{Entry, Term};
 use wal::disk::sim::{Landing, SimDisk};
 use wal::{ReadError, StreamId, Wal};
 
+use super::{Verdict, violated};
 use crate::convert;
 use crate::width::{u64_of, usize_of};
 
@@ -60,6 +61,7 @@ impl Mirror {
         if base < self.base || base > self.last() {
             *self = Mirror::new(log, stream);
         }
+        self.check_history(log, stream, disk)?;
         while self.base < base {
             let entry = self.entries.pop_front().expect("the base is inside");
             (self.base, self.base_term) = (entry.index.0, entry.term);
@@ -76,6 +78,23 @@ impl Mirror {
             self.entries.extend(entries);
         }
         Ok(kept)
+    }
+
+    /// Reads the entries that have moved to the history since the last update. Damage may make them unreadable.
+    fn check_history(&self, log: &Wal, stream: StreamId, disk: &SimDisk) -> Verdict {
+        let mut index = log.oldest_index(stream).max(self.base + 1);
+        while let Some(plan) = log.plan_history_read(stream, index, u64::MAX)
+            && let Ok(entries) = plan.decode(&disk.read(&plan))
+        {
+            for found in entries.into_iter().map(convert::raft_entry) {
+                if self.entry(index).is_some_and(|own| own.term != found.term || own.data != found.data) {
+                    let detail = format!("{stream} has another entry {index}, of term {}", found.term);
+                    return violated("the history has the entries of the log", detail);
+                }
+                index += 1;
+            }
+        }
+        Ok(())
     }
 }
 
