@@ -53,6 +53,15 @@ const ELSEWHERE: &[(&str, &str)] = &[
         "found by raft/tests/properties and the script lease_alone; here a leader transfers its leadership before it \
          is removed, and thereby ends its lease",
     ),
+    (
+        "rebuild-without-young-values",
+        "found by rebuild_takes_only_the_unreadable_keys_from_older_states of engine/rocks; here engines have no tables",
+    ),
+    (
+        "start-resets-scrubber",
+        "found by routine_pass_is_due_after_half_the_interval_and_survives_a_restart of engine/rocks; here a scrub \
+         takes one step",
+    ),
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {

@@ -218,9 +218,18 @@ fn rebuild_takes_only_the_unreadable_keys_from_older_states() {
     }
     assert_eq!(fetch(&own, &[&a, &b]), Rebuild::IsReady);
     assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
-    assert!(contents(&own) == contents(&intact) && !own.soundness().needs_copy);
+    assert!(contents(&own) == contents(&intact), "a rebuild keeps the contents");
+    assert!(!own.soundness().needs_copy);
     assert_eq!(own.applied_durable().expect("a position"), Applied { index: 3, term: 1 });
     own.verify().expect("nothing is damaged");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+#[should_panic(expected = "a rebuild keeps the contents")]
+fn rebuild_without_the_young_values_is_found() {
+    raft::mutation::set_added(Some(raft::mutation::AddedMutation::RebuildWithoutYoungValues));
+    rebuild_takes_only_the_unreadable_keys_from_older_states();
 }
 
 #[test]

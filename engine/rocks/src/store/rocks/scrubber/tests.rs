@@ -229,10 +229,18 @@ fn routine_pass_is_due_after_half_the_interval_and_survives_a_restart() {
     assert!(!scrub.plan(&live, 100, 1050) && scrub.step(&live) > 0 && scrub.step(&live) > 0);
     scrub.save(&live);
     let mut restarted = open(1060);
-    assert_eq!(restarted.position, scrub.position);
+    assert_eq!(restarted.position, scrub.position, "a restart keeps the position");
     assert!(scrub.position.pass.is_some_and(|(_, next)| next > Logging::key(100)));
     while restarted.position.pass.is_some() {
         restarted.step(&live);
     }
     assert_eq!(open(1070).position, Position { verified_s: 1050, pass: None });
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+#[should_panic(expected = "a restart keeps the position")]
+fn start_that_resets_the_scrubber_is_found() {
+    raft::mutation::set_added(Some(raft::mutation::AddedMutation::StartResetsScrubber));
+    routine_pass_is_due_after_half_the_interval_and_survives_a_restart();
 }
