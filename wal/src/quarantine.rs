@@ -3,7 +3,7 @@
 //! The damaged bytes stay where they are until their segment is purged, so every start finds them again. Each
 //! start must report them, because the last process may have ended before it replaced the streams. This ends
 //! when the log itself says that the damage was dealt with: in a `resolved` record, after the removal of every
-//! affected stream. Until then nothing is purged.
+//! affected stream. Until then nothing is purged. A user that has a copy of the damaged log may give the streams up earlier.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +24,8 @@ pub(crate) struct Quarantine {
     /// Until the log is created: what is known of lost streams (`recovery::tail`), and the streams that were rescued with that.
     pub(crate) tails: BTreeMap<StreamId, StreamLog>,
     pub(crate) rescued: Vec<StreamId>,
+    /// See [`Wal::note_copied`].
+    pub(crate) copied: Option<Vec<StreamId>>,
 }
 
 impl Quarantine {
@@ -75,5 +77,32 @@ impl Wal {
         let end_lsn = self.end_lsn();
         self.maintain();
         end_lsn
+    }
+}
+
+// Internal to RingKV; these methods may change in any release.
+#[doc(hidden)]
+impl Wal {
+    /// Notes that the user has a durable copy of the damaged log, and remembers by itself that `streams` are lost. These include
+    /// the streams that the damage hides completely.
+    pub fn note_copied(&mut self, streams: Vec<StreamId>) {
+        self.quarantine.copied = Some(streams);
+    }
+
+    /// Removes the lost streams and resolves the damage, so that segments are purged again. Returns false, and does nothing,
+    /// unless the log is damaged and [copied](Self::note_copied).
+    pub fn give_up_lost(&mut self) -> bool {
+        let Some(streams) = self.quarantine.copied.take().filter(|_| self.is_damaged()) else { return false };
+        for stream in streams {
+            // If a part of a resolved hole becomes readable again, a hidden stream would return without its other records.
+            if !self.contains(stream) {
+                self.quarantine.lost.entry(stream).or_insert(0);
+            }
+        }
+        for stream in Vec::from_iter(self.lost()) {
+            self.remove(stream);
+        }
+        self.resolve_damage();
+        true
     }
 }

@@ -272,6 +272,7 @@ impl Recovery {
             reported: !damage.is_empty(),
             tails: std::mem::take(&mut replay.tails).finish(&mut replay.ledger),
             rescued: Vec::new(),
+            copied: None,
         };
         let last_id = self.files.last().map_or(0, |file| file.id.0);
         let first_id = replay.ledger.oldest().map_or(SegmentId(0), |segment| segment.id);

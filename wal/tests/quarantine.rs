@@ -392,6 +392,59 @@ fn a_crash_while_damage_is_dealt_with_leaves_a_successor_or_another_report() {
 }
 
 #[test]
+fn copied_log_gives_up_its_lost_streams_for_good() {
+    for kind in 0..KINDS {
+        let mut node = damaged(kind);
+        let (_, gone) = open_damaged(&mut node);
+        let oldest = node.disk.files().next().expect("a segment").0;
+        assert!(!node.wal.give_up_lost(), "there is no copy");
+        node.wal.note_copied(gone);
+        assert!(node.wal.give_up_lost() && !node.wal.is_damaged());
+        node.settle();
+        for stream in Vec::from_iter(node.wal.streams()) {
+            node.give(stream.0, Command::Remove);
+        }
+        for index in 1..60 {
+            node.give(600, append(600, index, 4000));
+            node.give(600, Command::Compact { index, term: 1 });
+            node.settle();
+            assert_eq!(open_damaged(&mut node).0, [], "kind {kind}");
+            node.assert_holds_model();
+        }
+        assert!(node.disk.files().all(|(segment, _)| segment != oldest), "kind {kind}");
+    }
+}
+
+#[test]
+fn adopted_stream_is_whole_or_absent_after_a_crash() {
+    let (intact, stream) = (sealed(), StreamId(1));
+    let whole = &intact.model.now[&stream];
+    let (mut adopted, mut absent) = (0, 0);
+    for completed in 0..40 {
+        // All streams with records before the last segment are lost.
+        let mut node = damaged(KINDS - 1);
+        open_damaged(&mut node);
+        assert!(!node.wal.contains(stream) && !node.wal.adopt(stream, &intact.wal, &whole.entries[1..]));
+        assert!(node.wal.adopt(stream, &intact.wal, &whole.entries));
+        for _ in 0..completed {
+            node.start();
+            node.complete_one();
+        }
+        node.disk.crash();
+        let recovered = node.recover().expect("quarantine opens it again");
+        node.wal = Wal::new(node.config.clone(), recovered);
+        if node.wal.contains(stream) {
+            node.model.now.insert(stream, whole.clone());
+            adopted += 1;
+        } else {
+            absent += 1;
+        }
+        node.assert_holds_model();
+    }
+    assert!(adopted > 0 && absent > 0, "{adopted} adopted, {absent} absent");
+}
+
+#[test]
 fn new_damage_after_resolved_damage_is_reported() {
     let mut node = damaged(0);
     let (_, gone) = open_damaged(&mut node);

@@ -14,7 +14,7 @@ use super::Wal;
 use crate::batch::WriteBatch;
 use crate::record::{Change, NO_STREAM, Record};
 use crate::stream::Pin;
-use crate::types::{Entry, Lsn, StreamId};
+use crate::types::{Entry, Lsn, StreamId, StreamState};
 use crate::width::len_of;
 
 /// The latest rewrite.
@@ -27,6 +27,9 @@ pub(super) struct Rewrite {
     pub(super) withheld: Option<WriteBatch>,
 }
 
+/// What a stream has besides its entries: the index and the term of its base, and its state.
+type Header = (u64, u64, Option<StreamState>);
+
 // Internal to RingKV; these methods may change in any release.
 #[doc(hidden)]
 impl Wal {
@@ -36,13 +39,30 @@ impl Wal {
     /// Until this one is, no later record is flushed, and the entries count as not flushed. They get new
     /// [places](Self::payload_place), and the old ones may be overwritten.
     pub fn rewrite(&mut self, stream: StreamId, entries: &[Entry]) -> bool {
-        let Some(log) = self.streams.get(&stream) else { return false };
-        let (index, term, state) = (log.base_index(), log.base_term(), log.state());
-        let held = (index + 1..=log.last_index()).map(|index| (index, log.term(index)));
+        self.header_of(stream, entries).is_some_and(|header| self.write_whole(stream, header, entries))
+    }
+
+    /// Like [`rewrite`](Self::rewrite), for a stream of the log `from` that this one lacks or has [lost](Self::lost). A crash
+    /// leaves all of it or nothing.
+    pub fn adopt(&mut self, stream: StreamId, from: &Wal, entries: &[Entry]) -> bool {
+        from.header_of(stream, entries).is_some_and(|header| self.write_whole(stream, header, entries))
+    }
+
+    /// Returns `None` unless `entries` are all entries of the stream.
+    fn header_of(&self, stream: StreamId, entries: &[Entry]) -> Option<Header> {
+        let log = self.streams.get(&stream)?;
+        let held = (log.base_index() + 1..=log.last_index()).map(|index| (index, log.term(index)));
         let is_current = held.eq(entries.iter().map(|entry| (entry.index, Some(entry.term))));
+        is_current.then_some((log.base_index(), log.base_term(), log.state()))
+    }
+
+    fn write_whole(&mut self, stream: StreamId, (index, term, state): Header, entries: &[Entry]) -> bool {
         let fits = entries.iter().all(|entry| entry.payload.len() <= self.config.payload_bytes_max);
-        if !is_current || !fits || self.rewriting().is_some() {
+        if !fits || self.rewriting().is_some() {
             return false;
+        }
+        if self.quarantine.lost.contains_key(&stream) {
+            self.remove(stream);
         }
         let marker =
             |to| Record { stream: NO_STREAM, sequence: 0, change: Change::Resolved { from: to, to } };
@@ -50,7 +70,7 @@ impl Wal {
         self.push(marker(start_lsn));
         // Unlike `reset`, this keeps the history.
         let reset_lsn = self.queue_record(stream, Change::Reset { index, term });
-        let log = self.streams.get_mut(&stream).expect("looked up above");
+        let log = self.streams.get_mut(&stream).expect("queueing a record creates its stream");
         self.cache.forget(&log.reset(index, term, &mut self.ledger));
         log.pin_base(Pin::Queued(reset_lsn), &mut self.ledger);
         self.append(stream, entries);
