@@ -8,7 +8,7 @@ use engine_node::cluster::placement::{copies, is_placed};
 use engine_node::cluster::routes::find_broken;
 use serde_json::Value;
 
-use super::{Report, cores, field, replicas_of};
+use super::{Report, cores, field, replicas, replicas_of};
 
 impl Report {
     /// Returns the number of further nodes that may fail, whichever they are, while every shard keeps a majority of voters
@@ -77,7 +77,15 @@ impl Report {
     }
 
     fn remedies(&self) -> Vec<String> {
-        let mut remedies = Vec::new();
+        let mut remedies = Vec::from_iter(self.shards.iter().filter(|shard| self.is_lost(**shard)).map(|shard| {
+            format!(
+                "shard {shard} has lost all its replicas; the logs of its nodes say why; correct that and restart them, or \
+                 run `ringkv recover`; see docs/recovery.md#damaged-data"
+            )
+        }));
+        if !remedies.is_empty() {
+            return remedies;
+        }
         let staying = self.map.nodes.iter().filter(|node| !node.leaving);
         let running = staying.filter(|node| self.status(node.id).is_some()).count();
         let wanted = || self.map.shards.iter().map(|shard| copies(&shard.plan));
@@ -125,6 +133,15 @@ impl Report {
             remedies.push("wait until all shards have leaders and have finished their moves".to_owned());
         }
         remedies
+    }
+
+    /// True if all nodes answer, and have only empty replicas of a shard, which no group has added.
+    fn is_lost(&self, shard: u32) -> bool {
+        let all = self.nodes.values().flat_map(|(_, status)| replicas(status));
+        let own = Vec::from_iter(all.filter(|it| field(it, "shard") == u64::from(shard)));
+        self.has_all_nodes()
+            && !own.is_empty()
+            && own.iter().all(|it| it["voter"] == false && it["last_index"] == 0)
     }
 
     /// True if all voters of a shard have damaged values. The statuses do not say whether they are the same.
@@ -247,6 +264,21 @@ mod tests {
                 (is_lost, !is_lost),
                 "{advice}"
             );
+        }
+    }
+
+    #[test]
+    fn shard_with_only_empty_replicas_needs_a_recovery() {
+        for (nodes, voters, down, is_lost) in
+            [(1, 0, None, true), (3, 0, None, true), (3, 0, Some(3), false), (3, 1, None, false)]
+        {
+            let mut report = report(nodes.into(), nodes, voters, down.as_slice());
+            report.leaders.clear();
+            for status in report.nodes.values_mut().filter_map(|(_, status)| status.as_mut().ok()) {
+                status["cores"][0]["shards"][0]["last_index"] = 0.into();
+            }
+            let advice = report.advice().join("\n");
+            assert_eq!(advice.contains("shard 0 has lost all its replicas"), is_lost, "{advice}");
         }
     }
 
