@@ -257,6 +257,27 @@ fn data_that_all_nodes_consider_damaged_are_used_again_after_the_cause_is_fixed(
 }
 
 #[test]
+fn single_node_serves_the_shards_whose_databases_open() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let (mut written, map) = (write(&cluster), cluster.map());
+    stop(&mut cluster, &[1]);
+    let core = cluster.node(1).data_dir().join("core-0");
+    // Not even the meta shard is needed.
+    [0, 1].iter().for_each(|shard| flip_manifest(&core.join(format!("shard-{shard}"))));
+    cluster.node_mut(1).start();
+    until("the node to serve", SOON, || cluster.node(1).status().map_err(|error| error.to_string()));
+    assert_eq!(cluster.node(1).says("because its only replica is damaged"), 2);
+    let key = key_in(&map, 2, "meanwhile-");
+    written.push((key.clone(), 7));
+    with_client(cluster.endpoints(), async move |client| {
+        client.put(key, value_of(7)).await.expect("the other shard takes writes");
+    });
+    stop(&mut cluster, &[1]);
+    [0, 1].iter().for_each(|shard| flip_manifest(&core.join(format!("lost-shard-{shard}"))));
+    starts_with_all(&mut cluster, &[1], &written);
+}
+
+#[test]
 fn a_start_that_hangs_says_what_it_waits_for() {
     let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
     stop(&mut cluster, &[1]);

@@ -1,5 +1,6 @@
 //! The data directory: [`engine_core::data_dir`], and its parts that open storage engines.
 
+pub(crate) mod kept_log;
 pub mod offline;
 pub(crate) mod replay_file;
 pub mod replica_dirs;

@@ -526,7 +526,7 @@ impl CoreSetup {
             // Derived from the segment size, not from the current limits: entries written before the limits
             // were lowered must still fit.
             payload_bytes_max: usize_of(section.segment_bytes - (16 << 10)),
-            // A cluster of one node refuses lost records later, in `rescue`.
+            // A node with nothing left to serve refuses lost records later, in `rescue`.
             recovery_mode: RecoveryMode::Quarantine,
             ..WalConfig::new(
                 self.config.node.id,

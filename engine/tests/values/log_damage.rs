@@ -1,12 +1,15 @@
-//! Flipped bits in the log, the snapshots and the small files of running nodes.
+//! Flipped bits in the log, the snapshots and the small files.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::data::{SOON, alone, crash, files, key, start, stop, wait_for};
-use crate::harness::{Cluster, LEADERS_STAY, Node, Settings, files_below, until};
+use engine::data_dir::map_file;
+use net::protocol::{Op, ReadConsistency, Refusal};
+
+use super::data::{Data, SOON, alone, crash, files, key, resume, start, stop, wait_for};
+use crate::harness::{Cluster, LEADERS_STAY, Node, Settings, Wire, files_below, shard_of, until};
 
 /// The number of a key that occurs in one entry.
 const RARE: u64 = 987_654;
@@ -18,8 +21,8 @@ fn flip(path: &Path, offset: usize) {
     file.write_all_at(&[byte[0] ^ 1], offset as u64).and_then(|()| file.sync_data()).expect("written");
 }
 
-/// Damages the entry of the rare key, but not its value.
-fn flip_entry(node: &Node) {
+/// Damages the entry of the rare key, but not its value. Returns the segment and the offset.
+fn flip_entry(node: &Node) -> (PathBuf, usize) {
     let name = key(RARE);
     let (path, offset) = until("the entry to be in the log", SOON, || {
         let find = |(path, _): (PathBuf, _)| {
@@ -29,6 +32,7 @@ fn flip_entry(node: &Node) {
         files(node, "wal").into_iter().find_map(find).ok_or_else(|| "no segment has it".to_owned())
     });
     flip(&path, offset);
+    (path, offset)
 }
 
 fn scrub(cluster: &Cluster) {
@@ -78,6 +82,79 @@ fn scrub_deletes_a_damaged_snapshot() {
     data.check();
 }
 
+/// Runs a single node with a damaged entry of the rare key, until its log has freed that segment. The other keys of that
+/// shard are only in the log. Returns the stopped node, and the place of the damage in the kept log.
+fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {
+    let (mut cluster, mut data) = start(Settings { retained_segments: 4, ..alone() });
+    wait_for("the feature level of kept logs", 7.., || {
+        let saved = map_file::read(&cluster.node(1).data_dir()).expect("a map");
+        saved.map_or(0, |map| u64::from(map.level.0))
+    });
+    let map = cluster.map();
+    let shard = shard_of(&map, key(RARE).as_bytes());
+    let (own, others): (Vec<u64>, Vec<u64>) =
+        (0..200).partition(|number| shard_of(&map, key(*number).as_bytes()) == shard);
+    data.put(own[..5].iter().copied());
+    data.put([RARE]);
+    // A later batch proves that the entry was flushed.
+    data.put([others[0]]);
+    cluster.kill_all();
+    let (segment, offset) = flip_entry(cluster.node(1));
+
+    // The second start finds no damage in the log.
+    for starts in 1..=2 {
+        cluster.node_mut(1).start();
+        let node = cluster.node(1);
+        until("the node to serve", SOON, || node.status().map_err(|error| error.to_string()));
+        assert_eq!(node.says("because its only replica is damaged"), starts);
+        data.reconnect(&cluster);
+        wait_for("the log to free the segment", 0..1, || {
+            data.put(others.iter().copied());
+            u64::from(segment.exists())
+        });
+        let (mut wire, _) = Wire::connect(node.binary, None).expect("the node runs");
+        for consistency in [ReadConsistency::Linearizable, ReadConsistency::Follower, ReadConsistency::Stale]
+        {
+            let read = wire.call(shard, Op::Get { key: key(own[0]).into(), consistency });
+            assert!(matches!(read, Err(Refusal::NotLeader { .. })), "{read:?}");
+        }
+        let mut status = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+        let status =
+            status.args(["status", "--endpoints", &node.binary.to_string()]).output().expect("it runs");
+        let said = String::from_utf8_lossy(&status.stdout);
+        assert!(!status.status.success() && said.contains(&format!("shard {shard} has lost all")), "{said}");
+        cluster.kill_all();
+    }
+    let kept = cluster.node(1).wal_dir(0).join(format!("lost-shard-{shard}"));
+    (cluster, data, kept.join(segment.file_name().expect("a file")), offset)
+}
+
+#[test]
+fn recovery_reads_the_segments_that_a_damaged_log_has_freed() {
+    let (mut cluster, mut data, kept, _) = outlive_damage();
+    let mut recover = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    recover.args(["recover", "--yes", "--config"]).arg(cluster.node(1).config_path());
+    let output = recover.output().expect("it runs");
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && said.contains("is damaged at offset"), "{output:?}");
+    assert!(!kept.exists(), "it belongs to the former data");
+    resume(&mut cluster, 1);
+    data.reconnect(&cluster);
+    data.expected.insert(key(RARE), None);
+    data.check();
+}
+
+#[test]
+fn replica_returns_if_its_freed_segments_are_intact_after_all() {
+    let (mut cluster, mut data, kept, offset) = outlive_damage();
+    flip(&kept, offset);
+    resume(&mut cluster, 1);
+    assert!(!kept.exists(), "it would lack the next votes");
+    crash(&mut cluster);
+    data.reconnect(&cluster);
+    data.check();
+}
+
 #[test]
 fn leader_sends_a_snapshot_instead_of_a_damaged_entry() {
     let (mut cluster, mut data) = start(Settings { shards: 1, raft: LEADERS_STAY, ..Settings::default() });
@@ -85,7 +162,9 @@ fn leader_sends_a_snapshot_instead_of_a_damaged_entry() {
     data.put([RARE]);
     // More than the cache of the log holds.
     data.put(0..1200);
-    [1, 2].into_iter().for_each(|node| flip_entry(cluster.node(node)));
+    for node in [1, 2] {
+        flip_entry(cluster.node(node));
+    }
     cluster.node_mut(3).start();
     cluster.wait_until_all_caught_up(SOON);
     let said = |what: &str| cluster.nodes().iter().map(|node| node.says(what) as u64).sum::<u64>();

@@ -7,9 +7,12 @@
 //! replica here.
 //!
 //! Until then the sealed stream moves along with the log (`super::stuck`), and the directory keeps nearly all of its value files.
-//! If the log itself is damaged, it frees nothing, and every start reports that. If the space is needed, stream and directory
-//! are deleted as soon as a leader offers the successor a snapshot: a majority has then added it without the sealed replica, and
-//! has the data. Otherwise they stay, because `ringkv recover` may need them.
+//! If the space is needed, both are deleted as soon as a leader offers the successor a snapshot: a majority has then added it
+//! without the sealed replica, and has the data. Otherwise they stay, because `ringkv recover` may need them.
+//!
+//! If the log itself is damaged, it frees nothing, and every start reports that. The start has kept its segments
+//! (`data_dir::kept_log`), so the log gives the damaged streams up when the space is needed. Their directories still seal the
+//! replicas, and a replica without a stream never starts.
 
 use std::collections::BTreeSet;
 
@@ -78,6 +81,12 @@ impl Lost {
         }
         let bytes = log.wal.borrow().disk_bytes() - log.wal.borrow().history_bytes();
         let is_long = bytes > 2 * config.wal_retain_bytes;
+        let is_space_needed = is_long || is_room_wanted;
+        if is_space_needed && log.wal.borrow_mut().give_up_lost() {
+            tracing::warn!(core = config.core, shards = ?self.shards,
+                "the log frees its damaged segments; the directories wal/lost-shard-… keep them for the lost replicas of \
+                 these shards");
+        }
         let warns = clocks.every(WARNING_TICKS) && is_long;
         if warns {
             let halted = shards.matching(|replica| replica.apply.is_halted());
@@ -98,7 +107,7 @@ impl Lost {
         }
         let is_replaced = |replica: &Replica| {
             is_replacement(replica, shards, log)
-                || ((is_long || is_room_wanted) && self.offered.contains(&replica.id.shard))
+                || (is_space_needed && self.offered.contains(&replica.id.shard))
         };
         for shard in shards.matching(|replica| self.contains(replica.id.shard) && is_replaced(replica)) {
             self.forget(shard, shards, log, effects);

@@ -4,7 +4,7 @@
 //! frees only its oldest segments, so they would keep all that the other shards write. When the log exceeds its limit, such a
 //! stream is therefore read, and written again at its end.
 //!
-//! This does not help while the log itself has unresolved damage, because it then frees nothing.
+//! A log with unresolved damage frees nothing at all. `super::lost` ends that.
 
 use raft::{Entry, FetchId, LogReadError, Nanos};
 use wal::{ReadError, StreamId, Wal};

@@ -3,6 +3,7 @@
 //! ```text
 //!   core-0/
 //!     wal/                       the log
+//!       lost-shard-4/            its segments at the time of a damage: see `data_dir::kept_log`
 //!     shard-3/                   a replica of the founding generation
 //!     shard-4-00000000abc/       a replica of a later generation
 //!       store/                   its storage engine

@@ -1,8 +1,9 @@
 //! Opens the data of a core: its log, the replicas in the log, and empty replicas in place of lost ones.
 //!
 //! A damaged replica does not stop the node from starting: the replica is sealed, and an empty one copies the
-//! data from the other nodes. Problems of the host do stop it (permissions, a full disk, another process, a
-//! disk that is not mounted), and so do files that only another version can read.
+//! data from the other nodes. If there are none, it joins no group and answers no request. A single node does stop
+//! if the damage leaves it no shard with keys. So do all nodes at problems of the host (permissions, a full disk,
+//! another process, a disk that is not mounted), and at files that only another version can read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,6 +18,7 @@ use super::{CoreSetup, ServeError, random_seed};
 use crate::cluster::{level, placement, replica_id};
 use crate::convert;
 use crate::core::ReplicaSeed;
+use crate::data_dir::kept_log::Segments;
 use crate::data_dir::log_owner::{self, Owner, Verdict};
 use crate::data_dir::replay_file::ReplayFile;
 use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs, aside};
@@ -50,6 +52,7 @@ impl CoreSetup {
         let (disk, mut recovered) = RealDisk::open(&log, &self.wal_config(), io)
             .await
             .map_err(|source| ServeError::Wal { core, source })?;
+        let segments = Segments::of(&log, &recovered).map_err(begin)?;
         self.rescue(&mut recovered)?;
         self.own_log(replaces_lost).map_err(begin)?;
         drop(step);
@@ -62,6 +65,7 @@ impl CoreSetup {
             self.replica_dirs.set_aside(shard, generation).map_err(|error| failed(shard, &error))?;
             found.seal((shard, generation));
         }
+        self.adopt_kept(&mut found, &mut wal, &disk).await.map_err(begin)?;
         let restored = self.look_again(&mut found, &mut wal, &disk).await?;
         let mut plan = Plan::of(&found);
         if let Some(&(shard, generation)) = plan.missing.first() {
@@ -69,6 +73,7 @@ impl CoreSetup {
             return Err(ServeError::ReplicaMissing { core, shard, path });
         }
         self.clear_folders(&plan)?;
+        self.keep_log(&segments, &mut wal);
         self.replica_dirs.clear_drafts().map_err(begin)?;
         let mut opened = self.open_held(&mut plan, &restored, &wal)?;
         self.open_fresh(&plan, &wal, &mut opened)?;
@@ -94,7 +99,25 @@ impl CoreSetup {
         let (seeds, hosted) = opened.into_iter().unzip();
         let asides = self.replica_dirs.asides().map_err(begin)?;
         let lost = asides.into_iter().map(|(_, (shard, _))| shard).collect();
-        Ok(Opened { disk, wal, seeds, hosted, lost })
+        let opened = Opened { disk, wal, seeds, hosted, lost };
+        self.report_unavailable(&opened);
+        Ok(opened)
+    }
+
+    /// Names the shards whose only replica is sealed.
+    fn report_unavailable(&self, opened: &Opened) {
+        let own = [self.config.node.id];
+        for ReplicaSeed { shard, generation, .. } in &opened.seeds {
+            let is_empty = opened.wal.last_index(StreamId(replica_id::stream_id(*shard, *generation))) == 0;
+            let is_only = self.map.shard(*shard).is_some_and(|info| info.plan.placed == own);
+            if opened.lost.contains(shard) && is_empty && is_only {
+                tracing::error!(
+                    shard = *shard,
+                    "the shard is unavailable, because its only replica is damaged; correct the cause and restart the \
+                     node, or stop it and run `ringkv recover`; see docs/recovery.md"
+                );
+            }
+        }
     }
 
     /// Opens the replicas that the core holds. Sets damaged ones aside; their shards get empty replicas. `restored` are the
@@ -118,7 +141,7 @@ impl CoreSetup {
             });
             match replica {
                 Ok(replica) => opened.push(replica),
-                Err(ReplicaDirError::Damaged(detail)) if self.map.nodes.len() > 1 => {
+                Err(ReplicaDirError::Damaged(detail)) if !self.has_nothing_but(&[shard]) => {
                     tracing::error!(
                         core,
                         shard,
@@ -129,7 +152,7 @@ impl CoreSetup {
                     self.replica_dirs.set_aside(shard, generation).map_err(|error| failed(shard, &error))?;
                     plan.fresh.insert(shard);
                 }
-                // No other node could restore the data.
+                // No other node could restore the data, and no other shard could serve.
                 Err(ReplicaDirError::Damaged(detail)) => {
                     let detail = format!("{detail}; this node has the only copy: see docs/recovery.md");
                     return Err(ServeError::Store { shard, detail });
@@ -154,7 +177,7 @@ impl CoreSetup {
                 shard,
                 generation,
                 "this node has lost its replica of the shard; creating a new replica, which gets its data from the \
-                 other nodes"
+                 other nodes, if there are any"
             );
             let machine = open_machine(&self.replica_dirs, &self.map, (shard, generation));
             match machine.and_then(|machine| self.replica_of(machine, shard, generation, wal)) {
@@ -232,7 +255,7 @@ impl CoreSetup {
                 lost.filter(|replica| !found.sealed.contains(replica)).map(|replica| replica.0).collect();
             tracing::error!(core, file = %damage.file, offset = damage.offset, why = %damage.why, ?shards,
                 "the log is damaged and may have lost acknowledged writes of these shards; their replicas are rebuilt \
-                 from the other nodes; check the disk");
+                 from the other nodes, if there are any; check the disk");
         }
     }
 
@@ -383,7 +406,7 @@ fn failed(shard: u32, error: &io::Error) -> ServeError {
 
 /// Writes everything that is queued and waits for it. Nothing else runs yet. The log then has at least one segment:
 /// a log without any counts as missing at the next start.
-async fn flush(wal: &mut Wal, disk: &RealDisk) -> io::Result<()> {
+pub(super) async fn flush(wal: &mut Wal, disk: &RealDisk) -> io::Result<()> {
     let mut tries = 0;
     while wal.flushed_lsn() < wal.end_lsn() || wal.disk_bytes() == 0 {
         if let Some(batch) = wal.poll_write() {

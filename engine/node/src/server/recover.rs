@@ -26,7 +26,7 @@ use thiserror::Error;
 use wal::StreamId;
 use wal::disk::files::FilesError;
 
-mod logs;
+pub(super) mod logs;
 mod remains;
 mod salvage;
 mod skips;

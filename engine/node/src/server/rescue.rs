@@ -1,14 +1,26 @@
-//! Keeps the replicas whose state machines do not need the damaged records of their log.
+//! Saves what a damaged log has left: the replicas whose state machines do not need the damaged records, and the records of
+//! the others ([`kept_log`]).
 
-use wal::Recovered;
+use std::io;
 
+use wal::disk::{RealDisk, files};
+use wal::{Entry, Recovered, StreamId, Wal};
+
+use super::open::flush;
+use super::recover::logs::Log;
 use super::{CoreSetup, ServeError};
-use crate::cluster::{placement, replica_id};
+use crate::cluster::{level, placement, replica_id};
+use crate::data_dir::kept_log::{self, KeptLog, Segments};
+use crate::data_dir::offline;
 use crate::data_dir::replica_dirs::ReplicaDirError;
+use crate::data_dir::start_plan::Found;
 use crate::host::space;
 
+/// Only `ringkv recover` uses a larger stream of a kept log. A start would hold all of it in memory.
+const ADOPTED_BYTES_MAX: u64 = 1 << 30;
+
 impl CoreSetup {
-    /// Takes these replicas off the list of damaged ones. Fails if records are still lost, and no other node could restore them.
+    /// Takes these replicas off the list of damaged ones. Fails if records are still lost, and the node has nothing left to serve.
     pub(super) fn rescue(&self, recovered: &mut Recovered) -> Result<(), ServeError> {
         let core = self.mesh.core;
         for stream in recovered.rescuable() {
@@ -38,9 +50,86 @@ impl CoreSetup {
                 );
             }
         }
-        match recovered.refusal().filter(|_| self.map.nodes.len() == 1) {
+        let lost = recovered.damage.iter().flat_map(|damage| &damage.streams);
+        let lost: Vec<u32> = lost.map(|stream| replica_id::of_stream(stream.0).0).collect();
+        match recovered.refusal().filter(|_| self.has_nothing_but(&lost)) {
             Some(error) => Err(ServeError::Wal { core, source: error.into() }),
             None => Ok(()),
         }
+    }
+
+    /// True if the cluster has no other node, and no other shard with keys.
+    pub(super) fn has_nothing_but(&self, shards: &[u32]) -> bool {
+        self.map.nodes.len() == 1
+            && self.map.shards.iter().all(|info| info.slots.is_none() || shards.contains(&info.id))
+    }
+
+    /// Keeps the `segments` of a damaged log for the sealed replicas that it has lost, and allows it to give these up.
+    pub(super) fn keep_log(&self, segments: &Segments, wal: &mut Wal) {
+        // An earlier release would restore a replica without deleting its kept log.
+        if !wal.is_damaged() || self.map.level < level::REDIS_LIMITS {
+            return;
+        }
+        let kept = self.replica_dirs.sealed().and_then(|sealed| {
+            let streams = sealed.into_iter().map(|held| StreamId(replica_id::stream_id(held.0, held.1)));
+            let lost: Vec<StreamId> = streams.filter(|stream| !wal.contains(*stream)).collect();
+            lost.iter().try_for_each(|stream| segments.keep_for(*stream))?;
+            Ok(lost)
+        });
+        match kept {
+            Ok(lost) => wal.note_copied(lost),
+            Err(error) => tracing::warn!(core = self.mesh.core, %error,
+                "cannot link the damaged segments; the log grows until its lost replicas are replaced, or the node restarts"),
+        }
+    }
+
+    /// Copies the streams of sealed replicas back into the log, for a second look, if their kept logs have all their records
+    /// after all: the program or the host was at fault.
+    pub(super) async fn adopt_kept(
+        &self,
+        found: &mut Found,
+        wal: &mut Wal,
+        disk: &RealDisk,
+    ) -> io::Result<()> {
+        let is_wanted = |stream: StreamId| {
+            let held = replica_id::of_stream(stream.0);
+            let mut successors = found.active().filter(|other| other.0 == held.0);
+            found.sealed.contains(&held)
+                && !wal.contains(stream)
+                && successors.all(|it| found.empty.contains(&it))
+        };
+        let listed = kept_log::list(&self.data.wal(self.mesh.core), is_wanted)?;
+        let config = offline::wal_config(&self.config, self.mesh.core);
+        for KeptLog { dir, end_lsn, streams, .. } in listed {
+            // Whatever the error is, the replicas stay sealed and lose nothing.
+            let recovered = files::recover(&dir, &config).ok();
+            let Some(recovered) = recovered.filter(|it| it.end_lsn() >= end_lsn) else { continue };
+            let kept = Log { dir, wal: Wal::new(config.clone(), recovered) };
+            for stream in streams {
+                if all_entries(&kept, stream).is_some_and(|entries| wal.adopt(stream, &kept.wal, &entries)) {
+                    flush(wal, disk).await?;
+                    let held = replica_id::of_stream(stream.0);
+                    found.damaged.retain(|other| *other != held);
+                    found.streams.push(held);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads a stream that is intact and has had entries.
+fn all_entries(log: &Log, stream: StreamId) -> Option<Vec<Entry>> {
+    let (first, last) = (log.wal.first_index(stream), log.wal.last_index(stream));
+    if last == 0 || log.wal.stream_bytes(stream) > ADOPTED_BYTES_MAX {
+        return None;
+    }
+    let mut entries: Vec<Entry> = Vec::new();
+    loop {
+        let read = log.read(stream, entries.last().map_or(first, |entry| entry.index + 1))?;
+        if read.is_empty() {
+            return Some(entries);
+        }
+        entries.extend(read);
     }
 }

@@ -281,6 +281,8 @@ impl CoreSlot {
                 _ => self.seal(*held),
             }
         }
+        // Simulated damage is permanent, and no run needs a recovery, so nothing would read the kept segments.
+        wal.note_copied(self.sealed.keys().map(|held| stream(held.0, held.1)).collect());
         let mut seeds = Vec::new();
         for (shard, generation) in std::mem::take(&mut plan.held) {
             let first = wal.first_index(stream(shard, generation));

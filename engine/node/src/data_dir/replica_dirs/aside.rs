@@ -20,6 +20,7 @@ use std::io;
 
 use super::{ReplicaDirError, ReplicaDirs};
 use crate::cluster::replica_id;
+use crate::data_dir::kept_log;
 use crate::host::files;
 use crate::machine::Machine;
 
@@ -88,6 +89,7 @@ impl ReplicaDirs {
     /// If `folder` is not the name of such a directory.
     pub fn take_back(&self, folder: &str) -> io::Result<()> {
         let (shard, generation) = of_name(folder).expect("a folder that was set aside");
+        kept_log::remove(&self.core.join("wal"), &name(shard, generation))?;
         files::rename(&self.core.join(folder), &self.replica(shard, generation))?;
         self.free_name(&name(shard, generation))?;
         files::sync(&self.core)
@@ -122,6 +124,7 @@ impl ReplicaDirs {
     /// Deletes the content of a directory that was set aside. The directory itself stays and still seals its
     /// replica.
     pub fn empty(&self, name: &str) -> io::Result<()> {
+        kept_log::remove(&self.core.join("wal"), name)?;
         let folder = self.core.join(name);
         files::names(&folder)?.iter().try_for_each(|name| files::remove(&folder.join(name)))
     }
@@ -136,6 +139,7 @@ impl ReplicaDirs {
     pub fn forget_asides(&self, shard: u32) -> io::Result<()> {
         for (name, _) in self.asides()?.into_iter().filter(|(_, replica)| replica.0 == shard) {
             tracing::info!(shard, directory = name, "deleting the data of a replaced replica");
+            kept_log::remove(&self.core.join("wal"), &name)?;
             files::remove(&self.core.join(name))?;
         }
         Ok(())

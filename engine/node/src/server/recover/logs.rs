@@ -2,14 +2,17 @@
 //!
 //! If a stream is damaged, only its entries before the first damage are used. Later entries may replace entries that
 //! were lost. The exception is a stream that has dropped the damaged entries since.
+//!
+//! A damaged stream is read from the kept log of its replica, if there is one: the log itself may have given it up.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use wal::disk::files::{self, FilesError};
 use wal::{BLOCK_BYTES, Damage, Entry, ReadError, Recovered, Recovery, SegmentId, StreamId, Wal, WalConfig};
 
+use crate::data_dir::kept_log::{self, KeptLog};
 use crate::host::files::is_damage;
 use crate::width::{u64_of, usize_of};
 
@@ -22,12 +25,15 @@ pub(super) struct CoreLog {
     /// The log before the first damage.
     early: Option<Log>,
     damage: Vec<Damage>,
+    /// The kept logs, and which of them has a stream.
+    kept: Vec<CoreLog>,
+    kept_by_stream: BTreeMap<StreamId, usize>,
 }
 
 /// A recovered log and its files.
-struct Log {
-    dir: PathBuf,
-    wal: Wal,
+pub(in crate::server) struct Log {
+    pub dir: PathBuf,
+    pub wal: Wal,
 }
 
 impl CoreLog {
@@ -48,13 +54,25 @@ impl CoreLog {
             early => early.and_then(Result::ok),
         };
         let log = |recovered| Log { dir: dir.to_owned(), wal: Wal::new(config.clone(), recovered) };
-        Ok(Some(CoreLog { all: log(recovered), early: early.map(log), damage }))
+        let (all, early) = (log(recovered), early.map(log));
+        let mut opened = CoreLog { all, early, damage, kept: Vec::new(), kept_by_stream: BTreeMap::new() };
+        let listed = kept_log::list(dir, |stream| !opened.is_intact(stream));
+        let listed = listed.map_err(|source| FilesError::Io { path: dir.to_owned(), source })?;
+        for KeptLog { dir, streams, .. } in listed {
+            let Some(kept) = CoreLog::open(&dir, config)? else { continue };
+            let number = opened.kept.len();
+            opened.kept_by_stream.extend(streams.into_iter().map(|stream| (stream, number)));
+            opened.kept.push(kept);
+        }
+        Ok(Some(opened))
     }
 
     /// Returns a description of the damage.
     pub fn problems(&self) -> impl Iterator<Item = String> + '_ {
-        self.damage.iter().map(|damage| {
-            let path = self.all.dir.join(&damage.file);
+        let own = self.damage.iter().map(move |damage| (self, damage));
+        let kept = self.kept.iter().flat_map(|log| log.damage.iter().map(move |damage| (log, damage)));
+        own.chain(kept.filter(move |(_, damage)| !self.damage.contains(damage))).map(|(log, damage)| {
+            let path = log.all.dir.join(&damage.file);
             format!("{} is damaged at offset {}: {}", path.display(), damage.offset, damage.why)
         })
     }
@@ -67,8 +85,9 @@ impl CoreLog {
 
     /// True if a stream exists and has lost no entries.
     pub fn is_intact(&self, stream: StreamId) -> bool {
-        let is_damaged = self.damage.iter().any(|damage| damage.streams.contains(&stream));
-        !is_damaged && self.all.wal.contains(stream)
+        let log = self.holder(stream);
+        let is_damaged = log.damage.iter().any(|damage| damage.streams.contains(&stream));
+        !is_damaged && log.all.wal.contains(stream)
     }
 
     /// Returns the index of the first entry of a stream.
@@ -92,12 +111,18 @@ impl CoreLog {
     }
 
     fn of(&self, stream: StreamId) -> Option<&Log> {
-        if self.is_intact(stream) { Some(&self.all) } else { self.early.as_ref() }
+        let log = self.holder(stream);
+        if log.is_intact(stream) { Some(&log.all) } else { log.early.as_ref() }
+    }
+
+    fn holder(&self, stream: StreamId) -> &CoreLog {
+        self.kept_by_stream.get(&stream).map_or(self, |number| &self.kept[*number])
     }
 }
 
 impl Log {
-    fn read(&self, stream: StreamId, index: u64) -> Option<Vec<Entry>> {
+    /// Returns the next entries of a stream, from `index` on; none at its end, and `None` if they cannot be read.
+    pub fn read(&self, stream: StreamId, index: u64) -> Option<Vec<Entry>> {
         let end = self.wal.last_index(stream) + 1;
         match self.wal.entries(stream, index, end, READ_BYTES_MAX) {
             Ok(entries) => Some(entries),
