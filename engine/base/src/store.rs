@@ -284,14 +284,15 @@ pub trait StorageEngine: Send + Sync {
         self.apply(writes)
     }
 
-    /// True if the next write set may give the key's string a [new header](young::headers) without its data. May block.
+    /// True if the next write set may give the key's string a [new header](young::headers), and [another key](young::renames),
+    /// without its data. May block.
     #[doc(hidden)] // Internal.
     fn takes_header(&self, _key: &[u8]) -> Result<bool, StoreError> {
         Ok(false)
     }
 
-    /// Like [`Self::apply_logged`], or [`Self::apply`] without `logged`. Atomically with `writes`, it replaces the headers of
-    /// strings for which [`Self::takes_header`] is true. `writes` have none of these keys, and remove no range.
+    /// Like [`Self::apply_logged`], or [`Self::apply`] without `logged`. Atomically with `writes`, and after them, it writes
+    /// the keys of `headers`. Their origins are keys for which [`Self::takes_header`] is true. `writes` remove no range.
     #[doc(hidden)] // Internal.
     fn apply_with_headers(
         &self,

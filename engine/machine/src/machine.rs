@@ -458,7 +458,7 @@ impl Machine {
         writes.extend(held.iter().map(|(key, record)| write_of(key, record.as_deref())));
         if self.reports_writes {
             self.report.written.extend(writes.iter().filter_map(Written::of));
-            let emptied = headers.iter().map(|(key, value)| Write::Put { key, value });
+            let emptied = headers.iter().map(|new| Write::Put { key: &new.key, value: &new.header });
             self.report.written.extend(emptied.filter_map(|write| Written::of(&write)));
         }
         writes.extend(replies.iter().flatten().map(|(key, record)| write_of(key, record.as_deref())));

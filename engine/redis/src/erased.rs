@@ -64,6 +64,20 @@ impl<K: Keyspace> Keyspace for Erased<'_, K> {
         self.keep(|it| it.put_expiry(namespace, key, value))
     }
 
+    fn renames_unread(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Stopped> {
+        self.keep(|it| it.renames_unread(namespace, key))
+    }
+
+    fn put_renamed(
+        &mut self,
+        from: (u8, &[u8]),
+        to: (u8, &[u8]),
+        bytes: usize,
+        value: Entry,
+    ) -> Result<(), Stopped> {
+        self.keep(|it| it.put_renamed(from, to, bytes, value))
+    }
+
     fn work(&mut self, bytes: usize) -> Result<(), Stopped> {
         self.keep(|it| it.work(bytes))
     }

@@ -66,20 +66,38 @@ fn rename(context: &mut Context<'_>) -> Outcome {
     let only_new = context.spec.name == "renamenx";
     let (done, refused) =
         if only_new { (Value::Integer(1), Value::Integer(0)) } else { (Value::OK, Value::OK) };
-    let Some(entry) = context.get_any(from)? else {
+    let Some(found) = look_up_source(context)? else {
         return Err(complaint("ERR no such key"));
     };
     if from == to || (only_new && context.exists(to)?) {
         return Ok(refused);
     }
-    transfer(context, entry, context.namespace, to)?;
+    transfer(context, found, context.namespace, to)?;
     Ok(done)
 }
 
+/// A value, with the length of its data if they were not read.
+type Found = (Entry, Option<usize>);
+
+/// Returns the value of the first argument, for [`transfer`].
+fn look_up_source(context: &mut Context<'_>) -> Result<Option<Found>, Halt> {
+    let key = &context.args[1];
+    if context.keyspace.renames_unread(context.namespace, key)? {
+        return Ok(context.describe(key)?.map(|(bytes, entry)| (entry, Some(bytes))));
+    }
+    Ok(context.get_any(key)?.map(|entry| (entry, None)))
+}
+
 /// Moves the value of the first argument to another key. The rows of a collection stay where they are.
-fn transfer(context: &mut Context<'_>, entry: Entry, namespace: u8, to: &[u8]) -> Result<(), Halt> {
-    let body = body_of(&entry);
-    context.put_in(namespace, to, entry)?;
+fn transfer(context: &mut Context<'_>, found: Found, namespace: u8, to: &[u8]) -> Result<(), Halt> {
+    let (from, body) = ((context.namespace, &context.args[1][..]), body_of(&found.0));
+    match found {
+        (entry, Some(bytes)) => {
+            context.check_length(bytes)?;
+            context.keyspace.put_renamed(from, (namespace, to), bytes, entry)?;
+        }
+        (entry, None) => context.put_in(namespace, to, entry)?,
+    }
     if let Some(body) = body {
         context.collections()?.pass_body(body, namespace, to)?;
     }
@@ -102,9 +120,9 @@ fn move_key(context: &mut Context<'_>) -> Outcome {
         return Err(complaint(SAME_OBJECT));
     }
     check_reachable(context, namespace)?;
-    match context.get_any(key)? {
-        Some(entry) if !context.exists_in(namespace, key)? => {
-            transfer(context, entry, namespace, key).map(|()| count(1))
+    match look_up_source(context)? {
+        Some(found) if !context.exists_in(namespace, key)? => {
+            transfer(context, found, namespace, key).map(|()| count(1))
         }
         _ => Ok(count(0)),
     }

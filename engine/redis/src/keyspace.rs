@@ -183,6 +183,25 @@ pub trait Keyspace {
         self.put(namespace, key, value)
     }
 
+    /// Internal to RingKV. True if the key has a string that [`Self::put_renamed`] can store without its data. It changes
+    /// no result.
+    #[doc(hidden)]
+    fn renames_unread(&mut self, _namespace: u8, _key: &[u8]) -> Result<bool, Self::Error> {
+        Ok(false)
+    }
+
+    /// Internal to RingKV. Like [`Self::put`], for what [`Self::describe`] has just returned for another namespace and key.
+    #[doc(hidden)]
+    fn put_renamed(
+        &mut self,
+        _from: (u8, &[u8]),
+        _to: (u8, &[u8]),
+        _bytes: usize,
+        _value: Entry,
+    ) -> Result<(), Self::Error> {
+        unreachable!("this keyspace renames nothing unread")
+    }
+
     /// Counts bytes that a command is about to process, in addition to the values that it gets and puts.
     /// Called before the command changes anything.
     fn work(&mut self, _bytes: usize) -> Result<(), Self::Error> {

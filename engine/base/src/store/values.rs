@@ -17,7 +17,7 @@
 //!
 //! Invariants:
 //! - A pointer is written only when its value and the name of its file are durable.
-//! - A replica drops its name of a file only when no durable pointer, view or read in flight needs the file.
+//! - A replica drops its name of a file only when no durable pointer, young rename, view or read in flight needs the file.
 //! - A file is overwritten only when it has a single name left (`may_recycle`).
 //! - A survivor gets its new pointer only if its key still points to the old extent.
 
@@ -36,6 +36,7 @@ use bytes::Bytes;
 use raft::mutation::AddedMutation;
 
 use super::young::headers::Header;
+use super::young::renames::Renamed;
 use super::{KeyVisitor, Lookup, StoreError};
 use crate::host::ring::OpenFile;
 use findings::Findings;
@@ -109,6 +110,9 @@ pub trait ValueStore {
 
     /// Returns the young write of a key, its young header, and the index of the last young write set, as of one moment.
     fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<Header>, Option<u64>);
+
+    /// See [`Young::renamed`](super::young::Young::renamed).
+    fn renamed(&self, key: &[u8]) -> Option<Renamed>;
 
     fn findings(&self) -> &Findings;
 

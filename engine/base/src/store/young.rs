@@ -16,6 +16,7 @@
 
 pub mod headers;
 mod map;
+pub mod renames;
 
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, OnceLock};
@@ -30,6 +31,7 @@ use super::{Applied, HEAD_KIND, KeyVisitor, Lookup, META_TAG, ROW_TAG, ScanPage,
 use crate::width::usize_of;
 use headers::Header;
 use map::{Hash, Map, PREPARED_KEYS};
+use renames::Renamed;
 
 /// Memory that a write takes in addition to its key and value, here and in the index of the log.
 const WRITE_OVERHEAD_BYTES: usize = 192;
@@ -111,6 +113,8 @@ pub struct Table {
     items: Arc<Map<Item>>,
     /// Each header with the pointer that its key had when it came.
     headers: OrdMap<Key, (Header, Bytes)>,
+    /// By the new key, which `items` has as a removed one.
+    renames: OrdMap<Key, Renamed>,
     /// The ids of the items in key order. Only the clone that [`Young::freeze`] returns is ever sorted.
     sorted: OnceLock<Vec<u32>>,
     /// The position after the last write set; `None` if there was none.
@@ -169,7 +173,13 @@ impl Table {
                     Item::new(value, same, logged.map(|logged| logged.extent))
                 }
                 _ if mutation::active(Mutation::ForgetYoungRemoval) && items.get(key).is_none() => continue,
-                _ => Item::Removed,
+                _ => {
+                    // Even the removal of a missing key may copy nodes that a clone shares.
+                    if self.renames.contains_key(key) {
+                        self.renames.remove(key);
+                    }
+                    Item::Removed
+                }
             };
             let before = self.bytes;
             self.bytes += item.counted_bytes(key);
@@ -214,8 +224,8 @@ impl Table {
             let mut own = own.peekable();
             let mut merge = |older_key: &[u8], older_value: Option<&[u8]>| {
                 while let Some((key, item)) = own.next_if(|(key, _)| key[..] <= *older_key) {
-                    if let Some(value) = item.data() {
-                        visit(key, Some(value))?;
+                    if item.data().is_some() || self.renames.contains_key(key) {
+                        visit(key, item.data())?;
                     }
                     if key[..] == *older_key {
                         return ControlFlow::Continue(());
@@ -264,14 +274,19 @@ impl Young {
         self.active.apply(set, logged);
     }
 
-    /// Looks a key up. Returns `None` if the stored state has the answer, but for its [header](Self::header).
+    /// Looks a key up. Returns `None` if the stored state has the answer, but for its [header](Self::header). The
+    /// value of a [renamed](Self::renamed) string is not in memory.
     pub fn get(&self, key: &[u8]) -> Option<Lookup> {
         let frozen = || self.frozen.items.get(key).filter(|_| !mutation::active(Mutation::SkipFrozenTable));
         let item = self.active.items.get(key).or_else(frozen)?;
         if key.first() == Some(&ROW_TAG) {
             redis::prefetch_row(item.data().unwrap_or_default());
         }
-        Some(item.to_bytes().map_or(Lookup::Missing, Lookup::Found))
+        Some(match item.to_bytes() {
+            Some(value) => Lookup::Found(value),
+            None if self.renamed(key).is_some() => Lookup::NotInMemory,
+            None => Lookup::Missing,
+        })
     }
 
     /// Returns the index of the last write set; `None` if nothing is young.
@@ -295,7 +310,7 @@ impl Young {
     }
 
     /// Like [`Self::visit`], but returns a page, as [`super::StorageEngine::scan`] does. `load` returns a stored value that
-    /// `stored` has not passed.
+    /// `stored` has not passed, or that of a [renamed](Self::renamed) string.
     pub fn scan<E>(
         &self,
         keys: Range<&[u8]>,

@@ -287,12 +287,14 @@ impl<S: Source> Keys<S> {
             return self.find_stored(key, is_whole);
         }
         let now_ms = self.terms.now_ms;
-        let Some(Change { value: Some(value), unread_bytes, .. }) = self.changes.keys.get_mut(key) else {
+        let Some(Change { value: Some(value), unread_bytes, origin, .. }) = self.changes.keys.get_mut(key)
+        else {
             return Ok((None, 0));
         };
         if is_whole && unread_bytes.is_some() {
             // `last` stays, because the budgets depend on it.
-            let record = self.source.get(key)?.expect("a source that takes headers is stable");
+            let origin = origin.as_deref().expect("only a string with an origin lacks its data");
+            let record = self.source.get(origin)?.expect("a source that takes headers is stable");
             let stored = visible(record, 0).map_err(ReadError::from)?.expect("nothing has expired at time 0");
             (value.body, *unread_bytes) = (stored.body, None);
         }
@@ -307,16 +309,16 @@ impl<S: Source> Keys<S> {
         }
     }
 
-    /// True if a new expiry of the key needs only a new header.
-    fn keeps_data(&mut self, key: &[u8]) -> Result<bool, S::Error> {
+    /// Returns the [origin](Change::origin) of the key's string, if a new expiry needs only a new header.
+    fn origin(&mut self, key: &[u8]) -> Result<Option<Box<Key>>, S::Error> {
         if let Some(change) = self.changes.keys.get(key) {
-            return Ok(change.keeps_data);
+            return Ok(change.origin.clone());
         }
         let string = self.find_stored(key, false)?.0.filter(|value| value.kind() == redis::Kind::String);
-        let Some(bytes) = string.map(|value| value.body.original_bytes()) else { return Ok(false) };
+        let Some(bytes) = string.map(|value| value.body.original_bytes()) else { return Ok(None) };
         // The question costs a lookup, which a small value is not worth.
         let is_large = self.unread.is_some() || RECORD_HEADER_BYTES + bytes >= LOGGED_BYTES_MIN;
-        Ok(is_large && self.source.takes_header(key)?)
+        Ok((is_large && self.source.takes_header(key)?).then(|| Box::new(Key::from_slice(key))))
     }
 
     /// Counts a put of `bytes`.
@@ -447,8 +449,8 @@ impl<S: Source> Keyspace for Keys<S> {
     /// Uses the budgets like [`Self::put`], because another replica may have to write the data.
     fn put_expiry(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
         let stored = self.stored_key(namespace, key)?;
-        let keeps_data = self.keeps_data(stored.as_bytes()).map_err(Halt::Failed)?;
-        let found = self.find(stored.as_bytes(), !keeps_data).map_err(Halt::Failed)?.0;
+        let origin = self.origin(stored.as_bytes()).map_err(Halt::Failed)?;
+        let found = self.find(stored.as_bytes(), origin.is_none()).map_err(Halt::Failed)?.0;
         // Only a script can have lost the value since it was described, by its expiry. The script's reply is then no longer
         // valid without the log, where its watch fails.
         let Some(old) = found.cloned() else { return Ok(()) };
@@ -456,8 +458,37 @@ impl<S: Source> Keyspace for Keys<S> {
         let is_string = old.kind() == redis::Kind::String;
         let bytes = key.len() + unread_bytes.unwrap_or(old.body.original_bytes());
         let value = Some(LazyValue { expiry_ms: value.expiry_ms, version: self.terms.index, ..old });
-        self.change(stored.as_bytes(), Change { value, removed: None, keeps_data, unread_bytes });
+        self.change(stored.as_bytes(), Change { value, removed: None, origin, unread_bytes });
         self.count_put(is_string, bytes)
+    }
+
+    /// Leaves `last` as it is, because the budgets depend on it.
+    fn renames_unread(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Self::Error> {
+        let key = self.stored_key(namespace, key)?;
+        match self.changes.keys.get(key.as_bytes()) {
+            Some(change) => Ok(change.origin.is_some()),
+            None => self.source.takes_header(key.as_bytes()).map_err(Halt::Failed),
+        }
+    }
+
+    /// Uses the budgets like [`Self::put`], because another replica may have to write the data.
+    fn put_renamed(
+        &mut self,
+        from: (u8, &[u8]),
+        to: (u8, &[u8]),
+        bytes: usize,
+        value: Entry,
+    ) -> Result<(), Self::Error> {
+        let (old, new) = (self.stored_key(from.0, from.1)?, self.stored_key(to.0, to.1)?);
+        let origin = match self.changes.keys.get(old.as_bytes()) {
+            Some(change) => change.origin.clone().expect("no other changed string is renamed unread"),
+            None => Box::new(Key::from_slice(old.as_bytes())),
+        };
+        let (body, Entry { flags, expiry_ms, .. }) = (Body::Plain(Bytes::new()), value);
+        let value = Some(LazyValue { body, flags, expiry_ms, version: self.terms.index });
+        let change = Change { value, removed: None, origin: Some(origin), unread_bytes: Some(bytes) };
+        self.change(new.as_bytes(), change);
+        self.count_put(true, to.1.len() + bytes)
     }
 
     fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Self::Error> {

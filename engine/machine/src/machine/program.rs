@@ -30,6 +30,7 @@ use super::session::Admission;
 use super::{Machine, MachineEntry, Outcome, ReadError};
 use crate::cluster::level;
 use crate::host::command_memory::REPLIES_PART;
+use crate::store::young::headers::NewHeader;
 use crate::store::{KeyVisitor, REDIS_TYPES_KEY, StorageEngine, StoreError, Write};
 use crate::width::usize_of;
 
@@ -185,8 +186,8 @@ impl Machine {
                 continue;
             };
             self.expiries.note(&key, value.expiry_ms, self.clock.ms);
-            if change.keeps_data {
-                overlay.headers.push((key, value.header()));
+            if let Some(origin) = change.origin {
+                overlay.headers.push(NewHeader { key, header: value.header(), origin: *origin });
                 continue;
             }
             if value.kind() != Kind::String {

@@ -389,7 +389,9 @@ impl StorageEngine for RocksEngine {
     }
 
     fn wanted_values(&self) -> Result<Wanted, StoreError> {
-        repair::wanted(&*self.live()?)
+        let live = self.live()?;
+        live.store_renames();
+        repair::wanted(&*live)
     }
 
     fn supply_values(&self, wanted: &[Held]) -> Result<Vec<Held>, StoreError> {

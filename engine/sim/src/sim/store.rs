@@ -11,6 +11,7 @@
 
 mod damage;
 mod image;
+mod renames;
 mod values;
 
 use std::ops::Bound;
@@ -33,6 +34,7 @@ use crate::store::values::separate::Separated;
 use crate::store::values::{Extent, FileId, LOGGED_BYTES_MIN, Located, Logged, ValueStore};
 use crate::store::young::Young;
 use crate::store::young::headers::{self, NewHeader, with_header};
+use crate::store::young::renames::Renamed;
 use crate::store::{
     Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness, StateView, StorageEngine,
     StoreError, StoreStats, Write, WriteSet,
@@ -94,6 +96,8 @@ impl Stored {
 #[derive(Clone, Debug)]
 struct Content {
     young: Young,
+    /// The values of the young renames, by their pointers.
+    renamed: OrdMap<Bytes, Bytes>,
     stored: Stored,
     folder: Arc<Folder>,
     /// The places of the damaged values, and those that were found.
@@ -106,10 +110,11 @@ impl Content {
     fn peek(&self, key: &[u8]) -> Lookup {
         let found = |item: &Item| Lookup::Found(self.young.update(key, item.value.clone()));
         let stored = || self.stored.items.get(key).map(found);
-        self.young.get(key).or_else(stored).unwrap_or(Lookup::Missing)
+        let renamed = self.renamed(key).map(|item| Lookup::Found(item.value));
+        renamed.or_else(|| self.young.get(key)).or_else(stored).unwrap_or(Lookup::Missing)
     }
 
-    /// Returns the item of a key whose value is in a file.
+    /// Returns the stored item of a key whose value is in a file.
     fn in_file(&self, key: &[u8]) -> Option<&Item> {
         self.stored.items.get(key).filter(|item| item.pointer.is_some() && self.young.get(key).is_none())
     }
@@ -128,7 +133,8 @@ impl Content {
             let _ = stored.try_for_each(|(key, _)| visit(key, None));
             Ok(())
         };
-        self.young.scan(start..end, limit, bytes_max, keys, |key| self.load(key, &items[key]))
+        let load = |key: &[u8]| self.load(key, &self.renamed(key).unwrap_or_else(|| items[key].clone()));
+        self.young.scan(start..end, limit, bytes_max, keys, load)
     }
 }
 
@@ -191,19 +197,34 @@ const FREEZE: u64 = 50_000;
 const CACHED: u64 = 250_000;
 
 impl State {
-    fn change(&mut self, key: &[u8], value: Option<&[u8]>, extent: Option<Extent>) {
+    fn change_hash(&mut self, key: &[u8], value: Option<&[u8]>) {
         if let Lookup::Found(old) = self.content.peek(key) {
             self.hash = self.hash.wrapping_sub(item_hash(key, &old));
         }
         self.hash = self.hash.wrapping_add(value.map_or(0, |value| item_hash(key, value)));
+    }
+
+    fn change(&mut self, key: &[u8], value: Option<&[u8]>, extent: Option<Extent>) {
+        self.change_hash(key, value);
         let write = value.map_or(Write::Delete { key }, |value| Write::Put { key, value });
         let logged = extent.map(|extent| Logged { write: 0, extent });
         let set = WriteSet { applied: self.applied, writes: &[write], shared: &[] };
         self.content.young.apply(&set, logged.as_slice());
     }
 
-    fn apply(&mut self, set: &WriteSet<'_>, logged: &[Logged], headers: &[NewHeader], pointers: Vec<Bytes>) {
+    fn apply(
+        &mut self,
+        set: &WriteSet<'_>,
+        logged: &[Logged],
+        headers: &[NewHeader],
+        pointers: Vec<Renamed>,
+    ) {
         assert!(set.applied.index > self.applied.index, "the applied position must grow");
+        let string = |new: &NewHeader| match self.content.peek(&new.origin) {
+            Lookup::Found(old) => with_header(&old, &new.header),
+            _ => panic!("only a string gets a header"),
+        };
+        let strings = Vec::from_iter(headers.iter().map(string));
         self.applied = set.applied;
         self.content.young.apply(&WriteSet { writes: &[], ..*set }, &[]);
         let mut logged = logged.iter().peekable();
@@ -227,10 +248,9 @@ impl State {
             }
         }
         assert_eq!(logged.next(), None, "logged values belong to puts, in their order");
-        for (key, header) in headers {
-            let Lookup::Found(old) = self.content.peek(key) else { panic!("only a string gets a header") };
-            let new = item_hash(key, &with_header(&old, header));
-            self.hash = self.hash.wrapping_sub(item_hash(key, &old)).wrapping_add(new);
+        for ((new, pointer), string) in headers.iter().zip(&pointers).zip(strings) {
+            self.change_hash(&new.key, Some(&string[..]));
+            self.content.renamed.insert(pointer.stored.clone(), string);
         }
         self.content.young.add_headers(headers, pointers);
         if self.rng.chance(FREEZE) {
@@ -249,7 +269,7 @@ impl State {
     }
 
     fn locate(&mut self, key: &[u8], leases: &Leases) -> Located {
-        if self.rng.chance(self.cold) {
+        if self.rng.chance(self.cold) || self.content.young.renamed(key).is_some() {
             return Located::Known(Lookup::NotInMemory);
         }
         match self.content.in_file(key).filter(|_| !self.rng.chance(CACHED)) {
@@ -269,9 +289,9 @@ impl SimEngine {
     /// Creates an empty engine.
     pub fn new(cold: u64, settings: Values, rng: Rng) -> SimEngine {
         let (folder, findings) = (Folder::open(Names::new()), Arc::<Findings>::default());
-        let (young, stored, rotten) = Default::default();
+        let (young, renamed, stored, rotten) = Default::default();
         let state = State {
-            content: Content { young, stored, folder, rotten, findings: findings.clone() },
+            content: Content { young, renamed, stored, folder, rotten, findings: findings.clone() },
             applied: Applied::default(),
             hash: 0,
             durable: Stored::default(),
@@ -333,8 +353,7 @@ impl SimEngine {
                 .stored
                 .set(key, Some(Item { value, pointer: Some(Bytes::copy_from_slice(pointer)) }));
         }
-        state.content.stored.applied = applied;
-        state.content.young.release();
+        state.content.release(&table, applied);
         state.note_version();
         ledger.note_change();
         Ok(true)
@@ -418,14 +437,14 @@ impl StorageEngine for SimEngine {
             });
         }
         let content = &self.live()?.content;
-        content
-            .in_file(key)
-            .map_or_else(|| Ok(content.peek(key)), |item| content.load(key, item).map(Lookup::Found))
+        let item = content.behind_pointer(key);
+        item.map_or_else(|| Ok(content.peek(key)), |item| content.load(key, &item).map(Lookup::Found))
     }
 
     fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
         let start = |content: &Content| {
-            let pointer = content.in_file(key)?.pointer(key).filter(|pointer| pointer.has_start(key))?;
+            let item = content.behind_pointer(key)?;
+            let pointer = item.pointer(key).filter(|pointer| pointer.has_start(key))?;
             let start = content.young.update(key, Bytes::copy_from_slice(pointer.head));
             Some((Lookup::Found(start), usize_of(pointer.extent.bytes)))
         };
@@ -442,6 +461,7 @@ impl StorageEngine for SimEngine {
     }
 
     fn wanted_values(&self) -> Result<Wanted, StoreError> {
+        self.store_renames()?;
         repair::wanted(self)
     }
 

@@ -25,6 +25,8 @@ pub struct Leases {
     current: Mutex<Lease>,
     /// The pins that the ledger does not know yet.
     pins: Mutex<Vec<Weak<()>>>,
+    /// The pins that keep one file each.
+    file_pins: Mutex<BTreeMap<FileId, Weak<()>>>,
 }
 
 impl Leases {
@@ -38,6 +40,14 @@ impl Leases {
         let (pin, mut pins) = (Lease::default(), self.pins.lock().unwrap_or_else(PoisonError::into_inner));
         pins.retain(|pin| pin.strong_count() > 0);
         pins.push(Arc::downgrade(&pin));
+        pin
+    }
+
+    /// Like [`Self::pin`], but keeps only one file.
+    pub fn pin_file(&self, file: FileId) -> Lease {
+        let mut pins = self.file_pins.lock().unwrap_or_else(PoisonError::into_inner);
+        let pin = pins.get(&file).and_then(Weak::upgrade).unwrap_or_default();
+        pins.insert(file, Arc::downgrade(&pin));
         pin
     }
 
@@ -208,7 +218,11 @@ impl Ledger {
             self.pins.push((pin, self.readable().collect()));
         }
         self.unleased.extend(self.emptied.drain(..ended).flat_map(|(_, files)| files));
-        let is_unpinned = |file: &FileId| self.pins.iter().all(|(_, files)| !files.contains(file));
+        let mut file_pins = leases.file_pins.lock().unwrap_or_else(PoisonError::into_inner);
+        file_pins.retain(|_, pin| pin.strong_count() > 0);
+        let is_unpinned = |file: &FileId| {
+            !file_pins.contains_key(file) && self.pins.iter().all(|(_, files)| !files.contains(file))
+        };
         let file = self.unleased.extract_if(.., is_unpinned).next()?;
         assert!(!self.files.contains_key(&file), "a file that is in use keeps its name");
         Some(file)
@@ -264,6 +278,17 @@ mod tests {
         assert_eq!((ledger.pop_released(&leases), ledger.pop_released(&leases)), (Some(file(2)), None));
         let _later = leases.pin();
         drop(pin);
+        assert_eq!(ledger.pop_released(&leases), Some(file(1)));
+    }
+
+    #[test]
+    fn the_pins_of_a_file_keep_only_that_file() {
+        let (mut ledger, leases) = (Ledger::open([1, 2].into_iter().map(file)), Leases::default());
+        let first = leases.pin_file(file(1));
+        drop(leases.pin_file(file(1)));
+        count(&mut ledger, &leases, &[]);
+        assert_eq!((ledger.pop_released(&leases), ledger.pop_released(&leases)), (Some(file(2)), None));
+        drop(first);
         assert_eq!(ledger.pop_released(&leases), Some(file(1)));
     }
 

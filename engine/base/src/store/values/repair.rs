@@ -17,6 +17,7 @@
 //! values of the key collide only by chance, even if each ends with its own checksum. Such a range is `OPEN`.
 //!
 //! A [young header](crate::store::young::headers) changes no data. So the damaged replica takes them with any header of its range.
+//! A [young rename](crate::store::young::renames) can supply its value, but must be stored before it is repaired.
 //!
 //! Invariant: a repair changes where a value is, never the value. It is stored only while its key has the damaged pointer,
 //! and only if it also has that pointer's checksum.
@@ -147,7 +148,15 @@ pub fn find(store: &impl ValueStore, wanted: &Held) -> Result<Option<Held>, Stor
     let State { stored, young, header } = State::of(store, &store.ledger(), key)?;
     // The records of the state machine itself may differ between versions.
     let fits = |held: &Held| common(wanted, held).is_some() && super::pointer::may_point(key);
-    if let Some((Lookup::Found(value), last)) = young {
+    let young = match (young, store.renamed(key)) {
+        (Some((Lookup::Found(value), last)), _) => Some((value, last)),
+        // If it was renamed after the entry `last`, its range is empty.
+        (Some((_, last)), Some(renamed)) => {
+            read(store, key, renamed.pointer(key))?.map(|value| (value, last))
+        }
+        _ => None,
+    };
+    if let Some((value, last)) = young {
         let held = Held { key: key.clone(), first: version_of(key, &value).unwrap_or(last), last, value };
         if fits(&held) {
             return Ok(Some(held));
@@ -155,21 +164,26 @@ pub fn find(store: &impl ValueStore, wanted: &Held) -> Result<Option<Held>, Stor
     }
     let Some(stored) = stored else { return Ok(None) };
     let Some(pointer) = Pointer::parse(key, &stored.value) else { return Ok(Some(stored).filter(fits)) };
-    let mut value = None;
-    store.read(&[pointer.extent], &mut |_, data| {
-        value = data.map(|data| pointer.value(data));
-        Ok(())
-    })?;
-    let Some(value) = value else {
-        store.note_damage(key, &stored.value);
-        return Ok(None);
-    };
+    let Some(value) = read(store, key, pointer)? else { return Ok(None) };
     let first = version_of(key, &value).unwrap_or(stored.first);
     let held = Held { first, value, ..stored };
     let Some((header, index)) = header else { return Ok(Some(held).filter(fits)) };
     let value = with_header(&held.value, &header);
     let newer = Held { first: version_of(key, &value).unwrap_or(held.last), value, ..held.clone() };
     Ok([newer, Held { last: index, ..held }].into_iter().find(fits))
+}
+
+/// Returns the value behind a pointer, or notes that it is damaged.
+fn read(store: &impl ValueStore, key: &[u8], pointer: Pointer<'_>) -> Result<Option<Bytes>, StoreError> {
+    let mut value = None;
+    store.read(&[pointer.extent], &mut |_, data| {
+        value = data.map(|data| pointer.value(data));
+        Ok(())
+    })?;
+    if value.is_none() {
+        store.note_damage(key, &pointer.stored());
+    }
+    Ok(value)
 }
 
 /// Stores those of `values` that are damaged here in a new file, durably. Returns their number.

@@ -59,6 +59,7 @@ impl<'a> Separated<'a> {
                 .updated
                 .push((key, pointer.expect("a key keeps its pointer until its header is stored")));
         }
+        table.renames().for_each(|(key, renamed)| keep_file(ledger, key, &renamed.stored));
         let (mut output, mut copied, mut linked) = (None::<Output<S>>, Vec::new(), BTreeMap::new());
         for (key, item) in table.items() {
             let start = separated.encoded.len();
@@ -113,18 +114,19 @@ impl<'a> Separated<'a> {
         self.updated.iter().map(|(key, pointer)| (*key, &pointer[..]))
     }
 
-    /// Returns the writes to store: those of the table in key order, then those of its headers.
+    /// Returns the writes to store: those of the table in key order, then those of its headers and renames.
     pub fn writes(&self) -> impl Iterator<Item = Write<'_>> {
         let writes =
             self.table.writes().enumerate().map(|(position, write)| match (write, self.pointer(position)) {
                 (Write::Put { key, .. }, Some(value)) => Write::Put { key, value },
                 _ => write,
             });
-        writes.chain(self.updated().map(|(key, value)| Write::Put { key, value }))
+        let renamed = self.table.renames().map(|(key, renamed)| (key, &renamed.stored[..]));
+        writes.chain(self.updated().chain(renamed).map(|(key, value)| Write::Put { key, value }))
     }
 }
 
-/// Keeps the file of a former pointer, if the replica still has it: the collector may have emptied it.
+/// Keeps the file of a pointer that was young, if the replica still has it: the collector may have emptied it.
 fn keep_file(ledger: &mut Ledger, key: &[u8], stored: &[u8]) {
     if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored)
         && ledger.claim(extent.file)

@@ -16,30 +16,38 @@
 
 use bytes::Bytes;
 
+use super::renames::Renamed;
 use super::{Key, Table, WRITE_OVERHEAD_BYTES, Young};
 use crate::host::ring::OpenFile;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, Located, ValueRead, ValueStore};
-use crate::store::{HEADER_BYTES, Lookup, StoreError};
+use crate::store::{HEAD_KIND, HEADER_BYTES, Lookup, StoreError};
 
 /// The header of a string. Its first byte is ignored, because the kind belongs to the data.
 pub type Header = [u8; HEADER_BYTES];
-/// A key, and the header that its string gets.
-pub type NewHeader = (Key, Header);
 
-/// True if a key may get a young header. Only the thread that applies can rely on it.
-pub fn takes_header(store: &impl ValueStore, key: &[u8]) -> Result<bool, StoreError> {
-    if store.young_value(key).0.is_some() {
-        return Ok(false);
-    }
-    let stored = store.stored_value(key)?;
-    Ok(stored.is_some_and(|stored| Pointer::parse(key, &stored).is_some_and(|it| it.has_start(key))))
+/// A write of a string whose data are in a value file already.
+#[derive(Clone, Debug)]
+pub struct NewHeader {
+    pub key: Key,
+    pub header: Header,
+    /// The key that has the data before the write set.
+    pub origin: Key,
 }
 
-/// Returns the stored pointers of the keys of new headers, for [`Young::add_headers`].
-pub fn pointers_of(store: &impl ValueStore, headers: &[NewHeader]) -> Result<Vec<Bytes>, StoreError> {
-    let stored = headers.iter().map(|(key, _)| store.stored_value(key));
-    stored.map(|stored| stored.map(|it| it.expect("a key that takes a header has a pointer"))).collect()
+/// True if a key may be the origin of a [`NewHeader`]. Only the thread that applies can rely on it.
+pub fn takes_header(store: &impl ValueStore, key: &[u8]) -> Result<bool, StoreError> {
+    if let Some(young) = store.young_value(key).0 {
+        return Ok(young == Lookup::NotInMemory);
+    }
+    let stored = store.stored_value(key)?;
+    let pointer = stored.as_deref().and_then(|stored| Pointer::parse(key, stored));
+    Ok(pointer.is_some_and(|it| it.has_start(key) && it.head[0] != HEAD_KIND))
+}
+
+/// Returns the pointers that the keys of new headers get, for [`Young::add_headers`].
+pub fn pointers_of(store: &impl ValueStore, headers: &[NewHeader]) -> Result<Vec<Renamed>, StoreError> {
+    headers.iter().map(|new| Renamed::of(store, new)).collect()
 }
 
 /// Returns a string, or its start, with another header.
@@ -72,14 +80,18 @@ impl Table {
 }
 
 impl Young {
-    /// Adds headers to the last write set. No table may have been frozen since.
-    pub fn add_headers(&mut self, headers: &[NewHeader], pointers: Vec<Bytes>) {
+    /// Adds headers to the last write set. No table may have been frozen since. A header becomes a [rename](super::renames)
+    /// unless the stored pointer of its key leads to its data.
+    pub fn add_headers(&mut self, headers: &[NewHeader], pointers: Vec<Renamed>) {
         assert_eq!(headers.len(), pointers.len(), "each header has a pointer");
-        for ((key, header), pointer) in headers.iter().zip(pointers) {
+        for (NewHeader { key, header, origin }, pointer) in headers.iter().zip(pointers) {
+            if key != origin || self.get(key).is_some() {
+                self.active.add_rename(key, pointer);
+                continue;
+            }
             assert!(self.active.applied.is_some(), "a header belongs to a write set");
-            assert!(self.get(key).is_none(), "a young value would hide the header");
-            self.active.bytes += WRITE_OVERHEAD_BYTES + key.len() + HEADER_BYTES + pointer.len();
-            self.active.headers.insert(key.clone(), (*header, pointer));
+            self.active.bytes += WRITE_OVERHEAD_BYTES + key.len() + HEADER_BYTES + pointer.stored.len();
+            self.active.headers.insert(key.clone(), (*header, pointer.stored));
         }
     }
 

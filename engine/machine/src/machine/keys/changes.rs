@@ -25,8 +25,8 @@ pub(in crate::machine) struct Change {
     pub value: Option<LazyValue>,
     /// The version of the last value that the program deleted, if removals are recorded.
     pub removed: Option<u64>,
-    /// True if only the header of the stored string changes.
-    pub keeps_data: bool,
+    /// The key that has the string's data before the program, if only its header or its key changes.
+    pub origin: Option<Box<Key>>,
     /// The length of that string, while `value` lacks its data.
     pub unread_bytes: Option<usize>,
 }

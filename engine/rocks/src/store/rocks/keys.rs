@@ -127,7 +127,8 @@ impl StateView for View {
         // The values behind pointers are read together afterwards. Until then, the page has zeros of their length.
         let load = |key: &[u8]| {
             let last = last.borrow();
-            let Some(pointer @ Pointer { head, extent }) = live.pointer(key, &last) else {
+            let stored = self.young.renamed(key).map_or(&last[..], |renamed| &renamed.stored[..]);
+            let Some(pointer @ Pointer { head, extent }) = live.pointer(key, stored) else {
                 return walk.get(database, key);
             };
             if !self.reads_strings && pointer.has_start(key) {

@@ -284,11 +284,18 @@ impl Live {
     ) -> Result<(), StoreError> {
         let young = self.young().clone();
         let stored = |visit: &mut KeyVisitor<'_>| keys::visit(self.database(), &[], start, end, visit);
-        let mut sized = |key: &[u8], stored: Option<&[u8]>| match stored.and_then(|it| self.pointer(key, it))
-        {
-            Some(Pointer { head, extent }) => visit(key, head.len() + crate::width::usize_of(extent.bytes)),
-            // A value in a blob file of an earlier release has no known length.
-            None => visit(key, stored.map_or(crate::store::values::LOGGED_BYTES_MIN, <[u8]>::len)),
+        let mut sized = |key: &[u8], stored: Option<&[u8]>| {
+            let pointer = match stored {
+                Some(stored) => self.pointer(key, stored),
+                None => young.renamed(key).map(|renamed| renamed.pointer(key)),
+            };
+            match pointer {
+                Some(Pointer { head, extent }) => {
+                    visit(key, head.len() + crate::width::usize_of(extent.bytes))
+                }
+                // A value in a blob file of an earlier release has no known length.
+                None => visit(key, stored.map_or(crate::store::values::LOGGED_BYTES_MIN, <[u8]>::len)),
+            }
         };
         young.visit(start, end, &mut sized, stored).map_err(|detail| self.table_failure(detail))
     }

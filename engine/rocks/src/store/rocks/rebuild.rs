@@ -323,6 +323,7 @@ fn write_draft(
     let left_out = |key: &[u8]| young.get(key).is_some() || own.iter().any(|(own, _)| own[..] == *key);
     let mut records = salvage::write_copy(live, draft, &engine.shared, |keep| {
         own.iter().try_for_each(|(key, record)| keep(key, record))?;
+        young.renames().try_for_each(|(key, renamed)| keep(key, &renamed.stored))?;
         fetched.merge(live, &left_out, &mut |key, stored| {
             let updated = young.header(key).and_then(|header| pointer_with_header(key, stored, &header));
             keep(key, updated.as_deref().unwrap_or(stored))
@@ -336,7 +337,7 @@ fn write_draft(
     copy.flush()
 }
 
-/// Returns the young values, without the removed keys.
+/// Returns the young values, without the removed and the renamed keys.
 fn young_records(young: &Young) -> Vec<Record> {
     let mut records = Vec::new();
     let Ok(()): Result<(), Infallible> = young.visit(

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::{Content, Item, SimEngine};
 use crate::sim::rng::Rng;
-use crate::store::StoreError;
-use crate::store::values::{Extent, repair};
+use crate::store::values::Extent;
+use crate::store::{StorageEngine, StoreError};
 
 impl Content {
     pub(super) fn is_rotten(&self, extent: Extent) -> bool {
@@ -56,7 +56,7 @@ impl SimEngine {
 
     /// Undoes the damage of the values whose ranges begin after this entry.
     pub fn undo_damage_after(&self, index: u64) {
-        for held in repair::wanted(self).unwrap_or_default().values.iter().filter(|held| held.first > index) {
+        for held in self.wanted_values().unwrap_or_default().values.iter().filter(|held| held.first > index) {
             let content = &mut self.state().content;
             let item = &content.stored.items[&held.key];
             let extent = item.pointer(&held.key).expect("its value is in a file").extent;
@@ -82,14 +82,17 @@ impl SimEngine {
             .items
             .iter()
             .filter(|(key, _)| !content.rotten.is_empty() && content.in_file(key).is_some());
-        live.filter(|(key, item)| content.verify(key, item).is_err()).count() == 0 && !state.needs_copy
+        let stored = live.filter(|(key, item)| content.verify(key, item).is_err()).count();
+        let renamed = content.renames().filter(|(key, item)| content.verify(key, item).is_err()).count();
+        stored + renamed == 0 && !state.needs_copy
     }
 
     /// Like [`Self::verify_all`], but notes nothing.
     pub fn is_intact(&self) -> bool {
         let state = self.state();
         let content = &state.content;
-        !state.needs_copy
-            && (content.rotten.is_empty() || !content.stored.extents().any(|it| content.is_rotten(it)))
+        let renamed = content.young.renames().map(|(key, renamed)| renamed.pointer(key).extent);
+        let mut extents = content.stored.extents().chain(renamed);
+        !state.needs_copy && (content.rotten.is_empty() || !extents.any(|it| content.is_rotten(it)))
     }
 }

@@ -63,7 +63,8 @@ impl SimEngine {
     pub fn image(&self) -> Image {
         // Like a real checkpoint, the copy points into the log. Other young values stay young, which is the harder case
         // for the core.
-        let is_in_files = |young: &Young| young.logged_bytes() > 0 || young.has_headers();
+        let is_in_files =
+            |young: &Young| young.logged_bytes() > 0 || young.has_headers() || young.has_renames();
         if is_in_files(&self.state().content.young) {
             self.flush().expect("a simulated engine always can");
         }

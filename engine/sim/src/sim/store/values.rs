@@ -15,6 +15,7 @@ use crate::store::values::ledger::{Lease, Leases, Ledger};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Arrival, Extent, FileId, ValueRead, ValueStore};
 use crate::store::young::headers::Header;
+use crate::store::young::renames::Renamed;
 use crate::store::{KeyVisitor, Lookup, StoreError};
 
 /// A read in flight.
@@ -140,6 +141,10 @@ impl ValueStore for SimEngine {
     fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<Header>, Option<u64>) {
         let young = &self.state().content.young;
         (young.get(key), young.header(key), young.index())
+    }
+
+    fn renamed(&self, key: &[u8]) -> Option<Renamed> {
+        self.state().content.young.renamed(key).cloned()
     }
 
     fn findings(&self) -> &Findings {

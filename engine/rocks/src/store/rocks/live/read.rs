@@ -91,13 +91,16 @@ impl Live {
         }
     }
 
-    /// Like [`Self::get_start`], for a key that had a young header.
+    /// Like [`Self::get_start`], for a key that had a young header or rename.
     fn get_updated_start(
         this: &Arc<Self>,
         key: &[u8],
         tier: ReadTier,
     ) -> Result<(Lookup, usize), StoreError> {
         let frame = this.frame();
+        if let Some(Pointer { head, extent }) = frame.young.renamed(key).map(|it| it.pointer(key)) {
+            return Ok((Lookup::Found(Bytes::copy_from_slice(head)), usize_of(extent.bytes)));
+        }
         let options =
             frame.options(if tier == ReadTier::Memory { RocksTier::BlockCache } else { RocksTier::All });
         if frame.young.header(key).is_some()
@@ -177,6 +180,7 @@ impl Live {
         read(&|key, tier| {
             let options = if tier == ReadTier::Memory { &memory } else { &all };
             let found = match this.in_frame(&frame, key) {
+                Some(Lookup::NotInMemory) if tier == ReadTier::All => this.read_renamed(&frame, key)?,
                 Some(found) => found,
                 None => {
                     this.resolve(key, Self::stored(this, key, frame.cache, options)?, frame.cache, tier)?
@@ -199,6 +203,15 @@ impl Live {
         Ok(pointer.value(data.as_ref()))
     }
 
+    /// Reads the value of a young rename. The cache has stored values under their keys, so it has this one under its pointer,
+    /// which begins like no key.
+    fn read_renamed(&self, frame: &Frame<'_>, key: &[u8]) -> Result<Lookup, StoreError> {
+        let renamed = frame.young.renamed(key).expect("all other young values are in memory");
+        let value = self.read_value(key, renamed.pointer(key))?;
+        self.remember(frame.cache, |values| values.insert(frame.cache.name, &renamed.stored, value.clone()));
+        Ok(Lookup::Found(value))
+    }
+
     /// Returns the pointer in what is stored under a key; `None` if that is the value itself.
     pub fn pointer<'a>(&self, key: &[u8], stored: &'a [u8]) -> Option<Pointer<'a>> {
         Pointer::parse(key, stored).filter(|_| self.has_pointers())
@@ -219,14 +232,13 @@ impl Live {
     }
 
     /// Looks among the young values and in the cache. Returns the state of the cache if RocksDB has the answer, but none
-    /// for a key with a young header: that needs a [`Frame`].
+    /// for a key with a young header or rename: that needs a [`Frame`].
     fn in_memory(&self, key: &[u8]) -> Result<Lookup, Option<CacheState>> {
         let young = self.young();
-        if let Some(found) = young.get(key) {
-            return Ok(found);
-        }
-        if young.header(key).is_some() {
-            return Err(None);
+        match young.get(key) {
+            Some(found @ (Lookup::Found(_) | Lookup::Missing)) => return Ok(found),
+            None if young.header(key).is_none() => {}
+            _ => return Err(None),
         }
         let cache = self.cache_state();
         drop(young);
@@ -254,7 +266,10 @@ impl Live {
     }
 
     fn in_frame(&self, frame: &Frame<'_>, key: &[u8]) -> Option<Lookup> {
-        frame.young.get(key).or_else(|| self.cached(key, frame.cache))
+        match frame.young.renamed(key) {
+            Some(renamed) => self.cached(&renamed.stored, frame.cache).or(Some(Lookup::NotInMemory)),
+            None => frame.young.get(key).or_else(|| self.cached(key, frame.cache)),
+        }
     }
 
     /// Like [`Self::stored`], but asks the cache for a pointer first. Reads that report damage do not, so only a pointer from

@@ -16,6 +16,7 @@ use crate::store::rocks::value_files::Reader;
 use crate::store::rocks::{blob_files, damage, keys};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{FileId, ValueStore};
+use crate::store::young::Table;
 use crate::store::{Soundness, StoreError};
 use crate::width::{u64_of, usize_of};
 
@@ -116,7 +117,29 @@ impl Live {
         StoreError::Corrupt { path, detail }
     }
 
-    /// Reads a value that is damaged in a checkpoint, if its key still points there. Notes whether it is damaged here too.
+    /// Verifies the renamed values of a table that was just stored, if damage may have been noted under their old keys, or a
+    /// pass in a hurry may have passed their new ones.
+    pub(super) fn check_renames(&self, table: &Table) {
+        for (key, renamed) in table.renames() {
+            let damage = self.damage();
+            let is_doubtful = damage.is_hurried || damage.files.contains(&renamed.pointer(key).extent.file);
+            drop(damage);
+            if is_doubtful {
+                self.check_value(key, &renamed.stored);
+            }
+        }
+    }
+
+    /// Stores the young renames if values are damaged, because only a stored pointer can be repaired.
+    pub fn store_renames(&self) {
+        let has_renames = self.young().has_renames();
+        if has_renames && self.findings.count() > 0 {
+            // After an error, the flush that succeeds notes their damage again.
+            let _ = self.store_young();
+        }
+    }
+
+    /// Reads a value that may be damaged, if its key still points there, and notes whether it is.
     pub(super) fn check_value(&self, key: &[u8], stored: &[u8]) {
         let _lease = self.leases().take();
         if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored)

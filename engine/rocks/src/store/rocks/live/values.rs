@@ -19,6 +19,7 @@ use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::{self, Arrival, Extent, FileId, ValueStore, pointer};
 use crate::store::young::headers::Header;
+use crate::store::young::renames::Renamed;
 use crate::store::{KeyVisitor, Lookup, StoreError};
 
 /// A key that is greater than all others: no key begins with this byte.
@@ -125,6 +126,10 @@ impl ValueStore for Live {
     fn young_value(&self, key: &[u8]) -> (Option<Lookup>, Option<Header>, Option<u64>) {
         let young = self.young();
         (young.get(key), young.header(key), young.index())
+    }
+
+    fn renamed(&self, key: &[u8]) -> Option<Renamed> {
+        self.young().renamed(key).cloned()
     }
 
     fn findings(&self) -> &Findings {

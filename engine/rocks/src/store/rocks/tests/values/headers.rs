@@ -8,11 +8,11 @@ use crate::store::{HEADER_BYTES, emptied};
 const KEY: &[u8] = b"\x01key";
 
 /// Returns a string whose expiry equals its version.
-fn string(version: u64, fill: u8) -> Bytes {
+pub(super) fn string(version: u64, fill: u8) -> Bytes {
     [&[1, 0, 0, 0][..], &version.to_le_bytes(), &version.to_le_bytes(), &[fill; 2000]].concat().into()
 }
 
-fn next(engine: &RocksEngine) -> Applied {
+pub(super) fn next(engine: &RocksEngine) -> Applied {
     Applied { index: engine.applied().expect("applied").index + 1, term: 1 }
 }
 
@@ -28,7 +28,8 @@ fn set_header(engine: &RocksEngine) {
     let applied = next(engine);
     let header = *string(applied.index, 0).first_chunk().expect("a header");
     let set = WriteSet { shared: &[], applied, writes: &[] };
-    engine.apply_with_headers(&set, Some(&[][..]), &[(Key::from_slice(KEY), header)]).expect("apply");
+    let new = NewHeader { key: Key::from_slice(KEY), header, origin: Key::from_slice(KEY) };
+    engine.apply_with_headers(&set, Some(&[][..]), &[new]).expect("apply");
 }
 
 /// Returns an engine in which the first entry has stored a string of sevens.
@@ -42,7 +43,7 @@ fn stored(folder: &Path, cache_bytes: usize) -> RocksEngine {
 }
 
 /// Inverts a byte near the start of a file.
-fn flip(path: &Path) {
+pub(super) fn flip(path: &Path) {
     let byte = !fs::read(path).expect("a file")[30];
     File::options().write(true).open(path).expect("a file").write_all_at(&[byte], 30).expect("a write");
 }
