@@ -315,8 +315,9 @@ fn single_node_changes_and_deletes_damaged_keys() {
     assert_eq!(redis.ask("SET key-0 other NX"), Value::Null);
     assert_eq!(redis.ask("DEL key-1 key-2"), Value::Integer(2));
     assert_eq!(redis.ask("EXPIRE key-0 1000"), Value::Integer(1));
+    assert_eq!(redis.ask("RENAME key-3 {key-3}other"), Value::OK);
     assert_eq!(cluster.node(1).says(HALTED), 0, "these need no value");
-    for command in ["GETEX key-0 EX 2000", "RENAME key-0 {key-0}other"] {
+    for command in ["GETEX key-0 EX 2000", "COPY key-0 {key-0}other", "APPEND {key-3}other x"] {
         assert!(format!("{:?}", redis.ask(command)).contains("had no effect"), "{command}");
     }
     assert_eq!(redis.ask("FLUSHALL"), Value::OK);

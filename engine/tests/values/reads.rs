@@ -4,7 +4,9 @@ use std::fs;
 
 use net::resp::Value;
 
-use super::data::{VALUE_BYTES, alone, crash, inodes, pipeline, resume, start, stop, wait_for};
+use super::data::{
+    VALUE_BYTES, alone, crash, inodes, pipeline, resume, start, stop, value_file_bytes, wait_for,
+};
 use crate::harness::{MIB, Node, Redis, Settings};
 
 /// Returns the number that follows `field` in a file of /proc.
@@ -101,6 +103,10 @@ fn commands_on_headers_read_no_values() {
         for command in ["EXISTS # #", "TTL #", "TYPE #", "SET # other NX", "PERSIST #", "EXPIRE # 200000"] {
             ask(each(command));
         }
+        // A renamed key may get another header and another name before its flush.
+        for command in ["RENAME # #x", "STRLEN #x", "EXPIRE #x 300000", "RENAMENX #x #"] {
+            ask(each(command));
+        }
         // The first transaction is a read, and the second one a log entry.
         for last in ["PTTL {k}0", "DEL {k}none"] {
             let replies =
@@ -152,6 +158,53 @@ fn strings_keep_their_data_when_their_expiry_changes() {
     crash(&mut cluster);
     check(cluster.node(1));
     stop(&mut cluster, 1);
+    resume(&mut cluster, 1);
+    check(cluster.node(1));
+}
+
+#[test]
+fn renames_read_and_write_no_values() {
+    const KEYS: u64 = 200;
+    let (mut cluster, mut data) = start(alone());
+    let values = Vec::from_iter(data.draw(0..KEYS).into_iter().map(|(_, value)| value));
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    for (number, value) in values.iter().enumerate() {
+        let key = format!("{{k}}{number}");
+        assert_eq!(pipeline(&mut redis, &[vec![&b"SET"[..], key.as_bytes(), &value[..]]]), [Value::OK]);
+    }
+    stop(&mut cluster, 1);
+    resume(&mut cluster, 1);
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    let whole = |number: usize| Value::Bulk(values[number].clone());
+    let before = (read_bytes(cluster.node(1)), value_file_bytes(cluster.node(1)));
+    // A swap, whose last command needs the data that the others have not read.
+    let swap = ["MULTI", "RENAME {k}0 {k}t", "RENAME {k}1 {k}0", "RENAME {k}t {k}1", "GET {k}1", "EXEC"];
+    assert_eq!(
+        redis.ask_all(&swap).pop(),
+        Some(Value::Array(vec![Value::OK, Value::OK, Value::OK, whole(0)]))
+    );
+    assert_eq!(redis.ask("RENAMENX {k}2 {k}3"), Value::Integer(0));
+    for number in 0..KEYS {
+        assert_eq!(redis.ask(&format!("RENAME {{k}}{number} {{k}}new{number}")), Value::OK);
+        assert_eq!(redis.ask(&format!("MOVE {{k}}new{number} 1")), Value::Integer(1));
+    }
+    let read = read_bytes(cluster.node(1)) - before.0;
+    assert!(read < KEYS * VALUE_BYTES / 4, "the renames read {read} bytes");
+    let check = |node: &Node| {
+        let mut redis = Redis::connect(node.resp);
+        assert_eq!(redis.ask("EXISTS {k}0 {k}t {k}new0"), Value::Integer(0));
+        assert_eq!(redis.ask("SELECT 1"), Value::OK);
+        for number in 0..values.len() {
+            let expected = whole(if number < 2 { 1 - number } else { number });
+            assert!(redis.ask(&format!("GET {{k}}new{number}")) == expected, "{number}");
+        }
+    };
+    check(cluster.node(1));
+    crash(&mut cluster);
+    check(cluster.node(1));
+    stop(&mut cluster, 1);
+    let written = value_file_bytes(cluster.node(1)).saturating_sub(before.1);
+    assert!(written < KEYS * VALUE_BYTES / 2, "the value files have grown by {written} bytes");
     resume(&mut cluster, 1);
     check(cluster.node(1));
 }

@@ -352,6 +352,7 @@ impl Workload {
             3 => &[&["APPEND", "b", "#"], &["PEXPIRE", "c", "#"]],
             4 => &[&["SET", "b", "*"], &["RENAME", "b", "d"], &["GETDEL", "c"]],
             5 => &[&["GET", "b"]],
+            6 => &[&["RENAME", "c", "t"], &["RENAME", "d", "c"], &["RENAMENX", "t", "d"]],
             _ => &[&["GET", "d"], &["MGET", "b", "c"]],
         };
         self.execute(shard, names, number)
