@@ -193,7 +193,12 @@ pub fn restore<S: ValueStore>(store: &S, values: &[Held]) -> Result<usize, Store
     for offered in values {
         let key = &offered.key;
         // A young value may hide the stored one by now. That stays right for the stored state.
-        let State { stored: Some(own), header, .. } = State::of(store, &ledger, key)? else { continue };
+        let State { mut stored, header, .. } = State::of(store, &ledger, key)?;
+        if AddedMutation::RepairRevivesKey.is_active() {
+            let finding = store.findings().next(usize::MAX).into_iter().find(|it| it.key == *key);
+            stored = finding.map(|it| Held { value: it.pointer, ..offered.clone() });
+        }
+        let Some(own) = stored else { continue };
         let is_damaged = store.findings().contains(key, &own.value);
         let Some(Pointer { head, extent }) = Pointer::parse(key, &own.value).filter(|_| is_damaged) else {
             continue;

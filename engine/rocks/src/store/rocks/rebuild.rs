@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raft::mutation::AddedMutation;
 
 use self::loan::Loan;
 use super::keys::{self, View};
@@ -330,7 +331,9 @@ fn write_draft(
         })
     })?;
     records.iter_mut().for_each(|(key, value)| *value = young.update(key, std::mem::take(value)));
-    records.extend(young_records(&young));
+    if !AddedMutation::RebuildWithoutYoungValues.is_active() {
+        records.extend(young_records(&young));
+    }
     let writes = Vec::from_iter(records.iter().map(|(key, value)| Write::Put { key, value }));
     let copy = Live::open(draft, 0, None, &engine.shared).map_err(|error| failure(live, error))?;
     copy.apply(&WriteSet { applied, writes: &writes, shared: &[] }, live.separates().then_some(&[][..]))?;

@@ -19,6 +19,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io, thread};
 
+use raft::mutation::AddedMutation;
+
 use self::sweep::Sweep;
 use super::config::ValueFileStats;
 use super::live::Live;
@@ -95,6 +97,7 @@ pub(super) fn now_s() -> u64 {
 impl Scrub {
     fn open(member: &Arc<Member>, live: &Live, now_s: u64) -> Scrub {
         let saved = fs::read(live.database().path().join(FILE)).ok().and_then(|it| Position::decode(&it));
+        let saved = saved.filter(|_| !AddedMutation::StartResetsScrubber.is_active());
         // A new database, or a snapshot that was just verified.
         let position = saved.clone().unwrap_or(Position { verified_s: now_s, pass: None });
         live.damage().verified_s = Some(position.verified_s);

@@ -11,6 +11,8 @@ use crate::store::conformance::contents;
 use crate::store::rocks::logging::Logging;
 use crate::store::rocks::{RocksConfig, RocksEngine, rebuild};
 use crate::store::values::repair::Rebuild;
+use crate::store::young::Key;
+use crate::store::young::headers::NewHeader;
 use crate::store::{Applied, StorageEngine, Write, WriteSet};
 
 type Records = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -230,6 +232,28 @@ fn rebuild_takes_only_the_unreadable_keys_from_older_states() {
 fn rebuild_without_the_young_values_is_found() {
     raft::mutation::set_added(Some(raft::mutation::AddedMutation::RebuildWithoutYoungValues));
     rebuild_takes_only_the_unreadable_keys_from_older_states();
+}
+
+#[test]
+fn rebuild_keeps_a_young_rename() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
+    let own = damaged_at(&folder.path().join("own"), &shared, &[30]);
+    let intact = damaged_at(&folder.path().join("intact"), &shared, &[]);
+    let (old, new, string) = (key(30_000), key(30_001), [&[1, 0, 0, 0][..], &[7; 3000]].concat());
+    for engine in [&own, &intact] {
+        let (put, delete) = ([Write::Put { key: &old, value: &string }], [Write::Delete { key: &old }]);
+        let set = WriteSet { shared: &[], applied: Applied { index: 2, term: 1 }, writes: &put };
+        engine.apply_logged(&set, &[]).expect("apply");
+        engine.live().expect("open").store_young().expect("a store");
+        let header = *string.first_chunk().expect("a header");
+        let rename = NewHeader { key: Key::from_slice(&new), header, origin: Key::from_slice(&old) };
+        let set = WriteSet { shared: &[], applied: Applied { index: 3, term: 1 }, writes: &delete };
+        engine.apply_with_headers(&set, Some(&[][..]), &[rename]).expect("apply");
+    }
+    assert_eq!(fetch(&own, &[&intact]), Rebuild::IsReady);
+    assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
+    let rebuilt = contents(&own);
+    assert!(rebuilt == contents(&intact) && rebuilt[&new] == string);
 }
 
 #[test]
