@@ -278,6 +278,24 @@ fn single_node_serves_the_shards_whose_databases_open() {
 }
 
 #[test]
+fn single_node_does_not_start_if_damage_hides_all_its_shards() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let written = write(&cluster);
+    cluster.kill_all();
+    let segment = cluster.node(1).wal_dir(0).join(wal::file_name(wal::SegmentId(1)));
+    let flip_header = || {
+        let file = fs::OpenOptions::new().read(true).write(true).open(&segment).expect("it is there");
+        let mut byte = [0];
+        file.read_exact_at(&mut byte, 20).expect("within the file");
+        file.write_all_at(&[byte[0] ^ 1], 20).and_then(|()| file.sync_data()).expect("written");
+    };
+    flip_header();
+    is_refused(&mut cluster, 1, &["the segment header is damaged"]);
+    flip_header();
+    starts_with_all(&mut cluster, &[1], &written);
+}
+
+#[test]
 fn a_start_that_hangs_says_what_it_waits_for() {
     let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
     stop(&mut cluster, &[1]);

@@ -50,8 +50,11 @@ impl CoreSetup {
                 );
             }
         }
-        let lost = recovered.damage.iter().flat_map(|damage| &damage.streams);
-        let lost: Vec<u32> = lost.map(|stream| replica_id::of_stream(stream.0).0).collect();
+        // The damage does not name the streams that it hides completely.
+        let used = recovered.streams().filter(|stream| recovered.extent(*stream).1 > 0);
+        let left: Vec<u32> = used.map(|stream| replica_id::of_stream(stream.0).0).collect();
+        let mut lost: Vec<u32> = self.map.shards.iter().map(|info| info.id).collect();
+        lost.retain(|shard| placement::core_of(*shard, self.config.cores()) == core && !left.contains(shard));
         match recovered.refusal().filter(|_| self.has_nothing_but(&lost)) {
             Some(error) => Err(ServeError::Wal { core, source: error.into() }),
             None => Ok(()),
