@@ -85,10 +85,16 @@ pub fn list(log: &Path, is_wanted: impl Fn(StreamId) -> bool) -> io::Result<Vec<
 
 /// Deletes the kept log with this name from the directory `log`, durably, if there is one.
 pub fn remove(log: &Path, name: &str) -> io::Result<()> {
-    if !log.join(name).exists() {
+    let dir = log.join(name);
+    if !dir.try_exists()? {
         return Ok(());
     }
-    files::remove(&log.join(name))?;
+    // First, so that the segments that a crash leaves do not count as a kept log.
+    if let Some(end_lsn) = end_of(&files::names(&dir)?) {
+        files::remove_file(&dir.join(format!("{END}{}", end_lsn.0)))?;
+        files::sync(&dir)?;
+    }
+    files::remove(&dir)?;
     files::sync(log)
 }
 
@@ -129,6 +135,18 @@ mod tests {
             let all = listed();
             let [kept] = &all[..] else { panic!("{} kept logs", all.len()) };
             assert_eq!((&kept.streams[..], kept.end_lsn, kept.names.len()), (&streams[..], Lsn(0), 3));
+        }
+    }
+
+    #[test]
+    fn interrupted_removal_leaves_a_whole_kept_log_or_none() {
+        for operations in 0..10 {
+            let core = tempfile::tempdir().expect("a folder");
+            let (segments, streams) = segments(core.path());
+            segments.keep_for(streams[0]).expect("kept");
+            let (result, _) = files::stop::after(operations, || remove(&segments.log, "lost-shard-1"));
+            let listed = list(&segments.log, |_| true).expect("listed");
+            assert!(listed.iter().all(|kept| result.is_err() && kept.names.len() == 3));
         }
     }
 
