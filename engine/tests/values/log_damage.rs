@@ -100,6 +100,8 @@ fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {
     data.put([others[0]]);
     cluster.kill_all();
     let (segment, offset) = flip_entry(cluster.node(1));
+    let unrelated = format!("lost-shard-{shard}-00000000abc");
+    fs::create_dir(cluster.node(1).data_dir().join("core-0").join(&unrelated)).expect("created");
 
     // The second start finds no damage in the log.
     for starts in 1..=2 {
@@ -125,6 +127,7 @@ fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {
         assert!(!status.status.success() && said.contains(&format!("shard {shard} has lost all")), "{said}");
         cluster.kill_all();
     }
+    assert!(!cluster.node(1).wal_dir(0).join(unrelated).exists(), "the log has lost nothing of it");
     let kept = cluster.node(1).wal_dir(0).join(format!("lost-shard-{shard}"));
     (cluster, data, kept.join(segment.file_name().expect("a file")), offset)
 }

@@ -102,7 +102,10 @@ pub fn list(config: &Config) -> Result<Vec<Aside>, OfflineError> {
         let folder = config.node.data_dir.join(format!("core-{core}"));
         let asides = ReplicaDirs::new(folder.clone(), None).asides().map_err(io_error(&folder))?;
         for (name, (shard, _)) in asides {
-            match size(&folder.join(&name), &mut HashSet::new()) {
+            let mut seen = HashSet::new();
+            // Few replicas have a kept log.
+            let kept = size(&folder.join("wal").join(&name), &mut seen).unwrap_or(0);
+            match size(&folder.join(&name), &mut seen).map(|bytes| bytes + kept) {
                 // The running node has just deleted it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 bytes => all.push(Aside { name, core, shard, bytes: bytes.map_err(io_error(&folder))? }),
@@ -243,6 +246,13 @@ mod tests {
 
     use super::*;
 
+    fn config_of(data_dir: &Path) -> Config {
+        let shipped = include_str!("../../../../ringkv.toml");
+        let mut config = Config::parse(shipped, Path::new("ringkv.toml")).expect("a valid file");
+        config.node.data_dir = data_dir.to_owned();
+        config
+    }
+
     #[test]
     fn a_file_with_two_names_counts_once() {
         let dir = tempfile::tempdir().expect("a folder");
@@ -257,6 +267,18 @@ mod tests {
     }
 
     #[test]
+    fn kept_log_counts_for_its_replica() {
+        let dir = tempfile::tempdir().expect("a folder");
+        for (folder, bytes) in [("lost-shard-1", 10), ("wal/lost-shard-1", 100), ("lost-shard-2", 20)] {
+            let folder = dir.path().join("core-0").join(folder);
+            files::ensure_dir(&folder).expect("created");
+            files::write(&folder.join("a"), &vec![1; bytes]).expect("written");
+        }
+        let listed = list(&config_of(dir.path())).expect("readable");
+        assert_eq!(Vec::from_iter(listed.iter().map(|aside| aside.bytes)), [110, 20]);
+    }
+
+    #[test]
     fn the_data_of_another_user_is_not_changed() {
         let dir = tempfile::tempdir().expect("a folder");
         let identity = dir.path().join("IDENTITY");
@@ -265,10 +287,7 @@ mod tests {
         if chown(&identity, Some(1234), None).is_err() {
             return;
         }
-        let shipped = include_str!("../../../../ringkv.toml");
-        let mut config = Config::parse(shipped, Path::new("ringkv.toml")).expect("a valid file");
-        config.node.data_dir = dir.path().to_owned();
-        let error = accept_loss(&config).expect_err("the node could not use its files");
+        let error = accept_loss(&config_of(dir.path())).expect_err("the node could not use its files");
         assert!(error.to_string().contains("sudo -u '#1234'"), "{error}");
         assert_eq!(files::names(dir.path()).expect("a folder"), ["IDENTITY"]);
     }

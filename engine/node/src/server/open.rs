@@ -73,7 +73,7 @@ impl CoreSetup {
             return Err(ServeError::ReplicaMissing { core, shard, path });
         }
         self.clear_folders(&plan)?;
-        self.keep_log(&segments, &mut wal);
+        self.keep_log(&segments, &found, &mut wal);
         self.replica_dirs.clear_drafts().map_err(begin)?;
         let mut opened = self.open_held(&mut plan, &restored, &wal)?;
         self.open_fresh(&plan, &wal, &mut opened)?;

@@ -68,13 +68,15 @@ impl CoreSetup {
     }
 
     /// Keeps the `segments` of a damaged log for the sealed replicas that it has lost, and allows it to give these up.
-    pub(super) fn keep_log(&self, segments: &Segments, wal: &mut Wal) {
+    pub(super) fn keep_log(&self, segments: &Segments, found: &Found, wal: &mut Wal) {
         // An earlier release would restore a replica without deleting its kept log.
         if !wal.is_damaged() || self.map.level < level::REDIS_LIMITS {
             return;
         }
         let kept = self.replica_dirs.sealed().and_then(|sealed| {
-            let streams = sealed.into_iter().map(|held| StreamId(replica_id::stream_id(held.0, held.1)));
+            // Other directories, such as those of removed replicas, may stay forever.
+            let affected = sealed.into_iter().filter(|held| found.hidden || found.damaged.contains(held));
+            let streams = affected.map(|held| StreamId(replica_id::stream_id(held.0, held.1)));
             let lost: Vec<StreamId> = streams.filter(|stream| !wal.contains(*stream)).collect();
             lost.iter().try_for_each(|stream| segments.keep_for(*stream))?;
             Ok(lost)
