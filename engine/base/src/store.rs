@@ -284,10 +284,10 @@ pub trait StorageEngine: Send + Sync {
         self.apply(writes)
     }
 
-    /// True if the next write set may give the key's string a [new header](young::headers), and [another key](young::renames),
-    /// without its data. May block.
+    /// True if the next write set may give the key's string a [new header](young::headers) without its data; and, if it
+    /// `is_renamed`, [another key](young::renames). May block.
     #[doc(hidden)] // Internal.
-    fn takes_header(&self, _key: &[u8]) -> Result<bool, StoreError> {
+    fn takes_header(&self, _key: &[u8], _is_renamed: bool) -> Result<bool, StoreError> {
         Ok(false)
     }
 

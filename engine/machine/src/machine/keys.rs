@@ -52,7 +52,7 @@ pub trait Source {
 
     /// True if a change of the key's string may leave its data out: see
     /// [`StorageEngine::takes_header`](crate::store::StorageEngine::takes_header).
-    fn takes_header(&mut self, _key: &[u8]) -> Result<bool, Self::Error> {
+    fn takes_header(&mut self, _key: &[u8], _is_renamed: bool) -> Result<bool, Self::Error> {
         Ok(false)
     }
 
@@ -318,7 +318,7 @@ impl<S: Source> Keys<S> {
         let Some(bytes) = string.map(|value| value.body.original_bytes()) else { return Ok(None) };
         // The question costs a lookup, which a small value is not worth.
         let is_large = self.unread.is_some() || RECORD_HEADER_BYTES + bytes >= LOGGED_BYTES_MIN;
-        Ok((is_large && self.source.takes_header(key)?).then(|| Box::new(Key::from_slice(key))))
+        Ok((is_large && self.source.takes_header(key, false)?).then(|| Box::new(Key::from_slice(key))))
     }
 
     /// Counts a put of `bytes`.
@@ -465,10 +465,12 @@ impl<S: Source> Keyspace for Keys<S> {
     /// Leaves `last` as it is, because the budgets depend on it.
     fn renames_unread(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Self::Error> {
         let key = self.stored_key(namespace, key)?;
-        match self.changes.keys.get(key.as_bytes()) {
-            Some(change) => Ok(change.origin.is_some()),
-            None => self.source.takes_header(key.as_bytes()).map_err(Halt::Failed),
-        }
+        let origin = match self.changes.keys.get(key.as_bytes()) {
+            Some(Change { origin: Some(origin), .. }) => origin.as_slice(),
+            Some(_) => return Ok(false),
+            None => key.as_bytes(),
+        };
+        self.source.takes_header(origin, true).map_err(Halt::Failed)
     }
 
     /// Uses the budgets like [`Self::put`], because another replica may have to write the data.

@@ -131,8 +131,8 @@ impl Source for Probe<'_> {
         stored_header(self.engine, key).map_err(|_| Stop)
     }
 
-    fn takes_header(&mut self, key: &[u8]) -> Result<bool, Stop> {
-        self.engine.takes_header(key).map_err(|_| Stop)
+    fn takes_header(&mut self, key: &[u8], is_renamed: bool) -> Result<bool, Stop> {
+        self.engine.takes_header(key, is_renamed).map_err(|_| Stop)
     }
 
     fn visit(&mut self, _: &[u8], _: &[u8], _: &mut KeyVisitor<'_>) -> Result<(), Stop> {

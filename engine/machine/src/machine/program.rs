@@ -338,8 +338,8 @@ impl Source for Batch<'_, '_> {
         }
     }
 
-    fn takes_header(&mut self, key: &[u8]) -> Result<bool, ReadError> {
-        Ok(!self.overlay.has(key) && self.engine.takes_header(key)?)
+    fn takes_header(&mut self, key: &[u8], is_renamed: bool) -> Result<bool, ReadError> {
+        Ok(!self.overlay.has(key) && self.engine.takes_header(key, is_renamed)?)
     }
 
     fn decoded(&mut self, key: &[u8]) -> Option<LazyValue> {

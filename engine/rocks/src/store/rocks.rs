@@ -246,9 +246,9 @@ impl StorageEngine for RocksEngine {
         space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, Some(logged))))
     }
 
-    fn takes_header(&self, key: &[u8]) -> Result<bool, StoreError> {
+    fn takes_header(&self, key: &[u8], is_renamed: bool) -> Result<bool, StoreError> {
         let live = self.live()?;
-        Ok(live.has_pointers() && headers::takes_header(&*live, key)?)
+        Ok(live.has_pointers() && headers::takes_header(&*live, key, is_renamed)?)
     }
 
     fn apply_with_headers(

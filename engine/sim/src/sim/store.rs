@@ -404,8 +404,8 @@ impl StorageEngine for SimEngine {
         self.apply_with_headers(writes, Some(logged), &[])
     }
 
-    fn takes_header(&self, key: &[u8]) -> Result<bool, StoreError> {
-        headers::takes_header(self, key)
+    fn takes_header(&self, key: &[u8], is_renamed: bool) -> Result<bool, StoreError> {
+        headers::takes_header(self, key, is_renamed)
     }
 
     fn apply_with_headers(

@@ -10,7 +10,7 @@
 //! need, once the replica has been counted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use raft::mutation::AddedMutation;
 
@@ -27,6 +27,8 @@ pub struct Leases {
     pins: Mutex<Vec<Weak<()>>>,
     /// The pins that keep one file each.
     file_pins: Mutex<BTreeMap<FileId, Weak<()>>>,
+    /// The files that any pass has begun to empty, until they are released.
+    victims: Mutex<BTreeSet<FileId>>,
 }
 
 impl Leases {
@@ -49,6 +51,11 @@ impl Leases {
         let pin = pins.get(&file).and_then(Weak::upgrade).unwrap_or_default();
         pins.insert(file, Arc::downgrade(&pin));
         pin
+    }
+
+    /// Locks the files into which no further [rename](crate::store::young::renames) should point.
+    pub fn victims(&self) -> MutexGuard<'_, BTreeSet<FileId>> {
+        self.victims.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns what shows whether the leases since the last call have ended.
@@ -225,6 +232,7 @@ impl Ledger {
         };
         let file = self.unleased.extract_if(.., is_unpinned).next()?;
         assert!(!self.files.contains_key(&file), "a file that is in use keeps its name");
+        leases.victims().remove(&file);
         Some(file)
     }
 }

@@ -75,6 +75,7 @@ impl<S: ValueStore> Pass<S> {
     /// Begins a pass that empties the files `victims`. A replica has one pass at a time.
     pub fn begin(store: &S, victims: BTreeSet<FileId>) -> Self {
         store.ledger().begin_count();
+        store.leases().victims().extend(victims.iter().copied());
         let (next_key, counts) = (Some(vec![META_TAG + 1]), HashMap::default());
         let victims = victims.into_iter().collect();
         let lengths = store.ledger().is_unknown().then(HashMap::default);

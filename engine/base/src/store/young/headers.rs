@@ -20,7 +20,7 @@ use super::renames::Renamed;
 use super::{Key, Table, WRITE_OVERHEAD_BYTES, Young};
 use crate::host::ring::OpenFile;
 use crate::store::values::pointer::Pointer;
-use crate::store::values::{Extent, Located, ValueRead, ValueStore};
+use crate::store::values::{Extent, FileId, Located, ValueRead, ValueStore};
 use crate::store::{HEAD_KIND, HEADER_BYTES, Lookup, StoreError};
 
 /// The header of a string. Its first byte is ignored, because the kind belongs to the data.
@@ -35,14 +35,21 @@ pub struct NewHeader {
     pub origin: Key,
 }
 
-/// True if a key may be the origin of a [`NewHeader`]. Only the thread that applies can rely on it.
-pub fn takes_header(store: &impl ValueStore, key: &[u8]) -> Result<bool, StoreError> {
-    if let Some(young) = store.young_value(key).0 {
-        return Ok(young == Lookup::NotInMemory);
+/// True if a key may be the origin of a [`NewHeader`]; of one for another key, if it `is_renamed`. Only the thread that
+/// applies can rely on it.
+pub fn takes_header(store: &impl ValueStore, key: &[u8], is_renamed: bool) -> Result<bool, StoreError> {
+    let is_victim = |file: FileId| store.leases().victims().contains(&file);
+    // Any new header of a young rename is another rename.
+    if let Some(young) = store.renamed(key) {
+        return Ok(!is_victim(young.pointer(key).extent.file));
+    }
+    if store.young_value(key).0.is_some() {
+        return Ok(false);
     }
     let stored = store.stored_value(key)?;
     let pointer = stored.as_deref().and_then(|stored| Pointer::parse(key, stored));
-    Ok(pointer.is_some_and(|it| it.has_start(key) && it.head[0] != HEAD_KIND))
+    let string = pointer.filter(|it| it.has_start(key) && it.head[0] != HEAD_KIND);
+    Ok(string.is_some_and(|it| !is_renamed || !is_victim(it.extent.file)))
 }
 
 /// Returns the pointers that the keys of new headers get, for [`Young::add_headers`].

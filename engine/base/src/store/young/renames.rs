@@ -4,6 +4,9 @@
 //! pointer, and may empty its file. So the pointer has a pin, and the flush takes the file back into use when it stores the
 //! pointer. A replay renames the string again, wherever its data are by then.
 //!
+//! A string that is renamed during each pass would keep its file for ever. So once a pass has begun to empty a file, further
+//! renames copy their data. That only bounds the space: a rename that has missed the beginning is safe too.
+//!
 //! Invariants:
 //! - The replica keeps its name of the file as long as any table, or clone of one, has the pointer.
 //! - The pointer never changes, and has the checksum of the data. Damaged data are repaired after it is stored.

@@ -24,7 +24,7 @@ fn put(engine: &RocksEngine, fill: u8) {
 }
 
 fn set_header(engine: &RocksEngine) {
-    assert!(engine.takes_header(KEY).expect("a lookup"));
+    assert!(engine.takes_header(KEY, false).expect("a lookup"));
     let applied = next(engine);
     let header = *string(applied.index, 0).first_chunk().expect("a header");
     let set = WriteSet { shared: &[], applied, writes: &[] };
@@ -37,7 +37,7 @@ fn stored(folder: &Path, cache_bytes: usize) -> RocksEngine {
     let engine = RocksEngine::open(folder, &shared(cache_bytes)).expect("open");
     engine.expect_reads(false);
     put(&engine, 7);
-    assert!(!engine.takes_header(KEY).expect("a lookup"), "the value is young");
+    assert!(!engine.takes_header(KEY, false).expect("a lookup"), "the value is young");
     engine.flush().expect("flush");
     engine
 }

@@ -26,12 +26,18 @@ fn put(engine: &RocksEngine, number: u64, fill: u8) {
     engine.apply_logged(&WriteSet { shared: &[], applied, writes: &writes }, &[]).expect("apply");
 }
 
+/// True if a key's string is in a file. It may be a victim, because a pass can begin at any moment of a rename.
+fn is_in_file(engine: &RocksEngine, number: u64) -> bool {
+    let is_renamed = engine.live().expect("open").renamed(&key(number)).is_some();
+    is_renamed || engine.takes_header(&key(number), false).expect("a lookup")
+}
+
 /// Applies one entry that deletes keys, and renames strings from the first key of each pair to the second.
 fn change(engine: &RocksEngine, deleted: &[u64], renamed: &[(u64, u64)]) {
     let applied = next(engine);
     let header = *string(applied.index, 0).first_chunk().expect("a header");
     let new = |(from, to): &(u64, u64)| {
-        assert!(engine.takes_header(&key(*from)).expect("a lookup"));
+        assert!(is_in_file(engine, *from));
         NewHeader { key: Key::from_slice(&key(*to)), header, origin: Key::from_slice(&key(*from)) }
     };
     let (headers, keys) =
@@ -154,6 +160,25 @@ fn an_emptied_file_stays_for_a_young_rename_and_for_its_view() {
 }
 
 #[test]
+fn further_renames_do_not_keep_a_file_that_a_pass_has_emptied() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = stored(folder.path(), 0);
+    let first = value_files(folder.path()).remove(0);
+    // Whether the key takes a new header, and another name.
+    let takes =
+        || [false, true].map(|is_renamed| engine.takes_header(&key(0), is_renamed).expect("a lookup"));
+    rename(&engine, 3, 0);
+    assert_eq!(takes(), [true, true]);
+    collect(&engine);
+    assert_eq!(takes(), [false, false], "either would be a young pointer into the file");
+    engine.flush().expect("flush");
+    assert_eq!((takes(), first.exists()), ([true, false], true));
+    collect(&engine);
+    assert_eq!((takes(), first.exists()), ([true, true], false));
+    check(&engine, &[(0, (3, 7)), (4, (2, 8))].into());
+}
+
+#[test]
 fn a_count_keeps_the_file_of_a_rename_that_is_stored_at_any_step() {
     for (flush_at, moves) in (0..8).flat_map(|step| [(step, false), (step, true)]) {
         let folder = tempfile::tempdir().expect("a temporary folder");
@@ -215,8 +240,7 @@ fn a_rename_hides_no_damage_that_is_known_or_being_searched() {
 fn write_randomly(engine: &RocksEngine, strings: &mut Strings, random: &mut SplitMix64) {
     let (one, two, index) = (random.next_u64() % KEYS, random.next_u64() % KEYS, next(engine).index);
     let in_file = |number: u64| {
-        let takes_header = engine.takes_header(&key(number)).expect("a lookup");
-        strings.get(&number).filter(|_| takes_header).map(|(_, fill)| (index, *fill))
+        strings.get(&number).filter(|_| is_in_file(engine, number)).map(|(_, fill)| (index, *fill))
     };
     match (random.next_u32() % 8, in_file(one), in_file(two)) {
         (0, _, _) => {
