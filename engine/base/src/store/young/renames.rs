@@ -26,6 +26,8 @@ use crate::store::{StoreError, Write, WriteSet};
 pub struct Renamed {
     /// Its stored form.
     pub stored: Bytes,
+    /// The greatest key that has had the data since a stored pointer was looked up. The scrubber may expect them there.
+    pub origin_max: Key,
     _pin: Lease,
 }
 
@@ -41,7 +43,9 @@ impl Renamed {
         let stored = old.and_then(|old| pointer_with_header(&new.origin, &old, &new.header));
         let stored = stored.expect("a key that takes a header has a pointer");
         let file = Pointer::parse(&new.key, &stored).expect("the new key is a user's").extent.file;
-        Ok(Renamed { stored: stored.into(), _pin: store.leases().pin_file(file) })
+        let origin_max =
+            young.as_ref().map_or(&new.origin, |young| std::cmp::max(&young.origin_max, &new.origin)).clone();
+        Ok(Renamed { stored: stored.into(), origin_max, _pin: store.leases().pin_file(file) })
     }
 
     /// Returns the decoded form.
@@ -64,7 +68,7 @@ impl Table {
     pub(super) fn add_rename(&mut self, key: &Key, renamed: Renamed) {
         let applied = self.applied.expect("a rename belongs to a write set");
         self.apply(&WriteSet { applied, writes: &[Write::Delete { key }], shared: &[] }, &[]);
-        self.bytes += WRITE_OVERHEAD_BYTES + key.len() + renamed.stored.len();
+        self.bytes += WRITE_OVERHEAD_BYTES + key.len() + renamed.origin_max.len() + renamed.stored.len();
         self.renames.insert(key.clone(), renamed);
     }
 }

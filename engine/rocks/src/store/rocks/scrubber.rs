@@ -2,9 +2,9 @@
 //! caches. Damaged values go to the [repair](crate::store::values::repair).
 //!
 //! A *pass* over a database is due half an interval after the last one began, and the passes of the node are paced to take
-//! the other half. So no byte stays unverified for longer than the interval, unless its value is renamed to a key that the
-//! pass has left behind. After a sign of damage, and on request, a pass begins at once, pauses only as long as it works, and
-//! reads in the order of the files: see [`sweep`]. Flushes verify the values that are renamed meanwhile.
+//! the other half. So no byte stays unverified for longer than the interval. After a sign of damage, and on request, a pass
+//! begins at once, pauses only as long as it works, and reads in the order of the files: see [`sweep`]. A flush verifies the
+//! values that a rename may have moved behind a pass.
 //!
 //! The file `SCRUBBED` in the directory of a database keeps the position over restarts:
 //!
@@ -188,6 +188,7 @@ impl Scrub {
     }
 
     fn end(&mut self, live: &Live, begun_s: u64) {
+        live.note_verifying(&[], &[]);
         let mut damage = live.damage();
         if std::mem::take(&mut damage.is_hurried) {
             self.repeat_at = repeat_after(self.worked);

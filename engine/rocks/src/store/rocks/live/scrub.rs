@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::MutexGuard;
 use std::time::Instant;
@@ -11,6 +12,7 @@ use rocksdb::{DB, Options, ReadOptions};
 
 use super::Live;
 use crate::host::files;
+use crate::store::rocks::salvage::AFTER_ALL_KEYS;
 use crate::store::rocks::tidy::lock;
 use crate::store::rocks::value_files::Reader;
 use crate::store::rocks::{blob_files, damage, keys};
@@ -37,6 +39,8 @@ pub struct Damage {
     /// True if an operator wants a pass, and true during that pass.
     pub is_requested: bool,
     pub is_hurried: bool,
+    /// The keys that a routine pass may be reading. It is done with those before them, and has not seen those after them.
+    verifying: Range<Vec<u8>>,
     /// True while one of the first attempts of a rebuild reads or writes all tables.
     pub is_rebuilding: bool,
     /// Number of attempts to rebuild the tables, and the earliest time of the next.
@@ -117,29 +121,48 @@ impl Live {
         StoreError::Corrupt { path, detail }
     }
 
-    /// Verifies the renamed values of a table that was just stored, if damage may have been noted under their old keys, or a
-    /// pass in a hurry may have passed their new ones.
+    /// Notes the keys that a routine pass is verifying. Waits for a flush, so that its renames and their check see the same keys.
+    pub fn note_verifying(&self, start: &[u8], end: &[u8]) {
+        let _ledger = self.ledger();
+        self.damage().verifying = start.to_vec()..end.to_vec();
+    }
+
+    /// Verifies the renamed values of a table that was just stored, if damage may have been noted under their old keys, or the
+    /// pass in progress may miss them. The caller has locked the ledger.
     pub(super) fn check_renames(&self, table: &Table) {
+        let damage = self.damage();
+        let (is_hurried, damaged_files) = (damage.is_hurried, damage.files.clone());
+        let Range { start, end } = damage.verifying.clone();
+        drop(damage);
+        let (mut doubtful, mut extents) = (Vec::new(), Vec::new());
         for (key, renamed) in table.renames() {
-            let damage = self.damage();
-            let is_doubtful = damage.is_hurried || damage.files.contains(&renamed.pointer(key).extent.file);
-            drop(damage);
-            if is_doubtful {
-                self.check_value(key, &renamed.stored);
+            let extent = renamed.pointer(key).extent;
+            let has_crossed = renamed.origin_max[..] >= start[..] && *key < end[..];
+            if is_hurried || has_crossed || damaged_files.contains(&extent.file) {
+                doubtful.push((key, &renamed.stored[..]));
+                extents.push(extent);
             }
+        }
+        if extents.is_empty() {
+            return;
+        }
+        // After an error of the host, they wait for the next pass.
+        for position in damage::damaged_values(&self.own_reader(), &extents).unwrap_or_default() {
+            drop(self.damaged(doubtful[position].0, doubtful[position].1, false));
         }
     }
 
-    /// Stores the young renames if values are damaged, because only a stored pointer can be repaired.
+    /// Stores the young renames if any points into a damaged file, because only a stored pointer can be repaired.
     pub fn store_renames(&self) {
-        let has_renames = self.young().has_renames();
-        if has_renames && self.findings.count() > 0 {
+        let damaged_files = self.damage().files.clone();
+        let young = self.young().clone();
+        if young.renames().any(|(key, renamed)| damaged_files.contains(&renamed.pointer(key).extent.file)) {
             // After an error, the flush that succeeds notes their damage again.
             let _ = self.store_young();
         }
     }
 
-    /// Reads a value that may be damaged, if its key still points there, and notes whether it is.
+    /// Reads a value that is damaged in a checkpoint, if its key still points there. Notes whether it is damaged here too.
     pub(super) fn check_value(&self, key: &[u8], stored: &[u8]) {
         let _lease = self.leases().take();
         if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored)
@@ -185,6 +208,7 @@ impl Live {
 
     /// Verifies some values, from the key `start` on. Returns the next key, and the number of bytes.
     pub fn scrub_values(&self, start: &[u8]) -> Result<(Option<Vec<u8>>, u64), StoreError> {
+        self.note_verifying(start, &AFTER_ALL_KEYS);
         let (_lease, mut options) = (self.leases().take(), ReadOptions::default());
         options.fill_cache(false);
         // Unlike a walk over the keys, this reads the values in blob files.
@@ -204,6 +228,9 @@ impl Live {
             drop(self.damaged(&records[position].0, &records[position].1, false));
         }
         cursor.status().map_err(|error| self.table_failure(error.into_string()))?;
+        if let Some(next) = cursor.key() {
+            self.note_verifying(next, next);
+        }
         Ok((cursor.key().map(<[u8]>::to_vec), u64_of(bytes)))
     }
 

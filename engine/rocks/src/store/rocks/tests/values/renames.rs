@@ -10,6 +10,7 @@ use super::*;
 use crate::store::HEADER_BYTES;
 use crate::store::rocks::live::Live;
 use crate::store::values::pass::{Pass, Stride};
+use crate::store::values::pointer::Pointer;
 use crate::store::values::release_file;
 use crate::store::young::Key;
 
@@ -234,6 +235,45 @@ fn a_rename_hides_no_damage_that_is_known_or_being_searched() {
         let wanted = engine.wanted_values().expect("wanted").values;
         assert_eq!(Vec::from_iter(wanted.iter().map(|held| held.key.to_vec())), [key(0)]);
     }
+}
+
+#[test]
+fn a_flush_verifies_only_the_values_that_are_renamed_behind_a_routine_pass() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = stored(folder.path(), 0);
+    let live = engine.live().expect("open");
+    // More than one step of the pass.
+    (10..700).for_each(|number| put(&engine, number, 9));
+    engine.flush().expect("flush");
+    let next_key = live.scrub_values(&[0]).expect("a step").0.expect("keys are left");
+    assert!(key(10) < next_key && next_key < key(698));
+    for number in [10, 698, 699] {
+        let pointer = live.stored_value(&key(number)).expect("a lookup").expect("it is stored");
+        let extent = Pointer::parse(&key(number), &pointer).expect("a pointer").extent;
+        let path = RocksEngine::first_database(folder.path()).join(extent.file.name());
+        let file = File::options().write(true).open(path).expect("a file");
+        file.write_all_at(&[0], extent.offset.into()).expect("a write");
+    }
+    // The first stays behind the pass, and the second ahead of it.
+    for (from, to) in [(10, 0), (698, 800), (699, 1), (1, 2)] {
+        rename(&engine, from, to);
+    }
+    engine.flush().expect("flush");
+    let wanted = engine.wanted_values().expect("wanted").values;
+    assert_eq!(Vec::from_iter(wanted.iter().map(|held| held.key.to_vec())), [key(2)]);
+}
+
+#[test]
+fn damage_in_another_file_stores_no_rename() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = stored(folder.path(), 0);
+    flip(&value_files(folder.path())[0]);
+    put(&engine, 1, 9);
+    engine.flush().expect("flush");
+    rename(&engine, 1, 0);
+    assert!(engine.get(&key(3), ReadTier::All).is_err());
+    assert_eq!(engine.wanted_values().expect("wanted").values.len(), 1);
+    assert!(engine.live().expect("open").renamed(&key(0)).is_some());
 }
 
 /// Applies a random entry to the engine and to its strings.
