@@ -73,7 +73,7 @@ fn a_key_in_the_other_key_space_gets_a_hint() {
     let hint = |arguments: &[&str]| ringkv(&cluster, arguments).error;
     assert_eq!([hint(&["get", "color"]), hint(&["scan"])], ["", ""]);
     expect(&cluster, &["set", "color", "red", "--one-shard"], 0, "OK\n");
-    for arguments in [&["get", "color"][..], &["scan"]] {
+    for arguments in [&["get", "color"][..], &["del", "color"], &["scan"]] {
         assert!(hint(arguments).contains("add --one-shard"), "{arguments:?}");
     }
     let mut http = Http::connect(cluster.node(1).http, Duration::from_secs(20));

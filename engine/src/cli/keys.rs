@@ -162,7 +162,10 @@ impl Del {
                             == [Value::Integer(1)],
                     )
                 };
-                missing |= existed == Some(false);
+                // Only the first missing key gets a hint, which costs a request.
+                if existed == Some(false) && !std::mem::replace(&mut missing, true) {
+                    database.point_to_twin(&client, Some(&key), ReadLevel::Linearizable.into()).await;
+                }
                 match (output, existed) {
                     (Output::Text, Some(true)) => println!("deleted"),
                     (Output::Text, Some(false)) => println!("no such key"),
