@@ -131,6 +131,22 @@ fn walks_may_exceed_the_memory() {
 }
 
 #[test]
+fn algebra_of_large_sorted_sets_fits() {
+    let mut machine = machine();
+    for (key, members) in [("all", 300_000), ("some", 100_000)] {
+        for first in (0..members).step_by(2_000) {
+            let add = with(&format!("ZADD {key}"), 2_000, |number| format!("{0} m{0:014}", first + number));
+            one_shard(&add).apply(&mut machine);
+        }
+    }
+    for (line, members) in [("ZINTERSTORE both 2 all some", 100_000), ("ZDIFF 2 some all", 0)] {
+        // Level 6 looks the members up in the order of their scores, and reads each page many times.
+        assert!(is_error(&one_shard(line).replies(&mut machine)[0], "ERR one command may read"), "{line}");
+        assert_eq!(count(&usual(line).replies(&mut machine)[0]), members, "{line}");
+    }
+}
+
+#[test]
 fn a_consumer_gets_a_long_backlog_in_parts() {
     let (mut machine, value) = (machine(), "x".repeat(100_000));
     let adds = with("XGROUP CREATE s g 0 MKSTREAM;", 200, |_| format!("XADD s * f {value};")) + " XLEN s";
