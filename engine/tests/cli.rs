@@ -295,7 +295,7 @@ fn endpoints_are_tidied_and_all_named_in_an_error() {
     let get = |endpoints: String| {
         let output = ringkv(
             Path::new("/"),
-            &["get", "k", "--profile=none", "--timeout=3s", "--endpoints", &endpoints],
+            &["get", "k", "--profile=none", "--timeout=3", "--endpoints", &endpoints],
         );
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };

@@ -4,10 +4,9 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use engine::cluster::level::NEWEST;
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, Settings, Wire, until};
+use crate::harness::{Cluster, Redis, Settings, until};
 
 const SOON: Duration = Duration::from_secs(60);
 /// More than a frame between nodes, and than the replies that a batch of entries usually returns.
@@ -25,17 +24,10 @@ fn expect(address: SocketAddr, commands: &str, expected: &str) {
     assert!(replies.strip_suffix("+OK\r\n") == Some(expected), "{commands}: {replies:.200}");
 }
 
-/// Starts a cluster with one shard, and waits until its nodes have the newest feature level.
+/// Starts a cluster with one shard.
 fn start(nodes: u64) -> Cluster {
     let settings = Settings { nodes, shards: 1, one_shard: true, ..Settings::steady() };
-    let cluster = Cluster::start(Settings { request_timeout_ms: 15_000, ..settings });
-    for node in cluster.nodes() {
-        until("the newest feature level", SOON, || {
-            let (_, hello) = Wire::connect(node.binary, None).map_err(|error| error.to_string())?;
-            if hello.map.level == NEWEST { Ok(()) } else { Err(format!("level {}", hello.map.level)) }
-        });
-    }
-    cluster
+    Cluster::start(Settings { request_timeout_ms: 15_000, ..settings })
 }
 
 #[test]
