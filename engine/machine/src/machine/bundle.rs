@@ -32,6 +32,7 @@ impl Machine {
         self.begin_command(overlay, index, bundle.version, bundle.time_ms, bundle.level)?;
         overlay.begin_command();
         overlay.reserve(bundle.puts().len());
+        sources.reserve(&entry.payload, bundle.puts().len());
         let (place, mut before) = (sources.place_of(entry), Checksum::UNKNOWN);
         for (position, mut put) in bundle.puts().enumerate() {
             if AddedMutation::BundleSkipsSession.is_active() && position > 0 {

@@ -62,6 +62,12 @@ impl<'a> Sources<'a> {
         }
     }
 
+    /// Makes room for the values of a bundle with this many puts.
+    pub fn reserve(&mut self, payload: &[u8], puts: usize) {
+        self.shared.reserve(puts.min(payload.len() / SHARED_BYTES_MIN));
+        self.logged.reserve(puts.min(payload.len() / LOGGED_BYTES_MIN));
+    }
+
     /// Adds a value in the payload of a bundle, which the write at position `write` stores.
     pub fn add_bundled(
         &mut self,
