@@ -293,10 +293,8 @@ fn endpoints_are_tidied_and_all_named_in_an_error() {
     let silent = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
     let [one, two] = silent.each_ref().map(|it| it.local_addr().expect("it is bound").to_string());
     let get = |endpoints: String| {
-        let output = ringkv(
-            Path::new("/"),
-            &["get", "k", "--profile=none", "--timeout=3", "--endpoints", &endpoints],
-        );
+        let output =
+            ringkv(Path::new("/"), &["get", "k", "--profile=none", "--timeout=3", "--endpoints", &endpoints]);
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let (code, error) = get(format!("{one}, {two},"));

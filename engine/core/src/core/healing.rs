@@ -5,7 +5,7 @@
 //! an entry fails ─▶ halt ─▶ the value is repaired ─▶ the entry is applied
 //!                     └─▶ no replica has the value any more ─┐
 //! tables are damaged ─▶ pause ───────────────────────────────┴─▶ WantsCopy ─▶ the leader sends a snapshot
-//!   └─▶ the leader's too ─▶ WantedSpan ─▶ Span ─▶ new tables ─▶ it can lead    `store::rocks::rebuild`
+//!   └─▶ no copy can come ─▶ WantedSpan ─▶ Span ─▶ new tables ─▶ it can lead    `store::rocks::rebuild`
 //! ```
 //!
 //! A replica that is halted or paused applies nothing. It still logs, votes and supplies values, and hands its leadership

@@ -460,6 +460,10 @@ impl StorageEngine for SimEngine {
         Soundness { needs_copy: self.state().needs_copy, ..Soundness::default() }
     }
 
+    fn rebuild(&self, _: bool, is_parked: bool) -> Result<repair::Rebuild, StoreError> {
+        Ok(self.rebuild_tables(is_parked))
+    }
+
     fn wanted_values(&self) -> Result<Wanted, StoreError> {
         self.store_renames()?;
         repair::wanted(self)

@@ -19,6 +19,8 @@ const BRIEF_HALT: Nanos = Nanos::from_millis(300);
 const REPORT_STAYS: Nanos = Nanos::from_millis(3_000);
 /// A replica rebuilds its tables if its leader has been unfit for this time, in which an intact member would have taken over.
 const REBUILD_AFTER: Nanos = Nanos::from_millis(3_000);
+/// After so many refused copies a follower expects none: a disk may have no room for a snapshot.
+const REFUSALS_MAX: u32 = 3;
 /// Pause between two steps of a rebuild, and after a failed rebuild.
 const REBUILD_PAUSES: (Nanos, Nanos) = (Nanos::from_millis(1_000), Nanos::from_millis(15_000));
 /// Limit on the part of a key that the log shows.
@@ -279,7 +281,7 @@ impl Replica {
             return false;
         };
         if leader != self.raft.id() {
-            return self.fitness_of(leader, now) != Fitness::Fit;
+            return self.fitness_of(leader, now) != Fitness::Fit || self.healing.refusals >= REFUSALS_MAX;
         }
         let voters = &self.members.conf.voters;
         let any_is = |fitness| voters.iter().any(|id| *id != leader && self.fitness_of(*id, now) == fitness);

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::{Content, Item, SimEngine};
 use crate::sim::rng::Rng;
 use crate::store::values::Extent;
+use crate::store::values::repair::Rebuild;
 use crate::store::{StorageEngine, StoreError};
 
 impl Content {
@@ -71,6 +72,15 @@ impl SimEngine {
         state.needs_copy = false;
         state.content.rotten.clear();
         self.findings.clear();
+    }
+
+    /// Takes a step of a rebuild. There are no tables, so it needs no records of other replicas.
+    pub(super) fn rebuild_tables(&self, is_parked: bool) -> Rebuild {
+        if !is_parked {
+            return Rebuild::IsReady;
+        }
+        self.state().needs_copy = false;
+        Rebuild::HasEnded
     }
 
     /// Notes all damaged values, like a pass of the scrubber. Returns false if anything is damaged.
