@@ -113,8 +113,9 @@ impl CoreSetup {
             if opened.lost.contains(shard) && is_empty && is_only {
                 tracing::error!(
                     shard = *shard,
-                    "the shard is unavailable, because its only replica is damaged; correct the cause and restart the \
-                     node, or stop it and run `ringkv recover`; see docs/recovery.md"
+                    "the shard is unavailable, because its only replica is damaged; the start that set it aside as \
+                     lost-shard-… has logged the cause; correct it there and restart the node, or stop it and run \
+                     `ringkv recover`; see docs/recovery.md"
                 );
             }
         }
