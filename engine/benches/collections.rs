@@ -26,10 +26,11 @@ const LARGE: u64 = 1_000_000;
 const GROWTH_MAX: f64 = 15.0;
 /// The growth of shorter times is mostly noise.
 const JUDGED_MIN: Duration = Duration::from_millis(20);
-/// The median of this many runs counts; of two, the shorter one. The first run may read from the disk what the others find
-/// in the cache. A single short run is noisy.
-const SMALL_RUNS: usize = 5;
-const LARGE_RUNS: usize = 2;
+/// The median growth of this many rounds counts. Each has both sizes, because the speed of a shared machine changes within
+/// seconds.
+const ROUNDS: usize = 3;
+/// A round takes the median of this many short runs. A single one is noisy.
+const SMALL_RUNS: usize = 3;
 
 /// `N` is the number of elements, and `HALF` half of it. A key with `~` stands for a fresh copy.
 const COMMANDS: &[&str] = &[
@@ -159,12 +160,6 @@ impl Shard {
     }
 
     /// Returns the time of a command, and the size of its reply.
-    fn measure(&mut self, command: &str, runs: usize) -> Result<(Duration, usize), String> {
-        let mut results = (0..runs).map(|_| self.run(command)).collect::<Result<Vec<_>, _>>()?;
-        results.sort_unstable();
-        Ok(results[(runs - 1) / 2])
-    }
-
     fn run(&mut self, command: &str) -> Result<(Duration, usize), String> {
         self.must("DEL to copy");
         let mut words = Vec::new();
@@ -181,6 +176,23 @@ impl Shard {
     }
 }
 
+/// Returns the median round: the growth, both times, and the size of the large reply.
+fn measure(
+    small: &mut Shard,
+    large: &mut Shard,
+    command: &str,
+) -> Result<(f64, [Duration; 2], usize), String> {
+    let mut rounds = Vec::new();
+    for _ in 0..ROUNDS {
+        let mut runs = (0..SMALL_RUNS).map(|_| small.run(command)).collect::<Result<Vec<_>, _>>()?;
+        runs.sort_unstable();
+        let ((short, _), (long, bytes)) = (runs[SMALL_RUNS / 2], large.run(command)?);
+        rounds.push((long.div_duration_f64(short), [short, long], bytes));
+    }
+    rounds.sort_unstable_by(|one, other| one.0.total_cmp(&other.0));
+    Ok(rounds[ROUNDS / 2])
+}
+
 fn thread_time() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes only to `time`.
@@ -194,9 +206,7 @@ fn main() -> ExitCode {
     let (mut small, mut large, mut code) = (Shard::filled(SMALL), Shard::filled(LARGE), ExitCode::SUCCESS);
     println!("| command | {SMALL}, ms | {LARGE}, ms | growth | reply, MB |\n|---|---|---|---|---|");
     for command in COMMANDS.iter().filter(is_wanted) {
-        let row = small.measure(command, SMALL_RUNS).and_then(|(short, _)| {
-            let (long, bytes) = large.measure(command, LARGE_RUNS)?;
-            let growth = long.div_duration_f64(short);
+        let row = measure(&mut small, &mut large, command).and_then(|(growth, [short, long], bytes)| {
             let [short_ms, long_ms] = [short, long].map(|time| time.as_secs_f64() * 1000.0);
             let row = format!("{short_ms:.1} | {long_ms:.0} | {growth:.1} | {}", bytes / 1_000_000);
             if growth > GROWTH_MAX && long >= JUDGED_MIN { Err(row) } else { Ok(row) }
