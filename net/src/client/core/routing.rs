@@ -279,7 +279,8 @@ impl ClientCore {
             operation.redirects > 0 && leader.is_some_and(|node| shard.replica_on(node).is_some());
         let lost =
             operation.retries >= LOST_RETRIES && !operation.retries.is_multiple_of(2) && !is_redirected;
-        let way = if lost {
+        // A map from a node whose own replica is still empty may list none.
+        let way = if lost || shard.replicas.is_empty() {
             let nodes = rotated(&table.map().nodes, random);
             nodes.map(|node| ReplicaInfo { node: node.id, core: 0 }).find_map(&mut way_to)
         } else {

@@ -134,3 +134,22 @@ fn pauses_start_short_again_in_the_new_shard_of_a_split() {
     assert_eq!(refuse(&mut script, config().retry_backoff_min * 2), 3);
     assert_eq!(script.take_sent().1.shard, 3);
 }
+
+#[test]
+fn shard_without_known_replicas_is_found_through_any_node() {
+    let (mut script, one, two) = Script::connected(config());
+    // A node whose own replica waits for its first snapshot may know no members.
+    let mut map = test_map(2);
+    map.nodes.truncate(2);
+    map.shards.iter_mut().for_each(|shard| shard.replicas.truncate(2));
+    (map.shards[2].replicas, map.shards[2].leader) = (Vec::new(), None);
+    script.event(Event::Connected { connection: one, hello: hello(1, map) });
+    script.submit(get("foo"), 1);
+    let (mut to, mut request) = script.take_sent();
+    if to == one {
+        script.reply(one, &request, Err(Refusal::NotLeader { leader: Some(2), epoch: 2 }));
+        (to, request) = script.take_sent();
+    }
+    script.reply(two, &request, none());
+    assert_eq!((to, script.take_completed().0), (two, 1));
+}
