@@ -216,7 +216,7 @@ pub enum AddedMutation {
     RepairWithNewerValue,
     /// Repair: a snapshot for a halted replica resets its log.
     CopyResetsLog,
-    /// The history: searches a segment for an entry by its index alone, and so finds one that was truncated.
+    /// The history: searches a segment for an entry by its index alone, and so finds a truncated entry.
     ServeTruncatedEntry,
     /// The log: a damaged stream is rescued although its last vote may lie in the hole.
     HoleHidesVote,
