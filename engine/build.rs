@@ -4,7 +4,8 @@
 
 use std::env;
 
-fn main() {
+/// Also called by the build script of `engine/rocks`.
+pub fn main() {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     println!("cargo::rerun-if-env-changed=ROCKSDB_COMPILE");
     // The same rule as in the build script of `librocksdb-sys`.

@@ -14,8 +14,8 @@
 //! - Reads see every `apply` that returned before they began.
 //!
 //! Threads: one thread at a time calls `apply` and `install_checkpoint`, and `destroy` after the last of
-//! them. Any thread may call the other methods. `locate`, `locate_all`, and `get` and `read_consistently` with
-//! [`ReadTier::Memory`] never wait for a disk, so an executor may call them; all other methods may block.
+//! them. Any thread may call the other methods. `locate`, `seek`, their forms for several keys, and `get` and
+//! `read_consistently` with [`ReadTier::Memory`] never wait for a disk, so an executor may call them; all other methods may block.
 
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
@@ -345,6 +345,19 @@ pub trait StorageEngine: Send + Sync {
     fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
         let _ = keys;
         Ok(None)
+    }
+
+    /// Like [`Self::locate`], but may also return the read of a block in which the lookup [continues](values::ValueRead::resume).
+    /// Its result is still that of the state as of this call.
+    #[doc(hidden)] // Internal.
+    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
+        self.locate(key)
+    }
+
+    /// Like [`Self::seek`] for each of the keys, in one consistent view; `None` if the engine never returns reads.
+    #[doc(hidden)] // Internal.
+    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        self.locate_all(keys)
     }
 
     /// Calls `read` once, with lookups in one consistent view: they see each `apply` completely or not at

@@ -61,6 +61,11 @@ impl OpenFile {
         Ok(OpenFile { file: Arc::new(file), alignment: alignment.unwrap_or(1) })
     }
 
+    #[doc(hidden)] // Internal.
+    pub fn descriptor(&self) -> libc::c_int {
+        self.file.as_raw_fd()
+    }
+
     /// Reads `bytes` from `offset` on, and blocks meanwhile. Fails with `UnexpectedEof` if the file ends before.
     pub fn read(&self, offset: u64, bytes: usize) -> io::Result<impl AsRef<[u8]> + use<>> {
         let mut read = Read::new(self, offset, bytes, Buffer::new);

@@ -81,6 +81,18 @@ pub trait ValueRead: Send {
     /// Takes the bytes of the extent, and returns the value. Returns `None` if they do not have its checksum: a lookup
     /// with [`super::ReadTier::All`] then finds out whether that is damage. Does not block.
     fn finish(&self, data: &[u8]) -> Option<Bytes>;
+
+    /// False if this reads a block of keys: see [`super::StorageEngine::seek`].
+    #[doc(hidden)] // Internal.
+    fn is_value(&self) -> bool {
+        true
+    }
+
+    /// Like [`Self::finish`], but a block may show that the key is missing, or that another read must follow.
+    #[doc(hidden)] // Internal.
+    fn resume(&self, data: &[u8]) -> Located {
+        Located::Known(self.finish(data).map_or(Lookup::NotInMemory, Lookup::Found))
+    }
 }
 
 /// Receives the position of an extent in a list, and its bytes; `None` if they are damaged.

@@ -35,7 +35,7 @@ use super::overlay::Overlay;
 use super::redis::NAMESPACES;
 use super::{ApplyError, Machine, Outcome, membership};
 use crate::cluster::replica_id::{FOUNDING, node_of, raft_id};
-use crate::store::{Applied, ROW_TAG, StorageEngine, StoreError, Write, WriteSet};
+use crate::store::{Applied, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write, WriteSet};
 
 /// The slot record of a shard that was split or that is the child of a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,6 +123,15 @@ impl Machine {
 /// Reads the slot record of `engine`.
 pub fn read(engine: &dyn StorageEngine) -> Result<Result<Option<Domain>, SlotsCorrupt>, StoreError> {
     Ok(stored(engine, &KEY)?.as_deref().map(decode).transpose())
+}
+
+/// Like [`read`], from memory alone; `None` if that gives no valid result.
+pub fn read_in_memory(engine: &dyn StorageEngine) -> Option<Option<Domain>> {
+    match engine.get(&KEY, ReadTier::Memory).ok()? {
+        Lookup::Found(record) => decode(&record).ok().map(Some),
+        Lookup::Missing => Some(None),
+        Lookup::NotInMemory => None,
+    }
 }
 
 /// Turns a copy of the parent's state from before the split into the child's state, at the position of the

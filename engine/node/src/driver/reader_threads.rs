@@ -1,5 +1,5 @@
-//! The reader threads of a core, for reads that may block: scans, long programs, keys whose place is not in memory, and
-//! very large values. Jobs and answers are batches, so one wake-up serves many reads.
+//! The reader threads of a core, for reads that may block: scans, long programs, keys in closed files, and very large
+//! values. Jobs and answers are batches, so one wake-up serves many reads.
 
 use std::io;
 

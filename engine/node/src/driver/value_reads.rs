@@ -1,7 +1,9 @@
 //! The reads of a core that need the disk.
 //!
 //! ```text
-//! task ──it has located its values──▶ waits ──▶ the executor's ring ──▶ answer
+//!                                       ┌──it needs another read──┐
+//!                                       ▼                         │
+//! task ──it knows what to read──────▶ waits ──▶ the executor's ring ──▶ answer
 //!   │                                                 │ a read fails, or a checksum differs
 //!   └──all others──▶ waits ◀──────────────────────────┘
 //!                      └──▶ reader threads ──▶ answer
@@ -17,7 +19,6 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use net::protocol::{Refusal, Reply};
 use net::transport::readiness::Notifier;
 use smallvec::SmallVec;
@@ -27,7 +28,8 @@ use super::gateway::OVERLOADED;
 use super::reader_threads::{ReaderThreads, Weight};
 use crate::core::{Effect, End, Event, ReadDone, ReadTask};
 use crate::host::ring::{CORE_MEMORY_BYTES, Ring};
-use crate::store::values::ValueRead;
+use crate::store::Lookup;
+use crate::store::values::{Located, ValueRead};
 use crate::width::usize_of;
 
 /// Limits on the reads in the ring, and on the values of their tasks: enough to keep a disk busy. Further tasks wait.
@@ -44,6 +46,9 @@ const THREAD_TASKS_MAX: usize = 64;
 const THREAD_BYTES_MAX: usize = 32 << 20;
 /// Limit on the further tasks per thread that may take long. A short task waits for at most so many of them.
 const LONG_TASKS_MAX: usize = 2;
+
+/// The result of a read that has failed, or not ended yet.
+const UNREAD: Located = Located::Known(Lookup::NotInMemory);
 
 const _: () = assert!(TASK_BYTES_MAX <= RING_BYTES_MAX);
 // The values in flight, their padding and spare buffers, and their answers.
@@ -71,7 +76,7 @@ pub(super) struct ValueReads {
 struct InRing {
     task: ReadTask,
     bytes: usize,
-    values: SmallVec<[Option<Bytes>; 1]>,
+    values: SmallVec<[Located; 1]>,
     reads_left: usize,
 }
 
@@ -87,6 +92,12 @@ impl Queue {
     fn push(&mut self, task: ReadTask, bytes: usize) {
         self.held_bytes += task.held_bytes();
         self.tasks.push_back((task, bytes, None));
+    }
+
+    /// Adds a task that has had its turn before. It goes first, while the cache still has the blocks of its earlier reads.
+    fn push_begun(&mut self, task: ReadTask, bytes: usize) {
+        self.held_bytes += task.held_bytes();
+        self.tasks.push_front((task, bytes, Some(Instant::now())));
     }
 
     /// Removes the first task if it `fits`.
@@ -145,15 +156,7 @@ impl ValueReads {
     /// dropped then; it repeats them later.
     pub fn push(&mut self, task: ReadTask) -> Option<Effect> {
         let bytes = task.value_bytes();
-        let fits =
-            |read: &dyn ValueRead| read.file().is_some() && usize_of(read.extent().bytes) <= VALUE_BYTES_MAX;
-        let is_small = bytes <= TASK_BYTES_MAX
-            && (1..=RING_READS_MAX).contains(&task.reads().count())
-            && task.reads().all(fits);
-        if is_small
-            && self.ring.is_some()
-            && self.for_ring.held_bytes + task.held_bytes() <= RING_WAITING_BYTES_MAX
-        {
+        if self.ring.is_some() && fits_ring(&self.for_ring, &task, bytes) {
             self.for_ring.push(task, bytes);
         } else if self.for_threads.iter().map(|it| it.waiting.held_bytes).sum::<usize>()
             < self.waiting_bytes_max
@@ -208,7 +211,7 @@ impl ValueReads {
                     usize_of(extent.bytes),
                     place * RING_READS_MAX + values.len(),
                 );
-                values.push(None);
+                values.push(UNREAD);
             }
             self.ring_bytes += bytes;
             self.in_ring[place] = Some(InRing { task, bytes, reads_left: values.len(), values });
@@ -228,7 +231,9 @@ impl ValueReads {
         ring.reap(|token, data| {
             let (place, position) = (token / RING_READS_MAX, token % RING_READS_MAX);
             let it = self.in_ring[place].as_mut().expect("a task stays until its reads have ended");
-            it.values[position] = data.ok().and_then(|data| it.task.reads().nth(position)?.finish(data));
+            if let (Ok(data), Some(read)) = (data, it.task.reads().nth(position)) {
+                it.values[position] = read.resume(data);
+            }
             it.reads_left -= 1;
             let Some(InRing { mut task, bytes, values, .. }) =
                 self.in_ring[place].take_if(|it| it.reads_left == 0)
@@ -237,10 +242,14 @@ impl ValueReads {
             };
             self.vacant.push(place);
             self.ring_bytes -= bytes;
-            match task.complete(values) {
-                Some(done) => on_done(done),
+            if let Some(done) = task.resume(values) {
+                return on_done(done);
+            }
+            let next_bytes = task.value_bytes();
+            match fits_ring(&self.for_ring, &task, next_bytes) {
+                true => self.for_ring.push_begun(task, next_bytes),
                 // The thread's lookup finds out whether a file is damaged, and reports that.
-                None => push_plain(&mut self.for_threads, task, bytes),
+                false => push_plain(&mut self.for_threads, task, bytes.max(next_bytes)),
             }
         });
     }
@@ -250,6 +259,16 @@ impl ValueReads {
         self.for_threads[usize::from(weight.may_take_long)].started -= 1;
         self.thread_bytes -= weight.bytes;
     }
+}
+
+/// True if a task, whose values have these `bytes`, has reads for the ring, and may wait for it.
+fn fits_ring(waiting: &Queue, task: &ReadTask, bytes: usize) -> bool {
+    let fits =
+        |read: &dyn ValueRead| read.file().is_some() && usize_of(read.extent().bytes) <= VALUE_BYTES_MAX;
+    bytes <= TASK_BYTES_MAX
+        && (1..=RING_READS_MAX).contains(&task.reads().count())
+        && task.reads().all(fits)
+        && waiting.held_bytes + task.held_bytes() <= RING_WAITING_BYTES_MAX
 }
 
 /// Queues a task for the threads, which look its keys up again.
@@ -296,6 +315,7 @@ mod tests {
     use std::io::Read;
     use std::sync::Arc;
 
+    use bytes::Bytes;
     use net::protocol::Answer;
 
     use super::*;

@@ -43,6 +43,7 @@ mod retired;
 mod salvage;
 mod scrubber;
 mod shared;
+mod tables;
 mod tidy;
 mod value_cache;
 mod value_files;
@@ -296,7 +297,15 @@ impl StorageEngine for RocksEngine {
     }
 
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
-        self.with_live(|live| Live::locate(live, key))
+        self.with_live(|live| Live::locate(live, key, false))
+    }
+
+    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
+        self.with_live(|live| Live::locate(live, key, self.shared.finds_blocks()))
+    }
+
+    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        Live::locate_all(&self.live()?, keys, self.shared.finds_blocks()).map(Some)
     }
 
     fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
@@ -307,7 +316,7 @@ impl StorageEngine for RocksEngine {
 
     fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
         let live = self.live()?;
-        live.has_pointers().then(|| Live::locate_all(&live, keys)).transpose()
+        live.has_pointers().then(|| Live::locate_all(&live, keys, false)).transpose()
     }
 
     fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError> {

@@ -9,7 +9,8 @@ use super::perform::Task;
 use super::plan::MS;
 use super::world::{Happening, Place, World};
 use crate::core::{Event, ReadTask};
-use crate::store::values::ValueRead;
+use crate::store::Lookup;
+use crate::store::values::{Located, ValueRead};
 
 /// Chance, in parts per million, that the driver cannot read a file itself.
 const NO_RING: u64 = 50_000;
@@ -34,14 +35,23 @@ impl World {
 
     /// Completes the reads of files in `folder`. They fail if a snapshot has replaced it, and a thread reads again.
     pub(super) fn end_read(&mut self, place: Place, mut task: ReadTask, folder: &Arc<Folder>) {
-        let value = |read: &dyn ValueRead| {
-            read.finish(&folder.look(|names| value_files::read(names, read.extent(), "a read in flight"))??)
+        let result = |read: &dyn ValueRead| {
+            if !read.is_value() {
+                return read.resume(&[]);
+            }
+            let data = folder.look(|names| value_files::read(names, read.extent(), "a read in flight"));
+            data.flatten().map_or(Located::Known(Lookup::NotInMemory), |data| read.resume(&data))
         };
-        let values: Vec<_> = task.reads().map(value).collect();
-        self.added_counts.values_read += 1;
-        match task.complete(values) {
-            Some(done) => self.push(place, Event::Read(done)),
-            None => self.task(place, 20_000, READ, Task::Read(task)),
+        let results: Vec<_> = task.reads().map(result).collect();
+        self.added_counts.values_read += u64::from(task.reads().any(|read| read.is_value()));
+        if let Some(done) = task.resume(results) {
+            return self.push(place, Event::Read(done));
         }
+        // The lookup has found its pointer in this folder.
+        let hosted = self.nodes[place.node].cores[place.core].hosted.get(&task.replica);
+        if !hosted.is_some_and(|it| Arc::ptr_eq(&it.engine.folder(), folder)) {
+            task.forget_values();
+        }
+        self.begin_read(place, task);
     }
 }

@@ -11,6 +11,7 @@
 
 mod damage;
 mod image;
+mod lookups;
 mod renames;
 mod values;
 
@@ -267,22 +268,6 @@ impl State {
         self.durable = self.content.stored.clone();
         self.unsynced.clear();
     }
-
-    fn locate(&mut self, key: &[u8], leases: &Leases) -> Located {
-        if self.rng.chance(self.cold) || self.content.young.renamed(key).is_some() {
-            return Located::Known(Lookup::NotInMemory);
-        }
-        match self.content.in_file(key).filter(|_| !self.rng.chance(CACHED)) {
-            Some(item) if item.pointer(key).is_some_and(|it| self.content.is_rotten(it.extent)) => {
-                Located::Known(Lookup::NotInMemory)
-            }
-            Some(item) => {
-                let read = Box::new(values::Read::new(key, item, leases.take()));
-                self.content.young.update_located(key, Located::InFile(read))
-            }
-            None => Located::Known(self.content.peek(key)),
-        }
-    }
 }
 
 impl SimEngine {
@@ -478,12 +463,18 @@ impl StorageEngine for SimEngine {
     }
 
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
-        Ok(self.live()?.locate(key, &self.leases))
+        let mut state = self.live()?;
+        let cold = state.cold;
+        Ok(state.locate(key, &self.leases, cold))
     }
 
-    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
+        Ok(self.live()?.seek(key, &self.leases))
+    }
+
+    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
         let mut state = self.live()?;
-        Ok(state.separates.then(|| keys.iter().map(|key| state.locate(key, &self.leases)).collect()))
+        Ok(Some(keys.iter().map(|key| state.seek(key, &self.leases)).collect()))
     }
 
     /// Nothing is applied in the meantime, because there is only one thread.

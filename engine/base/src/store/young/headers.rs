@@ -132,11 +132,18 @@ impl Young {
 
     /// Like [`Self::update`].
     pub fn update_located(&self, key: &[u8], stored: Located) -> Located {
-        match (stored, self.header(key)) {
-            (Located::Known(found), Some(_)) => Located::Known(self.update_lookup(key, found)),
-            (Located::InFile(read), Some(header)) => Located::InFile(Box::new(UpdatedRead { read, header })),
-            (stored, None) => stored,
+        match self.header(key) {
+            Some(header) => updated(stored, header),
+            None => stored,
         }
+    }
+}
+
+fn updated(stored: Located, header: Header) -> Located {
+    match stored {
+        Located::Known(Lookup::Found(value)) => Located::Known(Lookup::Found(with_header(&value, &header))),
+        Located::Known(other) => Located::Known(other),
+        Located::InFile(read) => Located::InFile(Box::new(UpdatedRead { read, header })),
     }
 }
 
@@ -161,5 +168,13 @@ impl ValueRead for UpdatedRead {
 
     fn finish(&self, data: &[u8]) -> Option<Bytes> {
         self.read.finish(data).map(|value| with_header(&value, &self.header))
+    }
+
+    fn is_value(&self) -> bool {
+        self.read.is_value()
+    }
+
+    fn resume(&self, data: &[u8]) -> Located {
+        updated(self.read.resume(data), self.header)
     }
 }

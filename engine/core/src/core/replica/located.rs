@@ -1,16 +1,17 @@
-//! Reads whose values lie in value files: the core looks the keys up, the driver reads the files, and the task then
-//! makes the answer.
+//! Reads that need the disk, but no thread: the core looks the keys up, the driver reads the blocks and values that the
+//! lookups ask for, and the task then makes the answer.
 //!
 //! The answer is that of the state at the lookup, however long the files take. So no trim or snapshot can overtake such a
-//! read, and its slots need no further check.
+//! read, and its slots need no further check. The exception is a program that needs rows of collections: they are read into
+//! the cache, and it runs again on the present state.
 
 use bytes::Bytes;
 use net::protocol::{Program, ProgramCommand};
 
 use super::read_task::{Query, ReadDone, ReadTask, failed, program_keys};
-use crate::machine::Times;
-use crate::machine::command::StoredKeyBuf;
+use crate::machine::command::{StoredKey, StoredKeyBuf};
 use crate::machine::directive::{self, Space};
+use crate::machine::{Times, split};
 use crate::store::values::{Located, ValueRead};
 use crate::store::{Lookup, ReadTier, StorageEngine};
 use crate::width::usize_of;
@@ -30,6 +31,9 @@ const HEADER_COMMANDS: [&str; 11] = [
     "pexpiretime",
 ];
 
+/// Limit on the runs of a program on the executor. It finds one level of a collection's tree in each.
+const RUNS_MAX: u8 = 8;
+
 /// The results of a task's lookups.
 #[derive(Default)]
 pub(super) enum Values {
@@ -41,11 +45,14 @@ pub(super) enum Values {
     OfProgram(Box<ProgramValues>),
 }
 
-/// The keys of a program in one consistent view.
+/// The lookups for a program, in one consistent view.
 pub(super) struct ProgramValues {
+    /// The keys that its commands name; none if it only waits for rows.
     keys: Vec<StoredKeyBuf>,
-    /// The result for each key, and then that for the state machine's clock.
+    /// The result for each key, and then that for the state machine's clock; or those for the rows.
     located: Vec<Located>,
+    needs_values: bool,
+    runs: u8,
 }
 
 impl ReadTask {
@@ -53,27 +60,49 @@ impl ReadTask {
     pub(super) fn start(&mut self) -> Option<ReadDone> {
         match &self.query {
             Query::Get { namespace, slot, key } | Query::Exists { namespace, slot, key } => {
-                match self.engine.locate(StoredKeyBuf::new(*namespace, *slot, key).as_bytes()) {
-                    Ok(Located::Known(lookup)) => return Some(self.end(self.answer_of(lookup)?)),
-                    Ok(Located::InFile(read)) => {
-                        if matches!(self.query, Query::Exists { .. })
-                            && let Some(header) = read.header()
-                        {
-                            return Some(self.end(self.answer_of(Lookup::Found(header))?));
-                        }
-                        self.values = Values::One(read);
-                    }
-                    Err(error) => return Some(self.end(Err(failed(&error.into()).into()))),
+                match self.engine.seek(StoredKeyBuf::new(*namespace, *slot, key).as_bytes()) {
+                    Ok(located) => self.on_located(located),
+                    Err(error) => Some(self.end(Err(failed(&error.into()).into()))),
                 }
-                None
             }
-            // The first attempt ends at the first key that is not in memory, and costs other programs nothing.
-            Query::Program { program, is_light: true, .. } => self.run(ReadTier::Memory).or_else(|| {
-                self.values = Values::OfProgram(Box::new(ProgramValues::locate(&*self.engine, program)?));
-                None
-            }),
+            Query::Program { is_light: true, .. } => self.run_program(1),
             _ => None,
         }
+    }
+
+    /// Answers a query of one key, or keeps the read that it needs.
+    fn on_located(&mut self, located: Located) -> Option<ReadDone> {
+        let lookup = match located {
+            Located::Known(lookup) => lookup,
+            Located::InFile(read) => {
+                let header = matches!(self.query, Query::Exists { .. }).then(|| read.header()).flatten();
+                let Some(header) = header else {
+                    self.values = Values::One(read);
+                    return None;
+                };
+                Lookup::Found(header)
+            }
+        };
+        Some(self.end(self.answer_of(lookup)?))
+    }
+
+    /// Runs the program in memory, which costs nothing more if it has all that it needs. Otherwise looks up what is missing.
+    fn run_program(&mut self, runs: u8) -> Option<ReadDone> {
+        let missed = match self.execute(ReadTier::Memory, None) {
+            Ok(result) => {
+                // A trim may have come since the first run. A thread makes the refusal.
+                let has_moved = runs > 1
+                    && split::read_in_memory(&*self.engine)?.is_some_and(|own| self.has_moved(own.slots));
+                return (!has_moved).then(|| self.end(result));
+            }
+            Err(missed) => missed,
+        };
+        let Query::Program { program, .. } = &self.query else { unreachable!("it has run") };
+        if runs < RUNS_MAX {
+            let values = ProgramValues::seek(&*self.engine, program, &missed, runs)?;
+            self.values = Values::OfProgram(Box::new(values));
+        }
+        None
     }
 
     /// Returns the reads of files that [`Self::complete`] needs. A task without any needs a reader thread: see
@@ -89,25 +118,40 @@ impl ReadTask {
     /// Makes the answer from the results of [`ValueRead::finish`], in the order of [`Self::reads`]. Returns `None` if one
     /// is missing, or if a program needs another record: a reader thread must then repeat the task. Does not block.
     pub fn complete(&mut self, values: impl IntoIterator<Item = Option<Bytes>>) -> Option<ReadDone> {
-        let mut values = values.into_iter();
-        let mut next = || values.next().flatten().map(Lookup::Found);
-        let result = match std::mem::take(&mut self.values) {
-            Values::Unknown => None,
-            Values::One(_) => self.answer_of(next()?),
-            Values::OfProgram(program) => {
-                let found = program.located.into_iter().map(|located| match located {
-                    Located::Known(lookup) => Some(lookup),
-                    Located::InFile(_) => next(),
-                });
-                let found: Vec<Lookup> = found.collect::<Option<_>>()?;
-                let look = |key: &[u8], _| {
-                    let position = with_clock(&program.keys).position(|known| known == key);
-                    Ok(position.map_or(Lookup::NotInMemory, |position| found[position].clone()))
-                };
-                self.execute(ReadTier::Memory, Some(&look))
-            }
+        let known = |value: Option<Bytes>| Located::Known(value.map_or(Lookup::NotInMemory, Lookup::Found));
+        let done = self.resume(values.into_iter().map(known));
+        self.forget_values();
+        done
+    }
+
+    /// Like [`Self::complete`], with the results of [`ValueRead::resume`]. After `None`, the task may have further reads.
+    #[doc(hidden)] // Internal.
+    pub fn resume(&mut self, results: impl IntoIterator<Item = Located>) -> Option<ReadDone> {
+        let mut results = results.into_iter();
+        let mut program = match std::mem::take(&mut self.values) {
+            Values::Unknown => return None,
+            Values::One(_) => return self.on_located(results.next()?),
+            Values::OfProgram(program) => program,
         };
-        Some(self.end(result?))
+        for located in program.located.iter_mut().filter(|it| matches!(it, Located::InFile(_))) {
+            *located = results.next().filter(|it| !needs_thread(it))?;
+        }
+        if program.keep_needed_reads() {
+            self.values = Values::OfProgram(program);
+            return None;
+        }
+        let look = |key: &[u8], _| {
+            let position = with_clock(&program.keys).position(|known| known == key);
+            Ok(match position.map(|position| &program.located[position]) {
+                Some(Located::Known(lookup)) => lookup.clone(),
+                _ => Lookup::NotInMemory,
+            })
+        };
+        match (!program.keys.is_empty()).then(|| self.execute(ReadTier::Memory, Some(&look))) {
+            Some(Ok(result)) => Some(self.end(result)),
+            Some(Err(missed)) if missed.is_empty() => None,
+            _ => self.run_program(program.runs + 1),
+        }
     }
 
     /// Drops the results of the lookups, with the files and the memory that they keep.
@@ -170,25 +214,47 @@ impl Values {
 }
 
 impl ProgramValues {
-    /// Looks up the keys of a program. Returns `None` unless reads of files are all that is missing.
-    fn locate(engine: &dyn StorageEngine, program: &Program) -> Option<ProgramValues> {
+    /// Looks up what a program has `missed`: all its keys, if it has stopped at one of them. Returns `None` unless reads of
+    /// files are all that is missing.
+    fn seek(
+        engine: &dyn StorageEngine,
+        program: &Program,
+        missed: &[Vec<u8>],
+        runs: u8,
+    ) -> Option<ProgramValues> {
         let needs_no_value = |command: &ProgramCommand| {
             HEADER_COMMANDS.iter().any(|name| command.args[0].eq_ignore_ascii_case(name.as_bytes()))
         };
-        if directive::split(program).1.iter().all(needs_no_value) {
-            return None;
-        }
         let space = Space::of(program);
         let stored = |(namespace, key)| StoredKeyBuf::in_space(space, namespace, key);
-        let keys: Vec<_> = program_keys(program).map(stored).collect();
+        let is_key = StoredKey::parse(missed.first()?).is_ok();
+        let keys: Vec<_> = if is_key { program_keys(program).map(stored).collect() } else { Vec::new() };
+        let sought: Vec<&[u8]> =
+            if is_key { with_clock(&keys).collect() } else { missed.iter().map(Vec::as_slice).collect() };
         // The reader thread reports an error.
-        let located = engine.locate_all(&with_clock(&keys).collect::<Vec<_>>()).ok()??;
+        let located = engine.seek_all(&sought).ok()??;
         // Only values with an expiry need the clock.
-        let needs_thread =
-            located[..keys.len()].iter().any(|it| matches!(it, Located::Known(Lookup::NotInMemory)));
-        let has_reads = located.iter().any(|it| matches!(it, Located::InFile(_)));
-        (has_reads && !needs_thread).then_some(ProgramValues { keys, located })
+        if located[..sought.len() - usize::from(is_key)].iter().any(needs_thread) {
+            return None;
+        }
+        let needs_values = !directive::split(program).1.iter().all(needs_no_value);
+        let mut values = ProgramValues { keys, located, needs_values, runs };
+        values.keep_needed_reads().then_some(values)
     }
+
+    /// Drops the reads of values if the program needs only their pointers. Returns whether any read is left.
+    fn keep_needed_reads(&mut self) -> bool {
+        for located in self.located.iter_mut().filter(|_| !self.needs_values) {
+            if matches!(located, Located::InFile(read) if read.is_value()) {
+                *located = Located::Known(Lookup::NotInMemory);
+            }
+        }
+        self.located.iter().any(|it| matches!(it, Located::InFile(_)))
+    }
+}
+
+fn needs_thread(located: &Located) -> bool {
+    matches!(located, Located::Known(Lookup::NotInMemory))
 }
 
 fn with_clock(keys: &[StoredKeyBuf]) -> impl Iterator<Item = &[u8]> {

@@ -23,8 +23,10 @@ const ROW_OVERHEAD_BYTES: usize = 512;
 /// Reasons why a program returned no replies.
 #[derive(Debug)]
 pub(super) enum ReadHalt {
-    /// Some data are not in memory, or they are too much for the executor: repeat the read with [`ReadTier::All`].
+    /// The program is too much for the executor: repeat the read with [`ReadTier::All`].
     NotInMemory,
+    /// These stored keys are not in memory, and perhaps others.
+    Misses(Vec<Vec<u8>>),
     /// The program was taken for one that reads a single record, but reads more.
     NeedsView,
     /// A value has expired, and the log does not say so yet.
@@ -33,6 +35,12 @@ pub(super) enum ReadHalt {
     Writes,
     /// The state cannot be read.
     Failed(ReadError),
+}
+
+impl ReadHalt {
+    fn misses(key: &[u8]) -> ReadHalt {
+        ReadHalt::Misses(vec![key.to_vec()])
+    }
 }
 
 impl From<ReadError> for ReadHalt {
@@ -130,13 +138,21 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
             return Ok(None);
         }
     }
+    let mut missed = Vec::new();
     for (position, command) in commands.iter().enumerate() {
         let may_end = || position > 1 && commands[0].args[0] == names::BATCH;
         if replies.bytes() > value_bytes_max && may_end() {
             break;
         }
         if let Err(halt) = replies.run(&mut keys, command.namespace, &command.args) {
-            let error = keys.reply_to(halt)?;
+            let error = match keys.reply_to(halt) {
+                // Only running a command shows which rows it needs. Those of all commands are then read side by side.
+                Err(ReadHalt::Misses(more)) if !missed.is_empty() || StoredKey::parse(&more[0]).is_err() => {
+                    missed.extend(more);
+                    continue;
+                }
+                error => error?,
+            };
             if may_end() {
                 break;
             }
@@ -146,7 +162,7 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
             return Err(ReadHalt::Writes);
         }
     }
-    Ok(Some(replies.finish()))
+    if missed.is_empty() { Ok(Some(replies.finish())) } else { Err(ReadHalt::Misses(missed)) }
 }
 
 /// The stored state as a read sees it.
@@ -190,7 +206,7 @@ impl<'e> Stored<'e> {
         if self.viewed_ms.is_none() {
             self.viewed_ms = machine::clock_in(self.look, self.task.tier).map_err(ReadError::from)?;
         }
-        self.viewed_ms.ok_or(ReadHalt::NotInMemory)
+        self.viewed_ms.ok_or_else(|| ReadHalt::misses(machine::Times::KEY))
     }
 }
 
@@ -204,7 +220,7 @@ impl Source for Stored<'_> {
         let stored = match (self.look)(stored_key, self.task.tier).map_err(ReadError::from)? {
             Lookup::Found(stored) => stored,
             Lookup::Missing => return Ok(None),
-            Lookup::NotInMemory => return Err(ReadHalt::NotInMemory),
+            Lookup::NotInMemory => return Err(ReadHalt::misses(stored_key)),
         };
         if StoredKey::parse(stored_key).is_err() {
             let left = self.row_bytes_left.checked_sub(stored.len() + ROW_OVERHEAD_BYTES);
@@ -235,7 +251,7 @@ impl Source for Stored<'_> {
         match found {
             (Lookup::Found(header), unread) => Ok((Some(header), unread)),
             (Lookup::Missing, _) => Ok((None, None)),
-            (Lookup::NotInMemory, _) => Err(ReadHalt::NotInMemory),
+            (Lookup::NotInMemory, _) => Err(ReadHalt::misses(stored_key)),
         }
     }
 

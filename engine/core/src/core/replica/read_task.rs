@@ -308,13 +308,18 @@ impl ReadTask {
     pub(super) fn still_own(&self) -> Result<(), Refusal> {
         let failed = |why: String| Refusal::Internal { why };
         match split::read(self.engine.as_ref()) {
-            Ok(Ok(Some(own))) if Some(own.slots) != self.slots && !self.query.lies_in(own.slots) => {
+            Ok(Ok(Some(own))) if self.has_moved(own.slots) => {
                 Err(Refusal::Unavailable { why: SPLITTING.to_owned() })
             }
             Ok(Ok(_)) | Err(StoreError::Destroyed { .. }) => Ok(()),
             Ok(Err(error)) => Err(failed(error.to_string())),
             Err(error) => Err(failed(error.to_string())),
         }
+    }
+
+    /// True if the query is not within the shard's present slots.
+    pub(super) fn has_moved(&self, own: SlotRange) -> bool {
+        Some(own) != self.slots && !self.query.lies_in(own)
     }
 
     fn read(&self, tier: ReadTier) -> Option<Result<Answer, Unread>> {
@@ -331,7 +336,7 @@ impl ReadTask {
                 }
             }
             Query::Program { is_light: false, .. } if tier == ReadTier::Memory => return None,
-            Query::Program { .. } => self.execute(tier, None)?,
+            Query::Program { .. } => self.execute(tier, None).ok()?,
             Query::Scan { .. }
             | Query::Count { .. }
             | Query::Page(_)
@@ -387,13 +392,13 @@ impl ReadTask {
         Some(answer.map_err(|error| failed(&error.into()).into()))
     }
 
-    /// Runs the query, which is a program, over `located` or else over the engine. Returns `None` if it needs a record
-    /// that is not in memory.
+    /// Runs the query, which is a program, over `located` or else over the engine. Fails with the stored keys that it
+    /// has missed in memory, or with none if it needs a thread in any case.
     pub(super) fn execute(
         &self,
         tier: ReadTier,
         located: Option<&Look<'_>>,
-    ) -> Option<Result<Answer, Unread>> {
+    ) -> Result<Result<Answer, Unread>, Vec<Vec<u8>>> {
         let Query::Program { program, value_bytes_max, .. } = &self.query else { unreachable!("a program") };
         let task = ProgramTask {
             engine: self.engine.as_ref(),
@@ -406,11 +411,12 @@ impl ReadTask {
             value_bytes_max: *value_bytes_max,
             seed: self.applied_index ^ (self.request.0 << 16) ^ (self.origin.connection.0 << 40),
         };
-        Some(match program::run(&task, program) {
+        Ok(match program::run(&task, program) {
             Ok(replies) => {
                 Ok(Answer::Executed { index: self.applied_index, replies, freshness: self.freshness })
             }
-            Err(ReadHalt::NotInMemory | ReadHalt::NeedsView) => return None,
+            Err(ReadHalt::NotInMemory | ReadHalt::NeedsView) => return Err(Vec::new()),
+            Err(ReadHalt::Misses(keys)) => return Err(keys),
             Err(ReadHalt::Due) => Err(Unread::Due),
             Err(ReadHalt::Failed(error)) => Err(failed(&error).into()),
             Err(ReadHalt::Writes) => {

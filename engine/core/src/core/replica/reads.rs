@@ -110,7 +110,7 @@ impl Replica {
         }
         (self.active_at, self.apply.read_at) = (clock.now, Some(clock.now));
         let (now_ms, seen_ms) = (self.clock.read(clock), self.clock.applied_ms);
-        let values = match self.engine.locate(StoredKeyBuf::new(namespace, slot, key).as_bytes()) {
+        let values = match self.engine.seek(StoredKeyBuf::new(namespace, slot, key).as_bytes()) {
             Ok(Located::InFile(read)) => Values::One(read),
             Ok(Located::Known(Lookup::NotInMemory)) => Values::Unknown,
             Ok(Located::Known(lookup)) => {

@@ -1,31 +1,65 @@
 //! Tests of reads whose values lie in files: what the core looks up, and what a task makes of the files' contents.
 
+use std::cell::Cell;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use net::protocol::{Access, Request, Watched};
 use net::resp::Value;
 
-use super::programs::{execute, replies};
+use super::programs::{WRITE, execute, replies};
 use super::*;
 use crate::core::{ConnectionId, Effect, End, Origin, ReadDone, ReadStart, ReadTask};
 use crate::host::ring::OpenFile;
 use crate::store::values::{Extent, FileId, Located, ValueRead};
 use crate::store::{
-    Applied, Look, Lookup, META_TAG, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats,
-    WriteSet,
+    Applied, Look, Lookup, META_TAG, OpenError, ROW_TAG, ReadTier, ScanPage, StorageEngine, StoreError,
+    StoreStats, WriteSet,
 };
 
 const ORIGIN: Origin = Origin { core: 0, connection: ConnectionId(1) };
 const ID: RequestId = RequestId(1 << 40);
 const READ: Access = Access::Read(ReadConsistency::Linearizable);
 
-/// An engine with the value of each user key in a file, except for keys that end in "hot" (in memory) or "cold" (not even
-/// the pointer is in memory). Only reads work.
+/// An engine with the value of each user key in a file, except for keys that end in "hot" (in memory), "far" (the
+/// pointer is two blocks away) or "cold" (only a thread can find it). Only reads work.
 struct InFiles {
     inner: Arc<dyn StorageEngine>,
     lookups: AtomicUsize,
+    /// The rows of collections that were sought; no others are in memory.
+    cached_rows: Mutex<Vec<Vec<u8>>>,
+    /// True if a split has left the shard with one other slot.
+    is_trimmed: AtomicBool,
+}
+
+/// The read of a block, and what its lookup finds next.
+struct Block(Cell<Option<Located>>);
+
+impl ValueRead for Block {
+    fn extent(&self) -> Extent {
+        Stored(Bytes::new()).extent()
+    }
+
+    fn file(&self) -> Option<&OpenFile> {
+        None
+    }
+
+    fn finish(&self, _: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    fn is_value(&self) -> bool {
+        false
+    }
+
+    fn resume(&self, _: &[u8]) -> Located {
+        self.0.take().unwrap()
+    }
+}
+
+fn after_block(next: Located) -> Located {
+    Located::InFile(Box::new(Block(Some(next).into())))
 }
 
 struct Stored(Bytes);
@@ -48,7 +82,14 @@ impl StorageEngine for InFiles {
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         Ok(match self.inner.get(key, ReadTier::All)? {
-            _ if key.ends_with(b"cold") => Located::Known(Lookup::NotInMemory),
+            _ if key == [META_TAG, b'h'] && self.is_trimmed.load(Ordering::Relaxed) => {
+                Located::Known(Lookup::Found(Bytes::from_static(&[1, 0, 0, 0, 0, 1])))
+            }
+            row if key[0] == ROW_TAG => {
+                let is_cached = self.cached_rows.lock().unwrap().iter().any(|it| it == key);
+                Located::Known(if is_cached { row } else { Lookup::NotInMemory })
+            }
+            _ if key.ends_with(b"cold") || key.ends_with(b"far") => Located::Known(Lookup::NotInMemory),
             Lookup::Found(record) if key[0] != META_TAG && !key.ends_with(b"hot") => {
                 Located::InFile(Box::new(Stored(record)))
             }
@@ -56,8 +97,22 @@ impl StorageEngine for InFiles {
         })
     }
 
-    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
-        keys.iter().map(|key| self.locate(key).map(Some)).collect()
+    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
+        if key[0] == ROW_TAG {
+            self.cached_rows.lock().unwrap().push(key.to_vec());
+            return self.locate(key).map(after_block);
+        }
+        if !key.ends_with(b"far") {
+            return self.locate(key);
+        }
+        Ok(after_block(after_block(match self.inner.get(key, ReadTier::All)? {
+            Lookup::Found(record) => Located::InFile(Box::new(Stored(record))),
+            missing => Located::Known(missing),
+        })))
+    }
+
+    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        keys.iter().map(|key| self.seek(key).map(Some)).collect()
     }
 
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
@@ -125,12 +180,16 @@ impl Fixture {
     fn new() -> Fixture {
         let mut cluster = Cluster::new();
         cluster.pass(20_000);
-        for key in ["{k}a", "{k}b", "{k}hot", "{k}cold"] {
+        for key in ["{k}a", "{k}b", "{k}hot", "{k}cold", "{k}far"] {
             cluster.do_at_leader("k", put(key, &key[3..])).unwrap();
         }
+        let numbers: Vec<String> = (0..5000).map(|it| format!("{it:020}")).collect();
+        let push = ["RPUSH", "{k}list-hot"].into_iter().chain(numbers.iter().map(String::as_str));
+        cluster.do_at_leader("k", execute("k", WRITE, &[&push.collect::<Vec<_>>()])).unwrap();
         let leader = cluster.leader_of("k");
         let replica = cluster.node(leader).core.shards.replica_mut(shard_of("k"));
-        let engine = Arc::new(InFiles { inner: replica.engine.clone(), lookups: AtomicUsize::new(0) });
+        let (lookups, cached_rows, is_trimmed) = Default::default();
+        let engine = Arc::new(InFiles { inner: replica.engine.clone(), lookups, cached_rows, is_trimmed });
         replica.engine = engine.clone();
         Fixture { cluster, leader, engine }
     }
@@ -168,6 +227,17 @@ fn complete(task: &mut ReadTask) -> Option<ReadDone> {
     task.complete(values)
 }
 
+/// Does the reads of a task until it has none. Returns its result, and the number of reads of each round.
+fn resume(task: &mut ReadTask) -> (Option<ReadDone>, Vec<usize>) {
+    let (mut done, mut rounds) = (None, Vec::new());
+    while task.reads().next().is_some() {
+        let results: Vec<_> = task.reads().map(|read| read.resume(&[])).collect();
+        rounds.push(results.len());
+        done = task.resume(results);
+    }
+    (done, rounds)
+}
+
 fn answer(done: Option<ReadDone>) -> Result<Answer, Refusal> {
     match done {
         Some(ReadDone(End::Answered { origin: ORIGIN, reply })) if reply.id == ID => reply.result,
@@ -203,6 +273,41 @@ fn a_thread_repeats_a_get_without_a_pointer_or_an_intact_value() {
         assert!(task.complete([None]).is_none() && task.reads().count() == 0);
         assert_eq!(value(answer(task.run(ReadTier::All))).unwrap(), &key[3..]);
     }
+}
+
+#[test]
+fn lookups_continue_through_blocks_without_a_thread() {
+    let mut it = Fixture::new();
+    assert!(matches!(it.start("{k}far", 0), ReadStart::Pending));
+    let (done, rounds) = resume(&mut it.task());
+    assert_eq!((value(answer(done)), rounds), (Some("far".to_owned()), vec![1, 1, 1]));
+    let (done, rounds) = resume(&mut it.ask(get("{k}no-far", ReadConsistency::Stale)));
+    assert_eq!((value(answer(done)), rounds), (None, vec![1, 1]));
+
+    let (done, rounds) = resume(&mut it.ask(execute("k", READ, &[&["MGET", "{k}a", "{k}far", "{k}no-far"]])));
+    let all = Value::Array(vec![Value::bulk("a"), Value::bulk("far"), Value::Null]);
+    assert_eq!((replies(answer(done)), rounds), (vec![all], vec![3, 2, 1]));
+    let (_, rounds) = resume(&mut it.ask(execute("k", READ, &[&["STRLEN", "{k}far"]])));
+    assert_eq!(rounds, [1, 1], "only the blocks are read");
+}
+
+#[test]
+fn the_pages_of_several_commands_are_read_side_by_side() {
+    let mut it = Fixture::new();
+    let commands = ["1000", "2500", "4000"].map(|index| ["LINDEX", "{k}list-hot", index]);
+    let (done, rounds) = resume(&mut it.ask(execute("k", READ, &commands.each_ref().map(|it| &it[..]))));
+    assert_eq!(replies(answer(done)), [1000, 2500, 4000].map(|it| Value::bulk(format!("{it:020}"))));
+    assert!(rounds.len() <= 2 && rounds.last() == Some(&3), "{rounds:?}");
+}
+
+#[test]
+fn a_program_that_runs_again_after_a_trim_is_refused() {
+    let mut it = Fixture::new();
+    let mut task = it.ask(execute("k", READ, &[&["LINDEX", "{k}list-hot", "2500"]]));
+    it.engine.is_trimmed.store(true, Ordering::Relaxed);
+    let (done, rounds) = resume(&mut task);
+    assert!(done.is_none() && !rounds.is_empty());
+    assert!(matches!(answer(task.run(ReadTier::All)), Err(Refusal::Unavailable { .. })));
 }
 
 #[test]

@@ -78,6 +78,7 @@ struct Parts {
     link_guard: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     tidier: Tidier,
     env: Env,
+    finds_blocks: bool,
     reaper: Sender<RetiredDatabase>,
 }
 
@@ -100,7 +101,7 @@ impl RocksShared {
         threads: usize,
     ) -> Result<Self, OpenError> {
         let failed = |detail: String| OpenError::Io { path: PathBuf::from("(RocksDB)"), detail };
-        let mut env = Env::new().map_err(|error| failed(error.into_string()))?;
+        let (mut env, finds_blocks) = super::tables::env();
         start_threads(&mut env, &config, threads).map_err(|error| failed(error.to_string()))?;
         let (reaper, retired) = channel::<RetiredDatabase>();
         // The thread ends after the last engine was dropped, with the last sender.
@@ -130,6 +131,7 @@ impl RocksShared {
             tidier: Tidier::start().map_err(|error| failed(error.to_string()))?,
             config,
             env,
+            finds_blocks,
             reaper,
         };
         Ok(Self { parts: Arc::new(parts) })
@@ -180,6 +182,11 @@ impl RocksShared {
     /// Lets the collector know when the disks of the node are nearly full. Only the first call has an effect.
     pub fn watch_space(&self, space: &Space) {
         self.parts.collector.space.get_or_init(|| space.clone());
+    }
+
+    /// True if lookups can run [without waiting](super::tables::without_waiting).
+    pub(super) fn finds_blocks(&self) -> bool {
+        self.parts.finds_blocks
     }
 
     pub(super) fn may_link(&self) -> bool {

@@ -10,10 +10,11 @@ use super::{Live, read_options};
 use crate::host::ring::OpenFile;
 use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::pinned::Pinned;
+use crate::store::rocks::tables::{Block, without_waiting};
 use crate::store::rocks::value_cache::ValueCache;
 use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
-use crate::store::values::{Extent, Located, ValueRead};
+use crate::store::values::{Extent, FileId, Located, ValueRead};
 use crate::store::young::{Key, Young};
 use crate::store::{HEAD_KIND, Look, Lookup, ReadTier, StoreError, emptied};
 use crate::width::usize_of;
@@ -23,6 +24,9 @@ use crate::width::usize_of;
 const COPY_BYTES_MAX: usize = 1024;
 /// Limit on one prefetch. More could evict its first values before they are used.
 const PREFETCHED_BYTES_MAX: u64 = 16 << 20;
+/// Limit on the blocks of one lookup: a filter on each level, an index, and the keys. A thread takes over beyond it, because
+/// the cache seems to lose blocks before the lookup has used them.
+const BLOCKS_MAX: u8 = 12;
 
 /// The state of the cache of values at the time of a lookup. The stored value and the pointer of a key that was not young
 /// then stay the same as long as this does.
@@ -112,35 +116,76 @@ impl Live {
         Ok((Self::get(this, key, tier)?, 0))
     }
 
-    pub fn locate(this: &Arc<Self>, key: &[u8]) -> Result<Located, StoreError> {
+    /// With `finds_blocks`, the result may be the read of a block.
+    pub fn locate(this: &Arc<Self>, key: &[u8], finds_blocks: bool) -> Result<Located, StoreError> {
         let cache = match this.in_memory(key) {
             Ok(found) => return Ok(Located::Known(found)),
             Err(Some(cache)) => cache,
-            Err(None) => return Ok(Self::locate_all(this, &[key])?.remove(0)),
+            Err(None) => return Ok(Self::locate_all(this, &[key], finds_blocks)?.remove(0)),
         };
         let lease = this.leases.take();
-        Ok(Self::located(
-            this,
-            key,
-            Self::cached_or_stored(this, key, cache, &this.read_memory)?,
-            cache,
-            lease,
-        ))
+        let options = if finds_blocks { &this.read_all } else { &this.read_memory };
+        Self::locate_stored(this, key, (cache, lease), options, finds_blocks)
     }
 
-    pub fn locate_all(this: &Arc<Self>, keys: &[&[u8]]) -> Result<Vec<Located>, StoreError> {
+    pub fn locate_all(
+        this: &Arc<Self>,
+        keys: &[&[u8]],
+        finds_blocks: bool,
+    ) -> Result<Vec<Located>, StoreError> {
         let frame = this.frame();
-        let options = frame.options(RocksTier::BlockCache);
+        let options = frame.options(if finds_blocks { RocksTier::All } else { RocksTier::BlockCache });
         let locate = |key: &&[u8]| {
-            let stored = match this.in_frame(&frame, key) {
-                Some(found) => Stored::Known(found),
-                None => Self::cached_or_stored(this, key, frame.cache, &options)?,
+            let state = (frame.cache, frame.lease.clone());
+            let located = match this.in_frame(&frame, key) {
+                Some(found) => Located::Known(found),
+                None => Self::locate_stored(this, key, state, &options, finds_blocks)?,
             };
-            Ok(frame
-                .young
-                .update_located(key, Self::located(this, key, stored, frame.cache, frame.lease.clone())))
+            Ok(frame.young.update_located(key, located))
         };
         keys.iter().map(locate).collect()
+    }
+
+    /// Locates a key that is not young. The `options` allow reads of the disk if it `finds_blocks`, and only then.
+    fn locate_stored(
+        this: &Arc<Self>,
+        key: &[u8],
+        (cache, lease): (CacheState, Lease),
+        options: &ReadOptions,
+        finds_blocks: bool,
+    ) -> Result<Located, StoreError> {
+        if !finds_blocks {
+            let stored = Self::cached_or_stored(this, key, cache, options)?;
+            return Ok(Self::located(this, key, stored, cache, lease));
+        }
+        Ok(match this.cached_pointer(key, cache) {
+            Some(pointer) => Self::located(this, key, pointer, cache, lease),
+            None => Self::step(this, key, (cache, lease), options, None),
+        })
+    }
+
+    /// Begins or continues a lookup in RocksDB, after the read of a block. Any error is left to a thread, which reports it.
+    fn step(
+        this: &Arc<Self>,
+        key: &[u8],
+        (cache, lease): (CacheState, Lease),
+        options: &ReadOptions,
+        after: Option<(&BlockRead, &[u8])>,
+    ) -> Located {
+        let blocks = after.map_or(0, |(read, _)| read.blocks) + 1;
+        let given = after.map(|(read, data)| (&read.block, data));
+        match without_waiting(given, || Self::look_up(this, key, cache, options)) {
+            Ok(Ok(stored)) => Self::located(this, key, stored, cache, lease),
+            Err(block) if blocks <= BLOCKS_MAX && cache.name != 0 => {
+                let (Ok(offset), Ok(bytes)) = (block.offset.try_into(), block.bytes.try_into()) else {
+                    return Located::Known(Lookup::NotInMemory);
+                };
+                let extent = Extent { file: FileId::from_random(0), offset, bytes, crc32c: 0 };
+                let (live, key) = (Arc::clone(this), Key::from_slice(key));
+                Located::InFile(Box::new(BlockRead { live, key, block, extent, cache, blocks }))
+            }
+            Ok(Err(_)) | Err(_) => Located::Known(Lookup::NotInMemory),
+        }
     }
 
     /// Reads the values of keys into the cache, many at a time. Leaves out strings whose pointers describe them: only `DEL`
@@ -280,13 +325,14 @@ impl Live {
         cache: CacheState,
         options: &ReadOptions,
     ) -> Result<Stored, StoreError> {
-        let cached =
-            this.has_pointers().then(|| this.shared.value_cache().pointer(cache.name, key)).flatten();
-        let cached = cached.filter(|_| this.cache_state() == cache);
-        match cached.as_ref().and_then(|stored| Pointer::parse(key, stored)) {
-            Some(Pointer { head, extent }) => Ok(Stored::Pointer(Key::from_slice(head), extent)),
-            None => Self::stored(this, key, cache, options),
-        }
+        this.cached_pointer(key, cache).map_or_else(|| Self::stored(this, key, cache, options), Ok)
+    }
+
+    fn cached_pointer(&self, key: &[u8], cache: CacheState) -> Option<Stored> {
+        let cached = self.has_pointers().then(|| self.shared.value_cache().pointer(cache.name, key))??;
+        let Pointer { head, extent } =
+            Pointer::parse(key, &cached).filter(|_| self.cache_state() == cache)?;
+        Some(Stored::Pointer(Key::from_slice(head), extent))
     }
 
     fn stored(
@@ -295,6 +341,15 @@ impl Live {
         cache: CacheState,
         options: &ReadOptions,
     ) -> Result<Stored, StoreError> {
+        Self::look_up(this, key, cache, options).map_err(|error| this.error(&error))
+    }
+
+    fn look_up(
+        this: &Arc<Self>,
+        key: &[u8],
+        cache: CacheState,
+        options: &ReadOptions,
+    ) -> Result<Stored, rocksdb::Error> {
         skip_perf_counts();
         let slice = match this.database().get_pinned_opt(key, options) {
             Ok(Some(slice)) => slice,
@@ -302,7 +357,7 @@ impl Live {
             Err(error) if error.kind() == ErrorKind::Incomplete => {
                 return Ok(Stored::Known(Lookup::NotInMemory));
             }
-            Err(error) => return Err(this.error(&error)),
+            Err(error) => return Err(error),
         };
         if let Some(Pointer { head, extent }) = this.pointer(key, &slice) {
             this.remember(cache, |values| values.insert_pointer(cache.name, key, &slice));
@@ -373,5 +428,42 @@ impl ValueRead for Pending {
         let value = self.extent.is_intact(data).then(|| pointer.value(data))?;
         self.live.remember(self.cache, |values| values.insert(self.cache.name, &self.key, value.clone()));
         Some(value)
+    }
+}
+
+/// A lookup that needs a block of a table, which the caller reads itself. It keeps no snapshot, and ends without a result
+/// if the stored state of the key may have changed.
+struct BlockRead {
+    live: Arc<Live>,
+    key: Key,
+    block: Block,
+    /// The place of the block; it names no file, and has no checksum.
+    extent: Extent,
+    cache: CacheState,
+    /// The number of blocks of the lookup so far.
+    blocks: u8,
+}
+
+impl ValueRead for BlockRead {
+    fn extent(&self) -> Extent {
+        self.extent
+    }
+
+    fn file(&self) -> Option<&OpenFile> {
+        Some(&self.block.file)
+    }
+
+    fn finish(&self, data: &[u8]) -> Option<Bytes> {
+        if let Located::Known(Lookup::Found(value)) = self.resume(data) { Some(value) } else { None }
+    }
+
+    fn is_value(&self) -> bool {
+        false
+    }
+
+    fn resume(&self, data: &[u8]) -> Located {
+        let BlockRead { live, key, cache, .. } = self;
+        let next = Live::step(live, key, (*cache, live.leases.take()), &live.read_all, Some((self, data)));
+        if live.cache_state() == *cache { next } else { Located::Known(Lookup::NotInMemory) }
     }
 }

@@ -277,3 +277,13 @@ fn a_failed_compaction_is_an_error() {
     let error = engine.reclaim().expect_err("a value cannot be moved");
     assert!(matches!(error, StoreError::Corrupt { .. }) && engine.is_damaged(), "{error}");
 }
+
+#[test]
+fn a_lookup_that_may_not_wait_opens_no_file() {
+    let (engine, folder) = with_more_files_than_may_be_open();
+    let before = open_files(folder.path());
+    let needs_thread =
+        |number: &u32| matches!(engine.seek(&key(*number)), Ok(Located::Known(Lookup::NotInMemory)));
+    assert!((0..600).filter(needs_thread).count() >= 400);
+    assert!(open_files(folder.path()) <= before && !engine.is_damaged());
+}

@@ -1,5 +1,6 @@
 //! The RocksDB engine with value files, beside a log that reuses their files as a node's log does.
 
+mod blocks;
 mod headers;
 mod renames;
 mod space;

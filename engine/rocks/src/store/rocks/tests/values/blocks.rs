@@ -1,0 +1,105 @@
+//! Lookups whose caller reads the blocks of tables.
+
+use super::*;
+
+const KEYS: u64 = 20_000;
+
+fn small(number: u64) -> Vec<u8> {
+    number.to_le_bytes().repeat(8)
+}
+
+/// Returns an engine of which nothing is cached. Key 0 has a pointer, the other even keys have small values, and key 2 is
+/// deleted.
+fn cold(root: &Path) -> Logging {
+    let store = Logging::open(root, &shared(4 << 20));
+    let items = Vec::from_iter((2..KEYS).step_by(2).map(|number| (key(number), small(number))));
+    store.write(&Vec::from_iter(items.iter().map(|(key, value)| Write::Put { key, value })));
+    store.put(0..1, 1);
+    store.flush().expect("flush");
+    store.delete(2..3);
+    store.empty_log();
+    drop(store);
+    Logging::open(root, &shared(4 << 20))
+}
+
+fn block_of(store: &Logging, number: u64) -> Box<dyn ValueRead> {
+    match store.engine.seek(&key(number)).expect("seek") {
+        Located::InFile(read) if !read.is_value() => read,
+        _ => panic!("key {number} needs no block"),
+    }
+}
+
+fn data_of(read: &dyn ValueRead) -> Vec<u8> {
+    let (extent, file) = (read.extent(), read.file().expect("a real file"));
+    file.read(extent.offset.into(), usize_of(extent.bytes)).expect("a read").as_ref().to_vec()
+}
+
+/// Does the reads of a lookup, as an executor does.
+fn follow(mut located: Located) -> Lookup {
+    loop {
+        match located {
+            Located::Known(lookup) => return lookup,
+            Located::InFile(read) => located = read.resume(&data_of(&*read)),
+        }
+    }
+}
+
+#[test]
+fn blocks_lead_to_values_and_to_missing_keys() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = cold(folder.path());
+    assert!(matches!(store.locate(&key(5000)).expect("locate"), Located::Known(Lookup::NotInMemory)));
+    drop(block_of(&store, 5000));
+    for number in 1..KEYS {
+        let is_stored = number % 2 == 0 && number != 2;
+        let expected = if is_stored { Lookup::Found(small(number).into()) } else { Lookup::Missing };
+        assert_eq!(follow(store.engine.seek(&key(number)).expect("seek")), expected, "{number}");
+    }
+    let cached = store.get(&key(5000), ReadTier::Memory).expect("get");
+    assert_eq!(cached, Lookup::Found(small(5000).into()));
+
+    // Only a thread opens the value file.
+    assert_eq!(follow(store.engine.seek(&key(0)).expect("seek")), Lookup::NotInMemory);
+    assert!(!store.engine.is_damaged());
+}
+
+#[test]
+fn a_lookup_never_returns_a_later_state() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = cold(folder.path());
+    let [young, flushed] = [3000, 6000].map(|number| Located::InFile(block_of(&store, number)));
+    store.delete([3000, 6000].into_iter());
+    assert_eq!(follow(young), Lookup::Found(small(3000).into()));
+    store.flush().expect("flush");
+    assert_eq!(follow(flushed), Lookup::NotInMemory);
+
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = cold(folder.path());
+    let removed = store.engine.seek_all(&[&key(9000)]).expect("seek").expect("reads").remove(0);
+    store.write(&[Write::DeleteRange { start: &key(0), end: &key(KEYS) }]);
+    assert_eq!(follow(removed), Lookup::NotInMemory);
+}
+
+#[test]
+fn wrong_bytes_are_neither_damage_nor_a_missing_key() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = cold(folder.path());
+    let mut located = Located::InFile(block_of(&store, 5000));
+    while let Located::InFile(read) = located {
+        located = read.resume(&vec![0; usize_of(read.extent().bytes)]);
+    }
+    assert_eq!(follow(located), Lookup::NotInMemory);
+    assert!(!store.engine.is_damaged());
+    assert_eq!(store.get(&key(5000), ReadTier::All).expect("get"), Lookup::Found(small(5000).into()));
+}
+
+#[test]
+fn a_block_can_be_read_after_its_table_is_deleted() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = cold(folder.path());
+    let read = block_of(&store, 5000);
+    let before = data_of(&*read);
+    store.destroy().expect("destroy");
+    assert_eq!(data_of(&*read), before);
+    assert_eq!(follow(Located::InFile(read)), Lookup::Found(small(5000).into()));
+}
