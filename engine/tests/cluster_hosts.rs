@@ -14,6 +14,7 @@ use net::protocol::{Mutation, Op, WriteConsistency};
 use net::resp::Value;
 use tempfile::TempDir;
 
+use crate::client::Http;
 use crate::harness::{Cluster, MIB, Node, Redis, Settings, SmallDisk, Strace, Wire, cut_at, until};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -177,6 +178,74 @@ fn doctor_and_the_start_know_the_limits_of_a_container() {
         let node = cluster.node(1);
         assert_eq!((node.says("memory: 32 MiB"), node.says("raise the CPU limit")), (1, 1));
     }
+}
+
+/// Returns the names and CPUs of the node's threads that may not use all its CPUs, apart from the kernel's workers.
+fn pinned_threads(node: &Node) -> Vec<(String, String)> {
+    let read = |dir: &Path| {
+        let status = fs::read_to_string(dir.join("status")).ok()?;
+        let field = |name: &str| Some(status.lines().find_map(|it| it.strip_prefix(name))?.trim().to_owned());
+        Some((field("Name:")?, field("Cpus_allowed_list:")?))
+    };
+    let process = Path::new("/proc").join(node.pid().to_string());
+    let (_, all) = read(&process).expect("the node runs");
+    let threads = fs::read_dir(process.join("task")).expect("the node runs").flatten();
+    let threads = threads.filter_map(|thread| read(&thread.path()));
+    threads.filter(|(name, cpus)| *cpus != all && !name.starts_with("iou-")).collect()
+}
+
+/// Returns a node with `node.pin`, which has not started.
+fn asking_to_pin() -> Cluster {
+    let cluster = Cluster::prepare(alone());
+    let path = cluster.node(1).config_path();
+    let text = fs::read_to_string(&path).expect("a configuration");
+    fs::write(path, text.replace("[node]\n", "[node]\npin = true\n")).expect("it is writable");
+    cluster
+}
+
+#[test]
+fn pinning_restricts_only_the_executor() {
+    let mut cluster = asking_to_pin();
+    serves(&mut cluster, |_| {});
+    let node = cluster.node(1);
+    // The executor starts a script thread after it was pinned.
+    assert_eq!(Redis::connect(node.resp).ask("EVAL return(1) 0"), Value::Integer(1));
+    let line = doctor(node, "pinning", |_| {});
+    let (_, choice) = line.split_once("the running node are ").expect(&line);
+    assert_eq!(node.says(&format!("the executors are {choice}")), 1);
+    let Some(cpu) = choice.strip_prefix("pinned to the CPUs [").and_then(|it| it.strip_suffix(']')) else {
+        // The tests run in a container, under a quota, or beside a pinned node.
+        assert!(choice.contains("container") || choice.contains("another node"), "{choice}");
+        assert_eq!(pinned_threads(node), []);
+        return;
+    };
+    // With one CPU, all threads have the same mask.
+    let has_several = std::thread::available_parallelism().expect("CPUs").get() > 1;
+    let executor = has_several.then(|| ("core-0".to_owned(), cpu.to_owned()));
+    until("the other threads to have all CPUs", SOON, || {
+        let pinned = pinned_threads(node);
+        if pinned == executor.as_slice() { Ok(()) } else { Err(format!("{pinned:?}")) }
+    });
+    let metrics = String::from_utf8(Http::connect(node.http, SOON).get("/metrics").body).expect("text");
+    assert!(metrics.contains(&format!("ringkv_loop_pinned_cpu{{core=\"0\"}} {cpu}\n")), "{metrics}");
+}
+
+#[test]
+fn quota_prevents_pinning() {
+    if !is_root() {
+        return;
+    }
+    let limits = mock(&[
+        ("cpu.max", "400000 100000"),
+        ("cpu/cpu.cfs_quota_us", "400000"),
+        ("cpu/cpu.cfs_period_us", "100000"),
+    ]);
+    let mut cluster = asking_to_pin();
+    serves(&mut cluster, |command| replace(command, "/sys/fs/cgroup", limits.path()));
+    assert_eq!(pinned_threads(cluster.node(1)), []);
+    // Doctor runs outside of that limit.
+    let line = doctor(cluster.node(1), "pinning", |_| {});
+    assert!(line.contains("running node are not pinned") && line.contains("CPU limit"), "{line}");
 }
 
 #[test]

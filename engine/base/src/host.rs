@@ -6,6 +6,7 @@
 //!   examine      a detailed examination, for `ringkv doctor`
 //!   cpu          refuses a CPU that lacks instructions of this build
 //!   cgroup       the limits of the container or service
+//!   pinning      chooses the CPUs of the executors
 //!   ports        binds the addresses of a host name
 //!   descriptors  divides the open files between the engine and clients
 //!   space        free disk space, and how much of it must stay free
@@ -33,6 +34,7 @@ pub mod fatal;
 pub mod files;
 pub mod logging;
 pub mod notify;
+pub mod pinning;
 pub mod ports;
 pub mod ring;
 pub mod signals;
@@ -108,8 +110,7 @@ pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {
     examine::check_kernel()?;
     check_io_uring()?;
     check_locked_memory(cores)?;
-    let allowed: Vec<usize> =
-        core_affinity::get_core_ids().unwrap_or_default().iter().map(|core| core.id).collect();
+    let allowed = pinning::allowed_cpus();
     match cpus.iter().find(|cpu| !allowed.contains(cpu)) {
         Some(&cpu) => Err(HostError::NoSuchCpu { cpu, allowed }),
         None => Ok(()),

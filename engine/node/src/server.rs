@@ -36,6 +36,7 @@ use crate::driver::{
 };
 use crate::frontends::Frontends;
 use crate::host::descriptors::{self, Division};
+use crate::host::pinning::{self, Pinning};
 use crate::host::space::{self, Space};
 use crate::host::{self, HostError, fatal, logging, notify};
 use crate::store::{RocksConfig, RocksShared, ValuesConfig};
@@ -246,11 +247,13 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     }
     let transfers = Transfers::new(&config.snapshot, disk_reserve(&config));
     transfers.set_rates(&config);
+    let pinning = Pinning::claim(&config);
     let (news, all_news) = flume::unbounded();
     let mut listeners = Some(listeners);
     for (mesh, frontends) in meshes.into_iter().zip(Frontends::with_sockets(config.cores(), ports)) {
         let setup = CoreSetup {
             replica_dirs: ReplicaDirs::new(data.core(mesh.core), shared.clone()),
+            chosen_cpu: pinning.chosen(mesh.core),
             config: config.clone(),
             map: map.clone(),
             data: data.clone(),
@@ -425,6 +428,8 @@ fn disk_bytes(config: &Config) -> u64 {
 
 /// Inputs for starting one core.
 struct CoreSetup {
+    /// The CPU of the executor under `node.pin`.
+    chosen_cpu: Option<usize>,
     config: Arc<Config>,
     map: Arc<ClusterMap>,
     data: Arc<DataDir>,
@@ -488,6 +493,10 @@ impl CoreSetup {
             transfers: self.transfers.clone(),
         })
         .map_err(|error| ServeError::Start { what: "the storage threads", detail: error.to_string() })?;
+        // Only now, so that the threads that the core has started keep all CPUs.
+        if let Some(cpu) = self.chosen_cpu {
+            pinning::pin_thread(cpu);
+        }
         drop(self.waits);
         let _ = news.send(Ok(News::Serves));
         let CoreSetup {

@@ -96,6 +96,7 @@ impl Init {
             cores: self.settings.cores,
             shards: self.settings.shards,
             memory_bytes: self.memory,
+            no_pin: self.settings.no_pin,
             // The files are often written on an operator's own machine, which says nothing about the servers.
             machine: written.iter().any(sizing::is_here).then(Machine::this),
             sharers: written.iter().map(on_host).max().unwrap_or(1),

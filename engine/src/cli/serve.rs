@@ -81,6 +81,7 @@ impl Serve {
             cores: settings.cores,
             shards: settings.shards,
             memory_bytes: None,
+            no_pin: settings.no_pin,
             // Containers on one host do not see each other.
             machine: Some(Machine { may_be_shared: !host::has_memory_limit(), ..Machine::this() }),
             sharers: base.nodes_on_host(),

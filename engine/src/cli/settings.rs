@@ -39,6 +39,9 @@ pub struct Settings {
     /// of the node's share of this machine's CPUs; 1 if the nodes could come to different results.
     #[arg(long)]
     pub cores: Option<u32>,
+    /// Do not pin the executor threads to CPUs. Give this if other busy programs share the machine.
+    #[arg(long)]
+    pub no_pin: bool,
     /// The number of shards when the cluster is created. Default: 16, or with several cores at least 3 for each.
     #[arg(long)]
     pub shards: Option<u32>,
@@ -143,6 +146,9 @@ impl Settings {
         }
         if let Some(cores) = self.cores {
             set_cores(document, cores);
+        }
+        if self.no_pin {
+            set(document, "node", "pin", false);
         }
         if let Some(engine) = self.engine {
             let name = match engine {

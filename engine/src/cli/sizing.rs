@@ -56,6 +56,7 @@ pub struct Request {
     pub cores: Option<u32>,
     pub shards: Option<u32>,
     pub memory_bytes: Option<u64>,
+    pub no_pin: bool,
     /// `None` if the node will run on another machine.
     pub machine: Option<Machine>,
     /// Number of nodes that share the machine.
@@ -276,6 +277,8 @@ fn shards_for(base: &Config, cores: u32) -> u32 {
 fn with_cores(base: &Config, request: &Request, cores: u32) -> Config {
     let mut config = base.clone();
     config.node.cores = cores;
+    // The node checks all other conditions at each start.
+    config.added_mut().pin = !request.no_pin && request.sharers == 1 && base.nodes_on_host() == 1;
     if request.shards.is_none() && request.decides_for_all {
         config.cluster.shards = shards_for(base, cores);
     }
@@ -360,6 +363,7 @@ impl Sizing {
         let Config { node, cluster, storage, wal, limits, .. } = &self.config;
         let added = self.config.added();
         set_cores(document, node.cores);
+        set(document, "node", "pin", added.pin);
         for (section, key, number) in [
             ("cluster", "shards", u64::from(cluster.shards)),
             ("wal", "cache_bytes", wal.cache_bytes),

@@ -97,6 +97,7 @@ fn look_up(address: &str, resolver: fn(&str) -> Found) -> Option<Found> {
     lookups.retain(|_, lookup| lookup.as_ref().is_none_or(Lookup::is_recent));
     let name = address.to_owned();
     let run = move || {
+        unpin();
         let found = resolver(&name);
         let mut lookups = LOOKUPS.lock().expect("nothing panics while holding it");
         lookups.insert(name, Some(Lookup { found, ended: Instant::now(), first_used: None }));
@@ -107,6 +108,18 @@ fn look_up(address: &str, resolver: fn(&str) -> Found) -> Option<Found> {
             None
         }
         Err(error) => Some(Err(format!("cannot start a thread for the lookup of the host name: {error}"))),
+    }
+}
+
+/// Gives the calling thread the CPUs of the process's first thread: its parent may be a pinned executor.
+fn unpin() {
+    #[cfg(target_os = "linux")]
+    // SAFETY: the calls use only this set, for which zeroes are a valid value.
+    unsafe {
+        let mut cpus: libc::cpu_set_t = std::mem::zeroed();
+        if libc::sched_getaffinity(libc::getpid(), size_of_val(&cpus), &raw mut cpus) == 0 {
+            libc::sched_setaffinity(0, size_of_val(&cpus), &raw const cpus);
+        }
     }
 }
 

@@ -31,6 +31,9 @@ pub struct AddedKeys {
     /// `listen.resp_one_shard`: address for Redis clients of the databases that are in one shard each; disabled if
     /// absent.
     pub resp_one_shard: Option<Address>,
+    /// `node.pin`: true if the node pins its executors where it has its CPUs to itself.
+    #[doc(hidden)] // Internal.
+    pub pin: bool,
     /// `security.node_names`: entries `ID=NAME`. A certificate with that alternative name belongs to the node.
     pub(super) node_names: Vec<String>,
     /// `resp.password_file`: a file with the password, which is read into `resp.password`.
@@ -47,6 +50,7 @@ impl Default for AddedKeys {
             compression: true,
             client_bytes_max: 512 * MIB,
             resp_one_shard: None,
+            pin: false,
             node_names: Vec::new(),
             password_file: None,
         }

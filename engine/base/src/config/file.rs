@@ -9,8 +9,7 @@ use net::Credentials;
 use serde::Deserialize;
 
 use super::{
-    AddedKeys, Address, Cluster, EngineKind, Log, Node, Origin, Password, RaftSection, Snapshot, WalSection,
-    units,
+    AddedKeys, Address, Cluster, EngineKind, Log, Origin, Password, RaftSection, Snapshot, WalSection, units,
 };
 
 /// Declares a section with the fields of its public struct, and some of [`AddedKeys`]. The defaults are theirs.
@@ -117,6 +116,32 @@ section! {
     }
 }
 
+/// This section has required keys, and so no defaults of its own.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Node {
+    id: u64,
+    data_dir: PathBuf,
+    #[serde(default = "super::sections::one")]
+    cores: u32,
+    #[serde(default)]
+    cpus: Vec<usize>,
+    #[serde(default, deserialize_with = "units::us")]
+    spin_us: u64,
+    #[serde(default, deserialize_with = "units::ms")]
+    drain_ms: u64,
+    #[serde(default)]
+    pin: bool,
+}
+
+impl Node {
+    fn split(self, added: &mut AddedKeys) -> super::Node {
+        let Node { id, data_dir, cores, cpus, spin_us, drain_ms, pin } = self;
+        added.pin = pin;
+        super::Node { id, data_dir, cores, cpus, spin_us, drain_ms }
+    }
+}
+
 /// This section has required keys, and so no defaults.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -166,7 +191,7 @@ impl From<Config> for super::Config {
         let Config { node, listen, cluster, security, resp, raft, wal, storage, snapshot, limits, log } =
             file;
         let mut origin = Origin::default();
-        let listen = listen.split(&mut origin.added);
+        let (node, listen) = (node.split(&mut origin.added), listen.split(&mut origin.added));
         let (storage, limits) = (storage.split(&mut origin.added), limits.split(&mut origin.added));
         let (security, resp) = (security.split(&mut origin.added), resp.split(&mut origin.added));
         Self { node, listen, cluster, security, resp, raft, wal, storage, snapshot, limits, log, origin }

@@ -17,7 +17,7 @@ pub struct Node {
     pub id: u64,
     /// Directory for all data of this node.
     pub data_dir: PathBuf,
-    /// Number of executor threads, each with its own write-ahead log and shards. They are not pinned to CPUs.
+    /// Number of executor threads, each with its own write-ahead log and shards. Only `node.pin` pins them to CPUs.
     /// Ignored if `cpus` is given.
     #[serde(default = "one")]
     pub cores: u32,

@@ -16,7 +16,8 @@ use super::descriptors::{self, Division};
 use super::ports::{bind_each, is_exposed};
 use super::space::reserve_bytes;
 use super::{
-    HostError, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory, registered_kib,
+    HostError, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory, pinning,
+    registered_kib,
 };
 use crate::config::{Config, EngineKind, WalIo};
 
@@ -77,6 +78,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     let mut findings = vec![kernel::version(), build(), io_uring(), open_files(config, descriptors::limit())];
     findings.extend(resources(config));
     findings.push(cores(config, usable_cpus(), config.node.data_dir.join("core-0").exists()));
+    findings.push(Finding::good("pinning", pinning::describe(config)));
     findings.extend(kernel::settings());
     findings.extend(config.remarks().iter().map(|remark| match remark.starts_with("node.data_dir") {
         true => Finding::advice("data_dir", remark, "write an absolute path"),
@@ -232,8 +234,7 @@ fn open_files(config: &Config, limit: u64) -> Finding {
 
 /// `quota_millis` is the limit of the control group on CPU time, in thousandths of one CPU.
 fn cpus(config: &Config, quota_millis: Option<u64>) -> Finding {
-    let allowed: Vec<usize> =
-        core_affinity::get_core_ids().unwrap_or_default().iter().map(|core| core.id).collect();
+    let allowed = pinning::allowed_cpus();
     if let Some(cpu) = config.node.cpus.iter().find(|cpu| !allowed.contains(cpu)) {
         let found = format!("node.cpus contains CPU {cpu}, but this process may only use {allowed:?}");
         return Finding::fault("CPUs", found, "correct node.cpus or the CPU set of the service");

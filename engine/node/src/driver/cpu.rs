@@ -19,6 +19,8 @@ pub(crate) struct Loops(Mutex<BTreeMap<u32, Loop>>);
 pub(crate) struct Loop {
     /// CPU time of its thread.
     pub cpu_us: u64,
+    /// The only CPU that its thread may use. A change of the CPU set can end the pinning.
+    pub pinned: Option<usize>,
     /// The times by which its clock's timer was late.
     pub delays: Durations,
 }
@@ -44,7 +46,9 @@ impl Loops {
     /// Stores the figures of the calling core.
     pub(super) fn publish(&self, core: u32, own: &Loop) {
         let (user_us, system_us) = host::thread_cpu_us();
-        lock(&self.0).insert(core, Loop { cpu_us: user_us + system_us, ..own.clone() });
+        let allowed = host::pinning::allowed_cpus();
+        let pinned = (allowed.len() == 1).then(|| allowed[0]);
+        lock(&self.0).insert(core, Loop { cpu_us: user_us + system_us, pinned, ..own.clone() });
     }
 
     /// Returns the figures of the process, and those that the cores have last published.

@@ -19,7 +19,15 @@ fn machine(cpus: u32, memory_bytes: u64) -> Option<Machine> {
 
 fn on(cpus: u32, memory_bytes: u64) -> Request {
     let machine = machine(cpus, memory_bytes);
-    Request { cores: None, shards: None, memory_bytes: None, machine, sharers: 1, decides_for_all: true }
+    Request {
+        cores: None,
+        shards: None,
+        memory_bytes: None,
+        no_pin: false,
+        machine,
+        sharers: 1,
+        decides_for_all: true,
+    }
 }
 
 /// Returns the configuration as a node reads it from the written text, and the report.
@@ -56,6 +64,16 @@ fn nodes_on_one_host_divide_it() {
     let (alone, _) = sized(3, on(8, 16 * GIB));
     assert_eq!((shared.cores(), shared.storage.cache_bytes), (6, alone.storage.cache_bytes));
     assert!(report.contains("of 24 CPUs, divided among 3 nodes"), "{report}");
+}
+
+#[test]
+fn only_a_node_with_its_own_host_asks_for_pinning() {
+    let pins = |nodes, request| sized(nodes, request).0.added().pin;
+    let alone = on(8, 16 * GIB);
+    assert!(pins(1, alone) && pins(1, Request { machine: None, ..alone }));
+    assert!(sized_by(size_joining, 1, alone).0.added().pin);
+    assert!(!pins(3, alone) && !pins(1, Request { sharers: 2, ..alone }));
+    assert!(!pins(1, Request { no_pin: true, ..alone }));
 }
 
 #[test]

@@ -402,6 +402,12 @@ pub(super) fn render_cpu(cpu: &Cpu) -> String {
     for (core, it) in &cpu.loops {
         text.sample("loop_cpu_seconds_total", format_args!("core=\"{core}\""), seconds(it.cpu_us));
     }
+    let help = "The only CPU that the core's event loop may use; -1 if it may use several.";
+    text.family("loop_pinned_cpu", "gauge", help);
+    for (core, it) in &cpu.loops {
+        let pinned = it.pinned.and_then(|cpu| i64::try_from(cpu).ok()).unwrap_or(-1);
+        text.sample("loop_pinned_cpu", format_args!("core=\"{core}\""), pinned);
+    }
     text.family(
         "loop_delay_seconds",
         "histogram",

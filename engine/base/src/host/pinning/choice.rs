@@ -1,0 +1,118 @@
+//! Decides whether to pin the executors, and to which CPUs. It reads nothing itself.
+
+use std::cmp::Reverse;
+use std::fmt;
+
+/// A CPU, and its place in the machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Cpu {
+    pub id: usize,
+    /// The lowest CPU of its physical core.
+    pub physical: usize,
+    /// Its NUMA node.
+    pub numa: usize,
+}
+
+/// The inputs of [`choose`].
+#[derive(Clone, Debug, Default)]
+pub(super) struct Host {
+    /// The affinity mask of the process.
+    pub allowed: Vec<Cpu>,
+    /// Number of CPUs of the machine.
+    pub online: usize,
+    /// True if a control group limits the CPU time.
+    pub has_quota: bool,
+    /// True if the configuration lists other nodes on this machine. They may start later.
+    pub has_listed_nodes: bool,
+    /// True if the process cannot see the claims of other nodes.
+    pub is_container: bool,
+    /// The CPUs to which other nodes are pinned.
+    pub claimed: Vec<usize>,
+}
+
+/// The CPUs of the executors, by core, or the reason why they have none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Choice {
+    /// Those of `node.cpus`.
+    Listed(Vec<usize>),
+    Chosen(Vec<usize>),
+    Unpinned(Unpinned),
+}
+
+/// The reasons to stay unpinned. Claims contain the names of the variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Unpinned {
+    NotAsked,
+    Quota,
+    FewCpus,
+    ListedNodes,
+    Container,
+    Claimed,
+    NoClaim,
+}
+
+impl Unpinned {
+    /// The reasons that a claim can have.
+    pub const PUBLISHED: [Unpinned; 5] =
+        [Self::Quota, Self::FewCpus, Self::ListedNodes, Self::Container, Self::Claimed];
+}
+
+/// Chooses a CPU for each of `cores` executors.
+pub(super) fn choose(host: &Host, cores: usize) -> Choice {
+    let allowed = host.allowed.len();
+    // A set that is much larger than the node needs is a shared pool, such as the unreserved CPUs of Kubernetes.
+    let has_own_set = allowed < host.online && allowed <= 2 * cores;
+    let reasons = [
+        (host.has_quota, Unpinned::Quota),
+        (allowed < cores, Unpinned::FewCpus),
+        (host.has_listed_nodes && !has_own_set, Unpinned::ListedNodes),
+        (host.is_container && !has_own_set, Unpinned::Container),
+        (host.allowed.iter().any(|cpu| host.claimed.contains(&cpu.id)), Unpinned::Claimed),
+    ];
+    match reasons.into_iter().find(|(applies, _)| *applies) {
+        Some((_, why)) => Choice::Unpinned(why),
+        None => Choice::Chosen(best(&host.allowed, cores)),
+    }
+}
+
+/// Returns `count` CPUs in ascending order. CPU 0 handles most interrupts, so it is left out if there is room. Then distinct
+/// physical cores count most, and then a single NUMA node.
+fn best(allowed: &[Cpu], count: usize) -> Vec<usize> {
+    let mut cpus: Vec<Cpu> = allowed.to_vec();
+    cpus.retain(|cpu| cpu.id != 0 || allowed.len() == count);
+    let siblings_before = |cpu: &Cpu| {
+        allowed.iter().filter(|it| it.physical == cpu.physical && (1..cpu.id).contains(&it.id)).count()
+    };
+    let numa_size = |cpu: &Cpu| allowed.iter().filter(|it| it.numa == cpu.numa && it.physical != 0).count();
+    cpus.sort_by_cached_key(|cpu| {
+        (siblings_before(cpu), Reverse(numa_size(cpu)), cpu.numa, cpu.physical == 0, cpu.id)
+    });
+    let mut ids: Vec<usize> = cpus.iter().take(count).map(|cpu| cpu.id).collect();
+    ids.sort_unstable();
+    ids
+}
+
+impl fmt::Display for Choice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let why = match self {
+            Choice::Listed(cpus) => return write!(f, "pinned to the CPUs {cpus:?} of node.cpus"),
+            Choice::Chosen(cpus) => return write!(f, "pinned to the CPUs {cpus:?}"),
+            Choice::Unpinned(Unpinned::NotAsked) => "node.pin is false",
+            Choice::Unpinned(Unpinned::Quota) => "the container or service has a CPU limit",
+            Choice::Unpinned(Unpinned::FewCpus) => "the node has more cores than CPUs",
+            Choice::Unpinned(Unpinned::ListedNodes) => {
+                "other nodes of the cluster are on this machine, and the node has no CPU set of its own"
+            }
+            Choice::Unpinned(Unpinned::Container) => {
+                "the node is in a container without a CPU set of its own"
+            }
+            Choice::Unpinned(Unpinned::Claimed) => {
+                "another node on this machine is pinned to some of its CPUs"
+            }
+            Choice::Unpinned(Unpinned::NoClaim) => {
+                "the node cannot open the Unix sockets that claim its CPUs"
+            }
+        };
+        write!(f, "not pinned, because {why}")
+    }
+}
