@@ -15,7 +15,7 @@ use net::peer::{GroupBody, GroupMessage, ShardReport};
 use raft::{Index, Nanos};
 
 use super::map_sync::is_implausible;
-use super::membership::list_replicas;
+use super::membership::{list_replicas, placed};
 use super::peers::Peers;
 use super::replica::Replica;
 use super::shards::Shards;
@@ -219,7 +219,7 @@ impl Core {
         }
         let node = self.config.node;
         let own = Own::of(shard, &self.shards, &self.siblings, self.config.cores);
-        let (leader, members) = match (own, self.shard_reports.get(shard)) {
+        let (leader, mut members) = match (own, self.shard_reports.get(shard)) {
             (Some(own), None) => (own.leader, own.members),
             (Some(own), Some(report)) if own.outweighs(report, node) => (own.leader, own.members),
             // This node's own report is outdated if its replica does not confirm it.
@@ -229,6 +229,14 @@ impl Core {
             ),
             (None, None) => return,
         };
+        // A replica that waits for its first snapshot knows no members, but clients need nodes to ask.
+        if members.is_empty() {
+            let placed = placed(&self.map, shard);
+            members.extend(placed.iter().copied().filter(|other| *other != node || placed.len() == 1));
+            if leader != 0 {
+                members.push(leader);
+            }
+        }
         self.shards.set_leader(shard, leader);
         list_replicas(&mut self.map, shard, &members);
     }

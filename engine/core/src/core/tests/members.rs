@@ -113,6 +113,16 @@ fn a_node_wiped_again_before_it_was_rebuilt_is_rebuilt_all_the_same() {
     });
 }
 
+#[test]
+fn replica_without_members_lists_the_other_placed_nodes() {
+    let mut cluster = Cluster::idle(Settings::default());
+    let core = &mut cluster.node(2).core;
+    core.shard_reports.reports.clear();
+    core.shards.replica_mut(1).members.conf = raft::ConfState::default();
+    core.follow_group(1);
+    assert_eq!(Vec::from_iter(core.map.shards[1].replicas.iter().map(|replica| replica.node)), [1, 3]);
+}
+
 /// Node 2 has set replicas of these shards aside, which knew these commit indexes.
 fn set_aside(cluster: &mut Cluster, replicas: BTreeMap<u32, u64>) {
     let core = &mut cluster.node(2).core;
