@@ -82,6 +82,28 @@ fn scrub_deletes_a_damaged_snapshot() {
     data.check();
 }
 
+#[test]
+fn each_start_names_the_shard_of_a_damaged_log() {
+    let (mut cluster, mut data) = start(alone());
+    let map = cluster.map();
+    let shard = shard_of(&map, key(RARE).as_bytes());
+    data.put([RARE]);
+    // A later batch proves that the entry was flushed.
+    data.put((0..200).find(|number| shard_of(&map, key(*number).as_bytes()) != shard));
+    cluster.kill_all();
+    flip_entry(cluster.node(1));
+    for _ in 0..2 {
+        let before = cluster.node(1).log_bytes();
+        cluster.node_mut(1).start();
+        let node = cluster.node(1);
+        until("the node to serve", SOON, || node.status().map_err(|error| error.to_string()));
+        let log = node.log_from(before);
+        let line = log.lines().find(|line| line.contains("the log is damaged and may have lost"));
+        assert!(line.is_some_and(|line| line.contains(&format!("[{shard}]"))), "{log}");
+        cluster.kill_all();
+    }
+}
+
 /// Runs a single node with a damaged entry of the rare key, until its log has freed that segment. The other keys of that
 /// shard are only in the log. Returns the stopped node, and the place of the damage in the kept log.
 fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {

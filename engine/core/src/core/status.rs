@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::facts::Facts;
+use super::membership::placed;
 use super::replica::Replica;
 use super::sizes::Oversized;
 use super::{AddedEffect, Cause, Core, Effect, ShardStatus, Stages, usize_of};
@@ -243,10 +244,19 @@ impl Core {
     /// Returns the status of this core.
     pub fn status(&self) -> CoreStatus {
         let wal = self.log.wal.borrow();
-        let with_log = |it: ShardStatus| ShardStatus { damaged: it.damaged || self.scrub.is_releasing, ..it };
+        // The empty successor of a shard's only replica stands for that replica, because nobody can fill it.
+        let is_sealed = |it: &ShardStatus| {
+            self.lost.contains(it.shard)
+                && it.last_index == 0
+                && placed(&self.map, it.shard) == [self.config.node]
+        };
+        let with_damage = |it: ShardStatus| ShardStatus {
+            damaged: it.damaged || self.scrub.is_releasing || is_sealed(&it),
+            ..it
+        };
         CoreStatus {
             core: self.config.core,
-            shards: self.shards.hosted().map(Replica::status).map(with_log).collect(),
+            shards: self.shards.hosted().map(Replica::status).map(with_damage).collect(),
             counters: self.counters.clone(),
             stages: Box::new(self.stages.clone()),
             inflight_bytes: self.lane.proposed_bytes,

@@ -59,7 +59,7 @@ impl CoreSetup {
         let step =
             self.waits.begin(format!("opening the replicas in {}", self.data.core(core).display()), DISK);
         let mut found = self.found(&recovered, replaces_lost)?;
-        self.report(&recovered, &found);
+        self.report(&recovered);
         let mut wal = Wal::new(self.wal_config(), recovered);
         for (shard, generation) in found.duplicates() {
             self.replica_dirs.set_aside(shard, generation).map_err(|error| failed(shard, &error))?;
@@ -243,17 +243,15 @@ impl CoreSetup {
     }
 
     /// Logs the findings of the recovery.
-    fn report(&self, recovered: &Recovered, found: &Found) {
+    fn report(&self, recovered: &Recovered) {
         let core = self.mesh.core;
         if let Some(torn) = &recovered.torn_tail {
             tracing::info!(core, file = %torn.file, offset = torn.offset,
                 "discarded incomplete writes at the end of the log; none of them was acknowledged");
         }
         for damage in &recovered.damage {
-            let lost = damage.streams.iter().map(|stream| replica_id::of_stream(stream.0));
-            // Sealed replicas already have successors.
-            let shards: Vec<u32> =
-                lost.filter(|replica| !found.sealed.contains(replica)).map(|replica| replica.0).collect();
+            let shards =
+                Vec::from_iter(damage.streams.iter().map(|stream| replica_id::of_stream(stream.0).0));
             tracing::error!(core, file = %damage.file, offset = damage.offset, why = %damage.why, ?shards,
                 "the log is damaged and may have lost acknowledged writes of these shards; their replicas are rebuilt \
                  from the other nodes, if there are any; check the disk");
