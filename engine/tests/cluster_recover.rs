@@ -444,6 +444,40 @@ fn a_single_node_that_cannot_start_is_recovered_without_loss() {
 }
 
 #[test]
+fn single_node_with_a_truncated_manifest_keeps_its_tables_and_is_recovered() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, cores: 1, shards: 2, ..Settings::default() });
+    let core = cluster.node(1).data_dir().join("core-0");
+    let database = core.join("shard-1/store/db-00000001");
+    let manifest = database.join(fs::read_to_string(database.join("CURRENT")).expect("a database").trim());
+    let length = fs::metadata(&manifest).expect("a manifest").len();
+    let written = write(&cluster, &[1], 1..100);
+    let endpoints = cluster.endpoints().join(",");
+    assert_eq!(ringkv(&["admin", "compact", "1", "--wait", "--endpoints", &endpoints]).0, Some(0));
+    stop(&mut cluster, 1);
+    fs::File::options().write(true).open(manifest).and_then(|file| file.set_len(length)).expect("truncated");
+    let tables = |replica: &str| {
+        let files = files_of(&core.join(replica).join("store")).into_iter();
+        let tables = files.filter(|(path, _)| path.extension().is_some_and(|it| it == "sst"));
+        Vec::from_iter(tables.map(|(_, bytes)| bytes))
+    };
+    let before = tables("shard-1");
+    cluster.node_mut(1).start();
+    until("the sealed replica to count as damaged", SOON, || {
+        match cluster.node(1).metric("ringkv_shard_damaged") {
+            Ok(1) => Ok(()),
+            found => Err(format!("{found:?}")),
+        }
+    });
+    stop(&mut cluster, 1);
+    assert!(tables("lost-shard-1") == before);
+    let (code, said) = recover(&cluster, 1, &["--yes"]);
+    assert!(code == Some(0) && said.contains("it was rebuilt from its tables"), "{said}");
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    has_all(&cluster, &[1], &written);
+}
+
+#[test]
 fn a_replica_from_before_a_split_gives_its_keys_to_both_halves() {
     let mut cluster = Cluster::start(Settings { shards: 2, ..Settings::default() });
     let written = write(&cluster, &ALL, 1..100);

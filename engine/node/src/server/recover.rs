@@ -49,7 +49,7 @@ use crate::machine::split;
 use crate::store::{Applied, RocksShared};
 use crate::width::usize_of;
 use logs::CoreLog;
-use remains::{CoreData, Remains};
+use remains::{CoreData, Remains, State};
 pub use salvage::RemovedKey;
 use skips::Skips;
 
@@ -437,16 +437,16 @@ impl Recovery {
         let founded = |remains: &Remains| placement::founders(&self.report.map, remains.report.shard);
         let members = source.map(founded).unwrap_or_default();
         let (held, shared) = ((*shard, FOUNDING), self.shared.as_ref());
-        let open = |store: Option<&Path>, is_damaged: bool| {
-            let opened = remains::open_copy(store, &core, shared, held, &members, is_damaged);
-            opened.map_err(|error| error.to_string())
+        let open = |store: Option<&Path>, state: State| {
+            let opened = remains::open_copy(store, &core, shared, held, &members, state);
+            opened.map(|(machine, _)| machine).map_err(|error| error.to_string())
         };
-        let is_damaged = source.is_some_and(|remains| remains.report.damaged_parts > 0);
-        let (mut machine, mut removed) = (open(store, is_damaged)?, Vec::new());
-        if is_damaged {
+        let state = source.map_or(State::Intact, |remains| remains.state);
+        let (mut machine, mut removed) = (open(store, state)?, Vec::new());
+        if state != State::Intact {
             let readable = core.join(DRAFT).join("readable");
             (machine, removed) =
-                salvage::without_damage(machine, &readable, shared, &|store| open(store, false))?;
+                salvage::without_damage(machine, &readable, shared, &|store| open(store, State::Intact))?;
         }
         if let Some(Remains { core, report, .. }) = source {
             let stream = StreamId(replica_id::stream_id(report.shard, report.generation));

@@ -29,7 +29,7 @@ use crate::host::{files, space};
 use crate::machine::command::{ClockOffset, SplitEntry, time_of};
 use crate::machine::{Domain, Machine, MachineEntry, SplitPlan};
 use crate::store::values::FileId;
-use crate::store::{RocksShared, StoreError};
+use crate::store::{OpenError, RocksEngine, RocksShared, StoreError};
 
 /// What is left of a replica.
 pub(super) struct Remains {
@@ -38,8 +38,36 @@ pub(super) struct Remains {
     /// The directory of its storage engine. `None` if there is none, or it cannot be opened: then the log has
     /// all entries.
     pub store: Option<PathBuf>,
+    /// The way in which a copy of `store` must be opened.
+    pub state: State,
     /// The facts for the plan.
     pub report: ReplicaReport,
+}
+
+/// The condition of a storage engine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Intact,
+    /// Parts may be unreadable: see [`Machine::open_damaged`].
+    Damaged,
+    /// It cannot be opened: see [`RocksEngine::repair`].
+    NeedsRepair,
+}
+
+impl State {
+    /// Describes the damage of a replica.
+    fn problem(self, shard: u32, core: u32, parts: u64) -> Option<String> {
+        let risk = match self {
+            State::Intact => return None,
+            State::Damaged => "",
+            State::NeedsRepair => {
+                "it was rebuilt from its tables, so keys may be missing or have older values; "
+            }
+        };
+        Some(format!(
+            "the data of shard {shard} on core {core} has damaged parts: {parts}; {risk}check the disk"
+        ))
+    }
 }
 
 /// A replica directory, or a stream of the log without one.
@@ -58,16 +86,16 @@ impl Place {
 }
 
 /// Copies the storage engine in `store`, if any, and opens the copy as the replica `(shard, generation)` of the
-/// core's draft directory. Waits if the disk is full. With `may_be_damaged`, see [`Machine::open_damaged`].
+/// core's draft directory. Waits if the disk is full. Also returns the number of parts that a repair has lost.
 pub(super) fn open_copy(
     store: Option<&Path>,
     core: &Path,
     shared: Option<&RocksShared>,
     held: (u32, u64),
     founders: &ConfState,
-    may_be_damaged: bool,
-) -> Result<Machine, ReplicaDirError> {
-    let copy = || copy_once(store, core, shared, held, founders.clone(), may_be_damaged);
+    state: State,
+) -> Result<(Machine, u64), ReplicaDirError> {
+    let copy = || copy_once(store, core, shared, held, founders.clone(), state);
     space::wait_for_room("copying a state machine", copy)
 }
 
@@ -77,8 +105,8 @@ fn copy_once(
     shared: Option<&RocksShared>,
     (shard, generation): (u32, u64),
     founders: ConfState,
-    may_be_damaged: bool,
-) -> Result<Machine, ReplicaDirError> {
+    state: State,
+) -> Result<(Machine, u64), ReplicaDirError> {
     let drafts = ReplicaDirs::new(core.join(DRAFT), shared.cloned());
     let folder = drafts.replica(shard, generation);
     let copy = || {
@@ -93,10 +121,22 @@ fn copy_once(
         let why = format!("cannot copy it to {}: {error}", folder.display());
         if files::is_damage(&error) { ReplicaDirError::Damaged(why) } else { ReplicaDirError::Refused(why) }
     })?;
-    match may_be_damaged {
-        true => drafts.open_damaged(shard, generation, founders),
-        false => drafts.open_without_log(shard, generation, founders),
-    }
+    let lost_parts = match shared.filter(|_| state == State::NeedsRepair) {
+        // The manifest counts as a part.
+        Some(shared) => match RocksEngine::repair(&folder.join("store"), shared) {
+            Ok(parts) => parts + 1,
+            Err(error @ OpenError::Corrupt { .. }) => {
+                return Err(ReplicaDirError::Damaged(error.to_string()));
+            }
+            Err(error) => return Err(ReplicaDirError::Refused(error.to_string())),
+        },
+        None => 0,
+    };
+    let machine = match state {
+        State::Intact => drafts.open_without_log(shard, generation, founders),
+        State::Damaged | State::NeedsRepair => drafts.open_damaged(shard, generation, founders),
+    };
+    Ok((machine?, lost_parts))
 }
 
 /// Applies the entries of a replica's log that its state machine lacks, up to `last`. The caller then replaces the
@@ -184,6 +224,7 @@ pub(super) struct CoreData<'a> {
 struct Opened {
     /// The directory of the original; `None` if the log has all entries and is used instead.
     store: Option<PathBuf>,
+    state: State,
     machine: Machine,
     /// Number of damaged parts, which cannot be read.
     damaged_parts: u64,
@@ -266,15 +307,26 @@ impl CoreData<'_> {
         let stream = place.stream();
         let has_all_entries = self.log.is_some_and(|log| log.first_index(stream) == 1);
         let store = place.folder.as_ref().map(|folder| folder.join("store")).filter(|store| store.is_dir());
-        let open = |store| open_copy(store, &self.folder, self.shared, (shard, generation), founders, true);
-        let opened = open(store.as_deref()).and_then(|machine| {
+        let open =
+            |store, state| open_copy(store, &self.folder, self.shared, (shard, generation), founders, state);
+        let (mut opened, mut state) = (open(store.as_deref(), State::Damaged), State::Damaged);
+        // An older cluster map could have wrong slots.
+        if let Err(ReplicaDirError::Damaged(why)) = &opened
+            && shard != META_SHARD
+        {
+            problems
+                .push(format!("the database of shard {shard} on core {} cannot be opened: {why}", self.core));
+            (opened, state) = (open(store.as_deref(), State::NeedsRepair), State::NeedsRepair);
+        }
+        let opened = opened.and_then(|(machine, lost_parts)| {
             if store.is_some() {
                 (self.on_read)(shard);
             }
-            let damaged_parts = machine.engine().salvage(None).map_err(|error| match error {
+            let unreadable_parts = machine.engine().salvage(None).map_err(|error| match error {
                 StoreError::Corrupt { .. } => ReplicaDirError::Damaged(error.to_string()),
                 _ => ReplicaDirError::Refused(error.to_string()),
             })?;
+            let damaged_parts = lost_parts + unreadable_parts;
             let in_log = self.log.filter(|log| log.is_intact(stream)).map_or(0, |log| log.last_index(stream));
             if damaged_parts > 0 && has_all_entries && in_log >= machine.applied().index {
                 let why =
@@ -293,21 +345,17 @@ impl CoreData<'_> {
                 if !has_all_entries {
                     return Ok(None);
                 }
-                (None, open(None).map_err(|error| failed(error.to_string()))?, 0)
+                (None, open(None, State::Intact).map_err(|error| failed(error.to_string()))?.0, 0)
             }
         };
-        if damaged_parts > 0 {
-            problems.push(format!(
-                "the data of shard {shard} on core {} has damaged parts: {damaged_parts}; check the disk",
-                self.core
-            ));
-        }
+        let state = if damaged_parts > 0 { state } else { State::Intact };
+        problems.extend(state.problem(shard, self.core, damaged_parts));
         // The log may be ahead of the saved map.
         let level = machine.topology().map(|topology| topology.map().level).unwrap_or_default();
         if level > self.supported {
             return Err(ServeError::Level { level, supported: self.supported }.into());
         }
-        Ok(Some(Opened { store, machine, damaged_parts }))
+        Ok(Some(Opened { store, state, machine, damaged_parts }))
     }
 
     /// Returns the term and index of the last entry up to `last` that is not empty, or those of `last` if the log does not
@@ -331,7 +379,7 @@ impl CoreData<'_> {
         let Place { shard, generation, .. } = *place;
         let stream = place.stream();
         let opened = self.open(place, &placement::founders(map, shard), problems)?;
-        let Some(Opened { store, machine, damaged_parts }) = opened else { return Ok(None) };
+        let Some(Opened { store, state, machine, damaged_parts }) = opened else { return Ok(None) };
         // A replica without a record of its slots has applied no split, however many the map has.
         let held_slots =
             machine.domain().map(|domain| domain.slots).or_else(|| placement::founding_slots(map, shard));
@@ -355,7 +403,7 @@ impl CoreData<'_> {
             is_intact,
             damaged_parts,
         };
-        Ok(Some(Remains { core: self.core, store, report }))
+        Ok(Some(Remains { core: self.core, store, state, report }))
     }
 }
 

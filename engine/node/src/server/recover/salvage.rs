@@ -78,7 +78,7 @@ mod tests {
 
     use raft::{ConfState, EntryKind};
 
-    use super::super::remains::open_copy;
+    use super::super::remains::{State, open_copy};
     use super::*;
     use crate::machine::command::{KeyPlace, Mutation, NewValue, Session, encode};
     use crate::machine::{MachineEntry, MutationOutcome, Outcome};
@@ -119,13 +119,13 @@ mod tests {
         drop(machine);
         damage(&store);
 
-        let open = |store: Option<&Path>, is_damaged: bool| {
-            let opened = open_copy(store, folder.path(), Some(&shared), (1, 0), &members, is_damaged);
-            opened.map_err(|error| error.to_string())
+        let open = |store: Option<&Path>, state: State| {
+            let opened = open_copy(store, folder.path(), Some(&shared), (1, 0), &members, state);
+            opened.map(|(machine, _)| machine).map_err(|error| error.to_string())
         };
-        let damaged = open(Some(store.as_path()), true).expect("it can be opened");
+        let damaged = open(Some(store.as_path()), State::Damaged).expect("it can be opened");
         let readable = folder.path().join("readable");
-        let salvaged = without_damage(damaged, &readable, Some(&shared), &|store| open(store, false));
+        let salvaged = without_damage(damaged, &readable, Some(&shared), &|store| open(store, State::Intact));
         let (mut machine, _) = salvaged.expect("salvaged");
         let retries: Vec<MachineEntry> =
             (1..=CLIENTS).map(|client| put(CLIENTS + client, client, 0)).collect();

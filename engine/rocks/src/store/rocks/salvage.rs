@@ -21,14 +21,15 @@ use std::path::Path;
 
 use rocksdb::{DB, ReadOptions, WriteBatch};
 
+use super::folder::{Folder, open_io};
 use super::live::{Live, write_options};
 use super::shared::RocksShared;
 use super::value_files::Reader;
-use super::{damage, keys};
+use super::{RocksEngine, damage, keys};
 use crate::host::files;
-use crate::store::StoreError;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, FileId, ValueStore};
+use crate::store::{OpenError, StoreError};
 use crate::width::u64_of;
 
 /// A key that is greater than all others: no key begins with this byte.
@@ -55,6 +56,39 @@ pub(super) struct Part {
     pub failed: BTreeSet<Vec<u8>>,
     /// True if the keys that the other tables have in it were all found.
     pub is_walked: bool,
+}
+
+impl RocksEngine {
+    /// Replaces the database in `root`, which cannot be opened, with the newest record of each key in its intact tables. Returns
+    /// the number of parts that are left out, such as values in blob files. Use it on a copy.
+    ///
+    /// Only the manifest knew which tables count. So if one is missing or obsolete, keys may get older values.
+    #[doc(hidden)] // Internal.
+    pub fn repair(root: &Path, shared: &RocksShared) -> Result<u64, OpenError> {
+        let corrupt = |detail: String| OpenError::Corrupt { path: root.to_owned(), detail };
+        let failed = |detail: String| match damage::is_reported(&detail) {
+            true => corrupt(detail),
+            false => OpenError::Io { path: root.to_owned(), detail },
+        };
+        let folder = Folder::lock(root)?;
+        let next = folder.next_generation()?;
+        let generation = folder.clean()?.ok_or_else(|| corrupt("there is no database".to_owned()))?;
+        let (old, new) = (folder.database(generation), folder.provisional(next));
+        Live::forget_flushed(&old).map_err(|error| open_io(&old, &error))?;
+        let repaired = shared.options().and_then(|options| DB::repair(&options, &old));
+        repaired.map_err(|error| failed(error.into_string()))?;
+        let live = Live::open(&old, generation, None, shared).map_err(|error| match error {
+            // The table with the identity record is lost.
+            OpenError::Foreign { detail, .. } => corrupt(detail),
+            error => error,
+        })?;
+        live.stop_background_work();
+        // RocksDB has guessed the order of the tables. A lookup depends on it, but an iteration does not.
+        let parts = write_copy(&live, &new, shared, |keep| read_stored(&live, keep));
+        let parts = parts.map_err(|error| failed(error.to_string()))?;
+        folder.promote(&new, next)?;
+        Ok(u64_of(parts.len()))
+    }
 }
 
 /// Passes all records that can be read to `keep`, in key order, and pointers as they are stored. Returns the number of
