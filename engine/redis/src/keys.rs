@@ -184,10 +184,21 @@ fn is_integer(entry: &Entry) -> bool {
 /// Maximum length of a text that Redis stores in one allocation with its header.
 const EMBEDDED_BYTES_MAX: usize = 44;
 
+/// Returns the length of a value of any type, and the value. A string that is too long to be embedded may lack its data.
+fn inspect(context: &mut Context<'_>, key: &[u8]) -> Result<Option<(usize, Entry)>, Halt> {
+    if context.is_economical() {
+        match context.describe(key)? {
+            Some((bytes, entry)) if entry.kind() != Kind::String || bytes <= EMBEDDED_BYTES_MAX => {}
+            found => return Ok(found),
+        }
+    }
+    Ok(context.get_any(key)?.map(|entry| (entry.data.len(), entry)))
+}
+
 /// Returns the encoding that Redis would use with its default settings.
-fn encoding(context: &mut Context<'_>, entry: &Entry) -> Result<&'static str, Halt> {
+fn encoding(context: &mut Context<'_>, bytes: usize, entry: &Entry) -> Result<&'static str, Halt> {
     let (small, large) = match entry.kind() {
-        Kind::String => return Ok(string_encoding(entry)),
+        Kind::String => return Ok(string_encoding(bytes, entry)),
         Kind::List => return Ok("quicklist"),
         Kind::Stream => return Ok("stream"),
         Kind::Hash => ("listpack", "hashtable"),
@@ -197,12 +208,12 @@ fn encoding(context: &mut Context<'_>, entry: &Entry) -> Result<&'static str, Ha
     Ok(if Collection::decode(context, entry)?.is_large { large } else { small })
 }
 
-fn string_encoding(entry: &Entry) -> &'static str {
+fn string_encoding(bytes: usize, entry: &Entry) -> &'static str {
     if is_integer(entry) {
         return "int";
     }
     let built_in_place = entry.flags & ENCODING_RAW != 0;
-    if built_in_place || entry.data.len() > EMBEDDED_BYTES_MAX { "raw" } else { "embstr" }
+    if built_in_place || bytes > EMBEDDED_BYTES_MAX { "raw" } else { "embstr" }
 }
 
 /// Returns the reference count that Redis reports: a fixed large number for small integers, which it shares.
@@ -215,11 +226,12 @@ fn reference_count(entry: &Entry) -> i64 {
 /// OBJECT ENCODING, REFCOUNT, IDLETIME and FREQ. The last use of a key is not recorded, so the idle time is
 /// always 0.
 fn object(context: &mut Context<'_>) -> Outcome {
-    let Some(entry) = context.get_any(&context.args[2])? else {
+    let key = &context.args[2];
+    let Some((bytes, entry)) = inspect(context, key)? else {
         return Ok(Value::Null);
     };
     Ok(match context.spec.name.as_str() {
-        "object|encoding" => Value::Bulk(Bytes::from_static(encoding(context, &entry)?.as_bytes())),
+        "object|encoding" => Value::Bulk(Bytes::from_static(encoding(context, bytes, &entry)?.as_bytes())),
         "object|refcount" => Value::Integer(reference_count(&entry)),
         "object|idletime" => Value::Integer(0),
         _ => Value::error(
@@ -270,8 +282,8 @@ fn memory_usage(context: &mut Context<'_>) -> Outcome {
         };
     }
     let key = &context.args[2];
-    let Some(entry) = context.get_any(key)? else { return Ok(Value::Null) };
-    let mut bytes = (key.len() + entry.data.len()) as u64;
+    let Some((value_bytes, entry)) = inspect(context, key)? else { return Ok(Value::Null) };
+    let mut bytes = (key.len() + value_bytes) as u64;
     if body_of(&entry).is_some() {
         let Collection { trees, mut body, .. } = Collection::decode(context, &entry)?;
         for tree in trees.iter().filter(|tree| !tree.is_empty()) {

@@ -103,6 +103,8 @@ fn commands_on_headers_read_no_values() {
         for command in ["EXISTS # #", "TTL #", "TYPE #", "SET # other NX", "PERSIST #", "EXPIRE # 200000"] {
             ask(each(command));
         }
+        ask(each("MEMORY USAGE #"));
+        assert!(ask(each("OBJECT ENCODING #")).iter().all(|reply| *reply == Value::bulk("raw")));
         // A renamed key may get another header and another name before its flush.
         for command in ["RENAME # #x", "STRLEN #x", "EXPIRE #x 300000", "RENAMENX #x #"] {
             ask(each(command));

@@ -8,7 +8,7 @@
 //! - A body with rows has an owner row: that is written with its first row, and deleted after its last.
 //! - A body is garbage if the stored value under the key in its owner row does not point to it. An expired head still
 //!   points to its body, until it is swept. Garbage stays garbage, because an id is never used again.
-//! - No range is deleted, because the engine would have to store all young values first.
+//! - A collect entry deletes no range, because the engine would have to store all young values first.
 
 use std::ops::ControlFlow;
 
@@ -17,7 +17,8 @@ use net::map::SlotRange;
 use raft::mutation::AddedMutation;
 
 use super::command::{
-    DAMAGED_COLLECTION, HEADS_RANGE, OWNER_TAG, Owner, Record, owned_body, owner_key, row_key, row_of,
+    DAMAGED_COLLECTION, HEADS_RANGE, OWNER_TAG, Owner, RECORD_HEADER_BYTES, Record, owned_body, owner_key,
+    row_key, row_of,
 };
 use super::directive::Space;
 use super::keys::{Halt, Keys, Source, Terms};
@@ -50,8 +51,13 @@ impl Machine {
             }
             let Some(record) = overlay.get(engine, &owner_key(body))? else { continue };
             let owner = Owner::decode(&record).ok_or(DAMAGED_COLLECTION)?;
-            let head = overlay.get(engine, owner.key)?;
-            read_bytes += head.as_ref().map_or(0, Bytes::len);
+            let (head, unread) = match overlay.has(owner.key) {
+                true => (overlay.get(engine, owner.key)?, None),
+                false => stored_header(engine, owner.key)?,
+            };
+            // Another replica may have had to read the whole value.
+            let read = head.as_ref().map_or(0, Bytes::len);
+            read_bytes += unread.map_or(read, |it| RECORD_HEADER_BYTES + it.stored_bytes);
             if points_to(head, body)? && !AddedMutation::CollectUnchecked.is_active() {
                 continue;
             }

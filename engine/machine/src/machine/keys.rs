@@ -336,7 +336,10 @@ impl<S: Source> Keys<S> {
 
     /// Returns the history of a stored key before the program.
     fn history(&mut self, key: &[u8]) -> Result<History, S::Error> {
-        History::read(key, |key| self.source.get(key))
+        History::read(key, |wanted| match wanted == key {
+            true => self.source.header(key).map(|(header, _)| header),
+            false => self.source.get(wanted),
+        })
     }
 
     /// Returns the form in which to store bytes. Addresses decide, not contents: a client's plain value may look like a
