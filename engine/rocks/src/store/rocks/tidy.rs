@@ -12,7 +12,7 @@
 //! old blob files that are mostly garbage                   ─▶ rewrite the values that are left (`garbage`)
 //! ```
 //!
-//! It also finishes reclaiming the space of a removed range, if a view, an error or a restart has prevented that.
+//! It also reclaims the space of removed ranges, unless a caller has done so.
 //!
 //! It processes one database at a time, and then pauses for as long as that took. The cost is proportional to
 //! the amount of deleted data: a few tombstones among many keys wait for the next regular compaction.

@@ -1,5 +1,6 @@
 //! Manual compactions of a database, which give the disk space of deleted and overwritten values back.
 
+use std::collections::BTreeSet;
 use std::ffi::{c_char, c_int};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,8 +12,9 @@ use rocksdb::{AsRawPtr, BottommostLevelCompaction};
 use super::Live;
 use crate::store::rocks::collector::Occasion;
 use crate::store::rocks::garbage::{BlobFile, Gain};
+use crate::store::rocks::salvage::AFTER_ALL_KEYS;
 use crate::store::rocks::tidy::lock;
-use crate::store::{META_TAG, StoreError};
+use crate::store::{META_TAG, StoreError, Write};
 
 /// Limit on the compactions of one garbage collection. It needs several only if there is little disk space.
 const STEPS_MAX: usize = 16;
@@ -20,6 +22,8 @@ const STEPS_MAX: usize = 16;
 const MOVE_VALUES: c_int = 0;
 /// A file in the database's directory, from the removal of a range until its space is reclaimed.
 const NOTE: &str = "RECLAIM";
+/// Pause after the removal of a range, in which a caller may begin to reclaim its space.
+const REMOVAL_PAUSE: Duration = Duration::from_secs(2);
 /// Pause after a reclaim has failed.
 const FAILURE_PAUSE: Duration = Duration::from_secs(600);
 
@@ -27,6 +31,8 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(600);
 pub(super) struct Reclaiming {
     /// RocksDB's sequence number of the last removal. Views with a lower one still need the keys.
     sequence: u64,
+    /// The ranges whose space is not reclaimed yet.
+    ranges: BTreeSet<(Vec<u8>, Vec<u8>)>,
     /// The time from which [`Live::resume_reclaim`] tries again, if a reclaim is unfinished.
     resume_at: Option<Instant>,
     /// True if compactions are cancelled. They then end without an error.
@@ -35,7 +41,10 @@ pub(super) struct Reclaiming {
 
 impl Reclaiming {
     pub fn noted_in(folder: &Path) -> Self {
-        Self { sequence: 0, resume_at: folder.join(NOTE).exists().then(Instant::now), is_stopped: false }
+        let resume_at = folder.join(NOTE).exists().then(Instant::now);
+        // The note does not say which ranges were removed.
+        let ranges = resume_at.map(|_| (vec![META_TAG], AFTER_ALL_KEYS.to_vec())).into_iter().collect();
+        Self { sequence: 0, ranges, resume_at, is_stopped: false }
     }
 }
 
@@ -51,41 +60,56 @@ impl Live {
     /// to [`Self::resume_reclaim`].
     pub fn reclaim(&self) -> Result<(), StoreError> {
         // Also after a failed flush, so that it is resumed.
-        self.flush().and(self.drop_removed(1.0))?;
+        self.flush().and(self.drop_removed(true))?;
         self.collect_values(Occasion::Reclaim)
     }
 
-    /// Continues an unfinished reclaim, if any. Rewrites blob files only for their garbage. The collector attends to the value
-    /// files by itself.
+    /// Reclaims the space of removed ranges, if any. Rewrites only their tables, and blob files only for their garbage. The
+    /// collector attends to the value files by itself.
     pub fn resume_reclaim(&self) -> Result<(), StoreError> {
-        let is_due = lock(&self.reclaiming).resume_at.is_some_and(|time| time <= Instant::now());
-        if is_due && !self.is_damaged() { self.drop_removed(0.0) } else { Ok(()) }
+        let Reclaiming { sequence, resume_at, .. } = *lock(&self.reclaiming);
+        // A removal is noted before it is written.
+        let is_due = resume_at.is_some_and(|time| time <= Instant::now())
+            && sequence <= self.database().latest_sequence_number();
+        if is_due && !self.is_damaged() { self.drop_removed(false) } else { Ok(()) }
     }
 
-    /// Notes that the next write removes a range. The flush that makes it durable also syncs the directory.
-    pub(super) fn note_removal(&self) {
+    /// Notes the ranges that the next write removes. The flush that makes it durable also syncs the directory.
+    pub(super) fn note_removal(&self, writes: &[Write<'_>]) {
         let mut reclaiming = lock(&self.reclaiming);
         reclaiming.sequence = self.database().latest_sequence_number() + 1;
+        reclaiming.resume_at.get_or_insert(Instant::now() + REMOVAL_PAUSE);
+        reclaiming.ranges.extend(writes.iter().filter_map(|write| match *write {
+            Write::DeleteRange { start, end } if start < end => Some((start.to_vec(), end.to_vec())),
+            _ => None,
+        }));
         if let Err(error) = fs::write(self.folder.join(NOTE), []) {
             tracing::warn!(path = %self.folder.display(), %error, "cannot note deleted keys for the next start");
         }
     }
 
-    /// Drops removed keys from the tables, and their values from the blob files. See [`Self::compact`] for `oldest`.
-    fn drop_removed(&self, oldest: f64) -> Result<(), StoreError> {
-        let sequence = lock(&self.reclaiming).sequence;
+    /// Drops removed keys from the tables, and their values from the blob files.
+    fn drop_removed(&self, rewrites_all: bool) -> Result<(), StoreError> {
+        let mut reclaiming = lock(&self.reclaiming);
+        let (sequence, ranges) = (reclaiming.sequence, reclaiming.ranges.clone());
         // The figure is 0 without a view.
         let is_viewed = (1..sequence).contains(&self.figure("rocksdb.oldest-snapshot-sequence")?);
-        lock(&self.reclaiming).resume_at = is_viewed.then(Instant::now);
+        reclaiming.resume_at = is_viewed.then(Instant::now);
+        drop(reclaiming);
         if is_viewed {
             return Ok(());
         }
+        let merged = match rewrites_all {
+            true => self.compact(None, 1.0),
+            false => ranges.iter().try_for_each(|(start, end)| self.compact_range(start, end)),
+        };
         // A manual compaction skips the tables that a regular one writes meanwhile, and that one moves no values.
-        let dropped = self.compact(None, oldest).and_then(|()| self.collect_garbage(Gain::RECLAIM));
+        let dropped = merged.and_then(|()| self.collect_garbage(Gain::RECLAIM));
         let mut reclaiming = lock(&self.reclaiming);
         if dropped.is_err() {
             reclaiming.resume_at = Some(Instant::now() + FAILURE_PAUSE);
         } else if reclaiming.sequence == sequence && !reclaiming.is_stopped {
+            reclaiming.ranges.clear();
             // A note that stays only costs a compaction after the next start.
             let _ = fs::remove_file(self.folder.join(NOTE));
         }

@@ -149,6 +149,28 @@ fn a_removed_range_is_reclaimed_although_a_regular_compaction_comes_first() {
 }
 
 #[test]
+fn a_removed_range_is_reclaimed_unasked_and_spares_other_tables() {
+    let (engine, _folder) = open_new(RocksConfig::default());
+    let live = engine.live().expect("open");
+    live.database().set_options(&[("target_file_size_base", "16384")]).expect("an option");
+    for value in [b"small", b"other"] {
+        write(&engine, 0..40_000, Some(value));
+        engine.flush().expect("flush");
+    }
+    engine.reclaim().expect("compactions");
+    let before = live.tables().expect("tables");
+    apply(&engine, &[Write::DeleteRange { start: &[1], end: &[1, 0x20] }]);
+    let deadline = Instant::now() + Duration::from_secs(25);
+    while live.tables().expect("tables").iter().map(|table| table.num_entries).sum::<u64>() > 36_000 {
+        assert!(Instant::now() < deadline, "the removed keys are still stored");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let after = live.tables().expect("tables");
+    let kept = before.iter().filter(|table| after.iter().any(|it| it.name == table.name)).count();
+    assert!(2 * kept > before.len(), "only {kept} of {} tables are left", before.len());
+}
+
+#[test]
 fn a_removed_range_is_reclaimed_after_the_last_view_of_it() {
     let (engine, folder) = open_new(RocksConfig::default());
     load(&engine, 0..2000, 2000);
