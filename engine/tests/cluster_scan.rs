@@ -176,11 +176,28 @@ fn an_emptied_store_gives_its_disk_space_back_without_writes() {
 fn a_flush_deletes_pages_that_exceed_the_limit_of_an_entry() {
     let cluster = Cluster::start(Settings { value_bytes_max: 64 << 10, ..Settings::default() });
     let mut client = Redis::connect(cluster.node(1).resp);
-    let sets: Vec<String> = (0..2000).map(|number| format!("SET {{many}}{number:0900} v")).collect();
+    // More keys would be removed as a range.
+    let sets: Vec<String> = (0..900).map(|number| format!("SET {{many}}{number:0900} v")).collect();
     for part in sets.chunks(40) {
         client.ask_all(&part.iter().map(String::as_str).collect::<Vec<_>>());
     }
-    assert_eq!(client.ask("DBSIZE"), Value::Integer(2000));
+    assert_eq!(client.ask("DBSIZE"), Value::Integer(900));
     assert_eq!(client.ask("FLUSHALL"), Value::OK);
     assert_eq!(client.ask("DBSIZE"), Value::Integer(0));
+}
+
+#[test]
+fn a_flush_of_many_keys_takes_few_entries() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, one_shard: true, ..Settings::default() });
+    let node = cluster.node(1);
+    let committed = || node.status().expect("a status").shard(1).expect("a replica").committed;
+    let mut clients = [node.resp, node.addresses().resp_one_shard].map(Redis::connect);
+    let keys = clients.each_mut().map(|client| fill(client).len());
+    for (client, keys) in clients.iter_mut().zip(keys) {
+        assert_eq!(client.ask("DBSIZE"), Value::Integer(i64::try_from(keys).expect("few")));
+        let before = committed();
+        assert_eq!(client.ask_all(&["FLUSHALL", "DBSIZE"]), [Value::OK, Value::Integer(0)]);
+        // Pages would take at least eight.
+        assert!(committed() - before < 6, "{} entries", committed() - before);
+    }
 }

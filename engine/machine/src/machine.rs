@@ -25,6 +25,7 @@ pub mod command;
 pub mod directive;
 mod error;
 mod expiry;
+mod flush;
 mod garbage;
 mod halting;
 mod hash_order;
@@ -95,6 +96,7 @@ pub use topology::TopologyCorrupt;
 
 use clock::Clock;
 use expiry::{Expiries, Swept, writes_in};
+use flush::Flush;
 use logged::Sources;
 use look_ahead::Misses;
 use outcome::BatchOutcomes;
@@ -411,7 +413,8 @@ impl Machine {
             let bytes = arena.allocated_bytes() + overlay.held_bytes() + self.sessions.pending_bytes();
             let is_full = bytes > ARENA_BYTES_MAX;
             let split = split_entry_in(entry);
-            if count > 0 && (is_full || split.is_some() || self.sweep_time_before(entry).is_some()) {
+            let is_alone = split.is_some() || Flush::may_be_in(entry);
+            if count > 0 && (is_full || is_alone || self.sweep_time_before(entry).is_some()) {
                 break;
             }
             if count == read_ahead {
@@ -433,7 +436,7 @@ impl Machine {
             }
             self.applied = Applied { index: entry.index, term: entry.term };
             count += 1;
-            if split.is_some() || !overlay.headers.is_empty() {
+            if is_alone || !overlay.headers.is_empty() {
                 break;
             }
         }

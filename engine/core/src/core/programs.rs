@@ -13,6 +13,7 @@ use crate::host::command_memory;
 use crate::machine::StampedLimits;
 use crate::machine::command::request_bytes;
 use crate::machine::directive::{self, Space};
+use crate::machine::names::FLUSH;
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::width::usize_of;
@@ -115,6 +116,11 @@ impl Core {
             let mut keys = keys.peekable();
             if keys.peek().is_none() {
                 checks.check_keyless(spec, space)?;
+                if spec.name == "ringkv.flush" && !is_flush(program) {
+                    return Err(invalid(format!(
+                        "{FLUSH} must be alone in a program on a database, in capitals"
+                    )));
+                }
                 check_slot(space.fixed_slot(command.namespace).unwrap_or(program.slot))?;
             }
             keys.try_for_each(|key| check_key(command.namespace, key))?;
@@ -224,6 +230,13 @@ impl Checks<'_> {
         }
         Ok(())
     }
+}
+
+/// True if a program removes all keys of a database from its shard.
+pub(super) fn is_flush(program: &Program) -> bool {
+    matches!(directive::split(program).1, [only] if only.args.first().is_some_and(|name| name == FLUSH))
+        && program.watched.is_empty()
+        && Space::of(program) != Space::Library
 }
 
 fn check_namespace(space: Space, namespace: u8) -> Result<(), Refusal> {

@@ -40,7 +40,7 @@ use net::types::RequestId;
 use raft::Nanos;
 
 use super::log::Log;
-use super::programs::invalid;
+use super::programs::{invalid, is_flush};
 use super::replica::{Clock, Replica};
 use super::requests::check_session;
 use super::shards::Shards;
@@ -233,7 +233,9 @@ impl Scripts {
         if !request.op.is_write() {
             return false;
         }
-        let mut is_latched = latch.is_alone;
+        // A flush writes all slots.
+        let mut is_latched =
+            latch.is_alone || matches!(&request.op, Op::Execute { program, .. } if is_flush(program));
         for_each_slot(&request.op, |slot| is_latched |= latch.holds(slot));
         latch.has_other_writes |= !is_latched;
         is_latched

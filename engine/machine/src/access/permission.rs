@@ -300,8 +300,9 @@ impl User {
             let spec = command.args.first().and_then(|name| table::lookup(name)?.leaf(&command.args).ok());
             let spec = spec.filter(|spec| spec.check_arity(command.args.len()));
             let spec = spec.ok_or(Denial::Command("(invalid)"))?;
-            // Scripts of this port run with all permissions.
-            if spec.acl_categories.iter().any(|it| it == "@scripting") && !self.is_unrestricted() {
+            // Scripts of this port run with all permissions. A flush removes keys that no argument names.
+            let is_script = spec.acl_categories.iter().any(|it| it == "@scripting");
+            if (is_script || spec.name == "ringkv.flush") && !self.is_unrestricted() {
                 return Err(Denial::Command(&spec.name));
             }
             match &spec.name[..] {

@@ -29,6 +29,7 @@ use bytes::Bytes;
 use raft::EntryKind;
 
 use super::command::{self, META_TAG, Record};
+use super::overlay::Overlay;
 use super::read::stored_header;
 use super::redis::BodyId;
 use super::{ApplyError, MachineEntry, puts_in};
@@ -126,6 +127,13 @@ impl Expiries {
             self.lowest.extend_from_slice(record);
         }
         self.pending.push(start..self.keys.len());
+    }
+
+    /// Removes all due records, because no value is left. Nothing may be pending.
+    pub(super) fn clear(&mut self, overlay: &mut Overlay<'_>) {
+        assert!(self.pending.is_empty(), "a flush is alone in its run");
+        overlay.push_range(&[META_TAG, KIND], &[META_TAG, KIND + 1]);
+        *self = Self::starting_at(u64::MAX);
     }
 
     /// Returns the current state, for [`Self::undo`].

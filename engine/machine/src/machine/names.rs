@@ -16,6 +16,7 @@ pub const GROUP: &str = "RINGKV.GROUP";
 // Requests to a replica, each the only command of its program.
 
 pub const KEYSPACE: &str = "RINGKV.KEYSPACE";
+pub const FLUSH: &str = "RINGKV.FLUSH";
 pub const WAIT: &str = "RINGKV.WAIT";
 pub const MESSAGES: &str = "RINGKV.MESSAGES";
 

@@ -21,6 +21,7 @@ use raft::mutation::AddedMutation;
 
 use super::command::{Lengths, Program, Session};
 use super::directive::{self, Space};
+use super::flush::Flush;
 use super::keys::{Changes, Halt, Keys, Source, Terms};
 use super::names::BATCH;
 use super::overlay::Overlay;
@@ -86,7 +87,10 @@ impl Machine {
                 Admission::Duplicate(remembered) => return Ok(remembered),
             }
         }
-        let (outcome, changes) = self.run_program(overlay, entry, program)?;
+        let (outcome, changes) = match Flush::of(entry, program) {
+            Some(flush) => (self.flush(overlay, arena, entry.index, flush)?, Changes::default()),
+            None => self.run_program(overlay, entry, program)?,
+        };
         if let Outcome::Executed(Some(replies)) = &outcome {
             self.add_changes(overlay, arena, entry.index, changes)?;
             if let Some(stamp) = session {

@@ -6,12 +6,14 @@
 //! ```text
 //! meta tag | 'r'                  = (no value)                                       removals are recorded
 //! meta tag | 'r' | bucket u16     = floor u64 | (version u64 | hash u32)*            newest first; little-endian
+//! meta tag | 'd' | tag | namespace = index u64                                       the last flush of a database
 //! ```
 //!
 //! Instead of a version, `WATCH` remembers a *mark* for an absent key: [`ABSENT`] and the highest version in the key's
 //! bucket. Every later write has a higher version. So the key was written since then if its expired value, or the bucket's
 //! entry for it, is above the mark. If the floor is above the mark, the bucket may have dropped that entry, and the key
-//! counts as written; that takes more than [`WAYS`] other keys of the same bucket.
+//! counts as written; that takes more than [`WAYS`] other keys of the same bucket. A flush (`flush`) does not know its
+//! keys, so it counts as a write of all keys of its database.
 //!
 //! The records are stored with the data, so restarts, snapshots and splits keep them. They take at most 432 KiB per shard,
 //! and a put never touches them.
@@ -86,6 +88,17 @@ impl Removals {
     }
 }
 
+/// Records that the entry `index` removes all keys of the database to which this stored key belongs.
+pub(super) fn note_flush<'a>(overlay: &mut Overlay<'a>, arena: &'a Bump, key: &[u8], index: u64) {
+    let (key, value) =
+        (arena.alloc_slice_copy(&flush_key(key)), arena.alloc_slice_copy(&index.to_le_bytes()));
+    overlay.push(Write::Put { key, value });
+}
+
+fn flush_key(key: &[u8]) -> [u8; 4] {
+    [META_TAG, b'd', key[0], key[1]]
+}
+
 /// What a shard knows about the former values of a key that has no visible value.
 #[derive(Clone, Copy, Debug)]
 pub struct History {
@@ -106,7 +119,9 @@ impl History {
         let (hash, bucket_key) = locate(key);
         let bucket = Bucket::decode(get(&bucket_key)?.as_deref());
         let newest = bucket.ways.first().map_or(0, |way| way.version);
-        Ok(History { written: expired.max(bucket.last_of(hash)), newest: expired.max(newest) })
+        let flushed = get(&flush_key(key))?.and_then(|record| record.first_chunk().copied());
+        let own = expired.max(flushed.map_or(0, u64::from_le_bytes));
+        Ok(History { written: own.max(bucket.last_of(hash)), newest: own.max(newest) })
     }
 
     /// True if what a program expects of a watched key is a mark, not a version.

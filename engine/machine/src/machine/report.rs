@@ -19,6 +19,8 @@ pub struct Report {
     pub garbage: Vec<BodyId>,
     /// Number of expired keys that were removed.
     pub expired: u64,
+    /// True if a flush has removed a database. `written` and `garbage` lack its keys and bodies.
+    pub has_flushed: bool,
 }
 
 /// A user's key that was written or removed.

@@ -86,6 +86,19 @@ fn commands_need_their_keys_and_databases() {
 }
 
 #[test]
+fn flush_of_a_shard_is_only_for_unrestricted_users() {
+    let program = Program::single(0, 0, args("RINGKV.FLUSH"));
+    let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
+    for rules in ["+@all ~a*", "+@all -flushdb ~*"] {
+        assert_eq!(
+            User::parse(rules).unwrap().check_op(&op, 0),
+            Err(Denial::Command("ringkv.flush")),
+            "{rules}"
+        );
+    }
+}
+
+#[test]
 fn a_scan_returns_values_only_if_all_may_be_read() {
     let user = User::parse("+@read ~app:* ~x?* %W~log:*").unwrap();
     let allowed = ["app:", "app:1", "app", "", "x?", "log:"]

@@ -1,7 +1,7 @@
 //! Applications that use queues: collections, scripts and blocking pops, from feature level 6 on.
 //!
-//! An application has a few keys in one slot, sharded or in a one-shard database. Its *workers* push, pop, rename, delete
-//! and run scripts. Its *consumers* block, with the code of the Redis port. Both are clients of `client.rs`, so they have
+//! An application has a few keys in one slot, sharded or in a one-shard database. Its *workers* push, pop, rename, delete,
+//! flush and run scripts. Its *consumers* block, with the code of the Redis port. Both are clients of `client.rs`, so they have
 //! its sessions and retries. At the end the workers take all elements and delete all keys.
 
 mod jobs;
@@ -23,7 +23,7 @@ use super::trace::note;
 use super::workload::{Kind, Operation};
 use super::world::World;
 use crate::blocking::{Habit, Interruption, Next, Waiter};
-use crate::cluster::level;
+use crate::cluster::level::{self, Level};
 use jobs::{Application, Job};
 
 /// Share of the runs with queues, in parts per million.
@@ -128,13 +128,15 @@ impl Queues {
     }
 
     /// Returns the next operation of a client, if it has one now.
-    fn next_operation(&mut self, client: usize, now: u64) -> Option<Operation> {
+    fn next_operation(&mut self, client: usize, now: u64, level: Level) -> Option<Operation> {
         let Queues { rng, applications, members, is_ending, .. } = self;
         let member = members.get_mut(&client)?;
+        let may_flush =
+            level >= level::REDIS_LIMITS && applications[member.application].owns_database(applications);
         let application = &mut applications[member.application];
         let job = match &mut member.consumer {
             None if *is_ending => application.cleaning_job()?,
-            None => application.job(rng),
+            None => application.job(may_flush, rng),
             Some(consumer) => match consumer.next(application, *is_ending, now, rng)? {
                 Next::Read(program) => {
                     let consistency = Access::Read(ReadConsistency::Linearizable);
@@ -222,10 +224,11 @@ impl World {
     /// Returns the next operation of an application's client, if it has one now.
     pub(super) fn next_of_queues(&mut self, client: usize) -> Option<Operation> {
         let rests = self.workload.resting && !self.queues.is_ending;
-        if rests || self.newest_map().level < level::REDIS_TYPES {
+        let level = self.newest_map().level;
+        if rests || level < level::REDIS_TYPES {
             return None;
         }
-        self.queues.next_operation(client, self.now)
+        self.queues.next_operation(client, self.now, level)
     }
 
     /// Checks the programs that were committed since the last call against the models.

@@ -401,14 +401,17 @@ impl Replica {
         let slots = self.slots;
         self.follow_domain(done.domain);
         self.continue_collection(done.report.garbage, clock);
+        if done.report.has_flushed {
+            self.garbage.walk_again();
+        }
         self.splits.on_applied(done.applied);
         self.retention.agree(done.compact_to);
         if let Some(has_failed) = done.gave_up {
             self.end_giving_up(has_failed, outputs);
         }
         let freed = self.writes.on_applied(done.applied, done.recall, done.outcomes, outputs);
-        if self.slots != slots {
-            // Their keys may be in the child now.
+        if self.slots != slots || done.report.has_flushed {
+            // Their keys may be in the child now, or gone.
             self.waiters.release_all(done.applied.0, outputs);
         } else if !self.waiters.is_empty() {
             self.wake_waiters(done.reports_writes.then_some(&done.report.written), clock, outputs);

@@ -48,6 +48,11 @@ impl Garbage {
         }
     }
 
+    /// Makes the next walk due, because a flush has left bodies that no report names.
+    pub fn walk_again(&mut self) {
+        self.walked = None;
+    }
+
     /// Handles the result of a step.
     pub fn on_walked(&mut self, bodies: Vec<BodyId>, next: Option<Bytes>) {
         (self.stepping, self.next) = (None, next);

@@ -125,6 +125,29 @@ fn malformed_programs_are_refused() {
 }
 
 #[test]
+fn flush_is_alone_in_its_program_and_frees_rows_beside_other_keys() {
+    let flush = |cluster: &mut Cluster, lines: &[&str]| send(cluster, program(Space::OneShard, lines), WRITE);
+    let refused = flush(&mut cluster(), &["RINGKV.FLUSH"]);
+    assert!(matches!(refused, Err(Refusal::Unavailable { .. })), "{refused:?}");
+    let mut cluster = Cluster::at_level(level::REDIS_LIMITS);
+    cluster.pass(20_000);
+    for lines in [&["ringkv.flush"][..], &["RINGKV.FLUSH x"], &["SET k v", "RINGKV.FLUSH"]] {
+        let refused = flush(&mut cluster, lines);
+        assert!(matches!(refused, Err(Refusal::Invalid { .. })), "{lines:?}: {refused:?}");
+    }
+    let key = (0..).map(|number| format!("k{number}")).find(|key| shard_of(key) == SHARD).expect("a key");
+    let mut other = program(Space::Sharded, &[&format!("SET {key} v")]);
+    other.slot = slot_of(key.as_bytes());
+    replies(send(&mut cluster, other, WRITE));
+    push_many(&mut cluster, Space::OneShard, "list", 1);
+    replies(flush(&mut cluster, &["RINGKV.FLUSH"]));
+    assert_eq!(run(&mut cluster, READ, "DBSIZE"), Value::Integer(0));
+    // That is long before the next regular walk.
+    cluster.pass(5_000);
+    assert_eq!(rows(&cluster), 0);
+}
+
+#[test]
 fn a_one_shard_database_has_keys_of_all_slots() {
     let mut cluster = cluster();
     assert_eq!(run(&mut cluster, WRITE, "MSET a 1 b 2 c 3 k 4"), Value::Simple("OK".into()));

@@ -6,6 +6,7 @@ use net::resp::Value;
 use super::collections::{DATABASE, READ, SHARD, cluster, cluster_with, program, run, send};
 use super::programs::{WRITE, replies};
 use super::*;
+use crate::cluster::level;
 use crate::core::Effect;
 use crate::machine::directive::Space;
 
@@ -79,6 +80,17 @@ fn the_oldest_waiters_are_woken_one_per_element() {
     assert_eq!(woken(&mut cluster, waiters), [false, false, true, false]);
     cluster.pass(50);
     assert_eq!(woken(&mut cluster, waiters), [true, false, false, false], "the third has not popped");
+}
+
+#[test]
+fn flush_ends_the_waits_of_its_shard() {
+    let mut cluster = Cluster::at_level(level::REDIS_LIMITS);
+    cluster.pass(20_000);
+    run(&mut cluster, WRITE, "XADD q 1-1 field value");
+    let consumer = consume(&mut cluster, 1, 7);
+    assert_eq!(reply(&mut cluster, consumer), None);
+    run(&mut cluster, WRITE, "RINGKV.FLUSH");
+    assert_eq!(reply(&mut cluster, consumer), Some(Value::Simple("TIMEOUT".into())));
 }
 
 /// Waits as a consumer of a group that has found nothing in the stream `q`.

@@ -125,6 +125,18 @@ impl Scene {
 }
 
 #[test]
+fn flush_waits_for_a_running_script() {
+    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let script = scene.ask(eval(COUNT));
+    let flush =
+        scene.ask(Program { slot: 1, watched: Vec::new(), commands: vec![command(&["RINGKV.FLUSH"])] });
+    assert!(scene.answer(flush).is_none());
+    scene.run_all();
+    assert_eq!(scene.replies(script), [Value::Integer(1)]);
+    assert!(matches!(scene.replies(flush)[..], [Value::Integer(_)]));
+}
+
+#[test]
 fn scripts_build_on_uncommitted_ones_and_answer_after_the_commit() {
     let mut scene = Scene::new();
     scene.stop_disks();

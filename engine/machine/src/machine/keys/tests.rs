@@ -214,8 +214,16 @@ const OTHERS: &str = "HKEYS wide; HSCAN wide 0 COUNT N MATCH *7; SORT list LIMIT
     RINGKV.GROUP stream old";
 
 /// Commands on keys that have only an error here, or that no keyspace executes.
-const ELSEWHERE: [&str; 7] =
-    ["move", "object|freq", "flushall", "swapdb", "ringkv.keyspace", "ringkv.messages", "ringkv.wait"];
+const ELSEWHERE: [&str; 8] = [
+    "move",
+    "object|freq",
+    "flushall",
+    "swapdb",
+    "ringkv.flush",
+    "ringkv.keyspace",
+    "ringkv.messages",
+    "ringkv.wait",
+];
 
 fn arguments(template: &str, payload: &Bytes, random: &mut SplitMix64) -> Vec<Bytes> {
     let (mut args, count) = (Vec::new(), (COUNT - 1) >> (random.next_u64() % 6));

@@ -17,6 +17,7 @@ use net::slot::slot_of;
 use super::model::Model;
 use crate::blocking::Block;
 use crate::machine::directive::{self, Space};
+use crate::machine::names::FLUSH;
 use crate::machine::redis::{NAMESPACES, table};
 use crate::sim::contents::value_of;
 use crate::sim::oracle::{Execution, Verdict};
@@ -83,8 +84,14 @@ impl Application {
         }
     }
 
+    /// True if no other of `all` applications uses its database, and neither does the plain workload.
+    pub fn owns_database(&self, all: &[Application]) -> bool {
+        let own = (self.space, self.namespace);
+        own != (Space::Sharded, 0) && all.iter().filter(|it| (it.space, it.namespace) == own).count() == 1
+    }
+
     /// Returns a random job of a worker.
-    pub fn job(&mut self, rng: &mut Rng) -> Job {
+    pub fn job(&mut self, may_flush: bool, rng: &mut Rng) -> Job {
         let elements = [(); 3].map(|()| {
             self.elements += 1;
             value_of(self.elements, &self.sizes[usize::from(rng.chance(400_000))])
@@ -105,6 +112,7 @@ impl Application {
             31..=34 => (None, &["RENAME q r"]),
             35..=38 => (None, &["RENAME r d"]),
             39..=40 => (None, &["SET d $1"]),
+            42 if may_flush => (None, &[FLUSH]),
             41..=42 => (None, &["LLEN r", "DEL r z"]),
             43..=45 => (None, &["ZADD z # $1 # $2", "ZPOPMIN z"]),
             46..=48 => (None, &["XADD s MAXLEN 4 1-* field $1", "XRANGE s - + COUNT 1"]),

@@ -10,6 +10,7 @@ use net::resp::{self, Version};
 
 use super::jobs::Job;
 use crate::machine::directive;
+use crate::machine::names::FLUSH;
 use crate::machine::redis::head;
 use crate::machine::redis::memory::Memory;
 use crate::sim::oracle::{Execution, Verdict, violated};
@@ -33,6 +34,10 @@ impl Model {
 
     /// Executes a job, and compares the replies with those of its entry.
     pub fn execute(&mut self, job: &Job, execution: &Execution) -> Verdict {
+        if job.program.commands.last().is_some_and(|command| command.args[0] == FLUSH) {
+            self.memory = Memory::default();
+            return Ok(());
+        }
         // The log may remove an expired key between the time of a script and its first read.
         let before = job.is_script().then(|| self.memory.clone());
         match (self.execute_once(job, execution), before) {

@@ -1,6 +1,9 @@
-//! `FLUSHALL` and `FLUSHDB`: all shards in parallel, each page by page.
+//! `FLUSHALL` and `FLUSHDB`: all shards in parallel, each with one entry per database (`machine/flush.rs`).
 //!
-//! Deleting a key reads its value, maybe from the disk, on every replica, and the shards of a core wait for each other. So the
+//! Few keys are deleted one by one, as are all keys below feature level 7. That spares the shard a flush of its young values,
+//! its cache and a compaction, and `WATCH` stays exact.
+//!
+//! Deleting a key looks it up, maybe on the disk, on every replica, and the shards of a core wait for each other. So the
 //! pages follow the speed of the slowest node. Otherwise its backlog would grow until its own shards time out.
 
 use std::cell::RefCell;
@@ -14,10 +17,12 @@ use net::protocol::{Access, ReadConsistency, WriteConsistency};
 use net::resp::Value;
 
 use super::databases::{command, reply_of};
-use super::{PAGE_KEYS, Tasks, Walk};
+use super::{PAGE_KEYS, Tasks, Walk, unexpected};
+use crate::cluster::level;
 use crate::convert::SEVERAL_SHARDS;
 use crate::frontends::redis::data::ARGUMENT_BYTES;
 use crate::machine::directive::Space;
+use crate::machine::names::FLUSH;
 
 /// The first and smallest page.
 const PAGE_KEYS_MIN: u32 = 32;
@@ -65,7 +70,8 @@ impl Tasks {
                     Some(namespace) => vec![namespace],
                     None => tasks.used_namespaces(shard, slots).await?,
                 };
-                for namespace in namespaces {
+                // The last one takes the rows of all with it if it is large, and that is usually database 0.
+                for namespace in namespaces.into_iter().rev() {
                     tasks
                         .flush_walk(namespace, Walk::Sharded(Cursor::of_slots(slots)), shard, &pages)
                         .await?;
@@ -87,6 +93,17 @@ impl Tasks {
         id: u32,
         pages: &Pages,
     ) -> Result<(), Value> {
+        if self.server.gateway.level() >= level::REDIS_LIMITS {
+            let mut rest = walk.clone();
+            let first =
+                self.next_keys(namespace, &mut rest, PAGE_KEYS, ReadConsistency::Linearizable).await?;
+            if !rest.is_over() {
+                return self.flush_ranges(namespace, walk).await;
+            }
+            if first.is_none_or(|keys| keys.is_empty()) {
+                return Ok(());
+            }
+        }
         let mut keys = PAGE_KEYS_MIN;
         while !walk.is_over() {
             pages.wait_to_begin(id).await;
@@ -96,6 +113,28 @@ impl Tasks {
             flushed?;
         }
         Ok(())
+    }
+
+    /// Deletes the keys of a walk that has not begun, with one entry for each shard that has them now.
+    async fn flush_ranges(&self, namespace: u8, walk: Walk) -> Result<(), Value> {
+        let Walk::Sharded(mut cursor) = walk else {
+            let slot = Space::OneShard.owner_slot(namespace, &[]);
+            return self.flush_shard(Space::OneShard, namespace, slot).await.map(drop);
+        };
+        while let Some(slot) = cursor.slot() {
+            let last = self.flush_shard(Space::Sharded, namespace, slot).await?;
+            cursor.seek(last + 1, &[]);
+        }
+        Ok(())
+    }
+
+    /// Deletes the keys of a database from the shard of a slot. Returns the last slot of that shard.
+    async fn flush_shard(&self, space: Space, namespace: u8, slot: u16) -> Result<u16, Value> {
+        let op = command(space, namespace, slot, vec![FLUSH.into()], Access::Write(WriteConsistency::Strong));
+        match reply_of(self.ask(namespace, self.server.gateway.shard_of_slot(slot), slot, op).await?)? {
+            Value::Integer(last) => u16::try_from(last).map_err(|_| unexpected()),
+            _ => Err(unexpected()),
+        }
     }
 
     /// Deletes a page of keys.
