@@ -23,10 +23,13 @@
 //!   written by RingKV.
 
 mod blob_files;
+mod block_cache;
 mod budget;
+mod caches;
 mod collector;
 mod config;
 mod damage;
+mod division;
 mod folder;
 mod garbage;
 mod keys;

@@ -7,7 +7,7 @@
 //!
 //! If several databases are due, a node with many cores flushes them in parallel.
 //!
-//! The same thread gives the unused part of the budget to the cache of values.
+//! The same thread gives the unused part of the budget to the caches, and divides their memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,10 +15,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use super::caches::Caches;
 use super::config::RocksConfig;
 use super::live::Live;
 use super::members::{Member, Members};
-use super::value_cache::ValueCache;
 use crate::host::background;
 use crate::store::StoreError;
 use crate::store::young::Young;
@@ -28,7 +28,7 @@ use crate::width::usize_of;
 const YOUNG_SHARE: (usize, usize) = (7, 8);
 /// Growth of the young values between two checks, as a fraction of the budget.
 const LOOK: usize = 64;
-/// Time between two divisions of the memory for large values.
+/// Time between two divisions of the caches' memory.
 const DIVIDE_PAUSE: Duration = Duration::from_secs(1);
 /// In the order of flushes, each database counts as up to this many percent larger, by its phase.
 const PHASE_PERCENT: u64 = 20;
@@ -44,7 +44,7 @@ pub(super) struct Budget {
 /// The thread that flushes.
 struct Flusher {
     members: Members,
-    cache: Arc<ValueCache>,
+    caches: Caches,
     bytes: Arc<AtomicUsize>,
     /// Limits on all young values, on the backlog of one database, and on all that stay in the log.
     all_max: usize,
@@ -61,13 +61,13 @@ impl Budget {
         logged_max: usize,
         threads: usize,
         members: Members,
-        cache: Arc<ValueCache>,
+        caches: Caches,
     ) -> io::Result<Budget> {
         let (wake, woken) = sync_channel(1);
         let bytes = Arc::<AtomicUsize>::default();
         let (all_max, one_max) = (Budget::young_bytes_max(config), config.memtable_bytes);
-        let flusher =
-            Flusher { members, cache, bytes: Arc::clone(&bytes), all_max, one_max, logged_max, threads };
+        let mut flusher =
+            Flusher { members, caches, bytes: Arc::clone(&bytes), all_max, one_max, logged_max, threads };
         thread::Builder::new().name("store-flush".to_owned()).spawn(move || flusher.work(&woken))?;
         let look_bytes = (config.memtables_bytes.min(logged_max.saturating_mul(2)) / LOOK).max(1);
         Ok(Budget { bytes, look_bytes, wake })
@@ -94,20 +94,21 @@ impl Budget {
 }
 
 impl Flusher {
-    fn work(&self, woken: &Receiver<()>) {
+    fn work(&mut self, woken: &Receiver<()>) {
         let mut divided = Instant::now();
         while woken.recv_timeout(DIVIDE_PAUSE) != Err(RecvTimeoutError::Disconnected) {
             let members = self.members.all();
             if divided.elapsed() >= DIVIDE_PAUSE {
                 let sum =
                     |bytes: fn(&Live) -> u64| members.iter().filter_map(|member| member.with(bytes)).sum();
-                self.cache.forget_retired();
+                self.caches.values.forget_retired();
                 // The first flush into value files already needs the memory.
                 let in_value_files = sum(|live| live.value_bytes() + u64::from(live.separates()));
-                self.cache.divide(sum(Live::blob_bytes), in_value_files);
+                self.caches.values.divide(sum(Live::blob_bytes), in_value_files);
+                self.caches.follow_load();
                 divided = Instant::now();
             }
-            self.cache.resize(self.all_max.saturating_sub(self.bytes.load(Ordering::Relaxed)));
+            self.caches.resize(self.all_max.saturating_sub(self.bytes.load(Ordering::Relaxed)));
             self.flush(largest(&members, Young::bytes, self.all_max, usize::MAX));
             self.flush(largest(&members, Young::backlog_bytes, usize::MAX, self.one_max));
             self.flush(largest(&members, Young::logged_bytes, self.logged_max, usize::MAX));

@@ -16,8 +16,8 @@ pub enum BlobCompression {
 /// Options of all RocksDB engines of a node, which share the budgets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RocksConfig {
-    /// Size of the cache of table blocks for the whole node, in bytes. It holds keys, small values, indexes
-    /// and filters.
+    /// Least size of the cache of table blocks for the whole node, in bytes. It holds keys, small values, indexes
+    /// and filters. If that saves more reads from disk, it grows into `blob_cache_bytes` and the unused `memtables_bytes`.
     pub block_cache_bytes: usize,
     /// Size of the caches of large values, in value files and in blob files, for the whole node, in bytes.
     pub blob_cache_bytes: usize,
@@ -120,4 +120,7 @@ pub struct ValueFileStats {
     /// Size of the files that only snapshots keep. The node fills this in.
     #[doc(hidden)] // Internal.
     pub snapshot_bytes: u64,
+    /// Memory of the cache of table blocks.
+    #[doc(hidden)] // Internal.
+    pub block_cache_bytes: u64,
 }

@@ -53,17 +53,15 @@ impl Levels {
         ]
     }
 
-    /// Returns RocksDB's option for the cache. Small levels keep new blocks there, because a read needs a thread if its
-    /// pointer is not; and they pin the filters of their many flushes.
-    pub fn caching(self) -> (&'static str, &'static str) {
-        let tables = match self {
-            Levels::Large => {
-                "{prepopulate_block_cache=kDisable;metadata_cache_options={partition_pinning=kFallback}}"
-            }
-            Levels::Small | Levels::Resting => {
-                "{prepopulate_block_cache=kFlushAndCompaction;metadata_cache_options={partition_pinning=kFlushedAndSimilar}}"
-            }
-        };
+    /// Returns RocksDB's option for the cache. Small levels keep new blocks there, if they `are_wanted`, because reads would
+    /// need the disk for their pointers; and they pin the filters of their many flushes.
+    pub fn caching(self, are_wanted: bool) -> (&'static str, String) {
+        let is_small = self != Levels::Large;
+        let kept = if is_small && are_wanted { "kFlushAndCompaction" } else { "kDisable" };
+        let pinned = if is_small { "kFlushedAndSimilar" } else { "kFallback" };
+        let tables = format!(
+            "{{prepopulate_block_cache={kept};metadata_cache_options={{partition_pinning={pinned}}}}}"
+        );
         ("block_based_table_factory", tables)
     }
 }

@@ -82,8 +82,8 @@ pub(super) struct Live {
     cache_epoch: AtomicU64,
     /// False while the cache has never had anything of the database.
     is_cached: AtomicBool,
-    /// The shape that flushes have chosen since the database was opened.
-    levels: Mutex<Option<Levels>>,
+    /// The shape that flushes have chosen since the database was opened, and whether its new blocks are wanted in the cache.
+    levels: Mutex<Option<(Levels, bool)>>,
     /// See [`Levels::merged_flushes`].
     phase: u64,
     write_options: WriteOptions,

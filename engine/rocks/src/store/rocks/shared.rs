@@ -12,13 +12,15 @@ use rocksdb::{
     DBCompressionType, Env, LogLevel, Options, WriteBufferManager,
 };
 
+use super::block_cache::BlockCache;
 use super::budget::Budget;
+use super::caches::Caches;
 use super::collector::{Collector, Occasion};
 use super::config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 use super::levels::{Levels, MERGED_FLUSHES};
 use super::live::Live;
 use super::members::Members;
-use super::rebuild::loan::{Lender, Loan};
+use super::rebuild::loan::Loan;
 use super::retired::RetiredDatabase;
 use super::scrubber::Scrubber;
 use super::tidy::Tidier;
@@ -27,6 +29,7 @@ use super::value_files::OpenFiles;
 use crate::host::background;
 use crate::host::space::Space;
 use crate::store::{OpenError, StoreError};
+use crate::width::u64_of;
 
 /// Number of memtables of a database that may wait for their flush before RocksDB blocks writes. Admission
 /// control limits their bytes long before; see [`crate::store::StoreStats::memtable_bytes`].
@@ -65,7 +68,7 @@ pub struct RocksShared {
 
 struct Parts {
     config: RocksConfig,
-    block_cache: Cache,
+    blocks: Arc<BlockCache>,
     value_cache: Arc<ValueCache>,
     open_files: Arc<OpenFiles>,
     memtables: WriteBufferManager,
@@ -74,7 +77,6 @@ struct Parts {
     collector: Arc<Collector>,
     scrubber: Arc<Scrubber>,
     rebuilding: Mutex<()>,
-    lender: Arc<Lender>,
     link_guard: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     tidier: Tidier,
     env: Env,
@@ -110,14 +112,11 @@ impl RocksShared {
         })
         .map_err(|error| failed(error.to_string()))?;
         let members = Members::default();
-        let value_cache =
-            Arc::new(ValueCache::new(config.blob_cache_bytes, Budget::young_bytes_max(&config)));
-        let budget =
-            Budget::start(&config, values.logged_bytes, threads, members.clone(), Arc::clone(&value_cache));
-        let block_cache = Cache::new_lru_cache(config.block_cache_bytes);
+        let caches = Caches::new(&config, Budget::young_bytes_max(&config));
+        let (blocks, value_cache) = (Arc::clone(&caches.blocks), Arc::clone(&caches.values));
+        let budget = Budget::start(&config, values.logged_bytes, threads, members.clone(), caches);
         let parts = Parts {
-            lender: Arc::new(Lender::new(block_cache.clone(), config.block_cache_bytes)),
-            block_cache,
+            blocks,
             value_cache,
             open_files: Arc::new(OpenFiles::new(values.open_files_max.max(1))),
             memtables: WriteBufferManager::new_write_buffer_manager(2 * config.memtables_bytes, false),
@@ -152,7 +151,8 @@ impl RocksShared {
     /// Returns statistics of the node's value files. Cheap.
     pub fn value_stats(&self) -> ValueFileStats {
         let stats = self.parts.scrubber.stats(self.parts.collector.stats());
-        ValueFileStats { cache_bytes: self.parts.value_cache.used_bytes(), ..stats }
+        let block_cache_bytes = u64_of(self.parts.blocks.cache().get_usage());
+        ValueFileStats { cache_bytes: self.parts.value_cache.used_bytes(), block_cache_bytes, ..stats }
     }
 
     /// Returns the rate to which the node's writes must slow down for the collector, if they must. Cheap.
@@ -219,11 +219,15 @@ impl RocksShared {
 
     /// Returns an empty loan from the block cache.
     pub(super) fn loan(&self) -> Loan {
-        Loan::new(Arc::clone(&self.parts.lender))
+        Loan::new(Arc::clone(&self.parts.blocks))
     }
 
     pub(super) fn scrubber(&self) -> &Scrubber {
         &self.parts.scrubber
+    }
+
+    pub(super) fn blocks(&self) -> &BlockCache {
+        &self.parts.blocks
     }
 
     pub(super) fn value_cache(&self) -> &ValueCache {
@@ -276,7 +280,7 @@ impl RocksShared {
         set_write_path(&mut options, config);
         set_no_stalls(&mut options);
         set_blobs(&mut options, config, parts.value_cache.blobs());
-        set_tables(&mut options, &parts.block_cache, levels);
+        set_tables(&mut options, parts.blocks.cache(), levels);
         self.limit_open_files(&mut options);
         set_housekeeping(&mut options);
         Ok(options)

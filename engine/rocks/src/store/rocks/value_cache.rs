@@ -2,18 +2,18 @@
 //! would ask the filter of each recent flush. Pointers are small, so they cover far more keys than the values do.
 //!
 //! The cache mirrors the *stored* state: young values hide it, a flush updates it before it releases them, and the collector
-//! before it drops a file. It has the memory for large values, less the share of RocksDB's blob cache, and the part of the
-//! write buffer that is unused.
+//! before it drops a file. It shares its memory with RocksDB's caches: see [`super::division`].
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter};
 use smallvec::SmallVec;
 
+use super::caches::Count;
 use super::tidy::lock;
 use crate::store::young::Key;
 use crate::width::{u64_of, usize_of};
@@ -33,6 +33,10 @@ const HOT_SHARE: f64 = 0.85;
 
 /// Pointers may take this part of the memory for large values.
 const POINTERS_PART: usize = 4;
+/// The blob cache gets at most this many times the size of the blob files, which may be compressed, plus this part of the
+/// memory for the first ones.
+const BLOB_FILES_TIMES: usize = 4;
+const FIRST_BLOBS_PART: usize = 16;
 
 /// A pointer, as it is stored. One with the header of a record needs no allocation.
 pub(super) type StoredPointer = SmallVec<[u8; 47]>;
@@ -98,7 +102,12 @@ where
 /// See the module's documentation.
 pub(super) struct ValueCache {
     items: Cache<Owned, Cached, Memory>,
-    pointers: Cache<Owned, StoredPointer, Memory>,
+    /// Locked for writing only to replace the cache.
+    pointers: RwLock<Cache<Owned, StoredPointer, Memory>>,
+    /// The values that reads have found here, and in their files; and the pointers that they have found here.
+    pub hits: Count,
+    pub misses: Count,
+    pub pointer_hits: Count,
     next_name: AtomicU64,
     /// Former names that may still have pointers.
     retired: Mutex<BTreeSet<u64>>,
@@ -109,19 +118,20 @@ pub(super) struct ValueCache {
 }
 
 impl ValueCache {
-    /// `spare_bytes` is the size of the write buffer.
+    /// `spare_bytes` is the size of the write buffer. Call [`Self::resize`] next.
     pub fn new(bytes: usize, spare_bytes: usize) -> ValueCache {
-        let cache = ValueCache {
+        ValueCache {
             items: cache_of(bytes + spare_bytes, USUAL_VALUE_BYTES),
-            pointers: cache_of(bytes / POINTERS_PART, ITEM_BYTES),
+            pointers: RwLock::new(cache_of(bytes / POINTERS_PART, ITEM_BYTES)),
+            hits: Count::default(),
+            misses: Count::default(),
+            pointer_hits: Count::default(),
             next_name: AtomicU64::new(1),
             retired: Mutex::default(),
             bytes,
             blobs: rocksdb::Cache::new_lru_cache(bytes),
             blob_bytes: AtomicUsize::new(bytes),
-        };
-        cache.resize(spare_bytes);
-        cache
+        }
     }
 
     /// Returns the memory of a cached value. The allocator has four sizes between two powers of two.
@@ -137,23 +147,51 @@ impl ValueCache {
 
     /// Divides the memory in the ratio of the data in blob files and in value files. Call [`Self::resize`] next.
     pub fn divide(&self, in_blob_files: u64, in_value_files: u64) {
-        let bytes = self.bytes.saturating_sub(usize_of(self.pointers.weight()));
+        let bytes = self.bytes.saturating_sub(usize_of(self.pointers().weight()));
         let all = u128::from(in_blob_files) + u128::from(in_value_files);
         let share = (u128::from(u64_of(bytes)) * u128::from(in_blob_files)).checked_div(all);
         let share = share.and_then(|share| usize::try_from(share).ok()).unwrap_or(bytes);
+        let share = share.min(
+            usize_of(in_blob_files).saturating_mul(BLOB_FILES_TIMES).saturating_add(bytes / FIRST_BLOBS_PART),
+        );
         if self.blob_bytes.swap(share, Ordering::Relaxed) != share {
             self.blobs.clone().set_capacity(share);
         }
     }
 
-    /// Adapts the size to the unused bytes of the write buffer, and to those that pointers and blobs leave.
-    pub fn resize(&self, spare_bytes: usize) {
-        let taken = self.blob_bytes.load(Ordering::Relaxed) + usize_of(self.pointers.weight());
-        let bytes = (self.bytes + spare_bytes).saturating_sub(taken);
+    /// Returns the memory that values share with blocks: the unused bytes of the write buffer, and those that pointers and
+    /// blobs leave.
+    pub fn shared_bytes(&self, spare_bytes: usize) -> usize {
+        let taken = self.blob_bytes.load(Ordering::Relaxed) + usize_of(self.pointers().weight());
+        (self.bytes + spare_bytes).saturating_sub(taken)
+    }
+
+    /// Sets the memory for values. The parts have a fixed size, so none is locked for longer on a larger node.
+    pub fn resize(&self, bytes: usize) {
         // Each change rounds the proportions of the cache down, so the size leaves a margin in both directions.
         if !(bytes - bytes / MARGIN_PART..=bytes).contains(&usize_of(self.items.capacity())) {
             self.items.set_capacity(u64_of((bytes - bytes / MARGIN_PART / 2).max(BYTES_MIN)));
         }
+    }
+
+    /// Sets the limit of pointers to the first one, halved so many times. A lower limit empties their cache: the pointers
+    /// lie in its table, which eviction does not shrink.
+    pub fn limit_pointers(&self, halvings: u32) {
+        let bytes = u64_of(((self.bytes / POINTERS_PART) >> halvings).max(1));
+        if bytes < self.pointers().capacity() {
+            let empty = cache_of::<StoredPointer>(self.bytes / POINTERS_PART, ITEM_BYTES);
+            empty.set_capacity(bytes);
+            let former =
+                std::mem::replace(&mut *self.pointers.write().unwrap_or_else(PoisonError::into_inner), empty);
+            // The lock is free again.
+            drop(former);
+        }
+        self.pointers().set_capacity(bytes);
+    }
+
+    pub fn pointer_limit_and_used_bytes(&self) -> (usize, usize) {
+        let pointers = self.pointers();
+        (usize_of(pointers.capacity()), usize_of(pointers.weight()))
     }
 
     /// Returns a name under which nothing is cached; never 0. The values of former names are evicted in time.
@@ -170,16 +208,22 @@ impl ValueCache {
     pub fn forget_retired(&self) {
         let retired = std::mem::take(&mut *lock(&self.retired));
         if !retired.is_empty() {
-            self.pointers.retain(|key, _| !retired.contains(&key.0));
+            self.pointers().retain(|key, _| !retired.contains(&key.0));
         }
     }
 
     pub fn get(&self, name: u64, key: &[u8]) -> Option<Bytes> {
-        self.items.get(&Borrowed(name, key)).map(|value| value.0)
+        self.items.get(&Borrowed(name, key)).map(|value| value.0).inspect(|_| _ = self.hits.add(name, 1))
+    }
+
+    /// Like [`Self::store`], for a value that a read has fetched from its file.
+    pub fn insert(&self, name: u64, key: &[u8], value: Bytes) {
+        self.misses.add(name, 1);
+        self.store(name, key, value);
     }
 
     /// Replaces what is cached for a key. A value that is too large for the cache only removes the old one.
-    pub fn insert(&self, name: u64, key: &[u8], value: Bytes) {
+    pub fn store(&self, name: u64, key: &[u8], value: Bytes) {
         self.items.insert(Owned(name, Key::from_slice(key)), Cached(value));
     }
 
@@ -193,33 +237,38 @@ impl ValueCache {
     }
 
     pub fn pointer(&self, name: u64, key: &[u8]) -> Option<StoredPointer> {
-        self.pointers.get(&Borrowed(name, key))
+        self.pointers().get(&Borrowed(name, key)).inspect(|_| _ = self.pointer_hits.add(name, 1))
     }
 
     pub fn insert_pointer(&self, name: u64, key: &[u8], pointer: &[u8]) {
-        self.pointers.insert(Owned(name, Key::from_slice(key)), StoredPointer::from_slice(pointer));
+        self.pointers().insert(Owned(name, Key::from_slice(key)), StoredPointer::from_slice(pointer));
     }
 
     /// Replaces the pointer of a key, if one is cached.
     pub fn update_pointer(&self, name: u64, key: &[u8], pointer: &[u8]) {
-        if self.pointers.contains_key(&Borrowed(name, key)) {
+        if self.pointers().contains_key(&Borrowed(name, key)) {
             self.insert_pointer(name, key, pointer);
         }
     }
 
     /// True if this many more pointers evict none.
     pub fn has_room_for_pointers(&self, count: usize) -> bool {
-        self.pointers.weight() + u64_of(count * ITEM_BYTES) <= self.pointers.capacity()
+        let (limit, used) = self.pointer_limit_and_used_bytes();
+        used + count * ITEM_BYTES <= limit
     }
 
     /// Removes the value and the pointer of a key.
     pub fn remove(&self, name: u64, key: &[u8]) {
         self.items.remove(&Borrowed(name, key));
-        self.pointers.remove(&Borrowed(name, key));
+        self.pointers().remove(&Borrowed(name, key));
     }
 
     /// Returns the memory in use.
     pub fn used_bytes(&self) -> u64 {
-        self.items.weight() + self.pointers.weight()
+        self.items.weight() + self.pointers().weight()
+    }
+
+    fn pointers(&self) -> RwLockReadGuard<'_, Cache<Owned, StoredPointer, Memory>> {
+        self.pointers.read().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -131,9 +131,7 @@ impl Live {
         }
         self.publish(ledger);
         self.shared.collector().note_stored(table.bytes());
-        if let Some(levels) = Levels::for_flush(bytes, separated.has_pointers()) {
-            self.change_levels(|_| Some(levels));
-        }
+        self.change_levels(|now| Levels::for_flush(bytes, separated.has_pointers()).or(now));
         Ok(())
     }
 
@@ -150,7 +148,7 @@ impl Live {
         for ((key, header), (_, pointer)) in table.headers().zip(separated.updated()) {
             cache.update_pointer(name, key, pointer);
             if let Some(value) = cache.get(name, key) {
-                cache.insert(name, key, with_header(&value, header));
+                cache.store(name, key, with_header(&value, header));
             }
         }
         let mut room_bytes = cache.room_bytes();
@@ -176,7 +174,7 @@ impl Live {
                     Some(data) if data.len() < OWN_ENTRY_BYTES_MIN && !is_row => Bytes::copy_from_slice(data),
                     _ => item.to_bytes().expect("a pointer has a value"),
                 };
-                cache.insert(name, key, value);
+                cache.store(name, key, value);
             }
         }
     }
@@ -192,10 +190,18 @@ impl Live {
     /// Changes the levels to what `change` makes of the present ones.
     fn change_levels(&self, change: impl FnOnce(Option<Levels>) -> Option<Levels>) {
         let mut present = lock(&self.levels);
-        let Some(levels) = change(*present).filter(|levels| Some(*levels) != *present) else { return };
-        *present = Some(levels);
-        let merged = levels.merged_flushes(self.phase).to_string();
-        let options = [&levels.sizes()[..], &[(MERGED_FLUSHES, &merged), levels.caching()]].concat();
+        let Some(levels) = change(present.map(|(levels, _)| levels)) else { return };
+        // A follower's blocks serve its collector. But once blocks have needed more memory, they would evict those of leaders.
+        let are_wanted = self.expects_reads.load(Ordering::Relaxed)
+            || self.has_redis_types.load(Ordering::SeqCst)
+            || self.shared.blocks().extra_bytes() == 0;
+        if present.replace((levels, are_wanted)) == Some((levels, are_wanted)) {
+            return;
+        }
+        let (merged, (caching, tables)) =
+            (levels.merged_flushes(self.phase).to_string(), levels.caching(are_wanted));
+        let options =
+            [&levels.sizes()[..], &[(MERGED_FLUSHES, merged.as_str()), (caching, tables.as_str())]].concat();
         if let Err(error) = self.database().set_options(&options) {
             tracing::warn!(path = %self.folder.display(), %error, "cannot adapt the levels of a database; compactions cost more");
         }

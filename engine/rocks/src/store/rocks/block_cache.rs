@@ -1,0 +1,100 @@
+//! The node's cache of table blocks: keys, pointers, small values, indexes and filters.
+
+use std::sync::Mutex;
+
+use rocksdb::Cache;
+
+use super::caches::Count;
+use super::tidy::lock;
+
+/// Limit on all loans of a node. They also get at most half of the cache's least size.
+const LENT_BYTES_MAX: usize = 64 << 20;
+/// The cache shrinks by this much at a time. RocksDB evicts under the lock of each of its 64 parts, which executors need.
+const SHRINK_BYTES: usize = 16 << 20;
+/// RocksDB does not say whether a lookup has read a block. So one lookup in this many is tried in memory first.
+const SAMPLE_LOOKUPS: u64 = 32;
+
+/// See the module's documentation.
+pub(super) struct BlockCache {
+    cache: Cache,
+    bytes_min: usize,
+    size: Mutex<Size>,
+    lookups: Count,
+    /// Estimates of the lookups that needed no disk, and of the others.
+    pub hits: Count,
+    pub misses: Count,
+}
+
+/// The memory of the cache. Its capacity is the difference.
+struct Size {
+    bytes: usize,
+    lent_bytes: usize,
+}
+
+impl BlockCache {
+    /// Returns a cache of `bytes_min`, which may grow to `bytes_max`.
+    pub fn new(bytes_min: usize, bytes_max: usize) -> BlockCache {
+        // RocksDB derives the number of locks from the first capacity.
+        let mut cache = Cache::new_lru_cache(bytes_max);
+        cache.set_capacity(bytes_min);
+        BlockCache {
+            cache,
+            bytes_min,
+            size: Mutex::new(Size { bytes: bytes_min, lent_bytes: 0 }),
+            lookups: Count::default(),
+            hits: Count::default(),
+            misses: Count::default(),
+        }
+    }
+
+    pub fn cache(&self) -> &Cache {
+        &self.cache
+    }
+
+    /// Returns the memory beyond the least size.
+    pub fn extra_bytes(&self) -> usize {
+        lock(&self.size).bytes - self.bytes_min
+    }
+
+    /// Returns the memory that the cache may use, and the part in use. Both include the loans.
+    pub fn limit_and_used_bytes(&self) -> (usize, usize) {
+        let size = lock(&self.size);
+        (size.bytes, self.cache.get_usage() + size.lent_bytes)
+    }
+
+    /// Sets the memory beyond the least size.
+    pub fn resize(&self, extra_bytes: usize) {
+        let bytes = self.bytes_min + extra_bytes;
+        loop {
+            let mut size = lock(&self.size);
+            if size.bytes == bytes {
+                return;
+            }
+            size.bytes = bytes.max(size.bytes.saturating_sub(SHRINK_BYTES));
+            self.cache.clone().set_capacity(size.bytes - size.lent_bytes);
+        }
+    }
+
+    /// Changes the size of a loan. Returns false, and changes nothing, if the loans would exceed their limit.
+    pub fn lend(&self, before: usize, after: usize) -> bool {
+        let mut size = lock(&self.size);
+        let lent_bytes = size.lent_bytes - before + after;
+        if lent_bytes > LENT_BYTES_MAX.min(self.bytes_min / 2) {
+            return false;
+        }
+        size.lent_bytes = lent_bytes;
+        self.cache.clone().set_capacity(size.bytes - lent_bytes);
+        true
+    }
+
+    /// Counts a lookup that is about to begin, in the database that has this name in the cache of values.
+    pub fn note_lookup(&self, name: u64, is_in_memory: impl FnOnce() -> bool) {
+        // A fixed period would pick only the first or only the second attempts of reads that take two.
+        if self.lookups.add(name, 1).wrapping_mul(0x9E37_79B9_7F4A_7C15)
+            > u64::MAX - u64::MAX / SAMPLE_LOOKUPS
+        {
+            let count = if is_in_memory() { &self.hits } else { &self.misses };
+            count.add(name, SAMPLE_LOOKUPS);
+        }
+    }
+}
