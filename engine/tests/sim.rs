@@ -262,15 +262,19 @@ fn copy_that_resets_the_log_is_found() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_queues_can_fail() {
-    use raft::mutation::AddedMutation::{CollectUnchecked, LostWakeUp, RetryPopsTwice, ScriptWithoutWatch};
-    for mutation in [RetryPopsTwice, CollectUnchecked, ScriptWithoutWatch, LostWakeUp] {
-        let found = (1..=20).any(|seed| {
+    use raft::mutation::AddedMutation::{
+        CollectUnchecked, FlushTakesAllRows, LostWakeUp, RetryPopsTwice, ScriptWithoutWatch,
+    };
+    let frequent = [RetryPopsTwice, CollectUnchecked, ScriptWithoutWatch, LostWakeUp].map(|it| (it, 20));
+    // The last one needs two applications in one shard.
+    for (mutation, seeds) in frequent.into_iter().chain([(FlushTakesAllRows, 100)]) {
+        let found = (1..=seeds).any(|seed| {
             let world = std::thread::spawn(move || {
                 raft::mutation::set_added(Some(mutation));
                 sim::run(&Options::new(seed)).failure.is_some()
             });
             world.join().unwrap_or(true)
         });
-        assert!(found, "{mutation:?} was not found in 20 seeds");
+        assert!(found, "{mutation:?} was not found in {seeds} seeds");
     }
 }

@@ -232,6 +232,8 @@ pub enum AddedMutation {
     SplitAtLargeSlot,
     /// Probes: a shard counts as unserved as soon as the node misses one of its voters.
     UnservedWithoutAllVoters,
+    /// The state machine: the flush of one database removes the rows of all collections.
+    FlushTakesAllRows,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -277,6 +279,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("start-resets-scrubber", AddedMutation::StartResetsScrubber),
     ("split-at-large-slot", AddedMutation::SplitAtLargeSlot),
     ("unserved-without-all-voters", AddedMutation::UnservedWithoutAllVoters),
+    ("flush-takes-all-rows", AddedMutation::FlushTakesAllRows),
 ];
 
 impl AddedMutation {

@@ -19,7 +19,7 @@ pub const INVALID: &str = "the given values do not form a valid configuration";
 #[derive(Clone, Debug, Default, Args)]
 pub struct Settings {
     /// A node of the cluster; repeat this option for every node. PORT is the port of the binary protocol (default
-    /// 7051). The other ports are derived from it: peers PORT + 10, Redis + 56740, Redis Cluster + 57740,
+    /// 7051, at most 7795). The other ports are derived from it: peers PORT + 10, Redis + 56740, Redis Cluster + 57740,
     /// one-shard Redis + 55740, HTTP + 1030. Default of `init`: three nodes on 127.0.0.1. Default of `serve`: one.
     #[arg(long = "node", value_name = "ID=HOST[:PORT]", value_parser = node)]
     pub nodes: Vec<Node>,
@@ -282,6 +282,13 @@ mod tests {
     #[test]
     fn blanks_in_a_node_are_ignored() {
         assert_eq!(node("1 = 127.0.0.1 "), Ok(Node::local(1, PORT)));
+    }
+
+    #[test]
+    fn help_names_the_highest_port() {
+        let help = Settings::augment_args(clap::Command::new("init")).render_long_help().to_string();
+        assert!(help.split_whitespace().any(|word| word == "7795)."), "{help}");
+        assert!(node("1=10.0.0.1:7795").is_ok() && node("1=10.0.0.1:7796").is_err());
     }
 
     #[test]

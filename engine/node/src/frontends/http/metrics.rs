@@ -189,6 +189,9 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
         "Bytes of value files that cannot be freed, because the log, a damaged replica or, on a full disk, a snapshot needs them.",
         |values| values.held_bytes,
     ),
+    ("block_cache_bytes", "Bytes of keys, small values, indexes and filters in the cache.", |values| {
+        values.block_cache_bytes
+    }),
     ("value_cache_bytes", "Bytes of large values and their pointers in the cache.", |values| {
         values.cache_bytes
     }),

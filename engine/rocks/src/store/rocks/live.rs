@@ -2,6 +2,7 @@
 
 mod checkpoint;
 mod compact;
+mod flushed;
 mod read;
 mod scrub;
 mod values;
@@ -97,6 +98,7 @@ pub(super) struct Live {
     reclaiming: Mutex<compact::Reclaiming>,
     damage: Mutex<scrub::Damage>,
     findings: Findings,
+    flushed: flushed::Flushed,
     /// By the number of a table: an entry after which it has no write.
     written: Mutex<BTreeMap<u64, u64>>,
     /// Held during each step of a rebuild.
@@ -136,10 +138,12 @@ impl Live {
         let inode = std::fs::metadata(folder).map_or(0, |about| about.ino());
         let phase = u64::from(crc32c::crc32c(&inode.to_le_bytes()));
         let options = shared.options_for(levels, phase).map_err(|error| open_error(folder, &error))?;
+        flushed::Flushed::check(folder, shared)?;
         let database = DB::open(&options, folder).map_err(|error| open_error(folder, &error))?;
         let (applied, has_pointers) = identify(&database, folder)?;
         // A crash may have left files before the first pointer was durable. The collector must see them too.
         let has_pointers = has_pointers || ledger.is_unknown();
+        let flushed = flushed::Flushed::at(folder, applied.index, database.latest_sequence_number());
         let has_redis_types = format_of(&database, folder)? > FORMAT_POINTERS;
         Ok(Self {
             database: Some(database),
@@ -172,6 +176,7 @@ impl Live {
             reclaiming: Mutex::new(compact::Reclaiming::noted_in(folder)),
             damage: Mutex::new(scrub::Damage::at_start(damage::is_noted(folder))),
             findings: Findings::default(),
+            flushed,
             written: Mutex::default(),
             fetched: Mutex::default(),
             retired: AtomicBool::new(false),
@@ -257,6 +262,7 @@ impl Live {
         match record.map_err(|error| self.error(&error))? {
             None => Ok(Applied::default()),
             Some(record) => decode_applied(&record)
+                .inspect(|applied| self.note_flushed(applied.index, 0))
                 .map_err(|detail| StoreError::Corrupt { path: self.folder.clone(), detail }),
         }
     }

@@ -169,7 +169,7 @@ impl ValueStore for Live {
 
     fn sync_stored(&self) -> Result<(), StoreError> {
         self.check_writable()?;
-        self.database().flush().map_err(|error| self.error(&error))
+        self.flush_stored()
     }
 
     fn link(&self, file: FileId) -> bool {

@@ -227,7 +227,7 @@ impl Live {
             _ => write,
         };
         let rename = |name| self.change_young(|_| self.cache_name.store(name, Ordering::SeqCst));
-        self.note_removal();
+        self.note_removal(set.writes);
         self.retire_cache_name();
         rename(0);
         let written = self.write(|| set.writes.iter().copied().enumerate().map(stored), set.applied);
