@@ -13,7 +13,7 @@ use script::{Call, Interpreter, Limits, Sha};
 use super::host::{Cut, Host};
 use super::request::{self, Caller, LACKS_TEXT, NO_FUNCTION, NO_SCRIPT, Naming};
 use super::texts::Texts;
-use super::view::View;
+use super::view::{View, not_short};
 use super::{Conditions, Control, Done, Executed, PROVISIONAL, Ran, Task, library};
 use crate::access::User;
 use crate::host::command_memory::large_script_bytes;
@@ -29,6 +29,10 @@ const SLICE: Duration = Duration::from_millis(10);
 const PIPELINE_BYTES_MAX: usize = 256 << 10;
 /// Size of the results and the overlay after which a task ends.
 const TASK_BYTES_MAX: usize = 8 << 20;
+/// The limits of a program in a trial. Lookups are counted because the time is not checked within a command.
+const TRIAL_TIME: Duration = Duration::from_millis(50);
+const TRIAL_BYTES: usize = 4 << 20;
+const TRIAL_LOOKUPS: usize = 2_000;
 /// A version that no value has.
 const NEVER: u64 = PROVISIONAL - 1;
 
@@ -42,6 +46,7 @@ pub struct Runner {
     time_limit: Duration,
     memory_bytes: usize,
     receivers: Box<Receivers>,
+    is_trial: bool,
 }
 
 /// One program of a task.
@@ -75,15 +80,38 @@ impl Runner {
             time_limit,
             memory_bytes,
             receivers,
+            is_trial: false,
         }
+    }
+
+    /// Creates a runner for [`Self::try_run`].
+    #[doc(hidden)] // Internal.
+    pub fn for_trials(receivers: Box<Receivers>) -> Runner {
+        Runner { is_trial: true, ..Runner::new(TRIAL_TIME, TRIAL_BYTES, receivers) }
+    }
+
+    /// Like [`Self::run`]. A runner for trials runs only short programs, and never waits for memory. It returns the task
+    /// unchanged if its first program is not short.
+    #[doc(hidden)] // Internal.
+    pub fn try_run(&mut self, mut task: Task, elapsed: &dyn Fn() -> Duration) -> Result<Done, Box<Task>> {
+        let results = self.run_programs(&mut task, elapsed);
+        if results.is_empty() { Err(Box::new(task)) } else { Ok(done_of(task, results)) }
     }
 
     /// Runs the first programs of a task, at least one. `elapsed` returns the time since the call. May block.
     pub fn run(&mut self, mut task: Task, elapsed: &dyn Fn() -> Duration) -> Done {
+        let results = self.run_programs(&mut task, elapsed);
+        done_of(task, results)
+    }
+
+    fn run_programs(&mut self, task: &mut Task, elapsed: &dyn Fn() -> Duration) -> Vec<Ran> {
         let (mut results, mut bytes) = (Vec::with_capacity(task.programs.len()), 0);
         for position in 0..task.programs.len() {
             task.control.position.store(position, Ordering::Relaxed);
-            let (ran, changes) = self.run_program(&task, position, elapsed);
+            let (ran, changes) = self.run_program(task, position, elapsed);
+            if self.is_trial && matches!(ran, Ran::Stopped(_)) {
+                break;
+            }
             let entry_bytes = if let Ran::Executed(executed) = &ran { executed.entry_bytes() } else { 0 };
             // A program that is staged in parts ends the batch.
             let goes_on =
@@ -97,8 +125,7 @@ impl Runner {
                 break;
             }
         }
-        let Task { shard, first_version, overlay, permit, .. } = task;
-        Done { shard, first_version, results, overlay: Some(overlay), permit }
+        results
     }
 
     fn run_program(
@@ -116,7 +143,7 @@ impl Runner {
         let run = Run { task, program, caller, may_write, version, sources, elapsed };
         let attempt = match self.attempt(&run, commands, None) {
             // Only the command that was stopped loses its effect. The later ones are sent again.
-            Err(Failure::Stopped(stopped, error)) if caller.is_pipeline => {
+            Err(Failure::Stopped(stopped, error)) if caller.is_pipeline && !self.is_trial => {
                 task.control.is_killed.store(false, Ordering::Relaxed);
                 self.attempt(&run, &commands[..stopped], Some(&error))
             }
@@ -172,7 +199,8 @@ impl Runner {
         let parse = || std::str::from_utf8(run.caller.rules).ok().and_then(|rules| User::parse(rules).ok());
         let user = (!run.caller.rules.is_empty()).then(|| parse().unwrap_or_default());
         let time_limit_ms = u64::try_from(self.time_limit.as_millis()).unwrap_or(u64::MAX);
-        let view = View::new(task, conditions, time_limit_ms, large_script_bytes(self.memory_bytes));
+        let mut view = View::new(task, conditions, time_limit_ms, large_script_bytes(self.memory_bytes));
+        view.trial_lookups = self.is_trial.then_some(TRIAL_LOOKUPS);
         let mut host = Host {
             keys: Keys::new(view, terms),
             conditions,
@@ -223,6 +251,10 @@ impl Runner {
     }
 }
 
+fn done_of(Task { shard, first_version, overlay, permit, .. }: Task, results: Vec<Ran>) -> Done {
+    Done { shard, first_version, results, overlay: Some(overlay), permit }
+}
+
 /// Returns the replies of the commands; `None` if a watched key has changed. `position` follows the commands.
 fn run_commands(
     interpreter: &mut Interpreter,
@@ -265,6 +297,10 @@ fn run_commands(
             }
             None => host.execute(&command.args)?,
         };
+        // The limits of a trial may be the cause, as when a source is compiled or a library is loaded.
+        if host.keys.source.trial_lookups.is_some() && matches!(reply, Value::Error(_)) {
+            return Err(not_short());
+        }
         host.adds_data |= host.writes.get(first_write).is_some_and(|write| table::adds_data(&write.args));
         replies.push_long(&reply);
         host.count_replies(replies.bytes())?;

@@ -71,6 +71,13 @@ pub(super) struct View<'a> {
     pub has_read_overlay: bool,
     /// See [`Executed::valid_until_ms`](super::Executed::valid_until_ms).
     pub valid_until_ms: u64,
+    /// In a [trial](super::Runner::try_run): the number of lookups that are left.
+    pub trial_lookups: Option<usize>,
+}
+
+/// Returns the end of a trial that is not short. No client gets this error.
+pub(super) fn not_short() -> Cut {
+    Cut::error("ERR the script is not short")
 }
 
 impl<'a> View<'a> {
@@ -96,6 +103,7 @@ impl<'a> View<'a> {
             held_bytes_max,
             has_read_overlay: false,
             valid_until_ms: u64::MAX,
+            trial_lookups: None,
         }
     }
 
@@ -137,6 +145,9 @@ impl<'a> View<'a> {
         stored_key: &[u8],
         look: impl FnOnce() -> Result<(Lookup, Option<Lengths>), StoreError>,
     ) -> Result<(Option<Bytes>, Option<Lengths>), Cut> {
+        if let Some(left) = &mut self.trial_lookups {
+            *left = left.checked_sub(1).ok_or_else(not_short)?;
+        }
         let (stored, unread) = match self.overlay.records.get(stored_key) {
             Some(changed) => {
                 (self.has_read_overlay, self.valid_until_ms) = (true, 0);
@@ -185,6 +196,7 @@ impl Source for View<'_> {
     }
 
     fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), Cut> {
+        self.may_wait()?;
         if !self.overlay.is_empty() {
             return Err(Cut::Overlaid);
         }
@@ -215,6 +227,10 @@ impl Source for View<'_> {
             self.valid_until_ms = self.valid_until_ms.min(expiry_ms);
         }
         Ok(expiry_ms <= now_ms)
+    }
+
+    fn may_wait(&mut self) -> Result<(), Cut> {
+        if self.trial_lookups.is_some() { Err(not_short()) } else { Ok(()) }
     }
 
     fn prefetch(&mut self, keys: &mut dyn Iterator<Item = Vec<u8>>) {

@@ -2,6 +2,9 @@
 //!
 //! An interpreter stops a script at its time limit, but it may look at the time late. So the executor gives up a task that
 //! is overdue, and lets another thread take its place. The stuck thread is used again when it returns.
+//!
+//! While all running scripts are slow, a further thread gives each waiting task a **trial** with small limits. So short scripts
+//! pass any number of long ones. A task that is not short waits on.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -20,7 +23,7 @@ use crate::host::{SCRIPTS_RUNNING_MAX, background};
 use crate::scripting::{Control, Done, Runner, Task};
 use crate::width::usize_of;
 
-/// Limit on the threads, including the stuck ones.
+/// Limit on the threads, including the stuck ones, without that for trials.
 const THREADS_MAX: usize = 4;
 /// Pause between two looks at the running tasks, and the time after which `SCRIPT KILL` may stop one.
 const LOOK: Duration = Duration::from_millis(50);
@@ -36,15 +39,19 @@ const NO_THREAD: &str =
 #[derive(Default)]
 pub(super) struct ScriptThreads {
     threads: RefCell<Vec<Thread>>,
-    /// At most one task of each shard: a new one replaces that of an ended leadership.
-    waiting: RefCell<VecDeque<Task>>,
+    /// At most one task of each shard: a new one replaces that of an ended leadership. True if it has had its trial.
+    waiting: RefCell<VecDeque<(Task, bool)>>,
     is_watched: Cell<bool>,
 }
 
 struct Thread {
     tasks: flume::Sender<Task>,
     state: State,
+    is_for_trials: bool,
 }
+
+/// The result of a task, or the task itself after a trial in vain.
+type Outcome = Result<Done, Box<Task>>;
 
 enum State {
     Idle,
@@ -59,8 +66,8 @@ impl Driver {
         let mut is_any_new = false;
         for task in core.take_script_tasks() {
             let mut waiting = self.scripts.waiting.borrow_mut();
-            waiting.retain(|other| other.shard != task.shard);
-            waiting.push_back(task);
+            waiting.retain(|(other, _)| other.shard != task.shard);
+            waiting.push_back((task, false));
             is_any_new = true;
         }
         if is_any_new {
@@ -72,39 +79,67 @@ impl Driver {
         let (mut threads, mut waiting) =
             (self.scripts.threads.borrow_mut(), self.scripts.waiting.borrow_mut());
         loop {
-            let working =
-                threads.iter().filter(|thread| matches!(thread.state, State::Working { .. })).count();
-            let mut idle = threads.iter().position(|thread| matches!(thread.state, State::Idle));
-            if waiting.is_empty() || working >= SCRIPTS_RUNNING_MAX {
-                break;
+            let begun = threads.iter().filter_map(|thread| match thread.state {
+                State::Working { since, .. } if !thread.is_for_trials => Some(since),
+                _ => None,
+            });
+            let (working, last_begun) = (begun.clone().count(), begun.max());
+            if waiting.is_empty() {
+                return;
             }
-            if idle.is_none() && threads.len() < THREADS_MAX {
-                match self.spawn_script_thread(threads.len()) {
-                    Ok(tasks) => {
-                        idle = Some(threads.len());
-                        threads.push(Thread { tasks, state: State::Idle });
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot start a script thread; check the limit on threads")
-                    }
+            let idle = if working < SCRIPTS_RUNNING_MAX {
+                self.idle_script_thread(&mut threads, false)
+            } else {
+                None
+            };
+            if idle.is_none() {
+                if last_begun.is_none_or(|since| since.elapsed() >= LOOK)
+                    && let Some(place) = waiting.iter().position(|(_, was_tried)| !was_tried)
+                    && let Some(idle) = self.idle_script_thread(&mut threads, true)
+                {
+                    self.start_script(&mut threads[idle], waiting.remove(place).expect("just seen").0);
+                }
+                if threads.iter().any(|thread| matches!(thread.state, State::Working { .. })) {
+                    return;
                 }
             }
-            if idle.is_none() && working > 0 {
-                break;
-            }
-            let task = waiting.pop_front().expect("just seen");
-            let (shard, first_version) = (task.shard, task.first_version);
-            let Some(idle) = idle else {
-                core.on_scripts_done(Done::abandoned(shard, first_version, 0, Value::error(NO_THREAD)));
+            let (task, _) = waiting.pop_front().expect("just seen");
+            if let Some(idle) = idle {
+                self.start_script(&mut threads[idle], task);
+            } else {
+                core.on_scripts_done(Done::abandoned(
+                    task.shard,
+                    task.first_version,
+                    0,
+                    Value::error(NO_THREAD),
+                ));
                 self.inbox.tick();
-                continue;
-            };
-            let control = task.control.clone();
-            threads[idle].state = State::Working { shard, first_version, control, since: Instant::now() };
-            must_be_there(threads[idle].tasks.send(task).is_ok(), "script");
-            if !self.scripts.is_watched.replace(true) {
-                glommio::spawn_local(self.clone().watch_script_threads()).detach();
             }
+        }
+    }
+
+    /// Returns the number of an idle thread of one kind, which it starts if necessary.
+    fn idle_script_thread(self: &Rc<Self>, threads: &mut Vec<Thread>, is_for_trials: bool) -> Option<usize> {
+        let is_of_kind = |thread: &Thread| thread.is_for_trials == is_for_trials;
+        let idle =
+            threads.iter().position(|thread| is_of_kind(thread) && matches!(thread.state, State::Idle));
+        let count_max = if is_for_trials { 1 } else { THREADS_MAX };
+        if idle.is_some() || threads.iter().filter(|thread| is_of_kind(thread)).count() >= count_max {
+            return idle;
+        }
+        let tasks = self.spawn_script_thread(threads.len(), is_for_trials).inspect_err(|error| {
+            tracing::warn!(%error, "cannot start a script thread; check the limit on threads");
+        });
+        threads.push(Thread { tasks: tasks.ok()?, state: State::Idle, is_for_trials });
+        Some(threads.len() - 1)
+    }
+
+    fn start_script(self: &Rc<Self>, thread: &mut Thread, task: Task) {
+        let (shard, first_version, control) = (task.shard, task.first_version, task.control.clone());
+        thread.state = State::Working { shard, first_version, control, since: Instant::now() };
+        must_be_there(thread.tasks.send(task).is_ok(), "script");
+        if !self.scripts.is_watched.replace(true) {
+            glommio::spawn_local(self.clone().watch_script_threads()).detach();
         }
     }
 
@@ -112,7 +147,11 @@ impl Driver {
         Duration::from_millis(self.config.limits.request_timeout_ms.saturating_mul(percent) / 100)
     }
 
-    fn spawn_script_thread(self: &Rc<Self>, number: usize) -> io::Result<flume::Sender<Task>> {
+    fn spawn_script_thread(
+        self: &Rc<Self>,
+        number: usize,
+        is_for_trials: bool,
+    ) -> io::Result<flume::Sender<Task>> {
         // A thread has one task at a time.
         let ((tasks, queue), (done, results)) = (flume::unbounded::<Task>(), flume::unbounded());
         let (time_limit, hub) = (self.part_of_timeout(STOP_PERCENT), self.mesh.node.messages.clone());
@@ -121,10 +160,13 @@ impl Driver {
             // An endless script must not share the CPU to which the executor is pinned.
             background::give_way(0);
             let receivers = Box::new(move |channel: &[u8], is_sharded| hub.receivers(channel, is_sharded));
-            let mut runner = Runner::new(time_limit, memory_bytes, receivers);
+            let mut runner = match is_for_trials {
+                true => Runner::for_trials(receivers),
+                false => Runner::new(time_limit, memory_bytes, receivers),
+            };
             while let Ok(task) = queue.recv() {
                 let begun = Instant::now();
-                if done.send(runner.run(task, &|| begun.elapsed())).is_err() {
+                if done.send(runner.try_run(task, &|| begun.elapsed())).is_err() {
                     return;
                 }
             }
@@ -135,12 +177,23 @@ impl Driver {
         Ok(tasks)
     }
 
-    async fn receive_from_script_thread(self: Rc<Self>, number: usize, results: flume::Receiver<Done>) {
-        while let Ok(done) = results.recv_async().await {
-            self.scripts.threads.borrow_mut()[number].state = State::Idle;
+    async fn receive_from_script_thread(self: Rc<Self>, number: usize, results: flume::Receiver<Outcome>) {
+        while let Ok(outcome) = results.recv_async().await {
+            let state = std::mem::replace(&mut self.scripts.threads.borrow_mut()[number].state, State::Idle);
             let mut core = self.core.borrow_mut();
-            // The core ignores the result of a task that was given up.
-            core.on_scripts_done(done);
+            match outcome {
+                // The core ignores the result of a task that was given up.
+                Ok(done) => core.on_scripts_done(done),
+                Err(task) => {
+                    let mut waiting = self.scripts.waiting.borrow_mut();
+                    if !matches!(state, State::Stuck) && waiting.iter().all(|(it, _)| it.shard != task.shard)
+                    {
+                        // Tasks are tried in their order, so this is its former place.
+                        let place = waiting.iter().take_while(|(_, was_tried)| *was_tried).count();
+                        waiting.insert(place, (*task, true));
+                    }
+                }
+            }
             self.feed_script_threads(&mut core);
             self.inbox.tick();
         }

@@ -272,3 +272,33 @@ fn script_beyond_its_memory_has_no_effect() {
     }
     assert_eq!(scene.log_end(), log_end);
 }
+
+#[test]
+fn trial_runs_a_short_script_and_returns_any_other_without_effect() {
+    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let (mut trials, many_signs) = (Runner::for_trials(Box::new(|_, _| 0)), "x = x + 1 ".repeat(3000));
+    let long = [
+        "for i = 1, 3000 do redis.call('exists', i) end".to_owned(),
+        "local text = ('x'):rep(8e6)".to_owned(),
+        "redis.call('dbsize')".to_owned(),
+        format!("local x = 0 {many_signs}"),
+    ];
+    for (count, body) in (1..).zip(long) {
+        let id = scene.ask(eval(&format!("local n = redis.call('incr', 'n') {body} return n")));
+        let task =
+            trials.try_run(scene.task().expect("a task"), &|| Duration::ZERO).err().expect("not short");
+        let done = scene.runner.run(*task, &|| Duration::ZERO);
+        scene.finish(done);
+        scene.run_all();
+        assert_eq!(scene.replies(id), [Value::Integer(count)]);
+    }
+    // On a busy machine, even a short script may miss the time limit.
+    let id = scene.ask(eval(COUNT));
+    let mut tried = Err(Box::new(scene.task().expect("a task")));
+    for _ in 0..100 {
+        tried = tried.or_else(|task| trials.try_run(*task, &|| Duration::ZERO));
+    }
+    let Ok(done) = tried else { panic!("the script is short") };
+    scene.finish(done);
+    assert_eq!(scene.replies(id), [Value::Integer(5)]);
+}
