@@ -9,7 +9,7 @@
 //! - Only time depends on this module. Whether a command exceeds a limit depends on the command alone.
 
 use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The memory that needs no lease, and the step in which a lease changes.
 pub(crate) const FREE_BYTES: usize = 1 << 20;
@@ -21,7 +21,7 @@ pub const STEPS_MAX: usize = 31;
 /// The limit, divided by these, gives the size of the pool and the limit on the replies of a program.
 pub(crate) const POOL_PART: usize = 8;
 pub const REPLIES_PART: usize = 4;
-/// After this time a waiting command becomes large too. A script thread that was abandoned may never end its lease.
+/// If no command becomes large for this time, a waiting one does. A script thread that was abandoned may never end its lease.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 static LIMIT: OnceLock<usize> = OnceLock::new();
@@ -44,6 +44,11 @@ pub fn large_script_bytes(script_bytes: usize) -> usize {
     script_bytes.saturating_mul(3).saturating_sub(128 << 20).clamp(script_bytes, most)
 }
 
+/// True if a command is large, so that others may have to wait for memory.
+pub fn is_scarce() -> bool {
+    OF_PROCESS.taken.lock().unwrap_or_else(PoisonError::into_inner).large > 0
+}
+
 #[derive(Debug)]
 struct Pool {
     taken: Mutex<Taken>,
@@ -54,11 +59,23 @@ struct Pool {
 struct Taken {
     shared_bytes: usize,
     large: usize,
+    /// The last time at which a command became large.
+    turn_began: Option<Instant>,
 }
 
 impl Pool {
     const fn new() -> Pool {
-        Pool { taken: Mutex::new(Taken { shared_bytes: 0, large: 0 }), freed: Condvar::new() }
+        Pool {
+            taken: Mutex::new(Taken { shared_bytes: 0, large: 0, turn_began: None }),
+            freed: Condvar::new(),
+        }
+    }
+}
+
+impl Taken {
+    /// Returns the time for which a command that does not fit into the pool must still wait.
+    fn wait_left(&self, now: Instant) -> Option<Duration> {
+        (self.turn_began.filter(|_| self.large > 0)? + WAIT_MAX).checked_duration_since(now)
     }
 }
 
@@ -88,11 +105,17 @@ impl Lease {
         let own = if self.is_large { 0 } else { self.bytes };
         let fits =
             |taken: &Taken| wanted <= own || (taken.shared_bytes - own).saturating_add(wanted) <= pool_bytes;
-        let must_wait = |taken: &mut Taken| !self.is_large && taken.large > 0 && !fits(taken);
-        let taken = self.pool.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.pool.freed.wait_timeout_while(taken, WAIT_MAX, must_wait);
-        let mut taken = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let mut taken = self.pool.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        while !self.is_large
+            && !fits(&taken)
+            && let Some(left) = taken.wait_left(Instant::now())
+        {
+            taken = self.pool.freed.wait_timeout(taken, left).unwrap_or_else(PoisonError::into_inner).0;
+        }
         let is_large = !fits(&taken);
+        if is_large && !self.is_large {
+            taken.turn_began = Some(Instant::now());
+        }
         taken.shared_bytes = taken.shared_bytes - own + if is_large { 0 } else { wanted };
         taken.large = taken.large + usize::from(is_large) - usize::from(self.is_large);
         if wanted < own || is_large != self.is_large {
@@ -153,5 +176,17 @@ mod tests {
         large.resize(limit());
         other.resize(limit() / POOL_PART);
         assert!(large.is_large && !other.is_large);
+    }
+
+    #[test]
+    fn waiting_commands_do_not_all_become_large_after_a_long_wait() {
+        static POOL: Pool = Pool::new();
+        let [mut stuck, mut next] = [(); 2].map(|()| Lease { pool: &POOL, bytes: 0, is_large: false });
+        stuck.resize(limit());
+        let wait_left = || POOL.taken.lock().unwrap().wait_left(Instant::now());
+        POOL.taken.lock().unwrap().turn_began = Instant::now().checked_sub(2 * WAIT_MAX);
+        assert_eq!(wait_left(), None);
+        next.resize(limit());
+        assert!(next.is_large && wait_left().is_some(), "the others wait for its turn");
     }
 }
