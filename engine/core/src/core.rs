@@ -73,11 +73,12 @@ mod turn;
 pub mod users;
 pub mod views;
 
-pub use apply::APPLY_PATIENCE;
+pub use apply::{APPLY_LONG, APPLY_PATIENCE};
 pub use effect::{AddedEffect, Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
 pub use event::{Event, Input, OpenedChild};
 pub use polls::is_long_poll;
 pub use reach::Reach;
+pub use replica::is_unbounded;
 pub use replica::{
     Applied, ApplyBatch, Arrival, ConnectionId, Digest, DigestTask, End, Installed, Origin, ReadDone,
     ReadStart, ReadTask, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
@@ -302,6 +303,7 @@ impl Core {
             Input::SnapshotEnded(arrival) => snapshots::note_arrival(&mut self.shards, arrival, false),
             Input::DamagedSegment(segment) => self.scrub.note_damaged(segment),
             Input::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
+            Input::LongJobs(shards) => self.backlogs.on_long_jobs(&mut self.shards, &shards),
             Input::Repair { node, repair } => {
                 self.heal(|it, shards, parts| it.on_message(node, *repair, shards, parts))
             }

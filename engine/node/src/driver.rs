@@ -532,6 +532,10 @@ impl Driver {
             if std::mem::replace(&mut was_ample, is_ample) != is_ample {
                 self.inbox.push(Event::AmpleSpace(is_ample));
             }
+            let long = self.store.long_jobs();
+            if !long.is_empty() {
+                self.inbox.push(Input::LongJobs(long));
+            }
             self.pass_pressure();
             self.inbox.tick();
         }

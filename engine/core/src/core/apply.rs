@@ -50,6 +50,8 @@ impl Lane {
 
 /// Time after which the entries of other shards no longer wait for a task.
 pub const APPLY_PATIENCE: Nanos = Nanos::from_millis(20);
+/// Time after which a running batch no longer counts as a backlog of its core (`pace`).
+pub const APPLY_LONG: Nanos = Nanos::from_millis(250);
 /// The expected time in which all replicas of a core get a slice, unless that would make the slices too short to be
 /// efficient.
 const ROUND: Nanos = Nanos::from_millis(60);
@@ -102,6 +104,7 @@ impl Core {
             if let Some(mut batch) =
                 replica.take_batch((TASK_BYTES_MAX - bytes, slice), self.config.level, large, self.now)
             {
+                replica.apply.note_batch();
                 batch.task = self.counters.apply_tasks;
                 batch.digest = batch.digest.filter(|_| self.comparison.begin_digest());
                 self.stages.queue.record(since, self.now);

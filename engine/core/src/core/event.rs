@@ -32,6 +32,8 @@ pub enum Input {
     SnapshotEnded(Arrival),
     /// A read of the log has met damage in this segment, or near it.
     DamagedSegment(SegmentId),
+    /// The jobs of these shards have had an apply thread for [`APPLY_LONG`](super::APPLY_LONG), and still run.
+    LongJobs(Vec<u32>),
     /// Followers on another node have reported to their leaders on this core.
     Paces {
         node: u64,

@@ -70,6 +70,9 @@ impl Core {
     fn hand_over_all(&mut self, is_urgent: bool) {
         let is_stopping = self.shutdown.is_some();
         for shard in self.shards.led() {
+            if !is_urgent && !self.backlogs.delays(self.shards.replica(shard)) {
+                continue;
+            }
             // The next leader would begin the snapshot again. Under overload, a large one would never arrive.
             if !is_urgent && self.sending.is_awaited(self.shards.replica(shard).id, self.now) {
                 continue;

@@ -3,6 +3,9 @@
 //!
 //! The replicas of a core share its apply threads. So a replica needs about its own backlog times the number of replicas
 //! that have one, or the sum of all if that is less. A shard with little to apply does not wait for the others.
+//!
+//! A replica with a **long command** has a thread of its own. Its entries are no backlog of the core, its shard takes no
+//! further writes, and it costs no other shard its leader.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +16,7 @@ use super::catch_up::CatchUp;
 use super::peers::Peers;
 use super::replica::{Load, Replica};
 use super::shards::Shards;
-use super::{AddedEffect, Cause, Pressure};
+use super::{APPLY_LONG, AddedEffect, Cause, Pressure};
 use crate::cluster::replica_id;
 
 /// The backlog that a leader may have. It is less than a follower's, because clients wait for it, and must get their answers
@@ -30,14 +33,18 @@ const HAND_OVER_AFTER: Nanos = Nanos::from_millis(1_000);
 /// Time for which a core that was behind gets no leadership. So the first to finish a long command does not get all.
 const BEHIND_STAYS: Nanos = Nanos::from_millis(5_000);
 
+const _: () = assert!(APPLY_LONG.0 > OWN_BACKLOG_MAX.0);
+
 /// The backlog of a core.
 #[derive(Debug, Default)]
 pub(super) struct Backlogs {
     total: Load,
-    /// True if a follower sets the pace of any leader.
+    /// True if a follower sets the pace of any leader, or a replica has a long command.
     is_paced: bool,
     /// Time for which the core has been late, less the time since, in whole ticks: a pause of the process does not count.
     late_for: Nanos,
+    /// The same without the replicas that have a long command.
+    slow_for: Nanos,
     behind_until: Nanos,
     catch_up: CatchUp,
     /// The pressure that the core asks of the leaders of all its replicas (`history/transfers`).
@@ -48,11 +55,23 @@ impl Backlogs {
     /// Takes note that the entries of a replica have changed.
     pub fn recount(&mut self, replica: &mut Replica) {
         self.is_paced |= replica.pacing.is_paced();
-        let new = replica.unapplied();
+        let mut new = replica.unapplied();
+        if replica.apply.backlog.is_long {
+            (new.backlog, new.replicas, self.is_paced) = (0, 0, true);
+        }
         let (old, total) = (std::mem::replace(&mut replica.load, new), &mut self.total);
         total.backlog = total.backlog + new.backlog - old.backlog;
         total.replicas = total.replicas + new.replicas - old.replicas;
         total.uncommitted_bytes = total.uncommitted_bytes + new.uncommitted_bytes - old.uncommitted_bytes;
+    }
+
+    /// Takes note that the running jobs of some shards take long.
+    pub fn on_long_jobs(&mut self, shards: &mut Shards, long: &[u32]) {
+        for shard in long {
+            let Some(replica) = shards.get_mut(*shard) else { continue };
+            replica.apply.note_long();
+            self.recount(replica);
+        }
     }
 
     /// Returns a replica's part of a round: an equal one, or its part of the backlog if that is more. With equal parts
@@ -88,6 +107,9 @@ impl Backlogs {
     }
 
     fn time_to_drain(&self, replica: &Replica) -> Nanos {
+        if replica.apply.backlog.is_long {
+            return APPLY_LONG;
+        }
         Nanos(self.total.backlog.min(replica.load.backlog.saturating_mul(self.total.replicas)))
     }
 
@@ -98,6 +120,11 @@ impl Backlogs {
 
     pub fn should_hand_over(&self) -> bool {
         self.late_for >= HAND_OVER_AFTER
+    }
+
+    /// True if the reason for [`Self::should_hand_over`] concerns this leader.
+    pub fn delays(&self, leader: &Replica) -> bool {
+        self.slow_for >= HAND_OVER_AFTER || leader.apply.backlog.is_long
     }
 
     /// `is_crowded` is true if the unapplied entries leave little room for more.
@@ -118,18 +145,21 @@ impl Backlogs {
             late.extend(replica.tick_return(is_catching_up, now).map(|advance| (replica.id.shard, advance)));
         }
         self.catch_up.tick(&late, is_crowded, now);
-        let (mut is_late, mut reports) = (false, BTreeMap::<(u64, u32), Vec<Pace>>::new());
+        let (mut is_late, mut is_slow, mut reports) =
+            (false, false, BTreeMap::<(u64, u32), Vec<Pace>>::new());
         self.is_paced = false;
-        for replica in
-            shards.hosted_mut().filter(|it| it.is_awake || it.pacing.is_paced() || it.load.replicas > 0)
+        let has_entries = |replica: &Replica| replica.load.replicas > 0 || replica.apply.backlog.is_long;
+        for replica in shards.hosted_mut().filter(|it| it.is_awake || it.pacing.is_paced() || has_entries(it))
         {
-            let backlog = self.time_to_drain(replica);
+            let (backlog, is_long) = (self.time_to_drain(replica), replica.apply.backlog.is_long);
             replica.tick_pace(now, tick);
-            self.is_paced |= replica.pacing.is_paced();
+            self.is_paced |= replica.pacing.is_paced() || is_long;
             // A leader's own backlog does not grow, so it compares its speed instead.
             let age = replica.apply.backlog.age(now);
-            is_late |= age >= LATE_AGE
-                || (age >= tick && backlog.0 >= OWN_BACKLOG_MAX.0 / 2 && replica.is_outpaced());
+            if age >= LATE_AGE || (age >= tick && backlog.0 >= OWN_BACKLOG_MAX.0 / 2 && replica.is_outpaced())
+            {
+                (is_late, is_slow) = (true, is_slow || !is_long);
+            }
             if let Some(pace) =
                 replica.report_pace(backlog, (self.catch_up.rate_percent, self.asked.level()), (now, tick))
                 && let Some(leader) = replica.raft.leader().map(|id| replica_id::node_of(id.0))
@@ -143,11 +173,9 @@ impl Backlogs {
             core,
             paces,
         }));
-        self.late_for = if is_late {
-            self.late_for.saturating_add(tick).min(HAND_OVER_AFTER)
-        } else {
-            self.late_for.since(tick)
-        };
+        for (time, grows) in [(&mut self.late_for, is_late), (&mut self.slow_for, is_slow)] {
+            *time = if grows { time.saturating_add(tick).min(HAND_OVER_AFTER) } else { time.since(tick) };
+        }
         if self.late_for >= BEHIND_AFTER {
             self.behind_until = now.saturating_add(BEHIND_STAYS);
         }

@@ -79,7 +79,7 @@ pub use view::position::{Export, Position, opening};
 pub use waiters::Waiter;
 pub(crate) use waiters::Wants;
 pub(crate) use writes::Admit;
-pub use writes::Change;
+pub use writes::{Change, is_unbounded};
 
 use apply::ApplyQueue;
 use clock::ShardClock;

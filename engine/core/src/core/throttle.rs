@@ -188,8 +188,9 @@ impl Core {
         let cause = pressed.map(|(_, cause)| *cause).or(obstacle).unwrap_or(self.throttle.last_obstacle);
         self.throttle.last_obstacle = obstacle.unwrap_or(self.throttle.last_obstacle);
         let (bytes, limit) = (bytes_of(&request.op), self.config.inflight_bytes_max);
-        // A burst ends soon, so it may take more room than writes under pressure.
-        let bytes_max = if pressed.is_some() { limit / 2 } else { limit / 8 * 7 };
+        // A burst ends soon, so it may take more room than writes under pressure or behind a long command.
+        let is_long = self.shards.get(shard).is_some_and(|replica| replica.apply.backlog.is_long);
+        let bytes_max = if pressed.is_some() || is_long { limit / 2 } else { limit / 8 * 7 };
         let deadline = self.now.saturating_add(wait_max(self.config.tuning.request_timeout));
         let ticket = Ticket { bytes, is_paced: pressed.is_some(), deadline };
         let write = (origin, request, cause);

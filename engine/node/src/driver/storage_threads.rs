@@ -114,7 +114,7 @@ impl Store {
             maintain: maintain.clone(),
             memtables,
         };
-        let apply = Arc::new(ApplyThreads::new(applier, machines));
+        let apply = Arc::new(ApplyThreads::new(core, applier, machines));
         for thread in 0..APPLY_THREADS {
             let name = if thread == 0 { format!("apply-{core}") } else { format!("apply-{core}-{thread}") };
             let (apply, done) = (apply.clone(), to_executor.clone());
@@ -143,6 +143,11 @@ impl Store {
     /// Otherwise passes them to the apply threads.
     pub(super) fn apply(&self, batches: Vec<ApplyBatch>) -> Option<Event> {
         self.apply.apply(batches)
+    }
+
+    /// Returns the shards whose job has been running for long.
+    pub(super) fn long_jobs(&self) -> Vec<u32> {
+        self.apply.long_jobs()
     }
 
     pub(super) fn open(&self, replica: ReplicaId) {

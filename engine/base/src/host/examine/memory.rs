@@ -5,7 +5,7 @@ use std::fs;
 use super::{Finding, Limits, MIB};
 use crate::config::{Config, EngineKind};
 use crate::host::command_memory::{FREE_BYTES, POOL_PART, STEP_BYTES, STEPS_MAX, large_script_bytes};
-use crate::host::{APPLY_THREADS, IO_MEMORY_BYTES, SCRIPTS_RUNNING_MAX, ring};
+use crate::host::{APPLY_THREADS, IO_MEMORY_BYTES, SCRIPTS_RUNNING_MAX, descriptors, ring};
 use crate::width::{u64_of, usize_of};
 
 /// Code, libraries, stacks, the queue of log lines, the scrubber's list of 12 MiB, and the buffers of flushes and compactions.
@@ -20,6 +20,8 @@ const ALLOCATOR_PART: u64 = 8;
 
 /// The texts and the compiled scripts that a script thread usually keeps, and its stack.
 const SCRIPT_THREAD_BYTES: u64 = 16 * MIB;
+/// The thread that tries short scripts beside long ones: their values and writes, and what it usually keeps.
+const TRIAL_THREAD_BYTES: u64 = 12 * MIB;
 /// The published messages that a core keeps.
 const MESSAGES_BYTES: u64 = 16 * MIB;
 
@@ -74,7 +76,7 @@ impl Needs {
         let peers = peers.saturating_mul(limits.peer_bytes_max);
         let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(3));
         let scripts = u64_of(SCRIPTS_RUNNING_MAX) * (config.script_bytes_max() + SCRIPT_THREAD_BYTES);
-        let of_a_core = of_a_core.saturating_add(scripts + MESSAGES_BYTES);
+        let of_a_core = of_a_core.saturating_add(scripts + TRIAL_THREAD_BYTES + MESSAGES_BYTES);
         let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));
         // Commands count the overhead of their allocations themselves.
         let allocator = caches.saturating_add(queues) / ALLOCATOR_PART;
@@ -108,10 +110,14 @@ fn in_transit_bytes(config: &Config) -> u64 {
 /// Returns the memory of the Redis commands that are running: see `command_memory`.
 fn command_bytes(config: &Config) -> u64 {
     let limit = u64_of(config.command_memory_bytes());
-    let threads = u64_of(APPLY_THREADS + SCRIPTS_RUNNING_MAX) + u64::from(config.storage.reader_threads);
+    // Each replica may have an apply thread with a long command.
+    let (cores, nodes) = (usize_of(config.cores()), config.cluster.nodes.len());
+    let appliers =
+        descriptors::shards_of(config, usize_of(config.cluster.shards), nodes).max(cores * APPLY_THREADS);
+    let threads = appliers + cores * (SCRIPTS_RUNNING_MAX + usize_of(config.storage.reader_threads).max(2));
     // While one command is large, the changes of the previous one, or three copies of its reply, may be on their way.
     let results = (limit / 4 * 3).saturating_sub(in_transit_bytes(config));
-    limit + limit / u64_of(POOL_PART) + results + u64::from(config.cores()) * threads * u64_of(FREE_BYTES)
+    limit + limit / u64_of(POOL_PART) + results + u64_of(threads * FREE_BYTES)
 }
 
 /// Returns the memory of the writes and replies of scripts: one entry for each thread, one large script for each core

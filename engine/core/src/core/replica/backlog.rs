@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use raft::{Index, Nanos};
 
+use crate::core::APPLY_LONG;
 use crate::machine::command::{bundled_puts, count_of};
 use crate::width::u64_of;
 
@@ -55,6 +56,8 @@ pub(crate) struct Backlog {
     progress: u64,
     /// The time of the batches since the last flush. A restart needs as long to apply them again.
     pub replay: Nanos,
+    /// True while the replica is held by a long command: until a batch is short, or no entry is left.
+    pub is_long: bool,
 }
 
 impl Backlog {
@@ -71,12 +74,14 @@ impl Backlog {
     pub fn discard(&mut self, work: u64) {
         self.work -= work;
         self.queued.clear();
+        self.is_long = false;
     }
 
     /// Counts a batch as applied. `took` does not include its wait for a thread.
     pub fn on_applied(&mut self, applied: Index, work: u64, took: Option<Nanos>) {
         self.work -= work;
         self.progress += work;
+        self.is_long &= self.work > 0 && took.is_some_and(|took| took >= APPLY_LONG);
         while self.queued.pop_front_if(|(last, _)| *last <= applied).is_some() {}
         let Some(took) = took else { return };
         self.replay = self.replay.saturating_add(took);

@@ -60,17 +60,8 @@ impl Change<'_> {
         }
     }
 
-    /// True if the write has a command that may take long whatever its size.
     fn is_unbounded(&self) -> bool {
-        let is_unbounded = |name: &Bytes| {
-            // `RESTORE` is shorter than the commands that store a result, and brings its value with it.
-            (name.len() > 7 && name[name.len() - 5..].eq_ignore_ascii_case(b"store"))
-                || ["sort", "copy", "bitop", "pfmerge"]
-                    .iter()
-                    .any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
-        };
-        let Change::Program { program, .. } = self else { return false };
-        program.commands.iter().any(|command| command.args.first().is_some_and(is_unbounded))
+        matches!(self, Change::Program { program, .. } if is_unbounded(program))
     }
 
     /// Returns the number of outcomes that the write's session may have to remember.
@@ -81,6 +72,16 @@ impl Change<'_> {
             Change::Program { .. } => usize::from(self.session().is_some()),
         }
     }
+}
+
+/// True if a program has a command that may take long whatever its size.
+pub fn is_unbounded(program: &Program) -> bool {
+    let is_named = |name: &Bytes| {
+        // `RESTORE` is shorter than the commands that store a result, and brings its value with it.
+        (name.len() > 7 && name[name.len() - 5..].eq_ignore_ascii_case(b"store"))
+            || ["sort", "copy", "bitop", "pfmerge"].iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
+    };
+    program.commands.iter().any(|command| command.args.first().is_some_and(is_named))
 }
 
 /// A write that waits for its entry.

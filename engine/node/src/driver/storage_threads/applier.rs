@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread::{self, Thread};
 use std::time::Instant;
 
 use raft::{ConfState, Index, Nanos, Term};
@@ -48,9 +49,9 @@ pub(super) enum ApplyJob {
 
 /// What the executor and the apply threads share.
 pub(super) struct ApplyThreads {
+    core: u32,
     applier: Applier,
     state: Mutex<State>,
-    wake: [Condvar; APPLY_THREADS],
     /// True while a task has not begun. The running one then gives way to no other thread.
     has_backlog: Arc<AtomicBool>,
 }
@@ -63,13 +64,16 @@ struct State {
     machines: HashMap<u32, Box<Machine>>,
     schedule: Schedule<ApplyJob, Applied>,
     /// The threads that wait without a deadline.
-    asleep: [bool; APPLY_THREADS],
+    asleep: Vec<Option<Thread>>,
+    /// True if the host has refused the last new thread.
+    lacks_thread: bool,
 }
 
 impl ApplyThreads {
-    pub fn new(applier: Applier, machines: HashMap<u32, Box<Machine>>) -> ApplyThreads {
-        let state = Mutex::new(State { machines, schedule: Schedule::new(), asleep: [false; APPLY_THREADS] });
-        ApplyThreads { applier, state, wake: Default::default(), has_backlog: Arc::default() }
+    pub fn new(core: u32, applier: Applier, machines: HashMap<u32, Box<Machine>>) -> ApplyThreads {
+        let asleep = vec![None; APPLY_THREADS];
+        let state = Mutex::new(State { machines, schedule: Schedule::new(), asleep, lacks_thread: false });
+        ApplyThreads { core, applier, state, has_backlog: Arc::default() }
     }
 
     /// Applies a task on this thread and returns the result, if that cannot block. Otherwise queues it.
@@ -112,8 +116,12 @@ impl ApplyThreads {
         self.unlock(state);
     }
 
+    pub fn long_jobs(&self) -> Vec<u32> {
+        self.lock().schedule.long_jobs(Instant::now())
+    }
+
     /// Runs one of the threads, until the executor is gone.
-    pub fn work(&self, thread: usize, done: &flume::Sender<Vec<Event>>) {
+    pub fn work(self: &Arc<Self>, thread: usize, done: &flume::Sender<Vec<Event>>) {
         let mut state = self.lock();
         loop {
             let now = Instant::now();
@@ -121,14 +129,13 @@ impl ApplyThreads {
                 Step::Wait(until) => {
                     // A thread that has just ended a job may have left work for an earlier one.
                     if let Some(other) = state.take_sleeper() {
-                        self.wake[other].notify_one();
+                        other.unpark();
                     }
-                    state.asleep[thread] = until.is_none();
-                    state = match until {
-                        Some(until) => self.wake[thread].wait_timeout(state, until - now).expect(NO_PANIC).0,
-                        None => self.wake[thread].wait(state).expect(NO_PANIC),
-                    };
-                    state.asleep[thread] = false;
+                    state.asleep[thread] = until.is_none().then(thread::current);
+                    drop(state);
+                    until.map_or_else(thread::park, |until| thread::park_timeout(until - now));
+                    state = self.lock();
+                    state.asleep[thread] = None;
                 }
                 Step::Report(applied) => {
                     drop(state);
@@ -139,6 +146,7 @@ impl ApplyThreads {
                 }
                 Step::Run(shard, job) => {
                     let mut machine = state.machines.remove(&shard);
+                    self.keep_thread_free(&mut state, done);
                     self.unlock(state);
                     let applied = self.run(shard, &mut machine, job, done);
                     state = self.lock();
@@ -147,6 +155,24 @@ impl ApplyThreads {
                 }
             }
         }
+    }
+
+    /// Starts another thread if all have a job, because each of those may be long. It inherits the CPUs of this one.
+    fn keep_thread_free(self: &Arc<Self>, state: &mut State, done: &flume::Sender<Vec<Event>>) {
+        let State { schedule, asleep, lacks_thread, .. } = state;
+        schedule.add_thread(|number| {
+            let (threads, done) = (self.clone(), done.clone());
+            let builder = thread::Builder::new().name(format!("apply-{}-{number}", self.core));
+            let started = builder.spawn(move || threads.work(number, &done));
+            match &started {
+                Ok(_) => asleep.push(None),
+                Err(_) if *lacks_thread => {}
+                Err(error) => tracing::warn!(%error,
+                    "cannot start another apply thread, so long commands may delay other shards; check the limit on threads"),
+            }
+            *lacks_thread = started.is_err();
+            started.is_ok()
+        });
     }
 
     fn run(
@@ -205,15 +231,15 @@ impl ApplyThreads {
         let sleeper = state.take_sleeper();
         drop(state);
         if let Some(thread) = sleeper {
-            self.wake[thread].notify_one();
+            thread.unpark();
         }
     }
 }
 
 impl State {
     /// Returns the thread that the schedule needs, if the caller must wake it.
-    fn take_sleeper(&mut self) -> Option<usize> {
-        self.schedule.thread_needed().filter(|thread| std::mem::take(&mut self.asleep[*thread]))
+    fn take_sleeper(&mut self) -> Option<Thread> {
+        self.asleep[self.schedule.thread_needed()?].take()
     }
 }
 

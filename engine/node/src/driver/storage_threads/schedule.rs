@@ -4,23 +4,28 @@
 //! in when the jobs of all threads before it have become long, or when a job has waited for long. So a long command
 //! delays only its own shard, and under a backlog several reads of the disk are in flight.
 //!
+//! Threads beyond [`APPLY_THREADS`] are added when all others have a job, so there is at most one more than there are shards.
+//! They step in only beside long commands: under a mere backlog they would take the CPU from the executor.
+//!
 //! Invariant: the jobs of a shard run one at a time, in their order.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::core::APPLY_PATIENCE;
+use crate::core::{APPLY_LONG, APPLY_PATIENCE};
 use crate::host::APPLY_THREADS;
 
 const PATIENCE: Duration = Duration::from_nanos(APPLY_PATIENCE.0);
-/// Wait of a job after which all threads work.
+/// Wait of a job after which the first [`APPLY_THREADS`] all work.
 const WAIT_MAX: Duration = Duration::from_millis(10);
+/// Time for which each of their jobs must have run until an added thread steps in. A slice of a backlog is shorter.
+const ADDED_PATIENCE: Duration = Duration::from_millis(100);
 
 /// The jobs `J` of a core's apply threads, and the results `R` that are not reported yet.
 pub(super) struct Schedule<J, R> {
     waiting: VecDeque<Waiting<J>>,
     /// The shard and the start of each thread's job.
-    running: [Option<(u32, Instant)>; APPLY_THREADS],
+    running: Vec<Option<(u32, Instant)>>,
     results: Vec<R>,
     /// The start of the job that has the first of `results`.
     results_since: Option<Instant>,
@@ -49,7 +54,7 @@ impl<J, R> Schedule<J, R> {
     pub fn new() -> Self {
         Schedule {
             waiting: VecDeque::new(),
-            running: [None; APPLY_THREADS],
+            running: vec![None; APPLY_THREADS],
             results: Vec::new(),
             results_since: None,
         }
@@ -59,6 +64,20 @@ impl<J, R> Schedule<J, R> {
     pub fn shards(&self) -> impl Iterator<Item = u32> {
         let running = self.running.iter().flatten().map(|(shard, _)| *shard);
         self.waiting.iter().map(|waiting| waiting.shard).chain(running)
+    }
+
+    /// Returns the shards whose job has been running for [`APPLY_LONG`].
+    pub fn long_jobs(&self, now: Instant) -> Vec<u32> {
+        let running = self.running.iter().flatten();
+        let long = running.filter(|(_, begun)| *begun + Duration::from_nanos(APPLY_LONG.0) <= now);
+        long.map(|(shard, _)| *shard).collect()
+    }
+
+    /// Adds a thread if all have a job and `start` succeeds with its number.
+    pub fn add_thread(&mut self, start: impl FnOnce(usize) -> bool) {
+        if self.running.iter().all(Option::is_some) && start(self.running.len()) {
+            self.running.push(None);
+        }
     }
 
     /// Returns the number of tasks that have not begun.
@@ -88,8 +107,7 @@ impl<J, R> Schedule<J, R> {
         if self.thread_needed() != Some(thread) {
             return Step::Wait(None);
         }
-        let due = self.running[..thread].iter().flatten().map(|(_, begun)| *begun + PATIENCE).max();
-        let due = due.map(|due| self.waiting.front().map_or(due, |first| due.min(first.since + WAIT_MAX)));
+        let due = self.due(thread);
         if due.is_some_and(|due| due > now) {
             return Step::Wait(due);
         }
@@ -104,6 +122,18 @@ impl<J, R> Schedule<J, R> {
         };
         self.running[thread] = Some((shard, now));
         Step::Run(shard, job)
+    }
+
+    /// Returns the time from which a thread steps in, while all before it have a job.
+    fn due(&self, thread: usize) -> Option<Instant> {
+        let last_start =
+            |threads: usize| self.running[..threads].iter().flatten().map(|(_, begun)| *begun).max();
+        let due = last_start(thread)? + PATIENCE;
+        Some(match self.waiting.front() {
+            _ if thread >= APPLY_THREADS => due.max(last_start(APPLY_THREADS)? + ADDED_PATIENCE),
+            Some(first) => due.min(first.since + WAIT_MAX),
+            None => due,
+        })
     }
 
     /// Ends the job of a thread.
@@ -182,5 +212,38 @@ mod tests {
         schedule.finish(1, Some(2));
         assert_eq!((schedule.next(1, now), schedule.thread_needed()), (Wait(None), Some(0)));
         assert_eq!(schedule.next(0, now), Report(vec![2]));
+    }
+
+    #[test]
+    fn short_job_passes_any_number_of_long_ones() {
+        let (mut schedule, mut now) = (Schedule::new(), Instant::now());
+        for (thread, shard) in (1..=100).enumerate() {
+            schedule.push([(shard, "long")], now);
+            now += ADDED_PATIENCE;
+            assert_eq!(schedule.next(thread, now), Run(shard, "long"));
+            schedule.add_thread(|number| number == thread + 1);
+        }
+        schedule.add_thread(|_| panic!("a thread is free"));
+        schedule.push([(0, "short")], now);
+        assert_eq!(schedule.next(100, now), Wait(Some(now + PATIENCE)));
+        now += PATIENCE;
+        assert_eq!(schedule.next(100, now), Run(0, "short"));
+        schedule.finish(100, Some(0));
+        assert_eq!(schedule.next(100, now), Report(vec![0]));
+        assert_eq!(schedule.long_jobs(now), Vec::from_iter(1..=97));
+    }
+
+    #[test]
+    fn added_thread_ignores_a_backlog_and_may_fail_to_start() {
+        let (mut schedule, since) = (Schedule::<_, ()>::new(), Instant::now());
+        schedule.push((0..5).map(|shard| (shard, ())), since);
+        let now = since + WAIT_MAX;
+        assert_eq!([0, 1, 2].map(|thread| schedule.next(thread, now)), [0, 1, 2].map(|shard| Run(shard, ())));
+        schedule.add_thread(|_| false);
+        assert_eq!(schedule.thread_needed(), None);
+        schedule.add_thread(|_| true);
+        assert_eq!(schedule.next(3, now + PATIENCE), Wait(Some(now + ADDED_PATIENCE)));
+        schedule.finish(1, None);
+        assert_eq!(schedule.next(1, now), Run(3, ()));
     }
 }

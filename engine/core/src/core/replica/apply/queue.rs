@@ -37,6 +37,8 @@ pub struct ApplyQueue {
     pub read_at: Option<Nanos>,
     /// The puts that were queued since the queue was empty; `None` after any other entry.
     pub(super) puts: Option<usize>,
+    /// True if the last batch may have had more than puts.
+    has_commands: bool,
 }
 
 impl ApplyQueue {
@@ -68,6 +70,16 @@ impl ApplyQueue {
     /// True while a task with entries of this replica is in flight.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_busy
+    }
+
+    /// Takes note that a task has got a batch.
+    pub(crate) fn note_batch(&mut self) {
+        self.has_commands = self.puts.is_none();
+    }
+
+    /// Takes note that the batch in flight takes long. If it has only puts, the cause is the disk, and concerns all shards.
+    pub(crate) fn note_long(&mut self) {
+        self.backlog.is_long |= self.is_busy && self.has_commands;
     }
 
     pub fn is_parked(&self) -> bool {

@@ -24,7 +24,7 @@ use net::resp::Value;
 use super::RedisServer;
 use super::answers::{Answered, answered, each, failed, refused, unexpected};
 use crate::cluster::level;
-use crate::core::ReadStart;
+use crate::core::{ReadStart, is_unbounded};
 use crate::driver::BatchTime;
 use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED};
 use crate::frontends::redis::{Call, Node, batch, scripts};
@@ -397,7 +397,9 @@ impl Lane {
         let (_, first) = &self.queue[0];
         // In Redis Cluster, every node takes a message for every channel.
         let mode = if mode == Mode::LocalOnly && has_command(&op, &["publish"]) { Mode::Proxy } else { mode };
-        let call = match reads < count && has_command(&op, &POPS) {
+        // A long command may wait for the memory of others beyond the request timeout.
+        let is_long = || matches!(&op, Op::Execute { program, .. } if is_unbounded(program));
+        let call = match reads < count && (has_command(&op, &POPS) || is_long()) {
             true => server.gateway.call_patiently(mode, first.namespace, first.shard, op),
             false => server.gateway.call_in_batch(time, mode, first.namespace, first.shard, op),
         };
