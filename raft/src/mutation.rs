@@ -234,6 +234,12 @@ pub enum AddedMutation {
     UnservedWithoutAllVoters,
     /// The state machine: the flush of one database removes the rows of all collections.
     FlushTakesAllRows,
+    /// The collector: counts from a catalog that lacks a change of the stored state, such as a repair.
+    CatalogMissesChange,
+    /// The collector: a flush does not record the pointers of renamed strings in the catalog.
+    CatalogOmitsRenames,
+    /// The collector: a count passes over a damaged block of the catalog.
+    SkipDamagedCatalogBlock,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -280,6 +286,9 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("split-at-large-slot", AddedMutation::SplitAtLargeSlot),
     ("unserved-without-all-voters", AddedMutation::UnservedWithoutAllVoters),
     ("flush-takes-all-rows", AddedMutation::FlushTakesAllRows),
+    ("catalog-misses-change", AddedMutation::CatalogMissesChange),
+    ("catalog-omits-renames", AddedMutation::CatalogOmitsRenames),
+    ("skip-damaged-catalog-block", AddedMutation::SkipDamagedCatalogBlock),
 ];
 
 impl AddedMutation {

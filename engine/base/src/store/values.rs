@@ -10,8 +10,8 @@
 //! and the file system counts the users of a file: the log, replicas, snapshots, replicas that were set aside. A large
 //! value that is in no segment, such as the result of `APPEND`, is written to a new value file by its flush.
 //!
-//! Nothing counts garbage while keys are written. A *pass* (`pass`) reads a replica's pointers from time to time,
-//! counts the live bytes of each file, and moves the survivors out of the files that the plan (`plan`) has chosen.
+//! Nothing counts garbage while keys are written. A *pass* (`pass`) reads a replica's pointers from time to time, mostly from
+//! its `catalog`. It counts the live bytes of each file, and moves the survivors out of the files that the `plan` has chosen.
 //!
 //! This module does no I/O of its own: RocksDB's engine and the simulator's implement `ValueStore`.
 //!
@@ -21,6 +21,7 @@
 //! - A file is overwritten only when it has a single name left (`may_recycle`).
 //! - A survivor gets its new pointer only if its key still points to the old extent.
 
+pub mod catalog;
 pub mod findings;
 pub mod ledger;
 mod output;
@@ -39,6 +40,7 @@ use super::young::headers::Header;
 use super::young::renames::Renamed;
 use super::{KeyVisitor, Lookup, StoreError};
 use crate::host::ring::OpenFile;
+use catalog::Scratch;
 use findings::Findings;
 use ledger::{Leases, Ledger};
 pub use pointer::{Extent, FileId};
@@ -161,6 +163,10 @@ pub trait ValueStore {
 
     /// Completes a file, and makes its contents durable.
     fn seal(&self, draft: Self::Draft) -> Result<(), StoreError>;
+
+    /// Creates the file of a [`catalog`]. No copy of the replica and no later start sees it. Returns `None` if that is not
+    /// possible.
+    fn create_scratch(&self) -> Option<Box<dyn Scratch>>;
 
     /// Makes the names of the replica's files durable.
     fn sync_names(&self) -> Result<(), StoreError>;

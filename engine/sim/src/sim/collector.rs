@@ -12,7 +12,7 @@ use super::store::SimEngine;
 use super::trace::note;
 use super::world::{Happening, Place, World};
 use crate::store::values::pass::{Pass, Stride};
-use crate::store::values::plan::{FileUse, Plan, Situation, small_files};
+use crate::store::values::plan::{FileUse, Plan, Situation, headroom_min_bytes, small_files};
 use crate::store::values::{FileId, ValueStore, release_file};
 use crate::width::u64_of;
 
@@ -58,6 +58,8 @@ impl Collector {
         if self.is_busy() {
             return;
         }
+        let with_files = engines.iter().map(|engine| engine.ledger()).filter(|it| it.files().len() > 0);
+        let catalogs = Vec::from_iter(with_files.map(|ledger| ledger.catalog_bytes()));
         let situation = Situation {
             space_percent: settings.space_percent,
             segment_bytes: settings.file_bytes,
@@ -67,6 +69,7 @@ impl Collector {
             disk_bytes: DISK_BYTES,
             reserve_bytes: 0,
             wanted_bytes: 0,
+            headroom_min_bytes: headroom_min_bytes(&catalogs, settings.file_bytes),
         };
         let files = file_uses(engines);
         let plan = Plan::of(&files, &situation);

@@ -340,7 +340,7 @@ impl SimEngine {
         }
         state.content.release(&table, applied);
         state.note_version();
-        ledger.note_change();
+        separated.note_stored(&mut ledger);
         Ok(true)
     }
 

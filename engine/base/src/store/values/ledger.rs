@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use raft::mutation::AddedMutation;
 
 use super::FileId;
+use super::catalog::Catalog;
 
 /// Keeps the files into which the replica pointed at any time since the lease was taken.
 pub type Lease = Arc<()>;
@@ -92,6 +93,7 @@ pub struct Ledger {
     counted_changes: u64,
     /// At least the index of the stored state, and of the writes that are being stored.
     index: u64,
+    pub(super) catalog: Catalog,
 }
 
 impl Ledger {
@@ -147,14 +149,21 @@ impl Ledger {
         self.is_unknown || (self.changes != self.counted_changes && !self.files.is_empty())
     }
 
-    /// Notes a change of the stored state, which may have replaced pointers.
+    /// Notes a change of the stored state, which may have replaced pointers. The next pass scans all keys, unless the
+    /// [catalog](super::catalog) records the change.
     pub fn note_change(&mut self) {
         self.changes += 1;
+        self.catalog.note_change();
     }
 
-    /// Returns the number of changes. While it stays the same, only the collector replaces pointers.
-    pub(super) fn changes(&self) -> u64 {
-        self.changes
+    /// Returns the size of the catalog's live records; `None` if the next pass scans all keys.
+    pub fn catalog_bytes(&self) -> Option<u64> {
+        self.catalog.live_bytes()
+    }
+
+    /// Frees the disk space of the catalog.
+    pub fn discard_catalog(&mut self) {
+        self.catalog.discard();
     }
 
     /// True if the replica has a name for the file. An emptied file is then in use again.
@@ -203,6 +212,10 @@ impl Ledger {
             need.counted > 0 || is_new || !emptied.insert(*file)
         });
         self.is_unknown = false;
+        // Without pointers no pass is due, and the writes should cost nothing.
+        if self.files.is_empty() {
+            self.catalog = Catalog::default();
+        }
         if !emptied.is_empty() {
             self.emptied.push_back((leases.renew(), emptied));
         }

@@ -8,6 +8,9 @@
 //!                                         a round begins here
 //! ```
 //!
+//! The less headroom, the later a file is emptied, and the fewer survivors it has. But each round reads all pointers, so
+//! the headroom follows the cost of that ([`headroom_min_bytes`]).
+//!
 //! A round frees as much as the headroom, and is spread over the time in which the writes use the headroom up. So
 //! under constant writes the collector works at a constant rate. If it falls behind on a nearly full disk, the writes
 //! slow down ([`Outlook`]).
@@ -16,10 +19,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::FileId;
+use crate::width::u64_of;
 
-/// The headroom is this part of the garbage that the limit allows. A smaller one needs more rounds, and each round
-/// reads all keys. A larger one empties files earlier, when they have more survivors.
+/// The headroom is at most this part of the garbage that the limit allows, which suits passes that scan all keys; and at
+/// least the second part.
 const HEADROOM_PART: u64 = 6;
+const HEADROOM_PART_LEAST: u64 = 32;
+/// The headroom for each byte of live records in catalogs. Those beyond the given size count the second factor more,
+/// because they may not be in the page cache.
+const CATALOG_FACTOR: u64 = 4;
+const UNCACHED_CATALOG: (u64, u64) = (256 << 20, 8);
+/// The headroom for each replica is this part of a segment, so that its survivors do not make a small file.
+const REPLICA_HEADROOM_PART: u64 = 8;
 /// A file is emptied only if that frees this much, or half of a smaller segment.
 const GAIN_BYTES_MIN: u64 = 64 << 10;
 /// Garbage that is allowed under load however little data there are, in segments; at most this part of the disk.
@@ -84,6 +95,8 @@ pub struct Situation {
     pub reserve_bytes: u64,
     /// The free space that a refused snapshot waits for.
     pub wanted_bytes: u64,
+    /// See [`headroom_min_bytes`].
+    pub headroom_min_bytes: u64,
 }
 
 impl Situation {
@@ -111,6 +124,17 @@ impl Situation {
         let percent = self.space_percent.min(if self.is_full { FULL_PERCENT } else { by_room });
         let slack = if self.is_idle || self.is_tight() { 0 } else { self.slack_bytes().min(room) };
         (percent, (live_bytes / 100).saturating_mul(percent.saturating_sub(100)).max(slack))
+    }
+
+    /// Returns the bytes that may be written during a round, if the limit allows `garbage_max`.
+    fn headroom_bytes(&self, garbage_max: u64) -> u64 {
+        // Each round flushes each replica. With a part of the slack, that is about as often as the writes do.
+        let least = (garbage_max / HEADROOM_PART_LEAST).max(self.slack_bytes() / HEADROOM_PART);
+        match () {
+            () if self.is_idle => 0,
+            () if self.is_tight() => garbage_max / HEADROOM_PART,
+            () => least.max(self.headroom_min_bytes).min(garbage_max / HEADROOM_PART),
+        }
     }
 
     /// Returns how many emptied files may wait for each log to use them. Between two rounds like `plan`, the writes
@@ -149,8 +173,13 @@ impl Plan {
         let live_bytes: u64 = own.iter().map(|file| file.counted_bytes).sum();
         let bytes: u64 = own.iter().map(|file| file.bytes).sum();
         let (percent, garbage_max) = situation.limit(live_bytes, bytes.saturating_sub(live_bytes));
-        let headroom_bytes = if situation.is_idle { 0 } else { garbage_max / HEADROOM_PART };
-        let begin_at = live_bytes.saturating_add(garbage_max) - headroom_bytes - headroom_bytes / 4;
+        let headroom_bytes = situation.headroom_bytes(garbage_max);
+        // The limit allows garbage for the live data in held files too. That gives a small round its headroom.
+        let counted_bytes: u64 = files.iter().map(|file| file.counted_bytes).sum();
+        let for_held = ((counted_bytes - live_bytes) / 100).saturating_mul(percent.saturating_sub(100));
+        let for_held = for_held.min(headroom_bytes).min(garbage_max / HEADROOM_PART - headroom_bytes);
+        let begin_at =
+            live_bytes.saturating_add(garbage_max) - (headroom_bytes - for_held) - headroom_bytes / 4;
         // A file that is as dense as the limit demands of all files is not the cause.
         let gain_min = GAIN_BYTES_MIN.min(situation.segment_bytes / 2);
         let is_sparse = |file: &FileUse, live_bytes: u64, percent: u64| {
@@ -163,7 +192,6 @@ impl Plan {
             false => 0,
         };
         let excess_bytes = bytes.saturating_sub(begin_at);
-        let counted_bytes: u64 = files.iter().map(|file| file.counted_bytes).sum();
         let held_bytes: u64 = files.iter().filter(|file| file.is_held).map(|file| file.bytes).sum();
         let recount_bytes =
             (held_bytes > counted_bytes).then(|| headroom_bytes.max(counted_bytes / HEADROOM_PART));
@@ -209,6 +237,14 @@ impl Plan {
         (!is_idle && written_max.is_some_and(|most| written_bytes > most))
             || since >= least.max(took * factor)
     }
+}
+
+/// Returns the headroom that is worth a round, given the [`catalog_bytes`](super::ledger::Ledger::catalog_bytes) of each
+/// replica that has value files.
+pub fn headroom_min_bytes(catalogs: &[Option<u64>], segment_bytes: u64) -> u64 {
+    let Some(bytes) = catalogs.iter().copied().sum::<Option<u64>>() else { return u64::MAX };
+    let for_reads = CATALOG_FACTOR * bytes + UNCACHED_CATALOG.1 * bytes.saturating_sub(UNCACHED_CATALOG.0);
+    for_reads.max(u64_of(catalogs.len()) * segment_bytes / REPLICA_HEADROOM_PART)
 }
 
 /// True if the young values should be stored, so that a count finds the values that they have replaced. Few or small ones
@@ -273,6 +309,7 @@ mod tests {
         disk_bytes: 1 << 40,
         reserve_bytes: 0,
         wanted_bytes: 0,
+        headroom_min_bytes: u64::MAX,
     };
     const IDLE: Situation = Situation { is_idle: true, ..BUSY };
 
@@ -297,6 +334,26 @@ mod tests {
         assert_eq!(victims(&files(&[100, 1, 100, 100]), BUSY), [0; 0], "within the limit");
         assert_eq!(victims(&files(&[100, 30, 5, 40, 10]), IDLE), [3, 5]);
         assert_eq!(victims(&files(&[100, 30, 5, 40, 10]), BUSY), [2, 3, 5], "writes need headroom");
+    }
+
+    #[test]
+    fn rounds_with_catalogs_are_small_and_end_below_the_limit() {
+        // 9,600 MiB are live, in files of 18,000 MiB.
+        let mut all = files(&[[80_u64; 60], [60; 60], [20; 60]].concat());
+        let plan = |all: &[FileUse], catalogs: &[Option<u64>]| {
+            let headroom_min_bytes = headroom_min_bytes(catalogs, MIB);
+            let plan = Plan::of(all, &Situation { headroom_min_bytes, ..BUSY });
+            ((plan.headroom_bytes + MIB / 2) / MIB, plan.victims.len())
+        };
+        let catalogs = [Some(50 * MIB); 2];
+        assert_eq!((plan(&all, &[None, Some(0)]), plan(&all, &catalogs)), ((1600, 30), (400, 0)));
+        assert_eq!([0, 300].map(|mib| plan(&all, &[Some(mib * MIB)]).0), [300, 1552]);
+        all.extend(files(&[0; 190]).split_off(180));
+        assert_eq!(plan(&all, &catalogs), (400, 7), "19,000 MiB leave less than the headroom");
+        all.extend([FileUse { is_held: true, ..files(&[100])[0] }; 50]);
+        assert_eq!(plan(&all, &catalogs), (400, 0), "held data give the headroom");
+        all.extend(files(&[0; 192]).split_off(190));
+        assert_eq!(plan(&all, &catalogs), (400, 5), "and no more");
     }
 
     #[test]

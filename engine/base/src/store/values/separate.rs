@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use raft::mutation::AddedMutation;
+
 use super::ledger::Ledger;
 use super::output::{self, Output};
 use super::pointer::{self, Pointer};
@@ -20,6 +22,8 @@ pub struct Separated<'a> {
     encoded: Vec<u8>,
     /// The keys of the table's headers, with their new pointers.
     updated: Vec<(&'a [u8], Vec<u8>)>,
+    /// True if the ledger has noted the table as a change.
+    is_change: bool,
 }
 
 impl<'a> Separated<'a> {
@@ -30,22 +34,23 @@ impl<'a> Separated<'a> {
     }
 
     fn empty(table: &'a Table) -> Separated<'a> {
-        Separated { table, pointers: Vec::new(), encoded: Vec::new(), updated: Vec::new() }
+        Separated { table, pointers: Vec::new(), encoded: Vec::new(), updated: Vec::new(), is_change: false }
     }
 
     /// Makes sure that the values in the log, and all others of at least `bytes_min`, are durable in files of the
-    /// replica. The caller must store [`Self::writes`] before it unlocks the ledger.
+    /// replica. The caller must store [`Self::writes`], and call [`Self::note_stored`], before it unlocks the ledger.
     pub fn of<S: ValueStore>(
         table: &'a Table,
         store: &S,
         ledger: &mut Ledger,
         bytes_min: usize,
     ) -> Result<Separated<'a>, StoreError> {
-        if table.has_headers() || table.items().any(|(key, _)| pointer::may_point(key)) {
+        let is_change = table.has_headers() || table.items().any(|(key, _)| pointer::may_point(key));
+        if is_change {
             ledger.note_change();
         }
         ledger.advance(table.index());
-        let mut separated = Separated::empty(table);
+        let mut separated = Separated { is_change, ..Separated::empty(table) };
         for (key, header) in table.headers() {
             let stored = match store.stored_value(key) {
                 Err(StoreError::Corrupt { .. }) => {
@@ -123,6 +128,15 @@ impl<'a> Separated<'a> {
             });
         let renamed = self.table.renames().map(|(key, renamed)| (key, &renamed.stored[..]));
         writes.chain(self.updated().chain(renamed).map(|(key, value)| Write::Put { key, value }))
+    }
+
+    /// Records the writes in the [catalog](super::catalog), now that they are stored.
+    pub fn note_stored(&self, ledger: &mut Ledger) {
+        if self.is_change {
+            let omits_renames = AddedMutation::CatalogOmitsRenames.is_active();
+            let count = if omits_renames { self.pointers.len() + self.updated.len() } else { usize::MAX };
+            ledger.catalog.record(self.writes().take(count), true);
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use super::config::{ValueFileStats, ValuesConfig};
 use super::live::Live;
 use super::members::{Member, Members};
 use super::tidy::lock;
+use super::value_files;
 use crate::host::space::Space;
 use crate::host::{background, files};
 use crate::store::StoreError;
@@ -35,8 +36,7 @@ const PACE_PAUSE: Duration = Duration::from_millis(20);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// A step takes some tens of milliseconds. Smaller ones would read too few values of each file to fill the disk's queue.
 const STRIDE: Stride = Stride { keys: 32 << 10, bytes: 4 << 20, pointers: 512 };
-/// Bytes of a deleted file that are freed at once, and the pause after that as a multiple of the time it took.
-const FREED_BYTES: u64 = 4 << 20;
+/// The pause after a part of a deleted file was freed, as a multiple of the time it took.
 const FREEING_PAUSE_FACTOR: u32 = 2;
 /// Writes are never slowed down while they have room for this many times the reserve.
 const AMPLE_RESERVES: u64 = 2;
@@ -76,6 +76,17 @@ struct History {
     writes: (u64, Instant),
     /// The last time at which the young values were stored for a count.
     young_stored: Instant,
+    /// The headroom of the last round under writes.
+    headroom_bytes: u64,
+}
+
+impl History {
+    fn note_round(&mut self, plan: &Plan, worked: Duration, stored_bytes: u64) {
+        self.round = (Instant::now(), worked, stored_bytes);
+        if plan.headroom_bytes > 0 {
+            self.headroom_bytes = plan.headroom_bytes;
+        }
+    }
 }
 
 /// The reasons for a round.
@@ -114,6 +125,8 @@ struct Survey {
     space: Option<files::Space>,
     /// Size of the young values that stay in the log.
     logged_bytes: u64,
+    /// For each database with value files, the size of its catalog's live records.
+    catalogs: Vec<Option<u64>>,
     /// The time that grows with the number of files, without waits for flushes and deletions.
     took: Duration,
 }
@@ -122,8 +135,9 @@ struct Survey {
 struct Round<'a> {
     plan: &'a Plan,
     begun: Instant,
-    /// The stored bytes at its start; and the latest number, with the time at which it changed.
-    stored_bytes: u64,
+    /// The stored bytes at its start, with the young values that stay in the log.
+    written_bytes: u64,
+    /// The latest number of stored bytes, with the time at which it changed.
     last_stored: (u64, Instant),
     copied_bytes: u64,
     worked: Duration,
@@ -147,6 +161,7 @@ impl Collector {
                 round: (now, Duration::ZERO, 0),
                 writes: (0, now),
                 young_stored: now,
+                headroom_bytes: u64::MAX,
             }),
             waiting: AtomicUsize::new(0),
             stored_bytes: AtomicU64::new(0),
@@ -194,6 +209,11 @@ impl Collector {
     /// True if the last survey has found a file in several copies.
     pub(super) fn has_copies(&self) -> bool {
         self.has_copies.load(Ordering::Relaxed)
+    }
+
+    /// True if writes are refused for lack of space.
+    pub(super) fn is_full(&self) -> bool {
+        self.space.get().is_some_and(Space::is_full)
     }
 
     /// See [`Outlook::write_bytes_per_s`].
@@ -244,7 +264,7 @@ impl Collector {
         let round = Mutex::new(Round {
             plan: &plan,
             begun,
-            stored_bytes,
+            written_bytes: stored_bytes + survey.logged_bytes,
             last_stored: (stored_bytes, begun),
             copied_bytes: 0,
             worked: Duration::ZERO,
@@ -266,15 +286,18 @@ impl Collector {
         });
         let worked = lock(&round).worked;
         if !worked.is_zero() {
-            history.round = (Instant::now(), worked, stored_bytes);
+            history.note_round(&plan, worked, stored_bytes);
             lock(&self.stats).rounds += 1;
         }
         result.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn situation(&self, occasion: Occasion, survey: &Survey, history: &History) -> Situation {
-        let is_full = occasion == Occasion::FullDisk || self.space.get().is_some_and(Space::is_full);
+        let is_full = occasion == Occasion::FullDisk || self.is_full();
+        let headroom_min_bytes = plan::headroom_min_bytes(&survey.catalogs, self.config.segment_bytes);
         Situation {
+            // A large round right after a small one would begin too close to the limit.
+            headroom_min_bytes: headroom_min_bytes.min(history.headroom_bytes.saturating_mul(2)),
             space_percent: self.config.space_percent,
             segment_bytes: self.config.segment_bytes,
             is_idle: occasion != Occasion::Routine || is_full || history.writes.1.elapsed() >= IDLE_AFTER,
@@ -293,6 +316,9 @@ impl Collector {
         let half_reserve = self.space.get().map_or(u64::MAX, |space| space.reserve_bytes() / 2);
         if situation.is_full && situation.disk_free_bytes <= half_reserve {
             survey.hold_shared_files();
+        }
+        for database in survey.databases.iter().filter(|_| self.is_full()) {
+            database.member.with(|live| live.ledger().discard_catalog());
         }
         let uses: Vec<FileUse> = survey.files.values().copied().collect();
         self.publish(&uses);
@@ -334,6 +360,13 @@ impl Collector {
         victims: BTreeSet<FileId>,
         round: &Mutex<Round<'_>>,
     ) -> Result<(), StoreError> {
+        // Emptying a file ends with a flush. With the young values, that takes the place of a regular one, and the values
+        // that they have replaced are not moved. After an error they stay in memory, and the next flush reports it.
+        let is_busy = lock(round).plan.headroom_bytes > 0;
+        if is_busy && !victims.is_empty() {
+            let _ =
+                member.with(|live| (live.young_bytes(Young::logged_bytes) > 0).then(|| live.store_young()));
+        }
         let Some(mut pass) = member.with(|live| Pass::begin(live, victims)) else { return Ok(()) };
         loop {
             let begun = Instant::now();
@@ -358,6 +391,8 @@ impl Collector {
     /// Pauses while the round is ahead of the writes. Without writes, it leaves half of the time to reads.
     fn pace(&self, round: &Mutex<Round<'_>>, step: Duration) {
         while self.waiting.load(Ordering::Relaxed) == 0 && self.write_bytes_per_s().is_none() {
+            let logged = |member: &Arc<Member>| member.with(|live| live.young_bytes(Young::logged_bytes));
+            let logged_bytes: usize = self.members.all().iter().filter_map(logged).sum();
             let mut round = lock(round);
             let stored_bytes = self.stored_bytes.load(Ordering::Relaxed);
             if round.last_stored.0 != stored_bytes {
@@ -367,11 +402,8 @@ impl Collector {
                 drop(round);
                 return thread::sleep(step);
             }
-            if !round.plan.is_ahead(
-                round.copied_bytes,
-                stored_bytes - round.stored_bytes,
-                round.begun.elapsed(),
-            ) {
+            let written_bytes = (stored_bytes + u64_of(logged_bytes)).saturating_sub(round.written_bytes);
+            if !round.plan.is_ahead(round.copied_bytes, written_bytes, round.begun.elapsed()) {
                 return;
             }
             drop(round);
@@ -386,26 +418,15 @@ impl Collector {
             let is_released = live.has_pointers() && live.log().is_some() && values::release_file(live);
             is_released.then(|| live.take_unlinked())
         };
+        let pause = |took: Duration| {
+            if self.waiting.load(Ordering::Relaxed) == 0 && self.spares_max() > 0 {
+                thread::sleep(took.saturating_mul(FREEING_PAUSE_FACTOR).min(PACE_PAUSE));
+            }
+        };
         while let Some(unlinked) = member.with(next).flatten() {
             // If this fails, closing the file frees the rest at once.
-            let _ = unlinked.map(|file| self.free(&file));
+            let _ = unlinked.map(|file| value_files::free(&file, pause));
         }
-    }
-
-    /// Frees the space of a file that has no name left, in steps. If the file system discards blocks at once, freeing a
-    /// whole segment stops the disk for 50 ms, and a round frees many.
-    fn free(&self, file: &fs::File) -> io::Result<()> {
-        let about = file.metadata()?;
-        let mut bytes = if about.nlink() == 0 { about.len() } else { 0 };
-        while bytes > 0 {
-            let begun = Instant::now();
-            bytes = bytes.saturating_sub(FREED_BYTES);
-            file.set_len(bytes)?;
-            if self.waiting.load(Ordering::Relaxed) == 0 && self.spares_max() > 0 {
-                thread::sleep(begun.elapsed().saturating_mul(FREEING_PAUSE_FACTOR).min(PACE_PAUSE));
-            }
-        }
-        Ok(())
     }
 
     /// Deletes the spares of the logs when they are no longer wanted.
@@ -498,6 +519,7 @@ impl Survey {
         let (needs, is_unknown, is_outdated) =
             (Vec::from_iter(ledger.files()), ledger.is_unknown(), ledger.is_outdated());
         let pinned = BTreeSet::from_iter(ledger.pinned());
+        self.catalogs.extend((!needs.is_empty()).then_some(ledger.catalog_bytes()));
         drop(ledger);
         let begun = Instant::now();
         let inodes = live.inodes();

@@ -4,16 +4,18 @@ use std::fs::{File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::ops::{ControlFlow, Range};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use quick_cache::sync::Cache;
 
 use super::shared::RocksShared;
-use crate::host::files;
 use crate::host::ring::{self, OpenFile};
+use crate::host::{background, files};
 use crate::store::StoreError;
+use crate::store::values::catalog::Scratch;
 use crate::store::values::{Arrival, Extent, FileId};
 use crate::width::usize_of;
 
@@ -25,6 +27,8 @@ const COPY_FILES_MAX: usize = 16;
 const BATCH_FILES_MAX: usize = 16;
 /// Size of each write to a new file.
 const WRITE_BYTES: usize = 1 << 20;
+/// Bytes of a deleted file that are freed at once.
+const FREED_BYTES: u64 = 4 << 20;
 
 /// Returns a number that no other process or call returns.
 pub(super) fn random() -> u64 {
@@ -163,6 +167,51 @@ impl Reader {
 fn within(run: &[Extent], extent: &Extent) -> Range<usize> {
     let start = usize_of(extent.offset - run[0].offset);
     start..start + usize_of(extent.bytes)
+}
+
+/// Frees the space of a file that has no name left, in steps, and tells `pause` the time of each. If the file system discards
+/// blocks at once, freeing a whole segment stops the disk for 50 ms.
+pub(super) fn free(file: &File, pause: impl Fn(Duration)) -> io::Result<()> {
+    let about = file.metadata()?;
+    let mut bytes = if about.nlink() == 0 { about.len() } else { 0 };
+    while bytes > 0 {
+        let begun = Instant::now();
+        bytes = bytes.saturating_sub(FREED_BYTES);
+        file.set_len(bytes)?;
+        pause(begun.elapsed());
+    }
+    Ok(())
+}
+
+/// A file that never has a name, so neither a crash nor a copy of its directory keeps it. `Some` until it is dropped.
+#[derive(Debug)]
+pub(super) struct Unnamed(Option<File>);
+
+impl Unnamed {
+    pub(super) fn create(folder: &Path) -> io::Result<Unnamed> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE);
+        options.open(folder).map(|file| Unnamed(Some(file)))
+    }
+}
+
+impl Scratch for Unnamed {
+    fn write(&self, offset: u64, data: &[u8]) -> bool {
+        self.0.as_ref().is_some_and(|file| file.write_all_at(data, offset).is_ok())
+    }
+
+    fn read(&self, offset: u64, data: &mut [u8]) -> bool {
+        self.0.as_ref().is_some_and(|file| file.read_exact_at(data, offset).is_ok())
+    }
+}
+
+impl Drop for Unnamed {
+    fn drop(&mut self) {
+        // The last owner may be a flush or an executor. After any error, closing the file frees the rest at once.
+        if let Some(file) = self.0.take_if(|file| file.metadata().is_ok_and(|it| it.len() > FREED_BYTES)) {
+            let _ = background::spawn("store-free".to_owned(), move || _ = free(&file, std::thread::sleep));
+        }
+    }
 }
 
 /// A value file that is being written. Dropping it deletes the file, unless it was sealed.

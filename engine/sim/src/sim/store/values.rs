@@ -1,5 +1,6 @@
 //! The value files of a simulated engine: what the shipped code of flushes and passes calls, and reads in flight.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -10,6 +11,8 @@ use super::{Item, SimEngine};
 use crate::host::ring::OpenFile;
 use crate::sim::files::{Draft, Folder, Segments, lock};
 use crate::sim::oracle::value_files::{self, EXISTS};
+use crate::sim::rng::Rng;
+use crate::store::values::catalog::Scratch;
 use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Lease, Leases, Ledger};
 use crate::store::values::pointer::Pointer;
@@ -43,6 +46,33 @@ impl ValueRead for Read {
 
     fn finish(&self, data: &[u8]) -> Option<Bytes> {
         self.extent.is_intact(data).then(|| Pointer { head: &self.head, extent: self.extent }.value(data))
+    }
+}
+
+/// A block of a catalog is damaged this many times less often than a replica.
+const CATALOG_ROT_PART: u64 = 20;
+
+/// The file of a catalog.
+#[derive(Debug)]
+struct Temporary {
+    blocks: Mutex<BTreeMap<u64, Vec<u8>>>,
+    /// The chances that a write fails, and that a read finds a flipped bit.
+    fails: u64,
+    rots: u64,
+    rng: Mutex<Rng>,
+}
+
+impl Scratch for Temporary {
+    fn write(&self, offset: u64, data: &[u8]) -> bool {
+        !lock(&self.rng).chance(self.fails) && lock(&self.blocks).insert(offset, data.to_vec()).is_none()
+    }
+
+    fn read(&self, offset: u64, data: &mut [u8]) -> bool {
+        data.copy_from_slice(&lock(&self.blocks)[&offset]);
+        let mut rng = lock(&self.rng);
+        let position = rng.index(data.len());
+        data[position] ^= u8::from(rng.chance(self.rots));
+        true
     }
 }
 
@@ -208,6 +238,12 @@ impl ValueStore for SimEngine {
         self.need_space().map(|()| draft.seal())
     }
 
+    fn create_scratch(&self) -> Option<Box<dyn Scratch>> {
+        let state = &mut *self.state();
+        let (fails, rots) = (state.settings.disk_fails, state.settings.rot / CATALOG_ROT_PART);
+        Some(Box::new(Temporary { blocks: Mutex::default(), fails, rots, rng: Mutex::new(state.rng.fork()) }))
+    }
+
     fn sync_names(&self) -> Result<(), StoreError> {
         self.need_space().map(|()| self.folder().sync())
     }
@@ -234,5 +270,28 @@ impl ValueStore for SimEngine {
             }
         }
         state.content.folder.unlink(file);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::plan::Values;
+    use crate::store::values::pass::{Pass, Stride};
+    use crate::store::{Applied, StorageEngine, Write, WriteSet};
+
+    #[test]
+    fn a_pass_scans_if_the_catalog_is_damaged() {
+        let settings = Values { file_bytes: 4096, rot: 1_000_000 * CATALOG_ROT_PART, ..Values::default() };
+        let engine = SimEngine::new(0, settings, Rng::new(1, "store"));
+        let writes = [Write::Put { key: b"\x01key", value: &[7; 2000] }];
+        let set = WriteSet { shared: &[], applied: Applied { index: 1, term: 1 }, writes: &writes };
+        engine.apply_logged(&set, &[]).and_then(|()| engine.flush()).unwrap();
+        for _ in 0..2 {
+            let mut pass = Pass::begin(&engine, [].into());
+            while !pass.step(&engine, Stride { keys: 9, bytes: 9, pointers: 9 }).unwrap().is_done {}
+            let ledger = engine.ledger();
+            assert_eq!((ledger.live_bytes(), ledger.catalog_bytes().is_some()), (2000, true));
+        }
     }
 }

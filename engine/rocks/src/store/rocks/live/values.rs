@@ -14,7 +14,8 @@ use super::Live;
 use crate::host::files;
 use crate::store::rocks::keys;
 use crate::store::rocks::tidy::lock;
-use crate::store::rocks::value_files::{self, Draft};
+use crate::store::rocks::value_files::{self, Draft, Unnamed};
+use crate::store::values::catalog::Scratch;
 use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::{self, Arrival, Extent, FileId, ValueStore, pointer};
@@ -192,6 +193,13 @@ impl ValueStore for Live {
 
     fn seal(&self, draft: Draft) -> Result<(), StoreError> {
         draft.seal().map_err(|error| self.io_error(&error))
+    }
+
+    fn create_scratch(&self) -> Option<Box<dyn Scratch>> {
+        if self.shared.collector().is_full() {
+            return None;
+        }
+        Some(Box::new(Unnamed::create(&self.folder).ok()?))
     }
 
     fn sync_names(&self) -> Result<(), StoreError> {

@@ -1,6 +1,7 @@
 //! The RocksDB engine with value files, beside a log that reuses their files as a node's log does.
 
 mod blocks;
+mod catalog;
 mod headers;
 mod renames;
 mod space;

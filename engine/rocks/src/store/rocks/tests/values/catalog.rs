@@ -1,0 +1,96 @@
+//! Passes that read the catalog. These engines have no log, so the collector leaves them alone.
+
+use super::*;
+use crate::store::values::pass::{Pass, Stride};
+use crate::store::values::pointer::Pointer;
+use crate::store::values::release_file;
+
+const STRIDE: Stride = Stride { keys: 8, bytes: 3 * 8000, pointers: 4 };
+
+fn apply(engine: &RocksEngine, writes: &[Write<'_>]) {
+    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
+    engine.apply_logged(&WriteSet { shared: &[], applied, writes }, &[]).expect("apply");
+}
+
+/// Runs a pass, and calls `between` after each step but the last. Returns the number of those calls.
+fn run(live: &Live, victims: BTreeSet<FileId>, mut between: impl FnMut()) -> usize {
+    let (mut pass, mut steps) = (Pass::begin(live, victims), 0);
+    while !pass.step(live, STRIDE).expect("a step").is_done {
+        between();
+        steps += 1;
+    }
+    while release_file(live) {}
+    steps
+}
+
+/// Asserts that a count finds the same bytes in each file as a scan.
+fn check_count(live: &Live) {
+    live.store_young().expect("store");
+    run(live, BTreeSet::new(), || {});
+    let mut scanned = BTreeMap::<FileId, u64>::new();
+    let mut add = |key: &[u8], stored: Option<&[u8]>| {
+        if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored.unwrap_or_default()) {
+            *scanned.entry(extent.file).or_default() += u64::from(extent.bytes);
+        }
+        std::ops::ControlFlow::Continue(())
+    };
+    live.visit_stored(&[1], &mut add).expect("a scan");
+    let counted = BTreeMap::from_iter(live.ledger().files().map(|(file, need)| (file, need.counted)));
+    assert_eq!(counted, scanned);
+}
+
+#[test]
+fn only_the_first_pass_reads_the_small_values() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    let (live, keys) = (engine.live().expect("open"), Vec::from_iter((0..2000).map(key)));
+    apply(&engine, &Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: b"small" })));
+    let steps = [1, 2, 3].map(|version| {
+        apply(&engine, &[Write::Put { key: &key(version % 2), value: &value(0, version) }]);
+        engine.flush().expect("flush");
+        let victims = live.ledger().files().map(|(file, _)| file).collect();
+        run(&live, victims, || {})
+    });
+    assert!(steps[0] >= 250 && steps[1] < 10 && steps[2] < 10, "{steps:?}");
+    check_count(&live);
+}
+
+#[test]
+fn counts_equal_scans_after_any_writes_beside_passes() {
+    for seed in 0..3_u64 {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+        let (live, random) = (engine.live().expect("open"), std::cell::Cell::new(seed));
+        let below = |bound: u64| {
+            random.set(random.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+            (random.get() >> 33) % bound
+        };
+        let (mut expected, mut sweeps) = (BTreeMap::new(), 0);
+        for _ in 0..12 {
+            let mut write = || {
+                let (number, kind) = (below(40), below(200));
+                let (start, end, mut value) = (key(number), key(number + 1), value(number, below(1 << 30)));
+                value[0] = 1;
+                value.truncate(if kind < 70 { 16 } else { VALUE_BYTES });
+                let write = match kind {
+                    0 => Write::DeleteRange { start: &start, end: &end },
+                    1..35 => Write::Delete { key: &start },
+                    _ => Write::Put { key: &start, value: &value },
+                };
+                apply(&engine, &[write]);
+                expected.remove(&start);
+                expected.extend((kind >= 35).then_some((start, value)));
+                if below(4) == 0 {
+                    live.store_young().expect("store");
+                }
+            };
+            (0..12).for_each(|_| write());
+            let victims = live.ledger().files().map(|(file, _)| file).filter(|_| below(3) == 0).collect();
+            run(&live, victims, write);
+            sweeps += usize::from(live.ledger().catalog_bytes().is_some());
+            check_count(&live);
+            assert!(contents(&engine) == expected, "seed {seed}");
+        }
+        assert!(sweeps >= 4, "seed {seed} has {sweeps} sweeps");
+    }
+}
