@@ -240,6 +240,8 @@ pub enum AddedMutation {
     CatalogOmitsRenames,
     /// The collector: a count passes over a damaged block of the catalog.
     SkipDamagedCatalogBlock,
+    /// Reads: a program that runs again after reads of the disk does not check whether a trim has removed its keys.
+    RerunIgnoresTrim,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -289,6 +291,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("catalog-misses-change", AddedMutation::CatalogMissesChange),
     ("catalog-omits-renames", AddedMutation::CatalogOmitsRenames),
     ("skip-damaged-catalog-block", AddedMutation::SkipDamagedCatalogBlock),
+    ("rerun-ignores-trim", AddedMutation::RerunIgnoresTrim),
 ];
 
 impl AddedMutation {

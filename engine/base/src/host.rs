@@ -100,7 +100,7 @@ const LOCKED_KIB_PER_CORE: u64 = 512;
 
 /// Memory that a core's executor registers with the kernel for direct I/O.
 pub const IO_MEMORY_BYTES: usize = 32 << 20;
-/// Number of threads that apply the entries of a core. All but the first work only beside a long job.
+/// Number of apply threads with which a core starts. All but the first work only beside a long job.
 pub const APPLY_THREADS: usize = 3;
 /// Limit on the scripts that a core runs at the same time.
 pub const SCRIPTS_RUNNING_MAX: usize = 2;

@@ -436,11 +436,12 @@ impl Machine {
             }
             self.applied = Applied { index: entry.index, term: entry.term };
             count += 1;
-            if is_alone || !overlay.headers.is_empty() {
+            if is_alone || !overlay.headers.is_empty() || overlay.lease.is_some() {
                 break;
             }
         }
         self.misses = Misses { entries: count, others: misses.others + overlay.missed_pages, ..misses };
+        let _lease = overlay.lease.take();
         self.write(overlay, sources)?;
         Ok(count)
     }

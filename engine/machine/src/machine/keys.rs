@@ -229,6 +229,11 @@ impl<S: Source> Keys<S> {
         (self.source, self.changes)
     }
 
+    /// Takes the lease of a program that has ended, if it has needed one.
+    pub(super) fn take_lease(&mut self) -> Option<Lease> {
+        (!self.lease.suits(0)).then(|| std::mem::replace(&mut self.lease, Lease::new()))
+    }
+
     fn note_slot(&mut self, slot: u16) {
         self.went_outside |= self.recorded_slots.is_some_and(|slots| !slots.contains(slot));
     }

@@ -18,6 +18,7 @@ use foldhash::fast::RandomState;
 use super::garbage::stored;
 use super::keys::visit_over;
 use super::read::LazyValue;
+use crate::host::command_memory::Lease;
 use crate::store::young::Key;
 use crate::store::young::headers::NewHeader;
 use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write};
@@ -39,6 +40,9 @@ pub(super) struct Overlay<'a> {
     pub(super) missed_pages: usize,
     /// The new headers of stored strings. Lookups do not see them, so the batch ends with the entry that adds any.
     pub(super) headers: Vec<NewHeader>,
+    /// The memory of the last program, until its changes are written. The batch ends with it, because a thread that holds
+    /// a lease must not wait for another.
+    pub(super) lease: Option<Lease>,
 }
 
 #[derive(Debug)]

@@ -147,6 +147,7 @@ impl Machine {
             None => Some(run_earlier_commands(&mut keys, commands, entry.want_outcome)?),
         };
         let outcome = if keys.went_outside { Outcome::WrongShard } else { Outcome::Executed(replies) };
+        keys.source.overlay.lease = keys.take_lease();
         Ok((outcome, keys.finish().1))
     }
 

@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 
 use super::Driver;
 use super::gateway::OVERLOADED;
-use super::reader_threads::{ReaderThreads, Weight};
+use super::reader_threads::{Outcome, ReaderThreads, Weight};
 use crate::core::{Effect, End, Event, ReadDone, ReadTask};
 use crate::host::ring::{CORE_MEMORY_BYTES, Ring};
 use crate::store::Lookup;
@@ -44,8 +44,6 @@ const TASK_BYTES_MAX: usize = 2 << 20;
 /// Limits on the tasks that the threads have, and on their values as far as those are known. A larger task runs alone.
 const THREAD_TASKS_MAX: usize = 64;
 const THREAD_BYTES_MAX: usize = 32 << 20;
-/// Limit on the further tasks per thread that may take long. A short task waits for at most so many of them.
-const LONG_TASKS_MAX: usize = 2;
 
 /// The result of a read that has failed, or not ended yet.
 const UNREAD: Located = Located::Known(Lookup::NotInMemory);
@@ -122,16 +120,18 @@ impl Queue {
 }
 
 /// The tasks for the threads of one kind: those that may take long, or the others. Neither kind can keep the other from
-/// the threads.
-#[derive(Default)]
+/// the threads: the long ones leave a thread free.
 struct Class {
     waiting: Queue,
     /// Number of tasks that the threads have.
     started: usize,
+    started_max: usize,
 }
 
 impl ValueReads {
     pub fn new(threads: ReaderThreads, waiting_bytes_max: usize, wait_max: Duration) -> ValueReads {
+        let class = |started_max| Class { waiting: Queue::default(), started: 0, started_max };
+        let for_threads = [THREAD_TASKS_MAX, threads.count - 1].map(class);
         ValueReads {
             ring: None,
             for_ring: Queue::default(),
@@ -139,7 +139,7 @@ impl ValueReads {
             vacant: (0..RING_READS_MAX).collect(),
             ring_bytes: 0,
             threads,
-            for_threads: Default::default(),
+            for_threads,
             waiting_bytes_max,
             wait_max,
             thread_bytes: 0,
@@ -182,9 +182,8 @@ impl ValueReads {
         let mut tasks = Vec::new();
         for (class, may_take_long) in self.for_threads.iter_mut().zip([false, true]) {
             while let Some((task, bytes)) = class.waiting.pop_if(|_, bytes| {
-                let most = if may_take_long { LONG_TASKS_MAX * self.threads.count } else { THREAD_TASKS_MAX };
                 let fits = self.thread_bytes == 0 || self.thread_bytes + bytes <= THREAD_BYTES_MAX;
-                fits && class.started < most
+                fits && class.started < class.started_max
             }) {
                 class.started += 1;
                 self.thread_bytes += bytes;
@@ -254,10 +253,11 @@ impl ValueReads {
         });
     }
 
-    /// Notes that a thread has finished a task.
-    fn on_thread_done(&mut self, weight: Weight) {
+    /// Notes that a thread has finished a task. Returns its result, unless it must run again as a long one.
+    fn on_thread_done(&mut self, outcome: Outcome, weight: Weight) -> Option<ReadDone> {
         self.for_threads[usize::from(weight.may_take_long)].started -= 1;
         self.thread_bytes -= weight.bytes;
+        outcome.map_err(|task| self.for_threads[1].waiting.push(*task, 0)).ok()
     }
 }
 
@@ -274,7 +274,14 @@ fn fits_ring(waiting: &Queue, task: &ReadTask, bytes: usize) -> bool {
 /// Queues a task for the threads, which look its keys up again.
 fn push_plain(classes: &mut [Class; 2], mut task: ReadTask, bytes: usize) {
     task.forget_values();
-    classes[usize::from(task.may_take_long())].waiting.push(task, bytes);
+    let [short, long] = classes;
+    let must_wait = long.started + long.waiting.tasks.len() >= long.started_max;
+    if !task.may_take_long() || (must_wait && task.may_be_tried()) {
+        short.waiting.push(task, bytes);
+    } else {
+        // A program leases its memory. While it waits for that, it must not hold the room of short tasks.
+        long.waiting.push(task, 0);
+    }
 }
 
 impl Driver {
@@ -302,8 +309,11 @@ impl Driver {
         let threads = self.reads.borrow().threads.clone();
         loop {
             for (done, weight) in threads.results().await {
-                self.reads.borrow_mut().on_thread_done(weight);
-                self.inbox.push(Event::Read(done));
+                let done = self.reads.borrow_mut().on_thread_done(done, weight);
+                match done {
+                    Some(done) => self.inbox.push(Event::Read(done)),
+                    None => self.inbox.tick(),
+                }
             }
         }
     }
@@ -393,8 +403,7 @@ mod tests {
                     reads.reap(|done| results.push(done));
                 } else if reads.for_threads[0].started > 0 {
                     for (done, weight) in futures_lite::future::block_on(reads.threads.results()) {
-                        reads.on_thread_done(weight);
-                        results.push(done);
+                        results.extend(reads.on_thread_done(done, weight));
                     }
                 } else {
                     break;
@@ -477,12 +486,14 @@ mod tests {
         it.reads.submit();
         assert_eq!(
             it.reads.for_threads.each_ref().map(|it| it.started),
-            [THREAD_TASKS_MAX, 2 * LONG_TASKS_MAX]
+            [THREAD_TASKS_MAX, it.reads.threads.count - 1]
         );
         while it.reads.for_threads.iter().any(|it| it.started > 0) {
             let results = futures_lite::future::block_on(it.reads.threads.results());
             assert!(results.len() == 1 || results.iter().all(|(_, weight)| !weight.may_take_long));
-            results.into_iter().for_each(|(_, weight)| it.reads.on_thread_done(weight));
+            results
+                .into_iter()
+                .for_each(|(done, weight)| assert!(it.reads.on_thread_done(done, weight).is_some()));
             it.reads.submit();
         }
         assert!(it.reads.for_threads.iter().all(|it| it.waiting.tasks.is_empty()));

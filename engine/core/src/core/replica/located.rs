@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 use net::protocol::{Program, ProgramCommand};
+use raft::mutation::AddedMutation;
 
 use super::read_task::{Query, ReadDone, ReadTask, failed, program_keys};
 use crate::machine::command::{StoredKey, StoredKeyBuf};
@@ -92,6 +93,7 @@ impl ReadTask {
             Ok(result) => {
                 // A trim may have come since the first run. A thread makes the refusal.
                 let has_moved = runs > 1
+                    && !AddedMutation::RerunIgnoresTrim.is_active()
                     && split::read_in_memory(&*self.engine)?.is_some_and(|own| self.has_moved(own.slots));
                 return (!has_moved).then(|| self.end(result));
             }

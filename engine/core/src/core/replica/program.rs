@@ -74,6 +74,9 @@ pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<By
         && command.args.len() == 4
         && command.args[0].eq_ignore_ascii_case(names::KEYSPACE.as_bytes())
     {
+        if task.tier == ReadTier::Memory {
+            return Err(ReadHalt::NotInMemory);
+        }
         return keyspace(task, Space::of(program), command).map(Some);
     }
     if let Some(look) = task.located {

@@ -30,6 +30,10 @@ use crate::width::u64_of;
 const IF_IT_STAYS: &str =
     "if a value stays damaged, overwrite its key with a put or SET; see docs/recovery.md#damage-that-stays";
 
+/// Limits on a program, and on a page of a scan, that may be tried beside the long reads of other shards.
+const TRIED_BYTES_MAX: u64 = 32 << 10;
+const TRIED_ITEMS_MAX: u32 = 1000;
+
 /// Operation of a read. Its keys are copies: a request may wait long, and must not keep its receive buffer
 /// alive.
 #[derive(Clone, Debug)]
@@ -238,6 +242,32 @@ impl ReadTask {
             result => result,
         };
         Some(self.end(result))
+    }
+
+    /// Like [`Self::run`] with [`ReadTier::All`], but a program keeps the limits that it has on the executor. Returns `None` if
+    /// it exceeds them, so it neither takes long nor waits for memory.
+    #[doc(hidden)] // Internal.
+    pub fn try_run(&self) -> Option<ReadDone> {
+        if !matches!(self.query, Query::Program { .. }) {
+            return self.run(ReadTier::All);
+        }
+        let mut result = None;
+        let viewed = self.engine.read_consistently(&mut |look| {
+            let on_disk = |key: &[u8], _: ReadTier| look(key, ReadTier::All);
+            result = self.execute(ReadTier::Memory, Some(&on_disk)).ok();
+        });
+        let own = |answer| self.still_own().map(|()| answer).map_err(Unread::Refused);
+        Some(self.end(viewed.ok().and(result)?.and_then(own)))
+    }
+
+    /// True if [`Self::try_run`] is short, even if the task [may take long](Self::may_take_long).
+    #[doc(hidden)] // Internal.
+    pub fn may_be_tried(&self) -> bool {
+        match self.query {
+            Query::Program { is_light, .. } => is_light || self.query.bytes() <= TRIED_BYTES_MAX,
+            Query::Scan { limit, .. } => limit <= TRIED_ITEMS_MAX,
+            _ => false,
+        }
     }
 
     /// True if the task may walk a whole collection or shard.

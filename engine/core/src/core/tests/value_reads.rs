@@ -372,3 +372,27 @@ fn only_reads_of_unknown_length_may_take_long() {
     let ops = [get("{k}cold", ReadConsistency::Linearizable), fast, slow, count];
     assert_eq!(ops.map(|op| it.ask(op).may_take_long()), [false, false, true, true]);
 }
+
+#[test]
+fn trial_reads_the_disk_but_no_long_collection() {
+    let mut it = Fixture::new();
+    let task = it.ask(execute("k", READ, &[&["GET", "{k}cold"]]));
+    assert_eq!(replies(answer(task.try_run())), [Value::bulk("cold")]);
+    let task = it.ask(execute("k", READ, &[&["GETRANGE", "{k}cold", "0", "1"]]));
+    assert!(task.may_take_long() && task.may_be_tried());
+    assert_eq!(replies(answer(task.try_run())), [Value::bulk("co")]);
+    assert!(it.ask(execute("k", READ, &[&["RINGKV.KEYSPACE", "k", "k", "10"]])).try_run().is_none());
+
+    let mut cluster = collections::cluster();
+    let elements = format!(" {}", "e".repeat(500)).repeat(50);
+    for _ in 0..40 {
+        collections::run(&mut cluster, programs::WRITE, &format!("RPUSH list{elements}"));
+    }
+    let program = collections::program(crate::machine::directive::Space::OneShard, &["LRANGE list 0 -1"]);
+    let (shard, op) = (collections::SHARD, Op::Execute { program, consistency: READ });
+    (it.leader, it.cluster) = (cluster.leader(shard).unwrap(), cluster);
+    let request = Request { id: ID, shard, epoch: 1, namespace: 0, op };
+    it.cluster.node(it.leader).core.handle(Event::Request { origin: ORIGIN, request });
+    let task = it.task();
+    assert!(task.may_be_tried() && task.try_run().is_none() && task.run(ReadTier::All).is_some());
+}

@@ -121,6 +121,7 @@ impl Live {
         };
         self.has_pointers.fetch_or(separated.has_pointers(), Ordering::SeqCst);
         let bytes = self.write(|| separated.writes(), applied)?;
+        separated.note_stored(ledger);
         self.check_renames(table);
         // The cache may have pointers even if all files are lost.
         if self.has_pointers() {
