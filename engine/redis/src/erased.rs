@@ -143,6 +143,10 @@ impl<K: Keyspace> Collections for Erased<'_, K> {
         self.keep(|it| beyond(it).row(body, row))
     }
 
+    fn prefetch_rows(&mut self, body: BodyId, rows: &mut dyn Iterator<Item = u64>) {
+        beyond(self.inner).prefetch_rows(body, rows);
+    }
+
     fn put_row(&mut self, body: BodyId, row: u64, data: Bytes) -> Result<(), Stopped> {
         self.keep(|it| beyond(it).put_row(body, row, data))
     }

@@ -125,6 +125,10 @@ pub trait Collections {
     /// Returns a row of a body.
     fn row(&mut self, body: BodyId, row: u64) -> Result<Option<Bytes>, Self::Error>;
 
+    /// Internal to RingKV. Announces that these rows will be looked up. It changes no result, and counts against no limit.
+    #[doc(hidden)]
+    fn prefetch_rows(&mut self, _body: BodyId, _rows: &mut dyn Iterator<Item = u64>) {}
+
     /// Stores a row, and replaces an existing one. It begins with [`ROW_FORMAT`].
     fn put_row(&mut self, body: BodyId, row: u64, data: Bytes) -> Result<(), Self::Error>;
 

@@ -101,6 +101,8 @@ const _: () =
 
 /// A range of fewer elements is read quickly in any case.
 const LONG_RANGE: u64 = 16 << 10;
+/// A cursor reads ahead after this many leaves. Most commands need fewer.
+const SHORT_WALK_LEAVES: usize = 4;
 /// The bytes of an element that its reply may lack, such as a hash or a score.
 const UNSENT_BYTES_MAX: usize = 32;
 
@@ -167,27 +169,33 @@ impl Tree {
     }
 
     /// Returns the leaf that holds a rank, and the rank of its first element.
-    fn leaf_at(&self, context: &mut Context<'_>, body: &mut Body, rank: u64) -> Result<(Page, u64), Halt> {
+    fn leaf_at(
+        &self,
+        context: &mut Context<'_>,
+        body: &mut Body,
+        rank: u64,
+        reads_ahead: bool,
+    ) -> Result<(Page, u64), Halt> {
         let middle = self.middle_ranks();
         let (top, height, first) = match rank {
             _ if rank < middle.start => (&self.front, 0, 0),
             _ if rank < middle.end => (&self.root, self.height, middle.start),
             _ => (&self.back, 0, middle.end),
         };
-        let (leaf, index) = descend(context, body, top, height, rank - first)?;
+        let (leaf, index) = descend(context, body, top, height, rank - first, reads_ahead)?;
         Ok((leaf, rank - index as u64))
     }
 
     /// Returns the element at a rank below the length.
     pub(crate) fn at(&self, context: &mut Context<'_>, body: &mut Body, rank: u64) -> Result<Element, Halt> {
-        let (leaf, first) = self.leaf_at(context, body, rank)?;
+        let (leaf, first) = self.leaf_at(context, body, rank, false)?;
         element(context, body, &leaf, (rank - first) as usize)
     }
 
     /// Returns a cursor over those of the ranks that exist.
     pub(crate) fn iter(&self, ranks: Range<u64>, reverse: bool) -> Cursor<'_> {
         let ranks = ranks.start..ranks.end.min(self.len());
-        Cursor { tree: self, ranks, reverse, leaf: Page::default(), first: 0, is_held: false }
+        Cursor { tree: self, ranks, reverse, leaf: Page::default(), first: 0, is_held: false, leaves: 0 }
     }
 
     /// Returns the elements at these ranks, or an error if they exceed the limit of a reply.
@@ -246,6 +254,8 @@ pub(crate) struct Cursor<'t> {
     first: u64,
     /// True if `leaf` counts as memory of the command.
     is_held: bool,
+    /// The number of leaves so far.
+    leaves: usize,
 }
 
 impl Cursor<'_> {
@@ -316,7 +326,9 @@ impl Cursor<'_> {
             return Ok(None);
         };
         if !(self.first..self.first + self.leaf.count() as u64).contains(&rank) {
-            (self.leaf, self.first) = self.tree.leaf_at(context, body, rank)?;
+            self.leaves += 1;
+            (self.leaf, self.first) =
+                self.tree.leaf_at(context, body, rank, self.leaves > SHORT_WALK_LEAVES)?;
             self.is_held = false;
         }
         Ok(Some((rank - self.first) as usize))
@@ -325,16 +337,21 @@ impl Cursor<'_> {
 
 const WRONG_COUNT: &str = "a page of a collection has a wrong count";
 
-/// Returns the leaf that holds a rank below a stored page, and the index in it.
+/// Returns the leaf that holds a rank below a stored page, and the index in it. A cursor enters the parent of a leaf at its
+/// first or last rank; if it `reads_ahead`, all leaves of that parent are announced then.
 fn descend(
     context: &mut Context<'_>,
     body: &mut Body,
     top: &Page,
     height: u8,
     mut rank: u64,
+    reads_ahead: bool,
 ) -> Result<(Page, usize), Halt> {
     let (mut page, mut patch, mut elements) = (top.clone(), Vec::new(), top.count() as u64);
-    for _ in 0..height {
+    for height in (1..=height).rev() {
+        if reads_ahead && height == 1 && (rank == 0 || rank + 1 == elements) {
+            body.read_ahead(context, &page);
+        }
         let mut holds =
             |child: &Child<'_>| rank.checked_sub(child.elements).map(|rest| rank = rest).is_none();
         let (child, part) = Patch(&patch).divide(&page).find(|(child, _)| holds(child)).unwrap_or_default();

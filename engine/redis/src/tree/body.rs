@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::page::{Page, Part};
+use super::page::{Child, Page, Part};
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -92,6 +92,13 @@ impl Body {
         self.recent_bytes += page.size();
         self.recent.insert(row, page.clone());
         self.count_memory(context).map(|()| page)
+    }
+
+    /// Announces that the children of an inner page will be read. Otherwise the command waits for the disk at each.
+    pub(super) fn read_ahead(&self, context: &mut Context<'_>, inner: &Page) {
+        if let (Some(id), Some(collections)) = (self.id, context.keyspace.collections()) {
+            collections.prefetch_rows(id, &mut inner.all().map(|cell| Child::of(cell).row));
+        }
     }
 
     /// Counts the kept and the changed rows as memory of the command.

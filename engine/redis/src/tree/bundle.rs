@@ -134,6 +134,9 @@ impl Walk<'_, '_, '_> {
 
     /// `nested` is the nesting of the trees in the values, if they hold any.
     fn page(&mut self, page: &Page, height: u8, nested: Option<u8>) -> Result<(), Halt> {
+        if height > 0 {
+            self.body.read_ahead(self.context, page);
+        }
         for index in 0..page.count() {
             if height > 0 {
                 let child = Child::of(page.cell(index));

@@ -175,7 +175,7 @@ impl Tree {
         if !is_front && (rank + 1 < self.len() || self.back.count() > 0) {
             return Ok(());
         }
-        let (leaf, _) = self.leaf_at(context, body, rank)?;
+        let (leaf, _) = self.leaf_at(context, body, rank, false)?;
         // Some room stays, so that a push after a pop does not move the cells back.
         let mut room = sizes().end * 3 / 4;
         let fits = |cell: &&[u8]| room.checked_sub(cell.len() + 2).map(|rest| room = rest).is_some();

@@ -263,7 +263,7 @@ fn compare_first(
     key: &[u8],
 ) -> Result<Ordering, Halt> {
     let (leaf, at) =
-        descend(context, body, page, height, page.cells(0..index).map(Child::elements_of).sum())?;
+        descend(context, body, page, height, page.cells(0..index).map(Child::elements_of).sum(), false)?;
     compare(context, body, &leaf, at, key)
 }
 

@@ -96,6 +96,10 @@ impl<S: Source> Collections for Keys<S> {
         Ok(Some(stored))
     }
 
+    fn prefetch_rows(&mut self, body: BodyId, rows: &mut dyn Iterator<Item = u64>) {
+        self.source.prefetch(&mut rows.map(|row| row_key(body, row).to_vec()));
+    }
+
     fn put_row(&mut self, body: BodyId, row: u64, data: Bytes) -> Result<(), Self::Error> {
         // The engine keeps these bytes, so they must not pin one of its blocks, or a log entry.
         let own = if data.is_unique() { data } else { Bytes::copy_from_slice(&data) };

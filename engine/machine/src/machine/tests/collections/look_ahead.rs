@@ -133,6 +133,17 @@ fn all_members_of_a_command_are_read_ahead_with_their_inner_pages() {
 }
 
 #[test]
+fn walks_over_a_whole_collection_read_ahead() {
+    let members: String = (0..20_000).map(|number| format!(" 1 m{number:040}")).collect();
+    for command in ["COPY k to REPLACE", "ZRANGE k 0 -1", "ZREVRANGE k 0 -1"] {
+        let (pages, single_reads) = cold_reads(&format!("ZADD k{members}"), &[command.to_owned()]);
+        assert!(pages > 200 && single_reads < pages / 3, "{command}: {single_reads} of {pages}");
+    }
+    let (pages, _) = cold_reads(&format!("ZADD k{members}"), &["ZRANGE k 0 99".to_owned()]);
+    assert!(pages < 10, "a short range has read {pages} pages");
+}
+
+#[test]
 fn pages_without_hashed_members_are_probed() {
     // These hashes have pages, but are small enough to keep their order.
     let fields: String = (0..100).map(|number| format!(" f{number} {number:060}")).collect();
