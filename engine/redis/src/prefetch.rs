@@ -18,6 +18,18 @@ pub(crate) fn load_lines(bytes: &[u8]) {
     load_each::<LINE_BYTES>(bytes);
 }
 
+/// Returns the items, and loads the start of their `bytes` a group at a time. After a sort, these lie anywhere in memory.
+pub(crate) fn loading<T>(items: &[T], bytes: impl Fn(&T) -> &[u8]) -> impl Iterator<Item = &T> {
+    const GROUP_ITEMS: usize = 32;
+    items.chunks(GROUP_ITEMS).flat_map(move |group| {
+        for item in group {
+            let all = bytes(item);
+            load_lines(&all[..all.len().min(LINE_BYTES)]);
+        }
+        group
+    })
+}
+
 /// Prefetches the start of a row, and one line of each further memory page to fill the TLB. A keyspace should call it before
 /// it clones the row, which waits for the reference count.
 #[inline]

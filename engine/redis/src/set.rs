@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use resp::Value;
 
 use crate::Kind;
@@ -12,7 +12,7 @@ use crate::execute::{Context, Outcome, commands};
 use crate::hash::make_large;
 use crate::head::Collection;
 use crate::held::{ALLOCATION, VALUE};
-use crate::tree::{HASH_BYTES, Shape, ShortBytes, Tree, hash, hashed_key};
+use crate::tree::{Shape, ShortBytes, Tree, hash, hashed_key, stored_hash};
 
 /// Redis' default limit for the encoding `intset`.
 const SMALL_MEMBERS_MAX: u64 = 512;
@@ -204,13 +204,13 @@ fn combine(context: &mut Context<'_>) -> Outcome {
     let stores = name.ends_with("store");
     let mut sets = open_all(context, &args[1 + usize::from(stores)..])?;
     let (mut result, mut listed, mut budget) = (Collection::new(Kind::Set), Vec::new(), Budget::default());
-    let (mut hashed, is_economical) = (BTreeSet::new(), context.is_economical());
+    let (mut hashed, is_economical) = (BTreeSet::<(u64, Bytes)>::new(), context.is_economical());
     let mut add = |context: &mut Context<'_>, member: Bytes| {
         if name == "sinter" {
             listed.push(Value::Bulk(budget.keep(context, member, 2 * VALUE)?));
         } else if is_economical {
             // Its place in the tree takes twice its size, and it may become a part of the reply.
-            if hashed.insert(Bytes::copy_from_slice(&hashed_key(&member))) {
+            if hashed.insert((stored_hash(&member), Bytes::copy_from_slice(&member))) {
                 budget.take_with(context, member.len(), member.len() + ALLOCATION + 3 * VALUE)?;
             }
         } else if insert(context, &mut result, &member)? {
@@ -224,16 +224,13 @@ fn combine(context: &mut Context<'_>) -> Outcome {
         filter(context, &mut sets, name.starts_with("sinter"), add)?;
     }
     if hashed.len() as u64 <= SMALL_MEMBERS_MAX {
-        hashed.iter().try_for_each(|key| insert(context, &mut result, &key[HASH_BYTES..]).map(drop))?;
+        hashed.iter().try_for_each(|(_, member)| insert(context, &mut result, member).map(drop))?;
     } else if stores {
         (result.trees[0], result.is_large) = (Tree::new(Shape::Hashed), true);
-        result.trees[0].fill(context, &mut result.body, hashed.into_iter().map(|key| (key, b"")))?;
+        let elements = hashed.into_iter().map(|(_, member)| (hashed_key(&member), b""));
+        result.trees[0].fill(context, &mut result.body, elements)?;
     } else {
-        let member = |mut key: Bytes| {
-            key.advance(HASH_BYTES);
-            Value::Bulk(key)
-        };
-        return Ok(Value::Set(hashed.into_iter().map(member).collect()));
+        return Ok(Value::Set(hashed.into_iter().map(|(_, member)| Value::Bulk(member)).collect()));
     }
     if !stores {
         return if name == "sinter" { Ok(Value::Set(listed)) } else { members(context, &mut result) };

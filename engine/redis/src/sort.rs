@@ -11,6 +11,7 @@ use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
 use crate::held::{ALLOCATION, VALUE, detached};
 use crate::list::{self, End};
+use crate::prefetch::loading;
 use crate::tree::Element;
 use crate::zset::score;
 use crate::{Kind, hash};
@@ -204,8 +205,13 @@ fn sort(context: &mut Context<'_>) -> Outcome {
         ));
     };
     let mut result = Collection::new(Kind::List);
-    for value in &values {
-        list::push(context, &mut result, End::Right, value.as_deref().unwrap_or_default())?;
+    let values: Vec<Bytes> = values.into_iter().map(Option::unwrap_or_default).collect();
+    if context.is_economical() {
+        values.iter().try_for_each(|value| context.check_length(value.len()))?;
+        let elements = loading(&values, |value| &value[..]).map(|value| (value, b""));
+        result.trees[0].fill(context, &mut result.body, elements)?;
+    } else {
+        values.iter().try_for_each(|value| list::push(context, &mut result, End::Right, value))?;
     }
     if !values.is_empty() || context.exists(key)? {
         result.save(context, key)?;

@@ -435,6 +435,11 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
     mix(mix(state, last), bytes.len() as u64)
 }
 
+/// Returns the part of a member's hash that its key has. Keys are in the order of this, and then of their members.
+pub(crate) fn stored_hash(member: &[u8]) -> u64 {
+    hash(member) >> (8 * (size_of::<u64>() - HASH_BYTES))
+}
+
 /// Returns the key of a member in a [`Shape::Hashed`] tree.
 pub(crate) fn hashed_key(member: &[u8]) -> ShortBytes {
     joined([&hash(member).to_be_bytes()[..HASH_BYTES], member])

@@ -22,7 +22,8 @@ use crate::elements::{
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
 use crate::held::{ELEMENT, VALUE};
-use crate::tree::{Element, HASH_BYTES, ShortBytes, hash, hashed_key, joined, unhashed};
+use crate::prefetch::loading;
+use crate::tree::{Element, ShortBytes, hashed_key, joined, stored_hash, unhashed};
 use algebra::combine;
 use ranges::{count_range, pop, pop_first_of, pop_many, range, remove_range};
 
@@ -184,18 +185,15 @@ impl SortedSet {
         *is_large = members.len() as u64 > SMALL_MEMBERS_MAX
             || members.iter().any(|it| it.member.len() > SMALL_MEMBER_BYTES_MAX);
         sort(&mut members);
-        trees[BY_SCORE].fill(
-            context,
-            body,
-            members.iter().map(|it| (ordered_key(it.score, &it.member), b"")),
-        )?;
+        let by_score = || loading(&members, |it| &it.member[..]);
+        trees[BY_SCORE].fill(context, body, by_score().map(|it| (ordered_key(it.score, &it.member), b"")))?;
         context.hold(members.len() * 2 * size_of::<u64>())?;
-        let stored_hash = |member: &[u8]| hash(member) >> (8 * (size_of::<u64>() - HASH_BYTES));
-        let mut by_hash: Vec<_> = members.iter().map(|it| (stored_hash(&it.member), it)).collect();
+        let mut by_hash: Vec<(u64, &Scored)> = Vec::with_capacity(members.len());
+        by_hash.extend(by_score().map(|it| (stored_hash(&it.member), it)));
         by_hash.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.member.cmp(&b.1.member)));
         let element =
-            |(_, it): (u64, &Scored)| (hashed_key(&it.member), score::order(it.score).to_be_bytes());
-        trees[BY_MEMBER].fill(context, body, by_hash.into_iter().map(element))
+            |(_, it): &(u64, &Scored)| (hashed_key(&it.member), score::order(it.score).to_be_bytes());
+        trees[BY_MEMBER].fill(context, body, loading(&by_hash, |(_, it)| &it.member[..]).map(element))
     }
 
     fn range(
