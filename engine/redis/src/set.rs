@@ -12,7 +12,7 @@ use crate::execute::{Context, Outcome, commands};
 use crate::hash::make_large;
 use crate::head::Collection;
 use crate::held::{ALLOCATION, VALUE};
-use crate::tree::{Shape, ShortBytes, Tree, hash, hashed_key, stored_hash};
+use crate::tree::{Batch, Shape, ShortBytes, Tree, hash, hashed_key, stored_hash};
 
 /// Redis' default limit for the encoding `intset`.
 const SMALL_MEMBERS_MAX: u64 = 512;
@@ -143,9 +143,19 @@ fn spop(context: &mut Context<'_>) -> Outcome {
     let seed = hash(key) ^ hash(&context.now_ms().to_le_bytes()) ^ set.len();
     let ranks = elements::seeded_ranks(context, seed, set.len(), count.unwrap_or(1).cast_signed())?;
     let mut popped = Vec::with_capacity(context.hold_each(ranks.len() as u64, VALUE)?);
-    for member in pick(context, &mut set, &ranks, false)? {
-        remove(context, &mut set, &member.key)?;
-        popped.push(Value::Bulk(member.key));
+    let members = pick(context, &mut set, &ranks, false)?;
+    if set.is_large && context.is_economical() {
+        let mut batch = Batch::new(&mut set.trees[0]);
+        for member in members {
+            batch.change(context, &mut set.body, &hashed_key(&member.key), None, Some(0))?;
+            popped.push(Value::Bulk(member.key));
+        }
+        batch.flush(context, &mut set.body)?;
+    } else {
+        for member in members {
+            remove(context, &mut set, &member.key)?;
+            popped.push(Value::Bulk(member.key));
+        }
     }
     if !ranks.is_empty() {
         set.save(context, key)?;

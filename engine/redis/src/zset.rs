@@ -21,9 +21,9 @@ use crate::elements::{
 };
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
-use crate::held::{ELEMENT, VALUE};
+use crate::held::{ALLOCATION, ELEMENT, VALUE, detached};
 use crate::prefetch::loading;
-use crate::tree::{Element, ShortBytes, hashed_key, joined, stored_hash, unhashed};
+use crate::tree::{Batch, Element, ShortBytes, hashed_key, joined, stored_hash, unhashed};
 use algebra::combine;
 use ranges::{count_range, pop, pop_first_of, pop_many, range, remove_range};
 
@@ -50,6 +50,10 @@ const BY_MEMBER: usize = 1;
 /// Redis keeps a sorted set in a listpack up to these limits, which shows in OBJECT ENCODING and ZSCAN.
 const SMALL_MEMBERS_MAX: u64 = 128;
 const SMALL_MEMBER_BYTES_MAX: usize = 64;
+/// The removal of more members than this sorts them by hash, with this much memory at a time. Both decide which rows it
+/// builds, so they belong to the feature level.
+const UNSORTED_REMOVALS_MAX: u64 = 256;
+const SORTED_REMOVALS_BYTES: usize = 4 << 20;
 
 /// A member with its score.
 pub(crate) struct Scored {
@@ -223,14 +227,45 @@ impl SortedSet {
         if ranks == (0..self.len()) {
             return context.delete(key);
         }
-        let (by_score, by_member) = self.0.trees.split_at_mut(BY_MEMBER);
-        let mut elements = by_score[0].iter(ranks.clone(), false);
-        while let Some(element) = elements.next(context, &mut self.0.body)? {
-            let member = Scored::decode(context, element)?.member;
-            by_member[0].change(context, &mut self.0.body, &hashed_key(&member), None, Some(true))?;
+        if ranks.end - ranks.start > UNSORTED_REMOVALS_MAX && context.is_economical() {
+            self.remove_by_hash(context, ranks.clone())?;
+        } else {
+            let (by_score, by_member) = self.0.trees.split_at_mut(BY_MEMBER);
+            let mut elements = by_score[0].iter(ranks.clone(), false);
+            while let Some(element) = elements.next(context, &mut self.0.body)? {
+                let member = Scored::decode(context, element)?.member;
+                by_member[0].change(context, &mut self.0.body, &hashed_key(&member), None, Some(true))?;
+            }
         }
         self.0.trees[BY_SCORE].remove_range(context, &mut self.0.body, ranks)?;
         self.0.save(context, key)
+    }
+
+    /// Removes the members at these ranks from the tree by member, in its order. Consecutive changes then share their pages.
+    fn remove_by_hash(&mut self, context: &mut Context<'_>, ranks: Range<u64>) -> Result<(), Halt> {
+        let Collection { trees, body, .. } = &mut self.0;
+        let (by_score, by_member) = trees.split_at_mut(BY_MEMBER);
+        let (mut elements, mut batch) = (by_score[0].iter(ranks, false), Batch::new(&mut by_member[0]));
+        loop {
+            let (mut members, mut held_bytes) = (Vec::<(u64, Bytes)>::new(), 0);
+            while held_bytes < SORTED_REMOVALS_BYTES
+                && let Some(element) = elements.next(context, body)?
+            {
+                let member = Scored::decode(context, element)?.member;
+                let bytes = member.len() + ALLOCATION + 2 * VALUE;
+                context.hold(bytes)?;
+                held_bytes += bytes;
+                members.push((stored_hash(&member), detached(member)));
+            }
+            if members.is_empty() {
+                return batch.flush(context, body);
+            }
+            members.sort_unstable();
+            for (_, member) in members {
+                batch.change(context, body, &hashed_key(&member), None, Some(score::BYTES))?;
+            }
+            context.release(held_bytes)?;
+        }
     }
 }
 
