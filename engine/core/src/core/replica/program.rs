@@ -277,6 +277,12 @@ impl Source for Stored<'_> {
         }
     }
 
+    fn prefetch(&mut self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        if self.task.tier == ReadTier::All {
+            self.task.engine.prefetch(keys);
+        }
+    }
+
     fn may_wait(&mut self) -> Result<(), ReadHalt> {
         if self.task.tier == ReadTier::Memory { Err(ReadHalt::NotInMemory) } else { Ok(()) }
     }

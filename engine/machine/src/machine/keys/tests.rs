@@ -307,6 +307,7 @@ fn collections_that_are_built_at_once_equal_those_of_level_6() {
     disk.write("SADD small 3 1 2");
     let (set, zset) =
         ("SMEMBERS to; SSCAN to 0 COUNT 999; SADD to x", "ZRANGE to 0 -1 WITHSCORES; ZSCAN to 0 COUNT 999");
+    let list = "LRANGE to 0 -1; LPOP to 2; RPOP to 2; RPUSH to x";
     for (store, reads) in [
         ("SUNIONSTORE to set few small", set),
         ("SINTERSTORE to small small", set),
@@ -315,15 +316,39 @@ fn collections_that_are_built_at_once_equal_those_of_level_6() {
         ("ZINTERSTORE to 2 zset few", zset),
         ("ZRANGESTORE to zset 0 99 REV", zset),
         ("ZDIFFSTORE to 1 long", zset),
+        ("SORT list DESC GET # GET w* STORE to", list),
+        ("SORT long ALPHA STORE to", list),
+        ("SORT small STORE to", list),
     ] {
         let replies = [level::REDIS_TYPES, level::NEWEST].map(|level| {
             let changes = disk.run(level, &words(store)).changes;
             disk.store(changes);
-            let reads = reads.split("; ").chain(["OBJECT ENCODING to", "COPY to copy", "ZINTERCARD 2 to to"]);
+            let members = (reads != list).then_some("ZINTERCARD 2 to to");
+            let reads = reads.split("; ").chain(["OBJECT ENCODING to", "COPY to copy"]).chain(members);
             reads.map(|read| disk.run(level::NEWEST, &words(read)).reply).collect::<Vec<_>>()
         });
         assert!(replies[0] == replies[1], "{store}");
     }
+}
+
+#[test]
+fn members_that_are_removed_in_batches_equal_those_of_level_6() {
+    // The sorted set needs two sorts. Some members are too long for a patch, or have a row.
+    let member = |it: usize| format!("{it:0width$}", width = [9, 9, 9, 9, 9, 9, 100, 1500][it % 8]);
+    let [earlier, newest] = [level::REDIS_TYPES, level::NEWEST].map(|level| {
+        let (mut disk, mut replies) = (Disk::default(), Vec::new());
+        disk.write(&(0..3000).fold("SADD s".to_owned(), |line, it| line + " " + &member(it)));
+        disk.write(&(0..16_000).fold("ZADD z".to_owned(), |line, it| line + " 1 " + &member(it)));
+        let lines = "SPOP s 1; SPOP s 2500; SPOP s 490; SPOP s 9; ZREMRANGEBYRANK z 9 -400; ZPOPMAX z 400";
+        for line in lines.split("; ") {
+            let Ran { reply, changes, .. } = disk.run(level, &words(line));
+            disk.store(changes);
+            let read = if line.starts_with('S') { "SMEMBERS s" } else { "ZSCAN z 0 COUNT 9999" };
+            replies.push((reply, disk.run(level::NEWEST, &words(read)).reply));
+        }
+        replies
+    });
+    assert!(earlier == newest);
 }
 
 #[test]
