@@ -182,6 +182,8 @@ fn measure(
     large: &mut Shard,
     command: &str,
 ) -> Result<(f64, [Duration; 2], usize), String> {
+    // The first run reads from the disk. At the small size, the median leaves it out.
+    large.run(command)?;
     let mut rounds = Vec::new();
     for _ in 0..ROUNDS {
         let mut runs = (0..SMALL_RUNS).map(|_| small.run(command)).collect::<Result<Vec<_>, _>>()?;

@@ -44,6 +44,8 @@ const TASK_BYTES_MAX: usize = 2 << 20;
 /// Limits on the tasks that the threads have, and on their values as far as those are known. A larger task runs alone.
 const THREAD_TASKS_MAX: usize = 64;
 const THREAD_BYTES_MAX: usize = 32 << 20;
+/// What a long task counts for while it is tried as a short one: the largest page of a scan.
+const TRIAL_BYTES: usize = 4 << 20;
 
 /// The result of a read that has failed, or not ended yet.
 const UNREAD: Located = Located::Known(Lookup::NotInMemory);
@@ -276,8 +278,10 @@ fn push_plain(classes: &mut [Class; 2], mut task: ReadTask, bytes: usize) {
     task.forget_values();
     let [short, long] = classes;
     let must_wait = long.started + long.waiting.tasks.len() >= long.started_max;
-    if !task.may_take_long() || (must_wait && task.may_be_tried()) {
+    if !task.may_take_long() {
         short.waiting.push(task, bytes);
+    } else if must_wait && task.may_be_tried() {
+        short.waiting.push(task, bytes.max(TRIAL_BYTES));
     } else {
         // A program leases its memory. While it waits for that, it must not hold the room of short tasks.
         long.waiting.push(task, 0);

@@ -304,11 +304,12 @@ impl StorageEngine for RocksEngine {
     }
 
     fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
-        self.with_live(|live| Live::locate(live, key, self.shared.finds_blocks()))
+        self.with_live(|live| Live::locate(live, key, live.finds_blocks()))
     }
 
     fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
-        Live::locate_all(&self.live()?, keys, self.shared.finds_blocks()).map(Some)
+        let live = self.live()?;
+        Live::locate_all(&live, keys, live.finds_blocks()).map(Some)
     }
 
     fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {

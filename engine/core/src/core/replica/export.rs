@@ -114,6 +114,7 @@ impl ShardView {
         let task = ProgramTask {
             engine: self.engine.as_ref(),
             tier: ReadTier::All,
+            is_brief: false,
             located: None,
             applied_index: 0,
             now_ms: self.now_ms,

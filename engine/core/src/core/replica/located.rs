@@ -34,6 +34,8 @@ const HEADER_COMMANDS: [&str; 11] = [
 
 /// Limit on the runs of a program on the executor. It finds one level of a collection's tree in each.
 const RUNS_MAX: u8 = 8;
+/// The executor reads only memory, and briefly.
+const ON_EXECUTOR: (ReadTier, bool) = (ReadTier::Memory, true);
 
 /// The results of a task's lookups.
 #[derive(Default)]
@@ -89,7 +91,7 @@ impl ReadTask {
 
     /// Runs the program in memory, which costs nothing more if it has all that it needs. Otherwise looks up what is missing.
     fn run_program(&mut self, runs: u8) -> Option<ReadDone> {
-        let missed = match self.execute(ReadTier::Memory, None) {
+        let missed = match self.execute(ON_EXECUTOR, None) {
             Ok(result) => {
                 // A trim may have come since the first run. A thread makes the refusal.
                 let has_moved = runs > 1
@@ -149,7 +151,7 @@ impl ReadTask {
                 _ => Lookup::NotInMemory,
             })
         };
-        match (!program.keys.is_empty()).then(|| self.execute(ReadTier::Memory, Some(&look))) {
+        match (!program.keys.is_empty()).then(|| self.execute(ON_EXECUTOR, Some(&look))) {
             Some(Ok(result)) => Some(self.end(result)),
             Some(Err(missed)) if missed.is_empty() => None,
             _ => self.run_program(program.runs + 1),

@@ -53,6 +53,8 @@ impl From<ReadError> for ReadHalt {
 pub(super) struct ProgramTask<'e> {
     pub engine: &'e dyn StorageEngine,
     pub tier: ReadTier,
+    /// True if the program must keep the limits of the executor.
+    pub is_brief: bool,
     /// Lookups in one consistent view, to be used instead of those of the engine.
     pub located: Option<&'e Look<'e>>,
     /// An entry that was applied before any view was taken.
@@ -74,7 +76,7 @@ pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<By
         && command.args.len() == 4
         && command.args[0].eq_ignore_ascii_case(names::KEYSPACE.as_bytes())
     {
-        if task.tier == ReadTier::Memory {
+        if task.is_brief {
             return Err(ReadHalt::NotInMemory);
         }
         return keyspace(task, Space::of(program), command).map(Some);
@@ -183,7 +185,7 @@ pub(super) struct Stored<'e> {
 impl<'e> Stored<'e> {
     /// Returns the state in a consistent view.
     pub fn new(task: &'e ProgramTask<'e>, look: &'e Look<'e>) -> Stored<'e> {
-        let limit = |bytes| if task.tier == ReadTier::Memory { bytes } else { usize::MAX };
+        let limit = |bytes| if task.is_brief { bytes } else { usize::MAX };
         Stored {
             task,
             look,
@@ -259,9 +261,7 @@ impl Source for Stored<'_> {
     }
 
     fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), ReadHalt> {
-        if self.task.tier == ReadTier::Memory {
-            return Err(ReadHalt::NotInMemory);
-        }
+        self.may_wait()?;
         if self.is_single {
             return Err(ReadHalt::NeedsView);
         }
@@ -284,7 +284,7 @@ impl Source for Stored<'_> {
     }
 
     fn may_wait(&mut self) -> Result<(), ReadHalt> {
-        if self.task.tier == ReadTier::Memory { Err(ReadHalt::NotInMemory) } else { Ok(()) }
+        if self.task.is_brief { Err(ReadHalt::NotInMemory) } else { Ok(()) }
     }
 
     fn expands(&mut self, bytes: usize) -> Result<(), ReadHalt> {
@@ -312,6 +312,7 @@ mod tests {
         let task = ProgramTask {
             engine: &engine,
             tier: ReadTier::All,
+            is_brief: false,
             located: None,
             applied_index: 1,
             now_ms: 1,
@@ -353,6 +354,7 @@ mod tests {
             let task = ProgramTask {
                 engine: &engine,
                 tier,
+                is_brief: tier == ReadTier::Memory,
                 located: None,
                 applied_index: 1,
                 now_ms: 1,
@@ -394,6 +396,7 @@ mod tests {
             let task = ProgramTask {
                 engine: &engine,
                 tier: ReadTier::All,
+                is_brief: false,
                 located: Some(&look),
                 applied_index,
                 now_ms: 1,

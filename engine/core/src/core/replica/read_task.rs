@@ -251,13 +251,8 @@ impl ReadTask {
         if !matches!(self.query, Query::Program { .. }) {
             return self.run(ReadTier::All);
         }
-        let mut result = None;
-        let viewed = self.engine.read_consistently(&mut |look| {
-            let on_disk = |key: &[u8], _: ReadTier| look(key, ReadTier::All);
-            result = self.execute(ReadTier::Memory, Some(&on_disk)).ok();
-        });
-        let own = |answer| self.still_own().map(|()| answer).map_err(Unread::Refused);
-        Some(self.end(viewed.ok().and(result)?.and_then(own)))
+        let result = self.execute((ReadTier::All, true), None).ok()?;
+        Some(self.end(result.and_then(|answer| self.still_own().map(|()| answer).map_err(Unread::Refused))))
     }
 
     /// True if [`Self::try_run`] is short, even if the task [may take long](Self::may_take_long).
@@ -366,7 +361,7 @@ impl ReadTask {
                 }
             }
             Query::Program { is_light: false, .. } if tier == ReadTier::Memory => return None,
-            Query::Program { .. } => self.execute(tier, None).ok()?,
+            Query::Program { .. } => self.execute((tier, tier == ReadTier::Memory), None).ok()?,
             Query::Scan { .. }
             | Query::Count { .. }
             | Query::Page(_)
@@ -426,13 +421,14 @@ impl ReadTask {
     /// has missed in memory, or with none if it needs a thread in any case.
     pub(super) fn execute(
         &self,
-        tier: ReadTier,
+        (tier, is_brief): (ReadTier, bool),
         located: Option<&Look<'_>>,
     ) -> Result<Result<Answer, Unread>, Vec<Vec<u8>>> {
         let Query::Program { program, value_bytes_max, .. } = &self.query else { unreachable!("a program") };
         let task = ProgramTask {
             engine: self.engine.as_ref(),
             tier,
+            is_brief,
             located,
             applied_index: self.applied_index,
             now_ms: self.now_ms,

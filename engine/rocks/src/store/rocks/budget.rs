@@ -106,6 +106,7 @@ impl Flusher {
                 let in_value_files = sum(|live| live.value_bytes() + u64::from(live.separates()));
                 self.caches.values.divide(sum(Live::blob_bytes), in_value_files);
                 self.caches.follow_load();
+                super::tables::close_unused();
                 divided = Instant::now();
             }
             self.caches.resize(self.all_max.saturating_sub(self.bytes.load(Ordering::Relaxed)));

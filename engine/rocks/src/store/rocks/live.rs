@@ -83,6 +83,8 @@ pub(super) struct Live {
     cache_epoch: AtomicU64,
     /// False while the cache has never had anything of the database.
     is_cached: AtomicBool,
+    /// Number of further lookups that leave blocks to the threads, because one has met a closed file.
+    wary_lookups: AtomicU64,
     /// The shape that flushes have chosen since the database was opened, and whether its new blocks are wanted in the cache.
     levels: Mutex<Option<(Levels, bool)>>,
     /// See [`Levels::merged_flushes`].
@@ -165,6 +167,7 @@ impl Live {
             cache_name: AtomicU64::new(shared.value_cache().new_name()),
             cache_epoch: AtomicU64::new(0),
             is_cached: AtomicBool::new(false),
+            wary_lookups: AtomicU64::new(0),
             levels: Mutex::default(),
             phase,
             write_options: write_options(),

@@ -11,11 +11,12 @@ use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::ptr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use librocksdb_sys::{rocksdb_create_default_env, rocksdb_env_t};
 use rocksdb::Env;
 
+use super::tidy::lock;
 use crate::host::ring::OpenFile;
 
 /// A part of a table or blob file. The file stays open, even if RocksDB deletes it.
@@ -30,6 +31,9 @@ struct Attempt<'a> {
     given: Option<(&'a Block, &'a [u8])>,
     wanted: Cell<Option<Block>>,
 }
+
+/// Files that RocksDB has closed during a read. Their last owner may have to free a deleted table, so it must be no executor.
+static STILL_READ: Mutex<Vec<Arc<OpenFile>>> = Mutex::new(Vec::new());
 
 thread_local! {
     /// The present attempt of this thread, or null.
@@ -103,7 +107,16 @@ unsafe extern "C" fn open(path: *const c_char, fd: *mut c_int) -> *const OpenFil
 
 unsafe extern "C" fn close(file: *const OpenFile) {
     // SAFETY: `open` has made the pointer, and the caller does not use it again.
-    drop(unsafe { Arc::from_raw(file) });
+    let file = unsafe { Arc::from_raw(file) };
+    if Arc::strong_count(&file) > 1 {
+        lock(&STILL_READ).push(file);
+    }
+}
+
+/// Closes the files that were still being read when RocksDB closed them. Call it regularly, from a thread that may block.
+pub(super) fn close_unused() {
+    let unused = Vec::from_iter(lock(&STILL_READ).extract_if(.., |file| Arc::strong_count(file) == 1));
+    drop(unused);
 }
 
 unsafe extern "C" fn read(file: *const OpenFile, offset: u64, bytes: usize, buffer: *mut u8) -> bool {

@@ -27,6 +27,9 @@ const PREFETCHED_BYTES_MAX: u64 = 16 << 20;
 /// Limit on the blocks of one lookup: a filter on each level, an index, and the keys. A thread takes over beyond it, because
 /// the cache seems to lose blocks before the lookup has used them.
 const BLOCKS_MAX: u8 = 12;
+/// While a thread opens a file, RocksDB makes other lookups that may read it wait. So after one has met a closed file, this
+/// many look only in memory. With far more files than may be open, nearly all do.
+const WARY_LOOKUPS: u64 = 256;
 
 /// The state of the cache of values at the time of a lookup. The stored value and the pointer of a key that was not young
 /// then stay the same as long as this does.
@@ -116,6 +119,13 @@ impl Live {
         Ok((Self::get(this, key, tier)?, 0))
     }
 
+    /// True if the next lookup on an executor may ask for blocks.
+    pub fn finds_blocks(&self) -> bool {
+        let is_wary =
+            self.wary_lookups.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        is_wary.is_err() && self.shared.finds_blocks()
+    }
+
     /// With `finds_blocks`, the result may be the read of a block.
     pub fn locate(this: &Arc<Self>, key: &[u8], finds_blocks: bool) -> Result<Located, StoreError> {
         let cache = match this.in_memory(key) {
@@ -184,7 +194,11 @@ impl Live {
                 let (live, key) = (Arc::clone(this), Key::from_slice(key));
                 Located::InFile(Box::new(BlockRead { live, key, block, extent, cache, blocks }))
             }
-            Ok(Err(_)) | Err(_) => Located::Known(Lookup::NotInMemory),
+            Ok(Err(_)) => {
+                this.wary_lookups.store(WARY_LOOKUPS, Ordering::Relaxed);
+                Located::Known(Lookup::NotInMemory)
+            }
+            Err(_) => Located::Known(Lookup::NotInMemory),
         }
     }
 
