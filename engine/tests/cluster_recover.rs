@@ -472,6 +472,7 @@ fn single_node_with_a_truncated_manifest_keeps_its_tables_and_is_recovered() {
     assert!(tables("lost-shard-1") == before);
     let (code, said) = recover(&cluster, 1, &["--yes"]);
     assert!(code == Some(0) && said.contains("it was rebuilt from its tables"), "{said}");
+    assert!(said.contains("  rebuilt: any key may be missing or older"), "{said}");
     cluster.node_mut(1).start();
     cluster.wait_until_all_shards_have_leaders();
     has_all(&cluster, &[1], &written);

@@ -222,6 +222,9 @@ fn row(plan: &Plan, recovered: &RecoveredShard) -> String {
         None => ("-".to_owned(), "-".to_owned()),
     };
     let missing = match loss {
+        _ if source.as_ref().is_some_and(|source| source.is_rebuilt()) => {
+            "rebuilt: any key may be missing or older, and deleted keys may return".to_owned()
+        }
         Loss::Nothing => "nothing".to_owned(),
         _ if *shard == META_SHARD => format!("changes of the cluster map after epoch {}", plan.known_epoch),
         Loss::LaterWrites { nodes } if nodes.is_subset(&plan.survivors) => {

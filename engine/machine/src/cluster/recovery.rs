@@ -10,6 +10,7 @@
 //! - of the replicas of a shard, the one with the highest last term, then the highest last index is used. That
 //!   is Raft's rule for elections: if a majority of the voters is left, it has every acknowledged write. Of equal ones,
 //!   an intact one is used. An operator may prefer intact replicas even if they end earlier;
+//! - a rebuilt replica is used only if no other has the keys: its log position says nothing about its data;
 //! - all log positions and epochs of the recovered cluster are above those that any node can have used before.
 //!   Clients keep versions of values and epochs of maps, and must not mistake new ones for old ones.
 
@@ -78,8 +79,21 @@ pub struct ReplicaReport {
     pub held_slots: Option<SlotRange>,
     /// False if entries at its end may be lost, because its log or its data are damaged or missing.
     pub is_intact: bool,
-    /// Number of parts of its data that cannot be read. A recovery leaves them out.
+    /// Number of parts of its data that cannot be read. A recovery leaves them out. It is 2³² − 1 if the database
+    /// was rebuilt from its tables: then any key may be missing or older.
     pub damaged_parts: u64,
+}
+
+impl ReplicaReport {
+    /// The `damaged_parts` of a rebuilt replica, whose loss cannot be counted.
+    #[doc(hidden)] // Internal.
+    pub const REBUILT: u64 = (1 << 32) - 1;
+
+    /// True if its database was rebuilt from its tables.
+    #[doc(hidden)] // Internal.
+    pub fn is_rebuilt(&self) -> bool {
+        self.damaged_parts == Self::REBUILT
+    }
 }
 
 /// The way in which a cluster continues.
@@ -283,10 +297,10 @@ fn current_map(newest: &ClusterMap, reports: &[Report]) -> ClusterMap {
     // The data directories of all nodes will be new ones.
     map.nodes.iter_mut().for_each(|node| node.store = 0);
     let replicas = reports.iter().flat_map(|report| &report.replicas).filter(|replica| replica.last.1 > 0);
-    // The most advanced replica of each shard comes last, so its slots count.
+    // The most advanced replica of each shard comes last, so its slots count. A rebuilt one may have older slots.
     let mut known: Vec<_> =
-        replicas.filter_map(|replica| Some((replica.last, replica.shard, replica.slots?))).collect();
-    known.sort_unstable_by_key(|(last, _, slots)| (*last, Reverse(slots.last)));
+        replicas.filter_map(|it| Some(((!it.is_rebuilt(), it.last), it.shard, it.slots?))).collect();
+    known.sort_unstable_by_key(|(rank, _, slots)| (*rank, Reverse(slots.last)));
     splits::follow(&mut map, &known.into_iter().map(|(_, shard, slots)| (shard, slots)).collect());
     place_founders(&mut map);
     map
@@ -295,7 +309,7 @@ fn current_map(newest: &ClusterMap, reports: &[Report]) -> ClusterMap {
 /// Returns the most advanced replica of a shard, or the most advanced intact one if `prefer_intact` is set and there is
 /// one. Of equal ones, returns that with the least damage, on the node with the fewest shards so far.
 /// If there is none, returns a replica of the shard that it was split from, or of an earlier one, that still has the
-/// keys.
+/// keys. Rebuilt replicas come after all of these.
 fn source<'a>(
     reports: &'a [Report],
     info: &ShardInfo,
@@ -324,8 +338,11 @@ fn source<'a>(
         // A replica that still waits for its first snapshot has no keys.
         replica.last.1 > 0 && held.first <= wanted.first && held.last >= wanted.last
     };
-    let own = all().filter(|(_, replica)| replica.shard == info.id && replica.last.1 > 0);
-    best(own.collect()).or_else(|| best(all().filter(has_keys).collect()))
+    [false, true].into_iter().find_map(|is_rebuilt| {
+        let usable = || all().filter(move |(_, replica)| replica.is_rebuilt() == is_rebuilt);
+        let own = usable().filter(|(_, replica)| replica.shard == info.id && replica.last.1 > 0);
+        best(own.collect()).or_else(|| best(usable().filter(has_keys).collect()))
+    })
 }
 
 /// Returns the writes that may be missing if a shard continues from `source`.
@@ -344,7 +361,7 @@ fn loss(reports: &[Report], info: &ShardInfo, source: Option<Candidate<'_>>) -> 
             let is_it = |other: &ReplicaReport| {
                 other.shard == info.id && other.is_intact && raft_id(report.node, other.generation) == *id
             };
-            report.replicas.iter().any(is_it)
+            report.replicas.iter().any(|other| is_it(other) && !other.is_rebuilt())
         })
     };
     let has_majority = |voters: &Vec<u64>| {

@@ -168,6 +168,23 @@ fn splits_are_completed_or_cancelled_as_the_replicas_have_it() {
 }
 
 #[test]
+fn rebuilt_replica_is_the_last_resort() {
+    let map = founding();
+    let mut all = [report(1, &map, (4, 90)), report(2, &map, (4, 70))];
+    all[0].replicas[1].damaged_parts = ReplicaReport::REBUILT;
+    let salvaged = Loss::DamagedParts { parts: 3, nodes: [1, 3].into() };
+    for (parts, loss) in [(0, later(&[1, 3])), (3, salvaged)] {
+        all[1].replicas[1].damaged_parts = parts;
+        for prefer_intact in [false, true] {
+            let plan = Plan::of(&all, prefer_intact).expect("a plan");
+            assert_eq!((plan.shards[1].node, &plan.shards[1].loss), (2, &loss));
+        }
+    }
+    let plan = plan_of(&all[..1]).expect("a plan");
+    assert_eq!(plan.shards[1].source.as_ref(), Some(&all[0].replicas[1]));
+}
+
+#[test]
 fn a_lost_child_is_recovered_from_an_older_replica_of_its_parent() {
     let map = founding();
     // Node 1 was down when shard 1 was split, and nobody has the child.
@@ -190,6 +207,14 @@ fn a_lost_child_is_recovered_from_an_older_replica_of_its_parent() {
     let child = plan.shards.last().expect("the child");
     assert_eq!((child.node, child.source.as_ref()), (1, Some(&old.replicas[1])));
     assert_eq!(child.loss, later(&NODES));
+
+    // A rebuilt child does not displace the parent.
+    let mut rebuilt = report(2, &split, (5, 90));
+    rebuilt.replicas.last_mut().expect("the child").damaged_parts = ReplicaReport::REBUILT;
+    for prefer_intact in [false, true] {
+        let plan = Plan::of(&[old.clone(), rebuilt.clone()], prefer_intact).expect("a plan");
+        assert_eq!(plan.shards.last().expect("the child").source.as_ref(), Some(&old.replicas[1]));
+    }
 
     // Node 1 has the new map, and an empty replica of the child that waits for a snapshot.
     let mut returned = Report { map: split.clone(), ..old.clone() };

@@ -57,16 +57,14 @@ pub(super) enum State {
 impl State {
     /// Describes the damage of a replica.
     fn problem(self, shard: u32, core: u32, parts: u64) -> Option<String> {
-        let risk = match self {
+        let damage = match self {
             State::Intact => return None,
-            State::Damaged => "",
+            State::Damaged => format!("has damaged parts: {parts}"),
             State::NeedsRepair => {
-                "it was rebuilt from its tables, so keys may be missing or have older values; "
+                "is damaged: it was rebuilt from its tables, so any key may be missing or older".to_owned()
             }
         };
-        Some(format!(
-            "the data of shard {shard} on core {core} has damaged parts: {parts}; {risk}check the disk"
-        ))
+        Some(format!("the data of shard {shard} on core {core} {damage}; check the disk"))
     }
 }
 
@@ -310,8 +308,10 @@ impl CoreData<'_> {
         let open =
             |store, state| open_copy(store, &self.folder, self.shared, (shard, generation), founders, state);
         let (mut opened, mut state) = (open(store.as_deref(), State::Damaged), State::Damaged);
-        // An older cluster map could have wrong slots.
+        let can_replay = has_all_entries && self.log.is_some_and(|log| log.last_index(stream) > 0);
+        // A rebuild is the last resort. An older cluster map could have wrong slots.
         if let Err(ReplicaDirError::Damaged(why)) = &opened
+            && !can_replay
             && shard != META_SHARD
         {
             problems
@@ -401,7 +401,7 @@ impl CoreData<'_> {
             slots: end.slots,
             held_slots,
             is_intact,
-            damaged_parts,
+            damaged_parts: if state == State::NeedsRepair { ReplicaReport::REBUILT } else { damaged_parts },
         };
         Ok(Some(Remains { core: self.core, store, state, report }))
     }
