@@ -43,6 +43,8 @@ pub struct Machine {
     pub memory_bytes: Option<u64>,
     /// True if unknown other nodes may count on the same memory, so that the cache must not grow into it.
     pub may_be_shared: bool,
+    /// True if other containers may have the same CPUs, which a node cannot see.
+    pub is_container: bool,
     /// The cores that the limit on locked memory allows.
     pub lockable_cores: u32,
     /// The limit on the open files of each process.
@@ -81,6 +83,7 @@ impl Machine {
             cpus: examine::usable_cpus(),
             memory_bytes: examine::usable_memory_bytes(),
             may_be_shared: false,
+            is_container: host::pinning::is_in_container(),
             lockable_cores: host::lockable_cores(),
             open_files: descriptors::limit(),
         }
@@ -277,8 +280,9 @@ fn shards_for(base: &Config, cores: u32) -> u32 {
 fn with_cores(base: &Config, request: &Request, cores: u32) -> Config {
     let mut config = base.clone();
     config.node.cores = cores;
-    // The node checks all other conditions at each start.
-    config.added_mut().pin = !request.no_pin && request.sharers == 1 && base.nodes_on_host() == 1;
+    // An unknown machine may be a container. The node checks all other conditions at each start.
+    let is_host = request.machine.is_some_and(|machine| !machine.is_container);
+    config.added_mut().pin = !request.no_pin && is_host && request.sharers == 1 && base.nodes_on_host() == 1;
     if request.shards.is_none() && request.decides_for_all {
         config.cluster.shards = shards_for(base, cores);
     }

@@ -3,7 +3,7 @@
 //!
 //! Nodes find each other by **claims**: abstract Unix sockets named `ringkv-pin:NODE:CPU`, which carry no data. They need no
 //! shared directory, and end with their process. An unpinned node has its reason in the place of the CPU, for `ringkv doctor`.
-//! Claims are visible only in one network namespace.
+//! Claims are visible only in one network namespace, so in a container only the operator sets `node.pin`.
 
 use std::fs;
 use std::os::linux::net::SocketAddrExt;
@@ -79,6 +79,11 @@ pub fn pin_thread(cpu: usize) {
     }
 }
 
+/// True if this process cannot see the claims of the host's other nodes.
+pub fn is_in_container() -> bool {
+    !Path::new(HOST_NETWORK_SIGN).exists()
+}
+
 /// Returns the CPUs that the calling thread may use, in ascending order.
 pub fn allowed_cpus() -> Vec<usize> {
     core_affinity::get_core_ids().unwrap_or_default().iter().map(|core| core.id).collect()
@@ -106,15 +111,10 @@ fn choose_here(config: &Config, claimed: Vec<usize>) -> Choice {
     if !config.added().pin {
         return Choice::Unpinned(Unpinned::NotAsked);
     }
-    // SAFETY: sysconf(3) touches no memory of the caller.
-    let online = unsafe { libc::sysconf(libc::_SC_NPROCESSORS_ONLN) };
     let locate = |id| read_cpu(Path::new("/sys/devices/system/cpu"), id);
     let host = Host {
         allowed: allowed_cpus().into_iter().map(locate).collect(),
-        online: usize::try_from(online).unwrap_or(0),
         has_quota: Limits::read().cpu_millis.is_some(),
-        has_listed_nodes: config.nodes_on_host() > 1,
-        is_container: !Path::new(HOST_NETWORK_SIGN).exists(),
         claimed,
     };
     choose(&host, usize_of(config.cores()))

@@ -9,6 +9,7 @@ const GIB: u64 = 1024 * MIB;
 
 fn machine(cpus: u32, memory_bytes: u64) -> Option<Machine> {
     Some(Machine {
+        is_container: false,
         cpus,
         memory_bytes: Some(memory_bytes),
         may_be_shared: false,
@@ -70,7 +71,9 @@ fn nodes_on_one_host_divide_it() {
 fn only_a_node_with_its_own_host_asks_for_pinning() {
     let pins = |nodes, request| sized(nodes, request).0.added().pin;
     let alone = on(8, 16 * GIB);
-    assert!(pins(1, alone) && pins(1, Request { machine: None, ..alone }));
+    assert!(pins(1, alone) && !pins(1, Request { machine: None, ..alone }));
+    let container = alone.machine.map(|machine| Machine { is_container: true, ..machine });
+    assert!(!pins(1, Request { machine: container, ..alone }));
     assert!(sized_by(size_joining, 1, alone).0.added().pin);
     assert!(!pins(3, alone) && !pins(1, Request { sharers: 2, ..alone }));
     assert!(!pins(1, Request { no_pin: true, ..alone }));

@@ -18,14 +18,8 @@ pub(super) struct Cpu {
 pub(super) struct Host {
     /// The affinity mask of the process.
     pub allowed: Vec<Cpu>,
-    /// Number of CPUs of the machine.
-    pub online: usize,
     /// True if a control group limits the CPU time.
     pub has_quota: bool,
-    /// True if the configuration lists other nodes on this machine. They may start later.
-    pub has_listed_nodes: bool,
-    /// True if the process cannot see the claims of other nodes.
-    pub is_container: bool,
     /// The CPUs to which other nodes are pinned.
     pub claimed: Vec<usize>,
 }
@@ -45,28 +39,20 @@ pub(super) enum Unpinned {
     NotAsked,
     Quota,
     FewCpus,
-    ListedNodes,
-    Container,
     Claimed,
     NoClaim,
 }
 
 impl Unpinned {
     /// The reasons that a claim can have.
-    pub const PUBLISHED: [Unpinned; 5] =
-        [Self::Quota, Self::FewCpus, Self::ListedNodes, Self::Container, Self::Claimed];
+    pub const PUBLISHED: [Unpinned; 3] = [Self::Quota, Self::FewCpus, Self::Claimed];
 }
 
 /// Chooses a CPU for each of `cores` executors.
 pub(super) fn choose(host: &Host, cores: usize) -> Choice {
-    let allowed = host.allowed.len();
-    // A set that is much larger than the node needs is a shared pool, such as the unreserved CPUs of Kubernetes.
-    let has_own_set = allowed < host.online && allowed <= 2 * cores;
     let reasons = [
         (host.has_quota, Unpinned::Quota),
-        (allowed < cores, Unpinned::FewCpus),
-        (host.has_listed_nodes && !has_own_set, Unpinned::ListedNodes),
-        (host.is_container && !has_own_set, Unpinned::Container),
+        (host.allowed.len() < cores, Unpinned::FewCpus),
         (host.allowed.iter().any(|cpu| host.claimed.contains(&cpu.id)), Unpinned::Claimed),
     ];
     match reasons.into_iter().find(|(applies, _)| *applies) {
@@ -100,12 +86,6 @@ impl fmt::Display for Choice {
             Choice::Unpinned(Unpinned::NotAsked) => "node.pin is false",
             Choice::Unpinned(Unpinned::Quota) => "the container or service has a CPU limit",
             Choice::Unpinned(Unpinned::FewCpus) => "the node has more cores than CPUs",
-            Choice::Unpinned(Unpinned::ListedNodes) => {
-                "other nodes of the cluster are on this machine, and the node has no CPU set of its own"
-            }
-            Choice::Unpinned(Unpinned::Container) => {
-                "the node is in a container without a CPU set of its own"
-            }
             Choice::Unpinned(Unpinned::Claimed) => {
                 "another node on this machine is pinned to some of its CPUs"
             }

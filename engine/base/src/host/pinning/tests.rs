@@ -4,7 +4,7 @@ use super::*;
 fn machine(numa_nodes: usize, cores_each: usize, threads: usize) -> Host {
     let cores = numa_nodes * cores_each;
     let cpu = |id| Cpu { id, physical: id % cores, numa: id % cores / cores_each };
-    Host { allowed: (0..cores * threads).map(cpu).collect(), online: cores * threads, ..Host::default() }
+    Host { allowed: (0..cores * threads).map(cpu).collect(), ..Host::default() }
 }
 
 fn within(cpus: std::ops::Range<usize>, mut host: Host) -> Host {
@@ -53,17 +53,6 @@ fn limited_or_claimed_cpus_are_not_pinned() {
 }
 
 #[test]
-fn possible_sharers_need_a_cpu_set_of_their_own() {
-    let container = Host { is_container: true, ..machine(1, 16, 1) };
-    let listed = Host { has_listed_nodes: true, ..machine(1, 16, 1) };
-    for (host, why) in [(container, Unpinned::Container), (listed, Unpinned::ListedNodes)] {
-        assert_eq!(choose(&host, 12), Choice::Unpinned(why));
-        assert_eq!(choose(&within(2..16, host.clone()), 2), Choice::Unpinned(why), "a shared pool");
-        assert_eq!(choose(&within(4..8, host), 2), chosen(&[4, 5]));
-    }
-}
-
-#[test]
 fn topology_is_read_or_assumed() {
     let root = tempfile::tempdir().unwrap();
     for (id, siblings) in [(3, "2-3\n"), (9, "1,9\n")] {
@@ -80,7 +69,7 @@ fn topology_is_read_or_assumed() {
 fn claims_keep_a_second_node_unpinned_until_the_first_ends() {
     // No machine has this CPU, so the test meets neither real nodes nor another run of itself.
     let id = 1_000_000 + usize_of(std::process::id());
-    let host = Host { allowed: vec![Cpu { id, physical: id, numa: 0 }], online: 1, ..Host::default() };
+    let host = Host { allowed: vec![Cpu { id, physical: id, numa: 0 }], ..Host::default() };
     let start = |node: &str| Pinning::claim_as(node, |claimed| choose(&Host { claimed, ..host.clone() }, 1));
     let [a, b, c] = ["a", "b", "c"].map(|node| format!("{node}{id}"));
     let first = start(&a);
