@@ -234,8 +234,7 @@ impl Scripts {
             return false;
         }
         // A flush writes all slots.
-        let mut is_latched =
-            latch.is_alone || matches!(&request.op, Op::Execute { program, .. } if is_flush(program));
+        let mut is_latched = latch.is_alone || latch.holds_flush || flushes(&request.op);
         for_each_slot(&request.op, |slot| is_latched |= latch.holds(slot));
         latch.has_other_writes |= !is_latched;
         is_latched
@@ -259,6 +258,7 @@ impl Scripts {
             for_each_slot(&request.op, |slot| {
                 latch.held_slots.insert(slot);
             });
+            latch.holds_flush |= flushes(&request.op);
             latch.bytes += bytes;
             return latch.held.push((origin, request, bytes));
         }
@@ -325,6 +325,10 @@ fn check_own_slot(program: &Program) -> Result<(), Refusal> {
         ));
     }
     Ok(())
+}
+
+fn flushes(op: &Op) -> bool {
+    matches!(op, Op::Execute { program, .. } if is_flush(program))
 }
 
 /// Passes the slots of a write to `visit`, some perhaps several times. The write has not been checked yet.

@@ -94,6 +94,8 @@ pub(super) struct Latch {
     /// The writes that wait, with their sizes; and all their slots, on which later writes must not overtake them.
     pub held: Vec<(Origin, Request, u64)>,
     pub held_slots: BTreeSet<u16>,
+    /// True if one of them is a flush, which no later write may overtake.
+    pub holds_flush: bool,
     /// Size of all jobs and held writes.
     pub bytes: u64,
     /// Number of batches that have begun, or were held back by the backlog.
@@ -121,6 +123,7 @@ impl Latch {
             has_other_writes: true,
             held: Vec::new(),
             held_slots: BTreeSet::new(),
+            holds_flush: false,
             bytes: 0,
             steps: 0,
         }

@@ -60,6 +60,7 @@ impl Latch {
         }
         self.end_chain(turn);
         self.held_slots.clear();
+        self.holds_flush = false;
         self.has_other_writes |= !self.held.is_empty();
         self.bytes -= self.held.iter().map(|(_, _, bytes)| bytes).sum::<u64>();
         std::mem::take(&mut self.held)

@@ -137,6 +137,22 @@ fn flush_waits_for_a_running_script() {
 }
 
 #[test]
+fn later_writes_do_not_overtake_a_waiting_flush() {
+    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let key = key_of_other_slot();
+    let slot = net::slot::slot_of(key.as_bytes());
+    let sharded = |args: &[&str]| Program { slot, watched: Vec::new(), commands: vec![command(args)] };
+    scene.ask(eval(COUNT));
+    let flush = scene.ask(sharded(&["RINGKV.FLUSH"]));
+    let write = scene.ask(sharded(&["INCR", key.as_str()]));
+    assert!(scene.answer(write).is_none());
+    scene.run_all();
+    assert!(matches!(scene.replies(flush)[..], [Value::Integer(_)]));
+    assert_eq!(scene.replies(write), [Value::Integer(1)]);
+    assert_eq!(scene.call(sharded(&["INCR", key.as_str()])), [Value::Integer(2)]);
+}
+
+#[test]
 fn scripts_build_on_uncommitted_ones_and_answer_after_the_commit() {
     let mut scene = Scene::new();
     scene.stop_disks();
