@@ -218,6 +218,19 @@ impl Space {
         self.data_free_bytes().saturating_sub(self.free_bytes_min())
     }
 
+    /// True if files that only save work must give way: writes have room for less than one reserve.
+    #[doc(hidden)] // Internal.
+    pub fn is_scarce(&self) -> bool {
+        self.is_full() || self.room_bytes() < self.reserve_bytes()
+    }
+
+    /// Takes the place of a measurement in tests.
+    #[doc(hidden)] // Internal.
+    pub fn assume(&self, free_bytes: u64, reserve_bytes: u64) {
+        self.seen.data_free.store(free_bytes, Ordering::Relaxed);
+        self.seen.reserve.store(reserve_bytes, Ordering::Relaxed);
+    }
+
     /// Notes the free bytes that a refused snapshot waits for; 0 if there is none.
     #[doc(hidden)] // Internal.
     pub fn set_wanted_bytes(&self, bytes: u64) {

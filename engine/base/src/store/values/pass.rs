@@ -100,6 +100,14 @@ impl<S: ValueStore> Pass<S> {
         }
     }
 
+    /// Returns the memory for the recent keys of the catalog; 0 unless the pass is reading one.
+    pub fn sweep_bytes(&self) -> usize {
+        match &self.source {
+            Some(Source::Catalog(sweep)) => sweep.memory_bytes(),
+            Some(Source::Keys(_)) | None => 0,
+        }
+    }
+
     /// Takes the next step. Must not be called again after an error, or when the pass is done.
     pub fn step(&mut self, store: &S, stride: Stride) -> Result<Progress, StoreError> {
         let is_last = self.source.is_none();

@@ -7,7 +7,7 @@ use rocksdb::Cache;
 use super::caches::Count;
 use super::tidy::lock;
 
-/// Limit on all loans of a node. They also get at most half of the cache's least size.
+/// Limit on the loans of a node's rebuilds. They also get at most half of the cache's least size.
 const LENT_BYTES_MAX: usize = 64 << 20;
 /// The cache shrinks by this much at a time. RocksDB evicts under the lock of each of its 64 parts, which executors need.
 const SHRINK_BYTES: usize = 16 << 20;
@@ -29,6 +29,8 @@ pub(super) struct BlockCache {
 struct Size {
     bytes: usize,
     lent_bytes: usize,
+    /// The part of `lent_bytes` that sweeps have.
+    sweep_bytes: usize,
 }
 
 impl BlockCache {
@@ -40,7 +42,7 @@ impl BlockCache {
         BlockCache {
             cache,
             bytes_min,
-            size: Mutex::new(Size { bytes: bytes_min, lent_bytes: 0 }),
+            size: Mutex::new(Size { bytes: bytes_min, lent_bytes: 0, sweep_bytes: 0 }),
             lookups: Count::default(),
             hits: Count::default(),
             misses: Count::default(),
@@ -79,11 +81,24 @@ impl BlockCache {
     pub fn lend(&self, before: usize, after: usize) -> bool {
         let mut size = lock(&self.size);
         let lent_bytes = size.lent_bytes - before + after;
-        if lent_bytes > LENT_BYTES_MAX.min(self.bytes_min / 2) {
+        if lent_bytes - size.sweep_bytes > LENT_BYTES_MAX.min(self.bytes_min / 2) {
             return false;
         }
         size.lent_bytes = lent_bytes;
         self.cache.clone().set_capacity(size.bytes - lent_bytes);
+        true
+    }
+
+    /// Like [`Self::lend`], with a separate limit, so that no sweep makes a rebuild fail.
+    pub fn lend_to_sweep(&self, before: usize, after: usize) -> bool {
+        let mut size = lock(&self.size);
+        let sweep_bytes = size.sweep_bytes - before + after;
+        if sweep_bytes > self.bytes_min / 4 {
+            return false;
+        }
+        size.sweep_bytes = sweep_bytes;
+        size.lent_bytes = size.lent_bytes - before + after;
+        self.cache.clone().set_capacity(size.bytes - size.lent_bytes);
         true
     }
 

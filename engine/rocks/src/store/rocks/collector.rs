@@ -17,7 +17,7 @@ use super::value_files;
 use crate::host::space::Space;
 use crate::host::{background, files};
 use crate::store::StoreError;
-use crate::store::values::pass::{Pass, Stride};
+use crate::store::values::pass::Stride;
 use crate::store::values::plan::{self, FileUse, Outlook, Plan, Situation};
 use crate::store::values::{self, FileId, ValueStore};
 use crate::store::young::Young;
@@ -317,7 +317,7 @@ impl Collector {
         if situation.is_full && situation.disk_free_bytes <= half_reserve {
             survey.hold_shared_files();
         }
-        for database in survey.databases.iter().filter(|_| self.is_full()) {
+        for database in survey.databases.iter().filter(|_| self.space.get().is_some_and(Space::is_scarce)) {
             database.member.with(|live| live.ledger().discard_catalog());
         }
         let uses: Vec<FileUse> = survey.files.values().copied().collect();
@@ -367,7 +367,7 @@ impl Collector {
             let _ =
                 member.with(|live| (live.young_bytes(Young::logged_bytes) > 0).then(|| live.store_young()));
         }
-        let Some(mut pass) = member.with(|live| Pass::begin(live, victims)) else { return Ok(()) };
+        let Some((mut pass, _loan)) = member.with(|live| live.begin_pass(victims)) else { return Ok(()) };
         loop {
             let begun = Instant::now();
             let step = |live: &Live| live.log().is_some().then(|| pass.step(live, STRIDE));

@@ -443,7 +443,10 @@ impl Live {
         }
         let folder = std::mem::take(&mut *lock(&self.remains));
         let young = self.young().clone();
-        self.database.take().map(|database| RetiredDatabase::new(database, young, value_files, folder))
+        let ledger = std::mem::take(&mut *lock(&self.ledger));
+        self.database
+            .take()
+            .map(|database| RetiredDatabase::new(database, young, ledger, value_files, folder))
     }
 }
 

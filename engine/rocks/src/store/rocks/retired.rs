@@ -7,6 +7,7 @@ use rocksdb::DB;
 
 use crate::host::files;
 use crate::host::ring::OpenFile;
+use crate::store::values::ledger::Ledger;
 use crate::store::young::Young;
 
 /// Locked for reading while a database closes, and for writing from the moment at which the process exits. The exit destroys
@@ -17,12 +18,20 @@ static CLOSING: RwLock<()> = RwLock::new(());
 pub(super) struct RetiredDatabase {
     database: DB,
     young: Young,
+    /// Dropping it deletes the file of its catalog.
+    ledger: Ledger,
     value_files: Vec<Arc<OpenFile>>,
     folder: PathBuf,
 }
 
 impl RetiredDatabase {
-    pub(super) fn new(database: DB, young: Young, value_files: Vec<Arc<OpenFile>>, folder: PathBuf) -> Self {
+    pub(super) fn new(
+        database: DB,
+        young: Young,
+        ledger: Ledger,
+        value_files: Vec<Arc<OpenFile>>,
+        folder: PathBuf,
+    ) -> Self {
         extern "C" fn end_closing() {
             let _held = std::mem::ManuallyDrop::new(CLOSING.write());
         }
@@ -30,14 +39,14 @@ impl RetiredDatabase {
         static REGISTERED: Once = Once::new();
         // SAFETY: the handler only takes a static lock.
         REGISTERED.call_once(|| _ = unsafe { libc::atexit(end_closing) });
-        Self { database, young, value_files, folder }
+        Self { database, young, ledger, value_files, folder }
     }
 
     /// Closes the database and deletes its files. Blocks.
     pub(super) fn remove(self) {
         let closing = CLOSING.read();
         drop(self.database);
-        drop((closing, self.young, self.value_files));
+        drop((closing, self.young, self.ledger, self.value_files));
         if let Err(error) = files::remove_gently(&self.folder) {
             // Not fatal: the next open of the replica's directory tries again.
             tracing::warn!(%error, "cannot delete a database that is no longer used");

@@ -13,6 +13,7 @@ use quick_cache::sync::Cache;
 
 use super::shared::RocksShared;
 use crate::host::ring::{self, OpenFile};
+use crate::host::space::Space;
 use crate::host::{background, files};
 use crate::store::StoreError;
 use crate::store::values::catalog::Scratch;
@@ -183,32 +184,46 @@ pub(super) fn free(file: &File, pause: impl Fn(Duration)) -> io::Result<()> {
     Ok(())
 }
 
-/// A file that never has a name, so neither a crash nor a copy of its directory keeps it. `Some` until it is dropped.
-#[derive(Debug)]
-pub(super) struct Unnamed(Option<File>);
+/// A file that never has a name, so neither a crash nor a copy of its directory keeps it. It takes no
+/// [scarce](Space::is_scarce) space.
+pub(super) struct Unnamed {
+    /// `Some` until it is dropped.
+    file: Option<File>,
+    space: Space,
+}
 
 impl Unnamed {
-    pub(super) fn create(folder: &Path) -> io::Result<Unnamed> {
+    pub(super) fn create(folder: &Path, space: Space) -> Option<Unnamed> {
+        if space.is_scarce() {
+            return None;
+        }
         let mut options = OpenOptions::new();
         options.read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE);
-        options.open(folder).map(|file| Unnamed(Some(file)))
+        Some(Unnamed { file: Some(options.open(folder).ok()?), space })
+    }
+}
+
+impl std::fmt::Debug for Unnamed {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_tuple("Unnamed").field(&self.file).finish()
     }
 }
 
 impl Scratch for Unnamed {
     fn write(&self, offset: u64, data: &[u8]) -> bool {
-        self.0.as_ref().is_some_and(|file| file.write_all_at(data, offset).is_ok())
+        !self.space.is_scarce()
+            && self.file.as_ref().is_some_and(|file| file.write_all_at(data, offset).is_ok())
     }
 
     fn read(&self, offset: u64, data: &mut [u8]) -> bool {
-        self.0.as_ref().is_some_and(|file| file.read_exact_at(data, offset).is_ok())
+        self.file.as_ref().is_some_and(|file| file.read_exact_at(data, offset).is_ok())
     }
 }
 
 impl Drop for Unnamed {
     fn drop(&mut self) {
-        // The last owner may be a flush or an executor. After any error, closing the file frees the rest at once.
-        if let Some(file) = self.0.take_if(|file| file.metadata().is_ok_and(|it| it.len() > FREED_BYTES)) {
+        // The last owner may be a flush. After any error, closing the file frees the rest at once.
+        if let Some(file) = self.file.take_if(|file| file.metadata().is_ok_and(|it| it.len() > FREED_BYTES)) {
             let _ = background::spawn("store-free".to_owned(), move || _ = free(&file, std::thread::sleep));
         }
     }

@@ -46,6 +46,11 @@ impl Sweep {
         Sweep { blocks, counted, data: Vec::new(), position: 0, has_live: false, recent, kept: Vec::new() }
     }
 
+    /// Returns the memory that the recent keys take when all are read.
+    pub fn memory_bytes(&self) -> usize {
+        size_of_val(self.recent.slots.as_slice()) + self.recent.keys.capacity()
+    }
+
     /// Examines up to `keys` records, and calls `visit` with the live ones until it breaks.
     pub fn step(
         &mut self,

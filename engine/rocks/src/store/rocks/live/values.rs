@@ -1,6 +1,6 @@
 //! A database and its directory as a [`ValueStore`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -13,11 +13,13 @@ use rocksdb::WriteBatch;
 use super::Live;
 use crate::host::files;
 use crate::store::rocks::keys;
+use crate::store::rocks::rebuild::loan::Loan;
 use crate::store::rocks::tidy::lock;
 use crate::store::rocks::value_files::{self, Draft, Unnamed};
 use crate::store::values::catalog::Scratch;
 use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
+use crate::store::values::pass::Pass;
 use crate::store::values::{self, Arrival, Extent, FileId, ValueStore, pointer};
 use crate::store::young::headers::Header;
 use crate::store::young::renames::Renamed;
@@ -65,6 +67,16 @@ impl Live {
     /// True if the next flush puts large values into value files.
     pub fn separates(&self) -> bool {
         self.separates.load(Ordering::Relaxed)
+    }
+
+    /// Begins a pass, with the memory for reading the catalog. If the block cache cannot spare that, the pass scans.
+    pub fn begin_pass(&self, victims: BTreeSet<FileId>) -> (Pass<Live>, Loan) {
+        let (mut pass, mut loan) = (Pass::begin(self, victims.clone()), self.shared.loan().for_sweep());
+        if !loan.grow(pass.sweep_bytes()) {
+            // The first pass has not ended, so it leaves no catalog to read.
+            pass = Pass::begin(self, victims);
+        }
+        (pass, loan)
     }
 
     /// Updates [`Self::value_bytes`].
@@ -196,10 +208,8 @@ impl ValueStore for Live {
     }
 
     fn create_scratch(&self) -> Option<Box<dyn Scratch>> {
-        if self.shared.collector().is_full() {
-            return None;
-        }
-        Some(Box::new(Unnamed::create(&self.folder).ok()?))
+        let space = self.shared.collector().space.get().cloned().unwrap_or_default();
+        Some(Box::new(Unnamed::create(&self.folder, space)?))
     }
 
     fn sync_names(&self) -> Result<(), StoreError> {

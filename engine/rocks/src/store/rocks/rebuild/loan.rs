@@ -1,23 +1,30 @@
-//! Memory for the records that rebuilds have fetched. The block cache shrinks by as much, so the node needs no more.
+//! Memory for the records that rebuilds have fetched, and for sweeps of catalogs. The block cache shrinks by as much, so the
+//! node needs no more.
 
 use std::sync::Arc;
 
 use crate::store::rocks::block_cache::BlockCache;
 
-/// The memory of one rebuild. Dropping it gives the memory back.
+/// The memory of one rebuild or sweep. Dropping it gives the memory back.
 pub struct Loan {
     lender: Arc<BlockCache>,
+    lend: fn(&BlockCache, usize, usize) -> bool,
     bytes: usize,
 }
 
 impl Loan {
     pub(in crate::store::rocks) fn new(lender: Arc<BlockCache>) -> Loan {
-        Loan { lender, bytes: 0 }
+        Loan { lender, lend: BlockCache::lend, bytes: 0 }
+    }
+
+    /// Returns an empty loan under the limit for sweeps.
+    pub fn for_sweep(self) -> Loan {
+        Loan { lender: Arc::clone(&self.lender), lend: BlockCache::lend_to_sweep, bytes: 0 }
     }
 
     /// Returns false, and changes nothing, if the node's loans would exceed their limit.
     pub fn grow(&mut self, bytes: usize) -> bool {
-        let is_lent = self.lender.lend(self.bytes, self.bytes + bytes);
+        let is_lent = (self.lend)(&self.lender, self.bytes, self.bytes + bytes);
         if is_lent {
             self.bytes += bytes;
         }
@@ -27,6 +34,6 @@ impl Loan {
 
 impl Drop for Loan {
     fn drop(&mut self) {
-        self.lender.lend(self.bytes, 0);
+        (self.lend)(&self.lender, self.bytes, 0);
     }
 }

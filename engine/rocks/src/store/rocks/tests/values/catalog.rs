@@ -1,6 +1,7 @@
 //! Passes that read the catalog. These engines have no log, so the collector leaves them alone.
 
 use super::*;
+use crate::host::space::Space;
 use crate::store::values::pass::{Pass, Stride};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::release_file;
@@ -52,6 +53,40 @@ fn only_the_first_pass_reads_the_small_values() {
         run(&live, victims, || {})
     });
     assert!(steps[0] >= 250 && steps[1] < 10 && steps[2] < 10, "{steps:?}");
+    check_count(&live);
+}
+
+#[test]
+fn a_catalog_takes_no_scarce_space() {
+    let (folder, shared, space) =
+        (tempfile::tempdir().expect("a temporary folder"), shared(0), Space::default());
+    shared.watch_space(&space);
+    let engine = RocksEngine::open(folder.path(), &shared).expect("open");
+    let live = engine.live().expect("open");
+    space.assume(200, 100);
+    let scratch = live.create_scratch().expect("there is room");
+    assert!(scratch.write(0, b"block"));
+    space.assume(199, 100);
+    assert!(!scratch.write(4096, b"block") && live.create_scratch().is_none());
+}
+
+#[test]
+fn a_pass_scans_if_the_cache_cannot_lend_the_memory_for_a_sweep() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    let live = engine.live().expect("open");
+    apply(&engine, &[Write::Put { key: &key(0), value: &value(0, 1) }]);
+    engine.flush().expect("flush");
+    for (count, sweeps) in [(10, true), (50_000, false)] {
+        run(&live, BTreeSet::new(), || {});
+        let keys = Vec::from_iter((1..count).map(key));
+        apply(&engine, &Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: b"small" })));
+        engine.flush().expect("flush");
+        assert!(live.ledger().catalog_bytes().is_some());
+        let (mut pass, _loan) = live.begin_pass(BTreeSet::new());
+        assert_eq!(pass.sweep_bytes() > 0, sweeps);
+        while !pass.step(&live, Stride { keys: 1 << 16, ..STRIDE }).expect("a step").is_done {}
+    }
     check_count(&live);
 }
 
