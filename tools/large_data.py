@@ -6,21 +6,22 @@ import os
 import re
 import shutil
 import subprocess
-import time
 from collections.abc import Callable
 
-from large_data_cluster import ENDLESS_S, VALUE_BYTES, Cluster, Failure, Figures, Load, counters_at, delete
+from large_data_cluster import ENDLESS_S, VALUE_BYTES, Cluster, Failure, counters_at, delete, say
 from machine import Machine
-from side_by_side import DISK, Report, Rows, need_programs, parse_builds, parse_rows, run_all, served
+from measuring import commands, data_sets, memory
+from measuring.kept import KeptCluster
+from side_by_side import DISK, Report, Rows, in_turns, need_programs, parse_builds, parse_rows, reported, served
 
-ROWS = ("fio", "new", "growth", "load", "read", "overwrite", "mixed", "restart", "small")
-SECONDS = {"fio": 5, "new": 120, "read": 20, "overwrite": 60, "steady": 600, "mixed": 600, "restart": 10, "small": 20}
+ROWS = ("fio", "new", "growth", "commands", *(row for data in data_sets.DATA_SETS for row in data.rows))
+SECONDS = {"fio": 5, "new": 120, "warm": 30, "read": 20, "overwrite": 60, "steady": 900, "mixed": 600, "restart": 10, "small": 20}
 # Among this many keys, a few million uniform draws hardly ever repeat one.
 KEY_SPACE = 10**12
 # The centres of the two windows of `growth`, and half of their width, as multiples of --keys.
 EARLY, LATE, HALF_WIDTH = 0.2, 2.0, 0.15
 # The JSON file has these figures, but the table does not.
-DETAILS = ("stolen_percent", "generator_cpu_us")
+DETAILS = ("generator_cpu_us", "p50_ms", "node_disk_mb")
 
 
 def disk_rows(machine: Machine, seconds: float, size_mib: int) -> Rows:
@@ -69,95 +70,45 @@ def new_key_rows(cluster: Cluster, options: argparse.Namespace) -> Rows:
         yield "growth", {f"{name}_ratio": late[name] / early[name] for name in ("cpu_us", "written_kb") if early[name]}
 
 
-def fill(cluster: Cluster, keys: int) -> Load:
-    """Writes all keys in order. The last second writes some of the first keys again."""
-    load = cluster.load("load", "write", keys, ENDLESS_S, "--distribution", "sequential",
-                        until=lambda load: load.completed >= keys)
-    if load.report["errors"]:
-        raise Failure(f"{load.report['errors']} keys could not be written; see {cluster.logs}")
-    return load
+def command_rows(cluster: KeptCluster, options: argparse.Namespace) -> Rows:
+    keys = options.keys // 5
+    data_sets.fill(cluster, keys, VALUE_BYTES)
+    yield from commands.rows(cluster, keys)
 
 
-def overwrite_until_steady(cluster: Cluster, options: argparse.Namespace) -> tuple[Load, bool]:
-    """Overwrites as many keys as exist, and then until a third of that number has raised the peak size by less than 3 %."""
-    mark_bytes = mark_completed = 0
-
-    def is_steady(load: Load) -> bool:
-        nonlocal mark_bytes, mark_completed
-        if load.peak_disk_bytes > 1.03 * mark_bytes:
-            mark_bytes, mark_completed = load.peak_disk_bytes, load.completed
-        return bool(load.completed >= max(options.keys, mark_completed + options.keys / 3))
-
-    load = cluster.load("steady", "write", options.keys, options.seconds["steady"], until=is_steady)
-    return load, is_steady(load)
-
-
-def restart(cluster: Cluster, options: argparse.Namespace) -> Figures:
-    """The times count from the end of the killed processes."""
-    def kill_when_due(load: Load) -> bool:
-        if len(load.samples) > options.seconds["restart"]:
-            cluster.kill()
-        return not cluster.nodes
-
-    cluster.load("restart", "write", options.keys, ENDLESS_S, until=kill_when_due)
-    before = cluster.machine.counters()
-    cluster.start()
-    change = cluster.machine.counters() - before
-    # A leader answers a read only after it has applied its log. These reads reach every shard.
-    reads = cluster.load("restart-reads", "read", options.keys, 0.05, "--timeout-ms", "120000")
-    return {
-        "serving_s": change.seconds,
-        "reads_answered_s": time.monotonic() - before.seconds,
-        "read_mb": change.read_bytes / 1e6,
-        "errors": reads.report["errors"],
-    }
-
-
-def large_rows(cluster: Cluster, options: argparse.Namespace) -> Rows:
-    keys, seconds = options.keys, options.seconds
-
-    def with_space(load: Load) -> Figures:
-        return {**load.figures(), "disk_to_live_ratio": load.peak_disk_bytes / (keys * VALUE_BYTES)}
-
-    yield "load", with_space(fill(cluster, keys))
-    if "read" in options.rows:
-        cluster.machine.wait_until_quiet(seconds["read"])
-        cluster.load("read-warmup", "read", keys, seconds["read"] / 4)
-        yield "read", cluster.load("read", "read", keys, seconds["read"]).figures()
-    if "overwrite" in options.rows:
-        load, steady = overwrite_until_steady(cluster, options)
-        yield "overwrite, until steady", {**with_space(load), "seconds": load.report["seconds"], "steady": int(steady)}
-        yield "overwrite", with_space(cluster.load("overwrite", "write", keys, seconds["overwrite"]))
-    if "mixed" in options.rows:
-        yield "mixed", with_space(cluster.load("mixed", "mixed", keys, seconds["mixed"]))
-    if "restart" in options.rows:
-        yield "restart", restart(cluster, options)
-
-
-def small_rows(cluster: Cluster, options: argparse.Namespace) -> Rows:
-    keys, seconds = options.keys // 10, options.seconds["small"]
-    fill(cluster, keys)
-    for op in ("write", "read"):
-        yield f"small, {op}", cluster.load(op, op, keys, seconds).figures()
-    for op in ("write", "read"):
-        yield f"small, one client, {op}", cluster.load(f"one-{op}", op, keys, seconds / 4, clients=1, pipeline=1).figures()
-
-
-# Each stage has a new cluster, and runs if one of its rows is selected.
-STAGES: dict[str, tuple[Callable[[Cluster, argparse.Namespace], Rows], set[str]]] = {
+# These rows use up their data, so each run has a new cluster.
+STAGES: dict[str, tuple[Callable[[KeptCluster, argparse.Namespace], Rows], set[str]]] = {
     "new": (new_key_rows, {"new", "growth"}),
-    "large": (large_rows, {"load", "read", "overwrite", "mixed", "restart"}),
-    "small": (small_rows, {"small"}),
+    "commands": (command_rows, {"commands"}),
 }
 
 
-def measure(machine: Machine, options: argparse.Namespace, report: Report, run: int) -> None:
-    if "fio" in options.rows:
+def measure(machine: Machine, options: argparse.Namespace, report: Report) -> None:
+    runs = range(1, options.runs + 1)
+    for run in runs if "fio" in options.rows else ():
         report.add(run, DISK, disk_rows(machine, options.seconds["fio"], max(16, min(1024, options.keys // 1000))))
     for stage, (rows, selectors) in STAGES.items():
-        for build, ringkv in options.builds.items() if selectors.intersection(options.rows) else ():
-            cluster = Cluster(machine, ringkv, options.bench, report.logs(run, build, stage))
-            report.add(run, build, served(cluster, rows(cluster, options)))
+        for run in runs if selectors.intersection(options.rows) else ():
+            for build in in_turns(options.builds, run):
+                cluster = data_sets.new_cluster(machine, options, build, report.logs(run, build, stage))
+                report.add(run, build, served(cluster, rows(cluster, options)))
+    for data in data_sets.DATA_SETS:
+        if set(data.rows).intersection(options.rows):
+            data_sets.measure(machine, options, report, data)
+
+
+def settings_by_build(words: list[str], builds: list[str]) -> dict[str, dict[str, str]]:
+    """Parses the options --set. Raises ValueError."""
+    settings: dict[str, dict[str, str]] = {build: {} for build in builds}
+    for word in words:
+        found = re.fullmatch(r"(?:([\w.-]+):)?(\w+\.\w+)=(.+)", word)
+        if not found or found[1] not in (None, *builds):
+            raise ValueError(f"'{word}' is not SECTION.KEY=VALUE, or NAME:SECTION.KEY=VALUE with the name of a build")
+        if found[2] == "storage.space_percent" and not found[3].isdigit():
+            raise ValueError(f"'{word}' needs a number")
+        for build in [found[1]] if found[1] else builds:
+            settings[build][found[2]] = found[3]
+    return settings
 
 
 def parse_seconds(text: str) -> dict[str, float]:
@@ -172,27 +123,46 @@ def parse_seconds(text: str) -> dict[str, float]:
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tools/large-data", usage="%(prog)s [OPTION...] [NAME=PATH...] (see --help)")
-    for name in ("ringkv", "bench", "out"):
-        parser.add_argument(f"--{name}", required=True, type=os.path.abspath)
+    for name in ("ringkv", "built-bench", "bench", "out"):
+        parser.add_argument(f"--{name}", required=name != "bench", type=os.path.abspath)
     parser.add_argument("--rows", type=lambda text: parse_rows(text, ROWS), default=list(ROWS))
     parser.add_argument("--seconds", type=parse_seconds, default=SECONDS)
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--keys", type=int, default=1_000_000)
+    parser.add_argument("--key-size", type=int, default=256)
+    parser.add_argument("--overwrites", type=float, default=3)
+    parser.add_argument("--set", action="append", default=[])
     parser.add_argument("builds", nargs="*")
     options = parser.parse_intermixed_args()
-    options.builds = parse_builds(parser, options.builds or [f"ringkv={options.ringkv}"])
-    if options.runs < 1 or options.keys < 10:
-        parser.error("--runs must be at least 1, and --keys at least 10")
+    paths = parse_builds(parser, options.builds or [f"ringkv={options.ringkv}"])
+    options.builds = {build: f"{path}/ringkv" if os.path.isdir(path) else path for build, path in paths.items()}
+    benches = [f"{path}/ringkv-bench" for path in paths.values() if os.path.isfile(f"{path}/ringkv-bench")]
+    options.bench = options.bench or [options.built_bench, *benches][-1]
+    try:
+        options.set = settings_by_build(options.set, list(options.builds))
+    except ValueError as error:
+        parser.error(str(error))
+    if options.runs < 1 or options.keys < 25 or options.key_size < data_sets.KEY_BYTES or not options.overwrites >= 0:
+        parser.error("--runs must be at least 1, --keys at least 25, --key-size at least 16, and --overwrites at least 0")
     need_programs(parser, options.bench, *options.builds.values())
     if "fio" in options.rows and not shutil.which("fio"):
         parser.error("fio is missing; install it with tools/setup")
+    if {"load-long", "read-capped"}.intersection(options.rows) and options.key_size != data_sets.KEY_BYTES:
+        if b"--key-size" not in subprocess.run([options.bench, "write", "--help"], capture_output=True, check=False).stdout:
+            parser.error(f"{options.bench} cannot write long keys; give a newer one with --bench, or --key-size 16")
+    options.uncapped = memory.obstacle() if any(row.endswith("-capped") for row in options.rows) else None
     return options
 
 
 def main() -> None:
     options = parse_options()
-    report = run_all(options, measure)
-    report.print(f"{options.keys:,} keys of 4 KiB", DETAILS)
+    warning = f"WARNING: the page cache is not capped, so the capped rows read keys from memory: {options.uncapped}"
+    if options.uncapped:
+        say(warning)
+    report = reported(options, lambda machine, report: measure(machine, options, report))
+    report.print(f"--keys {options.keys:,}", DETAILS)
+    if options.uncapped:
+        print(warning)
     report.exit()
 
 

@@ -31,6 +31,11 @@ def served(cluster: Cluster, rows: Rows, settled: bool = True) -> Rows:
         raise Failure(f"{cluster.errors} requests have failed; see {cluster.logs}")
 
 
+def in_turns(builds: Collection[str], run: int) -> list[str]:
+    """Every second run has the opposite order, so that a drift of the machine favours no build."""
+    return list(builds)[::1 if run % 2 else -1]
+
+
 def shown(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 or value == int(value) else f"{value:.{1 if value >= 10 else 2}f}"
 
@@ -119,6 +124,14 @@ class Report:
 
 
 def run_all(options: argparse.Namespace, measure: Callable[[Machine, argparse.Namespace, Report, int], None]) -> Report:
+    def each_run(machine: Machine, report: Report) -> None:
+        for run in range(1, options.runs + 1):
+            measure(machine, options, report, run)
+
+    return reported(options, each_run)
+
+
+def reported(options: argparse.Namespace, measure: Callable[[Machine, Report], None]) -> Report:
     os.makedirs(options.out, exist_ok=True)
     try:
         machine = Machine(options.out)
@@ -128,8 +141,7 @@ def run_all(options: argparse.Namespace, measure: Callable[[Machine, argparse.Na
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     report = Report(options)
     try:
-        for run in range(1, options.runs + 1):
-            measure(machine, options, report, run)
+        measure(machine, report)
     except KeyboardInterrupt:
         report.fail("interrupted")
     return report

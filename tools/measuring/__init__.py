@@ -1,0 +1,1 @@
+"""Parts of tools/large-data and tools/compare."""

@@ -1,0 +1,239 @@
+"""The data sets of tools/large-data that are written once per build, and their rows.
+
+A data set has steps, in a fixed order. All builds prepare a step, and then measure its rows in turns.
+"""
+
+import argparse
+import contextlib
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from large_data_cluster import ENDLESS_S, VALUE_BYTES, Failure, Figures, Load, Setup, say
+from machine import Machine
+from side_by_side import Report, Rows, in_turns
+
+from measuring import memory
+from measuring.kept import PAGE_CACHE_BYTES, KeptCluster
+
+KEY_BYTES = 16
+# The capped rows. A node uses the free part of its write buffer as a cache, so that shrinks too.
+CAPPED = {"storage.cache_bytes": 16 << 20, "storage.write_buffer_bytes": 16 << 20}
+# The ballast of the default reserve would take the space of a second build.
+SMALL_RESERVE = {"storage.free_bytes_min": str(256 << 20)}
+# The disk space of a node besides its data, and the space that must stay free.
+NODE_BYTES, SPARE_BYTES = 1.5e9, 3e9
+WARMUP_S_MAX = 5
+
+
+@dataclass
+class Subject:
+    """One build with one data set."""
+
+    cluster: KeptCluster
+    options: argparse.Namespace
+    keys: int
+    value_bytes: int
+    key_bytes: int
+    # Removes the cgroups, after the nodes have ended.
+    undo: contextlib.ExitStack
+
+    @property
+    def key_option(self) -> list[str]:
+        return [] if self.key_bytes == KEY_BYTES else ["--key-size", str(self.key_bytes)]
+
+    def cost(self, op: str, seconds: float, warmup_s: float | None = None, **shape: int) -> Figures:
+        warmup_s = min(WARMUP_S_MAX, seconds / 4) if warmup_s is None else warmup_s
+        return self.with_space(self.cluster.cost(op, self.keys, seconds, warmup_s, *self.key_option,
+                                                 value_bytes=self.value_bytes, **shape))
+
+    def with_space(self, figures: Figures) -> Figures:
+        return {**figures, "disk_to_live_ratio": figures["node_disk_mb"] * 1e6 / (self.keys * self.value_bytes)}
+
+
+def fill(cluster: KeptCluster, keys: int, value_bytes: int, *more: str) -> Load:
+    """Writes all keys in order. The last second writes some of the first keys again."""
+    load = cluster.load(f"load-{value_bytes}", "write", keys, ENDLESS_S, "--distribution", "sequential", *more,
+                        value_bytes=value_bytes, until=lambda load: load.completed >= keys)
+    if load.report["errors"]:
+        raise Failure(f"{load.report['errors']} keys could not be written; see {cluster.logs}")
+    return load
+
+
+def overwrite(subject: Subject, row: str, times: float) -> Rows:
+    """Overwrites the live data so many times. `steady` is 0 if the time has ended before."""
+    wanted = times * subject.keys
+    load = subject.cluster.load(row.replace(", ", "-").replace(" ", "-"), "write", subject.keys,
+                                subject.options.seconds["steady"], until=lambda load: load.completed >= wanted)
+    yield row, {**subject.with_space(load.figures()), "seconds": load.report["seconds"], "steady": int(load.completed >= wanted)}
+
+
+def until_steady(row: str) -> Callable[[Subject], Rows]:
+    return lambda subject: overwrite(subject, f"{row}, until steady", subject.options.overwrites)
+
+
+def add_small_keys(subject: Subject) -> Rows:
+    yield "beside, load", fill(subject.cluster, 10 * subject.keys, 16, "--namespace", "16").figures()
+    yield from overwrite(subject, "beside, until steady", min(1, subject.options.overwrites))
+
+
+def warm_caches(subject: Subject) -> Rows:
+    """Waits for the compactions after the load, and fills the caches."""
+    subject.cluster.machine.wait_until_quiet(60)
+    subject.cluster.load("warm", "read", subject.keys, subject.options.seconds["warm"], value_bytes=subject.value_bytes)
+    yield from ()
+
+
+def cap(subject: Subject) -> Rows:
+    cluster = subject.cluster
+    cluster.machine.wait_until_quiet(60)
+    groups = [] if subject.options.uncapped else [
+        subject.undo.enter_context(memory.new_group(f"{cluster.setup.host}-{node}")) for node in cluster.ids]
+    cluster.restart_cold({key: str(size) for key, size in CAPPED.items()}, groups)
+    cluster.machine.wait_until_quiet(60)
+    yield from ()
+
+
+def capped_reads(subject: Subject, row: str) -> Rows:
+    """The row models a large node only if `tables_to_memory_ratio` is 5 or more."""
+    figures, groups = subject.cost("read", subject.options.seconds["read"]), subject.cluster.groups
+    if groups:
+        figures["page_cache_mb"] = max(group.page_cache_bytes() for group in groups) / 1e6
+        figures["tables_to_memory_ratio"] = subject.cluster.table_bytes() / (sum(CAPPED.values()) + PAGE_CACHE_BYTES)
+    yield row if groups else f"{row}, PAGE CACHE NOT CAPPED", figures
+
+
+def plain(op: str, length: str) -> Callable[[Subject, str], Rows]:
+    def rows(subject: Subject, row: str) -> Rows:
+        yield row, subject.cost(op, subject.options.seconds[length])
+    return rows
+
+
+def small(subject: Subject, row: str) -> Rows:
+    seconds = subject.options.seconds["small"]
+    yield f"{row}, write", subject.cost("write", seconds)
+    yield f"{row}, read", subject.cost("read", seconds)
+    for op in ("write", "read"):
+        yield f"{row}, one client, {op}", subject.cost(op, seconds / 4, clients=1, pipeline=1)
+
+
+def unpipelined(subject: Subject, row: str) -> Rows:
+    for op in ("read", "write"):
+        yield f"{row}, {op}", subject.cost(op, subject.options.seconds["small"] / 2, clients=100, pipeline=1)
+
+
+def restart(subject: Subject, row: str) -> Rows:
+    """The times count from the end of the killed processes."""
+    cluster = subject.cluster
+
+    def kill_when_due(load: Load) -> bool:
+        if len(load.samples) > subject.options.seconds["restart"]:
+            cluster.kill()
+        return not cluster.nodes
+
+    cluster.load("restart", "write", subject.keys, ENDLESS_S, until=kill_when_due)
+    before = cluster.machine.counters()
+    cluster.start()
+    change = cluster.machine.counters() - before
+    # A leader answers a read only after it has applied its log. These reads reach every shard.
+    reads = cluster.load("restart-reads", "read", subject.keys, 0.05, "--timeout-ms", "120000")
+    yield row, {"serving_s": change.seconds, "reads_answered_s": time.monotonic() - before.seconds,
+                "read_mb": change.read_bytes / 1e6, "errors": reads.report["errors"]}
+
+
+@dataclass(frozen=True)
+class Step:
+    rows: dict[str, Callable[[Subject, str], Rows]]
+    # Runs once, if a row of this step is selected, or one of `needed_by`.
+    prepare: Callable[[Subject], Rows] | None = None
+    needed_by: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class DataSet:
+    # The name of the row that writes the data.
+    name: str
+    steps: tuple[Step, ...]
+    # As a multiple of --keys.
+    keys: float = 1
+    value_bytes: int = VALUE_BYTES
+    long_keys: bool = False
+    nodes: int = 3
+
+    @property
+    def rows(self) -> list[str]:
+        return [self.name, *(row for step in self.steps for row in step.rows)]
+
+    def disk_bytes(self, options: argparse.Namespace, builds: list[str]) -> float:
+        """Estimates the free space that these builds need together. A node with less collects its garbage earlier."""
+        live: float = self.keys * options.keys * self.value_bytes
+        factors = [int(options.set[build].get("storage.space_percent", 200)) / 100 for build in builds]
+        return sum(self.nodes * (live * factor + NODE_BYTES) for factor in factors) + live * (max(factors) - 1) + SPARE_BYTES
+
+
+DATA_SETS = (
+    DataSet("load-tenth", (Step({"memory": plain("read", "small")}, warm_caches), Step({"low": unpipelined, "small": small})),
+            keys=0.1),
+    DataSet("load-256", (Step({"read-256": plain("read", "read")}, warm_caches), Step({"read-256-capped": capped_reads}, cap)),
+            keys=4, value_bytes=256),
+    DataSet("load-long", (Step({"read-capped": capped_reads}, cap),), long_keys=True),
+    DataSet("load", (
+        Step({"read": plain("read", "read")}, warm_caches),
+        Step({"overwrite": plain("write", "overwrite"), "mixed": plain("mixed", "mixed")}, until_steady("overwrite"),
+             ("beside",)),
+        Step({"restart": restart}),
+        Step({"beside": plain("write", "overwrite")}, add_small_keys),
+    )),
+    DataSet("load-single", (Step({"single": plain("write", "overwrite")}, until_steady("single")),), nodes=1),
+)
+
+
+def new_cluster(machine: Machine, options: argparse.Namespace, build: str, logs: str, nodes: int = 3) -> KeptCluster:
+    """Each build has a loopback address of its own."""
+    host = f"127.0.8.{list(options.builds).index(build) + 1}"
+    setup = Setup(nodes=nodes, host=host, settings=SMALL_RESERVE | options.set[build])
+    return KeptCluster(machine, options.builds[build], options.bench, logs, setup)
+
+
+def measure_together(machine: Machine, options: argparse.Namespace, report: Report, data: DataSet, builds: list[str]) -> None:
+    # A build leaves after a failure, because its data are no longer those that the next rows assume.
+    subjects: dict[str, Subject] = {}
+
+    def create(build: str) -> Rows:
+        cluster = new_cluster(machine, options, build, report.logs(1, build, data.name), data.nodes)
+        subject = Subject(cluster, options, round(data.keys * options.keys), data.value_bytes,
+                          options.key_size if data.long_keys else KEY_BYTES, stack.enter_context(contextlib.ExitStack()))
+        stack.enter_context(cluster.running())
+        with cluster.turn():
+            yield data.name, subject.with_space(fill(cluster, subject.keys, data.value_bytes, *subject.key_option).figures())
+        subjects[build] = subject
+
+    def turn(build: str, parts: list[Rows]) -> Rows:
+        subject = subjects.pop(build)
+        with subject.cluster.turn():
+            for rows in parts:
+                yield from rows
+        subjects[build] = subject
+
+    with contextlib.ExitStack() as stack:
+        for build in builds:
+            report.add(1, build, create(build))
+        for step in data.steps:
+            selected = {row: rows for row, rows in step.rows.items() if row in options.rows}
+            if step.prepare and (selected or set(step.needed_by) & set(options.rows)):
+                for build in filter(subjects.__contains__, builds):
+                    report.add(1, build, turn(build, [step.prepare(subjects[build])]))
+            for run in range(1, options.runs + 1) if selected else ():
+                for build in filter(subjects.__contains__, in_turns(builds, run)):
+                    report.add(run, build, turn(build, [rows(subjects[build], row) for row, rows in selected.items()]))
+
+
+def measure(machine: Machine, options: argparse.Namespace, report: Report, data: DataSet) -> None:
+    builds = list(options.builds)
+    needed = data.disk_bytes(options, builds)
+    if needed <= machine.free_bytes() or len(builds) == 1:
+        measure_together(machine, options, report, data, builds)
+        return
+    say(f"{data.name}: the builds need {needed / 1e9:.0f} GB together, so they run one after the other, not in turns")
+    for build in builds:
+        measure_together(machine, options, report, data, [build])
