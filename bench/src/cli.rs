@@ -3,6 +3,8 @@
 //! Invariant: a [`Plan`] can be run as it is. Contradictions between options are found here, before a
 //! connection is opened, and each error names the options that were given.
 
+mod parse;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,17 +15,19 @@ use net::notation;
 use net::protocol::{ReadConsistency, WriteConsistency};
 use thiserror::Error;
 
+use crate::keys::KEY_BYTES;
 use crate::redis::RedisLoad;
 use crate::runtime::Runtime;
 use crate::schedule::Rate;
+use crate::ycsb::{self, Mix};
 use crate::{random, values};
+use parse::{
+    parse_endpoints, parse_exponent, parse_ratio, parse_seconds, parse_timeout_ms, parse_value_size,
+    parse_warmup,
+};
 
-/// Largest value the command line accepts, in bytes: the largest a cluster takes by default.
-const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
 /// Number of decimal digits in a key, and with it the size of the largest key space.
 const KEYS_MAX: u64 = 1_000_000_000_000;
-/// Longest measurement, and longest warm-up, in seconds.
-const SECONDS_MAX: f64 = 86_400.0;
 /// The first node of `ringkv demo`, and the node of `ringkv serve --data`.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7051";
 
@@ -76,6 +80,20 @@ pub enum Measure {
         /// The share of reads, from 0 to 1.
         #[arg(long, value_name = "SHARE", default_value_t = 0.5, value_parser = parse_ratio)]
         read_ratio: f64,
+    },
+    /// Measure a core workload of YCSB. The keys are written first.
+    ///
+    /// The workload chooses the share of reads and the distribution of the keys. A record is one value.
+    #[command(mut_arg("value_size", |size| size.default_value("1000")))]
+    #[command(mut_arg("distribution", |it| it.hide(true)), mut_arg("zipf_exponent", |it| it.hide(true)))]
+    Ycsb {
+        /// The workload.
+        #[arg(value_name = "WORKLOAD", ignore_case = true)]
+        mix: Mix,
+        #[command(flatten)]
+        options: Options,
+        #[command(flatten)]
+        reads: ReadOptions,
     },
     /// Measure Redis commands in database 0, without TLS or a password. The keys are written first.
     ///
@@ -152,12 +170,15 @@ pub struct Options {
     /// The number of different keys.
     #[arg(long, value_name = "K", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
     keys: u64,
-    /// The distribution of the keys.
-    #[arg(long, value_enum, default_value_t = DistributionName::Uniform)]
-    distribution: DistributionName,
-    /// The exponent of the zipf distribution.
-    #[arg(long, value_name = "E", default_value_t = 0.99, value_parser = parse_exponent)]
-    zipf_exponent: f64,
+    /// The size of each key in bytes. Longer keys end in letters that do not compress.
+    #[arg(long, value_name = "BYTES", default_value_t = 16, value_parser = clap::value_parser!(u16).range(16..=4096))]
+    key_size: u16,
+    /// The distribution of the keys. Default: uniform.
+    #[arg(long, value_enum)]
+    distribution: Option<DistributionName>,
+    /// The exponent of the zipf distribution. Default: 0.99.
+    #[arg(long, value_name = "E", value_parser = parse_exponent)]
+    zipf_exponent: Option<f64>,
     /// The consistency level: strong, leader or eventual for writes (default strong); linearizable, follower or stale
     /// for reads (default linearizable). A mixed load accepts one of each.
     #[arg(long, value_name = "LEVEL[,LEVEL]", value_enum, value_delimiter = ',')]
@@ -221,6 +242,8 @@ pub enum Load {
         /// Share of reads, in 0..=1.
         read_ratio: f64,
     },
+    /// A workload of YCSB.
+    Ycsb(Mix),
     /// Commands on a Redis port.
     Redis(RedisLoad),
 }
@@ -232,12 +255,13 @@ impl Load {
             Self::Write => "write",
             Self::Read => "read",
             Self::Mixed { .. } => "mixed",
+            Self::Ycsb(mix) => mix.name(),
             Self::Redis(load) => load.name(),
         }
     }
 
     fn writes(self) -> bool {
-        !matches!(self, Self::Read)
+        !matches!(self, Self::Read | Self::Ycsb(Mix::C))
     }
 
     fn reads(self) -> bool {
@@ -257,6 +281,10 @@ pub enum Distribution {
     },
     /// One key after another.
     Sequential,
+    /// YCSB's default: see [`ycsb::Scrambled`].
+    Scrambled,
+    /// Writes add keys, and reads prefer the newest.
+    Latest,
 }
 
 impl Distribution {
@@ -266,6 +294,8 @@ impl Distribution {
             Self::Uniform => "uniform",
             Self::Zipf { .. } => "zipf",
             Self::Sequential => "sequential",
+            Self::Scrambled => "scrambled-zipf",
+            Self::Latest => "latest",
         }
     }
 }
@@ -299,6 +329,8 @@ pub struct Plan {
     pub rate: Option<Rate>,
     /// Size of the key space, at least 1.
     pub keys: u64,
+    /// The size of each key in bytes.
+    pub key_bytes: usize,
     /// The way to choose keys.
     pub distribution: Distribution,
     /// The condition for acknowledging a write.
@@ -369,6 +401,12 @@ pub enum PlanError {
     /// An option of the client library was given for a Redis load.
     #[error("`redis` does not support {0}")]
     NotForRedis(&'static str),
+    /// An option would change what a workload of YCSB defines.
+    #[error("`ycsb` chooses the distribution of the keys; leave out {0}, or use `mixed`")]
+    NotForYcsb(&'static str),
+    /// The keys that workload D inserts need numbers too.
+    #[error("`ycsb d` adds keys, so --keys must be at most {}", KEYS_MAX / 2)]
+    NoRoomForInserts,
     /// Threads without a client would idle, and the report would show too many threads.
     #[error("--threads {threads} is larger than --clients {clients}; each thread needs at least one client")]
     MoreThreadsThanClients {
@@ -395,6 +433,23 @@ impl Cluster {
 }
 
 impl Options {
+    fn distribution_for(&self, load: Load) -> Result<Distribution, PlanError> {
+        match (load, self.distribution) {
+            (Load::Ycsb(_), Some(_)) => Err(PlanError::NotForYcsb("--distribution")),
+            (Load::Ycsb(_), None) if self.zipf_exponent.is_some() => {
+                Err(PlanError::NotForYcsb("--zipf-exponent"))
+            }
+            (Load::Ycsb(Mix::D), None) if self.keys > KEYS_MAX / 2 => Err(PlanError::NoRoomForInserts),
+            (Load::Ycsb(Mix::D), None) => Ok(Distribution::Latest),
+            (Load::Ycsb(_), None) => Ok(Distribution::Scrambled),
+            (_, None | Some(DistributionName::Uniform)) => Ok(Distribution::Uniform),
+            (_, Some(DistributionName::Zipf)) => {
+                Ok(Distribution::Zipf { exponent: self.zipf_exponent.unwrap_or(ycsb::EXPONENT) })
+            }
+            (_, Some(DistributionName::Sequential)) => Ok(Distribution::Sequential),
+        }
+    }
+
     /// Checks the options for a Redis load, and chooses its runtime.
     fn for_redis(self) -> Result<Self, PlanError> {
         let Cluster { endpoints, profile, namespace } = &self.cluster;
@@ -406,6 +461,7 @@ impl Options {
             ("--namespace", namespace.is_some()),
             ("--consistency", !self.consistency.is_empty()),
             ("--verify", self.verify),
+            ("--key-size", usize::from(self.key_size) != KEY_BYTES),
             ("--runtime glommio", self.runtime == Some(Runtime::Glommio)),
         ];
         match unsupported.into_iter().find(|(_, given)| *given) {
@@ -428,6 +484,9 @@ impl Measure {
             Self::Mixed { options, reads, read_ratio } => {
                 (Load::Mixed { read_ratio }, options, !reads.no_load, reads.allow_missing)
             }
+            Self::Ycsb { mix, options, reads } => {
+                (Load::Ycsb(mix), options, !reads.no_load, reads.allow_missing)
+            }
             Self::Redis { load, options, reads, .. } => {
                 (Load::Redis(load), options.for_redis()?, !reads.no_load, reads.allow_missing)
             }
@@ -444,11 +503,7 @@ impl Measure {
                 clients: options.clients,
             });
         }
-        let distribution = match options.distribution {
-            DistributionName::Uniform => Distribution::Uniform,
-            DistributionName::Zipf => Distribution::Zipf { exponent: options.zipf_exponent },
-            DistributionName::Sequential => Distribution::Sequential,
-        };
+        let distribution = options.distribution_for(load)?;
         let content = (!options.values_from.is_empty())
             .then(|| values::read_content(&options.values_from, value_bytes));
         let content = content.transpose().map_err(PlanError::Content)?;
@@ -467,6 +522,7 @@ impl Measure {
             warmup: options.warmup,
             rate: options.rate.and_then(Rate::per_second),
             keys: options.keys,
+            key_bytes: options.key_size.into(),
             distribution,
             write_level,
             read_level,
@@ -521,51 +577,6 @@ fn levels(load: Load, given: &[Consistency]) -> Result<(WriteConsistency, ReadCo
         }
     }
     Ok((write.unwrap_or(WriteConsistency::Strong), read.unwrap_or(ReadConsistency::Linearizable)))
-}
-
-/// Checks that a list has addresses, and nothing else.
-fn parse_endpoints(list: &str) -> Result<String, String> {
-    let entries = notation::endpoint_list(&[list.to_owned()]);
-    entries.iter().try_for_each(|entry| notation::endpoint(entry).map(drop))?;
-    Ok(notation::usable_endpoints(&entries, |_| {})?.join(","))
-}
-
-fn parse_number(text: &str) -> Result<f64, String> {
-    text.parse::<f64>().ok().filter(|number| number.is_finite()).ok_or_else(|| "not a number".to_owned())
-}
-
-fn parse_seconds(text: &str) -> Result<Duration, String> {
-    parse_time(text, 0.001)
-}
-
-fn parse_warmup(text: &str) -> Result<Duration, String> {
-    parse_time(text, 0.0)
-}
-
-/// Parses seconds, which may be a fraction, or a time with a unit.
-fn parse_time(text: &str, low_s: f64) -> Result<Duration, String> {
-    let with_unit = |_| notation::duration(text, Duration::from_secs(1)).map(|time| time.as_secs_f64());
-    between(parse_number(text).or_else(with_unit)?, low_s, SECONDS_MAX).map(Duration::from_secs_f64)
-}
-
-fn parse_timeout_ms(text: &str) -> Result<u64, String> {
-    between(notation::time_in(text, Duration::from_millis(1))?, 1, 600_000)
-}
-
-fn parse_value_size(text: &str) -> Result<u32, String> {
-    between(u32::try_from(notation::size_bytes(text)?).unwrap_or(u32::MAX), 0, VALUE_BYTES_MAX)
-}
-
-fn parse_ratio(text: &str) -> Result<f64, String> {
-    between(parse_number(text)?, 0.0, 1.0)
-}
-
-fn parse_exponent(text: &str) -> Result<f64, String> {
-    between(parse_number(text)?, 0.0, 10.0)
-}
-
-fn between<T: Copy + PartialOrd + std::fmt::Display>(number: T, low: T, high: T) -> Result<T, String> {
-    if (low..=high).contains(&number) { Ok(number) } else { Err(format!("must be from {low} to {high}")) }
 }
 
 #[cfg(test)]

@@ -3,9 +3,11 @@
 //! Invariants: a [`Moment`] counts from the run's own origin, so moments of different threads compare.
 //! The window's end only ever moves earlier.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+use crate::ycsb::Inserts;
 
 /// Nanoseconds since the origin of the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,6 +63,8 @@ pub struct Control {
     end_nanos: AtomicU64,
     stopped: AtomicBool,
     loaded: AtomicU64,
+    /// The keys that the threads add during the run.
+    pub inserts: Arc<Inserts>,
 }
 
 impl Control {
@@ -72,6 +76,7 @@ impl Control {
             end_nanos: AtomicU64::new(u64::MAX),
             stopped: AtomicBool::new(false),
             loaded: AtomicU64::new(0),
+            inserts: Arc::default(),
         }
     }
 

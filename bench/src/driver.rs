@@ -37,6 +37,7 @@ use crate::schedule::Schedule;
 use crate::target::{self, Target};
 use crate::values::Values;
 use crate::workload::{Action, Kind, Workload};
+use crate::ycsb::Mix;
 use arrivals::{Arrival, Arrivals};
 
 /// Interval at which a thread closes seconds and checks the clock.
@@ -139,8 +140,8 @@ impl Worker {
             _ => plan.value_bytes,
         };
         Self {
-            workload: RefCell::new(Workload::new(&plan, thread)),
-            keys: RefCell::default(),
+            workload: RefCell::new(Workload::new(&plan, thread, &control.inserts)),
+            keys: RefCell::new(Keys::new(plan.key_bytes)),
             values: RefCell::new(match plan.content.clone() {
                 Some(content) => Values::of_content(content, value_bytes, first_counter),
                 None => Values::new(value_bytes, first_counter),
@@ -205,9 +206,18 @@ impl Worker {
         let key = move || self.keys.borrow_mut().key(action.key_number);
         match action.kind {
             Kind::Write => {
+                let mut read_bytes = 0;
+                if self.plan.load == Load::Ycsb(Mix::F) {
+                    let old = target.read(key).await.map_err(|error| self.failure(&error))?;
+                    read_bytes = self.judge(action.key_number, old.as_deref())?;
+                }
                 let value = move || self.value(action.key_number);
-                target.write(key, value).await.map_err(|error| self.failure(&error))?;
-                Ok(self.plan.value_bytes as u64)
+                let written = target.write(key, value).await;
+                if self.plan.load == Load::Ycsb(Mix::D) {
+                    self.control.inserts.finish(action.key_number - self.plan.keys, written.is_ok());
+                }
+                written.map_err(|error| self.failure(&error))?;
+                Ok(read_bytes + self.plan.value_bytes as u64)
             }
             Kind::Read => {
                 let value = target.read(key).await.map_err(|error| self.failure(&error))?;

@@ -26,6 +26,7 @@ mod random;
 mod schedule;
 mod values;
 mod workload;
+mod ycsb;
 mod zipf;
 
 mod histogram;

@@ -22,6 +22,7 @@ use crate::run::Outcome;
 use crate::runtime::Runtime;
 use crate::sample::{Counts, Failure, Failures, Tally};
 use crate::timeline::Row;
+use crate::ycsb::Mix;
 
 /// Share of its threads' time above which the generator itself is probably the limit.
 const BUSY_SHARE: f64 = 0.9;
@@ -99,7 +100,9 @@ impl Report {
         let Outcome { plan, window, totals, unsent, examples, cpu, runtime } = outcome;
         let Counts { reads, writes, lag, nodes } = &totals.inside;
         let late = &totals.late;
-        let apart = matches!(plan.load, Load::Mixed { .. } | Load::Redis(RedisLoad::GetSet))
+        let is_mixed =
+            matches!(plan.load, Load::Mixed { .. } | Load::Ycsb(_) | Load::Redis(RedisLoad::GetSet));
+        let apart = (is_mixed && plan.load != Load::Ycsb(Mix::C))
             .then(|| (Figures::of(reads, &late.reads, window), Figures::of(writes, &late.writes, window)));
         let lag = plan.rate.map(|_| {
             let mut lag = lag.clone();

@@ -8,7 +8,6 @@ use net::client::{ClientConfig, ClientError, ConnectError};
 use net::protocol::{ReadConsistency, Refusal};
 
 use crate::cli::Plan;
-use crate::keys::KEY_BYTES;
 use crate::runtime::Runtime;
 use crate::sample::Failure;
 
@@ -80,7 +79,7 @@ fn config(plan: &Plan, index: u32) -> ClientConfig {
     // Limit on the unfinished requests of this client, with room for what the client adds to a request. The
     // load, not the client's own limit, must decide how much is in flight.
     let queued_bytes =
-        requests.max(crate::driver::LOAD_IN_FLIGHT_MAX) * (plan.value_bytes + KEY_BYTES + 1024);
+        requests.max(crate::driver::LOAD_IN_FLIGHT_MAX) * (plan.value_bytes + plan.key_bytes + 1024);
     ClientConfig {
         request_timeout: plan.request_timeout,
         silence_timeout: defaults.silence_timeout.min(plan.request_timeout),

@@ -66,6 +66,7 @@ fn numbers_out_of_range_are_refused_by_name() {
         ("--clients 0", "--clients"),
         ("--pipeline 0", "--pipeline"),
         ("--keys 0", "--keys"),
+        ("--key-size 15", "--key-size"),
         ("--rate 0", "--rate"),
         ("--seconds 0", "--seconds"),
         ("--seconds nan", "--seconds"),
@@ -141,6 +142,25 @@ fn a_redis_load_refuses_the_options_of_the_library() {
     assert_eq!((hashes.load, hashes.value_bytes), (Load::Redis(RedisLoad::Hset), 1_000));
     assert!(hashes.preload && hashes.load_only);
     assert_eq!(plan_failure("redis incr --endpoints a:1 --verify"), PlanError::NotForRedis("--verify"));
+    assert_eq!(
+        plan_failure("redis incr --endpoints a:1 --key-size 17"),
+        PlanError::NotForRedis("--key-size")
+    );
     assert!(matches!(plan_failure("redis incr"), PlanError::NoEndpoints(_)));
     assert!(parse_failure("redis incr --load-only --no-load").contains("cannot be used with"));
+}
+
+#[test]
+fn a_ycsb_workload_chooses_its_distribution() {
+    let first = plan("ycsb A --endpoints a:1 --verify");
+    assert_eq!((first.load, first.distribution), (Load::Ycsb(Mix::A), Distribution::Scrambled));
+    assert!(first.preload && first.verify && first.value_bytes == 1_000);
+    assert_eq!(plan("ycsb d --endpoints a:1").distribution, Distribution::Latest);
+    assert_eq!(plan_failure("ycsb a --distribution uniform"), PlanError::NotForYcsb("--distribution"));
+    assert_eq!(plan_failure("ycsb d --zipf-exponent 0.5"), PlanError::NotForYcsb("--zipf-exponent"));
+    assert_eq!(plan_failure("ycsb d --keys 1000000000000"), PlanError::NoRoomForInserts);
+    let failure = plan_failure("ycsb c --consistency strong");
+    assert_eq!(failure.to_string(), "--consistency strong applies to writes, but `ycsb-c` makes no writes");
+    assert!(parse_failure("ycsb a --read-ratio 0.9").contains("--read-ratio"));
+    assert!(parse_failure("ycsb e").contains("a, b, c, d, f"));
 }

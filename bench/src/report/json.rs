@@ -80,6 +80,7 @@ struct Workload<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     values_from: Vec<String>,
     keys: u64,
+    key_size: usize,
     distribution: &'a str,
     write_consistency: String,
     read_consistency: String,
@@ -144,6 +145,7 @@ impl<'a> Document<'a> {
                 value_size: plan.value_bytes,
                 values_from: plan.values_from.iter().map(|path| path.display().to_string()).collect(),
                 keys: plan.keys,
+                key_size: plan.key_bytes,
                 distribution: plan.distribution.name(),
                 write_consistency: format!("{:?}", plan.write_level).to_lowercase(),
                 read_consistency: format!("{:?}", plan.read_level).to_lowercase(),

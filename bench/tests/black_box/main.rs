@@ -76,6 +76,24 @@ fn a_read_loads_every_key_and_checks_the_values() {
 }
 
 #[test]
+fn ycsb_d_inserts_and_f_reads_before_it_writes() {
+    let options = "--seconds 0.3 --keys 50 --key-size 40 --verify --seed 1";
+    let node = Node::start(Faults::default());
+    let (code, report, table) = measure(&node, &format!("ycsb d {options}"));
+    assert_eq!(code, 0, "{table}");
+    assert_eq!(node.keys() as u64, 50 + number(&report["write"], "requests"));
+
+    let node = Node::start(Faults::default());
+    let (code, report, table) = measure(&node, &format!("ycsb f {options}"));
+    assert_eq!((code, node.keys()), (0, 50), "{table}");
+    assert_eq!(node.requests(), 50 + number(&report, "requests") + number(&report["write"], "requests"));
+
+    let node = Node::start(Faults { damages: true, ..Faults::default() });
+    let (_, report, table) = measure(&node, &format!("ycsb f {options}"));
+    assert_eq!(number(&report["errors_by_kind"], "wrong_value"), number(&report, "requests"), "{table}");
+}
+
+#[test]
 fn runs_use_other_keys_unless_a_seed_is_given() {
     let node = Node::start(Faults::default());
     // Among so many keys, two runs have one in common only if their sequences are the same.
