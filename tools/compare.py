@@ -18,6 +18,7 @@ import proc
 from compare_loads import Load
 from compare_report import BLOCK_BYTES, DISK, LIMIT_BLOCK_BYTES, LIMIT_DEPTH, WORKLOAD, Report
 from compare_systems import SYSTEMS
+from measuring import chart, memory
 
 WARMUP_SECONDS = 0.5
 # Time that each load needs in addition to its measurement: the warm-up, and two starts of the load generator.
@@ -29,6 +30,9 @@ LONGER = (1, 2, 4)
 LOAD_SECONDS_MAX = 1800
 # The disk needs none of the long measurements of the large data set.
 DISK_SECONDS_MAX = 5
+# Garbage collection and compaction count as steady after so many times the live data were overwritten.
+STEADY_OVERWRITES = 3
+STEADY_STEP_SECONDS = 10
 
 
 def say(text):
@@ -109,6 +113,15 @@ def measure(system, disk, load, seconds):
     return row
 
 
+def overwrite_until_steady(system, load, seconds_max):
+    """Overwrites the large data set with uniform keys. Returns how many times it was overwritten."""
+    written, deadline = 0, time.monotonic() + seconds_max
+    while written < STEADY_OVERWRITES * load.keys and time.monotonic() < deadline:
+        step = min(STEADY_STEP_SECONDS, seconds_max)
+        written += system.generator.measure(dataclasses.replace(load, operation="write"), step).requests
+    return written / load.keys
+
+
 class Pace:
     """Chooses the length of the next measurement so that all of them end before the limit."""
 
@@ -127,27 +140,31 @@ class Pace:
         return min(self.seconds, max(SECONDS_MIN, share))
 
 
-def loads_for(name, options):
+def stages_for(name, options):
+    """Returns lists of loads. Each list gets a new system, because a large data set has one size of values."""
     if name == DISK:
         blocks = dict.fromkeys(-(-size // BLOCK_BYTES) * BLOCK_BYTES for size in options.sizes)
-        return [*(Load("write", block, 1, 1) for block in blocks), Load("write", LIMIT_BLOCK_BYTES, 1, LIMIT_DEPTH)]
-    loads = [Load(operation, size, clients, pipeline, options.keys) for size in options.sizes
-             for operation in options.operations for clients, pipeline in options.loads]
-    if options.keys:
-        loads.insert(0, dataclasses.replace(max(loads, key=lambda load: load.in_flight), operation="load"))
-    return loads
+        return [[*(Load("write", block, 1, 1) for block in blocks), Load("write", LIMIT_BLOCK_BYTES, 1, LIMIT_DEPTH)]]
+    by_size = [[Load(operation, size, clients, pipeline, options.keys) for operation in options.operations
+                for clients, pipeline in options.loads] for size in options.sizes]
+    if not options.keys:
+        return [[load for loads in by_size for load in loads]]
+    return [[dataclasses.replace(max(loads, key=lambda load: load.in_flight), operation="load"), *loads] for loads in by_size]
 
 
-def measure_system(name, options, disk, pace, rows):
+def measure_system(name, loads, options, disk, pace, rows):
     """Adds the rows of one system to `rows`. Returns error messages."""
-    failures = []
+    failures, overwritten = [], 0
     try:
         with SYSTEMS[name](options) as system:
-            for load in loads_for(name, options):
+            for load in loads:
                 seconds = min(pace.next(), DISK_SECONDS_MAX) if name == DISK and options.keys else pace.next()
                 try:
-                    rows.append(measure(system, disk, load, seconds))
+                    rows.append({**measure(system, disk, load, seconds), "overwritten": overwritten})
                     say(f"{name}: {load}: {rows[-1]['qps']:,.0f}/s")
+                    if load.operation == "load":
+                        overwritten = overwrite_until_steady(system, load, options.steady)
+                        say(f"{name}: the data was overwritten {overwritten:.1f} times")
                 except SystemExit as error:
                     if load.operation == "load":
                         raise
@@ -174,6 +191,17 @@ def medians(rounds):
              for key, value in rows[0].items()} for rows in grouped.values()]
 
 
+def doubts(rows, options):
+    """Returns warnings about conditions of --large that were not met."""
+    short = {(row["system"], row["value_size"]): row["overwritten"] for row in rows
+             if row["large_keys"] and row["workload"] != "load" and row["overwritten"] < STEADY_OVERWRITES}
+    warnings = [f"{name} has overwritten its values of {size:,} bytes only {times:.1f} times, so its collection may not be "
+                "steady, which flatters it. Raise --steady." for (name, size), times in short.items()]
+    if options.uncapped:
+        warnings.append(f"The memory was not limited, so the page cache may hold all data: {options.uncapped}.")
+    return warnings
+
+
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     numbers = lambda text: [int(word) for word in text.split(",")]
@@ -187,7 +215,10 @@ def parse_arguments():
     parser.add_argument("--limit", type=float, help="the maximum total time in seconds")
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--data", required=True, help="the directory for the data of the systems")
+    parser.add_argument("--memory", type=lambda mib: int(mib) << 20, help="MiB for all servers of a system, with --keys")
+    parser.add_argument("--steady", type=float, help="the limit in seconds for reaching steady collection, with --keys")
     parser.add_argument("--json")
+    parser.add_argument("--svg")
     parser.add_argument("--html", required=True)
     for program in ("cluster", "ringkv", "bench", "etcd", "valkey", "baseline"):
         parser.add_argument(f"--{program}", default="")
@@ -200,11 +231,15 @@ def main():
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     disk = disk_of(options.data)
     busy = busy_share()
-    pace = Pace(options.seconds, options.limit, options.rounds * sum(len(loads_for(name, options)) for name in options.systems))
+    options.uncapped = memory.obstacle() if options.keys else None
+    if options.uncapped:
+        say(f"the memory will not be limited: {options.uncapped}")
+    stages = [(name, loads) for name in options.systems for loads in stages_for(name, options)] * options.rounds
+    pace = Pace(options.seconds, options.limit, sum(len(loads) for _, loads in stages))
     rounds, failures = [], []
     try:
-        for name in options.systems * options.rounds:
-            failures += measure_system(name, options, disk, pace, rounds)
+        for name, loads in stages:
+            failures += measure_system(name, loads, options, disk, pace, rounds)
     except KeyboardInterrupt:
         failures.append("interrupted; the remaining loads were not measured")
     rows = medians(rounds)
@@ -212,7 +247,11 @@ def main():
         with open(options.json, "w", encoding="utf-8") as file:
             json.dump(rows, file, indent=1)
             file.write("\n")
-    report = Report(rows, {name: SYSTEMS[name](options) for name in options.systems}, failures, busy)
+    if options.svg and (drawn := [row for row in rows if row["system"] != DISK]):
+        with open(options.svg, "w", encoding="utf-8") as file:
+            file.write(chart.draw(drawn))
+    report = Report(rows, {name: SYSTEMS[name](options) for name in options.systems}, failures + doubts(rows, options), busy,
+                    None if options.uncapped else options.memory)
     report.print()
     report.write_html(options.html)
     say(f"the report is {options.html}")

@@ -17,6 +17,7 @@ import urllib.request
 
 from etcd_load import protobuf_field
 from large_data_cluster import PROGRESS
+from measuring.chart import LOADS
 from redis_reference import until
 
 # Time for a generator to connect, and to wait for its last answers.
@@ -29,7 +30,8 @@ ETCD_KEY = b"key:000000000000"
 class Load:
     """One load: the operation, the size of the values, and the number of requests in flight.
 
-    The operation is "write" or "read". On the large data set it is "load", which writes each key once, "read" or "mixed".
+    The operation is "write" or "read". The large data set also has "load", which writes each key once, "mixed", and "ycsb-a"
+    to "ycsb-c".
     """
 
     operation: str
@@ -56,7 +58,7 @@ class Load:
 
 
 def title(operation, value_bytes, large_keys):
-    what = {"load": "writes of new keys", "mixed": "half reads, half writes"}.get(operation, f"{operation}s")
+    what = LOADS[operation] if large_keys else f"{operation}s"
     return f"{what}, {large_keys:,} keys of {value_bytes:,} bytes" if large_keys else f"{what} of {value_bytes:,} bytes"
 
 
@@ -127,7 +129,8 @@ class RingkvBench(Generator):
 
     name = "ringkv-bench"
 
-    def __init__(self, program, endpoints, directory):
+    def __init__(self, program, endpoints, directory, profile="none"):
+        self.profile = profile
         self.program, self.endpoints, self.report = program, endpoints, os.path.join(directory, "bench.json")
 
     def fill(self, load):
@@ -162,7 +165,8 @@ class RingkvBench(Generator):
             raise SystemExit(f"the load generator failed after {written:,} keys: {' '.join(words)}\n{line.strip()}")
 
     def words(self, operation, load, seconds, *more):
-        return [self.program, operation, "--endpoints", self.endpoints, "--value-size", str(load.value_bytes),
+        return [self.program, *operation.split("-"), "--endpoints", self.endpoints, "--profile", self.profile,
+                "--value-size", str(load.value_bytes),
                 "--clients", str(load.clients), "--pipeline", str(load.pipeline), "--keys", str(load.keys),
                 "--seconds", str(seconds), "--warmup", "0", "--json", self.report, *more]
 

@@ -33,7 +33,7 @@ NOTES = {
     "of CPUs": "share of the machine's CPU time that the servers and the client used.",
 }
 
-COLOURS = ("#0072b2", "#56b4e9", "#d55e00", "#009e73", "#cc79a7", "#7f7f7f", "#e69f00")
+COLOURS = ("#0072b2", "#56b4e9", "#d55e00", "#009e73", "#cc79a7", "#7f7f7f", "#e69f00", "#000000")
 WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 460, 300, 52, 12, 28, 40
 STYLE = """body{font:15px/1.45 system-ui,sans-serif;color:#222;background:#fff;max-width:1060px;margin:2em auto;padding:0 1em}
 table{border-collapse:collapse;margin:.5em 0 1.5em}th,td{padding:.15em .6em;text-align:right;border-bottom:1px solid #ddd}
@@ -56,11 +56,11 @@ def percent(share):
 
 
 class Report:
-    """The results: rows, the systems by name, error messages, and the share of the CPUs that other programs used (`busy`)."""
+    """The results: rows, the systems by name, warnings, the share of the CPUs that other programs used, and the memory limit."""
 
-    def __init__(self, rows, systems, failures, busy):
-        self.rows, self.systems = rows, systems
-        self.warnings = list(failures)
+    def __init__(self, rows, systems, warnings, busy, memory_bytes):
+        self.rows, self.systems, self.memory_bytes = rows, systems, memory_bytes
+        self.warnings = list(warnings)
         if busy > BUSY_SHARE_MAX:
             self.warnings.insert(0, f"Other programs used {busy * 100:.0f} % of the CPUs, so these figures are not "
                                     "representative. Stop the programs, and measure again.")
@@ -73,8 +73,8 @@ class Report:
             single = row_of(self.rows, system=DISK, value_size=BLOCK_BYTES)
             text += f", and {single['qps']:,.0f} single ones of 4 KiB a second." if single else "."
         text += " The systems ran one after the other. All servers and the client share the machine."
-        if any(row["large_keys"] and row["system"] == "etcd" for row in self.rows):
-            text += " etcd has no storage quota here, and reads through the page cache, so it may use all memory."
+        if self.memory_bytes:
+            text += f" The servers of each system share {self.memory_bytes >> 20:,} MiB of memory, page cache included."
         return text
 
     def disk_share(self, row):
@@ -92,7 +92,7 @@ class Report:
     def cells(self, row):
         ringkv = row_of(self.rows, **{**{key: row[key] for key in WORKLOAD}, "system": "ringkv"})
         ratio = ringkv["qps"] / row["qps"] if ringkv and row["qps"] else None
-        writes = row["workload"] != "read"
+        writes = row["workload"] not in ("read", "ycsb-c")
         return [str(row["clients"]), str(row["pipeline"]), row["system"], number(row["qps"]), number(ratio, 2),
                 number(row["p50_us"] / 1000, 2), number(row["p99_us"] / 1000, 2), number(row["disk_bytes"] if writes else None),
                 number(row["syncs"] if writes else None, 3), number(row["cpu_us"], 1), number(row["client_cpu_us"], 1),

@@ -8,6 +8,7 @@ import contextlib
 import glob
 import json
 import os
+import pathlib
 import re
 import shutil
 import subprocess
@@ -15,7 +16,9 @@ import sys
 import time
 import urllib.request
 
-from compare_loads import Baseline, EtcdLoad, Fio, H2load, RedisLoad, RingkvBench
+from compare_loads import Baseline, EtcdLoad, Fio, H2load, RedisLoad, RingkvBench, run
+from large_data_cluster import with_settings
+from measuring import memory
 from redis_reference import START_SECONDS, Raw, Redis, end_with_parent, free_ports, until
 
 ON_MAJORITY = "synced on 2 of 3 servers"
@@ -43,12 +46,17 @@ class System:
         self.generator = None
         # {name: pid} of the servers.
         self.processes = {}
+        # The cgroup of all servers, with --large.
+        self.group = None
 
     def __enter__(self):
         self.clear()
         os.makedirs(self.directory)
         self.undo.callback(self.clear)
         try:
+            if getattr(self.options, "keys", None) and not self.options.uncapped:
+                self.group = self.undo.enter_context(memory.new_group(self.name))
+                self.group.limit(self.options.memory)
             self.start()
         except BaseException as error:
             self.__exit__(type(error))
@@ -60,12 +68,29 @@ class System:
             self.show_logs()
         self.undo.close()
 
+    def join_group(self):
+        """Runs in a child, before the program starts, so that all of its memory counts."""
+        if self.group:
+            self.group.add(os.getpid())
+
+    def spawn(self, name, words, **more):
+        """Starts a server that ends with the context."""
+        with open(f"{self.directory}/{name}.log", "wb") as log:
+            process = subprocess.Popen(words, **{"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **more},
+                                       preexec_fn=lambda: (end_with_parent(), self.join_group()))
+        self.undo.enter_context(process)
+        self.undo.callback(process.kill)
+        self.processes[name] = process.pid
+        return process
+
     def clear(self):
         """Removes the data, even if it is from a run that was killed."""
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def show_logs(self):
         """Prints the last lines of the logs, because the logs are removed with the data."""
+        if self.group and self.group.kills():
+            print(f"the kernel has killed a server of {self.name} at the limit of --memory", file=sys.stderr)
         for path in sorted(glob.glob(f"{self.directory}/*.log") + glob.glob(f"{self.directory}/*/log")):
             with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
                 print(f"the end of {path}:\n{''.join(file.readlines()[-5:])}", file=sys.stderr)
@@ -92,7 +117,8 @@ class Ringkv(System):
     def cluster(self, *words):
         """Runs tools/cluster, and returns its output."""
         environment = {**os.environ, "RINGKV_CLUSTER_DIR": self.directory}
-        done = subprocess.run([self.options.cluster, *words], env=environment, stdout=subprocess.PIPE, text=True, check=False)
+        done = subprocess.run([self.options.cluster, *words], env=environment, stdout=subprocess.PIPE, text=True, check=False,
+                              preexec_fn=self.join_group)
         if done.returncode:
             raise SystemExit(f"tools/cluster {words[0]} failed; see above")
         return done.stdout.strip()
@@ -109,8 +135,21 @@ class Ringkv(System):
             self.cluster("stop")
         super().clear()
 
+    def configure(self, settings):
+        """Changes the configurations. With --large, a node's caches take a bit more than half of its share of the memory."""
+        if self.options.keys:
+            share = self.options.memory // 3
+            settings = {"storage.cache_bytes": share // 3, "storage.write_buffer_bytes": share // 6,
+                        "wal.cache_bytes": share // 16, **settings}
+        for path in pathlib.Path(self.directory).glob("node-*/ringkv.toml"):
+            path.write_text(with_settings(path.read_text(encoding="utf-8"), settings), encoding="utf-8")
+
     def start(self):
-        self.cluster("start", "--nodes", "3")
+        self.cluster("configure", "--nodes", "3")
+        self.configure({})
+        # A cgroup can be removed only after its processes have ended.
+        self.undo.callback(self.clear)
+        self.cluster("start")
         self.processes = self.pids()
         self.cluster("settle")
         self.settle()
@@ -132,6 +171,26 @@ class Ringkv(System):
 
     def generate(self, endpoints):
         self.generator = RingkvBench(self.options.bench, endpoints, self.directory)
+
+
+class RingkvTls(Ringkv):
+    """RingKV with TLS, between the nodes and to the clients."""
+
+    name = "ringkv-tls"
+
+    def start(self):
+        endpoints = [f"127.0.8.100:{7050 + node}" for node in (1, 2, 3)]
+        profile = f"{self.directory}/admin"
+        nodes = [f"--node={node}={address}" for node, address in enumerate(endpoints, 1)]
+        run([self.program(), "init", "--out", self.directory, "--tls", "--no-sizing", *nodes], START_SECONDS)
+        self.configure({"node.data_dir": '"data"'})
+        for node in (1, 2, 3):
+            self.spawn(f"node-{node}", [self.program(), "serve", "--config", f"{self.directory}/node-{node}/ringkv.toml"])
+        status = [self.program(), "status", "--profile", profile]
+        until("the nodes with TLS", START_SECONDS, lambda: subprocess.run(status, capture_output=True, check=False).returncode == 0)
+        self.cluster("settle")
+        time.sleep(SETTLED_SECONDS)
+        self.generator = RingkvBench(self.options.bench, ",".join(endpoints), self.directory, profile)
 
 
 class RingkvRedis(Ringkv):
@@ -164,12 +223,12 @@ class Etcd(System):
                      "--initial-advertise-peer-urls", peer, "--initial-cluster", members,
                      # By default, etcd refuses writes after 2 GB, and a long run writes more.
                      "--quota-backend-bytes", "-1"]
-            with open(f"{self.directory}/n{number}.log", "wb") as log:
-                process = subprocess.Popen(
-                    words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=end_with_parent)
-            self.undo.callback(process.wait)
-            self.undo.callback(process.kill)
-            self.processes[f"n{number}"] = process.pid
+            environment = dict(os.environ)
+            if self.options.keys:
+                # By default, etcd keeps all old values, and Go's heap grows without regard to a cgroup.
+                words += ["--auto-compaction-mode", "periodic", "--auto-compaction-retention", "1m"]
+                environment["GOMEMLIMIT"] = str(self.options.memory // 3 * 3 // 4)
+            self.spawn(f"n{number}", words, env=environment)
         # The other members would forward the requests to the leader.
         leader = until("etcd's election", START_SECONDS, lambda: self.leader(admins))
         url = clients[admins.index(leader)]
@@ -199,12 +258,10 @@ class Rocksdb(System):
     driver = Baseline.name
 
     def start(self):
-        with open(f"{self.directory}/baseline.log", "wb") as log:
-            process = subprocess.Popen([self.options.baseline, f"{self.directory}/db"], stdin=subprocess.PIPE,
-                                       stdout=subprocess.PIPE, stderr=log, bufsize=0, preexec_fn=end_with_parent)
-        self.undo.enter_context(process)
-        self.undo.callback(process.kill)
-        self.processes["baseline"] = process.pid
+        # It bypasses the page cache, so its own caches get most of the memory.
+        sizes = [self.options.memory * 2 // 3, self.options.memory // 6] if self.options.keys else []
+        process = self.spawn("baseline", [self.options.baseline, f"{self.directory}/db", *map(str, sizes)],
+                             stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
         self.generator = Baseline(process)
 
     def version(self):
@@ -278,4 +335,5 @@ class Disk(System):
         self.generator = Fio(self.directory)
 
 
-SYSTEMS = {system.name: system for system in (Disk, Ringkv, RingkvRedis, Rocksdb, Etcd, Valkey, RedisAlways, RedisMemory)}
+SYSTEMS = {system.name: system for system in
+           (Disk, Ringkv, RingkvTls, RingkvRedis, Rocksdb, Etcd, Valkey, RedisAlways, RedisMemory)}

@@ -1,9 +1,10 @@
 """Measures an etcd on loopback with many keys; h2load can only repeat one request.
 
-usage: etcd_load.py PORT load|read|mixed --clients N --pipeline N --value-size BYTES --keys N --seconds S
+usage: etcd_load.py PORT OPERATION --clients N --pipeline N --value-size BYTES --keys N --seconds S
 
-Each client is a gRPC connection with `pipeline` requests in flight. `load` writes each key once; the others choose keys
-uniformly. Reads are linearizable. Prints JSON; cpu_us is the CPU time of this process per request.
+Each client is a gRPC connection with `pipeline` requests in flight. `load` writes each key once; `write`, `read` and `mixed`
+choose keys uniformly; `ycsb-a`, `ycsb-b` and `ycsb-c` choose them as ringkv-bench does. Reads are linearizable. Prints JSON;
+cpu_us is the CPU time of this process per request.
 
 A gRPC library for Python needs more CPU time per request than etcd, so this program writes the frames of HTTP/2 (RFC 9113)
 itself. It decodes no headers: a call has succeeded if its answer has a message.
@@ -20,6 +21,9 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from measuring import ycsb
+
+READ_SHARES = {"load": 0, "write": 0, "mixed": 0.5, "read": 1, **ycsb.READ_SHARES}
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
@@ -131,8 +135,9 @@ class Connection:
 
 def calls_of(options: argparse.Namespace) -> Iterator[Call]:
     pool = random.randbytes(POOL_BYTES + options.value_size)
-    read_share = {"load": 0, "mixed": 0.5, "read": 1}[options.operation]
-    numbers = range(options.keys) if options.operation == "load" else iter(lambda: random.randrange(options.keys), None)
+    read_share, is_ycsb = READ_SHARES[options.operation], options.operation in ycsb.READ_SHARES
+    draws = iter(lambda: ycsb.scrambled(random.random(), options.keys) if is_ycsb else random.randrange(options.keys), None)
+    numbers = range(options.keys) if options.operation == "load" else draws
     end = time.perf_counter() + options.seconds
     for number in numbers:
         now = time.perf_counter()
@@ -180,7 +185,7 @@ def measure(options: argparse.Namespace) -> list[float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("port", type=int)
-    parser.add_argument("operation", choices=("load", "read", "mixed"))
+    parser.add_argument("operation", choices=READ_SHARES)
     for name in ("clients", "pipeline", "value-size", "keys"):
         parser.add_argument(f"--{name}", type=int, required=True)
     parser.add_argument("--seconds", type=float, required=True)
