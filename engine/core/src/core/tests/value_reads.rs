@@ -178,14 +178,15 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        let mut cluster = Cluster::new();
-        cluster.pass(20_000);
+        let mut cluster = collections::cluster();
         for key in ["{k}a", "{k}b", "{k}hot", "{k}cold", "{k}far"] {
             cluster.do_at_leader("k", put(key, &key[3..])).unwrap();
         }
         let numbers: Vec<String> = (0..5000).map(|it| format!("{it:020}")).collect();
-        let push = ["RPUSH", "{k}list-hot"].into_iter().chain(numbers.iter().map(String::as_str));
-        cluster.do_at_leader("k", execute("k", WRITE, &[&push.collect::<Vec<_>>()])).unwrap();
+        for numbers in numbers.chunks(1000) {
+            let push = ["RPUSH", "{k}list-hot"].into_iter().chain(numbers.iter().map(String::as_str));
+            cluster.do_at_leader("k", execute("k", WRITE, &[&push.collect::<Vec<_>>()])).unwrap();
+        }
         let leader = cluster.leader_of("k");
         let replica = cluster.node(leader).core.shards.replica_mut(shard_of("k"));
         let (lookups, cached_rows, is_trimmed) = Default::default();

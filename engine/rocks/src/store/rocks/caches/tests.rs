@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::*;
 use crate::store::rocks::logging::Logging;
 use crate::store::rocks::{RocksEngine, RocksShared};
+use crate::store::values::Located;
 use crate::store::{Applied, Lookup, ReadTier, StorageEngine, Write, WriteSet};
 
 const MIB: usize = 1 << 20;
@@ -89,7 +90,7 @@ fn reads_move_memory_to_blocks_and_back() {
         RocksConfig { block_cache_bytes, blob_cache_bytes, memtables_bytes, ..RocksConfig::default() };
     let (shared, folder) = (RocksShared::new(config).unwrap(), tempfile::tempdir().unwrap());
     let engine = RocksEngine::open(folder.path(), &shared).unwrap();
-    let keys: Vec<_> = (0..10_000).map(Logging::key).collect();
+    let keys: Vec<_> = (0..9000).map(Logging::key).collect();
     let (small, large) = keys.split_at(5000);
     let store = |index, small: &[Vec<u8>], large: &[Vec<u8>]| {
         let values = small.iter().map(|key| (key, &[1_u8; 256][..]));
@@ -105,7 +106,18 @@ fn reads_move_memory_to_blocks_and_back() {
         while !is_done() {
             assert!(Instant::now() < deadline, "{:?}", shared.value_stats());
             for key in keys {
-                assert!(matches!(engine.get(key, ReadTier::All), Ok(Lookup::Found(_))));
+                // An executor reads in this way, and so uses the cached pointers.
+                match engine.locate(key).unwrap() {
+                    Located::InFile(read) => {
+                        let (extent, file) = (read.extent(), read.file().unwrap());
+                        let data = file.read(extent.offset.into(), usize_of(extent.bytes)).unwrap();
+                        assert!(read.finish(data.as_ref()).is_some());
+                    }
+                    Located::Known(Lookup::Found(_)) => {}
+                    Located::Known(_) => {
+                        assert!(matches!(engine.get(key, ReadTier::All), Ok(Lookup::Found(_))))
+                    }
+                }
             }
         }
     };

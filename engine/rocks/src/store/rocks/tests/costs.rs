@@ -302,10 +302,17 @@ fn a_failed_compaction_is_an_error() {
 
 #[test]
 fn a_lookup_that_may_not_wait_opens_no_file() {
-    let (engine, folder) = with_more_files_than_may_be_open();
-    let before = open_files(folder.path());
-    let needs_thread =
-        |number: &u32| matches!(engine.seek(&key(*number)), Ok(Located::Known(Lookup::NotInMemory)));
-    assert!((0..600).filter(needs_thread).count() >= 400);
-    assert!(open_files(folder.path()) <= before && !engine.is_damaged());
+    let (engine, folder) = open_new(RocksConfig::default());
+    load(&engine, 0..10, 10);
+    let (before, mut located) = (open_files(folder.path()), engine.seek(&key(5)).expect("seek"));
+    while let Located::InFile(read) = located {
+        let (extent, file) = (read.extent(), read.file().expect("a table"));
+        let data = file.read(extent.offset.into(), crate::width::usize_of(extent.bytes)).expect("a block");
+        located = read.resume(data.as_ref());
+    }
+    assert!(matches!(located, Located::Known(Lookup::NotInMemory)) && !engine.is_damaged());
+    assert_eq!(open_files(folder.path()), before);
+    assert!(!engine.live().expect("open").finds_blocks(), "a thread is about to open the file");
+    assert!(matches!(engine.get(&key(5), ReadTier::All), Ok(Lookup::Found(_))));
+    assert_eq!(open_files(folder.path()), before + 1, "the blob file");
 }
