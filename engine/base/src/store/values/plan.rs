@@ -137,12 +137,13 @@ impl Situation {
         }
     }
 
-    /// Returns how many emptied files may wait for each log to use them. Between two rounds like `plan`, the writes
-    /// take as many as fill its headroom; a quarter more covers rounds that are late.
+    /// Returns how many emptied files may wait for each log to use them. Between two rounds, the writes take
+    /// as many as fill the headroom. The limit suits the largest headroom, and a quarter more: a late round frees more
+    /// files, and deleting them would make the next one later still.
     pub fn spares_max(&self, plan: &Plan) -> u64 {
         match self.is_idle || self.is_tight() {
             true => 0,
-            false => (plan.headroom_bytes / 4 * 5 / self.segment_bytes).clamp(SPARES.0, SPARES.1),
+            false => (plan.headroom_max_bytes / 4 * 5 / self.segment_bytes).clamp(SPARES.0, SPARES.1),
         }
     }
 }
@@ -156,6 +157,7 @@ pub struct Plan {
     pub move_bytes: u64,
     /// The bytes that may be written until the round has ended.
     pub headroom_bytes: u64,
+    pub headroom_max_bytes: u64,
     /// The bytes by which the files exceed the size at which a round begins.
     pub excess_bytes: u64,
     /// The bytes that rounds could free on a full disk, if all new pointers have replaced others.
@@ -196,6 +198,7 @@ impl Plan {
         let recount_bytes =
             (held_bytes > counted_bytes).then(|| headroom_bytes.max(counted_bytes / HEADROOM_PART));
         let mut plan = Plan { headroom_bytes, excess_bytes, garbage_bytes, recount_bytes, ..Plan::default() };
+        plan.headroom_max_bytes = garbage_max / HEADROOM_PART;
         if plan.excess_bytes == 0 {
             return plan;
         }
@@ -215,6 +218,17 @@ impl Plan {
             wanted = wanted.saturating_sub(file.bytes - file.live_bytes());
         }
         plan
+    }
+
+    /// True if the files exceed their limit, so that the round must not pause.
+    pub fn is_late(&self) -> bool {
+        self.headroom_bytes > 0 && self.excess_bytes > self.headroom_bytes
+    }
+
+    /// Returns the least headroom for the next round, if `written_bytes` were written during this one. Each pass waits for
+    /// several syncs, however little it moves. So fast writes, or a slow disk, need larger rounds.
+    pub fn next_headroom_bytes(&self, written_bytes: u64) -> u64 {
+        (written_bytes / 8 * 9).max(self.headroom_bytes / 8 * 7)
     }
 
     /// True if a round that has run for `elapsed`, while `written_bytes` were stored, should pause after it has copied
@@ -334,6 +348,23 @@ mod tests {
         assert_eq!(victims(&files(&[100, 1, 100, 100]), BUSY), [0; 0], "within the limit");
         assert_eq!(victims(&files(&[100, 30, 5, 40, 10]), IDLE), [3, 5]);
         assert_eq!(victims(&files(&[100, 30, 5, 40, 10]), BUSY), [2, 3, 5], "writes need headroom");
+    }
+
+    #[test]
+    fn rounds_grow_until_they_keep_up_with_the_writes() {
+        let all = files(&[[80_u64; 60], [60; 60], [20; 60]].concat());
+        let plan = |headroom_min_bytes| Plan::of(&all, &Situation { headroom_min_bytes, ..BUSY });
+        // Writes go on while the syncs of a round take their time. Beyond that, the round paces itself.
+        let settle = |first: u64, during_syncs: u64| {
+            (0..30).fold(plan(first), |last, _| {
+                plan(last.next_headroom_bytes(during_syncs.max(last.headroom_bytes / 4 * 3)))
+            })
+        };
+        let (slow, fast) = (settle(0, 800 * MIB), settle(u64::MAX, MIB));
+        assert_eq!([slow.headroom_bytes / MIB, (fast.headroom_bytes + MIB / 2) / MIB], [900, 300]);
+        assert_eq!(BUSY.spares_max(&fast), BUSY.spares_max(&plan(u64::MAX)));
+        let late = Plan::of(&files(&[30; 320]), &BUSY);
+        assert!(late.is_late() && !slow.is_late());
     }
 
     #[test]
@@ -465,7 +496,7 @@ mod tests {
 
     #[test]
     fn spares_last_until_the_next_round() {
-        let plan = Plan { headroom_bytes: 40 * MIB, ..Plan::default() };
+        let plan = Plan { headroom_max_bytes: 40 * MIB, ..Plan::default() };
         assert_eq!((BUSY.spares_max(&plan), IDLE.spares_max(&plan)), (50, 0));
     }
 

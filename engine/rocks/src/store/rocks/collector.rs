@@ -76,15 +76,16 @@ struct History {
     writes: (u64, Instant),
     /// The last time at which the young values were stored for a count.
     young_stored: Instant,
-    /// The headroom of the last round under writes.
-    headroom_bytes: u64,
+    /// The least and the greatest headroom that the last round under writes leaves to the next. A large round right after
+    /// a small one would begin too close to the limit.
+    headroom_bytes: (u64, u64),
 }
 
 impl History {
-    fn note_round(&mut self, plan: &Plan, worked: Duration, stored_bytes: u64) {
+    fn note_round(&mut self, plan: &Plan, worked: Duration, stored_bytes: u64, written_bytes: u64) {
         self.round = (Instant::now(), worked, stored_bytes);
         if plan.headroom_bytes > 0 {
-            self.headroom_bytes = plan.headroom_bytes;
+            self.headroom_bytes = (plan.next_headroom_bytes(written_bytes), 2 * plan.headroom_bytes);
         }
     }
 }
@@ -161,7 +162,7 @@ impl Collector {
                 round: (now, Duration::ZERO, 0),
                 writes: (0, now),
                 young_stored: now,
-                headroom_bytes: u64::MAX,
+                headroom_bytes: (0, u64::MAX),
             }),
             waiting: AtomicUsize::new(0),
             stored_bytes: AtomicU64::new(0),
@@ -235,7 +236,7 @@ impl Collector {
         let mut history = lock(&self.history);
         let members = self.members.all();
         // Reads may have kept files at the end of the last pass.
-        members.iter().for_each(|member| self.release(member));
+        members.iter().for_each(|member| self.release(member, false));
         let writes = members
             .iter()
             .filter_map(|member| member.with(|live| live.log().map(|_| live.writes())))
@@ -286,7 +287,17 @@ impl Collector {
         });
         let worked = lock(&round).worked;
         if !worked.is_zero() {
-            history.note_round(&plan, worked, stored_bytes);
+            let written_bytes = self.written_bytes().saturating_sub(stored_bytes + survey.logged_bytes);
+            let Plan { headroom_bytes, excess_bytes, move_bytes, .. } = plan;
+            tracing::debug!(
+                headroom_bytes,
+                excess_bytes,
+                move_bytes,
+                written_bytes,
+                ?worked,
+                "a round has ended"
+            );
+            history.note_round(&plan, worked, stored_bytes, written_bytes);
             lock(&self.stats).rounds += 1;
         }
         result.into_inner().unwrap_or_else(PoisonError::into_inner)
@@ -296,8 +307,9 @@ impl Collector {
         let is_full = occasion == Occasion::FullDisk || self.is_full();
         let headroom_min_bytes = plan::headroom_min_bytes(&survey.catalogs, self.config.segment_bytes);
         Situation {
-            // A large round right after a small one would begin too close to the limit.
-            headroom_min_bytes: headroom_min_bytes.min(history.headroom_bytes.saturating_mul(2)),
+            headroom_min_bytes: headroom_min_bytes
+                .max(history.headroom_bytes.0)
+                .min(history.headroom_bytes.1),
             space_percent: self.config.space_percent,
             segment_bytes: self.config.segment_bytes,
             is_idle: occasion != Occasion::Routine || is_full || history.writes.1.elapsed() >= IDLE_AFTER,
@@ -377,7 +389,8 @@ impl Collector {
             let progress = progress.inspect_err(|_| _ = member.with(|live| live.ledger().note_change()))?;
             if progress.is_done {
                 member.with(|live| live.publish(&live.ledger()));
-                self.release(member);
+                let is_late = lock(round).plan.is_late();
+                self.release(member, is_late);
                 return Ok(());
             }
             lock(round).copied_bytes += progress.copied_bytes;
@@ -388,11 +401,17 @@ impl Collector {
         }
     }
 
+    /// Returns the stored bytes, with the young values that stay in the log.
+    fn written_bytes(&self) -> u64 {
+        let logged = |member: &Arc<Member>| member.with(|live| live.young_bytes(Young::logged_bytes));
+        let logged_bytes: usize = self.members.all().iter().filter_map(logged).sum();
+        self.stored_bytes.load(Ordering::Relaxed) + u64_of(logged_bytes)
+    }
+
     /// Pauses while the round is ahead of the writes. Without writes, it leaves half of the time to reads.
     fn pace(&self, round: &Mutex<Round<'_>>, step: Duration) {
         while self.waiting.load(Ordering::Relaxed) == 0 && self.write_bytes_per_s().is_none() {
-            let logged = |member: &Arc<Member>| member.with(|live| live.young_bytes(Young::logged_bytes));
-            let logged_bytes: usize = self.members.all().iter().filter_map(logged).sum();
+            let written_bytes = self.written_bytes();
             let mut round = lock(round);
             let stored_bytes = self.stored_bytes.load(Ordering::Relaxed);
             if round.last_stored.0 != stored_bytes {
@@ -402,7 +421,7 @@ impl Collector {
                 drop(round);
                 return thread::sleep(step);
             }
-            let written_bytes = (stored_bytes + u64_of(logged_bytes)).saturating_sub(round.written_bytes);
+            let written_bytes = written_bytes.saturating_sub(round.written_bytes);
             if !round.plan.is_ahead(round.copied_bytes, written_bytes, round.begun.elapsed()) {
                 return;
             }
@@ -412,14 +431,14 @@ impl Collector {
     }
 
     /// Drops the names of the files that a database has emptied.
-    fn release(&self, member: &Member) {
+    fn release(&self, member: &Member, is_late: bool) {
         let _releasing = lock(&self.releasing);
         let next = |live: &Live| {
             let is_released = live.has_pointers() && live.log().is_some() && values::release_file(live);
             is_released.then(|| live.take_unlinked())
         };
         let pause = |took: Duration| {
-            if self.waiting.load(Ordering::Relaxed) == 0 && self.spares_max() > 0 {
+            if !is_late && self.waiting.load(Ordering::Relaxed) == 0 && self.spares_max() > 0 {
                 thread::sleep(took.saturating_mul(FREEING_PAUSE_FACTOR).min(PACE_PAUSE));
             }
         };
