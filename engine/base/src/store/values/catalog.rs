@@ -11,6 +11,8 @@
 //! A key without a pointer gets a record too when it is written, which ends its earlier one. A sweep rewrites the file only
 //! when most of it is dead. Nothing is durable, and a catalog may be dropped at any time: the next pass then scans.
 //!
+//! The catalog also knows most keys that a pass may repoint without a lookup. Those lookups would each wait for the disk.
+//!
 //! Invariants:
 //! - A catalog is used only if it has recorded every change that the ledger has noted. So a writer that does not know about
 //!   it, or a flush that fails, causes a scan.
@@ -21,14 +23,14 @@
 mod blocks;
 mod sweep;
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use raft::mutation::AddedMutation;
 
-use super::Extent;
 use super::pointer::{self, Pointer};
 use crate::store::Write;
-use crate::width::u64_of;
+use crate::width::{u64_of, usize_of};
 pub use blocks::Scratch;
 use blocks::{Block, File, Writer};
 use sweep::KeyCount;
@@ -39,9 +41,11 @@ const REWRITE_AT: (u64, u64) = (3, 64 << 10);
 /// A file that is still larger than this after a sweep is dropped, because the next pass may never come.
 const DROP_AT: (u64, u64) = (6, 32 << 20);
 /// The live records may take this part of the size of their values, plus these bytes. Very long keys take more.
-const LIVE_MAX: (u64, u64) = (16, 1 << 20);
+const LIVE_MAX: (u64, u64) = (10, 1 << 20);
 /// A sweep has the recent keys in memory. They may take the first size more than the live records, and at most the second.
 const RECENT_BYTES: (u64, u64) = (16 << 20, 128 << 20);
+/// The least and the greatest size of [`Written`]. In between, it has about 16 bits per pointer.
+const WRITTEN_WORDS: (u64, u64) = (1 << 10, 1 << 19);
 /// After a catalog that served no pass, so many scans write none.
 const RESTING_SCANS: u32 = 3;
 
@@ -64,6 +68,29 @@ struct Open {
     /// The writes since that pass began, oldest first.
     recent: Vec<Block>,
     recent_keys: KeyCount,
+    written: Written,
+}
+
+/// A Bloom filter of the keys that were written during a pass. It has no bits, and contains all keys, between two passes.
+#[derive(Debug, Default)]
+struct Written(Vec<u64>);
+
+impl Written {
+    fn place(&self, key: &[u8]) -> Option<(usize, u64)> {
+        let words = NonZeroUsize::new(self.0.len())?;
+        let hash = usize_of(crc32c::crc32c(key));
+        Some((hash / 64 % words, 1 << (hash % 64)))
+    }
+
+    fn add(&mut self, key: &[u8]) {
+        if let Some((word, bit)) = self.place(key) {
+            self.0[word] |= bit;
+        }
+    }
+
+    fn may_have(&self, key: &[u8]) -> bool {
+        self.place(key).is_none_or(|(word, bit)| self.0[word] & bit != 0)
+    }
 }
 
 impl Open {
@@ -76,8 +103,8 @@ impl Open {
         let bytes_max = (RECENT_BYTES.0 + self.live_bytes).min(RECENT_BYTES.1);
         let mut writer = Writer::new(&self.file);
         for write in writes {
-            let (key, extent) = match write {
-                Write::Put { key, value } => (key, Pointer::parse(key, value).map(|it| it.extent)),
+            let (key, stored) = match write {
+                Write::Put { key, value } => (key, Pointer::parse(key, value)),
                 Write::Delete { key } => (key, None),
                 Write::DeleteRange { .. } => return None,
             };
@@ -86,7 +113,8 @@ impl Open {
                 if self.recent_keys.memory_bytes() > bytes_max {
                     return None;
                 }
-                writer.add(key, extent)?;
+                writer.add(key, stored)?;
+                self.written.add(key);
             }
         }
         self.recent.extend(writer.finish()?);
@@ -100,6 +128,11 @@ impl Catalog {
     pub fn live_bytes(&self) -> Option<u64> {
         let open = self.open.as_ref().filter(|open| open.has_missed_only(0) && open.counted.is_some());
         open.map(|open| open.live_bytes)
+    }
+
+    /// True if it is certain that the key was not written since the present pass began.
+    pub fn is_unchanged(&self, key: &[u8]) -> bool {
+        self.open.as_ref().is_some_and(|open| open.has_missed_only(0) && !open.written.may_have(key))
     }
 
     pub fn discard(&mut self) {
@@ -143,7 +176,8 @@ impl Catalog {
         let tally =
             Tally { file: Arc::clone(&file), writer, kept: Vec::new(), live_bytes: 0, value_bytes: 0 };
         let (recent, recent_keys) = (Vec::new(), KeyCount::default());
-        self.open = Some(Open { file, missed: 0, counted: None, live_bytes, recent, recent_keys });
+        let written = Written(vec![0; usize_of((live_bytes / 256).clamp(WRITTEN_WORDS.0, WRITTEN_WORDS.1))]);
+        self.open = Some(Open { file, missed: 0, counted: None, live_bytes, recent, recent_keys, written });
         (sweep, Some(tally))
     }
 
@@ -153,7 +187,7 @@ impl Catalog {
             let Tally { file, writer, kept, live_bytes, .. } = tally;
             let counted = Some(writer.map_or(Some(kept), Writer::finish)?);
             let is_kept = Arc::ptr_eq(&file, &open.file) && is_within(&file, live_bytes, DROP_AT);
-            is_kept.then_some(Open { counted, live_bytes, ..open })
+            is_kept.then_some(Open { counted, live_bytes, written: Written::default(), ..open })
         });
     }
 }
@@ -173,11 +207,11 @@ pub(super) struct Tally {
 
 impl Tally {
     /// Takes a pointer that the pass has found. Returns false if the catalog must be given up.
-    pub fn add(&mut self, key: &[u8], extent: Extent) -> bool {
-        self.live_bytes += u64_of(blocks::record_bytes(key));
-        self.value_bytes += u64::from(extent.bytes);
+    pub fn add(&mut self, key: &[u8], pointer: Pointer<'_>) -> bool {
+        self.live_bytes += u64_of(blocks::record_bytes(key, pointer.head));
+        self.value_bytes += u64::from(pointer.extent.bytes);
         self.live_bytes <= self.value_bytes / LIVE_MAX.0 + LIVE_MAX.1
-            && self.writer.as_mut().is_none_or(|writer| writer.add(key, Some(extent)).is_some())
+            && self.writer.as_mut().is_none_or(|writer| writer.add(key, Some(pointer)).is_some())
     }
 
     /// Takes the blocks of a sweep that has ended.

@@ -21,6 +21,7 @@ use super::catalog::{Sweep, Swept, Tally};
 use super::output::{self, Output};
 use super::pointer::Pointer;
 use super::{Extent, FileId, ValueStore};
+use crate::store::young::Key;
 use crate::store::{META_TAG, StoreError, Write};
 use crate::width::u64_of;
 
@@ -49,7 +50,14 @@ const COPIED_PART: u64 = 4;
 /// A value that is moved.
 struct Survivor {
     key: Vec<u8>,
+    head: Key,
     extent: Extent,
+}
+
+impl Survivor {
+    fn new(key: &[u8], Pointer { head, extent }: Pointer<'_>) -> Survivor {
+        Survivor { key: key.to_vec(), head: Key::from_slice(head), extent }
+    }
 }
 
 /// Where a pass finds its next pointers.
@@ -142,9 +150,10 @@ impl<S: ValueStore> Pass<S> {
     }
 
     /// Counts a pointer. Returns true if it leads into a victim.
-    fn count(&mut self, key: &[u8], extent: Extent) -> bool {
+    fn count(&mut self, key: &[u8], pointer: Pointer<'_>) -> bool {
+        let extent = pointer.extent;
         *self.counts.entry(extent.file).or_default() += u64::from(extent.bytes);
-        self.tally.take_if(|tally| !tally.add(key, extent));
+        self.tally.take_if(|tally| !tally.add(key, pointer));
         self.victims.contains(&extent.file)
     }
 
@@ -158,8 +167,8 @@ impl<S: ValueStore> Pass<S> {
             }
             keys += 1;
             let stored = stored.unwrap_or_default();
-            if let Some(Pointer { extent, .. }) = Pointer::parse(key, stored) {
-                let is_survivor = self.count(key, extent);
+            if let Some(pointer @ Pointer { extent, .. }) = Pointer::parse(key, stored) {
+                let is_survivor = self.count(key, pointer);
                 let is_lost = self.lengths.as_mut().is_some_and(|lengths| {
                     *lengths.entry(extent.file).or_insert_with(|| store.length_of(extent.file))
                         < u64::from(extent.offset) + u64::from(extent.bytes)
@@ -168,7 +177,7 @@ impl<S: ValueStore> Pass<S> {
                     lost.push((key.to_vec(), stored.to_vec()));
                 } else if is_survivor {
                     bytes += u64::from(extent.bytes) + u64_of(key.len());
-                    survivors.push(Survivor { key: key.to_vec(), extent });
+                    survivors.push(Survivor::new(key, pointer));
                 }
             }
             ControlFlow::Continue(())
@@ -180,10 +189,10 @@ impl<S: ValueStore> Pass<S> {
     /// Like [`Self::scan`], for some records of the catalog. If that is damaged, the pass begins again with a scan.
     fn sweep(&mut self, store: &S, mut sweep: Box<Sweep>, stride: Stride) -> Vec<Survivor> {
         let (mut survivors, mut bytes) = (Vec::new(), 0);
-        let swept = sweep.step(stride.keys, |key, extent| {
-            if self.count(key, extent) {
-                bytes += u64::from(extent.bytes) + u64_of(key.len());
-                survivors.push(Survivor { key: key.to_vec(), extent });
+        let swept = sweep.step(stride.keys, |key, pointer| {
+            if self.count(key, pointer) {
+                bytes += u64::from(pointer.extent.bytes) + u64_of(key.len());
+                survivors.push(Survivor::new(key, pointer));
             }
             if bytes >= stride.bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
@@ -238,12 +247,17 @@ impl<S: ValueStore> Pass<S> {
         let some = self.copied.split_off(self.copied.len().saturating_sub(count));
         let mut ledger = store.ledger();
         let mut pointers = Vec::with_capacity(some.len());
-        for (Survivor { key, extent }, copy) in &some {
+        for (Survivor { key, head, extent }, copy) in &some {
             *self.counts.entry(extent.file).or_default() -= u64::from(extent.bytes);
-            let stored = store.stored_value(key)?.unwrap_or_default();
-            let pointer = Pointer::parse(key, &stored)
-                .filter(|it| it.extent == *extent || AddedMutation::MoveOverwrittenValue.is_active());
-            if let Some(Pointer { head, .. }) = pointer {
+            let stored;
+            let head = if ledger.catalog.is_unchanged(key) || AddedMutation::MoveOverwrittenValue.is_active()
+            {
+                Some(&head[..])
+            } else {
+                stored = store.stored_value(key)?.unwrap_or_default();
+                Pointer::parse(key, &stored).filter(|it| it.extent == *extent).map(|it| it.head)
+            };
+            if let Some(head) = head {
                 ledger.assert_in_use(copy.file);
                 *self.counts.entry(copy.file).or_default() += u64::from(copy.bytes);
                 pointers.push((&key[..], Pointer { head, extent: *copy }.stored()));

@@ -1,15 +1,13 @@
 //! The file of a catalog: blocks of records. These are read from the end, so that the last write of a key comes first.
 //!
 //! ```text
-//! record = key | pointer without its head, if any | length of a long key u32 | tag u8
-//! tag    = 2 × min(length of the key, 127) + 1 with a pointer
+//! record = key | pointer, if any | its length u8 | length of a long key u32 | min(length of the key, 127) u8
 //! ```
 
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::store::values::Extent;
 use crate::store::values::pointer::Pointer;
 use crate::width::{u64_of, usize_of};
 
@@ -87,19 +85,21 @@ impl Writer {
         Writer { file: Arc::clone(file), data: Vec::new(), records: 0, blocks: Vec::new() }
     }
 
-    pub fn add(&mut self, key: &[u8], extent: Option<Extent>) -> Option<()> {
-        if self.data.len() + record_bytes(key) > BLOCK_BYTES_MAX {
+    pub fn add(&mut self, key: &[u8], pointer: Option<Pointer<'_>>) -> Option<()> {
+        let head = pointer.map_or(&[][..], |it| it.head);
+        if self.data.len() + record_bytes(key, head) > BLOCK_BYTES_MAX {
             self.write()?;
         }
         self.data.extend_from_slice(key);
-        if let Some(extent) = extent {
-            Pointer { head: &[], extent }.encode(&mut self.data);
+        if let Some(pointer) = pointer {
+            pointer.encode(&mut self.data);
         }
+        self.data.push(u8::try_from(pointer.map_or(0, |_| POINTER_BYTES + head.len())).ok()?);
         let length = u8::try_from(key.len()).unwrap_or(LONG).min(LONG);
         if length == LONG {
             self.data.extend_from_slice(&u32::try_from(key.len()).ok()?.to_le_bytes());
         }
-        self.data.push(2 * length + u8::from(extent.is_some()));
+        self.data.push(length);
         self.records += 1;
         Some(())
     }
@@ -126,8 +126,8 @@ impl Writer {
 }
 
 /// Returns the size of a record with a pointer.
-pub fn record_bytes(key: &[u8]) -> usize {
-    key.len() + POINTER_BYTES + if key.len() < usize::from(LONG) { 1 } else { 5 }
+pub fn record_bytes(key: &[u8], head: &[u8]) -> usize {
+    key.len() + POINTER_BYTES + head.len() + if key.len() < usize::from(LONG) { 2 } else { 6 }
 }
 
 /// Removes the last record from verified `data`. Returns its key, and its stored pointer or no bytes.
@@ -138,10 +138,10 @@ pub fn pop<'a>(data: &mut &'a [u8]) -> (&'a [u8], &'a [u8]) {
         *data = rest;
         last
     };
-    let tag = take(1)[0];
-    let length = match tag / 2 {
+    let length = match take(1)[0] {
         LONG => usize_of(u32::from_le_bytes(take(4).try_into().expect("four bytes"))),
         short => usize::from(short),
     };
-    take(length + usize::from(tag % 2) * POINTER_BYTES).split_at(length)
+    let pointer_bytes = usize::from(take(1)[0]);
+    take(length + pointer_bytes).split_at(length)
 }

@@ -9,7 +9,6 @@ use foldhash::quality::RandomState;
 use raft::mutation::AddedMutation;
 
 use super::blocks::{self, Block};
-use crate::store::values::Extent;
 use crate::store::values::pointer::Pointer;
 use crate::width::{u64_of, usize_of};
 
@@ -55,7 +54,7 @@ impl Sweep {
     pub fn step(
         &mut self,
         mut keys: usize,
-        mut visit: impl FnMut(&[u8], Extent) -> ControlFlow<()>,
+        mut visit: impl FnMut(&[u8], Pointer<'_>) -> ControlFlow<()>,
     ) -> Swept {
         while keys > 0 {
             let is_recent = self.blocks.len() > self.counted;
@@ -76,12 +75,12 @@ impl Sweep {
                 keys -= 1;
                 let is_last =
                     if is_recent { self.recent.insert(key) } else { self.recent.find(key).is_err() };
-                let Some(Pointer { extent, .. }) = Pointer::parse(key, stored).filter(|_| is_last) else {
+                let Some(pointer) = Pointer::parse(key, stored).filter(|_| is_last) else {
                     block.mark_dead(position);
                     continue;
                 };
                 self.has_live = true;
-                if visit(key, extent).is_break() {
+                if visit(key, pointer).is_break() {
                     keys = 0;
                 }
             }

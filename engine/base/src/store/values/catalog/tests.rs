@@ -1,12 +1,13 @@
 //! A catalog on a file in memory.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Mutex;
 
 use super::*;
-use crate::store::values::FileId;
-use crate::width::usize_of;
+use crate::store::values::{Extent, FileId};
+
+const HEAD: &[u8] = b"head";
 
 type Pointers = BTreeMap<Vec<u8>, Extent>;
 
@@ -46,7 +47,7 @@ impl Rig {
             let extent = offset.map(|offset| Extent { file, offset, bytes: 1 << 20, crc32c: 9 });
             self.stored.remove(key);
             self.stored.extend(extent.map(|extent| (key.clone(), extent)));
-            values.push(extent.map(|extent| Pointer { head: b"head", extent }.stored()));
+            values.push(extent.map(|extent| Pointer { head: HEAD, extent }.stored()));
         }
         let writes = writes.iter().zip(&values).map(|((key, _), value)| match value {
             Some(value) => Write::Put { key, value },
@@ -64,8 +65,8 @@ impl Rig {
         });
         let (mut found, mut swept) = (Pointers::new(), None::<Swept>);
         while let Some(sweep) = sweep.as_mut().filter(|_| swept.is_none_or(|it| it == Swept::Partly)) {
-            swept = Some(sweep.step(7, |key, extent| {
-                assert_eq!(found.insert(key.to_vec(), extent), None);
+            swept = Some(sweep.step(7, |key, pointer| {
+                assert_eq!((found.insert(key.to_vec(), pointer.extent), pointer.head), (None, HEAD));
                 if found.len().is_multiple_of(5) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             }));
         }
@@ -73,7 +74,9 @@ impl Rig {
             return swept;
         }
         assert!(swept.is_none() || found == self.stored);
-        tally.take_if(|tally| !self.stored.iter().all(|(key, extent)| tally.add(key, *extent)));
+        tally.take_if(|tally| {
+            !self.stored.iter().all(|(key, extent)| tally.add(key, Pointer { head: HEAD, extent: *extent }))
+        });
         if let (Some(tally), Some(sweep)) = (&mut tally, sweep) {
             tally.keep(sweep);
         }
@@ -86,6 +89,21 @@ impl Rig {
 fn key(number: u32) -> Vec<u8> {
     let padding = [0, 10, 121, 122, 123, 300][usize_of(number % 6)];
     [&[1][..], &number.to_be_bytes(), &vec![7; padding]].concat()
+}
+
+#[test]
+fn a_pass_knows_which_keys_were_not_written_since_it_began() {
+    let mut rig = Rig::default();
+    rig.flush(&Vec::from_iter((0..1000).map(|number| (key(number), Some(1)))));
+    rig.pass();
+    assert!(!rig.catalog.is_unchanged(&key(500)), "no pass is running");
+    let _pass = rig.catalog.begin(|| None);
+    rig.flush(&Vec::from_iter((0..100).map(|number| (key(number), (number < 50).then_some(2)))));
+    let unchanged =
+        |rig: &Rig, numbers: Range<u32>| numbers.filter(|it| rig.catalog.is_unchanged(&key(*it))).count();
+    assert!(unchanged(&rig, 0..100) == 0 && unchanged(&rig, 100..1000) > 880);
+    rig.catalog.note_change();
+    assert_eq!(unchanged(&rig, 0..1000), 0);
 }
 
 #[test]
