@@ -10,7 +10,7 @@ use crate::width::{u64_of, usize_of};
 
 /// Code, libraries, stacks, the queue of log lines, the scrubber's list of 12 MiB, and the buffers of flushes and compactions.
 const PROCESS_BYTES: u64 = 96 * MIB;
-/// Buffers and pointers of each thread of the collector of value files. Keys that are over 16 times as long as their
+/// Buffers and pointers of two passes of the collector of value files. Keys that are over 16 times as long as their
 /// values can make it hold up to a segment.
 const COLLECTOR_BYTES: u64 = 32 * MIB;
 /// The state of a connection, and the part of its buffers that is too small to be counted.

@@ -45,7 +45,7 @@ pub struct Progress {
 
 /// The keys and extents of copied survivors may take this share of a file's size in memory. Very long keys take more,
 /// because a small file would be merged again in each round.
-const COPIED_PART: u64 = 4;
+const COPIED_PART: u64 = 8;
 
 /// A value that is moved.
 struct Survivor {

@@ -1,5 +1,5 @@
 //! The thread that collects the garbage in a node's [value files](crate::store::values). It surveys the files, and
-//! carries out the [`Plan`] of each round. On a node with many cores, the passes of several replicas run in parallel.
+//! carries out the [`Plan`] of each round. The passes of several replicas run in parallel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
@@ -36,6 +36,8 @@ const PACE_PAUSE: Duration = Duration::from_millis(20);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// A step takes some tens of milliseconds. Smaller ones would read too few values of each file to fill the disk's queue.
 const STRIDE: Stride = Stride { keys: 32 << 10, bytes: 4 << 20, pointers: 512 };
+/// A pass mostly waits for the disk, behind the writes of the log. One at a time would hardly keep up with them.
+const PASSES_PER_THREAD: usize = 2;
 /// The pause after a part of a deleted file was freed, as a multiple of the time it took.
 const FREEING_PAUSE_FACTOR: u32 = 2;
 /// Writes are never slowed down while they have room for this many times the reserve.
@@ -47,7 +49,7 @@ const UNFLUSHED_BYTES_MAX: usize = 1 << 20;
 pub(super) struct Collector {
     config: ValuesConfig,
     members: Members,
-    /// Limit on the concurrent passes.
+    /// The number of the node's threads for flushes.
     threads: usize,
     /// Locked during a round.
     history: Mutex<History>,
@@ -277,7 +279,7 @@ impl Collector {
         });
         let result = Mutex::new(Ok(if is_urgent { PACE_PAUSE } else { pause }));
         // Each pass needs room for a new file before it frees any.
-        let threads = if situation.is_full { 1 } else { self.threads };
+        let threads = if situation.is_full { 1 } else { PASSES_PER_THREAD * self.threads };
         background::for_each(threads, due.collect(), |(member, victims)| {
             match self.pass(member, victims, &round) {
                 Ok(()) | Err(StoreError::Destroyed { .. }) => {}
