@@ -209,13 +209,18 @@ fn pinning_restricts_only_the_executor() {
     serves(&mut cluster, |_| {});
     let node = cluster.node(1);
     // The executor starts a script thread after it was pinned.
-    assert_eq!(Redis::connect(node.resp).ask("EVAL return(1) 0"), Value::Integer(1));
+    until("the feature level to allow scripts", SOON, || {
+        match Redis::connect(node.resp).ask("EVAL return(1) 0") {
+            Value::Integer(1) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
     let line = doctor(node, "pinning", |_| {});
     let (_, choice) = line.split_once("the running node are ").expect(&line);
     assert_eq!(node.says(&format!("the executors are {choice}")), 1);
     let Some(cpu) = choice.strip_prefix("pinned to the CPUs [").and_then(|it| it.strip_suffix(']')) else {
-        // The tests run in a container, under a quota, or beside a pinned node.
-        assert!(choice.contains("container") || choice.contains("another node"), "{choice}");
+        // The tests run under a quota, or beside a pinned node.
+        assert!(choice.contains("CPU limit") || choice.contains("another node"), "{choice}");
         assert_eq!(pinned_threads(node), []);
         return;
     };

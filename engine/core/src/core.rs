@@ -73,11 +73,12 @@ mod turn;
 pub mod users;
 pub mod views;
 
-pub use apply::{APPLY_LONG, APPLY_PATIENCE};
+pub use apply::APPLY_PATIENCE;
 pub use effect::{AddedEffect, Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
 pub use event::{Event, Input, OpenedChild};
 pub use polls::is_long_poll;
 pub use reach::Reach;
+pub use replica::APPLY_LONG;
 pub use replica::is_unbounded;
 pub use replica::{
     Applied, ApplyBatch, Arrival, ConnectionId, Digest, DigestTask, End, Installed, Origin, ReadDone,

@@ -50,8 +50,6 @@ impl Lane {
 
 /// Time after which the entries of other shards no longer wait for a task.
 pub const APPLY_PATIENCE: Nanos = Nanos::from_millis(20);
-/// Time after which a running batch no longer counts as a backlog of its core (`pace`).
-pub const APPLY_LONG: Nanos = Nanos::from_millis(250);
 /// The expected time in which all replicas of a core get a slice, unless that would make the slices too short to be
 /// efficient.
 const ROUND: Nanos = Nanos::from_millis(60);

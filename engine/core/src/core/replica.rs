@@ -55,6 +55,7 @@ mod writes;
 pub(crate) use apply::LargeValues;
 pub use apply::{Applied, ApplyBatch};
 pub use apply::{is_known, machine_entry};
+pub use backlog::APPLY_LONG;
 pub(crate) use backlog::Load;
 pub(crate) use bundle::WaitingPut;
 pub(crate) use catch_up::Advance;

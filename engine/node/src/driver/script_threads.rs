@@ -50,7 +50,7 @@ struct Thread {
     is_for_trials: bool,
 }
 
-/// The result of a task, or the task itself after a trial in vain.
+/// The result of a task, or the task itself if it was too long for a trial.
 type Outcome = Result<Done, Box<Task>>;
 
 enum State {

@@ -131,7 +131,8 @@ fn memory_that_may_be_shared_only_shrinks_the_cache() {
 
 #[test]
 fn two_to_four_peers_count() {
-    let cache = |nodes| sized(nodes, on(8, 32 * GIB)).0.storage.cache_bytes;
+    // The number of a node's replicas counts too, so it must stay the same.
+    let cache = |nodes| sized(nodes, Request { shards: Some(8), ..on(8, 32 * GIB) }).0.storage.cache_bytes;
     assert_eq!((cache(1), cache(100)), (cache(3), cache(5)));
     assert!(cache(3) > cache(5) && cache(5) > 640 * MIB);
 }

@@ -7,10 +7,11 @@ use std::collections::VecDeque;
 
 use raft::{Index, Nanos};
 
-use crate::core::APPLY_LONG;
 use crate::machine::command::{bundled_puts, count_of};
 use crate::width::u64_of;
 
+/// Time after which a running batch no longer counts as a backlog of its core (`pace`).
+pub const APPLY_LONG: Nanos = Nanos::from_millis(250);
 /// The work of a put in a bundle; of any other mutation or command, which may read its key first; and of a byte.
 const PUT_WORK: u64 = 2_000;
 pub(super) const COMMAND_WORK: u64 = 25_000;

@@ -27,8 +27,8 @@ const READ: Access = Access::Read(ReadConsistency::Linearizable);
 struct InFiles {
     inner: Arc<dyn StorageEngine>,
     lookups: AtomicUsize,
-    /// The rows of collections that were sought; no others are in memory.
-    cached_rows: Mutex<Vec<Vec<u8>>>,
+    /// The rows of collections, and the pointers of far keys, that were sought; no others are in memory.
+    cached: Mutex<Vec<Vec<u8>>>,
     /// True if a split has left the shard with one other slot.
     is_trimmed: AtomicBool,
 }
@@ -86,7 +86,7 @@ impl StorageEngine for InFiles {
                 Located::Known(Lookup::Found(Bytes::from_static(&[1, 0, 0, 0, 0, 1])))
             }
             row if key[0] == ROW_TAG => {
-                let is_cached = self.cached_rows.lock().unwrap().iter().any(|it| it == key);
+                let is_cached = self.cached.lock().unwrap().iter().any(|it| it == key);
                 Located::Known(if is_cached { row } else { Lookup::NotInMemory })
             }
             _ if key.ends_with(b"cold") || key.ends_with(b"far") => Located::Known(Lookup::NotInMemory),
@@ -99,12 +99,13 @@ impl StorageEngine for InFiles {
 
     fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
         if key[0] == ROW_TAG {
-            self.cached_rows.lock().unwrap().push(key.to_vec());
+            self.cached.lock().unwrap().push(key.to_vec());
             return self.locate(key).map(after_block);
         }
         if !key.ends_with(b"far") {
             return self.locate(key);
         }
+        self.cached.lock().unwrap().push(key.to_vec());
         Ok(after_block(after_block(match self.inner.get(key, ReadTier::All)? {
             Lookup::Found(record) => Located::InFile(Box::new(Stored(record))),
             missing => Located::Known(missing),
@@ -117,10 +118,16 @@ impl StorageEngine for InFiles {
 
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
         match self.locate(key)? {
+            Located::Known(own) if key[0] == META_TAG => Ok(own),
             _ if tier == ReadTier::All => self.inner.get(key, tier),
             Located::Known(lookup) => Ok(lookup),
             Located::InFile(_) => Ok(Lookup::NotInMemory),
         }
+    }
+
+    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
+        let has_pointer = self.cached.lock().unwrap().iter().any(|it| it == key);
+        Ok((if has_pointer { self.inner.get(key, tier)? } else { self.get(key, tier)? }, 0))
     }
 
     fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError> {
@@ -189,8 +196,8 @@ impl Fixture {
         }
         let leader = cluster.leader_of("k");
         let replica = cluster.node(leader).core.shards.replica_mut(shard_of("k"));
-        let (lookups, cached_rows, is_trimmed) = Default::default();
-        let engine = Arc::new(InFiles { inner: replica.engine.clone(), lookups, cached_rows, is_trimmed });
+        let (lookups, cached, is_trimmed) = Default::default();
+        let engine = Arc::new(InFiles { inner: replica.engine.clone(), lookups, cached, is_trimmed });
         replica.engine = engine.clone();
         Fixture { cluster, leader, engine }
     }
@@ -288,8 +295,12 @@ fn lookups_continue_through_blocks_without_a_thread() {
     let (done, rounds) = resume(&mut it.ask(execute("k", READ, &[&["MGET", "{k}a", "{k}far", "{k}no-far"]])));
     let all = Value::Array(vec![Value::bulk("a"), Value::bulk("far"), Value::Null]);
     assert_eq!((replies(answer(done)), rounds), (vec![all], vec![3, 2, 1]));
-    let (_, rounds) = resume(&mut it.ask(execute("k", READ, &[&["STRLEN", "{k}far"]])));
-    assert_eq!(rounds, [1, 1], "only the blocks are read");
+    let (done, rounds) = resume(&mut Fixture::new().ask(execute("k", READ, &[&["STRLEN", "{k}far"]])));
+    assert_eq!(
+        (replies(answer(done)), rounds),
+        (vec![Value::Integer(3)], vec![1, 1]),
+        "only blocks are read"
+    );
 }
 
 #[test]
