@@ -186,7 +186,7 @@ impl Config {
         }
     }
 
-    /// Number of replicas that the node flushes at the same time, and in which it collects garbage at the same time.
+    /// Number of replicas that the node flushes at the same time. The number of the collector's passes grows with it.
     #[doc(hidden)] // Internal.
     pub fn store_threads(&self) -> usize {
         usize_of(self.cores().div_ceil(CORES_PER_STORE_THREAD))

@@ -104,6 +104,9 @@ pub const IO_MEMORY_BYTES: usize = 32 << 20;
 pub const APPLY_THREADS: usize = 3;
 /// Limit on the scripts that a core runs at the same time.
 pub const SCRIPTS_RUNNING_MAX: usize = 2;
+/// Number of the collector's passes that run at the same time, for each store thread. A pass mostly waits for the disk,
+/// behind the writes of the log. One at a time would hardly keep up with them.
+pub const PASSES_PER_STORE_THREAD: usize = 2;
 
 /// Checks the kernel, the limits and the CPUs.
 pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {

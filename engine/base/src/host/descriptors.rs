@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use super::PASSES_PER_STORE_THREAD;
 use crate::config::{Config, EngineKind};
 use crate::width::{u64_of, usize_of};
 
@@ -15,8 +16,6 @@ const PER_CORE: u64 = 24;
 /// For a core's reads of value files: the executor's ring and event descriptor, a ring for each of four storage threads,
 /// and files that the cache has evicted during a read. Each reader thread has one more ring.
 const VALUE_READS_PER_CORE: u64 = 6 + 16;
-/// The rings of a thread of the collector and of one for flushes.
-const VALUE_READS_PER_STORE_THREAD: u64 = 2;
 /// Between two nodes: one connection for each pair of cores, a second one while it reconnects, and the
 /// connections for forwarded requests.
 const PER_PAIR_OF_CORES: u64 = 3;
@@ -93,9 +92,11 @@ impl Division {
             + u64::from(config.snapshot.concurrent_max) * 2 * PER_SNAPSHOT;
         let of_rocksdb = |files: u64| if config.storage.engine == EngineKind::Rocksdb { files } else { 0 };
         let threads = u64::from(config.storage.background_threads);
+        // Each flush and each pass of the collector has a ring.
+        let store_rings = config.store_threads() * (1 + PASSES_PER_STORE_THREAD);
         let reads = cores * (VALUE_READS_PER_CORE + u64::from(config.storage.reader_threads))
             + u64::from(config.snapshot.concurrent_max) * VALUE_READS_PER_SNAPSHOT
-            + u64_of(config.store_threads()) * VALUE_READS_PER_STORE_THREAD;
+            + u64_of(store_rings);
         let databases = shards * (PER_DATABASE + TABLES_MIN) + threads * PER_BACKGROUND_JOB + reads;
         let left = limit.saturating_sub(fixed + of_rocksdb(databases + VALUE_FILES_MIN));
         let wanted = u64_of(config.limits.connections_max);
@@ -251,6 +252,18 @@ mod tests {
     fn a_usual_limit_keeps_thousands_of_value_files_open() {
         let Division { share, value_files } = Division::of_config(&config(), 65_536);
         assert!(!share.is_limited() && value_files > 4096, "{share:?}");
+    }
+
+    #[test]
+    fn a_store_thread_gets_rings_for_its_flush_and_both_passes() {
+        let least_limit = |cores| {
+            let mut config = config();
+            config.node.cores = cores;
+            (0..4096).find(|limit| !Share::new(&config, 1, 1, *limit).is_short).expect("enough files")
+        };
+        // The fifth core brings the second store thread.
+        let [three, four, five] = [3, 4, 5].map(least_limit);
+        assert_eq!((five - four) - (four - three), 3);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use super::members::{Member, Members};
 use super::tidy::lock;
 use super::value_files;
 use crate::host::space::Space;
-use crate::host::{background, files};
+use crate::host::{PASSES_PER_STORE_THREAD, background, files};
 use crate::store::StoreError;
 use crate::store::values::pass::Stride;
 use crate::store::values::plan::{self, FileUse, Outlook, Plan, Situation};
@@ -36,8 +36,6 @@ const PACE_PAUSE: Duration = Duration::from_millis(20);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// A step takes some tens of milliseconds. Smaller ones would read too few values of each file to fill the disk's queue.
 const STRIDE: Stride = Stride { keys: 32 << 10, bytes: 4 << 20, pointers: 512 };
-/// A pass mostly waits for the disk, behind the writes of the log. One at a time would hardly keep up with them.
-const PASSES_PER_THREAD: usize = 2;
 /// The pause after a part of a deleted file was freed, as a multiple of the time it took.
 const FREEING_PAUSE_FACTOR: u32 = 2;
 /// Writes are never slowed down while they have room for this many times the reserve.
@@ -279,7 +277,7 @@ impl Collector {
         });
         let result = Mutex::new(Ok(if is_urgent { PACE_PAUSE } else { pause }));
         // Each pass needs room for a new file before it frees any.
-        let threads = if situation.is_full { 1 } else { PASSES_PER_THREAD * self.threads };
+        let threads = if situation.is_full { 1 } else { PASSES_PER_STORE_THREAD * self.threads };
         background::for_each(threads, due.collect(), |(member, victims)| {
             match self.pass(member, victims, &round) {
                 Ok(()) | Err(StoreError::Destroyed { .. }) => {}
