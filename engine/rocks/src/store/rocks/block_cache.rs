@@ -29,8 +29,9 @@ pub(super) struct BlockCache {
 struct Size {
     bytes: usize,
     lent_bytes: usize,
-    /// The part of `lent_bytes` that sweeps have.
+    /// The parts of `lent_bytes` that sweeps and the block lists of catalogs have.
     sweep_bytes: usize,
+    list_bytes: usize,
 }
 
 impl BlockCache {
@@ -42,7 +43,7 @@ impl BlockCache {
         BlockCache {
             cache,
             bytes_min,
-            size: Mutex::new(Size { bytes: bytes_min, lent_bytes: 0, sweep_bytes: 0 }),
+            size: Mutex::new(Size { bytes: bytes_min, lent_bytes: 0, sweep_bytes: 0, list_bytes: 0 }),
             lookups: Count::default(),
             hits: Count::default(),
             misses: Count::default(),
@@ -81,7 +82,7 @@ impl BlockCache {
     pub fn lend(&self, before: usize, after: usize) -> bool {
         let mut size = lock(&self.size);
         let lent_bytes = size.lent_bytes - before + after;
-        if lent_bytes - size.sweep_bytes > LENT_BYTES_MAX.min(self.bytes_min / 2) {
+        if lent_bytes - size.sweep_bytes - size.list_bytes > LENT_BYTES_MAX.min(self.bytes_min / 2) {
             return false;
         }
         size.lent_bytes = lent_bytes;
@@ -91,12 +92,21 @@ impl BlockCache {
 
     /// Like [`Self::lend`], with a separate limit, so that no sweep makes a rebuild fail.
     pub fn lend_to_sweep(&self, before: usize, after: usize) -> bool {
+        self.lend_part(|size| &mut size.sweep_bytes, before, after)
+    }
+
+    /// Like [`Self::lend`], with a separate limit, because a catalog keeps its loan between two sweeps.
+    pub fn lend_to_list(&self, before: usize, after: usize) -> bool {
+        self.lend_part(|size| &mut size.list_bytes, before, after)
+    }
+
+    fn lend_part(&self, part: fn(&mut Size) -> &mut usize, before: usize, after: usize) -> bool {
         let mut size = lock(&self.size);
-        let sweep_bytes = size.sweep_bytes - before + after;
-        if sweep_bytes > self.bytes_min / 4 {
+        let part_bytes = part(&mut size);
+        if *part_bytes - before + after > self.bytes_min / 4 {
             return false;
         }
-        size.sweep_bytes = sweep_bytes;
+        *part_bytes = *part_bytes - before + after;
         size.lent_bytes = size.lent_bytes - before + after;
         self.cache.clone().set_capacity(size.bytes - size.lent_bytes);
         true

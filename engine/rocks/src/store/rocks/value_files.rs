@@ -6,12 +6,14 @@ use std::io::{self, Write};
 use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quick_cache::sync::Cache;
 
+use super::rebuild::loan::Loan;
 use super::shared::RocksShared;
+use super::tidy::lock;
 use crate::host::ring::{self, OpenFile};
 use crate::host::space::Space;
 use crate::host::{background, files};
@@ -190,16 +192,17 @@ pub(super) struct Unnamed {
     /// `Some` until it is dropped.
     file: Option<File>,
     space: Space,
+    loan: Mutex<Loan>,
 }
 
 impl Unnamed {
-    pub(super) fn create(folder: &Path, space: Space) -> Option<Unnamed> {
+    pub(super) fn create(folder: &Path, space: Space, loan: Loan) -> Option<Unnamed> {
         if space.is_scarce() {
             return None;
         }
         let mut options = OpenOptions::new();
         options.read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE);
-        Some(Unnamed { file: Some(options.open(folder).ok()?), space })
+        Some(Unnamed { file: Some(options.open(folder).ok()?), space, loan: Mutex::new(loan) })
     }
 }
 
@@ -210,6 +213,10 @@ impl std::fmt::Debug for Unnamed {
 }
 
 impl Scratch for Unnamed {
+    fn reserve(&self, bytes: usize) -> bool {
+        lock(&self.loan).grow(bytes)
+    }
+
     fn write(&self, offset: u64, data: &[u8]) -> bool {
         !self.space.is_scarce()
             && self.file.as_ref().is_some_and(|file| file.write_all_at(data, offset).is_ok())

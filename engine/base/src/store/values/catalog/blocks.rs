@@ -21,6 +21,11 @@ const LONG: u8 = 127;
 
 /// A temporary file. Dropping it frees its space.
 pub trait Scratch: Debug + Send + Sync {
+    /// Reserves more memory for the list of blocks, until the file is dropped. Returns false at the node's limit.
+    fn reserve(&self, _bytes: usize) -> bool {
+        true
+    }
+
     /// Returns false after any error.
     fn write(&self, offset: u64, data: &[u8]) -> bool;
 
@@ -115,10 +120,13 @@ impl Writer {
             return Some(());
         }
         let offset = self.file.bytes.fetch_add(u64_of(bytes.next_multiple_of(PAGE_BYTES)), Ordering::Relaxed);
-        if !self.file.scratch.write(offset, &self.data) {
+        let (crc32c, dead) =
+            (crc32c::crc32c(&self.data), vec![0_u64; records.div_ceil(64)].into_boxed_slice());
+        // A list may have twice the capacity that it needs.
+        let memory_bytes = 2 * size_of::<Block>() + size_of_val(&*dead);
+        if !self.file.scratch.reserve(memory_bytes) || !self.file.scratch.write(offset, &self.data) {
             return None;
         }
-        let (crc32c, dead) = (crc32c::crc32c(&self.data), vec![0; records.div_ceil(64)].into_boxed_slice());
         self.blocks.push(Block { file: Arc::clone(&self.file), offset, bytes, crc32c, dead });
         self.data.clear();
         Some(())

@@ -209,7 +209,7 @@ impl ValueStore for Live {
 
     fn create_scratch(&self) -> Option<Box<dyn Scratch>> {
         let space = self.shared.collector().space.get().cloned().unwrap_or_default();
-        Some(Box::new(Unnamed::create(&self.folder, space)?))
+        Some(Box::new(Unnamed::create(&self.folder, space, self.shared.loan().for_list())?))
     }
 
     fn sync_names(&self) -> Result<(), StoreError> {

@@ -1,11 +1,11 @@
-//! Memory for the records that rebuilds have fetched, and for sweeps of catalogs. The block cache shrinks by as much, so the
-//! node needs no more.
+//! Memory for the records that rebuilds have fetched, and for the sweeps and block lists of catalogs. The block cache shrinks
+//! by as much, so the node needs no more.
 
 use std::sync::Arc;
 
 use crate::store::rocks::block_cache::BlockCache;
 
-/// The memory of one rebuild or sweep. Dropping it gives the memory back.
+/// The memory of one rebuild, sweep or catalog. Dropping it gives the memory back.
 pub struct Loan {
     lender: Arc<BlockCache>,
     lend: fn(&BlockCache, usize, usize) -> bool,
@@ -20,6 +20,11 @@ impl Loan {
     /// Returns an empty loan under the limit for sweeps.
     pub fn for_sweep(self) -> Loan {
         Loan { lender: Arc::clone(&self.lender), lend: BlockCache::lend_to_sweep, bytes: 0 }
+    }
+
+    /// Returns an empty loan under the limit for the block lists of catalogs.
+    pub fn for_list(self) -> Loan {
+        Loan { lender: Arc::clone(&self.lender), lend: BlockCache::lend_to_list, bytes: 0 }
     }
 
     /// Returns false, and changes nothing, if the node's loans would exceed their limit.

@@ -91,6 +91,29 @@ fn a_pass_scans_if_the_cache_cannot_lend_the_memory_for_a_sweep() {
 }
 
 #[test]
+fn a_catalog_borrows_its_block_list_from_the_cache() {
+    const LIMIT_BYTES: usize = 1 << 20;
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(0));
+    let engine = RocksEngine::open(folder.path(), &shared).expect("open");
+    let live = engine.live().expect("open");
+    let flush = |number: u64| {
+        apply(&engine, &[Write::Put { key: &key(number), value: &value(number, 1) }]);
+        engine.flush().expect("flush");
+    };
+    flush(0);
+    check_count(&live);
+    assert!(live.ledger().catalog_bytes().is_some());
+    let mut others = shared.loan().for_list();
+    assert!(!others.grow(LIMIT_BYTES), "the catalog has a loan");
+    while others.grow(32) {}
+    assert!(shared.loan().for_sweep().grow(LIMIT_BYTES) && shared.loan().grow(2 * LIMIT_BYTES));
+    flush(1);
+    assert_eq!(live.ledger().catalog_bytes(), None, "the list cannot grow");
+    assert!(others.grow(32), "the catalog has returned its loan");
+    check_count(&live);
+}
+
+#[test]
 fn counts_equal_scans_after_any_writes_beside_passes() {
     for seed in 0..3_u64 {
         let folder = tempfile::tempdir().expect("a temporary folder");
