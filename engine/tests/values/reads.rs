@@ -5,8 +5,9 @@ use std::fs;
 use net::resp::Value;
 
 use super::data::{
-    VALUE_BYTES, alone, crash, inodes, pipeline, resume, start, stop, value_file_bytes, wait_for,
+    SOON, VALUE_BYTES, alone, crash, inodes, pipeline, resume, start, stop, value_file_bytes, wait_for,
 };
+use crate::client::Http;
 use crate::harness::{MIB, Node, Redis, Settings};
 
 /// Returns the number that follows `field` in a file of /proc.
@@ -126,6 +127,53 @@ fn commands_on_headers_read_no_values() {
         assert_eq!(ask(vec![format!("DEL {}", keys[..250].join(" "))]), [Value::Integer(250)]);
         ask(vec!["FLUSHDB".into()]);
     }
+}
+
+#[test]
+fn http_replies_without_a_body_read_no_values() {
+    const KEYS: u64 = 200;
+    let (mut cluster, mut data) = start(Settings { one_shard: true, ..alone() });
+    let mut http = Http::connect(cluster.node(1).http, SOON);
+    let mut stored = Vec::new();
+    for (number, (_, value)) in data.draw(0..KEYS).into_iter().enumerate() {
+        let target = format!("/v1/kv/{number}?one_shard={}", number.is_multiple_of(2));
+        let tag = http.request("PUT", &target, &[], &value).header("etag").expect("a version").to_owned();
+        stored.push((target, tag, value));
+    }
+    stop(&mut cluster, 1);
+    resume(&mut cluster, 1);
+    let node = cluster.node(1);
+    let (mut http, before, length) =
+        (Http::connect(node.http, SOON), read_bytes(node), VALUE_BYTES.to_string());
+    for (target, tag, _) in &stored {
+        let head = http.request("HEAD", target, &[], b"");
+        let headers =
+            ["etag", "content-length", "content-type"].map(|name| head.header(name).unwrap_or("none"));
+        assert_eq!(
+            (head.status, headers),
+            (200, [tag.as_str(), length.as_str(), "application/octet-stream"])
+        );
+        for method in ["GET", "HEAD"] {
+            let known = http.request(method, target, &[("if-none-match", tag.as_str())], b"");
+            assert_eq!((known.status, known.header("etag")), (304, Some(tag.as_str())));
+        }
+    }
+    let bytes = read_bytes(node) - before;
+    assert!(bytes < KEYS * VALUE_BYTES / 4, "the requests read {bytes} bytes");
+    for (target, _, value) in &stored {
+        assert!(
+            http.request("GET", target, &[("if-none-match", "\"0\"")], b"").body == value[..],
+            "{target}"
+        );
+    }
+    assert!(read_bytes(node) - before >= KEYS * VALUE_BYTES / 2, "reads of values are counted");
+    assert_eq!(Redis::connect(node.resp).ask("RPUSH list x"), Value::Integer(1));
+    for (target, status) in [("/v1/kv/none", 404), ("/v1/kv/list", 409)] {
+        assert_eq!(http.request("HEAD", target, &[], b"").status, status);
+        assert_eq!(http.request("GET", target, &[("if-none-match", "*")], b"").status, status);
+    }
+    let stale = http.request("HEAD", "/v1/kv/1?consistency=stale", &[], b"");
+    assert!(stale.header("ringkv-applied-index").is_some(), "{stale:?}");
 }
 
 #[test]

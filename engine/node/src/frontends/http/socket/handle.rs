@@ -68,7 +68,7 @@ pub(super) async fn handle(
             Ok(Reply::empty(204).with("allow", methods.clone()).with("access-control-allow-methods", methods))
         }
         Route::GetJson(read) => get_json(database(read.namespace), read).await,
-        Route::GetRaw(read, known) => get_raw(database(read.namespace), read, known).await,
+        Route::GetRaw(read, known) => get_raw(database(read.namespace), read, known, head).await,
         Route::SetJson => {
             let bytes_max = body::json_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
@@ -167,7 +167,24 @@ async fn get_json(database: Database<'_>, read: Read) -> Result<Reply, Problem> 
     Ok(Reply::json(200, &serde_json::Value::Object(fields)))
 }
 
-async fn get_raw(database: Database<'_>, read: Read, known: Known) -> Result<Reply, Problem> {
+async fn get_raw(
+    database: Database<'_>,
+    read: Read,
+    known: Known,
+    head: &Head<'_>,
+) -> Result<Reply, Problem> {
+    let is_head = head.method == "HEAD";
+    // A value that has changed costs a second request, but one that the client has is not read.
+    if is_head || head.if_none_match.is_some() {
+        let (version, bytes, freshness) = database.describe(&read).await?;
+        if known.includes(version) {
+            return Ok(with_version(Reply::empty(304), version, freshness));
+        }
+        if is_head {
+            let reply = Reply::empty(200).with("content-type", reply::BINARY);
+            return Ok(with_version(reply.with("content-length", bytes.to_string()), version, freshness));
+        }
+    }
     let (value, freshness) = database.get(&read).await?;
     let value = value.ok_or_else(|| database.no_key())?;
     let reply = match known.includes(value.version) {
@@ -177,14 +194,19 @@ async fn get_raw(database: Database<'_>, read: Read, known: Known) -> Result<Rep
         }
         false => Reply::new(200, reply::BINARY, value.data),
     };
-    let mut reply = reply.with("etag", etag(value.version)).with("x-content-type-options", "nosniff");
+    Ok(with_version(reply, value.version, freshness))
+}
+
+/// Adds the headers that say which state of a value a reply describes.
+fn with_version(reply: Reply, version: u64, freshness: Option<Freshness>) -> Reply {
+    let mut reply = reply.with("etag", etag(version)).with("x-content-type-options", "nosniff");
     if let Some(Freshness { applied_index, lag_ms }) = freshness {
         reply = reply.with("ringkv-applied-index", applied_index.to_string());
         if lag_ms != u64::MAX {
             reply = reply.with("ringkv-lag-ms", lag_ms.to_string());
         }
     }
-    Ok(reply)
+    reply
 }
 
 async fn set(

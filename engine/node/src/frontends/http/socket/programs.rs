@@ -59,6 +59,17 @@ impl Database<'_> {
         }
     }
 
+    /// Returns the version and the length of a string, without reading its data. A missing key is a problem too.
+    pub async fn describe(self, read: &Read) -> Result<(u64, u64, Option<Freshness>), Problem> {
+        let commands = vec![version_of(&read.key), vec!["STRLEN".into(), read.key.clone()]];
+        let (replies, freshness) = self.read(&read.key, commands, read.consistency).await?;
+        match &replies[..] {
+            [Value::Integer(0), _] => Err(self.no_key()),
+            [version, bytes] => Ok((number(version)?, number(bytes)?, freshness)),
+            _ => Err(unexpected()),
+        }
+    }
+
     /// Returns the current version of a key of any type.
     pub async fn version(self, key: &Bytes) -> Result<Option<u64>, Problem> {
         let (replies, _) = self.read(key, vec![version_of(key)], ReadConsistency::Linearizable).await?;
