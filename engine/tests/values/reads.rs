@@ -8,7 +8,7 @@ use super::data::{
     SOON, VALUE_BYTES, alone, crash, inodes, pipeline, resume, start, stop, value_file_bytes, wait_for,
 };
 use crate::client::Http;
-use crate::harness::{MIB, Node, Redis, Settings};
+use crate::harness::{MIB, Node, Redis, Settings, noise};
 
 /// Returns the number that follows `field` in a file of /proc.
 fn number_in(path: &str, field: &str) -> u64 {
@@ -66,6 +66,36 @@ fn reads_that_miss_the_cache_wake_no_thread() {
             assert!(replies == [Value::Array(values.to_vec())], "a value is wrong");
         }
     });
+}
+
+#[test]
+fn blocks_and_pages_that_are_not_cached_wake_no_thread() {
+    const KEYS: u64 = 8000;
+    let (mut cluster, _data) = start(Settings { cache_bytes: 128 * MIB, ..alone() });
+    let items = Vec::from_iter((0..KEYS).map(|number| (number.to_string(), noise(number + 1, 400))));
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    for items in items.chunks(500) {
+        let writes = items.iter().flat_map(|(key, value)| {
+            let (key, value) = (key.as_bytes(), &value[..]);
+            [vec![&b"SET"[..], key, value], vec![&b"HSET"[..], b"hash", key, value]]
+        });
+        pipeline(&mut redis, &Vec::from_iter(writes));
+    }
+    stop(&mut cluster, 1);
+    resume(&mut cluster, 1);
+    let node = cluster.node(1);
+    let mut redis = Redis::connect(node.resp);
+    for command in ["GET", "HGET hash"] {
+        let (before, words) = (reader_wakeups(node), Vec::from_iter(command.split(' ').map(str::as_bytes)));
+        for items in items.chunks(8) {
+            let reads = Vec::from_iter(items.iter().map(|(key, _)| [&words[..], &[key.as_bytes()]].concat()));
+            let values = Vec::from_iter(items.iter().map(|(_, value)| Value::Bulk(value.clone())));
+            assert!(pipeline(&mut redis, &reads) == values, "{command} returns a wrong value");
+        }
+        // Each command needs some hundred blocks or pages.
+        let wakeups = reader_wakeups(node) - before;
+        assert!(wakeups < KEYS / 64, "{command} woke the reader threads {wakeups} times");
+    }
 }
 
 #[test]
