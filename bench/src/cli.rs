@@ -110,6 +110,9 @@ pub enum Measure {
         /// Only write the keys.
         #[arg(long, conflicts_with = "no_load")]
         load_only: bool,
+        /// For a Valkey with replicas: a pipeline ends when WAITAOF reports it synced on two servers.
+        #[arg(long)]
+        waitaof: bool,
     },
 }
 
@@ -341,6 +344,8 @@ pub struct Plan {
     pub preload: bool,
     /// True if the run ends when the keys are written.
     pub load_only: bool,
+    /// True if Redis commands count as answered only after `WAITAOF`.
+    pub waitaof: bool,
     /// True if a missing key is an answer, not an error.
     pub allow_missing: bool,
     /// True if values are stamped, and checked when they are read.
@@ -478,6 +483,7 @@ impl Measure {
     /// The first contradiction found.
     pub fn plan(self) -> Result<Plan, PlanError> {
         let load_only = matches!(self, Self::Redis { load_only: true, .. });
+        let waitaof = matches!(self, Self::Redis { waitaof: true, .. });
         let (load, options, preload, allow_missing) = match self {
             Self::Write(options) => (Load::Write, options, false, false),
             Self::Read { options, reads } => (Load::Read, options, !reads.no_load, reads.allow_missing),
@@ -528,6 +534,7 @@ impl Measure {
             read_level,
             preload,
             load_only,
+            waitaof,
             allow_missing,
             verify: options.verify,
             seed: options.seed.unwrap_or_else(random::fresh_seed),

@@ -232,7 +232,7 @@ impl Worker {
             let (values, mut workload) = (self.values.borrow(), self.workload.borrow_mut());
             client.load().request(action, &client.script(), &values, workload.random())
         };
-        let reply = client.call(&request).await.map_err(|(failure, text)| {
+        let reply = client.perform(&request).await.map_err(|(failure, text)| {
             self.exemplify(failure, || text);
             failure
         })?;

@@ -25,7 +25,7 @@ const FIELDS: [&str; 10] = ["f0", "f1", "f2", "f3", "f4", "f5", "f6", "f7", "f8"
 const SCRIPT: &str = "local old = redis.call('HGET', KEYS[1], ARGV[1]) \
     if old then redis.call('HSET', KEYS[1], ARGV[1], ARGV[2]) end return old";
 
-/// The loads. All of them make a node read before it writes.
+/// The loads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RedisLoad {
     /// HSET of one existing field, in hashes of ten fields.
@@ -34,11 +34,15 @@ pub enum RedisLoad {
     Script,
     /// ZADD of a new score for one existing member, in sorted sets of ten members.
     Zadd,
-    /// Half GET and half SET, of existing strings.
+    /// GET of existing strings.
+    Get,
+    /// SET of the same strings.
+    Set,
+    /// Half GET and half SET, of the same strings.
     GetSet,
     /// SET NX: half of the same strings, half of new keys.
     SetNx,
-    /// INCR of counters. Each is stored next to one of the same strings, so few of them share a block.
+    /// INCR of counters. Each is written next to one of the same strings, so few of them share a block.
     Incr,
 }
 
@@ -60,6 +64,8 @@ impl RedisLoad {
             Self::Hset => "hset",
             Self::Script => "script",
             Self::Zadd => "zadd",
+            Self::Get => "get",
+            Self::Set => "set",
             Self::GetSet => "get-set",
             Self::SetNx => "set-nx",
             Self::Incr => "incr",
@@ -70,7 +76,7 @@ impl RedisLoad {
     pub fn part_bytes(self, key_bytes: usize) -> usize {
         match self {
             Self::Hset | Self::Script | Self::Zadd => key_bytes / FIELDS.len(),
-            Self::GetSet | Self::SetNx | Self::Incr => key_bytes,
+            Self::Get | Self::Set | Self::GetSet | Self::SetNx | Self::Incr => key_bytes,
         }
     }
 
@@ -87,7 +93,10 @@ impl RedisLoad {
                 words.extend([word("ZADD"), self.key(number, "")]);
                 words.extend((0..FIELDS.len()).flat_map(|part| [word("0"), member(number, part, values)]));
             }
-            Self::GetSet | Self::SetNx | Self::Incr => {
+            Self::Get | Self::Set | Self::GetSet | Self::SetNx => {
+                words.extend([word("SET"), self.key(number, ""), value()]);
+            }
+            Self::Incr => {
                 words.extend([
                     word("MSET"),
                     self.key(number, ""),
@@ -118,8 +127,10 @@ impl RedisLoad {
                 let score = Value::bulk(random.below(1_000_000_000).to_string());
                 (vec![word("ZADD"), key(""), score, member(number, part, values)], Some(added))
             }
-            Self::GetSet if action.kind == Kind::Read => (vec![word("GET"), key("")], Some(Value::Null)),
-            Self::GetSet => (vec![word("SET"), key(""), value], None),
+            Self::Get | Self::Set | Self::GetSet => match action.kind {
+                Kind::Read => (vec![word("GET"), key("")], Some(Value::Null)),
+                Kind::Write => (vec![word("SET"), key(""), value], None),
+            },
             Self::SetNx if random.unit() < 0.5 => {
                 (vec![word("SET"), key(""), value, word("NX")], Some(Value::OK))
             }
@@ -136,7 +147,7 @@ impl RedisLoad {
         let prefix: &[u8] = match self {
             Self::Hset | Self::Script => b"hash:{",
             Self::Zadd => b"zset:{",
-            Self::GetSet | Self::SetNx | Self::Incr => b"string:{",
+            Self::Get | Self::Set | Self::GetSet | Self::SetNx | Self::Incr => b"string:{",
         };
         Value::bulk([prefix, &keys::digits(number), b"}", suffix.as_bytes()].concat())
     }
@@ -193,6 +204,18 @@ mod tests {
             let Value::Bulk(key) = &words(&update)[1] else { panic!("{update:?} has no key") };
             assert_eq!(net::slot::slot_of(key), update.slot);
             assert_eq!(update.judge(&Value::Integer(1)), None, "the key was missing");
+        }
+    }
+
+    #[test]
+    fn string_loads_share_one_key_per_number() {
+        let (values, mut random) = (Values::new(100, 0), Random::new(1, 0));
+        let fill = RedisLoad::Set.fill(585, &values, &mut random);
+        assert_eq!(words(&fill).len(), 3, "no counter is written");
+        for (load, kind, name) in [(RedisLoad::Get, Kind::Read, "GET"), (RedisLoad::Set, Kind::Write, "SET")]
+        {
+            let request = load.request(Action { kind, key_number: 585 }, &Bytes::new(), &values, &mut random);
+            assert_eq!(words(&request)[..2], [word(name), words(&fill)[1].clone()]);
         }
     }
 

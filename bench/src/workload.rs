@@ -67,7 +67,7 @@ impl Workload {
     pub fn next_action(&mut self) -> Action {
         let kind = match self.load {
             Load::Write => Kind::Write,
-            Load::Read => Kind::Read,
+            Load::Read | Load::Redis(RedisLoad::Get) => Kind::Read,
             Load::Mixed { read_ratio } if self.random.unit() < read_ratio => Kind::Read,
             Load::Redis(RedisLoad::GetSet) if self.random.unit() < 0.5 => Kind::Read,
             Load::Ycsb(mix) if self.random.unit() < mix.read_ratio() => Kind::Read,
@@ -148,6 +148,15 @@ mod tests {
             let actions = sequence(&format!("ycsb {mix} --endpoints a:1 --seed 1"), 0, 10_000);
             let reads = actions.iter().filter(|action| action.kind == Kind::Read).count();
             assert!(reads.abs_diff(expected) < 250, "{reads} reads in workload {mix}");
+        }
+    }
+
+    #[test]
+    fn redis_loads_keep_their_share_of_reads() {
+        for (load, expected) in [("get", 10_000), ("get-set", 5_000), ("set", 0)] {
+            let actions = sequence(&format!("redis {load} --endpoints a:1 --seed 1"), 0, 10_000);
+            let reads = actions.iter().filter(|action| action.kind == Kind::Read).count();
+            assert!(reads.abs_diff(expected) < 250, "{reads} reads in {load}");
         }
     }
 

@@ -127,9 +127,11 @@ fn the_load_generator_loads_each_node_through_the_redis_ports() {
         (redirecting, "hset --load-only"),
         (redirecting, "script --no-load"),
         (redirecting, "zadd --rate 200"),
-        (redirecting, "get-set"),
+        (redirecting, "set"),
+        (redirecting, "get --no-load"),
+        (redirecting, "get-set --no-load"),
         (redirecting, "set-nx --no-load"),
-        (plain, "incr --no-load"),
+        (plain, "incr"),
         (nodes.map(|it| it.resp_one_shard), "hset"),
     ] {
         let output = run(ports, line);

@@ -166,7 +166,9 @@ class Experiments:
         done = Path(self.cluster.dir, f"filled-{name}-{self.keys}")
         if not done.exists():
             port = "cluster" if step.port == "plain" else step.port
-            fill = replace(step, experiment="fill", port=port, clients=FILL_CLIENTS, pipeline=FILL_PIPELINE, seconds=1)
+            # Only `incr` writes the counters together with the strings.
+            load = "incr" if DATA[step.load] == "strings" else step.load
+            fill = replace(step, experiment="fill", load=load, port=port, clients=FILL_CLIENTS, pipeline=FILL_PIPELINE, seconds=1)
             with self.load(fill, "--load-only") as run:
                 pass
             done.touch()
