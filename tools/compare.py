@@ -15,9 +15,9 @@ import sys
 import time
 
 import proc
-from compare_loads import Load
+from compare_loads import UPDATE_BYTES, UPDATES, Load
 from compare_report import BLOCK_BYTES, DISK, LIMIT_BLOCK_BYTES, LIMIT_DEPTH, WORKLOAD, Report
-from compare_systems import SYSTEMS
+from compare_systems import OTHER, new_system
 from measuring import chart, memory
 
 WARMUP_SECONDS = 0.5
@@ -60,24 +60,25 @@ def disk_counters(disk):
     return fields[6] * 512, fields[15]
 
 
-def idle_seconds():
-    """Returns the idle time, summed over the CPUs."""
-    fields = proc.read_text("/proc/stat").split("\n", 1)[0].split()
-    return (int(fields[4]) + int(fields[5])) / os.sysconf("SC_CLK_TCK")
+def cpu_times():
+    """Returns the idle seconds, and those that the host has taken away, summed over the CPUs."""
+    fields = [int(field) / os.sysconf("SC_CLK_TCK") for field in proc.read_text("/proc/stat").split(maxsplit=9)[1:9]]
+    return fields[3] + fields[4], fields[7]
 
 
 def busy_share():
     """Returns the share of the CPUs that other programs use, measured for one second."""
-    idle, begun = idle_seconds(), time.monotonic()
+    idle, begun = cpu_times()[0], time.monotonic()
     time.sleep(1)
-    return max(0.0, 1 - (idle_seconds() - idle) / (time.monotonic() - begun) / os.cpu_count())
+    return max(0.0, 1 - (cpu_times()[0] - idle) / (time.monotonic() - begun) / os.cpu_count())
 
 
 def observe(system, disk, load, seconds):
     """Measures a load once. Returns the generator's results, and the row for the report."""
     disk_before = disk_counters(disk) if disk else None
-    before = proc.snapshot(system.processes)
+    before, stolen, begun = proc.snapshot(system.processes), cpu_times()[1], time.monotonic()
     measured = system.generator.measure(load, seconds)
+    stolen_share = (cpu_times()[1] - stolen) / (time.monotonic() - begun) / os.cpu_count()
     servers = proc.delta(before, proc.snapshot(system.processes))["processes"].values()
     written, flushes = sum(counters["disk_written_bytes"] for counters in servers), None
     if disk:
@@ -89,19 +90,19 @@ def observe(system, disk, load, seconds):
         "pipeline": load.pipeline, "large_keys": load.large_keys,
         "qps": measured.qps, "p50_us": measured.p50_us, "p99_us": measured.p99_us,
         "disk_bytes": written / requests, "cpu_us": server_cpu_us + measured.cpu_us, "client_cpu_us": measured.cpu_us,
-        "syncs": None if flushes is None else flushes / requests,
+        "syncs": None if flushes is None else flushes / requests, "stolen_share": stolen_share,
     }
 
 
-def measure(system, disk, load, seconds):
+def measure(system, disk, load, seconds, warmup):
     """Returns the row of a load, after a warm-up."""
-    if load.operation == "load":
+    if load.fills:
         return observe(system, disk, load, LOAD_SECONDS_MAX)[1]
     system.generator.prepare(load)
     # With the large data set, the caches must fill, and the background work of the load before must end.
-    system.generator.measure(load, seconds / 4 if load.large_keys else min(WARMUP_SECONDS, seconds))
+    system.generator.measure(load, (warmup or seconds / 4) if load.large_keys else min(WARMUP_SECONDS, seconds))
     # If a run answers few requests besides the first of each client, its figures are wrong. Large values then need more
-    # time. After a change of leader, the run must be repeated.
+    # time.
     for factor in LONGER:
         system.generator.prepare(load)
         measured, row = observe(system, disk, load, seconds * factor)
@@ -140,33 +141,44 @@ class Pace:
         return min(self.seconds, max(SECONDS_MIN, share))
 
 
-def stages_for(name, options):
-    """Returns lists of loads. Each list gets a new system, because a large data set has one size of values."""
-    if name == DISK:
+def stages_for(system, options):
+    """Returns lists of loads. Each list gets a new system. A large data set is written once, and serves all rounds."""
+    rounds = options.rounds if options.keys else 1
+    if system.name == DISK:
         blocks = dict.fromkeys(-(-size // BLOCK_BYTES) * BLOCK_BYTES for size in options.sizes)
-        return [[*(Load("write", block, 1, 1) for block in blocks), Load("write", LIMIT_BLOCK_BYTES, 1, LIMIT_DEPTH)]]
-    by_size = [[Load(operation, size, clients, pipeline, options.keys) for operation in options.operations
-                for clients, pipeline in options.loads] for size in options.sizes]
+        return [[*(Load("write", block, 1, 1) for block in blocks), Load("write", LIMIT_BLOCK_BYTES, 1, LIMIT_DEPTH)] * rounds]
     if not options.keys:
-        return [[load for loads in by_size for load in loads]]
-    return [[dataclasses.replace(max(loads, key=lambda load: load.in_flight), operation="load"), *loads] for loads in by_size]
+        return [[Load(operation, size, *shape) for size in options.sizes for operation in options.operations
+                 for shape in options.loads]]
+    supported = [operation for operation in options.operations if system.supports(operation)]
+    data_sets = [("load", size, [operation for operation in supported if operation not in UPDATES]) for size in options.sizes]
+    data_sets += [(f"load-{operation}", UPDATE_BYTES, [operation]) for operation in supported if operation in UPDATES]
+    most = max(options.loads, key=lambda shape: shape[0] * shape[1])
+    return [[Load(fill, size, *most, keys),
+             *[Load(operation, size, *shape, keys) for operation in operations for shape in options.loads] * rounds]
+            for keys in options.keys for fill, size, operations in data_sets if operations]
 
 
 def measure_system(name, loads, options, disk, pace, rows):
     """Adds the rows of one system to `rows`. Returns error messages."""
-    failures, overwritten = [], 0
+    failures, overwritten, counted = [], None, 0
     try:
-        with SYSTEMS[name](options) as system:
+        with new_system(name, options) as system:
             for load in loads:
                 seconds = min(pace.next(), DISK_SECONDS_MAX) if name == DISK and options.keys else pace.next()
                 try:
-                    rows.append({**measure(system, disk, load, seconds), "overwritten": overwritten})
-                    say(f"{name}: {load}: {rows[-1]['qps']:,.0f}/s")
+                    row = measure(system, disk, load, seconds, options.warmup)
+                    # This includes the errors of the runs that have prepared the measurement.
+                    errors, counted = system.generator.errors - counted, system.generator.errors
+                    rows.append({**row, "overwritten": overwritten, "errors": errors})
+                    say(f"{name}: {load}: {row['qps']:,.0f}/s, {row['cpu_us']:.1f} µs of CPU time")
+                    if errors:
+                        failures.append(f"{name}: {load}: {errors:,} requests have failed")
                     if load.operation == "load":
                         overwritten = overwrite_until_steady(system, load, options.steady)
                         say(f"{name}: the data was overwritten {overwritten:.1f} times")
                 except SystemExit as error:
-                    if load.operation == "load":
+                    if load.fills:
                         raise
                     # The other loads may still succeed.
                     system.show_logs()
@@ -183,18 +195,18 @@ def measure_system(name, loads, options, disk, pace, rows):
 
 
 def medians(rounds):
-    """Returns one row for each system and load: the medians of all rounds."""
+    """Returns one row for each system and load: the medians of all rounds, and the sum of their errors."""
     grouped = {}
     for row in rounds:
         grouped.setdefault(tuple(row[key] for key in WORKLOAD), []).append(row)
-    return [{key: value if key in WORKLOAD or value is None else statistics.median(row[key] for row in rows)
-             for key, value in rows[0].items()} for rows in grouped.values()]
+    return [{**{key: value if key in WORKLOAD or value is None else statistics.median(row[key] for row in rows)
+                for key, value in rows[0].items()}, "errors": sum(row["errors"] for row in rows)} for rows in grouped.values()]
 
 
 def doubts(rows, options):
     """Returns warnings about conditions of --large that were not met."""
     short = {(row["system"], row["value_size"]): row["overwritten"] for row in rows
-             if row["large_keys"] and row["workload"] != "load" and row["overwritten"] < STEADY_OVERWRITES}
+             if row["overwritten"] is not None and row["overwritten"] < STEADY_OVERWRITES}
     warnings = [f"{name} has overwritten its values of {size:,} bytes only {times:.1f} times, so its collection may not be "
                 "steady, which flatters it. Raise --steady." for (name, size), times in short.items()]
     if options.uncapped:
@@ -210,17 +222,19 @@ def parse_arguments():
     parser.add_argument("--operations", type=lambda text: text.split(","), required=True)
     pairs = lambda text: [tuple(map(int, word.split("x"))) for word in text.split(",")]
     parser.add_argument("--loads", type=pairs, required=True)
-    parser.add_argument("--keys", type=int, help="the number of keys of the large data set, if that is to be measured")
+    parser.add_argument("--keys", type=numbers, help="the numbers of keys of the large data sets, if those are to be measured")
     parser.add_argument("--seconds", type=float, required=True)
+    parser.add_argument("--warmup", type=float, help="the seconds before each measurement, with --keys")
     parser.add_argument("--limit", type=float, help="the maximum total time in seconds")
     parser.add_argument("--rounds", type=int, required=True)
     parser.add_argument("--data", required=True, help="the directory for the data of the systems")
     parser.add_argument("--memory", type=lambda mib: int(mib) << 20, help="MiB for all servers of a system, with --keys")
+    parser.add_argument("--server-memory", type=lambda mib: int(mib) << 20, help="MiB for each server, instead of --memory")
     parser.add_argument("--steady", type=float, help="the limit in seconds for reaching steady collection, with --keys")
     parser.add_argument("--json")
     parser.add_argument("--svg")
     parser.add_argument("--html", required=True)
-    for program in ("cluster", "ringkv", "bench", "etcd", "valkey", "baseline"):
+    for program in ("cluster", "ringkv", "other", "bench", "etcd", "valkey", "kvrocks", "baseline"):
         parser.add_argument(f"--{program}", default="")
     return parser.parse_args()
 
@@ -234,7 +248,13 @@ def main():
     options.uncapped = memory.obstacle() if options.keys else None
     if options.uncapped:
         say(f"the memory will not be limited: {options.uncapped}")
-    stages = [(name, loads) for name in options.systems for loads in stages_for(name, options)] * options.rounds
+    names = [name + end for name in options.systems for end in ("", OTHER) if not end or options.other and "ringkv" in name]
+    systems = {name: new_system(name, options) for name in names}
+    stages = [(name, loads) for name, system in systems.items() for loads in stages_for(system, options)]
+    if not options.keys:
+        stages *= options.rounds
+    if idle := [name for name in names if name not in dict(stages)]:
+        raise SystemExit(f"none of the --operations applies to {', '.join(idle)}; choose others, or other --systems")
     pace = Pace(options.seconds, options.limit, sum(len(loads) for _, loads in stages))
     rounds, failures = [], []
     try:
@@ -250,8 +270,10 @@ def main():
     if options.svg and (drawn := [row for row in rows if row["system"] != DISK]):
         with open(options.svg, "w", encoding="utf-8") as file:
             file.write(chart.draw(drawn))
-    report = Report(rows, {name: SYSTEMS[name](options) for name in options.systems}, failures + doubts(rows, options), busy,
-                    None if options.uncapped else options.memory)
+    limit = None
+    if options.keys and not options.uncapped:
+        limit = f"{options.memory >> 20:,} MiB" if options.memory else f"{options.server_memory >> 20:,} MiB per server"
+    report = Report(rows, systems, failures + doubts(rows, options), busy, limit)
     report.print()
     report.write_html(options.html)
     say(f"the report is {options.html}")

@@ -1,10 +1,11 @@
 """Runs the load generators of tools/compare.
 
-All loops are closed: each of `clients` connections keeps `pipeline` requests in flight. If a generator fails or a server
-refuses a request, SystemExit contains the message.
+All loops are closed: each of `clients` connections keeps `pipeline` requests in flight. If a generator fails, SystemExit
+contains the message. ringkv-bench counts failed requests and goes on; the other generators fail.
 """
 
 import base64
+import contextlib
 import dataclasses
 import json
 import os
@@ -13,6 +14,7 @@ import resource
 import struct
 import subprocess
 import sys
+import time
 import urllib.request
 
 from etcd_load import protobuf_field
@@ -24,14 +26,18 @@ from redis_reference import until
 GRACE_SECONDS = 30
 # The only key in etcd.
 ETCD_KEY = b"key:000000000000"
+# Redis commands that read their key. Each has a data set of its own, with UPDATE_BYTES in a key: ten fields or members, or a
+# string next to a counter.
+UPDATES = ("hset", "zadd", "incr")
+UPDATE_BYTES = 1000
 
 
 @dataclasses.dataclass(frozen=True)
 class Load:
     """One load: the operation, the size of the values, and the number of requests in flight.
 
-    The operation is "write" or "read". The large data set also has "load", which writes each key once, "mixed", and "ycsb-a"
-    to "ycsb-c".
+    The operation is "write" or "read". The large data set also has "load", which writes each key once, "mixed", "ycsb-a"
+    to "ycsb-c", and UPDATES. "load-hset" and so on write the keys for those.
     """
 
     operation: str
@@ -44,6 +50,10 @@ class Load:
     @property
     def in_flight(self):
         return self.clients * self.pipeline
+
+    @property
+    def fills(self):
+        return self.operation.startswith("load")
 
     @property
     def keys(self):
@@ -64,12 +74,12 @@ def title(operation, value_bytes, large_keys):
 
 @dataclasses.dataclass(frozen=True)
 class Measured:
-    """Results: successful requests, their rate, latencies, and the generator's CPU time per request."""
+    """Results: successful requests, their rate, latencies if they are known, and the generator's CPU time per request."""
 
     requests: int
     qps: float
-    p50_us: float
-    p99_us: float
+    p50_us: float | None
+    p99_us: float | None
     cpu_us: float
 
 
@@ -79,25 +89,17 @@ def cpu_seconds():
     return used.ru_utime + used.ru_stime
 
 
-def run(words, seconds):
-    """Runs a load generator that should take `seconds`, and returns its output."""
+def run(words, seconds, report=None):
+    """Runs a load generator that should take `seconds`, and returns its output. If it writes `report`, it has not failed."""
     try:
         done = subprocess.run(words, capture_output=True, text=True, timeout=seconds * 4 + GRACE_SECONDS, check=False)
     except subprocess.TimeoutExpired as error:
         raise SystemExit(f"the load generator was killed after {error.timeout:.0f} s: {' '.join(words)}") from None
     except OSError as error:
         raise SystemExit(f"cannot run {words[0]} ({error.strerror}); install it with tools/setup") from None
-    if done.returncode:
+    if done.returncode and not (report and os.path.exists(report)):
         raise SystemExit(f"the load generator failed: {' '.join(words)}\n{(done.stdout + done.stderr)[-2000:].strip()}")
     return done.stdout
-
-
-def run_script(name, port, operation, load, seconds, *more):
-    """Runs a load generator of this directory, and returns its output."""
-    program = os.path.join(os.path.dirname(os.path.abspath(__file__)), name)
-    return run([sys.executable, program, str(port), operation, "--clients", str(load.clients),
-                "--pipeline", str(load.pipeline), "--value-size", str(load.value_bytes), "--keys", str(load.keys),
-                "--seconds", str(seconds), *more], seconds)
 
 
 class Generator:
@@ -106,6 +108,8 @@ class Generator:
     name = ""
     # The size of the values that `fill` has written, until a load writes others.
     filled = None
+    # The failed requests of all runs so far.
+    errors = 0
 
     def prepare(self, load):
         """Writes the keys that a load reads. The large data set is written by its first load."""
@@ -137,14 +141,25 @@ class RingkvBench(Generator):
         run(self.words(load.operation, load, 0.1), 0.1)
 
     def measure(self, load, seconds):
-        if load.operation == "load":
+        if load.fills:
             self.write_all(load, seconds)
-        else:
-            run(self.words(load.operation, load, seconds, *["--no-load"] * (load.operation != "write")), seconds)
+            return self.results()
+        return self.run(load, seconds, *["--no-load"] * (load.operation != "write"))
+
+    def run(self, load, seconds, *more):
+        with contextlib.suppress(FileNotFoundError):
+            os.remove(self.report)
+        run(self.words(load.operation, load, seconds, *more), seconds, self.report)
+        return self.results()
+
+    def results(self):
         with open(self.report, encoding="utf-8") as file:
             report = json.load(file)
+        self.errors += report["errors"]
+        for kind, example in report["error_examples"].items():
+            print(f"requests have failed: {kind}: {example}", file=sys.stderr)
         latency = report["latency_us"]
-        return Measured(report["requests"], report["qps"], latency["p50"], latency["p99"],
+        return Measured(report["requests"] - report["errors"], report["qps"], latency["p50"], latency["p99"],
                         report["generator"]["cpu_us_per_request"])
 
     def write_all(self, load, seconds):
@@ -164,28 +179,40 @@ class RingkvBench(Generator):
         if process.returncode or written < load.keys:
             raise SystemExit(f"the load generator failed after {written:,} keys: {' '.join(words)}\n{line.strip()}")
 
+    def command(self, operation):
+        return operation.split("-")
+
     def words(self, operation, load, seconds, *more):
-        return [self.program, *operation.split("-"), "--endpoints", self.endpoints, "--profile", self.profile,
+        return [self.program, *self.command(operation), "--endpoints", self.endpoints, "--profile", self.profile,
                 "--value-size", str(load.value_bytes),
                 "--clients", str(load.clients), "--pipeline", str(load.pipeline), "--keys", str(load.keys),
                 "--seconds", str(seconds), "--warmup", "0", "--json", self.report, *more]
 
 
-class RedisLoad(Generator):
-    """tools/redis_load.py, for one server or for a cluster."""
+class RedisBench(RingkvBench):
+    """ringkv-bench, through the Redis protocol. `ports` has one port of each server that takes commands."""
 
-    name = "tools/redis_load.py"
+    name = "ringkv-bench redis"
+    LOADS = {"load": "set", "write": "set", "read": "get", "mixed": "get-set"}
 
-    def __init__(self, port, cluster=False, synced=False, fill_port=None):
-        self.port, self.cluster, self.synced = port, cluster, synced
-        self.fill_port = fill_port or port
+    def __init__(self, program, ports, directory, waitaof=False):
+        super().__init__(program, ",".join(f"127.0.0.1:{port}" for port in ports), directory)
+        self.waitaof = waitaof
 
-    def fill(self, load):
-        run_script("redis_load.py", self.fill_port, "fill", dataclasses.replace(load, clients=8, pipeline=16), GRACE_SECONDS)
+    def command(self, operation):
+        return ["redis", self.LOADS.get(operation, operation.removeprefix("load-"))]
+
+    def fill(self, load, seconds=GRACE_SECONDS):
+        # However few requests the load has in flight, filling takes many.
+        load = max(load, dataclasses.replace(load, clients=8, pipeline=16), key=lambda load: load.in_flight)
+        run(self.words(load.operation, load, seconds, "--load-only"), seconds)
 
     def measure(self, load, seconds):
-        more = ["--cluster"] * self.cluster + ["--synced"] * (self.synced and load.operation == "write")
-        return Measured(**json.loads(run_script("redis_load.py", self.port, load.operation, load, seconds, *more)))
+        if not load.fills:
+            return self.run(load, seconds, "--no-load", *["--waitaof"] * (self.waitaof and load.operation == "write"))
+        begun, cpu = time.monotonic(), cpu_seconds()
+        self.fill(load, seconds)
+        return Measured(load.keys, load.keys / (time.monotonic() - begun), None, None, (cpu_seconds() - cpu) / load.keys * 1e6)
 
 
 class H2load(Generator):
@@ -247,7 +274,11 @@ class EtcdLoad(Generator):
         self.port = port
 
     def measure(self, load, seconds):
-        return Measured(**json.loads(run_script("etcd_load.py", self.port, load.operation, load, seconds)))
+        program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "etcd_load.py")
+        words = [sys.executable, program, str(self.port), load.operation, "--clients", str(load.clients),
+                 "--pipeline", str(load.pipeline), "--value-size", str(load.value_bytes), "--keys", str(load.keys),
+                 "--seconds", str(seconds)]
+        return Measured(**json.loads(run(words, seconds)))
 
 
 class Baseline(Generator):

@@ -21,16 +21,18 @@ ENTRY_BYTES = 100
 # If other programs use a larger share of the CPUs, the report contains a warning.
 BUSY_SHARE_MAX = 0.05
 
-HEAD = ["clients", "pipeline", "system", "req/s", "ratio", "P50 ms", "P99 ms", "disk bytes", "syncs", "CPU µs", "client µs",
-        "of disk", "of CPUs"]
+HEAD = ["clients", "pipeline", "system", "req/s", "ratio", "P50 ms", "P99 ms", "errors", "disk bytes", "syncs", "CPU µs",
+        "client µs", "of disk", "of CPUs", "stolen"]
 NOTES = {
-    "ratio": "RingKV's throughput divided by that of this system.",
+    "ratio": "the throughput of the first RingKV in this table, divided by that of this system.",
+    "errors": "failed requests of all rounds, warm-ups included.",
     "disk bytes, syncs": "bytes written to the disk and flushes of its cache, per request.",
     "CPU µs, client µs": "CPU time of all servers and the client, and of the client alone, per request.",
     "of disk": "throughput relative to what the disk allows. That is the lower of two limits: each server writes the value and "
                f"{ENTRY_BYTES} more bytes once, as fast as fio with {LIMIT_DEPTH} writes of {LIMIT_BLOCK_BYTES // 1024} KiB in "
                "flight; and each request takes at least as long as one synced write of fio.",
     "of CPUs": "share of the machine's CPU time that the servers and the client used.",
+    "stolen": "share of the machine's CPU time that its host took away.",
 }
 
 COLOURS = ("#0072b2", "#56b4e9", "#d55e00", "#009e73", "#cc79a7", "#7f7f7f", "#e69f00", "#000000")
@@ -51,6 +53,10 @@ def number(value, digits=0):
     return "-" if value is None else f"{value:,.{digits}f}"
 
 
+def milliseconds(microseconds):
+    return "-" if microseconds is None else number(microseconds / 1000, 2)
+
+
 def percent(share):
     return "-" if share is None else f"{share * 100:.0f} %"
 
@@ -58,8 +64,8 @@ def percent(share):
 class Report:
     """The results: rows, the systems by name, warnings, the share of the CPUs that other programs used, and the memory limit."""
 
-    def __init__(self, rows, systems, warnings, busy, memory_bytes):
-        self.rows, self.systems, self.memory_bytes = rows, systems, memory_bytes
+    def __init__(self, rows, systems, warnings, busy, memory):
+        self.rows, self.systems, self.memory = rows, systems, memory
         self.warnings = list(warnings)
         if busy > BUSY_SHARE_MAX:
             self.warnings.insert(0, f"Other programs used {busy * 100:.0f} % of the CPUs, so these figures are not "
@@ -73,8 +79,8 @@ class Report:
             single = row_of(self.rows, system=DISK, value_size=BLOCK_BYTES)
             text += f", and {single['qps']:,.0f} single ones of 4 KiB a second." if single else "."
         text += " The systems ran one after the other. All servers and the client share the machine."
-        if self.memory_bytes:
-            text += f" The servers of each system share {self.memory_bytes >> 20:,} MiB of memory, page cache included."
+        if self.memory:
+            text += f" The memory of each system is limited to {self.memory}, page cache included."
         return text
 
     def disk_share(self, row):
@@ -90,22 +96,26 @@ class Report:
         return row["qps"] / allowed
 
     def cells(self, row):
-        ringkv = row_of(self.rows, **{**{key: row[key] for key in WORKLOAD}, "system": "ringkv"})
+        ringkv = row_of((other for other in self.rows if other["system"].startswith("ringkv")),
+                        **{key: row[key] for key in WORKLOAD if key != "system"})
         ratio = ringkv["qps"] / row["qps"] if ringkv and row["qps"] else None
         writes = row["workload"] not in ("read", "ycsb-c")
         return [str(row["clients"]), str(row["pipeline"]), row["system"], number(row["qps"]), number(ratio, 2),
-                number(row["p50_us"] / 1000, 2), number(row["p99_us"] / 1000, 2), number(row["disk_bytes"] if writes else None),
-                number(row["syncs"] if writes else None, 3), number(row["cpu_us"], 1), number(row["client_cpu_us"], 1),
-                percent(self.disk_share(row)), percent(row["qps"] * row["cpu_us"] / 1e6 / os.cpu_count())]
+                milliseconds(row["p50_us"]), milliseconds(row["p99_us"]), number(row["errors"]),
+                number(row["disk_bytes"] if writes else None), number(row["syncs"] if writes else None, 3),
+                number(row["cpu_us"], 1), number(row["client_cpu_us"], 1), percent(self.disk_share(row)),
+                percent(row["qps"] * row["cpu_us"] / 1e6 / os.cpu_count()), percent(row["stolen_share"])]
 
     def sections(self):
-        """Yields a title and the rows for each operation and value size, grouped by load."""
-        for operation, size in dict.fromkeys((row["workload"], row["value_size"]) for row in self.rows if row["system"] != DISK):
-            rows = [row for row in self.rows
-                    if row["system"] != DISK and (row["workload"], row["value_size"]) == (operation, size)]
+        """Yields a title and the rows for each operation and data set, grouped by load."""
+        sections = {}
+        for row in self.rows:
+            if row["system"] != DISK:
+                sections.setdefault(title_of(row["workload"], row["value_size"], row["large_keys"]), []).append(row)
+        for title, rows in sections.items():
             loads = list(dict.fromkeys((row["clients"], row["pipeline"]) for row in rows))
             rows.sort(key=lambda row: loads.index((row["clients"], row["pipeline"])))
-            yield title_of(operation, size, rows[0]["large_keys"]), rows
+            yield title, rows
 
     def promises(self):
         head = ["system", "version", "acknowledged writes are", "load generator"]
@@ -116,7 +126,7 @@ class Report:
         head, rows = self.promises()
         print()
         for line in (head, *rows):
-            print(f"{line[0]:14}{line[1]:10}{line[2]:38}{line[3]}")
+            print(f"{line[0]:24}{line[1]:10}{line[2]:38}{line[3]}")
         for title, rows in self.sections():
             print(f"\n{title}")
             print_table(HEAD, [self.cells(row) for row in rows])
@@ -127,7 +137,7 @@ class Report:
             print(f"\nWARNING: {warning}")
 
     def write_html(self, path):
-        colours = dict(zip((name for name in self.systems if name != DISK), COLOURS))
+        colours = dict(zip((name for name in self.systems if name != DISK), itertools.cycle(COLOURS)))
         sections = list(self.sections())
         key = "".join(f'<span><b style="color:{colour}">●</b> {name}</span>' for name, colour in colours.items())
         parts = [

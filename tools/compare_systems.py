@@ -5,6 +5,7 @@ removed.
 """
 
 import contextlib
+import copy
 import glob
 import json
 import os
@@ -16,14 +17,17 @@ import sys
 import time
 import urllib.request
 
-from compare_loads import Baseline, EtcdLoad, Fio, H2load, RedisLoad, RingkvBench, run
+from compare_loads import UPDATES, Baseline, EtcdLoad, Fio, H2load, RedisBench, RingkvBench, run
 from large_data_cluster import with_settings
 from measuring import memory
 from redis_reference import START_SECONDS, Raw, Redis, end_with_parent, free_ports, until
 
 ON_MAJORITY = "synced on 2 of 3 servers"
-# The Redis ports of the first node of tools/cluster.
-PLAIN_PORT, CLUSTER_PORT = (port + int(os.environ.get("RINGKV_PORT_OFFSET", "0")) for port in (63791, 64791))
+# The Redis ports of the three nodes of tools/cluster.
+ONE_SHARD_PORTS, PLAIN_PORTS, CLUSTER_PORTS = (
+    [base + node + int(os.environ.get("RINGKV_PORT_OFFSET", "0")) for node in (1, 2, 3)] for base in (62790, 63790, 64790))
+# The end of the name of a system that runs the build of --other.
+OTHER = "-other"
 # After a start, leaderships move to their preferred nodes, which takes 3 s or more.
 SETTLED_SECONDS = 4
 ALWAYS = ("--appendonly", "yes", "--appendfsync", "always")
@@ -37,7 +41,7 @@ class System:
     promise = ""
     # The number of servers that write each value to the disk.
     copies = 3
-    driver = RedisLoad.name
+    driver = RedisBench.name
 
     def __init__(self, options):
         self.options = options
@@ -49,6 +53,14 @@ class System:
         # The cgroup of all servers, with --large.
         self.group = None
 
+    @property
+    def memory(self):
+        """Returns the bytes of memory for all servers, with --large."""
+        return self.options.memory or self.options.server_memory * self.copies
+
+    def supports(self, operation):
+        return not operation.startswith("ycsb") if self.driver == RedisBench.name else operation not in UPDATES
+
     def __enter__(self):
         self.clear()
         os.makedirs(self.directory)
@@ -56,7 +68,7 @@ class System:
         try:
             if getattr(self.options, "keys", None) and not self.options.uncapped:
                 self.group = self.undo.enter_context(memory.new_group(self.name))
-                self.group.limit(self.options.memory)
+                self.group.limit(self.memory)
             self.start()
         except BaseException as error:
             self.__exit__(type(error))
@@ -90,7 +102,7 @@ class System:
     def show_logs(self):
         """Prints the last lines of the logs, because the logs are removed with the data."""
         if self.group and self.group.kills():
-            print(f"the kernel has killed a server of {self.name} at the limit of --memory", file=sys.stderr)
+            print(f"the kernel has killed a server of {self.name} at the limit of its memory", file=sys.stderr)
         for path in sorted(glob.glob(f"{self.directory}/*.log") + glob.glob(f"{self.directory}/*/log")):
             with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
                 print(f"the end of {path}:\n{''.join(file.readlines()[-5:])}", file=sys.stderr)
@@ -116,7 +128,7 @@ class Ringkv(System):
 
     def cluster(self, *words):
         """Runs tools/cluster, and returns its output."""
-        environment = {**os.environ, "RINGKV_CLUSTER_DIR": self.directory}
+        environment = {**os.environ, "RINGKV_CLUSTER_DIR": self.directory, "RINGKV_BIN": self.program()}
         done = subprocess.run([self.options.cluster, *words], env=environment, stdout=subprocess.PIPE, text=True, check=False,
                               preexec_fn=self.join_group)
         if done.returncode:
@@ -136,8 +148,8 @@ class Ringkv(System):
         super().clear()
 
     def configure(self, settings):
-        """Changes the configurations. With --large, a node's caches take a bit more than half of its share of the memory."""
-        if self.options.keys:
+        """Changes the configurations. With --memory, a node's caches take a bit more than half of its share."""
+        if self.options.memory:
             share = self.options.memory // 3
             settings = {"storage.cache_bytes": share // 3, "storage.write_buffer_bytes": share // 6,
                         "wal.cache_bytes": share // 16, **settings}
@@ -160,7 +172,7 @@ class Ringkv(System):
         leaders, since = None, time.monotonic()
         deadline = since + START_SECONDS
         while time.monotonic() < min(deadline, since + SETTLED_SECONDS):
-            with Raw(("127.0.0.1", CLUSTER_PORT)) as raw:
+            with Raw(("127.0.0.1", CLUSTER_PORTS[0])) as raw:
                 now = raw.call(b"CLUSTER", b"SLOTS").raw
             if now != leaders:
                 leaders, since = now, time.monotonic()
@@ -197,10 +209,21 @@ class RingkvRedis(Ringkv):
     """RingKV, through its port for Redis Cluster clients."""
 
     name = "ringkv-redis"
-    driver = RedisLoad.name
+    driver = RedisBench.name
+    ports = CLUSTER_PORTS
 
     def generate(self, endpoints):
-        self.generator = RedisLoad(CLUSTER_PORT, cluster=True, fill_port=PLAIN_PORT)
+        self.generator = RedisBench(self.options.bench, self.ports, self.directory)
+
+
+class RingkvPlain(RingkvRedis):
+    name = "ringkv-plain"
+    ports = PLAIN_PORTS
+
+
+class RingkvOneShard(RingkvRedis):
+    name = "ringkv-one-shard"
+    ports = ONE_SHARD_PORTS
 
 
 class Etcd(System):
@@ -227,7 +250,7 @@ class Etcd(System):
             if self.options.keys:
                 # By default, etcd keeps all old values, and Go's heap grows without regard to a cgroup.
                 words += ["--auto-compaction-mode", "periodic", "--auto-compaction-retention", "1m"]
-                environment["GOMEMLIMIT"] = str(self.options.memory // 3 * 3 // 4)
+                environment["GOMEMLIMIT"] = str(self.memory // 3 * 3 // 4)
             self.spawn(f"n{number}", words, env=environment)
         # The other members would forward the requests to the leader.
         leader = until("etcd's election", START_SECONDS, lambda: self.leader(admins))
@@ -259,7 +282,7 @@ class Rocksdb(System):
 
     def start(self):
         # It bypasses the page cache, so its own caches get most of the memory.
-        sizes = [self.options.memory * 2 // 3, self.options.memory // 6] if self.options.keys else []
+        sizes = [self.memory * 2 // 3, self.memory // 6] if self.options.keys else []
         process = self.spawn("baseline", [self.options.baseline, f"{self.directory}/db", *map(str, sizes)],
                              stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
         self.generator = Baseline(process)
@@ -268,6 +291,42 @@ class Rocksdb(System):
         """Returns the version that the repository builds with."""
         with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "Cargo.lock"), encoding="utf-8") as lock:
             return re.search(r'name = "librocksdb-sys"\nversion = ".*\+(.*)"', lock.read())[1]
+
+
+class Kvrocks(System):
+    """One Kvrocks, which stores the data types of Redis in RocksDB."""
+
+    name = "kvrocks"
+    promise = "in the page cache of the only server"
+    copies = 1
+    sync = "no"
+
+    def program(self):
+        return self.options.kvrocks
+
+    def start(self):
+        (port,) = free_ports(1)
+        # Blob files spare values of 4 KiB the compactions. Old logs serve only replicas, and would fill the disk.
+        settings = {"enable_blob_files": "yes", "wal_ttl_seconds": 0, "wal_size_limit_mb": 0, "write_options.sync": self.sync}
+        if self.options.keys:
+            # In MiB. The rest is for the write buffers and the page cache.
+            settings["block_cache_size"] = self.memory * 2 // 5 >> 20
+        self.spawn("kvrocks", [self.program(), "--bind", "127.0.0.1", "--port", str(port), "--dir", self.directory,
+                               "--log-dir", "stdout",
+                               *(word for key, value in settings.items() for word in (f"--rocksdb.{key}", str(value)))])
+
+        def answers():
+            with Raw(("127.0.0.1", port)) as raw:
+                return raw.call(b"PING").raw == b"+PONG\r\n"
+
+        until("Kvrocks", START_SECONDS, answers)
+        self.generator = RedisBench(self.options.bench, [port], self.directory)
+
+
+class KvrocksSync(Kvrocks):
+    name = "kvrocks-sync"
+    promise = "synced on the only server"
+    sync = "yes"
 
 
 class RedisAlways(System):
@@ -288,7 +347,7 @@ class RedisAlways(System):
         return server
 
     def start(self):
-        self.generator = RedisLoad(self.server(*self.persistence).port)
+        self.generator = RedisBench(self.options.bench, [self.server(*self.persistence).port], self.directory)
 
 
 class RedisMemory(RedisAlways):
@@ -317,7 +376,7 @@ class Valkey(RedisAlways):
                 return raw.call(b"WAITAOF", b"1", b"2", b"2000").raw == b"*2\r\n:1\r\n:2\r\n"
 
         until("the replicas of Valkey", START_SECONDS, synced)
-        self.generator = RedisLoad(primary.port, synced=True)
+        self.generator = RedisBench(self.options.bench, [primary.port], self.directory, waitaof=True)
 
 
 class Disk(System):
@@ -335,5 +394,15 @@ class Disk(System):
         self.generator = Fio(self.directory)
 
 
-SYSTEMS = {system.name: system for system in
-           (Disk, Ringkv, RingkvTls, RingkvRedis, Rocksdb, Etcd, Valkey, RedisAlways, RedisMemory)}
+SYSTEMS = {system.name: system for system in (Disk, Ringkv, RingkvTls, RingkvRedis, RingkvPlain, RingkvOneShard, Rocksdb, Etcd,
+                                              Kvrocks, KvrocksSync, Valkey, RedisAlways, RedisMemory)}
+
+
+def new_system(name, options):
+    """Returns the system of this name, not yet started."""
+    if name.endswith(OTHER):
+        options = copy.copy(options)
+        options.ringkv = options.other
+    system = SYSTEMS[name.removesuffix(OTHER)](options)
+    system.name = name
+    return system

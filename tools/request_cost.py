@@ -116,7 +116,7 @@ def node_figures(change: dict[str, Any], requests: int) -> Figures:
 
 def redis_rows(machine: Machine, options: argparse.Namespace) -> Rows:
     load = compare_loads.Load("write", VALUE_BYTES, 100, 1)
-    redis: Any = RedisAlways(argparse.Namespace(data=machine.directory))
+    redis: Any = RedisAlways(argparse.Namespace(data=machine.directory, bench=options.redis_bench))
     try:
         with redis:
             redis.generator.measure(load, WARMUP_SECONDS)
@@ -129,6 +129,8 @@ def redis_rows(machine: Machine, options: argparse.Namespace) -> Rows:
         # Redis has removed its files; this waits for the disk.
         os.makedirs(redis.directory, exist_ok=True)
         delete(machine, redis.directory)
+    if redis.generator.errors:
+        raise Failure(f"{redis.generator.errors} requests to Redis have failed")
     yield "low, Redis", {"per_s": measured.qps, "p50_ms": measured.p50_us / 1e3, "p99_ms": measured.p99_us / 1e3,
                          "generator_cpu_us": measured.cpu_us, **cost}
 
@@ -234,12 +236,12 @@ def by_build(parser: argparse.ArgumentParser, words: list[str], builds: list[str
     return values
 
 
-def find_values_bench(parser: argparse.ArgumentParser, directories: list[str]) -> str:
-    for directory in reversed(directories):
-        bench = f"{directory}/ringkv-bench"
-        if b"--values-from" in subprocess.run([bench, "write", "--help"], capture_output=True, check=False).stdout:
+def find_bench(parser: argparse.ArgumentParser, directories: list[str], row: str, command: str, option: str) -> str:
+    """Returns the last ringkv-bench whose command has this option."""
+    for bench in filter(os.path.isfile, (f"{directory}/ringkv-bench" for directory in reversed(directories))):
+        if option in subprocess.run([bench, command, "--help"], capture_output=True, text=True, check=False).stdout:
             return bench
-    parser.error("the rows json and text need a build whose ringkv-bench has --values-from")
+    parser.error(f"the row {row} needs a build whose ringkv-bench has `{command} {option}`")
 
 
 def parse_options() -> argparse.Namespace:
@@ -267,7 +269,10 @@ def parse_options() -> argparse.Namespace:
         if row in options.rows:
             if not paths or not all(map(os.path.isfile, paths)):
                 parser.error(f"the row {row} needs --{row}-from with a file that exists")
-            options.values_bench = find_values_bench(parser, list(options.builds.values()))
+            options.values_bench = find_bench(parser, list(options.builds.values()), row, "write", "--values-from")
+    if "low" in options.rows:
+        # `redis set` is as old as this option.
+        options.redis_bench = find_bench(parser, [options.release, *options.builds.values()], "low", "redis", "--waitaof")
     for row, program in (("fio", "fio"), ("low", "redis-server")):
         if row in options.rows and not shutil.which(program):
             parser.error(f"{program} is missing; install it with tools/setup")

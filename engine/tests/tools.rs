@@ -15,6 +15,11 @@ fn request_cost_calculates_and_reports() {
 }
 
 #[test]
+fn compare_plans_and_counts() {
+    run("test_compare");
+}
+
+#[test]
 fn api_comparison_finds_breaks() {
     run("test_public_api");
 }

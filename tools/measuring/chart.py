@@ -10,10 +10,12 @@ from typing import Any
 Row = dict[str, Any]
 
 LOADS = {"load": "new keys", "write": "overwrites", "read": "uniform reads", "mixed": "half reads, half writes",
-         "ycsb-a": "YCSB A", "ycsb-b": "YCSB B", "ycsb-c": "YCSB C"}
+         "ycsb-a": "YCSB A", "ycsb-b": "YCSB B", "ycsb-c": "YCSB C",
+         "load-hset": "new hashes", "hset": "HSET", "load-zadd": "new sorted sets", "zadd": "ZADD",
+         "load-incr": "new counters", "incr": "INCR"}
 NAMES = {"ringkv": "RingKV", "ringkv-tls": "RingKV, TLS", "rocksdb": "one RocksDB"}
 GREY, BLUE = "#757c85", "#2f7fd8"
-LINE, GAP, NAME_WIDTH, BAR_WIDTH, COLUMN_WIDTH = 15, 8, 88, 170, 240
+LINE, GAP, NAME_WIDTH, BAR_WIDTH, COLUMN_WIDTH = 15, 8, 104, 170, 240
 
 
 def text(x: float, y: float, words: str, more: str = "") -> str:
@@ -33,10 +35,10 @@ def bars(rows: list[Row], systems: list[str], left: int, top: int) -> list[str]:
 
 
 def draw(rows: list[Row]) -> str:
-    """Returns a group of bars for each operation and value size, at the load with the most requests in flight."""
-    most = max(rows, key=lambda row: row["clients"] * row["pipeline"])
-    rows = [row for row in rows if (row["clients"], row["pipeline"]) == (most["clients"], most["pipeline"])]
-    systems, operations, sizes = (list(dict.fromkeys(row[key] for row in rows)) for key in ("system", "workload", "value_size"))
+    """Returns a group of bars for each operation and value size, with the most requests in flight and the most keys."""
+    most = max(rows, key=lambda row: (row["clients"] * row["pipeline"], row["large_keys"] or 0))
+    rows = [row for row in rows if all(row[key] == most[key] for key in ("clients", "pipeline", "large_keys"))]
+    operations, sizes = (list(dict.fromkeys(row[key] for row in rows)) for key in ("workload", "value_size"))
     title = f"Requests per second, {most['clients']} × {most['pipeline']} in flight"
     bold = ' font-weight="600"'
     parts = [text(0, 0, title, bold)]
@@ -44,12 +46,13 @@ def draw(rows: list[Row]) -> str:
               for column, size in enumerate(sizes))
     top = 2 * (LINE + GAP)
     for operation in operations:
+        systems = list(dict.fromkeys(row["system"] for row in rows if row["workload"] == operation))
         parts.append(text(0, top, LOADS[operation], bold))
         top += LINE
         parts += (text(0, top + index * LINE, NAMES.get(system, system)) for index, system in enumerate(systems))
         for column, size in enumerate(sizes):
-            own = [row for row in rows if (row["workload"], row["value_size"]) == (operation, size)]
-            parts += bars(own, systems, NAME_WIDTH + column * COLUMN_WIDTH, top)
+            if own := [row for row in rows if (row["workload"], row["value_size"]) == (operation, size)]:
+                parts += bars(own, systems, NAME_WIDTH + column * COLUMN_WIDTH, top)
         top += len(systems) * LINE + GAP
     width = NAME_WIDTH + len(sizes) * COLUMN_WIDTH
     return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {top}" width="{width}" role="img" '

@@ -1,6 +1,8 @@
 import argparse
 import itertools
+import json
 import sys
+import tempfile
 import unittest
 from collections import Counter
 from pathlib import Path
@@ -11,13 +13,24 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 import compare
 import etcd_load
-from compare_loads import Load, RingkvBench
+from compare_loads import Load, RedisBench, RingkvBench
+from compare_systems import new_system
 from measuring import chart, ycsb
 
 
 def row(system, qps, **more):
     return {"system": system, "workload": "ycsb-a", "value_size": 256, "clients": 16, "pipeline": 32, "large_keys": 10,
             "qps": qps, **more}
+
+
+def options_of(**more):
+    return argparse.Namespace(**{"data": "", "sizes": [4096, 256], "loads": [(1, 1)], "keys": [10], "rounds": 1, **more})
+
+
+def stages(name, **more):
+    options = options_of(**more)
+    return [[(load.operation, load.value_bytes) for load in loads]
+            for loads in compare.stages_for(new_system(name, options), options)]
 
 
 class Ycsb(unittest.TestCase):
@@ -40,9 +53,21 @@ class Ycsb(unittest.TestCase):
 
 class Large(unittest.TestCase):
     def test_each_size_is_loaded_into_a_new_system(self):
-        options = argparse.Namespace(sizes=[4096, 256], operations=["read"], loads=[(1, 1)], keys=10)
-        stages = [[(load.operation, load.value_bytes) for load in loads] for loads in compare.stages_for("etcd", options)]
-        self.assertEqual(stages, [[("load", 4096), ("read", 4096)], [("load", 256), ("read", 256)]])
+        self.assertEqual(stages("etcd", operations=["read", "hset"]),
+                         [[("load", 4096), ("read", 4096)], [("load", 256), ("read", 256)]])
+
+    def test_each_data_set_is_written_once_for_all_rounds(self):
+        self.assertEqual(stages("kvrocks", operations=["read", "mixed", "ycsb-a", "zadd"], sizes=[256], rounds=2),
+                         [[("load", 256), *[("read", 256), ("mixed", 256)] * 2], [("load-zadd", 1000), *[("zadd", 1000)] * 2]])
+
+    def test_memory_is_per_system_or_per_server(self):
+        for memory, server_memory, expected in ((9, None, [9, 9]), (None, 5, [15, 5])):
+            options = options_of(memory=memory, server_memory=server_memory)
+            self.assertEqual([new_system(name, options).memory for name in ("ringkv-redis", "kvrocks")], expected)
+
+    def test_only_the_other_system_runs_the_other_build(self):
+        options = options_of(ringkv="new", other="old")
+        self.assertEqual([new_system(name, options).program() for name in ("ringkv-other", "ringkv")], ["old", "new"])
 
     def test_the_data_is_overwritten_three_times_or_the_report_warns(self):
         operations = []
@@ -53,6 +78,28 @@ class Large(unittest.TestCase):
         slow, uncapped = compare.doubts(rows, argparse.Namespace(uncapped="no right"))
         self.assertRegex(slow, "^etcd .* 0.5 times")
         self.assertRegex(uncapped, "not limited.*no right")
+
+
+class Redis(unittest.TestCase):
+    def test_operations_become_loads_of_ringkv_bench(self):
+        bench = RedisBench("bench", [1, 2], "")
+        for operation, name in (("load", "set"), ("mixed", "get-set"), ("load-hset", "hset"), ("incr", "incr")):
+            words = bench.words(operation, Load(operation, 256, 1, 1, 10), 1)
+            self.assertEqual(words[1:5], ["redis", name, "--endpoints", "127.0.0.1:1,127.0.0.1:2"])
+
+    def test_failed_requests_are_counted_but_an_old_report_is_no_result(self):
+        report = {"requests": 10, "errors": 3, "error_examples": {}, "qps": 7, "latency_us": {"p50": 1, "p99": 2},
+                  "generator": {"cpu_us_per_request": 1}}
+        with tempfile.TemporaryDirectory() as directory:
+            bench, load = RedisBench("bench", [1], directory), Load("hset", 1000, 1, 1, 10)
+            bench.words = lambda *_: ["sh", "-c", 'echo "$0" >"$1"; exit 1', json.dumps(report), bench.report]
+            self.assertEqual((bench.measure(load, 1).requests, bench.errors), (7, 3))
+            bench.words = lambda *_: ["false"]
+            self.assertRaises(SystemExit, bench.measure, load, 1)
+
+    def test_the_median_does_not_hide_the_errors_of_one_round(self):
+        (merged,) = compare.medians([row("ringkv", qps, errors=errors) for qps, errors in ((1, 0), (2, 0), (9, 4))])
+        self.assertEqual((merged["qps"], merged["errors"]), (2, 4))
 
 
 class Chart(unittest.TestCase):
