@@ -13,6 +13,7 @@ import signal
 import statistics
 import sys
 import time
+import traceback
 
 import proc
 from compare_loads import UPDATE_BYTES, UPDATES, Load
@@ -187,6 +188,11 @@ def measure_system(name, loads, options, disk, pace, rows):
     except (SystemExit, OSError) as error:
         # If a server ends unexpectedly, connecting to it or reading its /proc directory causes an OSError.
         failures.append(f"{name}: {error}")
+        say(failures[-1])
+    except Exception as error:
+        # Any output of a program may be malformed. Its next answers cannot be trusted either, so the system ends here.
+        traceback.print_exc()
+        failures.append(f"{name}: unexpected output of a server or its load generator: {error!r}")
         say(failures[-1])
     finally:
         # Otherwise the kernel would write this system's data while the next one is measured.

@@ -295,8 +295,8 @@ class Baseline(Generator):
     def measure(self, load, seconds):
         self.process.stdin.write(f"{load.operation} {load.keys} {load.value_bytes} {load.in_flight} {seconds}\n".encode())
         answer = self.process.stdout.readline()
-        if not answer:
-            raise SystemExit("rocksdb_baseline has ended; check its log")
+        if not answer.startswith(b"{"):
+            raise OSError(f"rocksdb_baseline has answered {answer!r}; check its log, and RINGKV_BASELINE_BIN")
         return Measured(**json.loads(answer), cpu_us=0)
 
 

@@ -67,6 +67,9 @@ class Report:
     def __init__(self, rows, systems, warnings, busy, memory):
         self.rows, self.systems, self.memory = rows, systems, memory
         self.warnings = list(warnings)
+        unknown = () if row_of(rows, system=DISK) else ("of disk",)
+        self.head = [column for column in HEAD if column not in unknown]
+        self.notes = {term: meaning for term, meaning in NOTES.items() if term not in unknown}
         if busy > BUSY_SHARE_MAX:
             self.warnings.insert(0, f"Other programs used {busy * 100:.0f} % of the CPUs, so these figures are not "
                                     "representative. Stop the programs, and measure again.")
@@ -100,11 +103,12 @@ class Report:
                         **{key: row[key] for key in WORKLOAD if key != "system"})
         ratio = ringkv["qps"] / row["qps"] if ringkv and row["qps"] else None
         writes = row["workload"] not in ("read", "ycsb-c")
-        return [str(row["clients"]), str(row["pipeline"]), row["system"], number(row["qps"]), number(ratio, 2),
-                milliseconds(row["p50_us"]), milliseconds(row["p99_us"]), number(row["errors"]),
-                number(row["disk_bytes"] if writes else None), number(row["syncs"] if writes else None, 3),
-                number(row["cpu_us"], 1), number(row["client_cpu_us"], 1), percent(self.disk_share(row)),
-                percent(row["qps"] * row["cpu_us"] / 1e6 / os.cpu_count()), percent(row["stolen_share"])]
+        cells = [str(row["clients"]), str(row["pipeline"]), row["system"], number(row["qps"]), number(ratio, 2),
+                 milliseconds(row["p50_us"]), milliseconds(row["p99_us"]), number(row["errors"]),
+                 number(row["disk_bytes"] if writes else None), number(row["syncs"] if writes else None, 3),
+                 number(row["cpu_us"], 1), number(row["client_cpu_us"], 1), percent(self.disk_share(row)),
+                 percent(row["qps"] * row["cpu_us"] / 1e6 / os.cpu_count()), percent(row["stolen_share"])]
+        return [cell for column, cell in zip(HEAD, cells) if column in self.head]
 
     def sections(self):
         """Yields a title and the rows for each operation and data set, grouped by load."""
@@ -129,9 +133,9 @@ class Report:
             print(f"{line[0]:24}{line[1]:10}{line[2]:38}{line[3]}")
         for title, rows in self.sections():
             print(f"\n{title}")
-            print_table(HEAD, [self.cells(row) for row in rows])
+            print_table(self.head, [self.cells(row) for row in rows])
         print()
-        for term, meaning in NOTES.items():
+        for term, meaning in self.notes.items():
             print(textwrap.fill(f"{term}: {meaning}", 120, subsequent_indent="  "))
         for warning in self.warnings:
             print(f"\nWARNING: {warning}")
@@ -150,8 +154,8 @@ class Report:
             f'<p class="key">{key}</p>',
             *(chart(title, rows, colours) for title, rows in sections),
             "<h2>Figures</h2><ul>",
-            *(f"<li><b>{term}</b>: {html.escape(meaning)}</li>" for term, meaning in NOTES.items()), "</ul>",
-            *(f"<h3>{title}</h3>" + table(HEAD, [self.cells(row) for row in rows]) for title, rows in sections),
+            *(f"<li><b>{term}</b>: {html.escape(meaning)}</li>" for term, meaning in self.notes.items()), "</ul>",
+            *(f"<h3>{title}</h3>" + table(self.head, [self.cells(row) for row in rows]) for title, rows in sections),
         ]
         with open(path, "w", encoding="utf-8") as file:
             file.write("\n".join(parts) + "</html>\n")

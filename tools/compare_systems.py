@@ -23,9 +23,9 @@ from measuring import memory
 from redis_reference import START_SECONDS, Raw, Redis, end_with_parent, free_ports, until
 
 ON_MAJORITY = "synced on 2 of 3 servers"
-# The Redis ports of the three nodes of tools/cluster.
-ONE_SHARD_PORTS, PLAIN_PORTS, CLUSTER_PORTS = (
-    [base + node + int(os.environ.get("RINGKV_PORT_OFFSET", "0")) for node in (1, 2, 3)] for base in (62790, 63790, 64790))
+# The ports of the three nodes of tools/cluster.
+BINARY_PORTS, ONE_SHARD_PORTS, PLAIN_PORTS, CLUSTER_PORTS = (
+    [base + node + int(os.environ.get("RINGKV_PORT_OFFSET") or 0) for node in (1, 2, 3)] for base in (7050, 62790, 63790, 64790))
 # The end of the name of a system that runs the build of --other.
 OTHER = "-other"
 # After a start, leaderships move to their preferred nodes, which takes 3 s or more.
@@ -116,9 +116,10 @@ class System:
         raise NotImplementedError
 
     def version(self):
-        said = subprocess.run([self.program(), "--version"], capture_output=True, text=True, check=False).stdout
-        number = re.search(r"\d+\.\d+(\.\d+)?", said)
-        return number[0] if number else "unknown"
+        try:
+            return re.search(r"\d+\.\d+(\.\d+)?", run([self.program(), "--version"], 0))[0]
+        except (SystemExit, ValueError, TypeError):
+            return "unknown"
 
 
 class Ringkv(System):
@@ -191,7 +192,7 @@ class RingkvTls(Ringkv):
     name = "ringkv-tls"
 
     def start(self):
-        endpoints = [f"127.0.8.100:{7050 + node}" for node in (1, 2, 3)]
+        endpoints = [f"127.0.8.100:{port}" for port in BINARY_PORTS]
         profile = f"{self.directory}/admin"
         nodes = [f"--node={node}={address}" for node, address in enumerate(endpoints, 1)]
         run([self.program(), "init", "--out", self.directory, "--tls", "--no-sizing", *nodes], START_SECONDS)

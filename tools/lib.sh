@@ -26,6 +26,11 @@ cache_dir=${XDG_CACHE_HOME:-$HOME/.cache}/ringkv
 say() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
 die() { say "$*"; exit 1; }
 
+# Checked here, so that no script builds or measures first. The highest port of tools/cluster is 64799.
+port_offset=${RINGKV_PORT_OFFSET:-0}
+[[ $port_offset =~ ^(0|[1-9][0-9]{0,2})$ && $port_offset -le 736 ]] ||
+    die "RINGKV_PORT_OFFSET must be a number from 0 to 736, not '$port_offset'"
+
 # Prints the comment at the start of the calling script as its help text.
 usage() { sed -n '2,/^[^#]/{s/^# \{0,1\}//p}' "$0"; }
 
@@ -34,6 +39,13 @@ need_value() { [[ $# -ge 2 ]] || die "$1 needs a value (see --help)"; printf '%s
 
 # need_number NAME VALUE: checks that the value is a whole number of at least one.
 need_number() { [[ $2 =~ ^[1-9][0-9]{0,8}$ ]] || die "$1 must be a whole number of at least 1, not '$2'"; }
+
+# need_output OPTION FILE: creates the directory of the file, and checks that the file can be written.
+need_output() {
+    [[ $2 != */ && ! -d $2 ]] || die "$1 must name a file, not the directory '$2'"
+    mkdir -p -- "$(dirname -- "$2")" || die "$1: cannot write '$2'"
+    [[ -w $2 || (! -e $2 && -w $(dirname -- "$2")) ]] || die "$1: cannot write '$2'"
+}
 
 have() { command -v "$1" >/dev/null 2>&1; }
 

@@ -13,9 +13,10 @@ LOADS = {"load": "new keys", "write": "overwrites", "read": "uniform reads", "mi
          "ycsb-a": "YCSB A", "ycsb-b": "YCSB B", "ycsb-c": "YCSB C",
          "load-hset": "new hashes", "hset": "HSET", "load-zadd": "new sorted sets", "zadd": "ZADD",
          "load-incr": "new counters", "incr": "INCR"}
-NAMES = {"ringkv": "RingKV", "ringkv-tls": "RingKV, TLS", "rocksdb": "one RocksDB"}
+NAMES = {"ringkv": "RingKV", "ringkv-tls": "RingKV, TLS", "ringkv-redis": "RingKV, Redis port", "rocksdb": "one RocksDB",
+         "kvrocks": "one Kvrocks, no sync", "kvrocks-sync": "one Kvrocks"}
 GREY, BLUE = "#757c85", "#2f7fd8"
-LINE, GAP, NAME_WIDTH, BAR_WIDTH, COLUMN_WIDTH = 15, 8, 104, 170, 240
+LINE, GAP, NAME_WIDTH, BAR_WIDTH, COLUMN_WIDTH = 15, 8, 140, 170, 240
 
 
 def text(x: float, y: float, words: str, more: str = "") -> str:
@@ -41,10 +42,11 @@ def draw(rows: list[Row]) -> str:
     operations, sizes = (list(dict.fromkeys(row[key] for row in rows)) for key in ("workload", "value_size"))
     title = f"Requests per second, {most['clients']} × {most['pipeline']} in flight"
     bold = ' font-weight="600"'
-    parts = [text(0, 0, title, bold)]
-    parts += (text(NAME_WIDTH + column * COLUMN_WIDTH, LINE + GAP, f"values of {size:,} bytes", bold)
+    keys = f"{most['large_keys']:,} keys. " if most["large_keys"] else ""
+    parts = [text(0, 0, title, bold), text(0, LINE, f"{keys}Each group of bars has its own scale.")]
+    parts += (text(NAME_WIDTH + column * COLUMN_WIDTH, 2 * LINE + GAP, f"values of {size:,} bytes", bold)
               for column, size in enumerate(sizes))
-    top = 2 * (LINE + GAP)
+    top = 3 * LINE + 2 * GAP
     for operation in operations:
         systems = list(dict.fromkeys(row["system"] for row in rows if row["workload"] == operation))
         parts.append(text(0, top, LOADS[operation], bold))

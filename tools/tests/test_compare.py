@@ -1,12 +1,17 @@
 import argparse
+import contextlib
+import io
 import itertools
 import json
+import os
+import subprocess
 import sys
 import tempfile
 import unittest
 from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 from xml.etree import ElementTree
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
@@ -14,6 +19,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 import compare
 import etcd_load
 from compare_loads import Load, RedisBench, RingkvBench
+from compare_report import Report
 from compare_systems import new_system
 from measuring import chart, ycsb
 
@@ -102,10 +108,52 @@ class Redis(unittest.TestCase):
         self.assertEqual((merged["qps"], merged["errors"]), (2, 4))
 
 
+class Mistakes(unittest.TestCase):
+    def test_bad_options_are_refused_before_anything_runs(self):
+        cases = [("--svg .", "0", "--svg must name a file"), ("--html new/", "0", "--html must name a file"),
+                 ("--json /dev/null/rows", "0", "--json: cannot write"), ("", "737", "from 0 to 736"),
+                 ("--large --systems valkey", "736", "some of fio,ringkv,"), ("--large --operations ycsb-d", "0", "ycsb-c,hset"),
+                 ("--large --memory 3GiB", "0", "MiB without a unit")]
+        for words, offset, message in cases:
+            # If the mistake is not noticed, the missing program ends the run.
+            environment = {**os.environ, "RINGKV_PORT_OFFSET": offset, "RINGKV_BIN": "/dev/null"}
+            with tempfile.TemporaryDirectory() as directory:
+                done = subprocess.run([Path(compare.__file__).resolve().with_suffix(""), "--systems", "ringkv", *words.split()],
+                                      cwd=directory, env=environment, capture_output=True, text=True, check=False)
+            self.assertEqual(done.returncode, 1)
+            self.assertIn(message, done.stderr)
+
+    @mock.patch("os.sync")
+    def test_a_malformed_answer_fails_only_its_system(self, _):
+        for answer, message in (("running 0 tests", "RINGKV_BASELINE_BIN"), ("{", "JSONDecodeError"), ("{}", "TypeError")):
+            with tempfile.TemporaryDirectory() as directory, contextlib.redirect_stderr(io.StringIO()):
+                program = Path(directory, "baseline")
+                program.write_text(f"#!/bin/sh\nwhile read -r load; do echo '{answer}'; done\n")
+                program.chmod(0o700)
+                options = options_of(data=directory, keys=None, baseline=program, warmup=None)
+                loads = [Load("write", 1, 1, 1)] * 2
+                (failure,) = compare.measure_system("rocksdb", loads, options, None, compare.Pace(1, None, 2), [])
+            self.assertIn(message, failure)
+
+    def test_a_program_that_cannot_run_has_no_version(self):
+        self.assertEqual(new_system("ringkv", options_of(ringkv="/dev/null")).version(), "unknown")
+
+
+class Table(unittest.TestCase):
+    def test_the_share_of_the_disk_needs_fio(self):
+        figures = dict.fromkeys("p50_us p99_us errors disk_bytes syncs cpu_us client_cpu_us stolen_share".split(), 1)
+        for names in (["etcd"], ["etcd", "fio"]):
+            rows = [row(name, 1, **figures) for name in names]
+            report = Report(rows, {name: new_system(name, options_of()) for name in names}, [], 0, None)
+            self.assertEqual(["of disk" in report.head, "of disk" in report.notes], ["fio" in names] * 2)
+            self.assertEqual(len(report.cells(rows[0])), len(report.head))
+
+
 class Chart(unittest.TestCase):
     def test_bars_are_proportional_and_gaps_are_named(self):
         svg = ElementTree.fromstring(chart.draw([row("ringkv", 2000), row("etcd", 500), row("etcd", 9, clients=1),
                                                  row("ringkv", 7, value_size=4096)]))
         widths = [float(bar.get("width")) / chart.BAR_WIDTH for bar in svg.findall("{*}rect")]
         self.assertEqual(widths, [1, 0.25, 1, 0])
-        self.assertLessEqual({"2,000", "500", "not measured", "YCSB A"}, {text.text for text in svg.findall("{*}text")})
+        self.assertLessEqual({"2,000", "500", "not measured", "YCSB A", "10 keys. Each group of bars has its own scale."},
+                             {text.text for text in svg.findall("{*}text")})

@@ -57,7 +57,9 @@ class Commands(unittest.TestCase):
 
 class Memory(unittest.TestCase):
     def setUp(self):
-        self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        self.root = Path(directory.name)
 
     def test_a_new_group_is_a_child_in_version_1_and_a_sibling_in_version_2(self):
         (self.root / "memory/job").mkdir(parents=True)
