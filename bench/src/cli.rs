@@ -90,6 +90,9 @@ pub enum Measure {
         /// The workload.
         #[arg(value_name = "WORKLOAD", ignore_case = true)]
         mix: Mix,
+        /// Parsed only to be refused with a reason.
+        #[arg(long, hide = true)]
+        read_ratio: Option<String>,
         #[command(flatten)]
         options: Options,
         #[command(flatten)]
@@ -407,8 +410,13 @@ pub enum PlanError {
     #[error("`redis` does not support {0}")]
     NotForRedis(&'static str),
     /// An option would change what a workload of YCSB defines.
-    #[error("`ycsb` chooses the distribution of the keys; leave out {0}, or use `mixed`")]
+    #[error(
+        "`ycsb` chooses the share of reads and the distribution of the keys; leave out {0}, or use `mixed`"
+    )]
     NotForYcsb(&'static str),
+    /// Workload E was chosen.
+    #[error("there is no `ycsb e`: it scans short ranges of keys, but keys are hashed over all shards")]
+    NoRanges,
     /// The keys that workload D inserts need numbers too.
     #[error("`ycsb d` adds keys, so --keys must be at most {}", KEYS_MAX / 2)]
     NoRoomForInserts,
@@ -490,7 +498,9 @@ impl Measure {
             Self::Mixed { options, reads, read_ratio } => {
                 (Load::Mixed { read_ratio }, options, !reads.no_load, reads.allow_missing)
             }
-            Self::Ycsb { mix, options, reads } => {
+            Self::Ycsb { mix: Mix::E, .. } => return Err(PlanError::NoRanges),
+            Self::Ycsb { read_ratio: Some(_), .. } => return Err(PlanError::NotForYcsb("--read-ratio")),
+            Self::Ycsb { mix, options, reads, .. } => {
                 (Load::Ycsb(mix), options, !reads.no_load, reads.allow_missing)
             }
             Self::Redis { load, options, reads, .. } => {

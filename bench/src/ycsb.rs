@@ -15,7 +15,7 @@ const RANKS: f64 = 10_000_000_001.0;
 /// The sum of the weights of all ranks.
 const ZETA: f64 = 26.469_028_201_783_02;
 
-/// The workloads. E is missing, because keys are hashed, so a range of them is spread over all shards.
+/// The workloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Mix {
     /// Half reads, half updates.
@@ -26,6 +26,9 @@ pub enum Mix {
     C,
     /// 95 % reads that prefer the newest keys, 5 % inserts.
     D,
+    /// 95 % scans. It is parsed only to be refused with a reason.
+    #[value(hide = true)]
+    E,
     /// Half reads, half read-modify-writes: a read, and then an unconditional write of the same key.
     F,
 }
@@ -38,6 +41,7 @@ impl Mix {
             Self::B => "ycsb-b",
             Self::C => "ycsb-c",
             Self::D => "ycsb-d",
+            Self::E => "ycsb-e",
             Self::F => "ycsb-f",
         }
     }
@@ -46,7 +50,7 @@ impl Mix {
     pub fn read_ratio(self) -> f64 {
         match self {
             Self::A | Self::F => 0.5,
-            Self::B | Self::D => 0.95,
+            Self::B | Self::D | Self::E => 0.95,
             Self::C => 1.0,
         }
     }

@@ -161,6 +161,7 @@ fn a_ycsb_workload_chooses_its_distribution() {
     assert_eq!(plan_failure("ycsb d --keys 1000000000000"), PlanError::NoRoomForInserts);
     let failure = plan_failure("ycsb c --consistency strong");
     assert_eq!(failure.to_string(), "--consistency strong applies to writes, but `ycsb-c` makes no writes");
-    assert!(parse_failure("ycsb a --read-ratio 0.9").contains("--read-ratio"));
-    assert!(parse_failure("ycsb e").contains("a, b, c, d, f"));
+    assert_eq!(plan_failure("ycsb a --read-ratio 0.9"), PlanError::NotForYcsb("--read-ratio"));
+    assert_eq!(plan_failure("ycsb e"), PlanError::NoRanges);
+    assert!(parse_failure("ycsb g").contains("a, b, c, d, f"));
 }
