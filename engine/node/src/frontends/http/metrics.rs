@@ -181,7 +181,7 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
     }),
     (
         "value_live_bytes",
-        "Bytes of value files that keys refer to, as last counted, plus those stored since.",
+        "Bytes of value files that keys refer to, as last counted, plus those stored since. Uncounted files are all live, and held.",
         |values| values.live_bytes,
     ),
     (

@@ -333,7 +333,7 @@ impl Collector {
             database.member.with(|live| live.ledger().discard_catalog());
         }
         let uses: Vec<FileUse> = survey.files.values().copied().collect();
-        self.publish(&uses);
+        self.publish(survey);
         let has_copies = survey.has_copies();
         if !self.has_copies.swap(has_copies, Ordering::Relaxed) && has_copies {
             tracing::warn!(
@@ -460,12 +460,16 @@ impl Collector {
         }
     }
 
-    fn publish(&self, uses: &[FileUse]) {
+    fn publish(&self, survey: &Survey) {
+        let unknown = survey.databases.iter().filter(|database| database.is_unknown);
+        let uncounted: BTreeSet<&FileId> = unknown.flat_map(|database| &database.files).collect();
+        let live_bytes =
+            |file: &FileUse| if uncounted.contains(&file.id) { file.bytes } else { file.live_bytes() };
         let mut stats = lock(&self.stats);
-        stats.files = u64_of(uses.len());
-        stats.file_bytes = uses.iter().map(|file| file.bytes).sum();
-        stats.live_bytes = uses.iter().map(FileUse::live_bytes).sum();
-        stats.held_bytes = uses.iter().filter(|file| file.is_held).map(|file| file.bytes).sum();
+        stats.files = u64_of(survey.files.len());
+        stats.file_bytes = survey.files.values().map(|file| file.bytes).sum();
+        stats.live_bytes = survey.files.values().map(live_bytes).sum();
+        stats.held_bytes = survey.files.values().filter(|file| file.is_held).map(|file| file.bytes).sum();
     }
 }
 

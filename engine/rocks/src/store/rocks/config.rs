@@ -97,7 +97,8 @@ pub struct ValueFileStats {
     pub files: u64,
     /// Their size.
     pub file_bytes: u64,
-    /// The part of `file_bytes` that keys need. It includes the values that were replaced since the last count.
+    /// The part of `file_bytes` that keys need. It includes the values that were replaced since the last count, and
+    /// whole files until their first count after a start.
     pub live_bytes: u64,
     /// Size of the files that the log or a damaged replica needs too. They are not collected.
     pub held_bytes: u64,

@@ -75,6 +75,24 @@ fn young_values_do_not_hide_the_garbage_of_an_idle_node() {
 }
 
 #[test]
+fn values_are_not_reported_as_garbage_after_a_start() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = Logging::open(folder.path(), &shared(0));
+    store.put(0..100, 1);
+    store.empty_log();
+    drop(store);
+    let shared = shared(0);
+    let _store = Logging::open(folder.path(), &shared);
+    let begun = Instant::now();
+    while shared.value_stats().files == 0 {
+        assert!(begun.elapsed() < Duration::from_secs(120), "the collector has made no survey");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let stats = shared.value_stats();
+    assert!(stats.live_bytes >= u64_of(100 * (VALUE_BYTES - HEAD_BYTES)), "{stats:?}");
+}
+
+#[test]
 fn many_young_values_that_are_stored_for_a_count_are_also_flushed() {
     // With these limits, the budget flushes nothing.
     let values = ValuesConfig { segment_bytes: SEGMENT_BYTES.into(), ..ValuesConfig::default() };
