@@ -3,9 +3,9 @@
 //! the data directory.
 
 use std::ffi::CString;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use super::{
     HostError, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory, pinning,
     registered_kib,
 };
-use crate::config::{Config, EngineKind, WalIo};
+use crate::config::{Address, Config, EngineKind, WalIo};
 
 mod kernel;
 mod memory;
@@ -78,7 +78,7 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     let mut findings = vec![kernel::version(), build(), io_uring(), open_files(config, descriptors::limit())];
     findings.extend(resources(config));
     findings.push(cores(config, usable_cpus(), config.node.data_dir.join("core-0").exists()));
-    findings.push(Finding::good("pinning", pinning::describe(config)));
+    findings.extend(pinning::describe(config).map(|found| Finding::good("pinning", found)));
     findings.extend(kernel::settings());
     findings.extend(config.remarks().iter().map(|remark| match remark.starts_with("node.data_dir") {
         true => Finding::advice("data_dir", remark, "write an absolute path"),
@@ -412,6 +412,31 @@ fn write_direct(path: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
+/// True if a process has locked the data directory. A node that starts meanwhile waits for this probe.
+fn is_running(config: &Config) -> bool {
+    File::open(config.node.data_dir.join("LOCK"))
+        .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+fn unusable_port(name: &str, address: &Address, error: &io::Error) -> Finding {
+    let found = format!("listen.{name} = {address}: {error}");
+    let remedy = match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            "stop the process that listens there (perhaps the node itself), or choose another port"
+        }
+        io::ErrorKind::AddrNotAvailable => {
+            "this machine does not have this address; use one of its addresses, or 0.0.0.0"
+        }
+        io::ErrorKind::PermissionDenied => "choose a port of 1024 or higher",
+        _ => "check the host name, or choose another address",
+    };
+    // The node starts without this port.
+    match name == "resp_one_shard" && error.kind() == io::ErrorKind::AddrInUse {
+        true => Finding::advice("ports", found, remedy),
+        false => Finding::fault("ports", found, remedy),
+    }
+}
+
 /// Binds every configured address in the same way as a start of the node, and releases it.
 fn ports(config: &Config) -> Vec<Finding> {
     let listen = &config.listen;
@@ -423,34 +448,30 @@ fn ports(config: &Config) -> Vec<Finding> {
         ("resp_one_shard", config.added().resp_one_shard.as_ref()),
         ("http", listen.http.as_ref()),
     ];
-    let mut findings = Vec::new();
-    let mut open = Vec::new();
+    let (mut findings, mut open, mut in_use) = (Vec::new(), Vec::new(), Vec::new());
+    let is_remote = |socket: &SocketAddr| !socket.ip().to_canonical().is_loopback();
     for (name, address) in addresses {
         let Some(address) = address else { continue };
-        let bound = address.resolve().and_then(|sockets| bind_each(&sockets, TcpListener::bind));
-        if !config.authenticates(name.starts_with("resp"))
-            && bound.as_ref().is_ok_and(|bound| bound.iter().any(is_exposed))
+        let is_reachable = match address.resolve().and_then(|sockets| bind_each(&sockets, TcpListener::bind))
         {
+            Ok(bound) => bound.iter().any(is_exposed),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_running(config) => {
+                in_use.push(name);
+                address.resolve().is_ok_and(|sockets| sockets.iter().any(is_remote))
+            }
+            Err(error) => {
+                findings.push(unusable_port(name, address, &error));
+                false
+            }
+        };
+        if is_reachable && !config.authenticates(name.starts_with("resp")) {
             open.push(address.to_string());
         }
-        if let Err(error) = bound {
-            let found = format!("listen.{name} = {address}: {error}");
-            let remedy = match error.kind() {
-                io::ErrorKind::AddrInUse => {
-                    "stop the process that listens there (perhaps the node itself), or choose another port"
-                }
-                io::ErrorKind::AddrNotAvailable => {
-                    "this machine does not have this address; use one of its addresses, or 0.0.0.0"
-                }
-                io::ErrorKind::PermissionDenied => "choose a port of 1024 or higher",
-                _ => "check the host name, or choose another address",
-            };
-            // The node starts without this port.
-            findings.push(match name == "resp_one_shard" && error.kind() == io::ErrorKind::AddrInUse {
-                true => Finding::advice("ports", found, remedy),
-                false => Finding::fault("ports", found, remedy),
-            });
-        }
+    }
+    // Another process may have one of them, if the configuration has changed since the start.
+    if !in_use.is_empty() {
+        let found = format!("in use, presumably by the running node: {}", in_use.join(", "));
+        findings.push(Finding::unknown("ports", found));
     }
     if findings.is_empty() {
         findings.push(Finding::good("ports", "all addresses of [listen] are free"));

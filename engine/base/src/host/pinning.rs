@@ -90,11 +90,15 @@ pub fn allowed_cpus() -> Vec<usize> {
 }
 
 /// Says what the running node has chosen, or else what a node would choose within the limits of this process.
-pub(super) fn describe(config: &Config) -> String {
+/// Returns `None` if `node.cpus` would prevent its start.
+pub(super) fn describe(config: &Config) -> Option<String> {
     let Claims { own, of_others } = Claims::read(&name_of(config));
     match own {
-        Some(choice) => format!("the executors of the running node are {choice}"),
-        None => format!("after a start from here, the executors are {}", choose_here(config, of_others)),
+        Some(choice) => Some(format!("the executors of the running node are {choice}")),
+        None if config.node.cpus.iter().any(|cpu| !allowed_cpus().contains(cpu)) => None,
+        None => {
+            Some(format!("after a start from here, the executors are {}", choose_here(config, of_others)))
+        }
     }
 }
 

@@ -43,6 +43,23 @@ fn a_port_in_use_and_a_foreign_address_are_named() {
 }
 
 #[test]
+fn the_ports_of_a_running_node_are_no_fault_unless_they_are_exposed() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = taken.local_addr().expect("it is bound").port();
+    let mut config = config(folder.path());
+    config.node.data_dir = folder.path().to_owned();
+    config.listen.peer = format!("127.0.0.1:{port}").parse().unwrap();
+    let verdicts = |config: &Config| Vec::from_iter(ports(config).iter().map(|it| (it.subject, it.verdict)));
+    let lock = File::create(folder.path().join("LOCK")).expect("it is writable");
+    assert_eq!(verdicts(&config), [("ports", Verdict::Fault)]);
+    lock.lock().expect("a lock");
+    assert_eq!(verdicts(&config), [("ports", Verdict::Unknown)]);
+    config.listen.peer = format!("0.0.0.0:{port}").parse().unwrap();
+    assert_eq!(verdicts(&config), [("ports", Verdict::Unknown), ("access", Verdict::Fault)]);
+}
+
+#[test]
 fn missing_features_of_the_host_are_reported() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut config = config(folder.path());
@@ -58,6 +75,7 @@ fn missing_features_of_the_host_are_reported() {
     assert_eq!(free_space(folder.path(), &config).verdict, Verdict::Advice);
     config.node.cpus = vec![100_000];
     assert_eq!(cpus(&config, None).verdict, Verdict::Fault);
+    assert_eq!(pinning::describe(&config), None);
     assert_eq!(direct_io(Path::new("/proc"), WalIo::Direct).verdict, Verdict::Fault);
 }
 
