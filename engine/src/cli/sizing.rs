@@ -161,9 +161,11 @@ pub fn size_joining(base: &Config, request: &Request) -> Sizing {
     finish(with_cores(base, request, cores), request, &why_cores, None)
 }
 
-/// Chooses the memory, and writes the report. Only a new cluster has `why_shards`.
-fn finish(config: Config, request: &Request, why_cores: &str, why_shards: Option<&str>) -> Sizing {
+/// Chooses the pinning and the memory, and writes the report. Only a new cluster has `why_shards`.
+fn finish(mut config: Config, request: &Request, why_cores: &str, why_shards: Option<&str>) -> Sizing {
     let cores = config.node.cores;
+    let (pin, why_pin) = choose_pin(&config, request);
+    config.added_mut().pin = pin;
     let shards = why_shards.map_or(KEPT_SHARDS.to_owned(), |why| format!("{}: {why}", config.cluster.shards));
     let (config, mut why_memory) = fit_memory(config, request);
     if let Some((given, usable)) = request.memory_bytes.zip(request.machine.and_then(|it| it.memory_bytes))
@@ -172,11 +174,12 @@ fn finish(config: Config, request: &Request, why_cores: &str, why_shards: Option
         why_memory += &format!(", but the machine has only {} MiB{}", usable / MIB, request.shared());
     }
     let report = format!(
-        "Sizes of a node (see docs/sizing.md):\n  cores   {cores}: {why_cores}\n  shards  {shards}\n  \
-         memory  up to {} MiB{}: {why_memory}\n",
+        "Sizes of a node (see docs/sizing.md):\n  cores   {cores}: {why_cores}\n  pin     {pin}: {why_pin}\n  \
+         shards  {shards}\n  memory  up to {} MiB{}: {why_memory}\n",
         examine::needed_memory_bytes(&config).div_ceil(MIB),
         match config.storage.engine {
-            EngineKind::Rocksdb => format!(", with a cache of {} MiB", config.storage.cache_bytes / MIB),
+            EngineKind::Rocksdb =>
+                format!(", with {} MiB of storage.cache_bytes", config.storage.cache_bytes / MIB),
             EngineKind::Memory => " besides the data".to_owned(),
         }
     );
@@ -266,6 +269,21 @@ fn most_cores(base: &Config, request: &Request, machine: &Machine) -> (u32, Stri
     (of_process, why)
 }
 
+/// Returns `node.pin`, and the reason for it. The node checks further conditions at each start.
+fn choose_pin(config: &Config, request: &Request) -> (bool, &'static str) {
+    let why_not = match request.machine {
+        _ if request.no_pin => "as given",
+        None => "the node's machine is unknown, and may be a container",
+        Some(machine) if machine.is_container => "other containers may have the same CPUs",
+        Some(_) if request.sharers > 1 || config.nodes_on_host() > 1 => "several nodes share the machine",
+        Some(machine) if config.node.cores > machine.cpus => "there are more cores than CPUs",
+        Some(_) => {
+            return (true, "each core gets a CPU of its own, because the node is alone on its machine");
+        }
+    };
+    (false, why_not)
+}
+
 /// Returns the number of shards that suits a new cluster.
 fn shards_for(base: &Config, cores: u32) -> u32 {
     if cores <= 1 {
@@ -280,9 +298,6 @@ fn shards_for(base: &Config, cores: u32) -> u32 {
 fn with_cores(base: &Config, request: &Request, cores: u32) -> Config {
     let mut config = base.clone();
     config.node.cores = cores;
-    // An unknown machine may be a container. The node checks all other conditions at each start.
-    let is_host = request.machine.is_some_and(|machine| !machine.is_container);
-    config.added_mut().pin = !request.no_pin && is_host && request.sharers == 1 && base.nodes_on_host() == 1;
     if request.shards.is_none() && request.decides_for_all {
         config.cluster.shards = shards_for(base, cores);
     }

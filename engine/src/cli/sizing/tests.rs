@@ -77,6 +77,12 @@ fn only_a_node_with_its_own_host_asks_for_pinning() {
     assert!(sized_by(size_joining, 1, alone).0.added().pin);
     assert!(!pins(3, alone) && !pins(1, Request { sharers: 2, ..alone }));
     assert!(!pins(1, Request { no_pin: true, ..alone }));
+    assert!(pins(1, Request { cores: Some(8), ..alone }));
+    let (config, report) = sized(1, Request { cores: Some(9), ..alone });
+    assert!(
+        !config.added().pin && report.contains("pin     false: there are more cores than CPUs"),
+        "{report}"
+    );
 }
 
 #[test]
