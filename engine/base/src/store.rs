@@ -37,6 +37,7 @@ pub use error::{OpenError, StoreError};
 pub use mem::MemEngine;
 use values::repair::{Held, Rebuild, Span, Wanted};
 use values::{Located, Logged};
+use young::Key;
 use young::headers::NewHeader;
 
 /// Start of the name of a RocksDB database's directory.
@@ -160,6 +161,18 @@ pub enum Lookup {
     NotInMemory,
 }
 
+/// How much of a value the caller of [`StorageEngine::get_many`] needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Need {
+    /// Its [start](start_bytes).
+    Start,
+    /// The start of a string, or the whole head of a collection.
+    Head,
+    Whole,
+}
+
+/// Receives the position of a key in a list, and what [`StorageEngine::get_start`] returns for it.
+pub type Answers<'a> = dyn FnMut(usize, (Lookup, usize)) + 'a;
 /// A lookup in one consistent view of an engine; see [`StorageEngine::read_consistently`].
 pub type Look<'a> = dyn Fn(&[u8], ReadTier) -> Result<Lookup, StoreError> + 'a;
 /// Receives a key, and its value if that needs no additional disk access. Returns whether to continue.
@@ -339,6 +352,22 @@ pub trait StorageEngine: Send + Sync {
     /// side. It reports no error: the lookups will.
     fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
         let _ = keys;
+    }
+
+    /// Looks keys up, and reads those that are not in memory side by side. It may leave out any key, and does so after any
+    /// error: a single lookup reports that. May block.
+    #[doc(hidden)] // Internal.
+    fn get_many(&self, keys: &[(Key, Need)], answers: &mut Answers<'_>) {
+        self.prefetch(&mut keys.iter().map(|(key, _)| key.to_vec()));
+        for (position, (key, need)) in keys.iter().enumerate() {
+            let found = match need {
+                Need::Start => self.get_start(key, ReadTier::Memory),
+                Need::Head | Need::Whole => self.get(key, ReadTier::Memory).map(|found| (found, 0)),
+            };
+            if let Ok(found) = found {
+                answers(position, found);
+            }
+        }
     }
 
     /// Like [`Self::locate`] for each of the keys, in one consistent view. Returns `None` if the engine has no value files.

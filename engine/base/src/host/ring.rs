@@ -13,6 +13,7 @@ use std::alloc::{self, Layout};
 use std::cell::Cell;
 use std::fs::File;
 use std::io;
+use std::mem::MaybeUninit;
 use std::ops::ControlFlow;
 use std::os::fd::AsRawFd;
 use std::path::Path;
@@ -26,6 +27,8 @@ pub use queue::{BUSY_PAUSE, Queue};
 
 /// Limit on the memory that a core's executor uses for reads of values: buffers, answers and waiting reads.
 pub const CORE_MEMORY_BYTES: usize = 20 << 20;
+/// Limit on the memory in which an apply thread keeps the keys that it has read ahead.
+pub const AHEAD_MEMORY_BYTES: usize = 1 << 20;
 
 /// Alignment of all buffers, and of direct reads if the kernel does not report one.
 const PAGE_BYTES: usize = 4096;
@@ -64,6 +67,17 @@ impl OpenFile {
     #[doc(hidden)] // Internal.
     pub fn descriptor(&self) -> libc::c_int {
         self.file.as_raw_fd()
+    }
+
+    /// Fills `buffer` from the page cache, and returns false if that lacks any of the bytes, or on any error. The file must
+    /// not be direct.
+    #[doc(hidden)] // Internal.
+    pub fn read_cached(&self, offset: u64, buffer: &mut [MaybeUninit<u8>]) -> bool {
+        let Ok(offset) = libc::off_t::try_from(offset) else { return false };
+        let room = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+        // SAFETY: the call writes only to the buffer, which is borrowed exclusively.
+        let count = unsafe { libc::preadv2(self.descriptor(), &raw const room, 1, offset, libc::RWF_NOWAIT) };
+        usize::try_from(count) == Ok(buffer.len())
     }
 
     /// Reads `bytes` from `offset` on, and blocks meanwhile. Fails with `UnexpectedEof` if the file ends before.

@@ -62,10 +62,11 @@ pub use shared::RocksShared;
 
 use super::values::repair::{self, Held, Rebuild, Span, Wanted};
 use super::values::{Located, Logged};
+use super::young::Key;
 use super::young::headers::{self, NewHeader};
 use super::{
-    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness, StateView, StorageEngine,
-    StoreError, StoreStats, WriteSet,
+    Answers, Applied, KeyVisitor, Look, Lookup, Need, OpenError, ReadTier, ScanPage, Soundness, StateView,
+    StorageEngine, StoreError, StoreStats, WriteSet,
 };
 use crate::host::{files, space};
 use folder::Folder;
@@ -314,7 +315,13 @@ impl StorageEngine for RocksEngine {
 
     fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
         if let Some(live) = self.live().ok().filter(|live| live.has_pointers()) {
-            let _ = Live::prefetch(&live, keys);
+            Live::prefetch(&live, keys);
+        }
+    }
+
+    fn get_many(&self, keys: &[(Key, Need)], answers: &mut Answers<'_>) {
+        if let Ok(live) = self.live() {
+            Live::get_many(&live, keys, answers);
         }
     }
 

@@ -10,8 +10,8 @@ use std::cell::Cell;
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::ptr;
 use std::sync::{Arc, Mutex};
+use std::{ptr, slice};
 
 use librocksdb_sys::{rocksdb_create_default_env, rocksdb_env_t};
 use rocksdb::Env;
@@ -29,6 +29,8 @@ pub(super) struct Block {
 /// The state of one call of [`without_waiting`].
 struct Attempt<'a> {
     given: Option<(&'a Block, &'a [u8])>,
+    /// True if the lookup may also read the page cache.
+    reads_cached: bool,
     wanted: Cell<Option<Block>>,
 }
 
@@ -78,13 +80,25 @@ pub(super) fn without_waiting<T>(
     given: Option<(&Block, &[u8])>,
     lookup: impl FnOnce() -> T,
 ) -> Result<T, Block> {
+    run(Attempt { given, reads_cached: false, wanted: Cell::new(None) }, lookup)
+}
+
+/// Like [`without_waiting`], but the lookup takes the blocks that the page cache has, so it need not be repeated for them.
+/// Some kernels begin to read the others, so an executor must not call it.
+pub(super) fn from_page_cache<T>(
+    given: Option<(&Block, &[u8])>,
+    lookup: impl FnOnce() -> T,
+) -> Result<T, Block> {
+    run(Attempt { given, reads_cached: true, wanted: Cell::new(None) }, lookup)
+}
+
+fn run<T>(attempt: Attempt<'_>, lookup: impl FnOnce() -> T) -> Result<T, Block> {
     struct End;
     impl Drop for End {
         fn drop(&mut self) {
             ATTEMPT.set(ptr::null());
         }
     }
-    let attempt = Attempt { given, wanted: Cell::new(None) };
     ATTEMPT.set(ptr::from_ref(&attempt).cast());
     let _end = End;
     let result = lookup();
@@ -120,7 +134,7 @@ pub(super) fn close_unused() {
 }
 
 unsafe extern "C" fn read(file: *const OpenFile, offset: u64, bytes: usize, buffer: *mut u8) -> bool {
-    // SAFETY: the thread may not block, so it is inside `without_waiting`, which keeps the attempt.
+    // SAFETY: the thread may not block, so it is inside `run`, which keeps the attempt.
     let attempt = unsafe { &*ATTEMPT.get() };
     if let Some((block, data)) = attempt.given
         && (Arc::as_ptr(&block.file), block.offset, data.len()) == (file, offset, bytes)
@@ -128,6 +142,13 @@ unsafe extern "C" fn read(file: *const OpenFile, offset: u64, bytes: usize, buff
         // SAFETY: the caller's buffer has room for `bytes`.
         unsafe { ptr::copy_nonoverlapping(data.as_ptr(), buffer, bytes) };
         return true;
+    }
+    if attempt.reads_cached {
+        // SAFETY: `open` has made the file, which the caller keeps. Its buffer has room for `bytes`, and no other user.
+        let (file, buffer) = unsafe { (&*file, slice::from_raw_parts_mut(buffer.cast(), bytes)) };
+        if file.read_cached(offset, buffer) {
+            return true;
+        }
     }
     let block = || {
         // SAFETY: `open` has made the pointer, and the caller keeps its own reference.

@@ -1,5 +1,7 @@
 //! Lookups in a database: the young values, the cache of values and pointers, RocksDB, and the value file, in this order.
 
+mod many;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -16,14 +18,12 @@ use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, FileId, Located, ValueRead};
 use crate::store::young::{Key, Young};
-use crate::store::{HEAD_KIND, Look, Lookup, ReadTier, StoreError, emptied};
+use crate::store::{Look, Lookup, ReadTier, StoreError, emptied};
 use crate::width::usize_of;
 
 /// Values up to this size are copied instead of pinned. That costs the same, and does not keep the database
 /// open.
 const COPY_BYTES_MAX: usize = 1024;
-/// Limit on one prefetch. More could evict its first values before they are used.
-const PREFETCHED_BYTES_MAX: u64 = 16 << 20;
 /// Limit on the blocks of one lookup: a filter on each level, an index, and the keys. A thread takes over beyond it, because
 /// the cache seems to lose blocks before the lookup has used them.
 const BLOCKS_MAX: u8 = 12;
@@ -200,37 +200,6 @@ impl Live {
             }
             Err(_) => Located::Known(Lookup::NotInMemory),
         }
-    }
-
-    /// Reads the values of keys into the cache, many at a time. Leaves out strings whose pointers describe them: only `DEL`
-    /// announces strings.
-    pub fn prefetch(this: &Arc<Self>, keys: &mut dyn Iterator<Item = Vec<u8>>) -> Result<(), StoreError> {
-        let _lease = this.leases.take();
-        let (mut wanted, mut extents, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for key in keys {
-            let Err(Some(cache)) = this.in_memory(&key) else { continue };
-            let Stored::Pointer(head, extent) = Self::cached_or_stored(this, &key, cache, &this.read_all)?
-            else {
-                continue;
-            };
-            if (Pointer { head: &head, extent }).has_start(&key) && head[0] != HEAD_KIND {
-                continue;
-            }
-            bytes += u64::from(extent.bytes);
-            if bytes > PREFETCHED_BYTES_MAX {
-                break;
-            }
-            wanted.push((key, head, cache));
-            extents.push(extent);
-        }
-        this.files.read(&extents, &mut |position, data| {
-            let ((key, head, cache), extent) = (&wanted[position], extents[position]);
-            if let Some(data) = data {
-                let value = Pointer { head, extent }.value(data);
-                this.remember(*cache, |values| values.insert(cache.name, key, value));
-            }
-            Ok(())
-        })
     }
 
     pub fn read_consistently(this: &Arc<Self>, read: &mut dyn FnMut(&Look<'_>)) {

@@ -103,3 +103,57 @@ fn a_block_can_be_read_after_its_table_is_deleted() {
     assert_eq!(data_of(&*read), before);
     assert_eq!(follow(Located::InFile(read)), Lookup::Found(small(5000).into()));
 }
+
+/// Returns the answers of `get_many`, by the number of the key.
+fn answers(engine: &RocksEngine, numbers: &[u64], need: Need) -> BTreeMap<u64, (Lookup, usize)> {
+    let mut answers = BTreeMap::new();
+    for numbers in numbers.chunks(200) {
+        let keys = Vec::from_iter(numbers.iter().map(|number| (Key::from_vec(key(*number)), need)));
+        engine.get_many(&keys, &mut |at, answer| assert!(answers.insert(numbers[at], answer).is_none()));
+    }
+    answers
+}
+
+#[test]
+fn many_cold_keys_all_get_their_answers() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = cold(folder.path());
+    store.delete(4..5);
+    let numbers = Vec::from_iter((1..6).chain((6..KEYS).step_by(37)));
+    let found = answers(&store.engine, &numbers, Need::Whole);
+    for number in numbers {
+        let is_stored = number % 2 == 0 && number > 4;
+        let expected = if is_stored { Lookup::Found(small(number).into()) } else { Lookup::Missing };
+        assert_eq!(found[&number], (expected, 0), "{number}");
+    }
+
+    let whole = Bytes::from(value(0, 1));
+    let start = (Lookup::Found(whole.slice(..20)), VALUE_BYTES - 20);
+    for need in [Need::Start, Need::Head] {
+        assert_eq!(answers(&store.engine, &[0], need)[&0], start, "the file of a string is not read");
+    }
+    assert!(answers(&store.engine, &[0], Need::Whole)[&0] == (Lookup::Found(whole.clone()), 0));
+    assert!(store.get(&key(0), ReadTier::Memory).expect("get") == Lookup::Found(whole));
+}
+
+#[test]
+fn keys_in_a_bad_block_get_no_answer_among_many() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let database = cold(folder.path()).database();
+    let bytes = |path: &PathBuf| fs::metadata(path).expect("a table").len();
+    let table = files(&database, "sst").into_iter().max_by_key(bytes).expect("a table");
+    let file = File::options().write(true).open(&table).expect("a table");
+    file.write_all_at(&[0x55; 100], bytes(&table) / 2).expect("a write");
+    // Without a log, no collector reads the table.
+    let engine = RocksEngine::open(folder.path(), &shared(4 << 20)).expect("open");
+    let numbers = Vec::from_iter((4..KEYS).step_by(14));
+    let found = answers(&engine, &numbers, Need::Whole);
+    assert!(found.iter().all(|(number, answer)| *answer == (Lookup::Found(small(*number).into()), 0)));
+    assert!(!engine.is_damaged());
+    let left_out = Vec::from_iter(numbers.into_iter().filter(|number| !found.contains_key(number)));
+    assert!(!left_out.is_empty());
+    for number in left_out {
+        let alone = engine.get(&key(number), ReadTier::All);
+        assert!(matches!(alone, Err(StoreError::Corrupt { .. })), "{number}");
+    }
+}
