@@ -76,6 +76,7 @@ pub use hash_order::{HashPage, HashPosition, scan_by_hash};
 pub(crate) use keys::{Changes, Halt};
 pub use keys::{Keys, Source, Terms};
 pub use logged::Place;
+pub(crate) use look_ahead::{WINDOW_KEYS_MAX, keys_read_by};
 pub use membership::ConfStateCorrupt;
 pub use outcome::{MutationOutcome, Outcome};
 pub use payload::{Bare, is_known};
@@ -417,8 +418,9 @@ impl Machine {
             if count > 0 && (is_full || is_alone || self.sweep_time_before(entry).is_some()) {
                 break;
             }
+            overlay.fetched.entries = &entries[count..];
             if count == read_ahead {
-                read_ahead += self.look_ahead(&entries[count..], &mut misses);
+                read_ahead += self.look_ahead(&mut overlay.fetched, &mut misses);
             }
             self.sessions.pass(self.applied.index, entry.index);
             if let Some(bundle) = bundle::bundle_in(entry)? {

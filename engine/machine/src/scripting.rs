@@ -48,7 +48,7 @@ use crate::host::command_memory;
 use crate::machine;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::resp2;
-use crate::store::StorageEngine;
+use crate::store::{Need, StorageEngine};
 
 /// The bit of the versions that values have in an overlay, until the index of their entry is known.
 pub const PROVISIONAL: u64 = 1 << 61;
@@ -79,6 +79,32 @@ pub struct Task {
 }
 
 impl Task {
+    /// Reads the declared keys of the present program and the next ones into the cache, side by side, unless that was done.
+    /// `need` is that of a lookup which has missed. Their scripts probably need as much.
+    fn read_ahead(&self, need: Need) {
+        let end = if need == Need::Start { &self.control.starts_end } else { &self.control.values_end };
+        let (mut next, mut keys) = (self.control.position.load(Ordering::Relaxed), Vec::new());
+        if next < end.load(Ordering::Relaxed) {
+            return;
+        }
+        while keys.len() < machine::WINDOW_KEYS_MAX
+            && let Some((program, _)) = self.programs.get(next)
+        {
+            let (space, room) = (Space::of(program), machine::WINDOW_KEYS_MAX - keys.len());
+            let commands = directive::split(program).1.iter();
+            let declared = commands.flat_map(|it| machine::keys_read_by(space, it.namespace, &it.args[..]));
+            keys.extend(declared.take(room).map(|(key, most)| (key, need.min(most))));
+            next += 1;
+        }
+        end.store(next, Ordering::Relaxed);
+        keys.sort_unstable();
+        keys.dedup();
+        // One key has nothing to overlap with.
+        if keys.len() > 1 {
+            self.engine.get_many(&keys, &mut |_, _| ());
+        }
+    }
+
     /// Returns the time of day for `TIME`, `elapsed` after the task began. It rises with each call, because scripts use
     /// it as a unique name.
     fn time_us(&self, elapsed: Duration) -> u64 {
@@ -134,6 +160,9 @@ impl Conditions {
 pub struct Control {
     /// The position of the program that runs now.
     position: AtomicUsize,
+    /// The positions of the first programs whose keys were not read ahead: their starts, and their whole values.
+    starts_end: AtomicUsize,
+    values_end: AtomicUsize,
     is_slow: AtomicBool,
     is_killed: AtomicBool,
 }

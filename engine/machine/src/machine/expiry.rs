@@ -29,12 +29,13 @@ use bytes::Bytes;
 use raft::EntryKind;
 
 use super::command::{self, META_TAG, Record};
+use super::look_ahead::{Fetched, WINDOW_KEYS_MAX};
 use super::overlay::Overlay;
-use super::read::stored_header;
 use super::redis::BodyId;
 use super::{ApplyError, MachineEntry, puts_in};
 use crate::cluster::level;
-use crate::store::{StorageEngine, StoreError};
+use crate::store::young::Key;
+use crate::store::{Need, StorageEngine, StoreError};
 use crate::width::u64_of;
 
 /// Limit on the due records of one sweep; two per write before a large entry. Each may cost a disk read on the apply thread.
@@ -182,9 +183,15 @@ impl Expiries {
         let page = engine.scan(&self.lowest, &end, SWEPT_MAX.max(2 * writes), SWEPT_BYTES_MAX)?;
         self.excess = page.more.then(|| self.excess().saturating_sub(u64_of(page.items.len())));
         let mut keys = Vec::with_capacity(2 * page.items.len());
-        for (due, _) in &page.items {
-            let key = due.slice(PREFIX_BYTES.min(due.len())..);
-            let value = match stored_header(engine, &key) {
+        let key_in = |due: &Bytes| due.slice(PREFIX_BYTES.min(due.len())..);
+        let mut fetched = Fetched::default();
+        for (position, (due, _)) in page.items.iter().enumerate() {
+            if position.is_multiple_of(WINDOW_KEYS_MAX) {
+                let rest = page.items[position..].iter().map(|(due, _)| Key::from_slice(&key_in(due)));
+                fetched.read(engine, rest.map(|key| (key, Need::Start)));
+            }
+            let key = key_in(due);
+            let value = match fetched.header(engine, &key) {
                 Err(StoreError::Corrupt { .. }) if gives_up => None,
                 value => value?.0,
             };

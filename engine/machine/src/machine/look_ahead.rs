@@ -1,16 +1,20 @@
-//! Reads the pages that a batch of programs will need from the disk, many at a time.
+//! Reads the keys and pages that a batch of entries will need from the disk, many at a time.
 //!
-//! Commands run one after the other, so each page that is not in memory would delay all others by a disk access. While that
-//! is frequent, the machine first reads the pages of the members that the commands name (`members`). If other pages are often
-//! missing too, it also *probes*: it runs the short commands without effect, each until it misses a page.
+//! Commands run one after the other, so each key or page that is not in memory would delay all others by a disk access. The
+//! entries name their keys (`fetched`), but not their pages. While pages are often missing, the machine first reads those of
+//! the members that the commands name (`members`). If other pages are often missing too, it also *probes*: it runs the short
+//! commands without effect, each until it misses a page.
 //!
-//! Invariant: only the cache changes. State and outcomes do not depend on whether the machine looks ahead.
+//! Invariant: state and outcomes do not depend on whether the machine looks ahead.
 
+mod fetched;
 mod members;
 
 use bytes::Bytes;
 use raft::EntryKind;
 
+pub(super) use self::fetched::Fetched;
+pub(crate) use self::fetched::{WINDOW_KEYS_MAX, keys_read_by};
 use self::members::read_members;
 use super::command::{Lengths, Program, decode};
 use super::garbage::stored;
@@ -39,20 +43,18 @@ pub(super) struct Misses {
 }
 
 impl Machine {
-    /// Fills the cache for the first entries, if the previous run has missed many pages. Returns the number of entries after
+    /// Fills the cache for the next entries, if the previous run has missed many pages. Returns the number of entries after
     /// which to call it again.
     #[inline]
-    pub(super) fn look_ahead(&self, entries: &[MachineEntry], misses: &mut Misses) -> usize {
-        let last = self.misses;
+    pub(super) fn look_ahead(&self, fetched: &mut Fetched<'_>, misses: &mut Misses) -> usize {
+        let (entries, last) = (fetched.entries, self.misses);
         let are_frequent = |missed: usize, per_miss: usize| missed >= 2 && missed * per_miss >= last.entries;
         if !are_frequent(last.members + last.others, ENTRIES_PER_MEMBER_MISS) {
             return entries.len();
         }
-        let count = read_members(
-            self.engine.as_ref(),
-            &entries[..entries.len().min(ENTRIES_MAX)],
-            &mut misses.members,
-        );
+        // The heads lead to the pages.
+        let entries = &entries[..fetched.cover(self.engine.as_ref()).min(ENTRIES_MAX)];
+        let count = read_members(self.engine.as_ref(), entries, &mut misses.members);
         if are_frequent(last.others, ENTRIES_PER_OTHER_MISS) {
             misses.others += self.probe(&entries[..count]);
         }

@@ -5,9 +5,7 @@ use bytes::Bytes;
 use raft::mutation::AddedMutation;
 
 use super::command::{Command, Expected, Op, Record, StoredKey};
-use super::garbage::stored;
 use super::overlay::Overlay;
-use super::read::stored_header;
 use super::{ApplyError, Machine, MutationOutcome, Outcome, outcome};
 use crate::store::{StoreError, Write};
 
@@ -148,8 +146,9 @@ impl Machine {
             Some(Write::Delete { .. } | Write::DeleteRange { .. }) => return Ok(None),
             None => {}
         }
-        let (engine, key) = (self.engine.as_ref(), key.as_bytes());
-        Ok(if is_whole { stored(engine, key)? } else { stored_header(engine, key)?.0 }.map(Current::Stored))
+        let (engine, key, fetched) = (self.engine.as_ref(), key.as_bytes(), &mut overlay.fetched);
+        let stored = if is_whole { fetched.get(engine, key)? } else { fetched.header(engine, key)?.0 };
+        Ok(stored.map(Current::Stored))
     }
 }
 

@@ -17,13 +17,14 @@ use foldhash::fast::RandomState;
 
 use super::garbage::stored;
 use super::keys::visit_over;
+use super::look_ahead::Fetched;
 use super::read::LazyValue;
 use crate::host::command_memory::Lease;
 use crate::store::young::Key;
 use crate::store::young::headers::NewHeader;
 use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write};
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Overlay<'a> {
     writes: Vec<Write<'a>>,
     /// Position of the current command's first write.
@@ -36,6 +37,8 @@ pub(super) struct Overlay<'a> {
     /// The keys of `held`. Most lookups find nothing, and a search here would compare many similar keys.
     held_order: BTreeSet<Key>,
     held_bytes: usize,
+    /// The stored keys below these writes.
+    pub(super) fetched: Fetched<'a>,
     /// Number of rows that lookups did not find in memory.
     pub(super) missed_pages: usize,
     /// The new headers of stored strings. Lookups do not see them, so the batch ends with the entry that adds any.
@@ -216,7 +219,7 @@ impl<'a> Overlay<'a> {
         Ok(match self.find(key) {
             Some(Write::Put { value, .. }) => Some(Bytes::copy_from_slice(value)),
             Some(Write::Delete { .. } | Write::DeleteRange { .. }) => None,
-            None if key.first() != Some(&ROW_TAG) => stored(engine, key)?,
+            None if key.first() != Some(&ROW_TAG) => self.fetched.get(engine, key)?,
             None => match engine.get(key, ReadTier::Memory)? {
                 Lookup::Found(row) => Some(row),
                 Lookup::Missing => None,

@@ -25,7 +25,7 @@ use super::flush::Flush;
 use super::keys::{Changes, Halt, Keys, Source, Terms};
 use super::names::BATCH;
 use super::overlay::Overlay;
-use super::read::{LazyValue, stored_header};
+use super::read::LazyValue;
 use super::redis::Kind;
 use super::session::Admission;
 use super::{Machine, MachineEntry, Outcome, ReadError};
@@ -339,7 +339,7 @@ impl Source for Batch<'_, '_> {
     fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), ReadError> {
         match self.overlay.has(key) {
             true => Ok((self.get(key)?, None)),
-            false => Ok(stored_header(self.engine, key)?),
+            false => Ok(self.overlay.fetched.header(self.engine, key)?),
         }
     }
 

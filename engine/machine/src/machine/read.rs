@@ -252,9 +252,14 @@ pub fn header_of(
     key: &[u8],
     tier: ReadTier,
 ) -> Result<(Lookup, Option<Lengths>), StoreError> {
-    let (start, left_out) = match engine.get_start(key, tier)? {
+    engine.get_start(key, tier).map(header_in)
+}
+
+/// Converts a result of [`StorageEngine::get_start`] to that of [`header_of`].
+pub(super) fn header_in(found: (Lookup, usize)) -> (Lookup, Option<Lengths>) {
+    let (start, left_out) = match found {
         (Lookup::Found(start), left_out @ 1..) => (start, left_out),
-        (whole, _) => return Ok((whole, None)),
+        (whole, _) => return (whole, None),
     };
     let (header, rest) = start.split_at(RECORD_HEADER_BYTES);
     let original = rest
@@ -263,7 +268,7 @@ pub fn header_of(
         .map(|it| usize_of(u32::from_le_bytes(*it)));
     let stored_bytes = rest.len() + left_out;
     let lengths = Lengths { original_bytes: original.unwrap_or(stored_bytes), stored_bytes };
-    Ok((Lookup::Found(emptied(&start)), Some(lengths)))
+    (Lookup::Found(emptied(&start)), Some(lengths))
 }
 
 /// Like [`header_of`], from memory or disk.

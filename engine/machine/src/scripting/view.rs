@@ -16,7 +16,7 @@ use super::{Conditions, Permit, Task};
 use crate::machine::command::{Lengths, Record, STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::{ReadError, Source, header_of};
 use crate::store::young::Key;
-use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine, StoreError};
+use crate::store::{KeyVisitor, Lookup, Need, ReadTier, StorageEngine, StoreError};
 
 /// Memory of a key in a map, in addition to its bytes.
 const OVERHEAD_BYTES: usize = 96;
@@ -53,6 +53,7 @@ impl Overlay {
 
 /// The state for one program.
 pub(super) struct View<'a> {
+    task: &'a Task,
     engine: &'a dyn StorageEngine,
     overlay: &'a Overlay,
     permit: &'a Permit,
@@ -90,6 +91,7 @@ impl<'a> View<'a> {
     ) -> View<'a> {
         let passing_ms = if conditions.is_time_stopped { 0 } else { time_limit_ms };
         View {
+            task,
             engine: task.engine.as_ref(),
             overlay: &task.overlay,
             permit: &task.permit,
@@ -139,12 +141,24 @@ impl<'a> View<'a> {
         })
     }
 
-    /// Returns the record under a stored key, or what `look` finds of it in the engine.
-    fn find(
-        &mut self,
-        stored_key: &[u8],
-        look: impl FnOnce() -> Result<(Lookup, Option<Lengths>), StoreError>,
-    ) -> Result<(Option<Bytes>, Option<Lengths>), Cut> {
+    /// Looks a key up in the engine. If it is not in memory, the keys of the next scripts are read with it.
+    fn look_up(&self, stored_key: &[u8], need: Need) -> Result<(Lookup, Option<Lengths>), StoreError> {
+        let look = |tier| match need {
+            Need::Start => header_of(self.engine, stored_key, tier),
+            Need::Head | Need::Whole => self.engine.get(stored_key, tier).map(|found| (found, None)),
+        };
+        let in_memory = look(ReadTier::Memory)?;
+        if !matches!(in_memory.0, Lookup::NotInMemory) {
+            return Ok(in_memory);
+        }
+        if StoredKey::parse(stored_key).is_ok() {
+            self.task.read_ahead(need);
+        }
+        look(ReadTier::All)
+    }
+
+    /// Returns the record under a stored key, or as much of it as is needed.
+    fn find(&mut self, stored_key: &[u8], need: Need) -> Result<(Option<Bytes>, Option<Lengths>), Cut> {
         if let Some(left) = &mut self.trial_lookups {
             *left = left.checked_sub(1).ok_or_else(not_short)?;
         }
@@ -153,7 +167,7 @@ impl<'a> View<'a> {
                 (self.has_read_overlay, self.valid_until_ms) = (true, 0);
                 (changed.clone(), None)
             }
-            None => match look().map_err(ReadError::from)? {
+            None => match self.look_up(stored_key, need).map_err(ReadError::from)? {
                 (Lookup::Found(stored), unread) => (Some(stored), unread),
                 (Lookup::Missing | Lookup::NotInMemory, _) => (None, None),
             },
@@ -186,13 +200,11 @@ impl Source for View<'_> {
     const IS_STABLE: bool = false;
 
     fn get(&mut self, stored_key: &[u8]) -> Result<Option<Bytes>, Cut> {
-        let engine = self.engine;
-        Ok(self.find(stored_key, || Ok((engine.get(stored_key, ReadTier::All)?, None)))?.0)
+        Ok(self.find(stored_key, Need::Whole)?.0)
     }
 
     fn header(&mut self, stored_key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), Cut> {
-        let engine = self.engine;
-        self.find(stored_key, || header_of(engine, stored_key, ReadTier::All))
+        self.find(stored_key, Need::Start)
     }
 
     fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), Cut> {

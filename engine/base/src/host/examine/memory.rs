@@ -65,7 +65,8 @@ impl Needs {
             EngineKind::Rocksdb => {
                 let (buffer, threads) = (storage.write_buffer_bytes, u64_of(config.store_threads()));
                 let flushing = buffer.min((buffer / 8).max(64 * MIB)).saturating_mul(2 + threads);
-                let reading = cores * u64_of(ring::CORE_MEMORY_BYTES);
+                let reading =
+                    cores * u64_of(ring::CORE_MEMORY_BYTES + APPLY_THREADS * ring::AHEAD_MEMORY_BYTES);
                 (storage.cache_bytes.saturating_add(buffer), flushing + reading + threads * COLLECTOR_BYTES)
             }
             EngineKind::Memory => (0, 0),
