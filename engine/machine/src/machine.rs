@@ -404,6 +404,7 @@ impl Machine {
         }
         let (mut count, mut sources) = (0, Sources::new(places));
         let (mut read_ahead, mut misses) = (0, Misses::default());
+        overlay.fetched.end_index = self.misses.end_index;
         for entry in entries {
             assert!(
                 entry.index > self.applied.index,
@@ -442,7 +443,8 @@ impl Machine {
                 break;
             }
         }
-        self.misses = Misses { entries: count, others: misses.others + overlay.missed_pages, ..misses };
+        let (others, end_index) = (misses.others + overlay.missed_pages, overlay.fetched.end_index);
+        self.misses = Misses { entries: count, others, end_index, ..misses };
         let _lease = overlay.lease.take();
         self.write(overlay, sources)?;
         Ok(count)

@@ -33,13 +33,15 @@ const ENTRIES_MAX: usize = 256;
 /// Limit on the lookups of one command.
 const LOOKUPS_MAX: usize = 32;
 
-/// The pages that were not in memory for a run of entries.
+/// The pages that were not in memory for a run of entries, and how far it has read keys ahead.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Misses {
     pub entries: usize,
     /// Number of pages that were read ahead for members.
     pub members: usize,
     pub others: usize,
+    /// The last value of [`Fetched::end_index`].
+    pub end_index: u64,
 }
 
 impl Machine {

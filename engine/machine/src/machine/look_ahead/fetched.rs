@@ -6,6 +6,8 @@
 //! Invariants:
 //! - The results are those of the engine before the run, so they end with it. The writes of the run hide them.
 //! - A key without a result is looked up alone. Only that lookup reports an error.
+//! - A run does not read the entries again that a window of an earlier run has covered. Runs may be as short as one entry,
+//!   and the engine's cache may refuse values.
 
 use std::cmp::Reverse;
 
@@ -45,8 +47,8 @@ pub(in crate::machine) struct Fetched<'a> {
     pub entries: &'a [MachineEntry],
     /// The keys after the window. One entry may fill many windows, and is decoded only once for them.
     upcoming: Option<Upcoming<'a>>,
-    /// The index of the entry in which the window ends; `u64::MAX` if no key follows.
-    end_index: u64,
+    /// The index of the first entry whose keys the windows have not covered completely.
+    pub end_index: u64,
     /// The keys of the window, sorted, and their results in the form of [`StorageEngine::get_start`].
     keys: Vec<(Key, Need)>,
     results: Vec<(Lookup, usize)>,
@@ -133,7 +135,8 @@ impl Fetched<'_> {
     /// present window reaches beyond that entry.
     fn advance(&mut self, engine: &dyn StorageEngine, missed: Option<&[u8]>) {
         let entries = self.entries;
-        let Some(current) = entries.first().map(|entry| entry.index) else { return };
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
+        let current = first.index;
         if current < self.end_index {
             return;
         }
@@ -150,7 +153,7 @@ impl Fetched<'_> {
                 wanted
             });
         let wanted = Vec::from_iter(wanted);
-        self.end_index = if wanted.len() == WINDOW_KEYS_MAX { last_index } else { u64::MAX };
+        self.end_index = if wanted.len() == WINDOW_KEYS_MAX { last_index } else { last.index + 1 };
         self.upcoming = Some(upcoming);
         self.read(engine, wanted.into_iter());
     }

@@ -18,6 +18,8 @@ struct OnDisk {
     single_reads: AtomicUsize,
     /// True if the same holds for the keys of users.
     has_cold_keys: bool,
+    /// True if each write empties the cache.
+    forgets: bool,
     /// Number of times that several reads went to the disk together, and of lookups of what was there.
     rounds: AtomicUsize,
     lookups: AtomicUsize,
@@ -66,6 +68,9 @@ impl StorageEngine for OnDisk {
     }
 
     fn apply(&self, set: &WriteSet<'_>) -> Result<(), StoreError> {
+        if self.forgets {
+            self.cached.lock().unwrap().clear();
+        }
         self.inner.apply(set)
     }
 
@@ -254,6 +259,35 @@ fn one_entry_with_many_watches_takes_several_windows() {
 fn expired_keys_are_read_together() {
     let first = one_shard(&lines("SET k# 1 PX 1", 100)).entry(1);
     assert_eq!(cold_counts(first, &[entry(2, 10_000, None, &[])]), [0, 1, 100]);
+}
+
+#[test]
+fn a_later_run_does_not_read_the_same_keys_ahead() {
+    let disk = Arc::new(OnDisk { has_cold_keys: true, forgets: true, ..OnDisk::default() });
+    let mut machine = Machine::open(disk.clone(), founders()).expect("a machine");
+    one_shard("SET gone 1 PX 1").apply(&mut machine);
+    disk.take_counts();
+    // The sweep of that key ends the first run. It takes a round of its own.
+    let nth = |index: u64| Request { time_ms: 10_000, ..one_shard(&format!("INCR k{index}")) }.entry(index);
+    machine.apply(&Vec::from_iter((2..100).map(nth))).expect("apply");
+    let [single_reads, rounds, _] = disk.take_counts();
+    assert!(single_reads > 0 && rounds == 2, "{single_reads} single reads, {rounds} rounds");
+}
+
+#[test]
+fn results_never_hide_later_writes() {
+    let first = one_shard(&format!("{}; SET gone 1 PX 1", lines("SET k# 1", 8))).entry(1);
+    let steps = [
+        "INCR k0",
+        "RENAME k1 k2; DEL k3; SET k4 7",
+        "INCR k1; INCR k2; INCR k3; INCR k4",
+        "HSET k3 f 1; DEL k5; HSET k5 f 1",
+        "HINCRBY k5 f 1; EXPIRE k6 0; SET k6 5 NX; SET gone 5 NX",
+    ];
+    // A sweep ends the first run.
+    let nth = |(line, index): (&str, u64)| Request { time_ms: 10_000, ..one_shard(line) }.entry(index);
+    let entries = Vec::from_iter(steps.into_iter().cycle().zip(2..100).map(nth));
+    assert_eq!(cold_counts(first, &entries)[0], 0);
 }
 
 #[test]
