@@ -27,8 +27,10 @@ pub use queue::{BUSY_PAUSE, Queue};
 
 /// Limit on the memory that a core's executor uses for reads of values: buffers, answers and waiting reads.
 pub const CORE_MEMORY_BYTES: usize = 20 << 20;
-/// Limit on the memory in which an apply thread keeps the keys that it has read ahead.
-pub const AHEAD_MEMORY_BYTES: usize = 1 << 20;
+/// Limits on the memory of a thread that reads ahead for commands: for the buffers of [its reads](groups), and for their keys
+/// and results.
+pub const AHEAD_BUFFER_BYTES: usize = 512 << 10;
+pub const AHEAD_RESULT_BYTES: usize = 512 << 10;
 
 /// Alignment of all buffers, and of direct reads if the kernel does not report one.
 const PAGE_BYTES: usize = 4096;
@@ -130,7 +132,21 @@ pub fn read_all(reads: &[(&OpenFile, u64, usize)], each: &mut Each<'_>) {
     }
 }
 
-/// Like [`read_all`]. Returns the ring, with nothing in flight, unless it has failed.
+/// Divides reads into groups whose buffers fit into [`AHEAD_BUFFER_BYTES`]. A larger read is alone in its group.
+pub fn groups<T>(reads: &[T], bytes_of: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
+    let buffer_bytes = move |read: &T| bytes_of(read).next_multiple_of(PAGE_BYTES) + PAGE_BYTES;
+    let mut used_bytes = 0;
+    reads.chunk_by(move |last, next| {
+        used_bytes += buffer_bytes(last);
+        let fits = used_bytes + buffer_bytes(next) <= AHEAD_BUFFER_BYTES;
+        if !fits {
+            used_bytes = 0;
+        }
+        fits
+    })
+}
+
+/// Like [`read_all`]. Returns the ring, with nothing in flight and no buffers, unless it has failed.
 fn read_through(ring: Option<Ring>, reads: &[(&OpenFile, u64, usize)], each: &mut Each<'_>) -> Option<Ring> {
     let mut is_done = vec![false; reads.len()];
     if let Some(mut ring) = ring {
@@ -144,6 +160,7 @@ fn read_through(ring: Option<Ring>, reads: &[(&OpenFile, u64, usize)], each: &mu
                 (next, bytes_in_flight) = (next + 1, bytes_in_flight + bytes);
             }
             if ring.queue.is_idle() {
+                ring.spare_room_bytes += ring.spares.drain(..).map(|spare| spare.bytes()).sum::<usize>();
                 return Some(ring);
             }
             if ring.queue.wait().is_err() {
@@ -390,6 +407,21 @@ mod tests {
             ControlFlow::Continue(())
         });
         assert_eq!(calls, 3);
+    }
+
+    #[test]
+    fn groups_of_reads_fit_the_buffers_of_a_thread() {
+        let lengths = |reads: &[usize]| Vec::from_iter(groups(reads, |bytes| *bytes).map(<[usize]>::len));
+        assert_eq!(lengths(&[1100; 130]), [64, 64, 2]);
+        assert_eq!(lengths(&[1, 1 << 20, 300 << 10, 1, 300 << 10]), [1, 1, 2, 1]);
+    }
+
+    #[test]
+    fn an_idle_thread_keeps_no_buffers() {
+        let (_, [file, _]) = files();
+        let reads = [(&file, 0, 3), (&file, 9000, 3)];
+        let ring = read_through(Ring::new(2).ok(), &reads, &mut |_, _| ControlFlow::Continue(())).unwrap();
+        assert_eq!((ring.spares.len(), ring.spare_room_bytes), (0, 2 * SPARE_BYTES_PER_READ));
     }
 
     #[test]

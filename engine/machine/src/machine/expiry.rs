@@ -29,12 +29,11 @@ use bytes::Bytes;
 use raft::EntryKind;
 
 use super::command::{self, META_TAG, Record};
-use super::look_ahead::{Fetched, WINDOW_KEYS_MAX};
+use super::look_ahead::{Fetched, WINDOW_KEYS_MAX, if_short};
 use super::overlay::Overlay;
 use super::redis::BodyId;
 use super::{ApplyError, MachineEntry, puts_in};
 use crate::cluster::level;
-use crate::store::young::Key;
 use crate::store::{Need, StorageEngine, StoreError};
 use crate::width::u64_of;
 
@@ -187,8 +186,8 @@ impl Expiries {
         let mut fetched = Fetched::default();
         for (position, (due, _)) in page.items.iter().enumerate() {
             if position.is_multiple_of(WINDOW_KEYS_MAX) {
-                let rest = page.items[position..].iter().map(|(due, _)| Key::from_slice(&key_in(due)));
-                fetched.read(engine, rest.map(|key| (key, Need::Start)));
+                let window = page.items[position..].iter().take(WINDOW_KEYS_MAX);
+                fetched.read(engine, window.filter_map(|(due, _)| if_short(&key_in(due), Need::Start)));
             }
             let key = key_in(due);
             let value = match fetched.header(engine, &key) {

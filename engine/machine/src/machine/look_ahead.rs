@@ -13,7 +13,7 @@ mod members;
 use bytes::Bytes;
 use raft::EntryKind;
 
-pub(super) use self::fetched::Fetched;
+pub(super) use self::fetched::{Fetched, if_short};
 pub(crate) use self::fetched::{WINDOW_KEYS_MAX, keys_read_by};
 use self::members::read_members;
 use super::command::{Lengths, Program, decode};

@@ -65,8 +65,7 @@ impl Needs {
             EngineKind::Rocksdb => {
                 let (buffer, threads) = (storage.write_buffer_bytes, u64_of(config.store_threads()));
                 let flushing = buffer.min((buffer / 8).max(64 * MIB)).saturating_mul(2 + threads);
-                let reading =
-                    cores * u64_of(ring::CORE_MEMORY_BYTES + APPLY_THREADS * ring::AHEAD_MEMORY_BYTES);
+                let reading = cores * u64_of(ring::CORE_MEMORY_BYTES);
                 (storage.cache_bytes.saturating_add(buffer), flushing + reading + threads * COLLECTOR_BYTES)
             }
             EngineKind::Memory => (0, 0),
@@ -97,9 +96,9 @@ impl Needs {
 /// Returns the memory that the clients of a node may use in total.
 fn client_bytes(config: &Config) -> u64 {
     let connections = u64_of(config.limits.connections_max).saturating_mul(CONNECTION_BYTES);
-    // The allocator rounds sizes up by as much as a quarter.
+    // The allocator rounds sizes up by as much as a quarter. With `ALLOCATOR_PART`, this fifth makes over a third.
     let counted = config.added().client_bytes_max;
-    counted.saturating_add(counted / 4).saturating_add(connections).saturating_add(in_transit_bytes(config))
+    counted.saturating_add(counted / 5).saturating_add(connections).saturating_add(in_transit_bytes(config))
 }
 
 /// Returns the memory of ordinary answers that have not reached their connection, where they are counted. Each exists in up
@@ -118,7 +117,9 @@ fn command_bytes(config: &Config) -> u64 {
     let threads = appliers + cores * (SCRIPTS_RUNNING_MAX + usize_of(config.storage.reader_threads).max(2));
     // While one command is large, the changes of the previous one, or three copies of its reply, may be on their way.
     let results = (limit / 4 * 3).saturating_sub(in_transit_bytes(config));
-    limit + limit / u64_of(POOL_PART) + results + u64_of(threads * FREE_BYTES)
+    // These threads read ahead, and so do those for trials.
+    let ahead = (threads + cores) * (ring::AHEAD_BUFFER_BYTES + ring::AHEAD_RESULT_BYTES);
+    limit + limit / u64_of(POOL_PART) + results + u64_of(threads * FREE_BYTES + ahead)
 }
 
 /// Returns the memory of the writes and replies of scripts: one entry for each thread, one large script for each core
@@ -232,6 +233,7 @@ mod tests {
             let needs = Needs::with_peers(&config, 2);
             let row = format!("| {cores} | {} | {} |", needs.caches / MIB, needs.total().div_ceil(MIB));
             assert!(manual.contains(&row), "{row}");
+            assert!(cores > 1 || needs.total() <= 5 << 30, "the limit in tools/packaging/kubernetes.yaml");
         }
     }
 }

@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use raft::EntryKind;
 
-use crate::host::ring::AHEAD_MEMORY_BYTES;
+use crate::host::ring::AHEAD_RESULT_BYTES;
 use crate::machine::MachineEntry;
 use crate::machine::command::{Expected, Lengths, Op, StoredKey, StoredKeyBuf, decode};
 use crate::machine::directive::Space;
@@ -27,14 +27,14 @@ use crate::store::{Lookup, Need, ReadTier, StorageEngine, StoreError};
 pub(crate) const WINDOW_KEYS_MAX: usize = 256;
 /// A longer key, or one after this many arguments of its command, is not read ahead.
 const KEY_BYTES_MAX: usize = 512;
-const ARGS_MAX: usize = 8192;
+const ARGS_MAX: usize = 2048;
 /// Limit on the values that are kept. The others are only in the engine's cache.
-const VALUES_BYTES_MAX: usize = 512 << 10;
+const VALUES_BYTES_MAX: usize = 192 << 10;
 /// Memory of a key in the lists of a window, besides its bytes.
 const OVERHEAD_BYTES: usize = 512;
 const _: () = assert!(
     WINDOW_KEYS_MAX * (KEY_BYTES_MAX + OVERHEAD_BYTES) + ARGS_MAX * size_of::<Bytes>() + VALUES_BYTES_MAX
-        <= AHEAD_MEMORY_BYTES
+        <= AHEAD_RESULT_BYTES
 );
 
 /// The keys that entries read, in order, each with the index of its entry.
@@ -77,11 +77,11 @@ impl Fetched<'_> {
         self.entries.partition_point(|entry| entry.index < self.end_index).max(1)
     }
 
-    /// Makes the first of these keys the window.
+    /// Makes these keys the window. There must be at most [`WINDOW_KEYS_MAX`].
     pub fn read(&mut self, engine: &dyn StorageEngine, wanted: impl Iterator<Item = (Key, Need)>) {
         let Fetched { keys, results, .. } = self;
         keys.clear();
-        keys.extend(wanted.take(WINDOW_KEYS_MAX));
+        keys.extend(wanted);
         // A key that occurs twice keeps its greater need.
         keys.sort_unstable_by(|one, other| (&one.0, Reverse(one.1)).cmp(&(&other.0, Reverse(other.1))));
         keys.dedup_by(|next, first| next.0 == first.0);
@@ -222,6 +222,7 @@ fn need_of(name: &str, args: &[Bytes]) -> Option<Need> {
     }
 }
 
-fn if_short(key: &[u8], need: Need) -> Option<(Key, Need)> {
+/// Returns a key for a window, unless it is too long.
+pub(in crate::machine) fn if_short(key: &[u8], need: Need) -> Option<(Key, Need)> {
     (key.len() <= KEY_BYTES_MAX).then(|| (Key::from_slice(key), need))
 }

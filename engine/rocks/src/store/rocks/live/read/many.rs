@@ -21,8 +21,8 @@ use crate::width::usize_of;
 const ALL_BYTES_MAX: usize = 16 << 20;
 /// Limit on one read. The wait for the disk is a small part of a longer one.
 const READ_BYTES_MAX: usize = 256 << 10;
-/// Limit on the keys of one prefetch.
-const PREFETCHED_KEYS_MAX: usize = 4096;
+/// Number of keys that a prefetch looks up at a time. It bounds the memory of the lists.
+const STEP_KEYS: usize = 256;
 
 /// The lookups of one call. Each is named by the position of its key.
 struct Lookups<'a, 'f> {
@@ -40,22 +40,36 @@ struct Lookups<'a, 'f> {
 impl Live {
     /// See [`StorageEngine::get_many`](crate::store::StorageEngine::get_many).
     pub fn get_many(this: &Arc<Self>, keys: &[(Key, Need)], answers: &mut Answers<'_>) {
-        let _lease = this.leases.take();
-        let (blocks, values) = (Vec::new(), Vec::new());
-        let mut lookups = Lookups { live: this, keys, answers, blocks, values, room_bytes: ALL_BYTES_MAX };
-        (0..keys.len()).for_each(|position| lookups.begin(position));
-        (0..BLOCKS_MAX).for_each(|_| lookups.read_blocks());
-        lookups.read_values();
+        Lookups::run(this, keys, answers, ALL_BYTES_MAX);
     }
 
     /// Reads the values of keys into the cache. Leaves out strings whose pointers describe them: only `DEL` announces strings.
     pub fn prefetch(this: &Arc<Self>, keys: &mut dyn Iterator<Item = Vec<u8>>) {
-        let keys = Vec::from_iter(keys.take(PREFETCHED_KEYS_MAX).map(|key| (Key::from_vec(key), Need::Head)));
-        Self::get_many(this, &keys, &mut |_, _| ());
+        let mut keys = keys.map(|key| (Key::from_vec(key), Need::Head)).peekable();
+        let mut room_bytes = ALL_BYTES_MAX;
+        while room_bytes >= READ_BYTES_MAX && keys.peek().is_some() {
+            let step = Vec::from_iter(keys.by_ref().take(STEP_KEYS));
+            room_bytes = Lookups::run(this, &step, &mut |_, _| (), room_bytes);
+        }
     }
 }
 
 impl Lookups<'_, '_> {
+    /// Reads at most `room_bytes`, and returns what is left of them.
+    fn run(live: &Arc<Live>, keys: &[(Key, Need)], answers: &mut Answers<'_>, room_bytes: usize) -> usize {
+        let _lease = live.leases.take();
+        let mut lookups = Lookups { live, keys, answers, blocks: Vec::new(), values: Vec::new(), room_bytes };
+        (0..keys.len()).for_each(|position| lookups.begin(position));
+        for _ in 0..BLOCKS_MAX {
+            let blocks = std::mem::take(&mut lookups.blocks);
+            ring::groups(&blocks, |(_, _, block)| block.bytes).for_each(|group| lookups.read_blocks(group));
+        }
+        let values = std::mem::take(&mut lookups.values);
+        ring::groups(&values, |(_, _, _, it)| usize_of(it.bytes))
+            .for_each(|group| lookups.read_values(group));
+        lookups.room_bytes
+    }
+
     fn begin(&mut self, position: usize) {
         let (live, keys) = (self.live, self.keys);
         let key = &keys[position].0[..];
@@ -113,8 +127,7 @@ impl Lookups<'_, '_> {
         fits
     }
 
-    fn read_blocks(&mut self) {
-        let blocks = std::mem::take(&mut self.blocks);
+    fn read_blocks(&mut self, blocks: &[(usize, CacheState, Block)]) {
         let reads = Vec::from_iter(blocks.iter().map(|(_, _, it)| (&*it.file, it.offset, it.bytes)));
         ring::read_all(&reads, &mut |read, data| {
             let (position, cache, block) = &blocks[read];
@@ -125,15 +138,15 @@ impl Lookups<'_, '_> {
         });
     }
 
-    fn read_values(self) {
-        let Lookups { live, keys, answers, values, .. } = self;
+    fn read_values(&mut self, values: &[(usize, CacheState, Key, Extent)]) {
+        let (live, keys) = (self.live, self.keys);
         let extents = Vec::from_iter(values.iter().map(|(_, _, _, extent)| *extent));
         let _ = live.files.read(&extents, &mut |read, data| {
             let (position, cache, head, extent) = &values[read];
             if let Some(data) = data {
                 let (key, value) = (&keys[*position].0, Pointer { head, extent: *extent }.value(data));
                 live.remember(*cache, |cached| cached.insert(cache.name, key, value.clone()));
-                answers(*position, (Lookup::Found(value), 0));
+                (self.answers)(*position, (Lookup::Found(value), 0));
             }
             Ok(())
         });
