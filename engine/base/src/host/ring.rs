@@ -410,6 +410,14 @@ mod tests {
     }
 
     #[test]
+    fn a_short_read_of_the_page_cache_is_a_miss() {
+        let (_, [_, file]) = files();
+        for offset in [FILE_BYTES - 50, FILE_BYTES] {
+            assert!(!file.read_cached(u64_of(offset), &mut [MaybeUninit::uninit(); 100]), "{offset}");
+        }
+    }
+
+    #[test]
     fn groups_of_reads_fit_the_buffers_of_a_thread() {
         let lengths = |reads: &[usize]| Vec::from_iter(groups(reads, |bytes| *bytes).map(<[usize]>::len));
         assert_eq!(lengths(&[1100; 130]), [64, 64, 2]);

@@ -114,11 +114,41 @@ fn answers(engine: &RocksEngine, numbers: &[u64], need: Need) -> BTreeMap<u64, (
     answers
 }
 
+/// Drops the tables from the page cache, so that their blocks go through the ring.
+fn forget_tables(database: &Path) {
+    for table in files(database, "sst").iter().filter_map(|path| File::open(path).ok()) {
+        crate::host::files::forget_pages(&table, 0, 0);
+    }
+}
+
 #[test]
-fn many_cold_keys_all_get_their_answers() {
+fn many_keys_in_the_page_cache_all_get_their_answers() {
+    check_many_keys(|_| ());
+}
+
+#[test]
+fn many_keys_on_the_disk_all_get_their_answers() {
+    check_many_keys(forget_tables);
+}
+
+#[test]
+fn a_long_prefetch_reads_the_blocks_of_all_its_keys() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = cold(folder.path());
+    forget_tables(&store.database());
+    let numbers = (4..KEYS).step_by(34);
+    store.engine.prefetch(&mut numbers.clone().map(key));
+    for number in numbers {
+        let found = store.get(&key(number), ReadTier::Memory).expect("get");
+        assert_eq!(found, Lookup::Found(small(number).into()), "{number}");
+    }
+}
+
+fn check_many_keys(prepare: fn(&Path)) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let store = cold(folder.path());
     store.delete(4..5);
+    prepare(&store.database());
     let numbers = Vec::from_iter((1..6).chain((6..KEYS).step_by(37)));
     let found = answers(&store.engine, &numbers, Need::Whole);
     for number in numbers {
@@ -144,8 +174,10 @@ fn keys_in_a_bad_block_get_no_answer_among_many() {
     let table = files(&database, "sst").into_iter().max_by_key(bytes).expect("a table");
     let file = File::options().write(true).open(&table).expect("a table");
     file.write_all_at(&[0x55; 100], bytes(&table) / 2).expect("a write");
+    file.sync_all().expect("a sync");
     // Without a log, no collector reads the table.
     let engine = RocksEngine::open(folder.path(), &shared(4 << 20)).expect("open");
+    forget_tables(&database);
     let numbers = Vec::from_iter((4..KEYS).step_by(14));
     let found = answers(&engine, &numbers, Need::Whole);
     assert!(found.iter().all(|(number, answer)| *answer == (Lookup::Found(small(*number).into()), 0)));
