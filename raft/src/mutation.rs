@@ -242,6 +242,10 @@ pub enum AddedMutation {
     SkipDamagedCatalogBlock,
     /// Reads: a program that runs again after reads of the disk does not check whether a trim has removed its keys.
     RerunIgnoresTrim,
+    /// The state machine: the retry of a batch whose reads were not logged executes them, after the writes of that batch.
+    RetryReadsAgain,
+    /// A leader keeps an early read out of the log although its key was written since.
+    TrustEarlyRead,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -292,6 +296,8 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("catalog-omits-renames", AddedMutation::CatalogOmitsRenames),
     ("skip-damaged-catalog-block", AddedMutation::SkipDamagedCatalogBlock),
     ("rerun-ignores-trim", AddedMutation::RerunIgnoresTrim),
+    ("retry-reads-again", AddedMutation::RetryReadsAgain),
+    ("trust-early-read", AddedMutation::TrustEarlyRead),
 ];
 
 impl AddedMutation {

@@ -1,7 +1,9 @@
 //! Admission of programs: their directives, commands, keys and size, and the way that each takes from here.
 
 use bytes::{Bytes, BytesMut};
-use net::protocol::{Access, Oversize, Program, ProgramCommand, Refusal, Request, Watched};
+use net::protocol::{
+    Access, Op, Oversize, Program, ProgramCommand, Refusal, Request, Watched, WriteConsistency,
+};
 
 use super::polls::is_long_poll;
 use super::replica::{Change, Query};
@@ -12,6 +14,7 @@ use crate::convert::SEVERAL_SHARDS;
 use crate::host::command_memory;
 use crate::machine::StampedLimits;
 use crate::machine::command::request_bytes;
+use crate::machine::directive::early::{self, Reduced};
 use crate::machine::directive::{self, Space};
 use crate::machine::names::FLUSH;
 use crate::machine::redis::NAMESPACES;
@@ -58,8 +61,26 @@ impl Core {
         let is_light = self.check_program(request.shard, program, may_write)?;
         match access {
             _ if is_long_poll(&request.op) => self.hold(origin, request, program),
+            Access::Write(_) if early::is_in(program) => {
+                // The waiting puts come before this entry, and may write the keys of its reads.
+                self.propose_waiting(request.shard);
+                let clock = self.clock();
+                match self.shards.replica_mut(request.shard).reduce_batch(program, clock) {
+                    Some(Reduced::Mutations(namespace, mutations)) => {
+                        // A program is never answered before its commit.
+                        let (session, consistency) = (program.stamp(), WriteConsistency::Strong);
+                        let op = Op::Write { session, consistency, mutations };
+                        self.execute(origin, &Request { namespace, op, ..*request })
+                    }
+                    Some(Reduced::Program(reduced)) => self.write_program(origin, request, &reduced),
+                    None => self.write_program(origin, request, program),
+                }
+            }
             Access::Write(_) => self.write_program(origin, request, program),
             Access::Read(consistency) => {
+                if early::is_in(program) {
+                    self.shards.replica_mut(request.shard).expect_batch(self.now);
+                }
                 let value_bytes_max = usize_of(self.config.value_bytes_max);
                 let query = Query::Program { program: compact(program), is_light, value_bytes_max };
                 self.read(origin, request, query, consistency)
@@ -167,6 +188,10 @@ impl Checks<'_> {
                 directive::SESSION => directive::session(program).is_some(),
                 directive::SCRIPTED => {
                     return Err(invalid(format!("only a shard's leader may add {}", text())));
+                }
+                directive::EARLY => {
+                    self.check_level(level::REDIS_LIMITS, &text())?;
+                    args.len() <= 2
                 }
                 _ => args.len() == 1,
             };

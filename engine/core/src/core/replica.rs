@@ -43,6 +43,7 @@ mod pace;
 mod program;
 mod read_task;
 mod reads;
+mod recent;
 mod retention;
 mod scan;
 mod snapshots;
@@ -89,6 +90,7 @@ use freshness::Freshness;
 use garbage::Garbage;
 use members::Members;
 use reads::Reads;
+use recent::RecentWrites;
 use retention::Retention;
 use snapshots::Snapshots;
 use split::Splits;
@@ -121,6 +123,7 @@ pub struct Replica {
     /// Puts that are not proposed yet, in the order of their arrival.
     pub waiting_puts: Vec<WaitingPut>,
     writes: Writes,
+    recent: RecentWrites,
     reads: Reads,
     freshness: Freshness,
     pub apply: ApplyQueue,
@@ -172,6 +175,7 @@ impl Replica {
         self.raft.tick(now);
         self.writes.expire(now, outputs);
         self.reads.expire(now, outputs);
+        self.recent.tick(now);
         if self.raft.is_leader() {
             self.freshness.on_commit_index(self.raft.committed(), self.raft.applied(), now);
         }

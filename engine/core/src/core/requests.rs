@@ -143,7 +143,7 @@ impl Core {
         self.effects.push(Effect::Reply { origin, reply: Reply { id: request.id, result } });
     }
 
-    fn execute(&mut self, origin: Origin, request: &Request) -> Result<(), Refusal> {
+    pub(super) fn execute(&mut self, origin: Origin, request: &Request) -> Result<(), Refusal> {
         if self.shards.get(request.shard).is_none() {
             return Err(self.not_here(request.shard));
         }

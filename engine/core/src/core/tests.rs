@@ -7,6 +7,7 @@ mod clocks;
 mod cluster;
 mod collections;
 mod compaction;
+mod early_reads;
 mod full_disks;
 mod growth;
 mod healing;

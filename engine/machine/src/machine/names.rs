@@ -1,6 +1,6 @@
 //! The names of RingKV's own commands, which only programs contain. `docs/protocol.md` has their arguments and replies.
 //!
-//! The five that say how a program runs are in [`directive`](super::directive).
+//! Those that say how a program runs are in [`directive`](super::directive).
 
 // Commands of the table, which run like those of Redis.
 

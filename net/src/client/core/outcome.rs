@@ -342,8 +342,10 @@ impl ClientCore {
     fn learn_position(&mut self, op: OpId, answer: &Answer, now: Nanos) {
         let Some(operation) = self.operations.get_mut(op) else { return };
         if let (Op::Write { consistency: WriteConsistency::Strong, .. }, Answer::Written { index, .. })
-        | (Op::Execute { consistency: Access::Write(_), .. }, Answer::Executed { index, .. }) =
-            (&operation.request.op, answer)
+        | (
+            Op::Execute { consistency: Access::Write(_), .. },
+            Answer::Executed { index, .. } | Answer::Written { index, .. },
+        ) = (&operation.request.op, answer)
         {
             self.positions.learn(operation.request.shard, *index, now);
         }

@@ -9,7 +9,7 @@ use net::slot::slot_of;
 use super::read_task::program_keys;
 use crate::cluster::level;
 use crate::machine::command::{Lengths, StoredKey, StoredKeyBuf};
-use crate::machine::directive::{self, Space};
+use crate::machine::directive::{self, Space, early};
 use crate::machine::{self, Keys, ReadError, Replies, Source, Terms, names};
 use crate::store::{KeyVisitor, Look, Lookup, ReadTier, StorageEngine, version_of};
 
@@ -132,7 +132,8 @@ fn keyspace(task: &ProgramTask<'_>, space: Space, command: &ProgramCommand) -> R
     Ok(replies.finish())
 }
 
-/// A marked batch ends early once its replies exceed one value, or at a limit. Its sender passes the rest again.
+/// A marked batch ends early once its replies exceed one value, or at a limit. Its sender passes the rest again. So do
+/// [`early`] reads, which have a further reply at their end.
 fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, ReadHalt> {
     let (commands, value_bytes_max) = (directive::split(program).1, stored.task.value_bytes_max);
     let (space, mut replies) = (Space::of(program), Replies::default());
@@ -143,9 +144,9 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
             return Ok(None);
         }
     }
-    let mut missed = Vec::new();
+    let (mut missed, is_early) = (Vec::new(), early::is_in(program));
     for (position, command) in commands.iter().enumerate() {
-        let may_end = || position > 1 && commands[0].args[0] == names::BATCH;
+        let may_end = || (position > 0 && is_early) || (position > 1 && commands[0].args[0] == names::BATCH);
         if replies.bytes() > value_bytes_max && may_end() {
             break;
         }
@@ -167,6 +168,9 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
             return Err(ReadHalt::Writes);
         }
     }
+    if is_early {
+        replies.push(&Value::Bulk(Bytes::copy_from_slice(&keys.source.until_ms.to_le_bytes())));
+    }
     if missed.is_empty() { Ok(Some(replies.finish())) } else { Err(ReadHalt::Misses(missed)) }
 }
 
@@ -178,6 +182,8 @@ pub(super) struct Stored<'e> {
     is_single: bool,
     has_read: bool,
     viewed_ms: Option<u64>,
+    /// The earliest expiry time of the values that were visible.
+    until_ms: u64,
     expandable_bytes: usize,
     row_bytes_left: usize,
 }
@@ -192,6 +198,7 @@ impl<'e> Stored<'e> {
             is_single: false,
             has_read: false,
             viewed_ms: None,
+            until_ms: u64::MAX,
             expandable_bytes: limit(EXPANDED_BYTES_MAX),
             row_bytes_left: limit(ROW_BYTES_MAX),
         }
@@ -272,8 +279,11 @@ impl Source for Stored<'_> {
         match expiry_ms {
             _ if expiry_ms <= self.task.seen_ms => Ok(true),
             _ if expiry_ms <= now_ms => Err(ReadHalt::Due),
-            // For a single record, any moment of the state is consistent.
-            _ => Ok(!self.is_single && expiry_ms <= self.viewed_ms()?),
+            _ => {
+                self.until_ms = self.until_ms.min(expiry_ms);
+                // For a single record, any moment of the state is consistent.
+                Ok(!self.is_single && expiry_ms <= self.viewed_ms()?)
+            }
         }
     }
 

@@ -178,6 +178,7 @@ impl Replica {
             let checksum = Checksum::of(&payload);
             (payload, checksum)
         })?;
+        self.recent.note_change(index, &write.change);
         if let Some(proposed) = self.writes.proposed.back_mut().filter(|_| write.change.is_unbounded()) {
             proposed.is_unbounded = true;
             self.writes.unbounded += 1;

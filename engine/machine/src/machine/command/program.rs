@@ -233,7 +233,7 @@ pub fn encode_request(
         false => Extras::default(),
     };
     let (directives, others) = directive::split(program);
-    let is_logged = |name: &[u8]| name != directive::SESSION && name != directive::CALLER;
+    let is_logged = |name: &[u8]| ![directive::SESSION, directive::CALLER, directive::EARLY].contains(&name);
     let commands = directives.iter().filter(|it| is_logged(&it.args[0])).chain(others);
     let commands: SmallVec<[_; 4]> = commands.map(new_command).collect();
     encode_with(stamp, extras, program.watched.iter().map(new_watched), commands.iter().copied())
