@@ -16,10 +16,13 @@ use crate::harness::{Cluster, Node, Redis, Settings, Wire, cut_at, key_in, until
 const SOON: Duration = Duration::from_secs(60);
 
 fn start(shards: u32, cores: u32) -> Cluster {
+    start_with(Settings { shards, cores, ..Settings::default() })
+}
+
+fn start_with(settings: Settings) -> Cluster {
     // On a busy machine, short timeouts would cause elections and unknown outcomes.
     let raft = "election_timeout_ms = 3000\nslow_write_ms = 0";
-    let cluster =
-        Cluster::start(Settings { shards, cores, raft, request_timeout_ms: 15_000, ..Settings::default() });
+    let cluster = Cluster::start(Settings { raft, request_timeout_ms: 15_000, ..settings });
     cluster.wait_for_preferred_leaders();
     cluster
 }
@@ -291,6 +294,39 @@ fn the_order_holds_during_leadership_transfers_and_splits() {
         more_rounds();
     };
     beside(write, || beside(read, disturb));
+}
+
+#[test]
+fn reads_between_writes_keep_their_place_on_all_ports() {
+    let cluster = start_with(Settings { shards: 1, cores: 1, one_shard: true, ..Settings::default() });
+    let [leader, other] = leader_and_other(&cluster);
+    let ports = [leader.resp, other.resp, leader.resp_cluster, leader.resp_one_shard, other.resp_one_shard];
+    for (port, address) in ports.into_iter().enumerate() {
+        until("the feature level of the port", SOON, || match Redis::connect(address).ask("LLEN absent") {
+            Value::Integer(0) => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        });
+        let together = Barrier::new(2);
+        let run = |own: &str, theirs: &str| -> Vec<Vec<Value>> {
+            let mut client = Redis::connect(address);
+            let round = |round: i64| {
+                let (set, get) = (format!("SET {own}{port} {round}"), format!("GET {own}{port}"));
+                let commands =
+                    ["DEL x".to_owned(), get, set, format!("GET {theirs}{port}"), "DEL x".to_owned()];
+                together.wait();
+                ask_all(&mut client, &commands)
+            };
+            (1..=50).map(round).collect()
+        };
+        let (one, two) = thread::scope(|scope| {
+            let two = scope.spawn(|| run("b", "a"));
+            (run("a", "b"), two.join().expect("no panic"))
+        });
+        for (round, (one, two)) in (1_i64..).zip(one.iter().zip(&two)) {
+            assert_eq!([number(&one[1]), number(&two[1])], [round - 1; 2], "a read has seen a later write");
+            assert_eq!(number(&one[3]).max(number(&two[3])), round, "neither has seen the other's write");
+        }
+    }
 }
 
 #[test]

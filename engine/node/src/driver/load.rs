@@ -17,7 +17,7 @@ use super::hot_keys::{HotKey, Sampler, busiest, per_second};
 use super::store_stats::Size;
 use crate::core::{Effect, ShardLoad};
 use crate::lock;
-use crate::machine::directive::Space;
+use crate::machine::directive::{Space, early};
 use crate::machine::redis::table;
 use crate::width::{u64_of, usize_of};
 
@@ -144,6 +144,8 @@ impl Load {
                 counts.writes += u64_of(mutations.len());
                 mutations.iter().for_each(|mutation| offer(mutation.key()));
             }
+            // Their batch follows, and has the same commands.
+            Op::Execute { program, consistency: Access::Read(_) } if early::is_in(program) => {}
             Op::Execute { program, consistency } => {
                 let (space, writes) = (Space::of(program), matches!(consistency, Access::Write(_)));
                 for command in &program.commands {

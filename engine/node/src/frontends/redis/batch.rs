@@ -9,7 +9,8 @@
 //! whose cost has no known limit. A batch of reads needs no such care, because reads that fail can be sent again.
 //! A *marked* batch may contain many commands that return a value: the shard ends it before the first reply that may not fit.
 //! From feature level 6 on, the shard undoes a command that exceeds a limit and ends the batch there, so a marked batch may
-//! contain any command. From level 7 on, a batch of more than two reads is marked too, which keeps its replies short.
+//! contain any command. From level 7 on, a batch of more than two reads is marked too, which keeps its replies short,
+//! and reads between writes stay out of the log (`machine/directive/early.rs`).
 
 mod aliases;
 
@@ -80,6 +81,31 @@ pub(crate) fn count_stoppable<'a>(calls: impl Iterator<Item = &'a Call>, longest
         }
     }
     count
+}
+
+/// Returns how many of the first `calls` may be sent as one marked batch with at most `reads_max` reads; 0 unless a read
+/// comes before a write in it.
+pub(crate) fn count_mixed<'a>(
+    calls: impl Iterator<Item = &'a Call> + Clone,
+    longest: Longest,
+    reads_max: usize,
+) -> usize {
+    let is_mixed = |count: usize| {
+        let writes = calls.clone().take(count).map(|call| call.touches.write);
+        writes.skip_while(|is_write| *is_write).any(|is_write| is_write)
+    };
+    if !is_mixed(COMMANDS_MAX) {
+        return 0;
+    }
+    let (mut bytes, mut reads) = (0, 0);
+    let fits = |call: &&Call| {
+        let Some(own_bytes) = arg_bytes(call).filter(|_| !is_follower_read(call)) else { return false };
+        bytes += own_bytes;
+        reads += usize::from(!call.touches.write);
+        bytes <= ARG_BYTES_MAX.min(longest.value_bytes) && reads <= reads_max.max(1)
+    };
+    let count = calls.clone().take(COMMANDS_MAX).take_while(fits).count();
+    if is_mixed(count) { count } else { 0 }
 }
 
 /// Lets the shard end a merged batch early. Its replies begin with one for the mark.

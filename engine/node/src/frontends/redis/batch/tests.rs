@@ -156,6 +156,16 @@ fn a_marked_batch_takes_many_reads_between_writes() {
 }
 
 #[test]
+fn mixed_batch_has_a_read_before_a_write() {
+    let mixed = |calls: &[Call], reads_max| count_mixed(calls.iter(), LONGEST, reads_max);
+    let calls = [delete(), get("a"), program("INCR n"), program("HGET h f"), delete(), get("b")];
+    assert_eq!([9, 2, 0].map(|reads_max| mixed(&calls, reads_max)), [6, 5, 3]);
+    assert_eq!(mixed(&[delete(), get("a"), get("b")], 9), 0);
+    assert_eq!(mixed(&[get("a"), get("b"), delete()], 1), 0);
+    assert_eq!(mixed(&[get("a"), put(&"v".repeat(10_000), None)], 9), 0);
+}
+
+#[test]
 #[allow(deprecated, reason = "it tests the functions of a release")]
 fn functions_of_7c12e20_work() {
     let cost = |call: Call| Cost::of(&call, LONGEST).unwrap();

@@ -3,7 +3,8 @@
 //! **Invariant: the calls of one shard take effect in their order.** Each shard has a lane, and a lane has at
 //! most one request in flight. Two requests could overtake each other in many places: a read may wait for a
 //! reader thread, and a refused request is forwarded or repeated. The calls that have gathered behind a request
-//! leave together as the next one (`frontends/redis/batch`). Lanes rarely wait for each other (`order`).
+//! leave together as the next one (`frontends/redis/batch`), or as two if they have reads between writes ([`MixedBatch`]).
+//! Lanes rarely wait for each other (`order`).
 //!
 //! A split would give later calls for a key another lane than earlier ones. So after a change of the cluster
 //! map, no call is admitted until all lanes are empty.
@@ -29,6 +30,7 @@ use crate::driver::BatchTime;
 use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED};
 use crate::frontends::redis::{Call, Node, batch, scripts};
 use crate::machine::directive::Space;
+use crate::machine::directive::early::MixedBatch;
 use crate::scripting::has_scripts;
 use crate::width::u64_of;
 use order::{Fence, has_command};
@@ -78,6 +80,8 @@ struct Lane {
     fences: VecDeque<(u64, Fence)>,
     held_from: u64,
     sent: Option<Sent>,
+    /// The batch of a request in flight that has the form [`Form::EarlyReads`] or [`Form::Mixed`].
+    mixed: Option<Box<MixedBatch>>,
     /// Number of calls that are sent one by one, because their batch was refused.
     alone: usize,
     /// True if the last request was a `GET` that this node could not answer at once.
@@ -104,6 +108,10 @@ enum Form {
     Marked,
     /// The shard may end it early.
     Scripts,
+    /// The first request of a mixed batch, with the mode for the second one.
+    EarlyReads(Mode),
+    /// The second one. The shard may end it early.
+    Mixed,
 }
 
 /// The replies in the order of the calls, until they are taken.
@@ -265,9 +273,12 @@ impl Lanes {
                 let reply_bytes = replies.expected_bytes();
                 let is_tried_alone = lane.is_likely_in_memory(server);
                 let reads_max = left.min(BATCH_REPLY_BYTES_MAX) / reply_bytes;
-                let (count, form) =
-                    if is_tried_alone { (1, Form::Whole) } else { lane.count(server, reads_max) };
-                lane.send(server, &time, *mode, count, form, reply_bytes);
+                if is_tried_alone {
+                    lane.send(server, &time, *mode, 1, Form::Whole, reply_bytes);
+                } else if !lane.send_early_reads(server, &time, *mode, reads_max, reply_bytes) {
+                    let (count, form) = lane.count(server, reads_max);
+                    lane.send(server, &time, *mode, count, form, reply_bytes);
+                }
                 lane.receive(cx, server, replies);
                 lane.has_missed = is_tried_alone && lane.sent.is_some();
                 has_ended |= lane.sent.is_none();
@@ -315,7 +326,16 @@ impl Lanes {
 impl Lane {
     fn new(shard: u32) -> Lane {
         let (queue, fences) = (VecDeque::with_capacity(1), VecDeque::new());
-        Lane { shard, queue, fences, held_from: u64::MAX, sent: None, alone: 0, has_missed: false }
+        Lane {
+            shard,
+            queue,
+            fences,
+            held_from: u64::MAX,
+            sent: None,
+            mixed: None,
+            alone: 0,
+            has_missed: false,
+        }
     }
 
     fn push(&mut self, number: u64, call: Call) {
@@ -334,22 +354,27 @@ impl Lane {
             && server.gateway.is_local(call.shard)
     }
 
+    /// Returns the first calls, as far as they may share a request.
+    fn joinable(&self) -> impl Iterator<Item = &Call> + Clone {
+        let (_, first) = &self.queue[0];
+        // A program uses one one-shard database.
+        let is_one_shard =
+            matches!(&first.op, Op::Execute { program, .. } if Space::of(program) == Space::OneShard);
+        let joins = move |(number, call): &&(u64, Call)| {
+            *number < self.held_from
+                && call.shard == first.shard
+                && (!is_one_shard || call.slot == first.slot)
+        };
+        self.queue.iter().take_while(joins).map(|(_, call)| call)
+    }
+
     /// Returns the number of calls for the next request, and its form.
     fn count(&self, server: &RedisServer, reads_max: usize) -> (usize, Form) {
         if self.alone > 0 || self.queue.len() == 1 {
             return (1, Form::Whole);
         }
-        let (_, first) = &self.queue[0];
-        // A program uses one one-shard database.
-        let is_one_shard =
-            matches!(&first.op, Op::Execute { program, .. } if Space::of(program) == Space::OneShard);
-        let joins = |(number, call): &&(u64, Call)| {
-            *number < self.held_from
-                && call.shard == first.shard
-                && (!is_one_shard || call.slot == first.slot)
-        };
-        let calls = self.queue.iter().take_while(joins).map(|(_, call)| call);
-        if has_scripts(&first.op) {
+        let calls = self.joinable();
+        if has_scripts(&self.queue[0].1.op) {
             return (scripts::count(calls), Form::Scripts);
         }
         let plain = batch::count(calls.clone(), server.longest, reads_max);
@@ -394,25 +419,75 @@ impl Lane {
             batch::mark(&mut op);
         }
         let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
-        let (_, first) = &self.queue[0];
-        // In Redis Cluster, every node takes a message for every channel.
-        let mode = if mode == Mode::LocalOnly && has_command(&op, &["publish"]) { Mode::Proxy } else { mode };
-        // A long command may wait for the memory of others beyond the request timeout.
-        let is_long = || matches!(&op, Op::Execute { program, .. } if is_unbounded(program));
-        let call = match reads < count && (has_command(&op, &POPS) || is_long()) {
-            true => server.gateway.call_patiently(mode, first.namespace, first.shard, op),
-            false => server.gateway.call_in_batch(time, mode, first.namespace, first.shard, op),
-        };
+        let call = self.call(server, time, mode_for(&op, mode), op);
         self.sent =
             Some(Sent { call, count, form, waiting: self.queue.len(), expected_bytes: reads * reply_bytes });
+    }
+
+    /// Sends the first request of a mixed batch. Returns false if the first calls are no such batch.
+    fn send_early_reads(
+        &mut self,
+        server: &RedisServer,
+        time: &BatchTime,
+        mode: Mode,
+        reads_max: usize,
+        reply_bytes: usize,
+    ) -> bool {
+        if self.alone > 0 || self.queue.len() == 1 || server.gateway.level() < level::REDIS_LIMITS {
+            return false;
+        }
+        let most = batch::count_mixed(self.joinable(), server.longest, reads_max);
+        if most == 0 {
+            return false;
+        }
+        let mut op = batch::combine(self.queue.range(..most).map(|(_, call)| call));
+        batch::mark(&mut op);
+        let mode = mode_for(&op, mode);
+        let Op::Execute { program, .. } = op else { unreachable!("a marked batch is a program") };
+        let Some((mixed, op)) = MixedBatch::plan(program) else { return false };
+        let (count, form, waiting) = (mixed.count(), Form::EarlyReads(mode), self.queue.len());
+        let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
+        let call = self.call(server, time, mode, op);
+        self.sent = Some(Sent { call, count, form, waiting, expected_bytes: reads * reply_bytes });
+        self.mixed = Some(Box::new(mixed));
+        true
+    }
+
+    /// Starts a request for the first calls.
+    fn call(&self, server: &RedisServer, time: &BatchTime, mode: Mode, op: Op) -> gateway::Call {
+        let (_, first) = &self.queue[0];
+        // A long command may wait for the memory of others beyond the request timeout.
+        let is_long = || matches!(&op, Op::Execute { program, .. } if is_unbounded(program));
+        match op.is_write() && (has_command(&op, &POPS) || is_long()) {
+            true => server.gateway.call_patiently(mode, first.namespace, first.shard, op),
+            false => server.gateway.call_in_batch(time, mode, first.namespace, first.shard, op),
+        }
     }
 
     /// Handles the answer to the request in flight, if it has arrived. Returns true if it is [`OVERLOADED`].
     fn receive(&mut self, cx: &mut Context<'_>, server: &RedisServer, replies: &mut Replies) -> bool {
         let Some(sent) = &mut self.sent else { return false };
         let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return false };
-        let (count, form, waiting) = (sent.count, sent.form, sent.waiting);
+        let Sent { count, form, waiting, expected_bytes, .. } = *sent;
         self.sent = None;
+        if let Some(mut mixed) = self.mixed.take() {
+            replies.bytes -= mixed.reply_bytes();
+            match (&result, form) {
+                (Ok(answer), Form::EarlyReads(mode)) => {
+                    let call = self.call(server, &BatchTime::default(), mode, mixed.on_reads(answer));
+                    replies.bytes += mixed.reply_bytes();
+                    let expected_bytes = expected_bytes.saturating_sub(mixed.reply_bytes());
+                    self.sent = Some(Sent { call, count, form: Form::Mixed, waiting, expected_bytes });
+                    self.mixed = Some(mixed);
+                    return self.receive(cx, server, replies);
+                }
+                (Ok(answer), _) => {
+                    self.answer_mixed(replies, &mixed, answer);
+                    return false;
+                }
+                (Err(_), _) => {}
+            }
+        }
         match result {
             Ok(answer) if count == 1 => self.answer(replies, |call| answered(call.shape, answer)),
             // One command has met a limit, and the shard took the unmarked batch for a transaction.
@@ -466,6 +541,14 @@ impl Lane {
         }
     }
 
+    /// Ends the calls of a mixed batch that were executed. The others begin the next request.
+    fn answer_mixed(&mut self, replies: &mut Replies, mixed: &MixedBatch, answer: &Answer) {
+        match mixed.replies(answer) {
+            Some(each) => each.into_iter().for_each(|it| self.answer(replies, |_| Answered::Written(it))),
+            None => (0..mixed.count()).for_each(|_| self.answer(replies, |_| Answered::Value(unexpected()))),
+        }
+    }
+
     /// Ends the first call.
     fn answer(&mut self, replies: &mut Replies, reply: impl FnOnce(&Call) -> Answered) {
         let (number, call) = self.queue.pop_front().expect("a request is for calls of its lane");
@@ -482,6 +565,11 @@ impl Lane {
         let place = usize::try_from(number - replies.first).expect("a place in the queue");
         replies.places[place] = Some(reply);
     }
+}
+
+/// Returns the mode for a request of a connection. In Redis Cluster, every node takes a message for every channel.
+fn mode_for(op: &Op, mode: Mode) -> Mode {
+    if mode == Mode::LocalOnly && has_command(op, &["publish"]) { Mode::Proxy } else { mode }
 }
 
 #[cfg(test)]
