@@ -258,6 +258,14 @@ fn copy_that_resets_the_log_is_found() {
     must_pass(found.expect("some seed finds the bug"));
 }
 
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_pipelines_can_fail() {
+    use raft::mutation::AddedMutation::{RetryReadsAgain, TrustEarlyRead};
+    must_find(RetryReadsAgain, 1..=200, "session exactly-once");
+    must_find(TrustEarlyRead, 1..=200, "a pipeline takes effect in its order");
+}
+
 /// Also proves that the applications pop, rename, run scripts and wait.
 #[cfg(feature = "mutations")]
 #[test]

@@ -1,8 +1,8 @@
 //! Applications that use queues: collections, scripts and blocking pops, from feature level 6 on.
 //!
 //! An application has a few keys in one slot, sharded or in a one-shard database. Its *workers* push, pop, rename, delete,
-//! flush and run scripts. Its *consumers* block, with the code of the Redis port. Both are clients of `client.rs`, so they have
-//! its sessions and retries. At the end the workers take all elements and delete all keys.
+//! flush, run scripts and send pipelines. Its *consumers* block. Pipelines and consumers use the code of the Redis port. All are
+//! clients of `client.rs`, so they have its sessions and retries. At the end the workers take all elements and delete all keys.
 
 mod jobs;
 mod model;
@@ -24,10 +24,13 @@ use super::workload::{Kind, Operation};
 use super::world::World;
 use crate::blocking::{Habit, Interruption, Next, Waiter};
 use crate::cluster::level::{self, Level};
+use crate::convert;
 use jobs::{Application, Job};
 
 /// Share of the runs with queues, in parts per million.
 const RUNS: u64 = 600_000;
+/// Share of these runs with pipelines, and of the jobs in them.
+const PIPELINES: u64 = 400_000;
 /// Number of workers of an application.
 const WORKERS: usize = 3;
 /// Time for which a leader holds a wait.
@@ -43,6 +46,8 @@ struct Member {
     consumer: Option<Consumer>,
     /// The write in progress, until it has a stamp.
     job: Option<Job>,
+    /// A pipeline whose early reads were sent, and its second request once they are answered.
+    pipeline: Option<(Job, Option<Op>)>,
 }
 
 #[derive(Default)]
@@ -63,6 +68,7 @@ pub struct Queues {
     beat: u64,
     /// Chance that a client misses the answer to a write.
     misses: u64,
+    has_pipelines: bool,
     /// True once the applications only remove what they have.
     pub is_ending: bool,
     /// The writes that have not been executed, each with its application. An abandoned write may still be executed.
@@ -82,7 +88,7 @@ impl Queues {
         for application in 0..applications.len() {
             for position in 0..WORKERS + *rng.pick(&[1, 1, 2]) {
                 let consumer = (position >= WORKERS).then(Consumer::default);
-                members.insert(clients.len(), Member { application, consumer, job: None });
+                members.insert(clients.len(), Member { application, consumer, job: None, pipeline: None });
                 clients.push(Client::new(&mut rng, 1, plan.shards + 1, plan.sessions.writes_max));
             }
         }
@@ -91,6 +97,8 @@ impl Queues {
             members,
             beat: *rng.pick(&[150 * MS, 300 * MS]) * count,
             misses: *rng.pick(&[0, 100_000, 250_000]),
+            // A draw from the stream itself would change the runs of all known seeds.
+            has_pipelines: rng.clone().chance(PIPELINES),
             is_ending: false,
             open: HashMap::new(),
             executed: HashMap::new(),
@@ -114,6 +122,7 @@ impl Queues {
         let member = self.members.get(&client)?;
         let is_busy = match &member.consumer {
             Some(consumer) => consumer.is_asking || consumer.waiter.is_some(),
+            None if member.pipeline.is_some() && !self.is_ending => true,
             None => self.is_ending && !self.applications[member.application].model.is_empty(),
         };
         // A slow consumer lets a push come between its look and its wait.
@@ -129,13 +138,22 @@ impl Queues {
 
     /// Returns the next operation of a client, if it has one now.
     fn next_operation(&mut self, client: usize, now: u64, level: Level) -> Option<Operation> {
-        let Queues { rng, applications, members, is_ending, .. } = self;
+        let Queues { rng, applications, members, is_ending, has_pipelines, .. } = self;
         let member = members.get_mut(&client)?;
+        if let Some((job, Some(op))) = member.pipeline.take().filter(|_| !*is_ending) {
+            member.job = Some(job);
+            return Some(operation(op, Kind::Program));
+        }
         let may_flush =
             level >= level::REDIS_LIMITS && applications[member.application].owns_database(applications);
         let application = &mut applications[member.application];
         let job = match &mut member.consumer {
             None if *is_ending => application.cleaning_job()?,
+            None if *has_pipelines && level >= level::REDIS_LIMITS && rng.chance(PIPELINES) => {
+                let (job, reads) = application.pipeline(rng);
+                member.pipeline = Some((job, None));
+                return Some(operation(reads, Kind::Other));
+            }
             None => application.job(may_flush, rng),
             Some(consumer) => match consumer.next(application, *is_ending, now, rng)? {
                 Next::Read(program) => {
@@ -170,16 +188,22 @@ impl Queues {
         invoked: u64,
         answer: &Answer,
     ) -> Verdict {
-        let (Some(member), Answer::Executed { replies, .. }) = (self.members.get_mut(&client), answer) else {
-            return Ok(());
+        let Some(member) = self.members.get_mut(&client) else { return Ok(()) };
+        let replies = match answer {
+            Answer::Executed { replies, .. } => replies.clone(),
+            Answer::Written { .. } => Some(Bytes::new()),
+            _ => return Ok(()),
         };
+        if let Some((Job { mixed: Some(mixed), .. }, second @ None)) = &mut member.pipeline {
+            *second = Some(mixed.on_reads(answer));
+        }
         if let Some(Consumer { waiter: Some(waiter), is_asking, .. }) = &mut member.consumer {
             waiter.on_replies(replies.clone());
             *is_asking = false;
         }
         let Some(stamp) = stamp else { return Ok(()) };
         let (executed, application) = (self.executed.get(&stamp), &self.applications[member.application]);
-        let is_true = match (self.open.get(&stamp), replies) {
+        let is_true = match (self.open.get(&stamp), &replies) {
             (Some((_, job)), Some(replies)) => application.may_answer_unlogged(job, invoked, replies),
             _ => replies.is_some() && replies.as_ref() == executed,
         };
@@ -233,12 +257,17 @@ impl World {
 
     /// Checks the programs that were committed since the last call against the models.
     pub(super) fn follow_executions(&mut self) -> Verdict {
-        for execution in self.oracle.take_executions() {
+        for mut execution in self.oracle.take_executions() {
             // Retries are left to the checker of sessions.
             let Some((application, job)) = self.queues.open.remove(&execution.stamp) else { continue };
             note!(self.now, 0, 0, "job executed", index = execution.index, is_script = job.is_script());
+            self.queues.executed.insert(execution.stamp, execution.replies.clone());
+            if let Some(mixed) = &job.mixed {
+                let answer = convert::outcome(execution.index, execution.outcome.clone()).ok();
+                execution.replies =
+                    answer.and_then(|it| mixed.replies(&it)).unwrap_or_default().concat().into();
+            }
             self.queues.applications[application].execute(&job, &execution, self.now)?;
-            self.queues.executed.insert(execution.stamp, execution.replies);
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ use crate::machine::{Machine, MutationOutcome, Outcome, SessionLimits, split};
 use crate::store::{Applied, Lookup, ReadTier, StorageEngine};
 use crate::width::{u64_of, usize_of};
 
-/// A committed program with a session that has replies.
+/// A committed write with a session that has an outcome for its client.
 pub struct Execution {
     /// Its session and sequence number.
     pub stamp: (u64, u64),
@@ -30,8 +30,9 @@ pub struct Execution {
     pub clock_ms: u64,
     /// The time at which its script ran, if it was one.
     pub script_ms: Option<u64>,
-    /// Its replies.
+    /// Its replies; none for mutations.
     pub replies: Bytes,
+    pub outcome: Outcome,
 }
 
 /// The state machine and its history. A child shard inherits its parent's history up to the split.
@@ -143,10 +144,14 @@ impl Reference {
         for (position, (write, outcome)) in answered() {
             check_swap(index, write, outcome, &before[position])?;
             self.record(index, write, outcome, program_stores || before[position] != after[position])?;
-            if let (Some(session), Outcome::Executed(Some(replies))) = (write.session, outcome) {
-                let (stamp, replies) = ((session.client, session.sequence), replies.clone());
+            let replies = match outcome {
+                Outcome::Executed(replies) => replies.clone(),
+                _ => outcome.mutations().first().map(|_| Bytes::new()),
+            };
+            if let (Some(session), Some(replies)) = (write.session, replies) {
+                let (stamp, outcome) = ((session.client, session.sequence), outcome.clone());
                 let (clock_ms, script_ms) = (self.machine.clock_ms(), writes.script_ms());
-                self.executions.push(Execution { stamp, index, clock_ms, script_ms, replies });
+                self.executions.push(Execution { stamp, index, clock_ms, script_ms, replies, outcome });
             }
         }
         Ok(())

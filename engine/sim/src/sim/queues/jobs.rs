@@ -11,13 +11,14 @@
 //! | `z`, `s` | a sorted set and a stream |
 
 use bytes::Bytes;
-use net::protocol::{Program, ProgramCommand};
+use net::protocol::{Op, Program, ProgramCommand};
 use net::slot::slot_of;
 
 use super::model::Model;
 use crate::blocking::Block;
+use crate::machine::directive::early::MixedBatch;
 use crate::machine::directive::{self, Space};
-use crate::machine::names::FLUSH;
+use crate::machine::names::{BATCH, FLUSH};
 use crate::machine::redis::{NAMESPACES, table};
 use crate::sim::contents::value_of;
 use crate::sim::oracle::{Execution, Verdict};
@@ -37,17 +38,27 @@ const MOVE: &str =
 const EXTEND: &str = "local n = redis.call('LLEN', KEYS[1]) redis.call('RPUSH', KEYS[1], ARGV[1]) \
                       if n == 0 then redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return n + 1";
 
+/// Pipelines with reads between their writes. Those with only `SET` and `DEL` may become mutations.
+const PIPELINES: [&[&str]; 4] = [
+    &["TYPE d", "SET d $1", "GET n", "LLEN e"],
+    &["GET d", "DEL d", "LLEN q", "SET d $1"],
+    &["LLEN e", "INCR n", "GET n", "LINDEX q 0", "LPOP q"],
+    &["SET d $1", "MGET n d", "EXISTS e r", "DEL z"],
+];
+
 /// A write.
 pub struct Job {
     pub program: Program,
     /// For a script: plain commands with the same effect. The first one has the same reply.
     pub twin: Vec<ProgramCommand>,
+    /// For a pipeline: what its client knows.
+    pub mixed: Option<MixedBatch>,
 }
 
 impl Job {
     /// Returns the job of a program without scripts.
     pub fn plain(program: Program) -> Job {
-        Job { program, twin: Vec::new() }
+        Job { program, twin: Vec::new(), mixed: None }
     }
 
     pub fn is_script(&self) -> bool {
@@ -128,7 +139,20 @@ impl Application {
         Job {
             program: self.program(vec![directive::new(directive::CALLER, []), self.command(eval)]),
             twin: commands,
+            mixed: None,
         }
+    }
+
+    /// Returns a random pipeline of a worker, and its early reads.
+    pub fn pipeline(&mut self, rng: &mut Rng) -> (Job, Op) {
+        self.elements += 1;
+        let value = value_of(self.elements, &self.sizes[usize::from(rng.chance(400_000))]);
+        let argument = |word: &str| if word == "$1" { value.clone() } else { self.argument(word) };
+        let command = |line: &str| self.command(line.split(' ').map(argument));
+        let commands: Vec<_> = rng.pick(&PIPELINES).iter().copied().map(command).collect();
+        let marked = [command(&format!("{BATCH} d"))].into_iter().chain(commands.clone()).collect();
+        let (mixed, reads) = MixedBatch::plan(self.program(marked)).expect("a read comes before a write");
+        (Job { mixed: Some(mixed), ..Job::plain(self.program(commands)) }, reads)
     }
 
     /// Returns a job that takes what is left, and finally deletes all keys; `None` if there are none.

@@ -79,6 +79,7 @@ impl Model {
         );
         match job.is_script() {
             true => violated("a script is atomic", detail),
+            false if job.mixed.is_some() => violated("a pipeline takes effect in its order", detail),
             false => violated("collections keep their elements", detail),
         }
     }
