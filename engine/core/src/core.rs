@@ -53,6 +53,7 @@ mod peers;
 mod polls;
 mod programs;
 mod reach;
+mod recent;
 pub mod replica;
 mod replicas;
 mod requests;
@@ -174,6 +175,7 @@ pub struct Core {
     log: Log,
     peers: peers::Peers,
     bundles: bundles::Bundles,
+    recent: recent::RecentWrites,
     /// See [`Core::set_compression`].
     compresses: bool,
     lane: apply::Lane,
@@ -234,6 +236,7 @@ impl Core {
         let mut core = Core {
             peers: peers::Peers::new(&map, config.node, config.core, config.cores),
             bundles: bundles::Bundles::default(),
+            recent: recent::RecentWrites::default(),
             compresses: true,
             lane: apply::Lane::default(),
             backlogs: pace::Backlogs::default(),

@@ -137,6 +137,7 @@ impl Core {
             match proposed {
                 Ok(bytes) => {
                     last = Some((replica.id, replica.raft.last_index()));
+                    self.recent.note(replica, rest[..count].iter().map(|it| it.put.key()), self.now);
                     self.note_proposal(shard, bytes);
                 }
                 Err(refusal) => self.refuse_puts(&rest[..count], &refusal),

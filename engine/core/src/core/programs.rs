@@ -65,7 +65,7 @@ impl Core {
                 // The waiting puts come before this entry, and may write the keys of its reads.
                 self.propose_waiting(request.shard);
                 let clock = self.clock();
-                match self.shards.replica_mut(request.shard).reduce_batch(program, clock) {
+                match self.recent.reduce(self.shards.replica_mut(request.shard), program, clock) {
                     Some(Reduced::Mutations(namespace, mutations)) => {
                         // A program is never answered before its commit.
                         let (session, consistency) = (program.stamp(), WriteConsistency::Strong);
@@ -79,7 +79,7 @@ impl Core {
             Access::Write(_) => self.write_program(origin, request, program),
             Access::Read(consistency) => {
                 if early::is_in(program) {
-                    self.shards.replica_mut(request.shard).expect_batch(self.now);
+                    self.recent.expect_batch(self.shards.replica(request.shard), self.now);
                 }
                 let value_bytes_max = usize_of(self.config.value_bytes_max);
                 let query = Query::Program { program: compact(program), is_light, value_bytes_max };

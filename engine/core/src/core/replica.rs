@@ -43,7 +43,6 @@ mod pace;
 mod program;
 mod read_task;
 mod reads;
-mod recent;
 mod retention;
 mod scan;
 mod snapshots;
@@ -90,7 +89,6 @@ use freshness::Freshness;
 use garbage::Garbage;
 use members::Members;
 use reads::Reads;
-use recent::RecentWrites;
 use retention::Retention;
 use snapshots::Snapshots;
 use split::Splits;
@@ -123,7 +121,6 @@ pub struct Replica {
     /// Puts that are not proposed yet, in the order of their arrival.
     pub waiting_puts: Vec<WaitingPut>,
     writes: Writes,
-    recent: RecentWrites,
     reads: Reads,
     freshness: Freshness,
     pub apply: ApplyQueue,
@@ -175,7 +172,6 @@ impl Replica {
         self.raft.tick(now);
         self.writes.expire(now, outputs);
         self.reads.expire(now, outputs);
-        self.recent.tick(now);
         if self.raft.is_leader() {
             self.freshness.on_commit_index(self.raft.committed(), self.raft.applied(), now);
         }

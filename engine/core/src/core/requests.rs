@@ -206,6 +206,7 @@ impl Core {
             Admit { origin, request: request.id, change, clock: self.clock(), deadline: self.deadline() };
         let replica = self.shards.replica_mut(request.shard);
         let bytes = replica.propose(&write, &mut self.outputs)?;
+        self.recent.note_change(replica, &write.change, self.now);
         self.note_proposal(request.shard, bytes);
         Ok(())
     }

@@ -112,7 +112,6 @@ impl Replica {
             });
             encode_bundle(time_ms, version, clock.level, clock.compresses, &new.collect::<Vec<_>>())
         })?;
-        self.recent.note(index, puts.iter().map(|put| put.parts().0));
         for &WaitingPut { origin, request, consistency, deadline, .. } in puts {
             let waiter = Waiter { index, origin, request, shape: Shape::Puts(1), deadline };
             self.writes.answer_early(consistency, waiter, outputs);

@@ -70,7 +70,6 @@ impl Replica {
             members: Members::new(raft.conf_state(), seed.applied, now),
             waiting_puts: Vec::new(),
             writes: Writes::default(),
-            recent: super::RecentWrites::default(),
             reads: Reads::default(),
             freshness: Freshness::default(),
             apply: ApplyQueue::default(),

@@ -178,7 +178,6 @@ impl Replica {
             let checksum = Checksum::of(&payload);
             (payload, checksum)
         })?;
-        self.recent.note_change(index, &write.change);
         if let Some(proposed) = self.writes.proposed.back_mut().filter(|_| write.change.is_unbounded()) {
             proposed.is_unbounded = true;
             self.writes.unbounded += 1;
@@ -290,6 +289,13 @@ impl Replica {
     pub fn knows_its_log(&self) -> bool {
         let Writes { led_term, log_at_election, .. } = self.writes;
         led_term == Some(self.raft.term()) && self.raft.applied() >= log_at_election
+    }
+
+    /// True if the log has reached `index`, and this leader has proposed all later entries itself.
+    pub(crate) fn has_led_since(&self, index: Index) -> bool {
+        self.raft.is_leader()
+            && self.knows_its_log()
+            && (self.writes.log_at_election..=self.raft.last_index()).contains(&index)
     }
 
     /// Notes a new leadership of this replica, before anything is proposed in its term.

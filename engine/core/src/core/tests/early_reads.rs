@@ -32,6 +32,12 @@ fn read_early(cluster: &mut Cluster, commands: &[&[&str]]) -> (MixedBatch, Op) {
     (mixed, second)
 }
 
+fn transfer(cluster: &mut Cluster, successor: u64) {
+    let (shard, node) = (shard_of(A), Some(successor));
+    cluster.do_at_shard(shard, Op::Admin(AdminOp::TransferLeader { node })).unwrap();
+    cluster.pass_until("a new leader", 300, |cluster| cluster.leader(shard) == node);
+}
+
 fn text(replies: &[u8]) -> String {
     String::from_utf8_lossy(replies).replace("\r\n", " ").trim_end().to_owned()
 }
@@ -97,6 +103,37 @@ fn flush_changes_every_early_read() {
 }
 
 #[test]
+fn write_that_the_record_lacks_is_seen() {
+    let beyond_the_limit = |cluster: &mut Cluster| {
+        cluster.do_at_leader(A, put(B, "1")).unwrap();
+        let deletes = write(vec![Mutation::Delete { key: bytes(C) }; 100]);
+        for _ in 0..90 {
+            cluster.do_at_leader(A, deletes.clone()).unwrap();
+        }
+    };
+    let while_idle = |cluster: &mut Cluster| {
+        cluster.pass(1_100);
+        cluster.do_at_leader(A, put(B, "1")).unwrap();
+    };
+    let by_another_leader = |cluster: &mut Cluster| {
+        let leader = cluster.leader_of(A);
+        transfer(cluster, leader % 3 + 1);
+        cluster.do_at_leader(A, put(B, "1")).unwrap();
+        transfer(cluster, leader);
+    };
+    let rivals: [fn(&mut Cluster); 3] = [beyond_the_limit, while_idle, by_another_leader];
+    for (rival, has_other_batch) in rivals.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut cluster = start();
+        let (mixed, second) = read_early(&mut cluster, &[&["GET", B], &["SET", A, "1"]]);
+        rival(&mut cluster);
+        if has_other_batch {
+            read_early(&mut cluster, &[&["GET", C], &["DEL", C]]);
+        }
+        assert_eq!(outcome(&mixed, cluster.do_at_leader(A, second)), ["$1 1 +OK", "+OK $1 1 +OK"]);
+    }
+}
+
+#[test]
 fn retry_at_the_next_leader_sees_no_later_write_of_its_batch() {
     for was_executed in [true, false] {
         let mut cluster = start();
@@ -107,9 +144,8 @@ fn retry_at_the_next_leader_sees_no_later_write_of_its_batch() {
             assert_eq!(outcome(&mixed, cluster.do_at_leader(A, second.clone()))[1], "puts");
         }
         cluster.do_at_leader(A, put(B, "1")).unwrap();
-        let (shard, successor) = (shard_of(A), Some(cluster.leader_of(A) % 3 + 1));
-        cluster.do_at_shard(shard, Op::Admin(AdminOp::TransferLeader { node: successor })).unwrap();
-        cluster.pass_until("a new leader", 300, |cluster| cluster.leader(shard) == successor);
+        let successor = cluster.leader_of(A) % 3 + 1;
+        transfer(&mut cluster, successor);
         // Another client makes the new leader record its writes.
         read_early(&mut cluster, &[&["GET", C], &["DEL", C]]);
         second.set_stamp(SessionStamp { retry: true, ..stamp });
