@@ -131,7 +131,8 @@ pub(super) fn check_internal(program: &Program, is_node: bool) -> Checked {
     names.filter(|name| name.len() > "ringkv.".len() && name[6] == b'.').try_for_each(|name| {
         let is = |internal: &&str| name.eq_ignore_ascii_case(internal.as_bytes());
         // Only a leader adds the first one, when it has run a script.
-        let refused = ["ringkv.scripted", "ringkv.messages", "ringkv.subscribers", "ringkv.overview"];
+        let refused =
+            ["ringkv.scripted", "ringkv.early", "ringkv.messages", "ringkv.subscribers", "ringkv.overview"];
         refused
             .into_iter()
             .take(if is_node { 1 } else { refused.len() })

@@ -22,8 +22,8 @@ pub const CALLER: &[u8] = b"RINGKV.CALLER";
 pub const SCRIPTED: &[u8] = b"RINGKV.SCRIPTED";
 /// `RINGKV.LIBRARY`: the program works on the stored scripts and functions. Only nodes may send it.
 pub const LIBRARY: &[u8] = b"RINGKV.LIBRARY";
-/// `RINGKV.EARLY [basis]`: the program has the [`early`] reads of a batch, or is that batch. It needs level 7, and never
-/// enters the log.
+/// `RINGKV.EARLY [basis]`: the program has the [`early`] reads of a batch, or is that batch. Only nodes may send it, from
+/// level 7 on. It never enters the log.
 pub const EARLY: &[u8] = b"RINGKV.EARLY";
 
 /// True if a command with this name is a directive. Case matters, because only programs write these names.

@@ -257,6 +257,7 @@ fn internal_commands_of_programs_need_a_node_or_all_permissions() {
         ("RINGKV.LIBRARY;GET a", [false, true, true]),
         ("RINGKV.CALLER admin 2;GET a", [false, true, true]),
         ("ringkv.messages 0 0", [false, false, true]),
+        ("RINGKV.EARLY;GET a", [false, false, true]),
         ("RINGKV.SUBSCRIBERS 1 1 0", [false, false, true]),
         ("RINGKV.OVERVIEW 10", [false, false, true]),
         ("RINGKV.OVERVIEW 10;GET a", [false, false, true]),
