@@ -28,8 +28,8 @@ use crate::machine::names::BATCH;
 use crate::machine::redis::resp2;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
-/// The beginnings of the names of reads whose replies depend on the time, or on other keys than their own.
-const NEVER_EARLY: [&str; 5] = ["ttl", "pttl", "xpending", "xinfo", "sort_ro"];
+/// The beginnings of the names of reads whose replies depend on a clock, or on other keys than their own.
+const NEVER_EARLY: [&str; 7] = ["ttl", "pttl", "expiretime", "pexpiretime", "xpending", "xinfo", "sort_ro"];
 /// Limit on the commands of a batch that has early reads.
 const COMMANDS_MAX: usize = 256;
 /// `SET` itself checks longer times to live.
@@ -47,36 +47,44 @@ pub struct MixedBatch {
 }
 
 impl MixedBatch {
-    /// Takes a marked batch, and returns its first request. Returns `None` if no read before a write can be early. Other
-    /// reads at the end are left out, because they need not go through the log.
+    /// Takes a marked batch, and returns its first request. Returns `None` if no read before a write can be early.
+    ///
+    /// An early read may end up in the entry, and reads outside of the writes need not. So these must be early and fast: the
+    /// batch ends before another one, and is refused if it begins with one.
     pub fn plan(mut program: Program) -> Option<(MixedBatch, Op)> {
         let directives = super::split(&program).0;
         let first = directives.len() + 1;
-        let mut reads: Vec<_> = directives.iter().cloned().chain([super::new(EARLY, [])]).collect();
-        let (mut written, mut are_known) = (HashSet::<u64>::default(), true);
-        let (mut is_early, mut count, mut is_useful) = (Vec::new(), 0, false);
-        for command in program.commands.iter().skip(first).take(COMMANDS_MAX) {
+        let commands = program.commands.get(first..)?;
+        let (mut written, mut are_known, mut has_write) = (HashSet::<u64>::default(), true, false);
+        let (mut is_early, mut count, mut has_early, mut is_useful) = (Vec::new(), 0, false, false);
+        for (position, command) in commands.iter().take(COMMANDS_MAX).enumerate() {
             let spec = spec_of(command)?;
             let is_write = !spec.flags.contains(CommandFlags::READONLY);
             let may_be = are_known && may_be_early(spec, command);
             let is_read_early = may_be && hashes(spec, command).all(|hash| !written.contains(&hash));
             are_known &= visit_command(spec, command, &mut |hash| written.extend([hash]));
-            is_useful |= is_write && reads.len() > first;
+            if is_write || (is_read_early && spec.flags.contains(CommandFlags::FAST) && count == position) {
+                count = position + 1;
+            } else if !has_write {
+                return None;
+            }
+            has_write |= is_write;
+            has_early |= is_read_early;
+            is_useful |= is_write && has_early;
             is_early.push(is_read_early);
-            if is_read_early {
-                reads.push(command.clone());
-            }
-            if is_write || is_read_early {
-                count = is_early.len();
-            }
+        }
+        if !is_useful {
+            return None;
         }
         is_early.truncate(count);
-        program.commands.truncate(first + count);
+        let reads = commands.iter().zip(&is_early).filter(|(_, it)| **it).map(|(read, _)| read.clone());
+        let commands = directives.iter().cloned().chain([super::new(EARLY, [])]).chain(reads).collect();
         let read = Op::Execute {
-            program: Program { slot: program.slot, watched: Vec::new(), commands: reads },
+            program: Program { slot: program.slot, watched: Vec::new(), commands },
             consistency: Access::Read(ReadConsistency::Linearizable),
         };
-        is_useful.then_some((MixedBatch { program, is_early, early_replies: Vec::new() }, read))
+        program.commands.truncate(first + count);
+        Some((MixedBatch { program, is_early, early_replies: Vec::new() }, read))
     }
 
     /// Returns the number of its commands.
@@ -121,12 +129,17 @@ impl MixedBatch {
                 early.map(|reply| reply.cloned().or_else(|| written.next().flatten())).collect()
             }
             Answer::Executed { replies: Some(all), .. } => {
-                let logged = each_reply(all).filter(|replies| replies.len() > 1)?.into_iter().skip(1);
-                let choose = |(logged, early): (Bytes, Option<&Bytes>)| match early {
-                    Some(reply) if logged == OK => reply.clone(),
-                    _ => logged,
+                let logged = each_reply(all).filter(|replies| replies.len() > 1)?;
+                let replaced =
+                    logged[1..].iter().zip(&self.is_early).filter(|(reply, it)| **it && **reply == OK);
+                // A slice would keep the discarded replies in memory, where no limit counts them.
+                let discards = replaced.count() < self.early_replies.len();
+                let choose = |(logged, early): (Bytes, Option<&Bytes>)| match early.filter(|_| logged == OK) {
+                    Some(reply) if discards => Bytes::copy_from_slice(reply),
+                    Some(reply) => reply.clone(),
+                    None => logged,
                 };
-                Some(logged.zip(early).map(choose).collect())
+                Some(logged.into_iter().skip(1).zip(early).map(choose).collect())
             }
             _ => None,
         }
@@ -304,11 +317,20 @@ mod tests {
         let early = |lines: &str| MixedBatch::plan(batch(lines)).map(|(mixed, _)| mixed.is_early);
         let lines = "GET a; SET a 1; MGET b a; HGET h f; INCR b; GET c; GET b";
         assert_eq!(early(lines), Some(vec![true, false, false, true, false, true]));
+        for end in ["HGETALL h; GET d", "GET a; GET d", "KEYS *; GET d"] {
+            assert_eq!(
+                early(&format!("DEL a; HGETALL h; DEL c; {end}")),
+                Some(vec![false, true, false]),
+                "{end}"
+            );
+        }
         for lines in [
             "SET a 1; GET b",
             "SORT a STORE b; LLEN b; DEL c",
             "RINGKV.FLUSH; GET a; DEL c",
-            "PTTL a; DBSIZE; SORT_RO a; XINFO STREAM a; RINGKV.WATCH a; DEL c",
+            "DEL c; PTTL a; EXPIRETIME a; DBSIZE; SORT_RO a; XINFO STREAM a; RINGKV.WATCH a; DEL c",
+            "KEYS *; DEL a; GET b; DEL c",
+            "GET b; HGETALL h; DEL a; GET b; DEL c",
         ] {
             assert_eq!(early(lines), None, "{lines}");
         }
@@ -326,6 +348,17 @@ mod tests {
         // The shard has ended the batch before its last command.
         let replies = mixed.replies(&executed("+OK\r\n+OK\r\n:0\r\n_\r\n")).expect("they match");
         assert_eq!(replies, [":1\r\n", ":0\r\n", "_\r\n"]);
+    }
+
+    #[test]
+    fn discarded_early_reply_leaves_the_memory() {
+        let (mut mixed, _) = MixedBatch::plan(batch("GET a; GET b; DEL c")).expect("it is mixed");
+        let all = Bytes::from(b":1\r\n:2\r\n$8\r\n12345678\r\n".to_vec());
+        mixed.on_reads(&Answer::Executed { index: 7, replies: Some(all.clone()), freshness: None });
+        let replies = mixed.replies(&executed("+OK\r\n+OK\r\n_\r\n:0\r\n")).expect("they match");
+        drop(mixed);
+        assert!(all.is_unique());
+        assert_eq!(replies, [":1\r\n", "_\r\n", ":0\r\n"]);
     }
 
     #[test]

@@ -83,16 +83,16 @@ pub(crate) fn count_stoppable<'a>(calls: impl Iterator<Item = &'a Call>, longest
     count
 }
 
-/// Returns how many of the first `calls` may be sent as one marked batch with at most `reads_max` reads; 0 unless a read
-/// comes before a write in it.
+/// Returns how many of the first `calls` may be sent as one marked batch with at most `reads_max` reads; 0 unless it has a read
+/// between writes.
 pub(crate) fn count_mixed<'a>(
     calls: impl Iterator<Item = &'a Call> + Clone,
     longest: Longest,
     reads_max: usize,
 ) -> usize {
     let is_mixed = |count: usize| {
-        let writes = calls.clone().take(count).map(|call| call.touches.write);
-        writes.skip_while(|is_write| *is_write).any(|is_write| is_write)
+        let mut rest = calls.clone().take(count);
+        [true, false, true].into_iter().all(|is_write| rest.any(|call| call.touches.write == is_write))
     };
     if !is_mixed(COMMANDS_MAX) {
         return 0;

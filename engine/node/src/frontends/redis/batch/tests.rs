@@ -156,13 +156,14 @@ fn a_marked_batch_takes_many_reads_between_writes() {
 }
 
 #[test]
-fn mixed_batch_has_a_read_before_a_write() {
+fn mixed_batch_has_a_read_between_writes() {
     let mixed = |calls: &[Call], reads_max| count_mixed(calls.iter(), LONGEST, reads_max);
     let calls = [delete(), get("a"), program("INCR n"), program("HGET h f"), delete(), get("b")];
     assert_eq!([9, 2, 0].map(|reads_max| mixed(&calls, reads_max)), [6, 5, 3]);
     assert_eq!(mixed(&[delete(), get("a"), get("b")], 9), 0);
-    assert_eq!(mixed(&[get("a"), get("b"), delete()], 1), 0);
-    assert_eq!(mixed(&[get("a"), put(&"v".repeat(10_000), None)], 9), 0);
+    assert_eq!(mixed(&[get("a"), delete(), delete(), get("b")], 9), 0);
+    assert_eq!(mixed(&[delete(), get("a"), get("b"), delete()], 1), 0);
+    assert_eq!(mixed(&[delete(), get("a"), put(&"v".repeat(10_000), None)], 9), 0);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! **Invariant: the calls of one shard take effect in their order.** Each shard has a lane, and a lane has at
 //! most one request in flight. Two requests could overtake each other in many places: a read may wait for a
 //! reader thread, and a refused request is forwarded or repeated. The calls that have gathered behind a request
-//! leave together as the next one (`frontends/redis/batch`), or as two if they have reads between writes ([`MixedBatch`]).
+//! leave together as the next one (`frontends/redis/batch`), or as two if they have reads between writes (`mixed`).
 //! Lanes rarely wait for each other (`order`).
 //!
 //! A split would give later calls for a key another lane than earlier ones. So after a change of the cluster
@@ -12,6 +12,7 @@
 //! A connection whose requests are served is only slowed down, however long its pipeline is. When a shard refuses a request
 //! after a wait, the calls behind it are refused too, and so are those that the connection had no room to receive.
 
+mod mixed;
 mod order;
 
 use std::collections::VecDeque;
@@ -272,12 +273,11 @@ impl Lanes {
                 }
                 let reply_bytes = replies.expected_bytes();
                 let is_tried_alone = lane.is_likely_in_memory(server);
-                let reads_max = left.min(BATCH_REPLY_BYTES_MAX) / reply_bytes;
                 if is_tried_alone {
                     lane.send(server, &time, *mode, 1, Form::Whole, reply_bytes);
-                } else if !lane.send_early_reads(server, &time, *mode, reads_max, reply_bytes) {
-                    let (count, form) = lane.count(server, reads_max);
-                    lane.send(server, &time, *mode, count, form, reply_bytes);
+                } else {
+                    let reads_max = left.min(BATCH_REPLY_BYTES_MAX) / reply_bytes;
+                    lane.send_batch(server, &time, *mode, reads_max, reply_bytes);
                 }
                 lane.receive(cx, server, replies);
                 lane.has_missed = is_tried_alone && lane.sent.is_some();
@@ -368,8 +368,8 @@ impl Lane {
         self.queue.iter().take_while(joins).map(|(_, call)| call)
     }
 
-    /// Returns the number of calls for the next request, and its form.
-    fn count(&self, server: &RedisServer, reads_max: usize) -> (usize, Form) {
+    /// Returns the number of calls for the next request, and its form. Unless it `may_mix`, it has only reads or only writes.
+    fn count(&self, server: &RedisServer, reads_max: usize, may_mix: bool) -> (usize, Form) {
         if self.alone > 0 || self.queue.len() == 1 {
             return (1, Form::Whole);
         }
@@ -377,6 +377,8 @@ impl Lane {
         if has_scripts(&self.queue[0].1.op) {
             return (scripts::count(calls), Form::Scripts);
         }
+        let is_write = self.queue[0].1.touches.write;
+        let calls = calls.take_while(move |call| may_mix || call.touches.write == is_write);
         let plain = batch::count(calls.clone(), server.longest, reads_max);
         let only_reads = !self.queue.range(..plain).any(|(_, call)| call.touches.write);
         // Their replies may be far longer than expected, and must not get the room of a transaction.
@@ -422,35 +424,6 @@ impl Lane {
         let call = self.call(server, time, mode_for(&op, mode), op);
         self.sent =
             Some(Sent { call, count, form, waiting: self.queue.len(), expected_bytes: reads * reply_bytes });
-    }
-
-    /// Sends the first request of a mixed batch. Returns false if the first calls are no such batch.
-    fn send_early_reads(
-        &mut self,
-        server: &RedisServer,
-        time: &BatchTime,
-        mode: Mode,
-        reads_max: usize,
-        reply_bytes: usize,
-    ) -> bool {
-        if self.alone > 0 || self.queue.len() == 1 || server.gateway.level() < level::REDIS_LIMITS {
-            return false;
-        }
-        let most = batch::count_mixed(self.joinable(), server.longest, reads_max);
-        if most == 0 {
-            return false;
-        }
-        let mut op = batch::combine(self.queue.range(..most).map(|(_, call)| call));
-        batch::mark(&mut op);
-        let mode = mode_for(&op, mode);
-        let Op::Execute { program, .. } = op else { unreachable!("a marked batch is a program") };
-        let Some((mixed, op)) = MixedBatch::plan(program) else { return false };
-        let (count, form, waiting) = (mixed.count(), Form::EarlyReads(mode), self.queue.len());
-        let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
-        let call = self.call(server, time, mode, op);
-        self.sent = Some(Sent { call, count, form, waiting, expected_bytes: reads * reply_bytes });
-        self.mixed = Some(Box::new(mixed));
-        true
     }
 
     /// Starts a request for the first calls.
@@ -538,14 +511,6 @@ impl Lane {
                 return;
             }
             self.answer(replies, |_| reply);
-        }
-    }
-
-    /// Ends the calls of a mixed batch that were executed. The others begin the next request.
-    fn answer_mixed(&mut self, replies: &mut Replies, mixed: &MixedBatch, answer: &Answer) {
-        match mixed.replies(answer) {
-            Some(each) => each.into_iter().for_each(|it| self.answer(replies, |_| Answered::Written(it))),
-            None => (0..mixed.count()).for_each(|_| self.answer(replies, |_| Answered::Value(unexpected()))),
         }
     }
 
