@@ -2,6 +2,7 @@
 //! another node.
 
 use std::io::Write;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Barrier, Mutex};
 use std::thread;
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use net::protocol::{AdminOp, Answer, Op, ReadConsistency};
 use net::resp::Value;
 
-use crate::harness::{Cluster, Node, Redis, Settings, Wire, cut_at, key_in, until};
+use crate::harness::{Cluster, Node, Redis, Settings, Wire, cut_at, key_in, read_log, until};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -296,16 +297,54 @@ fn the_order_holds_during_leadership_transfers_and_splits() {
     beside(write, || beside(read, disturb));
 }
 
-#[test]
-fn reads_between_writes_keep_their_place_on_all_ports() {
+/// Starts one shard. Returns the Redis ports of its leader and those of another node that forward, once they serve.
+fn start_all_ports() -> (Cluster, [SocketAddr; 5]) {
     let cluster = start_with(Settings { shards: 1, cores: 1, one_shard: true, ..Settings::default() });
     let [leader, other] = leader_and_other(&cluster);
     let ports = [leader.resp, other.resp, leader.resp_cluster, leader.resp_one_shard, other.resp_one_shard];
-    for (port, address) in ports.into_iter().enumerate() {
+    for address in ports {
         until("the feature level of the port", SOON, || match Redis::connect(address).ask("LLEN absent") {
             Value::Integer(0) => Ok(()),
             reply => Err(format!("{reply:?}")),
         });
+    }
+    (cluster, ports)
+}
+
+#[test]
+fn reads_stay_out_of_the_log_on_all_ports() {
+    const ROUNDS: usize = 5;
+    let (mut cluster, ports) = start_all_ports();
+    let pipelines = ["SET one# 1; GET read#; SET two# 1", "HGET read# field; INCR three#"];
+    for (port, address) in ports.into_iter().enumerate() {
+        let mut client = Redis::connect(address);
+        for round in 0..ROUNDS {
+            for pipeline in pipelines {
+                let pipeline = pipeline.replace('#', &format!("-{port}-{round}"));
+                let replies = client.ask_all(&pipeline.split("; ").collect::<Vec<_>>());
+                assert_eq!(replies[replies.len() - 2], Value::Null, "{pipeline}: {replies:?}");
+            }
+        }
+    }
+    let leader = leader_and_other(&cluster)[0].id;
+    cluster.kill_all();
+    let log = read_log(&cluster, leader, 0, 1).payloads;
+    let entry_of = |key: &str| log.iter().position(|entry| String::from_utf8_lossy(entry).contains(key));
+    for port in 0..ports.len() {
+        // A round may meet an entry of the leader itself that is not applied yet.
+        let is_early = |round: usize| {
+            let [one, two, read] =
+                ["one", "two", "read"].map(|key| entry_of(&format!("{key}-{port}-{round}")));
+            one.is_some() && one == two && read.is_none()
+        };
+        assert!((0..ROUNDS).any(is_early), "port {port} has logged a read, or has sent the writes apart");
+    }
+}
+
+#[test]
+fn reads_between_writes_keep_their_place_on_all_ports() {
+    let (_cluster, ports) = start_all_ports();
+    for (port, address) in ports.into_iter().enumerate() {
         let together = Barrier::new(2);
         let run = |own: &str, theirs: &str| -> Vec<Vec<Value>> {
             let mut client = Redis::connect(address);
