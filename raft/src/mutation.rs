@@ -242,6 +242,8 @@ pub enum AddedMutation {
     SkipDamagedCatalogBlock,
     /// Reads: a program that runs again after reads of the disk does not check whether a trim has removed its keys.
     RerunIgnoresTrim,
+    /// The flush of a new expiry stores the pointer that the key had then, although the collector may have moved the data.
+    HeaderIgnoresMove,
     /// The state machine: the retry of a batch whose reads were not logged executes them, after the writes of that batch.
     RetryReadsAgain,
     /// A leader keeps an early read out of the log although its key was written since.
@@ -296,6 +298,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("catalog-omits-renames", AddedMutation::CatalogOmitsRenames),
     ("skip-damaged-catalog-block", AddedMutation::SkipDamagedCatalogBlock),
     ("rerun-ignores-trim", AddedMutation::RerunIgnoresTrim),
+    ("header-ignores-move", AddedMutation::HeaderIgnoresMove),
     ("retry-reads-again", AddedMutation::RetryReadsAgain),
     ("trust-early-read", AddedMutation::TrustEarlyRead),
 ];

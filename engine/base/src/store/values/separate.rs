@@ -56,6 +56,7 @@ impl<'a> Separated<'a> {
                 Err(StoreError::Corrupt { .. }) => {
                     table.former_pointer(key).inspect(|it| keep_file(ledger, key, it))
                 }
+                Ok(_) if AddedMutation::HeaderIgnoresMove.is_active() => table.former_pointer(key),
                 // The ledger has this extent already.
                 stored => stored?,
             };
