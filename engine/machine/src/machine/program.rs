@@ -81,6 +81,11 @@ impl Machine {
                 Admission::Fresh => {}
                 Admission::Expired => return Ok(Outcome::SessionExpired),
                 Admission::Duplicate(_) if AddedMutation::RetryPopsTwice.is_active() => session = None,
+                Admission::Duplicate(Outcome::One(_) | Outcome::Batch(_))
+                    if AddedMutation::RetryReadsAgain.is_active() =>
+                {
+                    return Ok(self.run_program(overlay, entry, program)?.0);
+                }
                 Admission::Duplicate(Outcome::RepliesDropped) if entry.want_outcome => {
                     return Ok(self.sessions.recall_replies(self.engine.as_ref(), stamp)?);
                 }
