@@ -1,6 +1,6 @@
 """Calculates what three larger machines can do, from the rows `roles` and `cores` of tools/request-cost.
 
-All functions are pure. docs/performance.md lists the assumptions.
+All functions are pure. docs/sizing.md lists the assumptions.
 """
 
 from dataclasses import dataclass
