@@ -22,6 +22,8 @@ const COUNTED_KEYS_MAX: u64 = 20_000;
 const COUNTED_BYTES_PER_KEY: u64 = 256;
 /// Pause after a step of a survey, as a multiple of the time that the step took.
 const SURVEY_REST: u32 = 19;
+/// Limit on that pause, because the host may have been suspended during the step.
+const SURVEY_REST_MAX: Duration = Duration::from_secs(20);
 
 /// The data of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -101,7 +103,9 @@ impl Driver {
                     })
                     .await;
                 match result {
-                    Ok(None) => glommio::timer::sleep(took.saturating_mul(SURVEY_REST)).await,
+                    Ok(None) => {
+                        glommio::timer::sleep(took.saturating_mul(SURVEY_REST).min(SURVEY_REST_MAX)).await;
+                    }
                     // The replica may have been removed. The engine itself reports damage.
                     result => break result.ok().flatten(),
                 }

@@ -36,6 +36,9 @@ const PACE_PAUSE: Duration = Duration::from_millis(20);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// A step takes some tens of milliseconds. Smaller ones would read too few values of each file to fill the disk's queue.
 const STRIDE: Stride = Stride { keys: 32 << 10, bytes: 4 << 20, pointers: 512 };
+/// A step counts as at most this much work. Rests are multiples of the work, and garbage grows during them; a host that was
+/// suspended, or a disk that stalled, must not prolong them.
+const STEP_MAX: Duration = Duration::from_secs(1);
 /// The pause after a part of a deleted file was freed, as a multiple of the time it took.
 const FREEING_PAUSE_FACTOR: u32 = 2;
 /// Writes are never slowed down while they have room for this many times the reserve.
@@ -384,7 +387,7 @@ impl Collector {
             let begun = Instant::now();
             let step = |live: &Live| live.log().is_some().then(|| pass.step(live, STRIDE));
             let Some(progress) = member.with(step).flatten() else { return Ok(()) };
-            let took = begun.elapsed();
+            let took = begun.elapsed().min(STEP_MAX);
             lock(round).worked += took;
             let progress = progress.inspect_err(|_| _ = member.with(|live| live.ledger().note_change()))?;
             if progress.is_done {
