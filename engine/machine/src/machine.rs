@@ -23,6 +23,7 @@ mod census;
 mod clock;
 pub mod command;
 pub mod directive;
+pub mod early;
 mod error;
 mod expiry;
 mod flush;

@@ -15,7 +15,7 @@ use raft::mutation::AddedMutation;
 use raft::{Index, Nanos};
 
 use super::replica::{Change, Clock, Replica};
-use crate::machine::directive::early::{self, Basis, Reduced};
+use crate::machine::early::{self, Basis, Reduced};
 
 /// Limit on the items, which then take 192 KiB. The reads of a batch stay in its entry if more were added since they ran.
 const ITEMS_MAX: usize = 8192;

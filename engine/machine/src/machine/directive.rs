@@ -1,8 +1,6 @@
 //! Directives: the first commands of a program, which say how it runs. They have no keys and no reply, and are not in the
 //! table of commands. They exist from feature level 6 on; as commands they need no new field in the protocol.
 
-pub mod early;
-
 use bytes::Bytes;
 use net::protocol::{Program, ProgramCommand, SessionStamp};
 use net::slot::{SLOT_COUNT, slot_of};
@@ -22,7 +20,7 @@ pub const CALLER: &[u8] = b"RINGKV.CALLER";
 pub const SCRIPTED: &[u8] = b"RINGKV.SCRIPTED";
 /// `RINGKV.LIBRARY`: the program works on the stored scripts and functions. Only nodes may send it.
 pub const LIBRARY: &[u8] = b"RINGKV.LIBRARY";
-/// `RINGKV.EARLY [basis]`: the program has the [`early`] reads of a batch, or is that batch. Only nodes may send it, from
+/// `RINGKV.EARLY [basis]`: the program has the early reads of a batch, or is that batch. Only nodes may send it, from
 /// level 7 on. It never enters the log.
 pub const EARLY: &[u8] = b"RINGKV.EARLY";
 

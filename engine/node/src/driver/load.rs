@@ -17,7 +17,8 @@ use super::hot_keys::{HotKey, Sampler, busiest, per_second};
 use super::store_stats::Size;
 use crate::core::{Effect, ShardLoad};
 use crate::lock;
-use crate::machine::directive::{Space, early};
+use crate::machine::directive::Space;
+use crate::machine::early;
 use crate::machine::redis::table;
 use crate::width::{u64_of, usize_of};
 

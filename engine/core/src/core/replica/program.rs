@@ -9,7 +9,8 @@ use net::slot::slot_of;
 use super::read_task::program_keys;
 use crate::cluster::level;
 use crate::machine::command::{Lengths, StoredKey, StoredKeyBuf};
-use crate::machine::directive::{self, Space, early};
+use crate::machine::directive::{self, Space};
+use crate::machine::early;
 use crate::machine::{self, Keys, ReadError, Replies, Source, Terms, names};
 use crate::store::{KeyVisitor, Look, Lookup, ReadTier, StorageEngine, version_of};
 

@@ -5,7 +5,7 @@ use net::protocol::{AdminOp, SessionStamp};
 use super::programs::{WRITE, execute};
 use super::*;
 use crate::cluster::level;
-use crate::machine::directive::early::MixedBatch;
+use crate::machine::early::MixedBatch;
 use crate::machine::names::BATCH;
 
 /// Keys of one slot.

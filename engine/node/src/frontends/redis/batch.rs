@@ -10,7 +10,7 @@
 //! A *marked* batch may contain many commands that return a value: the shard ends it before the first reply that may not fit.
 //! From feature level 6 on, the shard undoes a command that exceeds a limit and ends the batch there, so a marked batch may
 //! contain any command. From level 7 on, a batch of more than two reads is marked too, which keeps its replies short,
-//! and reads between writes stay out of the log (`machine/directive/early.rs`).
+//! and reads between writes stay out of the log (`machine/early.rs`).
 
 mod aliases;
 

@@ -16,8 +16,8 @@ use net::slot::slot_of;
 
 use super::model::Model;
 use crate::blocking::Block;
-use crate::machine::directive::early::MixedBatch;
 use crate::machine::directive::{self, Space};
+use crate::machine::early::MixedBatch;
 use crate::machine::names::{BATCH, FLUSH};
 use crate::machine::redis::{NAMESPACES, table};
 use crate::sim::contents::value_of;

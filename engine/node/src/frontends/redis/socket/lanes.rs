@@ -31,7 +31,7 @@ use crate::driver::BatchTime;
 use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED};
 use crate::frontends::redis::{Call, Node, batch, scripts};
 use crate::machine::directive::Space;
-use crate::machine::directive::early::MixedBatch;
+use crate::machine::early::MixedBatch;
 use crate::scripting::has_scripts;
 use crate::width::u64_of;
 use order::{Fence, has_command};

@@ -10,7 +10,7 @@ use crate::cluster::level;
 use crate::driver::BatchTime;
 use crate::driver::gateway::Mode;
 use crate::frontends::redis::batch;
-use crate::machine::directive::early::MixedBatch;
+use crate::machine::early::MixedBatch;
 
 impl Lane {
     /// Sends a request for as many of the first calls as may share one. Each read is expected to return `reply_bytes`.

@@ -23,7 +23,7 @@ use net::protocol::{
     Access, Answer, Mutation, MutationOutcome, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency,
 };
 
-use super::{EARLY, SCRIPTED, Space};
+use super::directive::{self, EARLY, SCRIPTED, Space};
 use crate::machine::names::BATCH;
 use crate::machine::redis::resp2;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
@@ -52,7 +52,7 @@ impl MixedBatch {
     /// An early read may end up in the entry, and reads outside of the writes need not. So these must be early and fast: the
     /// batch ends before another one, and is refused if it begins with one.
     pub fn plan(mut program: Program) -> Option<(MixedBatch, Op)> {
-        let directives = super::split(&program).0;
+        let directives = directive::split(&program).0;
         let first = directives.len() + 1;
         let commands = program.commands.get(first..)?;
         let (mut written, mut are_known, mut has_write) = (HashSet::<u64>::default(), true, false);
@@ -78,7 +78,7 @@ impl MixedBatch {
         }
         is_early.truncate(count);
         let reads = commands.iter().zip(&is_early).filter(|(_, it)| **it).map(|(read, _)| read.clone());
-        let commands = directives.iter().cloned().chain([super::new(EARLY, [])]).chain(reads).collect();
+        let commands = directives.iter().cloned().chain([directive::new(EARLY, [])]).chain(reads).collect();
         let read = Op::Execute {
             program: Program { slot: program.slot, watched: Vec::new(), commands },
             consistency: Access::Read(ReadConsistency::Linearizable),
@@ -113,8 +113,8 @@ impl MixedBatch {
         basis.extend(self.is_early.iter().map(|it| u8::from(*it)));
         let commands = std::mem::take(&mut self.program.commands);
         let mut program = Program { slot: self.program.slot, watched: Vec::new(), commands };
-        let position = super::split(&program).0.len();
-        program.commands.insert(position, super::new(EARLY, [Bytes::from(basis)]));
+        let position = directive::split(&program).0.len();
+        program.commands.insert(position, directive::new(EARLY, [Bytes::from(basis)]));
         Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) }
     }
 
@@ -165,7 +165,7 @@ fn reply_of(outcome: &MutationOutcome) -> Option<Bytes> {
 
 /// True if a program has the directive [`EARLY`].
 pub fn is_in(program: &Program) -> bool {
-    super::find(program, EARLY).is_some()
+    directive::find(program, EARLY).is_some()
 }
 
 /// The leader's part: the state that the early reads of a batch saw.
@@ -191,9 +191,9 @@ pub enum Reduced {
 impl<'p> Basis<'p> {
     /// Returns the basis of a second request. Without one, a program is executed as it is.
     pub fn of(program: &'p Program) -> Option<Basis<'p>> {
-        let (index, rest) = super::find(program, EARLY)?.first()?.split_first_chunk::<8>()?;
+        let (index, rest) = directive::find(program, EARLY)?.first()?.split_first_chunk::<8>()?;
         let (until_ms, flags) = rest.split_first_chunk::<8>()?;
-        let (mark, commands) = super::split(program).1.split_first()?;
+        let (mark, commands) = directive::split(program).1.split_first()?;
         let is_batch = mark.args[0] == BATCH && program.watched.is_empty() && commands.len() <= COMMANDS_MAX;
         let (index, until_ms) = (u64::from_le_bytes(*index), u64::from_le_bytes(*until_ms));
         let basis = Basis { index, until_ms, program, commands, flags };
@@ -260,10 +260,10 @@ pub fn hash(key: &[u8]) -> u64 {
 /// Passes the hashes of the keys that a program may write to `visit`. Returns false if it may write others too.
 pub fn visit_written(program: &Program, visit: &mut impl FnMut(u64)) -> bool {
     // The commands of a staged script are in earlier entries.
-    let is_staged = super::find(program, SCRIPTED).is_some_and(|args| args.len() == 1);
+    let is_staged = directive::find(program, SCRIPTED).is_some_and(|args| args.len() == 1);
     let is_known =
         |command: &ProgramCommand| spec_of(command).is_some_and(|spec| visit_command(spec, command, visit));
-    !is_staged && super::split(program).1.iter().all(is_known)
+    !is_staged && directive::split(program).1.iter().all(is_known)
 }
 
 fn visit_command(spec: &CommandSpec, command: &ProgramCommand, visit: &mut impl FnMut(u64)) -> bool {
