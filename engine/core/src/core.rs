@@ -318,6 +318,9 @@ impl Core {
     pub fn handle(&mut self, event: Event) {
         match event {
             Event::Tick { now, wall_ms } => self.on_time(now, wall_ms),
+            Event::Request { origin, request } if self.bundles.defers(&request, &self.shards) => {
+                self.bundles.defer(origin, request)
+            }
             Event::Request { origin, request } if self.throttle.is_active() || self.backlogs.may_hold() => {
                 self.slow_down(origin, request)
             }

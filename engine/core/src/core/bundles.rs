@@ -1,20 +1,24 @@
-//! Decides when waiting puts are proposed.
+//! Decides when waiting writes are proposed.
 //!
 //! Each *round* of proposals costs a log write, a message to each follower, and a wake-up of every node, however few puts it
 //! has. So puts wait for the end of their turn, and longer while more puts of the core are uncommitted than are waiting. One
 //! client never waits, and two do not wait for each other. With many clients, about two large rounds are in flight instead of
 //! many small ones.
+//!
+//! Other writes of a leader wait likewise, as unchecked requests. All later writes queue behind them, so they keep their order.
 
 use std::collections::VecDeque;
 
-use net::protocol::{Op, Refusal, Request, WriteConsistency};
+use net::protocol::{Access, Op, Refusal, Request, WriteConsistency};
 use raft::mutation::AddedMutation;
 use raft::{Index, Nanos};
 
 use super::replica::{ReplicaId, WaitingPut};
-use super::{Core, Origin};
+use super::scripts::bytes_of;
+use super::{Core, Event, Origin, Shards};
 use crate::cluster::level;
 use crate::machine::command::KeyPlace;
+use crate::scripting::has_scripts;
 use crate::width::u64_of;
 
 /// Limit on the size of a bundle, and the part of a log segment that it may take: it cannot continue in the next one.
@@ -28,7 +32,7 @@ const ROUND_WAIT_MAX: Nanos = Nanos::from_millis(10);
 /// Number of waiting puts for which a replica keeps memory.
 const KEPT_PUTS: usize = 32;
 
-/// The waiting puts of a core, and its rounds in flight.
+/// The waiting writes of a core, and its rounds in flight.
 #[derive(Debug, Default)]
 pub(super) struct Bundles {
     /// The shards with waiting puts; and the number and size of those puts.
@@ -37,20 +41,68 @@ pub(super) struct Bundles {
     pub bytes: u64,
     /// True if a waiting put is answered before its commit, so that waiting would make it much slower.
     is_urgent: bool,
+    /// The requests that wait for the round, and their size.
+    requests: Vec<(Origin, Request)>,
+    request_bytes: u64,
+    /// The size of the round, from their release to the end of the turn.
+    released: Option<usize>,
+    /// The last entry that the core has proposed in this round.
+    pub last: Option<(ReplicaId, Index)>,
     /// Oldest first.
     rounds: VecDeque<Round>,
 }
 
 impl Bundles {
+    fn writes(&self) -> usize {
+        self.puts + self.requests.len()
+    }
+
     pub fn is_round_full(&self) -> bool {
-        self.puts >= ROUND_PUTS || self.bytes >= ROUND_BYTES
+        self.writes() >= ROUND_PUTS || self.bytes + self.request_bytes >= ROUND_BYTES
+    }
+
+    /// True if a request must be passed to [`Self::defer`].
+    #[inline]
+    pub fn defers(&self, request: &Request, shards: &Shards) -> bool {
+        let is_behind = !self.requests.is_empty();
+        let may_wait = match &request.op {
+            Op::Write { consistency, mutations, .. } => {
+                is_behind || (!WaitingPut::fits(mutations) && *consistency == WriteConsistency::Strong)
+            }
+            Op::Execute { consistency: Access::Write(_), .. } => is_behind || !has_scripts(&request.op),
+            _ => false,
+        };
+        may_wait && self.released.is_none() && shards.get(request.shard).is_some_and(|it| it.raft.is_leader())
+    }
+
+    /// Lets a write wait for the round.
+    pub fn defer(&mut self, origin: Origin, request: Request) {
+        self.is_urgent |=
+            matches!(request.op, Op::Write { consistency, .. } if consistency != WriteConsistency::Strong);
+        self.request_bytes += bytes_of(&request.op);
+        self.requests.push((origin, request));
+    }
+
+    fn should_wait(&mut self, shards: &Shards, now: Nanos) -> bool {
+        let is_over = |round: &Round| {
+            let (replica, index) = round.last;
+            let raft = shards.current(replica).map(|replica| &replica.raft);
+            now.since(round.at) >= ROUND_WAIT_MAX
+                || raft.is_none_or(|raft| raft.committed() >= index || !raft.is_leader())
+        };
+        // A round that a later one has overtaken has a shard in trouble, which must not delay the others.
+        if let Some(last_over) = self.rounds.iter().rposition(is_over) {
+            self.rounds.drain(..=last_over);
+        }
+        let in_flight: usize = self.rounds.iter().map(|round| round.writes).sum();
+        !self.is_urgent && !self.is_round_full() && self.writes() < in_flight
     }
 }
 
-/// Puts that were proposed together.
+/// Writes that were proposed together.
 #[derive(Debug)]
 struct Round {
-    puts: usize,
+    writes: usize,
     at: Nanos,
     /// The last entry. The others share its log write and its messages, so they are committed at about the same time.
     last: (ReplicaId, Index),
@@ -84,41 +136,49 @@ impl Core {
         waiting.push(put);
     }
 
-    /// Proposes all waiting puts, unless they should wait for more.
-    pub(super) fn propose_round(&mut self) {
-        if self.bundles.shards.is_empty() || self.should_wait() {
+    /// Handles the deferred requests, unless they should wait for more. [`Self::propose_round`] must follow in this turn.
+    pub(super) fn release_writes(&mut self) {
+        let bundles = &mut self.bundles;
+        if bundles.requests.is_empty()
+            || (self.shutdown.is_none() && bundles.should_wait(&self.shards, self.now))
+        {
             return;
         }
-        let (puts, mut last) = (self.bundles.puts, None);
+        bundles.released = Some(bundles.writes());
+        (bundles.request_bytes, bundles.last) = (0, None);
+        for (origin, request) in std::mem::take(&mut bundles.requests) {
+            self.handle(Event::Request { origin, request });
+        }
+    }
+
+    /// Proposes all waiting puts, unless they should wait for more.
+    pub(super) fn propose_round(&mut self) {
+        let bundles = &mut self.bundles;
+        if bundles.released.is_none() {
+            if bundles.shards.is_empty()
+                || !bundles.requests.is_empty()
+                || (self.shutdown.is_none() && bundles.should_wait(&self.shards, self.now))
+            {
+                return;
+            }
+            bundles.last = None;
+        }
+        let writes = bundles.released.take().unwrap_or(bundles.puts);
         for position in 0..self.bundles.shards.len() {
-            last = self.propose_waiting(self.bundles.shards[position]).or(last);
+            self.propose_waiting(self.bundles.shards[position]);
         }
         let bundles = &mut self.bundles;
         bundles.shards.clear();
         (bundles.puts, bundles.bytes, bundles.is_urgent) = (0, 0, false);
-        bundles.rounds.extend(last.map(|last| Round { puts, at: self.now, last }));
+        bundles.rounds.extend(bundles.last.map(|last| Round { writes, at: self.now, last }));
     }
 
-    fn should_wait(&mut self) -> bool {
-        let is_over = |round: &Round| {
-            let (replica, index) = round.last;
-            let raft = self.shards.current(replica).map(|replica| &replica.raft);
-            self.now.since(round.at) >= ROUND_WAIT_MAX
-                || raft.is_none_or(|raft| raft.committed() >= index || !raft.is_leader())
+    /// Proposes the waiting puts of a shard.
+    pub(super) fn propose_waiting(&mut self, shard: u32) {
+        let Some(replica) = self.shards.get_mut(shard).filter(|it| !it.waiting_puts.is_empty()) else {
+            return;
         };
-        // A round that a later one has overtaken has a shard in trouble, which must not delay the others.
-        if let Some(last_over) = self.bundles.rounds.iter().rposition(is_over) {
-            self.bundles.rounds.drain(..=last_over);
-        }
-        let Bundles { puts, is_urgent, ref rounds, .. } = self.bundles;
-        let is_due = is_urgent || self.bundles.is_round_full() || self.shutdown.is_some();
-        !is_due && puts < rounds.iter().map(|round| round.puts).sum()
-    }
-
-    /// Proposes the waiting puts of a shard. Returns their last entry, if there is any.
-    pub(super) fn propose_waiting(&mut self, shard: u32) -> Option<(ReplicaId, Index)> {
-        let replica = self.shards.get_mut(shard).filter(|replica| !replica.waiting_puts.is_empty())?;
-        let (mut puts, mut last) = (std::mem::take(&mut replica.waiting_puts), None);
+        let mut puts = std::mem::take(&mut replica.waiting_puts);
         let bytes = puts.iter().map(WaitingPut::bytes).sum::<u64>();
         (self.bundles.puts, self.bundles.bytes) =
             (self.bundles.puts - puts.len(), self.bundles.bytes - bytes);
@@ -136,7 +196,6 @@ impl Core {
             let (count, proposed) = replica.propose_puts(rest, bytes_max, clock, &mut self.outputs);
             match proposed {
                 Ok(bytes) => {
-                    last = Some((replica.id, replica.raft.last_index()));
                     self.recent.note(replica, rest[..count].iter().map(|it| it.put.key()), self.now);
                     self.note_proposal(shard, bytes);
                 }
@@ -147,7 +206,6 @@ impl Core {
         puts.clear();
         puts.shrink_to(KEPT_PUTS);
         self.shards.replica_mut(shard).waiting_puts = puts;
-        last
     }
 
     fn refuse_puts(&mut self, puts: &[WaitingPut], refusal: &Refusal) {

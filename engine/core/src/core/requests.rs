@@ -215,7 +215,9 @@ impl Core {
     pub(super) fn note_proposal(&mut self, shard: u32, bytes: u64) {
         self.pass_outputs();
         self.lane.proposed_bytes += bytes;
-        self.backlogs.recount(self.shards.replica_mut(shard));
+        let replica = self.shards.replica_mut(shard);
+        self.bundles.last = Some((replica.id, replica.raft.last_index()));
+        self.backlogs.recount(replica);
         self.log.accept(bytes);
         self.shards.note_activity(shard, self.now);
     }

@@ -145,6 +145,7 @@ impl Core {
     #[doc(hidden)] // Internal.
     pub fn settle_all(&mut self) -> (std::vec::Drain<'_, Effect>, std::vec::Drain<'_, super::AddedEffect>) {
         self.counters.turns += 1;
+        self.release_writes();
         if self.scripts.are_active() {
             self.settle_scripts();
         }

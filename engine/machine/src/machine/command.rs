@@ -51,7 +51,7 @@ pub use bundle::{
 };
 pub(crate) use bundle::{Bundle, BundledPut, bundled_clients};
 pub use clock::ClockOffset;
-pub use decode::{DecodeError, Ops, count_of, decode, is_one_put, level_of, removal_time, time_of};
+pub use decode::{DecodeError, Ops, count_of, decode, level_of, only_puts, removal_time, time_of};
 pub use encode::encode_mutations;
 pub use encode::{encode, encode_at_level, encode_removal};
 pub(super) use key::HEADS_RANGE;

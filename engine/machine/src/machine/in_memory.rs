@@ -7,8 +7,7 @@ use super::command::{Op, decode};
 use super::{Machine, MachineEntry};
 
 impl Machine {
-    /// True if [`Machine::apply`] certainly does not wait for a disk: each entry is a bundle or puts at most one value, and no value
-    /// expires meanwhile.
+    /// True if [`Machine::apply`] certainly does not wait for a disk: the entries have only puts, and no value expires meanwhile.
     pub fn applies_in_memory(&self, entries: &[MachineEntry]) -> bool {
         let (mut clock_ms, mut due_ms) = (self.clock.ms, self.expiries.next_ms());
         for entry in entries.iter().filter(|entry| !entry.payload.is_empty()) {
@@ -20,11 +19,7 @@ impl Machine {
                 continue;
             }
             let command = decode(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Normal);
-            let Some(command) =
-                command.filter(|command| command.program.is_none() && command.ops().len() <= 1)
-            else {
-                return false;
-            };
+            let Some(command) = command.filter(|command| command.program.is_none()) else { return false };
             clock_ms = clock_ms.max(command.time_ms);
             for op in command.ops() {
                 let Op::Put { record, .. } = op else { return false };

@@ -436,6 +436,11 @@ fn only_entries_that_read_nothing_are_applied_in_memory() {
     assert!(is_quick(99, put("c", "3")));
     assert!(!is_quick(100, put("c", "3")), "the removal of an expired value reads it");
     assert!(!is_quick(10, delete("a")) && !is_quick(10, swap("a", Expected::Absent, None)));
+    for (last, puts) in [(put("d", "4"), Some(2)), (delete("a"), None)] {
+        let several = entry(1, 10, stamp(7, 1, 1), &[put("c", "3"), last]);
+        assert_eq!(command::only_puts(&several.payload), puts);
+        assert_eq!(machine.applies_in_memory(&[several]), puts.is_some());
+    }
     machine.apply(&[lasting]).expect("apply");
     assert!(!machine.applies_in_memory(&[entry(2, 1000, None, &[put("c", "3")])]));
 }

@@ -15,7 +15,7 @@ use super::digest::DigestTask;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
-use crate::machine::command::decode;
+use crate::machine::command::{count_of, decode};
 use crate::machine::{
     self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Partial, Place, Recall,
     Report, SplitPlan, Times,
@@ -100,10 +100,10 @@ impl ApplyBatch {
         self.split.is_some()
     }
 
-    /// Returns the number of entries, with each bundle counted as its puts.
+    /// Returns the number of entries, with each bundle or batch counted as its writes.
     #[doc(hidden)] // Internal.
     pub fn writes(&self) -> usize {
-        self.entries.iter().map(machine::puts_in).sum()
+        self.entries.iter().map(|entry| count_of(&entry.payload).map_or(1, |(_, count)| count.max(1))).sum()
     }
 
     /// True if [`Self::apply`] certainly does not wait for a disk.

@@ -113,6 +113,25 @@ fn puts_wait_while_more_are_uncommitted() {
 }
 
 #[test]
+fn other_writes_wait_for_the_round_too_and_keep_their_order() {
+    let (mut cluster, leader) = settled(BUNDLES);
+    let last_index =
+        |cluster: &mut Cluster| cluster.node(leader).shard(shard_of("k")).expect("a replica").last_index;
+    in_turns(&mut cluster, leader, &[0..3, 3..3]);
+    let (before, mut asked, mut added) = (last_index(&mut cluster), Vec::new(), Vec::new());
+    let delete = |key| write(vec![Mutation::Delete { key: bytes(key) }]);
+    for op in [delete("{k}0"), put("{k}0", "later"), delete("{k}1")] {
+        asked.push(cluster.ask(leader, op, "k"));
+        cluster.settle();
+        added.push(last_index(&mut cluster) - before);
+    }
+    assert_eq!(added, [0, 0, 3]);
+    resume(&mut cluster);
+    assert_eq!(offsets_of(&mut cluster, leader, &asked), [0, 1, 2]);
+    assert_eq!((read(&mut cluster, "{k}0").as_deref(), read(&mut cluster, "{k}1")), (Some("later"), None));
+}
+
+#[test]
 fn a_round_without_a_majority_delays_puts_only_briefly() {
     let (mut cluster, leader) = settled(BUNDLES);
     let mut asked = in_turns(&mut cluster, leader, &[0..4, 4..5]);

@@ -56,13 +56,17 @@ pub fn count_of(payload: &[u8]) -> Option<(Level, usize)> {
     level_of(payload)?.map(|level| (level, usize_of(u32_at(payload, 4))))
 }
 
-/// True if the payload has one put, and nothing else. Reads only the headers.
-pub fn is_one_put(payload: &[u8]) -> bool {
+/// Returns the number of puts of a command that has nothing else. Reads only the headers.
+pub fn only_puts(payload: &[u8]) -> Option<usize> {
+    let (_, count) = count_of(payload).filter(|_| payload[1] & (FLAG_PROGRAM | FLAG_BUNDLE) == 0)?;
     let mut cursor = Cursor { payload, at: HEADER_BYTES };
-    matches!(count_of(payload), Some((_, 1)))
-        && payload[1] & (FLAG_PROGRAM | FLAG_BUNDLE) == 0
-        && cursor.take_session(payload[1]).is_ok()
-        && payload.get(cursor.at) == Some(&KIND_PUT)
+    cursor.take_session(payload[1]).ok()?;
+    for _ in 0..count {
+        let header =
+            cursor.take_array::<OP_HEADER_BYTES>("a header").ok().filter(|header| header[0] == KIND_PUT)?;
+        cursor.take([4, 8, 12].map(|at| usize_of(u32_at(header, at))).iter().sum(), "a put").ok()?;
+    }
+    (count > 0).then_some(count)
 }
 
 /// Reason why a payload is not a command. The log is checksummed, so this is a bug or an entry of a newer

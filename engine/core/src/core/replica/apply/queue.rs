@@ -9,7 +9,7 @@ use raft::{Entry, EntryKind, Index, Nanos, Term};
 use wal::Checksum;
 
 use super::{Backlog, bare, work_of};
-use crate::machine::command::{bundled_puts, is_one_put, prefetch_puts};
+use crate::machine::command::{bundled_puts, only_puts, prefetch_puts};
 use crate::machine::{Bare, MachineEntry};
 
 /// More entries would leave the CPU's cache again before they are applied.
@@ -163,8 +163,8 @@ pub(super) fn entry_bytes(entry: &Entry) -> u64 {
     u64::try_from(entry.data.len()).expect("an entry fits the address space") + OVERHEAD
 }
 
-/// Returns the number of puts in a bundle or a single put; `None` for other entries.
+/// Returns the number of puts in an entry that has nothing else; `None` for other entries.
 fn puts_in(entry: &Entry) -> Option<usize> {
     let data = (entry.kind == EntryKind::Normal).then_some(&entry.data)?;
-    bundled_puts(data).or_else(|| is_one_put(data).then_some(1))
+    bundled_puts(data).or_else(|| only_puts(data))
 }
