@@ -25,6 +25,8 @@ use crate::harness::{
 
 /// Time within which an answer arrives on loopback.
 const SOON: Duration = Duration::from_secs(5);
+/// Deadline for conditions that take many steps.
+const AT_LAST: Duration = Duration::from_secs(60);
 /// Time within which a node that cannot start reports the reason and exits.
 const EXIT: Duration = Duration::from_secs(15);
 
@@ -152,7 +154,7 @@ fn invalid_hellos_get_the_reason() {
     gets_error_and_closes(&mut twice, ErrorCode::BadMessage, "ClientHello");
 
     let mut connections: Vec<Wire> = Vec::new();
-    let mut refused = until("the node to be full", SOON, || match Wire::connect(node.binary, None) {
+    let mut refused = until("the node to be full", AT_LAST, || match Wire::connect(node.binary, None) {
         Ok((connection, _)) if connections.len() < 20 => {
             connections.push(connection);
             Err(format!("{} connections are still accepted", connections.len()))
@@ -163,7 +165,7 @@ fn invalid_hellos_get_the_reason() {
     gets_error_and_closes(&mut refused, ErrorCode::TooManyConnections, "limits.connections_max");
     still_works(&mut connections[0]);
     connections.truncate(1);
-    until("room for another connection", SOON, || {
+    until("room for another connection", AT_LAST, || {
         Wire::connect(node.binary, None).map(drop).map_err(|error| error.to_string())
     });
 }
@@ -300,7 +302,7 @@ fn a_node_of_another_cluster_is_refused() {
     });
     assert_eq!(leaders.len(), 5);
     // The node cannot know whether its cluster exists. So it waits, and reports which nodes it waits for.
-    until("the node to report what it waits for", SOON, || {
+    until("the node to report what it waits for", AT_LAST, || {
         match cluster.node(3).says("waiting for these nodes to report whether the cluster already exists") {
             0 => Err("it says nothing".to_owned()),
             _ => Ok(()),

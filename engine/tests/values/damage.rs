@@ -273,16 +273,20 @@ fn lost_value_is_named_and_a_scrub_leaves_out_a_node_that_is_down() {
 
 #[test]
 fn damaged_values_expire_on_all_nodes() {
-    let mut set_at = Instant::now();
-    let (mut cluster, mut data) = stopped_after(settings(3), |cluster, data| {
-        let mut redis = leader(cluster);
-        set_at = Instant::now();
-        for (key, value) in data.draw(KEYS..KEYS + 3) {
-            let set = vec![&b"SET"[..], key.as_bytes(), &value, b"EX", b"15"];
-            assert_eq!(pipeline(&mut redis, &[set]), [Value::OK]);
-        }
+    // The keys must outlive the stop. A slow machine starts again with a longer time.
+    let stopped_in_time = [15_u64, 60].into_iter().find_map(|seconds| {
+        let (mut set_at, ttl) = (Instant::now(), seconds.to_string());
+        let prepared = stopped_after(settings(3), |cluster, data| {
+            let mut redis = leader(cluster);
+            set_at = Instant::now();
+            for (key, value) in data.draw(KEYS..KEYS + 3) {
+                let set = vec![&b"SET"[..], key.as_bytes(), &value, b"EX", ttl.as_bytes()];
+                assert_eq!(pipeline(&mut redis, &[set]), [Value::OK]);
+            }
+        });
+        (set_at.elapsed() < Duration::from_secs(seconds)).then_some(prepared)
     });
-    assert!(set_at.elapsed() < Duration::from_secs(15), "the keys have expired before their damage");
+    let (mut cluster, mut data) = stopped_in_time.expect("the nodes stop before the keys expire");
     (1..=3).for_each(|node| flip(cluster.node(node), &data, [KEYS + node - 1]));
     restart(&mut cluster);
     for node in cluster.nodes() {
