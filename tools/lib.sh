@@ -91,7 +91,7 @@ test_build=(--workspace "${quick_profile[@]}" --all-features)
 
 # Builds the two binaries with optimizations.
 build_release() {
-    say "building (the first time takes about 12 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
+    say "building with link-time optimization (the first time takes over 10 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
     (cd "$ringkv_root" && cargo build --release --locked --bin ringkv --bin ringkv-bench)
 }
 
