@@ -82,6 +82,7 @@ use crate::config::Config;
 use crate::convert;
 use crate::core::{AddedEffect, ApplyBatch, Core, Effect, Event, Input, Origin, ReadStart, Tuning};
 use crate::data_dir::identity::{DataDir, StoreId};
+use crate::host::background::Rest;
 use crate::host::space::Space;
 use crate::store::StoreStats;
 use crate::width::usize_of;
@@ -148,6 +149,8 @@ const PEER_SILENCE_MAX: Duration = Duration::from_secs(4);
 const TURN_MAX: Duration = Duration::from_millis(10);
 /// Pause between two attempts to reclaim disk space while the disk is nearly full.
 const MAKE_ROOM_PAUSE: Duration = Duration::from_secs(2);
+/// Further pause after an attempt.
+const MAKE_ROOM_REST: Rest = Rest::new(1, Duration::from_secs(30));
 /// Number of events after which a turn checks the time.
 const TURN_LOOK_EVENTS: u32 = 16;
 
@@ -561,7 +564,7 @@ impl Driver {
             self.store.keep(SnapshotJob::MakeRoom { engines, done });
             // Nothing is ever sent: the channel closes when the work is done.
             let _ = wait.recv_async().await;
-            glommio::timer::sleep(begun.elapsed()).await;
+            glommio::timer::sleep(MAKE_ROOM_REST.after(begun.elapsed())).await;
         }
     }
 }

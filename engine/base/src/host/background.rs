@@ -5,12 +5,60 @@ use std::io;
 use std::mem::size_of;
 use std::sync::Mutex;
 use std::thread;
+use std::time::Duration;
 
 /// Increase of the nice value for background threads: they get about a tenth of the CPU time of a normal
 /// thread.
 const BULK_NICER: libc::c_int = 10;
 /// The same for compaction, which must keep up with the writes: about a third.
 pub const COMPACTION_NICER: libc::c_int = 5;
+
+/// The pause after a step of background work: a multiple of the time that the step took, up to a limit. The limit is needed
+/// because that time may include a suspension of the process or its host, or a stall of the disk.
+#[derive(Clone, Copy, Debug)]
+pub struct Rest {
+    factor: u32,
+    max: Duration,
+}
+
+impl Rest {
+    /// Returns a pause of `factor` times the step, and at most `max`.
+    pub const fn new(factor: u32, max: Duration) -> Rest {
+        Rest { factor, max }
+    }
+
+    /// Returns the length of the pause after a step.
+    pub fn after(self, took: Duration) -> Duration {
+        took.saturating_mul(self.factor).min(self.max)
+    }
+}
+
+/// The time of a job with many steps, for the pause after it. That pause grows with the data, so it cannot have the limit of
+/// a [`Rest`]. Each step has one instead.
+#[derive(Clone, Copy, Debug)]
+pub struct Work {
+    total: Duration,
+    step_max: Duration,
+}
+
+impl Work {
+    /// Begins a job whose steps count as at most `step_max` each.
+    pub fn new(step_max: Duration) -> Work {
+        Work { total: Duration::ZERO, step_max }
+    }
+
+    /// Adds a step, and returns the time that it counts as.
+    pub fn count(&mut self, took: Duration) -> Duration {
+        let took = took.min(self.step_max);
+        self.total += took;
+        took
+    }
+
+    /// Returns the time of all steps.
+    pub fn total(self) -> Duration {
+        self.total
+    }
+}
 
 /// Starts a thread for background work. It does not inherit the CPU pinning of its parent.
 pub fn spawn(name: String, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
@@ -60,6 +108,20 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;
+
+    #[test]
+    fn rest_follows_the_work_but_not_a_suspension() {
+        let rest = Rest::new(10, Duration::from_secs(60));
+        let after = |seconds| rest.after(Duration::from_secs(seconds)).as_secs();
+        assert_eq!([0, 2, 3600, u64::MAX].map(after), [0, 20, 60, 60]);
+    }
+
+    #[test]
+    fn work_grows_with_the_steps_but_not_with_a_suspension() {
+        let mut work = Work::new(Duration::from_secs(5));
+        let counted = [4, 3600, 4].map(|seconds| work.count(Duration::from_secs(seconds)).as_secs());
+        assert_eq!((counted, work.total().as_secs()), ([4, 5, 4], 13));
+    }
 
     #[test]
     fn for_each_uses_the_given_threads() {

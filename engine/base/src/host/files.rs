@@ -11,14 +11,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use super::background::Rest;
 use crate::width::u64_of;
 
 /// Size of each read when computing a checksum.
 const READ_BYTES: usize = 1 << 20;
 /// Number of attempts to remove a directory in which new files keep appearing.
 const REMOVALS_MAX: usize = 100;
+/// Limit on the pause after the removal of a file.
+const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Creates a directory, which must not exist.
 pub fn create_dir(path: &Path) -> io::Result<()> {
@@ -171,8 +174,8 @@ fn remove_pausing(path: &Path, pause_factor: u32) -> io::Result<()> {
 fn remove_once(path: &Path, pause_factor: u32) -> io::Result<()> {
     stop::here()?;
     if !fs::symlink_metadata(path)?.is_dir() {
-        let begun = Instant::now();
-        return fs::remove_file(path).map(|()| std::thread::sleep(begun.elapsed() * pause_factor));
+        let (begun, rest) = (Instant::now(), Rest::new(pause_factor, REMOVAL_PAUSE_MAX));
+        return fs::remove_file(path).map(|()| std::thread::sleep(rest.after(begun.elapsed())));
     }
     for entry in fs::read_dir(path)? {
         gone_is_fine(remove_once(&entry?.path(), pause_factor))?;

@@ -20,6 +20,7 @@ use crate::cluster::topology::{Change, ChangeKind};
 use crate::convert;
 use crate::core::{Event, MapNews};
 use crate::data_dir::lineage;
+use crate::host::background::Rest;
 
 /// Pause between two checks or attempts.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -28,11 +29,8 @@ const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// Time without any connection after which a node asks the client ports of other nodes for a newer map.
 const CUT_OFF: Duration = Duration::from_secs(5);
 
-/// Pause after saving the map, as a multiple of the time that it took. So saving takes at most a fifth of the
-/// time, however fast the map changes, and however large it is.
-const SAVE_REST: u32 = 4;
-/// Upper limit of this pause.
-const SAVE_REST_MAX: Duration = Duration::from_secs(1);
+/// Pause after saving the map. So saving takes at most a fifth of the time, however fast the map changes.
+const SAVE_REST: Rest = Rest::new(4, Duration::from_secs(1));
 /// Limit on the parts of changes that are kept for the other cores while the map is being saved; beyond it,
 /// they get the whole map. A part is the change of one shard or node: some hundred bytes.
 const UNSENT_MAX: usize = 1024;
@@ -134,7 +132,7 @@ impl Driver {
                     self.send_to_siblings(unsent, map);
                     // One slow write must not delay the next map: a split waits for it.
                     let took_before = std::mem::replace(&mut took, begun.elapsed());
-                    took.min(took_before).saturating_mul(SAVE_REST).min(SAVE_REST_MAX)
+                    SAVE_REST.after(took.min(took_before))
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot save the cluster map, trying again; check the disk");

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use super::{Driver, Transfers, snapshots};
 use crate::data_dir::identity::DataDir;
 use crate::data_dir::snapshot::PinnedSnapshot;
-use crate::host::background;
+use crate::host::background::{self, Rest};
 use crate::store::ValueFileStats;
 use crate::width::u64_of;
 
@@ -21,6 +21,8 @@ use crate::width::u64_of;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Pause after a read of the log has failed for another reason than damage.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// Least pause after a read.
+const READ_REST: Rest = Rest::new(1, Duration::from_secs(10));
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 const READ_BYTES: usize = 1 << 20;
 /// The passes of different nodes and cores begin at one of so many times.
@@ -81,7 +83,7 @@ impl Driver {
         let quarter_s = (self.config.added().scrub_interval_s / 4).max(1);
         let bytes_per_s = (all_bytes / quarter_s).max(BYTES_PER_S_MIN);
         let due = begun + Duration::from_millis(bytes * 1000 / bytes_per_s);
-        glommio::timer::sleep(begun.elapsed()).await;
+        glommio::timer::sleep(READ_REST.after(begun.elapsed())).await;
         while Instant::now() < due && !self.core.borrow().scrub.is_busy() {
             glommio::timer::sleep(PAUSE.min(due.saturating_duration_since(Instant::now()))).await;
         }

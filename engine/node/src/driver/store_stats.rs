@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::{Driver, MeshMessage};
 use crate::cluster::placement;
 use crate::core::Engine;
+use crate::host::background::Rest;
 use crate::machine::command::KEYS_RANGE;
 use crate::store::{StorageEngine, StoreStats};
 use crate::width::u64_of;
@@ -20,10 +21,8 @@ const LOOK: Duration = Duration::from_secs(5);
 const COUNTED_KEYS_MAX: u64 = 20_000;
 /// Bytes that a shard may have for each key of its share. Counting also reads short values and removed keys.
 const COUNTED_BYTES_PER_KEY: u64 = 256;
-/// Pause after a step of a survey, as a multiple of the time that the step took.
-const SURVEY_REST: u32 = 19;
-/// Limit on that pause, because the host may have been suspended during the step.
-const SURVEY_REST_MAX: Duration = Duration::from_secs(20);
+/// Pause after a step of a survey.
+const SURVEY_REST: Rest = Rest::new(19, Duration::from_secs(20));
 
 /// The data of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -103,9 +102,7 @@ impl Driver {
                     })
                     .await;
                 match result {
-                    Ok(None) => {
-                        glommio::timer::sleep(took.saturating_mul(SURVEY_REST).min(SURVEY_REST_MAX)).await;
-                    }
+                    Ok(None) => glommio::timer::sleep(SURVEY_REST.after(took)).await,
                     // The replica may have been removed. The engine itself reports damage.
                     result => break result.ok().flatten(),
                 }

@@ -1,7 +1,7 @@
 //! The number of keys in each namespace, for `INFO`.
 //!
 //! Monitoring tools send `INFO` every few seconds, and counting reads all keys. So the node counts in the
-//! background, at most one fiftieth of the time, and `INFO` returns the last result. It waits for a new one
+//! background, about one fiftieth of the time, and `INFO` returns the last result. It waits for a new one
 //! only if that takes very little time, which makes it exact for small databases.
 
 use std::sync::Mutex;
@@ -17,6 +17,8 @@ const WAIT_MAX: Duration = Duration::from_millis(20);
 const FIRST_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Pause between two long counts, as a multiple of the time that the last one took.
 const PAUSE_FACTOR: u32 = 50;
+/// A count may have been suspended. So for its pause, it exceeds the count before it by at most this time.
+const GROWTH_MAX: Duration = Duration::from_secs(10);
 /// Pause between two checks whether a count has ended.
 pub const CHECK_PAUSE: Duration = Duration::from_millis(1);
 
@@ -43,14 +45,23 @@ struct State {
 struct Count {
     ended: Instant,
     took: Duration,
+    /// Time from its end until the next count may begin.
+    pause: Duration,
+}
+
+impl Count {
+    /// Returns the count that has just ended.
+    fn after(before: Option<Count>, took: Duration) -> Count {
+        let took_max = before.map_or(Duration::ZERO, |before| before.took) + GROWTH_MAX;
+        Count { ended: Instant::now(), took, pause: took.min(took_max) * PAUSE_FACTOR }
+    }
 }
 
 impl KeyCounts {
     /// Returns true if the caller must start a count, and then call [`KeyCounts::end_census`].
     pub fn begin(&self) -> bool {
         let mut state = lock(&self.0);
-        let is_recent =
-            |last: &Count| last.took > WAIT_MAX && last.ended.elapsed() < last.took * PAUSE_FACTOR;
+        let is_recent = |last: &Count| last.took > WAIT_MAX && last.ended.elapsed() < last.pause;
         let due = state.begun.is_none() && !state.last.as_ref().is_some_and(is_recent);
         if due {
             state.begun = Some(Instant::now());
@@ -63,7 +74,7 @@ impl KeyCounts {
     pub fn end_census(&self, keys: Option<Censuses>) {
         let mut state = lock(&self.0);
         let took = state.begun.take().map_or(Duration::ZERO, |begun| begun.elapsed());
-        state.last = Some(Count { ended: Instant::now(), took });
+        state.last = Some(Count::after(state.last, took));
         state.keys = keys.or(state.keys);
     }
 
@@ -121,12 +132,22 @@ mod tests {
     #[test]
     fn a_long_count_is_neither_repeated_soon_nor_waited_for() {
         let counts = KeyCounts::default();
-        let long = Count { ended: Instant::now(), took: 2 * WAIT_MAX };
+        let long = Count::after(None, 2 * WAIT_MAX);
         lock(&counts.0).last = Some(long);
         assert!(!counts.begin());
         let ended = Instant::now().checked_sub(long.took * PAUSE_FACTOR).expect("the host runs for longer");
         lock(&counts.0).last = Some(Count { ended, ..long });
         assert!(counts.begin() && !counts.is_worth_waiting(Duration::ZERO));
+    }
+
+    #[test]
+    fn pause_follows_slow_counts_but_not_a_suspension() {
+        let mut last = None;
+        let pauses = [3600, 1, 3600, 1, 600, 600].map(|seconds| {
+            last = Some(Count::after(last, Duration::from_secs(seconds)));
+            last.map_or(0, |count| count.pause.as_secs())
+        });
+        assert_eq!(pauses, [500, 50, 550, 50, 550, 30_000]);
     }
 
     #[test]

@@ -14,8 +14,9 @@ use super::live::Live;
 use super::members::{Member, Members};
 use super::tidy::lock;
 use super::value_files;
+use crate::host::background::{self, Rest, Work};
 use crate::host::space::Space;
-use crate::host::{PASSES_PER_STORE_THREAD, background, files};
+use crate::host::{PASSES_PER_STORE_THREAD, files};
 use crate::store::StoreError;
 use crate::store::values::pass::Stride;
 use crate::store::values::plan::{self, FileUse, Outlook, Plan, Situation};
@@ -36,11 +37,10 @@ const PACE_PAUSE: Duration = Duration::from_millis(20);
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 /// A step takes some tens of milliseconds. Smaller ones would read too few values of each file to fill the disk's queue.
 const STRIDE: Stride = Stride { keys: 32 << 10, bytes: 4 << 20, pointers: 512 };
-/// A step counts as at most this much work. Rests are multiples of the work, and garbage grows during them; a host that was
-/// suspended, or a disk that stalled, must not prolong them.
+/// A step counts as at most this much work. Rests are multiples of a round's work, and garbage grows during them.
 const STEP_MAX: Duration = Duration::from_secs(1);
-/// The pause after a part of a deleted file was freed, as a multiple of the time it took.
-const FREEING_PAUSE_FACTOR: u32 = 2;
+/// The pause after a part of a deleted file was freed.
+const FREEING_REST: Rest = Rest::new(2, PACE_PAUSE);
 /// Writes are never slowed down while they have room for this many times the reserve.
 const AMPLE_RESERVES: u64 = 2;
 /// The budget does not see young values that were stored for a count, so this many bytes of them cause a flush.
@@ -144,7 +144,7 @@ struct Round<'a> {
     /// The latest number of stored bytes, with the time at which it changed.
     last_stored: (u64, Instant),
     copied_bytes: u64,
-    worked: Duration,
+    worked: Work,
 }
 
 impl Collector {
@@ -271,7 +271,7 @@ impl Collector {
             written_bytes: stored_bytes + survey.logged_bytes,
             last_stored: (stored_bytes, begun),
             copied_bytes: 0,
-            worked: Duration::ZERO,
+            worked: Work::new(STEP_MAX),
         });
         let due = survey.databases.iter().filter_map(|database| {
             let victims = if counts { self.victims(database, &survey, &plan) } else { BTreeSet::new() };
@@ -288,7 +288,7 @@ impl Collector {
                 Err(error) => *lock(&result) = Err(error),
             }
         });
-        let worked = lock(&round).worked;
+        let worked = lock(&round).worked.total();
         if !worked.is_zero() {
             let written_bytes = self.written_bytes().saturating_sub(stored_bytes + survey.logged_bytes);
             let Plan { headroom_bytes, excess_bytes, move_bytes, .. } = plan;
@@ -387,8 +387,7 @@ impl Collector {
             let begun = Instant::now();
             let step = |live: &Live| live.log().is_some().then(|| pass.step(live, STRIDE));
             let Some(progress) = member.with(step).flatten() else { return Ok(()) };
-            let took = begun.elapsed().min(STEP_MAX);
-            lock(round).worked += took;
+            let took = lock(round).worked.count(begun.elapsed());
             let progress = progress.inspect_err(|_| _ = member.with(|live| live.ledger().note_change()))?;
             if progress.is_done {
                 member.with(|live| live.publish(&live.ledger()));
@@ -442,7 +441,7 @@ impl Collector {
         };
         let pause = |took: Duration| {
             if !is_late && self.waiting.load(Ordering::Relaxed) == 0 && self.spares_max() > 0 {
-                thread::sleep(took.saturating_mul(FREEING_PAUSE_FACTOR).min(PACE_PAUSE));
+                thread::sleep(FREEING_REST.after(took));
             }
         };
         while let Some(unlinked) = member.with(next).flatten() {

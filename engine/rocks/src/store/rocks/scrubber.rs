@@ -25,7 +25,8 @@ use self::sweep::Sweep;
 use super::config::ValueFileStats;
 use super::live::Live;
 use super::members::{Member, Members};
-use crate::host::{background, files};
+use crate::host::background::{self, Work};
+use crate::host::files;
 use crate::store::StoreError;
 use crate::store::values::ValueStore;
 use crate::width::u64_of;
@@ -38,6 +39,8 @@ const SAVE_PAUSE: Duration = Duration::from_secs(60);
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 /// A pass after damage that stays, and a step after an error, wait for this time, or so many times the work of the last one.
 const REPEAT_PAUSE: (Duration, u32) = (Duration::from_secs(2), 10);
+/// A step counts as at most this much work. The longest one verifies all tables of a database.
+const STEP_MAX: Duration = Duration::from_secs(60);
 
 /// The scrubber of a node.
 pub(super) struct Scrubber {
@@ -80,7 +83,7 @@ struct Scrub {
     /// The position in the file, and the last time at which that was current.
     saved: (Option<Position>, Instant),
     /// The work of the last pass that was not routine, and the earliest time at which damage causes another.
-    worked: Duration,
+    worked: Work,
     repeat_at: Instant,
     /// The earliest time of the next step.
     step_at: Instant,
@@ -107,7 +110,7 @@ impl Scrub {
             position,
             sweep: None,
             saved: (saved, now),
-            worked: Duration::ZERO,
+            worked: Work::new(STEP_MAX),
             repeat_at: now,
             step_at: now,
         }
@@ -124,7 +127,7 @@ impl Scrub {
                 live.findings().clear();
             }
             (damage.is_requested, damage.is_hurried) = (false, true);
-            (self.position.pass, self.worked) = (Some((now_s, Vec::new())), Duration::ZERO);
+            (self.position.pass, self.worked) = (Some((now_s, Vec::new())), Work::new(STEP_MAX));
         } else if interval_s == 0 && !damage.is_hurried {
             self.position.pass = None;
         } else if self.position.pass.is_none() && now_s.abs_diff(self.position.verified_s) >= interval_s / 2 {
@@ -143,7 +146,7 @@ impl Scrub {
             false if is_hurried => self.continue_sweep(live, &next),
             false => live.scrub_values(&next),
         };
-        self.worked += begun.elapsed();
+        let took = self.worked.count(begun.elapsed());
         match step {
             Ok((Some(next), bytes)) => {
                 self.position.pass = Some((begun_s, next));
@@ -166,7 +169,7 @@ impl Scrub {
                 if !matches!(error, StoreError::Destroyed { .. }) {
                     tracing::warn!(%error, "cannot verify the data of a replica; trying again");
                 }
-                self.step_at = repeat_after(begun.elapsed());
+                self.step_at = repeat_after(took);
                 self.position.pass = Some((begun_s, next));
                 0
             }
@@ -191,7 +194,7 @@ impl Scrub {
         live.note_verifying(&[], &[]);
         let mut damage = live.damage();
         if std::mem::take(&mut damage.is_hurried) {
-            self.repeat_at = repeat_after(self.worked);
+            self.repeat_at = repeat_after(self.worked.total());
         }
         (damage.is_checking, damage.verified_s, damage.passes) = (false, Some(begun_s), damage.passes + 1);
         drop(damage);

@@ -14,8 +14,8 @@
 //!
 //! It also reclaims the space of removed ranges, unless a caller has done so.
 //!
-//! It processes one database at a time, and then pauses for as long as that took. The cost is proportional to
-//! the amount of deleted data: a few tombstones among many keys wait for the next regular compaction.
+//! It processes one database at a time, and then pauses for as long as that took, up to a minute. The cost is
+//! proportional to the amount of deleted data: a few tombstones among many keys wait for the next regular compaction.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, Weak};
 use std::thread;
@@ -25,12 +25,14 @@ use rocksdb::LiveFile;
 
 use super::garbage::Gain;
 use super::live::Live;
-use crate::host::background;
+use crate::host::background::{self, Rest};
 use crate::store::StoreError;
 use crate::width::u64_of;
 
 /// Time between two checks.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
+/// Pause after the work on a database.
+const WORK_REST: Rest = Rest::new(1, Duration::from_secs(60));
 /// A database is idle after this many checks without a write.
 const REST_LOOKS: u32 = 2;
 /// After this many checks without a write, even a few tombstones in memory are flushed.
@@ -91,7 +93,7 @@ fn look_at_all(watched: &Mutex<Vec<Watched>>) {
         let is_open = database.look();
         let took = begun.elapsed();
         if took > LOOK_PAUSE / 10 {
-            thread::sleep(took);
+            thread::sleep(WORK_REST.after(took));
         }
         is_open
     });

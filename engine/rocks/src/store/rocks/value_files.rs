@@ -14,9 +14,10 @@ use quick_cache::sync::Cache;
 use super::rebuild::loan::Loan;
 use super::shared::RocksShared;
 use super::tidy::lock;
+use crate::host::background::{self, Rest};
+use crate::host::files;
 use crate::host::ring::{self, OpenFile};
 use crate::host::space::Space;
-use crate::host::{background, files};
 use crate::store::StoreError;
 use crate::store::values::catalog::Scratch;
 use crate::store::values::{Arrival, Extent, FileId};
@@ -32,6 +33,8 @@ const BATCH_FILES_MAX: usize = 16;
 const WRITE_BYTES: usize = 1 << 20;
 /// Bytes of a deleted file that are freed at once.
 const FREED_BYTES: u64 = 4 << 20;
+/// Pause after that, for an [`Unnamed`] file.
+const FREEING_REST: Rest = Rest::new(1, Duration::from_secs(1));
 
 /// Returns a number that no other process or call returns.
 pub(super) fn random() -> u64 {
@@ -231,7 +234,8 @@ impl Drop for Unnamed {
     fn drop(&mut self) {
         // The last owner may be a flush. After any error, closing the file frees the rest at once.
         if let Some(file) = self.file.take_if(|file| file.metadata().is_ok_and(|it| it.len() > FREED_BYTES)) {
-            let _ = background::spawn("store-free".to_owned(), move || _ = free(&file, std::thread::sleep));
+            let pause = |took: Duration| std::thread::sleep(FREEING_REST.after(took));
+            let _ = background::spawn("store-free".to_owned(), move || _ = free(&file, pause));
         }
     }
 }
