@@ -104,6 +104,8 @@ pub const IO_MEMORY_BYTES: usize = 32 << 20;
 pub const APPLY_THREADS: usize = 3;
 /// Limit on the scripts that a core runs at the same time.
 pub const SCRIPTS_RUNNING_MAX: usize = 2;
+/// Limit on the script threads of a core, including the stuck ones, without that for trials.
+pub const SCRIPT_THREADS_MAX: usize = 4;
 /// Number of the collector's passes that run at the same time, for each store thread. A pass mostly waits for the disk,
 /// behind the writes of the log. One at a time would hardly keep up with them.
 pub const PASSES_PER_STORE_THREAD: usize = 2;

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use super::PASSES_PER_STORE_THREAD;
+use super::{PASSES_PER_STORE_THREAD, SCRIPT_THREADS_MAX};
 use crate::config::{Config, EngineKind};
 use crate::width::{u64_of, usize_of};
 
@@ -13,9 +13,9 @@ use crate::width::{u64_of, usize_of};
 const PROCESS: u64 = 64;
 /// Rings, event descriptors and directories of an executor and its threads.
 const PER_CORE: u64 = 24;
-/// For a core's reads of value files: the executor's ring and event descriptor, a ring for each of four storage threads,
-/// and files that the cache has evicted during a read. Each reader thread has one more ring.
-const VALUE_READS_PER_CORE: u64 = 6 + 16;
+/// For a core's reads of value files: the executor's ring and event descriptor, a ring for each of the threads `store`,
+/// `keep` and `digest`, and files that the cache has evicted during a read.
+const VALUE_READS_PER_CORE: u64 = 5 + 16;
 /// Between two nodes: one connection for each pair of cores, a second one while it reconnects, and the
 /// connections for forwarded requests.
 const PER_PAIR_OF_CORES: u64 = 3;
@@ -94,7 +94,12 @@ impl Division {
         let threads = u64::from(config.storage.background_threads);
         // Each flush and each pass of the collector has a ring.
         let store_rings = config.store_threads() * (1 + PASSES_PER_STORE_THREAD);
-        let reads = cores * (VALUE_READS_PER_CORE + u64::from(config.storage.reader_threads))
+        // So has each reader thread, each script thread, and the thread for trials.
+        let thread_rings = u64::from(config.storage.reader_threads) + u64_of(SCRIPT_THREADS_MAX) + 1;
+        // An apply thread works only while all before it have a job, so no more of them have a ring than there are replicas.
+        let apply_rings = shards;
+        let reads = cores * (VALUE_READS_PER_CORE + thread_rings)
+            + apply_rings
             + u64::from(config.snapshot.concurrent_max) * VALUE_READS_PER_SNAPSHOT
             + u64_of(store_rings);
         let databases = shards * (PER_DATABASE + TABLES_MIN) + threads * PER_BACKGROUND_JOB + reads;
@@ -264,6 +269,22 @@ mod tests {
         // The fifth core brings the second store thread.
         let [three, four, five] = [3, 4, 5].map(least_limit);
         assert_eq!((five - four) - (four - three), 3);
+    }
+
+    #[test]
+    fn script_and_apply_threads_get_rings() {
+        let least_limit = |engine, cores, shards| {
+            let mut config = config();
+            (config.storage.engine, config.node.cores) = (engine, cores);
+            (0..4096).find(|limit| !Share::new(&config, shards, 1, *limit).is_short).expect("enough files")
+        };
+        let per_core = |engine| least_limit(engine, 2, 1) - least_limit(engine, 1, 1);
+        // Only RocksDB reads through rings.
+        let for_reads = per_core(EngineKind::Rocksdb) - per_core(EngineKind::Memory);
+        let readers = u64::from(config().storage.reader_threads);
+        assert_eq!(for_reads - VALUE_READS_PER_CORE - readers, 5, "four script threads, and one for trials");
+        let per_replica = least_limit(EngineKind::Rocksdb, 1, 2) - least_limit(EngineKind::Rocksdb, 1, 1);
+        assert_eq!(per_replica - PER_DATABASE - TABLES_MIN, 1, "each may have an apply thread");
     }
 
     #[test]

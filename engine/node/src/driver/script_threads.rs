@@ -19,12 +19,10 @@ use script::Stop;
 use super::Driver;
 use super::storage_threads::must_be_there;
 use crate::core::Core;
-use crate::host::{SCRIPTS_RUNNING_MAX, background};
+use crate::host::{SCRIPT_THREADS_MAX, SCRIPTS_RUNNING_MAX, background};
 use crate::scripting::{Control, Done, Runner, Task};
 use crate::width::usize_of;
 
-/// Limit on the threads, including the stuck ones, without that for trials.
-const THREADS_MAX: usize = 4;
 /// Pause between two looks at the running tasks, and the time after which `SCRIPT KILL` may stop one.
 const LOOK: Duration = Duration::from_millis(50);
 /// Percentages of the request timeout after which a script is stopped, and its thread given up. Its client must still
@@ -123,7 +121,7 @@ impl Driver {
         let is_of_kind = |thread: &Thread| thread.is_for_trials == is_for_trials;
         let idle =
             threads.iter().position(|thread| is_of_kind(thread) && matches!(thread.state, State::Idle));
-        let count_max = if is_for_trials { 1 } else { THREADS_MAX };
+        let count_max = if is_for_trials { 1 } else { SCRIPT_THREADS_MAX };
         if idle.is_some() || threads.iter().filter(|thread| is_of_kind(thread)).count() >= count_max {
             return idle;
         }
