@@ -26,9 +26,12 @@ use crate::width::usize_of;
 /// Open value files. A file has the same contents under each of its names, so the databases of a node share them.
 pub(super) type OpenFiles = Cache<FileId, Arc<OpenFile>>;
 
-/// Number of files that a reader of a copy keeps open, and that one batch of reads has open in addition.
+/// Number of files that a reader of a copy keeps open, and that one batch of reads opens.
 const COPY_FILES_MAX: usize = 16;
 const BATCH_FILES_MAX: usize = 16;
+/// Limit on the files of a batch, with those that are open already. These take no further descriptor, unless other threads
+/// evict them meanwhile.
+const BATCH_ALL_FILES_MAX: usize = 64;
 /// Size of each write to a new file.
 const WRITE_BYTES: usize = 1 << 20;
 /// Bytes of a deleted file that are freed at once.
@@ -82,6 +85,25 @@ impl Reader {
         Ok(open.inspect(|open| self.open.insert(file, Arc::clone(open))))
     }
 
+    /// Opens as many of the first `files` as one batch may read, and at least one.
+    fn open_batch(
+        &self,
+        files: impl Iterator<Item = FileId>,
+    ) -> Result<Vec<Option<Arc<OpenFile>>>, StoreError> {
+        let (mut batch, mut opened) = (Vec::new(), 0);
+        for file in files.take(BATCH_ALL_FILES_MAX) {
+            batch.push(match self.if_open(file) {
+                Some(open) => Some(open),
+                None if opened == BATCH_FILES_MAX => break,
+                None => {
+                    opened += 1;
+                    self.open(file)?
+                }
+            });
+        }
+        Ok(batch)
+    }
+
     /// Separates errors that mean lost data from those of the host, such as a lack of descriptors.
     fn unless_damaged<T>(&self, file: FileId, result: io::Result<T>) -> Result<Option<T>, StoreError> {
         match result {
@@ -108,9 +130,11 @@ impl Reader {
         order.sort_unstable_by_key(|position| (extents[*position].file, extents[*position].offset));
         let by_file: Vec<&[usize]> =
             order.chunk_by(|one, next| extents[*one].file == extents[*next].file).collect();
-        for batch in by_file.chunks(BATCH_FILES_MAX) {
-            let opened = batch.iter().map(|positions| self.open(extents[positions[0]].file));
-            let opened = opened.collect::<Result<Vec<_>, _>>()?;
+        let mut rest = &by_file[..];
+        while !rest.is_empty() {
+            let opened = self.open_batch(rest.iter().map(|positions| extents[positions[0]].file))?;
+            let (batch, later) = rest.split_at(opened.len());
+            rest = later;
             let (mut reads, mut wanted) = (Vec::new(), Vec::new());
             for (open, positions) in opened.iter().zip(batch) {
                 for &position in *positions {
@@ -298,5 +322,35 @@ impl Drop for Draft {
     fn drop(&mut self) {
         // If this fails, the first count after the next start finds the file.
         let _ = self.path.take().map(|path| files::remove_file(&path));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_opens_few_files_but_reads_many_open_ones() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = Arc::new(OpenFiles::new(65_536));
+        let reader = Reader { folder: folder.path().to_owned(), direct: false, open };
+        let write = |number: u8| {
+            let file = FileId::from_random(u64::from(number) + 1);
+            std::fs::write(reader.path(file), [number]).unwrap();
+            Extent { file, offset: 0, bytes: 1, crc32c: crc32c::crc32c(&[number]) }
+        };
+        let extents = Vec::from_iter((0..100).map(write));
+        let batch = |_| reader.open_batch(extents.iter().map(|extent| extent.file)).unwrap().len();
+        assert_eq!(Vec::from_iter((0..5).map(batch)), [16, 32, 48, 64, 64]);
+
+        std::fs::remove_file(reader.path(extents[90].file)).unwrap();
+        let mut arrived = Vec::new();
+        let result = reader.read(&extents, &mut |position, data| {
+            arrived.push((position, data.map(|data| usize::from(data[0]))));
+            Ok(())
+        });
+        result.unwrap();
+        arrived.sort_unstable();
+        assert_eq!(arrived, Vec::from_iter((0..100).map(|at| (at, (at != 90).then_some(at)))));
     }
 }
