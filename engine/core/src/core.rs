@@ -319,7 +319,7 @@ impl Core {
         match event {
             Event::Tick { now, wall_ms } => self.on_time(now, wall_ms),
             Event::Request { origin, request } if self.bundles.defers(&request, &self.shards) => {
-                self.bundles.defer(origin, request)
+                self.defer_write(origin, request)
             }
             Event::Request { origin, request } if self.throttle.is_active() || self.backlogs.may_hold() => {
                 self.slow_down(origin, request)

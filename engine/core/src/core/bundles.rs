@@ -44,7 +44,7 @@ pub(super) struct Bundles {
     /// The requests that wait for the round, and their size.
     requests: Vec<(Origin, Request)>,
     request_bytes: u64,
-    /// The size of the round, from their release to the end of the turn.
+    /// The size of the round, from their release to the end of the turn. Meanwhile no request is deferred.
     released: Option<usize>,
     /// The last entry that the core has proposed in this round.
     pub last: Option<(ReplicaId, Index)>,
@@ -61,7 +61,7 @@ impl Bundles {
         self.writes() >= ROUND_PUTS || self.bytes + self.request_bytes >= ROUND_BYTES
     }
 
-    /// True if a request must be passed to [`Self::defer`].
+    /// True if a request must be passed to [`Core::defer_write`].
     #[inline]
     pub fn defers(&self, request: &Request, shards: &Shards) -> bool {
         let is_behind = !self.requests.is_empty();
@@ -73,14 +73,6 @@ impl Bundles {
             _ => false,
         };
         may_wait && self.released.is_none() && shards.get(request.shard).is_some_and(|it| it.raft.is_leader())
-    }
-
-    /// Lets a write wait for the round.
-    pub fn defer(&mut self, origin: Origin, request: Request) {
-        self.is_urgent |=
-            matches!(request.op, Op::Write { consistency, .. } if consistency != WriteConsistency::Strong);
-        self.request_bytes += bytes_of(&request.op);
-        self.requests.push((origin, request));
     }
 
     fn should_wait(&mut self, shards: &Shards, now: Nanos) -> bool {
@@ -134,6 +126,18 @@ impl Core {
             self.bundles.shards.push(shard);
         }
         waiting.push(put);
+    }
+
+    /// Lets a write wait for the round.
+    pub(super) fn defer_write(&mut self, origin: Origin, request: Request) {
+        self.bundles.is_urgent |=
+            matches!(request.op, Op::Write { consistency, .. } if consistency != WriteConsistency::Strong);
+        self.bundles.request_bytes += bytes_of(&request.op);
+        self.bundles.requests.push((origin, request));
+        // The driver limits the time for the events of a turn, but not for its end.
+        if self.bundles.is_round_full() {
+            self.release_writes();
+        }
     }
 
     /// Handles the deferred requests, unless they should wait for more. [`Self::propose_round`] must follow in this turn.

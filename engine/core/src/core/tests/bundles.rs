@@ -132,6 +132,22 @@ fn other_writes_wait_for_the_round_too_and_keep_their_order() {
 }
 
 #[test]
+fn a_full_round_is_not_left_for_the_end_of_the_turn() {
+    let (mut cluster, leader) = settled(BUNDLES);
+    let large = put("k", &"v".repeat(60 << 10));
+    let asked = Vec::from_iter((0..10).map(|_| cluster.ask(leader, large.clone(), "k")));
+    let node = cluster.node(leader);
+    let (before, mut handled) = (node.core.counters.requests, Vec::new());
+    while let Some(event) = node.events.pop_front() {
+        node.core.handle(event);
+        handled.push(node.core.counters.requests - before);
+    }
+    assert_eq!(handled, [0, 0, 0, 0, 0, 0, 0, 0, 9, 10]);
+    cluster.settle();
+    assert_eq!(offsets_of(&mut cluster, leader, &asked), Vec::from_iter(0..10));
+}
+
+#[test]
 fn a_round_without_a_majority_delays_puts_only_briefly() {
     let (mut cluster, leader) = settled(BUNDLES);
     let mut asked = in_turns(&mut cluster, leader, &[0..4, 4..5]);
