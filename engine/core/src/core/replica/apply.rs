@@ -15,7 +15,7 @@ use super::digest::DigestTask;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
-use crate::machine::command::{count_of, decode};
+use crate::machine::command::{bundled_puts, count_of, decode};
 use crate::machine::{
     self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Partial, Place, Recall,
     Report, SplitPlan, Times,
@@ -29,6 +29,8 @@ const GATHER_WRITES_MAX: usize = 96;
 const READ_PAUSE: Nanos = Nanos::from_millis(1_000);
 /// Time after a published message in which a follower does not gather programs.
 const PUBLISHED_PAUSE: Nanos = Nanos::from_millis(10_000);
+/// Copying and checksumming this many bytes takes about as long as a write.
+const COPIED_BYTES_PER_WRITE: usize = 1024;
 
 /// Entries of one replica to apply.
 #[derive(Debug)]
@@ -100,10 +102,16 @@ impl ApplyBatch {
         self.split.is_some()
     }
 
-    /// Returns the number of entries, with each bundle or batch counted as its writes.
+    /// Returns the number of writes in the entries. Values that must be copied count by their size.
     #[doc(hidden)] // Internal.
     pub fn writes(&self) -> usize {
-        self.entries.iter().map(|entry| count_of(&entry.payload).map_or(1, |(_, count)| count.max(1))).sum()
+        let writes_in = |entry: &MachineEntry| {
+            let count = count_of(&entry.payload).map_or(1, |(_, count)| count.max(1));
+            // The engine refers to the values of a single put or a bundle.
+            let is_copied = count > 1 && bundled_puts(&entry.payload).is_none();
+            if is_copied { count.max(entry.payload.len() / COPIED_BYTES_PER_WRITE) } else { count }
+        };
+        self.entries.iter().map(writes_in).sum()
     }
 
     /// True if [`Self::apply`] certainly does not wait for a disk.

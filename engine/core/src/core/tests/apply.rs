@@ -48,6 +48,19 @@ fn batches_of(cluster: &mut Cluster) -> Vec<ApplyBatch> {
 }
 
 #[test]
+fn entry_of_several_puts_counts_by_its_size_if_that_is_more() {
+    let writes = [(1, 20 << 10), (2, 1), (2, 20 << 10)].map(|(count, length)| {
+        let mut cluster = Cluster::with(Settings { nodes: 1, ..Settings::default() });
+        let one = Mutation::Put { key: bytes("k"), value: bytes(&"v".repeat(length)), ttl_ms: None };
+        cluster.node(1).held_batches = Some(Vec::new());
+        cluster.ask(1, write(vec![one; count]), "k");
+        cluster.settle();
+        cluster.node(1).held_batches.iter().flatten().map(ApplyBatch::writes).sum::<usize>()
+    });
+    assert_eq!(writes, [1, 2, 40]);
+}
+
+#[test]
 fn long_tasks_do_not_stop_other_shards() {
     let mut cluster = Cluster::with(Settings { nodes: 1, ..Settings::default() });
     let increment = |cluster: &mut Cluster, shard| {
