@@ -110,6 +110,10 @@ fn writes_in_progress_are_answered_after_a_leadership_transfer() {
         let (leader, shard) = (cluster.leader_of("n"), shard_of("n"));
         cluster.node(leader).disk_works = false;
         let id = cluster.ask(leader, execute("n", WRITE, &[&["INCR", "n"]]), "n");
+        // The write is in the leader's log, and not yet committed, when the transfer begins.
+        (1..=3).for_each(|node| cluster.node(node).asleep = node != leader);
+        cluster.settle();
+        (1..=3).for_each(|node| cluster.node(node).asleep = false);
         let successor = Some(leader % 3 + 1);
         assert!(cluster.do_at_shard(shard, Op::Admin(AdminOp::TransferLeader { node: successor })).is_ok());
         cluster.pass_until("a new leader", 300, |cluster| cluster.leader(shard) == successor);
