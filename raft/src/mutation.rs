@@ -248,6 +248,8 @@ pub enum AddedMutation {
     RetryReadsAgain,
     /// A leader keeps an early read out of the log although its key was written since.
     TrustEarlyRead,
+    /// A leader logs the results of a program although an entry that it has not applied writes a key of it.
+    ComputeOnStaleKey,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -301,6 +303,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("header-ignores-move", AddedMutation::HeaderIgnoresMove),
     ("retry-reads-again", AddedMutation::RetryReadsAgain),
     ("trust-early-read", AddedMutation::TrustEarlyRead),
+    ("compute-on-stale-key", AddedMutation::ComputeOnStaleKey),
 ];
 
 impl AddedMutation {

@@ -322,6 +322,12 @@ pub trait StorageEngine: Send + Sync {
         let _ = is_expected;
     }
 
+    /// True if the key was written so recently that it is in the memory of every replica, or if the engine does not know that.
+    #[doc(hidden)] // Internal.
+    fn is_young(&self, _key: &[u8]) -> bool {
+        true
+    }
+
     /// True if [`Self::apply`] never waits for a disk unless it removes a range. Then an executor may call it.
     fn applies_in_memory(&self) -> bool {
         false

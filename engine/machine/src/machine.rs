@@ -22,6 +22,7 @@ mod bundle;
 mod census;
 mod clock;
 pub mod command;
+pub mod computed;
 pub mod directive;
 pub mod early;
 mod error;

@@ -289,6 +289,11 @@ impl Young {
         })
     }
 
+    /// True if the key has a young value, or was removed.
+    pub fn has(&self, key: &[u8]) -> bool {
+        self.active.items.get(key).or_else(|| self.frozen.items.get(key)).is_some()
+    }
+
     /// Returns the index of the last write set; `None` if nothing is young.
     pub fn index(&self) -> Option<u64> {
         self.active.applied.or(self.frozen.applied).map(|applied| applied.index)

@@ -6,6 +6,7 @@
 //! many small ones.
 //!
 //! Other writes of a leader wait likewise, as unchecked requests. All later writes queue behind them, so they keep their order.
+//! Such a *deferred* write is *ready* for a round once the leader has fetched its [cold keys](super::replica::Replica::fetch_keys).
 
 use std::collections::VecDeque;
 
@@ -19,7 +20,7 @@ use super::{Core, Event, Origin, Shards};
 use crate::cluster::level;
 use crate::machine::command::KeyPlace;
 use crate::scripting::has_scripts;
-use crate::width::u64_of;
+use crate::width::{u64_of, usize_of};
 
 /// Limit on the size of a bundle, and the part of a log segment that it may take: it cannot continue in the next one.
 const BUNDLE_BYTES_MAX: u64 = 256 << 10;
@@ -29,6 +30,9 @@ const ROUND_PUTS: usize = 512;
 const ROUND_BYTES: u64 = 512 << 10;
 /// Time after which a round keeps no other one waiting, so that a distant or missing majority delays puts only a little.
 const ROUND_WAIT_MAX: Nanos = Nanos::from_millis(10);
+/// Limits on the deferred writes that wait for their keys. Beyond them, each replica reads the keys.
+const FETCH_WAIT_MAX: Nanos = Nanos::from_millis(20);
+const DEFERRED_BYTES_MAX: u64 = 1 << 20;
 /// Number of waiting puts for which a replica keeps memory.
 const KEPT_PUTS: usize = 32;
 
@@ -41,10 +45,16 @@ pub(super) struct Bundles {
     pub bytes: u64,
     /// True if a waiting put is answered before its commit, so that waiting would make it much slower.
     is_urgent: bool,
-    /// The requests that wait for the round, and their size.
-    requests: Vec<(Origin, Request)>,
-    request_bytes: u64,
-    /// The size of the round, from their release to the end of the turn. Meanwhile no request is deferred.
+    /// The deferred writes; their size, and the number of the first one.
+    deferred: VecDeque<Deferred>,
+    deferred_bytes: u64,
+    first: u64,
+    /// The count and the size of those at the front that are ready.
+    ready: usize,
+    ready_bytes: u64,
+    /// True while the core handles them.
+    is_releasing: bool,
+    /// The size of the round, from their release to the end of the turn.
     released: Option<usize>,
     /// The last entry that the core has proposed in this round.
     pub last: Option<(ReplicaId, Index)>,
@@ -54,17 +64,17 @@ pub(super) struct Bundles {
 
 impl Bundles {
     fn writes(&self) -> usize {
-        self.puts + self.requests.len()
+        self.puts + self.ready
     }
 
     pub fn is_round_full(&self) -> bool {
-        self.writes() >= ROUND_PUTS || self.bytes + self.request_bytes >= ROUND_BYTES
+        self.writes() >= ROUND_PUTS || self.bytes + self.ready_bytes >= ROUND_BYTES
     }
 
     /// True if a request must be passed to [`Core::defer_write`].
     #[inline]
     pub fn defers(&self, request: &Request, shards: &Shards) -> bool {
-        let is_behind = !self.requests.is_empty();
+        let is_behind = !self.deferred.is_empty();
         let may_wait = match &request.op {
             Op::Write { consistency, mutations, .. } => {
                 is_behind || (!WaitingPut::fits(mutations) && *consistency == WriteConsistency::Strong)
@@ -72,7 +82,27 @@ impl Bundles {
             Op::Execute { consistency: Access::Write(_), .. } => is_behind || !has_scripts(&request.op),
             _ => false,
         };
-        may_wait && self.released.is_none() && shards.get(request.shard).is_some_and(|it| it.raft.is_leader())
+        may_wait && !self.is_releasing && shards.get(request.shard).is_some_and(|it| it.raft.is_leader())
+    }
+
+    /// Handles the end of a read for the deferred write with this number, which may be gone.
+    pub fn on_fetched(&mut self, number: u64) {
+        if let Some(write) = number.checked_sub(self.first).and_then(|at| self.deferred.get_mut(usize_of(at)))
+        {
+            write.fetches -= 1;
+        }
+    }
+
+    fn find_ready(&mut self, now: Nanos, is_ending: bool) {
+        while let Some(write) = self.deferred.get(self.ready)
+            && (write.fetches == 0
+                || now.since(write.at) >= FETCH_WAIT_MAX
+                || self.deferred_bytes - self.ready_bytes > DEFERRED_BYTES_MAX
+                || is_ending)
+        {
+            self.is_urgent |= matches!(write.request.op, Op::Write { consistency, .. } if consistency != WriteConsistency::Strong);
+            (self.ready, self.ready_bytes) = (self.ready + 1, self.ready_bytes + write.bytes);
+        }
     }
 
     fn should_wait(&mut self, shards: &Shards, now: Nanos) -> bool {
@@ -89,6 +119,16 @@ impl Bundles {
         let in_flight: usize = self.rounds.iter().map(|round| round.writes).sum();
         !self.is_urgent && !self.is_round_full() && self.writes() < in_flight
     }
+}
+
+#[derive(Debug)]
+struct Deferred {
+    origin: Origin,
+    request: Request,
+    bytes: u64,
+    at: Nanos,
+    /// Number of its keys that are being read.
+    fetches: usize,
 }
 
 /// Writes that were proposed together.
@@ -130,29 +170,46 @@ impl Core {
 
     /// Lets a write wait for the round.
     pub(super) fn defer_write(&mut self, origin: Origin, request: Request) {
-        self.bundles.is_urgent |=
-            matches!(request.op, Op::Write { consistency, .. } if consistency != WriteConsistency::Strong);
-        self.bundles.request_bytes += bytes_of(&request.op);
-        self.bundles.requests.push((origin, request));
+        let (number, mut fetches) = (self.bundles.first + u64_of(self.bundles.deferred.len()), 0);
+        if let Op::Execute { program, .. } = &request.op {
+            let (clock, replica) = (self.clock(), self.shards.replica_mut(request.shard));
+            if let Some(reads) = replica.fetch_keys(program, number, clock, &mut self.outputs) {
+                fetches = reads;
+                self.recent.expect_batch(replica, self.now);
+                self.pass_outputs();
+            }
+        }
+        let (bundles, bytes) = (&mut self.bundles, bytes_of(&request.op));
+        bundles.deferred_bytes += bytes;
+        bundles.deferred.push_back(Deferred { origin, request, bytes, at: self.now, fetches });
+        bundles.find_ready(self.now, false);
         // The driver limits the time for the events of a turn, but not for its end.
-        if self.bundles.is_round_full() {
+        if bundles.is_round_full() {
             self.release_writes();
         }
     }
 
-    /// Handles the deferred requests, unless they should wait for more. [`Self::propose_round`] must follow in this turn.
+    /// Handles the deferred writes that are ready, unless they should wait for more. [`Self::propose_round`] must follow in this
+    /// turn.
     pub(super) fn release_writes(&mut self) {
-        let bundles = &mut self.bundles;
-        if bundles.requests.is_empty()
-            || (self.shutdown.is_none() && bundles.should_wait(&self.shards, self.now))
-        {
+        let (bundles, is_ending) = (&mut self.bundles, self.shutdown.is_some());
+        bundles.find_ready(self.now, is_ending);
+        let is_due = is_ending || bundles.released.is_some();
+        if bundles.ready == 0 || (!is_due && bundles.should_wait(&self.shards, self.now)) {
             return;
         }
-        bundles.released = Some(bundles.writes());
-        (bundles.request_bytes, bundles.last) = (0, None);
-        for (origin, request) in std::mem::take(&mut bundles.requests) {
+        if bundles.released.is_none() {
+            bundles.last = None;
+        }
+        *bundles.released.get_or_insert(bundles.puts) += bundles.ready;
+        bundles.deferred_bytes -= std::mem::take(&mut bundles.ready_bytes);
+        bundles.first += u64_of(bundles.ready);
+        bundles.is_releasing = true;
+        for _ in 0..std::mem::take(&mut bundles.ready) {
+            let Deferred { origin, request, .. } = self.bundles.deferred.pop_front().expect("it was ready");
             self.handle(Event::Request { origin, request });
         }
+        self.bundles.is_releasing = false;
     }
 
     /// Proposes all waiting puts, unless they should wait for more.
@@ -160,7 +217,7 @@ impl Core {
         let bundles = &mut self.bundles;
         if bundles.released.is_none() {
             if bundles.shards.is_empty()
-                || !bundles.requests.is_empty()
+                || bundles.ready > 0
                 || (self.shutdown.is_none() && bundles.should_wait(&self.shards, self.now))
             {
                 return;

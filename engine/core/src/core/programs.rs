@@ -94,6 +94,16 @@ impl Core {
         request: &Request,
         program: &Program,
     ) -> Result<(), Refusal> {
+        let mut computed = None;
+        if self.shards.replica(request.shard).computes() {
+            // The waiting puts come before this entry, and may write its keys.
+            self.propose_waiting(request.shard);
+            let (clock, value_bytes_max) = (self.clock(), usize_of(self.config.value_bytes_max));
+            computed =
+                self.recent.compute(self.shards.replica_mut(request.shard), program, clock, value_bytes_max);
+        }
+        let program =
+            computed.as_ref().filter(|it| request_bytes(it) <= self.entry_bytes_max()).unwrap_or(program);
         self.write(origin, request, Change::Program { program, value_bytes_max: self.stamped_limits() })
     }
 
@@ -186,7 +196,7 @@ impl Checks<'_> {
             };
             let is_well_formed = match name {
                 directive::SESSION => directive::session(program).is_some(),
-                directive::SCRIPTED => {
+                directive::SCRIPTED | directive::COMPUTED => {
                     return Err(invalid(format!("only a shard's leader may add {}", text())));
                 }
                 directive::EARLY => {

@@ -1,4 +1,5 @@
-//! The keys that the leaders of a core have written recently. They show which [early reads](early) of a batch are still true.
+//! The keys that the leaders of a core have written recently. They show which [early reads](early) of a batch are still true,
+//! and which programs can be [computed].
 //!
 //! Invariant: until `until`, `items` ends with every key that the core has proposed to write since its first item. So if it has
 //! an item of a shard at or before an index, it has the keys of all later entries of the present leader. A read of another key,
@@ -15,7 +16,9 @@ use raft::mutation::AddedMutation;
 use raft::{Index, Nanos};
 
 use super::replica::{Change, Clock, Replica};
+use crate::machine::directive::Space;
 use crate::machine::early::{self, Basis, Reduced};
+use crate::machine::{Terms, computed};
 
 /// Limit on the items, which then take 192 KiB. The reads of a batch stay in its entry if more were added since they ran.
 const ITEMS_MAX: usize = 8192;
@@ -38,7 +41,7 @@ struct Item {
 }
 
 impl RecentWrites {
-    /// Starts or continues recording, because an early read has arrived.
+    /// Starts or continues recording, because an early read or a program to compute has arrived.
     pub fn expect_batch(&mut self, replica: &Replica, now: Nanos) {
         if now >= self.until {
             self.items.clear();
@@ -81,13 +84,49 @@ impl RecentWrites {
     /// Returns a batch without those early reads that would have the same reply in the next entry; `None` if all must stay.
     pub fn reduce(&self, replica: &mut Replica, program: &Program, clock: Clock) -> Option<Reduced> {
         let basis = Basis::of(program)?;
-        let (shard, index) = (replica.id.shard, Index(basis.index));
-        if clock.now >= self.until || !replica.has_led_since(index) || replica.stamp(clock)? >= basis.until_ms
-        {
+        let written = self.written_after(replica, Index(basis.index), clock.now)?;
+        let written = written.filter(|_| !AddedMutation::TrustEarlyRead.is_active());
+        (replica.stamp(clock)? < basis.until_ms).then(|| basis.reduce(written))
+    }
+
+    /// Returns a checked program with the results that it would have in the next entry, if they are known now.
+    pub fn compute(
+        &self,
+        replica: &mut Replica,
+        program: &Program,
+        clock: Clock,
+        value_bytes_max: usize,
+    ) -> Option<Program> {
+        drop(computed::updated_keys(program)?);
+        // The engine has all applied entries, and perhaps later ones.
+        let mut written = self.written_after(replica, replica.raft.applied(), clock.now)?;
+        let terms = Terms {
+            space: Space::of(program),
+            slots: replica.slots,
+            index: replica.raft.next_index().0,
+            now_ms: replica.stamp(clock)?,
+            ahead_ms: replica.clock.ahead_ms,
+            level: clock.level,
+            value_bytes_max,
+        };
+        let (results, mut read) = computed::compute(replica.engine.as_ref(), terms, program)?;
+        read.sort_unstable();
+        let is_stale = written.any(|hash| read.binary_search(&hash).is_ok());
+        (!is_stale || AddedMutation::ComputeOnStaleKey.is_active()).then_some(results)
+    }
+
+    /// Returns the hashes of the keys that a leader's entries after `index` may write, if they are all known.
+    fn written_after<'r>(
+        &'r self,
+        replica: &Replica,
+        index: Index,
+        now: Nanos,
+    ) -> Option<impl Iterator<Item = u64> + use<'r>> {
+        let shard = replica.id.shard;
+        if now >= self.until || !replica.has_led_since(index) {
             return None;
         }
         let seen = self.items.iter().rposition(|item| item.shard == shard && item.index <= index)?;
-        let counts = |item: &&Item| item.shard == shard && !AddedMutation::TrustEarlyRead.is_active();
-        Some(basis.reduce(self.items.range(seen + 1..).filter(counts).map(|item| item.hash)))
+        Some(self.items.range(seen + 1..).filter(move |item| item.shard == shard).map(|item| item.hash))
     }
 }

@@ -27,6 +27,7 @@ mod backlog;
 mod bundle;
 mod catch_up;
 mod clock;
+mod cold;
 mod describe;
 mod digest;
 mod due;
@@ -120,6 +121,8 @@ pub struct Replica {
     pub members: Members,
     /// Puts that are not proposed yet, in the order of their arrival.
     pub waiting_puts: Vec<WaitingPut>,
+    /// Rises with updates of cold keys: see [`cold`].
+    cold_score: u8,
     writes: Writes,
     reads: Reads,
     freshness: Freshness,

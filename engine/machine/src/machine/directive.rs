@@ -23,10 +23,13 @@ pub const LIBRARY: &[u8] = b"RINGKV.LIBRARY";
 /// `RINGKV.EARLY [basis]`: the program has the early reads of a batch, or is that batch. Only nodes may send it, from
 /// level 7 on. It never enters the log.
 pub const EARLY: &[u8] = b"RINGKV.EARLY";
+/// `RINGKV.COMPUTED replies`: the program has the results of one that the leader has executed (`computed.rs`). Only a leader
+/// adds it, from level 7 on.
+pub const COMPUTED: &[u8] = b"RINGKV.COMPUTED";
 
 /// True if a command with this name is a directive. Case matters, because only programs write these names.
 pub(crate) fn is_directive(name: &[u8]) -> bool {
-    [SESSION, ONE_SHARD, CALLER, SCRIPTED, LIBRARY, EARLY].contains(&name)
+    [SESSION, ONE_SHARD, CALLER, SCRIPTED, LIBRARY, EARLY, COMPUTED].contains(&name)
 }
 
 /// Returns the directives of a program, and its other commands.

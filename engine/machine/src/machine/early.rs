@@ -24,7 +24,8 @@ use net::protocol::{
 };
 
 use super::directive::{self, EARLY, SCRIPTED, Space};
-use crate::machine::names::BATCH;
+use crate::machine::command::StoredKey;
+use crate::machine::names::{BATCH, RECORD};
 use crate::machine::redis::resp2;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
@@ -261,8 +262,12 @@ pub fn hash(key: &[u8]) -> u64 {
 pub fn visit_written(program: &Program, visit: &mut impl FnMut(u64)) -> bool {
     // The commands of a staged script are in earlier entries.
     let is_staged = directive::find(program, SCRIPTED).is_some_and(|args| args.len() == 1);
-    let is_known =
-        |command: &ProgramCommand| spec_of(command).is_some_and(|spec| visit_command(spec, command, visit));
+    let is_known = |command: &ProgramCommand| match &command.args[..] {
+        [name, key, ..] if name == RECORD => {
+            StoredKey::parse(key).map(|key| visit(hash(key.user_key()))).is_ok()
+        }
+        _ => spec_of(command).is_some_and(|spec| visit_command(spec, command, visit)),
+    };
     !is_staged && directive::split(program).1.iter().all(is_known)
 }
 

@@ -46,7 +46,7 @@ impl Machine {
         Ok(outcomes.finish())
     }
 
-    fn put<'a>(&mut self, overlay: &mut Overlay<'a>, key: StoredKey<'a>, record: Record<'a>) {
+    pub(super) fn put<'a>(&mut self, overlay: &mut Overlay<'a>, key: StoredKey<'a>, record: Record<'a>) {
         self.expiries.note(key.as_bytes(), record.expiry_ms(), self.clock.ms);
         overlay.push(Write::Put { key: key.as_bytes(), value: record.as_bytes() });
     }

@@ -13,6 +13,9 @@ pub const XRESTORE: &str = "RINGKV.XRESTORE";
 pub const LAST_ID: &str = "RINGKV.LASTID";
 pub const GROUP: &str = "RINGKV.GROUP";
 
+/// A result of a [computed](super::computed) program. Only entries have it.
+pub const RECORD: &str = "RINGKV.RECORD";
+
 // Requests to a replica, each the only command of its program.
 
 pub const KEYSPACE: &str = "RINGKV.KEYSPACE";

@@ -94,6 +94,9 @@ impl Machine {
         }
         let (outcome, changes) = match Flush::of(entry, program) {
             Some(flush) => (self.flush(overlay, arena, entry.index, flush)?, Changes::default()),
+            None if program.is_computed() => {
+                (self.store_computed(overlay, arena, program)?, Changes::default())
+            }
             None => self.run_program(overlay, entry, program)?,
         };
         if let Outcome::Executed(Some(replies)) = &outcome {

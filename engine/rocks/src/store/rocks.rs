@@ -274,6 +274,10 @@ impl StorageEngine for RocksEngine {
         });
     }
 
+    fn is_young(&self, key: &[u8]) -> bool {
+        self.live().ok().is_none_or(|live| live.is_young(key))
+    }
+
     fn applies_in_memory(&self) -> bool {
         true
     }

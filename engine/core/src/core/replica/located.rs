@@ -68,6 +68,10 @@ impl ReadTask {
                     Err(error) => Some(self.end(Err(failed(&error.into()).into()))),
                 }
             }
+            Query::Fetch(_, key) => {
+                let located = self.engine.seek(key).unwrap_or(Located::Known(Lookup::Missing));
+                self.on_located(located)
+            }
             Query::Program { is_light: true, .. } => self.run_program(1),
             _ => None,
         }

@@ -74,6 +74,8 @@ pub enum Query {
         from: Bytes,
     },
     Repair(Job),
+    /// Brings a stored key into memory, for the deferred write with this number.
+    Fetch(u64, Bytes),
 }
 
 impl Query {
@@ -93,7 +95,7 @@ impl Query {
             Query::Scan { slots, .. } | Query::Count { slots, .. } => has(slots.first) && has(slots.last),
             // A view keeps the keys that it had.
             Query::Page(_) => true,
-            Query::Versions(..) | Query::Garbage { .. } | Query::Repair(_) => true,
+            Query::Versions(..) | Query::Garbage { .. } | Query::Repair(_) | Query::Fetch(..) => true,
         }
     }
 
@@ -101,7 +103,7 @@ impl Query {
     pub(super) fn bytes(&self) -> u64 {
         const OVERHEAD: u64 = 256;
         let keys = match self {
-            Query::Get { key, .. } | Query::Exists { key, .. } => key.len(),
+            Query::Get { key, .. } | Query::Exists { key, .. } | Query::Fetch(_, key) => key.len(),
             Query::Scan { scan, .. } => scan.bytes(),
             Query::Program { program, .. } => {
                 program.pieces().map(|piece| piece.len() + std::mem::size_of::<Bytes>()).sum()
@@ -213,6 +215,8 @@ pub enum Finding {
     /// Bodies without a head, and where the search continues.
     Garbage(Vec<BodyId>, Option<Bytes>),
     Repair(Done),
+    /// The number of a [`Query::Fetch`].
+    Fetched(u64),
 }
 
 /// Reasons why a read has no answer.
@@ -273,7 +277,7 @@ impl ReadTask {
             command.args[0] != names::BATCH && !table::lookup(&command.args[0]).is_some_and(is_fast)
         };
         match &self.query {
-            Query::Get { .. } | Query::Exists { .. } | Query::Versions(..) => false,
+            Query::Get { .. } | Query::Exists { .. } | Query::Versions(..) | Query::Fetch(..) => false,
             Query::Program { program, .. } => directive::split(program).1.iter().any(is_slow),
             Query::Scan { .. } | Query::Count { .. } | Query::Page(_) | Query::Garbage { .. } => true,
             // A halted replica waits for the other jobs.
@@ -284,7 +288,10 @@ impl ReadTask {
     /// False for the tasks of a replica itself.
     #[doc(hidden)] // Internal.
     pub fn has_client(&self) -> bool {
-        !matches!(self.query, Query::Versions(..) | Query::Garbage { .. } | Query::Repair(_))
+        !matches!(
+            self.query,
+            Query::Versions(..) | Query::Garbage { .. } | Query::Repair(_) | Query::Fetch(..)
+        )
     }
 
     pub(super) fn end(&self, result: Result<Answer, Unread>) -> ReadDone {
@@ -360,6 +367,8 @@ impl ReadTask {
                     Err(error) => Err(failed(&error.into()).into()),
                 }
             }
+            // The write itself reports an error.
+            Query::Fetch(_, key) => self.answer_of(self.engine.get(key, tier).unwrap_or(Lookup::Missing))?,
             Query::Program { is_light: false, .. } if tier == ReadTier::Memory => return None,
             Query::Program { .. } => self.execute((tier, tier == ReadTier::Memory), None).ok()?,
             Query::Scan { .. }
@@ -395,10 +404,11 @@ impl ReadTask {
 
     /// Returns the answer to a query of one key; `None` if the key is not in memory.
     pub(super) fn answer_of(&self, lookup: Lookup) -> Option<Result<Answer, Unread>> {
-        let found = match lookup {
-            Lookup::Found(record) => machine::visible(record, self.seen_ms),
-            Lookup::Missing => Ok(None),
-            Lookup::NotInMemory => return None,
+        let found = match (lookup, &self.query) {
+            (Lookup::NotInMemory, _) => return None,
+            (_, Query::Fetch(number, _)) => return Some(Err(Unread::Found(Finding::Fetched(*number)))),
+            (Lookup::Found(record), _) => machine::visible(record, self.seen_ms),
+            (Lookup::Missing, _) => Ok(None),
         };
         let freshness = self.freshness;
         let answer = match found {

@@ -153,6 +153,16 @@ impl<'a> Program<'a> {
         usize::try_from(u64::from_le_bytes(length.try_into().ok()?)).ok()
     }
 
+    /// True if the program has the results of one that the leader has [computed](crate::machine::computed).
+    #[doc(hidden)] // Internal.
+    pub fn is_computed(&self) -> bool {
+        let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
+        self.level >= REDIS_LIMITS
+            && self.commands > 0
+            && cursor.take_command_header().is_ok()
+            && cursor.take_arg().is_ok_and(|(name, _)| name == directive::COMPUTED)
+    }
+
     /// Returns the arguments that are compressed values, in the order of their addresses.
     #[doc(hidden)] // Internal.
     pub fn compressed_args(&self) -> Vec<&'a [u8]> {

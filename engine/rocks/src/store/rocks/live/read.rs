@@ -119,6 +119,10 @@ impl Live {
         Ok((Self::get(this, key, tier)?, 0))
     }
 
+    pub fn is_young(&self, key: &[u8]) -> bool {
+        self.young().has(key)
+    }
+
     /// True if the next lookup on an executor may ask for blocks.
     pub fn finds_blocks(&self) -> bool {
         let is_wary =

@@ -1,0 +1,53 @@
+//! Updates of cold keys. Each replica would have to read them from its disk, so the leader
+//! [computes](crate::machine::computed) the results. It first fetches the keys into memory, while the write waits for its round.
+//!
+//! A key is *cold* unless it is among the young values, which all replicas have in memory.
+
+use bytes::Bytes;
+use net::protocol::Program;
+
+use super::read_task::Query;
+use super::{Clock, Output, Outputs, Replica};
+use crate::cluster::level;
+use crate::machine::computed;
+
+/// A cold key raises the score by this much, and a young one lowers it by 1. So a shard computes if over a quarter of its updates
+/// have cold keys. For the others, the smaller entries of programs cost less.
+const COLD_POINTS: u8 = 3;
+const SCORE_MIN: u8 = 32;
+const SCORE_MAX: u8 = 64;
+
+impl Replica {
+    /// True if the shard's recent updates had enough cold keys.
+    pub(crate) fn computes(&self) -> bool {
+        self.cold_score >= SCORE_MIN
+    }
+
+    /// Takes note of the keys of an unchecked program. If it is to be computed, returns the number of reads that fetch them. Each
+    /// ends with [`Finding::Fetched`](super::Finding::Fetched) and this `number`.
+    pub(crate) fn fetch_keys(
+        &mut self,
+        program: &Program,
+        number: u64,
+        clock: Clock,
+        outputs: &mut Outputs,
+    ) -> Option<usize> {
+        let mut reads = 0;
+        for key in computed::updated_keys(program).filter(|_| clock.level >= level::REDIS_LIMITS)? {
+            if self.engine.is_young(key.as_bytes()) {
+                self.cold_score = self.cold_score.saturating_sub(1);
+                continue;
+            }
+            self.cold_score = (self.cold_score + COLD_POINTS).min(SCORE_MAX);
+            if self.computes() {
+                let mut task =
+                    self.own_task(Query::Fetch(number, Bytes::copy_from_slice(key.as_bytes())), clock);
+                if task.start().is_none() {
+                    outputs.push(Output::Read(task));
+                    reads += 1;
+                }
+            }
+        }
+        self.computes().then_some(reads)
+    }
+}

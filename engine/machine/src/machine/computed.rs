@@ -1,0 +1,194 @@
+//! Computed programs: short updates that only the leader executes. Their entry has the resulting records, so no other replica
+//! reads the keys. They exist from feature level 7 on.
+//!
+//! ```text
+//! RINGKV.COMPUTED replies
+//! RINGKV.RECORD stored-key header data          for each changed key
+//! ```
+//!
+//! Invariant: the entry has the effect and the replies that the program itself would have in its place. The leader ensures that
+//! no earlier entry changes a key that the program has read.
+
+use bumpalo::Bump;
+use bytes::Bytes;
+use net::protocol::{Program, ProgramCommand};
+
+use super::command::{self, Body, Lengths, Record, StoredKey, StoredKeyBuf};
+use super::directive::{self, COMPUTED, EARLY, ONE_SHARD, SESSION, Space};
+use super::keys::{Keys, Source, Terms};
+use super::names::{BATCH, RECORD};
+use super::overlay::Overlay;
+use super::redis::table::{self, CommandFlags, CommandSpec};
+use super::{Machine, Outcome, ReadError, Replies, early};
+use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine};
+
+/// The commands that change the value of their first argument, in a time that the size of both limits.
+const UPDATES: [&str; 19] = [
+    "append",
+    "decr",
+    "decrby",
+    "hdel",
+    "hincrby",
+    "hincrbyfloat",
+    "hmset",
+    "hset",
+    "hsetnx",
+    "incr",
+    "incrby",
+    "incrbyfloat",
+    "lpush",
+    "rpush",
+    "sadd",
+    "srem",
+    "zadd",
+    "zincrby",
+    "zrem",
+];
+/// Limits on the work of the executor: the arguments of a program, a record that it reads, and all of these.
+const ARGS_MAX: usize = 1024;
+const RECORD_BYTES_MAX: usize = 8 << 10;
+const READ_BYTES_MAX: usize = 256 << 10;
+/// Limit on the bytes of the arguments, and on those of the replies.
+const BYTES_MAX: usize = 64 << 10;
+
+/// Returns the stored keys that a program updates; `None` if it cannot be computed. The program may be unchecked.
+pub fn updated_keys(program: &Program) -> Option<impl Iterator<Item = StoredKeyBuf>> {
+    let (directives, commands) = directive::split(program);
+    let is_plain = |it: &ProgramCommand| [SESSION, ONE_SHARD, EARLY].contains(&&it.args[0][..]);
+    let is_short = commands.iter().map(|it| it.args.len()).sum::<usize>() <= ARGS_MAX
+        && program.payload_bytes() <= BYTES_MAX;
+    let mut updates = smallvec::SmallVec::<[&ProgramCommand; 8]>::new();
+    for command in commands.iter().take_while(|_| is_short) {
+        let spec = table::lookup(command.args.first()?).filter(|it| it.check_arity(command.args.len()))?;
+        match UPDATES.binary_search(&spec.name.as_str()) {
+            Ok(_) => updates.push(command),
+            Err(_) if command.args[0] == BATCH || may_accompany(spec) => {}
+            Err(_) => return None,
+        }
+    }
+    let space = Space::of(program);
+    let stored = move |it: &ProgramCommand| StoredKeyBuf::in_space(space, it.namespace, &it.args[1]);
+    let is_possible = !updates.is_empty() && program.watched.is_empty() && directives.iter().all(is_plain);
+    is_possible.then(|| updates.into_iter().map(stored))
+}
+
+/// True if a command may be in a computed program, although it is no reason to compute one.
+fn may_accompany(spec: &CommandSpec) -> bool {
+    let is_short_read =
+        spec.flags.contains(CommandFlags::READONLY) && spec.flags.contains(CommandFlags::FAST);
+    (is_short_read && !spec.flags.contains(CommandFlags::INTERNAL))
+        || matches!(spec.name.as_str(), "expire" | "pexpire")
+}
+
+/// Executes a checked program for which [`updated_keys`] has keys, on what is in memory. Returns the program with its results,
+/// and the [hashes](early::hash) of the keys that it has read. Returns `None` unless it has only replaced whole records.
+pub fn compute(engine: &dyn StorageEngine, terms: Terms, program: &Program) -> Option<(Program, Vec<u64>)> {
+    let (mut keys, mut replies) = (
+        Keys::new(InMemory { engine, read: Vec::new(), room_bytes: READ_BYTES_MAX }, terms),
+        Replies::default(),
+    );
+    let (directives, commands) = directive::split(program);
+    for command in commands {
+        replies.run(&mut keys, command.namespace, &command.args).ok()?;
+        if replies.bytes() > BYTES_MAX {
+            return None;
+        }
+    }
+    let (source, changes) = keys.finish();
+    if !(changes.rows.is_empty() && changes.messages.is_empty() && changes.garbage.is_empty()) {
+        return None;
+    }
+    let session = directives.iter().filter(|it| it.args[0] == SESSION).cloned();
+    let mut commands = Vec::from_iter(session.chain([directive::new(COMPUTED, [replies.finish()])]));
+    for (key, change) in changes.keys {
+        let value = change.value?;
+        let Body::Plain(data) = &value.body else { return None };
+        let header = value.body.record(value.flags, value.expiry_ms, terms.index).0;
+        let (key, header) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&header));
+        commands.push(ProgramCommand {
+            namespace: 0,
+            args: vec![Bytes::from(RECORD), key, header, data.clone()],
+        });
+    }
+    Some((Program { slot: program.slot, watched: Vec::new(), commands }, source.read))
+}
+
+/// The stored state, as far as it consists of short records of keys that are in memory.
+struct InMemory<'e> {
+    engine: &'e dyn StorageEngine,
+    read: Vec<u64>,
+    room_bytes: usize,
+}
+
+/// The program needs more, so it goes into the log as it is.
+struct NeedsMore;
+
+impl From<ReadError> for NeedsMore {
+    fn from(_: ReadError) -> NeedsMore {
+        NeedsMore
+    }
+}
+
+impl Source for InMemory<'_> {
+    type Error = NeedsMore;
+
+    fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, NeedsMore> {
+        self.read.push(early::hash(StoredKey::parse(key).map_err(|_| NeedsMore)?.user_key()));
+        match self.engine.get(key, ReadTier::Memory) {
+            Ok(Lookup::Found(record)) if record.len() <= RECORD_BYTES_MAX.min(self.room_bytes) => {
+                self.room_bytes -= record.len();
+                Ok(Some(record))
+            }
+            Ok(Lookup::Missing) => Ok(None),
+            _ => Err(NeedsMore),
+        }
+    }
+
+    /// An entry would have the whole value of a key that only gets an expiry.
+    fn header(&mut self, _: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), NeedsMore> {
+        Err(NeedsMore)
+    }
+
+    fn visit(&mut self, _: &[u8], _: &[u8], _: &mut KeyVisitor<'_>) -> Result<(), NeedsMore> {
+        Err(NeedsMore)
+    }
+
+    fn expands(&mut self, _: usize) -> Result<(), NeedsMore> {
+        Err(NeedsMore)
+    }
+
+    fn may_wait(&mut self) -> Result<(), NeedsMore> {
+        Err(NeedsMore)
+    }
+}
+
+impl Machine {
+    /// Stores the records of a program for which [`command::Program::is_computed`] is true.
+    pub(super) fn store_computed<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        program: &command::Program<'_>,
+    ) -> Result<Outcome, ReadError> {
+        let (mut replies, mut records) = (None, Vec::new());
+        for (_, args) in program.commands() {
+            match args[..] {
+                // The session must not keep the whole entry alive.
+                [_, all] => replies = Some(Bytes::copy_from_slice(all)),
+                [_, key, header, data] => {
+                    let record = arena.alloc_slice_fill_copy(header.len() + data.len(), 0);
+                    record[..header.len()].copy_from_slice(header);
+                    record[header.len()..].copy_from_slice(data);
+                    records.push((StoredKey::parse(arena.alloc_slice_copy(key))?, Record::parse(record)?));
+                }
+                _ => {}
+            }
+        }
+        if records.iter().any(|(key, _)| self.is_outside(*key)) {
+            return Ok(Outcome::WrongShard);
+        }
+        overlay.begin_command();
+        records.into_iter().for_each(|(key, record)| self.put(overlay, key, record));
+        Ok(Outcome::Executed(replies))
+    }
+}
