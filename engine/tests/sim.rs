@@ -100,6 +100,7 @@ fn faults_do_happen() {
         added.writes_waited > 100 && added.writes_refused > 0 && added.backlog_reports > 50,
         "followers fall behind, and writes wait at gates: {added:?}"
     );
+    assert!(added.computed > 200, "leaders compute updates of cold keys: {added:?}");
 }
 
 /// Every tenth seed has overload instead of faults. These have one scenario each.
@@ -264,6 +265,16 @@ fn the_checkers_of_pipelines_can_fail() {
     use raft::mutation::AddedMutation::{RetryReadsAgain, TrustEarlyRead};
     must_find(RetryReadsAgain, 1..=200, "session exactly-once");
     must_find(TrustEarlyRead, 1..=200, "a pipeline takes effect in its order");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+fn update_that_is_computed_on_a_stale_key_is_found() {
+    must_find(
+        raft::mutation::AddedMutation::ComputeOnStaleKey,
+        1..=60,
+        "a computed entry equals its program",
+    );
 }
 
 /// Also proves that the applications pop, rename, run scripts and wait.

@@ -193,6 +193,8 @@ pub struct AddedCounts {
     pub backlog_reports: u64,
     /// Stored values that were damaged.
     pub values_damaged: u64,
+    /// Committed entries with the results of a program that their leader has computed.
+    pub computed: u64,
 }
 
 impl AddedCounts {
@@ -208,6 +210,7 @@ impl AddedCounts {
         self.writes_refused += other.writes_refused;
         self.backlog_reports += other.backlog_reports;
         self.values_damaged += other.values_damaged;
+        self.computed += other.computed;
     }
 }
 

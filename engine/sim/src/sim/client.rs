@@ -5,7 +5,9 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use net::map::ClusterMap;
-use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply, Request, SessionStamp, WriteConsistency};
+use net::protocol::{
+    Access, Answer, Op, ReadConsistency, Refusal, Reply, Request, SessionStamp, WriteConsistency,
+};
 use net::slot::slot_of;
 use net::types::RequestId;
 
@@ -223,6 +225,9 @@ impl World {
         let of = &mut self.workload.clients[client];
         let sequence = (may_have_session && operation.has_session).then(|| of.next_stamp());
         sequence.into_iter().for_each(|stamp| self.queues.on_stamp(client, stamp));
+        if let Op::Execute { program, consistency: Access::Write(_) } = &operation.op {
+            self.oracle.note_program(sequence, program);
+        }
         let (invoked, since) = (self.now, (0, 0));
         let pending =
             Pending { operation, sequence, since, invoked, attempts: 0, request: None, doubtful: false };

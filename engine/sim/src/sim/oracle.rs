@@ -6,6 +6,7 @@
 
 mod acknowledgement;
 mod commitment;
+mod computed;
 mod cursors;
 mod exactly_once;
 mod mirror;
@@ -18,6 +19,7 @@ mod unique_versions;
 pub mod value_files;
 mod writes;
 
+use net::protocol::Program;
 use raft::confchange::changed;
 use raft::testing::checker::{ElectionSafety, LeaderCompleteness, LogMatching, Violation};
 use raft::{ConfState, EntryKind, Index, NodeId, Role, Term};
@@ -30,6 +32,7 @@ use crate::core::Core;
 use crate::core::replica::Replica;
 use crate::machine::SessionLimits;
 use crate::width::usize_of;
+use computed::Sent;
 use mirror::Mirror;
 
 pub use acknowledgement::Claim;
@@ -55,6 +58,8 @@ pub struct Tally {
     pub compressed: u64,
     /// Programs of feature level 6, and collect entries.
     pub of_redis_types: u64,
+    /// Programs that a leader has computed.
+    pub computed: u64,
 }
 
 /// Checkers of one shard.
@@ -100,6 +105,7 @@ pub struct Oracle {
     conf_changes: usize,
     /// The programs with a session that were executed since the last query, in the order of each log.
     executions: Vec<Execution>,
+    sent: Sent,
     maps: same_map::SameMap,
     /// The highest feature level that a replica of the meta shard has applied.
     level: Level,
@@ -138,10 +144,6 @@ impl Oracle {
         &self.shards[usize_of(shard)]
     }
 
-    fn shard_mut(&mut self, shard: u32) -> &mut Shard {
-        &mut self.shards[usize_of(shard)]
-    }
-
     fn seen_mut(&mut self, node: u64, shard: u32) -> &mut Option<Seen> {
         &mut self.seen[usize_of(node)][usize_of(shard)]
     }
@@ -157,9 +159,9 @@ impl Oracle {
                 Some(seen) if seen.raft_id == replica.raft.id().0 => seen,
                 _ => Seen::new(core, replica),
             };
-            let shard = self.shard_mut(replica.id.shard);
+            let shard = &mut self.shards[usize_of(replica.id.shard)];
             let led = seen.role == Role::Leader;
-            let verdict = shard.observe(&mut seen, core, replica, disk);
+            let verdict = shard.observe(&mut seen, core, replica, disk, &self.sent);
             let conf_changes = std::mem::take(&mut shard.conf_changes);
             let cut_off = std::mem::take(&mut shard.cut_off);
             let executions = std::mem::take(&mut shard.reference.executions);
@@ -181,6 +183,7 @@ impl Oracle {
         if (tally.bundles > 0 && level < level::BUNDLES)
             || (tally.compressed > 0 && level < level::COMPRESSION)
             || (tally.of_redis_types > 0 && level < level::REDIS_TYPES)
+            || (tally.computed > 0 && level < level::REDIS_LIMITS)
         {
             let detail = format!("the cluster has level {level}, and its logs have {tally:?}");
             return violated("entries belong to the feature level of the cluster", detail);
@@ -195,7 +198,13 @@ impl Oracle {
             bundled_puts: sum.bundled_puts + it.bundled_puts,
             compressed: sum.compressed + it.compressed,
             of_redis_types: sum.of_redis_types + it.of_redis_types,
+            computed: sum.computed + it.computed,
         })
+    }
+
+    /// Takes note of a client's program that writes, and of its session and sequence number.
+    pub fn note_program(&mut self, stamp: Option<(u64, u64)>, program: &Program) {
+        self.sent.note(stamp, program);
     }
 
     /// Returns the nodes that became leader of some shard since the last call.
@@ -319,14 +328,21 @@ impl Shard {
         }
     }
 
-    fn observe(&mut self, seen: &mut Seen, core: &Core, replica: &Replica, disk: &SimDisk) -> Verdict {
+    fn observe(
+        &mut self,
+        seen: &mut Seen,
+        core: &Core,
+        replica: &Replica,
+        disk: &SimDisk,
+        sent: &Sent,
+    ) -> Verdict {
         let is_new = seen.end_lsn == Lsn(u64::MAX);
         self.observe_log(seen, core, replica, disk)?;
         if is_new {
             open_changes::check(seen.raft_id, &seen.mirror, replica.raft.committed().0)?;
         }
         self.observe_flushes(seen, core, replica, disk);
-        self.observe_commits(seen, replica)?;
+        self.observe_commits(seen, replica, sent)?;
         if seen.conf_index != replica.members.index.0 {
             (seen.conf_index, seen.conf_state) = (replica.members.index.0, replica.raft.conf_state());
         }
@@ -379,7 +395,7 @@ impl Shard {
         seen.flushed = seen.flushed.max(flushed);
     }
 
-    fn observe_commits(&mut self, seen: &mut Seen, replica: &Replica) -> Verdict {
+    fn observe_commits(&mut self, seen: &mut Seen, replica: &Replica, sent: &Sent) -> Verdict {
         let (before, committed) = (seen.cursors.committed, replica.raft.committed().0);
         if committed == before {
             return Ok(());
@@ -403,7 +419,7 @@ impl Shard {
                 if let Some((into, reference)) = self.reference.split_by(entry) {
                     self.cut_off.push((into, Shard::new(self.commitment.of_cut_off(), reference)));
                 }
-                self.reference.apply(entry)?;
+                self.reference.apply(entry, sent)?;
             }
         }
         if let Some(of) = newest.filter(|of| replica.raft.is_leader() && *of != term) {

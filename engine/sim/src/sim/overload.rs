@@ -103,6 +103,8 @@ fn remove_faults(plan: &mut Plan) {
     (plan.wal.segment_bytes, plan.wal.batch_bytes_max, plan.wal.cache_bytes_max) =
         (128 << 10, 24 << 10, 1 << 20);
     plan.sessions.limits = SessionLimits::STANDARD;
+    // The load is measured in writes of a known work.
+    (plan.workload.updates, plan.store.values.cold_keys) = (0, 0);
     plan.raft = raft::Config::new(plan.raft.id);
 }
 

@@ -96,6 +96,8 @@ pub struct Workload {
     pub reconnects: u64,
     /// Share of the values that compress.
     pub compressible: u64,
+    /// Share of the operations that are updates which a leader may compute.
+    pub updates: u64,
 }
 
 /// Network faults.
@@ -241,6 +243,8 @@ pub struct Values {
     pub rot: u64,
     /// True if pointers lack the header, as in earlier releases.
     pub has_former_pointers: bool,
+    /// Chance that an engine denies that a key is young. The keys are so few that nearly all would be.
+    pub cold_keys: u64,
 }
 
 impl Values {
@@ -258,6 +262,7 @@ impl Values {
             replay_bytes: on(rng, 300_000, 4 << 10, 128 << 10),
             rot: if workload.has_large_values() { on(rng, 600_000, 20_000, 500_000) } else { 0 },
             has_former_pointers: rng.coin(),
+            cold_keys: if workload.updates > 0 { *rng.pick(&[300_000, 900_000, 1_000_000]) } else { 0 },
         }
     }
 }
@@ -448,6 +453,7 @@ impl Workload {
             bursts: on(bursts, 700_000, 150 * MS, SECOND),
             reconnects: on(bursts, 700_000, 50_000, 400_000),
             compressible: on(&mut Rng::new(seed, "compressible"), 750_000, 200_000, 600_000),
+            updates: on(&mut Rng::new(seed, "updates"), 400_000, 150_000, 400_000),
         }
     }
 

@@ -437,6 +437,11 @@ impl StorageEngine for SimEngine {
         start.map_or_else(|| Ok((self.get(key, tier)?, 0)), Ok)
     }
 
+    fn is_young(&self, _: &[u8]) -> bool {
+        let state = &mut *self.state();
+        !state.rng.chance(state.settings.cold_keys)
+    }
+
     fn is_damaged(&self) -> bool {
         self.findings.count() > 0 || self.state().needs_copy
     }

@@ -20,6 +20,7 @@ use super::oracle::{Claim, Oracle, StaleRead, Verdict, violated};
 use super::plan::{Plan, Workload as Settings};
 use super::rng::Rng;
 use crate::machine::command::StoredKeyBuf;
+use crate::machine::names::BATCH;
 
 /// The parts of a request that are needed to check its answer.
 #[derive(Clone, Debug)]
@@ -202,6 +203,9 @@ impl Workload {
             return operation;
         }
         let shard = 1 + u32::try_from(self.rng.below(u64::from(self.shards))).expect("few shards");
+        if self.rng.chance(self.settings.updates) {
+            return self.update(shard);
+        }
         if self.settings.has_large_values() && self.rng.chance(LARGE_PROGRAMS) {
             return self.large_program(shard);
         }
@@ -212,6 +216,9 @@ impl Workload {
     /// Returns an operation of a burst: mostly a put. Most use keys of their own, because the time to check a history
     /// doubles with each concurrent write of a key.
     pub fn make_up_for_burst(&mut self, shard: u32, memory: &HashMap<Bytes, (u64, u64)>) -> Operation {
+        if self.rng.chance(self.settings.updates) {
+            return self.update(shard);
+        }
         let own = self.settings.keys + self.rng.index(bursts::KEYS);
         let key = if self.rng.chance(125_000) { self.some_key(shard) } else { self.use_key(shard, own) };
         match self.rng.below(100) {
@@ -338,6 +345,23 @@ impl Workload {
             3 => &[&["GETDEL", "a"], &["INCR", "a"]],
             4 => &[&["RENAME", "a", "n"], &["INCR", "n"], &["INCR", "e"]],
             _ => &[&["GET", "n"], &["MGET", "a", "e"]],
+        };
+        self.execute(shard, names, number)
+    }
+
+    /// Like [`Self::program`], with commands that a leader may compute; or a put of their counter.
+    fn update(&mut self, shard: u32) -> Operation {
+        let number = self.rng.between(1, 2_000);
+        let names: &[&[&str]] = match self.rng.below(6) {
+            0..=1 => &[&["INCR", "n"]],
+            2 => &[&["APPEND", "e", "#"], &["PEXPIRE", "e", "#"]],
+            3 => &[&["DECR", "a"], &["GET", "n"], &["PTTL", "e"]],
+            4 => &[&[BATCH, "n"], &["INCRBY", "n", "#"], &["APPEND", "a", "#"], &["INCR", "n"]],
+            _ => {
+                let key = Bytes::from([b"{", &self.some_name(shard)[..], b"}n"].concat());
+                let (value, ttl_ms) = (Bytes::from(number.to_string()), self.rng.coin().then_some(number));
+                return self.write(shard, vec![Mutation::Put { key, value, ttl_ms }], Vec::new());
+            }
         };
         self.execute(shard, names, number)
     }

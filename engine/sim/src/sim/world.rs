@@ -242,8 +242,8 @@ impl World {
     pub fn account(&mut self) -> (u64, u64, Counts, AddedCounts) {
         self.counts.cut = u64::from(self.oracle.shards() - 1 - self.setup.plan.shards);
         self.counts.committed = (0..self.oracle.shards()).map(|shard| self.oracle.committed(shard)).sum();
-        let Tally { bundles, bundled_puts, compressed, .. } = self.oracle.tally();
-        let added = AddedCounts { bundles, bundled_puts, compressed, ..self.added_counts };
+        let Tally { bundles, bundled_puts, compressed, computed, .. } = self.oracle.tally();
+        let added = AddedCounts { bundles, bundled_puts, compressed, computed, ..self.added_counts };
         (self.now, self.workload.answered(), self.counts, added)
     }
 

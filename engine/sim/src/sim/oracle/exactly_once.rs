@@ -18,6 +18,11 @@ pub struct ExactlyOnce {
 }
 
 impl ExactlyOnce {
+    /// True if an entry that was observed has executed this write.
+    pub fn has_executed(&self, session: &Session) -> bool {
+        self.executed.contains_key(&(session.client, session.sequence))
+    }
+
     /// Checks the write of `session` in the entry `index`. `outcome` is the answer of the state machine;
     /// `changed` is true if user data changed. `horizon` is the last entry of which the state machine has
     /// forgotten anything.

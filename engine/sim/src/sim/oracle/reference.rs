@@ -10,6 +10,7 @@ use raft::testing::checker::Violation;
 use raft::{ConfState, Entry};
 
 use super::super::store::SimEngine;
+use super::computed::{Computed, Sent};
 use super::exactly_once::ExactlyOnce;
 use super::unique_versions::{UniqueVersions, Writer};
 use super::writes::{Write, Writes, record_of};
@@ -101,7 +102,7 @@ impl Reference {
     }
 
     /// Applies the next committed entry.
-    pub fn apply(&mut self, entry: &Entry) -> Verdict {
+    pub fn apply(&mut self, entry: &Entry, sent: &Sent) -> Verdict {
         let index = entry.index.0;
         let entry = machine_entry(entry.clone(), true);
         let payload = entry.payload.clone();
@@ -113,6 +114,8 @@ impl Reference {
             writes.all.iter().map(|write| write.keys().iter().map(value).collect()).collect()
         };
         let before = visible(&self.engine);
+        let view = || self.engine.view().ok().flatten().expect("a live engine");
+        let computed = writes.computed().map(|program| (program, view()));
         self.machine.report_writes(writes.program.is_some());
         let applied = self.machine.apply(&[entry]).map_err(|error| Violation {
             property: "what is committed can be applied",
@@ -130,6 +133,16 @@ impl Reference {
             return violated("every write has an outcome", detail);
         }
         self.tally.compressed += u64_of(writes.compressed());
+        self.tally.computed += u64::from(computed.is_some());
+        if let Some((program, before)) = computed
+            && let (session, outcome @ Outcome::Executed(_)) = (writes.all[0].session, &applied.outcomes[0].1)
+            && !session.is_some_and(|it| self.exactly_once.has_executed(&it))
+        {
+            sent.check(
+                session,
+                &Computed { index, clock_ms, program, outcome, before, after: &self.engine },
+            )?;
+        }
         if writes.is_bundle {
             self.tally.bundles += 1;
             self.tally.bundled_puts += u64_of(writes.all.len());
@@ -229,13 +242,13 @@ fn check_swap(index: u64, write: &Write<'_>, outcome: &Outcome, before: &[Option
     Ok(())
 }
 
-fn stored(engine: &SimEngine, key: &[u8]) -> Option<Bytes> {
+pub fn stored(engine: &SimEngine, key: &[u8]) -> Option<Bytes> {
     match engine.get(key, ReadTier::All) {
         Ok(Lookup::Found(value)) => Some(value),
         _ => None,
     }
 }
 
-fn is_visible(stored: &Bytes, clock_ms: u64) -> bool {
+pub fn is_visible(stored: &Bytes, clock_ms: u64) -> bool {
     Record::parse(stored).is_ok_and(|record| record.is_visible(clock_ms))
 }

@@ -54,6 +54,11 @@ impl<'a> Writes<'a> {
         self.program.is_some_and(|program| program.level >= level::REDIS_TYPES)
     }
 
+    /// Returns the program if a leader has computed it. Unlike [`Program::is_computed`], this ignores its feature level.
+    pub fn computed(&self) -> Option<Program<'a>> {
+        self.program.filter(|it| it.commands().any(|(_, args)| args[0] == directive::COMPUTED))
+    }
+
     /// Returns the time at which the leader ran the script, if the entry has the writes of one.
     pub fn script_ms(&self) -> Option<u64> {
         let (_, args) = self.program?.commands().find(|(_, args)| args[0] == directive::SCRIPTED)?;

@@ -8,7 +8,7 @@
 //! | `w` | a list from which only consumers pop. It is seldom written, so that no later push hides a lost wake-up |
 //! | `e` | a list with a short time to live |
 //! | `n` | a counter |
-//! | `z`, `s` | a sorted set and a stream |
+//! | `h`, `z`, `s` | a hash, a sorted set and a stream |
 
 use bytes::Bytes;
 use net::protocol::{Op, Program, ProgramCommand};
@@ -38,12 +38,24 @@ const MOVE: &str =
 const EXTEND: &str = "local n = redis.call('LLEN', KEYS[1]) redis.call('RPUSH', KEYS[1], ARGV[1]) \
                       if n == 0 then redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return n + 1";
 
-/// Pipelines with reads between their writes. Those with only `SET` and `DEL` may become mutations.
-const PIPELINES: [&[&str]; 4] = [
+/// Pipelines with reads between their writes. Those with only `SET` and `DEL` may become mutations. The last one may
+/// be computed.
+const PIPELINES: [&[&str]; 5] = [
     &["TYPE d", "SET d $1", "GET n", "LLEN e"],
     &["GET d", "DEL d", "LLEN q", "SET d $1"],
     &["LLEN e", "INCR n", "GET n", "LINDEX q 0", "LPOP q"],
     &["SET d $1", "MGET n d", "EXISTS e r", "DEL z"],
+    &["LLEN e", "HINCRBY h count 1", "GET n", "INCR n"],
+];
+
+/// Transactions that a leader may compute. Scripts and pipelines write their keys too.
+const UPDATES: [&[&str]; 6] = [
+    &["INCRBY n #"],
+    &["APPEND d #", "GET n"],
+    &["HSET h field $1", "PEXPIRE h #"],
+    &["HINCRBY h count #", "HGET h field"],
+    &["RPUSH e $1", "PEXPIRE e # NX"],
+    &["ZINCRBY z # member"],
 ];
 
 /// A write.
@@ -116,6 +128,7 @@ impl Application {
             word => self.argument(word),
         };
         let (script, lines): (Option<(&str, &str)>, &[&str]) = match rng.below(100) {
+            _ if rng.chance(self.sizes[0].updates) => (None, *rng.pick(&UPDATES)),
             0..=14 if self.length("q") < LENGTH_MAX => (None, &["RPUSH q $1 $2 $3"]),
             15..=19 if self.length("q") < LENGTH_MAX => (None, &["LPUSH q $1", "LINDEX q -1"]),
             0..=25 => (None, &["LPOP q 2"]),
@@ -149,7 +162,8 @@ impl Application {
         let value = value_of(self.elements, &self.sizes[usize::from(rng.chance(400_000))]);
         let argument = |word: &str| if word == "$1" { value.clone() } else { self.argument(word) };
         let command = |line: &str| self.command(line.split(' ').map(argument));
-        let commands: Vec<_> = rng.pick(&PIPELINES).iter().copied().map(command).collect();
+        let pipelines = &PIPELINES[..PIPELINES.len() - usize::from(self.sizes[0].updates == 0)];
+        let commands: Vec<_> = rng.pick(pipelines).iter().copied().map(command).collect();
         let marked = [command(&format!("{BATCH} d"))].into_iter().chain(commands.clone()).collect();
         let (mixed, reads) = MixedBatch::plan(self.program(marked)).expect("a read comes before a write");
         (Job { mixed: Some(mixed), ..Job::plain(self.program(commands)) }, reads)
@@ -160,6 +174,7 @@ impl Application {
         let lines: &[&str] = match ["q", "r", "w"].iter().any(|key| self.length(key) > 0) {
             _ if self.model.is_empty() => return None,
             true => &["LPOP q 3", "LPOP r 3", "LPOP w"],
+            false if self.length("h") > 0 => &["HGET h count", "DEL h"],
             false => &["GET n", "ZPOPMIN z 2", "XLEN s", "DEL d e n z s"],
         };
         let command = |line: &&str| self.command(line.split(' ').map(|word| self.argument(word)));
