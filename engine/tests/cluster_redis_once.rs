@@ -5,12 +5,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use engine::cluster::level::NEWEST;
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, Settings, Signal, extent, until};
+use crate::harness::{Cluster, Redis, Settings, Signal, Wire, extent, read_log, until};
 
 const SHARD: u32 = 1;
 const WORKERS: usize = 12;
+const COLD_KEYS: u32 = 100;
+const SOON: Duration = Duration::from_secs(30);
 
 /// Counts, and passes long values through a string and a list, until `stop`. Returns the counts that it got.
 fn work(address: SocketAddr, worker: usize, rounds: &AtomicUsize, stop: &AtomicBool) -> Vec<i64> {
@@ -86,4 +89,69 @@ fn writes_in_flight_take_effect_once_when_their_leader_fails() {
     counts.sort_unstable();
     assert!(counts.iter().copied().eq((1..).take(counts.len())), "a count is missing or was given twice");
     assert_eq!(Redis::connect(cluster.node(1).resp).ask("GET count"), Value::bulk(counts.len().to_string()));
+}
+
+/// Updates a hash of over 1 KiB, a counter and a sorted set for each of many numbers. Rounds count from 1.
+fn update_all(cluster: &Cluster, round: i64) {
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    for key in 0..COLD_KEYS {
+        let long = if round == 1 { format!(" one {key:0600} two {key:0600}") } else { String::new() };
+        let commands = [
+            format!("HSET hash-{key} round round-{round}{long}"),
+            format!("INCR count-{key}"),
+            format!("ZADD scores-{key} {key} member-{round}"),
+        ];
+        let replies = redis.ask_all(&commands.each_ref().map(String::as_str));
+        assert_eq!(replies, [if round == 1 { 3 } else { 0 }, round, 1].map(Value::Integer), "{key}");
+    }
+}
+
+#[test]
+fn computed_updates_survive_restarts_and_a_crash_of_all_nodes() {
+    let settings = Settings { shards: 1, request_timeout_ms: 15_000, ..Settings::default() };
+    let mut cluster = Cluster::start(Settings { compare_interval_s: Some(1), ..settings });
+    for node in cluster.nodes() {
+        until("the feature level", SOON, || {
+            let (_, hello) = Wire::connect(node.binary, None).map_err(|error| error.to_string())?;
+            if hello.map.level >= NEWEST { Ok(()) } else { Err(hello.map.level.to_string()) }
+        });
+    }
+    update_all(&cluster, 1);
+    // An orderly stop stores all young values, and the caches begin empty.
+    for node in 1..=3 {
+        cluster.node(node).signal(Signal::Terminate);
+        assert!(cluster.node_mut(node).wait_exit(SOON).success());
+        cluster.node_mut(node).start();
+        cluster.wait_until_caught_up(node, SOON);
+    }
+    update_all(&cluster, 2);
+    cluster.kill_all();
+    let has_whole_hash = (1..=3).flat_map(|node| read_log(&cluster, node, 0, SHARD).payloads).any(|entry| {
+        let text = String::from_utf8_lossy(&entry);
+        entry.len() > 1200 && text.contains("RINGKV.COMPUTED") && text.contains("round-2")
+    });
+    assert!(has_whole_hash, "no update of a stored hash was computed");
+
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    let mut redis = Redis::connect(cluster.node(2).resp);
+    for key in 0..COLD_KEYS {
+        let commands = [
+            format!("HMGET hash-{key} round two"),
+            format!("GET count-{key}"),
+            format!("ZCARD scores-{key}"),
+        ];
+        let fields = Value::Array(vec![Value::bulk("round-2"), Value::bulk(format!("{key:0600}"))]);
+        let replies = redis.ask_all(&commands.each_ref().map(String::as_str));
+        assert_eq!(replies, [fields, Value::bulk("2"), Value::Integer(2)], "{key}");
+    }
+    until("the replicas to be compared", SOON, || {
+        assert_eq!(redis.ask("SET other 1"), Value::OK);
+        let cores: Vec<_> = cluster.statuses().into_values().flat_map(|status| status.cores).collect();
+        assert!(cores.iter().all(|core| core.counters.digest_differences == 0), "{cores:?}");
+        match cores.iter().map(|core| core.counters.digests_compared).sum::<u64>() {
+            2.. => Ok(()),
+            compared => Err(format!("{compared} comparisons")),
+        }
+    });
 }

@@ -5,6 +5,7 @@ mod apply;
 mod bundles;
 mod clocks;
 mod cluster;
+mod cold_keys;
 mod collections;
 mod compaction;
 mod early_reads;

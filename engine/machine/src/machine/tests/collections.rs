@@ -1,6 +1,7 @@
 //! Programs of level 6: collections, their garbage, spaces and scripts.
 
 mod batches;
+mod computed;
 mod flush;
 mod limits;
 mod retries;
