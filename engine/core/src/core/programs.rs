@@ -5,6 +5,7 @@ use net::protocol::{
     Access, Op, Oversize, Program, ProgramCommand, Refusal, Request, Watched, WriteConsistency,
 };
 
+use super::condition::adds_data;
 use super::polls::is_long_poll;
 use super::replica::{Change, Query};
 use super::requests::{check_session, len64};
@@ -95,7 +96,10 @@ impl Core {
         program: &Program,
     ) -> Result<(), Refusal> {
         let mut computed = None;
-        if self.shards.replica(request.shard).computes() {
+        // A full disk admits removals because their entries are small.
+        if self.shards.replica(request.shard).computes()
+            && (!self.disks.some_are_full || adds_data(&request.op))
+        {
             // The waiting puts come before this entry, and may write its keys.
             self.propose_waiting(request.shard);
             let (clock, value_bytes_max) = (self.clock(), usize_of(self.config.value_bytes_max));

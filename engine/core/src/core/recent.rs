@@ -16,6 +16,7 @@ use raft::mutation::AddedMutation;
 use raft::{Index, Nanos};
 
 use super::replica::{Change, Clock, Replica};
+use crate::machine::command::StoredKey;
 use crate::machine::directive::Space;
 use crate::machine::early::{self, Basis, Reduced};
 use crate::machine::{Terms, computed};
@@ -97,9 +98,18 @@ impl RecentWrites {
         clock: Clock,
         value_bytes_max: usize,
     ) -> Option<Program> {
-        drop(computed::updated_keys(program)?);
+        let mut updated = computed::updated_keys(program)?;
         // The engine has all applied entries, and perhaps later ones.
-        let mut written = self.written_after(replica, replica.raft.applied(), clock.now)?;
+        let written = self.written_after(replica, replica.raft.applied(), clock.now)?;
+        let mut written = Vec::from_iter(written.filter(|_| !AddedMutation::ComputeOnStaleKey.is_active()));
+        written.sort_unstable();
+        let is_written = |hash: u64| written.binary_search(&hash).is_ok();
+        // A hot key must not cost a needless execution.
+        if updated.any(|key| {
+            StoredKey::parse(key.as_bytes()).is_ok_and(|key| is_written(early::hash(key.user_key())))
+        }) {
+            return None;
+        }
         let terms = Terms {
             space: Space::of(program),
             slots: replica.slots,
@@ -109,10 +119,8 @@ impl RecentWrites {
             level: clock.level,
             value_bytes_max,
         };
-        let (results, mut read) = computed::compute(replica.engine.as_ref(), terms, program)?;
-        read.sort_unstable();
-        let is_stale = written.any(|hash| read.binary_search(&hash).is_ok());
-        (!is_stale || AddedMutation::ComputeOnStaleKey.is_active()).then_some(results)
+        let (results, read) = computed::compute(replica.engine.as_ref(), terms, program)?;
+        (!read.into_iter().any(is_written)).then_some(results)
     }
 
     /// Returns the hashes of the keys that a leader's entries after `index` may write, if they are all known.

@@ -6,8 +6,8 @@
 //! RINGKV.RECORD stored-key header data          for each changed key
 //! ```
 //!
-//! Invariant: the entry has the effect and the replies that the program itself would have in its place. The leader ensures that
-//! no earlier entry changes a key that the program has read.
+//! Invariant: the entry has the effect and the replies that the program itself would have in its place, except that a batch
+//! never ends early. The leader ensures that no earlier entry changes a key that the program has read.
 
 use bumpalo::Bump;
 use bytes::Bytes;
@@ -22,27 +22,11 @@ use super::redis::table::{self, CommandFlags, CommandSpec};
 use super::{Machine, Outcome, ReadError, Replies, early};
 use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine};
 
-/// The commands that change the value of their first argument, in a time that the size of both limits.
-const UPDATES: [&str; 19] = [
-    "append",
-    "decr",
-    "decrby",
-    "hdel",
-    "hincrby",
-    "hincrbyfloat",
-    "hmset",
-    "hset",
-    "hsetnx",
-    "incr",
-    "incrby",
-    "incrbyfloat",
-    "lpush",
-    "rpush",
-    "sadd",
-    "srem",
-    "zadd",
-    "zincrby",
-    "zrem",
+/// The commands that change the value of their first argument, in a time that the size of both limits. That is not so for
+/// floating-point sums.
+const UPDATES: [&str; 17] = [
+    "append", "decr", "decrby", "hdel", "hincrby", "hmset", "hset", "hsetnx", "incr", "incrby", "lpush",
+    "rpush", "sadd", "srem", "zadd", "zincrby", "zrem",
 ];
 /// Limits on the work of the executor: the arguments of a program, a record that it reads, and all of these.
 const ARGS_MAX: usize = 1024;
@@ -76,7 +60,8 @@ pub fn updated_keys(program: &Program) -> Option<impl Iterator<Item = StoredKeyB
 fn may_accompany(spec: &CommandSpec) -> bool {
     let is_short_read =
         spec.flags.contains(CommandFlags::READONLY) && spec.flags.contains(CommandFlags::FAST);
-    (is_short_read && !spec.flags.contains(CommandFlags::INTERNAL))
+    // A time of day depends on the clock offset, which an earlier entry may change.
+    (is_short_read && !spec.flags.contains(CommandFlags::INTERNAL) && !spec.name.ends_with("expiretime"))
         || matches!(spec.name.as_str(), "expire" | "pexpire")
 }
 
@@ -88,6 +73,7 @@ pub fn compute(engine: &dyn StorageEngine, terms: Terms, program: &Program) -> O
         Replies::default(),
     );
     let (directives, commands) = directive::split(program);
+    keys.records_removals = true;
     for command in commands {
         replies.run(&mut keys, command.namespace, &command.args).ok()?;
         if replies.bytes() > BYTES_MAX {
@@ -101,7 +87,7 @@ pub fn compute(engine: &dyn StorageEngine, terms: Terms, program: &Program) -> O
     let session = directives.iter().filter(|it| it.args[0] == SESSION).cloned();
     let mut commands = Vec::from_iter(session.chain([directive::new(COMPUTED, [replies.finish()])]));
     for (key, change) in changes.keys {
-        let value = change.value?;
+        let value = change.value.filter(|_| change.removed.is_none())?;
         let Body::Plain(data) = &value.body else { return None };
         let header = value.body.record(value.flags, value.expiry_ms, terms.index).0;
         let (key, header) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&header));

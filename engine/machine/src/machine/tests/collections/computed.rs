@@ -7,19 +7,17 @@ use crate::machine::computed::{compute, updated_keys};
 const SESSION: Session = Session { client: 7, sequence: 1, acked_below: 1, since: Some(1) };
 
 /// One program for each command that is a reason to compute, and some with several commands.
-const PROGRAMS: [&str; 26] = [
+const PROGRAMS: [&str; 24] = [
     "APPEND k 7",
     "DECR k",
     "DECRBY k 3",
     "HDEL k f",
     "HINCRBY k f 3",
-    "HINCRBYFLOAT k f 0.5",
     "HMSET k f 3 h 4",
     "HSET k f 3 h 4",
     "HSETNX k f 3",
     "INCR k",
     "INCRBY k 3",
-    "INCRBYFLOAT k 0.5",
     "LPUSH k x y",
     "RPUSH k x y",
     "SADD k a x",
