@@ -96,8 +96,9 @@ impl Core {
         program: &Program,
     ) -> Result<(), Refusal> {
         let mut computed = None;
-        // A full disk admits removals because their entries are small.
+        // Results may be far longer than their request, by which a gate and a full disk have admitted it.
         if self.shards.replica(request.shard).computes()
+            && !self.throttle.presses(request.shard)
             && (!self.disks.some_are_full || adds_data(&request.op))
         {
             // The waiting puts come before this entry, and may write its keys.

@@ -121,8 +121,7 @@ pub struct Replica {
     pub members: Members,
     /// Puts that are not proposed yet, in the order of their arrival.
     pub waiting_puts: Vec<WaitingPut>,
-    /// Rises with updates of cold keys: see [`cold`].
-    cold_score: u8,
+    coldness: cold::Coldness,
     writes: Writes,
     reads: Reads,
     freshness: Freshness,

@@ -125,6 +125,11 @@ impl Throttle {
         !self.gates.is_empty()
     }
 
+    /// True if the bytes of a shard's requests are limited.
+    pub fn presses(&self, shard: u32) -> bool {
+        self.pressures.contains_key(&shard)
+    }
+
     /// Takes note that writes or scripts must wait.
     pub fn note_cause(&mut self, cause: Cause, now: Nanos) {
         let (first, last) = self.waits[cause as usize];

@@ -87,7 +87,8 @@ pub fn compute(engine: &dyn StorageEngine, terms: Terms, program: &Program) -> O
     let session = directives.iter().filter(|it| it.args[0] == SESSION).cloned();
     let mut commands = Vec::from_iter(session.chain([directive::new(COMPUTED, [replies.finish()])]));
     for (key, change) in changes.keys {
-        let value = change.value.filter(|_| change.removed.is_none())?;
+        // `ringkv recover` may remove a damaged body before it replays the log. The entry would bring its head back.
+        let value = change.value.filter(|it| change.removed.is_none() && it.body_id().is_none())?;
         let Body::Plain(data) = &value.body else { return None };
         let header = value.body.record(value.flags, value.expiry_ms, terms.index).0;
         let (key, header) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&header));

@@ -16,11 +16,21 @@ use crate::machine::computed;
 const COLD_POINTS: u8 = 3;
 const SCORE_MIN: u8 = 32;
 const SCORE_MAX: u8 = 64;
+/// While the score is 0, only one in this many programs is examined.
+const SAMPLE_EVERY: u8 = 16;
+
+/// How often the updates of a shard have cold keys.
+#[derive(Debug, Default)]
+pub(super) struct Coldness {
+    score: u8,
+    /// Number of programs until the next one is examined.
+    to_skip: u8,
+}
 
 impl Replica {
     /// True if the shard's recent updates had enough cold keys.
     pub(crate) fn computes(&self) -> bool {
-        self.cold_score >= SCORE_MIN
+        self.coldness.score >= SCORE_MIN
     }
 
     /// Takes note of the keys of an unchecked program. If it is to be computed, returns the number of reads that fetch them. Each
@@ -32,13 +42,18 @@ impl Replica {
         clock: Clock,
         outputs: &mut Outputs,
     ) -> Option<usize> {
+        if self.coldness.score == 0 && self.coldness.to_skip > 0 {
+            self.coldness.to_skip -= 1;
+            return None;
+        }
+        self.coldness.to_skip = SAMPLE_EVERY - 1;
         let mut reads = 0;
         for key in computed::updated_keys(program).filter(|_| clock.level >= level::REDIS_LIMITS)? {
             if self.engine.is_young(key.as_bytes()) {
-                self.cold_score = self.cold_score.saturating_sub(1);
+                self.coldness.score = self.coldness.score.saturating_sub(1);
                 continue;
             }
-            self.cold_score = (self.cold_score + COLD_POINTS).min(SCORE_MAX);
+            self.coldness.score = (self.coldness.score + COLD_POINTS).min(SCORE_MAX);
             if self.computes() {
                 let mut task =
                     self.own_task(Query::Fetch(number, Bytes::copy_from_slice(key.as_bytes())), clock);

@@ -69,7 +69,7 @@ impl Replica {
             active_at: Nanos::ZERO,
             members: Members::new(raft.conf_state(), seed.applied, now),
             waiting_puts: Vec::new(),
-            cold_score: 0,
+            coldness: Default::default(),
             writes: Writes::default(),
             reads: Reads::default(),
             freshness: Freshness::default(),

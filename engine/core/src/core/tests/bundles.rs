@@ -135,16 +135,16 @@ fn other_writes_wait_for_the_round_too_and_keep_their_order() {
 fn a_full_round_is_not_left_for_the_end_of_the_turn() {
     let (mut cluster, leader) = settled(BUNDLES);
     let large = put("k", &"v".repeat(60 << 10));
-    let asked = Vec::from_iter((0..10).map(|_| cluster.ask(leader, large.clone(), "k")));
+    let asked = Vec::from_iter((0..19).map(|_| cluster.ask(leader, large.clone(), "k")));
     let node = cluster.node(leader);
     let (before, mut handled) = (node.core.counters.requests, Vec::new());
     while let Some(event) = node.events.pop_front() {
         node.core.handle(event);
         handled.push(node.core.counters.requests - before);
     }
-    assert_eq!(handled, [0, 0, 0, 0, 0, 0, 0, 0, 9, 10]);
+    assert_eq!(handled, Vec::from_iter((1..=19).map(|arrived| arrived / 9 * 9)));
     cluster.settle();
-    assert_eq!(offsets_of(&mut cluster, leader, &asked), Vec::from_iter(0..10));
+    assert_eq!(offsets_of(&mut cluster, leader, &asked), Vec::from_iter(0..19));
 }
 
 #[test]

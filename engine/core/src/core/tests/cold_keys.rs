@@ -10,7 +10,7 @@ use net::resp::Value;
 use super::programs::{WRITE, execute, replies};
 use super::*;
 use crate::cluster::level;
-use crate::core::{ConnectionId, Effect, Origin};
+use crate::core::{ConnectionId, Effect, Origin, Pressure};
 use crate::machine::command::{COMPARED_RANGE, decode};
 use crate::store::{
     Applied, Look, Lookup, META_TAG, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats,
@@ -103,7 +103,7 @@ fn start(level: Level) -> Cluster {
 
 /// Sends so many updates that the shard's leader begins to compute them. They change nothing.
 fn raise_score(cluster: &mut Cluster) {
-    for _ in 0..20 {
+    for _ in 0..40 {
         cluster.do_at_leader(A, execute(A, WRITE, &[&["HDEL", "{k}absent", "field"]])).unwrap();
     }
 }
@@ -276,6 +276,17 @@ fn removal_of_an_element_is_not_computed_on_full_disks() {
     cluster.pass(1_000);
     raise_score(&mut cluster);
     assert_eq!(run(&mut cluster, execute(B, WRITE, &[&["SREM", B, "x"]])), (1, false));
+}
+
+#[test]
+fn update_is_not_computed_under_pressure() {
+    let mut cluster = computing();
+    for (pressure, expected) in [(Pressure::allowing(1 << 20), (1, false)), (Pressure::NONE, (2, true))] {
+        cluster.nodes.iter_mut().for_each(|node| node.core.set_pressure(pressure));
+        cluster.pass(5_000);
+        raise_score(&mut cluster);
+        assert_eq!(run(&mut cluster, increment(B)), expected);
+    }
 }
 
 #[test]

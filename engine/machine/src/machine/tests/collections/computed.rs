@@ -116,9 +116,10 @@ fn program_that_needs_more_than_short_records_is_not_computed() {
     let long_list = push("k", 500);
     let long_hash = (0..400).fold("HSET k".to_owned(), |line, field| format!("{line} {field} {field:0100}"));
     let expired_list = format!("{long_list}; PEXPIRE k 1000");
-    let cases: [(&str, &str, &str); 7] = [
+    let cases: [(&str, &str, &str); 8] = [
         ("writes rows", "RPUSH k a", &long_list),
         ("reads rows", &long_hash, &long_hash),
+        ("has a body", &long_list, "LPUSH k x"),
         ("leaves a body without a head", &expired_list, "RPUSH k new"),
         ("removes the last element", "SADD k a", "SREM k a"),
         ("removes its key", "SET k 1", "INCR k; EXPIRE k 0"),
