@@ -9,7 +9,6 @@ mod introspect;
 mod load;
 mod movable;
 
-use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -129,7 +128,7 @@ pub type KeyPositions = std::iter::StepBy<std::ops::Range<usize>>;
 
 struct Table {
     commands: Vec<CommandSpec>,
-    by_name: HashMap<String, usize>,
+    by_name: foldhash::HashMap<String, usize>,
 }
 
 static TABLE: LazyLock<Table> = LazyLock::new(|| {

@@ -131,15 +131,22 @@ impl<'a> Program<'a> {
     /// The commands, in order: the namespace, and the arguments starting with the name. Compressed values are not
     /// expanded.
     pub fn commands(&self) -> impl ExactSizeIterator<Item = (u8, Vec<&'a [u8]>)> + use<'a> {
-        let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
-        let mut next = move || cursor.take_command().expect("decode checked every part of this payload");
-        (0..usize_of(self.commands)).map(move |_| next())
+        self.commands_as(std::convert::identity)
     }
 
     /// Like [`Self::commands`], as parts of the `payload` that the program was decoded from.
     pub(in crate::machine) fn commands_in(&self, payload: &Bytes) -> impl Iterator<Item = (u8, Vec<Bytes>)> {
-        let shared = |args: Vec<&[u8]>| args.into_iter().map(|arg| payload.slice_ref(arg)).collect();
-        self.commands().map(move |(namespace, args)| (namespace, shared(args)))
+        self.commands_as(|arg| payload.slice_ref(arg))
+    }
+
+    fn commands_as<T, F: Fn(&'a [u8]) -> T>(
+        &self,
+        convert: F,
+    ) -> impl ExactSizeIterator<Item = (u8, Vec<T>)> + use<'a, T, F> {
+        let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
+        let mut next =
+            move || cursor.take_command(&convert).expect("decode checked every part of this payload");
+        (0..usize_of(self.commands)).map(move |_| next())
     }
 
     /// Returns the length of the staged payload for which this program stands, if it is the last entry of a large script.
@@ -425,11 +432,11 @@ impl<'a> Cursor<'a> {
         Ok(Watched { key, version: u64_at(header, 0) })
     }
 
-    fn take_command(&mut self) -> Result<(u8, Vec<&'a [u8]>), DecodeError> {
+    fn take_command<T>(&mut self, convert: impl Fn(&'a [u8]) -> T) -> Result<(u8, Vec<T>), DecodeError> {
         let (namespace, count) = self.take_command_header()?;
         let mut args = Vec::with_capacity(usize_of(count).min(self.payload.len() / ARG_HEADER_BYTES));
         for _ in 0..count {
-            args.push(self.take_arg()?.0);
+            args.push(convert(self.take_arg()?.0));
         }
         Ok((namespace, args))
     }
