@@ -317,7 +317,9 @@ impl World {
             | Happening::Collect(_) => {}
             Happening::Deliver { to, from, wall_ms, frame } => self.on_deliver(to, from, wall_ms, frame),
             Happening::Request { node, core, connection, request } => {
-                if self.nodes[node].up {
+                // A node may restart while a request of a lost connection is on its way.
+                let is_lost = connection == overload::CONNECTION && !self.load.awaits(request.id);
+                if self.nodes[node].up && !is_lost {
                     let origin = Origin { core: u32::try_from(core).expect("few cores"), connection };
                     let place = self.place(node, core);
                     self.note_wait(place, &request);

@@ -75,6 +75,13 @@ pub struct Clients {
     pub(super) succeeded_at: BTreeMap<u32, u64>,
 }
 
+impl Clients {
+    /// True if a request has no answer yet, and its connection is not lost.
+    pub(in crate::sim) fn awaits(&self, request: net::types::RequestId) -> bool {
+        self.sent.contains_key(&request.0)
+    }
+}
+
 impl World {
     pub(super) fn begin_load(&mut self, overload: Overload) {
         self.load.load = Some(overload);
