@@ -1,6 +1,6 @@
 //! The shards that requests to this node can reach: the basis of its probes.
 //!
-//! A known leader proves little. The last report names it until another one is elected, and a hibernating leader does not
+//! A known leader proves little. The last report names it for a while after it has gone, and a hibernating leader does not
 //! notice that its followers are gone. So a shard counts only while the node has contact with the leader and with a majority
 //! of the voters. Nodes without a vote do not count at all.
 

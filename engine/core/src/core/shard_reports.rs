@@ -27,6 +27,9 @@ use crate::cluster::replica_id;
 pub(super) const REPORT_PAUSE: Nanos = Nanos::from_millis(10_000);
 /// Number of entries by which a voter may lag before its leader reports more often.
 const BEHIND_MAX: u64 = 1024;
+/// Time after which the sender of a report that was not repeated no longer counts as the leader. A leader that steps down
+/// sends no message, and may have no successor. One repetition may be lost.
+const LEADER_LASTS: Nanos = Nanos::from_millis(25_000);
 /// Time after which a report that its leader has not repeated is replaced by any other.
 const REPORT_LASTS: Nanos = Nanos::from_millis(35_000);
 /// Shards beyond those in the map that may be reported: they are new children of splits.
@@ -110,17 +113,23 @@ impl ShardReports {
             && report.term.saturating_sub(known_term) <= TERM_LEAP_MAX
     }
 
-    /// Stores a report. Returns true if it is newer than the known one and differs from it.
+    /// Returns the time since the report of a shard was last repeated.
+    fn age(&self, shard: u32, now: Nanos) -> Nanos {
+        now.since(self.heard.get(&shard).copied().unwrap_or(now))
+    }
+
+    /// True if a report is older than the known one.
+    fn is_outdated(&self, report: &ShardReport, now: Nanos) -> bool {
+        self.age(report.shard, now) < REPORT_LASTS
+            && self
+                .get(report.shard)
+                .is_some_and(|known| (known.term, known.index) > (report.term, report.index))
+    }
+
+    /// Stores a report. Returns true if it differs from the known one, or names its leader again.
     fn learn(&mut self, report: &ShardReport, now: Nanos) -> bool {
-        let known = self.reports.get(&report.shard);
-        let heard = self.heard.get(&report.shard).copied().unwrap_or(now);
-        let is_old = now.since(heard) < REPORT_LASTS
-            && known.is_some_and(|known| (known.term, known.index) > (report.term, report.index));
-        if is_old {
-            return false;
-        }
+        let is_new = self.get(report.shard) != Some(report) || self.age(report.shard, now) >= LEADER_LASTS;
         self.heard.insert(report.shard, now);
-        let is_new = known != Some(report);
         if is_new {
             self.reports.insert(report.shard, report.clone());
         }
@@ -198,16 +207,17 @@ impl Core {
     }
 
     /// Handles reports of leaders.
-    pub(super) fn on_reports(&mut self, reports: Vec<ShardReport>) {
-        let new: Vec<ShardReport> =
-            reports.into_iter().filter(|report| self.shard_reports.learn(report, self.now)).collect();
-        if new.is_empty() {
-            return;
+    pub(super) fn on_reports(&mut self, mut reports: Vec<ShardReport>) {
+        reports.retain(|report| !self.shard_reports.is_outdated(report, self.now));
+        let new: Vec<&ShardReport> =
+            reports.iter().filter(|report| self.shard_reports.learn(report, self.now)).collect();
+        if !new.is_empty() {
+            new.iter().for_each(|report| self.follow_group(report.shard));
+            self.control.note_reports(&self.map);
         }
-        new.iter().for_each(|report| self.follow_group(report.shard));
-        self.control.note_reports(&self.map);
-        if self.config.core == 0 && self.config.cores > 1 {
-            self.effects.push(Effect::Report(new));
+        // The other cores need the repetitions too, or they would forget the leaders.
+        if self.config.core == 0 && self.config.cores > 1 && !reports.is_empty() {
+            self.effects.push(Effect::Report(reports));
         }
     }
 
@@ -219,12 +229,13 @@ impl Core {
         }
         let node = self.config.node;
         let own = Own::of(shard, &self.shards, &self.siblings, self.config.cores);
+        let has_lapsed = self.shard_reports.age(shard, self.now) >= LEADER_LASTS;
         let (leader, mut members) = match (own, self.shard_reports.get(shard)) {
             (Some(own), None) => (own.leader, own.members),
             (Some(own), Some(report)) if own.outweighs(report, node) => (own.leader, own.members),
             // This node's own report is outdated if its replica does not confirm it.
             (_, Some(report)) => (
-                if report.leader == node { 0 } else { report.leader },
+                if report.leader == node || has_lapsed { 0 } else { report.leader },
                 report.voters.iter().chain(&report.learners).copied().collect(),
             ),
             (None, None) => return,
@@ -241,12 +252,20 @@ impl Core {
         list_replicas(&mut self.map, shard, &members);
     }
 
-    /// Reports the groups that this core leads.
+    /// Reports the groups that this core leads, and forgets the leaders that no longer report.
     pub(super) fn tick_reports(&mut self) {
         self.map_sync.ask_if_behind(self.map.epoch, &mut self.peers, self.now);
         self.shard_reports.follow_replay(&self.shards, !self.has_no_room());
-        self.shard_reports.due |=
-            self.clocks.every(self.config.raft.election_ticks) && has_lagging_voter(&self.shards);
+        if self.clocks.every(self.config.raft.election_ticks) {
+            self.shard_reports.due |= has_lagging_voter(&self.shards);
+            for shard in self.shards.numbers() {
+                if self.shards.leader(shard).is_some()
+                    && self.shard_reports.age(shard, self.now) >= LEADER_LASTS
+                {
+                    self.follow_group(shard);
+                }
+            }
+        }
         let reports = self.shard_reports.take_due(&self.shards, self.map.epoch, &mut self.peers, self.now);
         if reports.is_empty() {
             return;

@@ -63,6 +63,24 @@ fn only_nodes_with_votes_count() {
 }
 
 #[test]
+fn leader_that_no_longer_reports_is_forgotten() {
+    let mut cluster = Cluster::with(Settings { nodes: 4, replicas: 3, ..Settings::default() });
+    move_all(&mut cluster, &[1, 2, 3], |_, _| {});
+    for _ in 0..60 {
+        cluster.pass(1_000);
+        assert!(reach(&mut cluster, 4).unserved.is_empty(), "repeated reports keep their leaders");
+    }
+    // Node 4 has contact with two of the three nodes of each shard, but one of them has lost its votes.
+    cluster.cut.push(3);
+    cluster.wipe(2, 2);
+    cluster.pass(30_000);
+    assert!((0..=SHARDS).all(|shard| cluster.node(4).core.leader_of(shard).is_none()));
+    assert!(reach(&mut cluster, 4).obstacle().is_some());
+    cluster.cut.clear();
+    cluster.pass_until("the shards serve again", 30_000, |cluster| reach(cluster, 4).unserved.is_empty());
+}
+
+#[test]
 fn a_start_does_not_end_while_the_node_hears_no_leader() {
     let mut cluster = Cluster::with(Settings { log_bytes_max: 16 << 10, ..Settings::default() });
     cluster.cut.push(3);
