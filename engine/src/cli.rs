@@ -261,21 +261,21 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
         Command::Demo(demo) => demo.run(),
         Command::Serve(serve) => serve.run(),
-        Command::Get(get) => get.run(),
-        Command::Set(set) => set.run(),
-        Command::Del(del) => del.run(),
-        Command::Incr(incr) => incr.run(),
-        Command::Scan(scan) => scan.run(),
-        Command::Status(status) => status.run(),
-        Command::WatchStatus(watch) => watch.run(),
-        Command::Admin(admin) => admin::run(admin),
-        Command::Dump(dump) => dump.run(),
-        Command::Load(load) => load.run(),
+        Command::Get(get) => on_executor(get.run()),
+        Command::Set(set) => on_executor(set.run()),
+        Command::Del(del) => on_executor(del.run()),
+        Command::Incr(incr) => on_executor(incr.run()),
+        Command::Scan(scan) => on_executor(scan.run()),
+        Command::Status(status) => on_executor(status.run()),
+        Command::WatchStatus(watch) => on_executor(watch.run()),
+        Command::Admin(admin) => on_executor(admin::run(admin)),
+        Command::Dump(dump) => on_executor(dump.run()),
+        Command::Load(load) => on_executor(load.run()),
         Command::Init(init) => init.run(),
-        Command::User(user) => user.run(),
+        Command::User(user) => on_executor(user.run()),
         Command::Cert(cert) => cert.run(),
         Command::Doctor(doctor) => doctor.run(),
-        Command::DebugBundle(bundle) => bundle.run(),
+        Command::DebugBundle(bundle) => on_executor(bundle.run()),
         Command::Data(data) => data.run(),
         Command::Recover(recover) => recover.run(),
         Command::ManualPages { dir } => manual_pages::run(&dir),
@@ -373,25 +373,16 @@ impl Data {
         Database { space, namespace: self.namespace }.checked()
     }
 
-    /// Runs `work` on a new executor, with a client for the namespace.
-    fn with_client<F>(self, work: F) -> Result<ExitCode>
-    where
-        F: AsyncFnOnce(Client) -> Result<ExitCode> + Send + 'static,
-    {
-        on_executor(async move || {
-            let namespace = self.namespace;
-            work(self.cluster.connect().await?.with_namespace(namespace)).await
-        })
+    /// Returns a client for the namespace.
+    async fn connect(self) -> Result<Client> {
+        Ok(self.cluster.connect().await?.with_namespace(self.namespace))
     }
 }
 
 /// Runs async work with the client library.
-fn on_executor<F>(work: F) -> Result<ExitCode>
-where
-    F: AsyncFnOnce() -> Result<ExitCode> + Send + 'static,
-{
+fn on_executor(work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     engine_node::host::raise_limits();
-    executor::run(work()).context("cannot start the client")?
+    executor::run(work).context("cannot start the client")?
 }
 
 #[cfg(test)]

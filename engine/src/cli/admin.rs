@@ -23,7 +23,7 @@ use engine_node::cluster::settings::{Assignment, REPLICAS};
 use net::ClientError;
 use net::protocol::{ClusterOp, Refusal};
 
-use super::{Cluster, Output, UNKNOWN, on_executor};
+use super::{Cluster, Output, UNKNOWN};
 use aliases::{Replica, Shard, hint};
 use shard::Action;
 
@@ -199,29 +199,27 @@ pub struct Access {
 }
 
 /// Runs the command.
-pub fn run(admin: Admin) -> Result<ExitCode> {
+pub async fn run(admin: Admin) -> Result<ExitCode> {
     let (op, change) = match admin {
-        Admin::Map { epoch, access } => return on_executor(async move || cluster::show(epoch, access).await),
-        Admin::Settings { access } => {
-            return on_executor(async move || cluster::settings::show(access).await);
-        }
+        Admin::Map { epoch, access } => return cluster::show(epoch, access).await,
+        Admin::Settings { access } => return cluster::settings::show(access).await,
         Admin::Describe { shard, shard_option, access } => {
             let shard = shard.or(shard_option.inspect(|_| hint("--shard SHARD", "SHARD")));
-            return on_executor(async move || describe::run(shard, access).await);
+            return describe::run(shard, access).await;
         }
         Admin::TransferLeader { shard, node, node_option, change } => {
             let node = node.or(node_option.inspect(|_| hint("--node NODE", "NODE")));
-            return on_shard(shard, Action::TransferLeader(node), change);
+            return on_shard(shard, Action::TransferLeader(node), change).await;
         }
-        Admin::AddReplica(replica) => return replica.run("add-replica", Action::AddReplica),
-        Admin::RemoveReplica(replica) => return replica.run("remove-replica", Action::RemoveReplica),
-        Admin::Snapshot { shard, change } => return on_shard(shard, Action::Snapshot, change),
-        Admin::Compact { shard, change } => return on_shard(shard, Action::Compact, change),
-        Admin::Scrub { change } => return on_executor(async move || scrub::run(change).await),
+        Admin::AddReplica(replica) => return replica.run("add-replica", Action::AddReplica).await,
+        Admin::RemoveReplica(replica) => return replica.run("remove-replica", Action::RemoveReplica).await,
+        Admin::Snapshot { shard, change } => return on_shard(shard, Action::Snapshot, change).await,
+        Admin::Compact { shard, change } => return on_shard(shard, Action::Compact, change).await,
+        Admin::Scrub { change } => return scrub::run(change).await,
         Admin::Join { config, change } => {
             let node = cluster::node_of(&config)?;
             if change.dry_run {
-                return on_executor(async move || cluster::would_join(&node, change.access).await);
+                return cluster::would_join(&node, change.access).await;
             }
             (ClusterOp::Join { node }, change)
         }
@@ -246,12 +244,12 @@ pub fn run(admin: Admin) -> Result<ExitCode> {
             (ClusterOp::Split { shard, at, dry_run: change.dry_run }, change)
         }
     };
-    on_executor(async move || cluster::run(op, change).await)
+    cluster::run(op, change).await
 }
 
-fn on_shard(shard: Shard, action: Action, change: Change) -> Result<ExitCode> {
+async fn on_shard(shard: Shard, action: Action, change: Change) -> Result<ExitCode> {
     let (shard, has_deadline) = shard.resolve();
-    on_executor(async move || shard::run(shard, action, change, has_deadline).await)
+    shard::run(shard, action, change, has_deadline).await
 }
 
 /// Reasons for which a command stops waiting.

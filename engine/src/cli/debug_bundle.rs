@@ -27,7 +27,7 @@ use net::{ClientConfig, ClusterMap, NodeInfo};
 use serde::Serialize;
 
 use super::files::Sink;
-use super::{Cluster, executor, on_executor, text};
+use super::{Cluster, executor, text};
 use configuration::Configuration;
 
 #[derive(Debug, Args)]
@@ -70,7 +70,7 @@ impl Part {
 
 impl DebugBundle {
     /// Writes the archive. The exit code is 1 if no node answered.
-    pub(super) fn run(self) -> Result<ExitCode> {
+    pub(super) async fn run(self) -> Result<ExitCode> {
         let DebugBundle { file, config, interval, force, cluster } = self;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let time = text::utc(now.as_secs() * 1000);
@@ -85,20 +85,18 @@ impl DebugBundle {
             "an archive is binary and is not written to a terminal; give a file name, or redirect the output"
         );
         eprintln!("collecting for at least {interval} s");
-        on_executor(async move || {
-            let mut parts = collect(access, listed, Duration::from_secs(interval)).await;
-            let has_answers = parts.iter().any(|part| part.content.is_ok());
-            parts.extend(configuration.map(|it| Part::new("local/ringkv.toml", it.without_secrets())));
-            parts.extend(config.map(|path| Part::new("local/doctor.txt", doctor(&path))));
-            parts.insert(0, Part::new("README.txt", Ok(readme(&parts, &time, interval).into_bytes())));
-            sink.writer()
-                .and_then(|writer| write_archive(writer, &name, now.as_secs(), &parts))
-                .context("cannot write the archive")?;
-            let written = sink.finish()?;
-            parts.iter().filter_map(Part::problem).for_each(|problem| eprintln!("{problem}"));
-            eprintln!("wrote {written}; it contains addresses and paths, but no secrets, keys or values");
-            Ok(ExitCode::from(u8::from(!has_answers)))
-        })
+        let mut parts = collect(access, listed, Duration::from_secs(interval)).await;
+        let has_answers = parts.iter().any(|part| part.content.is_ok());
+        parts.extend(configuration.map(|it| Part::new("local/ringkv.toml", it.without_secrets())));
+        parts.extend(config.map(|path| Part::new("local/doctor.txt", doctor(&path))));
+        parts.insert(0, Part::new("README.txt", Ok(readme(&parts, &time, interval).into_bytes())));
+        sink.writer()
+            .and_then(|writer| write_archive(writer, &name, now.as_secs(), &parts))
+            .context("cannot write the archive")?;
+        let written = sink.finish()?;
+        parts.iter().filter_map(Part::problem).for_each(|problem| eprintln!("{problem}"));
+        eprintln!("wrote {written}; it contains addresses and paths, but no secrets, keys or values");
+        Ok(ExitCode::from(u8::from(!has_answers)))
     }
 }
 

@@ -56,7 +56,7 @@ pub struct Dump {
 }
 
 impl Dump {
-    pub(super) fn run(self) -> Result<ExitCode> {
+    pub(super) async fn run(self) -> Result<ExitCode> {
         let Dump { file, all, force, without_expiry, consistency, data } = self;
         let first = data.database()?;
         let databases = first..=if all { Database { space: Space::Library, namespace: 0 } } else { first };
@@ -71,27 +71,26 @@ impl Dump {
                 "a dump is binary and is not written to a terminal; give a file name, or redirect the output"
             );
         }
-        data.with_client(async move |client| {
-            let header = Header { created_ms: now_ms(), keeps_expiry: !without_expiry };
-            let mut dumping = Dumping {
-                writer: Writer::new(BufWriter::new(sink.writer()?), header)?,
-                sink: &sink,
-                databases,
-                keeps_expiry: header.keeps_expiry,
-                consistency,
-                summary: Summary { is_consistent: true, has_all_namespaces: true, ..Summary::default() },
-                bar: bar("dumped", Some(u64::from(SLOT_COUNT)), Unit::Slots),
-            };
-            let mut slot = slots.start;
-            while slot < slots.end {
-                slot = dumping.shard(&client, slot).await? + 1;
-            }
-            dumping.bar.finish_and_clear();
-            let Dumping { writer, summary, .. } = dumping;
-            drop(writer.finish()?);
-            summary.print(output, header, &sink.finish()?, first, all);
-            Ok(ExitCode::SUCCESS)
-        })
+        let client = data.connect().await?;
+        let header = Header { created_ms: now_ms(), keeps_expiry: !without_expiry };
+        let mut dumping = Dumping {
+            writer: Writer::new(BufWriter::new(sink.writer()?), header)?,
+            sink: &sink,
+            databases,
+            keeps_expiry: header.keeps_expiry,
+            consistency,
+            summary: Summary { is_consistent: true, has_all_namespaces: true, ..Summary::default() },
+            bar: bar("dumped", Some(u64::from(SLOT_COUNT)), Unit::Slots),
+        };
+        let mut slot = slots.start;
+        while slot < slots.end {
+            slot = dumping.shard(&client, slot).await? + 1;
+        }
+        dumping.bar.finish_and_clear();
+        let Dumping { writer, summary, .. } = dumping;
+        drop(writer.finish()?);
+        summary.print(output, header, &sink.finish()?, first, all);
+        Ok(ExitCode::SUCCESS)
     }
 }
 

@@ -34,45 +34,44 @@ pub struct Get {
 }
 
 impl Get {
-    pub(super) fn run(self) -> Result<ExitCode> {
+    pub(super) async fn run(self) -> Result<ExitCode> {
         let (key, level, output) = (bytes(self.key), self.consistency, self.data.output);
         let end: &[u8] = if self.raw { b"" } else { b"\n" };
         let database = self.data.database()?;
-        self.data.with_client(async move |client| {
-            let read = match (level, database.space) {
-                (ReadLevel::Stale, Space::Sharded) => client.get_stale(key.clone()).await.map_err(Into::into),
-                _ => database.get(&client, &key, level.into()).await.map(|value| (value, None)),
-            };
-            let (value, freshness) = read.map_err(|error| match is_wrong_type(&error) {
-                true => anyhow!(
-                    "{} holds a Redis collection, not a string; read it with a Redis client",
-                    text::printable(&key)
-                ),
-                false => error,
-            })?;
-            let found = value.is_some();
-            if !found {
-                database.point_to_twin(&client, Some(&key), level.into()).await;
+        let client = self.data.connect().await?;
+        let read = match (level, database.space) {
+            (ReadLevel::Stale, Space::Sharded) => client.get_stale(key.clone()).await.map_err(Into::into),
+            _ => database.get(&client, &key, level.into()).await.map(|value| (value, None)),
+        };
+        let (value, freshness) = read.map_err(|error| match is_wrong_type(&error) {
+            true => anyhow!(
+                "{} holds a Redis collection, not a string; read it with a Redis client",
+                text::printable(&key)
+            ),
+            false => error,
+        })?;
+        let found = value.is_some();
+        if !found {
+            database.point_to_twin(&client, Some(&key), level.into()).await;
+        }
+        let mut out = BufWriter::new(Stdout);
+        if output == Output::Json {
+            let mut object = Map::new();
+            text::insert(&mut object, "key", &key);
+            object.insert("found".to_owned(), found.into());
+            if let Some(value) = value {
+                text::insert(&mut object, "value", &value.data);
+                object.insert("version".to_owned(), value.version.into());
             }
-            let mut out = BufWriter::new(Stdout);
-            if output == Output::Json {
-                let mut object = Map::new();
-                text::insert(&mut object, "key", &key);
-                object.insert("found".to_owned(), found.into());
-                if let Some(value) = value {
-                    text::insert(&mut object, "value", &value.data);
-                    object.insert("version".to_owned(), value.version.into());
-                }
-                if let Some(freshness) = freshness {
-                    object.insert("lag_ms".to_owned(), freshness.lag_ms.into());
-                }
-                writeln!(out, "{}", visible(serde_json::Value::from(object).to_string()))?;
-            } else if let Some(value) = value {
-                out.write_all(&value.data)?;
-                out.write_all(end)?;
+            if let Some(freshness) = freshness {
+                object.insert("lag_ms".to_owned(), freshness.lag_ms.into());
             }
-            Ok(ExitCode::from(u8::from(!found)))
-        })
+            writeln!(out, "{}", visible(serde_json::Value::from(object).to_string()))?;
+        } else if let Some(value) = value {
+            out.write_all(&value.data)?;
+            out.write_all(end)?;
+        }
+        Ok(ExitCode::from(u8::from(!found)))
     }
 }
 
@@ -93,7 +92,7 @@ pub struct Set {
 }
 
 impl Set {
-    pub(super) fn run(self) -> Result<ExitCode> {
+    pub(super) async fn run(self) -> Result<ExitCode> {
         let (key, output) = (bytes(self.key), self.data.output);
         let value = match self.value {
             Some(value) => bytes(value),
@@ -101,21 +100,17 @@ impl Set {
         };
         let options = PutOptions { ttl: self.ttl, consistency: self.consistency.into() };
         let database = self.data.database()?;
-        self.data.with_client(async move |client| {
-            let version = if database.space == Space::Sharded {
-                client.put_with(key, value, options).await?
-            } else {
-                let mut set = command("SET", [key.clone(), value]);
-                set.extend(
-                    options.ttl.iter().flat_map(|ttl| ["PX".into(), ttl.as_millis().to_string().into()]),
-                );
-                let [_, version] =
-                    database.run(&client, &key, [set, database::version_of(&key)], WRITE).await?;
-                database::number(&version)?
-            };
-            output.show(&json!({"version": version}), || "OK".to_owned());
-            Ok(ExitCode::SUCCESS)
-        })
+        let client = self.data.connect().await?;
+        let version = if database.space == Space::Sharded {
+            client.put_with(key, value, options).await?
+        } else {
+            let mut set = command("SET", [key.clone(), value]);
+            set.extend(options.ttl.iter().flat_map(|ttl| ["PX".into(), ttl.as_millis().to_string().into()]));
+            let [_, version] = database.run(&client, &key, [set, database::version_of(&key)], WRITE).await?;
+            database::number(&version)?
+        };
+        output.show(&json!({"version": version}), || "OK".to_owned());
+        Ok(ExitCode::SUCCESS)
     }
 }
 
@@ -148,38 +143,37 @@ pub struct Del {
 }
 
 impl Del {
-    pub(super) fn run(self) -> Result<ExitCode> {
+    pub(super) async fn run(self) -> Result<ExitCode> {
         let (level, output, database) = (self.consistency, self.data.output, self.data.database()?);
         let keys: Vec<Bytes> = self.keys.into_iter().map(bytes).collect();
-        self.data.with_client(async move |client| {
-            let mut missing = false;
-            for key in keys {
-                let existed = if database.space == Space::Sharded {
-                    client.delete_with(key.clone(), level.into()).await?
-                } else {
-                    Some(
-                        database.run(&client, &key, [command("DEL", [key.clone()])], WRITE).await?
-                            == [Value::Integer(1)],
-                    )
-                };
-                // Only the first missing key gets a hint, which costs a request.
-                if existed == Some(false) && !std::mem::replace(&mut missing, true) {
-                    database.point_to_twin(&client, Some(&key), ReadLevel::Linearizable.into()).await;
-                }
-                match (output, existed) {
-                    (Output::Text, Some(true)) => println!("deleted"),
-                    (Output::Text, Some(false)) => println!("no such key"),
-                    (Output::Text, None) => println!("accepted"),
-                    (Output::Json, _) => {
-                        let mut object = Map::new();
-                        text::insert(&mut object, "key", &key);
-                        object.insert("existed".to_owned(), existed.into());
-                        println!("{}", serde_json::Value::from(object));
-                    }
+        let client = self.data.connect().await?;
+        let mut missing = false;
+        for key in keys {
+            let existed = if database.space == Space::Sharded {
+                client.delete_with(key.clone(), level.into()).await?
+            } else {
+                Some(
+                    database.run(&client, &key, [command("DEL", [key.clone()])], WRITE).await?
+                        == [Value::Integer(1)],
+                )
+            };
+            // Only the first missing key gets a hint, which costs a request.
+            if existed == Some(false) && !std::mem::replace(&mut missing, true) {
+                database.point_to_twin(&client, Some(&key), ReadLevel::Linearizable.into()).await;
+            }
+            match (output, existed) {
+                (Output::Text, Some(true)) => println!("deleted"),
+                (Output::Text, Some(false)) => println!("no such key"),
+                (Output::Text, None) => println!("accepted"),
+                (Output::Json, _) => {
+                    let mut object = Map::new();
+                    text::insert(&mut object, "key", &key);
+                    object.insert("existed".to_owned(), existed.into());
+                    println!("{}", serde_json::Value::from(object));
                 }
             }
-            Ok(ExitCode::from(u8::from(missing)))
-        })
+        }
+        Ok(ExitCode::from(u8::from(missing)))
     }
 }
 
@@ -195,23 +189,22 @@ pub struct Incr {
 }
 
 impl Incr {
-    pub(super) fn run(self) -> Result<ExitCode> {
+    pub(super) async fn run(self) -> Result<ExitCode> {
         let (key, by, output) = (bytes(self.key), self.by, self.data.output);
         let database = self.data.database()?;
-        self.data.with_client(async move |client| {
-            let add = command("INCRBY", [key.clone(), by.to_string().into()]);
-            match database.run(&client, &key, [add], WRITE).await {
-                Ok([Value::Integer(sum)]) => {
-                    output.show(&json!({"value": sum}), || sum.to_string());
-                    Ok(ExitCode::SUCCESS)
-                }
-                Err(why) if why.is::<ErrorReply>() => {
-                    eprintln!("ringkv: {}: {why}", text::printable(&key));
-                    Ok(ExitCode::from(1))
-                }
-                other => Err(database::unreadable(&other?)),
+        let client = self.data.connect().await?;
+        let add = command("INCRBY", [key.clone(), by.to_string().into()]);
+        match database.run(&client, &key, [add], WRITE).await {
+            Ok([Value::Integer(sum)]) => {
+                output.show(&json!({"value": sum}), || sum.to_string());
+                Ok(ExitCode::SUCCESS)
             }
-        })
+            Err(why) if why.is::<ErrorReply>() => {
+                eprintln!("ringkv: {}: {why}", text::printable(&key));
+                Ok(ExitCode::from(1))
+            }
+            other => Err(database::unreadable(&other?)),
+        }
     }
 }
 

@@ -163,7 +163,7 @@ impl Load {
         Ok((path, is_regular))
     }
 
-    pub(super) fn run(self) -> Result<ExitCode> {
+    pub(super) async fn run(self) -> Result<ExitCode> {
         let (path, is_regular) = self.input()?;
         let space = self.sharded.then_some(Space::Sharded).or(self.one_shard.then_some(Space::OneShard));
         let redirection = Redirection { space, namespace: self.namespace };
@@ -178,45 +178,43 @@ impl Load {
         {
             targets.survey(reader)?;
         }
-        super::on_executor(async move || {
-            let client = self.cluster.clone().connect().await?;
-            let (key, value) = client.lengths_max().context("the cluster has not named its limits")?;
-            let limits = Limits { key_bytes_max: key.try_into()?, value_bytes_max: value.try_into()? };
-            let destination = Destination {
-                cluster: client.cluster_identity(),
-                namespace: self.namespace,
-                space: space.map(|space| space as u8),
-            };
-            let node = client.cluster_map().nodes.first().cloned();
-            let writer = Writer::new(client, self.consistency, limits);
-            let mut loading = Loading { writer, notes: Notes::none(), length: None };
-            let Some(path) = path else {
-                loading.dump(open_dump(std::io::stdin().lock())?, targets, false).await?;
-                return Ok(self.report(loading.writer.done, 0));
-            };
-            let unreadable = || format!("cannot load {}", path.display());
-            let file = File::open(&path).with_context(unreadable)?;
-            let about = file.metadata()?;
-            loading.length = is_regular.then_some(about.len());
-            let notes = |header| match is_regular {
-                true if self.resume => Notes::beside(&path, header, about.len(), destination),
-                true => Notes::beside(&path, header, about.len(), destination).cleared(),
-                false => Notes::none(),
-            };
-            if self.rdb {
-                let created_ms = about.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-                loading.notes = notes(Header { created_ms: created_ms.try_into()?, keeps_expiry: true });
-                return self.import(loading, Snapshot { file, redirection, limits }, &path, node).await;
-            }
-            let mut reader = open_dump(BufReader::new(file)).with_context(unreadable)?;
-            loading.notes = notes(reader.header());
-            if self.resume {
-                let Progress { offset, records, .. } = loading.notes.read()?;
-                reader.go_on((offset, records), |input, to| input.seek(SeekFrom::Start(to)).map(drop))?;
-            }
-            loading.dump(reader, targets, self.resume).await?;
-            Ok(self.report(loading.writer.done, 0))
-        })
+        let client = self.cluster.clone().connect().await?;
+        let (key, value) = client.lengths_max().context("the cluster has not named its limits")?;
+        let limits = Limits { key_bytes_max: key.try_into()?, value_bytes_max: value.try_into()? };
+        let destination = Destination {
+            cluster: client.cluster_identity(),
+            namespace: self.namespace,
+            space: space.map(|space| space as u8),
+        };
+        let node = client.cluster_map().nodes.first().cloned();
+        let writer = Writer::new(client, self.consistency, limits);
+        let mut loading = Loading { writer, notes: Notes::none(), length: None };
+        let Some(path) = path else {
+            loading.dump(open_dump(std::io::stdin().lock())?, targets, false).await?;
+            return Ok(self.report(loading.writer.done, 0));
+        };
+        let unreadable = || format!("cannot load {}", path.display());
+        let file = File::open(&path).with_context(unreadable)?;
+        let about = file.metadata()?;
+        loading.length = is_regular.then_some(about.len());
+        let notes = |header| match is_regular {
+            true if self.resume => Notes::beside(&path, header, about.len(), destination),
+            true => Notes::beside(&path, header, about.len(), destination).cleared(),
+            false => Notes::none(),
+        };
+        if self.rdb {
+            let created_ms = about.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+            loading.notes = notes(Header { created_ms: created_ms.try_into()?, keeps_expiry: true });
+            return self.import(loading, Snapshot { file, redirection, limits }, &path, node).await;
+        }
+        let mut reader = open_dump(BufReader::new(file)).with_context(unreadable)?;
+        loading.notes = notes(reader.header());
+        if self.resume {
+            let Progress { offset, records, .. } = loading.notes.read()?;
+            reader.go_on((offset, records), |input, to| input.seek(SeekFrom::Start(to)).map(drop))?;
+        }
+        loading.dump(reader, targets, self.resume).await?;
+        Ok(self.report(loading.writer.done, 0))
     }
 
     /// Checks a snapshot, and loads it. `node` is the one whose ports the result names.

@@ -43,32 +43,31 @@ pub struct Scan {
 }
 
 impl Scan {
-    pub(super) fn run(self) -> Result<ExitCode> {
+    pub(super) async fn run(self) -> Result<ExitCode> {
         let Scan { prefix, values, limit, consistency, data } = self;
         let (prefix, output, database) = (bytes(prefix.unwrap_or_default()), data.output, data.database()?);
-        data.with_client(async move |client| {
-            let mut listing = Listing {
-                client: client.clone(),
-                database,
-                consistency: consistency.into(),
-                prefix,
-                values,
-                left: limit.unwrap_or(u64::MAX),
-                output,
-                bar: bar("scanned", None, Unit::Keys),
-            };
-            match database.space {
-                Space::Sharded => listing.sharded().await?,
-                _ => listing.one_shard().await?,
-            }
-            listing.bar.finish_and_clear();
-            // A person may miss a key among others, but the log of a script needs no hint after a result.
-            let is_empty = listing.left == limit.unwrap_or(u64::MAX);
-            if listing.left > 0 && (is_empty || std::io::stdout().is_terminal()) {
-                database.point_to_twin(&client, None, listing.consistency).await;
-            }
-            Ok(ExitCode::SUCCESS)
-        })
+        let client = data.connect().await?;
+        let mut listing = Listing {
+            client: client.clone(),
+            database,
+            consistency: consistency.into(),
+            prefix,
+            values,
+            left: limit.unwrap_or(u64::MAX),
+            output,
+            bar: bar("scanned", None, Unit::Keys),
+        };
+        match database.space {
+            Space::Sharded => listing.sharded().await?,
+            _ => listing.one_shard().await?,
+        }
+        listing.bar.finish_and_clear();
+        // A person may miss a key among others, but the log of a script needs no hint after a result.
+        let is_empty = listing.left == limit.unwrap_or(u64::MAX);
+        if listing.left > 0 && (is_empty || std::io::stdout().is_terminal()) {
+            database.point_to_twin(&client, None, listing.consistency).await;
+        }
+        Ok(ExitCode::SUCCESS)
     }
 }
 

@@ -19,7 +19,7 @@ use net::{ClientError, ConnectError};
 use serde_json::{Value, json};
 
 use super::admin::Access;
-use super::{Client, Cluster, Output, TIMEOUT_S, executor, on_executor, with_port_advice};
+use super::{Client, Cluster, Output, TIMEOUT_S, executor, with_port_advice};
 
 /// Time within which a leadership moves from one working node to another.
 const TRANSFER_MAX: Duration = Duration::from_millis(300);
@@ -45,30 +45,29 @@ pub struct Status {
 impl Status {
     /// Prints the cluster's status. The exit code is 1 if a shard has no leader, or a node does not answer, has not
     /// caught up, is seconds behind or cannot reach another node.
-    pub(super) fn run(self) -> Result<ExitCode> {
-        on_executor(async move || {
-            let Access { cluster, output } = self.common;
-            // Each attempt connects anew: the only endpoint may be restarting, and the map may have new shards.
-            let connect = async || reach(cluster.clone()).await;
-            let patience = patience(&cluster);
-            let wait = Duration::from_secs(self.wait);
-            let Some(node) = self.can_stop else {
-                let report =
-                    repeat(wait, async || look(&connect().await?, patience).await, Report::is_well).await?;
-                report.show(output);
-                return Ok(report.exit_code());
-            };
-            let obstacles =
-                repeat(wait, async || stop_obstacles(&connect().await?, node).await, Vec::is_empty).await?;
-            let can_stop = obstacles.is_empty();
-            output.show(&json!({"can_stop": can_stop, "node": node, "obstacles": obstacles}), || {
-                match can_stop {
-                    true => format!("node {node} may stop"),
-                    false => format!("node {node} must keep running:\n{}", obstacles.join("\n")),
-                }
-            });
-            Ok(ExitCode::from(u8::from(!can_stop)))
-        })
+    pub(super) async fn run(self) -> Result<ExitCode> {
+        let Access { cluster, output } = self.common;
+        // Each attempt connects anew: the only endpoint may be restarting, and the map may have new shards.
+        let connect = async || reach(cluster.clone()).await;
+        let patience = patience(&cluster);
+        let wait = Duration::from_secs(self.wait);
+        let Some(node) = self.can_stop else {
+            let report =
+                repeat(wait, async || look(&connect().await?, patience).await, Report::is_well).await?;
+            report.show(output);
+            return Ok(report.exit_code());
+        };
+        let obstacles =
+            repeat(wait, async || stop_obstacles(&connect().await?, node).await, Vec::is_empty).await?;
+        let can_stop = obstacles.is_empty();
+        output.show(
+            &json!({"can_stop": can_stop, "node": node, "obstacles": obstacles}),
+            || match can_stop {
+                true => format!("node {node} may stop"),
+                false => format!("node {node} must keep running:\n{}", obstacles.join("\n")),
+            },
+        );
+        Ok(ExitCode::from(u8::from(!can_stop)))
     }
 }
 
@@ -173,27 +172,25 @@ pub struct Watch {
 
 impl Watch {
     /// Prints the status repeatedly.
-    pub(super) fn run(self) -> Result<ExitCode> {
-        on_executor(async move || {
-            let Access { cluster, output } = self.common;
-            let patience = patience(&cluster);
-            let client = cluster.connect().await?;
-            let screen = output == Output::Text && std::io::stdout().is_terminal();
-            let mut looks = 0;
-            loop {
-                let report = look(&client, patience).await?;
-                if screen {
-                    // Clears the screen and moves the cursor to its top.
-                    print!("\x1b[2J\x1b[H");
-                }
-                report.show(output);
-                looks += 1;
-                if self.count.is_some_and(|count| looks >= count) {
-                    return Ok(report.exit_code());
-                }
-                executor::pause(Duration::from_secs(self.interval)).await;
+    pub(super) async fn run(self) -> Result<ExitCode> {
+        let Access { cluster, output } = self.common;
+        let patience = patience(&cluster);
+        let client = cluster.connect().await?;
+        let screen = output == Output::Text && std::io::stdout().is_terminal();
+        let mut looks = 0;
+        loop {
+            let report = look(&client, patience).await?;
+            if screen {
+                // Clears the screen and moves the cursor to its top.
+                print!("\x1b[2J\x1b[H");
             }
-        })
+            report.show(output);
+            looks += 1;
+            if self.count.is_some_and(|count| looks >= count) {
+                return Ok(report.exit_code());
+            }
+            executor::pause(Duration::from_secs(self.interval)).await;
+        }
     }
 }
 

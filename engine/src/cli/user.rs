@@ -13,7 +13,7 @@ use net::protocol::{ClusterOp, Refusal};
 use serde_json::json;
 
 use super::admin::Access;
-use super::{Cluster, Output, namespace, on_executor};
+use super::{Cluster, Output, namespace};
 use crate::cli::Client;
 
 /// What client libraries send when they connect, and to find the nodes.
@@ -96,17 +96,15 @@ pub enum Ability {
 }
 
 impl UserCommand {
-    pub(super) fn run(self) -> Result<ExitCode> {
-        on_executor(async move || {
-            let Err(error) = self.execute().await else { return Ok(ExitCode::SUCCESS) };
-            let Some(ClientError::Refused(Refusal::Invalid { why } | Refusal::Conflict { why })) =
-                error.downcast_ref()
-            else {
-                return Err(error);
-            };
-            eprintln!("ringkv: refused, nothing was changed: {why}");
-            Ok(ExitCode::FAILURE)
-        })
+    pub(super) async fn run(self) -> Result<ExitCode> {
+        let Err(error) = self.execute().await else { return Ok(ExitCode::SUCCESS) };
+        let Some(ClientError::Refused(Refusal::Invalid { why } | Refusal::Conflict { why })) =
+            error.downcast_ref()
+        else {
+            return Err(error);
+        };
+        eprintln!("ringkv: refused, nothing was changed: {why}");
+        Ok(ExitCode::FAILURE)
     }
 
     async fn execute(self) -> Result<()> {

@@ -8,8 +8,8 @@ use anyhow::Result;
 use clap::builder::ArgPredicate;
 use clap::{Arg, Args};
 
+use super::Change;
 use super::shard::{self, Action};
-use super::{Change, on_executor};
 use crate::cli::Client;
 
 /// Seconds for which the earlier forms wait for one answer, however long `--timeout` is.
@@ -49,11 +49,11 @@ pub struct Replica {
 
 impl Replica {
     /// Runs the command with this name.
-    pub fn run(self, name: &str, action: fn(u64) -> Action) -> Result<ExitCode> {
+    pub async fn run(self, name: &str, action: fn(u64) -> Action) -> Result<ExitCode> {
         let Replica { shard_option: shard, node, change } = self;
         hint(&format!("admin {name}"), "admin move SHARD NODES");
         eprintln!("ringkv: hint: the change pins shard {shard} to its nodes, until `ringkv admin rebalance`");
-        on_executor(async move || shard::run(shard, action(node), change, true).await)
+        shard::run(shard, action(node), change, true).await
     }
 }
 
