@@ -11,7 +11,7 @@ use super::clients::report;
 use crate::access::{Caller, audit};
 
 /// Time limit for the handshakes and the hello of a new connection.
-pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the other end has proved before its hello.
 pub(super) enum Proof {

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use net::frame::FrameKind;
+use bytes::BytesMut;
+use net::frame::{FrameKind, FrameTooLong};
 use net::peer::{
     PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo,
     decode_peer_hello_reply,
@@ -15,6 +16,7 @@ use thiserror::Error;
 
 use super::authenticate::{Proof, unauthenticated};
 use super::clients::report;
+use super::executor::within;
 use crate::cluster::level;
 use crate::cluster::timeline::{self, Timeline};
 use crate::config::Config;
@@ -56,6 +58,7 @@ impl From<HandshakeError> for String {
 
 /// A connection to another node after the handshake.
 pub(super) type Greeted = (FrameReader, FrameSender, PeerHelloReply);
+type Encoded = Result<(), FrameTooLong>;
 
 /// Connects to the core `hello.wants_core` of `node`, and exchanges hellos. If `address` is a host name, it
 /// tries up to 8 of its addresses, one after the other: two connections at the same time would replace each other.
@@ -120,14 +123,9 @@ pub(super) async fn greet(
     socket: impl std::fmt::Display,
 ) -> Result<Greeted, HandshakeError> {
     let (mut reader, sender) = connection.split();
-    let mut encoder = PeerEncoder::new(0, HELLO_BYTES_MAX);
-    sender
-        .append(|buffer| encoder.hello(hello, buffer))
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())?;
-    let reply = glommio::timer::timeout(CONNECT_TIMEOUT, async { Ok(reader.read_frame().await) })
-        .await
-        .map_err(|_| "no answer to the handshake".to_owned())?;
+    send(&sender, |buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).hello(hello, buffer))?;
+    let reply = within(CONNECT_TIMEOUT, reader.read_frame()).await;
+    let reply = reply.ok_or_else(|| "no answer to the handshake".to_owned())?;
     match reply.map_err(|error| error.to_string())? {
         Some(frame) if frame.kind == FrameKind::PeerHelloReply => {
             let reply = decode_peer_hello_reply(&frame).map_err(|error| error.to_string())?;
@@ -200,12 +198,24 @@ pub(super) async fn ask_identity(
 
 /// Sends the identity of this node, and closes the connection.
 pub(super) async fn answer_identity(connection: Connection, config: &Config, store: StoreInfo) {
-    let (_reader, sender) = connection.split();
     let (node, level) = (config.node.id, level::supported(config));
     let reply = PeerHelloReply { version: PEER_VERSION, node, core: 0, store, vote_hold_ms: 0, level };
-    let sent = sender.append(|buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).hello_reply(&reply, buffer));
-    if matches!(sent, Ok(Ok(()))) {
-        let _ = glommio::timer::timeout(FLUSH_TIMEOUT, async { Ok(sender.flushed().await) }).await;
+    send_last(connection, |buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).hello_reply(&reply, buffer)).await;
+}
+
+/// Queues the frame that `encode` writes.
+pub(super) fn send(
+    sender: &FrameSender,
+    encode: impl FnOnce(&mut BytesMut) -> Encoded,
+) -> Result<(), String> {
+    sender.append(encode).map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+}
+
+/// Sends one frame, and closes the connection.
+pub(super) async fn send_last(connection: Connection, encode: impl FnOnce(&mut BytesMut) -> Encoded) {
+    let (_reader, sender) = connection.split();
+    if send(&sender, encode).is_ok() {
+        within(FLUSH_TIMEOUT, sender.flushed()).await;
     }
     sender.close();
 }

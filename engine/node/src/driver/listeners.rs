@@ -16,7 +16,7 @@ use net::protocol::{
 use net::transport::{Connection, ConnectionConfig, Detached, Handoff, Listener};
 use net::version::Level;
 
-use super::authenticate::{HELLO_TIMEOUT, read_hello};
+use super::authenticate::read_hello;
 use super::clients::{greeting, report};
 use super::mesh::{ConnectionSlot, Protocol};
 use super::pending_connections::PendingConnections;
@@ -308,12 +308,8 @@ fn shortened(text: &str) -> String {
 }
 
 pub(super) async fn refuse(connection: Connection, refusal: &ErrorReport) {
-    let (_reader, sender) = connection.split();
-    let sent = sender.append(|buffer| Encoder::new(ERROR_FRAME_BYTES_MAX).error(refusal, buffer));
-    if matches!(sent, Ok(Ok(()))) {
-        let _ = glommio::timer::timeout(HELLO_TIMEOUT, async { Ok(sender.flushed().await) }).await;
-    }
-    sender.close();
+    let mut encoder = Encoder::new(ERROR_FRAME_BYTES_MAX);
+    handshake::send_last(connection, |buffer| encoder.error(refusal, buffer)).await;
 }
 
 /// Size limit of an error report.

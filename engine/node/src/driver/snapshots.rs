@@ -25,8 +25,9 @@ use net::peer::{
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
 use raft::Index;
 
+use super::handshake::send;
 use super::listeners::refuse;
-use super::{Driver, Transfers};
+use super::{Driver, Transfers, executor};
 use crate::cluster::replica_id;
 use crate::convert;
 use crate::core::{Arrival, Engine, Event, Input, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
@@ -239,10 +240,7 @@ impl Driver {
             glommio::timer::sleep(pause).await;
         }
         within(STALL_MAX, sender.room()).await?.map_err(|error| error.to_string())?;
-        sender
-            .append(|buffer| encoder.snapshot_chunk(file, offset, &data, buffer))
-            .map_err(|error| error.to_string())?
-            .map_err(|error| error.to_string())
+        send(sender, |buffer| encoder.snapshot_chunk(file, offset, &data, buffer))
     }
 }
 
@@ -314,10 +312,7 @@ async fn propose(
     sender: &FrameSender,
 ) -> Result<Vec<u64>, String> {
     let header = convert::snapshot_header(manifest, offer.from, offer.to, offer.term);
-    sender
-        .append(|buffer| PeerEncoder::new(0, FRAME_BYTES_MAX).snapshot_header(&header, buffer))
-        .map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())?;
+    send(sender, |buffer| PeerEncoder::new(0, FRAME_BYTES_MAX).snapshot_header(&header, buffer))?;
     // The receiver may wait for a free slot, and verifies the parts of files that it already has.
     let frame = read(reader, VERIFY_MAX).await?;
     match decode_snapshot_answer(&frame).map_err(|error| error.to_string())? {
@@ -372,9 +367,7 @@ impl Driver {
         }
         let (mut reader, sender) = connection.split();
         let reply = self.peers.hello_reply();
-        let greeted =
-            sender.append(|buffer| PeerEncoder::new(0, FRAME_BYTES_MAX).hello_reply(&reply, buffer));
-        if !matches!(greeted, Ok(Ok(()))) {
+        if send(&sender, |buffer| PeerEncoder::new(0, FRAME_BYTES_MAX).hello_reply(&reply, buffer)).is_err() {
             return;
         }
         if let Err(why) = self.receive(hello.node, &mut reader, &sender).await {
@@ -392,9 +385,7 @@ impl Driver {
         let frame = read(reader, STALL_MAX).await?;
         let header = decode_snapshot_header(&frame).map_err(|error| error.to_string())?;
         let answer = |answer: &SnapshotAnswer| {
-            let sent =
-                sender.append(|buffer| PeerEncoder::new(0, FRAME_BYTES_MAX).snapshot_answer(answer, buffer));
-            sent.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+            send(sender, |buffer| PeerEncoder::new(0, FRAME_BYTES_MAX).snapshot_answer(answer, buffer))
         };
         let refuse = |reason: String| {
             answer(&SnapshotAnswer::Refuse { reason: reason.clone() })?;
@@ -543,9 +534,7 @@ async fn read(reader: &mut FrameReader, limit: Duration) -> Result<Frame, String
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T, String> {
-    glommio::timer::timeout(limit, async { Ok(work.await) })
-        .await
-        .map_err(|_| format!("no progress for {} s", limit.as_secs()))
+    executor::within(limit, work).await.ok_or_else(|| format!("no progress for {} s", limit.as_secs()))
 }
 
 fn spawn(name: String, run: impl FnOnce() + Send + 'static) -> Result<(), String> {
