@@ -125,11 +125,8 @@ async fn stop_obstacles(client: &Client, node: u64) -> Result<Vec<String>> {
     let statuses = client.cluster_map().nodes.into_iter().filter(|other| other.id != node).map(|other| {
         let client = client.clone();
         async move {
-            let silence = async {
-                executor::pause(stop_check::STATUS_MAX).await;
-                None
-            };
-            let json = future::or(async { client.status(&other.binary_addr).await.ok() }, silence).await?;
+            let json =
+                executor::within(stop_check::STATUS_MAX, client.status(&other.binary_addr)).await?.ok()?;
             Some((other.id, serde_json::from_slice::<Value>(&json).ok()?))
         }
     });

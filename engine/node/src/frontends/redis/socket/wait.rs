@@ -13,6 +13,7 @@ use net::protocol::{AdminOp, Answer, Op, ShardDescription};
 use net::resp::Value;
 
 use super::RedisServer;
+use crate::driver::executor::within;
 use crate::driver::gateway::Mode;
 use crate::frontends::redis::action::Slots;
 use crate::frontends::redis::values::number;
@@ -98,13 +99,7 @@ pub(super) async fn run(
         let left = timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
         match left {
             // Query at least once, however short the time is.
-            Some(left) => {
-                let asking = async {
-                    ask(&server, &mut groups, wanted).await;
-                    Ok(())
-                };
-                let _ = glommio::timer::timeout(left.max(PAUSE_MAX), asking).await;
-            }
+            Some(left) => _ = within(left.max(PAUSE_MAX), ask(&server, &mut groups, wanted)).await,
             None => ask(&server, &mut groups, wanted).await,
         }
         let count = groups.iter().map(|group| group.count).min().unwrap_or_else(|| replicas(&server));
