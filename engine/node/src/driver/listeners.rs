@@ -4,6 +4,7 @@
 use std::cell::Cell;
 use std::io;
 use std::net::TcpListener;
+use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -163,22 +164,26 @@ pub(super) async fn accept_each(
     frame_bytes_max: u32,
     mut admit: impl FnMut(Connection),
 ) {
-    let listener =
-        Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
     let config = ConnectionConfig { frame_bytes_max, ..ConnectionConfig::default() };
     let tls = ours.security.credentials.tls.as_ref();
+    let attach = |fd: OwnedFd| Connection::attach(Detached::accepted(fd, tls), config);
+    accept_sockets(listener, |fd| attach(fd).into_iter().for_each(&mut admit)).await;
+}
+
+/// Passes each new socket to `admit`. Never returns.
+pub(crate) async fn accept_sockets(listener: TcpListener, mut admit: impl FnMut(OwnedFd)) {
+    let listener =
+        Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
     loop {
         match listener.accept().await {
-            Ok(fd) => {
-                Connection::attach(Detached::accepted(fd, tls), config).into_iter().for_each(&mut admit)
-            }
+            Ok(fd) => admit(fd),
             Err(error) => accept_failed(&error).await,
         }
     }
 }
 
 /// Pauses after a failed accept, and logs the error at intervals.
-pub(crate) async fn accept_failed(error: &io::Error) {
+async fn accept_failed(error: &io::Error) {
     thread_local! {
         static LOGGED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
     }

@@ -9,14 +9,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use net::transport::Listener;
-
 use super::http::early::EarlyHttp;
 use super::http::requests::Requests;
 use super::http::socket as http_socket;
 use super::redis::{Registry, socket as redis_socket};
 use crate::driver::gateway::Gateway;
-use crate::driver::listeners::accept_failed;
+use crate::driver::listeners::accept_sockets;
 use crate::driver::{ConnectionSlot, Message, Port, PortKind, Protocol, ServeFrontend, Service};
 
 /// The front ends of one core, before their start.
@@ -105,21 +103,11 @@ impl Serving {
 /// Accepts connections for another protocol, and distributes them over the cores.
 async fn accept(serving: Rc<Serving>, service: Service, listener: TcpListener) {
     let mesh = serving.gateway.mesh();
-    let listener =
-        Listener::from_std(listener).expect("cannot watch a port; raise nofile or fs.epoll.max_user_watches");
     let mut next_core = 0;
-    loop {
-        let fd = match listener.accept().await {
-            Ok(fd) => fd,
-            Err(error) => {
-                accept_failed(&error).await;
-                continue;
-            }
-        };
+    let admit = |fd: OwnedFd| {
         let Some(slot) = take_slot(&serving, service) else {
             serving.registry.rejected.fetch_add(1, Ordering::Relaxed);
-            refuse(service, fd);
-            continue;
+            return refuse(service, fd);
         };
         let core = next_core;
         next_core = (next_core + 1) % mesh.cores();
@@ -127,7 +115,8 @@ async fn accept(serving: Rc<Serving>, service: Service, listener: TcpListener) {
             core if core == mesh.core => serving.serve(service, fd, slot),
             core => mesh.send_any(core, Message::Frontend(service, fd, slot)),
         }
-    }
+    };
+    accept_sockets(listener, admit).await;
 }
 
 /// Takes a slot for one more connection of another protocol. If there is none, a client that has not logged in
