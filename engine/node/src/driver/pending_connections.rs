@@ -5,11 +5,8 @@
 //! supervisor its request, so a connection that waits belongs to neither. Therefore these always get in,
 //! however many other connections there are. Refusals are logged at intervals.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::future::poll_fn;
-use std::rc::Rc;
-use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use net::protocol::ErrorReport;
@@ -41,14 +38,9 @@ impl Refusals {
 
 /// The waiting connections, oldest first, and the limit on their number.
 pub(crate) struct PendingConnections {
-    waiting: RefCell<VecDeque<Rc<Place>>>,
+    /// Dropping a sender closes its connection.
+    waiting: RefCell<VecDeque<flume::Sender<()>>>,
     max: usize,
-}
-
-#[derive(Default)]
-struct Place {
-    is_lost: Cell<bool>,
-    waker: RefCell<Option<Waker>>,
 }
 
 impl PendingConnections {
@@ -59,34 +51,23 @@ impl PendingConnections {
     /// Waits for the hello of a connection; returns `None` if the connection had to make room for others.
     pub async fn hear<T>(&self, hello: impl Future<Output = T>) -> Option<T> {
         let place = self.enter();
-        let lost = poll_fn(|cx| {
-            if place.is_lost.get() {
-                return Poll::Ready(None);
-            }
-            *place.waker.borrow_mut() = Some(cx.waker().clone());
-            Poll::Pending
-        });
-        let heard = futures_lite::future::or(async { Some(hello.await) }, lost).await;
-        self.waiting.borrow_mut().retain(|other| !Rc::ptr_eq(other, &place));
-        heard
+        let lost = async {
+            let _ = place.recv_async().await;
+            None
+        };
+        futures_lite::future::or(async { Some(hello.await) }, lost).await
     }
 
-    fn enter(&self) -> Rc<Place> {
-        let place = Rc::new(Place::default());
-        self.waiting.borrow_mut().push_back(place.clone());
-        if self.waiting.borrow().len() > self.max {
-            self.close_oldest();
+    /// Adds a connection, and closes the one that has waited longest if there are too many.
+    fn enter(&self) -> flume::Receiver<()> {
+        let (sender, place) = flume::bounded(0);
+        let mut waiting = self.waiting.borrow_mut();
+        waiting.retain(|other| !other.is_disconnected());
+        waiting.push_back(sender);
+        if waiting.len() > self.max {
+            waiting.pop_front();
         }
         place
-    }
-
-    /// Closes the connection that has waited longest.
-    fn close_oldest(&self) {
-        let Some(oldest) = self.waiting.borrow_mut().pop_front() else { return };
-        oldest.is_lost.set(true);
-        if let Some(waker) = oldest.waker.take() {
-            waker.wake();
-        }
     }
 }
 
@@ -94,7 +75,7 @@ impl PendingConnections {
 mod tests {
     use super::*;
     use std::pin::pin;
-    use std::task::Context;
+    use std::task::{Context, Poll, Waker};
 
     #[test]
     fn the_oldest_makes_room() {
