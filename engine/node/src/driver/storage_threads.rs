@@ -204,6 +204,17 @@ pub(super) fn spawn(
     thread::Builder::new().name(name).spawn(body).map(drop)
 }
 
+fn open_replica(
+    dirs: &ReplicaDirs,
+    shard: u32,
+    generation: u64,
+    founders: ConfState,
+) -> Result<Hosted, String> {
+    let machine = dirs.open(shard, generation, founders).map_err(|error| error.to_string())?;
+    let snapshot_store = dirs.snapshot_store(shard, generation).map_err(|error| error.to_string())?;
+    Ok(Hosted { shard, generation, machine, snapshot_store })
+}
+
 fn digest_loop(jobs: &flume::Receiver<(ReplicaId, DigestTask)>, done: &flume::Sender<Vec<Event>>) {
     while let Ok((replica, task)) = jobs.recv() {
         let digest = task.run().inspect_err(|error| {
@@ -277,18 +288,9 @@ impl Maintainer {
 
     fn create(&self, replica: ReplicaId, generation: u64, founders: ConfState) -> Option<Event> {
         let shard = replica.shard;
-        let make = || -> Result<(Machine, SnapshotStore), String> {
-            self.replica_dirs.remove(shard, generation).map_err(|error| error.to_string())?;
-            let machine = self
-                .replica_dirs
-                .open(shard, generation, founders.clone())
-                .map_err(|error| error.to_string())?;
-            let snapshot_store =
-                self.replica_dirs.snapshot_store(shard, generation).map_err(|error| error.to_string())?;
-            Ok((machine, snapshot_store))
-        };
-        match make() {
-            Ok((machine, snapshot_store)) => {
+        let removed = self.replica_dirs.remove(shard, generation).map_err(|error| error.to_string());
+        match removed.and_then(|()| open_replica(&self.replica_dirs, shard, generation, founders.clone())) {
+            Ok(Hosted { machine, snapshot_store, .. }) => {
                 let engine = Engine(machine.engine().clone());
                 self.snapshot_stores.all().insert(shard, (generation, snapshot_store));
                 self.apply.send(shard, ApplyJob::Host(Box::new(machine)));

@@ -12,12 +12,12 @@ use std::time::Instant;
 use raft::{ConfState, Index, Nanos, Term};
 
 use super::schedule::{Schedule, Step};
-use super::{Maintenance, must_be_there};
+use super::{Hosted, Maintenance, must_be_there, open_replica};
 use crate::cluster::placement;
 use crate::cluster::replica_id::FOUNDING;
 use crate::core::{Applied, ApplyBatch, Engine, Event, Installed, OpenedChild, ReceivedSnapshot, ReplicaId};
 use crate::data_dir::replica_dirs::ReplicaDirs;
-use crate::data_dir::snapshot::{InstallError, SnapshotStore};
+use crate::data_dir::snapshot::InstallError;
 use crate::data_dir::split_copy::SplitCopyError;
 use crate::driver::give_way::GiveWay;
 use crate::driver::snapshot_stores::SnapshotStores;
@@ -290,16 +290,8 @@ impl Applier {
 
     /// Opens the state machine of a child shard's replica, whose directory was just created.
     fn open(&self, shard: u32, hosted: &mut Option<Box<Machine>>) -> OpenedChild {
-        let open = || -> Result<(Machine, SnapshotStore), String> {
-            let machine = self
-                .replica_dirs
-                .open(shard, FOUNDING, ConfState::default())
-                .map_err(|error| error.to_string())?;
-            let snapshot_store =
-                self.replica_dirs.snapshot_store(shard, FOUNDING).map_err(|error| error.to_string())?;
-            Ok((machine, snapshot_store))
-        };
-        let (machine, snapshot_store) = match space::wait_for_room("opening a new shard", open) {
+        let open = || open_replica(&self.replica_dirs, shard, FOUNDING, ConfState::default());
+        let Hosted { machine, snapshot_store, .. } = match space::wait_for_room("opening a new shard", open) {
             Ok(opened) => opened,
             Err(detail) => fatal::abort(Reason::Apply { shard, detail }),
         };
