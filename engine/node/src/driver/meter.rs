@@ -4,13 +4,14 @@
 //! the meters up.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use net::protocol::{Access, Mutation, Op, Refusal};
 
 use super::Protocol;
 use crate::core::{BUCKETS, Durations};
+use crate::lock;
 
 const PROTOCOLS: [(Protocol, &str); 3] =
     [(Protocol::Binary, "binary"), (Protocol::Redis, "redis"), (Protocol::Http, "http")];
@@ -136,13 +137,13 @@ impl<T: Default> PerCore<T> {
     /// Adds the counters of one core.
     pub fn add(&self) -> Arc<T> {
         let own = Arc::<T>::default();
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(own.clone());
+        lock(&self.0).push(own.clone());
         own
     }
 
     /// Returns the counters of all cores.
     pub fn all(&self) -> Vec<Arc<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.0).clone()
     }
 }
 

@@ -2,7 +2,7 @@
 //! limits, and its statistics.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use super::anonymous::Anonymous;
 use super::client_memory::ClientMemory;
@@ -146,11 +146,11 @@ pub struct Progress(Arc<Mutex<String>>);
 impl Progress {
     /// Sets the current step.
     pub fn set(&self, doing: impl Into<String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = doing.into();
+        *crate::lock(&self.0) = doing.into();
     }
 
     /// Returns what the node does now.
     pub fn get(&self) -> String {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        crate::lock(&self.0).clone()
     }
 }

@@ -7,7 +7,7 @@
 //! neither a flush nor a script waits long for it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -24,6 +24,7 @@ use super::clock::wall_ms;
 use super::executor;
 use super::gateway::{Gateway, GatewayError, Mode};
 use crate::cluster::level;
+use crate::lock;
 use crate::machine::directive::{self, LIBRARY};
 use crate::scripting::library::{self, CHANGES, FLUSHED, FUNCTIONS, LIBRARIES, SCRIPTS};
 use crate::scripting::request::{self, LACKS_TEXT, NO_FUNCTION, NO_SCRIPT, Naming};
@@ -112,7 +113,7 @@ impl Gateway {
     }
 
     fn known(&self) -> MutexGuard<'_, State> {
-        self.node_state().scripts.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.node_state().scripts.0)
     }
 
     /// Sends a program with scripts. It is sent a second time only if it certainly has had no effect.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::data_dir::snapshot::SnapshotStore;
+use crate::lock;
 
 /// The snapshot store of each replica of the core, by shard. The threads that send and receive snapshots
 /// share it.
@@ -21,6 +22,6 @@ impl SnapshotStores {
     }
 
     pub fn all(&self) -> MutexGuard<'_, BTreeMap<u32, (u64, SnapshotStore)>> {
-        self.0.lock().expect("nothing panics while holding it")
+        lock(&self.0)
     }
 }

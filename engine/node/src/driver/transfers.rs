@@ -3,10 +3,11 @@
 //! has not chosen holds only while they keep the node busy.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use crate::config::{Config, Snapshot};
+use crate::lock;
 use crate::width::{u64_of, usize_of};
 
 /// Burst after a pause, as time at the full rate. It is short, because a pause usually means that the
@@ -68,7 +69,7 @@ impl Transfers {
             (&self.received, config.snapshot.receive_bytes_per_s, has_receive_rate),
         ];
         for (rate, bytes_per_s, is_fixed) in rates {
-            let mut rate = rate.lock().expect("nothing panics while holding it");
+            let mut rate = lock(rate);
             (rate.bytes_per_s, rate.is_fixed) = (bytes_per_s, is_fixed);
         }
     }
@@ -76,7 +77,7 @@ impl Transfers {
     /// Notes that clients keep a core busy.
     pub(super) fn note_busy(&self, now: Instant) {
         for rate in [&self.sent, &self.summed, &self.received] {
-            rate.lock().expect("nothing panics while holding it").busy_until = Some(now + BUSY_STAYS);
+            lock(rate).busy_until = Some(now + BUSY_STAYS);
         }
     }
 
@@ -107,7 +108,7 @@ impl Transfers {
 
     /// Notes that a snapshot was refused because it needs so many free bytes. Returns true if garbage should be collected.
     pub(super) fn want_room(&self, bytes: u64, now: Instant) -> bool {
-        let mut shortage = self.shortage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shortage = lock(&self.shortage);
         shortage.wanted = Some((bytes, now));
         let is_due = shortage.collected_at.is_none_or(|at| now >= at + COLLECT_PAUSE);
         if is_due {
@@ -118,7 +119,7 @@ impl Transfers {
 
     /// Returns the free bytes that a snapshot waits for.
     pub(super) fn wanted_bytes(&self, now: Instant) -> u64 {
-        let wanted = self.shortage.lock().unwrap_or_else(PoisonError::into_inner).wanted;
+        let wanted = lock(&self.shortage).wanted;
         wanted.filter(|(_, at)| now < *at + WANTED_FOR).map_or(0, |(bytes, _)| bytes)
     }
 
@@ -135,20 +136,17 @@ impl Transfers {
 
     /// Waits until no other core is taking a snapshot to be kept. Blocks.
     pub(super) fn taking_turn(&self) -> MutexGuard<'_, ()> {
-        self.taking.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.taking)
     }
 
     /// Waits as long as the rate limit requires after `bytes` of a snapshot were read. Blocks.
     pub(super) fn pace_reading(&self, bytes: usize) {
-        let pause = pause(&self.summed, bytes);
-        if !pause.is_zero() {
-            std::thread::sleep(pause);
-        }
+        std::thread::sleep(pause(&self.summed, bytes));
     }
 }
 
 fn pause(rate: &Mutex<Rate>, bytes: usize) -> Duration {
-    rate.lock().expect("nothing panics while holding it").pause(bytes, Instant::now())
+    lock(rate).pause(bytes, Instant::now())
 }
 
 /// Permits, as tokens in a channel.

@@ -29,7 +29,6 @@ use crate::store::{OpenError, RocksShared, StorageEngine, StoreError};
 /// Limit on the writes that an executor applies at once: about a millisecond of work.
 const AT_ONCE_WRITES_MAX: usize = 2048;
 const HOSTED: &str = "a machine for every replica of the core";
-const NO_PANIC: &str = "a panic ends the process";
 
 /// Jobs for one shard.
 pub(super) enum ApplyJob {
@@ -222,7 +221,7 @@ impl ApplyThreads {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect(NO_PANIC)
+        crate::lock(&self.state)
     }
 
     /// Ends a change of the schedule, and wakes the thread that it needs.
