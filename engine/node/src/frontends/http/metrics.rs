@@ -8,7 +8,7 @@ use super::requests::Requests;
 use crate::cluster::backlog::Backlog;
 use crate::cluster::routes::Link;
 use crate::core::{Cause, CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
-use crate::driver::cpu::Cpu;
+use crate::driver::cpu::{Cpu, Loop};
 use crate::driver::meter::Totals;
 use crate::driver::pressure::SlowedWrites;
 use crate::machine::command::compress;
@@ -220,9 +220,8 @@ fn render_access(text: &mut Text, facts: &NodeFacts) {
     text.single("requests_denied_total", "counter", help, facts.refusals.1);
     if let Some((node_s, authority_s)) = facts.expiry_s {
         let name = "certificate_expiry_timestamp_seconds";
-        text.family(name, "gauge", "Time at which a certificate expires, in seconds since 1970.");
-        text.sample(name, "of=\"node\"", node_s);
-        text.sample(name, "of=\"authority\"", authority_s);
+        let help = "Time at which a certificate expires, in seconds since 1970.";
+        text.labelled(name, "gauge", help, "of", [("node", node_s), ("authority", authority_s)]);
     }
 }
 
@@ -239,20 +238,10 @@ pub fn render_client_memory(bytes: usize, closed: u64) -> String {
 /// Returns the families of the writes that were slowed down.
 pub(super) fn render_slowed(slowed: &SlowedWrites) -> String {
     let mut text = Text::default();
-    let families = [
-        ("slowed_writes_total", "Writes that had to wait.", &slowed.waited),
-        (
-            "slowed_writes_refused_total",
-            "Writes that were refused as busy, because they could not wait any longer.",
-            &slowed.refused,
-        ),
-    ];
-    for (name, help, counts) in families {
-        text.family(name, "counter", help);
-        for (cause, count) in counts.read() {
-            text.sample(name, format_args!("cause=\"{cause}\""), count);
-        }
-    }
+    let help = "Writes that had to wait.";
+    text.labelled("slowed_writes_total", "counter", help, "cause", slowed.waited.read());
+    let help = "Writes that were refused as busy, because they could not wait any longer.";
+    text.labelled("slowed_writes_refused_total", "counter", help, "cause", slowed.refused.read());
     text.0
 }
 
@@ -263,27 +252,20 @@ pub(super) fn render_backlog(backlog: &Backlog) -> String {
     text.single("backlog_seconds", "gauge", help, Duration::from_millis(backlog.ms).as_secs_f64());
     let help = "1 while the backlog exceeds 2 s, and for 5 s afterwards.";
     text.single("behind", "gauge", help, u8::from(backlog.behind_ms.is_some()));
-    text.family("slowing_writes", "gauge", "1 while writes keep having to wait.");
-    for cause in Cause::ALL.map(Cause::name) {
-        let is_slowing = backlog.slowed_by.contains(cause);
-        text.sample("slowing_writes", format_args!("cause=\"{cause}\""), u8::from(is_slowing));
-    }
+    let causes =
+        Cause::ALL.map(Cause::name).map(|cause| (cause, u8::from(backlog.slowed_by.contains(cause))));
+    text.labelled("slowing_writes", "gauge", "1 while writes keep having to wait.", "cause", causes);
     text.0
 }
 
 /// Returns the families of the links to the other nodes.
 pub(super) fn render_links(links: &[Link]) -> String {
-    let gauges: [Metric<Link>; 2] = [
-        ("peer_reachable", "1 while messages of the other node arrive.", |link| link.reachable.into()),
-        ("peer_relayed", "1 while a third node relays the connections to the other node.", |link| {
-            link.working_relay().is_some().into()
-        }),
-    ];
     let mut text = Text::default();
-    for (name, help, value) in gauges {
-        text.family(name, "gauge", help);
-        links.iter().for_each(|link| text.sample(name, format_args!("peer=\"{}\"", link.node), value(link)));
-    }
+    let reachable = links.iter().map(|link| (link.node, u8::from(link.reachable)));
+    text.labelled("peer_reachable", "gauge", "1 while messages of the other node arrive.", "peer", reachable);
+    let help = "1 while a third node relays the connections to the other node.";
+    let relayed = links.iter().map(|link| (link.node, u8::from(link.working_relay().is_some())));
+    text.labelled("peer_relayed", "gauge", help, "peer", relayed);
     text.0
 }
 
@@ -316,9 +298,8 @@ pub fn render(
     let help = "Log lines dropped because standard error could not be written.";
     text.single("log_lines_dropped_total", "counter", help, facts.log_lines_dropped);
     text.single("resident_bytes", "gauge", "Resident memory of the process.", facts.resident_bytes);
-    text.family("disk_free_bytes", "gauge", "Free bytes on the file systems of the data and the logs.");
-    text.sample("disk_free_bytes", "of=\"data\"", facts.disk.0);
-    text.sample("disk_free_bytes", "of=\"log\"", facts.disk.1);
+    let help = "Free bytes on the file systems of the data and the logs.";
+    text.labelled("disk_free_bytes", "gauge", help, "of", [("data", facts.disk.0), ("log", facts.disk.1)]);
     let help = "Free bytes below which writes that add data are refused.";
     text.single("disk_reserve_bytes", "gauge", help, facts.disk.2);
     text.single("uptime_seconds", "gauge", "Seconds since the process started.", facts.uptime_seconds);
@@ -326,10 +307,7 @@ pub fn render(
     render_compression(&mut text);
     for (metrics, kind) in [(CORE_COUNTERS, "counter"), (CORE_GAUGES, "gauge")] {
         for (name, help, value) in metrics {
-            text.family(name, kind, help);
-            for core in cores {
-                text.sample(name, format_args!("core=\"{}\"", core.core), value(core));
-            }
+            text.labelled(name, kind, help, "core", cores.iter().map(|core| (core.core, value(core))));
         }
     }
     clock_skew(&mut text, cores);
@@ -342,10 +320,7 @@ pub fn render(
         }
     }
     for (name, help, value) in STORE_GAUGES {
-        text.family(name, "gauge", help);
-        for (shard, store) in stores {
-            text.sample(name, format_args!("shard=\"{shard}\""), value(store));
-        }
+        text.labelled(name, "gauge", help, "shard", stores.iter().map(|(shard, it)| (shard, value(it))));
     }
     text.0
 }
@@ -384,10 +359,7 @@ pub(super) fn render_clients(totals: &[Totals], loads: &[ShardLoad]) -> String {
         }
     }
     for (name, help, value) in LOAD_GAUGES {
-        text.family(name, "gauge", help);
-        for load in loads {
-            text.sample(name, format_args!("shard=\"{}\"", load.shard), value(load));
-        }
+        text.labelled(name, "gauge", help, "shard", loads.iter().map(|load| (load.shard, value(load))));
     }
     text.0
 }
@@ -395,22 +367,17 @@ pub(super) fn render_clients(totals: &[Totals], loads: &[ShardLoad]) -> String {
 /// Returns the families of the CPU and of the event loops.
 pub(super) fn render_cpu(cpu: &Cpu) -> String {
     let (mut text, seconds) = (Text::default(), |us| Duration::from_micros(us).as_secs_f64());
-    text.family("cpu_seconds_total", "counter", "CPU time of the process.");
-    text.sample("cpu_seconds_total", "mode=\"user\"", seconds(cpu.user_us));
-    text.sample("cpu_seconds_total", "mode=\"system\"", seconds(cpu.system_us));
+    let modes = [("user", seconds(cpu.user_us)), ("system", seconds(cpu.system_us))];
+    text.labelled("cpu_seconds_total", "counter", "CPU time of the process.", "mode", modes);
     let help =
         "Time for which the CPU limit of its container or service has stopped the process, summed over CPUs.";
     text.single("cpu_throttled_seconds_total", "counter", help, seconds(cpu.throttled_us));
-    text.family("loop_cpu_seconds_total", "counter", "CPU time of the core's event loop.");
-    for (core, it) in &cpu.loops {
-        text.sample("loop_cpu_seconds_total", format_args!("core=\"{core}\""), seconds(it.cpu_us));
-    }
+    let loops = cpu.loops.iter().map(|(core, it)| (core, seconds(it.cpu_us)));
+    text.labelled("loop_cpu_seconds_total", "counter", "CPU time of the core's event loop.", "core", loops);
     let help = "The only CPU that the core's event loop may use; -1 if it may use several.";
-    text.family("loop_pinned_cpu", "gauge", help);
-    for (core, it) in &cpu.loops {
-        let pinned = it.pinned.and_then(|cpu| i64::try_from(cpu).ok()).unwrap_or(-1);
-        text.sample("loop_pinned_cpu", format_args!("core=\"{core}\""), pinned);
-    }
+    let pinned = |it: &Loop| it.pinned.and_then(|cpu| i64::try_from(cpu).ok()).unwrap_or(-1);
+    let loops = cpu.loops.iter().map(|(core, it)| (core, pinned(it)));
+    text.labelled("loop_pinned_cpu", "gauge", help, "core", loops);
     text.family(
         "loop_delay_seconds",
         "histogram",
@@ -424,11 +391,8 @@ pub(super) fn render_cpu(cpu: &Cpu) -> String {
 
 fn clock_skew(text: &mut Text, cores: &[CoreStatus]) {
     let help = "Absolute difference between the node's wall clock and the median of all nodes.";
-    text.family("clock_skew_seconds", "gauge", help);
-    for core in cores {
-        let skew = Duration::from_millis(core.clock_skew_ms.unsigned_abs());
-        text.sample("clock_skew_seconds", format_args!("core=\"{}\"", core.core), skew.as_secs_f64());
-    }
+    let skew = |core: &CoreStatus| Duration::from_millis(core.clock_skew_ms.unsigned_abs()).as_secs_f64();
+    text.labelled("clock_skew_seconds", "gauge", help, "core", cores.iter().map(|it| (it.core, skew(it))));
 }
 
 fn stages(text: &mut Text, cores: &[CoreStatus]) {
@@ -484,6 +448,21 @@ impl Text {
     fn single(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
         self.family(name, kind, help);
         self.sample(name, "", value);
+    }
+
+    /// Writes a family with one sample for each value of its only label.
+    fn labelled(
+        &mut self,
+        name: &str,
+        kind: &str,
+        help: &str,
+        label: &str,
+        samples: impl IntoIterator<Item = (impl Display, impl Display)>,
+    ) {
+        self.family(name, kind, help);
+        for (of, value) in samples {
+            self.sample(name, format_args!("{label}=\"{of}\""), value);
+        }
     }
 
     fn sample(&mut self, name: &str, labels: impl Display, value: impl Display) {
