@@ -11,7 +11,6 @@ use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -55,7 +54,8 @@ impl Drop for EarlyHttp {
 }
 
 fn accept(listener: &TcpListener, stopped: &UnixStream, node: u64, tls: Option<&Tls>, progress: &Progress) {
-    let open = Arc::new(AtomicUsize::new(0));
+    // The thread of each open connection has a clone.
+    let open = Arc::new(());
     while wait(Some(listener), stopped, None) {
         // No other thread accepts connections here, so this does not block.
         let accepted = listener.accept();
@@ -63,17 +63,14 @@ fn accept(listener: &TcpListener, stopped: &UnixStream, node: u64, tls: Option<&
             thread::sleep(PAUSE);
             continue;
         };
-        let (count, doing, tls) = (open.clone(), progress.get(), tls.cloned());
-        count.fetch_add(1, Ordering::Relaxed);
+        let (counted, doing, tls) = (open.clone(), progress.get(), tls.cloned());
         let serve = move || {
             // The client may have disconnected.
             drop(serve(stream, tls, node, &doing));
-            count.fetch_sub(1, Ordering::Relaxed);
+            drop(counted);
         };
-        if thread::Builder::new().name("early-http".to_owned()).spawn(serve).is_err() {
-            open.fetch_sub(1, Ordering::Relaxed);
-        }
-        while open.load(Ordering::Relaxed) >= CONNECTIONS_MAX {
+        drop(thread::Builder::new().name("early-http".to_owned()).spawn(serve));
+        while Arc::strong_count(&open) > CONNECTIONS_MAX {
             if !wait(None, stopped, Some(PAUSE)) {
                 return;
             }
