@@ -3,6 +3,7 @@
 
 use foldhash::HashMap;
 use net::client::core::Session;
+use net::credentials::random_bytes;
 use net::protocol::{Access, Answer, Op, SessionStamp, WriteConsistency};
 
 use crate::cluster::level::{self, Level};
@@ -15,9 +16,7 @@ pub(super) struct Sessions {
 }
 
 fn new_session() -> Session {
-    let mut id = [0; 8];
-    aws_lc_rs::rand::fill(&mut id).expect("the kernel has random numbers");
-    Session::new(u64::from_le_bytes(id))
+    Session::new(u64::from_le_bytes(random_bytes()))
 }
 
 impl Default for Sessions {

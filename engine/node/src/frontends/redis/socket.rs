@@ -14,7 +14,7 @@ mod tasks;
 mod wait;
 mod work;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -72,7 +72,6 @@ pub(crate) struct RedisServer {
     /// The shared receive buffer: idle connections need none of their own.
     pool: RefCell<BytesMut>,
     budget: Budget,
-    random: Cell<u64>,
     recorder: record::Recorder,
 }
 
@@ -83,7 +82,6 @@ impl RedisServer {
         let output_bytes_max = usize_of(limits.connection_bytes_max);
         // A command that writes more than may be in flight would never succeed.
         let request_bytes_max = usize_of(limits.inflight_bytes_max / 4 * 3).min(REQUEST_BYTES_MAX);
-        let seed = wall_us() ^ u64::from(gateway.core()) << 20;
         registry.use_messages(&gateway.node_state().messages);
         RedisServer {
             limits: DecoderLimits {
@@ -98,7 +96,6 @@ impl RedisServer {
             output_bytes_max,
             pool: RefCell::default(),
             budget: Budget::new(gateway.node_state(), gateway.config()),
-            random: Cell::new(seed | 1),
             recorder: record::Recorder::new(&registry),
             registry,
             gateway,
@@ -115,16 +112,6 @@ impl RedisServer {
 
     fn mode(cluster: bool) -> Mode {
         if cluster { Mode::LocalOnly } else { Mode::Proxy }
-    }
-
-    /// Returns a random number for `RANDOMKEY`. It need not be unpredictable.
-    fn random(&self) -> u64 {
-        let mut state = self.random.get();
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        self.random.set(state);
-        state
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use net::client::cursor::{Cursor, DatabaseCursor};
+use net::credentials::random_bytes;
 use net::map::{META_SHARD, SlotRange};
 use net::protocol::{Answer, ClusterOp, Op, ReadConsistency, Refusal};
 use net::resp::Value;
@@ -313,7 +314,7 @@ impl Tasks {
         if shards.is_empty() {
             return Ok(Value::Null);
         }
-        let random = self.server.random();
+        let random = u64::from_le_bytes(random_bytes());
         let chosen = usize::try_from(random % u64::try_from(shards.len()).expect("few")).expect("few");
         let slots = shards[chosen].1;
         let width = u64::from(slots.last - slots.first) + 1;
