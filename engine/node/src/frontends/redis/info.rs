@@ -11,7 +11,7 @@ use net::resp::Value;
 
 use super::Port;
 use super::action::Task;
-use super::registry::{Registry, Waiting};
+use super::registry::Registry;
 use super::server_commands::{REDIS_VERSION, text};
 use super::session::Node;
 use super::vitals::Vitals;
@@ -121,7 +121,7 @@ fn render(sections: &[Bytes], port: Port, node: &dyn Node) -> String {
     let vitals = &registry.vitals;
     let all: [(&str, &dyn Fn() -> String); 11] = [
         ("Server", &|| server(facts) + &key_spaces(port, registry)),
-        ("Clients", &|| clients(facts, &registry.waiting())),
+        ("Clients", &|| clients(facts, registry)),
         ("Memory", &|| memory(facts, vitals, node.cached_scripts())),
         ("Persistence", &persistence),
         ("Stats", &|| stats(facts, registry)),
@@ -172,10 +172,12 @@ fn key_spaces(port: Port, registry: &Registry) -> String {
     format!("ringkv_databases:{own}\r\nringkv_one_shard_port:{one_shard}\r\n")
 }
 
-fn clients(facts: &Facts, waiting: &Waiting) -> String {
+fn clients(facts: &Facts, registry: &Registry) -> String {
+    let blocked = registry.blocked.load(Ordering::Relaxed);
+    let (subscribers, _) = registry.messages().local_counts();
     format!(
         "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:{}\r\npubsub_clients:{}\r\ntracking_clients:0\r\n",
-        facts.clients, facts.connections_max, waiting.blocked_clients, waiting.pubsub_clients
+        facts.clients, facts.connections_max, blocked, subscribers
     )
 }
 
@@ -200,7 +202,8 @@ fn persistence() -> String {
 }
 
 fn stats(facts: &Facts, registry: &Registry) -> String {
-    let (waiting, (hits, misses)) = (registry.waiting(), registry.command_stats.hits_and_misses());
+    let (_, [channels, patterns, shard_channels]) = registry.messages().local_counts();
+    let (hits, misses) = registry.command_stats.hits_and_misses();
     let [rejected, expired] = [&registry.rejected, &registry.expired].map(|it| it.load(Ordering::Relaxed));
     format!(
         "total_connections_received:{}\r\ntotal_commands_processed:{}\r\ninstantaneous_ops_per_sec:{}\r\n\
@@ -212,9 +215,9 @@ fn stats(facts: &Facts, registry: &Registry) -> String {
         registry.vitals.commands_per_s(),
         facts.bytes_in,
         facts.bytes_out,
-        waiting.pubsub_channels,
-        waiting.pubsub_patterns,
-        waiting.pubsubshard_channels,
+        channels,
+        patterns,
+        shard_channels,
         facts.errors.iter().map(|(_, count)| count).sum::<u64>(),
     )
 }

@@ -53,7 +53,7 @@ pub struct Registry {
     /// Number of error replies since then, by the first word of the error.
     errors: Mutex<BTreeMap<String, u64>>,
     /// Number of connections whose command waits for an element.
-    blocked: AtomicUsize,
+    pub(super) blocked: AtomicUsize,
     /// The blocked commands that may take several elements.
     lines: Mutex<BTreeSet<Place>>,
     messages: OnceLock<Arc<Hub>>,
@@ -61,15 +61,6 @@ pub struct Registry {
 
 /// A place among the commands that wait for the same keys: their line, the time of arrival, and the connection.
 pub(super) type Place = (u64, Instant, u64);
-
-/// The clients of this node that wait, and the names to which they have subscribed.
-pub(crate) struct Waiting {
-    pub blocked_clients: usize,
-    pub pubsub_clients: usize,
-    pub pubsub_channels: usize,
-    pub pubsub_patterns: usize,
-    pub pubsubshard_channels: usize,
-}
 
 /// Limit on the number of different errors that are counted separately.
 const ERRORS_MAX: usize = 128;
@@ -263,14 +254,6 @@ impl Registry {
     /// Returns the subscriptions of the cluster.
     pub(super) fn messages(&self) -> &Hub {
         self.messages.get_or_init(Arc::default)
-    }
-
-    /// Counts the clients that wait.
-    pub(crate) fn waiting(&self) -> Waiting {
-        let (pubsub_clients, [pubsub_channels, pubsub_patterns, pubsubshard_channels]) =
-            self.messages().local_counts();
-        let blocked_clients = self.blocked.load(Ordering::Relaxed);
-        Waiting { blocked_clients, pubsub_clients, pubsub_channels, pubsub_patterns, pubsubshard_channels }
     }
 
     /// Counts an error reply by the first word of its text.
