@@ -206,11 +206,7 @@ impl Registry {
 
     fn lines(&self, now_ms: u64, wanted: impl Fn(&Row) -> bool) -> String {
         let rows: Vec<Arc<Row>> = lock(&self.rows).values().filter(|row| wanted(row)).cloned().collect();
-        rows.iter().fold(String::new(), |mut text, row| {
-            text.push_str(&row.line(now_ms));
-            text.push('\n');
-            text
-        })
+        rows.iter().map(|row| row.line(now_ms) + "\n").collect()
     }
 
     /// Notes that a connection's command has blocked, with the way to end it; or that it has ended.
@@ -313,21 +309,15 @@ impl Row {
         let detail = self.detail().clone();
         let seconds = |since: u64| now_ms.saturating_sub(since) / 1000;
         let Waits { unblock, subscriptions: [sub, psub, ssub], mailbox } = lock(&self.waits).clone();
-        let mut flags = String::new();
-        for (set, flag) in [
+        let flags = [
             (sub + psub + ssub > 0, 'P'),
             (detail.queued.is_some(), 'x'),
             (unblock.is_some(), 'b'),
             (detail.follower, 'r'),
             (detail.no_evict, 'e'),
-        ] {
-            if set {
-                flags.push(flag);
-            }
-        }
-        if flags.is_empty() {
-            flags.push('N');
-        }
+        ];
+        let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).collect();
+        let flags = if flags.is_empty() { "N" } else { &flags };
         let multi = detail.queued.map_or(-1, |queued| i64::try_from(queued).unwrap_or(i64::MAX));
         let mut line = format!("id={} addr={} laddr={} fd={} ", self.id, self.peer, self.local, self.fd);
         let output = detail.unsent_bytes + mailbox.upgrade().map_or(0, |mailbox| mailbox.bytes());

@@ -62,19 +62,14 @@ impl Session {
     }
 
     fn select(&mut self, index: &[u8]) -> Value {
-        match integer(index).map(u8::try_from) {
-            Some(Ok(namespace)) if namespace < NAMESPACES => {
+        let Some(index) = integer(index) else { return Value::error(NOT_AN_INTEGER) };
+        match u8::try_from(index) {
+            Ok(namespace) if namespace < NAMESPACES => {
                 self.namespace = namespace;
                 Value::OK
             }
-            Some(Ok(_)) => Value::error("ERR DB index is out of range"),
-            Some(Err(_)) if integer(index).is_some_and(|index| i32::try_from(index).is_ok()) => {
-                Value::error("ERR DB index is out of range")
-            }
-            Some(Err(_)) => {
-                Value::error("ERR value is out of range, value must between -2147483648 and 2147483647")
-            }
-            None => Value::error(NOT_AN_INTEGER),
+            _ if i32::try_from(index).is_ok() => Value::error("ERR DB index is out of range"),
+            _ => Value::error("ERR value is out of range, value must between -2147483648 and 2147483647"),
         }
     }
 

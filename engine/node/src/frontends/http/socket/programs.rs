@@ -48,15 +48,15 @@ impl Database<'_> {
             };
         }
         let commands = vec![vec!["GET".into(), key.clone()], version_of(&key)];
-        match self.read(&key, commands, consistency).await? {
-            (replies, freshness) if replies.first() == Some(&Value::Null) => Ok((None, freshness)),
-            (replies, freshness) => match &replies[..] {
-                [Value::Bulk(data), version] => {
-                    Ok((Some(net::Value { data: data.clone(), version: number(version)? }), freshness))
-                }
-                _ => Err(unexpected()),
-            },
-        }
+        let (replies, freshness) = self.read(&key, commands, consistency).await?;
+        let value = match &replies[..] {
+            [Value::Null, ..] => None,
+            [Value::Bulk(data), version] => {
+                Some(net::Value { data: data.clone(), version: number(version)? })
+            }
+            _ => return Err(unexpected()),
+        };
+        Ok((value, freshness))
     }
 
     /// Returns the version and the length of a string, without reading its data. A missing key is a problem too.
