@@ -37,13 +37,13 @@ use crate::driver::{
 use crate::frontends::Frontends;
 use crate::host::descriptors::{self, Division};
 use crate::host::pinning::{self, Pinning};
+use crate::host::signals::Blocked;
 use crate::host::space::{self, Space};
 use crate::host::{self, HostError, fatal, logging, notify};
 use crate::store::{RocksConfig, RocksShared, ValuesConfig};
 use crate::width::{u64_of, usize_of};
 use open::Opened;
 use reload::Reload;
-use signals::Signals;
 use waits::Waits;
 
 /// Reasons why a node does not start, or stops.
@@ -281,7 +281,7 @@ fn check_level(config: &Config, level: Level) -> Result<(), ServeError> {
 
 /// Starts to handle signals.
 fn watch_signals(
-    signals: Signals,
+    signals: Blocked,
     config: &Arc<Config>,
     state: &Arc<NodeState>,
     cores: Cores,
@@ -299,7 +299,7 @@ fn watch_signals(
         cores.stop();
         drain + STOP_MAX
     };
-    signals.watch(stop, move || reload.run()).map_err(|error| start_failed("a thread", &error))
+    signals::watch(signals, stop, move || reload.run()).map_err(|error| start_failed("a thread", &error))
 }
 
 /// Waits until all cores have stopped. A node cannot serve without one of its cores, so the first error of a
@@ -450,7 +450,7 @@ impl CoreSetup {
         let (core, cpu) = (self.mesh.core, self.cpu());
         // The driver spins on the epoll instance. If glommio spun, it would miss the ends of log writes.
         executor::start_core(core, cpu, Duration::ZERO, move || self.run_and_report(news))
-            .map_err(|error| ServeError::Start { what: "an executor", detail: error.to_string() })
+            .map_err(|error| start_failed("an executor", &error))
     }
 
     async fn run_and_report(self, news: NewsSender) {
@@ -492,7 +492,7 @@ impl CoreSetup {
             snapshots_kept: usize_of(self.config.snapshot.keep),
             transfers: self.transfers.clone(),
         })
-        .map_err(|error| ServeError::Start { what: "the storage threads", detail: error.to_string() })?;
+        .map_err(|error| start_failed("the storage threads", &error))?;
         // Only now, so that the threads that the core has started keep all CPUs.
         if let Some(cpu) = self.chosen_cpu {
             pinning::pin_thread(cpu);
