@@ -147,10 +147,7 @@ impl ReplicaDirs {
     }
 
     fn engine(&self, dir: &Path, log: Option<&Path>) -> Result<Arc<dyn StorageEngine>, ReplicaDirError> {
-        self.open_engine(&dir.join("store"), log).map_err(|error| match error {
-            store::OpenError::Corrupt { .. } => ReplicaDirError::Damaged(error.to_string()),
-            _ => ReplicaDirError::Refused(error.to_string()),
-        })
+        self.open_engine(&dir.join("store"), log).map_err(engine_error)
     }
 
     fn open_engine(
@@ -163,6 +160,13 @@ impl ReplicaDirs {
             (Some(shared), None) => Arc::new(RocksEngine::open(place, shared)?),
             (None, _) => Arc::new(MemEngine::open(place)?),
         })
+    }
+}
+
+pub(crate) fn engine_error(error: store::OpenError) -> ReplicaDirError {
+    match error {
+        store::OpenError::Corrupt { .. } => ReplicaDirError::Damaged(error.to_string()),
+        _ => ReplicaDirError::Refused(error.to_string()),
     }
 }
 

@@ -6,6 +6,7 @@
 //! another process, a disk that is not mounted), and at files that only another version can read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::io;
 
 use net::map::{ClusterMap, ShardInfo};
@@ -181,12 +182,8 @@ impl CoreSetup {
                  other nodes, if there are any"
             );
             let machine = open_machine(&self.replica_dirs, &self.map, (shard, generation));
-            match machine.and_then(|machine| self.replica_of(machine, shard, generation, wal)) {
-                Ok(replica) => opened.push(replica),
-                Err(ReplicaDirError::Damaged(detail) | ReplicaDirError::Refused(detail)) => {
-                    return Err(ServeError::Store { shard, detail });
-                }
-            }
+            let replica = machine.and_then(|machine| self.replica_of(machine, shard, generation, wal));
+            opened.push(replica.map_err(|error| failed(shard, &error))?);
         }
         Ok(())
     }
@@ -399,7 +396,7 @@ fn follows(wal: &Wal, shard: u32, generation: u64, applied: u64) -> Result<(), R
     Err(ReplicaDirError::Damaged(detail))
 }
 
-fn failed(shard: u32, error: &io::Error) -> ServeError {
+fn failed(shard: u32, error: &impl Error) -> ServeError {
     ServeError::Store { shard, detail: error.to_string() }
 }
 

@@ -24,12 +24,12 @@ use crate::cluster::{placement, replica_id};
 use crate::convert;
 use crate::core;
 use crate::data_dir::contents::DRAFT;
-use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs};
+use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs, engine_error};
 use crate::host::{files, space};
 use crate::machine::command::{ClockOffset, SplitEntry, time_of};
 use crate::machine::{Domain, Machine, MachineEntry, SplitPlan};
 use crate::store::values::FileId;
-use crate::store::{OpenError, RocksEngine, RocksShared, StoreError};
+use crate::store::{RocksEngine, RocksShared, StoreError};
 
 /// What is left of a replica.
 pub(super) struct Remains {
@@ -89,20 +89,8 @@ pub(super) fn open_copy(
     store: Option<&Path>,
     core: &Path,
     shared: Option<&RocksShared>,
-    held: (u32, u64),
-    founders: &ConfState,
-    state: State,
-) -> Result<(Machine, u64), ReplicaDirError> {
-    let copy = || copy_once(store, core, shared, held, founders.clone(), state);
-    space::wait_for_room("copying a state machine", copy)
-}
-
-fn copy_once(
-    store: Option<&Path>,
-    core: &Path,
-    shared: Option<&RocksShared>,
     (shard, generation): (u32, u64),
-    founders: ConfState,
+    founders: &ConfState,
     state: State,
 ) -> Result<(Machine, u64), ReplicaDirError> {
     let drafts = ReplicaDirs::new(core.join(DRAFT), shared.cloned());
@@ -115,26 +103,26 @@ fn copy_once(
             |name: &str| name.ends_with(".sst") || name.ends_with(".blob") || FileId::of_name(name).is_some();
         store.map_or(Ok(()), |store| files::copy_all(store, &folder.join("store"), is_final))
     };
-    copy().map_err(|error| {
-        let why = format!("cannot copy it to {}: {error}", folder.display());
-        if files::is_damage(&error) { ReplicaDirError::Damaged(why) } else { ReplicaDirError::Refused(why) }
-    })?;
-    let lost_parts = match shared.filter(|_| state == State::NeedsRepair) {
-        // The manifest counts as a part.
-        Some(shared) => match RocksEngine::repair(&folder.join("store"), shared) {
-            Ok(parts) => parts + 1,
-            Err(error @ OpenError::Corrupt { .. }) => {
-                return Err(ReplicaDirError::Damaged(error.to_string()));
+    space::wait_for_room("copying a state machine", || -> Result<_, ReplicaDirError> {
+        copy().map_err(|error| {
+            let why = format!("cannot copy it to {}: {error}", folder.display());
+            if files::is_damage(&error) {
+                ReplicaDirError::Damaged(why)
+            } else {
+                ReplicaDirError::Refused(why)
             }
-            Err(error) => return Err(ReplicaDirError::Refused(error.to_string())),
-        },
-        None => 0,
-    };
-    let machine = match state {
-        State::Intact => drafts.open_without_log(shard, generation, founders),
-        State::Damaged | State::NeedsRepair => drafts.open_damaged(shard, generation, founders),
-    };
-    Ok((machine?, lost_parts))
+        })?;
+        let lost_parts = match shared.filter(|_| state == State::NeedsRepair) {
+            // The manifest counts as a part.
+            Some(shared) => RocksEngine::repair(&folder.join("store"), shared).map_err(engine_error)? + 1,
+            None => 0,
+        };
+        let machine = match state {
+            State::Intact => drafts.open_without_log(shard, generation, founders.clone()),
+            State::Damaged | State::NeedsRepair => drafts.open_damaged(shard, generation, founders.clone()),
+        };
+        Ok((machine?, lost_parts))
+    })
 }
 
 /// Applies the entries of a replica's log that its state machine lacks, up to `last`. The caller then replaces the
