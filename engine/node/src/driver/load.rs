@@ -14,6 +14,7 @@ use net::protocol::{Access, Answer, Op, ProgramCommand, Reply};
 use super::Driver;
 use super::cpu::Loop;
 use super::hot_keys::{HotKey, Sampler, busiest, per_second};
+use super::mesh::data_bytes;
 use super::store_stats::Size;
 use crate::core::{Effect, ShardLoad};
 use crate::lock;
@@ -106,13 +107,7 @@ impl Load {
 
     /// Counts the operations of a large answer.
     pub fn count_answer(&mut self, answer: &Answer) {
-        let bytes = match answer {
-            Answer::Value { value: Some(value), .. } => value.data.len(),
-            Answer::Executed { replies: Some(replies), .. } => replies.len(),
-            Answer::Scan { items, .. } => items.iter().map(|it| it.key.len() + it.value.data.len()).sum(),
-            _ => 0,
-        };
-        self.further += u64_of(bytes / OPERATION_BYTES);
+        self.further += u64_of(data_bytes(answer) / OPERATION_BYTES);
     }
 
     /// True if clients use this core.

@@ -75,13 +75,19 @@ type Batch = Vec<Message>;
 /// requests in flight, and their clients do not retry.
 fn answer_bytes(message: &Message) -> usize {
     let Message::Released(MeshMessage::Reply(connection, reply)) = message else { return 0 };
-    let bytes = match &reply.result {
-        Ok(Answer::Value { value: Some(value), .. }) => value.data.len(),
-        Ok(Answer::Scan { items, .. }) => items.iter().map(|it| it.key.len() + it.value.data.len()).sum(),
-        Ok(Answer::Executed { replies: Some(replies), .. }) => replies.len(),
-        _ => 0,
-    };
+    let bytes = reply.result.as_ref().map_or(0, data_bytes);
     if bytes > SHORT_ANSWER_BYTES && *connection != gateway::CONNECTION { bytes } else { 0 }
+}
+
+/// Returns the size of the keys, values and replies in an answer.
+#[inline]
+pub(super) fn data_bytes(answer: &Answer) -> usize {
+    match answer {
+        Answer::Value { value: Some(value), .. } => value.data.len(),
+        Answer::Scan { items, .. } => items.iter().map(|it| it.key.len() + it.value.data.len()).sum(),
+        Answer::Executed { replies: Some(replies), .. } => replies.len(),
+        _ => 0,
+    }
 }
 
 /// The senders to all cores of the node, for other threads.
@@ -137,12 +143,7 @@ impl ConnectionSlot {
     }
 
     fn count(&self) -> Option<&AtomicUsize> {
-        let [binary, redis, http] = &*self.counts;
-        self.protocol.map(|protocol| match protocol {
-            Protocol::Binary => binary,
-            Protocol::Redis => redis,
-            Protocol::Http => http,
-        })
+        self.protocol.map(|protocol| &self.counts[protocol as usize])
     }
 }
 
