@@ -1,7 +1,6 @@
 //! Formats the state of a cluster as text and as JSON.
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
 
 use engine_node::cluster::settings::{self, Assignment};
 use engine_node::cluster::topology::{Change, ChangeKind};
@@ -13,27 +12,17 @@ use super::load::{Load, Loads};
 
 /// Formats the map as two tables. For the current epoch, includes the load and the moves in progress.
 pub fn text(account: &ClusterAccount, present: bool, loads: &Loads) -> String {
-    let mut out = String::new();
     let Some(map) = &account.map else { return format!("epoch {}\n", account.epoch) };
-    write_nodes(&mut out, account, map, present)
-        .and_then(|()| write_shards(&mut out, account, map, present, loads))
-        .expect("a string takes everything");
-    out
+    node_table(account, map, present) + &shard_table(account, map, present, loads)
 }
 
-fn write_nodes(
-    out: &mut String,
-    account: &ClusterAccount,
-    map: &ClusterMap,
-    present: bool,
-) -> std::fmt::Result {
+fn node_table(account: &ClusterAccount, map: &ClusterMap, present: bool) -> String {
     let user_shards = map.shards.iter().filter(|shard| shard.slots.is_some()).count();
-    writeln!(out, "epoch {}: {} nodes, {user_shards} shards", map.epoch, map.nodes.len())?;
-    writeln!(
-        out,
-        "{:>5}  {:<22} {:>6} {:>9} {:>7}  {:<8}",
+    let mut out = format!("epoch {}: {} nodes, {user_shards} shards\n", map.epoch, map.nodes.len());
+    out += &format!(
+        "{:>5}  {:<22} {:>6} {:>9} {:>7}  {:<8}\n",
         "node", "address", "leads", "replicas", "weight", "zone"
-    )?;
+    );
     for node in &map.nodes {
         let count = |counts: &std::collections::BTreeMap<u64, u32>| match present {
             true => counts.get(&node.id).copied().unwrap_or(0).to_string(),
@@ -56,18 +45,12 @@ fn write_nodes(
             node.zone.as_deref().unwrap_or("-"),
             notes.join("; ")
         );
-        writeln!(out, "{}", line.trim_end())?;
+        out += &format!("{}\n", line.trim_end());
     }
-    Ok(())
+    out
 }
 
-fn write_shards(
-    out: &mut String,
-    account: &ClusterAccount,
-    map: &ClusterMap,
-    present: bool,
-    loads: &Loads,
-) -> std::fmt::Result {
+fn shard_table(account: &ClusterAccount, map: &ClusterMap, present: bool, loads: &Loads) -> String {
     let columns = |[keys, size, rate]: [String; 3]| match present {
         true => format!("{keys:>10} {size:>11} {rate:>11} "),
         false => String::new(),
@@ -81,7 +64,7 @@ fn write_shards(
         "placed on",
         columns(["keys", "size", "requests/s"].map(str::to_owned))
     );
-    writeln!(out, "{}", head.trim_end())?;
+    let mut out = format!("{}\n", head.trim_end());
     for shard in &map.shards {
         let slots = match shard.slots {
             Some(range) => format!("{}-{}", range.first, range.last),
@@ -96,18 +79,18 @@ fn write_shards(
             columns(loads.get(&shard.id).map_or_else(|| ["-"; 3].map(str::to_owned), Load::cells)),
             notes(account, shard, present).join("; ")
         );
-        writeln!(out, "{}", line.trim_end())?;
+        out += &format!("{}\n", line.trim_end());
     }
     if present && !loads.is_empty() {
-        writeln!(out, "keys and sizes may be 5 s old; the keys of large shards are estimated")?;
+        out += "keys and sizes may be 5 s old; the keys of large shards are estimated\n";
     }
     if present {
         match account.moving.len() + account.waiting.len() {
-            0 => writeln!(out, "no shard is moving")?,
-            _ => writeln!(out, "{} moving, {} waiting", account.moving.len(), account.waiting.len())?,
+            0 => out += "no shard is moving\n",
+            _ => out += &format!("{} moving, {} waiting\n", account.moving.len(), account.waiting.len()),
         }
     }
-    Ok(())
+    out
 }
 
 fn notes(account: &ClusterAccount, shard: &ShardInfo, present: bool) -> Vec<String> {
