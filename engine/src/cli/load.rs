@@ -26,7 +26,7 @@ use serde_json::json;
 
 use super::database::{Database, Space};
 use super::dump::format::{FormatError, Header, Reader};
-use super::files::Place;
+use super::files::{Place, with_suffix};
 use super::progress::{Unit, bar};
 use super::{Cluster, Output, WriteLevel, settings, text};
 use dumped::Targets;
@@ -385,12 +385,10 @@ impl Notes {
     }
 
     fn beside(dump: &Path, header: Header, file_bytes: u64, destination: Destination) -> Notes {
-        let mut path = dump.to_path_buf().into_os_string();
-        path.push(".progress");
         let destination = Some(destination);
         let fresh =
             Progress { created_ms: header.created_ms, file_bytes, destination, ..Progress::default() };
-        Notes { path: RefCell::new(Some(path.into())), fresh }
+        Notes { path: RefCell::new(Some(with_suffix(dump, ".progress"))), fresh }
     }
 
     /// Removes the progress of an earlier load, whose keys may be gone. If that fails, the load continues without this
@@ -426,9 +424,8 @@ impl Notes {
         let mut path = self.path.borrow_mut();
         let Some(notes) = &*path else { return };
         let text = json!(Progress { offset, records, ..self.fresh.clone() }).to_string();
-        let mut partial = notes.clone().into_os_string();
         // Two loads of one dump must not write the same file.
-        partial.push(format!(".{}.partial", std::process::id()));
+        let partial = with_suffix(notes, &format!(".{}.partial", std::process::id()));
         if let Err(error) = std::fs::write(&partial, text).and_then(|()| std::fs::rename(&partial, notes)) {
             eprintln!(
                 "ringkv: cannot write {} ({error}); if this load is interrupted, start it again without --resume",

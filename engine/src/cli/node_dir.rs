@@ -16,7 +16,7 @@ use engine_node::host::files;
 use net::credentials::read_text;
 use toml_edit::DocumentMut;
 
-use super::settings::{Settings, set};
+use super::settings::{INVALID, Settings, set};
 
 /// The first line of the configuration. Options never change a file without it, because they may not fit that node.
 const MARK: &str = "# `ringkv serve --data` or `ringkv demo` writes its options into this file, and keeps all other changes.";
@@ -84,8 +84,7 @@ impl NodeDir {
     /// Saves a configuration. Changes nothing if it is invalid, or does not fit the data.
     pub fn write(&self, document: &DocumentMut) -> Result<Config> {
         let text = document.to_string();
-        let mut config = Config::parse(&text, &self.config())
-            .context("the given values do not form a valid configuration")?;
+        let mut config = Config::parse(&text, &self.config()).context(INVALID)?;
         config.node.data_dir = self.0.join(&config.node.data_dir);
         identity::check(&config)?;
         self.save(&text)?;

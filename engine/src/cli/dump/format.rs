@@ -259,10 +259,8 @@ impl<W: Write> Writer<W> {
     }
 
     fn write_block(&mut self, kind: u8) -> io::Result<()> {
-        let length = u32::try_from(self.block.len()).map_err(|_| too_long())?;
-        if length > BLOCK_BYTES_MAX {
-            return Err(too_long());
-        }
+        let length = u32::try_from(self.block.len()).ok().filter(|length| *length <= BLOCK_BYTES_MAX);
+        let length = length.ok_or_else(too_long)?;
         let mut header = BytesMut::with_capacity(BLOCK_HEADER_BYTES);
         header.put_u8(kind);
         header.put_u32_le(length);
@@ -295,10 +293,8 @@ impl<R: Read> Reader<R> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         input.by_ref().take(u64_of(HEADER_BYTES)).read_to_end(&mut bytes)?;
         identify(&bytes)?;
-        let Some((head, crc)) = bytes.split_last_chunk::<4>() else { return Err(FormatError::NotADump) };
-        if bytes.len() < HEADER_BYTES {
-            return Err(FormatError::NotADump);
-        }
+        let whole = bytes.split_last_chunk::<4>().filter(|_| bytes.len() == HEADER_BYTES);
+        let (head, crc) = whole.ok_or(FormatError::NotADump)?;
         if crc32c::crc32c(head) != u32::from_le_bytes(*crc) {
             return Err(FormatError::Damaged { offset: 0, what: "the checksum of the header is wrong" });
         }
