@@ -32,7 +32,7 @@ use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Han
 
 use super::clients::report;
 use super::current_map::CurrentMap;
-use super::handshake::HandshakeError;
+use super::handshake::{Greeted, HandshakeError};
 use super::inbox::Inbox;
 use super::listeners::{refuse, unsupported};
 use super::mesh::Mesh;
@@ -321,12 +321,7 @@ impl Peers {
         self.dialled.borrow_mut().remove(&(node, core));
     }
 
-    async fn connect(
-        &self,
-        node: u64,
-        core: u32,
-        address: &str,
-    ) -> Result<(FrameReader, FrameSender, PeerHelloReply), HandshakeError> {
+    async fn connect(&self, node: u64, core: u32, address: &str) -> Result<Greeted, HandshakeError> {
         let connected =
             self.greet(&self.hello(core, Purpose::Messages), node, address, self.connection).await?;
         let (supported, used) = (connected.2.level, self.map.level());

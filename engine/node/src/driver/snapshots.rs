@@ -416,38 +416,29 @@ impl Driver {
         let resumed_bytes: u64 = held.iter().sum();
         answer(&SnapshotAnswer::Accept { have: held })?;
         let fed = feed(bytes.saturating_sub(resumed_bytes), reader, chunks, &self.transfers).await;
-        let end = |result: Result<(), String>| {
-            let end = SnapshotEnd { result };
-            // If the sender has disconnected, it will offer the snapshot again.
-            let _ = sender.append(|buffer| PeerEncoder::new(0, FRAME_BYTES_MAX).snapshot_end(&end, buffer));
-        };
         let outcome = match next(&written).await {
             Written::Complete(place) => Ok(place),
             Written::Failed(why) => Err(fed.err().unwrap_or(why)),
             Written::Held(_) => unreachable!("this was answered before"),
         };
-        match outcome {
-            Ok(place) => {
-                let SnapshotHeader { shard, from, to, term, .. } = header;
-                tracing::info!(
-                    shard,
-                    node,
-                    index,
-                    bytes,
-                    resumed_bytes,
-                    seconds = begun.elapsed().as_secs_f64(),
-                    "received a snapshot"
-                );
-                let snapshot = ReceivedSnapshot { shard, meta: manifest.meta, place };
-                self.inbox.push(Event::SnapshotReceived { from, to, term, snapshot });
-                end(Ok(()));
-                Ok(())
-            }
-            Err(why) => {
-                end(Err(why.clone()));
-                Err(why)
-            }
-        }
+        let result = outcome.map(|place| {
+            let SnapshotHeader { shard, from, to, term, .. } = header;
+            tracing::info!(
+                shard,
+                node,
+                index,
+                bytes,
+                resumed_bytes,
+                seconds = begun.elapsed().as_secs_f64(),
+                "received a snapshot"
+            );
+            let snapshot = ReceivedSnapshot { shard, meta: manifest.meta, place };
+            self.inbox.push(Event::SnapshotReceived { from, to, term, snapshot });
+        });
+        let end = SnapshotEnd { result };
+        // If the sender has disconnected, it will offer the snapshot again.
+        let _ = sender.append(|buffer| PeerEncoder::new(0, FRAME_BYTES_MAX).snapshot_end(&end, buffer));
+        end.result
     }
 
     /// Returns the snapshot store for a snapshot, if it is for a replica of this core.
