@@ -68,46 +68,6 @@ pub enum FrameKind {
     Challenge,
 }
 
-impl FrameKind {
-    const ALL: [FrameKind; 13] = [
-        FrameKind::ClientHello,
-        FrameKind::HelloReply,
-        FrameKind::Request,
-        FrameKind::Reply,
-        FrameKind::Error,
-        FrameKind::PeerHello,
-        FrameKind::PeerHelloReply,
-        FrameKind::PeerMessages,
-        FrameKind::SnapshotHeader,
-        FrameKind::SnapshotAnswer,
-        FrameKind::SnapshotChunk,
-        FrameKind::SnapshotEnd,
-        FrameKind::Challenge,
-    ];
-
-    const fn code(self) -> u8 {
-        match self {
-            FrameKind::ClientHello => wire::FrameKind::ClientHello.0,
-            FrameKind::HelloReply => wire::FrameKind::HelloReply.0,
-            FrameKind::Request => wire::FrameKind::Request.0,
-            FrameKind::Reply => wire::FrameKind::Reply.0,
-            FrameKind::Error => wire::FrameKind::Error.0,
-            FrameKind::PeerHello => wire::FrameKind::PeerHello.0,
-            FrameKind::PeerHelloReply => wire::FrameKind::PeerHelloReply.0,
-            FrameKind::PeerMessages => wire::FrameKind::PeerMessages.0,
-            FrameKind::SnapshotHeader => wire::FrameKind::SnapshotHeader.0,
-            FrameKind::SnapshotAnswer => wire::FrameKind::SnapshotAnswer.0,
-            FrameKind::SnapshotChunk => wire::FrameKind::SnapshotChunk.0,
-            FrameKind::SnapshotEnd => wire::FrameKind::SnapshotEnd.0,
-            FrameKind::Challenge => wire::FrameKind::Challenge.0,
-        }
-    }
-
-    fn from_code(code: u8) -> Option<FrameKind> {
-        FrameKind::ALL.into_iter().find(|kind| kind.code() == code)
-    }
-}
-
 /// One complete, checksummed frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
@@ -305,7 +265,7 @@ impl OpenHeader {
         else {
             return Err(FrameTooLong { length, limit });
         };
-        let start = u64::from_le_bytes([MAGIC[0], MAGIC[1], FRAME_VERSION, kind.code(), 0, 0, 0, 0]);
+        let start = u64::from_le_bytes([MAGIC[0], MAGIC[1], FRAME_VERSION, kind.to_wire().0, 0, 0, 0, 0]);
         Ok(OpenHeader([start, id.0, u64::from(meta_bytes) | u64::from(payload_bytes) << 32]))
     }
 
@@ -359,7 +319,7 @@ impl Header {
     #[inline]
     fn unchecked(bytes: &[u8; HEADER_BYTES]) -> Header {
         Header {
-            kind: FrameKind::from_code(bytes[3]).ok_or(bytes[3]),
+            kind: FrameKind::of_wire(wire::FrameKind(bytes[3])).map_err(|_| bytes[3]),
             id: RequestId(u64::from(u32_at(bytes, 8)) | u64::from(u32_at(bytes, 12)) << 32),
             meta_bytes: wide(u32_at(bytes, 16)),
             payload_bytes: wide(u32_at(bytes, 20)),

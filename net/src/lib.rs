@@ -36,6 +36,7 @@ pub mod peer;
 pub mod protocol;
 #[doc(inline)]
 pub use resp;
+mod schema;
 pub mod slot;
 pub mod transport;
 pub mod types;

@@ -142,10 +142,10 @@ fn an_unfinished_frame_leaves_no_trace() {
 
 #[test]
 fn kinds_have_distinct_codes() {
-    for kind in FrameKind::ALL {
-        assert_eq!(FrameKind::from_code(kind.code()), Some(kind));
+    for &code in wire::FrameKind::ENUM_VALUES {
+        assert_eq!(FrameKind::of_wire(code).map(FrameKind::to_wire), Ok(code));
     }
-    assert_eq!(FrameKind::from_code(0), None);
+    assert!(FrameKind::of_wire(wire::FrameKind(0)).is_err());
 }
 
 #[test]

@@ -28,7 +28,7 @@ pub fn decode_peer_hello(frame: &Frame) -> Result<PeerHello, DecodeError> {
         core: hello.core(),
         cluster_id: hello.cluster_id().to_owned(),
         wants_core: hello.wants_core(),
-        purpose: purpose(hello.purpose())?,
+        purpose: Purpose::of_wire(hello.purpose())?,
         store: StoreInfo {
             timeline: hello.timeline(),
             ..store_info(hello.store(), hello.settled(), hello.founders())?
@@ -77,15 +77,6 @@ pub fn decode_relay_target(frame: &Frame) -> Result<Option<RelayTarget>, DecodeE
 pub fn decode_relayed_to(frame: &Frame) -> Result<Option<String>, DecodeError> {
     expect_kind(frame, FrameKind::PeerHelloReply)?;
     Ok(verified::<wire::PeerHelloReply<'_>>(&frame.meta)?.relayed_to().map(str::to_owned))
-}
-
-fn purpose(code: wire::Purpose) -> Result<Purpose, DecodeError> {
-    match code {
-        wire::Purpose::Messages => Ok(Purpose::Messages),
-        wire::Purpose::Snapshot => Ok(Purpose::Snapshot),
-        wire::Purpose::Identity => Ok(Purpose::Identity),
-        other => Err(DecodeError::UnknownVariant { what: "purpose", code: u64::from(other.0) }),
-    }
 }
 
 fn store_info(

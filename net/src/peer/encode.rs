@@ -2,7 +2,7 @@
 
 use super::{
     AppendResult, FRAME_MESSAGES_MAX, GroupBody, GroupMessage, MapChange, PeerEntry, PeerHello,
-    PeerHelloReply, Purpose, RelayTarget, ShardReport, StoreInfo,
+    PeerHelloReply, RelayTarget, ShardReport, StoreInfo,
 };
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, write_shared};
 use crate::generated::peer as wire;
@@ -96,7 +96,7 @@ impl PeerEncoder {
             core: hello.core,
             cluster_id: Some(self.builder.create_string(&hello.cluster_id)),
             wants_core: hello.wants_core,
-            purpose: purpose(hello.purpose),
+            purpose: hello.purpose.to_wire(),
             store: hello.store.store,
             settled: hello.store.settled,
             founders: founders(&mut self.builder, &hello.store),
@@ -228,14 +228,6 @@ impl PeerEncoder {
         }
         frame.finish();
         Ok(())
-    }
-}
-
-fn purpose(purpose: Purpose) -> wire::Purpose {
-    match purpose {
-        Purpose::Messages => wire::Purpose::Messages,
-        Purpose::Snapshot => wire::Purpose::Snapshot,
-        Purpose::Identity => wire::Purpose::Identity,
     }
 }
 

@@ -230,52 +230,27 @@ pub(super) fn decode_description(
 }
 
 fn wire_member(member: &MemberDescription) -> wire::Member {
-    let role = match member.role {
-        MemberRole::Voter => wire::MemberRole::Voter,
-        MemberRole::Learner => wire::MemberRole::Learner,
-        MemberRole::Incoming => wire::MemberRole::Incoming,
-        MemberRole::Outgoing => wire::MemberRole::Outgoing,
-    };
-    let progress = match member.progress {
-        MemberProgress::Probe => wire::MemberProgress::Probe,
-        MemberProgress::Replicate => wire::MemberProgress::Replicate,
-        MemberProgress::Snapshot => wire::MemberProgress::Snapshot,
-    };
     wire::Member::new(
         member.raft_id,
         member.node,
         member.match_index,
         member.lag,
-        role,
-        progress,
+        member.role.to_wire(),
+        member.progress.to_wire(),
         member.is_leader,
         member.is_active,
     )
 }
 
 fn member(member: &wire::Member) -> Result<MemberDescription, DecodeError> {
-    let unknown = |what, code: u8| DecodeError::UnknownVariant { what, code: u64::from(code) };
-    let role = match member.role() {
-        wire::MemberRole::Voter => MemberRole::Voter,
-        wire::MemberRole::Learner => MemberRole::Learner,
-        wire::MemberRole::Incoming => MemberRole::Incoming,
-        wire::MemberRole::Outgoing => MemberRole::Outgoing,
-        other => return Err(unknown("role of a member", other.0)),
-    };
-    let progress = match member.progress() {
-        wire::MemberProgress::Probe => MemberProgress::Probe,
-        wire::MemberProgress::Replicate => MemberProgress::Replicate,
-        wire::MemberProgress::Snapshot => MemberProgress::Snapshot,
-        other => return Err(unknown("progress of a member", other.0)),
-    };
     Ok(MemberDescription {
         raft_id: member.raft_id(),
         node: member.node(),
-        role,
+        role: MemberRole::of_wire(member.role())?,
         is_leader: member.is_leader(),
         is_active: member.is_active(),
         match_index: member.match_index(),
         lag: member.lag(),
-        progress,
+        progress: MemberProgress::of_wire(member.progress())?,
     })
 }

@@ -118,15 +118,15 @@ fn op(request: &wire::Request<'_>, payload: &mut Payload, limits: &Limits) -> Re
     if let Some(get) = request.op_as_get() {
         let key = payload.take_rest();
         within(Oversize::Key, length64(&key), limits.key_bytes_max)?;
-        return Ok(Op::Get { key, consistency: read_consistency(get.consistency())? });
+        return Ok(Op::Get { key, consistency: ReadConsistency::of_wire(get.consistency())? });
     }
     if let Some(exists) = request.op_as_exists() {
         let key = payload.take_rest();
         within(Oversize::Key, length64(&key), limits.key_bytes_max)?;
-        return Ok(Op::Exists { key, consistency: read_consistency(exists.consistency())? });
+        return Ok(Op::Exists { key, consistency: ReadConsistency::of_wire(exists.consistency())? });
     }
     if let Some(scan) = request.op_as_scan() {
-        let consistency = read_consistency(scan.consistency())?;
+        let consistency = ReadConsistency::of_wire(scan.consistency())?;
         // A continuation is a position, not a key: the server may add a few bytes before the key.
         let position_max = limits.key_bytes_max.saturating_add(64);
         within(Oversize::Key, u64::from(scan.start_len()), position_max)?;
@@ -180,7 +180,7 @@ fn write_op(write: &wire::Write<'_>, payload: &mut Payload, limits: &Limits) -> 
         retry: session.retry(),
         since: write.since(),
     });
-    Ok(Op::Write { session, consistency: write_consistency(write.consistency())?, mutations })
+    Ok(Op::Write { session, consistency: WriteConsistency::of_wire(write.consistency())?, mutations })
 }
 
 fn mutation(
@@ -221,24 +221,6 @@ fn mutation(
             Ok(Mutation::CompareAndSwap { key, expected, new: described.has_value().then_some(value) })
         }
         other => Err(unknown("mutation", other.0)),
-    }
-}
-
-pub(super) fn read_consistency(code: wire::ReadConsistency) -> Result<ReadConsistency, DecodeError> {
-    match code {
-        wire::ReadConsistency::Linearizable => Ok(ReadConsistency::Linearizable),
-        wire::ReadConsistency::Follower => Ok(ReadConsistency::Follower),
-        wire::ReadConsistency::Stale => Ok(ReadConsistency::Stale),
-        other => Err(unknown("read consistency", other.0)),
-    }
-}
-
-pub(super) fn write_consistency(code: wire::WriteConsistency) -> Result<WriteConsistency, DecodeError> {
-    match code {
-        wire::WriteConsistency::Strong => Ok(WriteConsistency::Strong),
-        wire::WriteConsistency::Leader => Ok(WriteConsistency::Leader),
-        wire::WriteConsistency::Eventual => Ok(WriteConsistency::Eventual),
-        other => Err(unknown("write consistency", other.0)),
     }
 }
 

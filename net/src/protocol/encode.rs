@@ -5,8 +5,7 @@
 
 use super::{
     Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, Mutation, MutationOutcome, Op,
-    Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, WriteConsistency, admin,
-    cluster, fixed, program,
+    Oversize, Refusal, Reply, Request, ScanItem, SessionStamp, admin, cluster, fixed, program,
 };
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, SendBuffer, write_shared};
 use crate::generated::{client as wire, frame as wire_frame};
@@ -193,11 +192,11 @@ pub(crate) fn piece_len(piece: &[u8]) -> u32 {
 fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, usize) {
     match op {
         Op::Get { key, consistency } => {
-            let args = wire::GetArgs { consistency: read_consistency(*consistency) };
+            let args = wire::GetArgs { consistency: consistency.to_wire() };
             (wire::Op::Get, wire::Get::create(builder, &args).as_union_value(), key.len())
         }
         Op::Exists { key, consistency } => {
-            let args = wire::ExistsArgs { consistency: read_consistency(*consistency) };
+            let args = wire::ExistsArgs { consistency: consistency.to_wire() };
             (wire::Op::Exists, wire::Exists::create(builder, &args).as_union_value(), key.len())
         }
         Op::Scan { start, end, limit, consistency, keys_only } => {
@@ -205,7 +204,7 @@ fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, u
                 start_len: piece_len(start),
                 end_len: end.as_deref().map(piece_len),
                 limit: *limit,
-                consistency: read_consistency(*consistency),
+                consistency: consistency.to_wire(),
                 keys_only: *keys_only,
             };
             let bytes = start.len() + end.as_ref().map_or(0, bytes::Bytes::len);
@@ -221,7 +220,7 @@ fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, u
             let since = session.and_then(|stamp| stamp.since);
             let session = session.map(session_stamp);
             let args = wire::WriteArgs {
-                consistency: write_consistency(*consistency),
+                consistency: consistency.to_wire(),
                 session: session.as_ref(),
                 since,
                 mutations: Some(vector),
@@ -253,26 +252,10 @@ fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, u
             let args = wire::CountArgs {
                 first_slot: slots.first,
                 last_slot: slots.last,
-                consistency: read_consistency(*consistency),
+                consistency: consistency.to_wire(),
             };
             (wire::Op::Count, wire::Count::create(builder, &args).as_union_value(), 0)
         }
-    }
-}
-
-pub(super) fn read_consistency(consistency: ReadConsistency) -> wire::ReadConsistency {
-    match consistency {
-        ReadConsistency::Linearizable => wire::ReadConsistency::Linearizable,
-        ReadConsistency::Follower => wire::ReadConsistency::Follower,
-        ReadConsistency::Stale => wire::ReadConsistency::Stale,
-    }
-}
-
-pub(super) fn write_consistency(consistency: WriteConsistency) -> wire::WriteConsistency {
-    match consistency {
-        WriteConsistency::Strong => wire::WriteConsistency::Strong,
-        WriteConsistency::Leader => wire::WriteConsistency::Leader,
-        WriteConsistency::Eventual => wire::WriteConsistency::Eventual,
     }
 }
 

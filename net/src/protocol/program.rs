@@ -6,8 +6,8 @@
 //! replies. This crate does not interpret the commands.
 
 use super::checks::{DecodeError, Payload, within};
-use super::encode::{Builder, piece_len, read_consistency, write_consistency};
-use super::{Op, Oversize, ReadConsistency, SESSION_ARGS, WriteConsistency, decode};
+use super::encode::{Builder, piece_len};
+use super::{Op, Oversize, ReadConsistency, SESSION_ARGS, WriteConsistency};
 use crate::generated::client as wire;
 use crate::map::SlotRange;
 use crate::slot::SLOT_COUNT;
@@ -97,8 +97,8 @@ pub(super) fn encode_execute(
         program.commands.iter().flat_map(|command| &command.args).map(|arg| piece_len(arg)).collect();
     let lengths = builder.create_vector(&lengths);
     let (is_write, consistency) = match consistency {
-        Access::Read(consistency) => (false, read_consistency(consistency).0),
-        Access::Write(consistency) => (true, write_consistency(consistency).0),
+        Access::Read(consistency) => (false, consistency.to_wire().0),
+        Access::Write(consistency) => (true, consistency.to_wire().0),
     };
     let args = wire::ExecuteArgs {
         is_write,
@@ -117,9 +117,9 @@ pub(super) fn decode_execute(
     limits: &Limits,
 ) -> Result<Op, DecodeError> {
     let consistency = if execute.is_write() {
-        Access::Write(decode::write_consistency(wire::WriteConsistency(execute.consistency()))?)
+        Access::Write(WriteConsistency::of_wire(wire::WriteConsistency(execute.consistency()))?)
     } else {
-        Access::Read(decode::read_consistency(wire::ReadConsistency(execute.consistency()))?)
+        Access::Read(ReadConsistency::of_wire(wire::ReadConsistency(execute.consistency()))?)
     };
     let (listed, lengths) = (execute.commands(), execute.arg_lens());
     let watched = execute.watched();
@@ -172,6 +172,6 @@ pub(super) fn decode_count(count: &wire::Count<'_>) -> Result<Op, DecodeError> {
     if slots.last >= SLOT_COUNT || slots.first > slots.last {
         return Err(DecodeError::Inconsistent { why: "not a range of slots" });
     }
-    let consistency = decode::read_consistency(count.consistency())?;
+    let consistency = ReadConsistency::of_wire(count.consistency())?;
     Ok(Op::Count { slots, consistency })
 }
