@@ -4,6 +4,19 @@ use crate::frame::FrameKind;
 use crate::generated::{client, frame, peer};
 use crate::peer::Purpose;
 use crate::protocol::{DecodeError, MemberProgress, MemberRole, ReadConsistency, WriteConsistency};
+use flatbuffers::{UnionWIPOffset, WIPOffset};
+
+/// The value of a union: its tag, and its table.
+pub(crate) type Tagged<Tag> = (Tag, WIPOffset<UnionWIPOffset>);
+
+/// Builds a table of the caller's `wire` schema, and returns it [`Tagged`] with the union's variant of the same name.
+macro_rules! tagged {
+    ($builder:ident, $union:ident::$table:ident, $args:expr) => {{
+        let args = $args;
+        (wire::$union::$table, wire::$table::create($builder, &args).as_union_value())
+    }};
+}
+pub(crate) use tagged;
 
 /// Converts an enum to and from the enum of the same name and variants in a schema. `what` names it in errors.
 macro_rules! same_variants {

@@ -7,10 +7,11 @@ use super::{
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, write_shared};
 use crate::generated::peer as wire;
 use crate::protocol::{Builder, piece_len};
+use crate::schema::{Tagged, tagged};
 use crate::types::RequestId;
 use bytes::{Bytes, BytesMut};
 use checksum::Checksum;
-use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
+use flatbuffers::{FlatBufferBuilder, WIPOffset};
 
 /// Estimated metadata of one message and of one entry. Only the distribution over frames depends on them.
 const MESSAGE_META_BYTES: usize = 128;
@@ -278,94 +279,76 @@ fn group_message(builder: &mut Builder, message: &GroupMessage) -> WIPOffset<wir
     wire::GroupMessage::create(builder, &args)
 }
 
-fn body(builder: &mut Builder, body: &GroupBody) -> (wire::Body, WIPOffset<UnionWIPOffset>) {
-    use wire::Body;
+fn body(builder: &mut Builder, body: &GroupBody) -> Tagged<wire::Body> {
     match *body {
         GroupBody::Append { prev_index, prev_term, ref entries, commit, round } => {
             let args =
                 wire::AppendArgs { prev_index, prev_term, commit, round, ..entry_vectors(builder, entries) };
-            (Body::Append, wire::Append::create(builder, &args).as_union_value())
+            tagged!(builder, Body::Append, args)
         }
-        GroupBody::AppendResponse { result, round } => append_response(builder, result, round),
+        GroupBody::AppendResponse { result, round } => match result {
+            AppendResult::Accepted { match_index } => {
+                tagged!(builder, Body::AppendAccepted, wire::AppendAcceptedArgs { match_index, round })
+            }
+            AppendResult::Rejected { rejected_index, hint_index, hint_term } => {
+                let args = wire::AppendRejectedArgs { rejected_index, hint_index, hint_term, round };
+                tagged!(builder, Body::AppendRejected, args)
+            }
+        },
         GroupBody::Heartbeat { commit, round } => {
-            let it = wire::Heartbeat::create(builder, &wire::HeartbeatArgs { commit, round });
-            (Body::Heartbeat, it.as_union_value())
+            tagged!(builder, Body::Heartbeat, wire::HeartbeatArgs { commit, round })
         }
         GroupBody::HeartbeatResponse { round } => {
-            let it = wire::HeartbeatResponse::create(builder, &wire::HeartbeatResponseArgs { round });
-            (Body::HeartbeatResponse, it.as_union_value())
+            tagged!(builder, Body::HeartbeatResponse, wire::HeartbeatResponseArgs { round })
         }
         GroupBody::ReadIndex { context } => {
-            let it = wire::ReadIndex::create(builder, &wire::ReadIndexArgs { context });
-            (Body::ReadIndex, it.as_union_value())
+            tagged!(builder, Body::ReadIndex, wire::ReadIndexArgs { context })
         }
         GroupBody::ReadIndexResponse { context, index } => {
             let args = wire::ReadIndexResponseArgs { context, index };
-            (Body::ReadIndexResponse, wire::ReadIndexResponse::create(builder, &args).as_union_value())
+            tagged!(builder, Body::ReadIndexResponse, args)
         }
         GroupBody::PreVote { last_index, last_term } => {
-            let it = wire::PreVote::create(builder, &wire::PreVoteArgs { last_index, last_term });
-            (Body::PreVote, it.as_union_value())
+            tagged!(builder, Body::PreVote, wire::PreVoteArgs { last_index, last_term })
         }
         GroupBody::PreVoteResponse { granted } => {
-            let it = wire::PreVoteResponse::create(builder, &wire::PreVoteResponseArgs { granted });
-            (Body::PreVoteResponse, it.as_union_value())
+            tagged!(builder, Body::PreVoteResponse, wire::PreVoteResponseArgs { granted })
         }
         GroupBody::Vote { last_index, last_term, transfer } => {
-            let it = wire::Vote::create(builder, &wire::VoteArgs { last_index, last_term, transfer });
-            (Body::Vote, it.as_union_value())
+            tagged!(builder, Body::Vote, wire::VoteArgs { last_index, last_term, transfer })
         }
         GroupBody::VoteResponse { granted } => {
-            let it = wire::VoteResponse::create(builder, &wire::VoteResponseArgs { granted });
-            (Body::VoteResponse, it.as_union_value())
+            tagged!(builder, Body::VoteResponse, wire::VoteResponseArgs { granted })
         }
-        GroupBody::TimeoutNow => {
-            let it = wire::TimeoutNow::create(builder, &wire::TimeoutNowArgs {});
-            (Body::TimeoutNow, it.as_union_value())
-        }
-        GroupBody::Join => (Body::Join, wire::Join::create(builder, &wire::JoinArgs {}).as_union_value()),
-        GroupBody::Invite => {
-            (Body::Invite, wire::Invite::create(builder, &wire::InviteArgs {}).as_union_value())
-        }
-        GroupBody::Gone { index } => {
-            (Body::Gone, wire::Gone::create(builder, &wire::GoneArgs { index }).as_union_value())
-        }
+        GroupBody::TimeoutNow => tagged!(builder, Body::TimeoutNow, wire::TimeoutNowArgs {}),
+        GroupBody::Join => tagged!(builder, Body::Join, wire::JoinArgs {}),
+        GroupBody::Invite => tagged!(builder, Body::Invite, wire::InviteArgs {}),
+        GroupBody::Gone { index } => tagged!(builder, Body::Gone, wire::GoneArgs { index }),
         GroupBody::Reports(ref reports) => wire_reports(builder, reports),
-        GroupBody::MapEpoch { epoch, takes_changes } => map_epoch(builder, epoch, takes_changes),
+        GroupBody::MapEpoch { epoch, takes_changes } => {
+            tagged!(builder, Body::MapEpoch, wire::MapEpochArgs { epoch, takes_changes })
+        }
         GroupBody::MapChanges(ref changes) => map_changes(builder, changes),
         GroupBody::Map { ref map } => {
             let args = wire::MapArgs { map: Some(builder.create_vector(map)) };
-            (Body::Map, wire::Map::create(builder, &args).as_union_value())
+            tagged!(builder, Body::Map, args)
         }
         GroupBody::Condition(_) => unreachable!("it is a field of its frame"),
-        GroupBody::Digest { index, hash } => {
-            (Body::Digest, wire::Digest::create(builder, &wire::DigestArgs { index, hash }).as_union_value())
-        }
-        GroupBody::Sleep { commit } => {
-            (Body::Sleep, wire::Sleep::create(builder, &wire::SleepArgs { commit }).as_union_value())
-        }
+        GroupBody::Digest { index, hash } => tagged!(builder, Body::Digest, wire::DigestArgs { index, hash }),
+        GroupBody::Sleep { commit } => tagged!(builder, Body::Sleep, wire::SleepArgs { commit }),
     }
 }
 
-fn map_epoch(
-    builder: &mut Builder,
-    epoch: u64,
-    takes_changes: bool,
-) -> (wire::Body, WIPOffset<UnionWIPOffset>) {
-    let it = wire::MapEpoch::create(builder, &wire::MapEpochArgs { epoch, takes_changes });
-    (wire::Body::MapEpoch, it.as_union_value())
-}
-
-fn map_changes(builder: &mut Builder, changes: &[MapChange]) -> (wire::Body, WIPOffset<UnionWIPOffset>) {
+fn map_changes(builder: &mut Builder, changes: &[MapChange]) -> Tagged<wire::Body> {
     let changes = changes.iter().map(|it| wire::MapChange::new(it.digest, piece_len(&it.change)));
     let args = wire::MapChangesArgs { changes: Some(builder.create_vector_from_iter(changes)) };
-    (wire::Body::MapChanges, wire::MapChanges::create(builder, &args).as_union_value())
+    tagged!(builder, Body::MapChanges, args)
 }
 
-fn wire_reports(builder: &mut Builder, reports: &[ShardReport]) -> (wire::Body, WIPOffset<UnionWIPOffset>) {
+fn wire_reports(builder: &mut Builder, reports: &[ShardReport]) -> Tagged<wire::Body> {
     let reports: Vec<_> = reports.iter().map(|report| wire_report(builder, report)).collect();
     let args = wire::ReportsArgs { reports: Some(builder.create_vector(&reports)) };
-    (wire::Body::Reports, wire::Reports::create(builder, &args).as_union_value())
+    tagged!(builder, Body::Reports, args)
 }
 
 fn wire_report(builder: &mut Builder, report: &ShardReport) -> WIPOffset<wire::ShardReport<'static>> {
@@ -381,23 +364,6 @@ fn wire_report(builder: &mut Builder, report: &ShardReport) -> WIPOffset<wire::S
         last_slot: report.slots.map(|slots| slots.last),
     };
     wire::ShardReport::create(builder, &args)
-}
-
-fn append_response(
-    builder: &mut Builder,
-    result: AppendResult,
-    round: u64,
-) -> (wire::Body, WIPOffset<UnionWIPOffset>) {
-    match result {
-        AppendResult::Accepted { match_index } => {
-            let args = wire::AppendAcceptedArgs { match_index, round };
-            (wire::Body::AppendAccepted, wire::AppendAccepted::create(builder, &args).as_union_value())
-        }
-        AppendResult::Rejected { rejected_index, hint_index, hint_term } => {
-            let args = wire::AppendRejectedArgs { rejected_index, hint_index, hint_term, round };
-            (wire::Body::AppendRejected, wire::AppendRejected::create(builder, &args).as_union_value())
-        }
-    }
 }
 
 /// Builds the fields of an append that describe its entries.

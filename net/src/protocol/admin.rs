@@ -5,7 +5,7 @@
 use super::checks::DecodeError;
 use super::encode::Builder;
 use crate::generated::client as wire;
-use flatbuffers::{UnionWIPOffset, WIPOffset};
+use crate::schema::{Tagged, tagged};
 
 /// Limit on the members in a description: every voter and learner of a joint configuration.
 pub const DESCRIBED_MEMBERS_MAX: usize = 192;
@@ -139,24 +139,14 @@ impl ShardDescription {
     }
 }
 
-pub(super) fn encode_op(builder: &mut Builder, op: AdminOp) -> (wire::Op, WIPOffset<UnionWIPOffset>) {
+pub(super) fn encode_op(builder: &mut Builder, op: AdminOp) -> Tagged<wire::Op> {
     match op {
         AdminOp::TransferLeader { node } => {
-            let it = wire::TransferLeader::create(builder, &wire::TransferLeaderArgs { node });
-            (wire::Op::TransferLeader, it.as_union_value())
+            tagged!(builder, Op::TransferLeader, wire::TransferLeaderArgs { node })
         }
-        AdminOp::TakeSnapshot => {
-            let it = wire::TakeSnapshot::create(builder, &wire::TakeSnapshotArgs {});
-            (wire::Op::TakeSnapshot, it.as_union_value())
-        }
-        AdminOp::Compact => {
-            let it = wire::Compact::create(builder, &wire::CompactArgs {});
-            (wire::Op::Compact, it.as_union_value())
-        }
-        AdminOp::Describe => {
-            let it = wire::DescribeShard::create(builder, &wire::DescribeShardArgs {});
-            (wire::Op::DescribeShard, it.as_union_value())
-        }
+        AdminOp::TakeSnapshot => tagged!(builder, Op::TakeSnapshot, wire::TakeSnapshotArgs {}),
+        AdminOp::Compact => tagged!(builder, Op::Compact, wire::CompactArgs {}),
+        AdminOp::Describe => tagged!(builder, Op::DescribeShard, wire::DescribeShardArgs {}),
     }
 }
 
@@ -173,15 +163,10 @@ pub(super) fn decode_op(request: &wire::Request<'_>) -> Option<AdminOp> {
     }
 }
 
-pub(super) fn encode_accepted(builder: &mut Builder, accepted: AdminAccepted) -> WIPOffset<UnionWIPOffset> {
-    let args = wire::AdminAcceptedArgs { index: accepted.index, node: accepted.node };
-    wire::AdminAccepted::create(builder, &args).as_union_value()
-}
-
 pub(super) fn encode_description(
     builder: &mut Builder,
     described: &ShardDescription,
-) -> WIPOffset<UnionWIPOffset> {
+) -> Tagged<wire::Answer> {
     let members = builder.create_vector_from_iter(described.members.iter().map(wire_member));
     let snapshot = described.snapshot.map(|it| wire::SnapshotInfo::new(it.index, it.term, it.bytes));
     let args = wire::ShardDescriptionArgs {
@@ -198,7 +183,7 @@ pub(super) fn encode_description(
         log_bytes: described.log_bytes,
         snapshot: snapshot.as_ref(),
     };
-    wire::ShardDescription::create(builder, &args).as_union_value()
+    tagged!(builder, Answer::ShardDescription, args)
 }
 
 pub(super) fn decode_description(

@@ -10,10 +10,11 @@ use super::{
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, SendBuffer, write_shared};
 use crate::generated::{client as wire, frame as wire_frame};
 use crate::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan, UserInfo};
+use crate::schema::{Tagged, tagged};
 use crate::types::RequestId;
 use bytes::{Bytes, BytesMut};
 use checksum::Checksum;
-use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
+use flatbuffers::{FlatBufferBuilder, WIPOffset};
 
 /// A builder that is kept between messages, so that encoding allocates nothing in steady state.
 pub(crate) type Builder = FlatBufferBuilder<'static>;
@@ -85,7 +86,7 @@ impl Encoder {
         out: &mut BytesMut,
     ) -> Result<(), FrameTooLong> {
         self.builder.reset();
-        let (op_type, op, payload_bytes) = op(&mut self.builder, &request.op);
+        let ((op_type, op), payload_bytes) = op(&mut self.builder, &request.op);
         let args = wire::RequestArgs {
             shard: request.shard,
             epoch: request.epoch,
@@ -131,9 +132,9 @@ impl Encoder {
     /// Appends a reply of any kind.
     pub(super) fn build_reply(&mut self, reply: &Reply, out: &mut BytesMut) -> Result<(), FrameTooLong> {
         self.builder.reset();
-        let (answer_type, answer, payload_bytes) = match &reply.result {
+        let ((answer_type, answer), payload_bytes) = match &reply.result {
             Ok(answer) => answer_body(&mut self.builder, answer),
-            Err(refusal) => (wire::Answer::Refused, refused(&mut self.builder, refusal), 0),
+            Err(refusal) => (refused(&mut self.builder, refusal), 0),
         };
         let root =
             wire::Reply::create(&mut self.builder, &wire::ReplyArgs { answer_type, answer: Some(answer) });
@@ -189,15 +190,15 @@ pub(crate) fn piece_len(piece: &[u8]) -> u32 {
     u32::try_from(piece.len()).unwrap_or(u32::MAX)
 }
 
-fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, usize) {
+fn op(builder: &mut Builder, op: &Op) -> (Tagged<wire::Op>, usize) {
     match op {
         Op::Get { key, consistency } => {
             let args = wire::GetArgs { consistency: consistency.to_wire() };
-            (wire::Op::Get, wire::Get::create(builder, &args).as_union_value(), key.len())
+            (tagged!(builder, Op::Get, args), key.len())
         }
         Op::Exists { key, consistency } => {
             let args = wire::ExistsArgs { consistency: consistency.to_wire() };
-            (wire::Op::Exists, wire::Exists::create(builder, &args).as_union_value(), key.len())
+            (tagged!(builder, Op::Exists, args), key.len())
         }
         Op::Scan { start, end, limit, consistency, keys_only } => {
             let args = wire::ScanArgs {
@@ -208,7 +209,7 @@ fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, u
                 keys_only: *keys_only,
             };
             let bytes = start.len() + end.as_ref().map_or(0, bytes::Bytes::len);
-            (wire::Op::Scan, wire::Scan::create(builder, &args).as_union_value(), bytes)
+            (tagged!(builder, Op::Scan, args), bytes)
         }
         Op::Write { session, consistency, mutations } => {
             let bytes = mutations
@@ -225,28 +226,17 @@ fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, u
                 since,
                 mutations: Some(vector),
             };
-            (wire::Op::Write, wire::Write::create(builder, &args).as_union_value(), bytes)
+            (tagged!(builder, Op::Write, args), bytes)
         }
-        Op::ClusterMap => {
-            let query = wire::MapQuery::create(builder, &wire::MapQueryArgs {});
-            (wire::Op::MapQuery, query.as_union_value(), 0)
-        }
-        Op::Status => {
-            let query = wire::StatusQuery::create(builder, &wire::StatusQueryArgs {});
-            (wire::Op::StatusQuery, query.as_union_value(), 0)
-        }
+        Op::ClusterMap => (tagged!(builder, Op::MapQuery, wire::MapQueryArgs {}), 0),
+        Op::Status => (tagged!(builder, Op::StatusQuery, wire::StatusQueryArgs {}), 0),
         Op::Cluster(op) => {
             let args = wire::ClusterCommandArgs { is_change: op.is_change() };
-            let command = wire::ClusterCommand::create(builder, &args);
-            (wire::Op::ClusterCommand, command.as_union_value(), cluster::encode_op(op).len())
+            (tagged!(builder, Op::ClusterCommand, args), cluster::encode_op(op).len())
         }
-        Op::Admin(op) => {
-            let (op_type, op) = admin::encode_op(builder, *op);
-            (op_type, op, 0)
-        }
+        Op::Admin(op) => (admin::encode_op(builder, *op), 0),
         Op::Execute { program, consistency } => {
-            let it = program::encode_execute(builder, program, *consistency);
-            (wire::Op::Execute, it, program.payload_bytes())
+            (program::encode_execute(builder, program, *consistency), program.payload_bytes())
         }
         Op::Count { slots, consistency } => {
             let args = wire::CountArgs {
@@ -254,7 +244,7 @@ fn op(builder: &mut Builder, op: &Op) -> (wire::Op, WIPOffset<UnionWIPOffset>, u
                 last_slot: slots.last,
                 consistency: consistency.to_wire(),
             };
-            (wire::Op::Count, wire::Count::create(builder, &args).as_union_value(), 0)
+            (tagged!(builder, Op::Count, args), 0)
         }
     }
 }
@@ -372,7 +362,7 @@ pub fn encode_map(map: &ClusterMap) -> Bytes {
     Bytes::copy_from_slice(builder.finished_data())
 }
 
-fn answer_body(builder: &mut Builder, answer: &Answer) -> (wire::Answer, WIPOffset<UnionWIPOffset>, usize) {
+fn answer_body(builder: &mut Builder, answer: &Answer) -> (Tagged<wire::Answer>, usize) {
     match answer {
         Answer::Value { value, freshness } => {
             let freshness = freshness.as_ref().map(wire_freshness);
@@ -382,12 +372,12 @@ fn answer_body(builder: &mut Builder, answer: &Answer) -> (wire::Answer, WIPOffs
                 freshness: freshness.as_ref(),
             };
             let bytes = value.as_ref().map_or(0, |value| value.data.len());
-            (wire::Answer::ValueAnswer, wire::ValueAnswer::create(builder, &args).as_union_value(), bytes)
+            (tagged!(builder, Answer::ValueAnswer, args), bytes)
         }
         Answer::Exists { exists, freshness } => {
             let freshness = freshness.as_ref().map(wire_freshness);
             let args = wire::ExistsAnswerArgs { exists: *exists, freshness: freshness.as_ref() };
-            (wire::Answer::ExistsAnswer, wire::ExistsAnswer::create(builder, &args).as_union_value(), 0)
+            (tagged!(builder, Answer::ExistsAnswer, args), 0)
         }
         Answer::Scan { items, next, freshness } => {
             let bytes: usize = items.iter().map(|item| item.key.len() + item.value.data.len()).sum();
@@ -399,52 +389,42 @@ fn answer_body(builder: &mut Builder, answer: &Answer) -> (wire::Answer, WIPOffs
                 next_len: next.as_deref().map(piece_len),
                 freshness: freshness.as_ref(),
             };
-            (wire::Answer::ScanAnswer, wire::ScanAnswer::create(builder, &args).as_union_value(), bytes)
+            (tagged!(builder, Answer::ScanAnswer, args), bytes)
         }
         Answer::Written { index, outcomes } => {
             let vector = builder.create_vector_from_iter(outcomes.iter().map(outcome));
             let args = wire::WrittenAnswerArgs { index: *index, outcomes: Some(vector) };
-            (wire::Answer::WrittenAnswer, wire::WrittenAnswer::create(builder, &args).as_union_value(), 0)
+            (tagged!(builder, Answer::WrittenAnswer, args), 0)
         }
         Answer::ClusterMap(map) => {
             let args = wire::MapAnswerArgs { map: Some(cluster_map(builder, map)) };
-            (wire::Answer::MapAnswer, wire::MapAnswer::create(builder, &args).as_union_value(), 0)
+            (tagged!(builder, Answer::MapAnswer, args), 0)
         }
         Answer::Cluster(account) => {
-            let answer = wire::ClusterAnswer::create(builder, &wire::ClusterAnswerArgs {});
-            (wire::Answer::ClusterAnswer, answer.as_union_value(), to_json(account).len())
+            (tagged!(builder, Answer::ClusterAnswer, wire::ClusterAnswerArgs {}), to_json(account).len())
         }
         Answer::Status(json) => {
-            let status = wire::StatusAnswer::create(builder, &wire::StatusAnswerArgs {});
-            (wire::Answer::StatusAnswer, status.as_union_value(), json.len())
+            (tagged!(builder, Answer::StatusAnswer, wire::StatusAnswerArgs {}), json.len())
         }
         Answer::AdminAccepted(accepted) => {
-            (wire::Answer::AdminAccepted, admin::encode_accepted(builder, *accepted), 0)
+            let args = wire::AdminAcceptedArgs { index: accepted.index, node: accepted.node };
+            (tagged!(builder, Answer::AdminAccepted, args), 0)
         }
-        Answer::Shard(described) => {
-            (wire::Answer::ShardDescription, admin::encode_description(builder, described), 0)
-        }
+        Answer::Shard(described) => (admin::encode_description(builder, described), 0),
         Answer::Executed { index, replies, freshness } => {
             let bytes = replies.as_ref().map_or(0, bytes::Bytes::len);
-            let executed = executed_answer(builder, *index, replies.is_some(), freshness.as_ref());
-            (wire::Answer::ExecutedAnswer, executed, bytes)
+            let freshness = freshness.as_ref().map(wire_freshness);
+            let args = wire::ExecutedAnswerArgs {
+                index: *index,
+                executed: replies.is_some(),
+                freshness: freshness.as_ref(),
+            };
+            (tagged!(builder, Answer::ExecutedAnswer, args), bytes)
         }
         Answer::Counted { count } => {
-            let it = wire::CountedAnswer::create(builder, &wire::CountedAnswerArgs { count: *count });
-            (wire::Answer::CountedAnswer, it.as_union_value(), 0)
+            (tagged!(builder, Answer::CountedAnswer, wire::CountedAnswerArgs { count: *count }), 0)
         }
     }
-}
-
-fn executed_answer(
-    builder: &mut Builder,
-    index: u64,
-    executed: bool,
-    freshness: Option<&Freshness>,
-) -> WIPOffset<UnionWIPOffset> {
-    let freshness = freshness.map(wire_freshness);
-    let args = wire::ExecutedAnswerArgs { index, executed, freshness: freshness.as_ref() };
-    wire::ExecutedAnswer::create(builder, &args).as_union_value()
 }
 
 fn wire_freshness(freshness: &Freshness) -> wire::Freshness {
@@ -472,7 +452,7 @@ fn session_stamp(stamp: SessionStamp) -> wire::Session {
     wire::Session::new(stamp.client, stamp.sequence, stamp.acked_below, stamp.retry)
 }
 
-fn refused(builder: &mut Builder, refusal: &Refusal) -> WIPOffset<UnionWIPOffset> {
+fn refused(builder: &mut Builder, refusal: &Refusal) -> Tagged<wire::Answer> {
     let mut args = wire::RefusedArgs::default();
     let mut say = |text: &String| Some(builder.create_string(text));
     args.kind = match refusal {
@@ -529,7 +509,7 @@ fn refused(builder: &mut Builder, refusal: &Refusal) -> WIPOffset<UnionWIPOffset
             wire::RefusalKind::Internal
         }
     };
-    wire::Refused::create(builder, &args).as_union_value()
+    tagged!(builder, Answer::Refused, args)
 }
 
 fn error_code(code: ErrorCode) -> wire_frame::ErrorCode {

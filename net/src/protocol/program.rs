@@ -10,10 +10,10 @@ use super::encode::{Builder, piece_len};
 use super::{Op, Oversize, ReadConsistency, SESSION_ARGS, WriteConsistency};
 use crate::generated::client as wire;
 use crate::map::SlotRange;
+use crate::schema::{Tagged, tagged};
 use crate::slot::SLOT_COUNT;
 use crate::types::{Limits, wide};
 use bytes::Bytes;
-use flatbuffers::{UnionWIPOffset, WIPOffset};
 
 /// Limit on the arguments of all commands of a program together, names included, and on the keys it watches.
 /// The session stamp does not count, because the client library adds it.
@@ -84,7 +84,7 @@ pub(super) fn encode_execute(
     builder: &mut Builder,
     program: &Program,
     consistency: Access,
-) -> WIPOffset<UnionWIPOffset> {
+) -> Tagged<wire::Op> {
     let watched =
         program.watched.iter().map(|it| wire::WatchedKey::new(it.version, piece_len(&it.key), it.namespace));
     let watched = (!program.watched.is_empty()).then(|| builder.create_vector_from_iter(watched));
@@ -108,7 +108,7 @@ pub(super) fn encode_execute(
         commands: Some(commands),
         arg_lens: Some(lengths),
     };
-    wire::Execute::create(builder, &args).as_union_value()
+    tagged!(builder, Op::Execute, args)
 }
 
 pub(super) fn decode_execute(
