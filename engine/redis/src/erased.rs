@@ -1,5 +1,7 @@
 //! Hides the type of a keyspace and of its errors, so that the commands are compiled once and not for each keyspace.
 
+use std::convert::identity;
+
 use bytes::Bytes;
 use feature_level::Level;
 
@@ -37,73 +39,41 @@ fn beyond<K: Keyspace>(keyspace: &mut K) -> &mut dyn Collections<Error = K::Erro
     keyspace.collections().expect("`Erased` offers collections only if its keyspace does")
 }
 
+/// Defines methods that can fail. Each calls the method of the same name on `$target(keyspace)`, and keeps its error.
+macro_rules! forward {
+    (to $target:ident; $(fn $name:ident($($argument:ident: $type:ty),+) -> $output:ty;)+) => {
+        $(fn $name(&mut self, $($argument: $type),+) -> Result<$output, Stopped> {
+            self.keep(|it| $target(it).$name($($argument),+))
+        })+
+    };
+}
+
 impl<K: Keyspace> Keyspace for Erased<'_, K> {
     type Error = Stopped;
 
-    fn get(&mut self, namespace: u8, key: &[u8]) -> Result<Option<Entry>, Stopped> {
-        self.keep(|it| it.get(namespace, key))
-    }
-
-    fn exists(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Stopped> {
-        self.keep(|it| it.exists(namespace, key))
-    }
-
-    fn describe(&mut self, namespace: u8, key: &[u8]) -> Result<Option<(usize, Entry)>, Stopped> {
-        self.keep(|it| it.describe(namespace, key))
+    forward! {
+        to identity;
+        fn get(namespace: u8, key: &[u8]) -> Option<Entry>;
+        fn exists(namespace: u8, key: &[u8]) -> bool;
+        fn describe(namespace: u8, key: &[u8]) -> Option<(usize, Entry)>;
+        fn put(namespace: u8, key: &[u8], value: Entry) -> ();
+        fn put_expiry(namespace: u8, key: &[u8], value: Entry) -> ();
+        fn renames_unread(namespace: u8, key: &[u8]) -> bool;
+        fn put_renamed(from: (u8, &[u8]), to: (u8, &[u8]), bytes: usize, value: Entry) -> ();
+        fn work(bytes: usize) -> ();
+        fn reserve(bytes: usize) -> ();
+        fn expect_reply(bytes: usize) -> ();
+        fn exceeds(error: &str) -> ();
+        fn delete(namespace: u8, key: &[u8]) -> ();
+        fn absence(namespace: u8, key: &[u8]) -> u64;
     }
 
     fn prefetch(&mut self, namespace: u8, keys: &[Bytes]) {
         self.inner.prefetch(namespace, keys);
     }
 
-    fn put(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Stopped> {
-        self.keep(|it| it.put(namespace, key, value))
-    }
-
-    fn put_expiry(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Stopped> {
-        self.keep(|it| it.put_expiry(namespace, key, value))
-    }
-
-    fn renames_unread(&mut self, namespace: u8, key: &[u8]) -> Result<bool, Stopped> {
-        self.keep(|it| it.renames_unread(namespace, key))
-    }
-
-    fn put_renamed(
-        &mut self,
-        from: (u8, &[u8]),
-        to: (u8, &[u8]),
-        bytes: usize,
-        value: Entry,
-    ) -> Result<(), Stopped> {
-        self.keep(|it| it.put_renamed(from, to, bytes, value))
-    }
-
-    fn work(&mut self, bytes: usize) -> Result<(), Stopped> {
-        self.keep(|it| it.work(bytes))
-    }
-
     fn memory_bytes_max(&self) -> Option<usize> {
         self.inner.memory_bytes_max()
-    }
-
-    fn reserve(&mut self, bytes: usize) -> Result<(), Stopped> {
-        self.keep(|it| it.reserve(bytes))
-    }
-
-    fn expect_reply(&mut self, bytes: usize) -> Result<(), Stopped> {
-        self.keep(|it| it.expect_reply(bytes))
-    }
-
-    fn exceeds(&mut self, error: &str) -> Result<(), Stopped> {
-        self.keep(|it| it.exceeds(error))
-    }
-
-    fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Stopped> {
-        self.keep(|it| it.delete(namespace, key))
-    }
-
-    fn absence(&mut self, namespace: u8, key: &[u8]) -> Result<u64, Stopped> {
-        self.keep(|it| it.absence(namespace, key))
     }
 
     fn now_ms(&self) -> u64 {
@@ -131,42 +101,25 @@ impl<K: Keyspace> Keyspace for Erased<'_, K> {
 impl<K: Keyspace> Collections for Erased<'_, K> {
     type Error = Stopped;
 
-    fn new_body(&mut self, namespace: u8, key: &[u8]) -> Result<BodyId, Stopped> {
-        self.keep(|it| beyond(it).new_body(namespace, key))
-    }
-
-    fn pass_body(&mut self, body: BodyId, namespace: u8, key: &[u8]) -> Result<(), Stopped> {
-        self.keep(|it| beyond(it).pass_body(body, namespace, key))
-    }
-
-    fn row(&mut self, body: BodyId, row: u64) -> Result<Option<Bytes>, Stopped> {
-        self.keep(|it| beyond(it).row(body, row))
+    forward! {
+        to beyond;
+        fn new_body(namespace: u8, key: &[u8]) -> BodyId;
+        fn pass_body(body: BodyId, namespace: u8, key: &[u8]) -> ();
+        fn row(body: BodyId, row: u64) -> Option<Bytes>;
+        fn put_row(body: BodyId, row: u64, data: Bytes) -> ();
+        fn delete_row(body: BodyId, row: u64) -> ();
+        fn publish(message: Message) -> ();
+        fn scan(namespace: u8, cursor: u64, count: usize) -> Option<KeyPage>;
     }
 
     fn prefetch_rows(&mut self, body: BodyId, rows: &mut dyn Iterator<Item = u64>) {
         beyond(self.inner).prefetch_rows(body, rows);
     }
 
-    fn put_row(&mut self, body: BodyId, row: u64, data: Bytes) -> Result<(), Stopped> {
-        self.keep(|it| beyond(it).put_row(body, row, data))
-    }
-
-    fn delete_row(&mut self, body: BodyId, row: u64) -> Result<(), Stopped> {
-        self.keep(|it| beyond(it).delete_row(body, row))
-    }
-
     fn damaged(&mut self, what: &'static str) -> Stopped {
         let error = beyond(self.inner).damaged(what);
         self.error.get_or_insert(error);
         Stopped
-    }
-
-    fn publish(&mut self, message: Message) -> Result<(), Stopped> {
-        self.keep(|it| beyond(it).publish(message))
-    }
-
-    fn scan(&mut self, namespace: u8, cursor: u64, count: usize) -> Result<Option<KeyPage>, Stopped> {
-        self.keep(|it| beyond(it).scan(namespace, cursor, count))
     }
 
     fn is_one_shard(&self) -> bool {
