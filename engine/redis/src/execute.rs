@@ -164,12 +164,13 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Defines `run`, which runs the commands that a file implements, and returns `None` for all others.
+/// Defines `run`, which runs the commands that a file implements, and returns `None` for all others. A function that
+/// serves several types gets the type as its second argument.
 macro_rules! commands {
-    ($($($name:literal)|+ => $function:ident,)+) => {
+    ($($($name:literal)|+ => $function:ident $(($kind:expr))?,)+) => {
         pub(crate) fn run(context: &mut Context<'_>) -> Option<Outcome> {
             match context.spec.name.as_str() {
-                $($($name)|+ => Some($function(context)),)+
+                $($($name)|+ => Some($function(context $(, $kind)?)),)+
                 _ => None,
             }
         }

@@ -6,7 +6,7 @@ use resp::Value;
 
 use crate::Kind;
 use crate::arguments::{Halt, complaint, count, decimal, integer, integer_argument};
-use crate::elements::{self, Budget, keys, length_of, pick, random_count, random_ranks};
+use crate::elements::{self, Budget, keys, length_of, pick, random_count, random_ranks, scan};
 use crate::execute::{Context, Outcome, commands};
 use crate::extended::{Extended, Parsed};
 use crate::head::Collection;
@@ -26,12 +26,12 @@ commands! {
     "hexists" => hexists,
     "hstrlen" => hstrlen,
     "hdel" => hdel,
-    "hlen" => hlen,
+    "hlen" => length_of(Kind::Hash),
     "hgetall" | "hkeys" | "hvals" => hgetall,
     "hincrby" => hincrby,
     "hincrbyfloat" => hincrbyfloat,
     "hrandfield" => hrandfield,
-    "hscan" => hscan,
+    "hscan" => scan(Kind::Hash),
 }
 
 /// Stores the value of a field, and returns true if the field is new.
@@ -181,10 +181,6 @@ fn hdel(context: &mut Context<'_>) -> Outcome {
     Ok(count(removed))
 }
 
-fn hlen(context: &mut Context<'_>) -> Outcome {
-    length_of(context, Kind::Hash)
-}
-
 /// HGETALL, HKEYS and HVALS.
 fn hgetall(context: &mut Context<'_>) -> Outcome {
     let mut hash = open(context)?;
@@ -253,8 +249,4 @@ fn hrandfield(context: &mut Context<'_>) -> Outcome {
         false if options.is_empty() => keys(context, fields)?.pop().unwrap_or(Value::Null),
         false => Value::Array(keys(context, fields)?),
     })
-}
-
-fn hscan(context: &mut Context<'_>) -> Outcome {
-    elements::scan(context, Kind::Hash)
 }

@@ -17,7 +17,7 @@ commands! {
     "blpop" | "brpop" => blpop,
     "lmpop" | "blmpop" => lmpop,
     "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => lmove,
-    "llen" => llen,
+    "llen" => length_of(Kind::List),
     "lindex" => lindex,
     "lset" => lset,
     "lrange" => lrange,
@@ -177,10 +177,6 @@ fn lmove(context: &mut Context<'_>) -> Outcome {
     }
     source.save(context, &args[1])?;
     Ok(Value::Bulk(element))
-}
-
-fn llen(context: &mut Context<'_>) -> Outcome {
-    length_of(context, Kind::List)
 }
 
 /// Returns the rank for an index, if the list has it.

@@ -7,7 +7,7 @@ use resp::Value;
 
 use crate::Kind;
 use crate::arguments::{Halt, complaint, count, decimal, integer, is_word, syntax};
-use crate::elements::{self, Budget, above_zero, keys, length, length_of, pick, positive};
+use crate::elements::{self, Budget, above_zero, keys, length, length_of, pick, positive, scan};
 use crate::execute::{Context, Outcome, commands};
 use crate::hash::make_large;
 use crate::head::Collection;
@@ -20,14 +20,14 @@ const SMALL_MEMBERS_MAX: u64 = 512;
 commands! {
     "sadd" | "srem" => sadd,
     "sismember" | "smismember" => sismember,
-    "scard" => scard,
+    "scard" => length_of(Kind::Set),
     "smembers" => smembers,
     "smove" => smove,
     "spop" => spop,
     "srandmember" => srandmember,
     "sinter" | "sunion" | "sdiff" | "sinterstore" | "sunionstore" | "sdiffstore" => combine,
     "sintercard" => sintercard,
-    "sscan" => sscan,
+    "sscan" => scan(Kind::Set),
 }
 
 /// Returns the key of a member in the tree; `None` if a small set cannot hold it.
@@ -104,10 +104,6 @@ fn sismember(context: &mut Context<'_>) -> Outcome {
     } else {
         args[2..].iter().map(answer).collect::<Result<_, _>>().map(Value::Array)
     }
-}
-
-fn scard(context: &mut Context<'_>) -> Outcome {
-    length_of(context, Kind::Set)
 }
 
 fn smembers(context: &mut Context<'_>) -> Outcome {
@@ -272,8 +268,4 @@ fn sintercard(context: &mut Context<'_>) -> Outcome {
         Ok(common != limit)
     })?;
     Ok(length(common))
-}
-
-fn sscan(context: &mut Context<'_>) -> Outcome {
-    elements::scan(context, Kind::Set)
 }

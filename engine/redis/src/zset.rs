@@ -17,7 +17,7 @@ use resp::Value;
 use crate::Kind;
 use crate::arguments::{Halt, complaint, is_word, syntax};
 use crate::elements::{
-    SCAN_BYTES_MAX, Scan, hashed_page, length, pick, random_count, random_ranks, scan_reply,
+    SCAN_BYTES_MAX, Scan, hashed_page, length, length_of, pick, random_count, random_ranks, scan_reply,
 };
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
@@ -30,7 +30,7 @@ use ranges::{count_range, pop, pop_first_of, pop_many, range, remove_range};
 commands! {
     "zadd" | "zincrby" => add,
     "zrem" => remove,
-    "zcard" => cardinality,
+    "zcard" => length_of(Kind::SortedSet),
     "zscore" | "zmscore" => scores,
     "zrank" | "zrevrank" => rank,
     "zscan" => scan,
@@ -402,10 +402,6 @@ fn remove(context: &mut Context<'_>) -> Outcome {
         set.0.save(context, key)?;
     }
     Ok(length(removed))
-}
-
-fn cardinality(context: &mut Context<'_>) -> Outcome {
-    Ok(length(SortedSet::open(context, &context.args[1])?.len()))
 }
 
 fn scores(context: &mut Context<'_>) -> Outcome {
