@@ -82,28 +82,24 @@ struct Options {
 
 impl Options {
     /// IDLETIME and FREQ are checked but have no effect, because the last use of a key is not recorded.
-    fn parse(args: &[bytes::Bytes]) -> Result<Options, Halt> {
+    fn parse(mut rest: &[bytes::Bytes]) -> Result<Options, Halt> {
         let mut options = Options::default();
         let (mut idle, mut frequency) = (false, false);
-        let mut rest = args;
-        while let Some((option, after)) = rest.split_first() {
-            rest = after;
+        while let Some(option) = rest.split_off_first() {
             if is_word(option, b"replace") {
                 options.replace = true;
             } else if is_word(option, b"absttl") {
                 options.absolute = true;
-            } else if is_word(option, b"idletime") && !after.is_empty() && !frequency {
-                if integer_argument(&after[0])? < 0 {
+            } else if is_word(option, b"idletime") && !frequency {
+                if integer_argument(rest.split_off_first().ok_or_else(syntax)?)? < 0 {
                     return Err(complaint("ERR Invalid IDLETIME value, must be >= 0"));
                 }
                 idle = true;
-                rest = &after[1..];
-            } else if is_word(option, b"freq") && !after.is_empty() && !idle {
-                if !(0..=255).contains(&integer_argument(&after[0])?) {
+            } else if is_word(option, b"freq") && !idle {
+                if !(0..=255).contains(&integer_argument(rest.split_off_first().ok_or_else(syntax)?)?) {
                     return Err(complaint("ERR Invalid FREQ value, must be >= 0 and <= 255"));
                 }
                 frequency = true;
-                rest = &after[1..];
             } else {
                 return Err(syntax());
             }

@@ -321,7 +321,7 @@ pub(crate) fn random_count(args: &[Bytes], with: &[u8]) -> Result<(i64, bool), H
 }
 
 /// Checks the timeout of a blocking command, in seconds.
-pub(crate) fn timeout(_: &mut Context<'_>, argument: &[u8]) -> Result<(), Halt> {
+pub(crate) fn timeout(argument: &[u8]) -> Result<(), Halt> {
     let parsed = Extended::parse(argument).ok_or(complaint("ERR timeout is not a float or out of range"))?;
     let seconds = std::str::from_utf8(argument).ok().and_then(|text| text.parse::<f64>().ok());
     let is_negative = match (parsed, seconds) {

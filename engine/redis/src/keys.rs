@@ -132,18 +132,14 @@ fn copy(context: &mut Context<'_>) -> Outcome {
     let (from, to) = (&context.args[1], &context.args[2]);
     let (mut replace, mut namespace) = (false, context.namespace);
     let mut rest = &context.args[3..];
-    while let Some((option, after)) = rest.split_first() {
-        rest = match after {
-            _ if is_word(option, b"replace") => {
-                replace = true;
-                after
-            }
-            [number, after @ ..] if is_word(option, b"db") => {
-                namespace = database(number)?;
-                after
-            }
-            _ => return Err(syntax()),
-        };
+    while let Some(option) = rest.split_off_first() {
+        if is_word(option, b"replace") {
+            replace = true;
+        } else if is_word(option, b"db") {
+            namespace = database(rest.split_off_first().ok_or_else(syntax)?)?;
+        } else {
+            return Err(syntax());
+        }
     }
     if namespace == context.namespace && from == to {
         return Err(complaint(SAME_OBJECT));

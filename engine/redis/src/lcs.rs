@@ -20,20 +20,18 @@ struct Options {
 }
 
 impl Options {
-    fn parse(args: &[Bytes]) -> Result<Options, Halt> {
+    fn parse(mut rest: &[Bytes]) -> Result<Options, Halt> {
         let mut options = Options::default();
-        let mut rest = args;
-        while let Some((option, after)) = rest.split_first() {
-            rest = after;
+        while let Some(option) = rest.split_off_first() {
             if is_word(option, b"idx") {
                 options.ranges = true;
             } else if is_word(option, b"len") {
                 options.length = true;
             } else if is_word(option, b"withmatchlen") {
                 options.with_length = true;
-            } else if is_word(option, b"minmatchlen") && !after.is_empty() {
-                options.shortest = usize::try_from(integer_argument(&after[0])?).unwrap_or(0);
-                rest = &after[1..];
+            } else if is_word(option, b"minmatchlen") {
+                let shortest = integer_argument(rest.split_off_first().ok_or_else(syntax)?)?;
+                options.shortest = usize::try_from(shortest).unwrap_or(0);
             } else {
                 return Err(syntax());
             }

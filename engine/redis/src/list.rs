@@ -131,7 +131,7 @@ fn lpop(context: &mut Context<'_>) -> Outcome {
 /// BLPOP and BRPOP. Like all blocking commands, they do not wait here.
 fn blpop(context: &mut Context<'_>) -> Outcome {
     let (seconds, keys) = context.args[1..].split_last().ok_or(syntax())?;
-    timeout(context, seconds)?;
+    timeout(seconds)?;
     let Some((key, mut list)) = open_first(context, keys)? else {
         return Ok(Value::NullArray);
     };
@@ -145,7 +145,7 @@ fn lmpop(context: &mut Context<'_>) -> Outcome {
     let blocks = context.spec.name == "blmpop";
     let (keys, is_right, count) = multi_pop(&context.args[1 + usize::from(blocks)..], [b"left", b"right"])?;
     if blocks {
-        timeout(context, &context.args[1])?;
+        timeout(&context.args[1])?;
     }
     let Some((key, list)) = open_first(context, keys)? else {
         return Ok(Value::NullArray);
@@ -162,7 +162,7 @@ fn lmove(context: &mut Context<'_>) -> Outcome {
         false => (End::Right, End::Left),
     };
     if name.starts_with('b') {
-        timeout(context, &args[args.len() - 1])?;
+        timeout(&args[args.len() - 1])?;
     }
     let Some(mut source) = open(context)? else {
         return Ok(Value::Null);

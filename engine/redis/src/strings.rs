@@ -47,11 +47,9 @@ struct Options<'a> {
 impl<'a> Options<'a> {
     /// Parses the options after the fixed arguments, of SET if `is_set`, otherwise of GETEX. As in Redis, an
     /// option may be repeated, but not combined with a contradicting one.
-    fn parse(args: &'a [Bytes], is_set: bool) -> Result<Options<'a>, Halt> {
+    fn parse(mut rest: &'a [Bytes], is_set: bool) -> Result<Options<'a>, Halt> {
         let mut options = Options::default();
-        let mut rest = args;
-        while let Some((option, after)) = rest.split_first() {
-            rest = after;
+        while let Some(option) = rest.split_off_first() {
             let is = |name: &[u8]| is_word(option, name);
             if is_set && is(b"nx") && !options.only_existing {
                 options.only_new = true;
@@ -65,13 +63,12 @@ impl<'a> Options<'a> {
                 options.persist = true;
             } else {
                 let unit = unit(option).ok_or(syntax())?;
-                let (value, after) = rest.split_first().ok_or(syntax())?;
+                let value = rest.split_off_first().ok_or(syntax())?;
                 let contradicted = options.expiry.is_some_and(|(other, _)| other != unit);
                 if options.keep_ttl || options.persist || contradicted {
                     return Err(syntax());
                 }
                 options.expiry = Some((unit, value));
-                rest = after;
             }
         }
         Ok(options)

@@ -227,7 +227,7 @@ pub(super) fn pop(context: &mut Context<'_>) -> Outcome {
 
 pub(super) fn pop_first_of(context: &mut Context<'_>) -> Outcome {
     let (keys, seconds) = context.args[1..].split_at(context.args.len() - 2);
-    timeout(context, &seconds[0])?;
+    timeout(&seconds[0])?;
     Ok(take(context, keys, context.spec.name == "bzpopmax", 1)?.map_or(
         Value::NullArray,
         |(key, mut members)| {
@@ -241,7 +241,7 @@ pub(super) fn pop_many(context: &mut Context<'_>) -> Outcome {
     let blocks = context.spec.name == "bzmpop";
     let (keys, is_highest, count) = multi_pop(&context.args[1 + usize::from(blocks)..], [b"min", b"max"])?;
     if blocks {
-        timeout(context, &context.args[1])?;
+        timeout(&context.args[1])?;
     }
     let Some((key, members)) = take(context, keys, is_highest, count)? else { return Ok(Value::NullArray) };
     Ok(Value::Array(vec![key, reply(context, members, true)?]))
