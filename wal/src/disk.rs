@@ -23,9 +23,3 @@ pub use transfer::Transfer;
 pub use unfinished::Fill;
 #[doc(hidden)]
 pub use unreadable::is_lost;
-
-/// Returns how many of the newest segments a disk keeps open: the spares, and those that were written last. It opens older
-/// ones for each read, because a history may have thousands.
-fn open_files_max(config: &crate::WalConfig) -> usize {
-    config.pool_max.saturating_add(16)
-}

@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use super::folder::{self, OpenError};
+use super::folder::{self, Folder, OpenError};
 use super::unfinished::{self, Fill};
 use super::unreadable::read_again;
 use crate::batch::WriteBatch;
@@ -52,12 +52,6 @@ struct Inner {
     file_worker: Worker<TaskJob>,
     /// Held until both threads have ended; keeps a second process out.
     _lock: File,
-}
-
-#[derive(Debug, Clone)]
-struct Folder {
-    dir: PathBuf,
-    files_max: usize,
 }
 
 /// A thread and its queue of jobs. Dropping it waits until all jobs are done.
@@ -108,9 +102,7 @@ struct TaskJob {
 impl BlockingDisk {
     /// Opens a folder, creates it if it does not exist, and recovers the log in it. Blocks meanwhile.
     pub fn open(dir: &Path, config: &WalConfig) -> Result<(Self, Recovered), OpenError> {
-        config.validate().map_err(crate::error::RecoveryError::from)?;
-        let (dir, lock) = folder::claim(dir)?;
-        let folder = Folder { dir, files_max: super::open_files_max(config) };
+        let (folder, lock) = folder::claim(dir, config)?;
         let (files, segments) = folder.open_segments()?;
         let mut recovery = Recovery::new(config, segments)?;
         while let Some(request) = recovery.poll_read() {
@@ -139,7 +131,7 @@ impl BlockingDisk {
     /// Writes a batch; returns when all of it is durable. An error is fatal: the state of the disk is then
     /// unknown.
     pub async fn write(&self, batch: WriteBatch) -> io::Result<()> {
-        let file = self.file(batch.segment)?;
+        let file = self.inner.folder.file(&self.inner.files.borrow(), batch.segment)?;
         let (done, answer) = flume::bounded(1);
         self.inner.writer.send(WriteJob { file, batch, done })?;
         answer.recv_async().await.map_err(|_| thread_gone())?
@@ -188,13 +180,6 @@ impl BlockingDisk {
     /// Returns the absolute path of the folder.
     pub fn dir(&self) -> &Path {
         &self.inner.folder.dir
-    }
-
-    fn file(&self, segment: SegmentId) -> io::Result<Arc<File>> {
-        self.inner.files.borrow().get(&segment).cloned().ok_or_else(|| {
-            let path = self.inner.folder.path(&file_name(segment));
-            io::Error::new(io::ErrorKind::NotFound, format!("{}: the segment is not open", path.display()))
-        })
     }
 }
 
@@ -323,30 +308,11 @@ impl Folder {
         Ok((files, segments))
     }
 
-    fn keep_open(&self, files: &mut OpenFiles, segment: SegmentId, file: Arc<File>) {
-        files.insert(segment, file);
-        if files.len() > self.files_max {
-            files.pop_first();
-        }
-    }
-
     fn file_to_read(&self, files: &OpenFiles, segment: SegmentId) -> io::Result<Arc<File>> {
         files
             .get(&segment)
             .cloned()
             .map_or_else(|| File::open(self.path(&file_name(segment))).map(Arc::new), Ok)
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.join(name)
-    }
-
-    fn failed(&self, segment: SegmentId, offset: u64, source: io::Error) -> OpenError {
-        OpenError::File { path: self.path(&file_name(segment)), offset, source }
-    }
-
-    fn broken(&self, source: io::Error) -> OpenError {
-        OpenError::Folder { path: self.dir.clone(), source }
     }
 }
 

@@ -20,14 +20,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use glommio::GlommioError;
 use glommio::io::{DmaFile, OpenOptions, ReadResult};
 
-use super::folder::{self, OpenError};
+use super::folder::{self, Folder, OpenError};
 use super::transfer::Transfer;
 use super::unfinished::{self, Fill};
 use super::unreadable::read_again;
@@ -59,10 +59,9 @@ pub struct DmaDisk {
 
 #[derive(Debug)]
 struct Inner {
-    dir: PathBuf,
+    folder: Folder,
     /// Open segments, by id.
     files: RefCell<BTreeMap<SegmentId, Rc<DmaFile>>>,
-    files_max: usize,
     /// Held as long as the disk exists; keeps a second process out.
     _lock: File,
 }
@@ -91,15 +90,14 @@ impl DmaDisk {
     /// Opens a folder, creates it if it does not exist, and recovers the log in it. Call this before the executor opens any
     /// other `DmaFile` on that device: glommio decides with the first one whether to poll.
     pub async fn open(dir: &Path, config: &WalConfig) -> Result<(Self, Recovered), OpenError> {
-        config.validate().map_err(crate::error::RecoveryError::from)?;
-        let (dir, lock) = folder::claim(dir)?;
-        folder::check_direct_io(&dir)?;
-        let (files, files_max) = (RefCell::default(), super::open_files_max(config));
-        let disk = Self { inner: Rc::new(Inner { dir, files, files_max, _lock: lock }) };
+        let (folder, lock) = folder::claim(dir, config)?;
+        folder::check_direct_io(&folder.dir)?;
+        let disk = Self { inner: Rc::new(Inner { folder, files: RefCell::default(), _lock: lock }) };
+        let folder = &disk.inner.folder;
         // glommio polls a device unless its trial read of the first file there fails, and has no other switch. The kernel
         // refuses to read a file that is open only for writing.
-        let unreadable = OpenOptions::new().write(true).dma_open(disk.path(folder::LOCK_NAME)).await;
-        drop(unreadable.map_err(|source| disk.folder_failed(plain(source)))?);
+        let unreadable = OpenOptions::new().write(true).dma_open(folder.path(folder::LOCK_NAME)).await;
+        drop(unreadable.map_err(|source| folder.broken(plain(source)))?);
         let files = disk.open_segments().await?;
         let mut recovery = Recovery::new(config, files)?;
         let mut ahead = ReadAhead::new();
@@ -113,11 +111,11 @@ impl DmaDisk {
                 read_again(disk.dir(), request, error, &mut recovery)
                     .map(|bytes| DmaRead(Parts::Joined(bytes)))
             });
-            let bytes = bytes.map_err(|source| disk.failed(extent.segment, extent.offset_bytes, source))?;
+            let bytes = bytes.map_err(|source| folder.failed(extent.segment, extent.offset_bytes, source))?;
             recovery.on_read(bytes.as_ref())?;
         }
         finish_reads(&mut ahead).await;
-        let recovered = recovery.finish(folder::random().map_err(|source| disk.folder_failed(source))?)?;
+        let recovered = recovery.finish(folder::random().map_err(|source| folder.broken(source))?)?;
         // A write that was in progress when a process was killed may have been read from the drive's cache.
         // It counts as flushed from now on, so it must be synced.
         disk.sync_segments(recovered.segments()).await?;
@@ -133,7 +131,7 @@ impl DmaDisk {
         let (offset, id) = (batch.offset_bytes, batch.id);
         drop(batch);
         write_all(&file, Rc::new(buffer), offset).await.map_err(|err| {
-            let path = self.inner.dir.display();
+            let path = self.inner.folder.dir.display();
             io::Error::new(err.kind(), format!("{path}: writing {id} at offset {offset}: {err}"))
         })
     }
@@ -188,21 +186,15 @@ impl DmaDisk {
 
     /// Returns the absolute path of the folder.
     pub fn dir(&self) -> &Path {
-        &self.inner.dir
-    }
-
-    fn keep_open(&self, segment: SegmentId, file: DmaFile) {
-        let mut files = self.inner.files.borrow_mut();
-        files.insert(segment, Rc::new(file));
-        if files.len() > self.inner.files_max {
-            files.pop_first();
-        }
+        &self.inner.folder.dir
     }
 
     async fn file_to_read(&self, segment: SegmentId) -> io::Result<Rc<DmaFile>> {
         match self.file(segment) {
             Ok(file) => Ok(file),
-            Err(_) => DmaFile::open(self.path(&file_name(segment))).await.map(Rc::new).map_err(plain),
+            Err(_) => {
+                DmaFile::open(self.inner.folder.path(&file_name(segment))).await.map(Rc::new).map_err(plain)
+            }
         }
     }
 
@@ -231,14 +223,14 @@ impl DmaDisk {
         };
         let mut result = Ok(());
         for (segment, sync) in segments.map(start).collect::<Vec<_>>() {
-            result = result.and(sync.await.map_err(|source| self.failed(segment, 0, source)));
+            result = result.and(sync.await.map_err(|source| self.inner.folder.failed(segment, 0, source)));
         }
         result
     }
 
     /// Makes the file of a new segment, under its unfinished name.
     async fn create(&self, header: SegmentHeader, fill: Fill) -> io::Result<()> {
-        let path = self.path(&unfinished_name(header.id));
+        let path = self.inner.folder.path(&unfinished_name(header.id));
         let result = match self.in_folder(move |dir| unfinished::create(dir, &header, fill)).await {
             Ok(true) => self.fill(&path, header.segment_bytes).await,
             ready => ready.map(drop),
@@ -276,14 +268,14 @@ impl DmaDisk {
     /// Writes the header of an unfinished file, and gives it its final name. Each step is durable before the next, so
     /// that a file called `.wal` always has its own valid header.
     async fn name(&self, header: &SegmentHeader) -> io::Result<()> {
-        let file = open_durable(&self.path(&unfinished_name(header.id))).await?;
+        let file = open_durable(&self.inner.folder.path(&unfinished_name(header.id))).await?;
         lock(&file, libc::LOCK_SH)?;
         let mut block = file.alloc_dma_buffer(BLOCK_BYTES);
         block.as_bytes_mut().copy_from_slice(&header.encode());
         write_all(&file, Rc::new(block), 0).await?;
-        file.rename(self.path(&file_name(header.id))).await.map_err(plain)?;
+        file.rename(self.inner.folder.path(&file_name(header.id))).await.map_err(plain)?;
         self.in_folder(folder::sync).await?;
-        self.keep_open(header.id, file);
+        self.inner.folder.keep_open(&mut self.inner.files.borrow_mut(), header.id, Rc::new(file));
         Ok(())
     }
 
@@ -298,27 +290,27 @@ impl DmaDisk {
 
     /// Runs blocking work on the folder, on another thread.
     async fn in_folder<T: Send + 'static>(&self, work: impl FnOnce(&Path) -> T + Send + 'static) -> T {
-        let dir = self.inner.dir.clone();
+        let dir = self.inner.folder.dir.clone();
         glommio::executor().spawn_blocking(move || work(&dir)).await
     }
 
     /// Opens every segment and removes the unfinished files that a crash left.
     async fn open_segments(&self) -> Result<Vec<SegmentFile>, OpenError> {
-        let mut segments = Vec::new();
-        for name in folder::names(&self.inner.dir).map_err(|source| self.folder_failed(source))? {
+        let (folder, mut segments) = (&self.inner.folder, Vec::new());
+        for name in folder::names(&folder.dir).map_err(|source| folder.broken(source))? {
             if parse_unfinished_name(&name).is_some() {
-                let path = self.path(&name);
+                let path = folder.path(&name);
                 std::fs::remove_file(&path).map_err(|source| OpenError::File { path, offset: 0, source })?;
             }
             let Some(id) = parse_file_name(&name) else { continue };
             let open = async {
-                let file = open_durable(&self.path(&name)).await?;
+                let file = open_durable(&folder.path(&name)).await?;
                 await_former_writes(&file).await?;
                 let bytes = file.file_size().await.map_err(plain)?;
                 io::Result::Ok((file, bytes))
             };
-            let (file, bytes) = open.await.map_err(|source| self.failed(id, 0, source))?;
-            self.keep_open(id, file);
+            let (file, bytes) = open.await.map_err(|source| folder.failed(id, 0, source))?;
+            folder.keep_open(&mut self.inner.files.borrow_mut(), id, Rc::new(file));
             segments.push(SegmentFile { id, bytes });
         }
         Ok(segments)
@@ -327,23 +319,7 @@ impl DmaDisk {
     /// Returns the file of a segment, for a caller that writes batches through an io_uring of its own. A completed write
     /// to it is durable.
     pub fn file(&self, segment: SegmentId) -> io::Result<Rc<DmaFile>> {
-        let files = self.inner.files.borrow();
-        files.get(&segment).cloned().ok_or_else(|| {
-            let path = self.path(&file_name(segment));
-            io::Error::new(io::ErrorKind::NotFound, format!("{}: the segment is not open", path.display()))
-        })
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.inner.dir.join(name)
-    }
-
-    fn failed(&self, segment: SegmentId, offset: u64, source: io::Error) -> OpenError {
-        OpenError::File { path: self.path(&file_name(segment)), offset, source }
-    }
-
-    fn folder_failed(&self, source: io::Error) -> OpenError {
-        OpenError::Folder { path: self.inner.dir.clone(), source }
+        self.inner.folder.file(&self.inner.files.borrow(), segment)
     }
 }
 

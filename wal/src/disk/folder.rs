@@ -1,5 +1,6 @@
 //! Claims a WAL's folder: creates and locks it, and checks whether it supports what direct I/O relies on.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -7,7 +8,10 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
+use crate::config::WalConfig;
 use crate::error::RecoveryError;
+use crate::segment::file_name;
+use crate::types::SegmentId;
 
 /// Reasons why a WAL could not be opened.
 #[derive(Debug, Error)]
@@ -76,8 +80,47 @@ impl OpenError {
 /// Name of the file that is locked.
 pub(super) const LOCK_NAME: &str = "lock";
 
-/// Creates and locks the folder. Returns its absolute path and the lock.
-pub(super) fn claim(dir: &Path) -> Result<(PathBuf, File), OpenError> {
+/// A claimed folder, as both real disks use it.
+#[derive(Debug, Clone)]
+pub(super) struct Folder {
+    /// The absolute path.
+    pub(super) dir: PathBuf,
+    /// How many of the newest segments a disk keeps open: the spares, and those that were written last. It opens older
+    /// ones for each read, because a history may have thousands.
+    files_max: usize,
+}
+
+impl Folder {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    pub(super) fn keep_open<F>(&self, files: &mut BTreeMap<SegmentId, F>, segment: SegmentId, file: F) {
+        files.insert(segment, file);
+        if files.len() > self.files_max {
+            files.pop_first();
+        }
+    }
+
+    pub(super) fn file<F: Clone>(&self, files: &BTreeMap<SegmentId, F>, segment: SegmentId) -> io::Result<F> {
+        files.get(&segment).cloned().ok_or_else(|| {
+            let path = self.path(&file_name(segment));
+            io::Error::new(io::ErrorKind::NotFound, format!("{}: the segment is not open", path.display()))
+        })
+    }
+
+    pub(super) fn failed(&self, segment: SegmentId, offset: u64, source: io::Error) -> OpenError {
+        OpenError::File { path: self.path(&file_name(segment)), offset, source }
+    }
+
+    pub(super) fn broken(&self, source: io::Error) -> OpenError {
+        OpenError::Folder { path: self.dir.clone(), source }
+    }
+}
+
+/// Validates the configuration, then creates and locks the folder. Returns it and the lock.
+pub(super) fn claim(dir: &Path, config: &WalConfig) -> Result<(Folder, File), OpenError> {
+    config.validate().map_err(RecoveryError::from)?;
     let at_dir = |source| OpenError::of(dir, source);
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(at_dir)?;
     let dir = dir.canonicalize().map_err(at_dir)?;
@@ -94,7 +137,7 @@ pub(super) fn claim(dir: &Path) -> Result<(PathBuf, File), OpenError> {
     for folder in [Some(dir.as_path()), dir.parent()].into_iter().flatten() {
         sync(folder).map_err(|source| OpenError::of(folder, source))?;
     }
-    Ok((dir, lock))
+    Ok((Folder { dir, files_max: config.pool_max.saturating_add(16) }, lock))
 }
 
 /// Opens the lock file with O_DIRECT, which fails with EINVAL if the file system does not support it. A file
