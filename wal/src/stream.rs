@@ -295,11 +295,8 @@ impl StreamLog {
         std::mem::take(&mut self.cached).into()
     }
 
-    pub(crate) fn set_state(&mut self, state: StreamState) {
+    pub(crate) fn set_state(&mut self, state: StreamState, pin: Pin, ledger: &mut Ledger) {
         self.state = Some(state);
-    }
-
-    pub(crate) fn pin_state(&mut self, pin: Pin, ledger: &mut Ledger) {
         self.state_pin.set(pin, ledger);
     }
 

@@ -193,8 +193,7 @@ impl Wal {
     pub fn set_state(&mut self, stream: StreamId, state: StreamState) -> Lsn {
         let lsn = self.queue_record(stream, Change::State(state));
         let log = self.streams.get_mut(&stream).expect("queueing a record creates its stream");
-        log.set_state(state);
-        log.pin_state(Pin::Queued(lsn), &mut self.ledger);
+        log.set_state(state, Pin::Queued(lsn), &mut self.ledger);
         self.end_lsn
     }
 

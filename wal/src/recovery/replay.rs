@@ -192,10 +192,7 @@ impl Replay {
             Change::Truncate { from_index } => {
                 self.cache.forget(&log.truncate(from_index, &mut self.ledger));
             }
-            Change::State(state) => {
-                log.set_state(state);
-                log.pin_state(Pin::OnDisk(segment), &mut self.ledger);
-            }
+            Change::State(state) => log.set_state(state, Pin::OnDisk(segment), &mut self.ledger),
             Change::Compact { index, term } => {
                 self.cache.forget(&log.compact(index, term, &mut self.ledger));
                 log.pin_base(Pin::OnDisk(segment), &mut self.ledger);

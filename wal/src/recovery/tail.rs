@@ -50,8 +50,7 @@ impl Tails {
             Change::Truncate { from_index } => drop(log.truncate(from_index, ledger)),
             Change::Compact { index, term } => drop(log.compact(index, term, ledger)),
             Change::State(state) => {
-                log.set_state(state);
-                log.pin_state(Pin::OnDisk(place.segment().expect("a place on disk")), ledger);
+                log.set_state(state, Pin::OnDisk(place.segment().expect("a place on disk")), ledger);
             }
             Change::Append(_) | Change::Remove | Change::Resolved { .. } => self.discard(view.stream, ledger),
         }
