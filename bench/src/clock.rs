@@ -1,44 +1,18 @@
 //! Time of one run: moments, and the control that starts and ends the run on every thread at once.
 //!
-//! Invariants: a [`Moment`] counts from the run's own origin, so moments of different threads compare.
+//! Invariants: a moment counts from the run's own origin, so moments of different threads compare.
 //! The window's end only ever moves earlier.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use net::Nanos;
+
 use crate::ycsb::Inserts;
 
-/// Nanoseconds since the origin of the run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment(u64);
-
-impl Moment {
-    /// The origin of the run.
-    pub const ORIGIN: Self = Self(0);
-    /// Later than every moment of a run.
-    pub const NEVER: Self = Self(u64::MAX);
-
-    /// Returns the moment this many nanoseconds after the origin.
-    pub const fn from_nanos(nanos: u64) -> Self {
-        Self(nanos)
-    }
-
-    /// Returns the nanoseconds since the origin.
-    pub const fn nanos(self) -> u64 {
-        self.0
-    }
-
-    /// Returns the time from `earlier` to `self`; zero if `earlier` is not earlier.
-    pub const fn since(self, earlier: Self) -> Duration {
-        Duration::from_nanos(self.0.saturating_sub(earlier.0))
-    }
-
-    /// Returns the moment `wait` after `self`, at most [`Moment::NEVER`].
-    pub fn after(self, wait: Duration) -> Self {
-        Self(self.0.saturating_add(nanos_of(wait)))
-    }
-}
+/// Later than every moment of a run.
+pub const NEVER: Nanos = Nanos(u64::MAX);
 
 /// Converts a duration to whole nanoseconds; saturates after 584 years.
 pub fn nanos_of(duration: Duration) -> u64 {
@@ -49,9 +23,9 @@ pub fn nanos_of(duration: Duration) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Start {
     /// The first request of the warm-up, or of the window if there is no warm-up.
-    pub load: Moment,
+    pub load: Nanos,
     /// The first moment that is measured.
-    pub window: Moment,
+    pub window: Nanos,
 }
 
 /// The signals from the main thread to the threads that make the load.
@@ -81,12 +55,12 @@ impl Control {
     }
 
     /// Returns the current moment.
-    pub fn now(&self) -> Moment {
-        Moment(nanos_of(self.origin.elapsed()))
+    pub fn now(&self) -> Nanos {
+        Nanos(nanos_of(self.origin.elapsed()))
     }
 
     /// Starts the load at `load`, and measures for `window` after `warmup`. Call this once per run.
-    pub fn begin(&self, load: Moment, warmup: Duration, window: Duration) {
+    pub fn begin(&self, load: Nanos, warmup: Duration, window: Duration) {
         let start = Start { load, window: load.after(warmup) };
         // Set the end first, because a thread that sees the start must also see an end. A stop that came
         // before has set an earlier end, which stays.
@@ -99,10 +73,10 @@ impl Control {
         self.start.get().copied()
     }
 
-    /// Returns the end of the window, exclusive; [`Moment::NEVER`] before the start is known.
-    pub fn end(&self) -> Moment {
+    /// Returns the end of the window, exclusive; [`NEVER`] before the start is known.
+    pub fn end(&self) -> Nanos {
         // Acquire pairs with `begin`. A stale value only causes one more request.
-        Moment(self.end_nanos.load(Ordering::Acquire))
+        Nanos(self.end_nanos.load(Ordering::Acquire))
     }
 
     /// Ends the run now. The requests in flight are still waited for.
@@ -135,11 +109,11 @@ mod tests {
     fn begin_places_the_window_after_the_warmup() {
         let control = Control::new();
         assert_eq!(control.start(), None);
-        assert_eq!(control.end(), Moment::NEVER);
-        let load = Moment::from_nanos(7);
+        assert_eq!(control.end(), NEVER);
+        let load = Nanos(7);
         control.begin(load, Duration::from_nanos(100), Duration::from_nanos(1000));
-        assert_eq!(control.start(), Some(Start { load, window: Moment::from_nanos(107) }));
-        assert_eq!(control.end(), Moment::from_nanos(1107));
+        assert_eq!(control.start(), Some(Start { load, window: Nanos(107) }));
+        assert_eq!(control.end(), Nanos(1107));
         assert!(!control.is_stopped());
     }
 
@@ -148,7 +122,7 @@ mod tests {
         let control = Control::new();
         control.stop();
         let first = control.end();
-        assert!(control.is_stopped() && first < Moment::NEVER);
+        assert!(control.is_stopped() && first < NEVER);
         control.begin(control.now(), Duration::ZERO, Duration::from_secs(5));
         assert_eq!(control.end(), first, "a start after the stop must not revive the run");
         control.stop();
@@ -157,7 +131,7 @@ mod tests {
 
     #[test]
     fn moments_saturate() {
-        assert_eq!(Moment::from_nanos(3).since(Moment::from_nanos(5)), Duration::ZERO);
-        assert_eq!(Moment::NEVER.after(Duration::from_secs(1)), Moment::NEVER);
+        assert_eq!(Nanos(3).since(Nanos(5)), Duration::ZERO);
+        assert_eq!(NEVER.after(Duration::from_secs(1)), NEVER);
     }
 }

@@ -28,7 +28,7 @@ use net::client::ClientError;
 pub use load::LOAD_IN_FLIGHT_MAX;
 
 use crate::cli::{Load, Plan};
-use crate::clock::{Control, Moment, Start};
+use crate::clock::{Control, NEVER, Start};
 use crate::keys::Keys;
 use crate::redis;
 use crate::runtime::{self, Runtime, Task};
@@ -396,7 +396,7 @@ impl Measurement {
 
     fn close(&self, gave_up: bool) -> u64 {
         self.pass_on();
-        let mut recorder = self.recorder.replace(Recorder::new(Moment::NEVER));
+        let mut recorder = self.recorder.replace(Recorder::new(NEVER));
         if gave_up {
             for kind in [Kind::Read, Kind::Write] {
                 recorder.record_unfinished(kind, self.in_flight[kind as usize].get());

@@ -4,7 +4,8 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use crate::clock::Moment;
+use net::Nanos;
+
 use crate::timeline::Row;
 
 const LOADING_EVERY: Duration = Duration::from_secs(1);
@@ -13,7 +14,7 @@ const LOADING_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Progress {
     mode: Mode,
-    loading_due: Moment,
+    loading_due: Nanos,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,11 +32,11 @@ impl Progress {
             (false, true) => Mode::Lines,
             (false, false) => Mode::Silent,
         };
-        Self { mode, loading_due: Moment::ORIGIN }
+        Self { mode, loading_due: Nanos(0) }
     }
 
     /// Shows, once a second, how many keys were written.
-    pub fn loading(&mut self, now: Moment, loaded: u64, keys: u64) {
+    pub fn loading(&mut self, now: Nanos, loaded: u64, keys: u64) {
         if now >= self.loading_due {
             self.loading_due = now.after(LOADING_EVERY);
             self.show(&format!("writing keys: {loaded} of {keys}"));

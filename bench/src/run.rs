@@ -9,9 +9,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use net::Nanos;
 
 use crate::cli::Plan;
-use crate::clock::{Control, Moment};
+use crate::clock::Control;
 use crate::driver::{self, Event, Handle};
 use crate::progress::Progress;
 use crate::runtime::Runtime;
@@ -160,7 +161,7 @@ impl<'run> Collector<'run> {
         next.since(self.control.now()).min(TURN)
     }
 
-    fn on_turn(&mut self, now: Moment) {
+    fn on_turn(&mut self, now: Nanos) {
         if interrupt::requested() && !self.control.is_stopped() {
             self.progress.note("interrupted: waiting for the requests in flight");
             self.control.stop();

@@ -14,7 +14,8 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::time::Duration;
 
-use crate::clock::Moment;
+use net::Nanos;
+
 use crate::histogram::LatencyHistogram;
 use crate::workload::Kind;
 
@@ -218,11 +219,11 @@ pub struct Finished {
     /// Redis loads: the node of the request's client.
     pub node: Option<usize>,
     /// Time at which the request should have been sent: its latency counts from here.
-    pub due: Moment,
+    pub due: Nanos,
     /// Open loop: time at which the request was sent. In a closed loop a request is due when it is sent.
-    pub sent: Option<Moment>,
+    pub sent: Option<Nanos>,
     /// Time at which the outcome was known.
-    pub at: Moment,
+    pub at: Nanos,
     /// Number of value bytes transferred, or the failure.
     pub outcome: Result<u64, Failure>,
 }
@@ -230,7 +231,7 @@ pub struct Finished {
 /// Counts the requests of one thread, second by second.
 #[derive(Debug)]
 pub struct Recorder {
-    window_start: Moment,
+    window_start: Nanos,
     second: u64,
     current: Counts,
     late: Counts,
@@ -239,12 +240,12 @@ pub struct Recorder {
 
 impl Recorder {
     /// Creates a recorder that counts requests due from `window_start` on.
-    pub fn new(window_start: Moment) -> Self {
+    pub fn new(window_start: Nanos) -> Self {
         Self { window_start, second: 0, current: Counts::new(), late: Counts::new(), ready: Vec::new() }
     }
 
     /// Counts a request. `window_end` is the end as currently known.
-    pub fn record(&mut self, finished: Finished, window_end: Moment) {
+    pub fn record(&mut self, finished: Finished, window_end: Nanos) {
         if finished.due < self.window_start || finished.due >= window_end {
             return;
         }
@@ -269,7 +270,7 @@ impl Recorder {
     }
 
     /// Closes the seconds that have ended by `now`, so that they can be taken.
-    pub fn roll(&mut self, now: Moment) {
+    pub fn roll(&mut self, now: Nanos) {
         let second = now.since(self.window_start).as_secs();
         while self.second < second {
             let counts = mem::replace(&mut self.current, Counts::new());
@@ -285,7 +286,7 @@ impl Recorder {
 
     /// Closes everything. Returns the remaining seconds up to `window_end`, of which the last may be shorter,
     /// and the late requests.
-    pub fn finish(mut self, window_end: Moment) -> impl Iterator<Item = Sample> {
+    pub fn finish(mut self, window_end: Nanos) -> impl Iterator<Item = Sample> {
         let length = window_end.since(self.window_start);
         let seconds = seconds_in(length);
         if seconds > 0 {

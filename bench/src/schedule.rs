@@ -9,7 +9,9 @@
 
 use std::num::NonZeroU64;
 
-use crate::clock::Moment;
+use net::Nanos;
+
+use crate::clock::NEVER;
 
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
@@ -32,7 +34,7 @@ impl Rate {
 /// One thread's share of the run's requests, and the number already taken.
 #[derive(Debug, Clone)]
 pub struct Schedule {
-    load: Moment,
+    load: Nanos,
     rate: Rate,
     thread: u64,
     threads: u64,
@@ -41,19 +43,19 @@ pub struct Schedule {
 
 impl Schedule {
     /// Creates the share of thread `thread` of `threads`. The first request of the run is due at `load`.
-    pub fn new(load: Moment, rate: Rate, thread: u32, threads: u32) -> Self {
+    pub fn new(load: Nanos, rate: Rate, thread: u32, threads: u32) -> Self {
         assert!(thread < threads, "thread {thread} of {threads}");
         Self { load, rate, thread: u64::from(thread), threads: u64::from(threads), taken: 0 }
     }
 
     /// Returns the time at which the next request of this thread is due.
-    pub fn next_due(&self) -> Moment {
+    pub fn next_due(&self) -> Nanos {
         self.due(self.taken)
     }
 
     /// Takes the next request if it is due by `now` and was due before `end`. Returns the time at which it
     /// was due.
-    pub fn take(&mut self, now: Moment, end: Moment) -> Option<Moment> {
+    pub fn take(&mut self, now: Nanos, end: Nanos) -> Option<Nanos> {
         let due = self.next_due();
         if due > now || due >= end {
             return None;
@@ -63,27 +65,27 @@ impl Schedule {
     }
 
     /// Returns the number of requests of this thread due in `from..to` that were not taken.
-    pub fn untaken(&self, from: Moment, to: Moment) -> u64 {
+    pub fn untaken(&self, from: Nanos, to: Nanos) -> u64 {
         let first = self.count_before(from).max(self.taken);
         self.count_before(to).saturating_sub(first)
     }
 
     /// Returns the number of requests due by `now` and not taken.
-    pub fn backlog(&self, now: Moment) -> u64 {
+    pub fn backlog(&self, now: Nanos) -> u64 {
         self.count_before(now.after(std::time::Duration::from_nanos(1))).saturating_sub(self.taken)
     }
 
     /// Returns the time at which this thread's request number `count` is due.
-    fn due(&self, count: u64) -> Moment {
+    fn due(&self, count: u64) -> Nanos {
         let index = u128::from(count) * u128::from(self.threads) + u128::from(self.thread);
         let offset = index * NANOS_PER_SECOND / u128::from(self.rate.get());
-        let nanos = u128::from(self.load.nanos()) + offset;
-        u64::try_from(nanos).map_or(Moment::NEVER, Moment::from_nanos)
+        let nanos = u128::from(self.load.0) + offset;
+        u64::try_from(nanos).map_or(NEVER, Nanos)
     }
 
     /// Returns how many of this thread's requests are due before `moment`: the inverse of `due`.
-    fn count_before(&self, moment: Moment) -> u64 {
-        let elapsed = u128::from(moment.nanos().saturating_sub(self.load.nanos()));
+    fn count_before(&self, moment: Nanos) -> u64 {
+        let elapsed = u128::from(moment.0.saturating_sub(self.load.0));
         // floor(index * S / rate) < elapsed  <=>  index * S < elapsed * rate  <=>  index < ceil(elapsed * rate / S)
         let of_all = (elapsed * u128::from(self.rate.get())).div_ceil(NANOS_PER_SECOND);
         let of_this = of_all.saturating_sub(u128::from(self.thread)).div_ceil(u128::from(self.threads));
@@ -96,8 +98,8 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn at(nanos: u64) -> Moment {
-        Moment::from_nanos(nanos)
+    fn at(nanos: u64) -> Nanos {
+        Nanos(nanos)
     }
 
     fn rate(requests: u64) -> Rate {
@@ -108,14 +110,13 @@ mod tests {
     fn requests_are_due_at_exact_intervals_without_drift() {
         let mut schedule = Schedule::new(at(500), rate(3), 0, 1);
         let far = at(u64::MAX - 1);
-        let due: Vec<u64> =
-            (0..7).map(|_| schedule.take(far, Moment::NEVER).expect("due").nanos() - 500).collect();
+        let due: Vec<u64> = (0..7).map(|_| schedule.take(far, NEVER).expect("due").0 - 500).collect();
         assert_eq!(
             due,
             [0, 333_333_333, 666_666_666, 1_000_000_000, 1_333_333_333, 1_666_666_666, 2_000_000_000]
         );
         for _ in 7..3_000_000 {
-            schedule.take(far, Moment::NEVER).expect("due");
+            schedule.take(far, NEVER).expect("due");
         }
         assert_eq!(schedule.next_due(), at(500 + 1_000_000 * 1_000_000_000));
     }
@@ -136,7 +137,7 @@ mod tests {
         // Nothing could be sent for 5 µs: the six requests due until then keep their times.
         let now = at(5_000);
         assert_eq!(schedule.backlog(now), 6);
-        let due: Vec<_> = std::iter::from_fn(|| schedule.take(now, Moment::NEVER)).collect();
+        let due: Vec<_> = std::iter::from_fn(|| schedule.take(now, NEVER)).collect();
         assert_eq!(due, [at(0), at(1_000), at(2_000), at(3_000), at(4_000), at(5_000)]);
         assert_eq!(now.since(due[0]), Duration::from_micros(5));
         assert_eq!(schedule.backlog(now), 0);
@@ -144,14 +145,14 @@ mod tests {
 
     #[test]
     fn threads_share_the_requests_of_one_run() {
-        let mut all: Vec<Moment> = Vec::new();
+        let mut all: Vec<Nanos> = Vec::new();
         for thread in 0..3 {
             let mut schedule = Schedule::new(at(10), rate(7_000), thread, 3);
-            all.extend(std::iter::from_fn(|| schedule.take(Moment::NEVER, at(1_000_000_010))));
+            all.extend(std::iter::from_fn(|| schedule.take(NEVER, at(1_000_000_010))));
         }
         all.sort();
         let mut alone = Schedule::new(at(10), rate(7_000), 0, 1);
-        let expected: Vec<_> = std::iter::from_fn(|| alone.take(Moment::NEVER, at(1_000_000_010))).collect();
+        let expected: Vec<_> = std::iter::from_fn(|| alone.take(NEVER, at(1_000_000_010))).collect();
         assert_eq!(all.len(), 7_000);
         assert_eq!(all, expected);
     }
@@ -164,12 +165,11 @@ mod tests {
                 let (from, to) = (at(400_000_000), at(1_300_000_001));
                 for taken in [0_u64, 1, 5, 200] {
                     while schedule.taken < taken {
-                        schedule.take(Moment::NEVER, Moment::NEVER).expect("endless");
+                        schedule.take(NEVER, NEVER).expect("endless");
                     }
                     let mut walk = schedule.clone();
-                    let counted = std::iter::from_fn(|| walk.take(Moment::NEVER, to))
-                        .filter(|due| *due >= from)
-                        .count();
+                    let counted =
+                        std::iter::from_fn(|| walk.take(NEVER, to)).filter(|due| *due >= from).count();
                     assert_eq!(schedule.untaken(from, to), u64::try_from(counted).expect("small"));
                 }
             }

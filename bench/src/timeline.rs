@@ -109,18 +109,18 @@ impl Timeline {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Moment;
     use crate::sample::{Failure, Finished, Recorder};
     use crate::workload::Kind;
+    use net::Nanos;
 
     const SECOND: u64 = 1_000_000_000;
 
     fn thread(finished_at: &[u64], window: u64) -> Vec<Sample> {
-        let end = Moment::from_nanos(window);
-        let mut recorder = Recorder::new(Moment::ORIGIN);
+        let end = Nanos(window);
+        let mut recorder = Recorder::new(Nanos(0));
         for at in finished_at {
-            let at = Moment::from_nanos(*at);
-            let due = Moment::from_nanos(at.nanos() - 1_000);
+            let at = Nanos(*at);
+            let due = Nanos(at.0 - 1_000);
             recorder.record(
                 Finished { kind: Kind::Read, node: None, due, sent: None, at, outcome: Ok(100) },
                 end,

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use crate::clock::{Control, Moment};
+use net::Nanos;
+
+use crate::clock::Control;
 use crate::runtime;
 use crate::schedule::Schedule;
 
@@ -33,9 +35,9 @@ pub struct Arrivals {
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival {
     /// The time at which the request was due.
-    pub due: Moment,
+    pub due: Nanos,
     /// The current time.
-    pub sent: Moment,
+    pub sent: Nanos,
 }
 
 impl Arrivals {
@@ -105,13 +107,13 @@ impl Arrivals {
 
     /// Returns the number of requests due in the window that were never sent, because no place in flight was
     /// free.
-    pub fn unsent(&self, window_start: Moment) -> u64 {
+    pub fn unsent(&self, window_start: Nanos) -> u64 {
         self.schedule.borrow().untaken(window_start, self.control.end())
     }
 
     /// True if no request is left to send. Requests that were due and not sent by the end stay unsent: a run
     /// that cannot keep up must not last as long as its backlog.
-    fn is_over(&self, now: Moment, end: Moment) -> bool {
+    fn is_over(&self, now: Nanos, end: Nanos) -> bool {
         now >= end || self.schedule.borrow().next_due() >= end
     }
 

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::cli::tests::plan;
-use crate::clock::Moment;
 use crate::sample::{Finished, Recorder};
 use crate::timeline::Timeline;
 use crate::workload::Kind;
+use net::Nanos;
 
 const MILLI: u64 = 1_000_000;
 
@@ -13,12 +13,12 @@ const MILLI: u64 = 1_000_000;
 /// last write fails, and one write due at 2.4 s finishes at 4 s.
 fn outcome(line: &str) -> Outcome {
     let plan = Arc::new(plan(line));
-    let end = Moment::from_nanos(2_500 * MILLI);
-    let mut recorder = Recorder::new(Moment::ORIGIN);
+    let end = Nanos(2_500 * MILLI);
+    let mut recorder = Recorder::new(Nanos(0));
     let mut record = |kind, due_ms: u64, took_ms: u64, outcome| {
-        let due = Moment::from_nanos(due_ms * MILLI);
-        let at = Moment::from_nanos((due_ms + took_ms) * MILLI);
-        let sent = plan.rate.map(|_| Moment::from_nanos(due_ms * MILLI + MILLI / 2));
+        let due = Nanos(due_ms * MILLI);
+        let at = Nanos((due_ms + took_ms) * MILLI);
+        let sent = plan.rate.map(|_| Nanos(due_ms * MILLI + MILLI / 2));
         recorder.record(Finished { kind, node: None, due, sent, at, outcome }, end);
     };
     for step in 0..240 {

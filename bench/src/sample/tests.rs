@@ -4,8 +4,8 @@ use super::*;
 
 const SECOND: u64 = NANOS_PER_SECOND;
 
-fn at(nanos: u64) -> Moment {
-    Moment::from_nanos(nanos)
+fn at(nanos: u64) -> Nanos {
+    Nanos(nanos)
 }
 
 fn write(due: u64, finished: u64) -> Finished {
