@@ -32,14 +32,15 @@ pub struct Percentiles {
     pub max: u64,
 }
 
-impl LatencyHistogram {
-    /// Creates an empty histogram.
-    pub fn new() -> Self {
+impl Default for LatencyHistogram {
+    fn default() -> Self {
         let micros = Histogram::new_with_bounds(1, MICROS_MAX, SIGNIFICANT_DIGITS)
             .expect("the bounds are constants that hdrhistogram accepts");
         Self { micros }
     }
+}
 
+impl LatencyHistogram {
     /// Counts one latency, to the nearest microsecond. More than an hour counts as an hour.
     pub fn record(&mut self, latency: Duration) {
         self.micros.saturating_record(nanos_of(latency).saturating_add(500) / 1_000);
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     fn of_micros(values: impl IntoIterator<Item = u64>) -> LatencyHistogram {
-        let mut histogram = LatencyHistogram::new();
+        let mut histogram = LatencyHistogram::default();
         values.into_iter().for_each(|micros| histogram.record(Duration::from_micros(micros)));
         histogram
     }
@@ -104,14 +105,14 @@ mod tests {
     fn merging_equals_counting_together() {
         let mut merged = of_micros((1..5_000).step_by(2));
         merged.merge(&of_micros((2..5_000).step_by(2)));
-        merged.merge(&LatencyHistogram::new());
+        merged.merge(&LatencyHistogram::default());
         assert_eq!(merged.percentiles(), of_micros(1..5_000).percentiles());
         assert_eq!(merged.count(), 4_999);
     }
 
     #[test]
     fn nanoseconds_round_and_extremes_saturate() {
-        let mut histogram = LatencyHistogram::new();
+        let mut histogram = LatencyHistogram::default();
         histogram.record(Duration::from_nanos(1_499));
         assert_eq!(histogram.percentiles().max, 1);
         histogram.record(Duration::from_nanos(1_500));
@@ -119,6 +120,6 @@ mod tests {
         histogram.record(Duration::MAX);
         let max = histogram.percentiles().max;
         assert!((MICROS_MAX..MICROS_MAX + MICROS_MAX / 1_000).contains(&max), "{max}");
-        assert_eq!(LatencyHistogram::new().percentiles(), Percentiles::default());
+        assert_eq!(LatencyHistogram::default().percentiles(), Percentiles::default());
     }
 }

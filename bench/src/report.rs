@@ -109,7 +109,7 @@ impl Report {
             lag.merge(&late.lag);
             lag.percentiles()
         });
-        let (late_both, none) = (late.both(), Tally::new());
+        let (late_both, none) = (late.both(), Tally::default());
         let of_node = |node: &usize| {
             let [inside, late] = [nodes, &late.nodes].map(|nodes| nodes.get(node).unwrap_or(&none));
             (*node, Figures::of(inside, late, window))

@@ -105,7 +105,7 @@ impl Failures {
 }
 
 /// Requests of one kind.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Tally {
     /// Latencies of the successful requests.
     pub latency: LatencyHistogram,
@@ -116,11 +116,6 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Creates an empty tally.
-    pub fn new() -> Self {
-        Self { latency: LatencyHistogram::new(), bytes: 0, failures: Failures::default() }
-    }
-
     fn record(&mut self, finished: &Finished) {
         match finished.outcome {
             Ok(bytes) => {
@@ -145,7 +140,7 @@ impl Tally {
 }
 
 /// Requests of both kinds.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Counts {
     /// The reads.
     pub reads: Tally,
@@ -158,23 +153,13 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Creates empty counts.
-    pub fn new() -> Self {
-        Self {
-            reads: Tally::new(),
-            writes: Tally::new(),
-            lag: LatencyHistogram::new(),
-            nodes: BTreeMap::new(),
-        }
-    }
-
     /// Adds the requests of `other`.
     pub fn merge(&mut self, other: &Self) {
         self.reads.merge(&other.reads);
         self.writes.merge(&other.writes);
         self.lag.merge(&other.lag);
         for (node, tally) in &other.nodes {
-            self.nodes.entry(*node).or_insert_with(Tally::new).merge(tally);
+            self.nodes.entry(*node).or_default().merge(tally);
         }
     }
 
@@ -229,7 +214,7 @@ pub struct Finished {
 }
 
 /// Counts the requests of one thread, second by second.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Recorder {
     window_start: Nanos,
     second: u64,
@@ -241,7 +226,7 @@ pub struct Recorder {
 impl Recorder {
     /// Creates a recorder that counts requests due from `window_start` on.
     pub fn new(window_start: Nanos) -> Self {
-        Self { window_start, second: 0, current: Counts::new(), late: Counts::new(), ready: Vec::new() }
+        Self { window_start, ..Self::default() }
     }
 
     /// Counts a request. `window_end` is the end as currently known.
@@ -260,7 +245,7 @@ impl Recorder {
         }
         counts.of(finished.kind).record(&finished);
         if let Some(node) = finished.node {
-            counts.nodes.entry(node).or_insert_with(Tally::new).record(&finished);
+            counts.nodes.entry(node).or_default().record(&finished);
         }
     }
 
@@ -273,7 +258,7 @@ impl Recorder {
     pub fn roll(&mut self, now: Nanos) {
         let second = now.since(self.window_start).as_secs();
         while self.second < second {
-            let counts = mem::replace(&mut self.current, Counts::new());
+            let counts = mem::take(&mut self.current);
             self.ready.push(Sample { period: Period::Second(self.second), counts });
             self.second += 1;
         }

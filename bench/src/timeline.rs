@@ -42,7 +42,7 @@ impl Row {
 }
 
 /// Adds up samples.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Timeline {
     threads: u32,
     open: BTreeMap<u64, (Counts, u32)>,
@@ -65,7 +65,7 @@ pub struct Totals {
 impl Timeline {
     /// Creates a timeline of samples from `threads` threads.
     pub fn new(threads: u32) -> Self {
-        Self { threads, open: BTreeMap::new(), rows: Vec::new(), inside: Counts::new(), late: Counts::new() }
+        Self { threads, ..Self::default() }
     }
 
     /// Adds a sample. Returns the row if this was the last sample of its second.
@@ -77,7 +77,7 @@ impl Timeline {
             }
             Period::Second(second) => second,
         };
-        let (counts, reported) = self.open.entry(second).or_insert_with(|| (Counts::new(), 0));
+        let (counts, reported) = self.open.entry(second).or_default();
         counts.merge(&sample.counts);
         *reported += 1;
         if *reported < self.threads {
