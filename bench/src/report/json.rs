@@ -22,13 +22,8 @@ pub fn render(report: &Report) -> String {
 #[derive(Serialize)]
 struct Document<'a> {
     op: &'a str,
-    requests: u64,
-    errors: u64,
-    seconds: f64,
-    qps: f64,
-    mb_per_s: f64,
-    latency_us: Percentiles,
-    errors_by_kind: BTreeMap<&'a str, u64>,
+    #[serde(flatten)]
+    all: Part<'a>,
     error_examples: BTreeMap<&'a str, &'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     read: Option<Part<'a>>,
@@ -56,6 +51,9 @@ struct Document<'a> {
 struct Part<'a> {
     requests: u64,
     errors: u64,
+    /// Only in the part for all requests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    seconds: Option<f64>,
     qps: f64,
     mb_per_s: f64,
     latency_us: Percentiles,
@@ -109,16 +107,9 @@ impl<'a> Document<'a> {
             Some((reads, writes)) => (Some(Part::of(reads)), Some(Part::of(writes))),
             None => (None, None),
         };
-        let all = Part::of(&report.all);
         Self {
             op: plan.load.name(),
-            requests: all.requests,
-            errors: all.errors,
-            seconds: report.window.as_secs_f64(),
-            qps: all.qps,
-            mb_per_s: all.mb_per_s,
-            latency_us: all.latency_us,
-            errors_by_kind: all.errors_by_kind,
+            all: Part { seconds: Some(report.window.as_secs_f64()), ..Part::of(&report.all) },
             error_examples: report
                 .examples
                 .iter()
@@ -165,6 +156,7 @@ impl Part<'_> {
         Self {
             requests: figures.requests,
             errors: figures.errors(),
+            seconds: None,
             qps: figures.qps,
             mb_per_s: figures.mb_per_s,
             latency_us: figures.latency,
