@@ -103,20 +103,16 @@ impl Config {
         if self.clock_drift_max_ppm >= PPM {
             return Err(ConfigError::DriftTooLarge { clock_drift_max_ppm: self.clock_drift_max_ppm });
         }
-        let positive = [
-            ("append_bytes_max", self.append_bytes_max),
-            ("inflight_bytes_max", self.inflight_bytes_max),
-            ("committed_bytes_max", self.committed_bytes_max),
-            ("uncommitted_bytes_max", self.uncommitted_bytes_max),
+        let zeros = [
+            ("append_bytes_max", self.append_bytes_max == 0),
+            ("inflight_bytes_max", self.inflight_bytes_max == 0),
+            ("committed_bytes_max", self.committed_bytes_max == 0),
+            ("uncommitted_bytes_max", self.uncommitted_bytes_max == 0),
+            ("inflight_messages_max", self.inflight_messages_max == 0),
+            ("pending_reads_max", self.pending_reads_max == 0),
         ];
-        if let Some((field, _)) = positive.into_iter().find(|(_, value)| *value == 0) {
+        if let Some((field, _)) = zeros.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(ConfigError::Zero { field });
-        }
-        if self.inflight_messages_max == 0 {
-            return Err(ConfigError::Zero { field: "inflight_messages_max" });
-        }
-        if self.pending_reads_max == 0 {
-            return Err(ConfigError::Zero { field: "pending_reads_max" });
         }
         Ok(())
     }

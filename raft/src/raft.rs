@@ -405,7 +405,7 @@ impl<S: LogStorage> Raft<S> {
             conf_state: self.conf_state(),
             installing: self.installing.as_ref().map(|meta| meta.index),
             transferring_to: leader.and_then(|leader| leader.transferring_to()),
-            pending_reads: self.forwarded.len() + leader.map_or(0, |leader| leader.pending_reads()),
+            pending_reads: self.forwarded.len() + leader.map_or(0, |leader| leader.reads.len()),
             peers: self.peers().collect(),
         }
     }

@@ -24,7 +24,7 @@ impl<S: LogStorage> Raft<S> {
             && leader.first_of_term <= last;
         let idle = leader.transfer.is_none()
             && !self.retires()
-            && leader.pending_reads() == 0
+            && leader.reads.len() == 0
             && !self.membership.is_joint();
         let active = self.peers().all(|peer| peer.active);
         let current = leader.tracker.iter().all(|peer| {

@@ -39,7 +39,7 @@ impl<S: LogStorage> Raft<S> {
             assert!(peer.node != self.config.id && peer.node != NodeId(0), "a peer is another node");
             assert!(peer.match_index < peer.next_index, "match {} of {}", peer.match_index, peer.node);
             assert!(peer.next_index <= last.next(), "next {} of {}", peer.next_index, peer.node);
-            assert!(peer.acked_round <= leader.current_round(), "a round echoed before it was opened");
+            assert!(peer.acked_round <= leader.rounds.current(), "a round echoed before it was opened");
             assert!(self.membership.contains(peer.node), "a peer is a member: {}", peer.node);
             if let Flow::Replicate { inflights } = &peer.flow {
                 assert!(inflights.len() <= self.config.inflight_messages_max, "the window of {}", peer.node);

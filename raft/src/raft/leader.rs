@@ -74,10 +74,6 @@ impl Leader {
         self.check_round = self.rounds.current();
     }
 
-    pub(super) fn current_round(&self) -> Round {
-        self.rounds.current()
-    }
-
     /// Returns the newest round that a quorum echoed; the leader itself echoes at once.
     pub(super) fn quorum_round(&self, own: NodeId, membership: &Membership) -> Round {
         let echoed = |node| match node == own {
@@ -105,10 +101,6 @@ impl Leader {
 
     pub(super) fn transferring_to(&self) -> Option<NodeId> {
         self.transfer.as_ref().map(|transfer| transfer.to)
-    }
-
-    pub(super) fn pending_reads(&self) -> usize {
-        self.reads.len()
     }
 }
 

@@ -102,7 +102,7 @@ impl<S: LogStorage> Raft<S> {
 
     fn broken_round(&self, message: &Message, round: Round) -> Option<&'static str> {
         match &self.state {
-            State::Leader(leader) if message.term == self.term && round > leader.current_round() => {
+            State::Leader(leader) if message.term == self.term && round > leader.rounds.current() => {
                 Some("an acknowledgement of a future heartbeat round")
             }
             _ => None,
