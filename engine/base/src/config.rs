@@ -3,6 +3,8 @@
 //! Unknown keys and invalid or contradicting values are rejected with an error that names the key and says
 //! what to write instead. The name of a size or a time has its unit, but a text such as `"1GiB"` may give another.
 
+use std::fmt::Display;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use net::credentials::{existing_path, read_secret, read_text};
@@ -32,6 +34,9 @@ pub use sections::{
 };
 pub use security::{Protection, Security};
 pub use storage::{EngineKind, Storage};
+
+const KIB: u64 = 1024;
+const MIB: u64 = 1024 * KIB;
 
 /// The highest node id: the Raft id of a replica has 20 bits for it.
 pub const NODE_ID_MAX: u64 = (1 << 20) - 1;
@@ -255,6 +260,18 @@ impl Config {
 
 pub fn invalid<T>(key: &'static str, why: impl Into<String>) -> Result<T, ConfigError> {
     Err(ConfigError::Invalid { key, why: why.into() })
+}
+
+fn require(holds: bool, key: &'static str, why: impl Into<String>) -> Result<(), ConfigError> {
+    if holds { Ok(()) } else { invalid(key, why) }
+}
+
+fn within<T: PartialOrd + Display>(
+    key: &'static str,
+    value: T,
+    range: RangeInclusive<T>,
+) -> Result<(), ConfigError> {
+    require(range.contains(&value), key, format!("give {} to {}", range.start(), range.end()))
 }
 
 #[cfg(test)]

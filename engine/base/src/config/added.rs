@@ -5,9 +5,7 @@
 
 use std::path::PathBuf;
 
-use super::{Address, Config, ConfigError, Limits, Listen, invalid};
-
-const MIB: u64 = 1 << 20;
+use super::{Address, Config, ConfigError, Limits, Listen, MIB, invalid, require, within};
 
 /// The keys that are not fields of their section's struct. See [`Config::added`].
 #[derive(Clone, Debug)]
@@ -66,22 +64,14 @@ impl AddedKeys {
         if self.resp_one_shard.as_ref().is_some_and(is_ambiguous) {
             return invalid("listen.resp_one_shard", "give a port other than 0 and that of listen.resp");
         }
-        if self.replay_bytes < MIB {
-            return invalid("storage.replay_bytes", "must be at least 1 MiB");
-        }
-        if !(110..=1000).contains(&self.space_percent) {
-            return invalid("storage.space_percent", "give 110 to 1000");
-        }
-        if self.history_percent > 90 {
-            return invalid("storage.history_percent", "give 0 to 90");
-        }
-        if self.client_bytes_max < (4 * limits.value_bytes_max).max(16 * MIB) {
-            return invalid(
-                "limits.client_bytes_max",
-                "must be at least 16 MiB, and four times limits.value_bytes_max",
-            );
-        }
-        Ok(())
+        require(self.replay_bytes >= MIB, "storage.replay_bytes", "must be at least 1 MiB")?;
+        within("storage.space_percent", self.space_percent, 110..=1000)?;
+        within("storage.history_percent", self.history_percent, 0..=90)?;
+        require(
+            self.client_bytes_max >= (4 * limits.value_bytes_max).max(16 * MIB),
+            "limits.client_bytes_max",
+            "must be at least 16 MiB, and four times limits.value_bytes_max",
+        )
     }
 }
 

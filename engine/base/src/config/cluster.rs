@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::sections::one;
-use super::{Address, ConfigError, NODE_ID_MAX, invalid, units};
+use super::{Address, ConfigError, NODE_ID_MAX, invalid, require, units};
 
 /// `[cluster]`: the nodes of the cluster, and its shards.
 #[derive(Clone, Debug, Deserialize)]
@@ -64,15 +64,13 @@ impl Cluster {
     }
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.id.is_empty() || self.id.len() > 64 {
-            return invalid("cluster.id", "give the cluster a name of 1 to 64 bytes");
-        }
-        if !(1..=4096).contains(&self.shards) {
-            return invalid("cluster.shards", format!("{} shards; give 1 to 4096", self.shards));
-        }
-        if self.nodes.is_empty() {
-            return invalid("cluster.nodes", "list every node in a [[cluster.nodes]] table");
-        }
+        require((1..=64).contains(&self.id.len()), "cluster.id", "give the cluster a name of 1 to 64 bytes")?;
+        require(
+            (1..=4096).contains(&self.shards),
+            "cluster.shards",
+            format!("{} shards; give 1 to 4096", self.shards),
+        )?;
+        require(!self.nodes.is_empty(), "cluster.nodes", "list every node in a [[cluster.nodes]] table")?;
         let nodes = self.nodes.len();
         // A node that is listed alone may be about to join a cluster.
         if nodes > 1 && usize::try_from(self.replicas).is_ok_and(|replicas| replicas > nodes) {
@@ -81,9 +79,7 @@ impl Cluster {
                 format!("{} on {nodes} nodes; give at most {nodes}", self.replicas),
             );
         }
-        if self.moves_max == 0 {
-            return invalid("cluster.moves_max", "must be at least 1: with 0 no shard could move");
-        }
+        require(self.moves_max >= 1, "cluster.moves_max", "must be at least 1: with 0 no shard could move")?;
         self.nodes.iter().enumerate().try_for_each(|(place, node)| node.validate(&self.nodes[..place]))
     }
 }
@@ -98,18 +94,16 @@ impl ClusterNode {
     }
 
     fn validate(&self, before: &[ClusterNode]) -> Result<(), ConfigError> {
-        if self.id == 0 {
-            return invalid("cluster.nodes.id", "0 is reserved; number the nodes from 1");
-        }
-        if self.id > NODE_ID_MAX {
-            return invalid("cluster.nodes.id", format!("{} is too large: at most {NODE_ID_MAX}", self.id));
-        }
+        require(self.id != 0, "cluster.nodes.id", "0 is reserved; number the nodes from 1")?;
+        require(
+            self.id <= NODE_ID_MAX,
+            "cluster.nodes.id",
+            format!("{} is too large: at most {NODE_ID_MAX}", self.id),
+        )?;
         if before.iter().any(|other| other.id == self.id) {
             return invalid("cluster.nodes.id", format!("node {} is listed twice", self.id));
         }
-        if self.cores == 0 || self.cores > 512 {
-            return invalid("cluster.nodes.cores", "give 1 to 512 cores");
-        }
+        require((1..=512).contains(&self.cores), "cluster.nodes.cores", "give 1 to 512 cores")?;
         let addresses = [
             ("cluster.nodes.binary", Some(&self.binary)),
             ("cluster.nodes.peer", Some(&self.peer)),

@@ -4,10 +4,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::{Address, ConfigError, invalid, units};
-
-const KIB: u64 = 1024;
-const MIB: u64 = 1024 * KIB;
+use super::{Address, ConfigError, KIB, MIB, require, units, within};
 
 /// `[node]`: identity, data directory and cores.
 #[derive(Clone, Debug, Deserialize)]
@@ -35,22 +32,21 @@ pub struct Node {
 
 impl Node {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.id == 0 {
-            return invalid("node.id", "0 is reserved; number the nodes from 1");
-        }
-        if self.cores == 0 || self.cores > 512 || self.cpus.len() > 512 {
-            return invalid("node.cores", "give 1 to 512 cores");
-        }
-        if self.drain_ms > 600_000 {
-            return invalid("node.drain_ms", "give at most 600000 (ten minutes)");
-        }
+        require(self.id != 0, "node.id", "0 is reserved; number the nodes from 1")?;
+        require(
+            (1..=512).contains(&self.cores) && self.cpus.len() <= 512,
+            "node.cores",
+            "give 1 to 512 cores",
+        )?;
+        require(self.drain_ms <= 600_000, "node.drain_ms", "give at most 600000 (ten minutes)")?;
         let mut cpus = self.cpus.clone();
         cpus.sort_unstable();
         cpus.dedup();
-        if cpus.len() != self.cpus.len() {
-            return invalid("node.cpus", "a CPU is listed twice; pin at most one executor to each");
-        }
-        Ok(())
+        require(
+            cpus.len() == self.cpus.len(),
+            "node.cpus",
+            "a CPU is listed twice; pin at most one executor to each",
+        )
     }
 }
 
@@ -169,43 +165,35 @@ impl Default for RaftSection {
 
 impl RaftSection {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.tick_ms == 0 || self.tick_ms > 1_000 {
-            return invalid("raft.tick_ms", "give 1 to 1000");
-        }
-        if self.heartbeat_ms < self.tick_ms {
-            return invalid("raft.heartbeat_ms", "must be at least raft.tick_ms");
-        }
-        if self.election_timeout_ms < 3 * self.heartbeat_ms || self.election_timeout_ms > 600_000 {
-            return invalid(
-                "raft.election_timeout_ms",
-                "must be at least three heartbeats and at most 600000",
-            );
-        }
-        if self.clock_drift_ppm > 500_000 {
-            return invalid(
-                "raft.clock_drift_ppm",
-                "leases are useless above 500000; set raft.lease = false",
-            );
-        }
-        if self.append_bytes_max < 4 * KIB || self.inflight_bytes_max < self.append_bytes_max {
-            return invalid(
-                "raft.inflight_bytes_max",
-                "must be at least raft.append_bytes_max, and that at least 4096",
-            );
-        }
-        if self.append_bytes_max > 64 * MIB {
-            return invalid("raft.append_bytes_max", "must be at most 64 MiB, the maximum frame size");
-        }
-        if self.inflight_messages_max == 0 {
-            return invalid("raft.inflight_messages_max", "must be at least 1");
-        }
-        if self.log_bytes_max < MIB {
-            return invalid("raft.log_bytes_max", "must be at least 1 MiB");
-        }
-        if self.slow_write_ms != 0 && self.slow_write_ms < self.tick_ms {
-            return invalid("raft.slow_write_ms", "must be 0 or at least raft.tick_ms");
-        }
-        Ok(())
+        within("raft.tick_ms", self.tick_ms, 1..=1000)?;
+        require(self.heartbeat_ms >= self.tick_ms, "raft.heartbeat_ms", "must be at least raft.tick_ms")?;
+        require(
+            (3 * self.heartbeat_ms..=600_000).contains(&self.election_timeout_ms),
+            "raft.election_timeout_ms",
+            "must be at least three heartbeats and at most 600000",
+        )?;
+        require(
+            self.clock_drift_ppm <= 500_000,
+            "raft.clock_drift_ppm",
+            "leases are useless above 500000; set raft.lease = false",
+        )?;
+        require(
+            (4 * KIB..=self.inflight_bytes_max).contains(&self.append_bytes_max),
+            "raft.inflight_bytes_max",
+            "must be at least raft.append_bytes_max, and that at least 4096",
+        )?;
+        require(
+            self.append_bytes_max <= 64 * MIB,
+            "raft.append_bytes_max",
+            "must be at most 64 MiB, the maximum frame size",
+        )?;
+        require(self.inflight_messages_max >= 1, "raft.inflight_messages_max", "must be at least 1")?;
+        require(self.log_bytes_max >= MIB, "raft.log_bytes_max", "must be at least 1 MiB")?;
+        require(
+            self.slow_write_ms == 0 || self.slow_write_ms >= self.tick_ms,
+            "raft.slow_write_ms",
+            "must be 0 or at least raft.tick_ms",
+        )
     }
 }
 
@@ -262,25 +250,27 @@ impl Default for WalSection {
 
 impl WalSection {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.segment_bytes < MIB || !self.segment_bytes.is_multiple_of(4 * KIB) {
-            return invalid("wal.segment_bytes", "must be a multiple of 4096 and at least 1 MiB");
-        }
-        if self.batch_bytes_max < 4 * KIB || self.batch_bytes_max + 64 * KIB > self.segment_bytes {
-            return invalid(
-                "wal.batch_bytes_max",
-                "must be at least 4096, and 64 KiB smaller than wal.segment_bytes",
-            );
-        }
-        if !(1..=64).contains(&self.inflight_max) {
-            return invalid("wal.inflight_max", "give 1 to 64");
-        }
-        if self.pool_min == 0 || self.pool_max < self.pool_min {
-            return invalid("wal.pool_min", "must be at least 1 and at most wal.pool_max");
-        }
-        if self.retain_bytes < 4 * self.segment_bytes {
-            return invalid("wal.retain_bytes", "must be at least four segments (4 × wal.segment_bytes)");
-        }
-        Ok(())
+        require(
+            self.segment_bytes >= MIB && self.segment_bytes.is_multiple_of(4 * KIB),
+            "wal.segment_bytes",
+            "must be a multiple of 4096 and at least 1 MiB",
+        )?;
+        require(
+            self.batch_bytes_max >= 4 * KIB && self.batch_bytes_max + 64 * KIB <= self.segment_bytes,
+            "wal.batch_bytes_max",
+            "must be at least 4096, and 64 KiB smaller than wal.segment_bytes",
+        )?;
+        within("wal.inflight_max", self.inflight_max, 1..=64)?;
+        require(
+            (1..=self.pool_max).contains(&self.pool_min),
+            "wal.pool_min",
+            "must be at least 1 and at most wal.pool_max",
+        )?;
+        require(
+            self.retain_bytes >= 4 * self.segment_bytes,
+            "wal.retain_bytes",
+            "must be at least four segments (4 × wal.segment_bytes)",
+        )
     }
 }
 
@@ -322,22 +312,13 @@ impl Default for Snapshot {
 
 impl Snapshot {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.threshold_bytes != 0 && self.threshold_bytes < MIB {
-            return invalid("snapshot.threshold_bytes", "must be 0 or at least 1 MiB");
-        }
-        if self.keep > 64 {
-            return invalid("snapshot.keep", "give 0 to 64");
-        }
-        if self.send_bytes_per_s != 0 && self.send_bytes_per_s < MIB {
-            return invalid("snapshot.send_bytes_per_s", "must be 0 or at least 1 MiB");
-        }
-        if self.receive_bytes_per_s != 0 && self.receive_bytes_per_s < MIB {
-            return invalid("snapshot.receive_bytes_per_s", "must be 0 or at least 1 MiB");
-        }
-        if !(1..=64).contains(&self.concurrent_max) {
-            return invalid("snapshot.concurrent_max", "give 1 to 64");
-        }
-        Ok(())
+        let off_or_large =
+            |key, bytes: u64| require(bytes == 0 || bytes >= MIB, key, "must be 0 or at least 1 MiB");
+        off_or_large("snapshot.threshold_bytes", self.threshold_bytes)?;
+        within("snapshot.keep", self.keep, 0..=64)?;
+        off_or_large("snapshot.send_bytes_per_s", self.send_bytes_per_s)?;
+        off_or_large("snapshot.receive_bytes_per_s", self.receive_bytes_per_s)?;
+        within("snapshot.concurrent_max", self.concurrent_max, 1..=64)
     }
 }
 
@@ -384,29 +365,28 @@ impl Default for Limits {
 
 impl Limits {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.key_bytes_max == 0 || self.key_bytes_max > MIB {
-            return invalid("limits.key_bytes_max", "give 1 to 1 MiB");
-        }
-        if self.value_bytes_max == 0 || self.value_bytes_max > 64 * MIB {
-            return invalid("limits.value_bytes_max", "give 1 to 64 MiB");
-        }
-        if self.inflight_bytes_max < 2 * self.value_bytes_max {
-            return invalid("limits.inflight_bytes_max", "must be at least twice limits.value_bytes_max");
-        }
-        if self.connection_bytes_max < self.value_bytes_max || self.peer_bytes_max < 2 * self.value_bytes_max
-        {
-            return invalid(
-                "limits.connection_bytes_max",
-                "connection_bytes_max must be at least one maximum-size value, peer_bytes_max at least two",
-            );
-        }
-        if self.connections_max == 0 || self.request_timeout_ms == 0 {
-            return invalid(
-                "limits.connections_max",
-                "connections_max and request_timeout_ms must be at least 1",
-            );
-        }
-        Ok(())
+        require((1..=MIB).contains(&self.key_bytes_max), "limits.key_bytes_max", "give 1 to 1 MiB")?;
+        require(
+            (1..=64 * MIB).contains(&self.value_bytes_max),
+            "limits.value_bytes_max",
+            "give 1 to 64 MiB",
+        )?;
+        require(
+            self.inflight_bytes_max >= 2 * self.value_bytes_max,
+            "limits.inflight_bytes_max",
+            "must be at least twice limits.value_bytes_max",
+        )?;
+        require(
+            self.connection_bytes_max >= self.value_bytes_max
+                && self.peer_bytes_max >= 2 * self.value_bytes_max,
+            "limits.connection_bytes_max",
+            "connection_bytes_max must be at least one maximum-size value, peer_bytes_max at least two",
+        )?;
+        require(
+            self.connections_max >= 1 && self.request_timeout_ms >= 1,
+            "limits.connections_max",
+            "connections_max and request_timeout_ms must be at least 1",
+        )
     }
 }
 

@@ -2,9 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigError, invalid, units};
-
-const MIB: u64 = 1 << 20;
+use super::{ConfigError, MIB, require, units, within};
 
 /// `[storage]`: the storage engine of the state machine. Further keys are in [`AddedKeys`](super::AddedKeys).
 #[derive(Clone, Debug, Deserialize)]
@@ -66,15 +64,8 @@ impl Default for Storage {
 
 impl Storage {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if self.write_buffer_bytes < 8 * MIB {
-            return invalid("storage.write_buffer_bytes", "must be at least 8 MiB");
-        }
-        if self.background_threads == 0 || self.background_threads > 256 {
-            return invalid("storage.background_threads", "give 1 to 256");
-        }
-        if self.reader_threads == 0 || self.reader_threads > 64 {
-            return invalid("storage.reader_threads", "give 1 to 64");
-        }
-        Ok(())
+        require(self.write_buffer_bytes >= 8 * MIB, "storage.write_buffer_bytes", "must be at least 8 MiB")?;
+        within("storage.background_threads", self.background_threads, 1..=256)?;
+        within("storage.reader_threads", self.reader_threads, 1..=64)
     }
 }
