@@ -3,10 +3,11 @@
 use bumpalo::Bump;
 use bytes::Bytes;
 use raft::mutation::AddedMutation;
+use smallvec::SmallVec;
 
 use super::command::{Command, Expected, Op, Record, StoredKey};
 use super::overlay::Overlay;
-use super::{ApplyError, Machine, MutationOutcome, Outcome, outcome};
+use super::{ApplyError, Machine, MutationOutcome, Outcome};
 use crate::store::{StoreError, Write};
 
 impl Machine {
@@ -21,7 +22,8 @@ impl Machine {
     ) -> Result<Option<Outcome>, ApplyError> {
         let ops = command.ops();
         let count = ops.len();
-        let mut outcomes = outcome::Collector::new(count, wanted);
+        // Allocates only if several outcomes are wanted.
+        let mut outcomes = SmallVec::<[MutationOutcome; 1]>::with_capacity(if wanted { count } else { 0 });
         let (mark, garbage) = (self.expiries.mark(), self.report.garbage.len());
         overlay.begin_command();
         for (at, op) in ops.enumerate() {
@@ -41,9 +43,14 @@ impl Machine {
                 self.report.garbage.truncate(garbage);
                 return Ok(wanted.then(|| Outcome::refused(count, at, outcome)));
             }
-            outcomes.push(outcome);
+            if wanted {
+                outcomes.push(outcome);
+            }
         }
-        Ok(outcomes.finish())
+        Ok(wanted.then(|| match outcomes.len() {
+            1 => Outcome::One(outcomes[0]),
+            _ => Outcome::Batch(outcomes.into_boxed_slice()),
+        }))
     }
 
     pub(super) fn put<'a>(&mut self, overlay: &mut Overlay<'a>, key: StoredKey<'a>, record: Record<'a>) {

@@ -120,34 +120,3 @@ impl From<Vec<MutationOutcome>> for Outcome {
         }
     }
 }
-
-/// Collects the outcomes of a command. Allocates only if several outcomes are wanted.
-pub(super) struct Collector {
-    count: usize,
-    wanted: bool,
-    first: Option<MutationOutcome>,
-    all: Vec<MutationOutcome>,
-}
-
-impl Collector {
-    pub(super) fn new(count: usize, wanted: bool) -> Self {
-        let several = if wanted && count > 1 { count } else { 0 };
-        Self { count, wanted, first: None, all: Vec::with_capacity(several) }
-    }
-
-    pub(super) fn push(&mut self, outcome: MutationOutcome) {
-        match (self.wanted, self.count) {
-            (false, _) => {}
-            (true, 1) => self.first = Some(outcome),
-            (true, _) => self.all.push(outcome),
-        }
-    }
-
-    pub(super) fn finish(self) -> Option<Outcome> {
-        match (self.wanted, self.first) {
-            (false, _) => None,
-            (true, Some(outcome)) => Some(Outcome::One(outcome)),
-            (true, None) => Some(Outcome::Batch(self.all.into())),
-        }
-    }
-}
