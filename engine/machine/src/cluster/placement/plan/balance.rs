@@ -8,15 +8,8 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use super::ring::{Ring, Stop};
-use super::{Layout, Move, Node};
-
-/// Tells from a node's load whether the node may give or take replicas.
-type Side = fn(&Node, usize) -> bool;
-
-const ABOVE: Side = |node, load| load > node.bounds.high;
-const BELOW: Side = |node, load| load < node.bounds.low;
-const CAN_GIVE: Side = |node, load| load > node.bounds.low;
-const CAN_TAKE: Side = |node, load| load < node.bounds.high;
+use super::shares::{ABOVE, BELOW, CAN_GIVE, CAN_TAKE, Side};
+use super::{Layout, Move};
 
 /// Limit on the unsuitable receivers tried for one replica before it is left to the chains.
 const TRIES_MAX: usize = 64;
@@ -33,7 +26,7 @@ impl Layout {
     }
 
     fn is(&self, side: Side, node: usize) -> bool {
-        side(&self.nodes[node], self.loads[node])
+        side(self.loads[node], self.nodes[node].bounds)
     }
 
     fn any(&self, side: Side) -> bool {

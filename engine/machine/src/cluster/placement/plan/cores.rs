@@ -12,6 +12,7 @@ use std::ops::Range;
 
 use net::map::META_SHARD;
 
+use super::shares::{ABOVE, BELOW, CAN_GIVE, CAN_TAKE, Side};
 use super::{Bounds, Layout, Move, Shard};
 use crate::cluster::placement::core_of;
 use crate::width::usize_of;
@@ -53,14 +54,6 @@ enum Fault {
     Above,
     Below,
 }
-
-/// Tells from a core's count and its lower and upper bound whether the core may give or take a shard.
-type Side = fn(usize, usize, usize) -> bool;
-
-const ABOVE: Side = |count, _, high| count > high;
-const BELOW: Side = |count, low, _| count < low;
-const CAN_GIVE: Side = |count, low, _| count > low;
-const CAN_TAKE: Side = |count, _, high| count < high;
 
 /// The load of all cores of the cluster in one role. The cores of a node have consecutive indexes.
 pub(super) struct Cores {
@@ -307,8 +300,8 @@ impl Search<'_> {
         let (Bounds { low, high }, cores) = (self.bounds(node), usize_of(self.layout.nodes[node].cores));
         let (count, rounded) = (self.cores.counts[core], (high + cores / 2) / cores);
         match self.pass {
-            Pass::Free | Pass::Exact => side(count, low / cores, high.div_ceil(cores)),
-            Pass::Loose => side(count, rounded.saturating_sub(1), rounded + 1),
+            Pass::Free | Pass::Exact => side(count, Bounds { low: low / cores, high: high.div_ceil(cores) }),
+            Pass::Loose => side(count, Bounds { low: rounded.saturating_sub(1), high: rounded + 1 }),
         }
     }
 }

@@ -22,6 +22,14 @@ pub(super) struct Bounds {
     pub(super) high: usize,
 }
 
+/// Tells from the load of a node or a core whether it may give or take a shard.
+pub(super) type Side = fn(usize, Bounds) -> bool;
+
+pub(super) const ABOVE: Side = |load, bounds| load > bounds.high;
+pub(super) const BELOW: Side = |load, bounds| load < bounds.low;
+pub(super) const CAN_GIVE: Side = |load, bounds| load > bounds.low;
+pub(super) const CAN_TAKE: Side = |load, bounds| load < bounds.high;
+
 /// Spread of a shard's replicas over the zones: each zone has `least` of them (or one on each node, if the
 /// zone has fewer nodes), and `zones_above` of the larger zones have one more.
 #[derive(Clone, Copy)]
