@@ -25,13 +25,26 @@ pub(super) struct BlockCache {
     pub misses: Count,
 }
 
+/// What a loan is for. Each purpose has its own limit, so that no sweep makes a rebuild fail.
+#[derive(Clone, Copy)]
+pub enum Purpose {
+    Rebuild,
+    Sweep,
+    /// The block list of a catalog, which keeps its loan between two sweeps.
+    List,
+}
+
 /// The memory of the cache. Its capacity is the difference.
 struct Size {
     bytes: usize,
-    lent_bytes: usize,
-    /// The parts of `lent_bytes` that sweeps and the block lists of catalogs have.
-    sweep_bytes: usize,
-    list_bytes: usize,
+    /// For each [`Purpose`].
+    lent_bytes: [usize; 3],
+}
+
+impl Size {
+    fn all_lent_bytes(&self) -> usize {
+        self.lent_bytes.iter().sum()
+    }
 }
 
 impl BlockCache {
@@ -43,7 +56,7 @@ impl BlockCache {
         BlockCache {
             cache,
             bytes_min,
-            size: Mutex::new(Size { bytes: bytes_min, lent_bytes: 0, sweep_bytes: 0, list_bytes: 0 }),
+            size: Mutex::new(Size { bytes: bytes_min, lent_bytes: [0; 3] }),
             lookups: Count::default(),
             hits: Count::default(),
             misses: Count::default(),
@@ -62,7 +75,7 @@ impl BlockCache {
     /// Returns the memory that the cache may use, and the part in use. Both include the loans.
     pub fn limit_and_used_bytes(&self) -> (usize, usize) {
         let size = lock(&self.size);
-        (size.bytes, self.cache.get_usage() + size.lent_bytes)
+        (size.bytes, self.cache.get_usage() + size.all_lent_bytes())
     }
 
     /// Sets the memory beyond the least size.
@@ -74,41 +87,23 @@ impl BlockCache {
                 return;
             }
             size.bytes = bytes.max(size.bytes.saturating_sub(SHRINK_BYTES));
-            self.cache.clone().set_capacity(size.bytes - size.lent_bytes);
+            self.cache.clone().set_capacity(size.bytes - size.all_lent_bytes());
         }
     }
 
     /// Changes the size of a loan. Returns false, and changes nothing, if the loans would exceed their limit.
-    pub fn lend(&self, before: usize, after: usize) -> bool {
+    pub fn lend(&self, purpose: Purpose, before: usize, after: usize) -> bool {
+        let limit = match purpose {
+            Purpose::Rebuild => LENT_BYTES_MAX.min(self.bytes_min / 2),
+            Purpose::Sweep | Purpose::List => self.bytes_min / 4,
+        };
         let mut size = lock(&self.size);
-        let lent_bytes = size.lent_bytes - before + after;
-        if lent_bytes - size.sweep_bytes - size.list_bytes > LENT_BYTES_MAX.min(self.bytes_min / 2) {
+        let lent_bytes = size.lent_bytes[purpose as usize] - before + after;
+        if lent_bytes > limit {
             return false;
         }
-        size.lent_bytes = lent_bytes;
-        self.cache.clone().set_capacity(size.bytes - lent_bytes);
-        true
-    }
-
-    /// Like [`Self::lend`], with a separate limit, so that no sweep makes a rebuild fail.
-    pub fn lend_to_sweep(&self, before: usize, after: usize) -> bool {
-        self.lend_part(|size| &mut size.sweep_bytes, before, after)
-    }
-
-    /// Like [`Self::lend`], with a separate limit, because a catalog keeps its loan between two sweeps.
-    pub fn lend_to_list(&self, before: usize, after: usize) -> bool {
-        self.lend_part(|size| &mut size.list_bytes, before, after)
-    }
-
-    fn lend_part(&self, part: fn(&mut Size) -> &mut usize, before: usize, after: usize) -> bool {
-        let mut size = lock(&self.size);
-        let part_bytes = part(&mut size);
-        if *part_bytes - before + after > self.bytes_min / 4 {
-            return false;
-        }
-        *part_bytes = *part_bytes - before + after;
-        size.lent_bytes = size.lent_bytes - before + after;
-        self.cache.clone().set_capacity(size.bytes - size.lent_bytes);
+        size.lent_bytes[purpose as usize] = lent_bytes;
+        self.cache.clone().set_capacity(size.bytes - size.all_lent_bytes());
         true
     }
 

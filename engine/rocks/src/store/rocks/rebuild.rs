@@ -29,6 +29,7 @@ use bytes::Bytes;
 use raft::mutation::AddedMutation;
 
 use self::loan::Loan;
+use super::block_cache::Purpose;
 use super::keys::{self, View};
 use super::live::Live;
 use super::salvage::{self, AFTER_ALL_KEYS, Keep, Part};
@@ -130,7 +131,7 @@ pub(super) fn step(engine: &RocksEngine, is_halted: bool, is_parked: bool) -> Re
         Some(fetched) => fetched,
         None => {
             live.damage().rebuilds += 1;
-            long_step(&live, || Fetched::begin(&live, engine.shared.loan()))?
+            long_step(&live, || Fetched::begin(&live, engine.shared.loan(Purpose::Rebuild)))?
         }
     };
     let next = match fetched.wanted() {

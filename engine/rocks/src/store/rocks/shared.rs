@@ -12,7 +12,7 @@ use rocksdb::{
     DBCompressionType, Env, LogLevel, Options, WriteBufferManager,
 };
 
-use super::block_cache::BlockCache;
+use super::block_cache::{BlockCache, Purpose};
 use super::budget::Budget;
 use super::caches::Caches;
 use super::collector::{Collector, Occasion};
@@ -218,8 +218,8 @@ impl RocksShared {
     }
 
     /// Returns an empty loan from the block cache.
-    pub(super) fn loan(&self) -> Loan {
-        Loan::new(Arc::clone(&self.parts.blocks))
+    pub(super) fn loan(&self, purpose: Purpose) -> Loan {
+        Loan::new(Arc::clone(&self.parts.blocks), purpose)
     }
 
     pub(super) fn scrubber(&self) -> &Scrubber {

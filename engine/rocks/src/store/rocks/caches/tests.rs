@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::*;
+use crate::store::rocks::block_cache::Purpose;
 use crate::store::rocks::logging::Logging;
 use crate::store::rocks::{RocksEngine, RocksShared};
 use crate::store::values::Located;
@@ -40,7 +41,7 @@ fn caches_and_loans_stay_within_the_budget() {
         caches.values.store(1, &Logging::key(number), Bytes::from(vec![0; 64 << 10]));
     }
     assert!(caches.values.used_bytes() > 100 << 20);
-    assert!(caches.blocks.lend(0, MIB) && !caches.blocks.lend(0, 1));
+    assert!(caches.blocks.lend(Purpose::Rebuild, 0, MIB) && !caches.blocks.lend(Purpose::Rebuild, 0, 1));
     caches.blocks.misses.add(1, WINDOW_LOOKUPS_MIN - 1);
     caches.follow_load();
     assert_eq!(caches.division, Division::default(), "the window is too short");
@@ -56,7 +57,7 @@ fn caches_and_loans_stay_within_the_budget() {
     caches.blocks.resize(40 * MIB);
     caches.blocks.resize(0);
     assert_eq!(capacity(&caches.blocks), MIB);
-    assert!(caches.blocks.lend(MIB, 0));
+    assert!(caches.blocks.lend(Purpose::Rebuild, MIB, 0));
     assert_eq!(capacity(&caches.blocks), 2 * MIB);
 }
 

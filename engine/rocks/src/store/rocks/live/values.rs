@@ -12,6 +12,7 @@ use rocksdb::WriteBatch;
 
 use super::Live;
 use crate::host::files;
+use crate::store::rocks::block_cache::Purpose;
 use crate::store::rocks::keys;
 use crate::store::rocks::rebuild::loan::Loan;
 use crate::store::rocks::tidy::lock;
@@ -71,7 +72,7 @@ impl Live {
 
     /// Begins a pass, with the memory for reading the catalog. If the block cache cannot spare that, the pass scans.
     pub fn begin_pass(&self, victims: BTreeSet<FileId>) -> (Pass<Live>, Loan) {
-        let (mut pass, mut loan) = (Pass::begin(self, victims.clone()), self.shared.loan().for_sweep());
+        let (mut pass, mut loan) = (Pass::begin(self, victims.clone()), self.shared.loan(Purpose::Sweep));
         if !loan.grow(pass.sweep_bytes()) {
             // The first pass has not ended, so it leaves no catalog to read.
             pass = Pass::begin(self, victims);
@@ -209,7 +210,7 @@ impl ValueStore for Live {
 
     fn create_scratch(&self) -> Option<Box<dyn Scratch>> {
         let space = self.shared.collector().space.get().cloned().unwrap_or_default();
-        Some(Box::new(Unnamed::create(&self.folder, space, self.shared.loan().for_list())?))
+        Some(Box::new(Unnamed::create(&self.folder, space, self.shared.loan(Purpose::List))?))
     }
 
     fn sync_names(&self) -> Result<(), StoreError> {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::store::conformance::contents;
+use crate::store::rocks::block_cache::Purpose;
 use crate::store::rocks::logging::Logging;
 use crate::store::rocks::{RocksConfig, RocksEngine, rebuild};
 use crate::store::values::repair::Rebuild;
@@ -333,15 +334,15 @@ fn rebuilds_of_a_node_share_one_limit_on_their_memory() {
     let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());
     let own = damaged_at(&folder.path().join("own"), &shared, &[30]);
     let other = damaged_at(&folder.path().join("other"), &shared, &[]);
-    let mut elsewhere = shared.loan();
+    let mut elsewhere = shared.loan(Purpose::Rebuild);
     assert!(elsewhere.grow(64 << 20));
     let Rebuild::Wants(wanted) = fetch(&own, &[]) else { panic!("a part is damaged") };
     assert!(own.take_span(&other.supply_span(&wanted).expect("no error").expect("a span")).is_err());
     drop(elsewhere);
     assert_eq!(fetch(&own, &[&other]), Rebuild::IsReady);
-    assert!(!shared.loan().grow(64 << 20));
+    assert!(!shared.loan(Purpose::Rebuild).grow(64 << 20));
     assert_eq!(own.rebuild(false, true).expect("rebuilt"), Rebuild::HasEnded);
-    assert!(shared.loan().grow(64 << 20));
+    assert!(shared.loan(Purpose::Rebuild).grow(64 << 20));
 }
 
 #[test]
@@ -354,9 +355,9 @@ fn stalled_rebuild_leaves_its_memory_to_others_and_is_soon_no_progress() {
         assert!(matches!(fetch(&own, &[&other]), Rebuild::Wants(_)));
         assert_eq!(rebuild::long_step(&live, || own.soundness().is_repairing), attempt <= 3);
         rebuild::tidy(&live, Instant::now());
-        assert!(!shared.loan().grow(64 << 20));
+        assert!(!shared.loan(Purpose::Rebuild).grow(64 << 20));
         rebuild::tidy(&live, Instant::now() + Duration::from_secs(61));
-        assert!(shared.loan().grow(64 << 20));
+        assert!(shared.loan(Purpose::Rebuild).grow(64 << 20));
         assert_eq!(own.rebuild(false, false).expect("a step"), Rebuild::Waits);
         live.damage().rebuild_at = None;
     }

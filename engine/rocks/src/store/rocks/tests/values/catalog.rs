@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::host::space::Space;
+use crate::store::rocks::block_cache::Purpose;
 use crate::store::values::pass::{Pass, Stride};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::release_file;
@@ -103,10 +104,12 @@ fn a_catalog_borrows_its_block_list_from_the_cache() {
     flush(0);
     check_count(&live);
     assert!(live.ledger().catalog_bytes().is_some());
-    let mut others = shared.loan().for_list();
+    let mut others = shared.loan(Purpose::List);
     assert!(!others.grow(LIMIT_BYTES), "the catalog has a loan");
     while others.grow(32) {}
-    assert!(shared.loan().for_sweep().grow(LIMIT_BYTES) && shared.loan().grow(2 * LIMIT_BYTES));
+    assert!(
+        shared.loan(Purpose::Sweep).grow(LIMIT_BYTES) && shared.loan(Purpose::Rebuild).grow(2 * LIMIT_BYTES)
+    );
     flush(1);
     assert_eq!(live.ledger().catalog_bytes(), None, "the list cannot grow");
     assert!(others.grow(32), "the catalog has returned its loan");
