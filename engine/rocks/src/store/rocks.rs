@@ -93,17 +93,6 @@ struct State {
 }
 
 impl RocksEngine {
-    /// Writes records, or deletes those without a value, in the copy that `salvage` has written to `folder`. Its position
-    /// stays the same.
-    #[doc(hidden)] // Internal.
-    pub fn change_copy(
-        folder: &Path,
-        shared: &RocksShared,
-        records: &[(Bytes, Option<Bytes>)],
-    ) -> Result<(), StoreError> {
-        salvage::change(folder, shared, records)
-    }
-
     /// Opens the engine in directory `root`, and creates both if necessary. Returns [`OpenError::Locked`]
     /// while values of a dropped (not destroyed) engine in this directory are still in use.
     pub fn open(root: &Path, shared: &RocksShared) -> Result<Self, OpenError> {

@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, RwLock};
 
 use bytes::Bytes;
@@ -109,7 +108,6 @@ pub(super) struct Live {
     retired: AtomicBool,
     /// Path of the files to delete, after the database was retired.
     remains: Mutex<PathBuf>,
-    reaper: Sender<RetiredDatabase>,
     shared: RocksShared,
 }
 
@@ -184,7 +182,6 @@ impl Live {
             fetched: Mutex::default(),
             retired: AtomicBool::new(false),
             remains: Mutex::new(PathBuf::new()),
-            reaper: shared.reaper(),
             shared: shared.clone(),
         })
     }
@@ -397,11 +394,8 @@ impl Live {
         Ok(value.map_err(|error| self.error(&error))?.unwrap_or(0))
     }
 
-    /// RocksDB returns this property only as text.
     fn level0_files(&self) -> Result<u64, StoreError> {
-        let value = self.database().property_value("rocksdb.num-files-at-level0");
-        let value = value.map_err(|error| self.error(&error))?;
-        Ok(value.and_then(|value| value.parse().ok()).unwrap_or(0))
+        self.figure("rocksdb.num-files-at-level0")
     }
 
     pub(super) fn database(&self) -> &DB {
@@ -458,7 +452,7 @@ impl Drop for Live {
         let retired = self.take_retired(open);
         self.change_young(std::mem::take);
         if let Some(retired) = retired
-            && let Err(unsent) = self.reaper.send(retired)
+            && let Err(unsent) = self.shared.reaper().send(retired)
         {
             unsent.0.remove();
         }

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::Path;
 
+use bytes::Bytes;
 use rocksdb::{DB, ReadOptions, WriteBatch};
 
 use super::folder::{Folder, open_io};
@@ -59,6 +60,27 @@ pub(super) struct Part {
 }
 
 impl RocksEngine {
+    /// Writes records, or deletes those without a value, in the copy that `salvage` has written to `folder`. Its position
+    /// stays the same.
+    #[doc(hidden)] // Internal.
+    pub fn change_copy(
+        folder: &Path,
+        shared: &RocksShared,
+        records: &[(Bytes, Option<Bytes>)],
+    ) -> Result<(), StoreError> {
+        let failed =
+            |error: rocksdb::Error| StoreError::Io { path: folder.to_owned(), detail: error.into_string() };
+        let database = DB::open(&shared.options().map_err(failed)?, folder).map_err(failed)?;
+        let mut batch = WriteBatch::default();
+        for (key, record) in records {
+            match record {
+                Some(record) => batch.put(key, record),
+                None => batch.delete(key),
+            }
+        }
+        database.write_opt(batch, &write_options()).and_then(|()| database.flush()).map_err(failed)
+    }
+
     /// Replaces the database in `root`, which cannot be opened, with the newest record of each key in its intact tables. Returns
     /// the number of parts that are left out, such as values in blob files. Use it on a copy.
     ///
@@ -187,25 +209,6 @@ pub(super) fn write_copy<T>(
     write(&mut batch)?;
     files::sync(folder).map_err(io)?;
     Ok(result)
-}
-
-/// Writes records, or deletes those without a value, in a database that [`copy`] has written.
-pub(super) fn change(
-    folder: &Path,
-    shared: &RocksShared,
-    records: &[(bytes::Bytes, Option<bytes::Bytes>)],
-) -> Result<(), StoreError> {
-    let failed =
-        |error: rocksdb::Error| StoreError::Io { path: folder.to_owned(), detail: error.into_string() };
-    let database = DB::open(&shared.options().map_err(failed)?, folder).map_err(failed)?;
-    let mut batch = WriteBatch::default();
-    for (key, record) in records {
-        match record {
-            Some(record) => batch.put(key, record),
-            None => batch.delete(key),
-        }
-    }
-    database.write_opt(batch, &write_options()).and_then(|()| database.flush()).map_err(failed)
 }
 
 /// Gives a file a second name, or copies it durably if the name is on another file system. A lost file stays lost.

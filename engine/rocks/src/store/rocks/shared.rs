@@ -252,8 +252,8 @@ impl RocksShared {
         options.set_max_open_files((OTHER_FILES + (cached >> bits << bits)).cast_signed());
     }
 
-    pub(super) fn reaper(&self) -> Sender<RetiredDatabase> {
-        self.parts.reaper.clone()
+    pub(super) fn reaper(&self) -> &Sender<RetiredDatabase> {
+        &self.parts.reaper
     }
 
     /// Returns the options of one database.

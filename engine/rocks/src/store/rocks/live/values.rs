@@ -15,6 +15,7 @@ use crate::host::files;
 use crate::store::rocks::block_cache::Purpose;
 use crate::store::rocks::keys;
 use crate::store::rocks::rebuild::loan::Loan;
+use crate::store::rocks::salvage::AFTER_ALL_KEYS;
 use crate::store::rocks::tidy::lock;
 use crate::store::rocks::value_files::{self, Draft, Unnamed};
 use crate::store::values::catalog::Scratch;
@@ -26,8 +27,6 @@ use crate::store::young::headers::Header;
 use crate::store::young::renames::Renamed;
 use crate::store::{KeyVisitor, Lookup, StoreError};
 
-/// A key that is greater than all others: no key begins with this byte.
-const AFTER_ALL_KEYS: [u8; 1] = [u8::MAX];
 /// Limit on the size of a new value file, well below that of the offsets in pointers.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
