@@ -71,11 +71,16 @@ pub(super) fn verify(
     pace: &dyn Fn(usize),
     found: &Found<'_>,
 ) -> Result<(), String> {
+    read_all(&open_uncached(path, shared)?, path, shared, pace, found)
+}
+
+/// Opens a database for reading, such that each block comes from its file.
+pub(super) fn open_uncached(path: &Path, shared: &RocksShared) -> Result<DB, rocksdb::Error> {
     let (mut options, mut tables) = (Options::default(), BlockBasedOptions::default());
     tables.disable_cache();
     options.set_block_based_table_factory(&tables);
     shared.limit_open_files(&mut options);
-    read_all(&DB::open_for_read_only(&options, path, false)?, path, shared, pace, found)
+    DB::open_for_read_only(&options, path, false)
 }
 
 /// Reads all keys and values of the database in `folder`, including those in value files. The caller must keep these

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 
 use bytes::Bytes;
-use rocksdb::{DB, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, WriteOptions};
+use rocksdb::{DB, DBRawIterator, ErrorKind, LiveFile, ReadOptions, ReadTier as RocksTier, WriteOptions};
 
 use super::levels::Levels;
 use super::rebuild::Fetched;
@@ -400,6 +400,16 @@ impl Live {
 
     pub(super) fn database(&self) -> &DB {
         self.database.as_ref().expect("a database is open until it is dropped")
+    }
+
+    /// Returns a cursor over the stored records from `start` on, which leaves the cache as it is. Unlike a walk over the
+    /// keys, it reads the values in blob files.
+    pub(super) fn cursor_at(&self, start: &[u8]) -> DBRawIterator<'_> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        let mut cursor = self.database().raw_iterator_opt(options);
+        cursor.seek(start);
+        cursor
     }
 
     fn error(&self, error: &rocksdb::Error) -> StoreError {

@@ -9,11 +9,11 @@ use std::fmt::Display;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use rocksdb::{BlockBasedOptions, DB, DBCompressionType, Options, ReadOptions, WriteBatch};
+use rocksdb::{DB, DBCompressionType, ReadOptions, WriteBatch};
 
 use super::live::{identify, write_options};
 use super::shared::RocksShared;
-use super::{folder, keys, value_files};
+use super::{damage, folder, keys, value_files};
 use crate::host::files;
 use crate::store::META_TAG;
 use crate::store::parts::{List, PackedFile};
@@ -71,13 +71,9 @@ pub(super) fn gather(source: &Path, copy: &Path, shared: &RocksShared) -> Result
 
 /// Reads everything but the value files, without caches. The receiver verifies the values, by the checksums in their pointers.
 fn verify_tables(data: &Path, shared: &RocksShared, pace: &dyn Fn(usize)) -> Result<(), rocksdb::Error> {
-    let (mut options, mut tables, mut reading) =
-        (Options::default(), BlockBasedOptions::default(), ReadOptions::default());
-    tables.disable_cache();
-    options.set_block_based_table_factory(&tables);
-    shared.limit_open_files(&mut options);
+    let mut reading = ReadOptions::default();
     reading.set_readahead_size(READ_BYTES);
-    let database = DB::open_for_read_only(&options, data, false)?;
+    let database = damage::open_uncached(data, shared)?;
     let (mut cursor, mut bytes) = (database.raw_iterator_opt(reading), 0);
     cursor.seek_to_first();
     while let Some((key, stored)) = cursor.item() {

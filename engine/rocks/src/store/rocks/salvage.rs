@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use bytes::Bytes;
-use rocksdb::{DB, ReadOptions, WriteBatch};
+use rocksdb::{DB, WriteBatch};
 
 use super::folder::{Folder, open_io};
 use super::live::{Live, write_options};
@@ -149,10 +149,7 @@ fn keep_intact(reader: &Reader, records: &[Record], keep: &mut Keep<'_>) -> Resu
 pub(super) fn read_stored(live: &Live, keep: &mut Keep<'_>) -> Result<Vec<Part>, StoreError> {
     let (mut damaged, mut start) = (Vec::new(), vec![0]);
     loop {
-        let mut options = ReadOptions::default();
-        options.fill_cache(false);
-        let mut cursor = live.database().raw_iterator_opt(options);
-        cursor.seek(&start);
+        let mut cursor = live.cursor_at(&start);
         while let Some((key, value)) = cursor.item() {
             keep(key, value)?;
             set_after(&mut start, key);

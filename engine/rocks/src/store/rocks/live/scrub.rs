@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::MutexGuard;
 use std::time::Instant;
 
-use rocksdb::{DB, Options, ReadOptions};
+use rocksdb::{DB, Options};
 
 use super::Live;
 use crate::host::files;
@@ -209,12 +209,9 @@ impl Live {
     /// Verifies some values, from the key `start` on. Returns the next key, and the number of bytes.
     pub fn scrub_values(&self, start: &[u8]) -> Result<(Option<Vec<u8>>, u64), StoreError> {
         self.note_verifying(start, &AFTER_ALL_KEYS);
-        let (_lease, mut options) = (self.leases().take(), ReadOptions::default());
-        options.fill_cache(false);
-        // Unlike a walk over the keys, this reads the values in blob files.
-        let mut cursor = self.database().raw_iterator_opt(options);
+        let _lease = self.leases().take();
+        let mut cursor = self.cursor_at(start);
         let (mut records, mut extents, mut bytes, mut keys) = (Vec::new(), Vec::new(), 0, 0);
-        cursor.seek(start);
         while let Some((key, stored)) = cursor.item().filter(|_| bytes < STEP_BYTES && keys < STEP_KEYS) {
             (bytes, keys) = (bytes + key.len() + stored.len(), keys + 1);
             if let Some(Pointer { extent, .. }) = self.pointer(key, stored) {

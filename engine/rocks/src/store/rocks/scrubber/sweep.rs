@@ -8,8 +8,6 @@
 
 use std::ops::Range;
 
-use rocksdb::ReadOptions;
-
 use crate::store::StoreError;
 use crate::store::rocks::live::Live;
 use crate::store::values::{Extent, FileId, ValueStore};
@@ -45,11 +43,7 @@ fn walk(
     start: &[u8],
     mut visit: impl FnMut(&[u8], &[u8]) -> bool,
 ) -> Result<Option<Vec<u8>>, StoreError> {
-    let mut options = ReadOptions::default();
-    options.fill_cache(false);
-    // Unlike a walk over the keys, this reads the values in blob files.
-    let mut cursor = live.database().raw_iterator_opt(options);
-    cursor.seek(start);
+    let mut cursor = live.cursor_at(start);
     while cursor.item().is_some_and(|(key, stored)| visit(key, stored)) {
         cursor.next();
     }
