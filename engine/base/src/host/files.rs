@@ -185,18 +185,20 @@ fn remove_once(path: &Path, pause_factor: u32) -> io::Result<()> {
 }
 
 fn gone_is_fine(result: io::Result<()>) -> io::Result<()> {
+    if_present(result).map(drop)
+}
+
+/// Returns `None` in place of the error that a file does not exist.
+pub fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
     }
 }
 
 /// Returns the sorted names in a directory; none if the directory does not exist.
 pub fn names(path: &Path) -> io::Result<Vec<String>> {
-    let entries = match fs::read_dir(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
+    let Some(entries) = if_present(fs::read_dir(path))? else { return Ok(Vec::new()) };
     let mut names = Vec::new();
     for entry in entries {
         let name = entry?.file_name().into_string();

@@ -113,10 +113,7 @@ pub fn resume(dir: &Path) -> io::Result<Option<String>> {
 }
 
 fn resume_once(dir: &Path) -> io::Result<Option<String>> {
-    let text = match fs::read_to_string(dir.join(JOURNAL)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        text => text?,
-    };
+    let Some(text) = files::if_present(fs::read_to_string(dir.join(JOURNAL)))? else { return Ok(None) };
     let mut journal: Journal = toml::from_str(&text).map_err(io::Error::other)?;
     let places = places(dir)?;
     if !journal.is_empty {

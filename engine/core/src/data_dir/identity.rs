@@ -241,11 +241,9 @@ impl DataDir {
         }
         let identity_path = path.join(NAME);
         let wanted = Identity::of(config);
-        let found = match fs::read_to_string(&identity_path) {
-            Ok(text) => Some(compare(&path, &identity_path, &text, &wanted)?),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => return Err(io("read", &identity_path)(error)),
-        };
+        let text =
+            files::if_present(fs::read_to_string(&identity_path)).map_err(io("read", &identity_path))?;
+        let found = text.map(|text| compare(&path, &identity_path, &text, &wanted)).transpose()?;
         let mut identity = match &found {
             // The list of nodes has had no effect yet, so it may still be corrected.
             Some(new) if new.stage == Some(Stage::New) => {
@@ -304,9 +302,7 @@ impl DataDir {
 
     /// Saves the cluster map durably; later starts use it. Blocks.
     pub fn save_map(&self, map: &ClusterMap) -> Result<(), DataDirError> {
-        let io =
-            |source| DataDirError::Io { action: "save the cluster map in", path: self.path.clone(), source };
-        map_file::write(&self.path, map).map_err(io)?;
+        map_file::write(&self.path, map).map_err(io("save the cluster map in", &self.path))?;
         if self.identity().mapped {
             return Ok(());
         }
@@ -414,11 +410,7 @@ impl DataDir {
         let mut known = self.identity();
         let mut identity = known.clone();
         change(&mut identity);
-        write_durably(&path, &identity).map_err(|source| DataDirError::Io {
-            action: "write",
-            path,
-            source,
-        })?;
+        write_durably(&path, &identity).map_err(io("write", &path))?;
         *known = identity;
         Ok(())
     }
@@ -482,10 +474,8 @@ pub fn write_recovered_from(
 /// Returns the stage of a data directory that another process may be using; `None` if it has no identity.
 pub fn stage_of(dir: &Path) -> Result<Option<Stage>, DataDirError> {
     let path = dir.join(NAME);
-    let text = match fs::read_to_string(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        text => text.map_err(io("read", &path))?,
-    };
+    let text = files::if_present(fs::read_to_string(&path)).map_err(io("read", &path))?;
+    let Some(text) = text else { return Ok(None) };
     let identity = toml::from_str::<Identity>(&text);
     identity.map(|identity| identity.stage).map_err(|error| damaged(&path, &error))
 }

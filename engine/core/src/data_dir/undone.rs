@@ -31,10 +31,8 @@ pub fn add(dir: &Path, timeline: Timeline) -> io::Result<()> {
 }
 
 fn read(dir: &Path) -> io::Result<Undone> {
-    match fs::read_to_string(dir.join(NAME)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Undone::default()),
-        text => toml::from_str(&text?).map_err(io::Error::other),
-    }
+    let text = files::if_present(fs::read_to_string(dir.join(NAME)))?;
+    text.map_or(Ok(Undone::default()), |text| toml::from_str(&text).map_err(io::Error::other))
 }
 
 #[cfg(test)]

@@ -144,10 +144,7 @@ struct Image<'a> {
 impl<'a> Image<'a> {
     fn open(path: &'a Path) -> Result<Option<Self>, OpenError> {
         let io_error = |error: io::Error| OpenError::Io { path: path.to_owned(), detail: error.to_string() };
-        let file = match File::open(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            file => file.map_err(io_error)?,
-        };
+        let Some(file) = files::if_present(File::open(path)).map_err(io_error)? else { return Ok(None) };
         let bytes = file.metadata().map_err(io_error)?.len();
         let fixed = u64::try_from(CHECKSUM_BYTES).expect("a small number");
         let file = BufReader::with_capacity(BUFFER_BYTES, file);
