@@ -15,7 +15,7 @@ use net::protocol::{Program, ProgramCommand};
 
 use super::command::{self, Body, Lengths, Record, StoredKey, StoredKeyBuf};
 use super::directive::{self, COMPUTED, EARLY, ONE_SHARD, SESSION, Space};
-use super::keys::{Keys, Source, Terms};
+use super::keys::{Keys, Source, Stop, Terms};
 use super::names::{BATCH, RECORD};
 use super::overlay::Overlay;
 use super::redis::table::{self, CommandFlags, CommandSpec};
@@ -107,45 +107,37 @@ struct InMemory<'e> {
     room_bytes: usize,
 }
 
-/// The program needs more, so it goes into the log as it is.
-struct NeedsMore;
-
-impl From<ReadError> for NeedsMore {
-    fn from(_: ReadError) -> NeedsMore {
-        NeedsMore
-    }
-}
-
+/// A program that needs more stops, and goes into the log as it is.
 impl Source for InMemory<'_> {
-    type Error = NeedsMore;
+    type Error = Stop;
 
-    fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, NeedsMore> {
-        self.read.push(early::hash(StoredKey::parse(key).map_err(|_| NeedsMore)?.user_key()));
+    fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Stop> {
+        self.read.push(early::hash(StoredKey::parse(key).map_err(|_| Stop)?.user_key()));
         match self.engine.get(key, ReadTier::Memory) {
             Ok(Lookup::Found(record)) if record.len() <= RECORD_BYTES_MAX.min(self.room_bytes) => {
                 self.room_bytes -= record.len();
                 Ok(Some(record))
             }
             Ok(Lookup::Missing) => Ok(None),
-            _ => Err(NeedsMore),
+            _ => Err(Stop),
         }
     }
 
     /// An entry would have the whole value of a key that only gets an expiry.
-    fn header(&mut self, _: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), NeedsMore> {
-        Err(NeedsMore)
+    fn header(&mut self, _: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), Stop> {
+        Err(Stop)
     }
 
-    fn visit(&mut self, _: &[u8], _: &[u8], _: &mut KeyVisitor<'_>) -> Result<(), NeedsMore> {
-        Err(NeedsMore)
+    fn visit(&mut self, _: &[u8], _: &[u8], _: &mut KeyVisitor<'_>) -> Result<(), Stop> {
+        Err(Stop)
     }
 
-    fn expands(&mut self, _: usize) -> Result<(), NeedsMore> {
-        Err(NeedsMore)
+    fn expands(&mut self, _: usize) -> Result<(), Stop> {
+        Err(Stop)
     }
 
-    fn may_wait(&mut self) -> Result<(), NeedsMore> {
-        Err(NeedsMore)
+    fn may_wait(&mut self) -> Result<(), Stop> {
+        Err(Stop)
     }
 }
 

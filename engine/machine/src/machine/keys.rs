@@ -83,6 +83,15 @@ pub trait Source {
     fn prefetch(&mut self, _keys: &mut dyn Iterator<Item = Vec<u8>>) {}
 }
 
+/// The error of a source that only tries a command: it ends the command, whatever the reason.
+pub(super) struct Stop;
+
+impl From<ReadError> for Stop {
+    fn from(_: ReadError) -> Stop {
+        Stop
+    }
+}
+
 /// The conditions under which a program runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {

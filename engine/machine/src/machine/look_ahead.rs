@@ -18,11 +18,11 @@ pub(crate) use self::fetched::{WINDOW_KEYS_MAX, keys_read_by};
 use self::members::read_members;
 use super::command::{Lengths, Program, decode};
 use super::garbage::stored;
-use super::keys::{Keys, Source};
+use super::keys::{Keys, Source, Stop};
 use super::program::directives_of;
 use super::read::stored_header;
 use super::redis::table::{self, CommandFlags};
-use super::{Machine, MachineEntry, ReadError};
+use super::{Machine, MachineEntry};
 use crate::store::{KeyVisitor, Lookup, ROW_TAG, ReadTier, StorageEngine};
 
 /// Reading members, and probing, pay if one in this many entries misses a page. A probe costs about as much as its command.
@@ -97,15 +97,6 @@ struct Probe<'p> {
     engine: &'p dyn StorageEngine,
     missing: &'p mut Vec<Vec<u8>>,
     lookups: usize,
-}
-
-/// Ends a command.
-struct Stop;
-
-impl From<ReadError> for Stop {
-    fn from(_: ReadError) -> Stop {
-        Stop
-    }
 }
 
 impl Source for Probe<'_> {
