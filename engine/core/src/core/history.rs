@@ -31,7 +31,7 @@ const DEFAULT_BUDGET_LOGS: u64 = 3;
 const RETURNED_FACTOR: u64 = 2;
 
 /// What the driver knows about the cost of a history and of snapshots. It may change these fields at any time.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct History {
     /// The disk space that the history may take.
     pub bytes_max: u64,
@@ -56,14 +56,8 @@ pub(super) struct Policy<'a> {
 
 impl History {
     pub(super) fn new(config: &CoreConfig) -> History {
-        History {
-            bytes_max: config.wal_retain_bytes.saturating_mul(DEFAULT_BUDGET_LOGS),
-            data_bytes: BTreeMap::new(),
-            unsent_bytes: BTreeMap::new(),
-            is_room_wanted: false,
-            progress: Progress::default(),
-            transfers: Transfers::default(),
-        }
+        let bytes_max = config.wal_retain_bytes.saturating_mul(DEFAULT_BUDGET_LOGS);
+        History { bytes_max, ..History::default() }
     }
 }
 

@@ -200,7 +200,7 @@ impl Checks<'_> {
                 other.args[0] == name || (is_space(name) && is_space(&other.args[0]))
             };
             let is_well_formed = match name {
-                directive::SESSION => directive::session(program).is_some(),
+                directive::SESSION => program.stamp().is_some(),
                 directive::SCRIPTED | directive::COMPUTED => {
                     return Err(invalid(format!("only a shard's leader may add {}", text())));
                 }
@@ -214,7 +214,7 @@ impl Checks<'_> {
                 return Err(invalid(format!("the directive {} is malformed or repeated", text())));
             }
         }
-        check_session(directive::session(program).as_ref())
+        check_session(program.stamp().as_ref())
     }
 
     /// Returns the specification of a command, if a program may have it.

@@ -2,7 +2,7 @@
 //! table of commands. They exist from feature level 6 on; as commands they need no new field in the protocol.
 
 use bytes::Bytes;
-use net::protocol::{Program, ProgramCommand, SessionStamp};
+use net::protocol::{Program, ProgramCommand};
 use net::slot::{SLOT_COUNT, slot_of};
 
 use super::redis::NAMESPACES;
@@ -46,11 +46,6 @@ pub(crate) fn find<'p>(program: &'p Program, name: &[u8]) -> Option<&'p [Bytes]>
 /// Returns a directive.
 pub fn new(name: &'static [u8], args: impl IntoIterator<Item = Bytes>) -> ProgramCommand {
     ProgramCommand { namespace: 0, args: std::iter::once(Bytes::from_static(name)).chain(args).collect() }
-}
-
-/// Returns the session of a program; `None` if it has none, or if the directive is malformed or not the first.
-pub fn session(program: &Program) -> Option<SessionStamp> {
-    program.stamp()
 }
 
 /// A set of databases. Each has its own tag in stored keys. Dumps and exports have its number.

@@ -19,7 +19,7 @@ use super::{Clock, Origin, Output, Outputs, Replica};
 use crate::cluster::replica_id;
 use crate::convert;
 use crate::machine::command::{self, KeyPlace};
-use crate::machine::{Outcome, Recall, directive};
+use crate::machine::{Outcome, Recall};
 
 /// Time for which a write waits for this node's disk after a leadership transfer. A slow disk may be the reason for the
 /// transfer; then the client should try the new leader.
@@ -56,7 +56,7 @@ impl Change<'_> {
     fn session(&self) -> Option<SessionStamp> {
         match self {
             Change::Mutations { session, .. } => *session,
-            Change::Program { program, .. } => directive::session(program),
+            Change::Program { program, .. } => program.stamp(),
         }
     }
 
