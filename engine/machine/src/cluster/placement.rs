@@ -181,10 +181,7 @@ pub fn founding_slots(map: &ClusterMap, shard: u32) -> Option<SlotRange> {
 
 /// Returns the nodes whose replicas vote, or will vote after the current membership change, ordered by id.
 pub fn voter_nodes(members: &raft::ConfState) -> Vec<u64> {
-    let mut nodes: Vec<u64> = members.voters.iter().map(|id| replica_id::node_of(id.0)).collect();
-    nodes.sort_unstable();
-    nodes.dedup();
-    nodes
+    replica_id::nodes_of(members.voters.iter().copied())
 }
 
 #[cfg(test)]

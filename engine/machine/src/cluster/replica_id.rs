@@ -40,6 +40,14 @@ pub fn node_of(raft_id: u64) -> u64 {
     raft_id & PLACE_MAX
 }
 
+/// Returns the nodes of replicas, in order and without duplicates.
+pub fn nodes_of(ids: impl Iterator<Item = raft::NodeId>) -> Vec<u64> {
+    let mut nodes: Vec<u64> = ids.map(|id| node_of(id.0)).collect();
+    nodes.sort_unstable();
+    nodes.dedup();
+    nodes
+}
+
 /// Returns the generation of a replica.
 pub fn generation_of(raft_id: u64) -> u64 {
     raft_id >> PLACE_BITS

@@ -34,7 +34,8 @@ use super::garbage::stored;
 use super::overlay::Overlay;
 use super::redis::NAMESPACES;
 use super::{ApplyError, Machine, Outcome, membership};
-use crate::cluster::replica_id::{FOUNDING, node_of, raft_id};
+use crate::cluster::placement::voter_nodes;
+use crate::cluster::replica_id::{FOUNDING, raft_id};
 use crate::store::{Applied, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write, WriteSet};
 
 /// The slot record of a shard that was split or that is the child of a split.
@@ -79,11 +80,8 @@ impl SplitPlan {
         if at <= first || at > last || !members.voters_outgoing.is_empty() || members.voters.is_empty() {
             return None;
         }
-        let mut founders: Vec<NodeId> =
-            members.voters.iter().map(|id| NodeId(raft_id(node_of(id.0), FOUNDING))).collect();
-        founders.sort_unstable();
-        founders.dedup();
-        let founders = ConfState { voters: founders, ..ConfState::default() };
+        let voters = voter_nodes(members).into_iter().map(|node| NodeId(raft_id(node, FOUNDING))).collect();
+        let founders = ConfState { voters, ..ConfState::default() };
         Some(SplitPlan {
             into,
             kept: SlotRange { first, last: at - 1 },

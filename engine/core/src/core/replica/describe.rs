@@ -6,8 +6,7 @@ use raft::{LogStorage, NodeId, PeerState};
 use serde::Serialize;
 
 use super::Replica;
-use super::members::nodes_of;
-use crate::cluster::replica_id;
+use crate::cluster::replica_id::{self, nodes_of};
 
 /// Status of one replica.
 #[derive(Clone, Debug, Serialize)]

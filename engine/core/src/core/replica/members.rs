@@ -9,7 +9,8 @@ use raft::{ConfChange, ConfChangeStep, ConfState, Index, Nanos, NodeId, PeerStat
 
 use super::Replica;
 use super::healing::Fitness;
-use crate::cluster::{placement, replica_id};
+use crate::cluster::placement;
+use crate::cluster::replica_id::{self, nodes_of};
 
 /// Time between two invitations of one node.
 const INVITE_PAUSE: Nanos = Nanos::from_millis(1_000);
@@ -424,12 +425,4 @@ fn summary(change: &ConfChange) -> String {
         true => "end the joint configuration".to_owned(),
         false => change.steps.iter().map(step).collect::<Vec<_>>().join(", "),
     }
-}
-
-/// Returns the nodes of replicas, in order and without duplicates.
-pub(super) fn nodes_of(ids: impl Iterator<Item = NodeId>) -> Vec<u64> {
-    let mut nodes: Vec<u64> = ids.map(node_of).collect();
-    nodes.sort_unstable();
-    nodes.dedup();
-    nodes
 }
