@@ -33,7 +33,7 @@ use bytes::Bytes;
 
 use crate::host::space;
 
-pub use error::{OpenError, StoreError};
+pub use error::{OpenError, StoreError, open_io};
 pub use mem::MemEngine;
 use values::repair::{Held, Rebuild, Span, Wanted};
 use values::{Located, Logged};

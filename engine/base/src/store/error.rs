@@ -1,6 +1,7 @@
 //! The errors of storage engines.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
@@ -101,4 +102,9 @@ pub enum OpenError {
         /// The directory.
         path: PathBuf,
     },
+}
+
+/// Returns the conversion of an error of the file system at `path`.
+pub fn open_io(path: &Path) -> impl Fn(io::Error) -> OpenError + Copy {
+    move |error| OpenError::Io { path: path.to_owned(), detail: error.to_string() }
 }

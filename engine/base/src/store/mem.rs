@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use super::{
     Applied, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError, StoreStats,
-    Write, WriteSet,
+    Write, WriteSet, open_io,
 };
 use crate::host::files;
 use cow_map::CowMap;
@@ -70,8 +70,8 @@ impl MemEngine {
     /// Opens the engine with the image in `folder`, or an empty engine if there is none. Creates the
     /// directory if necessary. Refuses a directory with other files, because it belongs to another engine.
     pub fn open(folder: &Path) -> Result<Self, OpenError> {
-        files::ensure_dir(folder).map_err(|error| open_io(folder, &error))?;
-        let names = files::names(folder).map_err(|error| open_io(folder, &error))?;
+        files::ensure_dir(folder).map_err(open_io(folder))?;
+        let names = files::names(folder).map_err(open_io(folder))?;
         if let Some(name) = names.iter().find(|name| !image::is_ours(name)) {
             let detail = format!("unexpected file {name}");
             return Err(OpenError::Foreign { path: folder.to_owned(), detail });
@@ -190,7 +190,7 @@ impl StorageEngine for MemEngine {
         let (map, applied) = image::read(path)?.ok_or_else(|| no_image(path))?;
         let mut durable = Applied::default();
         if let Some(folder) = &self.folder {
-            image::adopt(path, folder).map_err(|error| open_io(folder, &error))?;
+            image::adopt(path, folder).map_err(open_io(folder))?;
             durable = applied;
         }
         let replaced = {
@@ -199,7 +199,7 @@ impl StorageEngine for MemEngine {
         };
         // Dropped after the lock is released, because freeing a large map takes time.
         drop(replaced);
-        files::remove(path).map_err(|error| open_io(path, &error))?;
+        files::remove(path).map_err(open_io(path))?;
         Ok(applied)
     }
 
@@ -239,10 +239,6 @@ impl StorageEngine for MemEngine {
 
 fn no_image(path: &Path) -> OpenError {
     OpenError::Foreign { path: path.to_owned(), detail: "the directory contains no image".to_owned() }
-}
-
-fn open_io(path: &Path, error: &std::io::Error) -> OpenError {
-    OpenError::Io { path: path.to_owned(), detail: error.to_string() }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::host::files;
 pub(super) use crate::store::database_dir as database;
-use crate::store::{DATABASE_PREFIX as DATABASE, OpenError, StoreError};
+use crate::store::{DATABASE_PREFIX as DATABASE, OpenError, StoreError, open_io};
 
 const PROVISIONAL: &str = "new-";
 const DEAD: &str = "dead-";
@@ -21,15 +21,15 @@ pub(super) struct Folder {
 impl Folder {
     /// Creates the directory if necessary, and locks it.
     pub(super) fn lock(root: &Path) -> Result<Self, OpenError> {
-        files::ensure_dir(root).map_err(|error| open_io(root, &error))?;
-        let handle = File::open(root).map_err(|error| open_io(root, &error))?;
+        files::ensure_dir(root).map_err(open_io(root))?;
+        let handle = File::open(root).map_err(open_io(root))?;
         match handle.try_lock() {
             Ok(()) => Ok(Self { root: root.to_owned(), handle }),
             Err(TryLockError::WouldBlock) => Err(OpenError::Locked {
                 path: root.to_owned(),
                 detail: "another process has locked the directory".to_owned(),
             }),
-            Err(TryLockError::Error(error)) => Err(open_io(root, &error)),
+            Err(TryLockError::Error(error)) => Err(open_io(root)(error)),
         }
     }
 
@@ -51,7 +51,7 @@ impl Folder {
         for (prefix, generation) in entries {
             if prefix != DATABASE || Some(generation) != newest {
                 let path = self.named(prefix, generation);
-                files::remove(&path).map_err(|error| open_io(&path, &error))?;
+                files::remove(&path).map_err(open_io(&path))?;
             }
         }
         Ok(newest)
@@ -65,8 +65,8 @@ impl Folder {
 
     /// Renames the complete, durable database at `from` to its final name, which makes it the current one.
     pub(super) fn promote(&self, from: &Path, generation: u64) -> Result<(), OpenError> {
-        files::rename(from, &self.database(generation)).map_err(|error| open_io(from, &error))?;
-        files::sync_file(&self.handle).map_err(|error| open_io(&self.root, &error))
+        files::rename(from, &self.database(generation)).map_err(open_io(from))?;
+        files::sync_file(&self.handle).map_err(open_io(&self.root))
     }
 
     /// Renames a database so that it is no longer the current one. Returns its new path.
@@ -84,7 +84,7 @@ impl Folder {
 
     /// Lists the entries of the directory. Returns an error if one of them has an unknown name.
     fn entries(&self) -> Result<Vec<(&'static str, u64)>, OpenError> {
-        let io = |error: io::Error| open_io(&self.root, &error);
+        let io = open_io(&self.root);
         let mut entries = Vec::new();
         for entry in fs::read_dir(&self.root).map_err(io)? {
             let name = entry.map_err(io)?.file_name();
@@ -125,9 +125,5 @@ pub(super) fn remove_info_logs(path: &Path) -> Result<(), OpenError> {
             .filter(|name| name == "LOG" || name.starts_with("LOG.old."))
             .try_for_each(|name| files::remove_file(&path.join(name)))
     };
-    remove().map_err(|error| open_io(path, &error))
-}
-
-pub(super) fn open_io(path: &Path, error: &io::Error) -> OpenError {
-    OpenError::Io { path: path.to_owned(), detail: error.to_string() }
+    remove().map_err(open_io(path))
 }

@@ -31,7 +31,7 @@ use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::pointer::Pointer;
 use crate::store::young::Young;
-use crate::store::{Applied, KeyVisitor, META_TAG, OpenError, SizeVisitor, StoreError, StoreStats};
+use crate::store::{Applied, KeyVisitor, META_TAG, OpenError, SizeVisitor, StoreError, StoreStats, open_io};
 use crate::width::u64_of;
 
 /// Key of the applied position: index u64, term u64, little-endian.
@@ -130,7 +130,7 @@ impl Live {
         log: Option<&Path>,
         shared: &RocksShared,
     ) -> Result<Self, OpenError> {
-        let names = files::names(folder).map_err(|error| super::folder::open_io(folder, &error))?;
+        let names = files::names(folder).map_err(open_io(folder))?;
         let ledger = Ledger::open(names.iter().filter_map(|name| FileId::of_name(name)));
         // With large levels, a database of pointers would begin with a compaction, while the node replays its log.
         let levels = if ledger.is_unknown() { Levels::Small } else { Levels::Large };

@@ -22,7 +22,7 @@ use std::path::Path;
 use bytes::Bytes;
 use rocksdb::{DB, WriteBatch};
 
-use super::folder::{Folder, open_io};
+use super::folder::Folder;
 use super::live::{Live, write_options};
 use super::shared::RocksShared;
 use super::value_files::Reader;
@@ -30,7 +30,7 @@ use super::{RocksEngine, damage, keys};
 use crate::host::files;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, FileId, ValueStore};
-use crate::store::{OpenError, StoreError};
+use crate::store::{OpenError, StoreError, open_io};
 use crate::width::u64_of;
 
 /// A key that is greater than all others: no key begins with this byte.
@@ -96,7 +96,7 @@ impl RocksEngine {
         let next = folder.next_generation()?;
         let generation = folder.clean()?.ok_or_else(|| corrupt("there is no database".to_owned()))?;
         let (old, new) = (folder.database(generation), folder.provisional(next));
-        Live::forget_flushed(&old).map_err(|error| open_io(&old, &error))?;
+        Live::forget_flushed(&old).map_err(open_io(&old))?;
         let repaired = shared.options().and_then(|options| DB::repair(&options, &old));
         repaired.map_err(|error| failed(error.into_string()))?;
         let live = Live::open(&old, generation, None, shared).map_err(|error| match error {

@@ -2,7 +2,7 @@
 //! that closes and deletes databases. Also defines the options of each database.
 
 use std::ffi::c_int;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -28,7 +28,7 @@ use super::value_cache::ValueCache;
 use super::value_files::OpenFiles;
 use crate::host::background;
 use crate::host::space::Space;
-use crate::store::{OpenError, StoreError};
+use crate::store::{OpenError, StoreError, open_io};
 use crate::width::u64_of;
 
 /// Number of memtables of a database that may wait for their flush before RocksDB blocks writes. Admission
@@ -102,15 +102,15 @@ impl RocksShared {
         values: ValuesConfig,
         threads: usize,
     ) -> Result<Self, OpenError> {
-        let failed = |detail: String| OpenError::Io { path: PathBuf::from("(RocksDB)"), detail };
+        let failed = open_io(Path::new("(RocksDB)"));
         let (mut env, finds_blocks) = super::tables::env();
-        start_threads(&mut env, &config, threads).map_err(|error| failed(error.to_string()))?;
+        start_threads(&mut env, &config, threads).map_err(failed)?;
         let (reaper, retired) = channel::<RetiredDatabase>();
         // The thread ends after the last engine was dropped, with the last sender.
         background::spawn("store-reaper".to_owned(), move || {
             retired.into_iter().for_each(RetiredDatabase::remove)
         })
-        .map_err(|error| failed(error.to_string()))?;
+        .map_err(failed)?;
         let members = Members::default();
         let caches = Caches::new(&config, Budget::young_bytes_max(&config));
         let (blocks, value_cache) = (Arc::clone(&caches.blocks), Arc::clone(&caches.values));
@@ -120,14 +120,13 @@ impl RocksShared {
             value_cache,
             open_files: Arc::new(OpenFiles::new(values.open_files_max.max(1))),
             memtables: WriteBufferManager::new_write_buffer_manager(2 * config.memtables_bytes, false),
-            budget: budget.map_err(|error| failed(error.to_string()))?,
-            collector: Collector::start(values, threads, members.clone())
-                .map_err(|error| failed(error.to_string()))?,
-            scrubber: Scrubber::start(members.clone()).map_err(|error| failed(error.to_string()))?,
+            budget: budget.map_err(failed)?,
+            collector: Collector::start(values, threads, members.clone()).map_err(failed)?,
+            scrubber: Scrubber::start(members.clone()).map_err(failed)?,
             members,
             rebuilding: Mutex::default(),
             link_guard: OnceLock::new(),
-            tidier: Tidier::start().map_err(|error| failed(error.to_string()))?,
+            tidier: Tidier::start().map_err(failed)?,
             config,
             env,
             finds_blocks,
