@@ -23,12 +23,12 @@ use super::command::{
 use super::directive::Space;
 use super::keys::{Halt, Keys, Source, Terms};
 use super::overlay::Overlay;
-use super::read::stored_header;
+use super::read::{record_in, stored_header};
 use super::redis::{self, BodyId, Kind};
 use super::{Machine, ReadError, visible};
 use crate::cluster::level;
 use crate::store::young::Key;
-use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine, StoreError};
+use crate::store::{KeyVisitor, ReadTier, StorageEngine, StoreError};
 
 /// Limit on the rows that one entry deletes. Part of the state machine.
 const COLLECTED_ROWS_MAX: usize = 1024;
@@ -151,11 +151,7 @@ impl Source for &dyn StorageEngine {
 
 /// Returns the record under a stored key. May block.
 pub(super) fn stored(engine: &dyn StorageEngine, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-    match engine.get(key, ReadTier::All)? {
-        Lookup::Found(record) => Ok(Some(record)),
-        Lookup::Missing => Ok(None),
-        Lookup::NotInMemory => unreachable!("a read of every tier answers"),
-    }
+    engine.get(key, ReadTier::All).map(record_in)
 }
 
 fn points_to(head: Option<Bytes>, body: BodyId) -> Result<bool, ReadError> {

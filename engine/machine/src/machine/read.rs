@@ -271,6 +271,15 @@ pub(super) fn header_in(found: (Lookup, usize)) -> (Lookup, Option<Lengths>) {
     (Lookup::Found(emptied(&start)), Some(lengths))
 }
 
+/// Returns the record that a read of every tier has found.
+pub(super) fn record_in(lookup: Lookup) -> Option<Bytes> {
+    match lookup {
+        Lookup::Found(record) => Some(record),
+        Lookup::Missing => None,
+        Lookup::NotInMemory => unreachable!("a read of every tier answers"),
+    }
+}
+
 /// Like [`header_of`], from memory or disk.
 pub(super) fn stored_header(
     engine: &dyn StorageEngine,

@@ -18,7 +18,7 @@ use crate::host::ring::AHEAD_RESULT_BYTES;
 use crate::machine::MachineEntry;
 use crate::machine::command::{Expected, Lengths, Op, StoredKey, StoredKeyBuf, decode};
 use crate::machine::directive::Space;
-use crate::machine::read::header_in;
+use crate::machine::read::{header_in, record_in};
 use crate::machine::redis::table;
 use crate::store::young::Key;
 use crate::store::{Lookup, Need, ReadTier, StorageEngine, StoreError};
@@ -156,14 +156,6 @@ impl Fetched<'_> {
         self.end_index = if wanted.len() == WINDOW_KEYS_MAX { last_index } else { last.index + 1 };
         self.upcoming = Some(upcoming);
         self.read(engine, wanted.into_iter());
-    }
-}
-
-fn record_in(lookup: Lookup) -> Option<Bytes> {
-    match lookup {
-        Lookup::Found(record) => Some(record),
-        Lookup::Missing => None,
-        Lookup::NotInMemory => unreachable!("a read of every tier answers"),
     }
 }
 
