@@ -6,10 +6,10 @@
 //! the cache, and it runs again on the present state.
 
 use bytes::Bytes;
-use net::protocol::{Program, ProgramCommand};
+use net::protocol::{Answer, Program, ProgramCommand};
 use raft::mutation::AddedMutation;
 
-use super::read_task::{Query, ReadDone, ReadTask, failed, program_keys};
+use super::read_task::{Query, ReadDone, ReadTask, Unread, failed, program_keys};
 use crate::machine::command::{StoredKey, StoredKeyBuf};
 use crate::machine::directive::{self, Space};
 use crate::machine::{Times, split};
@@ -96,13 +96,7 @@ impl ReadTask {
     /// Runs the program in memory, which costs nothing more if it has all that it needs. Otherwise looks up what is missing.
     fn run_program(&mut self, runs: u8) -> Option<ReadDone> {
         let missed = match self.execute(ON_EXECUTOR, None) {
-            Ok(result) => {
-                // A trim may have come since the first run. A thread makes the refusal.
-                let has_moved = runs > 1
-                    && !AddedMutation::RerunIgnoresTrim.is_active()
-                    && split::read_in_memory(&*self.engine)?.is_some_and(|own| self.has_moved(own.slots));
-                return (!has_moved).then(|| self.end(result));
-            }
+            Ok(result) => return self.end_run(result, runs),
             Err(missed) => missed,
         };
         let Query::Program { program, .. } = &self.query else { unreachable!("it has run") };
@@ -111,6 +105,14 @@ impl ReadTask {
             self.values = Values::OfProgram(Box::new(values));
         }
         None
+    }
+
+    /// Makes the answer of a program, unless a trim has removed its keys since the first run. A thread makes that refusal.
+    fn end_run(&self, result: Result<Answer, Unread>, runs: u8) -> Option<ReadDone> {
+        let has_moved = runs > 1
+            && !AddedMutation::RerunIgnoresTrim.is_active()
+            && split::read_in_memory(&*self.engine)?.is_some_and(|own| self.has_moved(own.slots));
+        (!has_moved).then(|| self.end(result))
     }
 
     /// Returns the reads of files that [`Self::complete`] needs. A task without any needs a reader thread: see
@@ -156,7 +158,7 @@ impl ReadTask {
             })
         };
         match (!program.keys.is_empty()).then(|| self.execute(ON_EXECUTOR, Some(&look))) {
-            Some(Ok(result)) => Some(self.end(result)),
+            Some(Ok(result)) => self.end_run(result, program.runs),
             Some(Err(missed)) if missed.is_empty() => None,
             _ => self.run_program(program.runs + 1),
         }

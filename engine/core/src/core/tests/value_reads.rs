@@ -85,6 +85,9 @@ impl StorageEngine for InFiles {
             _ if key == [META_TAG, b'h'] && self.is_trimmed.load(Ordering::Relaxed) => {
                 Located::Known(Lookup::Found(Bytes::from_static(&[1, 0, 0, 0, 0, 1])))
             }
+            _ if key.ends_with(b"list-hot") && self.is_trimmed.load(Ordering::Relaxed) => {
+                Located::Known(Lookup::Missing)
+            }
             row if key[0] == ROW_TAG => {
                 let is_cached = self.cached.lock().unwrap().iter().any(|it| it == key);
                 Located::Known(if is_cached { row } else { Lookup::NotInMemory })
@@ -314,12 +317,16 @@ fn the_pages_of_several_commands_are_read_side_by_side() {
 
 #[test]
 fn a_program_that_runs_again_after_a_trim_is_refused() {
-    let mut it = Fixture::new();
-    let mut task = it.ask(execute("k", READ, &[&["LINDEX", "{k}list-hot", "2500"]]));
-    it.engine.is_trimmed.store(true, Ordering::Relaxed);
-    let (done, rounds) = resume(&mut task);
-    assert!(done.is_none() && !rounds.is_empty());
-    assert!(matches!(answer(task.run(ReadTier::All)), Err(Refusal::Unavailable { .. })));
+    let commands: [&[&str]; 2] = [&["LINDEX", "{k}list-hot", "2500"], &["GET", "{k}far"]];
+    // With both commands, the second run needs the disk too.
+    for count in [1, 2] {
+        let mut it = Fixture::new();
+        let mut task = it.ask(execute("k", READ, &commands[..count]));
+        it.engine.is_trimmed.store(true, Ordering::Relaxed);
+        let (done, rounds) = resume(&mut task);
+        assert!(done.is_none() && !rounds.is_empty(), "{count}");
+        assert!(matches!(answer(task.run(ReadTier::All)), Err(Refusal::Unavailable { .. })));
+    }
 }
 
 #[test]
