@@ -226,6 +226,14 @@ fn split_at_a_large_slot_is_found() {
     must_find(mutation, (29..200).step_by(40), "only a large shard is split, and near its middle");
 }
 
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_cold_reads_can_fail() {
+    use raft::mutation::AddedMutation::{RerunIgnoresTrim, UnreadKeyIsMissing};
+    must_find(RerunIgnoresTrim, (22..1_000).step_by(40), "a read that waits sees no trimmed state");
+    must_find(UnreadKeyIsMissing, 1..=200, "linearizability");
+}
+
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.
 #[cfg(feature = "mutations")]
 #[test]

@@ -250,6 +250,8 @@ pub enum AddedMutation {
     TrustEarlyRead,
     /// A leader logs the results of a program although an entry that it has not applied writes a key of it.
     ComputeOnStaleKey,
+    /// Reads: a key counts as missing if its lookup has no result after a read of the disk.
+    UnreadKeyIsMissing,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -304,6 +306,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("retry-reads-again", AddedMutation::RetryReadsAgain),
     ("trust-early-read", AddedMutation::TrustEarlyRead),
     ("compute-on-stale-key", AddedMutation::ComputeOnStaleKey),
+    ("unread-key-is-missing", AddedMutation::UnreadKeyIsMissing),
 ];
 
 impl AddedMutation {

@@ -52,6 +52,7 @@ mod rng;
 mod rot;
 mod scripts;
 mod snapshots;
+mod stalls;
 mod store;
 #[doc(hidden)]
 pub mod trace;

@@ -462,7 +462,7 @@ fn slots_of(op: &Op) -> Vec<u16> {
     }
 }
 
-fn shard_of(map: &ClusterMap, slot: u16) -> u32 {
+pub(super) fn shard_of(map: &ClusterMap, slot: u16) -> u32 {
     let listed = map.shards.iter().find(|info| info.slots.is_some_and(|slots| slots.contains(slot)));
     listed.expect("every slot is some shard's").id
 }

@@ -157,6 +157,8 @@ pub struct Setup {
     pub plan: Plan,
     /// Set in a run with overload instead of faults.
     pub overload: Option<Overload>,
+    /// True in a run with the reads of `stalls`.
+    pub has_stalls: bool,
     /// The cluster map.
     pub map: ClusterMap,
     /// Initial members of each group, starting with the meta shard.

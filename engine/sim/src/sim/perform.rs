@@ -192,6 +192,9 @@ impl World {
             self.on_users_reply(&reply);
             return Ok(());
         }
+        if origin.connection == super::stalls::CONNECTION {
+            return self.on_list_reply(&reply);
+        }
         self.end_wait(reply.id);
         self.check_reply(place, &reply)?;
         self.check_nearly_full(&reply)?;

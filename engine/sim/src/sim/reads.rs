@@ -7,6 +7,7 @@ use super::files::Folder;
 use super::oracle::value_files;
 use super::perform::Task;
 use super::plan::MS;
+use super::stalls;
 use super::world::{Happening, Place, World};
 use crate::core::{Event, ReadTask};
 use crate::store::Lookup;
@@ -28,7 +29,13 @@ impl World {
             return self.task(place, 20_000, READ, Task::Read(task));
         };
         let is_slow = !self.healed && rng.chance(self.setup.plan.store.values.slow_reads);
-        let delay = rng.between(20_000, if is_slow { SLOW_READ } else { READ });
+        let slowest = match task.origin.connection {
+            // It ends with the faults.
+            stalls::CONNECTION => self.setup.plan.length.saturating_sub(self.now).clamp(READ, stalls::STALL),
+            _ if is_slow => SLOW_READ,
+            _ => READ,
+        };
+        let delay = rng.between(20_000, slowest);
         let task = Task::ReadValues { task, folder: hosted.engine.folder() };
         self.after(delay, Happening::Task(place, Box::new(task)));
     }

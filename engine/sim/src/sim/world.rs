@@ -164,6 +164,7 @@ impl World {
     pub fn new(seed: u64, mut plan: Plan) -> World {
         let overload = Overload::draw(seed, &mut plan);
         let growth = Growth::draw(seed, &mut plan);
+        let has_stalls = super::stalls::draw(seed, &mut plan);
         let map = placement::cluster_map(&configuration(&plan));
         let founders: Vec<_> = map.shards.iter().map(|info| placement::founders(&map, info.id)).collect();
         let stream = |name| Rng::new(seed, name);
@@ -216,7 +217,7 @@ impl World {
             queue: BTreeMap::new(),
             order: 0,
             events_left: (plan.length / super::SECOND + 120) * EVENTS_PER_SECOND_MAX,
-            setup: Setup { plan, overload, map, founders },
+            setup: Setup { plan, overload, has_stalls, map, founders },
         }
     }
 
@@ -438,6 +439,7 @@ impl World {
             self.watch_users(place)?;
             self.keep_routes(place)?;
             self.watch_growth(place);
+            self.use_lists(place);
         }
         Ok(())
     }

@@ -62,11 +62,6 @@ const ELSEWHERE: &[(&str, &str)] = &[
         "found by routine_pass_is_due_after_half_the_interval_and_survives_a_restart of engine/rocks; here a scrub \
          takes one step",
     ),
-    (
-        "rerun-ignores-trim",
-        "found by a_program_that_runs_again_after_a_trim_is_refused of engine/core; here a trim rarely overtakes a \
-         read of rows",
-    ),
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {

@@ -140,7 +140,11 @@ impl ReadTask {
         let mut results = results.into_iter();
         let mut program = match std::mem::take(&mut self.values) {
             Values::Unknown => return None,
-            Values::One(_) => return self.on_located(results.next()?),
+            Values::One(_) => {
+                let located = results.next()?;
+                let is_missing = AddedMutation::UnreadKeyIsMissing.is_active() && needs_thread(&located);
+                return self.on_located(if is_missing { Located::Known(Lookup::Missing) } else { located });
+            }
             Values::OfProgram(program) => program,
         };
         for located in program.located.iter_mut().filter(|it| matches!(it, Located::InFile(_))) {
