@@ -234,6 +234,14 @@ fn the_checkers_of_cold_reads_can_fail() {
     must_find(UnreadKeyIsMissing, 1..=200, "linearizability");
 }
 
+#[cfg(feature = "mutations")]
+#[test]
+fn stale_caches_are_found() {
+    use raft::mutation::AddedMutation::{CacheKeepsRemovedKey, CacheMissesMove};
+    must_find(CacheKeepsRemovedKey, 1..=60, "a cache equals the stored state");
+    must_find(CacheMissesMove, 1..=60, "a cache equals the stored state");
+}
+
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.
 #[cfg(feature = "mutations")]
 #[test]

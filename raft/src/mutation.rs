@@ -252,6 +252,10 @@ pub enum AddedMutation {
     ComputeOnStaleKey,
     /// Reads: a key counts as missing if its lookup has no result after a read of the disk.
     UnreadKeyIsMissing,
+    /// The cache: a flush leaves the value of a key that was deleted, or that has got a small value.
+    CacheKeepsRemovedKey,
+    /// The cache: keeps the old pointer of a value that the collector has moved, or that was repaired.
+    CacheMissesMove,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -307,6 +311,8 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("trust-early-read", AddedMutation::TrustEarlyRead),
     ("compute-on-stale-key", AddedMutation::ComputeOnStaleKey),
     ("unread-key-is-missing", AddedMutation::UnreadKeyIsMissing),
+    ("cache-keeps-removed-key", AddedMutation::CacheKeepsRemovedKey),
+    ("cache-misses-move", AddedMutation::CacheMissesMove),
 ];
 
 impl AddedMutation {

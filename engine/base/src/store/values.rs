@@ -21,6 +21,7 @@
 //! - A file is overwritten only when it has a single name left (`may_recycle`).
 //! - A survivor gets its new pointer only if its key still points to the old extent.
 
+pub mod cache;
 pub mod catalog;
 pub mod findings;
 pub mod ledger;

@@ -9,6 +9,7 @@
 //!
 //! Invariants: `durable ≤ applied`; `hash` is the sum of the hashes of all items.
 
+mod cache;
 mod damage;
 mod image;
 mod lookups;
@@ -27,6 +28,7 @@ use super::files::{Folder, Names, Segments, lock};
 use super::oracle::value_files::{self, LOGGED};
 use super::plan::Values;
 use super::rng::{Rng, hash_bytes};
+use crate::store::values::cache::follow_flush;
 use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Lease, Leases, Ledger};
 use crate::store::values::pointer::Pointer;
@@ -154,6 +156,7 @@ impl StateView for View {
 #[derive(Debug)]
 struct State {
     content: Content,
+    cache: cache::Cache,
     applied: Applied,
     hash: u64,
     durable: Stored,
@@ -277,6 +280,7 @@ impl SimEngine {
         let (young, renamed, stored, rotten) = Default::default();
         let state = State {
             content: Content { young, renamed, stored, folder, rotten, findings: findings.clone() },
+            cache: cache::Cache::default(),
             applied: Applied::default(),
             hash: 0,
             durable: Stored::default(),
@@ -338,6 +342,7 @@ impl SimEngine {
                 .stored
                 .set(key, Some(Item { value, pointer: Some(Bytes::copy_from_slice(pointer)) }));
         }
+        follow_flush(&state.cache, 0, &table, &separated, applied.index.is_multiple_of(2));
         state.content.release(&table, applied);
         state.note_version();
         separated.note_stored(&mut ledger);
@@ -367,6 +372,7 @@ impl SimEngine {
         self.findings.clear();
         let mut state = self.state();
         state.content.folder.close();
+        state.cache = cache::Cache::default();
         (state.applied, state.hash, state.separates) = (stored.applied, stored.hash, !names.is_empty());
         state.content =
             Content { young: Young::default(), stored, folder: Folder::open(names), ..state.content.clone() };

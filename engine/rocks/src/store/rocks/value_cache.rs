@@ -1,8 +1,8 @@
 //! The node's cache of the values in value files, and of their pointers, by key. A hit needs no lookup in RocksDB, which
 //! would ask the filter of each recent flush. Pointers are small, so they cover far more keys than the values do.
 //!
-//! The cache mirrors the *stored* state: young values hide it, a flush updates it before it releases them, and the collector
-//! before it drops a file. It shares its memory with RocksDB's caches: see [`super::division`].
+//! The cache [mirrors](crate::store::values::cache) the *stored* state. The collector updates it before it drops a file.
+//! It shares its memory with RocksDB's caches: see [`super::division`].
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -15,6 +15,7 @@ use smallvec::SmallVec;
 
 use super::caches::Count;
 use super::tidy::lock;
+use crate::store::values::cache::KeyCache;
 use crate::store::young::Key;
 use crate::width::{u64_of, usize_of};
 
@@ -134,12 +135,6 @@ impl ValueCache {
         }
     }
 
-    /// Returns the memory of a cached value. The allocator has four sizes between two powers of two.
-    pub fn item_bytes(key: &[u8], value: &[u8]) -> usize {
-        let step = (value.len().next_power_of_two() / 8).max(1);
-        ITEM_BYTES + key.len() + value.len().next_multiple_of(step)
-    }
-
     /// Returns RocksDB's cache of the values in blob files.
     pub fn blobs(&self) -> &rocksdb::Cache {
         &self.blobs
@@ -212,55 +207,14 @@ impl ValueCache {
         }
     }
 
-    pub fn get(&self, name: u64, key: &[u8]) -> Option<Bytes> {
-        self.items.get(&Borrowed(name, key)).map(|value| value.0).inspect(|_| _ = self.hits.add(name, 1))
-    }
-
-    /// Like [`Self::store`], for a value that a read has fetched from its file.
+    /// Like [`KeyCache::store`], for a value that a read has fetched from its file.
     pub fn insert(&self, name: u64, key: &[u8], value: Bytes) {
         self.misses.add(name, 1);
         self.store(name, key, value);
     }
 
-    /// Replaces what is cached for a key. A value that is too large for the cache only removes the old one.
-    pub fn store(&self, name: u64, key: &[u8], value: Bytes) {
-        self.items.insert(Owned(name, Key::from_slice(key)), Cached(value));
-    }
-
-    pub fn contains(&self, name: u64, key: &[u8]) -> bool {
-        self.items.contains_key(&Borrowed(name, key))
-    }
-
-    /// Returns the memory that is not in use.
-    pub fn room_bytes(&self) -> usize {
-        usize_of(self.items.capacity().saturating_sub(self.items.weight()))
-    }
-
     pub fn pointer(&self, name: u64, key: &[u8]) -> Option<StoredPointer> {
         self.pointers().get(&Borrowed(name, key)).inspect(|_| _ = self.pointer_hits.add(name, 1))
-    }
-
-    pub fn insert_pointer(&self, name: u64, key: &[u8], pointer: &[u8]) {
-        self.pointers().insert(Owned(name, Key::from_slice(key)), StoredPointer::from_slice(pointer));
-    }
-
-    /// Replaces the pointer of a key, if one is cached.
-    pub fn update_pointer(&self, name: u64, key: &[u8], pointer: &[u8]) {
-        if self.pointers().contains_key(&Borrowed(name, key)) {
-            self.insert_pointer(name, key, pointer);
-        }
-    }
-
-    /// True if this many more pointers evict none.
-    pub fn has_room_for_pointers(&self, count: usize) -> bool {
-        let (limit, used) = self.pointer_limit_and_used_bytes();
-        used + count * ITEM_BYTES <= limit
-    }
-
-    /// Removes the value and the pointer of a key.
-    pub fn remove(&self, name: u64, key: &[u8]) {
-        self.items.remove(&Borrowed(name, key));
-        self.pointers().remove(&Borrowed(name, key));
     }
 
     /// Returns the memory in use.
@@ -270,5 +224,49 @@ impl ValueCache {
 
     fn pointers(&self) -> RwLockReadGuard<'_, Cache<Owned, StoredPointer, Memory>> {
         self.pointers.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl KeyCache for ValueCache {
+    /// The allocator has four sizes between two powers of two.
+    fn item_bytes(key: &[u8], value: &[u8]) -> usize {
+        let step = (value.len().next_power_of_two() / 8).max(1);
+        ITEM_BYTES + key.len() + value.len().next_multiple_of(step)
+    }
+
+    fn get(&self, name: u64, key: &[u8]) -> Option<Bytes> {
+        self.items.get(&Borrowed(name, key)).map(|value| value.0).inspect(|_| _ = self.hits.add(name, 1))
+    }
+
+    fn store(&self, name: u64, key: &[u8], value: Bytes) {
+        self.items.insert(Owned(name, Key::from_slice(key)), Cached(value));
+    }
+
+    fn contains(&self, name: u64, key: &[u8]) -> bool {
+        self.items.contains_key(&Borrowed(name, key))
+    }
+
+    fn room_bytes(&self) -> usize {
+        usize_of(self.items.capacity().saturating_sub(self.items.weight()))
+    }
+
+    fn insert_pointer(&self, name: u64, key: &[u8], pointer: &[u8]) {
+        self.pointers().insert(Owned(name, Key::from_slice(key)), StoredPointer::from_slice(pointer));
+    }
+
+    fn update_pointer(&self, name: u64, key: &[u8], pointer: &[u8]) {
+        if self.pointers().contains_key(&Borrowed(name, key)) {
+            self.insert_pointer(name, key, pointer);
+        }
+    }
+
+    fn has_room_for_pointers(&self, count: usize) -> bool {
+        let (limit, used) = self.pointer_limit_and_used_bytes();
+        used + count * ITEM_BYTES <= limit
+    }
+
+    fn remove(&self, name: u64, key: &[u8]) {
+        self.items.remove(&Borrowed(name, key));
+        self.pointers().remove(&Borrowed(name, key));
     }
 }

@@ -24,6 +24,7 @@ impl State {
     }
 
     pub(super) fn locate(&mut self, key: &[u8], leases: &Leases, cold: u64) -> Located {
+        self.cache.look_up(key, self.content.stored.items.get(key));
         if self.rng.chance(cold) || self.content.young.renamed(key).is_some() {
             return Located::Known(Lookup::NotInMemory);
         }

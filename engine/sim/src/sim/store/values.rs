@@ -12,6 +12,7 @@ use crate::host::ring::OpenFile;
 use crate::sim::files::{Draft, Folder, Segments, lock};
 use crate::sim::oracle::value_files::{self, EXISTS};
 use crate::sim::rng::Rng;
+use crate::store::values::cache::follow_moves;
 use crate::store::values::catalog::Scratch;
 use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Lease, Leases, Ledger};
@@ -209,6 +210,7 @@ impl ValueStore for SimEngine {
             content.folder.look(|names| value_files::check(names, key, &item, "a new pointer"));
             content.stored.items.insert(Bytes::copy_from_slice(key), item);
         }
+        follow_moves(&state.cache, 0, pointers);
         state.note_version();
         Ok(())
     }

@@ -9,6 +9,7 @@ use crate::store::rocks::block_cache::Purpose;
 use crate::store::rocks::logging::Logging;
 use crate::store::rocks::{RocksEngine, RocksShared};
 use crate::store::values::Located;
+use crate::store::values::cache::KeyCache;
 use crate::store::{Applied, Lookup, ReadTier, StorageEngine, Write, WriteSet};
 
 const MIB: usize = 1 << 20;

@@ -14,6 +14,7 @@ use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::pinned::Pinned;
 use crate::store::rocks::tables::{Block, without_waiting};
 use crate::store::rocks::value_cache::ValueCache;
+use crate::store::values::cache::KeyCache;
 use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, FileId, Located, ValueRead};

@@ -18,6 +18,7 @@ use crate::store::rocks::rebuild::loan::Loan;
 use crate::store::rocks::salvage::AFTER_ALL_KEYS;
 use crate::store::rocks::tidy::lock;
 use crate::store::rocks::value_files::{self, Draft, Unnamed};
+use crate::store::values::cache::follow_moves;
 use crate::store::values::catalog::Scratch;
 use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
@@ -174,8 +175,7 @@ impl ValueStore for Live {
         // A read that has found an old pointer has cached it by now, or never will.
         self.change_young(|_| self.cache_epoch.fetch_add(1, Ordering::SeqCst));
         if self.is_cached.load(Ordering::SeqCst) {
-            let (cache, name) = (self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst));
-            pointers.iter().for_each(|(key, pointer)| cache.update_pointer(name, key, pointer));
+            follow_moves(self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst), pointers);
         }
         Ok(())
     }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{PoisonError, RwLockReadGuard};
 
-use bytes::Bytes;
 use rocksdb::{FlushOptions, WriteBatch};
 
 use super::{
@@ -15,13 +14,13 @@ use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::levels::{Levels, MERGED_FLUSHES};
 use crate::store::rocks::salvage::table_in;
 use crate::store::rocks::tidy::lock;
-use crate::store::rocks::value_cache::ValueCache;
+use crate::store::values::cache::follow_flush;
 use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
-use crate::store::young::headers::{NewHeader, pointers_of, with_header};
+use crate::store::young::headers::{NewHeader, pointers_of};
 use crate::store::young::{Table, Young};
-use crate::store::{Applied, REDIS_TYPES_KEY, ROW_TAG, StoreError, Write, WriteSet};
+use crate::store::{Applied, REDIS_TYPES_KEY, StoreError, Write, WriteSet};
 use crate::width::usize_of;
 
 /// Maximum overhead of a write in a write batch, in addition to key and value.
@@ -31,9 +30,6 @@ const BATCH_BYTES_MIN: usize = 12 + 2 * (BATCH_WRITE_BYTES + APPLIED_KEY.len() +
 
 /// A database without writes merges its flushes if it has this many.
 const RESTING_FLUSHES_MIN: u64 = 4;
-/// A smaller value may share its log entry with others, which the cache must not keep alive: it gets a copy. A bundle
-/// takes values below 32 KiB, and a stored value also has a header.
-const OWN_ENTRY_BYTES_MIN: usize = 33 << 10;
 
 impl Live {
     /// Applies a write set. With `logged`, large values go into value files from now on.
@@ -136,47 +132,15 @@ impl Live {
         Ok(())
     }
 
-    /// Replaces what the cache has of the keys of a stored table, and adds the others while there is room.
+    /// See [`follow_flush`].
     fn update_cache(&self, table: &Table, separated: &Separated<'_>) {
         let (cache, name) = (self.shared.value_cache(), self.cache_name.load(Ordering::SeqCst));
         // Values that were only written must not evict those that were read. Followers seldom serve reads, and their
         // copies would take two thirds of the cache. But every replica reads the rows of collections, to change them.
         let adds = self.expects_reads.load(Ordering::Relaxed);
         let adds_any = adds || self.has_redis_types.load(Ordering::SeqCst);
-        if !self.is_cached.fetch_or(adds_any, Ordering::SeqCst) && !adds_any {
-            return;
-        }
-        for ((key, header), (_, pointer)) in table.headers().zip(separated.updated()) {
-            cache.update_pointer(name, key, pointer);
-            if let Some(value) = cache.get(name, key) {
-                cache.store(name, key, with_header(&value, header));
-            }
-        }
-        let mut room_bytes = cache.room_bytes();
-        let has_room = room_bytes >= table.bytes();
-        let adds_pointers = adds && cache.has_room_for_pointers(table.items().count());
-        for (position, (key, item)) in table.items().enumerate() {
-            let Some(pointer) = separated.pointer(position) else {
-                cache.remove(name, key);
-                continue;
-            };
-            match adds_pointers {
-                true => cache.insert_pointer(name, key, pointer),
-                false => cache.update_pointer(name, key, pointer),
-            }
-            let is_row = key.first() == Some(&ROW_TAG);
-            // Most rows of a table replace cached ones, so each new one needs room only for itself.
-            let mut takes_room = || {
-                let bytes = ValueCache::item_bytes(key, item.data().unwrap_or_default());
-                room_bytes.checked_sub(bytes).map(|rest| room_bytes = rest).is_some()
-            };
-            if (has_room && adds) || cache.contains(name, key) || (is_row && takes_room()) {
-                let value = match item.data() {
-                    Some(data) if data.len() < OWN_ENTRY_BYTES_MIN && !is_row => Bytes::copy_from_slice(data),
-                    _ => item.to_bytes().expect("a pointer has a value"),
-                };
-                cache.store(name, key, value);
-            }
+        if self.is_cached.fetch_or(adds_any, Ordering::SeqCst) || adds_any {
+            follow_flush(cache, name, table, separated, adds);
         }
     }
 
