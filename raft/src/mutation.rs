@@ -256,6 +256,12 @@ pub enum AddedMutation {
     CacheKeepsRemovedKey,
     /// The cache: keeps the old pointer of a value that the collector has moved, or that was repaired.
     CacheMissesMove,
+    /// The cache: takes the result of a read although a flush or the collector may have replaced it since its lookup.
+    CacheLateRead,
+    /// The cache: keeps the values of a removed range, such as those that a split has moved.
+    CacheKeepsRemovedRange,
+    /// Reads: a lookup continues after the read of a block, although the stored state has changed meanwhile.
+    ResumeOnLaterState,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -313,6 +319,9 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("unread-key-is-missing", AddedMutation::UnreadKeyIsMissing),
     ("cache-keeps-removed-key", AddedMutation::CacheKeepsRemovedKey),
     ("cache-misses-move", AddedMutation::CacheMissesMove),
+    ("cache-late-read", AddedMutation::CacheLateRead),
+    ("cache-keeps-removed-range", AddedMutation::CacheKeepsRemovedRange),
+    ("resume-on-later-state", AddedMutation::ResumeOnLaterState),
 ];
 
 impl AddedMutation {

@@ -62,6 +62,19 @@ const ELSEWHERE: &[(&str, &str)] = &[
         "found by routine_pass_is_due_after_half_the_interval_and_survives_a_restart of engine/rocks; here a scrub \
          takes one step",
     ),
+    (
+        "cache-late-read",
+        "found by a_read_from_before_a_new_header_does_not_cache_the_old_one of engine/rocks; here only lookups fill \
+         the cache",
+    ),
+    (
+        "cache-keeps-removed-range",
+        "found by a_removed_range_leaves_the_cache of engine/rocks; here a range is removed key by key",
+    ),
+    (
+        "resume-on-later-state",
+        "found by a_lookup_never_returns_a_later_state of engine/rocks; here engines have no tables",
+    ),
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {

@@ -3,6 +3,7 @@
 mod blocks;
 mod catalog;
 mod headers;
+mod ranges;
 mod renames;
 mod space;
 

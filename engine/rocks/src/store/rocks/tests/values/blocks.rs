@@ -71,13 +71,21 @@ fn a_lookup_never_returns_a_later_state() {
     store.delete([3000, 6000].into_iter());
     assert_eq!(follow(young), Lookup::Found(small(3000).into()));
     store.flush().expect("flush");
-    assert_eq!(follow(flushed), Lookup::NotInMemory);
+    assert_eq!(follow(flushed), Lookup::NotInMemory, "the lookup ends with its state");
 
     let folder = tempfile::tempdir().expect("a temporary folder");
     let store = cold(folder.path());
     let removed = store.engine.seek_all(&[&key(9000)]).expect("seek").expect("reads").remove(0);
     store.write(&[Write::DeleteRange { start: &key(0), end: &key(KEYS) }]);
-    assert_eq!(follow(removed), Lookup::NotInMemory);
+    assert_eq!(follow(removed), Lookup::NotInMemory, "the lookup ends with its state");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+#[should_panic(expected = "the lookup ends with its state")]
+fn lookup_that_resumes_on_a_later_state_is_found() {
+    raft::mutation::set_added(Some(raft::mutation::AddedMutation::ResumeOnLaterState));
+    a_lookup_never_returns_a_later_state();
 }
 
 #[test]

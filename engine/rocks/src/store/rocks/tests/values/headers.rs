@@ -54,7 +54,7 @@ fn check(engine: &RocksEngine, expected: &Bytes) {
     let (Lookup::Found(start), left_out) = engine.get_start(KEY, ReadTier::All).expect("a lookup") else {
         panic!("the key exists");
     };
-    assert_eq!(start, expected.slice(..expected.len() - left_out));
+    assert_eq!(start, expected.slice(..expected.len() - left_out), "a lookup finds the last header");
     // A scan opens the file, and caches nothing.
     assert_eq!(engine.scan(KEY, b"\x02", 9, 9999).expect("scan").items[0].1, *expected);
     let page = engine.scan_headers(KEY, b"\x02", 9, 9999).expect("scan");
@@ -111,6 +111,14 @@ fn a_read_from_before_a_new_header_does_not_cache_the_old_one() {
     engine.flush().expect("flush");
     assert_eq!(finish(&*read), string(2, 7));
     check(&engine, &string(2, 7));
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+#[should_panic(expected = "a lookup finds the last header")]
+fn cache_that_takes_a_late_read_is_found() {
+    raft::mutation::set_added(Some(raft::mutation::AddedMutation::CacheLateRead));
+    a_read_from_before_a_new_header_does_not_cache_the_old_one();
 }
 
 #[test]

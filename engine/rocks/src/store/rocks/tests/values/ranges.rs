@@ -1,0 +1,25 @@
+//! Removed ranges, whose keys the cache cannot remove one by one.
+
+use super::*;
+
+#[test]
+fn a_removed_range_leaves_the_cache() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = Logging::open(folder.path(), &shared(4 << 20));
+    let get = |tier| store.get(&key(0), tier).expect("get");
+    store.put(0..1, 1);
+    store.flush().expect("flush");
+    for tier in [ReadTier::All, ReadTier::Memory] {
+        assert!(get(tier) == Lookup::Found(value(0, 1).into()));
+    }
+    store.write(&[Write::DeleteRange { start: &key(0), end: &key(1) }]);
+    assert!(get(ReadTier::All) == Lookup::Missing, "the cache forgets a removed range");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+#[should_panic(expected = "the cache forgets a removed range")]
+fn cache_that_keeps_a_removed_range_is_found() {
+    raft::mutation::set_added(Some(raft::mutation::AddedMutation::CacheKeepsRemovedRange));
+    a_removed_range_leaves_the_cache();
+}
