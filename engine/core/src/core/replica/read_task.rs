@@ -343,6 +343,10 @@ impl ReadTask {
             Ok(Ok(Some(own))) if self.has_moved(own.slots) => {
                 Err(Refusal::Unavailable { why: SPLITTING.to_owned() })
             }
+            // The engine may have been trimmed before it was destroyed. Only a view keeps its keys.
+            Err(error @ StoreError::Destroyed { .. }) if !matches!(self.query, Query::Page(_)) => {
+                Err(Refusal::Unavailable { why: error.to_string() })
+            }
             Ok(Ok(_)) | Err(StoreError::Destroyed { .. }) => Ok(()),
             Ok(Err(error)) => Err(failed(error.to_string())),
             Err(error) => Err(failed(error.to_string())),

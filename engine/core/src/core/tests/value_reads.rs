@@ -31,6 +31,8 @@ struct InFiles {
     cached: Mutex<Vec<Vec<u8>>>,
     /// True if a split has left the shard with one other slot.
     is_trimmed: AtomicBool,
+    /// True if the engine is destroyed between a read and the check of its slots.
+    is_destroyed: AtomicBool,
 }
 
 /// The read of a block, and what its lookup finds next.
@@ -82,6 +84,9 @@ impl StorageEngine for InFiles {
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         Ok(match self.inner.get(key, ReadTier::All)? {
+            _ if key == [META_TAG, b'h'] && self.is_destroyed.load(Ordering::Relaxed) => {
+                return Err(StoreError::Destroyed { path: "state".into() });
+            }
             _ if key == [META_TAG, b'h'] && self.is_trimmed.load(Ordering::Relaxed) => {
                 Located::Known(Lookup::Found(Bytes::from_static(&[1, 0, 0, 0, 0, 1])))
             }
@@ -199,8 +204,9 @@ impl Fixture {
         }
         let leader = cluster.leader_of("k");
         let replica = cluster.node(leader).core.shards.replica_mut(shard_of("k"));
-        let (lookups, cached, is_trimmed) = Default::default();
-        let engine = Arc::new(InFiles { inner: replica.engine.clone(), lookups, cached, is_trimmed });
+        let (lookups, cached, is_trimmed, is_destroyed) = Default::default();
+        let inner = replica.engine.clone();
+        let engine = Arc::new(InFiles { inner, lookups, cached, is_trimmed, is_destroyed });
         replica.engine = engine.clone();
         Fixture { cluster, leader, engine }
     }
@@ -326,6 +332,16 @@ fn a_program_that_runs_again_after_a_trim_is_refused() {
         let (done, rounds) = resume(&mut task);
         assert!(done.is_none() && !rounds.is_empty(), "{count}");
         assert!(matches!(answer(task.run(ReadTier::All)), Err(Refusal::Unavailable { .. })));
+    }
+}
+
+#[test]
+fn a_read_is_refused_if_its_slots_can_no_longer_be_checked() {
+    let mut it = Fixture::new();
+    let task = it.ask(execute("k", READ, &[&["GET", "{k}cold"]]));
+    it.engine.is_destroyed.store(true, Ordering::Relaxed);
+    for done in [task.run(ReadTier::All), task.try_run()] {
+        assert!(matches!(answer(done), Err(Refusal::Unavailable { .. })));
     }
 }
 
