@@ -342,6 +342,17 @@ fn members_come_from_reports_and_not_from_the_map() {
 }
 
 #[test]
+fn first_core_passes_repeated_reports_on_but_no_older_ones() {
+    let mut first = core(2, founding());
+    for (term, is_passed_on) in [(2, true), (2, true), (1, false)] {
+        first.settle().for_each(drop);
+        let report = ShardReport { term, index: 1, leader: 1, voters: vec![1], ..ShardReport::default() };
+        first.handle(Event::Reports(vec![report]));
+        assert_eq!(first.settle().any(|effect| matches!(effect, Effect::Report(_))), is_passed_on, "{term}");
+    }
+}
+
+#[test]
 fn a_whole_map_from_one_node_needs_confirmation() {
     let mut world = World::begun();
     // Node 2 knows from reports that three nodes have a replica of the meta shard.
