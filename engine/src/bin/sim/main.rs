@@ -1,8 +1,8 @@
 //! `sim`: runs simulated clusters: one seed, or as many as fit a given time. `tools/sim` is the usual way to call it.
 
 use std::process::ExitCode;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
@@ -10,6 +10,8 @@ use engine_sim::sim::{self, AddedCounts, Counts, Options, Report, trace};
 
 #[cfg(feature = "mutations")]
 mod mutations;
+#[cfg(feature = "mutations")]
+use mutations::{build_in, prove_mutations};
 
 /// Runs whole clusters of RingKV in simulation, under faults and checkers.
 #[derive(Parser, Debug)]
@@ -71,30 +73,6 @@ fn main() -> ExitCode {
     }
 }
 
-#[cfg(feature = "mutations")]
-fn prove_mutations(arguments: &Arguments) -> ExitCode {
-    let effort = mutations::Effort {
-        seeds: arguments.seeds.unwrap_or(50),
-        seeds_max: arguments.seeds_max,
-        from: arguments.seed_from,
-        jobs: jobs(arguments),
-    };
-    mutations::prove(effort, arguments.mutate.as_deref())
-}
-
-/// Activates a deliberate bug in all clusters simulated by this thread.
-#[cfg(feature = "mutations")]
-fn build_in(name: Option<&str>) {
-    let Some(name) = name else { return };
-    if let Some((_, mutation)) = raft::mutation::ALL.iter().find(|(known, _)| *known == name) {
-        raft::mutation::set(Some(*mutation));
-    } else if let Some((_, mutation)) = raft::mutation::ALL_ADDED.iter().find(|(known, _)| *known == name) {
-        raft::mutation::set_added(Some(*mutation));
-    } else {
-        mutations::refuse(name);
-    }
-}
-
 #[cfg(not(feature = "mutations"))]
 fn prove_mutations(_: &Arguments) -> ExitCode {
     eprintln!("this build has no mutations; build it with --features mutations");
@@ -117,7 +95,7 @@ fn jobs(arguments: &Arguments) -> usize {
 fn options(arguments: &Arguments, seed: u64) -> Options {
     let mut options = Options { seconds: arguments.seconds, trace: arguments.trace, ..Options::new(seed) };
     if let Some(name) = &arguments.mutate {
-        options.rerun = options.rerun.replace("--features sim", "--features mutations") + " --mutate " + name;
+        options.rerun.push_str(&format!(" --mutate {name}"));
     }
     if arguments.seconds != sim::SECONDS {
         options.rerun.push_str(&format!(" --seconds {}", arguments.seconds));
@@ -172,9 +150,9 @@ fn sweep(arguments: &Arguments) -> ExitCode {
     let seconds = arguments.sweep.unwrap_or(if arguments.seeds.is_some() { u64::MAX / 2 } else { 60 });
     let until = Duration::from_secs(seconds);
     let last = arguments.seeds.map_or(u64::MAX, |seeds| arguments.seed_from + seeds - 1);
-    let next = Arc::new(AtomicU64::new(arguments.seed_from));
-    let failed = Arc::new(AtomicBool::new(false));
-    let total = Arc::new(Mutex::new(Total::default()));
+    let next = AtomicU64::new(arguments.seed_from);
+    let failed = AtomicBool::new(false);
+    let total = Mutex::new(Total::default());
     std::thread::scope(|scope| {
         for _ in 0..jobs {
             scope.spawn(|| {

@@ -8,7 +8,9 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use raft::mutation::{ALL, ALL_ADDED};
+use raft::mutation::{ALL, ALL_ADDED, set, set_added};
+
+use super::{Arguments, jobs};
 
 /// Result for one bug.
 #[derive(Clone, Debug)]
@@ -18,27 +20,6 @@ struct Row {
     first: Option<(u64, String)>,
     found: u64,
     run: u64,
-}
-
-/// Result of a process that ran seeds with a bug.
-enum Ended {
-    /// All seeds ran without a failure.
-    Unnoticed,
-    /// This seed failed, with this property or assertion.
-    Found(u64, String),
-}
-
-/// Settings of a proof.
-#[derive(Clone, Copy, Debug)]
-pub struct Effort {
-    /// Number of seeds for each bug.
-    pub seeds: u64,
-    /// Number of seeds after which an unfound bug counts as survived.
-    pub seeds_max: u64,
-    /// The first seed.
-    pub from: u64,
-    /// Number of bugs to run in parallel.
-    pub jobs: usize,
 }
 
 /// Bugs that a simulated cluster hides, and the tests that find them.
@@ -81,26 +62,38 @@ fn names() -> impl Iterator<Item = &'static str> {
     ALL.iter().map(|(name, _)| *name).chain(ALL_ADDED.iter().map(|(name, _)| *name))
 }
 
+/// Activates a deliberate bug in all clusters simulated by this thread.
+pub(super) fn build_in(name: Option<&str>) {
+    let Some(name) = name else { return };
+    if let Some((_, mutation)) = ALL.iter().find(|(known, _)| *known == name) {
+        set(Some(*mutation));
+    } else if let Some((_, mutation)) = ALL_ADDED.iter().find(|(known, _)| *known == name) {
+        set_added(Some(*mutation));
+    } else {
+        refuse(name);
+    }
+}
+
 /// Ends the process, because there is no bug with this name.
-pub fn refuse(name: &str) -> ! {
+fn refuse(name: &str) -> ! {
     eprintln!("there is no mutation {name}; choose one of: {}", names().collect::<Vec<_>>().join(", "));
     std::process::exit(2);
 }
 
-/// Runs every bug, or `only` those in a list with commas. Prints the table, and fails if one survives.
-pub fn prove(effort: Effort, only: Option<&str>) -> ExitCode {
+/// Runs every bug, or those that `--mutate` lists. Prints the table, and fails if one survives.
+pub(super) fn prove_mutations(arguments: &Arguments) -> ExitCode {
     let known = |name: &str| names().find(|known| *known == name).unwrap_or_else(|| refuse(name));
-    let chosen: Vec<&'static str> = match only {
+    let chosen: Vec<&'static str> = match &arguments.mutate {
         Some(only) => only.split(',').map(known).collect(),
         None => names().filter(|name| !is_elsewhere(name)).collect(),
     };
     let next = AtomicUsize::new(0);
     let rows = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        for _ in 0..effort.jobs {
+        for _ in 0..jobs(arguments) {
             scope.spawn(|| {
                 while let Some(name) = chosen.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let row = look_for(name, effort).unwrap_or_else(|error| panic!("{name}: {error}"));
+                    let row = look_for(name, arguments).unwrap_or_else(|error| panic!("{name}: {error}"));
                     eprintln!("{}", line(&row));
                     rows.lock().expect("no thread panics and lives").push(row);
                 }
@@ -132,15 +125,16 @@ fn line(row: &Row) -> String {
     }
 }
 
-fn look_for(name: &'static str, effort: Effort) -> io::Result<Row> {
+fn look_for(name: &'static str, arguments: &Arguments) -> io::Result<Row> {
+    let (from, seeds, seeds_max) = (arguments.seed_from, arguments.seeds.unwrap_or(50), arguments.seeds_max);
     let mut row = Row { name, first: None, found: 0, run: 0 };
-    let (mut seed, mut end) = (effort.from, effort.from + effort.seeds);
+    let (mut seed, mut end) = (from, from + seeds);
     while seed < end {
         match run(Some(name), seed, end - seed)? {
-            Ended::Unnoticed => seed = end,
-            Ended::Found(at, by) => {
+            None => seed = end,
+            Some((at, by)) => {
                 // A seed that also fails without the bug proves nothing about it.
-                if let Ended::Found(..) = run(None, at, 1)? {
+                if run(None, at, 1)?.is_some() {
                     return Err(io::Error::other(format!("seed {at} fails without any mutation")));
                 }
                 row.found += 1;
@@ -148,16 +142,17 @@ fn look_for(name: &'static str, effort: Effort) -> io::Result<Row> {
                 seed = at + 1;
             }
         }
-        if seed == end && row.first.is_none() && end < effort.from + effort.seeds_max {
-            end += effort.seeds.min(effort.from + effort.seeds_max - end);
+        if seed == end && row.first.is_none() && end < from + seeds_max {
+            end += seeds.min(from + seeds_max - end);
         }
     }
-    row.run = end - effort.from;
+    row.run = end - from;
     Ok(row)
 }
 
-/// Runs seeds in a separate process, with one bug or without, up to the first failure.
-fn run(name: Option<&str>, from: u64, seeds: u64) -> io::Result<Ended> {
+/// Runs seeds in a separate process, with one bug or without, up to the first failure. Returns its seed, and the
+/// property or assertion that failed.
+fn run(name: Option<&str>, from: u64, seeds: u64) -> io::Result<Option<(u64, String)>> {
     let mutate = name.map(|name| ["--mutate", name]);
     let output = Command::new(std::env::current_exe()?)
         .args(mutate.iter().flatten())
@@ -165,7 +160,7 @@ fn run(name: Option<&str>, from: u64, seeds: u64) -> io::Result<Ended> {
         .stdin(Stdio::null())
         .output()?;
     if output.status.success() {
-        return Ok(Ended::Unnoticed);
+        return Ok(None);
     }
     let text = String::from_utf8_lossy(&output.stderr);
     let mut lines = text.lines().skip_while(|line| !line.starts_with("seed "));
@@ -180,5 +175,5 @@ fn run(name: Option<&str>, from: u64, seeds: u64) -> io::Result<Ended> {
         Some((_, place)) => format!("assertion at {}", place.rsplitn(3, ':').last().unwrap_or(place)),
         None => what.split(": ").next().unwrap_or(what).to_owned(),
     };
-    Ok(Ended::Found(seed, by))
+    Ok(Some((seed, by)))
 }
