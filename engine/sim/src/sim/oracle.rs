@@ -69,11 +69,24 @@ struct Shard {
     completeness: LeaderCompleteness,
     commitment: commitment::Commitment,
     reference: reference::Reference,
-    conf_changes: usize,
     /// Index of the last membership change.
     last_conf_change: u64,
+}
+
+/// What the checkers of all shards share. The world takes the news after each turn.
+#[derive(Default)]
+pub struct Shared {
+    sent: Sent,
+    /// What the committed entries contain.
+    pub tally: Tally,
     /// Child shards of recent splits that are not registered yet.
     cut_off: Vec<(u32, Shard)>,
+    /// News: the number of replicas that became leader.
+    pub elections: usize,
+    /// News: true if a membership change was committed.
+    pub has_conf_change: bool,
+    /// News: the programs with a session that were executed or repeated, in the order of each log.
+    pub executions: Vec<Execution>,
 }
 
 /// State of a replica after its core's last turn.
@@ -99,13 +112,7 @@ pub struct Oracle {
     shards: Vec<Shard>,
     /// By node (from 1) and shard; `None` while the node is down.
     seen: Vec<Vec<Option<Seen>>>,
-    /// Nodes that became leader of some shard since the last query.
-    elected: Vec<u64>,
-    /// Number of membership changes committed since the last query.
-    conf_changes: usize,
-    /// The programs with a session that were executed since the last query, in the order of each log.
-    executions: Vec<Execution>,
-    sent: Sent,
+    pub shared: Shared,
     maps: same_map::SameMap,
     /// The highest feature level that a replica of the meta shard has applied.
     level: Level,
@@ -127,8 +134,8 @@ impl Oracle {
     }
 
     /// Registers child shards after a split.
-    fn take_in(&mut self, cut_off: Vec<(u32, Shard)>) {
-        for (number, shard) in cut_off {
+    fn take_in(&mut self) {
+        for (number, shard) in self.shared.cut_off.drain(..) {
             assert_eq!(usize_of(number), self.shards.len(), "a new shard takes the next number");
             self.shards.push(shard);
             self.seen.iter_mut().for_each(|seen| seen.push(None));
@@ -161,16 +168,9 @@ impl Oracle {
             };
             let shard = &mut self.shards[usize_of(replica.id.shard)];
             let led = seen.role == Role::Leader;
-            let verdict = shard.observe(&mut seen, core, replica, disk, &self.sent);
-            let conf_changes = std::mem::take(&mut shard.conf_changes);
-            let cut_off = std::mem::take(&mut shard.cut_off);
-            let executions = std::mem::take(&mut shard.reference.executions);
-            self.executions.extend(executions);
-            self.take_in(cut_off);
-            self.conf_changes += conf_changes;
-            if seen.role == Role::Leader && !led {
-                self.elected.push(node);
-            }
+            let verdict = shard.observe(&mut seen, core, replica, disk, &mut self.shared);
+            self.take_in();
+            self.shared.elections += usize::from(seen.role == Role::Leader && !led);
             *self.seen_mut(node, replica.id.shard) = Some(seen);
             verdict?;
         }
@@ -179,7 +179,7 @@ impl Oracle {
 
     /// Checks that the logs contain nothing that a node of the cluster's feature level could not read.
     fn check_level(&self) -> Verdict {
-        let (tally, level) = (self.tally(), self.level);
+        let (tally, level) = (self.shared.tally, self.level);
         if (tally.bundles > 0 && level < level::BUNDLES)
             || (tally.compressed > 0 && level < level::COMPRESSION)
             || (tally.of_redis_types > 0 && level < level::REDIS_TYPES)
@@ -191,30 +191,9 @@ impl Oracle {
         Ok(())
     }
 
-    /// Returns what the committed entries of all shards contain.
-    pub fn tally(&self) -> Tally {
-        self.shards.iter().map(|shard| shard.reference.tally).fold(Tally::default(), |sum, it| Tally {
-            bundles: sum.bundles + it.bundles,
-            bundled_puts: sum.bundled_puts + it.bundled_puts,
-            compressed: sum.compressed + it.compressed,
-            of_redis_types: sum.of_redis_types + it.of_redis_types,
-            computed: sum.computed + it.computed,
-        })
-    }
-
     /// Takes note of a client's program that writes, and of its session and sequence number.
     pub fn note_program(&mut self, stamp: Option<(u64, u64)>, program: &Program) {
-        self.sent.note(stamp, program);
-    }
-
-    /// Returns the nodes that became leader of some shard since the last call.
-    pub fn take_elected(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.elected)
-    }
-
-    /// Returns the programs with a session that were executed or repeated since the last call.
-    pub fn take_executions(&mut self) -> Vec<Execution> {
-        std::mem::take(&mut self.executions)
+        self.shared.sent.note(stamp, program);
     }
 
     /// Returns the index of a shard's last membership change; 0 if there was none.
@@ -231,11 +210,6 @@ impl Oracle {
                 seen.mirror.entry(index).is_some_and(|entry| entry.kind == EntryKind::ConfChange)
             })
         })
-    }
-
-    /// Returns the number of membership changes committed since the last call.
-    pub fn take_conf_changes(&mut self) -> usize {
-        std::mem::take(&mut self.conf_changes)
     }
 
     /// Forgets the state of a node whose process has ended.
@@ -322,9 +296,7 @@ impl Shard {
             completeness: LeaderCompleteness::default(),
             commitment,
             reference,
-            conf_changes: 0,
             last_conf_change: 0,
-            cut_off: Vec::new(),
         }
     }
 
@@ -334,7 +306,7 @@ impl Shard {
         core: &Core,
         replica: &Replica,
         disk: &SimDisk,
-        sent: &Sent,
+        shared: &mut Shared,
     ) -> Verdict {
         let is_new = seen.end_lsn == Lsn(u64::MAX);
         self.observe_log(seen, core, replica, disk)?;
@@ -342,7 +314,7 @@ impl Shard {
             open_changes::check(seen.raft_id, &seen.mirror, replica.raft.committed().0)?;
         }
         self.observe_flushes(seen, core, replica, disk);
-        self.observe_commits(seen, replica, sent)?;
+        self.observe_commits(seen, replica, shared)?;
         if seen.conf_index != replica.members.index.0 {
             (seen.conf_index, seen.conf_state) = (replica.members.index.0, replica.raft.conf_state());
         }
@@ -395,7 +367,7 @@ impl Shard {
         seen.flushed = seen.flushed.max(flushed);
     }
 
-    fn observe_commits(&mut self, seen: &mut Seen, replica: &Replica, sent: &Sent) -> Verdict {
+    fn observe_commits(&mut self, seen: &mut Seen, replica: &Replica, shared: &mut Shared) -> Verdict {
         let (before, committed) = (seen.cursors.committed, replica.raft.committed().0);
         if committed == before {
             return Ok(());
@@ -413,13 +385,13 @@ impl Shard {
             if self.commitment.observe(seen.raft_id, entry, &confs)? {
                 newest = Some(entry.term);
                 if entry.kind == EntryKind::ConfChange {
-                    self.conf_changes += 1;
+                    shared.has_conf_change = true;
                     self.last_conf_change = index;
                 }
                 if let Some((into, reference)) = self.reference.split_by(entry) {
-                    self.cut_off.push((into, Shard::new(self.commitment.of_cut_off(), reference)));
+                    shared.cut_off.push((into, Shard::new(self.commitment.of_cut_off(), reference)));
                 }
-                self.reference.apply(entry, sent)?;
+                self.reference.apply(entry, shared)?;
             }
         }
         if let Some(of) = newest.filter(|of| replica.raft.is_leader() && *of != term) {

@@ -257,7 +257,7 @@ impl World {
 
     /// Checks the programs that were committed since the last call against the models.
     pub(super) fn follow_executions(&mut self) -> Verdict {
-        for mut execution in self.oracle.take_executions() {
+        for mut execution in std::mem::take(&mut self.oracle.shared.executions) {
             // Retries are left to the checker of sessions.
             let Some((application, job)) = self.queues.open.remove(&execution.stamp) else { continue };
             note!(self.now, 0, 0, "job executed", index = execution.index, is_script = job.is_script());

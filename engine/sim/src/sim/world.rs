@@ -243,7 +243,7 @@ impl World {
     pub fn account(&mut self) -> (u64, u64, Counts, AddedCounts) {
         self.counts.cut = u64::from(self.oracle.shards() - 1 - self.setup.plan.shards);
         self.counts.committed = (0..self.oracle.shards()).map(|shard| self.oracle.committed(shard)).sum();
-        let Tally { bundles, bundled_puts, compressed, computed, .. } = self.oracle.tally();
+        let Tally { bundles, bundled_puts, compressed, computed, .. } = self.oracle.shared.tally;
         let added = AddedCounts { bundles, bundled_puts, compressed, computed, ..self.added_counts };
         (self.now, self.workload.answered(), self.counts, added)
     }
@@ -535,8 +535,8 @@ impl World {
         }
         self.oracle.observe(node.id, core, &slot.disk)?;
         self.follow_executions()?;
-        self.oracle.take_elected().into_iter().for_each(|node| self.on_elected(index_of(node)));
-        if self.oracle.take_conf_changes() > 0 {
+        (0..std::mem::take(&mut self.oracle.shared.elections)).for_each(|_| self.on_elected(place.node));
+        if std::mem::take(&mut self.oracle.shared.has_conf_change) {
             self.on_conf_change();
         }
         self.note_lost_time(place);

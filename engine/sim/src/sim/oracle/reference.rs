@@ -10,11 +10,11 @@ use raft::testing::checker::Violation;
 use raft::{ConfState, Entry};
 
 use super::super::store::SimEngine;
-use super::computed::{Computed, Sent};
+use super::computed::Computed;
 use super::exactly_once::ExactlyOnce;
 use super::unique_versions::{UniqueVersions, Writer};
 use super::writes::{Write, Writes, record_of};
-use super::{Tally, Verdict, violated};
+use super::{Shared, Verdict, violated};
 use crate::core::machine_entry;
 use crate::machine::command::{Expected, Op, Record, decode_collect};
 use crate::machine::{Machine, MutationOutcome, Outcome, SessionLimits, split};
@@ -48,10 +48,6 @@ pub struct Reference {
     values: HashMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     exactly_once: ExactlyOnce,
     versions: UniqueVersions,
-    /// Counts the entries of this shard only, not those of its parent.
-    pub tally: Tally,
-    /// The programs that the oracle has not taken yet.
-    pub executions: Vec<Execution>,
     limits: SessionLimits,
 }
 
@@ -68,8 +64,6 @@ impl Reference {
             values: HashMap::new(),
             exactly_once: ExactlyOnce::default(),
             versions: UniqueVersions::default(),
-            tally: Tally::default(),
-            executions: Vec::new(),
             limits,
         }
     }
@@ -94,15 +88,13 @@ impl Reference {
             values: self.values.clone(),
             exactly_once: self.exactly_once.clone(),
             versions: self.versions.clone(),
-            tally: Tally::default(),
-            executions: Vec::new(),
             limits: self.limits,
         };
         Some((cut.into, child))
     }
 
     /// Applies the next committed entry.
-    pub fn apply(&mut self, entry: &Entry, sent: &Sent) -> Verdict {
+    pub fn apply(&mut self, entry: &Entry, shared: &mut Shared) -> Verdict {
         let index = entry.index.0;
         let entry = machine_entry(entry.clone(), true);
         let payload = entry.payload.clone();
@@ -122,7 +114,7 @@ impl Reference {
             detail: error.to_string(),
         })?;
         self.hashes.push(self.engine.hash());
-        self.tally.of_redis_types +=
+        shared.tally.of_redis_types +=
             u64::from(writes.needs_redis_types() || decode_collect(&payload).is_some());
         if writes.all.is_empty() {
             return Ok(());
@@ -132,20 +124,20 @@ impl Reference {
             let detail = format!("entry {index} has {} writes and returns {applied:?}", writes.all.len());
             return violated("every write has an outcome", detail);
         }
-        self.tally.compressed += u64_of(writes.compressed());
-        self.tally.computed += u64::from(computed.is_some());
+        shared.tally.compressed += u64_of(writes.compressed());
+        shared.tally.computed += u64::from(computed.is_some());
         if let Some((program, before)) = computed
             && let (session, outcome @ Outcome::Executed(_)) = (writes.all[0].session, &applied.outcomes[0].1)
             && !session.is_some_and(|it| self.exactly_once.has_executed(&it))
         {
-            sent.check(
+            shared.sent.check(
                 session,
                 &Computed { index, clock_ms, program, outcome, before, after: &self.engine },
             )?;
         }
         if writes.is_bundle {
-            self.tally.bundles += 1;
-            self.tally.bundled_puts += u64_of(writes.all.len());
+            shared.tally.bundles += 1;
+            shared.tally.bundled_puts += u64_of(writes.all.len());
         }
         let answered =
             || writes.all.iter().zip(applied.outcomes.iter().map(|(_, outcome)| outcome)).enumerate();
@@ -164,7 +156,7 @@ impl Reference {
             if let (Some(session), Some(replies)) = (write.session, replies) {
                 let (stamp, outcome) = ((session.client, session.sequence), outcome.clone());
                 let (clock_ms, script_ms) = (self.machine.clock_ms(), writes.script_ms());
-                self.executions.push(Execution { stamp, index, clock_ms, script_ms, replies, outcome });
+                shared.executions.push(Execution { stamp, index, clock_ms, script_ms, replies, outcome });
             }
         }
         Ok(())
