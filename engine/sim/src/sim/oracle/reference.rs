@@ -36,10 +36,17 @@ pub struct Execution {
     pub outcome: Outcome,
 }
 
-/// The state machine and its history. A child shard inherits its parent's history up to the split.
+/// The state machine and its history.
 pub struct Reference {
     engine: Arc<SimEngine>,
     machine: Machine,
+    limits: SessionLimits,
+    past: Past,
+}
+
+/// The history of a shard. A child shard inherits its parent's history up to the split.
+#[derive(Clone, Default)]
+struct Past {
     /// Hash of the state after each entry, from index 1.
     hashes: Vec<u64>,
     /// By entry and the stored keys of the write.
@@ -48,24 +55,18 @@ pub struct Reference {
     values: HashMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     exactly_once: ExactlyOnce,
     versions: UniqueVersions,
-    limits: SessionLimits,
 }
 
 impl Reference {
     /// Starts with an empty log.
     pub fn new(founders: &ConfState, limits: SessionLimits) -> Reference {
-        let engine = Arc::new(SimEngine::plain());
+        Reference::open(SimEngine::plain(), founders, limits, Past::default())
+    }
+
+    fn open(engine: SimEngine, founders: &ConfState, limits: SessionLimits, past: Past) -> Reference {
+        let engine = Arc::new(engine);
         let machine = super::super::open_machine(engine.clone(), founders, limits);
-        Reference {
-            engine,
-            machine,
-            hashes: Vec::new(),
-            outcomes: HashMap::new(),
-            values: HashMap::new(),
-            exactly_once: ExactlyOnce::default(),
-            versions: UniqueVersions::default(),
-            limits,
-        }
+        Reference { engine, machine, limits, past }
     }
 
     /// If the given entry, the next one to be committed, splits the shard: returns the child and its initial
@@ -73,23 +74,12 @@ impl Reference {
     pub fn split_by(&self, entry: &Entry) -> Option<(u32, Reference)> {
         let entry = machine_entry(entry.clone(), false);
         let cut = self.machine.split_by(&entry)?;
-        let engine = Arc::new(SimEngine::plain());
+        let engine = SimEngine::plain();
         engine.install(&self.engine.image());
         let at = Applied { index: entry.index, term: entry.term };
-        split::found(engine.as_ref(), &cut, at).expect("a simulated engine always can");
-        let machine = super::super::open_machine(engine.clone(), &cut.founders, self.limits);
-        let mut hashes = self.hashes.clone();
-        hashes.push(engine.hash());
-        let child = Reference {
-            engine,
-            machine,
-            hashes,
-            outcomes: self.outcomes.clone(),
-            values: self.values.clone(),
-            exactly_once: self.exactly_once.clone(),
-            versions: self.versions.clone(),
-            limits: self.limits,
-        };
+        split::found(&engine, &cut, at).expect("a simulated engine always can");
+        let mut child = Reference::open(engine, &cut.founders, self.limits, self.past.clone());
+        child.past.hashes.push(child.engine.hash());
         Some((cut.into, child))
     }
 
@@ -113,7 +103,7 @@ impl Reference {
             property: "what is committed can be applied",
             detail: error.to_string(),
         })?;
-        self.hashes.push(self.engine.hash());
+        self.past.hashes.push(self.engine.hash());
         shared.tally.of_redis_types +=
             u64::from(writes.needs_redis_types() || decode_collect(&payload).is_some());
         if writes.all.is_empty() {
@@ -128,7 +118,7 @@ impl Reference {
         shared.tally.computed += u64::from(computed.is_some());
         if let Some((program, before)) = computed
             && let (session, outcome @ Outcome::Executed(_)) = (writes.all[0].session, &applied.outcomes[0].1)
-            && !session.is_some_and(|it| self.exactly_once.has_executed(&it))
+            && !session.is_some_and(|it| self.past.exactly_once.has_executed(&it))
         {
             shared.sent.check(
                 session,
@@ -177,7 +167,7 @@ impl Reference {
             if let MutationOutcome::Put { version } | MutationOutcome::Swapped { version } = *outcome
                 && record_of(*op).is_some()
             {
-                self.versions.observe(op.key().as_bytes(), version, writer)?;
+                self.past.versions.observe(op.key().as_bytes(), version, writer)?;
             }
         }
         Ok(())
@@ -190,13 +180,13 @@ impl Reference {
             return Ok(());
         }
         if let Some(session) = &write.session {
-            self.exactly_once.observe(index, session, outcome, changed, self.machine.forgotten())?;
+            self.past.exactly_once.observe(index, session, outcome, changed, self.machine.forgotten())?;
         }
         let keys = write.keys();
         for key in &keys {
-            self.values.entry(key.clone()).or_default().push((index, stored(&self.engine, key)));
+            self.past.values.entry(key.clone()).or_default().push((index, stored(&self.engine, key)));
         }
-        self.outcomes.insert((index, keys), outcome.clone());
+        self.past.outcomes.insert((index, keys), outcome.clone());
         Ok(())
     }
 
@@ -204,18 +194,18 @@ impl Reference {
     pub fn hash_at(&self, index: u64) -> Option<u64> {
         match index.checked_sub(1) {
             None => Some(0),
-            Some(at) => self.hashes.get(usize_of(at)).copied(),
+            Some(at) => self.past.hashes.get(usize_of(at)).copied(),
         }
     }
 
     /// Returns the outcome of the write with these keys in an entry. A program has no keys here.
     pub fn outcome(&self, index: u64, stored_keys: &[Bytes]) -> Option<&Outcome> {
-        self.outcomes.get(&(index, stored_keys.to_vec()))
+        self.past.outcomes.get(&(index, stored_keys.to_vec()))
     }
 
     /// Returns all values of a key, each with the index from which on it was valid.
     pub fn values(&self, stored_key: &[u8]) -> &[(u64, Option<Bytes>)] {
-        self.values.get(stored_key).map_or(&[], Vec::as_slice)
+        self.past.values.get(stored_key).map_or(&[], Vec::as_slice)
     }
 }
 
