@@ -222,11 +222,6 @@ impl Oracle {
         self.shard(shard).commitment.last()
     }
 
-    /// Checks a state machine that has applied up to `index`; `hash` is that of its engine.
-    pub fn observe_state(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
-        state_equality::check(&self.shard(shard).reference, node, index, hash)
-    }
-
     /// Checks the cluster map and its history in a node's replica of the meta shard.
     pub fn observe_topology(&mut self, node: u64, topology: &Topology) -> Verdict {
         self.level = self.level.max(topology.map().level);
@@ -236,24 +231,6 @@ impl Oracle {
     /// Checks the new map of a core.
     pub fn observe_map(&self, node: u64, core: &Core) -> Verdict {
         self.maps.observe(node, core)
-    }
-
-    /// Checks a snapshot of `shard` that was taken or is about to be installed.
-    pub fn observe_snapshot(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
-        state_equality::check_snapshot(&self.shard(shard).reference, node, index, hash)
-    }
-
-    /// Checks a node's confirmation of a client's write.
-    pub fn observe_claim(&self, node: u64, claim: &Claim) -> Verdict {
-        let shard = self.shard(claim.shard);
-        let seen = &self.seen[usize_of(node)][usize_of(claim.shard)];
-        let flushed = seen.as_ref().map_or(0, |seen| seen.flushed);
-        acknowledgement::check(claim, node, flushed, &shard.commitment, &shard.reference)
-    }
-
-    /// Checks a node's answer to a stale read.
-    pub fn observe_stale_read(&self, node: u64, read: &StaleRead<'_>) -> Verdict {
-        stale_reads::check(&self.shard(read.shard).reference, node, read)
     }
 }
 

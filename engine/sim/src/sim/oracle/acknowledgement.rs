@@ -5,10 +5,9 @@
 use bytes::Bytes;
 use net::protocol::{Answer, WriteConsistency};
 
-use super::commitment::Commitment;
-use super::reference::Reference;
-use super::{Verdict, violated};
+use super::{Oracle, Shard, Verdict, violated};
 use crate::convert;
+use crate::width::usize_of;
 
 /// A node's confirmation of a write, on its way to the client.
 #[derive(Debug)]
@@ -25,40 +24,40 @@ pub struct Claim {
     pub answer: Answer,
 }
 
-/// Checks a confirmation by a node whose disk holds the log up to `flushed`.
-pub fn check(
-    claim: &Claim,
-    node: u64,
-    flushed: u64,
-    commitment: &Commitment,
-    reference: &Reference,
-) -> Verdict {
-    const PROPERTY: &str = "no acknowledgement before its time";
-    match claim.consistency {
-        WriteConsistency::Strong => {
-            if claim.index > commitment.last() {
-                let detail = format!(
-                    "node {node} acknowledges entry {}; only {} are committed",
-                    claim.index,
-                    commitment.last()
-                );
+impl Oracle {
+    /// Checks a node's confirmation of a client's write.
+    pub fn observe_claim(&self, node: u64, claim: &Claim) -> Verdict {
+        const PROPERTY: &str = "no acknowledgement before its time";
+        let Shard { commitment, reference, .. } = self.shard(claim.shard);
+        let flushed = self.seen[usize_of(node)][usize_of(claim.shard)].as_ref().map_or(0, |it| it.flushed);
+        match claim.consistency {
+            WriteConsistency::Strong => {
+                if claim.index > commitment.last() {
+                    let detail = format!(
+                        "node {node} acknowledges entry {}; only {} are committed",
+                        claim.index,
+                        commitment.last()
+                    );
+                    return violated(PROPERTY, detail);
+                }
+                let returned = reference
+                    .outcome(claim.index, &claim.stored_keys)
+                    .cloned()
+                    .map(|outcome| convert::outcome(claim.index, outcome));
+                if !matches!(&returned, Some(Ok(answer)) if *answer == claim.answer) {
+                    let detail = format!(
+                        "node {node} answered {claim:?}, but the state machine returned {returned:?}"
+                    );
+                    return violated("answers are those of the state machine", detail);
+                }
+            }
+            WriteConsistency::Leader if claim.index > flushed => {
+                let detail =
+                    format!("node {node} acknowledges entry {}; {flushed} are on its disk", claim.index);
                 return violated(PROPERTY, detail);
             }
-            let returned = reference
-                .outcome(claim.index, &claim.stored_keys)
-                .cloned()
-                .map(|outcome| convert::outcome(claim.index, outcome));
-            if !matches!(&returned, Some(Ok(answer)) if *answer == claim.answer) {
-                let detail =
-                    format!("node {node} answered {claim:?}, but the state machine returned {returned:?}");
-                return violated("answers are those of the state machine", detail);
-            }
+            WriteConsistency::Leader | WriteConsistency::Eventual => {}
         }
-        WriteConsistency::Leader if claim.index > flushed => {
-            let detail = format!("node {node} acknowledges entry {}; {flushed} are on its disk", claim.index);
-            return violated(PROPERTY, detail);
-        }
-        WriteConsistency::Leader | WriteConsistency::Eventual => {}
+        Ok(())
     }
-    Ok(())
 }

@@ -3,8 +3,7 @@
 
 use bytes::Bytes;
 
-use super::reference::Reference;
-use super::{Verdict, violated};
+use super::{Oracle, Verdict, violated};
 use crate::machine::command::Record;
 
 /// The answer to a stale read of one key.
@@ -20,20 +19,22 @@ pub struct StaleRead<'a> {
     pub value: Option<(u64, &'a Bytes)>,
 }
 
-/// Checks the answer of a node.
-pub fn check(reference: &Reference, node: u64, read: &StaleRead<'_>) -> Verdict {
-    let past = reference.values(read.stored_key);
-    let before = past.partition_point(|(index, _)| *index <= read.applied_index);
-    let at_index = before.checked_sub(1).map_or(&None, |at| &past[at].1);
-    let mut possible = std::iter::once(at_index).chain(past[before..].iter().map(|(_, value)| value));
-    if possible.any(|stored| matches(stored.as_ref(), read.value)) {
-        return Ok(());
+impl Oracle {
+    /// Checks the answer of a node.
+    pub fn observe_stale_read(&self, node: u64, read: &StaleRead<'_>) -> Verdict {
+        let past = self.shard(read.shard).reference.values(read.stored_key);
+        let before = past.partition_point(|(index, _)| *index <= read.applied_index);
+        let at_index = before.checked_sub(1).map_or(&None, |at| &past[at].1);
+        let mut possible = std::iter::once(at_index).chain(past[before..].iter().map(|(_, value)| value));
+        if possible.any(|stored| matches(stored.as_ref(), read.value)) {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {node} answered {read:?}, but from that entry on the key had {:?}",
+            &past[before.saturating_sub(1)..]
+        );
+        violated("stale reads show a prefix", detail)
     }
-    let detail = format!(
-        "node {node} answered {read:?}, but from that entry on the key had {:?}",
-        &past[before.saturating_sub(1)..]
-    );
-    violated("stale reads show a prefix", detail)
 }
 
 fn matches(stored: Option<&Bytes>, answered: Option<(u64, &Bytes)>) -> bool {

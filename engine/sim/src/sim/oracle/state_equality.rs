@@ -1,35 +1,36 @@
 //! Checks that state machines with the same applied index have the same state: that of the log, replayed
 //! entry by entry. A snapshot must equal the replay up to its index.
 
-use super::reference::Reference;
-use super::{Verdict, violated};
+use super::{Oracle, Verdict, violated};
 
-/// Checks a node's state machine that has applied `index`; `hash` is the hash of its state.
-pub fn check(reference: &Reference, node: u64, index: u64, hash: u64) -> Verdict {
-    match reference.hash_at(index) {
-        Some(expected) if expected == hash => Ok(()),
-        Some(expected) => {
-            let detail = format!(
-                "node {node} has applied {index} and holds {hash:#018x}; replaying the log gives {expected:#018x}"
-            );
-            violated("equal state at equal applied index", detail)
-        }
-        None => {
-            let detail = format!("node {node} has applied entry {index}, which is not committed");
-            violated("equal state at equal applied index", detail)
+impl Oracle {
+    /// Checks a node's state machine that has applied `index`; `hash` is the hash of its state.
+    pub fn observe_state(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
+        match self.shard(shard).reference.hash_at(index) {
+            Some(expected) if expected == hash => Ok(()),
+            Some(expected) => {
+                let detail = format!(
+                    "node {node} has applied {index} and holds {hash:#018x}; replaying the log gives {expected:#018x}"
+                );
+                violated("equal state at equal applied index", detail)
+            }
+            None => {
+                let detail = format!("node {node} has applied entry {index}, which is not committed");
+                violated("equal state at equal applied index", detail)
+            }
         }
     }
-}
 
-/// Checks a snapshot up to `index` that a node has taken or received.
-pub fn check_snapshot(reference: &Reference, node: u64, index: u64, hash: u64) -> Verdict {
-    match reference.hash_at(index) {
-        Some(expected) if expected == hash => Ok(()),
-        expected => {
-            let detail = format!(
-                "the snapshot of {index} at node {node} holds {hash:#018x}; replaying the log gives {expected:x?}"
-            );
-            violated("a snapshot equals the replay", detail)
+    /// Checks a snapshot up to `index` that a node has taken or received.
+    pub fn observe_snapshot(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
+        match self.shard(shard).reference.hash_at(index) {
+            Some(expected) if expected == hash => Ok(()),
+            expected => {
+                let detail = format!(
+                    "the snapshot of {index} at node {node} holds {hash:#018x}; replaying the log gives {expected:x?}"
+                );
+                violated("a snapshot equals the replay", detail)
+            }
         }
     }
 }
