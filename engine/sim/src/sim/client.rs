@@ -14,7 +14,7 @@ use net::types::RequestId;
 use super::contents::number_of;
 use super::history::End;
 use super::oracle::{Verdict, violated};
-use super::plan::MS;
+use super::plan::{MS, Plan};
 use super::queues::HOLD_MS;
 use super::rng::Rng;
 use super::trace::note;
@@ -52,7 +52,7 @@ pub struct Client {
     /// Assumed leader of each shard.
     leaders: Vec<Option<usize>>,
     /// Last value and version that the client saw of each key.
-    memory: HashMap<Bytes, (u64, u64)>,
+    pub(super) memory: HashMap<Bytes, (u64, u64)>,
 }
 
 /// An operation in progress.
@@ -89,15 +89,16 @@ impl Pending {
 
 impl Client {
     /// Creates a client without history.
-    pub fn new(rng: &mut Rng, depth: usize, shards: u32, session_writes_max: u64) -> Client {
+    pub fn new(rng: &mut Rng, depth: usize, plan: &Plan) -> Client {
+        let shards = usize_of(plan.shards + 1);
         Client {
             session: rng.next() | 1,
             next_sequence: 1,
-            session_writes_max,
-            positions: vec![0; usize_of(shards)],
+            session_writes_max: plan.sessions.writes_max,
+            positions: vec![0; shards],
             slots: (0..depth + super::bursts::SLOTS).map(|_| None).collect(),
             thinking: vec![false; depth],
-            leaders: vec![None; usize_of(shards)],
+            leaders: vec![None; shards],
             memory: HashMap::new(),
         }
     }
@@ -183,12 +184,7 @@ impl World {
         let operation = match self.workload.assigned.pop() {
             Some(operation) => operation,
             None if self.workload.resting => return,
-            None => {
-                let memory = std::mem::take(&mut self.workload.clients[client].memory);
-                let operation = self.workload.make_up(&memory);
-                self.workload.clients[client].memory = memory;
-                operation
-            }
+            None => self.workload.make_up(client),
         };
         self.begin(client, slot, operation, None);
     }
@@ -198,9 +194,7 @@ impl World {
         let of = &self.workload.clients[client];
         let free = (of.thinking.len()..of.slots.len()).filter(|slot| of.slots[*slot].is_none());
         for slot in free.take(count).collect::<Vec<_>>() {
-            let memory = std::mem::take(&mut self.workload.clients[client].memory);
-            let operation = self.workload.make_up_for_burst(shard, &memory);
-            self.workload.clients[client].memory = memory;
+            let operation = self.workload.make_up_for_burst(shard, client);
             self.begin(client, slot, operation, Some(delay));
         }
     }

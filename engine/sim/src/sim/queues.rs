@@ -89,7 +89,7 @@ impl Queues {
             for position in 0..WORKERS + *rng.pick(&[1, 1, 2]) {
                 let consumer = (position >= WORKERS).then(Consumer::default);
                 members.insert(clients.len(), Member { application, consumer, job: None, pipeline: None });
-                clients.push(Client::new(&mut rng, 1, plan.shards + 1, plan.sessions.writes_max));
+                clients.push(Client::new(&mut rng, 1, plan));
             }
         }
         Queues {

@@ -13,6 +13,7 @@ use net::slot::slot_of;
 use net::types::RequestId;
 
 use super::bursts;
+use super::client::Client;
 use super::contents::{number_of, value_of};
 use super::expiring::Expiring;
 use super::history::{self, Action, End, History, Record};
@@ -75,7 +76,7 @@ struct Key {
 pub struct Workload {
     pub(super) settings: Settings,
     pub(super) rng: Rng,
-    pub(super) clients: Vec<super::client::Client>,
+    pub(super) clients: Vec<Client>,
     /// True while clients start no new operations.
     pub(super) resting: bool,
     /// Operations to execute before new ones are generated.
@@ -98,16 +99,7 @@ impl Workload {
     /// Creates the clients, without any operations.
     pub fn new(plan: &Plan, mut rng: Rng, expiring: Rng) -> Workload {
         let settings = plan.workload.clone();
-        let clients = (0..settings.clients)
-            .map(|_| {
-                super::client::Client::new(
-                    &mut rng,
-                    settings.depth,
-                    plan.shards + 1,
-                    plan.sessions.writes_max,
-                )
-            })
-            .collect();
+        let clients = (0..settings.clients).map(|_| Client::new(&mut rng, settings.depth, plan)).collect();
         let mut workload = Workload {
             settings,
             rng,
@@ -197,8 +189,8 @@ impl Workload {
         }
     }
 
-    /// Returns a random operation. `memory` holds the last value and version that the client saw of each key.
-    pub fn make_up(&mut self, memory: &HashMap<Bytes, (u64, u64)>) -> Operation {
+    /// Returns a random operation of a client.
+    pub fn make_up(&mut self, client: usize) -> Operation {
         if let Some(operation) = self.make_up_expiring() {
             return operation;
         }
@@ -210,12 +202,12 @@ impl Workload {
             return self.large_program(shard);
         }
         let key = self.some_key(shard);
-        self.any_operation(shard, key, memory)
+        self.any_operation(shard, key, client)
     }
 
     /// Returns an operation of a burst: mostly a put. Most use keys of their own, because the time to check a history
     /// doubles with each concurrent write of a key.
-    pub fn make_up_for_burst(&mut self, shard: u32, memory: &HashMap<Bytes, (u64, u64)>) -> Operation {
+    pub fn make_up_for_burst(&mut self, shard: u32, client: usize) -> Operation {
         if self.rng.chance(self.settings.updates) {
             return self.update(shard);
         }
@@ -224,18 +216,18 @@ impl Workload {
         match self.rng.below(100) {
             0..=74 => self.put(shard, key),
             75..=79 => self.put_expiring(shard),
-            _ => self.any_operation(shard, key, memory),
+            _ => self.any_operation(shard, key, client),
         }
     }
 
-    fn any_operation(&mut self, shard: u32, key: Bytes, memory: &HashMap<Bytes, (u64, u64)>) -> Operation {
+    fn any_operation(&mut self, shard: u32, key: Bytes, client: usize) -> Operation {
         match self.rng.below(100) {
             0..=34 => self.put(shard, key),
             35..=39 => self.put_two(shard, key),
             40..=47 => {
                 self.write(shard, vec![Mutation::Delete { key: key.clone() }], vec![(key, Action::Delete)])
             }
-            48..=62 => self.swap(shard, key, memory),
+            48..=62 => self.swap(shard, key, client),
             63..=64 => self.put_expiring(shard),
             65 => self.scan(shard),
             66 => self.program(shard),
@@ -294,10 +286,10 @@ impl Workload {
         self.write(shard, puts, vec![(key, Action::Put(one)), (other, Action::Put(two))])
     }
 
-    fn swap(&mut self, shard: u32, key: Bytes, memory: &HashMap<Bytes, (u64, u64)>) -> Operation {
+    fn swap(&mut self, shard: u32, key: Bytes, client: usize) -> Operation {
         // What a client has read is mostly out of date, so compressed values would seldom be equal.
         let guess = self.last_put.get(&key).filter(|_| self.settings.has_large_values() && self.rng.coin());
-        let (expected, before) = match (guess.copied(), memory.get(&key).copied()) {
+        let (expected, before) = match (guess.copied(), self.clients[client].memory.get(&key).copied()) {
             (None, Some((value, version))) if self.rng.coin() => (Expected::Version(version), Some(value)),
             (Some(value), _) | (None, Some((value, _))) => {
                 (Expected::Value(value_of(value, &self.settings)), Some(value))
