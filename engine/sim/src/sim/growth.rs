@@ -12,7 +12,6 @@ use raft::mutation::AddedMutation;
 
 use super::oracle::{Verdict, violated};
 use super::plan::{MS, Plan, SECOND};
-use super::rng::Rng;
 use super::world::{Place, World, index_of};
 use crate::cluster::placement::voter_nodes;
 use crate::cluster::replica_id::node_of;
@@ -35,6 +34,7 @@ const SPLITS_MAX: u32 = 3;
 type Slots = BTreeMap<u16, u64>;
 
 /// The state of the operator and of the surveys.
+#[derive(Default)]
 pub struct Growth {
     is_enabled: bool,
     /// True once the operator lets the recovered cluster split its shards.
@@ -43,7 +43,6 @@ pub struct Growth {
     /// surveys see that key, because clients cannot write one.
     gets_large_keys: bool,
     large_key_bytes: Option<u64>,
-    rng: Rng,
     operate_at: u64,
     /// By node and core: the time of its next look for large shards.
     survey_at: BTreeMap<(usize, usize), u64>,
@@ -59,16 +58,7 @@ impl Growth {
             (plan.members.joiners, plan.members.moves_max) = (5 - plan.nodes, plan.members.moves_max.max(2));
             plan.store.transfer.1 = plan.store.transfer.1.min(SECOND);
         }
-        Growth {
-            is_enabled,
-            awaits_splits: false,
-            gets_large_keys: seed % 40 == 29,
-            large_key_bytes: None,
-            rng: Rng::new(seed, "growth"),
-            operate_at: 0,
-            survey_at: BTreeMap::new(),
-            surveyed: Vec::new(),
-        }
+        Growth { is_enabled, gets_large_keys: seed % 40 == 29, ..Growth::default() }
     }
 }
 
@@ -110,7 +100,7 @@ impl World {
         }
         let may_split = !self.healed && self.oracle.shards() <= self.setup.plan.shards + SPLITS_MAX;
         if !self.healed && self.now >= self.growth.operate_at {
-            let rng = &mut self.growth.rng;
+            let rng = &mut self.streams.growth;
             self.growth.operate_at = self.now + rng.around(2 * SECOND);
             let assignment = match rng.below(4) {
                 0 => Assignment::new(SPLIT_BYTES.name, rng.pick(&["off", "200B", "4KiB"])),
@@ -250,9 +240,9 @@ impl World {
 
     /// Crashes a node that has a replica.
     fn crash_member(&mut self) -> usize {
-        let shard = self.growth.rng.index(self.newest_map().shards.len());
+        let shard = self.streams.growth.index(self.newest_map().shards.len());
         let placed = self.newest_map().shards[shard].plan.placed.clone();
-        let node = index_of(*self.growth.rng.pick(&placed));
+        let node = index_of(*self.streams.growth.pick(&placed));
         self.crash(node);
         node
     }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use super::oracle::{Verdict, violated};
 use super::plan::{MS, SECOND};
-use super::rng::Rng;
 use super::trace::note;
 use super::world::{Place, World, index_of};
 use crate::cluster::routes::{Link, Probe, Routes, TICK_MS, Way};
@@ -18,8 +17,8 @@ const OUTAGE_MAX: u64 = 5 * SECOND;
 const SERVED: &str = "a broken link stops nothing";
 
 /// The routes of all nodes.
+#[derive(Default)]
 pub(super) struct Routers {
-    rng: Rng,
     /// By node; empty before this part of the run.
     nodes: BTreeMap<usize, Router>,
     /// Time from which all ways must work.
@@ -35,10 +34,6 @@ struct Router {
 }
 
 impl Routers {
-    pub fn new(rng: Rng) -> Routers {
-        Routers { rng, nodes: BTreeMap::new(), due: 0 }
-    }
-
     pub fn on_frame(&mut self, place: Place, from: u64) {
         if let Some(router) = self.nodes.get_mut(&place.node).filter(|_| place.core == 0) {
             router.routes.on_heard(from);
@@ -56,24 +51,24 @@ impl World {
     pub(super) fn break_links(&mut self) -> Verdict {
         let mut members = self.running_members();
         let is_shrinking = self.newest_map().nodes.iter().any(|node| node.leaving);
-        if members.len() < 3 || is_shrinking || self.routers.rng.below(5) != 0 {
+        if members.len() < 3 || is_shrinking || self.streams.links.below(5) != 0 {
             return Ok(());
         }
         self.routers.nodes = members.iter().map(|node| (*node, Router::default())).collect();
         self.network.relays = Some(BTreeMap::new());
         // Groups may hibernate by then.
-        let idle = self.routers.rng.below(3 * SECOND);
+        let idle = self.streams.links.below(3 * SECOND);
         self.run_until(self.now + idle)?;
-        let ends = [(); 2].map(|()| members.swap_remove(self.routers.rng.index(members.len())));
+        let ends = [(); 2].map(|()| members.swap_remove(self.streams.links.index(members.len())));
         let ways = self.cut_link(ends[0], ends[1])?;
         for is_cut in [false, true, false, true] {
             ways.iter().for_each(|(from, to)| self.network.cut(*from, *to, is_cut));
-            let length = self.routers.rng.between(2 * SECOND, 4 * SECOND);
+            let length = self.streams.links.between(2 * SECOND, 4 * SECOND);
             self.run_until(self.now + length)?;
         }
         if members.len() > 1 {
             let relay = self.routers.links().find_map(|(_, link)| link.relay).expect("the link is cut");
-            let end = *self.routers.rng.pick(&ends);
+            let end = *self.streams.links.pick(&ends);
             self.cut_link(index_of(relay), end)?;
         }
         self.network.heal();
@@ -88,7 +83,7 @@ impl World {
 
     /// Cuts one or both directions of a link, and returns them once all replicas have applied further writes.
     fn cut_link(&mut self, one: usize, other: usize) -> Result<Vec<(usize, usize)>, super::Violation> {
-        let ways = [(one, other), (other, one)][..=self.routers.rng.index(2)].to_vec();
+        let ways = [(one, other), (other, one)][..=self.streams.links.index(2)].to_vec();
         note!(
             self.now,
             self.nodes[one].id,
@@ -99,7 +94,7 @@ impl World {
         );
         ways.iter().for_each(|(from, to)| self.network.cut(*from, *to, true));
         self.routers.due = self.now + OUTAGE_MAX;
-        if self.routers.rng.coin() {
+        if self.streams.links.coin() {
             self.workload.assigned = self.workload.last_operations();
             self.begin_workload();
         }

@@ -26,8 +26,8 @@ pub(super) const CONNECTION: ConnectionId = ConnectionId(u64::MAX - 1);
 const OPERATIONS_MAX: u64 = 40;
 
 /// The operator, and the watches of the nodes.
+#[derive(Default)]
 pub(super) struct Users {
-    rng: Rng,
     is_enabled: bool,
     /// Number of the operator's requests, and the time of the next one.
     operations: u64,
@@ -54,17 +54,8 @@ struct Watch {
 }
 
 impl Users {
-    pub fn new(mut rng: Rng) -> Users {
-        Users {
-            is_enabled: rng.below(4) == 0,
-            rng,
-            operations: 0,
-            operate_at: 0,
-            last_request: 0,
-            removals: BTreeMap::new(),
-            removed: Vec::new(),
-            watches: BTreeMap::new(),
-        }
+    pub fn new(rng: &mut Rng) -> Users {
+        Users { is_enabled: rng.below(4) == 0, ..Users::default() }
     }
 }
 
@@ -132,7 +123,7 @@ impl World {
         let is_due = !self.healed && number < OPERATIONS_MAX && self.now >= self.users.operate_at;
         let Some(leader) = self.leader_of(META_SHARD).filter(|_| is_due) else { return };
         self.users.operations += 1;
-        self.users.operate_at = self.now + self.users.rng.below(SECOND);
+        self.users.operate_at = self.now + self.streams.users.below(SECOND);
         if number < 3 || number.is_multiple_of(2) {
             let (name, rules) = (format!("user{number}"), vec!["on".to_owned()]);
             self.ask_about_users(leader, ClusterOp::SetUser { name, rules, exists: None });

@@ -113,6 +113,12 @@ pub struct Streams {
     pub scripts: Rng,
     /// Costs of applying, and the load that exceeds them.
     pub costs: Rng,
+    /// The operator who changes users.
+    pub users: Rng,
+    /// Links that stay broken.
+    pub links: Rng,
+    /// The operator who lets the cluster grow.
+    pub growth: Rng,
 }
 
 /// A simulated cluster and its clients.
@@ -184,6 +190,9 @@ impl World {
             bursts: stream("bursts"),
             scripts: stream("scripts"),
             costs: stream("costs"),
+            users: stream("users"),
+            links: stream("links"),
+            growth: stream("growth"),
         };
         let nodes: Vec<Node> = (1..=plan.nodes + plan.members.joiners)
             .map(|id| Node::new(id, &plan, &mut streams.clock, &mut streams.disk))
@@ -195,8 +204,8 @@ impl World {
             network: Network::new(plan.network.clone(), stream("network"), nodes.len(), cores),
             queues: Queues::new(&plan, stream("queues"), &mut workload.clients),
             workload,
-            users: Users::new(stream("users")),
-            routers: Routers::new(stream("links")),
+            users: Users::new(&mut streams.users),
+            routers: Routers::default(),
             load: overload::Clients::default(),
             runner: None,
             growth,
