@@ -82,11 +82,6 @@ impl Expiring {
         self.keys.push(Key { name, shard, ttl, stored_at: None });
     }
 
-    /// Records that no quorum of a shard knows its time. `were_wrong`: wall clocks have been wrong by hours.
-    pub fn lose_time(&mut self, now: u64, were_wrong: bool) {
-        self.lost.push((now, were_wrong));
-    }
-
     /// Records the end of an operation on a key.
     pub fn observe(&mut self, key: &[u8], action: Action, invoked: u64, end: End) {
         // The key may have been replaced while its write was in progress.
@@ -151,7 +146,7 @@ impl World {
             !replica.clock.is_known() && is_lost(&state.voters) && is_lost(&state.voters_outgoing)
         });
         if is_lost {
-            self.workload.expiring.lose_time(self.now, self.clocks_were_wrong);
+            self.workload.expiring.lost.push((self.now, self.clocks_were_wrong));
         }
     }
 

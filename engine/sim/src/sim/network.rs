@@ -3,8 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use net::peer::GroupMessage;
-
 use super::plan::Network as Plan;
 use super::rng::Rng;
 
@@ -102,10 +100,5 @@ impl Network {
         let late =
             if self.rng.chance(self.plan.late) { self.rng.below(self.plan.late_max.max(1)) } else { 0 };
         (!self.rng.chance(self.plan.loss)).then_some(delay + late)
-    }
-
-    /// Returns the messages as they arrive at the other end of the connection.
-    pub fn carry(&mut self, messages: Vec<GroupMessage>) -> Vec<GroupMessage> {
-        if self.plan.encode { super::perform::through_the_codec(messages) } else { messages }
     }
 }

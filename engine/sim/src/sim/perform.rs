@@ -6,8 +6,8 @@ use bytes::BytesMut;
 use net::frame::FrameDecoder;
 use net::peer::{GroupBody, GroupMessage, Pace, PeerEncoder, decode_messages};
 use raft::{FetchId, Index, LogReadError, Nanos, Term};
+use wal::ReadPlan;
 use wal::disk::sim::SimDone;
-use wal::{ReadPlan, SegmentTask, WriteBatch};
 
 use super::costs::{Part, time_of};
 use super::files::{Folder, lock};
@@ -88,8 +88,14 @@ impl World {
                 self.mesh(place, core, Event::Request { origin, request });
             }
             Effect::Send { node, core, messages } => self.send(place, node, core, Frame::Messages(messages)),
-            Effect::WriteWal(batch) => self.write_wal(place, batch),
-            Effect::Segment(task) => self.run_segment_task(place, task),
+            Effect::WriteWal(batch) => {
+                self.nodes[place.node].cores[place.core].disk.write(batch, self.now);
+                self.watch_disk(place);
+            }
+            Effect::Segment(task) => {
+                self.nodes[place.node].cores[place.core].run_segment_task(task, self.now);
+                self.watch_disk(place);
+            }
             Effect::ReadWal { replica, fetch, plan } => {
                 self.task(place, 20_000, 5 * MS, Task::ReadWal { replica, fetch, plan });
             }
@@ -287,7 +293,8 @@ impl World {
                 _ => {}
             }
         }
-        let messages = if paces.is_empty() { self.network.carry(messages) } else { messages };
+        let encodes = paces.is_empty() && self.setup.plan.network.encode;
+        let messages = if encodes { through_the_codec(messages) } else { messages };
         let place = self.place(to.0, to.1);
         let core = u32::try_from(from.1).expect("few cores");
         let node = self.nodes[from.0].id;
@@ -321,19 +328,6 @@ impl World {
             self.added_counts.backlog_reports += u64::from(pace.backlog_ms > 0);
         }
         self.push(place, Input::Paces { node, paces });
-    }
-
-    fn write_wal(&mut self, place: Place, batch: WriteBatch) {
-        let now = self.now;
-        self.nodes[place.node].cores[place.core].disk.write(batch, now);
-        self.watch_disk(place);
-    }
-
-    /// Starts an operation on a segment.
-    pub(super) fn run_segment_task(&mut self, place: Place, task: SegmentTask) {
-        let now = self.now;
-        self.nodes[place.node].cores[place.core].run_segment_task(task, now);
-        self.watch_disk(place);
     }
 
     /// Schedules a check of the disk for its next completion.
@@ -470,16 +464,15 @@ impl World {
 
     /// Completes the task of another thread.
     pub(super) fn on_task(&mut self, place: Place, task: Task) -> Verdict {
-        if let Task::Arrive { replica, offer, image } = task {
-            self.on_arrival(place, replica, offer, &image);
-            return Ok(());
-        }
-        if !self.is_current(place) {
-            return Ok(());
-        }
+        let is_current = self.is_current(place);
         let is_full = self.nodes[place.node].is_full;
         let slot = &mut self.nodes[place.node].cores[place.core];
         let event = match task {
+            Task::Arrive { replica, offer, image } => {
+                self.on_arrival(place, replica, offer, &image);
+                return Ok(());
+            }
+            _ if !is_current => return Ok(()),
             Task::ReadWal { replica, fetch, plan } => {
                 let result = match plan.decode(&slot.disk.read(&plan)) {
                     Ok(entries) => Ok(entries.into_iter().map(convert::raft_entry).collect()),
@@ -520,7 +513,6 @@ impl World {
                 None => Event::SnapshotTaken { replica, snapshot: None },
             },
             Task::Send { replica, offer } => return self.begin_transfer(place, replica, offer),
-            Task::Arrive { .. } => unreachable!("handled above"),
         };
         self.push(place, event);
         Ok(())
@@ -568,7 +560,7 @@ fn kind(message: &GroupMessage) -> &'static str {
 }
 
 /// Encodes and decodes messages, as a connection does.
-pub fn through_the_codec(messages: Vec<GroupMessage>) -> Vec<GroupMessage> {
+fn through_the_codec(messages: Vec<GroupMessage>) -> Vec<GroupMessage> {
     let mut out = BytesMut::new();
     let mut encoder = PeerEncoder::new(1 << 20, 32 << 20);
     encoder.messages(&messages, &mut out).expect("messages fit a frame");

@@ -92,7 +92,8 @@ pub struct Workload {
     next_request: u64,
     asked: HashMap<u64, Asked>,
     history: History,
-    answered: u64,
+    /// Number of operations answered so far.
+    pub(super) answered: u64,
 }
 
 impl Workload {
@@ -142,11 +143,6 @@ impl Workload {
 
     fn keys_of(&mut self, shard: u32) -> &mut Vec<Key> {
         &mut self.keys[usize::try_from(shard - 1).expect("few shards")]
-    }
-
-    /// Returns the number of operations answered so far.
-    pub fn answered(&self) -> u64 {
-        self.answered
     }
 
     /// Returns what is known of a request.

@@ -254,7 +254,7 @@ impl World {
         self.counts.committed = (0..self.oracle.shards()).map(|shard| self.oracle.committed(shard)).sum();
         let Tally { bundles, bundled_puts, compressed, computed, .. } = self.oracle.shared.tally;
         let added = AddedCounts { bundles, bundled_puts, compressed, computed, ..self.added_counts };
-        (self.now, self.workload.answered(), self.counts, added)
+        (self.now, self.workload.answered, self.counts, added)
     }
 
     /// Schedules an event at a time.
