@@ -5,8 +5,9 @@
 use super::oracle::{Verdict, value_files};
 use super::plan::{MS, SECOND};
 use super::trace::note;
-use super::world::{World, index_of};
+use super::world::World;
 use crate::cluster::level;
+use crate::cluster::replica_id::node_of;
 use crate::store::StorageEngine;
 
 /// Time that a cluster has for its recovery after the last fault.
@@ -108,9 +109,9 @@ impl World {
             return Some(format!("shard {shard} stays in a joint configuration: {conf_state:?}"));
         }
         for id in conf_state.voters.iter().chain(&conf_state.learners) {
-            let node = index_of(crate::cluster::replica_id::node_of(id.0));
-            let Some(replica) = replica_of(node).filter(|replica| replica.raft.id() == *id) else {
-                return Some(format!("shard {shard} counts on {id}, which node {} does not have", node + 1));
+            let Some(replica) = self.member(shard, *id) else {
+                let node = node_of(id.0);
+                return Some(format!("shard {shard} counts on {id}, which node {node} does not have"));
             };
             if self.lost.contains(&(shard, id.0)) {
                 return Some(format!("shard {shard} counts on {id}, whose data are lost"));

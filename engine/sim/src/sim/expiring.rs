@@ -17,8 +17,7 @@ use super::oracle::{Verdict, violated};
 use super::plan::{MS, Plan, SECOND};
 use super::rng::Rng;
 use super::workload::{Operation, Workload, read};
-use super::world::{Place, World, index_of};
-use crate::cluster::replica_id;
+use super::world::{Place, World};
 use crate::core::replica::Replica;
 
 /// Number of keys that are read.
@@ -139,8 +138,9 @@ impl World {
         let mut clueless = running.into_iter().flat_map(|core| core.replicas()).filter(leads);
         let is_lost = clueless.any(|replica| {
             let (shard, state) = (replica.id.shard, &replica.members.conf);
+            let knows_time = |id: NodeId| self.member(shard, id).is_some_and(|it| it.clock.is_known());
             let is_lost = |voters: &Vec<NodeId>| {
-                let unknowing = voters.iter().filter(|id| !self.knows_time(shard, id.0)).count();
+                let unknowing = voters.iter().filter(|id| !knows_time(**id)).count();
                 voters.is_empty() || unknowing > voters.len() / 2
             };
             !replica.clock.is_known() && is_lost(&state.voters) && is_lost(&state.voters_outgoing)
@@ -148,11 +148,6 @@ impl World {
         if is_lost {
             self.workload.expiring.lost.push((self.now, self.clocks_were_wrong));
         }
-    }
-
-    fn knows_time(&self, shard: u32, id: u64) -> bool {
-        let replica = self.replica_on(index_of(replica_id::node_of(id)), shard);
-        replica.is_some_and(|replica| replica.raft.id().0 == id && replica.clock.is_known())
     }
 }
 

@@ -14,8 +14,8 @@ use raft::NodeId;
 use super::oracle::{Verdict, violated};
 use super::plan::{FullDisks, MS, SECOND};
 use super::trace::note;
-use super::world::{World, index_of};
-use crate::cluster::replica_id;
+use super::world::World;
+use crate::cluster::replica_id::node_of;
 use crate::core::Event;
 
 /// Time for which the cluster works before the disk fills up, and then until its log has used up its
@@ -72,17 +72,14 @@ impl World {
 
     /// Returns why a shard does not work although a majority of its replicas has disk space.
     fn stopped_by(&self, full: usize, shard: u32) -> Option<String> {
-        let raft_of = |node: usize| Some(&self.replica_on(node, shard)?.raft);
         let leader = self.leader_of(shard);
         // Without a leader, the newest configuration determines whose votes are needed to elect one.
-        let newest = || (0..self.nodes.len()).filter_map(raft_of).max_by_key(|raft| raft.applied());
-        let raft = leader.and_then(raft_of).or_else(newest)?;
+        let newest = || self.replicas_of(shard).max_by_key(|replica| replica.raft.applied());
+        let raft = &leader.and_then(|node| self.replica_on(node, shard)).or_else(newest)?.raft;
         let conf_state = raft.conf_state();
         // A voter that its node lost earlier, and that was not replaced yet, does not help either.
-        let is_out = |id: &&NodeId| {
-            let node = replica_id::node_of(id.0);
-            node == self.nodes[full].id || raft_of(index_of(node)).is_none_or(|raft| raft.id() != **id)
-        };
+        let is_out =
+            |id: &&NodeId| node_of(id.0) == self.nodes[full].id || self.member(shard, **id).is_none();
         let needs_it = |voters: &[NodeId]| 2 * voters.iter().filter(is_out).count() >= voters.len().max(1);
         if needs_it(&conf_state.voters)
             || (!conf_state.voters_outgoing.is_empty() && needs_it(&conf_state.voters_outgoing))

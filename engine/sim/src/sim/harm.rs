@@ -10,7 +10,7 @@ use wal::{StreamId, Wal, WalConfig};
 
 use super::files::lock;
 use super::trace::note;
-use super::world::{World, index_of};
+use super::world::World;
 use crate::cluster::replica_id;
 use crate::width::u64_of;
 
@@ -39,7 +39,7 @@ impl World {
                 nodes.is_empty() || left > nodes.len() / 2
             };
             // The node may have the only intact copy of the entries that another one has applied.
-            let mut others = (0..self.nodes.len()).filter_map(|other| self.replica_on(other, shard));
+            let mut others = self.replicas_of(shard);
             self.lost_voters(shard, &conf_state).next().is_none()
                 && groups.iter().all(outlives)
                 && !others.any(|replica| replica.engine.soundness().needs_copy)
@@ -67,21 +67,17 @@ impl World {
         let changed_at = self.oracle.last_conf_change(shard);
         let mut voters = conf_state.voters.iter().chain(&conf_state.voters_outgoing);
         voters.all(|voter| {
-            let node = replica_id::node_of(voter.0);
-            node == except
-                || self.replica_on(index_of(node), shard).is_some_and(|replica| {
+            replica_id::node_of(voter.0) == except
+                || self.member(shard, *voter).is_some_and(|replica| {
                     let durable = replica.engine.applied_durable().map_or(0, |applied| applied.index);
-                    replica.raft.id() == *voter
-                        && replica.raft.conf_state() == *conf_state
-                        && changed_at <= durable
+                    replica.raft.conf_state() == *conf_state && changed_at <= durable
                 })
         })
     }
 
     /// Returns the members of a group according to its leader.
     pub(super) fn conf_state(&self, shard: u32) -> Option<ConfState> {
-        let replicas = (0..self.nodes.len()).filter_map(|node| self.replica_on(node, shard));
-        let leaders = replicas.filter(|replica| replica.raft.is_leader());
+        let leaders = self.replicas_of(shard).filter(|replica| replica.raft.is_leader());
         leaders.max_by_key(|leader| leader.raft.term()).map(|leader| leader.raft.conf_state())
     }
 

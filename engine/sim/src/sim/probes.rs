@@ -148,8 +148,8 @@ impl World {
 
     /// True during a change of a shard's members. Reports do not say which majorities it needs then.
     fn is_changing(&self, shard: u32) -> bool {
-        let mut replicas = (0..self.nodes.len()).filter_map(|node| self.replica_on(node, shard));
-        replicas.any(|replica| replica.members.is_joint()) || self.oracle.has_open_change(shard)
+        self.replicas_of(shard).any(|replica| replica.members.is_joint())
+            || self.oracle.has_open_change(shard)
     }
 
     /// Returns the running nodes that belong to the cluster.

@@ -153,7 +153,7 @@ impl World {
         let own = self.replica_on(node, shard).filter(|it| it.is_voter() && !it.members.is_joint())?;
         let engine = |voter: &raft::NodeId| {
             let node = index_of(replica_id::node_of(voter.0));
-            let replica = self.replica_on(node, shard).filter(|it| it.raft.id() == *voter)?;
+            let replica = self.member(shard, *voter)?;
             Some(self.nodes[node].cores[self.core_of(shard)].hosted.get(&replica.id)?.engine.clone())
         };
         own.members.conf.voters.iter().filter(|voter| **voter != own.raft.id()).map(engine).collect()

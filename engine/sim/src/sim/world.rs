@@ -23,7 +23,7 @@ use super::trace::note;
 use super::users::Users;
 use super::workload::Workload;
 use super::{AddedCounts, Counts};
-use crate::cluster::placement;
+use crate::cluster::{placement, replica_id};
 use crate::config;
 use crate::core::replica::Replica;
 use crate::core::{ConnectionId, Effect, Event, Input, Origin, ReadStart};
@@ -359,6 +359,16 @@ impl World {
     /// Returns the replica of a shard on a running node.
     pub fn replica_on(&self, node: usize, shard: u32) -> Option<&Replica> {
         self.nodes[node].cores[self.core_of(shard)].running.as_ref()?.replica(shard)
+    }
+
+    /// Returns the replicas of a shard on all running nodes.
+    pub fn replicas_of(&self, shard: u32) -> impl Iterator<Item = &Replica> {
+        (0..self.nodes.len()).filter_map(move |node| self.replica_on(node, shard))
+    }
+
+    /// Returns the replica of a shard that has this Raft id, if it runs.
+    pub fn member(&self, shard: u32, id: raft::NodeId) -> Option<&Replica> {
+        self.replica_on(index_of(replica_id::node_of(id.0)), shard).filter(|replica| replica.raft.id() == id)
     }
 
     /// Starts a node's process. If its data directory is new, the node first asks the others for its role in

@@ -116,8 +116,7 @@ impl World {
             return Ok(());
         }
         let due = past.committed.pop_front().expect("just added");
-        let replicas = (0..self.nodes.len()).filter_map(|node| self.replica_on(node, shard));
-        let applied: Vec<u64> = replicas.map(|replica| replica.raft.applied().0).collect();
+        let applied: Vec<u64> = self.replicas_of(shard).map(|replica| replica.raft.applied().0).collect();
         if 2 * applied.iter().filter(|index| **index >= due).count() > applied.len() {
             return Ok(());
         }
