@@ -51,8 +51,7 @@ impl World {
             Burst::Train => {
                 self.plan_train();
                 let rng = &mut self.streams.bursts;
-                let shard =
-                    1 + u32::try_from(rng.below(u64::from(self.setup.plan.shards))).expect("few shards");
+                let shard = 1 + rng.below_u32(self.setup.plan.shards);
                 let left = rng.between(1, 3);
                 if self.setup.plan.members.transfer > 0 && rng.chance(TRANSFERS) {
                     let delay = rng.below(left * GAP);

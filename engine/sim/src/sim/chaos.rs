@@ -158,7 +158,7 @@ impl World {
             Chaos::FastDisk(node, core) => self.nodes[*node].cores[*core].disk.set_slow(1),
             Chaos::FullDisk => {
                 let (node, core) = self.some_core();
-                note!(self.now, self.nodes[node].id, u32::try_from(core).expect("few"), "full disk");
+                note!(self.now, self.nodes[node].id, core, "full disk");
                 self.nodes[node].cores[core].disk.set_full(true);
                 self.ends_after(3_000 * MS, Chaos::FreeDisk(node, core));
             }
@@ -200,7 +200,7 @@ impl World {
     fn slow_disk(&mut self) {
         let (node, core) = self.some_core();
         let factor = self.streams.crash.between(2, self.setup.plan.disk.slow_factor.max(2));
-        note!(self.now, self.nodes[node].id, u32::try_from(core).expect("few"), "slow disk", by = factor);
+        note!(self.now, self.nodes[node].id, core, "slow disk", by = factor);
         self.nodes[node].cores[core].disk.set_slow(factor);
         self.ends_after(2_000 * MS, Chaos::FastDisk(node, core));
     }
@@ -212,8 +212,8 @@ impl World {
 
     /// Returns a node, preferably the leader of some shard: its faults have the largest effect.
     fn some_node(&mut self) -> usize {
-        let shard = u32::try_from(self.streams.crash.below(u64::from(self.oracle.shards())));
-        let leader = self.leader_of(shard.expect("few shards"));
+        let shard = self.streams.crash.below_u32(self.oracle.shards());
+        let leader = self.leader_of(shard);
         let any = self.streams.crash.index(self.nodes.len());
         leader.filter(|_| self.streams.crash.chance(600_000)).unwrap_or(any)
     }
@@ -347,8 +347,8 @@ impl World {
     /// Pauses the host of a leader, if there is one. Its peers close their connections in the meantime, and
     /// new ones take a moment. So for a while after the pause, no node can report to it what has happened.
     fn freeze(&mut self) {
-        let shard = self.streams.freezes.below(u64::from(self.oracle.shards()));
-        let leader = self.leader_of(u32::try_from(shard).expect("few shards"));
+        let shard = self.streams.freezes.below_u32(self.oracle.shards());
+        let leader = self.leader_of(shard);
         let node = leader.unwrap_or_else(|| self.streams.freezes.index(self.nodes.len()));
         let length = self.streams.freezes.between(200 * MS, 3_000 * MS);
         let others =
@@ -407,8 +407,7 @@ impl World {
 
     /// Sends an operator request to the leader of some shard.
     fn admin(&mut self, op: AdminOp) {
-        let shards = u64::from(self.oracle.shards());
-        let shard = u32::try_from(self.streams.members.below(shards)).expect("few shards");
+        let shard = self.streams.members.below_u32(self.oracle.shards());
         self.admin_of(shard, op);
     }
 

@@ -268,7 +268,7 @@ impl World {
         note!(
             self.now,
             0,
-            u32::try_from(client).expect("few"),
+            client,
             "ask",
             request = request.0,
             shard = shard,
@@ -339,7 +339,7 @@ impl World {
             return Ok(());
         };
         pending.request = None;
-        note!(self.now, 0, u32::try_from(client).expect("few"), outcome_name(&reply), request = reply.id.0);
+        note!(self.now, 0, client, outcome_name(&reply), request = reply.id.0);
         match reply.result {
             Ok(answer) => {
                 if let Some(pause) =

@@ -38,7 +38,7 @@ impl World {
         for (place, node) in self.nodes.iter_mut().enumerate() {
             if place == one || (is_wide && rng.coin()) {
                 node.cores[core].cost = cost;
-                note!(self.now, node.id, u32::try_from(core).expect("few"), "cost", times = cost);
+                note!(self.now, node.id, core, "cost", times = cost);
             }
         }
         let delay = rng.around(2_000 * MS);

@@ -169,7 +169,7 @@ impl Workload {
     }
 
     fn put_expiring_key(&mut self) -> Operation {
-        let shard = 1 + u32::try_from(self.expiring.rng.below(u64::from(self.shards))).expect("few shards");
+        let shard = 1 + self.expiring.rng.below_u32(self.shards);
         let other = self.some_name(shard);
         let (_, value) = self.new_value();
         let of = &mut self.expiring;

@@ -112,14 +112,7 @@ impl World {
                 let held = *self.streams.folders.pick(&held);
                 let engine = slot.engines.remove(&held).expect("just listed");
                 slot.away.engines.push((held, engine));
-                let shard = u64::from(held.0);
-                note!(
-                    self.now,
-                    self.nodes[node].id,
-                    u32::try_from(core).expect("few"),
-                    "replica away",
-                    shard = shard
-                );
+                note!(self.now, self.nodes[node].id, core, "replica away", shard = held.0);
             }
         }
     }

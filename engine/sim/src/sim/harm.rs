@@ -152,7 +152,7 @@ impl World {
             }
         }
         if self.is_noticed(node, core, &config, disk.clone()) {
-            note!(self.now, id, u32::try_from(core).expect("few"), "damage", segment = segment.0);
+            note!(self.now, id, core, "damage", segment = segment.0);
             self.counts.damaged += 1;
             self.nodes[node].cores[core].disk = disk;
             lock(&self.nodes[node].cores[core].segments).note_damage(segment);

@@ -77,7 +77,7 @@ impl World {
             0 => ClusterOp::Leave { node, stay: false, dry_run: false },
             1 => ClusterOp::Leave { node, stay: true, dry_run: false },
             2 => {
-                let shard = u32::try_from(rng.below(u64::from(shards))).expect("few");
+                let shard = rng.below_u32(shards);
                 let mut ids: Vec<u64> = self.nodes.iter().map(|node| node.id).collect();
                 // Three random nodes in random order; some may not be in the cluster.
                 while ids.len() > 3 {
@@ -88,7 +88,7 @@ impl World {
                 ClusterOp::Move { shard, nodes: ids, dry_run: false }
             }
             3 if shards <= self.setup.plan.shards + SPLITS_MAX => {
-                let shard = 1 + u32::try_from(rng.below(u64::from(shards) - 1)).expect("few");
+                let shard = 1 + rng.below_u32(shards - 1);
                 ClusterOp::Split { shard, at: None, dry_run: false }
             }
             _ => ClusterOp::Rebalance { dry_run: false },
@@ -98,8 +98,7 @@ impl World {
 
     /// Adds a random node to the placement of a random shard, or removes it from there.
     pub(super) fn change_members(&mut self) {
-        let shards = u64::from(self.oracle.shards());
-        let shard = u32::try_from(self.streams.members.below(shards)).expect("few shards");
+        let shard = self.streams.members.below_u32(self.oracle.shards());
         let node = self.some_node_id();
         let Some(info) = self.newest_map().shard(shard) else { return };
         let mut nodes = info.plan.placed.clone();
@@ -118,7 +117,7 @@ impl World {
     pub(super) fn split_some_shard(&mut self) {
         let shards = self.oracle.shards();
         if shards <= self.setup.plan.shards + SPLITS_MAX {
-            let shard = 1 + u32::try_from(self.streams.splits.below(u64::from(shards) - 1)).expect("few");
+            let shard = 1 + self.streams.splits.below_u32(shards - 1);
             self.operate(ClusterOp::Split { shard, at: None, dry_run: false });
         }
     }

@@ -280,7 +280,7 @@ impl World {
             note!(
                 self.now,
                 self.nodes[to.0].id,
-                u32::try_from(to.1).expect("few"),
+                to.1,
                 kind(message),
                 group = message.group,
                 from = message.from,
@@ -313,7 +313,7 @@ impl World {
     }
 
     fn deliver_paces(&mut self, place: Place, node: u64, paces: Vec<Pace>) {
-        let (to, core) = (self.nodes[place.node].id, u32::try_from(place.core).expect("few"));
+        let (to, core) = (self.nodes[place.node].id, place.core);
         for pace in &paces {
             note!(
                 self.now,

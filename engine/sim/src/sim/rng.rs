@@ -37,6 +37,11 @@ impl Rng {
         u64::try_from(wide >> 64).expect("the high half")
     }
 
+    /// Like [`Self::below`], for numbers of shards.
+    pub fn below_u32(&mut self, bound: u32) -> u32 {
+        u32::try_from(self.below(bound.into())).expect("below the bound")
+    }
+
     /// Returns a number from `low` to `high`, both included.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)

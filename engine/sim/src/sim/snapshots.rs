@@ -34,7 +34,7 @@ impl World {
         note!(
             self.now,
             node.id,
-            u32::try_from(place.core).expect("few"),
+            place.core,
             "install snapshot",
             shard = replica.shard,
             index = image.applied().index,

@@ -110,7 +110,7 @@ macro_rules! sim_note {
         let mut all = [("", 0u64); 4];
         all[..numbers.len()].copy_from_slice(numbers);
         $crate::sim::trace::note($crate::sim::trace::Note {
-            at: $at, node: $node, core: $core, what: $what, numbers: all,
+            at: $at, node: $node, core: u32::try_from($core).expect("few cores"), what: $what, numbers: all,
         });
     }};
 }

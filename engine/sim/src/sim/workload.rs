@@ -190,7 +190,7 @@ impl Workload {
         if let Some(operation) = self.make_up_expiring() {
             return operation;
         }
-        let shard = 1 + u32::try_from(self.rng.below(u64::from(self.shards))).expect("few shards");
+        let shard = 1 + self.rng.below_u32(self.shards);
         if self.rng.chance(self.settings.updates) {
             return self.update(shard);
         }

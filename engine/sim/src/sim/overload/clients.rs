@@ -113,8 +113,8 @@ impl World {
                     let pause = self.streams.costs.below(2 * mean);
                     self.after(pause, Happening::Load(Step::Begin(home)));
                 }
-                let shard = 1 + self.streams.costs.below(overload.hot_shards.into());
-                let (asked, op) = self.make_up_write(u32::try_from(shard).expect("few"), overload.writes);
+                let shard = 1 + self.streams.costs.below_u32(overload.hot_shards);
+                let (asked, op) = self.make_up_write(shard, overload.writes);
                 self.send_write(Write { home, asked, op, is_probe: false, deadline: self.now + WRITE_MAX })
             }
         }

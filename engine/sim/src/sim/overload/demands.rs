@@ -135,7 +135,7 @@ impl World {
             let mut slots: Vec<_> = self.nodes.iter().map(|node| &node.cores[core]).collect();
             slots.sort_by_key(|slot| (slot.cost, slot.applied_for));
             let percent = 100 * slots[slots.len() / 2].applied_for / length;
-            note!(self.now, 0, u32::try_from(core).expect("few"), "capacity used", percent = percent);
+            note!(self.now, 0, core, "capacity used", percent = percent);
             if percent < USED_PERCENT_MIN {
                 let detail =
                     format!("core {core} of the majority has applied writes for {percent} % of the time");
