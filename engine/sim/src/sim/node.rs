@@ -1,6 +1,7 @@
 //! A simulated node: its disks and engines, which survive a crash, and its process while it runs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use raft::mutation::{self, Mutation};
@@ -24,7 +25,7 @@ use crate::cluster::{placement, replica_id};
 use crate::core::{Core, CoreConfig, Input, ReplicaId, ReplicaSeed, Tuning};
 use crate::data_dir::identity::{DirStatus, Stage, StoreId};
 use crate::data_dir::log_owner::{Owner, Verdict};
-use crate::data_dir::start_plan::{Found, Plan as Replicas};
+use crate::data_dir::start_plan::{Found, Held, Plan as Replicas};
 use crate::machine::Machine;
 use crate::store::StorageEngine;
 use net::map::{ClusterMap, ShardInfo};
@@ -46,11 +47,11 @@ pub struct CoreSlot {
     /// The segments of the log that replicas may link.
     pub segments: Arc<Mutex<Segments>>,
     /// Engines by shard and generation, like the directories on disk.
-    pub engines: BTreeMap<(u32, u64), Arc<SimEngine>>,
+    pub engines: BTreeMap<Held, Arc<SimEngine>>,
     /// Latest snapshot of each replica.
-    pub snapshots: BTreeMap<(u32, u64), Arc<Image>>,
+    pub snapshots: BTreeMap<Held, Arc<Image>>,
     /// Replicas whose directories were set aside; `None` if there was no directory.
-    pub sealed: BTreeMap<(u32, u64), Option<Arc<SimEngine>>>,
+    pub sealed: BTreeMap<Held, Option<Arc<SimEngine>>>,
     /// Owner of the log on the disk.
     pub owner: Option<Owner>,
     /// Data that are not in their place.
@@ -136,7 +137,7 @@ pub struct Node {
     /// The cluster map on its disk.
     pub map: Option<Arc<ClusterMap>>,
     /// Snapshots received, by path.
-    pub received: BTreeMap<String, Arc<Image>>,
+    pub received: BTreeMap<PathBuf, Arc<Image>>,
     /// The collector of value files.
     pub collector: Collector,
 }
@@ -294,7 +295,7 @@ impl CoreSlot {
                 self.seal((shard, generation));
                 plan.fresh.insert(shard);
             } else {
-                seeds.push(self.open(setup, seeds.len(), shard, generation, rng));
+                seeds.push(self.open(setup, seeds.len(), (shard, generation), rng));
             }
         }
         for shard in plan.fresh {
@@ -302,7 +303,7 @@ impl CoreSlot {
                 true => replica_id::FOUNDING,
                 false => replica_id::generation_from(rng.next()),
             };
-            seeds.push(self.open(setup, seeds.len(), shard, generation, rng));
+            seeds.push(self.open(setup, seeds.len(), (shard, generation), rng));
         }
         for seed in &seeds {
             if !wal.contains(stream(seed.shard, seed.generation)) {
@@ -354,7 +355,7 @@ impl CoreSlot {
         }
     }
 
-    fn drop_replica(&mut self, held: (u32, u64)) {
+    fn drop_replica(&mut self, held: Held) {
         self.engines.remove(&held);
         self.snapshots.remove(&held);
     }
@@ -395,14 +396,8 @@ impl CoreSlot {
         Some(done)
     }
 
-    fn open(
-        &mut self,
-        setup: &Setup,
-        before: usize,
-        shard: u32,
-        generation: u64,
-        rng: &mut Rng,
-    ) -> ReplicaSeed {
+    fn open(&mut self, setup: &Setup, before: usize, held: Held, rng: &mut Rng) -> ReplicaSeed {
+        let (shard, generation) = held;
         let incarnation = u64::try_from(before).expect("few") + 1;
         let hosted = self.host(setup, ReplicaId { shard, incarnation }, generation, rng);
         let applied = hosted.machine.applied();

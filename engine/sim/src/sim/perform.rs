@@ -115,8 +115,7 @@ impl World {
                 self.lane(place, Job::Install(replica, snapshot));
             }
             Effect::DropSnapshot { snapshot } => {
-                let key = snapshot.place.to_string_lossy().into_owned();
-                self.nodes[place.node].received.remove(&key);
+                self.nodes[place.node].received.remove(&snapshot.place);
             }
             Effect::CreateReplica { replica, generation } => {
                 self.lane(place, Job::Create(replica, generation));

@@ -23,8 +23,7 @@ impl World {
         snapshot: &ReceivedSnapshot,
     ) -> Result<Event, Violation> {
         let node = &mut self.nodes[place.node];
-        let key = snapshot.place.to_string_lossy().into_owned();
-        let image = node.received.remove(&key);
+        let image = node.received.remove(&snapshot.place);
         let fails = !self.healed && self.streams.store.chance(self.setup.plan.store.install_fails);
         let slot = &mut node.cores[place.core];
         let hosted = slot.hosted.get_mut(&replica);
@@ -128,8 +127,8 @@ impl World {
                 format!("{}-{}-{}-{}", offer.to, image.applied().index, image.applied().term, self.now);
             let image = Arc::new(image.gather());
             let meta = image.meta(self.setup.founders(offer.shard));
-            let snapshot = ReceivedSnapshot { shard: offer.shard, meta, place: PathBuf::from(&name) };
-            self.nodes[to].received.insert(name, image);
+            let snapshot = ReceivedSnapshot { shard: offer.shard, meta, place: PathBuf::from(name) };
+            self.nodes[to].received.insert(snapshot.place.clone(), image);
             let event =
                 Event::SnapshotReceived { from: offer.from, to: offer.to, term: offer.term, snapshot };
             self.push(receiver, event);
