@@ -348,20 +348,8 @@ impl Plan {
             replicas,
             length,
             workload,
-            network: Network {
-                confused: on(&mut Rng::new(seed, "confused"), 300_000, 1_000, 50_000),
-                ..Network::draw(rng)
-            },
-            disk: Disk {
-                stay_full: *Rng::new(seed, "full disks").pick(&[
-                    FullDisks::None,
-                    FullDisks::None,
-                    FullDisks::None,
-                    FullDisks::One,
-                    FullDisks::All,
-                ]),
-                ..Disk::draw(rng)
-            },
+            network: Network::draw(seed, rng),
+            disk: Disk::draw(seed, rng),
             crashes: Crashes::draw(rng),
             time: Time {
                 drift_ppm: on(rng, 600_000, 1_000, u64::from(raft.clock_drift_max_ppm)),
@@ -464,7 +452,7 @@ impl Workload {
 }
 
 impl Network {
-    fn draw(rng: &mut Rng) -> Network {
+    fn draw(seed: u64, rng: &mut Rng) -> Network {
         let fastest = rng.between(20_000, 2 * MS);
         Network {
             delay: (fastest, fastest + rng.between(10_000, 5 * MS)),
@@ -477,7 +465,7 @@ impl Network {
             one_way: rng.coin(),
             reports_loss: rng.coin(),
             encode: rng.chance(150_000),
-            confused: 0,
+            confused: on(&mut Rng::new(seed, "confused"), 300_000, 1_000, 50_000),
         }
     }
 }
@@ -499,7 +487,8 @@ impl Crashes {
 }
 
 impl Disk {
-    fn draw(rng: &mut Rng) -> Disk {
+    fn draw(seed: u64, rng: &mut Rng) -> Disk {
+        let full_disks = [FullDisks::None, FullDisks::None, FullDisks::None, FullDisks::One, FullDisks::All];
         let fastest = rng.between(20_000, MS);
         Disk {
             speed: SimConfig {
@@ -510,7 +499,7 @@ impl Disk {
             slow: on(rng, 400_000, 2 * SECOND, 20 * SECOND),
             slow_factor: rng.between(5, 200),
             full: on(rng, 250_000, 5 * SECOND, 20 * SECOND),
-            stay_full: FullDisks::None,
+            stay_full: *Rng::new(seed, "full disks").pick(&full_disks),
             damage: on(rng, 350_000, 100_000, 500_000),
             wipe: on(rng, 350_000, 50_000, 400_000),
         }
