@@ -400,7 +400,7 @@ impl World {
         }
     }
 
-    fn rush(&mut self) {
+    pub(super) fn rush(&mut self) {
         self.workload.resting = false;
         self.begin_workload();
     }

@@ -171,14 +171,13 @@ impl Workload {
     fn put_expiring_key(&mut self) -> Operation {
         let shard = 1 + self.expiring.rng.below_u32(self.shards);
         let other = self.some_name(shard);
-        let (_, value) = self.new_value();
+        let (number, value) = self.new_value();
         let of = &mut self.expiring;
         of.named += 1;
         let name = Bytes::from([b"{", &other[..], b"}x", of.named.to_string().as_bytes()].concat());
         let ttl_ms =
             if of.rng.coin() { of.rng.between(1_000, 3_000) } else { of.rng.between(1, 20) * 3_600_000 };
         of.add(name.clone(), shard, ttl_ms * MS);
-        let number = super::contents::number_of(&value);
         let put = Mutation::Put { key: name.clone(), value, ttl_ms: Some(ttl_ms) };
         self.write(shard, vec![put], vec![(name, Action::Put(number))])
     }

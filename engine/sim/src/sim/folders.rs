@@ -3,7 +3,6 @@
 //! happen to all nodes at once, because it has a common cause. When the cause is fixed, all data must be
 //! back.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use wal::Wal;
@@ -141,13 +140,10 @@ impl World {
     /// the meantime.
     pub(super) fn count_sealed(&mut self, node: usize) {
         let node = &self.nodes[node];
-        for held in node.cores.iter().flat_map(|slot| slot.sealed.keys()) {
-            note!(self.now, node.id, 0, "sealed", shard = u64::from(held.0), generation = held.1);
+        for &(shard, generation) in node.cores.iter().flat_map(|slot| slot.sealed.keys()) {
+            note!(self.now, node.id, 0, "sealed", shard = shard, generation = generation);
+            self.lost.insert((shard, replica_id::raft_id(node.id, generation)));
         }
-        let sealed = node.cores.iter().flat_map(|slot| slot.sealed.keys());
-        let ids: BTreeSet<(u32, u64)> =
-            sealed.map(|(shard, generation)| (*shard, replica_id::raft_id(node.id, *generation))).collect();
-        self.lost.extend(ids);
     }
 }
 

@@ -46,8 +46,7 @@ impl World {
         }
         self.heal()?;
         self.workload.settings.think = self.workload.settings.think.min(20 * MS);
-        self.workload.resting = false;
-        self.begin_workload();
+        self.rush();
         self.run_until(self.now + BEFORE)?;
         match which {
             FullDisks::One => self.fill_one(),

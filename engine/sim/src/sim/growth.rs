@@ -148,8 +148,7 @@ impl World {
             let stays = |world: &World| world.newest_map().node(node).is_none_or(|node| !node.leaving);
             self.demand(&ClusterOp::Leave { node, stay: true, dry_run: false }, stays)?;
         }
-        self.workload.resting = false;
-        self.begin_workload();
+        self.rush();
         self.set_replicas(1)?;
         self.await_replicas(1, |_| Ok(()))?;
         self.set_replicas(3)?;

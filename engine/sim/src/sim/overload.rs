@@ -134,8 +134,7 @@ impl World {
         if overload.scenario == Scenario::Crash {
             self.watch_load(overload, length / 2)?;
             let fast = (first + slow.end + self.streams.costs.index(count - slow.end)) % count;
-            self.crash(fast);
-            self.lose_connections(fast);
+            self.crash_under_load(fast);
             self.watch_load(overload, length / 2)?;
         } else if overload.scenario == Scenario::Rebuild {
             self.demand_redundancy(overload, first)?;

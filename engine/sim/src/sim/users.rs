@@ -112,7 +112,7 @@ impl World {
     }
 
     /// True if a node reaches another one that runs, and hears its answers.
-    fn connects(&self, node: usize, other: usize) -> bool {
+    pub(super) fn connects(&self, node: usize, other: usize) -> bool {
         self.nodes[other].up
             && (node == other || !(self.network.is_cut(node, other) || self.network.is_cut(other, node)))
     }

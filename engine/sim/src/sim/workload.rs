@@ -302,8 +302,7 @@ impl Workload {
     /// Returns a program that reads a key of the history, in the log or outside of it. Programs must see the original
     /// bytes of compressed values.
     fn read_by_program(&mut self, shard: u32, key: Bytes) -> Operation {
-        let get = ProgramCommand { namespace: 0, args: vec![Bytes::from_static(b"GET"), key.clone()] };
-        let program = Program { slot: slot_of(&key), watched: Vec::new(), commands: vec![get] };
+        let program = Program::single(slot_of(&key), 0, vec![Bytes::from_static(b"GET"), key.clone()]);
         let (kind, consistency) = match self.rng.coin() {
             true => (Kind::Program, Access::Write(WriteConsistency::Strong)),
             false => (Kind::Read(ReadConsistency::Linearizable), Access::Read(ReadConsistency::Linearizable)),

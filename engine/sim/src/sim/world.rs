@@ -411,11 +411,7 @@ impl World {
         if self.nodes[node].directory.stage != Stage::New {
             return true;
         }
-        let reaches = |other: &usize| {
-            let begins = self.now == 0;
-            let open = !self.network.is_cut(node, *other) && !self.network.is_cut(*other, node);
-            *other != node && (begins || self.nodes[*other].up && open)
-        };
+        let reaches = |other: &usize| *other != node && (self.now == 0 || self.connects(node, *other));
         let answers = (0..self.nodes.len()).filter(reaches).map(|other| {
             let other = &self.nodes[other];
             (other.id, other.directory.dir_status())
@@ -428,15 +424,11 @@ impl World {
         let others = founders.filter(|other| *other != own.id).collect();
         let decision = founding::decide(own.id, own.directory.store, &others, &answers.collect());
         let directory = &mut self.nodes[node].directory;
-        match decision {
+        (directory.stage, directory.founders) = match decision {
             Decision::Wait { .. } => return false,
-            Decision::Founder { founders } => {
-                (directory.stage, directory.founders) = (Stage::Founding, founders)
-            }
-            Decision::Replacement { founders, .. } => {
-                (directory.stage, directory.founders) = (Stage::Replacing, founders);
-            }
-        }
+            Decision::Founder { founders } => (Stage::Founding, founders),
+            Decision::Replacement { founders, .. } => (Stage::Replacing, founders),
+        };
         true
     }
 

@@ -123,7 +123,6 @@ struct Search<'a> {
     before: HashSet<World>,
     /// Pending operations by slot.
     pending: Vec<Option<usize>>,
-    place_of: HashMap<usize, usize>,
     /// Slots of indeterminate operations.
     optional: u128,
     steps: u64,
@@ -150,7 +149,6 @@ impl<'a> Search<'a> {
             }
         };
         self.pending[place] = Some(op);
-        self.place_of.insert(op, place);
         if self.records[op].end == End::Indeterminate {
             self.optional |= 1 << place;
         } else {
@@ -167,7 +165,8 @@ impl<'a> Search<'a> {
 
     /// Keeps the worlds in which `op` has taken effect with its answer by now.
     fn complete(&mut self, op: usize) -> Result<(), Exhausted> {
-        let place = self.place_of.remove(&op).expect("an operation is invoked before it returns");
+        let place = self.pending.iter().position(|pending| *pending == Some(op));
+        let place = place.expect("an operation is invoked before it returns");
         let bit = 1u128 << place;
         let mut kept = Antichain::new(self.optional);
         let mut seen = Antichain::new(self.optional);

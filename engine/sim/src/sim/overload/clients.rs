@@ -227,8 +227,9 @@ impl World {
         }
     }
 
-    /// Ends the writes that were sent to a node that has crashed.
-    pub(super) fn lose_connections(&mut self, crashed: usize) {
+    /// Crashes a node, and ends the writes that were sent to it.
+    pub(super) fn crash_under_load(&mut self, crashed: usize) {
+        self.crash(crashed);
         let lost: Vec<_> = self.load.sent.extract_if(.., |_, (_, node, _)| *node == crashed).collect();
         lost.iter().for_each(|(_, (write, ..))| self.end_write(write, 0));
     }

@@ -73,8 +73,7 @@ impl World {
 
     /// Restarts a node under the load, and checks that it catches up.
     pub(super) fn demand_catch_up(&mut self, overload: Overload, node: usize) -> Verdict {
-        self.crash(node);
-        self.lose_connections(node);
+        self.crash_under_load(node);
         self.run_until(self.now + 2 * SETTLING)?;
         self.start_node(node)?;
         let begun = self.now;

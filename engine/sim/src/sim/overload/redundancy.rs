@@ -26,8 +26,7 @@ impl World {
 
         // Now only a transfer is a reason to keep the log.
         self.set_data_bytes(0);
-        self.crash(node);
-        self.lose_connections(node);
+        self.crash_under_load(node);
         self.wipe(node);
         self.start_node(node)?;
         let (deadline, shards) = (self.now + REBUILD_MAX, self.setup.plan.shards);
