@@ -85,6 +85,12 @@ pub(crate) fn count(count: usize) -> Value {
     Value::Integer(i64::try_from(count).expect("lengths in memory are below 2^63"))
 }
 
+/// Returns the reply of a subcommand HELP: these lines, and the two about itself.
+pub(crate) fn help_reply(lines: &[&'static str]) -> Value {
+    let lines = lines.iter().chain(&["HELP", "    Prints this help."]);
+    Value::Array(lines.map(|&line| Value::Simple(line.into())).collect())
+}
+
 /// Formats a number.
 pub(crate) fn decimal(number: i64) -> Bytes {
     Bytes::from(number.to_string())

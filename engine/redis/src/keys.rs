@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Halt, NOT_AN_INTEGER, complaint, count, integer, integer_argument, is_word, syntax};
+use crate::arguments::{Halt, complaint, count, help_reply, integer, integer_argument, is_word, syntax};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, body_of};
 use crate::keyspace::{ENCODING_RAW, ENCODING_TEXT, ENCODING_UNSHARED, Entry, Kind};
@@ -161,7 +161,7 @@ fn copy(context: &mut Context<'_>) -> Outcome {
 }
 
 fn database(number: &Bytes) -> Result<u8, Halt> {
-    let number = integer(number).ok_or(complaint(NOT_AN_INTEGER))?;
+    let number = integer_argument(number)?;
     if i32::try_from(number).is_err() {
         let text = "ERR value is out of range, value must between -2147483648 and 2147483647";
         return Err(complaint(text));
@@ -243,7 +243,7 @@ fn help(_: &mut Context<'_>) -> Outcome {
 
 /// Returns the reply of OBJECT HELP, which has no key.
 pub fn object_help() -> Value {
-    let lines = [
+    help_reply(&[
         "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         "ENCODING <key>",
         "    Return the kind of internal representation used in order to store the value",
@@ -257,10 +257,7 @@ pub fn object_help() -> Value {
         "REFCOUNT <key>",
         "    Return the number of references of the value associated with the specified",
         "    <key>.",
-        "HELP",
-        "    Prints this help.",
-    ];
-    Value::Array(lines.into_iter().map(|line| Value::Simple(line.into())).collect())
+    ])
 }
 
 /// MEMORY USAGE: the bytes of a key and its value. Those of a collection with pages are estimated from evenly
@@ -300,14 +297,11 @@ fn help_with_memory(_: &mut Context<'_>) -> Outcome {
 
 /// Returns the reply of MEMORY HELP, which has no key.
 pub fn memory_help() -> Value {
-    let lines = [
+    help_reply(&[
         "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         "USAGE <key> [SAMPLES <count>]",
         "    Estimate the bytes of <key> and its value from <count> elements (default: 5).",
-        "HELP",
-        "    Prints this help.",
-    ];
-    Value::Array(lines.into_iter().map(|line| Value::Simple(line.into())).collect())
+    ])
 }
 
 /// RINGKV.BATCH: does nothing itself. It marks a program: see `machine::program::execute`.

@@ -8,7 +8,7 @@ use resp::Value;
 use super::group::{Group, UNKNOWN};
 use super::id::Id;
 use super::{NO_SUCH_KEY, Stream, entries_reply, limited, quoted};
-use crate::arguments::{Halt, complaint, integer_argument, is_word, word};
+use crate::arguments::{Halt, complaint, help_reply, integer_argument, is_word, word};
 use crate::elements::{Budget, length};
 use crate::execute::{Context, Outcome};
 
@@ -270,11 +270,5 @@ pub fn stream_help(command: &str) -> Value {
             "    Show information about the stream.",
         ]
     };
-    Value::Array(
-        lines
-            .iter()
-            .chain(&["HELP", "    Prints this help."])
-            .map(|&line| Value::Simple(line.into()))
-            .collect(),
-    )
+    help_reply(lines)
 }

@@ -5,7 +5,7 @@ use resp::Value;
 use serde_json::Value as Json;
 
 use super::{CommandFlags, CommandSpec, all, lookup, printable};
-use crate::arguments::is_word;
+use crate::arguments::{help_reply, is_word};
 use crate::glob;
 
 const HELP: &[&str] = &[
@@ -28,8 +28,6 @@ const HELP: &[&str] = &[
     "    Return the keys from a full Redis command.",
     "GETKEYSANDFLAGS <full-command>",
     "    Return the keys and the access flags from a full Redis command.",
-    "HELP",
-    "    Prints this help.",
 ];
 
 /// Documentation fields of commands and arguments, in the order in which Redis sends them.
@@ -88,7 +86,7 @@ pub fn command(args: &[Bytes]) -> Value {
         b"list" => list(rest),
         b"getkeys" => get_keys(rest, false),
         b"getkeysandflags" => get_keys(rest, true),
-        _ => Value::Array(HELP.iter().map(|&line| Value::Simple(line.into())).collect()),
+        _ => help_reply(HELP),
     }
 }
 
