@@ -40,21 +40,18 @@ impl Cursor<'_> {
         }
         let Some((kind, line)) = self.line()? else { return Ok(None) };
         let value = match kind {
-            b'+' => Value::Simple(text(&line)?.into()),
-            b'-' => Value::Error(text(&line)?),
+            b'+' => Value::Simple(text(&line).into()),
+            b'-' => Value::Error(text(&line)),
             b':' => Value::Integer(parse(&line, "not a number")?),
             b',' => Value::Double(parse(&line, "not a floating-point number")?),
-            b'(' => Value::BigNumber(text(&line)?),
+            b'(' => Value::BigNumber(text(&line)),
             b'_' if line.is_empty() => Value::Null,
             b'#' if &line[..] == b"t" => Value::Boolean(true),
             b'#' if &line[..] == b"f" => Value::Boolean(false),
             b'$' if &line[..] == b"-1" => Value::Null,
             b'*' if &line[..] == b"-1" => Value::NullArray,
             b'$' => return Ok(self.bulk(&line)?.map(Value::Bulk)),
-            b'!' => match self.bulk(&line)? {
-                Some(bytes) => Value::Error(text(&bytes)?),
-                None => return Ok(None),
-            },
+            b'!' => return Ok(self.bulk(&line)?.map(|bytes| Value::Error(text(&bytes)))),
             b'=' => return self.verbatim(&line),
             b'*' => return Ok(self.sequence(&line, 1, depth)?.map(Value::Array)),
             b'~' => return Ok(self.sequence(&line, 1, depth)?.map(Value::Set)),
@@ -136,8 +133,8 @@ fn pairs(values: Vec<Value>) -> Vec<(Value, Value)> {
     std::iter::from_fn(|| Some((values.next()?, values.next()?))).collect()
 }
 
-fn text(line: &[u8]) -> Result<String, ProtocolError> {
-    Ok(String::from_utf8_lossy(line).into_owned())
+fn text(line: &[u8]) -> String {
+    String::from_utf8_lossy(line).into_owned()
 }
 
 fn parse<T: std::str::FromStr>(line: &[u8], what: &'static str) -> Result<T, ProtocolError> {
