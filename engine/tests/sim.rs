@@ -230,8 +230,8 @@ fn split_at_a_large_slot_is_found() {
 #[test]
 fn the_checkers_of_cold_reads_can_fail() {
     use raft::mutation::AddedMutation::{RerunIgnoresTrim, UnreadKeyIsMissing};
-    must_find(RerunIgnoresTrim, (22..1_000).step_by(40), "a read that waits sees no trimmed state");
-    must_find(UnreadKeyIsMissing, 1..=200, "linearizability");
+    must_find(RerunIgnoresTrim, (62..1_000).step_by(40), "a read that waits sees no trimmed state");
+    must_find(UnreadKeyIsMissing, 1..=60, "stale reads show a prefix");
 }
 
 #[cfg(feature = "mutations")]
