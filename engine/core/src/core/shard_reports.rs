@@ -27,11 +27,9 @@ use crate::cluster::replica_id;
 pub(super) const REPORT_PAUSE: Nanos = Nanos::from_millis(10_000);
 /// Number of entries by which a voter may lag before its leader reports more often.
 const BEHIND_MAX: u64 = 1024;
-/// Time after which the sender of a report that was not repeated no longer counts as the leader. A leader that steps down
-/// sends no message, and may have no successor. One repetition may be lost.
-const LEADER_LASTS: Nanos = Nanos::from_millis(25_000);
-/// Time after which a report that its leader has not repeated is replaced by any other.
-const REPORT_LASTS: Nanos = Nanos::from_millis(35_000);
+/// Time after which a report that was not repeated names no leader any more, and is replaced by any other. A leader that
+/// steps down sends no message, and may have no successor. One repetition may be lost.
+const REPORT_LASTS: Nanos = Nanos::from_millis(25_000);
 /// Shards beyond those in the map that may be reported: they are new children of splits.
 const NEWER_SHARDS_MAX: usize = 1024;
 /// Largest accepted increase of a term between two reports.
@@ -113,22 +111,24 @@ impl ShardReports {
             && report.term.saturating_sub(known_term) <= TERM_LEAP_MAX
     }
 
-    /// Returns the time since the report of a shard was last repeated.
-    fn age(&self, shard: u32, now: Nanos) -> Nanos {
-        now.since(self.heard.get(&shard).copied().unwrap_or(now))
+    /// True if the report of a shard was not repeated in time.
+    fn has_lapsed(&self, shard: u32, now: Nanos) -> bool {
+        self.heard.get(&shard).is_some_and(|heard| now.since(*heard) >= REPORT_LASTS)
     }
 
-    /// True if a report is older than the known one.
+    /// True if a report is older than the known one. The first report of a shard is taken with any term, so one that is
+    /// implausibly far ahead of the next does not count.
     fn is_outdated(&self, report: &ShardReport, now: Nanos) -> bool {
-        self.age(report.shard, now) < REPORT_LASTS
-            && self
-                .get(report.shard)
-                .is_some_and(|known| (known.term, known.index) > (report.term, report.index))
+        let is_newer = |known: &ShardReport| {
+            (known.term, known.index) > (report.term, report.index)
+                && known.term - report.term <= TERM_LEAP_MAX
+        };
+        self.get(report.shard).is_some_and(is_newer) && !self.has_lapsed(report.shard, now)
     }
 
     /// Stores a report. Returns true if it differs from the known one, or names its leader again.
     fn learn(&mut self, report: &ShardReport, now: Nanos) -> bool {
-        let is_new = self.get(report.shard) != Some(report) || self.age(report.shard, now) >= LEADER_LASTS;
+        let is_new = self.get(report.shard) != Some(report) || self.has_lapsed(report.shard, now);
         self.heard.insert(report.shard, now);
         if is_new {
             self.reports.insert(report.shard, report.clone());
@@ -229,7 +229,7 @@ impl Core {
         }
         let node = self.config.node;
         let own = Own::of(shard, &self.shards, &self.siblings, self.config.cores);
-        let has_lapsed = self.shard_reports.age(shard, self.now) >= LEADER_LASTS;
+        let has_lapsed = self.shard_reports.has_lapsed(shard, self.now);
         let (leader, mut members) = match (own, self.shard_reports.get(shard)) {
             (Some(own), None) => (own.leader, own.members),
             (Some(own), Some(report)) if own.outweighs(report, node) => (own.leader, own.members),
@@ -259,9 +259,7 @@ impl Core {
         if self.clocks.every(self.config.raft.election_ticks) {
             self.shard_reports.due |= has_lagging_voter(&self.shards);
             for shard in self.shards.numbers() {
-                if self.shards.leader(shard).is_some()
-                    && self.shard_reports.age(shard, self.now) >= LEADER_LASTS
-                {
+                if self.shards.leader(shard).is_some() && self.shard_reports.has_lapsed(shard, self.now) {
                     self.follow_group(shard);
                 }
             }

@@ -127,9 +127,9 @@ impl World {
                     serving[usize_of(*shard)] != *leader && !self.is_changing(*shard)
                 };
                 if let Some((shard, leader)) = found.find(is_wrong) {
-                    let real = serving[usize_of(shard)];
+                    let (real, known) = (serving[usize_of(shard)], core.leader_of(shard));
                     return Some(format!(
-                        "node {id} reports the leader {leader:?} of shard {shard}; it is {real:?}"
+                        "node {id} reports the leader {leader:?} of shard {shard}; it is {real:?}. It knows {known:?}, and {reach:?}"
                     ));
                 }
                 let why = core.catching_up().filter(|_| reach.obstacle().is_none())?;

@@ -344,7 +344,8 @@ fn members_come_from_reports_and_not_from_the_map() {
 #[test]
 fn first_core_passes_repeated_reports_on_but_no_older_ones() {
     let mut first = core(2, founding());
-    for (term, is_passed_on) in [(2, true), (2, true), (1, false)] {
+    // An absurd term in the first report does not hide the real ones.
+    for (term, is_passed_on) in [(1 << 40, true), (2, true), (2, true), (1, false)] {
         first.settle().for_each(drop);
         let report = ShardReport { term, index: 1, leader: 1, voters: vec![1], ..ShardReport::default() };
         first.handle(Event::Reports(vec![report]));
