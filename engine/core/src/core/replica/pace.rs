@@ -96,6 +96,18 @@ impl Pacing {
         self.reports.iter().find(|(node, ..)| *node == replica_id::node_of(id.0)).map(|(_, pace, _)| pace)
     }
 
+    /// Looks for the followers whose logs lag, if that is due. `logs` has the last index of each.
+    fn find_lagging(&mut self, logs: impl Iterator<Item = (NodeId, Index)>, committed: Index, now: Nanos) {
+        if now.since(self.checked.1) < LOG_LAG_MAX {
+            return;
+        }
+        self.lagging = logs.filter(|(_, last)| *last < self.checked.0).map(|(node, _)| node).collect();
+        // A new leader may not know these logs yet. It looks again, or no follower would set its pace.
+        if self.first_ticks == 0 {
+            self.checked = (committed, now);
+        }
+    }
+
     /// Follows the slowest report of the fastest majority.
     fn grant(&mut self, voters: &[NodeId]) {
         let counted = voters.iter().filter(|id| !self.lagging.contains(id));
@@ -121,11 +133,7 @@ impl Replica {
         let (pacing, raft) = (&mut self.pacing, &self.raft);
         pacing.committed_bytes -= pacing.committed_bytes * tick.0.min(BACKLOG_MAX.0 / 2) / BACKLOG_MAX.0;
         pacing.reports.retain(|(.., expiry)| now < *expiry && raft.is_leader());
-        if now.since(pacing.checked.1) >= LOG_LAG_MAX {
-            let lagging = raft.peers().filter(|peer| peer.match_index < pacing.checked.0);
-            pacing.lagging = lagging.map(|peer| peer.node).collect();
-            pacing.checked = (raft.committed(), now);
-        }
+        pacing.find_lagging(raft.peers().map(|peer| (peer.node, peer.match_index)), raft.committed(), now);
         if pacing.reports.is_empty() {
             pacing.credit = None;
         } else {
@@ -255,6 +263,17 @@ mod tests {
         assert_eq!(credit([100, 60_000], &[]), Some(1_500_000));
         assert_eq!(credit([60_000, 200], &[]), Some(1_000_000));
         assert_eq!(credit([u32::MAX, u32::MAX], &[]), Some(500_000));
+    }
+
+    #[test]
+    fn followers_of_a_new_leader_lag_only_until_they_answer() {
+        let (committed, mut pacing) = (Index(7), Pacing { first_ticks: FIRST_TICKS, ..Pacing::default() });
+        pacing.checked.0 = committed;
+        for (ms, last, lagging) in [(1_000, Index(0), 2), (1_050, committed, 0)] {
+            let logs = [2, 3].into_iter().map(|node| (NodeId(node), last));
+            pacing.find_lagging(logs, committed, Nanos::from_millis(ms));
+            assert_eq!(pacing.lagging.len(), lagging);
+        }
     }
 
     #[test]
