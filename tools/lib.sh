@@ -79,15 +79,26 @@ raise_limits() {
     fi
 }
 
-# The release profile, with less time to compile. Tests must unwind, and a `ringkv` that aborts would make cargo compile every
-# crate twice; its panic hook ends the process in any case. Link-time optimization would be repeated for each test binary.
-# The package ringkv-engine has the command line and the tests of real nodes, but none of the code that serves requests.
-quick_profile=(--release --locked --config 'profile.release.panic="unwind"' --config profile.release.debug=false
-    --config profile.release.lto=false --config profile.release.package.ringkv-engine.opt-level=1)
+# Sets cargo's options: quick_profile for a build that takes less time, and test_build for all tests and checks.
+choose_build_options() {
+    local library
+    quick_profile=(--release --locked --config "$ringkv_root/.cargo/quick.toml")
+    if [[ -z ${ROCKSDB_COMPILE:-} && -e $ringkv_root/.cargo/rocksdb.toml ]]; then
+        # A prebuilt RocksDB brings its own compression libraries.
+        for library in zstd lz4; do
+            quick_profile+=(--config "target.x86_64-unknown-linux-gnu.$library.rustc-link-lib=[]")
+        done
+    fi
+    # shellcheck disable=SC2034 # read by the scripts that source this file
+    test_build=(--workspace "${quick_profile[@]}" --all-features)
+}
+choose_build_options
 
-# Cargo's options for all tests and checks.
-# shellcheck disable=SC2034 # read by the scripts that source this file
-test_build=(--workspace "${quick_profile[@]}" --all-features)
+# run_setup [OPTION...]: runs tools/setup, which may find a prebuilt RocksDB.
+run_setup() {
+    "$ringkv_root/tools/setup" "$@"
+    choose_build_options
+}
 
 # Builds the two binaries with optimizations.
 build_release() {
@@ -97,15 +108,8 @@ build_release() {
 
 # Builds the two binaries for a first run. The tests use most of its compiled dependencies too.
 build_quickly() {
-    local library skipped=()
-    if [[ -z ${ROCKSDB_COMPILE:-} && -e $ringkv_root/.cargo/rocksdb.toml ]]; then
-        # A prebuilt RocksDB brings its own compression libraries.
-        for library in zstd lz4; do
-            skipped+=(--config "target.$(rustc --print host-tuple).$library.rustc-link-lib=[]")
-        done
-    fi
     say "building (the first time takes about 10 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
-    (cd "$ringkv_root" && cargo build "${quick_profile[@]}" "${skipped[@]}" --bin ringkv --bin ringkv-bench)
+    (cd "$ringkv_root" && cargo build "${quick_profile[@]}" --bin ringkv --bin ringkv-bench)
 }
 
 ringkv_binary() { printf '%s' "${RINGKV_BIN:-$build_dir/release/ringkv}"; }
