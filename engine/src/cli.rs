@@ -354,12 +354,16 @@ impl Cluster {
 }
 
 /// Adds which port the command line needs, because a Redis or HTTP port looks like a node that does not answer. A
-/// refused connection, or a name without an address, cannot be such a port.
+/// refused connection, or a name without an address, cannot be such a port. If TLS fails, the cause may also be an
+/// installed profile, which the command uses without being asked to.
 fn with_port_advice(error: ConnectError) -> ConnectError {
     match error {
-        ConnectError::Unreachable { last }
+        ConnectError::Unreachable { mut last }
             if !last.contains("Connection refused") && !last.contains("lookup") =>
         {
+            if last.contains("TLS failed") {
+                last += "; if the installed profile belongs to another cluster, add --profile none";
+            }
             let advice = "--endpoints takes the addresses of `listen.binary`, not those for Redis or HTTP";
             ConnectError::Unreachable { last: format!("{last}; {advice}") }
         }
@@ -392,6 +396,13 @@ mod tests {
     #[test]
     fn the_definition_of_the_command_line_is_sound() {
         Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn only_a_failure_of_tls_is_blamed_on_the_profile() {
+        let advice = |last: &str| with_port_advice(ConnectError::Unreachable { last: last.into() });
+        assert!(advice("a:1: TLS failed: corrupt message").to_string().contains("--profile none"));
+        assert!(!advice("a:1: timed out").to_string().contains("--profile none"));
     }
 
     #[test]

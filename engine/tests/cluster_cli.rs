@@ -295,7 +295,9 @@ fn an_interrupted_load_is_resumed() {
     assert!(loaded < 200, "only the rest: {loaded}");
     let after = ringkv(&cluster, &["scan", "key", "--namespace", "7"]).text().lines().count();
     assert_eq!(after, 300);
-    assert_eq!(ringkv(&cluster, &["load", &dump, "--resume"]).code, Some(3), "it is done");
+    let done = ringkv(&cluster, &["load", &dump, "--resume"]);
+    assert_eq!(done.code, Some(3), "it is done");
+    assert!(done.error.contains("without --resume"), "{}", done.error);
 }
 
 #[test]

@@ -401,7 +401,9 @@ impl Notes {
 
     fn read(&self) -> Result<Progress> {
         let path = self.path.borrow();
-        let path = path.as_ref().context("there is no interrupted load to resume")?;
+        let path = path.as_ref().filter(|path| path.try_exists().unwrap_or(true));
+        let path =
+            path.context("there is no interrupted load to resume; run the command without --resume")?;
         let text = std::fs::read_to_string(path)
             .with_context(|| format!("cannot resume: {} cannot be read", path.display()))?;
         let progress: Progress = serde_json::from_str(&text)
