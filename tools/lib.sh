@@ -80,6 +80,7 @@ raise_limits() {
 }
 
 # Sets cargo's options: quick_profile for a build that takes less time, and test_build for all tests and checks.
+# Call it again after tools/setup, which may find a prebuilt RocksDB.
 choose_build_options() {
     local library
     quick_profile=(--release --locked --config "$ringkv_root/.cargo/quick.toml")
@@ -93,12 +94,6 @@ choose_build_options() {
     test_build=(--workspace "${quick_profile[@]}" --all-features)
 }
 choose_build_options
-
-# run_setup [OPTION...]: runs tools/setup, which may find a prebuilt RocksDB.
-run_setup() {
-    "$ringkv_root/tools/setup" "$@"
-    choose_build_options
-}
 
 # Builds the two binaries with optimizations.
 build_release() {
