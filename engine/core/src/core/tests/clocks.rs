@@ -89,7 +89,7 @@ fn a_new_replica_continues_the_shards_time() {
     (1..=3).for_each(|node| cluster.node(node).ahead_ms = 0);
     cluster.pass_until("it is a voter", 30_000, |cluster| {
         let id = replica_id::raft_id(new, 77);
-        let replica = cluster.node(new).core.replica(shard);
+        let replica = cluster.node(new).core.shards.get(shard);
         replica.is_some_and(|replica| replica.raft.id().0 == id && replica.is_voter())
     });
     let transfer = Op::Admin(AdminOp::TransferLeader { node: Some(new) });
