@@ -491,7 +491,7 @@ fn a_damaged_database_is_replaced_and_healed_by_the_others() {
     groups.wait("the damaged replica to be replaced", 1, Duration::from_secs(30), |shard| {
         voters(shard).get(&2).copied().filter(|raft_id| *raft_id != 2 && !shard.joint)
     });
-    assert_eq!(cluster.node(2).says("the data of a replica is damaged"), 1);
+    assert_eq!(cluster.node(2).wait_to_say("the data of a replica is damaged", 1), 1);
     cluster.wait_until_caught_up(2, Duration::from_secs(20));
     cluster.node_mut(3).kill();
     cluster.wait_until_all_shards_have_leaders();
@@ -521,7 +521,7 @@ fn node_without_others_starts_if_it_does_not_need_the_damaged_record() {
         assert_eq!(found.map(|value| value.data), Some(marker()));
         cluster.node_mut(1).kill();
     }
-    assert!(cluster.node(1).says("that this replica no longer needs") > 0);
+    cluster.node(1).wait_to_say("that this replica no longer needs", 1);
 }
 
 #[test]

@@ -108,7 +108,7 @@ fn one_replica_becomes_three_five_and_three_under_load() {
     while_ready(&cluster, || {
         assert!(ringkv(&cluster, "admin replicas 3 --dry-run", 0).contains("4 shards would"))
     });
-    assert_eq!(cluster.node(joined[0]).says("admin replicas 3"), 1);
+    assert_eq!(cluster.node(joined[0]).wait_to_say("admin replicas 3", 1), 1);
     assert_eq!(status(&cluster)["survives_failures"], 0);
     let text = set_replicas(&cluster, 3, "--wait");
     assert!(text.contains(&format!("`--join {}`", cluster.endpoints()[1..].join(","))), "{text}");

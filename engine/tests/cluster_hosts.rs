@@ -100,7 +100,7 @@ fn a_node_starts_if_the_first_device_of_its_kind_is_a_partition() {
     let devices = mock(&[(format!("{major}:0/partition").as_str(), "16")]);
     let prepare = |command: &mut Command| replace(command, "/sys/dev/block", devices.path());
     serves(&mut cluster, prepare);
-    assert_eq!(cluster.node(1).says("the log uses the page cache"), 1);
+    assert_eq!(cluster.node(1).wait_to_say("the log uses the page cache", 1), 1);
     let line = doctor(cluster.node(1), "log device", prepare);
     assert!(line.starts_with("advice") && line.contains(&format!("/sys/dev/block/{major}:0/")), "{line}");
 
@@ -109,7 +109,7 @@ fn a_node_starts_if_the_first_device_of_its_kind_is_a_partition() {
     serves(&mut cluster, |_| {});
     let segments = cluster.node(1).open_files(|path| path.extension().is_some_and(|it| it == "wal"));
     assert!(!segments.is_empty() && segments.iter().all(|(_, flags)| flags & libc::O_DIRECT != 0));
-    assert_eq!(cluster.node(1).says("the log uses the page cache"), 1);
+    assert_eq!(cluster.node(1).wait_to_say("the log uses the page cache", 1), 1);
     cluster.kill_all();
     drop(disk);
 }
@@ -217,7 +217,7 @@ fn pinning_restricts_only_the_executor() {
     });
     let line = doctor(node, "pinning", |_| {});
     let (_, choice) = line.split_once("the running node are ").expect(&line);
-    assert_eq!(node.says(&format!("the executors are {choice}")), 1);
+    assert_eq!(node.wait_to_say(&format!("the executors are {choice}"), 1), 1);
     let Some(cpu) = choice.strip_prefix("pinned to the CPUs [").and_then(|it| it.strip_suffix(']')) else {
         // The tests run under a quota, or beside a pinned node.
         assert!(choice.contains("CPU limit") || choice.contains("another node"), "{choice}");

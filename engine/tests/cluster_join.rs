@@ -262,7 +262,7 @@ fn a_joined_node_that_has_lost_its_disk_gets_its_replicas_back() {
     cluster.node_mut(joined).wipe();
     cluster.node_mut(joined).start_joining(&others);
     wait_until_known(&cluster, joined, &[1, 2, 3, joined]);
-    assert_eq!(cluster.node(joined).says("this data directory replaces a lost one"), 1);
+    assert_eq!(cluster.node(joined).wait_to_say("this data directory replaces a lost one", 1), 1);
     wait_until_settled(&cluster, joined, 1);
     until("its replicas to have got their data back", MOVED, || {
         let status = cluster.node(joined).status().map_err(|error| error.to_string())?;

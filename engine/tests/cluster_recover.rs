@@ -548,7 +548,9 @@ fn orderly_restart_of_one_node_ends_the_halt_of_all() {
     cluster.node_mut(1).start();
     wait_until_applied(&cluster);
     has_all(&cluster, &ALL, &[(key, 2), (later, 3)]);
-    assert!([2, 3].iter().all(|node| cluster.node(*node).says("installed a snapshot") > 0));
+    for node in [2, 3] {
+        cluster.node(node).wait_to_say("installed a snapshot", 1);
+    }
 }
 
 #[test]

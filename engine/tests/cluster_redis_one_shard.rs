@@ -193,5 +193,5 @@ fn node_starts_while_its_one_shard_port_is_in_use() {
     cluster.start_all();
     let Value::Error(error) = connect(cluster.node(1).resp).ask("RENAME a b") else { panic!("two slots") };
     assert!(!error.contains(&cluster.node(1).resp_one_shard.port().to_string()), "{error}");
-    assert_eq!(cluster.node(1).says("starts without its one-shard Redis port"), 1);
+    assert_eq!(cluster.node(1).wait_to_say("starts without its one-shard Redis port", 1), 1);
 }

@@ -115,7 +115,7 @@ fn ports_that_other_machines_can_use_need_a_permission() {
     let known = fs::read_to_string(&identity).expect("it was written");
     fs::write(&identity, known.replace("access_checked = true\n", "")).expect("the test folder is writable");
     served(&mut cluster);
-    assert_eq!(cluster.node(1).says("other machines can read and change all data"), 1, "a warning");
+    assert_eq!(cluster.node(1).wait_to_say("other machines can read and change all data", 1), 1, "a warning");
     // It has the exception until its ports need none.
     set(&local);
     served(&mut cluster);

@@ -119,9 +119,8 @@ fn a_wiped_node_recovers_under_load(engine: &'static str) {
     // except in the groups that the node led: their new leaders may still have the whole log.
     load.wait_for_operations(300, SOON);
     wait_for_successors(&cluster, 2);
-    let installed = cluster.node(2).says(INSTALLED);
-    assert!(installed >= 1, "no snapshot was installed");
-    assert_eq!(cluster.node(2).says("this data directory replaces the lost one"), 1);
+    cluster.node(2).wait_to_say(INSTALLED, 1);
+    assert_eq!(cluster.node(2).wait_to_say("this data directory replaces the lost one", 1), 1);
     load.wait_for_operations(300, SOON);
     cluster.wait_until_caught_up(2, RECOVERY_MAX);
     let failed = load.failed();
@@ -180,7 +179,7 @@ fn damaged_data_is_repaired_before_it_is_sent() {
     cluster.node_mut(wiped).wipe();
     cluster.node_mut(wiped).start();
     wait_for_successors(&cluster, wiped);
-    assert!(cluster.node(damaged).says("repaired damaged values") > 0);
+    cluster.node(damaged).wait_to_say("repaired damaged values", 1);
     // A follower that has not applied the end of the change still needs a majority of the old voters.
     cluster.wait_until_all_caught_up(RECOVERY_MAX);
     cluster.node_mut(intact).kill();
@@ -309,7 +308,7 @@ fn a_killed_receiver_resumes_its_transfer() {
     cluster.node_mut(wiped).kill();
     cluster.node_mut(wiped).start();
     is_recovered(&cluster, wiped);
-    assert!(cluster.node(wiped).says(INSTALLED) > installed);
+    cluster.node(wiped).wait_to_say(INSTALLED, installed + 1);
     let log = cluster.node(wiped).log();
     let received = log.lines().filter(|line| line.contains(RECEIVED) && line.contains("shard=1"));
     let resumed: Vec<&str> = received.filter(|line| !line.contains("resumed_bytes=0")).collect();

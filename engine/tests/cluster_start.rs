@@ -249,7 +249,7 @@ fn data_that_all_nodes_consider_damaged_are_used_again_after_the_cause_is_fixed(
     // Two nodes restore their replicas automatically, the third on request.
     data(&cluster, 3, &["restore", "lost-shard-1"]);
     starts_with_all(&mut cluster, &ALL, &written);
-    assert_eq!(cluster.node(1).says("using it again, with its log and its vote"), 1);
+    assert_eq!(cluster.node(1).wait_to_say("using it again, with its log and its vote", 1), 1);
     until("what was set aside to go", SOON, || match data(&cluster, 3, &["list"]) {
         said if said.contains("no replica is set aside") => Ok(()),
         said => Err(said),
@@ -266,7 +266,7 @@ fn single_node_serves_the_shards_whose_databases_open() {
     [0, 1].iter().for_each(|shard| flip_manifest(&core.join(format!("shard-{shard}"))));
     cluster.node_mut(1).start();
     until("the node to serve", SOON, || cluster.node(1).status().map_err(|error| error.to_string()));
-    assert_eq!(cluster.node(1).says("because its only replica is damaged"), 2);
+    assert_eq!(cluster.node(1).wait_to_say("because its only replica is damaged", 2), 2);
     let key = key_in(&map, 2, "meanwhile-");
     written.push((key.clone(), 7));
     with_client(cluster.endpoints(), async move |client| {

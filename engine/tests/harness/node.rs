@@ -108,6 +108,18 @@ impl Node {
         self.log().matches(what).count()
     }
 
+    /// Waits until its log has `what` at least so many times, and returns how often. A thread of the node writes the log, so
+    /// a line can appear after the effect that a test has waited for.
+    #[track_caller]
+    pub fn wait_to_say(&self, what: &str, times: usize) -> usize {
+        until(&format!("node {} to log {what:?}", self.id), Duration::from_secs(30), || {
+            match self.says(what) {
+                found if found >= times => Ok(found),
+                found => Err(format!("{found} of {times} lines")),
+            }
+        })
+    }
+
     /// Returns the path of its configuration file.
     pub fn config_path(&self) -> PathBuf {
         self.dir.join("ringkv.toml")

@@ -177,7 +177,7 @@ fn miss_writes(cluster: &mut Cluster, data: &mut Data, node: u64, keys: std::ops
         if first > last + 1 { Ok(()) } else { Err(format!("its log begins at {first}")) }
     });
     resume(cluster, node);
-    assert!(cluster.node(node).says(INSTALLED) > installed, "node {node} got no snapshot");
+    cluster.node(node).wait_to_say(INSTALLED, installed + 1);
 }
 
 /// `RINGKV_OLD_BIN` names the binary of an earlier version, as in `cluster_upgrade.rs`.

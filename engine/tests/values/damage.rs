@@ -138,7 +138,7 @@ fn halted_replica_whose_value_is_gone_gets_a_copy() {
     resume(&mut cluster);
     cluster.node_mut(3).start();
     wait_for("the copy", 1.., || cluster.node(3).says(COPIED) as u64);
-    assert!(cluster.node(3).says(HALTED) > 0);
+    cluster.node(3).wait_to_say(HALTED, 1);
     is_healed(&mut cluster, &data);
 }
 
@@ -231,7 +231,9 @@ fn single_node_serves_its_intact_keys_and_names_the_lost_ones() {
     append(&mut redis, &mut data, 3);
     let (code, said) = scrub(&cluster);
     assert!(code == Some(1) && said.contains("shard 1: node 1 has 3 damaged values"), "{said}");
-    assert!((0..3).all(|number| cluster.node(1).says(&format!("key={}", key(number))) > 0));
+    for number in 0..3 {
+        cluster.node(1).wait_to_say(&format!("key={}", key(number)), 1);
+    }
     let first = data.client.describe_shard(1).expect("the shard is led").first_index;
     assert!(first > 2, "a later replica must not get the failed entry");
 

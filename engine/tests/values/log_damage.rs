@@ -130,7 +130,7 @@ fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {
         cluster.node_mut(1).start();
         let node = cluster.node(1);
         until("the node to serve", SOON, || node.status().map_err(|error| error.to_string()));
-        assert_eq!(node.says("because its only replica is damaged"), starts);
+        assert_eq!(node.wait_to_say("because its only replica is damaged", starts), starts);
         data.reconnect(&cluster);
         wait_for("the log to free the segment", 0..1, || {
             data.put(others.iter().copied());

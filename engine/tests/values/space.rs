@@ -230,7 +230,8 @@ fn disk_of_a_core_keeps_the_reserve() {
     fill_disk(&mut data, 0);
     let node = cluster.node(1);
     assert!(node.metric("ringkv_disk_reserve_bytes").expect("it runs") < 96 * MIB / 5);
-    assert!(node.says("the disk is nearly full") > 0 && !node.data_dir().join("ballast").exists());
+    node.wait_to_say("the disk is nearly full", 1);
+    assert!(!node.data_dir().join("ballast").exists());
     data.delete((0..100).map(key));
     data.check();
 }
@@ -261,7 +262,8 @@ fn garbage_gives_way_to_a_snapshot() {
     disk.fill_except(data.bytes() + log_bytes - data.bytes() / 3);
     resume(&mut cluster, 1);
     let node = cluster.node(1);
-    assert!(node.says("not enough disk space for the snapshot") > 0 && node.says("installed a snapshot") > 0);
+    node.wait_to_say("not enough disk space for the snapshot", 1);
+    node.wait_to_say("installed a snapshot", 1);
     data.check();
 }
 
