@@ -175,8 +175,8 @@ pub enum ProposeConfError {
     /// The configuration would not change: nothing to do.
     #[error("the change has no effect")]
     NoEffect,
-    /// Too few voters of the new configuration were heard recently, so it could commit nothing. Repair them
-    /// or wait for them, or add the new ones as learners first.
+    /// Too few voters of the new configuration were heard recently and hold the previous change, so it could
+    /// commit nothing. Repair them or wait for them, or add the new ones as learners first.
     #[error("the reachable nodes would not form a quorum of the new configuration")]
     NoQuorum,
     /// Fix the change.

@@ -229,6 +229,22 @@ fn section_4_3_a_joint_configuration_needs_both_majorities_and_is_left_by_itself
 }
 
 #[test]
+fn section_4_3_a_quorum_needs_no_voter_that_lacks_its_promotion() {
+    let mut node = leader(3);
+    propose(&mut node, &[ConfChangeStep::AddLearner(NodeId(4))]);
+    acknowledge(&mut node, &[2, 3, 4]);
+    propose(&mut node, &[ConfChangeStep::AddVoter(NodeId(4)), ConfChangeStep::Remove(NodeId(2))]);
+    acknowledge(&mut node, &[3, 3, 3]);
+    assert_eq!(node.conf_state(), voters(&[1, 3, 4]));
+    let shrink = [ConfChangeStep::Remove(NodeId(3))];
+    assert_eq!(node.propose_conf_change(&change(&shrink)), Err(ProposeConfError::NoQuorum));
+    acknowledge(&mut node, &[4]);
+    propose(&mut node, &shrink);
+    acknowledge(&mut node, &[4]);
+    assert_eq!(node.conf_state(), voters(&[1, 4]));
+}
+
+#[test]
 fn section_4_3_an_election_in_a_joint_configuration_needs_both_majorities() {
     for (granting, elected) in [(vec![4, 5], false), (vec![2, 3], false), (vec![2, 4], true)] {
         let joint = ConfState { voters_outgoing: voters(&[1, 2, 3]).voters, ..voters(&[1, 4, 5]) };

@@ -49,7 +49,7 @@ impl<S: LogStorage> Raft<S> {
             return Err(ProposeConfError::NoEffect);
         }
         let next = Membership::new(&next).expect("a change keeps the configuration sound");
-        if next.voters.incoming.vote_result(|voter| Some(self.is_active(voter))) != VoteResult::Won {
+        if next.voters.incoming.vote_result(|voter| Some(self.is_current(voter))) != VoteResult::Won {
             return Err(ProposeConfError::NoQuorum);
         }
         self.wake(None);
@@ -61,9 +61,13 @@ impl<S: LogStorage> Raft<S> {
         self.membership.is_joint() || self.log.applied() < leader.pending_change
     }
 
-    /// True for this node, and for a peer that was heard recently.
-    fn is_active(&self, node: NodeId) -> bool {
-        node == self.config.id || self.peers().any(|peer| peer.node == node && peer.active)
+    /// True for this node, and for a peer that was heard recently and has the last change on disk. A new voter without it
+    /// does not know that the group may need it, so its owner may still discard it.
+    fn is_current(&self, node: NodeId) -> bool {
+        node == self.config.id
+            || self
+                .peers()
+                .any(|peer| peer.node == node && peer.active && peer.match_index >= self.changed_at)
     }
 
     fn append_conf_change(&mut self, change: &ConfChange) -> Index {

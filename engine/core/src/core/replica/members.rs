@@ -253,7 +253,7 @@ impl Replica {
     }
 
     /// Returns the steps that make a voter of a learner that has caught up, and remove the other replicas of
-    /// its node. If the group then has a voter on every node where it is placed, the steps also remove the
+    /// its node. If that gives the group a voter on the last node where it is placed, the steps also remove the
     /// members on other nodes, unless it `needs_all`. If it `awaits_pair`, they promote two learners or none.
     fn promotion(
         &mut self,
@@ -282,8 +282,12 @@ impl Replica {
             promoted.push(ready.find(|other| node_of(*other) != node_of(promoted[0]))?);
         }
         let nodes = nodes_of(promoted.iter().copied());
-        let complete =
-            !placed.is_empty() && placed.iter().all(|it| nodes.contains(it) || voters.contains(it));
+        // Until a successor has its promotion on disk, a start may restore its predecessor instead. So no quorum may need
+        // the successor before then.
+        let replaces = nodes.iter().any(|it| voters.contains(it));
+        let complete = !replaces
+            && !placed.is_empty()
+            && placed.iter().all(|it| nodes.contains(it) || voters.contains(it));
         let goes = |id: NodeId| {
             let at = node_of(id);
             nodes.contains(&at) || (complete && !needs_all && id != self.raft.id() && !placed.contains(&at))
