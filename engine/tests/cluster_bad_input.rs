@@ -519,9 +519,9 @@ fn node_without_others_starts_if_it_does_not_need_the_damaged_record() {
         let found =
             with_client(cluster.endpoints(), async move |client| client.get(key).await.expect("a read"));
         assert_eq!(found.map(|value| value.data), Some(marker()));
+        cluster.node(1).wait_to_say("that this replica no longer needs", 1);
         cluster.node_mut(1).kill();
     }
-    cluster.node(1).wait_to_say("that this replica no longer needs", 1);
 }
 
 #[test]

@@ -6,20 +6,20 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Settings, Signal, Strace};
+use crate::harness::{Cluster, Settings, Signal, Strace, extent};
 
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 
-fn ringkv(cluster: &Cluster, arguments: &[&str]) -> Output {
+fn ringkv(cluster: &Cluster, arguments: &[&str], timeout_s: &str) -> Output {
     let endpoints = cluster.endpoints().join(",");
     let mut command = Command::new(RINGKV);
-    command.args(arguments).args(["--endpoints", &endpoints, "--timeout", "4"]);
+    command.args(arguments).args(["--endpoints", &endpoints, "--timeout", timeout_s]);
     command.output().expect("the binary starts")
 }
 
 /// Runs a command. Returns its exit code and its output.
 fn answer(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, String) {
-    let output = ringkv(cluster, arguments);
+    let output = ringkv(cluster, arguments, "4");
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     eprint!("{}", String::from_utf8_lossy(&output.stderr));
     (output.status.code(), said)
@@ -45,12 +45,14 @@ fn exit_codes_show_the_result() {
     let (code, text) = answer(&cluster, &["status", "--output", "json"]);
     let status: Value = serde_json::from_str(&text).expect("one JSON document");
     assert_eq!((code, &status["well"]), (Some(1), &Value::Bool(false)), "a node is down: {status}");
-    assert_eq!(answer(&cluster, &["set", "k", "w"]).0, Some(0), "two of three nodes serve");
+    // The write may have to wait for an election.
+    let output = ringkv(&cluster, &["set", "k", "w"], extent("30", "4"));
+    assert_eq!(output.status.code(), Some(0), "two of three nodes serve: {output:?}");
     for node in [1, 2] {
         cluster.node(node).signal(Signal::Terminate);
         cluster.node_mut(node).wait_exit(std::time::Duration::from_secs(10));
     }
-    let output = ringkv(&cluster, &["get", "k"]);
+    let output = ringkv(&cluster, &["get", "k"], "4");
     assert_eq!(output.status.code(), Some(3), "no node is reachable");
     assert!(!output.stderr.is_empty(), "and it says so");
 }

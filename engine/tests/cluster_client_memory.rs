@@ -180,7 +180,8 @@ fn a_thousand_slow_readers_and_a_thousand_unfinished_requests_end_nothing() {
     assert_within_stated_total(node);
     let closed = metric(node, "ringkv_client_memory_closed_total");
     assert!(closed > 1_000, "{closed}");
-    assert!((1..50).contains(&node.says(CLOSED)), "{} lines for {closed} connections", node.says(CLOSED));
+    let lines = node.wait_to_say(CLOSED, 1);
+    assert!(lines < 50, "{lines} lines for {closed} connections");
     drop(flood);
     until("the memory to be free", SOON, || match metric(node, "ringkv_client_bytes") {
         ..MIB => Ok(()),
@@ -230,7 +231,9 @@ fn replies_are_freed_as_a_slow_client_reads_them() {
 #[test]
 fn a_client_that_reads_only_after_it_has_sent_everything_is_answered() {
     const COUNT: usize = 3_000;
-    let cluster = Cluster::start(Settings { raft: "election_timeout_ms = 3000", ..Settings::default() });
+    let settings =
+        Settings { raft: "election_timeout_ms = 3000", request_timeout_ms: 30_000, ..Settings::default() };
+    let cluster = Cluster::start(settings);
     let value = |key: usize| format!("{key:16}").repeat(1 << 10).into_bytes();
     let pair = |number: usize| {
         let key = format!("key{number}").into_bytes();

@@ -182,7 +182,10 @@ fn a_leader_whose_host_slept_does_not_answer_from_its_old_lease() {
         write(others.clone(), key.clone(), before.clone());
         let (mut wire, _) = Wire::connect(cluster.node(3).binary, None).expect("node 3 runs");
         let get = || Op::Get { key: key.clone(), consistency: ReadConsistency::Linearizable };
-        wire.call(shard, get()).expect("it leads the shard");
+        // After a stall, another node may lead for a moment.
+        until("node 3 to lead the shard", SOON, || {
+            wire.call(shard, get()).map_err(|refusal| format!("{refusal:?}"))
+        });
 
         let begun = Instant::now();
         cluster.node(3).signal(Signal::Stop);

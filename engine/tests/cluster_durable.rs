@@ -8,7 +8,7 @@ use bytes::Bytes;
 use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsistency};
 
 use crate::harness::{
-    Cluster, Incoming, LEADERS_STAY, Settings, Signal, Wire, key_in, read_log, until, with_client,
+    Cluster, Incoming, LEADERS_STAY, Settings, Signal, Wire, extent, key_in, read_log, until, with_client,
 };
 
 /// Time within which an answer arrives on loopback.
@@ -82,8 +82,13 @@ fn a_minority_may_freeze_but_not_a_majority() {
     cluster.node(first).signal(Signal::Stop);
     let mut acknowledged = Vec::new();
     for number in 0..100 {
-        let written = wire.call(1, put(&key(number), "one follower stands still"));
-        assert!(matches!(written, Ok(Answer::Written { .. })), "{written:?}");
+        // A stall of the other follower can outlast the short request timeout. The soak allows one attempt.
+        until("a write with one follower", extent(SOON, Duration::ZERO), || {
+            match wire.call(1, put(&key(number), "one follower stands still")) {
+                Ok(Answer::Written { .. }) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
         acknowledged.push(key(number));
     }
     cluster.node(second).signal(Signal::Stop);
@@ -241,11 +246,18 @@ fn acknowledged_writes_are_in_two_logs_after_a_crash_of_all_nodes() {
     let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
     let mut everything: Vec<Bytes> = Vec::new();
     for round in 1..=ROUNDS {
-        let mut wire = to_leader(&cluster, 1);
-        let acknowledged =
-            pipeline(&mut wire, 1, &format!("round-{round}-"), Duration::from_millis(150 * round));
+        // A leader that hands over to the preferred one at this moment refuses all writes.
+        let (_wire, acknowledged) = until("acknowledged writes", 4 * SOON, || {
+            let mut wire = to_leader(&cluster, 1);
+            let acknowledged =
+                pipeline(&mut wire, 1, &format!("round-{round}-"), Duration::from_millis(150 * round));
+            if acknowledged.is_empty() {
+                Err("all were refused".to_owned())
+            } else {
+                Ok((wire, acknowledged))
+            }
+        });
         cluster.kill_all();
-        assert!(!acknowledged.is_empty(), "nothing was acknowledged");
         let mut holders: BTreeMap<&Bytes, u32> = acknowledged.keys().map(|key| (key, 0)).collect();
         for node in 1..=3 {
             let log = read_log(&cluster, node, 0, 1);

@@ -99,11 +99,13 @@ fn every_route_matches_the_openapi_document() {
 #[test]
 fn probes_and_proxies_are_answered() {
     let cluster = Cluster::start(Settings::default());
+    for node in [2, 1] {
+        until("the node to be ready", SOON, || match open(&cluster, node).get("/ready").status {
+            200 => Ok(()),
+            status => Err(format!("node {node}: {status}")),
+        });
+    }
     let mut http = open(&cluster, 1);
-    until("the node to be ready", SOON, || match http.get("/ready").status {
-        200 => Ok(()),
-        status => Err(format!("{status}")),
-    });
     for target in ["/health?t=1", "/ready?t=1", "/status?t=1", "/v1/cluster?t=1", "/health/", "//ready"] {
         assert_eq!(http.get(target).status, 200, "{target}");
         assert_eq!(http.request("HEAD", target, &[], b"").status, 200, "{target}");

@@ -9,7 +9,7 @@ use net::resp::Value;
 
 use crate::client::Http;
 use crate::harness::{
-    Cluster, FakePeer, Hosts, Node, Redis, Secured, Settings, Wire, exchange, frames_of, replies_of,
+    Cluster, FakePeer, Hosts, Node, Redis, Secured, Settings, Wire, exchange, extent, frames_of, replies_of,
     time_limit, until,
 };
 
@@ -27,6 +27,11 @@ fn start(count: usize, options: &str) -> Option<(Secured, Hosts)> {
         hosts.inspect_err(|why| eprintln!("SKIPPED, for the test needs a network of its own: {why}")).ok()?;
     let nodes: String = (1..=count).map(|id| format!(" --node {id}=10.0.0.{id}")).collect();
     cluster.run(&format!("ringkv init --out shop --cluster shop --no-sizing {options}{nodes}"));
+    // A request waits while its node finds a relay. That takes 3 of the default 5 s, and on a busy machine all of them.
+    let timeout = extent(30_000, 5_000);
+    cluster.run(&format!(
+        "sed -i 's/^request_timeout_ms = 5000/request_timeout_ms = {timeout}/' shop/node-*/ringkv.toml"
+    ));
     (1..=count).for_each(|id| hosts.on(id, || cluster.start_node(id, &[])));
     wait_until_well(&cluster);
     Some((cluster, hosts))

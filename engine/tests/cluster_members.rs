@@ -122,7 +122,9 @@ fn a_joint_change_completes_after_a_crash_of_all_nodes() {
         let leader = cluster.wait_until_all_shards_have_leaders()[&1];
         let wiped = if leader == 1 { 2 } else { 1 };
         // Until the meta shard has replaced its member too, another lost disk would cost its majority.
-        let before = [0, 1].map(|shard| (shard, voters(&groups.describe(shard).expect("it is led"))[&wiped]));
+        let before = [0, 1].map(|shard| {
+            (shard, groups.wait("the shard to be led", shard, SOON, |it| Some(voters(it)[&wiped])))
+        });
         let from = cluster.node(leader).log().len();
         cluster.node_mut(wiped).kill();
         cluster.node_mut(wiped).wipe();

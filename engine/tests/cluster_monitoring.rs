@@ -274,6 +274,10 @@ fn overview_shows_the_keys_of_other_nodes_only_to_users_who_may_list_them() {
         let seen = overview("owner");
         if seen.contains(&key) && seen.contains("request redis write") { Ok(()) } else { Err(seen) }
     });
-    let seen = overview("monitor");
-    assert!(!seen.contains(&key) && seen.contains("\"hidden\":1"), "{seen}");
+    // An overview lacks the keys of a node that answers too late.
+    until("the key to be counted as hidden", SOON, || {
+        let seen = overview("monitor");
+        assert!(!seen.contains(&key), "{seen}");
+        if seen.contains("\"hidden\":1") { Ok(()) } else { Err(seen) }
+    });
 }

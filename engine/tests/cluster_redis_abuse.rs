@@ -102,7 +102,8 @@ fn resident(cluster: &Cluster) -> Vec<u64> {
 }
 
 fn started() -> Cluster {
-    let cluster = Cluster::start(Settings::default());
+    // On a busy machine, a flood may cause an election, which the commands must outlast.
+    let cluster = Cluster::start(Settings { request_timeout_ms: 15_000, ..Settings::default() });
     cluster.wait_for_preferred_leaders();
     assert_others_are_served(cluster.node(1));
     cluster

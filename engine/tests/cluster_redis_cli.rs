@@ -20,7 +20,8 @@ fn redis_cli(address: SocketAddr, arguments: &[&str]) -> String {
 
 #[test]
 fn redis_cli_reads_and_writes_while_a_node_is_down() {
-    let mut cluster = Cluster::start(Settings::default());
+    // The reads after a stop or a restart are not retried, and may meet an election.
+    let mut cluster = Cluster::start(Settings { request_timeout_ms: 15_000, ..Settings::default() });
     cluster.wait_for_preferred_leaders();
     let plain = |cluster: &Cluster, node| cluster.node(node).resp;
     assert_eq!(redis_cli(plain(&cluster, 1), &["set", "mykey", "myvalue"]), "OK");

@@ -25,7 +25,8 @@ fn error(value: Value) -> String {
 
 #[test]
 fn redis_clients_are_served_by_every_node() {
-    let cluster = Cluster::start(Settings::steady());
+    // A hand-over that stalls costs an election, which takes up to 4 s with these settings.
+    let cluster = Cluster::start(Settings { request_timeout_ms: 15_000, ..Settings::steady() });
     let mut clients: Vec<Redis> = cluster.nodes().iter().map(|node| Redis::connect(node.resp)).collect();
     for client in &mut clients {
         a_pipeline_is_a_sequence(client);
@@ -303,7 +304,8 @@ fn a_hand_over_is_waited_out(cluster: &Cluster) {
 /// Misbehaving clients do not affect the others.
 #[test]
 fn bad_clients_are_bounded() {
-    let cluster = Cluster::start(Settings::default());
+    // On a busy machine, a flood may cause an election, which the commands must outlast.
+    let cluster = Cluster::start(Settings { request_timeout_ms: 15_000, ..Settings::default() });
     let address = cluster.node(1).resp;
     let mut well = Redis::connect(address);
     assert_eq!(well.ask("SET well known"), Value::OK);
@@ -408,7 +410,8 @@ fn ask_replica(member: &mut Redis, command: &str) -> Value {
 /// All keys are in one slot, whose shard is split repeatedly.
 #[test]
 fn scans_return_all_keys_during_splits() {
-    let cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
+    // Commands wait for the split and for the first election of the child.
+    let cluster = Cluster::start(Settings { shards: 1, request_timeout_ms: 15_000, ..Settings::default() });
     let (tag, slot) =
         (0..).map(|tag| (tag, slot_of(format!("{tag}").as_bytes()))).find(|it| it.1 > 16_300).unwrap();
     let names: BTreeSet<String> = (0..40).map(|number| format!("{{{tag}}}{number}")).collect();

@@ -280,7 +280,8 @@ fn attack(cluster: &Secured, ways: &[(Option<Tls>, BytesMut)]) {
     }
     let map = client.cluster(ClusterOp::Map { epoch: None }).unwrap().map.unwrap();
     assert!(map.nodes.len() == 3 && map.epoch < 1000 && client.describe_shard(0).unwrap().term < 1000);
-    assert!(node.log_bytes() - logged < 100_000 && node.says("more failures") > 0, "the log is limited");
+    node.wait_to_say("more failures", 1);
+    assert!(node.log_bytes() - logged < 100_000, "the log is limited");
 }
 
 #[test]

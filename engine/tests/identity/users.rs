@@ -153,6 +153,9 @@ fn a_removed_user_does_not_get_in_through_a_node_that_starts() {
     let (mut cluster, node) = start(2);
     cluster.node_mut(node).kill();
     assert_eq!(succeed(&cluster, 1, "ACL DELUSER former"), Value::Integer(1));
+    // The kernel closes the listeners of a process with io_uring some time after its end.
+    let port = cluster.node(node).resp;
+    until("the port to be closed", SOON, || TcpStream::connect(port).err().ok_or_else(String::new));
     // The node checks the commands before the new map can reach it.
     cluster.node(1).signal(Signal::Stop);
     cluster.node_mut(node).start();

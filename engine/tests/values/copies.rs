@@ -42,11 +42,14 @@ fn a_snapshot_contains_only_the_values_of_its_shard() {
         }
     });
     Topology::at(cluster.endpoints()).place(1, &[target].into(), SOON);
-    let log = cluster.node(target).log();
-    let line = log.lines().find(|line| line.contains("received a snapshot") && line.contains(" shard=1 "));
-    let sent = line.and_then(|line| line.split_once(" bytes=")?.1.split(' ').next()?.parse::<u64>().ok());
-    let (sent, own) =
-        (sent.unwrap_or_else(|| panic!("no snapshot in:\n{log}")), shard_bytes(&cluster, &data, 1));
+    let sent = until("the snapshot to be logged", SOON, || {
+        let log = cluster.node(target).log();
+        let line =
+            log.lines().find(|line| line.contains("received a snapshot") && line.contains(" shard=1 "));
+        let sent = line.and_then(|line| line.split_once(" bytes=")?.1.split(' ').next()?.parse::<u64>().ok());
+        sent.ok_or_else(|| format!("no snapshot in:\n{log}"))
+    });
+    let own = shard_bytes(&cluster, &data, 1);
     assert!((own / 2..own * 5 / 4).contains(&sent), "{sent} bytes were sent for {own} bytes of values");
     crash(&mut cluster);
     data.check();

@@ -117,9 +117,11 @@ fn damage_on_all_nodes_is_repaired_while_the_shard_serves() {
     data.check();
     is_healed(&mut cluster, &data);
     for node in cluster.nodes() {
-        let repaired = node.metric("ringkv_repaired_values_total").expect("it runs");
-        assert!(repaired > 0 || node.says(COPIED) > 0, "node {} has repaired nothing", node.id);
-        assert_eq!(node.metric("ringkv_damaged_values").expect("it runs"), 0);
+        let metric = |name: &str| node.metric(name).expect("it runs");
+        wait_for(&format!("a repair or a copy on node {}", node.id), 1.., || {
+            metric("ringkv_repaired_values_total") + node.says(COPIED) as u64
+        });
+        wait_for("no damaged values", 0..=0, || metric("ringkv_damaged_values"));
     }
 }
 

@@ -97,9 +97,12 @@ fn each_start_names_the_shard_of_a_damaged_log() {
         cluster.node_mut(1).start();
         let node = cluster.node(1);
         until("the node to serve", SOON, || node.status().map_err(|error| error.to_string()));
-        let log = node.log_from(before);
-        let line = log.lines().find(|line| line.contains("the log is damaged and may have lost"));
-        assert!(line.is_some_and(|line| line.contains(&format!("[{shard}]"))), "{log}");
+        until("the log to name the shard", SOON, || {
+            let log = node.log_from(before);
+            let line = log.lines().find(|line| line.contains("the log is damaged and may have lost"));
+            let is_named = line.is_some_and(|line| line.contains(&format!("[{shard}]")));
+            if is_named { Ok(()) } else { Err(log) }
+        });
         cluster.kill_all();
     }
 }
@@ -194,7 +197,7 @@ fn leader_sends_a_snapshot_instead_of_a_damaged_entry() {
     cluster.wait_until_all_caught_up(SOON);
     let said = |what: &str| cluster.nodes().iter().map(|node| node.says(what) as u64).sum::<u64>();
     wait_for("the snapshot", 1.., || said("installed a snapshot"));
-    assert!(said("sending it a snapshot instead") > 0);
+    wait_for("the leader's reason", 1.., || said("sending it a snapshot instead"));
     wait_for("the release", 1.., || said(RELEASED));
     assert!((1..=3).all(|node| cluster.node_mut(node).is_running()));
     data.check();
