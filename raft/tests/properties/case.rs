@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft::testing::{Cluster, describe_conf_state};
 use raft::{
-    AppendResult, ConfChange, ConfChangeStep, ConfState, Config, Index, LogStorage, Message, MessageBody,
-    Nanos, NodeId, Round, Term,
+    AppendResult, ConfChange, ConfChangeStep, ConfState, Config, Entry, EntryKind, Index, LogStorage,
+    Message, MessageBody, Nanos, NodeId, Round, Term,
 };
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
@@ -51,6 +51,8 @@ struct Faults {
     strand: u64,
     /// The rate at which a node sends an additional, absurd message, in per mille.
     confused: u64,
+    /// True if nodes tend to crash while they write a membership change.
+    tears_changes: bool,
     /// The length of one tick of each node, in per mille of the configured one.
     clock_rates: Vec<u64>,
 }
@@ -71,6 +73,7 @@ impl Faults {
             shrink: 0,
             strand: 0,
             confused: 0,
+            tears_changes: false,
             clock_rates: (0..nodes).map(|_| 980 + rng.next() % 41).collect(),
         }
     }
@@ -103,6 +106,11 @@ fn absurd(message: &Message, rng: &mut Rng) -> Message {
         _ => absurd.term = Term(message.term.0 + far),
     }
     absurd
+}
+
+fn has_change(message: &Message) -> bool {
+    let MessageBody::Append { entries, .. } = &message.body else { return false };
+    entries.iter().any(|entry| entry.kind == EntryKind::ConfChange)
 }
 
 pub struct Case {
@@ -148,7 +156,9 @@ impl Case {
         let confused = if confusion.chance(30) { confusion.next() % 50 } else { 0 };
         let shrink = if confusion.chance(20) { 5 } else { 0 };
         let strand = if confusion.chance(20) { 20 } else { 0 };
-        let faults = Faults { confused, shrink, strand, ..Faults::draw(&mut rng, count + SPARES) };
+        let tears_changes = seed % 4 == 3;
+        let faults =
+            Faults { confused, shrink, strand, tears_changes, ..Faults::draw(&mut rng, count + SPARES) };
         let mut cluster = Cluster::new(configs, conf, BTreeMap::new(), seed);
         if rng.chance(50) {
             // A new node starts without members, or with the founding members.
@@ -374,7 +384,7 @@ impl Case {
             let torn = self.rng.chance(50);
             self.cluster.crash(id, kept, torn);
         } else if !self.cluster.is_up(id) && self.rng.chance(10) {
-            self.cluster.start(id);
+            self.restart(id);
         }
         if self.rng.chance(self.faults.cut * 5) {
             let other = self.any();
@@ -392,6 +402,16 @@ impl Case {
             let lost = self.rng.below(self.cluster.wire.len());
             self.cluster.wire.remove(lost);
         }
+    }
+
+    /// Starts a node after a crash. It must know that all changes in its log but the last are committed: otherwise it could
+    /// win an election with a quorum that is two configurations old.
+    fn restart(&mut self, id: NodeId) {
+        self.cluster.start(id);
+        let committed = self.cluster.node(id).committed();
+        let is_open = |entry: &&Entry| entry.kind == EntryKind::ConfChange && entry.index > committed;
+        let open = self.cluster.log(id).iter().filter(is_open).count();
+        assert!(open <= 1, "node {id} starts with {open} changes that it does not know to be committed");
     }
 
     fn deliver(&mut self) {
@@ -417,7 +437,14 @@ impl Case {
             );
         }
         if !self.rng.chance(self.faults.loss) {
+            let (to, has_change) = (message.to, has_change(&message));
             self.cluster.deliver(message).expect("no correct node sends what another refuses");
+            if has_change && self.faults.tears_changes && self.cluster.is_up(to) && self.rng.chance(20) {
+                self.cluster.drain(to);
+                let kept = self.rng.below(self.cluster.host(to).disk.under_way() + 1);
+                self.cluster.crash(to, kept, true);
+                self.restart(to);
+            }
         }
     }
 
