@@ -285,18 +285,20 @@ fn a_replica_moves_to_another_node_and_the_old_one_goes() {
 #[test]
 fn a_group_shrinks_only_after_a_successor_votes() {
     let (mut cluster, shard, successor) = (Cluster::new(), 1, replica_id::raft_id(2, 77));
-    cluster.cut.push(2);
-    cluster.pass(10_000);
-    place(&mut cluster, shard, &[1, 2]);
-    cluster.pass(5_000);
-    assert_eq!(cluster.leader(shard), Some(1));
-    cluster.wipe(2, 77);
-    cluster.cut.clear();
     let voters = |cluster: &mut Cluster| {
-        Vec::from_iter(
-            cluster.node(1).core.shards.replica_mut(shard).members.conf.voters.iter().map(|id| id.0),
-        )
+        let conf = &cluster.node(1).core.shards.replica_mut(shard).members.conf;
+        Vec::from_iter(conf.voters.iter().map(|id| id.0))
     };
+    place(&mut cluster, shard, &[1, 2, 3]);
+    cluster.pass(20_000);
+    cluster.wipe(2, 77);
+    // The successor cannot catch up before the leader knows the new placement.
+    cluster.node(2).disk_works = false;
+    cluster.pass(2_000);
+    place(&mut cluster, shard, &[1, 2]);
+    cluster.pass(500);
+    assert!(cluster.leader(shard) == Some(1) && !voters(&mut cluster).contains(&successor));
+    cluster.node(2).release_writes();
     cluster.pass_until("the successor votes", 30_000, |cluster| voters(cluster).contains(&successor));
     assert_eq!(voters(&mut cluster).len(), 3);
     cluster.pass_until("two voters", 30_000, |cluster| settled(cluster, shard, &[1, 2]));
