@@ -12,8 +12,11 @@ const LATE: Nanos = Nanos::from_millis(500);
 const LATE_STAYS: Nanos = Nanos::from_millis(2_000);
 /// Time over which a leader averages its rate.
 const RATE_MEMORY: Nanos = Nanos::from_millis(2_000);
-/// Limit on a leader's credit, and on what it has overdrawn, in ticks. So one large write does not stop a quiet shard.
+/// Limit on a leader's credit, in ticks.
 const CREDIT_TICKS: i64 = 3;
+/// Limit on what it has overdrawn, so that one large write does not stop a quiet shard. The limit must cover the writes that
+/// pass an open gate together, because the rest of their work is not counted.
+const OVERDRAFT_TICKS: i64 = 8;
 
 /// The numbers of entries that a replica has applied, and that its leader has committed, in some time.
 #[derive(Clone, Copy, Debug, Default)]
@@ -105,7 +108,7 @@ impl Brake {
         let ticks_max = (RATE_MEMORY.0 / tick.0).max(1);
         self.credit = rate_percent.filter(|_| self.ticks == ticks_max).map(|percent| {
             let work = (self.rate * u64::from(percent.clamp(50, 100)) / 100).max(work_min).cast_signed();
-            self.credit.unwrap_or(0).clamp(-CREDIT_TICKS * work, CREDIT_TICKS * work) + work
+            self.credit.unwrap_or(0).clamp(-OVERDRAFT_TICKS * work, CREDIT_TICKS * work) + work
         });
         if self.credit.is_none() {
             self.ticks = (self.ticks + 1).min(ticks_max);
@@ -171,6 +174,18 @@ mod tests {
         };
         let steps = [(Some(75), 0), (Some(75), 9), (None, 100), (Some(75), 900), (Some(1), 900), (None, 900)];
         assert_eq!(steps.map(|(percent, offered)| proposed(percent, offered)), [0, 1, 100, 75, 50, 900]);
+    }
+
+    #[test]
+    fn leader_keeps_its_share_if_writes_come_in_bursts() {
+        let mut brake = Brake { rate: 1_000, ticks: RATE_MEMORY.0 / TICK.0, ..Brake::default() };
+        let bursts = (0..600).filter(|_| {
+            brake.tick(Some(50), 1, TICK);
+            let is_open = brake.credit >= Some(0);
+            brake.spend(if is_open { 3_000 } else { 0 });
+            is_open
+        });
+        assert_eq!((bursts.count() + 5) / 10, 10, "600 ticks allow the work of 100 bursts");
     }
 
     #[test]
