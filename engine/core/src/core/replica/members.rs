@@ -253,8 +253,8 @@ impl Replica {
     }
 
     /// Returns the steps that make a voter of a learner that has caught up, and remove the other replicas of
-    /// its node. If that gives the group a voter on the last node where it is placed, the steps also remove the
-    /// members on other nodes, unless it `needs_all`. If it `awaits_pair`, they promote two learners or none.
+    /// its node. If the group is placed on three or more nodes and then has a voter on each, the steps also remove
+    /// the members on other nodes, unless it `needs_all`. If it `awaits_pair`, they promote two learners or none.
     fn promotion(
         &mut self,
         placed: &[u64],
@@ -282,12 +282,9 @@ impl Replica {
             promoted.push(ready.find(|other| node_of(*other) != node_of(promoted[0]))?);
         }
         let nodes = nodes_of(promoted.iter().copied());
-        // Until a successor has its promotion on disk, a start may restore its predecessor instead. So no quorum may need
-        // the successor before then.
-        let replaces = nodes.iter().any(|it| voters.contains(it));
-        let complete = !replaces
-            && !placed.is_empty()
-            && placed.iter().all(|it| nodes.contains(it) || voters.contains(it));
+        // Until a replica has its promotion on disk, a start may restore a sealed predecessor instead. Each quorum of two
+        // voters would need it, so the group shrinks to two in a later change.
+        let complete = placed.len() >= 3 && placed.iter().all(|it| nodes.contains(it) || voters.contains(it));
         let goes = |id: NodeId| {
             let at = node_of(id);
             nodes.contains(&at) || (complete && !needs_all && id != self.raft.id() && !placed.contains(&at))

@@ -283,23 +283,17 @@ fn a_replica_moves_to_another_node_and_the_old_one_goes() {
 }
 
 #[test]
-fn a_group_shrinks_only_after_a_successor_votes() {
-    let (mut cluster, shard, successor) = (Cluster::new(), 1, replica_id::raft_id(2, 77));
+fn a_group_shrinks_to_two_only_after_its_new_voter_votes() {
+    let (mut cluster, shard) = (Cluster::new(), 1);
     let voters = |cluster: &mut Cluster| {
         let conf = &cluster.node(1).core.shards.replica_mut(shard).members.conf;
-        Vec::from_iter(conf.voters.iter().map(|id| id.0))
+        crate::cluster::placement::voter_nodes(conf)
     };
-    place(&mut cluster, shard, &[1, 2, 3]);
+    place(&mut cluster, shard, &[1, 3]);
     cluster.pass(20_000);
-    cluster.wipe(2, 77);
-    // The successor cannot catch up before the leader knows the new placement.
-    cluster.node(2).disk_works = false;
-    cluster.pass(2_000);
+    assert!(settled(&mut cluster, shard, &[1, 3]) && cluster.leader(shard) == Some(1));
     place(&mut cluster, shard, &[1, 2]);
-    cluster.pass(500);
-    assert!(cluster.leader(shard) == Some(1) && !voters(&mut cluster).contains(&successor));
-    cluster.node(2).release_writes();
-    cluster.pass_until("the successor votes", 30_000, |cluster| voters(cluster).contains(&successor));
+    cluster.pass_until("node 2 votes", 30_000, |cluster| voters(cluster).contains(&2));
     assert_eq!(voters(&mut cluster).len(), 3);
     cluster.pass_until("two voters", 30_000, |cluster| settled(cluster, shard, &[1, 2]));
 }
