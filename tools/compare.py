@@ -166,6 +166,10 @@ def measure_system(name, loads, options, disk, pace, rows):
     try:
         with new_system(name, options) as system:
             for load in loads:
+                if load.operation.startswith("load-"):
+                    system.fill(load, LOAD_SECONDS_MAX)
+                    say(f"{name}: {load.keys:,} keys are written")
+                    continue
                 seconds = min(pace.next(), DISK_SECONDS_MAX) if name == DISK and options.keys else pace.next()
                 try:
                     row = measure(system, disk, load, seconds, options.warmup)

@@ -111,6 +111,10 @@ class System:
         """Starts the servers. Sets `generator` and `processes`."""
         raise NotImplementedError
 
+    def fill(self, load, seconds_max):
+        """Writes the keys for a load of updates. This is not measured."""
+        self.generator.fill(load, seconds_max)
+
     def program(self):
         """Returns the path of the server's program."""
         raise NotImplementedError
@@ -306,15 +310,18 @@ class Kvrocks(System):
         return self.options.kvrocks
 
     def start(self):
+        self.serve(self.sync)
+
+    def serve(self, sync):
         (port,) = free_ports(1)
         # Blob files spare values of 4 KiB the compactions. Old logs serve only replicas, and would fill the disk.
-        settings = {"enable_blob_files": "yes", "wal_ttl_seconds": 0, "wal_size_limit_mb": 0, "write_options.sync": self.sync}
+        settings = {"enable_blob_files": "yes", "wal_ttl_seconds": 0, "wal_size_limit_mb": 0, "write_options.sync": sync}
         if self.options.keys:
             # In MiB. The rest is for the write buffers and the page cache.
             settings["block_cache_size"] = self.memory * 2 // 5 >> 20
-        self.spawn("kvrocks", [self.program(), "--bind", "127.0.0.1", "--port", str(port), "--dir", self.directory,
-                               "--log-dir", "stdout",
-                               *(word for key, value in settings.items() for word in (f"--rocksdb.{key}", str(value)))])
+        words = [word for key, value in settings.items() for word in (f"--rocksdb.{key}", str(value))]
+        self.server = self.spawn("kvrocks", [self.program(), "--bind", "127.0.0.1", "--port", str(port), "--dir", self.directory,
+                                             "--log-dir", "stdout", *words])
 
         def answers():
             with Raw(("127.0.0.1", port)) as raw:
@@ -328,6 +335,17 @@ class KvrocksSync(Kvrocks):
     name = "kvrocks-sync"
     promise = "synced on the only server"
     sync = "yes"
+
+    def fill(self, load, seconds_max):
+        """Writes without syncs, which takes half the time. Only a restart changes that setting."""
+        self.restart("no")
+        super().fill(load, seconds_max)
+        self.restart(self.sync)
+
+    def restart(self, sync):
+        self.server.terminate()
+        self.server.wait()
+        self.serve(sync)
 
 
 class RedisAlways(System):

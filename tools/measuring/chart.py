@@ -10,9 +10,7 @@ from typing import Any
 Row = dict[str, Any]
 
 LOADS = {"load": "new keys", "write": "overwrites", "read": "uniform reads", "mixed": "half reads, half writes",
-         "ycsb-a": "YCSB A", "ycsb-b": "YCSB B", "ycsb-c": "YCSB C",
-         "load-hset": "new hashes", "hset": "HSET", "load-zadd": "new sorted sets", "zadd": "ZADD",
-         "load-incr": "new counters", "incr": "INCR"}
+         "ycsb-a": "YCSB A", "ycsb-b": "YCSB B", "ycsb-c": "YCSB C", "hset": "HSET", "zadd": "ZADD", "incr": "INCR"}
 NAMES = {"ringkv": "RingKV", "ringkv-tls": "RingKV, TLS", "ringkv-redis": "RingKV, Redis port", "rocksdb": "one RocksDB",
          "kvrocks": "one Kvrocks, no sync", "kvrocks-sync": "one Kvrocks"}
 GREY, BLUE = "#757c85", "#2f7fd8"

@@ -93,6 +93,13 @@ class Redis(unittest.TestCase):
             words = bench.words(operation, Load(operation, 256, 1, 1, 10), 1)
             self.assertEqual(words[1:5], ["redis", name, "--endpoints", "127.0.0.1:1,127.0.0.1:2"])
 
+    def test_kvrocks_syncs_again_after_its_keys_are_written(self):
+        system, steps = new_system("kvrocks-sync", options_of()), []
+        system.server, system.serve = mock.Mock(), steps.append
+        system.generator = SimpleNamespace(fill=lambda *_: steps.append("fill"))
+        system.fill(Load("load-hset", 1000, 1, 1, 10), 1)
+        self.assertEqual(steps, ["no", "fill", "yes"])
+
     def test_failed_requests_are_counted_but_an_old_report_is_no_result(self):
         report = {"requests": 10, "errors": 3, "error_examples": {}, "qps": 7, "latency_us": {"p50": 1, "p99": 2},
                   "generator": {"cpu_us_per_request": 1}}
