@@ -32,6 +32,10 @@ const BATCH_FILES_MAX: usize = 16;
 /// Limit on the files of a batch, with those that are open already. These take no further descriptor, unless other threads
 /// evict them meanwhile.
 const BATCH_ALL_FILES_MAX: usize = 64;
+/// Limit on the length of a **run**: values that share one read.
+const RUN_BYTES_MAX: usize = 256 << 10;
+/// Limit on the bytes between two values of a run in [`Reader::read`]. [`ring::groups`] leaves this much room for each value.
+const GAP_BYTES_MAX: usize = 4096;
 /// Size of each write to a new file.
 const WRITE_BYTES: usize = 1 << 20;
 /// Bytes of a deleted file that are freed at once.
@@ -125,36 +129,42 @@ impl Reader {
     }
 
     /// Reads and verifies extents, many at a time. They arrive in any order.
+    ///
+    /// Neighbours share a read. A flush writes values in the order of their keys, so scans and the collector find many.
     pub fn read(&self, extents: &[Extent], arrival: &mut Arrival<'_>) -> Result<(), StoreError> {
         let mut order: Vec<usize> = (0..extents.len()).collect();
         order.sort_unstable_by_key(|position| (extents[*position].file, extents[*position].offset));
-        let by_file: Vec<&[usize]> =
-            order.chunk_by(|one, next| extents[*one].file == extents[*next].file).collect();
-        let mut rest = &by_file[..];
+        let sorted = Vec::from_iter(order.iter().map(|position| extents[*position]));
+        let by_file = Vec::from_iter(sorted.chunk_by(|one, next| one.file == next.file));
+        let (mut rest, mut order) = (&by_file[..], &order[..]);
         while !rest.is_empty() {
-            let opened = self.open_batch(rest.iter().map(|positions| extents[positions[0]].file))?;
+            let opened = self.open_batch(rest.iter().map(|extents| extents[0].file))?;
             let (batch, later) = rest.split_at(opened.len());
             rest = later;
-            let (mut reads, mut wanted) = (Vec::new(), Vec::new());
-            for (open, positions) in opened.iter().zip(batch) {
-                for &position in *positions {
-                    let Some(open) = open else {
-                        arrival(position, None)?;
-                        continue;
-                    };
-                    reads.push((
-                        &**open,
-                        u64::from(extents[position].offset),
-                        usize_of(extents[position].bytes),
-                    ));
-                    wanted.push(position);
+            let (mut reads, mut runs) = (Vec::new(), Vec::new());
+            for (open, mut left) in opened.iter().zip(batch.iter().copied()) {
+                while !left.is_empty() {
+                    let (count, bytes) = first_run(left, GAP_BYTES_MAX);
+                    let (run, positions) = (&left[..count], &order[..count]);
+                    (left, order) = (&left[count..], &order[count..]);
+                    if let Some(open) = open {
+                        reads.push((&**open, u64::from(run[0].offset), bytes));
+                        runs.push((run, positions));
+                    } else {
+                        positions.iter().try_for_each(|position| arrival(*position, None))?;
+                    }
                 }
             }
             let mut result = Ok(());
             ring::read_all(&reads, &mut |read, data| {
-                let (position, extent) = (wanted[read], extents[wanted[read]]);
-                let data = self.unless_damaged(extent.file, data);
-                result = data.and_then(|data| arrival(position, data.filter(|data| extent.is_intact(data))));
+                let (run, positions) = runs[read];
+                result = run.iter().zip(positions).try_for_each(|(extent, &position)| match &data {
+                    Ok(data) => {
+                        arrival(position, Some(&data[within(run, extent)]).filter(|it| extent.is_intact(it)))
+                    }
+                    // A bad block must not cost the values next to it.
+                    Err(_) => arrival(position, self.read_one(*extent)?.as_ref().map(AsRef::as_ref)),
+                });
                 if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
             result?;
@@ -191,6 +201,19 @@ impl Reader {
         }
         failing
     }
+}
+
+/// Returns how many of the sorted extents form the first run, and its length.
+pub(super) fn first_run(extents: &[Extent], gap_bytes_max: usize) -> (usize, usize) {
+    let (mut bytes, mut count) = (usize_of(extents[0].bytes), 1);
+    for next in extents[1..].iter().take_while(|it| it.file == extents[0].file) {
+        let next = within(extents, next);
+        if next.start > bytes + gap_bytes_max || next.end > RUN_BYTES_MAX {
+            break;
+        }
+        (bytes, count) = (bytes.max(next.end), count + 1);
+    }
+    (count, bytes)
 }
 
 /// Returns the place of an extent in the bytes that begin with the first of its run.
@@ -352,5 +375,38 @@ mod tests {
         result.unwrap();
         arrived.sort_unstable();
         assert_eq!(arrived, Vec::from_iter((0..100).map(|at| (at, (at != 90).then_some(at)))));
+    }
+
+    #[test]
+    fn values_that_share_a_read_do_not_share_its_damage() {
+        let folder = tempfile::tempdir().unwrap();
+        let reader =
+            Reader { folder: folder.path().to_owned(), direct: false, open: Arc::new(OpenFiles::new(4)) };
+        let file = FileId::from_random(1);
+        let mut contents = Vec::from_iter((0..=255).flat_map(|number| [number; 1500]));
+        let extent = |number: u8| Extent {
+            file,
+            offset: u32::from(number) * 1500,
+            bytes: 1500,
+            crc32c: crc32c::crc32c(&[number; 1500]),
+        };
+        // In no order, with gaps, and with one value twice.
+        let numbers = Vec::from_iter((0..=255).rev().filter(|number| number % 3 != 1).chain([6]));
+        assert_eq!(first_run(&[0, 2, 5, 9].map(extent), GAP_BYTES_MAX), (3, 9000));
+        // The first run has a wrong byte, and the second one ends beyond the file.
+        contents[3 * 1500] ^= 1;
+        contents.truncate(250 * 1500 - 1);
+        std::fs::write(reader.path(file), contents).unwrap();
+
+        let mut arrived = vec![Vec::new(); numbers.len()];
+        let result =
+            reader.read(&Vec::from_iter(numbers.iter().copied().map(extent)), &mut |position, data| {
+                arrived[position].push(data.map(<[u8]>::to_vec));
+                Ok(())
+            });
+        result.unwrap();
+        for (number, arrived) in numbers.into_iter().zip(arrived) {
+            assert_eq!(arrived, [(number != 3 && number < 249).then(|| vec![number; 1500])], "{number}");
+        }
     }
 }

@@ -6,10 +6,9 @@
 //! It takes no lease, so a file may be gone or reused. A value that fails is therefore only a suspect, until it has been
 //! read again through its key.
 
-use std::ops::Range;
-
 use crate::store::StoreError;
 use crate::store::rocks::live::Live;
+use crate::store::rocks::value_files::first_run;
 use crate::store::values::{Extent, FileId, ValueStore};
 use crate::width::u64_of;
 
@@ -20,9 +19,8 @@ const LISTED_BYTES_MAX: usize = 64 << 20;
 const VALUE_BYTES_MAX: u64 = 2 << 30;
 /// Limit on the reads of one step.
 const STEP_BYTES: u64 = 8 << 20;
-/// Values share a read if so few bytes lie between them, which cost about as much as another read. Limit on its length.
-const GAP_BYTES_MAX: u64 = 16 << 10;
-const READ_BYTES_MAX: u64 = 256 << 10;
+/// Values share a read if so few bytes lie between them, which cost about as much as another read.
+const GAP_BYTES_MAX: usize = 16 << 10;
 
 pub(super) struct Sweep {
     /// The first key after the range; `None` if there is none.
@@ -49,19 +47,6 @@ fn walk(
     }
     cursor.status().map_err(|error| live.table_failure(error.into_string()))?;
     Ok(cursor.key().map(<[u8]>::to_vec))
-}
-
-/// Returns how many of the sorted extents share the first read, and its length.
-fn first_read(extents: &[Extent]) -> (usize, u64) {
-    let range = |it: &Extent| u64::from(it.offset)..u64::from(it.offset) + u64::from(it.bytes);
-    let (Range { start, mut end }, mut count) = (range(&extents[0]), 1);
-    for next in extents[1..].iter().take_while(|it| it.file == extents[0].file).map(range) {
-        if next.start > end + GAP_BYTES_MAX || next.end > start + READ_BYTES_MAX {
-            break;
-        }
-        (end, count) = (end.max(next.end), count + 1);
-    }
-    (count, end - start)
 }
 
 impl Sweep {
@@ -91,9 +76,9 @@ impl Sweep {
     pub fn step(&mut self, live: &Live) -> u64 {
         let (mut runs, mut next, mut read_bytes) = (Vec::new(), self.read, 0);
         while next < self.extents.len() && read_bytes < STEP_BYTES {
-            let (count, bytes) = first_read(&self.extents[next..]);
+            let (count, bytes) = first_run(&self.extents[next..], GAP_BYTES_MAX);
             runs.push(&self.extents[next..next + count]);
-            (next, read_bytes) = (next + count, read_bytes + bytes);
+            (next, read_bytes) = (next + count, read_bytes + u64_of(bytes));
         }
         let mut suspects = live.own_reader().failing(&runs);
         let bytes = self.extents[self.read..next].iter().map(|extent| u64::from(extent.bytes)).sum();
@@ -136,6 +121,7 @@ mod tests {
         let replica = Logging::new();
         let (mut near, other) = (replica.put(0..100, 1), replica.put(100..101, 1));
         near.sort_unstable_by_key(place);
+        let first_read = |extents: &[Extent]| first_run(extents, GAP_BYTES_MAX);
         assert_eq!(first_read(&near), (26, 253_000));
         assert_eq!(first_read(&[near[0], near[3]]), (1, 3000));
         assert_eq!(first_read(&[near[0], other[0]]), (1, 3000));
