@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::client::Http;
+use crate::cluster_dump::{begin_load, mode_of};
 use crate::harness;
 use crate::harness::{Cluster, Settings, until};
 
@@ -224,14 +225,17 @@ fn a_dump_can_be_loaded() {
     assert!(fs::metadata(&all).expect("a dump").len() > 3_000_000);
 
     let cluster = Cluster::start(Settings { shards: 5, ..Settings::default() });
-    // An interrupted load: the dump is truncated inside its third block.
+    // The dump is truncated inside its third block.
     let bytes = fs::read(&all).expect("a dump");
     let cut = path("cut.dump");
     fs::write(&cut, &bytes[..2_500_000]).expect("a folder");
     let stopped = ringkv(&cluster, &["load", &cut]);
     assert_eq!(stopped.code, Some(3));
     assert!(stopped.error.contains("truncated"), "{}", stopped.error);
-    assert!(Path::new(&path("cut.dump.progress")).exists(), "how far it came is noted");
+    assert!(stopped.error.contains("nothing was written"), "{}", stopped.error);
+    expect(&cluster, &["scan"], 0, "");
+    let piped = ringkv_with(&cluster, &["load"], &bytes[..2_500_000]);
+    assert!(piped.code == Some(3) && piped.error.contains("truncated"), "{}", piped.error);
     let before = ringkv(&cluster, &["scan"]).text().lines().count();
     assert!((100..300).contains(&before), "{before} keys of whole blocks");
     assert_eq!(ringkv(&cluster, &["load", &all, "--resume"]).code, Some(3), "this one was never begun");
@@ -279,13 +283,15 @@ fn an_interrupted_load_is_resumed() {
     let at = damaged.len() - 5_000;
     damaged[at] ^= 1;
     fs::write(&dump, &damaged).expect("a folder");
-    let stopped = ringkv(&cluster, &["load", &dump, "--namespace", "7"]);
+    begin_load(Path::new(&dump));
+    let stopped = ringkv(&cluster, &["load", &dump, "--namespace", "7", "--resume"]);
     assert!(stopped.code == Some(3) && stopped.error.contains("checksum"), "{}", stopped.error);
     let before = ringkv(&cluster, &["scan", "--namespace", "7"]).text().lines().count();
     assert!((100..302).contains(&before), "{before}");
     fs::write(&dump, &whole).expect("a folder");
     let elsewhere = ringkv(&cluster, &["load", &dump, "--namespace", "8", "--resume"]);
     assert!(elsewhere.error.contains("began with --namespace 7"), "{}", elsewhere.error);
+    assert_eq!(mode_of(format!("{dump}.progress")), 0o600);
     let progress = fs::read_to_string(format!("{dump}.progress")).expect("the load has saved it");
     let progress: Value = serde_json::from_str(&progress).expect("JSON");
     assert!(progress["destination"]["cluster"]["ids"][0].is_u64(), "it names the cluster: {progress}");
@@ -298,6 +304,45 @@ fn an_interrupted_load_is_resumed() {
     let done = ringkv(&cluster, &["load", &dump, "--resume"]);
     assert_eq!(done.code, Some(3), "it is done");
     assert!(done.error.contains("without --resume"), "{}", done.error);
+}
+
+#[test]
+fn dry_run_checks_and_describes_a_file_without_a_cluster() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let path = folder.path().join("dump").to_str().expect("UTF-8").to_owned();
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, one_shard: true, ..Settings::default() });
+    for set in [&["set", "a", "1"][..], &["set", "b", "1"], &["set", "a", "1", "--namespace", "3"]] {
+        expect(&cluster, set, 0, "OK\n");
+    }
+    assert_eq!(ringkv(&cluster, &["dump", &path, "--all"]).code, Some(0));
+    let address = cluster.node(1).binary.to_string();
+    drop(cluster);
+    let dry_run = |arguments: &[&str], input: &[u8]| {
+        run(
+            command(&[&["load", "--dry-run", "--endpoints", address.as_str()][..], arguments].concat()),
+            input,
+        )
+    };
+    let text = dry_run(&[&path], b"").text();
+    let rest = format!(
+        " UTC\ncluster: {address}\nnamespace 0: 2 keys\nnamespace 3: 1 keys\nthe file is intact: 3 keys to load\n"
+    );
+    assert!(text.starts_with("time: 2") && text.ends_with(&rest), "{text}");
+    let dump = fs::read(&path).expect("a dump");
+    let piped = json(&dry_run(&["--key", "b", "--output", "json"], &dump));
+    assert_eq!(piped["databases"], serde_json::json!([{ "namespace": 0, "one_shard": false, "keys": 1 }]));
+    assert!(piped["unselected"] == 2 && piped["cluster"]["identity"]["ids"][0].is_u64(), "{piped}");
+    let cut = dry_run(&[], &dump[..dump.len() - 1]);
+    assert!(cut.code == Some(3) && cut.out.is_empty() && cut.error.contains("truncated"), "{}", cut.error);
+
+    // The databases 0 and 17 each have a key `k`.
+    let snapshot = b"REDIS0004\xfa\x05ctime\x0260\0\x01k\x01a\xfe\x11\0\x01k\x01b\xff";
+    let whole = dry_run(&["--rdb"], snapshot);
+    assert!(whole.code == Some(1) && whole.error.contains("database 17"), "{}", whole.error);
+    let selected = dry_run(&["--rdb", "--from-namespace", "0"], snapshot);
+    let expected = "time: 1970-01-01 00:01:00 UTC\ncluster: unknown\none-shard database 0: 1 keys\n\
+                    the file is intact: 1 keys to load, 1 key not selected\n";
+    assert_eq!((selected.code, selected.text().as_str()), (Some(0), expected), "{}", selected.error);
 }
 
 #[test]

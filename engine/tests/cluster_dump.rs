@@ -1,8 +1,9 @@
-//! A dump holds one consistent state of each shard.
+//! A dump holds one consistent state of each shard. `dump` and `load` say what a dump cannot keep.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,6 +12,7 @@ use std::time::Duration;
 use bytes::Buf;
 use net::resp::Value;
 use net::slot::slot_of;
+use serde_json::json;
 
 use crate::harness::{Cluster, MIB, Redis, Settings, cut_at, until};
 
@@ -42,7 +44,9 @@ pub fn parse(dump: &[u8]) -> Dumped {
         let (kind, length, _crc) = (rest.get_u8(), rest.get_u32_le(), rest.get_u32_le());
         let mut block = rest.copy_to_bytes(length as usize);
         if kind == 2 {
-            assert_eq!((block.get_u64_le(), rest.len()), (dumped.len() as u64, 0), "the end of the dump");
+            assert_eq!(block.get_u64_le(), dumped.len() as u64, "the end of the dump");
+            let (kind, length, _crc) = (rest.get_u8(), rest.get_u32_le(), rest.get_u32_le());
+            assert_eq!((kind, length as usize), (4, rest.len()), "only the origin follows");
             return dumped;
         }
         while !block.is_empty() {
@@ -53,6 +57,29 @@ pub fn parse(dump: &[u8]) -> Dumped {
             assert!(twice.is_none(), "a key is dumped twice");
         }
     }
+}
+
+/// Writes the progress of a load that was interrupted before its first block. `--resume` does not check the file again, so
+/// a damaged block interrupts it at a known place.
+pub fn begin_load(path: &Path) {
+    let dump = fs::read(path).expect("a dump");
+    let created_ms = (&dump[12..]).get_u64_le();
+    let progress = json!({ "created_ms": created_ms, "file_bytes": dump.len(), "offset": 24, "records": 0 });
+    fs::write(format!("{}.progress", path.display()), progress.to_string()).expect("a folder");
+}
+
+/// Returns the permission bits of a file.
+pub fn mode_of(path: impl AsRef<Path>) -> u32 {
+    fs::metadata(path).expect("a file").permissions().mode() & 0o777
+}
+
+/// Returns the standard error of a command that succeeds.
+#[track_caller]
+fn remarks(cluster: &Cluster, arguments: &[&str]) -> String {
+    let output = run(cluster, arguments);
+    let remarks = String::from_utf8_lossy(&output.stderr).into_owned();
+    succeeded(output);
+    remarks
 }
 
 /// Stores `count` keys with values of `bytes` bytes.
@@ -197,4 +224,61 @@ fn load_names_the_key_and_the_limit_that_it_exceeds() {
     let error = String::from_utf8_lossy(&failed.stderr);
     let advice = "raise limits.value_bytes_max to at least 1500000";
     assert!(error.contains("the key \"large\\x1b\"") && error.contains(advice), "{error}");
+}
+
+#[test]
+fn load_warns_unless_versions_keep_rising() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let path = folder.path().join("dump");
+    let path = Path::to_str(&path).expect("UTF-8");
+    let settings = || Settings { nodes: 1, shards: 1, ..Settings::default() };
+    {
+        let own = Cluster::start(settings());
+        fill(&own, |_| "lock".to_owned(), 1, 1);
+        succeeded(run(&own, &["dump", path]));
+        assert_eq!(remarks(&own, &["load", path]), "");
+    }
+    let other = Cluster::start(settings());
+    let said = remarks(&other, &["load", path]);
+    for words in ["fencing tokens", "`ringkv restore --empty`", "`ringkv backup`"] {
+        assert_eq!(said.matches(words).count(), 1, "{said}");
+    }
+    // All versions are above the time of a dump from the start of 1970.
+    let mut dump = fs::read(path).expect("a dump");
+    dump[12..20].fill(0);
+    let crc = crc32c::crc32c(&dump[..20]);
+    dump[20..24].copy_from_slice(&crc.to_le_bytes());
+    fs::write(path, dump).expect("a folder");
+    assert_eq!(remarks(&other, &["load", path]), "");
+}
+
+#[test]
+fn dump_is_private_and_says_that_it_has_no_users() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let path = folder.path().join("dump");
+    let path = Path::to_str(&path).expect("UTF-8");
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let warns = || {
+        let said = remarks(&cluster, &["dump", path, "--all", "--force"]);
+        assert_eq!(mode_of(path), 0o600);
+        said.contains("the dump has no users; `ringkv backup`")
+    };
+    assert!(!warns());
+    fs::set_permissions(path, fs::Permissions::from_mode(0o644)).expect("it is ours");
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    let mut change = |command: &str| {
+        until(command, LIMIT, || match redis.ask(command) {
+            Value::Error(error) => Err(error),
+            _ => Ok(()),
+        });
+    };
+    change("ACL SETUSER app on >secret ~* +@all -acl|list");
+    assert!(warns());
+    let mut as_app = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    as_app.envs([("RINGKV_USER", "app"), ("RINGKV_PASSWORD", "secret")]);
+    as_app.args(["dump", "--all", "--output", "json", "--endpoints", &cluster.endpoints().join(",")]);
+    let said = String::from_utf8(as_app.output().expect("it ends").stderr).expect("a text");
+    assert!(said.contains("\"users_left_out\":true"), "the command cannot list the users: {said}");
+    change("ACL DELUSER app");
+    assert!(!warns());
 }

@@ -13,6 +13,7 @@ use net::resp::{Value, Version, encode};
 use serde_json::json;
 
 use crate::client::{Checked, Http};
+use crate::cluster_dump::begin_load;
 use crate::harness::{Cluster, Redis, Settings, cut_at, files_below, keys_of, until};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -182,7 +183,10 @@ fn all_types_and_scripts_survive_a_dump_and_an_interrupted_load() {
     let dump = fs::read(&all).expect("a dump");
     let late = dump.windows(8).position(|bytes| bytes == b"\n2400vvv").expect("it has the list") as u64;
     flip(&all, late);
-    has(&ringkv(&target, 3, &["load", text(&all)]), "checksum");
+    has(&ringkv(&target, 3, &["load", text(&all)]), "nothing was written");
+    assert_eq!(keys_of(&databases[0].ask("KEYS *")), [].into());
+    begin_load(&all);
+    has(&ringkv(&target, 3, &["load", text(&all), "--resume"]), "checksum");
     assert_eq!(databases[2].ask("GET list"), Value::bulk("before"), "no client sees half a list");
     assert_eq!(keys_of(&databases[2].ask("KEYS *ringkv*")), [].into());
     flip(&all, late);
@@ -195,6 +199,77 @@ fn all_types_and_scripts_survive_a_dump_and_an_interrupted_load() {
     has(&ringkv(&target, 0, &["load", text(&one), "--sharded"]), "13 keys loaded");
     assert_contents(&mut connect(target.node(1).resp, 9), &expected[2]);
     has(&ringkv(&target, 3, &["load", "--rdb", text(&one)]), "without --rdb");
+}
+
+#[test]
+fn load_selects_a_database_a_prefix_or_keys() {
+    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let (path, node) = (folder.path().join("dump"), cluster.node(1));
+    let mut databases = [connect(node.resp, 0), connect(node.resp, 3), connect(node.resp_one_shard, 0)];
+    for client in &mut databases {
+        run(client, ["SET user:1 a", "RPUSH user:2 a", "RPUSH other a", "SET others a"]);
+    }
+    run(&mut databases[0], [format!("FUNCTION LOAD {LIBRARY}")]);
+    ringkv(&cluster, 0, &["dump", text(&path), "--all"]);
+    run(&mut databases[0], ["FUNCTION FLUSH"]);
+    let load = |code: i32, options: &str| {
+        ringkv(&cluster, code, &Vec::from_iter(["load", text(&path)].into_iter().chain(options.split(' '))))
+    };
+    let cases = [
+        ("--from-namespace 0 --prefix user:", ["user:1 user:2", "", ""]),
+        ("--from-one-shard --key other --key user:1", ["", "", "other user:1"]),
+        ("--from-namespace 3 --prefix other --key user:2 --namespace 0", ["other others user:2", "", ""]),
+        ("--key other", ["other"; 3]),
+    ];
+    for (options, expected) in cases {
+        for client in &mut databases {
+            run(client, ["FLUSHDB"]);
+        }
+        let loaded: usize = expected.iter().map(|keys| keys.split_whitespace().count()).sum();
+        let summary =
+            format!("{loaded} keys loaded, 0 expired keys skipped, {} keys not selected\n", 12 - loaded);
+        assert_eq!(load(0, options), summary);
+        let found =
+            databases.each_mut().map(|client| Vec::from_iter(keys_of(&client.ask("KEYS *"))).join(" "));
+        assert_eq!(found, expected, "{options}");
+    }
+    assert_eq!(databases[0].ask("FUNCTION LIST"), Value::Array(Vec::new()));
+    has(&load(0, "--from-namespace 3 --from-one-shard"), "no key is selected");
+
+    let last = fs::metadata(&path).expect("a dump").len() - 1;
+    flip(&path, last);
+    begin_load(&path);
+    has(&load(3, "--resume --prefix user:"), "checksum");
+    flip(&path, last);
+    has(&load(3, "--resume --prefix other"), "began with --prefix \"user:\"");
+    load(0, "--resume --prefix user:");
+}
+
+#[test]
+fn load_keeps_existing_keys_of_all_sizes() {
+    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let path = folder.path().join("dump");
+    let mut databases =
+        [cluster.node(1).resp, cluster.node(1).resp_one_shard].map(|address| connect(address, 0));
+    for client in &mut databases {
+        for name in ["kept", "lost"] {
+            run(client, [format!("SET {name}:text a"), format!("SET {name}:lease a PXAT {LATER}")]);
+            run(client, [format!("RPUSH {name}:small a")]);
+            grow(client, &format!("RPUSH {name}:large"), &"v".repeat(1000), 4);
+            run(client, [format!("PEXPIREAT {name}:large {LATER}")]);
+        }
+    }
+    ringkv(&cluster, 0, &["dump", text(&path), "--all"]);
+    let expected = databases.each_mut().map(|client| {
+        let names = ["text", "lease", "small", "large"];
+        run(client, names.map(|name| format!("SET kept:{name} newer")));
+        let expected = contents(client);
+        run(client, names.map(|name| format!("DEL lost:{name}")));
+        expected
+    });
+    let said = ringkv(&cluster, 0, &["load", text(&path), "--keep-existing"]);
+    assert_eq!(said, "8 keys loaded, 0 expired keys skipped, 8 existing keys kept\n");
+    databases.iter_mut().zip(&expected).for_each(|(client, expected)| assert_contents(client, expected));
 }
 
 /// A Redis server on this machine.

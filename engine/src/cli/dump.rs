@@ -7,39 +7,45 @@ mod by_key;
 pub mod format;
 mod view;
 
+use std::fs::Permissions;
 use std::io::{BufWriter, Write};
 use std::ops::RangeInclusive;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use engine_node::access::users;
+use engine_node::config::Protection;
 use engine_node::core::views::Export;
 use indicatif::ProgressBar;
-use net::ClientError;
 use net::client::cursor::Cursor;
-use net::protocol::{NAMESPACES, ReadConsistency, Refusal, ScanItem};
+use net::protocol::{ClusterOp, NAMESPACES, ReadConsistency, Refusal, ScanItem};
 use net::slot::{SLOT_COUNT, slot_of};
+use net::{ClientError, ClusterMap};
 use serde_json::json;
 
 use super::database::{Database, Space};
 use super::files::Sink;
 use super::progress::{Unit, bar};
 use super::{Client, Data, Output, ReadLevel, scan, text};
-use format::{Header, Record, SCRIPTS, Writer};
+use format::{Header, Origin, Record, SCRIPTS, Writer};
 use view::View;
 
 /// Number of times that a shard is begun, if its views end early.
 const ATTEMPTS_MAX: u32 = 5;
+/// The mode of a dump and of the progress of its load: only the owner may read them.
+pub(super) const FILE_MODE: u32 = 0o600;
 
 #[derive(Debug, Args)]
 pub struct Dump {
-    /// The file to write. Standard output if it is not given, or `-`.
+    /// The file to write, with mode 600. Standard output if it is not given, or `-`.
     #[arg(value_parser = super::path())]
     file: Option<PathBuf>,
     /// Dump all namespaces, all one-shard databases, and the stored scripts and functions. With --one-shard: only the
-    /// last two.
+    /// last two. No dump has the users; `ringkv backup` saves them too.
     #[arg(long, conflicts_with = "namespace")]
     all: bool,
     /// Replace an existing file.
@@ -71,6 +77,15 @@ impl Dump {
                 "a dump is binary and is not written to a terminal; give a file name, or redirect the output"
             );
         }
+        if let Sink::Replaced { path, file, .. } | Sink::Overwritten { path, file } = &sink
+            && let Err(error) = file.set_permissions(Permissions::from_mode(FILE_MODE))
+        {
+            // The file belongs to another user, or its file system has no modes.
+            eprintln!(
+                "ringkv: warning: cannot give {} mode 600 ({error}); check who may read it",
+                path.display()
+            );
+        }
         let client = data.connect().await?;
         let header = Header { created_ms: now_ms(), keeps_expiry: !without_expiry };
         let mut dumping = Dumping {
@@ -87,11 +102,23 @@ impl Dump {
             slot = dumping.shard(&client, slot).await? + 1;
         }
         dumping.bar.finish_and_clear();
-        let Dumping { writer, summary, .. } = dumping;
-        drop(writer.finish()?);
-        summary.print(output, header, &sink.finish()?, first, all);
+        let Dumping { writer, mut summary, .. } = dumping;
+        let nodes = client.cluster_map().nodes.into_iter().map(|node| node.binary_addr).collect();
+        drop(writer.finish(&Origin { identity: client.cluster_identity(), nodes })?);
+        let destination = sink.finish()?;
+        if all {
+            summary.users_left_out = Some(may_have_users(&client).await);
+        }
+        summary.print(output, header, &destination, first, all);
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// False if the cluster is known to have only the built-in users, unchanged.
+async fn may_have_users(client: &Client) -> bool {
+    let Ok(account) = client.cluster(ClusterOp::Users).await else { return true };
+    let is_initial = |protection| account.users == users::all(&ClusterMap::default(), protection);
+    !is_initial(Protection::None) && !is_initial(Protection::Tls { open: false })
 }
 
 /// What a dump has so far.
@@ -106,12 +133,15 @@ struct Summary {
     has_all_namespaces: bool,
     /// One of the databases that are not empty, and not in the dump.
     left_out: Option<Database>,
+    /// True if the cluster may have users of its own. Only a dump with `--all` asks.
+    users_left_out: Option<bool>,
 }
 
 impl Summary {
     /// Prints the result of a dump of the database `first`, and with `all` of those behind it.
     fn print(self, output: Output, header: Header, destination: &str, first: Database, all: bool) {
-        let Summary { keys, scripts, libraries, is_consistent, has_all_namespaces, left_out } = self;
+        let Summary { keys, scripts, libraries, is_consistent, has_all_namespaces, left_out, users_left_out } =
+            self;
         let left_out = match first.space {
             // Another number shows that the user wants just that database.
             _ if first.namespace != 0 => None,
@@ -124,7 +154,7 @@ impl Summary {
             let report = json!({
                 "keys": keys, "scripts": scripts, "libraries": libraries, "keeps_expiry": header.keeps_expiry,
                 "consistent": is_consistent, "all_namespaces": has_all_namespaces,
-                "left_out": left_out,
+                "left_out": left_out, "users_left_out": users_left_out,
             });
             return eprintln!("{report}");
         }
@@ -145,6 +175,9 @@ impl Summary {
                 "ringkv: warning: {warning} {left_out}; `ringkv dump --all` dumps all databases, scripts and libraries of \
                  functions"
             );
+        }
+        if users_left_out == Some(true) {
+            eprintln!("ringkv: warning: the dump has no users; `ringkv backup` saves them too");
         }
         if !is_consistent {
             eprintln!(

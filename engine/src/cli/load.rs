@@ -1,37 +1,44 @@
 //! `ringkv load`: writes the keys of a dump, or of a snapshot of Redis, to the cluster.
 //!
-//! The file is loaded block by block. After each block, the progress is saved in a file next to it, so that
-//! `--resume` can continue an interrupted load. The keys of an unfinished block, and an unfinished collection, are written
-//! again from their start. Keys that have expired meanwhile are skipped.
+//! A file is checked whole before the first write; a pipe cannot be. Both are loaded block by block. After each block, the
+//! progress is saved next to the file, so that `--resume` can continue an interrupted load. The keys of an unfinished block,
+//! and an unfinished collection, are written again from their start. Keys that have expired meanwhile are skipped.
 
+mod contents;
 mod dumped;
+mod notes;
 mod part;
+mod selection;
 mod snapshot;
 mod writer;
 
-use std::cell::RefCell;
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::ops::ControlFlow;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
+use engine_node::width::usize_of;
 use net::NodeInfo;
-use net::protocol::ClusterIdentity;
-use serde::{Deserialize, Serialize};
+use net::client::Target;
+use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
+use net::slot::slot_of;
 use serde_json::json;
 
-use super::database::{Database, Space};
-use super::dump::format::{FormatError, Header, Reader};
-use super::files::{Place, with_suffix};
+use super::database::{Database, Space, command};
+use super::dump::format::{FormatError, Origin, Reader};
+use super::files::Place;
 use super::progress::{Unit, bar};
-use super::{Cluster, Output, WriteLevel, settings, text};
+use super::{Client, Cluster, Output, Usage, WriteLevel, settings, text};
 use dumped::Targets;
+use notes::{Destination, Notes, Progress};
 use part::{Block, Limits, Redirection};
-use snapshot::Snapshot;
+use selection::Selection;
+use snapshot::{Findings, Snapshot};
 use writer::{Done, Writer};
 
 /// Length to which a key is cut in an error.
@@ -39,12 +46,17 @@ const SHOWN_KEY_BYTES: usize = 200;
 
 #[derive(Debug, Args)]
 pub struct Load {
-    /// The file. Standard input if it is not given, or `-`.
+    /// The file. Standard input if it is not given, or `-`. Nothing is written if a file is damaged; a pipe is loaded up
+    /// to the damage.
     #[arg(value_parser = super::path())]
     file: Option<PathBuf>,
+    /// Only check the whole file, and print its time, its cluster, and the keys to load into each database. This needs no
+    /// cluster; a snapshot is checked against the default limits.
+    #[arg(long, conflicts_with = "resume")]
+    dry_run: bool,
     /// The file is a snapshot of Redis or Valkey (dump.rdb). Its keys go into the one-shard databases, unless --sharded
     /// is given. Nothing is written if the file is damaged, or if a part of it cannot be imported (exit code 1).
-    #[arg(long, requires = "file")]
+    #[arg(long)]
     rdb: bool,
     /// Import the rest of a snapshot, although parts of it cannot be imported.
     #[arg(long, requires = "rdb")]
@@ -64,7 +76,13 @@ pub struct Load {
     /// Let --namespace merge several databases of a snapshot. Of keys with the same name, only one remains.
     #[arg(long, requires_all = ["rdb", "namespace"])]
     merge: bool,
-    /// When the write of a string without an expiry time to a sharded database counts as done. All other writes are strong.
+    #[command(flatten)]
+    selection: Selection,
+    /// Do not overwrite keys that exist.
+    #[arg(long)]
+    keep_existing: bool,
+    /// When the write of a string without an expiry time to a sharded database counts as done. All other writes, and
+    /// all with --keep-existing, are strong.
     #[arg(long, value_enum, default_value = "strong")]
     consistency: WriteLevel,
     #[command(flatten)]
@@ -74,83 +92,35 @@ pub struct Load {
     output: Output,
 }
 
-/// The progress of a load.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Progress {
-    /// Identifies the dump, so that the progress is not applied to another file with the same name.
-    created_ms: u64,
-    file_bytes: u64,
-    /// Offset of the next block.
-    offset: u64,
-    /// Number of records before it. For a snapshot, the number of keys that are done.
-    records: u64,
-    /// `None` in files of earlier releases.
-    destination: Option<Destination>,
-    /// The limits of the cluster, if the load leaves out parts of a snapshot.
-    left_out_under: Option<Limits>,
+/// The open file or pipe.
+struct Input {
+    file: File,
+    /// Its name in errors.
+    name: String,
+    /// The path of a regular file.
+    path: Option<PathBuf>,
+    /// The size, if it can be read twice. That includes standard input that is redirected from a file.
+    length: Option<u64>,
 }
 
-impl Progress {
-    /// Returns the number of keys of a snapshot that are done. Fails if `now` may admit some that were left out.
-    fn keys_done(&self, now: Limits) -> Result<u64> {
-        if let Some(began) = self.left_out_under
-            && (now.key_bytes_max > began.key_bytes_max || now.value_bytes_max > began.value_bytes_max)
-        {
-            bail!(
-                "cannot resume: the load began with --skip-unsupported under lower limits, so keys that fit now would stay \
-                 left out; start it again without --resume"
-            );
-        }
-        Ok(self.records)
-    }
-}
-
-/// Where the keys are loaded. A load that was resumed elsewhere would leave out the keys before its offset.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Destination {
-    /// `None` if the nodes are of an earlier release.
-    cluster: Option<ClusterIdentity>,
-    namespace: Option<u8>,
-    /// The number of the space that an option has chosen.
-    space: Option<u8>,
-}
-
-impl Destination {
-    /// Checks that a load which began at `self` may continue at `now`.
-    fn check(&self, now: &Destination) -> Result<()> {
-        if self.cluster.as_ref().zip(now.cluster.as_ref()).is_some_and(|(began, now)| !began.is_same(now)) {
-            bail!(
-                "cannot resume: the load began in another cluster, or before a recovery; start it again without --resume"
-            );
-        }
-        let option = match (self.namespace, self.space.and_then(Space::numbered)) {
-            (None, _) if now.namespace.is_some() => "without --namespace".to_owned(),
-            (Some(namespace), _) if now.namespace != self.namespace => {
-                format!("with --namespace {namespace}")
-            }
-            _ if now.space == self.space => return Ok(()),
-            (_, None) => "without --sharded and --one-shard".to_owned(),
-            (_, Some(Space::Sharded)) => "with --sharded".to_owned(),
-            (_, Some(_)) => "with --one-shard".to_owned(),
-        };
-        bail!(
-            "cannot resume: the load began {option}; continue it like that, or start it again without --resume"
-        );
+impl Input {
+    fn dump(&self) -> Result<Reader<BufReader<File>>> {
+        open_dump(BufReader::new(self.file.try_clone()?))
+            .with_context(|| format!("cannot load {}", self.name))
     }
 }
 
 impl Load {
-    /// Returns the file, if there is one, and true if it is a regular file.
-    fn input(&self) -> Result<(Option<PathBuf>, bool)> {
+    /// Opens the input, if the options allow its kind.
+    fn input(&self) -> Result<Input> {
         let path = self.file.clone().filter(|path| Place::of_input(path) != Place::Standard);
         let is_regular = path.as_ref().is_some_and(|path| matches!(Place::of_input(path), Place::File(_)));
         if self.resume && !is_regular {
             bail!("a load from standard input or a pipe cannot be resumed; give the name of the file");
         }
-        if self.rdb && !is_regular {
-            bail!(
-                "a snapshot is read twice, so it cannot come from standard input or a pipe; save it to a file first"
-            );
+        if self.rdb && !is_regular && !self.dry_run {
+            let why = "a snapshot is read twice, so it cannot come from standard input or a pipe; save it to a file first";
+            return Err(if self.file.is_none() { anyhow!(Usage(why.to_owned())) } else { anyhow!(why) });
         }
         if let Some(path) = path.as_ref().filter(|path| path.is_dir()) {
             if holds_append_only_file(path) {
@@ -160,77 +130,123 @@ impl Load {
             let name = if self.rdb { "the snapshot in it, usually dump.rdb" } else { "a file" };
             bail!("{} is a directory; give the name of {name}", path.display());
         }
-        Ok((path, is_regular))
+        let name =
+            path.as_ref().map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
+        let opened = match &path {
+            Some(path) => File::open(path),
+            None => std::io::stdin().as_fd().try_clone_to_owned().map(File::from),
+        };
+        let mut file = opened.with_context(|| format!("cannot load {name}"))?;
+        let about = file.metadata()?;
+        let length = (about.is_file() && file.stream_position()? == 0).then_some(about.len());
+        Ok(Input { file, name, path: path.filter(|_| is_regular), length })
+    }
+
+    fn redirection(&self) -> Redirection {
+        let space = self.sharded.then_some(Space::Sharded).or(self.one_shard.then_some(Space::OneShard));
+        Redirection { space, namespace: self.namespace }
+    }
+
+    fn targets(&self) -> Targets {
+        Targets::new(self.selection.clone(), self.redirection())
+    }
+
+    fn snapshot(&self, file: File, limits: Limits) -> Snapshot {
+        Snapshot { file, selection: self.selection.clone(), redirection: self.redirection(), limits }
+    }
+
+    /// Returns the file for the progress of this load. Without `--resume`, removes that of an earlier one.
+    fn notes(&self, input: &Input, created_ms: u64, client: &Client) -> Notes {
+        let (Some(path), Some(length)) = (&input.path, input.length) else { return Notes::none() };
+        let destination = Destination {
+            cluster: client.cluster_identity(),
+            namespace: self.namespace,
+            space: self.redirection().space.map(|space| space as u8),
+            selection: self.selection.clone(),
+            keeps_existing: self.keep_existing,
+        };
+        let notes = Notes::beside(path, created_ms, length, destination);
+        if self.resume { notes } else { notes.cleared() }
     }
 
     pub(super) async fn run(self) -> Result<ExitCode> {
-        let (path, is_regular) = self.input()?;
-        let space = self.sharded.then_some(Space::Sharded).or(self.one_shard.then_some(Space::OneShard));
-        let redirection = Redirection { space, namespace: self.namespace };
+        let input = self.input()?;
         let usual = if self.rdb { Space::OneShard } else { Space::Sharded };
-        redirection.of(Database { space: usual, namespace: 0 }).checked()?;
-        let mut targets = Targets::new(redirection);
-        if let Some(path) =
-            path.as_ref().filter(|_| is_regular && (space.is_some() || self.namespace.is_some()))
-            && let Some(reader) =
-                File::open(path).ok().and_then(|file| Reader::new(BufReader::new(file)).ok())
-            && !self.rdb
-        {
-            targets.survey(reader)?;
+        self.redirection().of(Database { space: usual, namespace: 0 }).checked()?;
+        if self.dry_run {
+            return self.describe(input);
         }
         let client = self.cluster.clone().connect().await?;
         let (key, value) = client.lengths_max().context("the cluster has not named its limits")?;
         let limits = Limits { key_bytes_max: key.try_into()?, value_bytes_max: value.try_into()? };
-        let destination = Destination {
-            cluster: client.cluster_identity(),
-            namespace: self.namespace,
-            space: space.map(|space| space as u8),
-        };
+        let writer = Writer::new(client.clone(), self.consistency, limits, self.keep_existing);
+        let mut loading = Loading { writer, notes: Notes::none(), length: input.length };
+        if !self.rdb {
+            return self.load_dump(loading, &input, &client).await;
+        }
+        let modified = input.file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        loading.notes = self.notes(&input, modified.as_millis().try_into()?, &client);
         let node = client.cluster_map().nodes.first().cloned();
-        let writer = Writer::new(client, self.consistency, limits);
-        let mut loading = Loading { writer, notes: Notes::none(), length: None };
-        let Some(path) = path else {
-            loading.dump(open_dump(std::io::stdin().lock())?, targets, false).await?;
-            return Ok(self.report(loading.writer.done, 0));
-        };
-        let unreadable = || format!("cannot load {}", path.display());
-        let file = File::open(&path).with_context(unreadable)?;
-        let about = file.metadata()?;
-        loading.length = is_regular.then_some(about.len());
-        let notes = |header| match is_regular {
-            true if self.resume => Notes::beside(&path, header, about.len(), destination),
-            true => Notes::beside(&path, header, about.len(), destination).cleared(),
-            false => Notes::none(),
-        };
-        if self.rdb {
-            let created_ms = about.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-            loading.notes = notes(Header { created_ms: created_ms.try_into()?, keeps_expiry: true });
-            return self.import(loading, Snapshot { file, redirection, limits }, &path, node).await;
+        self.import(loading, self.snapshot(input.file, limits), &input.name, node).await
+    }
+
+    /// Checks the input without a cluster, and prints what it has.
+    fn describe(&self, input: Input) -> Result<ExitCode> {
+        let unusable = format!("cannot load {}", input.name);
+        if !self.rdb {
+            let contents =
+                dumped::check(&mut input.dump()?, &mut self.targets(), input.length).context(unusable)?;
+            contents.check_databases()?;
+            contents.print(self.output, 0);
+            return Ok(ExitCode::SUCCESS);
         }
-        let mut reader = open_dump(BufReader::new(file)).with_context(unreadable)?;
-        loading.notes = notes(reader.header());
+        let usual = engine_node::config::Limits::default();
+        let limits = Limits {
+            key_bytes_max: usize_of(usual.key_bytes_max),
+            value_bytes_max: usize_of(usual.value_bytes_max),
+        };
+        let snapshot = self.snapshot(input.file, limits);
+        let findings =
+            snapshot.check(&mut |problem| eprintln!("cannot import {problem}")).context(unusable)?;
+        findings.contents.print(self.output, findings.problems);
+        Ok(ExitCode::from(u8::from(self.refuses(&findings))))
+    }
+
+    /// Checks a dump if it can be read twice, and loads it.
+    async fn load_dump(&self, mut loading: Loading, input: &Input, client: &Client) -> Result<ExitCode> {
+        let (mut reader, mut targets, length) = (input.dump()?, self.targets(), input.length);
+        let (created_ms, start) = (reader.header().created_ms, reader.position());
+        let seek = |file: &mut BufReader<File>, to: u64| file.seek(SeekFrom::Start(to)).map(drop);
+        loading.notes = self.notes(input, created_ms, client);
         if self.resume {
+            // A second check would protect nothing: keys are written already, and each block is verified before its write.
             let Progress { offset, records, .. } = loading.notes.read()?;
-            reader.go_on((offset, records), |input, to| input.seek(SeekFrom::Start(to)).map(drop))?;
+            reader.go_on((offset, records), seek)?;
+        } else if length.is_some() {
+            // The client must go on answering its connections meanwhile.
+            let check = move || (dumped::check(&mut reader, &mut targets, length), reader, targets);
+            let checked;
+            (checked, reader, targets) = tokio::task::spawn_blocking(check).await?;
+            let advice = "`cat FILE | ringkv load` loads the keys before the fault";
+            let contents = checked
+                .with_context(|| format!("cannot load {}; nothing was written ({advice})", input.name))?;
+            contents.check_databases()?;
+            reader.go_on(start, seek)?;
         }
-        loading.dump(reader, targets, self.resume).await?;
+        let mut blocks = dumped::Blocks::new(&mut reader, &mut targets, self.resume);
+        loading.all(async || blocks.next_block()).await?;
+        if !has_higher_versions(client, created_ms, reader.origin()).await {
+            eprintln!(
+                "ringkv: warning: versions, and so fencing tokens, start again: they may be lower here than in the dump's \
+                 cluster. To avoid that, run `ringkv restore --empty` before the first start of a new cluster, or restore \
+                 what `ringkv backup` has saved"
+            );
+        }
         Ok(self.report(loading.writer.done, 0))
     }
 
-    /// Checks a snapshot, and loads it. `node` is the one whose ports the result names.
-    async fn import(
-        &self,
-        mut loading: Loading,
-        snapshot: Snapshot,
-        path: &Path,
-        node: Option<NodeInfo>,
-    ) -> Result<ExitCode> {
-        let skipped = if self.resume { loading.notes.read()?.keys_done(snapshot.limits)? } else { 0 };
-        // The client must go on answering its connections meanwhile.
-        let check = move || (snapshot.check(&mut |problem| eprintln!("cannot import {problem}")), snapshot);
-        let (findings, snapshot) = tokio::task::spawn_blocking(check).await?;
-        let findings =
-            findings.with_context(|| format!("cannot import {}; nothing was written", path.display()))?;
+    /// True if the options do not allow the import of a snapshot with these findings. Prints why.
+    fn refuses(&self, findings: &Findings) -> bool {
         if self.namespace.is_some() && findings.databases.len() > 1 && !self.merge {
             let numbers: Vec<String> = findings.databases.iter().map(u64::to_string).collect();
             eprintln!(
@@ -238,7 +254,7 @@ impl Load {
                  with the same name only one would remain; leave the option out, or add --merge",
                 numbers.join(", ")
             );
-            return Ok(ExitCode::from(1));
+            return true;
         }
         if findings.problems > 0 && !self.skip_unsupported {
             eprintln!(
@@ -246,6 +262,25 @@ impl Load {
                  in Redis, or import the rest with --skip-unsupported",
                 findings.problems
             );
+            return true;
+        }
+        false
+    }
+
+    /// Checks a snapshot, and loads it. `node` is the one whose ports the result names.
+    async fn import(
+        &self,
+        mut loading: Loading,
+        snapshot: Snapshot,
+        name: &str,
+        node: Option<NodeInfo>,
+    ) -> Result<ExitCode> {
+        let skipped = if self.resume { loading.notes.read()?.keys_done(snapshot.limits)? } else { 0 };
+        // The client must go on answering its connections meanwhile.
+        let check = move || (snapshot.check(&mut |problem| eprintln!("cannot import {problem}")), snapshot);
+        let (findings, snapshot) = tokio::task::spawn_blocking(check).await?;
+        let findings = findings.with_context(|| format!("cannot import {name}; nothing was written"))?;
+        if self.refuses(&findings) {
             return Ok(ExitCode::from(1));
         }
         loading.notes.fresh.left_out_under = (findings.problems > 0).then_some(snapshot.limits);
@@ -270,16 +305,23 @@ impl Load {
 
     /// Prints the result.
     fn report(&self, done: Done, unsupported: u64) -> ExitCode {
-        let Done { loaded, expired, scripts, libraries } = done;
+        let Done { loaded, expired, kept, unselected, scripts, libraries } = done;
+        if unselected > 0 && loaded + expired + kept == 0 && !self.resume {
+            eprintln!(
+                "ringkv: warning: no key is selected; --dry-run without a selection lists the databases"
+            );
+        }
         if self.output == Output::Json {
             let report = json!({
                 "loaded": loaded, "expired": expired, "scripts": scripts, "libraries": libraries,
-                "unsupported": unsupported,
+                "unsupported": unsupported, "kept": kept, "unselected": unselected,
             });
             println!("{report}");
             return ExitCode::SUCCESS;
         }
         let others = text::further_counts(&[
+            (kept, "existing key kept", "existing keys kept"),
+            (unselected, "key not selected", "keys not selected"),
             (scripts, "script loaded", "scripts loaded"),
             (libraries, "library loaded", "libraries loaded"),
             (unsupported, "part left out", "parts left out"),
@@ -287,6 +329,20 @@ impl Load {
         println!("{loaded} keys loaded, {expired} expired keys skipped{others}");
         ExitCode::SUCCESS
     }
+}
+
+/// True if new versions of the cluster are known to be above all that the dump's cluster had given out.
+async fn has_higher_versions(client: &Client, created_ms: u64, origin: Option<&Origin>) -> bool {
+    let dumped = origin.and_then(|origin| origin.identity.as_ref());
+    if dumped.zip(client.cluster_identity()).is_some_and(|(dumped, own)| dumped.is_same(&own)) {
+        return true;
+    }
+    // No version exceeds the Unix time in microseconds. A restore raises all shards to that time, so any key will do.
+    let key = "ringkv-load";
+    let program = Program::single(slot_of(key.as_bytes()), 0, command("EXISTS", [key.into()]));
+    let op = Op::Execute { program, consistency: Access::Read(ReadConsistency::Linearizable) };
+    let answer = client.call(Target::Key, op).await;
+    matches!(answer, Ok(Answer::Executed { index, .. }) if index > created_ms.saturating_mul(1000))
 }
 
 /// True for the directory in which Redis 7 and later keep the parts of an append-only file.
@@ -336,11 +392,6 @@ struct Loading {
 }
 
 impl Loading {
-    async fn dump(&mut self, reader: Reader<impl Read>, targets: Targets, is_resumed: bool) -> Result<()> {
-        let mut blocks = dumped::Blocks::new(reader, targets, is_resumed);
-        self.all(async || blocks.next_block()).await
-    }
-
     /// Writes all blocks that `next` returns.
     async fn all(&mut self, mut next: impl AsyncFnMut() -> Result<Option<Block>>) -> Result<()> {
         let bar = bar("loaded", self.length, Unit::Bytes);
@@ -373,133 +424,9 @@ fn shown(bytes: &[u8]) -> String {
     format!("\"{}{more}\"", text::printable(&bytes[..bytes.len().min(SHOWN_KEY_BYTES)]))
 }
 
-/// The file with the progress of a load; none for standard input and pipes.
-struct Notes {
-    path: RefCell<Option<PathBuf>>,
-    fresh: Progress,
-}
-
-impl Notes {
-    fn none() -> Notes {
-        Notes { path: RefCell::default(), fresh: Progress::default() }
-    }
-
-    fn beside(dump: &Path, header: Header, file_bytes: u64, destination: Destination) -> Notes {
-        let destination = Some(destination);
-        let fresh =
-            Progress { created_ms: header.created_ms, file_bytes, destination, ..Progress::default() };
-        Notes { path: RefCell::new(Some(with_suffix(dump, ".progress"))), fresh }
-    }
-
-    /// Removes the progress of an earlier load, whose keys may be gone. If that fails, the load continues without this
-    /// file.
-    fn cleared(self) -> Notes {
-        let Err(error) = self.remove() else { return self };
-        eprintln!("ringkv: {error:#}; if this load is interrupted, start it again without --resume");
-        Notes::none()
-    }
-
-    fn read(&self) -> Result<Progress> {
-        let path = self.path.borrow();
-        let path = path.as_ref().filter(|path| path.try_exists().unwrap_or(true));
-        let path =
-            path.context("there is no interrupted load to resume; run the command without --resume")?;
-        let text = std::fs::read_to_string(path)
-            .with_context(|| format!("cannot resume: {} cannot be read", path.display()))?;
-        let progress: Progress = serde_json::from_str(&text)
-            .with_context(|| format!("cannot resume: {} is damaged", path.display()))?;
-        let same = progress.created_ms == self.fresh.created_ms
-            && progress.file_bytes == self.fresh.file_bytes
-            && progress.offset <= progress.file_bytes;
-        if !same {
-            bail!("cannot resume: {} belongs to another dump", path.display());
-        }
-        if let (Some(began), Some(now)) = (&progress.destination, &self.fresh.destination) {
-            began.check(now)?;
-        }
-        Ok(progress)
-    }
-
-    /// Saves the progress. The file is replaced by rename, so a crash leaves the old or the new state. If the
-    /// folder of the dump is not writable, the load continues without this file.
-    fn write(&self, (offset, records): (u64, u64)) {
-        let mut path = self.path.borrow_mut();
-        let Some(notes) = &*path else { return };
-        let text = json!(Progress { offset, records, ..self.fresh.clone() }).to_string();
-        // Two loads of one dump must not write the same file.
-        let partial = with_suffix(notes, &format!(".{}.partial", std::process::id()));
-        if let Err(error) = std::fs::write(&partial, text).and_then(|()| std::fs::rename(&partial, notes)) {
-            eprintln!(
-                "ringkv: cannot write {} ({error}); if this load is interrupted, start it again without --resume",
-                notes.display()
-            );
-            *path = None;
-        }
-    }
-
-    fn remove(&self) -> Result<()> {
-        match &*self.path.borrow() {
-            Some(path) if path.exists() => {
-                std::fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns how to go on after an interruption.
-    fn advice(&self) -> &'static str {
-        match &*self.path.borrow() {
-            Some(path) if path.exists() => "continue the load with --resume",
-            _ => "start the load again, which is safe",
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn at(stores: &[u64], namespace: Option<u8>) -> Destination {
-        Destination {
-            cluster: Some(ClusterIdentity::new(0, 0, stores.iter().copied())),
-            namespace,
-            space: None,
-        }
-    }
-
-    #[test]
-    fn a_load_is_resumed_only_where_it_began() {
-        let folder = tempfile::tempdir().unwrap();
-        let header = Header { created_ms: 5, keeps_expiry: true };
-        let notes = |destination| Notes::beside(&folder.path().join("dump"), header, 1000, destination);
-        notes(at(&[1, 2, 3], Some(7))).write((500, 7));
-        assert!(notes(at(&[3, 4, 5], Some(7))).read().is_ok(), "two nodes were replaced");
-        let refusal = |destination| notes(destination).read().unwrap_err().to_string();
-        assert!(refusal(at(&[4, 5, 6], Some(7))).contains("another cluster"));
-        assert!(refusal(at(&[1, 2, 3], None)).contains("with --namespace 7"));
-        let moved = Destination { space: Some(1), ..at(&[1, 2, 3], Some(7)) };
-        assert!(refusal(moved).contains("without --sharded and --one-shard"));
-        let of_release = r#"{"created_ms":5,"file_bytes":1000,"offset":500,"records":7}"#;
-        std::fs::write(folder.path().join("dump.progress"), of_release).unwrap();
-        assert_eq!(notes(at(&[4], None)).read().unwrap().offset, 500);
-    }
-
-    #[test]
-    fn an_import_that_left_keys_out_is_not_resumed_under_higher_limits() {
-        let folder = tempfile::tempdir().unwrap();
-        let header = Header { created_ms: 5, keeps_expiry: true };
-        let mut notes = Notes::beside(&folder.path().join("dump"), header, 1000, at(&[1], None));
-        let limits = |key_bytes_max, value_bytes_max| Limits { key_bytes_max, value_bytes_max };
-        notes.write((0, 7));
-        assert_eq!(notes.read().unwrap().keys_done(limits(11, 21)).unwrap(), 7);
-        notes.fresh.left_out_under = Some(limits(10, 20));
-        notes.write((0, 7));
-        let progress = notes.read().unwrap();
-        assert_eq!(progress.keys_done(limits(10, 20)).unwrap(), 7);
-        for raised in [limits(11, 20), limits(10, 21)] {
-            assert!(progress.keys_done(raised).unwrap_err().to_string().contains("lower limits"));
-        }
-    }
 
     #[test]
     fn output_of_scan_is_refused_with_the_command_to_use() {
@@ -514,41 +441,5 @@ mod tests {
             std::fs::write(folder.path().join(name), "").unwrap();
             assert_eq!(holds_append_only_file(folder.path()), is_recognized);
         }
-    }
-
-    #[test]
-    fn notes_are_for_one_dump() {
-        let folder = tempfile::tempdir().unwrap();
-        let dump = folder.path().join("dump");
-        let header = |created_ms| Header { created_ms, keeps_expiry: true };
-        let notes = Notes::beside(&dump, header(5), 1000, at(&[1], None));
-        assert!(notes.read().is_err(), "nothing was begun");
-        notes.write((500, 7));
-        let expected = Progress {
-            created_ms: 5,
-            file_bytes: 1000,
-            offset: 500,
-            records: 7,
-            destination: Some(at(&[1], None)),
-            left_out_under: None,
-        };
-        assert_eq!(notes.read().unwrap(), expected);
-        assert!(Notes::beside(&dump, header(6), 1000, at(&[1], None)).read().is_err());
-        assert!(Notes::beside(&dump, header(5), 1001, at(&[1], None)).read().is_err());
-        notes.remove().unwrap();
-        assert!(notes.read().is_err());
-    }
-
-    #[test]
-    fn a_dump_in_a_folder_that_takes_no_files_is_loaded_all_the_same() {
-        let notes = Notes::beside(
-            Path::new("/proc/dump"),
-            Header { created_ms: 5, keeps_expiry: true },
-            9,
-            at(&[1], None),
-        );
-        notes.write((500, 7));
-        assert!(notes.path.borrow().is_none());
-        notes.remove().unwrap();
     }
 }

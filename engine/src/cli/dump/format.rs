@@ -1,18 +1,20 @@
 //! The format of a dump. It is read and written as a stream, with at most one block in memory.
 //!
 //! ```text
-//!   file    = header  block*  end
-//!   header  = "RINGKVD1"  flags u32  created_ms u64  crc u32           flags bit 0: has expiry times
+//!   file    = header  block*  end  origin?
+//!   header  = "RINGKVD1"  flags u32  created_ms u64  crc u32           flags bit 0: has expiry times; bit 1: has origin
 //!   block   = 1 u8  length u32  crc u32  record*                       length: of the records, in bytes
 //!           | 3 u8  length u32  crc u32  piece*                        format 2
 //!   record  = namespace u8  expiry_ms u64  key_length u32  value_length u32  key  value
 //!   piece   = space u8  kind u8  ends u8  record                       ends bit 0: first of its key; bit 1: last
 //!   end     = 2 u8  8 u32  crc u32  records u64                        number of records in the whole file
+//!   origin  = 4 u8  length u32  crc u32  json                          the cluster that was dumped
 //! ```
 //!
 //! Numbers are little-endian. `expiry_ms` is a wall-clock time since the Unix epoch, 0 for a key that does
 //! not expire. Each `crc` is a CRC-32C: in the header, of everything before it; in a block, of type, length
-//! and payload. A file without its end is incomplete.
+//! and payload. A file without its end is incomplete. The origin follows the end, because earlier releases stop
+//! reading there, and ignore unknown flags.
 //!
 //! A record in a block of type 1 is a string in a sharded database. Format 1 has nothing else, and a dump of only such
 //! strings is written in it. `space` is 0 for the sharded databases, 1 for the one-shard databases, and 2 for the hashes
@@ -26,7 +28,9 @@ use engine_node::core::views::Export;
 use engine_node::machine::names::XRESTORE;
 use engine_node::machine::redis::Kind;
 use engine_node::width::u64_of;
+use net::protocol::ClusterIdentity;
 use net::resp::{self, Value};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::cli::database::{Command, Database, Space};
@@ -42,9 +46,11 @@ const RECORD_META_BYTES: usize = 17;
 const PIECE_META_BYTES: usize = 3;
 const WHOLE: u8 = Export::FIRST | Export::LAST;
 const KEEPS_EXPIRY: u32 = 1;
+const HAS_ORIGIN: u32 = 2;
 const RECORDS: u8 = 1;
 const END: u8 = 2;
 const PIECES: u8 = 3;
+const ORIGIN: u8 = 4;
 /// A block is written when it reaches this size. A single larger record becomes a separate block.
 const BLOCK_BYTES: usize = 1024 * 1024;
 /// Maximum size of a block. The servers' size limit for values is far lower.
@@ -57,6 +63,15 @@ pub struct Header {
     pub created_ms: u64,
     /// True if the records have valid expiry times.
     pub keeps_expiry: bool,
+}
+
+/// The cluster that was dumped.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// `None` if its nodes are of an earlier release.
+    pub identity: Option<ClusterIdentity>,
+    /// The client addresses of its nodes, by which people recognize it.
+    pub nodes: Vec<String>,
 }
 
 /// A key with its value, or with a piece of it.
@@ -138,9 +153,7 @@ pub enum FormatError {
         offset: u64,
     },
     /// Another dump follows the end.
-    #[error(
-        "the first dump is loaded, but not the one that follows at byte {offset}; load each dump separately"
-    )]
+    #[error("the dump is followed by another one at byte {offset}; load each dump separately")]
     Concatenated {
         /// Offset of the second dump.
         offset: u64,
@@ -191,7 +204,7 @@ impl<W: Write> Writer<W> {
     pub fn new(mut out: W, header: Header) -> io::Result<Writer<W>> {
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES);
         bytes.put_slice(MAGIC);
-        bytes.put_u32_le(if header.keeps_expiry { KEEPS_EXPIRY } else { 0 });
+        bytes.put_u32_le(HAS_ORIGIN | if header.keeps_expiry { KEEPS_EXPIRY } else { 0 });
         bytes.put_u64_le(header.created_ms);
         bytes.put_u32_le(crc32c::crc32c(&bytes));
         out.write_all(&bytes)?;
@@ -250,10 +263,12 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes the end of the dump. Returns the number of records, and the output.
-    pub fn finish(mut self) -> io::Result<(u64, W)> {
+    pub fn finish(mut self, origin: &Origin) -> io::Result<(u64, W)> {
         self.mark()?;
         self.block.put_u64_le(self.records);
         self.write_block(END)?;
+        self.block.put_slice(&serde_json::to_vec(origin)?);
+        self.write_block(ORIGIN)?;
         self.out.flush()?;
         Ok((self.records, self.out))
     }
@@ -285,6 +300,8 @@ pub struct Reader<R> {
     offset: u64,
     records: u64,
     ended: bool,
+    has_origin: bool,
+    origin: Option<Origin>,
 }
 
 impl<R: Read> Reader<R> {
@@ -299,14 +316,28 @@ impl<R: Read> Reader<R> {
             return Err(FormatError::Damaged { offset: 0, what: "the checksum of the header is wrong" });
         }
         let mut rest = &head[MAGIC.len()..];
-        let keeps_expiry = rest.get_u32_le() & KEEPS_EXPIRY != 0;
+        let flags = rest.get_u32_le();
+        let (keeps_expiry, has_origin) = (flags & KEEPS_EXPIRY != 0, flags & HAS_ORIGIN != 0);
         let header = Header { created_ms: rest.get_u64_le(), keeps_expiry };
-        Ok(Reader { input, header, offset: u64_of(HEADER_BYTES), records: 0, ended: false })
+        Ok(Reader {
+            input,
+            header,
+            offset: u64_of(HEADER_BYTES),
+            records: 0,
+            ended: false,
+            has_origin,
+            origin: None,
+        })
     }
 
     /// The header of the dump.
     pub fn header(&self) -> Header {
         self.header
+    }
+
+    /// The cluster that was dumped. `None` before the end was read, and in dumps of earlier releases.
+    pub fn origin(&self) -> Option<&Origin> {
+        self.origin.as_ref()
     }
 
     /// Offset of the next block, and number of records before it; the input of [`Self::go_on`].
@@ -321,7 +352,7 @@ impl<R: Read> Reader<R> {
         seek: impl FnOnce(&mut R, u64) -> io::Result<()>,
     ) -> io::Result<()> {
         seek(&mut self.input, offset)?;
-        (self.offset, self.records) = (offset, records);
+        (self.offset, self.records, self.ended) = (offset, records, false);
         Ok(())
     }
 
@@ -330,6 +361,40 @@ impl<R: Read> Reader<R> {
         if self.ended {
             return Ok(None);
         }
+        let offset = self.offset;
+        let damaged = |what| FormatError::Damaged { offset, what };
+        let (kind, payload) = self.read_block()?;
+        let records = match kind {
+            RECORDS | PIECES => {
+                records_of(payload.into(), kind == PIECES).ok_or_else(|| damaged("a record is malformed"))?
+            }
+            END if payload == self.records.to_le_bytes() => return self.read_rest().map(|()| None),
+            END => return Err(damaged("the number of keys is not the number written at its end")),
+            _ => return Err(damaged("a block has an unknown type")),
+        };
+        self.records += u64_of(records.len());
+        Ok(Some(records))
+    }
+
+    /// Reads what follows the end.
+    fn read_rest(&mut self) -> Result<(), FormatError> {
+        if self.has_origin {
+            let malformed = FormatError::Damaged { offset: self.offset, what: "its origin is malformed" };
+            let (kind, payload) = self.read_block()?;
+            let origin = serde_json::from_slice::<Origin>(&payload).ok().filter(|_| kind == ORIGIN);
+            self.origin = Some(origin.ok_or(malformed)?);
+        }
+        let mut rest = Vec::new();
+        self.input.by_ref().take(u64_of(MAGIC.len())).read_to_end(&mut rest)?;
+        if rest.starts_with(MAGIC) {
+            return Err(FormatError::Concatenated { offset: self.offset });
+        }
+        self.ended = true;
+        Ok(())
+    }
+
+    /// Returns the type and the verified payload of the next block.
+    fn read_block(&mut self) -> Result<(u8, Vec<u8>), FormatError> {
         let damaged = |what| FormatError::Damaged { offset: self.offset, what };
         let mut header = Vec::with_capacity(BLOCK_HEADER_BYTES);
         self.input.by_ref().take(u64_of(BLOCK_HEADER_BYTES)).read_to_end(&mut header)?;
@@ -352,26 +417,8 @@ impl<R: Read> Reader<R> {
         if crc32c::crc32c_append(crc32c::crc32c(head), &payload) != u32::from_le_bytes(*crc) {
             return Err(damaged("a checksum is wrong"));
         }
-        let records = match kind {
-            RECORDS | PIECES => {
-                records_of(payload.into(), kind == PIECES).ok_or_else(|| damaged("a record is malformed"))?
-            }
-            END if payload == self.records.to_le_bytes() => {
-                let mut rest = Vec::new();
-                self.input.by_ref().take(u64_of(MAGIC.len())).read_to_end(&mut rest)?;
-                if rest.starts_with(MAGIC) {
-                    let offset = self.offset + u64_of(BLOCK_HEADER_BYTES) + u64::from(length);
-                    return Err(FormatError::Concatenated { offset });
-                }
-                self.ended = true;
-                return Ok(None);
-            }
-            END => return Err(damaged("the number of keys is not the number written at its end")),
-            _ => return Err(damaged("a block has an unknown type")),
-        };
         self.offset += u64_of(BLOCK_HEADER_BYTES) + u64::from(length);
-        self.records += u64_of(records.len());
-        Ok(Some(records))
+        Ok((kind, payload))
     }
 }
 

@@ -7,32 +7,25 @@ use anyhow::{Context, Result, bail};
 use engine_node::core::views::Export;
 use engine_node::machine::redis::Kind;
 
+use super::contents::Contents;
 use super::part::{Block, Key, Part, Redirection};
+use super::selection::Selection;
 use crate::cli::database::{Database, Space};
 use crate::cli::dump::format::{LIBRARIES, Reader, Record, SCRIPTS, commands, texts};
+use crate::cli::progress::{Unit, bar};
 
-/// The databases into which the keys of a dump go.
+/// The keys of a dump that are loaded, and the databases into which they go.
 #[derive(Default)]
 pub(super) struct Targets {
+    selection: Selection,
     redirection: Redirection,
     /// The target of each database that the dump had so far.
     known: BTreeMap<Database, Database>,
 }
 
 impl Targets {
-    pub fn new(redirection: Redirection) -> Targets {
-        Targets { redirection, known: BTreeMap::new() }
-    }
-
-    /// Reads a dump in advance, so that a warning or a wrong `--namespace` comes before the first write. The load itself
-    /// reports any damage.
-    pub fn survey(&mut self, mut reader: Reader<impl Read>) -> Result<()> {
-        while let Ok(Some(records)) = reader.next_block() {
-            for record in records.iter().filter(|record| record.database.space != Space::Library) {
-                self.of(record.database).checked()?;
-            }
-        }
-        Ok(())
+    pub fn new(selection: Selection, redirection: Redirection) -> Targets {
+        Targets { selection, redirection, known: BTreeMap::new() }
     }
 
     /// Returns the target of a database. Warns once if another database has the same.
@@ -51,18 +44,36 @@ impl Targets {
     }
 }
 
+/// Reads a dump to its end as a load would, and returns what it has. `length` is its size, if that is known.
+pub(super) fn check(
+    reader: &mut Reader<impl Read>,
+    targets: &mut Targets,
+    length: Option<u64>,
+) -> Result<Contents> {
+    let (bar, mut contents) = (bar("checked", length, Unit::Bytes), Contents::default());
+    let mut blocks = Blocks::new(reader, targets, false);
+    while let Some(block) = blocks.next_block()? {
+        block.parts.iter().for_each(|part| contents.count(part));
+        bar.set_position(block.read_bytes);
+    }
+    bar.finish_and_clear();
+    contents.created_ms = Some(reader.header().created_ms);
+    contents.origin = reader.origin().cloned();
+    Ok(contents)
+}
+
 /// The blocks of a dump.
-pub(super) struct Blocks<R> {
-    reader: Reader<R>,
-    targets: Targets,
+pub(super) struct Blocks<'a, R> {
+    reader: &'a mut Reader<R>,
+    targets: &'a mut Targets,
     /// The position of the block in which the unfinished collection began.
     begun_at: Option<(u64, u64)>,
     /// True until the first key begins in a resumed load. The pieces before it end a key that was loaded.
     skips: bool,
 }
 
-impl<R: Read> Blocks<R> {
-    pub fn new(reader: Reader<R>, targets: Targets, is_resumed: bool) -> Blocks<R> {
+impl<'a, R: Read> Blocks<'a, R> {
+    pub fn new(reader: &'a mut Reader<R>, targets: &'a mut Targets, is_resumed: bool) -> Blocks<'a, R> {
         Blocks { reader, targets, begun_at: None, skips: is_resumed }
     }
 
@@ -84,7 +95,7 @@ impl<R: Read> Blocks<R> {
                 bail!(damaged());
             }
             self.begun_at = self.begun_at.or(Some(start)).filter(|_| record.ends & Export::LAST == 0);
-            add(record, &mut self.targets, &mut parts).with_context(damaged)?;
+            add(record, self.targets, &mut parts).with_context(damaged)?;
         }
         let end = self.reader.position();
         Ok(Some(Block { parts, read_bytes: end.0, resume_at: self.begun_at.unwrap_or(end) }))
@@ -100,15 +111,18 @@ fn add(record: Record, targets: &mut Targets, parts: &mut Vec<Part>) -> Option<(
             Kind::Hash if key == LIBRARIES => Part::Library,
             _ => return None,
         };
-        parts.extend(texts(value)?.map(part));
+        parts.extend(texts(value)?.filter(|_| targets.selection.is_everything()).map(part));
         return Some(());
     }
-    let key = Key { database: targets.of(database), name: key, expiry_ms };
+    let is_selected = targets.selection.has(Some(database.space), database.namespace.into(), &key);
+    let key = is_selected.then(|| Key { database: targets.of(database), name: key, expiry_ms });
     if kind == Kind::String {
-        parts.push(Part::String(key, value));
+        parts.push(key.map_or(Part::Unselected, |key| Part::String(key, value)));
         return (ends == Export::FIRST | Export::LAST).then_some(());
     }
-    parts.extend((ends & Export::FIRST != 0).then_some(Part::Begin(key)));
+    if ends & Export::FIRST != 0 {
+        parts.push(key.map_or(Part::Unselected, Part::Begin));
+    }
     parts.extend(commands(kind, value)?.into_iter().map(Part::Elements));
     parts.extend((ends & Export::LAST != 0).then_some(Part::End));
     Some(())
@@ -122,7 +136,7 @@ mod tests {
     use net::resp::{self, Value};
 
     use super::*;
-    use crate::cli::dump::format::{Header, Writer};
+    use crate::cli::dump::format::{Header, Origin, Writer};
 
     /// Returns a piece of a list; two of them fill a block.
     fn piece(key: &'static str, ends: u8, name: &'static str) -> Record {
@@ -139,10 +153,11 @@ mod tests {
     fn blocks(records: &[Record], from: Option<(u64, u64)>) -> Result<Vec<Block>> {
         let mut writer = Writer::new(Vec::new(), Header { created_ms: 1, keeps_expiry: true })?;
         records.iter().try_for_each(|record| writer.push(record))?;
-        let mut reader = Reader::new(Cursor::new(writer.finish()?.1))?;
+        let mut reader = Reader::new(Cursor::new(writer.finish(&Origin::default())?.1))?;
         from.map(|from| reader.go_on(from, |input, to| input.seek(SeekFrom::Start(to)).map(drop)))
             .transpose()?;
-        let mut blocks = Blocks::new(reader, Targets::default(), from.is_some());
+        let mut targets = Targets::default();
+        let mut blocks = Blocks::new(&mut reader, &mut targets, from.is_some());
         std::iter::from_fn(|| blocks.next_block().transpose()).collect()
     }
 

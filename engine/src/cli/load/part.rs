@@ -29,6 +29,8 @@ pub(super) enum Part {
     End,
     /// Ends a collection that must not be written. Has no effect outside of one.
     Abandon,
+    /// A key that the options leave out. If elements and an end follow, they have no effect.
+    Unselected,
     Script(Bytes),
     Library(Bytes),
 }

@@ -11,7 +11,9 @@ use engine_node::machine::redis::Kind;
 use engine_node::machine::redis::rdb::{self, Item, SnapshotError, Unsupported};
 use net::protocol::NAMESPACES;
 
+use super::contents::Contents;
 use super::part::{Block, Key, Limits, Part, Redirection, size};
+use super::selection::Selection;
 use super::shown;
 use crate::cli::database::{Database, Space};
 use crate::cli::dump::format::{self, FormatError};
@@ -27,12 +29,13 @@ const NAMED_DATABASES_MAX: usize = 32;
 /// An open snapshot file.
 pub(super) struct Snapshot {
     pub file: File,
+    pub selection: Selection,
     pub redirection: Redirection,
     pub limits: Limits,
 }
 
 /// The result of checking a snapshot.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(super) struct Findings {
     /// Number of keys, libraries and modules that cannot be imported.
     pub problems: u64,
@@ -40,6 +43,7 @@ pub(super) struct Findings {
     pub needs_commands: bool,
     /// The numbers of the first databases that have keys to import.
     pub databases: BTreeSet<u64>,
+    pub contents: Contents,
 }
 
 /// What a snapshot is converted to.
@@ -51,20 +55,26 @@ enum Found {
     Database(u64),
     /// The end of a key.
     KeyEnd,
+    /// The time at which the snapshot was taken, in seconds since the Unix epoch.
+    Time(u64),
 }
 
 impl Snapshot {
-    /// Reads the whole file, and passes a description of everything that cannot be imported to `list`.
+    /// Reads the whole file, which may be a pipe, and passes a description of everything that cannot be imported to `list`.
     pub fn check(&self, list: &mut dyn FnMut(&str)) -> Result<Findings> {
-        let bar = bar("checked", Some(self.file.metadata()?.len()), Unit::Bytes);
+        let bar = bar("checked", Some(self.file.metadata()?.len()).filter(|bytes| *bytes > 0), Unit::Bytes);
         let mut findings = Findings::default();
         self.read(bar.wrap_read(&self.file), &mut |found| {
+            if let Found::Part(part) = &found {
+                findings.contents.count(part);
+            }
             match found {
+                Found::Time(seconds) => findings.contents.created_ms = seconds.checked_mul(1000),
                 Found::Part(Part::String(key, _)) if key.database.space == Space::Sharded => {}
                 Found::Database(number) if findings.databases.len() < NAMED_DATABASES_MAX => {
                     findings.databases.insert(number);
                 }
-                Found::Part(Part::Abandon) | Found::Database(_) | Found::KeyEnd => {}
+                Found::Part(Part::Abandon | Part::Unselected) | Found::Database(_) | Found::KeyEnd => {}
                 Found::Part(_) => findings.needs_commands = true,
                 Found::Problem(problem) => {
                     findings.problems += 1;
@@ -79,6 +89,7 @@ impl Snapshot {
 
     /// Passes the parts after the first `skipped` keys to `visit`, until that breaks.
     pub fn convert(&self, skipped: u64, visit: &mut dyn FnMut(Block) -> ControlFlow<()>) -> Result<()> {
+        (&self.file).rewind()?;
         let (mut parts, mut bytes, mut keys) = (Vec::new(), 0, 0);
         let mut pass = |parts, keys: u64| {
             let read_bytes = (&self.file).stream_position().unwrap_or(0);
@@ -91,7 +102,7 @@ impl Snapshot {
                     bytes += PART_BYTES + bytes_of(&part);
                     parts.push(part);
                 }
-                Found::Part(_) | Found::Problem(_) | Found::Database(_) => {}
+                Found::Part(_) | Found::Problem(_) | Found::Database(_) | Found::Time(_) => {}
             }
             if bytes < BLOCK_BYTES {
                 return ControlFlow::Continue(());
@@ -104,8 +115,11 @@ impl Snapshot {
     }
 
     /// Decodes the file from its start through `reader`.
-    fn read(&self, reader: impl Read, visit: &mut dyn FnMut(Found) -> ControlFlow<()>) -> Result<()> {
-        self.check_start()?;
+    fn read(&self, mut reader: impl Read, visit: &mut dyn FnMut(Found) -> ControlFlow<()>) -> Result<()> {
+        let mut start = Vec::new();
+        reader.by_ref().take(16).read_to_end(&mut start)?;
+        check_start(&start)?;
+        let reader = start.as_slice().chain(reader);
         let mut converter = Converter {
             snapshot: self,
             visit,
@@ -147,23 +161,19 @@ impl Snapshot {
             Err(error) => Err(error.into()),
         }
     }
+}
 
-    /// Fails for files that are often mistaken for a snapshot. Rewinds the file.
-    fn check_start(&self) -> Result<()> {
-        let (mut file, mut start) = (&self.file, Vec::new());
-        file.rewind()?;
-        file.take(16).read_to_end(&mut start)?;
-        file.rewind()?;
-        match format::identify(&start) {
-            Err(FormatError::Snapshot) => Ok(()),
-            Ok(()) => bail!("this file is a RingKV dump; load it without --rdb"),
-            Err(FormatError::Compressed(program)) => {
-                bail!("this file is compressed; unpack it with `{program}` first")
-            }
-            Err(error @ FormatError::AppendOnly) => Err(error.into()),
-            Err(_) => {
-                bail!("this file is not a snapshot of Redis or Valkey; write one with `redis-cli --rdb FILE`")
-            }
+/// Fails for files that are often mistaken for a snapshot.
+fn check_start(start: &[u8]) -> Result<()> {
+    match format::identify(start) {
+        Err(FormatError::Snapshot) => Ok(()),
+        Ok(()) => bail!("this file is a RingKV dump; load it without --rdb"),
+        Err(FormatError::Compressed(program)) => {
+            bail!("this file is compressed; unpack it with `{program}` first")
+        }
+        Err(error @ FormatError::AppendOnly) => Err(error.into()),
+        Err(_) => {
+            bail!("this file is not a snapshot of Redis or Valkey; write one with `redis-cli --rdb FILE`")
         }
     }
 }
@@ -174,7 +184,7 @@ fn bytes_of(part: &Part) -> usize {
         Part::Begin(key) => key.name.len(),
         Part::Elements(command) => size(command),
         Part::Script(text) | Part::Library(text) => text.len(),
-        Part::End | Part::Abandon => 0,
+        Part::End | Part::Abandon | Part::Unselected => 0,
     }
 }
 
@@ -210,6 +220,14 @@ impl Converter<'_> {
                 self.key = None;
                 (self.visit)(Found::KeyEnd)
             }
+            Item::Property { name, value } if name == "ctime" => {
+                match String::from_utf8_lossy(&value).parse() {
+                    Ok(seconds) => (self.visit)(Found::Time(seconds)),
+                    Err(_) => ControlFlow::Continue(()),
+                }
+            }
+            // The other items belong to no key.
+            _ if !self.snapshot.selection.is_everything() => ControlFlow::Continue(()),
             Item::Function(code) => match self.check_text(&code, true) {
                 Ok(()) => self.pass(Part::Library(code)),
                 Err(why) => self.list(format!("the library that begins with {}: {why}", first_line(&code))),
@@ -233,6 +251,9 @@ impl Converter<'_> {
         kind: Option<Kind>,
         expiry_ms: Option<i64>,
     ) -> ControlFlow<()> {
+        if !self.snapshot.selection.has(None, number, &name) {
+            return self.pass(Part::Unselected);
+        }
         let Snapshot { redirection, limits, .. } = *self.snapshot;
         let own = u8::try_from(number).ok().filter(|number| *number < NAMESPACES);
         let database = redirection.of(Database { space: Space::OneShard, namespace: own.unwrap_or(0) });
@@ -311,8 +332,10 @@ mod tests {
     fn file(bytes: &[u8]) -> Snapshot {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
+        file.rewind().unwrap();
         Snapshot {
             file,
+            selection: Selection::default(),
             redirection: Redirection::default(),
             limits: Limits { key_bytes_max: 4, value_bytes_max: 30 },
         }
@@ -342,11 +365,8 @@ mod tests {
         ]);
         let mut listed = Vec::new();
         let findings = snapshot.check(&mut |problem| listed.push(problem.to_owned())).unwrap();
-        assert_eq!(
-            findings,
-            Findings { problems: 6, needs_commands: true, databases: [0].into() },
-            "{listed:#?}"
-        );
+        let Findings { problems, needs_commands, databases, .. } = findings;
+        assert_eq!((problems, needs_commands, databases), (6, true, BTreeSet::from([0])), "{listed:#?}");
         let words = ["#!js", "key_bytes_max", "value_bytes_max is 30", "module", "expiry", "database 16"];
         assert!(listed.iter().zip(words).all(|(problem, word)| problem.contains(word)), "{listed:#?}");
         let all = parts(&snapshot, 0);

@@ -6,16 +6,17 @@
 //! - A temporary key always has an expiry time, so none is left for good by a load that is killed.
 //! - Each step watches the temporary key. So a collection is never completed after its start has expired, or with the
 //!   elements of another load.
+//! - To keep existing keys, the transaction that gives a key its value watches that the key is absent.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use engine_node::cluster::level;
 use engine_node::scripting::library;
-use net::protocol::{Oversize, Refusal};
+use net::protocol::{Oversize, Program, Refusal, Watched};
 use net::resp::Value;
 use net::slot::slot_of;
 use net::{ClientError, PutOptions};
@@ -41,6 +42,8 @@ const LEVEL_WAIT: Duration = Duration::from_secs(10);
 pub(super) struct Done {
     pub loaded: u64,
     pub expired: u64,
+    pub kept: u64,
+    pub unselected: u64,
     pub scripts: u64,
     pub libraries: u64,
 }
@@ -52,11 +55,14 @@ pub(super) struct Unwritten {
 }
 
 type Written = Result<(), Unwritten>;
+/// A write. Its result is true if its key exists, and is kept.
+type Request = Pin<Box<dyn Future<Output = Result<bool, Unwritten>>>>;
 
 pub(super) struct Writer {
     client: Client,
     level: WriteLevel,
     limits: Limits,
+    keeps_existing: bool,
     /// True once the cluster is known to have collections and one-shard databases.
     has_types: bool,
     /// The collection that has begun, unless it has expired.
@@ -64,7 +70,7 @@ pub(super) struct Writer {
     /// The transactions that are being filled, by database and slot.
     batches: BTreeMap<(Database, u16), Batch>,
     /// The requests of the current block. They are sent together, so they share commits.
-    requests: Vec<Pin<Box<dyn Future<Output = Written>>>>,
+    requests: Vec<Request>,
     pub done: Done,
 }
 
@@ -85,9 +91,19 @@ struct Batch {
 }
 
 impl Writer {
-    pub fn new(client: Client, level: WriteLevel, limits: Limits) -> Writer {
+    pub fn new(client: Client, level: WriteLevel, limits: Limits, keeps_existing: bool) -> Writer {
         let (batches, requests, done) = Default::default();
-        Writer { client, level, limits, has_types: false, open: None, batches, requests, done }
+        Writer {
+            client,
+            level,
+            limits,
+            keeps_existing,
+            has_types: false,
+            open: None,
+            batches,
+            requests,
+            done,
+        }
     }
 
     /// Fails if the cluster has only strings in sharded databases.
@@ -96,7 +112,7 @@ impl Writer {
         while !self.has_types && self.client.fetch_cluster_map().await?.level < level::REDIS_TYPES {
             if begun.elapsed() > LEVEL_WAIT {
                 bail!(
-                    "collections, scripts and one-shard databases need feature level {}; upgrade all nodes",
+                    "collections, scripts, one-shard databases and --keep-existing need feature level {}; upgrade all nodes",
                     level::REDIS_TYPES
                 );
             }
@@ -114,9 +130,16 @@ impl Writer {
             self.add(part, now_ms).await?;
         }
         for (place, batch) in std::mem::take(&mut self.batches) {
-            self.send(place, batch);
+            self.send(place, batch.commands, None);
         }
-        executor::together(self.requests.drain(..)).await.into_iter().collect()
+        let results = executor::together(self.requests.drain(..)).await;
+        for is_kept in results {
+            if is_kept? {
+                self.done.loaded -= 1;
+                self.done.kept += 1;
+            }
+        }
+        Ok(())
     }
 
     /// Gives the unfinished collection up. If its temporary key cannot be deleted, it expires.
@@ -133,7 +156,9 @@ impl Writer {
             }
             // A put has only a time to live, which begins when it arrives. A command has the time of the expiry.
             Part::String(key, value)
-                if key.database.space == Space::Sharded && (key.expiry_ms == 0 || !self.has_types) =>
+                if key.database.space == Space::Sharded
+                    && (key.expiry_ms == 0 || !self.has_types)
+                    && !self.keeps_existing =>
             {
                 self.put(key, value, now_ms);
             }
@@ -150,6 +175,7 @@ impl Writer {
             Part::Elements(command) => self.extend(command).await?,
             Part::End => self.end().await?,
             Part::Abandon => self.abandon().await,
+            Part::Unselected => self.done.unselected += 1,
             Part::Script(text) => {
                 self.done.scripts += 1;
                 self.store("a script", command("SCRIPT", ["LOAD".into(), text])).await?;
@@ -181,7 +207,7 @@ impl Writer {
         self.done.loaded += 1;
         self.requests.push(Box::pin(async move {
             let written = client.put_with(name.clone(), value, options).await;
-            written.map(drop).map_err(|error| Unwritten::key(database, &name, error.into()))
+            written.map(|_| false).map_err(|error| Unwritten::key(database, &name, error.into()))
         }));
     }
 
@@ -200,27 +226,39 @@ impl Writer {
         PROGRAM_BYTES.min(self.limits.value_bytes_max)
     }
 
+    /// Returns the condition that a key is absent, if existing keys are kept.
+    fn absence(&self, key: &Key) -> Option<Watched> {
+        self.keeps_existing.then(|| key.database.watch(key.name.clone(), 0))
+    }
+
     /// Adds the commands that write a whole key to the transaction of its slot.
     fn batch(&mut self, key: &Key, commands: Vec<Command>) {
         let place = (key.database, key.database.slot_of(&key.name));
+        self.done.loaded += 1;
+        if let Some(absence) = self.absence(key) {
+            // The condition applies to a whole transaction, so the key cannot share one.
+            self.send(place, commands, Some(absence));
+            return;
+        }
         let bytes: usize = commands.iter().map(|command| size(command)).sum();
         let mut batch = self.batches.remove(&place).unwrap_or_default();
         if batch.bytes > 0 && batch.bytes + bytes > self.program_bytes() {
-            self.send(place, std::mem::take(&mut batch));
+            self.send(place, std::mem::take(&mut batch).commands, None);
         }
         batch.commands.extend(commands);
         batch.bytes += bytes;
         self.batches.insert(place, batch);
-        self.done.loaded += 1;
     }
 
-    fn send(&mut self, (database, slot): (Database, u16), batch: Batch) {
-        let (client, commands) = (self.client.clone(), batch.commands);
+    fn send(&mut self, (database, slot): (Database, u16), commands: Vec<Command>, absence: Option<Watched>) {
+        let client = self.client.clone();
         self.requests.push(Box::pin(async move {
-            let replies = database::execute(&client, database.program(slot, commands.clone()), WRITE).await;
+            let program =
+                Program { watched: Vec::from_iter(absence), ..database.program(slot, commands.clone()) };
+            let replies = database::execute(&client, program, WRITE).await;
             let replies = replies.map_err(|error| Unwritten::key(database, &commands[0][1], error))?;
-            let Some((position, error)) = database::first_error(&replies.unwrap_or_default()) else {
-                return Ok(());
+            let Some((position, error)) = replies.as_deref().and_then(database::first_error) else {
+                return Ok(replies.is_none());
             };
             // An error does not undo the other commands, so the key may have a part of its elements.
             let name = &commands[position][1];
@@ -256,8 +294,16 @@ impl Writer {
             let (temporary, version) = open.flush(&self.client, self.limits).await?;
             let rename = command("RENAME", [temporary.clone(), name.clone()]);
             let commands = vec![rename, expire.unwrap_or_else(|| command("PERSIST", [name]))];
-            step(&self.client, &key, (&temporary, version), commands).await?;
-            self.done.loaded += 1;
+            let mut watched = vec![key.database.watch(temporary.clone(), version)];
+            watched.extend(self.absence(&key));
+            if run_watching(&self.client, &key, watched, commands).await?.is_some() {
+                self.done.loaded += 1;
+            } else {
+                // This step fails if the temporary key has changed. Otherwise the key exists.
+                step(&self.client, &key, (&temporary, version), vec![command("DEL", [temporary.clone()])])
+                    .await?;
+                self.done.kept += 1;
+            }
         } else if open.bytes > 0 {
             let commands = [command("DEL", [name])].into_iter().chain(open.commands.drain(..)).chain(expire);
             let commands = commands.collect();
@@ -298,16 +344,31 @@ async fn step(
     (name, version): (&Bytes, u64),
     commands: Vec<Command>,
 ) -> Result<Value, Unwritten> {
-    let mut program = key.database.program(key.database.slot_of(&key.name), commands);
-    program.watched.extend((version != 0).then(|| key.database.watch(name.clone(), version)));
+    let watched = Vec::from_iter((version != 0).then(|| key.database.watch(name.clone(), version)));
+    run_watching(client, key, watched, commands).await?.ok_or_else(|| {
+        let error = anyhow!(
+            "its temporary key {} has expired, or another load or client has changed it",
+            shown(name)
+        );
+        Unwritten::key(key.database, &key.name, error)
+    })
+}
+
+/// Runs commands in the slot of `key`. Returns the last reply; `None` if a watched key has changed.
+async fn run_watching(
+    client: &Client,
+    key: &Key,
+    watched: Vec<Watched>,
+    commands: Vec<Command>,
+) -> Result<Option<Value>, Unwritten> {
+    let program = Program { watched, ..key.database.program(key.database.slot_of(&key.name), commands) };
     let replied = async {
-        let replies = database::execute(client, program, WRITE).await?;
-        let mut replies = replies.with_context(|| {
-            format!("its temporary key {} has expired, or another load or client has changed it", shown(name))
-        })?;
+        let Some(mut replies) = database::execute(client, program, WRITE).await? else {
+            return anyhow::Ok(None);
+        };
         match database::first_error(&replies) {
             Some((_, error)) => Err(error.into()),
-            None => replies.pop().context("the cluster's answer is empty"),
+            None => replies.pop().context("the cluster's answer is empty").map(Some),
         }
     };
     replied.await.map_err(|error| Unwritten::key(key.database, &key.name, error))

@@ -4,10 +4,14 @@ use std::io::{Cursor, Seek, SeekFrom};
 
 const HEADER: Header = Header { created_ms: 1_700_000_000_000, keeps_expiry: true };
 
+fn origin() -> Origin {
+    Origin { identity: Some(ClusterIdentity::new(0, 0, [u64::MAX])), nodes: vec!["host:7051".to_owned()] }
+}
+
 fn written(records: &[Record]) -> Vec<u8> {
     let mut writer = Writer::new(Vec::new(), HEADER).unwrap();
     records.iter().for_each(|record| writer.push(record).unwrap());
-    let (count, bytes) = writer.finish().unwrap();
+    let (count, bytes) = writer.finish(&origin()).unwrap();
     assert_eq!(count, u64_of(records.len()));
     bytes
 }
@@ -45,6 +49,23 @@ fn records_round_trip() {
     let bytes = written(&records);
     assert_eq!(read(&bytes).unwrap(), records);
     assert_eq!(Reader::new(&bytes[..]).unwrap().header(), HEADER);
+}
+
+#[test]
+fn origin_is_read_unless_the_dump_is_of_an_earlier_release() {
+    let origin_of = |bytes: &[u8]| {
+        let mut reader = Reader::new(bytes).unwrap();
+        assert_eq!(reader.next_block().unwrap(), None);
+        reader.origin().cloned()
+    };
+    let mut bytes = written(&[]);
+    assert_eq!(origin_of(&bytes), Some(origin()));
+    bytes.truncate(HEADER_BYTES + BLOCK_HEADER_BYTES + 8);
+    assert!(matches!(read(&bytes), Err(FormatError::Truncated { .. })));
+    bytes[MAGIC.len()..][..4].copy_from_slice(&KEEPS_EXPIRY.to_le_bytes());
+    let crc = crc32c::crc32c(&bytes[..HEADER_BYTES - 4]);
+    bytes[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+    assert_eq!(origin_of(&bytes), None);
 }
 
 #[test]
