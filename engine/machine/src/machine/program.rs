@@ -23,6 +23,7 @@ use super::command::{Lengths, Program, Session};
 use super::directive::{self, Space};
 use super::flush::Flush;
 use super::keys::{Changes, Halt, Keys, Source, Terms};
+use super::look_ahead::Fetched;
 use super::names::BATCH;
 use super::overlay::Overlay;
 use super::read::LazyValue;
@@ -32,7 +33,7 @@ use super::{Machine, MachineEntry, Outcome, ReadError};
 use crate::cluster::level;
 use crate::host::command_memory::REPLIES_PART;
 use crate::store::young::headers::NewHeader;
-use crate::store::{KeyVisitor, REDIS_TYPES_KEY, StorageEngine, StoreError, Write};
+use crate::store::{KeyVisitor, REDIS_TYPES_KEY, ROW_TAG, StorageEngine, StoreError, Write};
 use crate::width::usize_of;
 
 pub use limits::StampedLimits;
@@ -121,7 +122,8 @@ impl Machine {
         let mut commands = program.commands_in(&entry.payload).peekable();
         let (space, script) = directives_of(program, &mut commands);
         let terms = self.terms(entry, program, space);
-        let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay }, terms);
+        let assembled = program.is_assembled.then(|| Box::new(Fetched::of(entry)));
+        let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay, assembled }, terms);
         keys.budget.limit_memory(program.memory_bytes_max);
         keys.recorded_slots = self.slots();
         keys.records_removals = self.removals.is_recording();
@@ -335,19 +337,30 @@ fn run_script(
 struct Batch<'b, 'a> {
     engine: &'b dyn StorageEngine,
     overlay: &'b mut Overlay<'a>,
+    /// The windows of an assembled program. Those of the overlay cannot borrow its payload, which ends before the batch.
+    assembled: Option<Box<Fetched<'b>>>,
 }
 
 impl Source for Batch<'_, '_> {
     type Error = ReadError;
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        if let Some(fetched) = &mut self.assembled
+            && key.first() != Some(&ROW_TAG)
+            && !self.overlay.has(key)
+        {
+            return Ok(fetched.get(self.engine, key)?);
+        }
         Ok(self.overlay.get(self.engine, key)?)
     }
 
     fn header(&mut self, key: &[u8]) -> Result<(Option<Bytes>, Option<Lengths>), ReadError> {
-        match self.overlay.has(key) {
-            true => Ok((self.get(key)?, None)),
-            false => Ok(self.overlay.fetched.header(self.engine, key)?),
+        if self.overlay.has(key) {
+            return Ok((self.get(key)?, None));
+        }
+        match &mut self.assembled {
+            Some(fetched) => Ok(fetched.header(self.engine, key)?),
+            None => Ok(self.overlay.fetched.header(self.engine, key)?),
         }
     }
 

@@ -81,6 +81,7 @@ impl Machine {
             return Ok(Outcome::Executed(None));
         };
         (whole.route, whole.memory_bytes_max) = (program.route, program.memory_bytes_max);
+        whole.is_assembled = true;
         self.apply_program(overlay, arena, &entry, &whole, session)
     }
 

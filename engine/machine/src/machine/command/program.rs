@@ -110,6 +110,8 @@ pub struct Program<'a> {
     /// True if the total work of the commands is limited.
     pub has_work_bound: bool,
     pub(in crate::machine) route: Option<Route>,
+    /// True if the payload is that of stored parts, so that no entry of the log names its keys.
+    pub(in crate::machine) is_assembled: bool,
     payload: &'a [u8],
     /// Byte offset of the watched keys.
     at: usize,
@@ -391,6 +393,7 @@ impl<'a> Cursor<'a> {
             level,
             has_work_bound,
             route,
+            is_assembled: false,
             payload,
             at,
             watched,

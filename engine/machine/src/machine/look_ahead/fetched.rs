@@ -54,7 +54,12 @@ pub(in crate::machine) struct Fetched<'a> {
     results: Vec<(Lookup, usize)>,
 }
 
-impl Fetched<'_> {
+impl<'a> Fetched<'a> {
+    /// Returns the stored state below one entry.
+    pub fn of(entry: &'a MachineEntry) -> Fetched<'a> {
+        Fetched { entries: std::slice::from_ref(entry), ..Fetched::default() }
+    }
+
     /// Returns the stored value of a key.
     pub fn get(&mut self, engine: &dyn StorageEngine, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.find(engine, key, true).map(|(found, _)| record_in(found))

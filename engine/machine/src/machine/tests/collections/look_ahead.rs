@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::*;
+use crate::machine::command::Parts;
 use crate::scripting::{Conditions, PROVISIONAL, Ran, Runner, Task};
 use crate::store::{Look, OpenError, ScanPage, StoreStats};
 
@@ -253,6 +254,28 @@ fn one_entry_with_many_watches_takes_several_windows() {
     let watch = |number: u64| Watched { namespace: 0, key: format!("k{number}").into(), version: 1 };
     request.program.watched = (0..600).map(watch).collect();
     assert_eq!(cold_counts(one_shard(&lines("SET k# 1", 600)).entry(1), &[request.entry(2)]), [0, 3, 603]);
+}
+
+#[test]
+fn keys_of_a_staged_script_are_read_together() {
+    let mut script = Request { level: level::REDIS_LIMITS, ..one_shard(&lines("INCR n#", 300)) };
+    script.program.commands.insert(1, scripted((1, 0, "+OK\r\n".into())));
+    // The first key has the version of an earlier entry of the same run.
+    let watch = |number: u64| Watched {
+        namespace: 0,
+        key: format!("k{number}").into(),
+        version: if number == 0 { 2 } else { 1 },
+    };
+    script.program.watched = (0..600).map(watch).collect();
+    let (parts, program) = Parts::of(script.program.clone(), script.level, script.value_bytes_max, 4096);
+    let mut entries = vec![one_shard("SET k0 2; SET n0 7").entry(2)];
+    for (part, index) in parts.zip(3_u64..) {
+        entries.push(MachineEntry { want_outcome: false, ..normal(index, part) });
+    }
+    let last_index = entries[entries.len() - 1].index + 1;
+    entries.push(Request { program, ..script }.entry(last_index));
+    // The watches alone take three windows.
+    assert_eq!(cold_counts(one_shard(&lines("SET k# 1", 600)).entry(1), &entries)[..2], [0, 4]);
 }
 
 #[test]
