@@ -28,10 +28,11 @@ const UPDATES: [&str; 17] = [
     "append", "decr", "decrby", "hdel", "hincrby", "hmset", "hset", "hsetnx", "incr", "incrby", "lpush",
     "rpush", "sadd", "srem", "zadd", "zincrby", "zrem",
 ];
-/// Limits on the work of the executor: the arguments of a program, a record that it reads, and all of these.
+/// Limits on the work of the executor: the arguments of a program, and the records that it reads.
 const ARGS_MAX: usize = 1024;
-const RECORD_BYTES_MAX: usize = 8 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
+/// Limit on one of these records.
+pub const RECORD_BYTES_MAX: usize = 8 << 10;
 /// Limit on the bytes of the arguments, and on those of the replies.
 const BYTES_MAX: usize = 64 << 10;
 

@@ -11,6 +11,7 @@ use raft::mutation::AddedMutation;
 
 use super::read_task::{Query, ReadDone, ReadTask, Unread, failed, program_keys};
 use crate::machine::command::{StoredKey, StoredKeyBuf};
+use crate::machine::computed::RECORD_BYTES_MAX;
 use crate::machine::directive::{self, Space};
 use crate::machine::{Times, split};
 use crate::store::values::{Located, ValueRead};
@@ -81,6 +82,14 @@ impl ReadTask {
     fn on_located(&mut self, located: Located) -> Option<ReadDone> {
         let lookup = match located {
             Located::Known(lookup) => lookup,
+            // No update of this value is computed, so the writes of the core must not wait for it. A fetch ignores its result.
+            Located::InFile(read)
+                if matches!(self.query, Query::Fetch(..))
+                    && read.is_value()
+                    && usize_of(read.extent().bytes) > RECORD_BYTES_MAX =>
+            {
+                Lookup::Missing
+            }
             Located::InFile(read) => {
                 let header = matches!(self.query, Query::Exists { .. }).then(|| read.header()).flatten();
                 let Some(header) = header else {

@@ -10,6 +10,8 @@ use net::resp::Value;
 
 use super::programs::{WRITE, execute, replies};
 use super::*;
+use crate::cluster::level;
+use crate::core::replica::Outputs;
 use crate::core::{ConnectionId, Effect, End, Origin, ReadDone, ReadStart, ReadTask};
 use crate::host::ring::OpenFile;
 use crate::store::values::{Extent, FileId, Located, ValueRead};
@@ -81,6 +83,10 @@ impl ValueRead for Stored {
 }
 
 impl StorageEngine for InFiles {
+    fn is_young(&self, _: &[u8]) -> bool {
+        false
+    }
+
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
         self.lookups.fetch_add(1, Ordering::Relaxed);
         Ok(match self.inner.get(key, ReadTier::All)? {
@@ -393,6 +399,30 @@ fn commands_on_headers_start_no_read_of_a_file() {
     let task = it.ask(execute("k", READ, &[&["STRLEN", "{k}a"], &["TTL", "{k}b"]]));
     assert_eq!(task.reads().count(), 0);
     assert_eq!(replies(answer(task.run(ReadTier::All))), [Value::Integer(1), Value::Integer(-1)]);
+}
+
+#[test]
+fn fetch_skips_a_value_that_is_too_long_to_compute() {
+    let mut it = Fixture::new();
+    // These digits stay above the limit if they are compressed.
+    let digits = |number: u64| format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let long = Vec::from_iter((0..1500).map(digits)).concat();
+    it.cluster.do_at_leader("k", put("{k}long", &long)).unwrap();
+    let core = &mut it.cluster.node(it.leader).core;
+    let mut clock = core.clock();
+    clock.level = level::REDIS_LIMITS;
+    let replica = core.shards.replica_mut(shard_of("k"));
+    let mut reads = |key: &str| {
+        let Op::Execute { program, .. } = execute("k", WRITE, &[&["APPEND", key, "x"]]) else {
+            unreachable!()
+        };
+        replica.fetch_keys(&program, 0, clock, &mut Outputs::new())
+    };
+    // The shard computes only after many cold keys.
+    for _ in 0..40 {
+        reads("{k}a");
+    }
+    assert_eq!([reads("{k}a"), reads("{k}long")], [Some(1), Some(0)]);
 }
 
 #[test]
