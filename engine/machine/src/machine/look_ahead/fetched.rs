@@ -118,8 +118,8 @@ impl<'a> Fetched<'a> {
             if !matches!(in_memory.0, Lookup::NotInMemory) {
                 return Ok(in_memory);
             }
-            // Entries do not name the machine's own records.
-            if StoredKey::parse(key).is_ok() {
+            // No window has a long key or one of the machine's own records. A search for it would skip all keys of the entry.
+            if key.len() <= KEY_BYTES_MAX && StoredKey::parse(key).is_ok() {
                 self.advance(engine, Some(key));
                 result = self.result(key, is_whole);
             }

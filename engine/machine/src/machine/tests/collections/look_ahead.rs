@@ -279,6 +279,12 @@ fn keys_of_a_staged_script_are_read_together() {
 }
 
 #[test]
+fn keys_after_a_long_key_are_read_together() {
+    let request = one_shard(&format!("INCR {}; {}", "k".repeat(600), lines("INCR k#", 20)));
+    assert_eq!(cold_counts(one_shard(&lines("SET k# 1", 20)).entry(1), &[request.entry(2)])[..2], [1, 1]);
+}
+
+#[test]
 fn expired_keys_are_read_together() {
     let first = one_shard(&lines("SET k# 1 PX 1", 100)).entry(1);
     assert_eq!(cold_counts(first, &[entry(2, 10_000, None, &[])]), [0, 1, 100]);
