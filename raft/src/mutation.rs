@@ -262,6 +262,22 @@ pub enum AddedMutation {
     CacheKeepsRemovedRange,
     /// Reads: a lookup continues after the read of a block, although the stored state has changed meanwhile.
     ResumeOnLaterState,
+    /// Backups: a leader confirms a cut although it has committed further entries since its hold.
+    CutIgnoresCommit,
+    /// Backups: a shard is asked to confirm a cut before all shards have answered the hold.
+    CutRoundsOverlap,
+    /// Backups: a leader confirms a cut without confirming its leadership.
+    CutByDeposedLeader,
+    /// Backups: a replica returns entries that are not committed.
+    ShipUncommitted,
+    /// Backups: an object counts as stored before it is durable.
+    StoredBeforeDurable,
+    /// Backups: a base lacks the sessions.
+    BaseWithoutSessions,
+    /// Backups: a cut is accepted although it does not cover all slots.
+    CutOmitsChild,
+    /// Backups: pruning ignores what the chain of a child needs of its parent's.
+    PruneParent,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -322,6 +338,14 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("cache-late-read", AddedMutation::CacheLateRead),
     ("cache-keeps-removed-range", AddedMutation::CacheKeepsRemovedRange),
     ("resume-on-later-state", AddedMutation::ResumeOnLaterState),
+    ("cut-ignores-commit", AddedMutation::CutIgnoresCommit),
+    ("cut-rounds-overlap", AddedMutation::CutRoundsOverlap),
+    ("cut-by-deposed-leader", AddedMutation::CutByDeposedLeader),
+    ("ship-uncommitted", AddedMutation::ShipUncommitted),
+    ("stored-before-durable", AddedMutation::StoredBeforeDurable),
+    ("base-without-sessions", AddedMutation::BaseWithoutSessions),
+    ("cut-omits-child", AddedMutation::CutOmitsChild),
+    ("prune-parent", AddedMutation::PruneParent),
 ];
 
 impl AddedMutation {

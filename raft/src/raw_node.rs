@@ -231,6 +231,14 @@ impl<S: LogStorage> RawNode<S> {
         self.raft.pause_applying(paused);
     }
 
+    /// Keeps a leader from committing entries while `holds`. The hold ends with its term.
+    ///
+    /// Internal to RingKV; it may change in any release.
+    #[doc(hidden)]
+    pub fn hold_commit(&mut self, holds: bool) {
+        self.raft.hold_commit(holds);
+    }
+
     // Outputs
 
     /// True if [`ready`](RawNode::ready) has work to return. Cheap.

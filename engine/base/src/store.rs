@@ -23,6 +23,7 @@ mod error;
 pub mod mem;
 pub mod parts;
 pub mod values;
+mod view;
 pub mod young;
 
 use std::ops::ControlFlow;
@@ -37,6 +38,7 @@ pub use error::{OpenError, StoreError, open_io};
 pub use mem::MemEngine;
 use values::repair::{Held, Rebuild, Span, Wanted};
 use values::{Located, Logged};
+pub use view::{APPLIED_KEY, IDENTITY_KEY, StateView};
 use young::Key;
 use young::headers::NewHeader;
 
@@ -218,17 +220,6 @@ impl ScanPage {
 
 /// A scan that was prepared and can run later: see [`StorageEngine::scan_later`].
 pub type PendingScan = Box<dyn FnOnce() -> Result<ScanPage, StoreError> + Send>;
-
-/// The state of an engine at one point in time: see [`StorageEngine::view`].
-pub trait StateView: Send + Sync {
-    /// Like [`StorageEngine::scan`], in this state.
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
-
-    /// Returns the memory that the view keeps from being freed, as far as the engine knows.
-    fn held_bytes(&self) -> u64 {
-        0
-    }
-}
 
 /// Statistics for metrics and admission control. Fields that an engine does not know are zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -21,6 +21,7 @@ use wal::Wal;
 
 mod admin;
 mod apply;
+mod backup;
 mod balance;
 mod bundles;
 mod catch_up;
@@ -201,6 +202,7 @@ pub struct Core {
     throttle: throttle::Throttle,
     comparison: digests::Comparison,
     views: views::Views,
+    backups: backup::Backups,
     polls: polls::Polls,
     scripts: scripts::Scripts,
     collection: collection::Collection,
@@ -258,6 +260,7 @@ impl Core {
             throttle: throttle::Throttle::default(),
             comparison: digests::Comparison::default(),
             views: views::Views::default(),
+            backups: backup::Backups::default(),
             polls: polls::Polls::default(),
             scripts: scripts::Scripts::default(),
             collection: collection::Collection::default(),
@@ -343,16 +346,7 @@ impl Core {
             Event::WalWritten { batch } => self.on_wal_written(batch),
             Event::SegmentDone { task } => self.log.on_segment_done(task),
             Event::SegmentFailed { task } => self.log.on_segment_failed(task, self.now),
-            Event::EntriesRead { replica: stuck::READER, result, .. } => {
-                self.stuck.on_read(result, &self.shards, &self.log, &mut self.effects);
-            }
-            Event::EntriesRead { replica, fetch, result } => {
-                self.fetches.end(replica, fetch);
-                if let Some(current) = self.shards.current_mut(replica) {
-                    current.raft.on_entries_fetched(fetch, result);
-                    self.shards.touch(replica.shard);
-                }
-            }
+            Event::EntriesRead { replica, fetch, result } => self.on_entries_read(replica, fetch, result),
             Event::Applied(applied) => self.on_applied(applied),
             Event::Digested { replica, digest } => {
                 self.comparison.on_digested(self.shards.current_mut(replica), digest, &mut self.peers);

@@ -5,6 +5,7 @@
 //!                        founding       whether a new directory takes part in founding its cluster
 //!   cluster.map          map_file       the newest cluster map that the node knows
 //!   replaced-…           contents       former contents, kept when they were replaced as a whole
+//!   RESTORING            identity       a restore has not finished
 //!   UNDONE               undone         recoveries that were undone
 //!   USERS_UNKNOWN        users_mark     the saved map may have outdated users
 //!   core-0/              replica_dirs   the folders of a core's replicas, and those that were set aside

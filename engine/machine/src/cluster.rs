@@ -8,6 +8,7 @@
 //!   recovery     how the cluster continues after a majority of its disks was lost
 //!   replica_id   the names of a replica, by node, shard and generation
 //!   settings     what operators set for the whole cluster
+//!   backup       the backup process of the cluster, and its requests
 //!   backlog      how far the replicas of a node are behind
 //!   routes       whether a node connects to another one directly, or through a relay
 //!   stop_check   whether a node may stop without costing a shard its majority
@@ -18,6 +19,7 @@
 //! How the map reaches the other nodes is in `core`, the file that keeps it in `data_dir`.
 
 pub mod backlog;
+pub mod backup;
 pub mod controller;
 pub mod level;
 pub mod placement;

@@ -45,6 +45,8 @@ pub(super) struct Leader {
     /// this entry is applied.
     pub(super) pending_change: Index,
     pub(super) uncommitted: Uncommitted,
+    /// True while the commit index must not advance.
+    holds_commit: bool,
 }
 
 impl Leader {
@@ -65,6 +67,7 @@ impl Leader {
             first_of_term: last.next(),
             pending_change: last.next(),
             uncommitted: Uncommitted::new(last.next()),
+            holds_commit: false,
         }
     }
 
@@ -180,6 +183,12 @@ impl<S: LogStorage> Raft<S> {
         });
     }
 
+    pub(crate) fn hold_commit(&mut self, holds: bool) {
+        let State::Leader(leader) = &mut self.state else { return };
+        leader.holds_commit = holds;
+        self.advance_commit();
+    }
+
     // Inputs
 
     pub(super) fn on_append_response(&mut self, from: NodeId, result: AppendResult, round: Round) {
@@ -247,7 +256,7 @@ impl<S: LogStorage> Raft<S> {
         };
         let Some(quorum) = agreed else { return };
         let of_term = quorum >= leader.first_of_term || mutated!(CommitOldTerm);
-        if !of_term || !self.log.commit_to(quorum) {
+        if !of_term || leader.holds_commit || !self.log.commit_to(quorum) {
             return;
         }
         leader.uncommitted.commit_to(quorum);

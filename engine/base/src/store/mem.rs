@@ -120,6 +120,16 @@ impl StateView for CowMap {
     }
 }
 
+impl StateView for (CowMap, Applied) {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
+        self.0.scan(start, end, limit, bytes_max)
+    }
+
+    fn applied_index(&self) -> Result<Option<u64>, StoreError> {
+        Ok(Some(self.1.index))
+    }
+}
+
 impl StorageEngine for MemEngine {
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError> {
         let mut state = self.write()?;
@@ -166,7 +176,7 @@ impl StorageEngine for MemEngine {
     }
 
     fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
-        Ok(Some(Arc::new(self.frozen()?.0)))
+        Ok(Some(Arc::new(self.frozen()?)))
     }
 
     fn create_checkpoint(&self, path: &Path) -> Result<Applied, StoreError> {

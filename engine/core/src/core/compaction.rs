@@ -21,6 +21,7 @@ use super::history::{History, Policy, Progress, Transfers};
 use super::replica::{COMPACTION_ENTRIES_MIN, Replica};
 use super::snapshots;
 use super::{Core, CoreConfig, Effect, Engine, Pressure, Tuning};
+use crate::cluster::backup::Registration;
 
 /// Ticks between two rounds.
 const ROUND_TICKS: u32 = 5;
@@ -70,6 +71,7 @@ impl Core {
             _ => PRESSED_SEGMENTS * self.log.wal.borrow().config().segment_bytes,
         };
         let is_round = self.clocks.every(ROUND_TICKS);
+        self.history.has_backup = Registration::owner(&self.map).is_some();
         let policy =
             Policy { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
         let measured = self.clocks.every(PROGRESS_TICKS).then(|| {
@@ -192,7 +194,7 @@ pub(super) fn propose(replica: &mut Replica, entries_min: u64, policy: Policy<'_
     let position = |peer: PeerStatus| {
         policy.needed_after(replica, peer).unwrap_or(peer.match_index.max(replica.retention.compacted))
     };
-    let index = replica.raft.peers().map(position).min();
+    let index = replica.raft.peers().map(position).chain(policy.needed_by_backup(replica)).min();
     replica.propose_compaction(index, entries_min)
 }
 

@@ -3,6 +3,7 @@
 //!
 //! - A leader keeps what a member lacks until that is more than the shard's data: a snapshot is cheaper then. From the start
 //!   of a snapshot's transfer until its receiver has caught up, it keeps everything.
+//! - A backup counts as a member that is catching up.
 //! - A follower keeps what its leader has not proposed to drop, because it may become the leader.
 //! - Beyond the budget of disk space, the oldest entries are dropped even if a member needs them. Writes slow down before that
 //!   would waste a snapshot (`transfers`).
@@ -13,6 +14,7 @@ mod transfers;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use net::map::META_SHARD;
 use raft::{Index, LogStorage, Nanos, PeerState, PeerStatus};
 use wal::Wal;
 
@@ -41,6 +43,8 @@ pub struct History {
     pub unsent_bytes: BTreeMap<(u32, u64), u64>,
     /// True while this node refuses a snapshot for lack of disk space.
     pub is_room_wanted: bool,
+    /// True while the cluster map has a backup process.
+    pub(super) has_backup: bool,
     pub(super) progress: Progress,
     pub(super) transfers: Transfers,
 }
@@ -81,8 +85,8 @@ impl Policy<'_> {
                     shard = replica.id.shard,
                     bytes = wal.borrow().history_bytes(),
                     bytes_max,
-                    "cannot keep all entries that a replica lacks, so it will need a snapshot; free disk space, raise \
-                     storage.history_percent, or if bytes is far below bytes_max, raise wal.cache_bytes"
+                    "cannot keep all entries that a replica or the backup lacks, so it will need a snapshot or a base; free \
+                     disk space, raise storage.history_percent, or if bytes is far below bytes_max, raise wal.cache_bytes"
                 );
             }
         }
@@ -97,7 +101,20 @@ impl Policy<'_> {
         if leader.raft.peers().any(is_lost) {
             leader.retention.give_up(leader.raft.term());
         }
-        leader.raft.peers().filter_map(|peer| self.needed_after(leader, peer)).min()
+        // A new leader's assumption must not move on with the log, or it would never give up on an absent backup.
+        if self.history.has_backup {
+            leader.set_backup_stored(leader.backup_stored());
+        }
+        let peers = leader.raft.peers().filter_map(|peer| self.needed_after(leader, peer));
+        peers.chain(self.needed_by_backup(leader)).min()
+    }
+
+    /// Returns the entry after which a leader keeps its log for a backup; `None` if that needs a new base instead.
+    pub fn needed_by_backup(self, leader: &Replica) -> Option<Index> {
+        let stored =
+            (self.history.has_backup && leader.id.shard != META_SHARD).then(|| leader.backup_stored())?;
+        let is_gone = stored.next() < leader.log().first_index();
+        (!is_gone && !self.is_too_much(leader, stored, RETURNED_FACTOR)).then_some(stored)
     }
 
     /// Returns the entry after which a leader keeps its log for a member; `None` if that will get a snapshot instead.

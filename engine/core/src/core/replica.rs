@@ -24,6 +24,7 @@ use crate::store::StorageEngine;
 
 mod apply;
 mod backlog;
+mod backup;
 mod bundle;
 mod catch_up;
 mod clock;
@@ -138,6 +139,7 @@ pub struct Replica {
     pub waiters: Waiters,
     pub messages: Messages,
     garbage: Garbage,
+    backup: backup::Backup,
     pub(crate) healing: healing::Healing,
 }
 
@@ -171,6 +173,7 @@ impl Replica {
     /// Lets time pass, and answers the writes and reads that have reached their time limit. The writes may
     /// still take effect.
     pub fn tick(&mut self, now: Nanos, outputs: &mut Outputs) {
+        self.expire_hold(now);
         self.raft.tick(now);
         self.writes.expire(now, outputs);
         self.reads.expire(now, outputs);

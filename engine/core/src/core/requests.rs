@@ -13,6 +13,7 @@ use raft::mutation::{self, Mutation as Fault};
 
 use super::replica::{Admit, Change, Clock, End, Finding, Query, ReadDone, ReadRequest, ReadStart, Scan};
 use super::{Core, Effect, Origin, usize_of, views};
+use crate::cluster::backup::wire::Ask;
 use crate::cluster::placement::core_of;
 use crate::convert::SPLITTING;
 use crate::machine::command::compress;
@@ -20,11 +21,15 @@ use crate::width::u64_of;
 
 impl Core {
     /// Handles a client request.
-    pub(super) fn on_request(&mut self, origin: Origin, request: Request) {
+    pub(super) fn on_request(&mut self, origin: Origin, mut request: Request) {
         self.counters.requests += 1;
         match &request.op {
             Op::ClusterMap => return self.answer(origin, &request, Ok(Answer::ClusterMap(self.map()))),
             Op::Status => return self.answer(origin, &request, Ok(Answer::Status(self.status_json()))),
+            // A backup may ask a certain node, and then only its request names the shard.
+            Op::Scan { start, .. } => {
+                request.shard = Ask::of_wire(start).map_or(request.shard, |(shard, _)| shard)
+            }
             _ => {}
         }
         let is_admin = matches!(request.op, Op::Admin(_) | Op::Cluster(_));
@@ -169,6 +174,9 @@ impl Core {
                 (Query::Exists { namespace, slot, key: copy(key) }, *consistency)
             }
             Op::Scan { start, end, limit, consistency, keys_only } => {
+                if let Some((_, ask)) = Ask::of_wire(start) {
+                    return self.on_backup(origin, request, ask);
+                }
                 let slots = self.listed_slots(request)?;
                 let scan = Box::new(Scan::decode(start, end.as_deref(), *keys_only)?);
                 (Query::Scan { namespace, slots, scan, limit: *limit }, *consistency)

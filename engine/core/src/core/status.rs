@@ -14,6 +14,7 @@ use super::replica::Replica;
 use super::sizes::Oversized;
 use super::{AddedEffect, Cause, Core, Effect, ShardStatus, Stages, usize_of};
 use crate::cluster::backlog::{Backlog, CatchUp};
+use crate::cluster::backup::BackupStatus;
 use crate::cluster::level::Level;
 use crate::cluster::placement::core_of;
 use crate::cluster::routes::Link;
@@ -65,6 +66,7 @@ pub struct FullStatus {
     partners: lag::Partners,
     oversized: Vec<Oversized>,
     catch_ups: Vec<CatchUp>,
+    backup_reported: (u64, u64),
 }
 
 impl FullStatus {
@@ -180,6 +182,7 @@ struct NodeStatus<'a> {
     /// Tells other nodes that they may ask for the figures of the status page, whatever `cluster.level_max` is.
     has_overview: bool,
     backlog: Backlog,
+    backup: Option<BackupStatus>,
     links: &'a [Link],
     /// For the shards that this node leads: the nodes of their voters, and those shards above `split-bytes`.
     voters: BTreeMap<u32, &'a [u64]>,
@@ -288,6 +291,7 @@ impl Core {
             partners: lag::partners(facts, &self.shards),
             oversized: self.sizes.oversized(&self.map, &self.shards),
             catch_ups: self.history.progress.nodes(),
+            backup_reported: self.backups.reported,
         })
     }
 
@@ -312,6 +316,13 @@ impl Core {
     #[doc(hidden)] // Internal.
     pub fn expired_keys(&self) -> u64 {
         self.lane.expired_keys + self.siblings.statuses.values().map(|it| it.expired_keys).sum::<u64>()
+    }
+
+    /// Returns `None` if the cluster has no backup.
+    #[doc(hidden)] // Internal.
+    pub fn backup_status(&self) -> Option<BackupStatus> {
+        let reported = self.siblings.statuses.values().map(|it| it.backup_reported);
+        BackupStatus::of(&self.map, reported.chain([self.backups.reported]), self.clocks.wall_ms())
     }
 
     pub(super) fn publish_status(&mut self) {
@@ -355,6 +366,7 @@ impl Core {
             level_supported: self.config.level,
             has_overview: true,
             backlog: all.values().fold(Backlog::default(), |all, it| all.join(&it.backlog)),
+            backup: self.backup_status(),
             links: &self.links,
             voters: led.map(|report| (report.shard, &report.voters[..])).collect(),
             oversized: all.values().flat_map(|it| it.oversized.iter().copied()).collect(),

@@ -1,12 +1,12 @@
 //! Time, progress of the log, and the end of a turn.
 
-use raft::{Nanos, Ready, Role};
+use raft::{Entry, FetchId, LogReadError, Nanos, Ready, Role};
 use wal::BatchId;
 
 use super::facts::Facts;
 use super::log::Unflushed;
 use super::replica::Output;
-use super::{Core, Effect, expiry, snapshots, split};
+use super::{Core, Effect, ReplicaId, backup, expiry, snapshots, split, stuck};
 use crate::cluster::replica_id;
 
 /// Ticks without use of spare log segments after which most of them are released, unless the disk has ample space.
@@ -115,6 +115,26 @@ impl Core {
         }
         self.effects.extend(self.log.due_deletions());
         self.report_prepared();
+    }
+
+    /// Passes entries from the disk to the part that has asked for them.
+    pub(super) fn on_entries_read(
+        &mut self,
+        id: ReplicaId,
+        fetch: FetchId,
+        result: Result<Vec<Entry>, LogReadError>,
+    ) {
+        if id == stuck::READER {
+            self.stuck.on_read(result, &self.shards, &self.log, &mut self.effects);
+        } else if id.incarnation == backup::READER {
+            self.effects.extend(self.backups.on_read(id.shard, result, self.map.epoch));
+        } else {
+            self.fetches.end(id, fetch);
+            if let Some(current) = self.shards.current_mut(id) {
+                current.raft.on_entries_fetched(fetch, result);
+                self.shards.touch(id.shard);
+            }
+        }
     }
 
     fn persisted(&mut self, waiting: Unflushed) {

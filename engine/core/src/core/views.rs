@@ -5,7 +5,8 @@
 //! | `start` = [`opening`] | the shard, with any consistency | no items; `next` is the first [`Position`] |
 //! | `start` = a [`Position`] | the node that it names | a page. `version` of an item is its expiry time by the wall clock, or 0 |
 //! | `start` = an [`Export`] | the same node | a page with keys of all kinds and spaces; see `docs/protocol.md` |
-//! | either with `limit` = 0 | the same node | none; the view is closed |
+//! | `start` = the rows of a [`Position`] | the same node | a page of stored rows, for a backup |
+//! | any with `limit` = 0 | the same node | none; the view is closed |
 //!
 //! After the last key of a namespace, `next` is the start of the next namespace that has keys. A view belongs to the core, not
 //! to the replica, so it outlives changes of the leader and splits. It ends with the process, or with the replica's

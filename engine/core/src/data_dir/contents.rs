@@ -89,6 +89,15 @@ pub fn lock(dir: &Path) -> io::Result<Option<File>> {
     }
 }
 
+/// Returns the paths of the present contents.
+pub fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for place in places(dir)? {
+        paths.extend(place.names()?.into_iter().map(|name| place.dir.join(name)));
+    }
+    Ok(paths)
+}
+
 /// True if a replacement was begun and not completed.
 pub fn is_underway(dir: &Path) -> bool {
     dir.join(JOURNAL).exists()

@@ -35,6 +35,8 @@ const FORMAT_UNNAMED: u32 = 1;
 
 /// Name of the identity file.
 pub(super) const NAME: &str = "IDENTITY";
+/// Name of the file that a directory has until its restore is complete.
+pub const RESTORING: &str = "RESTORING";
 
 /// Time to wait for a directory that the previous process may still have locked.
 const LOCK_FREE_MAX: Duration = Duration::from_secs(5);
@@ -238,6 +240,10 @@ impl DataDir {
         let path = config.node.data_dir.clone();
         if contents::is_underway(&path) {
             return Err(DataDirError::HalfReplaced(path));
+        }
+        if path.join(RESTORING).exists() {
+            let why = "`ringkv restore` has not finished there; run it again, or empty the directory";
+            return Err(io("use", &path)(io::Error::other(why)));
         }
         let identity_path = path.join(NAME);
         let wanted = Identity::of(config);
@@ -468,6 +474,13 @@ pub fn write_recovered_from(
     // node must start with the configuration that it had.
     let known = Identity { mapped: true, joined: true, access_checked: false, ..Identity::of(config) };
     let identity = Identity { store, stage, timeline, former_ids, ..known };
+    write_durably(&dir.join(NAME), &identity)
+}
+
+/// Like [`write_recovered`], for a node that has never run.
+pub fn write_restored(dir: &Path, config: &Config, timeline: Timeline) -> io::Result<()> {
+    let (store, stage) = (Some(draw_store()?), Some(Stage::Recovered));
+    let identity = Identity { store, stage, timeline, mapped: true, joined: true, ..Identity::of(config) };
     write_durably(&dir.join(NAME), &identity)
 }
 

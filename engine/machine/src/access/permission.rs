@@ -1,7 +1,7 @@
 //! What each request needs, and whether a user has it.
 //!
 //! Permissions are named after Redis commands. A request of the binary protocol or HTTP needs the command that does the
-//! same. Two more permissions cover what Redis does not have: [`METRICS`] and [`MANAGE`].
+//! same. Three more permissions cover what Redis does not have: [`METRICS`], [`MANAGE`] and `backup`.
 
 use std::fmt;
 
@@ -9,6 +9,8 @@ use bytes::Bytes;
 use net::protocol::{AddedOp, AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
 
 use super::rules::{KeyUse, User};
+use crate::cluster::backup;
+use crate::cluster::settings::Assignment;
 use crate::machine::directive;
 use crate::machine::names::OVERVIEW;
 use crate::machine::redis::glob;
@@ -18,7 +20,9 @@ use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 pub const METRICS: &str = "metrics";
 /// The permission to change nodes, shards and replicas.
 pub const MANAGE: &str = "manage";
-/// The categories of these two.
+/// The permission to read logs and stored rows, to hold commits, and to make nodes keep their logs.
+pub const BACKUP: &str = "backup";
+/// The categories of these three.
 const OWN_CATEGORIES: [&str; 3] = ["@admin", "@slow", "@dangerous"];
 
 /// The first bytes of the scan positions that export the stored scripts and functions (`core::views::Export`).
@@ -98,7 +102,7 @@ pub fn in_category(category: &str) -> Vec<&'static str> {
     let commands = table::all().iter().filter(|spec| !spec.flags.contains(CommandFlags::INTERNAL));
     let commands = commands.flat_map(|spec| std::iter::once(spec).chain(&spec.subcommands));
     let commands = commands.filter(|spec| spec.acl_categories.iter().any(|own| own == category));
-    let own = [METRICS, MANAGE].into_iter().filter(|_| OWN_CATEGORIES.contains(&category));
+    let own = [METRICS, MANAGE, BACKUP].into_iter().filter(|_| OWN_CATEGORIES.contains(&category));
     commands.map(|spec| spec.name.as_str()).chain(own).collect()
 }
 
@@ -112,7 +116,7 @@ const MODULE_PREFIXES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", 
 pub fn exists(name: &str) -> bool {
     let is_own = match name.strip_prefix('@') {
         Some(category) => category == "all" || CATEGORIES.contains(&category),
-        None => [METRICS, MANAGE].contains(&name) || table::named(name.as_bytes()).is_some(),
+        None => [METRICS, MANAGE, BACKUP].contains(&name) || table::named(name.as_bytes()).is_some(),
     };
     let is_of_module = name.split_once('.').is_some_and(|(prefix, _)| MODULE_PREFIXES.contains(&prefix));
     is_own || is_of_module || FOREIGN_NAMES.split_whitespace().any(|foreign| foreign == name)
@@ -225,6 +229,7 @@ impl User {
             Op::Scan { start, .. } if start.starts_with(&LIBRARY_EXPORT) => {
                 self.check("function|dump").and_then(|()| self.check_scan(database, b"", true))
             }
+            Op::Scan { start, .. } if start.starts_with(&[backup::wire::MARKER]) => self.check_backup(),
             Op::Scan { keys_only, .. } => self.check_scan(database, b"", !keys_only),
             Op::Count { .. } => self.check("dbsize").and_then(|()| self.check_database(database)),
             Op::Write { mutations, .. } => {
@@ -236,6 +241,9 @@ impl User {
             Op::ClusterMap => Ok(()),
             Op::Status | Op::Admin(AdminOp::Describe) | Op::Cluster(ClusterOp::Map { .. }) => {
                 self.check(METRICS)
+            }
+            Op::Cluster(op) if Assignment::of(op).is_some_and(|it| it.name == backup::NAME) => {
+                self.check_backup()
             }
             Op::Cluster(op) if AddedOp::of(op).is_some() => self.check(MANAGE),
             Op::Cluster(ClusterOp::Users) => self.check("acl|list"),
@@ -268,6 +276,13 @@ impl User {
             self.check_prefix(prefix, KeyUse::READ)?;
         }
         self.check_database(database)
+    }
+
+    /// A backup shows all keys, functions and users. `+@all` includes its permission, and must not open these.
+    fn check_backup(&self) -> Checked {
+        [BACKUP, "acl|list", "function|dump"].into_iter().try_for_each(|name| self.check(name))?;
+        // Only a user with all databases has the last one.
+        self.check_scan(u8::MAX, b"", true)
     }
 
     fn check_mutation(&self, mutation: &Mutation, database: u8) -> Checked {

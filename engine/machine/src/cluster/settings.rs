@@ -14,6 +14,7 @@ use net::notation;
 use net::protocol::{AddedOp, ClusterOp, Refusal};
 use raft::mutation::AddedMutation;
 
+use super::backup;
 use super::level::{self, Level};
 use super::placement::copies;
 use super::topology::{ChangeError, ChangeKind};
@@ -154,6 +155,10 @@ impl Assignment {
         if self.name == REPLICAS {
             check_level(map, LEVEL)?;
             return self.change_replicas(map, answering);
+        }
+        if self.name == backup::NAME {
+            check_level(map, LEVEL)?;
+            return backup::change(map, &self.value);
         }
         let Some(setting) = ALL.into_iter().find(|setting| setting.name == self.name) else {
             let names = ALL.map(|setting| setting.name).join(", ");

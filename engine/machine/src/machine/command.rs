@@ -55,9 +55,10 @@ pub use decode::{DecodeError, Ops, count_of, decode, level_of, only_puts, remova
 pub use encode::encode_mutations;
 pub use encode::{encode, encode_at_level, encode_removal};
 pub(super) use key::HEADS_RANGE;
+pub use key::SESSION_RANGE;
 pub use key::{COMPARED_RANGE, DATA_RANGE, KEYS_RANGE, SLOT_LAST, namespace_range, slot_range_start};
 pub use key::{KeyError, META_TAG, STORED_KEY_PREFIX_BYTES, StoredKey, StoredKeyBuf, slot_range_end};
-pub(crate) use key::{SESSION_RANGE, session_client, session_key, slot_start_in};
+pub(crate) use key::{session_client, session_key, slot_start_in};
 pub(super) use parts::decode_part;
 pub use parts::{DISCARD_PARTS, Parts};
 pub use program::{NewCommand, NewWatched, Program, Watched, encode_program, program_bytes};

@@ -7,6 +7,7 @@ use net::types::Value;
 
 use super::read_task::{ReadTask, Unread, failed, is_string};
 use super::view::position::opened_slot;
+use crate::cluster::backup::wire::Told;
 use crate::machine::redis::Kind;
 use crate::machine::{self, HashPosition, ScanPosition};
 use crate::width::usize_of;
@@ -24,6 +25,8 @@ pub enum Scan {
     ByHash { from: HashPosition, kind: Option<Option<Kind>> },
     /// Opens a view, from this slot on.
     OpenView(u16),
+    /// Confirms the cut of a backup, which has arrived at this time.
+    Slots { wall_ms: u64 },
 }
 
 impl Scan {
@@ -60,6 +63,7 @@ impl ReadTask {
             Scan::ByHash { from, kind } => {
                 return Ok(self.scan_by_hash(namespace, slots, *from, *kind, limit)?);
             }
+            Scan::Slots { wall_ms } => return Ok(Told::Confirmed { slots, wall_ms: *wall_ms }.answer()),
             Scan::OpenView(first) => {
                 let view = self.open_view(*first, slots)?;
                 self.still_own()?;

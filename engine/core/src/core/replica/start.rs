@@ -84,6 +84,7 @@ impl Replica {
             waiters: Waiters::default(),
             messages: Messages::after(seed.applied.0),
             garbage: Garbage::default(),
+            backup: Default::default(),
             healing: Default::default(),
             raft,
         };

@@ -14,6 +14,7 @@ use super::located::Values;
 use super::read_task::{Query, ReadTask, failed, is_string};
 use super::scan::{SCAN_BYTES_MAX, SCAN_ITEMS_MAX, met_collection};
 use super::{Origin, PageStart, Position, ReplicaId};
+use crate::cluster::backup::wire::Told;
 use crate::machine::command::{DATA_RANGE, StoredKey, StoredKeyBuf, slot_range_end, slot_range_start};
 use crate::machine::{self, ReadError, ScanPosition};
 use crate::store::{StateView, StorageEngine, StoreError};
@@ -105,6 +106,7 @@ impl ShardView {
             _ if limit == 0 => Ok(Ok(Answer::Scan { items: Vec::new(), next: None, freshness: None })),
             PageStart::Strings(at) => self.items(at, limit),
             PageStart::Export(at) => self.export(at, limit),
+            PageStart::Rows(at) => self.rows(&at.start.key, limit),
         };
         page.map_err(|error| match error {
             ReadError::Store(StoreError::Destroyed { .. }) => {
@@ -133,6 +135,17 @@ impl ShardView {
         };
         let items = page.items.into_iter().map(item).collect();
         Ok(Ok(Answer::Scan { items, next: next.as_ref().map(Position::wire), freshness: None }))
+    }
+
+    /// Reads rows as they are stored, with those of the state machine itself.
+    fn rows(&self, from: &[u8], limit: usize) -> Result<Result<Answer, Refusal>, ReadError> {
+        let Some(index) = self.state.applied_index()? else {
+            return Ok(Err(Refusal::Invalid {
+                why: "the storage engine does not support backups".to_owned(),
+            }));
+        };
+        let page = self.state.scan(from, &[u8::MAX], limit, SCAN_BYTES_MAX)?;
+        Ok(Ok(Told::Rows { rows: page.items, index, more: page.more }.answer()))
     }
 
     /// Returns the next namespace with any stored key, so that a client need not ask for each empty one.

@@ -214,4 +214,4 @@ pub(crate) fn session_client(key: &[u8]) -> Option<u64> {
 }
 
 /// The half-open range `[start, end)` of all session records.
-pub(crate) const SESSION_RANGE: ([u8; 2], [u8; 2]) = ([META_TAG, SESSION_KIND], [META_TAG, SESSION_KIND + 1]);
+pub const SESSION_RANGE: ([u8; 2], [u8; 2]) = ([META_TAG, SESSION_KIND], [META_TAG, SESSION_KIND + 1]);

@@ -15,12 +15,12 @@ use librocksdb_sys as ffi;
 use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
 use rocksdb::{AsRawPtr, DB};
 
-use super::live::Live;
+use super::live::{Live, decode_applied};
 use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, ValueStore, repair};
 use crate::store::young::Young;
-use crate::store::{KeyVisitor, ScanPage, StateView, StoreError, emptied};
+use crate::store::{APPLIED_KEY, KeyVisitor, ScanPage, StateView, StoreError, emptied};
 use crate::width::{u64_of, usize_of};
 
 /// Calls `visit` with the keys of `[start, end)` in order, from one view of the database, and with those
@@ -109,6 +109,16 @@ impl View {
 impl StateView for View {
     fn held_bytes(&self) -> u64 {
         u64_of(self.young.bytes())
+    }
+
+    /// The removal of a range bypasses the young values, so `self.index` may be on the other side of it than the snapshot.
+    fn applied_index(&self) -> Result<Option<u64>, StoreError> {
+        if let Some(index) = self.young.index() {
+            return Ok(Some(index));
+        }
+        let page = self.scan(&APPLIED_KEY, &[&APPLIED_KEY[..], &[0]].concat(), 1, 0)?;
+        let applied = page.items.first().map(|(_, record)| decode_applied(record)).transpose();
+        Ok(Some(applied.map_err(|detail| self.live.table_failure(detail))?.map_or(0, |it| it.index)))
     }
 
     /// Returns a page. Does not read the stored values of keys that were overwritten or removed since the last flush.

@@ -31,13 +31,12 @@ use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::pointer::Pointer;
 use crate::store::young::Young;
-use crate::store::{Applied, KeyVisitor, META_TAG, OpenError, SizeVisitor, StoreError, StoreStats, open_io};
+use crate::store::{
+    APPLIED_KEY, Applied, IDENTITY_KEY, KeyVisitor, OpenError, SizeVisitor, StoreError, StoreStats, open_io,
+};
 use crate::width::u64_of;
 
-/// Key of the applied position: index u64, term u64, little-endian.
-const APPLIED_KEY: [u8; 2] = [META_TAG, b'a'];
-/// Key of the identity record: the magic, then the format u32, little-endian.
-const IDENTITY_KEY: [u8; 2] = [META_TAG, b'i'];
+/// The identity record has this, and then the format u32, little-endian.
 const MAGIC: &[u8; 6] = b"RingKV";
 /// The format of a database without pointers, and that from its first pointer on.
 const FORMAT: u32 = 1;
@@ -47,6 +46,7 @@ const FORMAT_STEP_REDIS_TYPES: u32 = 2;
 const FORMAT_NEWEST: u32 = FORMAT_POINTERS + FORMAT_STEP_REDIS_TYPES;
 /// A file that every database has.
 const CURRENT: &str = "CURRENT";
+/// The record of the applied position has index u64 and term u64, little-endian.
 const APPLIED_BYTES: usize = 16;
 
 /// An open database. It closes when the last `Arc` is dropped, and deletes its files if it was retired.
@@ -543,7 +543,7 @@ fn encode_applied(applied: Applied) -> [u8; APPLIED_BYTES] {
     record
 }
 
-fn decode_applied(record: &[u8]) -> Result<Applied, String> {
+pub(super) fn decode_applied(record: &[u8]) -> Result<Applied, String> {
     let ([index, term], []) = record.as_chunks::<8>() else {
         return Err(format!(
             "the record of the applied position has {} bytes instead of {APPLIED_BYTES}",

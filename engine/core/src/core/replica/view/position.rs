@@ -4,6 +4,7 @@
 //! open   = 0x4000 u16 | first slot u16
 //! page   = 0x4001 u16 | node u64 | shard u32 | view u64 | last slot u16 | namespace u8 | slot u16 | key
 //! export = 0x4002 u16 | space u8 | length of the cursor u32 | cursor | page
+//! rows   = 0x4100 u16 | page, whose key is a stored key
 //! ```
 //!
 //! Numbers are big-endian. No slot is as high as these markers, so a version without views refuses them as invalid.
@@ -11,6 +12,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use net::slot::SLOT_COUNT;
 
+use crate::cluster::backup::wire::MARKER;
 use crate::machine::ScanPosition;
 use crate::machine::directive::Space;
 use crate::width::usize_of;
@@ -18,6 +20,7 @@ use crate::width::usize_of;
 const OPEN: [u8; 2] = [0x40, 0x00];
 const PAGE: [u8; 2] = [0x40, 0x01];
 const EXPORT: [u8; 2] = [0x40, 0x02];
+const ROWS: [u8; 2] = [MARKER, 0x00];
 
 /// Returns the position that opens a view of a shard, from slot `first` to the end of the shard.
 pub fn opening(first: u16) -> Bytes {
@@ -58,6 +61,13 @@ impl Position {
         wire.put_u16(self.start.slot);
         wire.put_slice(&self.start.key);
         wire.into()
+    }
+
+    /// Encodes the start of a page with all stored rows of the view, from this stored key on.
+    #[doc(hidden)] // Internal.
+    pub fn rows_from(&self, key: Bytes) -> Bytes {
+        let start = ScanPosition { slot: self.start.slot, key };
+        [&ROWS[..], &Position { start, ..*self }.wire()].concat().into()
     }
 
     /// Decodes a position. Returns `None` for the positions of other scans.
@@ -125,11 +135,12 @@ impl Export {
     }
 }
 
-/// The start of a page of either form.
+/// The start of a page of any form.
 #[derive(Clone, Debug)]
 pub enum PageStart {
     Strings(Position),
     Export(Export),
+    Rows(Position),
 }
 
 impl PageStart {
@@ -137,15 +148,20 @@ impl PageStart {
         Position::of_wire(wire)
             .map(PageStart::Strings)
             .or_else(|| Export::of_wire(wire).map(PageStart::Export))
+            .or_else(|| Position::of_wire(wire.strip_prefix(&ROWS)?).map(PageStart::Rows))
     }
 
     pub fn position(&self) -> &Position {
-        let (PageStart::Strings(position) | PageStart::Export(Export { position, .. })) = self;
+        let (PageStart::Strings(position)
+        | PageStart::Rows(position)
+        | PageStart::Export(Export { position, .. })) = self;
         position
     }
 
     pub fn position_mut(&mut self) -> &mut Position {
-        let (PageStart::Strings(position) | PageStart::Export(Export { position, .. })) = self;
+        let (PageStart::Strings(position)
+        | PageStart::Rows(position)
+        | PageStart::Export(Export { position, .. })) = self;
         position
     }
 }

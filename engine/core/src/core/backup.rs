@@ -1,0 +1,146 @@
+//! Answers the requests of a backup process (`cluster::backup::wire`), apart from those for views.
+//!
+//! Invariants:
+//! - only committed entries leave a node;
+//! - a backup delays writes only by its holds. Its entries are kept like those of an absent member (`super::history`).
+
+use std::collections::BTreeMap;
+
+use net::map::ClusterMap;
+use net::protocol::{ReadConsistency, Refusal, Reply, Request};
+use net::types::RequestId;
+use raft::mutation::AddedMutation;
+use raft::{Entry, Fetch, FetchId, Index, LogReadError, LogStorage};
+
+use super::replica::{Query, Replica, Scan};
+use super::{Core, Effect, Origin, ReplicaId};
+use crate::cluster::backup::Registration;
+use crate::cluster::backup::wire::{Ask, Told};
+
+/// The incarnation in these reads of the log. No replica has it.
+pub(super) const READER: u64 = u64::MAX;
+/// Limits on one answer. Each small entry on disk may need a block of its own.
+const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const ANSWER_ENTRIES_MAX: u64 = 1024;
+/// Limit on the reads in flight. The writes of the log share the disk.
+const READS_MAX: usize = 4;
+const BUSY: Refusal = Refusal::Busy { retry_after_ms: 5 };
+
+#[derive(Default)]
+pub(super) struct Backups {
+    /// By shard: the request for which its log is being read, and the commit index at that time.
+    reading: BTreeMap<u32, (Origin, RequestId, Index)>,
+    /// The owner number of the last process that has asked for entries, and its last restorable instant.
+    pub reported: (u64, u64),
+}
+
+impl Core {
+    /// Handles a request for a shard with a replica on this core.
+    pub(super) fn on_backup(&mut self, origin: Origin, request: &Request, ask: Ask) -> Result<(), Refusal> {
+        let (shard, epoch, wall_ms) = (request.shard, self.map.epoch, self.clocks.wall_ms());
+        let replica = self.shards.replica_mut(shard);
+        match ask {
+            Ask::Log { after, stored, owner, restorable_ms } => {
+                check_owner(&self.map, owner)?;
+                self.backups.reported = self.backups.reported.max((owner, restorable_ms));
+                match stored {
+                    Some(_) if !replica.raft.is_leader() => return Err(replica.not_leader(epoch)),
+                    Some(stored) => replica.set_backup_stored(Index(stored).min(replica.raft.committed())),
+                    None => {}
+                }
+                self.effects.push(self.backups.read((origin, request.id), replica, Index(after), epoch)?);
+            }
+            _ if !replica.raft.is_leader() => return Err(replica.not_leader(epoch)),
+            Ask::Hold { ms } => {
+                replica.hold_commit(ms, self.now);
+                let told = Told::Held { index: replica.raft.committed().0, wall_ms };
+                // Only ticks end a hold that is never confirmed.
+                self.shards.activate(shard, self.now);
+                self.answer(origin, request, Ok(told.answer()));
+            }
+            Ask::Confirm { index } => {
+                let unchanged = replica.end_hold(Index(index));
+                self.shards.touch(shard);
+                unchanged
+                    .or_else(|it| AddedMutation::CutIgnoresCommit.is_active().then_some(()).ok_or(it))?;
+                // The read fails if an entry up to `index` has split the shard.
+                let (slots, scan) = (self.slots(shard)?, Box::new(Scan::Slots { wall_ms }));
+                let consistency = match AddedMutation::CutByDeposedLeader.is_active() {
+                    true => ReadConsistency::Stale,
+                    false => ReadConsistency::Linearizable,
+                };
+                self.read(origin, request, Query::Scan { namespace: 0, slots, scan, limit: 0 }, consistency)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Backups {
+    /// Returns the answer with the entries after `after`, or the read that must come first.
+    fn read(
+        &mut self,
+        (origin, id): (Origin, RequestId),
+        replica: &Replica,
+        after: Index,
+        epoch: u64,
+    ) -> Result<Effect, Refusal> {
+        let (shard, log) = (replica.id.shard, replica.log());
+        let committed = match AddedMutation::ShipUncommitted.is_active() {
+            true => log.last_index(),
+            false => replica.raft.committed().min(log.last_index()),
+        };
+        if after >= committed {
+            return Ok(reply((origin, id, committed), Ok(Vec::new()), epoch));
+        }
+        let (low, high) = (after.next(), committed.min(Index(after.0 + ANSWER_ENTRIES_MAX)).next());
+        let cached = log.entries(low, high, ANSWER_BYTES_MAX);
+        if !matches!(cached, Err(LogReadError::Pending)) {
+            return Ok(reply((origin, id, committed), cached, epoch));
+        }
+        if self.reading.len() >= READS_MAX || self.reading.contains_key(&shard) {
+            return Err(BUSY);
+        }
+        let fetch = Fetch { id: FetchId::default(), low, high, bytes_max: ANSWER_BYTES_MAX };
+        let Some(mut plan) = log.plan_read(&fetch) else {
+            return Ok(reply((origin, id, committed), Err(LogReadError::Compacted), epoch));
+        };
+        // Damage must not end the process.
+        plan.set_for_follower();
+        self.reading.insert(shard, (origin, id, committed));
+        Ok(Effect::ReadWal { replica: ReplicaId { shard, incarnation: READER }, fetch: fetch.id, plan })
+    }
+
+    /// Returns the answer that has waited for a read of the log.
+    pub fn on_read(
+        &mut self,
+        shard: u32,
+        read: Result<Vec<Entry>, LogReadError>,
+        epoch: u64,
+    ) -> Option<Effect> {
+        Some(reply(self.reading.remove(&shard)?, read, epoch))
+    }
+}
+
+fn reply(
+    (origin, id, committed): (Origin, RequestId, Index),
+    read: Result<Vec<Entry>, LogReadError>,
+    epoch: u64,
+) -> Effect {
+    let result = match read {
+        Ok(_) | Err(LogReadError::Compacted) => {
+            Ok(Told::Log { entries: read.ok(), committed: committed.0, epoch }.answer())
+        }
+        Err(_) => Err(BUSY),
+    };
+    Effect::Reply { origin, reply: Reply { id, result } }
+}
+
+/// Refuses a process that was stopped or replaced.
+fn check_owner(map: &ClusterMap, owner: u64) -> Result<(), Refusal> {
+    if map.epoch < owner {
+        return Err(Refusal::Unavailable { why: "this node does not know of the backup yet".to_owned() });
+    }
+    let fenced = || Refusal::Conflict { why: "this backup process was stopped or replaced".to_owned() };
+    (Registration::owner(map) == Some(owner)).then_some(()).ok_or_else(fenced)
+}

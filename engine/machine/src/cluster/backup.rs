@@ -1,0 +1,156 @@
+//! The backup of a cluster, as its map records it. [`wire`] has the requests of a backup process.
+//!
+//! The record is stored like a [setting](super::settings). It makes leaders keep their logs, and it fences earlier backup
+//! processes: the epoch in which a process has registered is its **owner** number.
+
+pub mod wire;
+
+use net::map::{ClusterMap, UserInfo};
+use net::protocol::{ClusterOp, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::settings::Assignment;
+use super::topology::ChangeKind;
+
+/// The name under which a registration is assigned.
+pub const NAME: &str = "backup";
+/// Its name among the users of a map.
+pub const ENTRY: &str = ":backup";
+const OFF: &str = "off";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Mode {
+    /// `ringkv backup run`.
+    Continuous,
+    /// `ringkv backup create`, while it runs.
+    Once,
+    /// The same after its end.
+    Ended,
+}
+
+/// The last backup process of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    pub mode: Mode,
+    /// Random ids of the backup, and of the process.
+    pub backup: u64,
+    pub process: u64,
+    /// The last restorable instant when it was written, in milliseconds since 1970; 0 if there was none.
+    pub restorable_ms: u64,
+}
+
+impl Registration {
+    /// Returns the registration in a map, and its owner number.
+    pub fn of(map: &ClusterMap) -> Option<(Registration, u64)> {
+        let entry = map.users.get(ENTRY)?;
+        Some((serde_json::from_str(&entry.rules).ok()?, entry.created))
+    }
+
+    /// Returns the owner number of the process for which leaders keep their logs.
+    pub fn owner(map: &ClusterMap) -> Option<u64> {
+        Registration::of(map).filter(|(it, _)| it.mode != Mode::Ended).map(|(_, owner)| owner)
+    }
+
+    /// Returns the request that stores a registration, or removes it.
+    pub fn op(registration: Option<Registration>) -> ClusterOp {
+        Assignment::new(NAME, registration.map_or_else(|| OFF.to_owned(), Registration::text)).op()
+    }
+
+    fn text(self) -> String {
+        serde_json::to_string(&self).expect("plain data can be written")
+    }
+}
+
+/// Returns the change of the map that an assignment of [`NAME`] causes, if any.
+pub(super) fn change(map: &ClusterMap, value: &str) -> Result<Option<ChangeKind>, Refusal> {
+    let entry = |user| Some(ChangeKind::SetUser { name: ENTRY.to_owned(), user });
+    if value == OFF {
+        return Ok(entry(None).filter(|_| map.users.contains_key(ENTRY)));
+    }
+    let Ok(new) = serde_json::from_str::<Registration>(value) else {
+        return Err(Refusal::Invalid { why: "use `ringkv backup` to start or stop a backup".to_owned() });
+    };
+    let why = match (Registration::of(map).map(|(it, _)| it), new.mode) {
+        (Some(known), _) if known == new => return Ok(None),
+        (known, Mode::Ended) if known.is_none_or(|it| it.process != new.process) => return Ok(None),
+        (Some(Registration { mode: Mode::Continuous, .. }), Mode::Once) => {
+            "the cluster has a continuous backup; name an instant of it with `ringkv backup mark`, or end it with \
+             `ringkv backup stop`"
+        }
+        (Some(Registration { mode: Mode::Continuous, backup, .. }), _) if backup != new.backup => {
+            "the cluster has a continuous backup to another location; end that with `ringkv backup stop` first"
+        }
+        _ => return Ok(entry(Some(UserInfo { created: map.epoch + 1, rules: new.text() }))),
+    };
+    Err(Refusal::Conflict { why: why.to_owned() })
+}
+
+/// The state of the backup, as a node knows it. Only the leaders of shards hear from a running process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStatus {
+    pub mode: Mode,
+    /// The last restorable instant, in milliseconds since 1970, and its age; `None` if the node knows of none.
+    pub restorable_ms: Option<u64>,
+    pub age_ms: Option<u64>,
+}
+
+impl BackupStatus {
+    /// Returns `None` if the cluster has no backup. `reported` has owner numbers, each with the instant that it has reported.
+    pub fn of(
+        map: &ClusterMap,
+        reported: impl Iterator<Item = (u64, u64)>,
+        now_ms: u64,
+    ) -> Option<BackupStatus> {
+        let (registration, owner) = Registration::of(map)?;
+        let reported = reported.filter(|(by, _)| *by == owner).map(|(_, ms)| ms);
+        let restorable_ms = Some(reported.fold(registration.restorable_ms, u64::max)).filter(|ms| *ms > 0);
+        let age_ms = restorable_ms.map(|ms| now_ms.saturating_sub(ms));
+        Some(BackupStatus { mode: registration.mode, restorable_ms, age_ms })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::settings::LEVEL;
+    use crate::cluster::topology::Change;
+    use crate::cluster::topology::samples::founding;
+
+    fn process(mode: Mode, backup: u64, process: u64) -> Option<Registration> {
+        Some(Registration { mode, backup, process, restorable_ms: 500 })
+    }
+
+    /// Returns the owner afterwards, counted from the first epoch.
+    fn register(map: &mut ClusterMap, registration: Option<Registration>) -> Result<Option<u64>, String> {
+        let request = Assignment::of(&Registration::op(registration)).unwrap();
+        if let Some(what) = request.change(map, 3).map_err(|refusal| refusal.to_string())? {
+            Change { epoch: map.epoch + 1, what }.apply(map).unwrap();
+        }
+        Ok(Registration::owner(map).map(|owner| owner - founding().epoch))
+    }
+
+    #[test]
+    fn continuous_backup_gives_way_only_to_its_own_successor() {
+        let map = &mut ClusterMap { level: LEVEL, ..founding() };
+        assert_eq!(register(map, process(Mode::Continuous, 1, 10)), Ok(Some(1)));
+        assert_eq!(register(map, process(Mode::Continuous, 1, 10)), Ok(Some(1)), "a retry");
+        assert_eq!(register(map, process(Mode::Continuous, 1, 11)), Ok(Some(2)));
+        assert!(register(map, process(Mode::Continuous, 2, 12)).unwrap_err().contains("another location"));
+        assert!(register(map, process(Mode::Once, 1, 12)).unwrap_err().contains("backup mark"));
+        assert_eq!(register(map, process(Mode::Ended, 1, 10)), Ok(Some(2)), "a fenced process");
+        assert_eq!(register(map, None), Ok(None));
+        assert!(map.users.is_empty());
+    }
+
+    #[test]
+    fn ended_backup_keeps_no_log_but_has_an_age() {
+        let map = &mut ClusterMap { level: LEVEL, ..founding() };
+        let age = |map: &ClusterMap, reported| BackupStatus::of(map, [reported].into_iter(), 900)?.age_ms;
+        assert_eq!(age(map, (0, 0)), None);
+        assert_eq!(register(map, process(Mode::Once, 1, 10)), Ok(Some(1)));
+        assert_eq!([age(map, (map.epoch, 800)), age(map, (map.epoch - 1, 800))], [Some(100), Some(400)]);
+        assert_eq!(register(map, process(Mode::Ended, 1, 10)), Ok(None));
+        assert_eq!(age(map, (0, 0)), Some(400));
+    }
+}
