@@ -24,6 +24,7 @@ use crate::output::Stdout;
 use database::{Database, Space};
 
 mod admin;
+mod backup;
 mod cert;
 mod data;
 mod database;
@@ -41,6 +42,7 @@ mod node_dir;
 mod profiles;
 mod progress;
 mod recover;
+mod restore;
 mod scan;
 mod serve;
 mod settings;
@@ -58,10 +60,10 @@ const USAGE: u8 = 2;
 const UNKNOWN: u8 = 4;
 /// Default of `--timeout`.
 const TIMEOUT_S: u64 = 10;
-/// Commands of other programs, and ours for the same job. By spelling, `restore` would lead to `recover`.
+/// Commands of other programs, and ours for the same job.
 const MEANT: [(&[&str], &str); 5] = [
-    (&["restore", "import"], "load"),
-    (&["backup", "export", "save", "snapshot"], "dump"),
+    (&["import"], "load"),
+    (&["export", "save", "snapshot"], "dump"),
     (&["put"], "set"),
     (&["delete", "remove", "rm"], "del"),
     (&["keys", "list", "ls"], "scan"),
@@ -119,6 +121,14 @@ enum Command {
     /// wrong usage; 3 failure; 4 the outcome is unknown, or the change did not complete in time.
     #[command(subcommand)]
     Admin(admin::Admin),
+    /// Back the cluster up to a folder or to S3, once or continuously.
+    #[command(subcommand)]
+    Backup(backup::Backup),
+    /// Make the data directory of a node of a new cluster from a backup, as of any instant in it.
+    ///
+    /// It replaces nothing, and the same command continues after an interruption. docs/backup.md describes how to restore
+    /// several nodes, and how to get single keys back.
+    Restore(restore::Restore),
     /// Write all keys of one namespace, or of all namespaces, to a file.
     Dump(dump::Dump),
     /// Write the keys of a dump, or with --rdb those of a Redis snapshot, into the cluster.
@@ -269,6 +279,8 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Status(status) => on_executor(status.run()),
         Command::WatchStatus(watch) => on_executor(watch.run()),
         Command::Admin(admin) => on_executor(admin::run(admin)),
+        Command::Backup(backup) => on_executor(backup.run()),
+        Command::Restore(restore) => on_executor(restore.run()),
         Command::Dump(dump) => on_executor(dump.run()),
         Command::Load(load) => on_executor(load.run()),
         Command::Init(init) => init.run(),

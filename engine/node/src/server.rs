@@ -21,6 +21,7 @@ mod ports;
 pub mod recover;
 mod reload;
 mod rescue;
+pub mod restore;
 mod signals;
 mod waits;
 

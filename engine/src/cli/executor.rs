@@ -17,6 +17,11 @@ pub(super) async fn pause(length: Duration) {
     tokio::time::sleep(length).await;
 }
 
+/// Runs `work` on a thread that may block.
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.expect("a panic ends the process, and nothing cancels the task")
+}
+
 /// Runs all of `work` concurrently. Returns the results in the order given.
 pub(super) async fn together<T: 'static>(
     work: impl Iterator<Item = impl Future<Output = T> + 'static>,

@@ -81,6 +81,18 @@ impl ReplicaDirs {
         self.open_with(&self.replica(shard, generation), log.as_deref(), founders)
     }
 
+    /// Like [`Self::open`], for a storage engine that may not hold a whole state yet. The core must have a log directory.
+    pub(crate) fn open_store(
+        &self,
+        shard: u32,
+        generation: u64,
+    ) -> Result<Arc<dyn StorageEngine>, ReplicaDirError> {
+        let dir = self.replica(shard, generation);
+        files::ensure_dir(&dir)
+            .map_err(|error| ReplicaDirError::Refused(format!("{}: {error}", dir.display())))?;
+        self.engine(&dir, Some(&self.core.join("wal")))
+    }
+
     /// Opens a state machine. Without a `log` it does not serve: its value files stay as they are.
     fn open_with(
         &self,

@@ -77,7 +77,7 @@ impl Ask {
     pub fn of_wire(start: &[u8]) -> Option<(u32, Ask)> {
         let mut rest = start.strip_prefix(&[MARKER])?;
         let (kind, shard) = (rest.try_get_u8().ok()?, rest.try_get_u32().ok()?);
-        let ask = match (kind, numbers(rest)?) {
+        let ask = match (kind, numbers::<4>(rest)?) {
             (1, [ms, ..]) => Ask::Hold { ms },
             (2, [index, ..]) => Ask::Confirm { index },
             (3 | 4, [after, stored, owner, restorable_ms]) => {
@@ -119,7 +119,7 @@ impl Told {
     pub fn of(answer: Answer) -> Option<Told> {
         let Answer::Scan { items, next: Some(next), .. } = answer else { return None };
         let (kind, rest) = next.split_first()?;
-        Some(match (kind, numbers(rest)?) {
+        Some(match (kind, numbers::<3>(rest)?) {
             (0, [index, more, _]) => {
                 let rows = items.into_iter().map(|item| (item.key, item.value.data)).collect();
                 Told::Rows { rows, index, more: more != 0 }
@@ -151,7 +151,7 @@ fn entry(ScanItem { key, value }: ScanItem) -> Option<Entry> {
 }
 
 fn numbers<const N: usize>(bytes: &[u8]) -> Option<[u64; N]> {
-    let (numbers, []) = bytes.as_chunks() else { return None };
+    let (numbers, []) = bytes.as_chunks::<8>() else { return None };
     Some(<[[u8; 8]; N]>::try_from(numbers).ok()?.map(u64::from_be_bytes))
 }
 

@@ -1,0 +1,208 @@
+//! What the names of the objects of a backup say: the restorable instants, and the objects that they do not need.
+//!
+//! Invariants:
+//! - a process that was replaced may still store some objects. They do not count from the first sequence of its successor on;
+//! - an instant is listed only if all log objects that it needs exist. A base is complete before a header names it, and is
+//!   deleted after the log objects that need it. So an interrupted upload or pruning never makes the list wrong.
+
+use std::cmp::Reverse;
+use std::ops::RangeInclusive;
+
+use engine_base::width::u64_of;
+
+use crate::names::{BaseName, LogName, Mark};
+use crate::shipper::PUTS_MAX;
+
+/// A longer time without cuts ends an interval.
+const PAUSE_MS_MAX: u64 = 30_000;
+
+#[derive(Debug, Default)]
+pub struct Catalog {
+    /// In the order of their sequences.
+    pub logs: Vec<Log>,
+    /// In the order of their times.
+    pub marks: Vec<Mark>,
+    /// The size of all objects.
+    pub bytes: u64,
+    /// The log objects that do not count.
+    void: Vec<LogName>,
+    parts: Vec<(BaseName, String)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Log {
+    pub name: LogName,
+    pub bytes: u64,
+    /// The sequence of the last missing log object that it needs.
+    pub lacks: Option<u64>,
+}
+
+/// The reason why a time cannot be restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unrestorable {
+    /// The log object with this sequence is missing.
+    Lacks(u64),
+    /// It lies in no interval.
+    Outside,
+}
+
+impl Catalog {
+    /// Takes the names and sizes of all objects, in any order. It ignores those that no backup has.
+    pub fn of(objects: impl IntoIterator<Item = (String, u64)>) -> Catalog {
+        let (mut catalog, mut logs) = (Catalog::default(), Vec::new());
+        for (name, bytes) in objects {
+            logs.extend(LogName::parse(&name).map(|name| Log { name, bytes, lacks: None }));
+            catalog.marks.extend(Mark::parse(&name));
+            catalog.parts.extend(BaseName::of_part(&name).map(|base| (base, name)));
+            catalog.bytes += bytes;
+        }
+        logs.sort_unstable_by_key(|log| (Reverse(log.name.owner), log.name.sequence));
+        let mut end = u64::MAX;
+        for of_owner in logs.chunk_by(|one, next| one.name.owner == next.name.owner) {
+            let (valid, void) = of_owner.split_at(of_owner.partition_point(|log| log.name.sequence < end));
+            catalog.logs.extend(valid);
+            catalog.void.extend(void.iter().map(|log| log.name));
+            end = end.min(of_owner[0].name.sequence);
+        }
+        catalog.logs.sort_unstable_by_key(|log| log.name);
+        catalog.marks.sort_unstable();
+        let (mut last, mut missing) = (0, 0);
+        for Log { name, lacks, .. } in &mut catalog.logs {
+            if name.sequence != last + 1 {
+                missing = name.sequence - 1;
+            }
+            (last, *lacks) = (name.sequence, Some(missing).filter(|missing| *missing >= name.needs));
+        }
+        catalog
+    }
+
+    fn restorable(&self) -> impl DoubleEndedIterator<Item = LogName> {
+        self.logs.iter().filter(|log| log.lacks.is_none() && log.name.has_cuts()).map(|log| log.name)
+    }
+
+    /// Returns the last log object with a restorable cut.
+    pub fn newest(&self) -> Option<LogName> {
+        self.restorable().next_back()
+    }
+
+    /// Returns the restorable times, in milliseconds since 1970.
+    pub fn intervals(&self) -> Vec<RangeInclusive<u64>> {
+        let mut intervals: Vec<RangeInclusive<u64>> = Vec::new();
+        let mut is_open = false;
+        for Log { name, lacks, .. } in
+            self.logs.iter().filter(|log| log.lacks.is_some() || log.name.has_cuts())
+        {
+            let continues = |last: &mut RangeInclusive<u64>| {
+                is_open && name.first_ms.saturating_sub(*last.end()) <= PAUSE_MS_MAX
+            };
+            if lacks.is_none() {
+                let first_ms = intervals.pop_if(continues).map_or(name.first_ms, |last| *last.start());
+                intervals.push(first_ms..=name.last_ms);
+            }
+            is_open = lacks.is_none();
+        }
+        intervals
+    }
+
+    /// Returns the log object with the last cut at or before a time, or with the last cut of all.
+    pub fn find(&self, until_ms: Option<u64>) -> Result<LogName, Unrestorable> {
+        let is_before = |log: &&Log| log.name.has_cuts() && until_ms.is_none_or(|ms| log.name.first_ms <= ms);
+        let log = self.logs.iter().rfind(is_before).ok_or(Unrestorable::Outside)?;
+        match log.lacks {
+            Some(sequence) => Err(Unrestorable::Lacks(sequence)),
+            None if until_ms.is_none_or(|ms| self.intervals().iter().any(|it| it.contains(&ms))) => {
+                Ok(log.name)
+            }
+            None => Err(Unrestorable::Outside),
+        }
+    }
+
+    /// Returns the log objects from the first one that `last` needs up to that itself; `None` if any is missing.
+    pub fn up_to(&self, last: LogName) -> Option<&[Log]> {
+        let end = self.logs.iter().position(|log| log.name == last && log.lacks.is_none())?;
+        Some(&self.logs[self.logs.partition_point(|log| log.name.sequence < last.needs)..=end])
+    }
+
+    /// Returns the sequence of the next log object, and the object that it continues, if it can continue any.
+    pub fn next(&self) -> (u64, Option<LogName>) {
+        let end = self.logs.last().map_or(0, |log| log.name.sequence);
+        // Uploads end in any order, so a process may have left a hole before its last objects.
+        let last = self.logs.iter().rfind(|log| log.lacks.is_none()).map(|log| log.name);
+        let last = last.filter(|last| end - last.sequence <= u64_of(PUTS_MAX));
+        (last.map_or(end, |last| last.sequence) + 1, last)
+    }
+
+    /// Returns the objects that no instant of the last `keep_ms` before the newest one needs. Each group may be deleted only
+    /// after those before it.
+    pub fn prunable(&self, keep_ms: u64) -> [Vec<String>; 3] {
+        let Some(newest) = self.newest() else { return Default::default() };
+        let from_ms = newest.last_ms.saturating_sub(keep_ms);
+        let oldest = self.restorable().rfind(|log| log.first_ms <= from_ms).map_or(0, |log| log.sequence);
+        let kept = self.logs.iter().map(|log| log.name).filter(|log| log.sequence >= oldest);
+        let needed = kept.map(|log| log.needs).min().unwrap_or(0);
+        let first_ms = self.restorable().find(|log| log.needs >= needed).map_or(0, |log| log.first_ms);
+        let marks = self.marks.iter().filter(|mark| mark.wall_ms < first_ms).map(Mark::to_string);
+        let logs = self.logs.iter().map(|log| log.name).filter(|log| log.sequence < needed);
+        let parts = self.parts.iter().filter(|(base, _)| base.sequence < needed);
+        [
+            marks.chain(self.void.iter().map(LogName::to_string)).collect(),
+            logs.map(|log| log.to_string()).collect(),
+            parts.map(|(_, name)| name.clone()).collect(),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Its cuts are at 10,000 times its sequence, and a second later.
+    fn log(sequence: u64, owner: u64, needs: u64) -> LogName {
+        LogName { sequence, owner, needs, first_ms: sequence * 10_000, last_ms: sequence * 10_000 + 1000 }
+    }
+
+    fn catalog(logs: impl IntoIterator<Item = LogName>, others: &[String]) -> Catalog {
+        Catalog::of(
+            logs.into_iter().map(|log| log.to_string()).chain(others.iter().cloned()).map(|it| (it, 1)),
+        )
+    }
+
+    #[test]
+    fn missing_object_ends_an_interval_until_the_next_bases() {
+        let catalog = catalog([log(1, 1, 1), log(2, 1, 1), log(4, 1, 1), log(5, 1, 4), log(6, 1, 4)], &[]);
+        assert_eq!(catalog.intervals(), [10_000..=21_000, 50_000..=61_000]);
+        let found = [9_999, 19_999, 20_000, 21_001, 40_500, 61_000, 61_001].map(|ms| catalog.find(Some(ms)));
+        let (outside, lacks) = (Err(Unrestorable::Outside), Err(Unrestorable::Lacks(3)));
+        assert_eq!(
+            found,
+            [outside, Ok(log(1, 1, 1)), Ok(log(2, 1, 1)), outside, lacks, Ok(log(6, 1, 4)), outside]
+        );
+        assert_eq!(
+            [log(6, 1, 4), log(4, 1, 1)].map(|last| catalog.up_to(last).map(<[Log]>::len)),
+            [Some(3), None]
+        );
+    }
+
+    #[test]
+    fn successor_fills_the_hole_of_a_killed_process() {
+        let killed = [log(1, 1, 1), log(3, 1, 1), log(4, 1, 1)];
+        assert_eq!(catalog(killed, &[]).next(), (2, Some(log(1, 1, 1))));
+        assert_eq!(catalog(killed, &[]).find(None), Err(Unrestorable::Lacks(2)));
+        let continued = catalog(killed.into_iter().chain([log(2, 1, 1), log(2, 5, 1)]), &[]);
+        assert_eq!((continued.find(None), continued.next().0), (Ok(log(2, 5, 1)), 3));
+        let lost = catalog([1, 3, 4, 5, 6, 7].map(|sequence| log(sequence, 1, 1)), &[]);
+        assert_eq!(lost.next(), (8, None), "the missing object may still be found");
+    }
+
+    #[test]
+    fn pruning_keeps_what_the_window_needs() {
+        let part = |sequence| BaseName { sequence, owner: 1, number: 1 }.part(0);
+        let mark = |wall_ms| Mark { wall_ms, name: "m".into() }.to_string();
+        let logs = [log(1, 1, 1), log(2, 1, 1), log(3, 1, 2), log(4, 1, 2), log(5, 1, 4)];
+        let catalog =
+            catalog(logs, &[part(1), part(2), part(4), mark(20_000), mark(30_000), "notes.txt".into()]);
+        assert_eq!(catalog.prunable(21_001), [[""; 0]; 3]);
+        assert_eq!(catalog.prunable(21_000), [[mark(20_000)], [logs[0].to_string()], [part(1)]]);
+        assert_eq!(catalog.prunable(0).map(|names| names.len()), [2, 3, 2]);
+    }
+}

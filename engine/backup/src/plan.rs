@@ -1,0 +1,74 @@
+//! The cluster that a restore makes. Each of its nodes builds its replicas from the same plan, so all replicas of a shard begin
+//! with the same state at the same index, like those of the child of a split.
+//!
+//! Invariants:
+//! - the cluster has an identity of its own, so no client or node of the original takes it for that;
+//! - its versions lie above all that the original can have reached, and above those of earlier restores. No log gets more than
+//!   one entry per microsecond, so the clock bounds them.
+
+use std::sync::Arc;
+
+use engine_base::config::Config;
+use engine_machine::cluster::timeline::Timeline;
+use engine_machine::cluster::{backup, placement, settings};
+use net::map::ClusterMap;
+use serde::{Deserialize, Serialize};
+
+use crate::header::{Cut, Header};
+use crate::names::LogName;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Plan {
+    /// `None` for a cluster without data.
+    pub source: Option<Source>,
+    /// `cluster.id` of the new nodes.
+    pub cluster: String,
+    pub timeline: Timeline,
+    /// The index after which all logs begin.
+    pub start: u64,
+    pub map: ClusterMap,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// The id of the backup.
+    pub backup: u64,
+    /// The log object that has the cut.
+    pub log: LogName,
+    pub cut: Cut,
+}
+
+/// What the plan takes from the end of the backup. A user who was removed after the cut must not return.
+pub struct Newest<'a> {
+    pub header: &'a Header,
+    pub keeps_users: bool,
+}
+
+impl Plan {
+    /// Plans a cluster without data, on the nodes of a configuration.
+    pub fn empty(config: &Config, now_us: u64, random: u64) -> Plan {
+        let (cluster, timeline) = (config.cluster.id.clone(), Timeline::FIRST.next(random));
+        Plan { source: None, cluster, timeline, start: now_us, map: placement::cluster_map(config) }
+    }
+
+    pub fn of(config: &Config, source: Source, newest: &Newest<'_>, now_us: u64, random: u64) -> Plan {
+        let Newest { header, keeps_users } = *newest;
+        let mut config = config.clone();
+        config.cluster.shards = u32::try_from(source.cut.shards.len()).expect("each shard has a slot");
+        let mut plan = Plan::empty(&config, now_us, random);
+        let last = header.cuts.last().unwrap_or(&source.cut);
+        let highest = last.indexes().map(|(_, index)| index).max().unwrap_or(0);
+        let since_us = now_us.saturating_sub(last.wall_ms.saturating_mul(1000));
+        plan.start = now_us.max(highest.saturating_add(since_us).saturating_add(1));
+        let is_kept =
+            |name: &str| name != backup::ENTRY && (keeps_users || settings::name_of(name).is_some());
+        let users = header.users.iter().filter(|(name, _)| is_kept(name));
+        plan.map.users = Arc::new(users.map(|(name, user)| (name.clone(), user.clone())).collect());
+        (plan.map.epoch, plan.map.level) = (header.epoch.saturating_add(1), header.level);
+        for (shard, (_, slots)) in plan.map.shards[1..].iter_mut().zip(&source.cut.shards) {
+            shard.slots = Some(*slots);
+        }
+        Plan { source: Some(source), ..plan }
+    }
+}

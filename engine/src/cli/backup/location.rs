@@ -1,0 +1,303 @@
+//! The place of a backup: a folder, or a prefix in S3.
+
+use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{env, fmt};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use bytes::Bytes;
+use clap::Args;
+use engine_backup::Damage;
+use engine_backup::catalog::{Catalog, Unrestorable};
+use engine_backup::header::Header;
+use engine_backup::names::{DESCRIPTOR, LogName};
+use engine_backup::seal::{Descriptor, FORMAT, Key, START_BYTES, Seal};
+use engine_backup::section::MAIN;
+use engine_node::host::files;
+use engine_node::width::{u64_of, usize_of};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use net::credentials::read_text;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path as Name;
+use object_store::prefix::PrefixStore;
+use object_store::{BackoffConfig, ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt, RetryConfig};
+
+use crate::cli::{Usage, executor};
+
+/// The variables whose values an error of S3 may repeat.
+const SECRETS: [&str; 4] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_TOKEN"];
+/// Time for which a request is repeated after errors that may pass, such as throttling.
+const RETRY_TIME: Duration = Duration::from_secs(30);
+/// Time in which the uploads of a running backup normally end.
+const UPLOAD_TIME: Duration = Duration::from_secs(3);
+/// A folder leaves a tenth of its disk free, but at most this much. The disk may be that of a node.
+const FREE_BYTES_MAX: u64 = 20 << 30;
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct KeyFile {
+    /// The key file of the backup, from `ringkv backup key`.
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::path())]
+    key: Option<PathBuf>,
+}
+
+impl KeyFile {
+    pub fn read(&self) -> Result<Option<Key>> {
+        let Some(path) = &self.key else { return Ok(None) };
+        let text = read_text(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let wrong = || {
+            format!(
+                "{} is no key file: it must have 64 hexadecimal digits; `ringkv backup key` writes one",
+                path.display()
+            )
+        };
+        Key::parse(&text).with_context(wrong).map(Some)
+    }
+}
+
+/// An object that cannot be used, although its store works.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::cli) enum BadObject {
+    #[error("the object {0} is missing from the backup")]
+    Missing(String),
+    #[error("the object {0} is damaged: {1}")]
+    Damaged(String, Damage),
+}
+
+/// Returns the conversion of an object's damage to an error.
+pub(in crate::cli) fn damaged(name: &impl ToString) -> impl Fn(Damage) -> BadObject {
+    move |damage| BadObject::Damaged(name.to_string(), damage)
+}
+
+#[derive(Clone)]
+pub(in crate::cli) struct Location {
+    store: Arc<dyn ObjectStore>,
+    shown: String,
+    folder: Option<PathBuf>,
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.shown)
+    }
+}
+
+impl Location {
+    /// Contacts nothing yet. If it `creates`, it makes a missing folder.
+    pub fn open(url: &Path, cloud_credentials: bool, creates: bool) -> Result<Location> {
+        let text = url.to_string_lossy();
+        let folder = match text.trim().split_once("://") {
+            None => url,
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("file") => Path::new(rest),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") && !rest.contains(['@', '?']) => {
+                return Location::in_s3(rest, cloud_credentials);
+            }
+            // The text may contain a password.
+            Some(_) => bail!(Usage(
+                "a backup is in a folder or in s3://BUCKET/PREFIX; give the server in AWS_ENDPOINT_URL, and its credentials \
+                 in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+                    .to_owned()
+            )),
+        };
+        let shown = folder.display().to_string();
+        if creates {
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
+            created.with_context(|| format!("cannot create the folder {shown}"))?;
+        }
+        ensure!(!folder.is_file(), "{shown} is a file, and a backup is a folder; `ringkv load` reads dumps");
+        folder.read_dir().with_context(|| format!("cannot read the folder {shown}"))?;
+        let store = LocalFileSystem::new_with_prefix(folder)?.with_fsync(true);
+        Ok(Location { store: Arc::new(store), shown, folder: Some(folder.to_owned()) })
+    }
+
+    fn in_s3(place: &str, cloud_credentials: bool) -> Result<Location> {
+        let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+        let mut builder = AmazonS3Builder::new()
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "120s")
+            // TLS and the seals protect the content, and SHA-256 would cost more than all other work.
+            .with_unsigned_payload(true);
+        for (name, value) in
+            env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+        {
+            if let (true, Ok(key)) =
+                (name.starts_with("AWS_") && !value.trim().is_empty(), name.to_ascii_lowercase().parse())
+            {
+                builder = builder.with_config(key, value.trim());
+            }
+        }
+        // Without keys, the library would ask the cloud's metadata address.
+        ensure!(
+            cloud_credentials || builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_some(),
+            Usage("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give --cloud-credentials".to_owned())
+        );
+        let endpoints = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+        if let Some(endpoint) = endpoints.iter().find_map(|key| builder.get_config_value(key)) {
+            let is_valid = (endpoint.starts_with("https://") || endpoint.starts_with("http://"))
+                && !endpoint.contains(['@', ' ']);
+            ensure!(
+                is_valid,
+                Usage("AWS_ENDPOINT_URL must have the form https://HOST or http://HOST:PORT".to_owned())
+            );
+            builder = builder.with_allow_http(endpoint.starts_with("http://"));
+        }
+        let is_bucket =
+            !bucket.is_empty() && bucket.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
+        ensure!(is_bucket, Usage(format!("`{bucket}` is not the name of a bucket")));
+        let backoff = BackoffConfig { max_backoff: Duration::from_secs(5), ..BackoffConfig::default() };
+        let retry = RetryConfig { backoff, retry_timeout: RETRY_TIME, ..RetryConfig::default() };
+        let store = builder
+            .with_bucket_name(bucket)
+            .with_retry(retry)
+            .build()
+            .map_err(|error| without_secrets(&error))?;
+        let store = PrefixStore::new(store, Name::parse(prefix)?);
+        Ok(Location { store: Arc::new(store), shown: format!("s3://{place}"), folder: None })
+    }
+
+    /// Returns `None` if there is no backup yet.
+    pub async fn descriptor(&self) -> Result<Option<Descriptor>> {
+        let json = match async { self.store.get(&DESCRIPTOR.into()).await?.bytes().await }.await {
+            Err(object_store::Error::NotFound { .. }) if self.catalog().await?.logs.is_empty() => {
+                return Ok(None);
+            }
+            json => json.map_err(|error| self.failed(DESCRIPTOR, &error))?,
+        };
+        let format =
+            serde_json::from_slice::<serde_json::Value>(&json).ok().and_then(|it| it["format"].as_u64());
+        ensure!(
+            format <= Some(FORMAT.into()),
+            "a newer version of ringkv has made the backup in {self}; use that version"
+        );
+        Ok(Some(serde_json::from_slice(&json).map_err(|_| damaged(&DESCRIPTOR)(Damage::Malformed))?))
+    }
+
+    pub async fn existing(&self) -> Result<Descriptor> {
+        self.descriptor().await?.with_context(|| format!("there is no backup in {self}"))
+    }
+
+    pub async fn catalog(&self) -> Result<Catalog> {
+        let mut objects = self.list().await?;
+        let catalog = Catalog::of(objects.iter().cloned());
+        if !matches!(catalog.find(None), Err(Unrestorable::Lacks(_))) {
+            return Ok(catalog);
+        }
+        // A running backup stores several objects at once, and a listing is no snapshot.
+        executor::pause(UPLOAD_TIME).await;
+        let last = catalog.logs.last().map(|log| log.name.sequence);
+        objects = self.list().await?;
+        objects.retain(|(name, _)| LogName::parse(name).is_none_or(|log| Some(log.sequence) <= last));
+        Ok(Catalog::of(objects))
+    }
+
+    async fn list(&self) -> Result<Vec<(String, u64)>> {
+        let listed =
+            self.store.list(None).map_ok(|object| (object.location.into(), object.size)).try_collect().await;
+        listed.map_err(|error| without_secrets(&error).context(format!("cannot list {self}")))
+    }
+
+    /// Stores an object durably, whole or not at all.
+    pub async fn put(&self, name: &str, pieces: Vec<Bytes>) -> Result<()> {
+        if let Some(files::Space { free, total }) = self.folder.as_ref().and_then(|it| files::space(it).ok())
+        {
+            let bytes = u64_of(pieces.iter().map(Bytes::len).sum());
+            let has_room = total == 0 || free >= bytes + (total / 10).min(FREE_BYTES_MAX);
+            ensure!(has_room, "the disk of {self} is nearly full; free space, or prune the backup");
+        }
+        let stored = self.store.put(&name.into(), pieces.into_iter().collect()).await;
+        stored
+            .map(drop)
+            .map_err(|error| without_secrets(&error).context(format!("cannot store {name} in {self}")))
+    }
+
+    /// Reads and verifies the sections of an object that are `wanted`.
+    pub async fn read(
+        &self,
+        seal: &Seal,
+        name: &str,
+        wanted: impl Fn(u32) -> bool,
+    ) -> Result<BTreeMap<u32, Bytes>> {
+        let path = Name::from(name);
+        let first = async {
+            let first =
+                self.store.get_opts(&path, GetOptions::new().with_range(Some(0..START_BYTES))).await?;
+            Ok::<_, object_store::Error>((first.meta.size, first.bytes().await?))
+        };
+        let (size, start) = match first.await {
+            // An empty object has no range.
+            Err(_) if self.store.head(&path).await.is_ok_and(|it| it.size == 0) => (0, Bytes::new()),
+            first => first.map_err(|error| self.failed(name, &error))?,
+        };
+        let table = seal.open(name, &start, size).map_err(damaged(&name))?;
+        let sections = table.sections.iter().filter(|(number, _)| wanted(*number));
+        let (near, far): (Vec<_>, Vec<_>) =
+            sections.cloned().partition(|(_, at)| at.end <= u64_of(start.len()));
+        let mut sealed = Vec::from_iter(
+            near.into_iter().map(|(number, at)| (number, start.slice(usize_of(at.start)..usize_of(at.end)))),
+        );
+        if !far.is_empty() {
+            let (numbers, ranges): (Vec<u32>, Vec<_>) = far.into_iter().unzip();
+            let read =
+                self.store.get_ranges(&path, &ranges).await.map_err(|error| self.failed(name, &error))?;
+            sealed.extend(numbers.into_iter().zip(read));
+        }
+        let open = move || {
+            sealed.into_iter().map(|(number, bytes)| Ok((number, table.open(number, bytes)?))).collect()
+        };
+        let opened: Result<_, Damage> = executor::blocking(open).await;
+        Ok(opened.map_err(damaged(&name))?)
+    }
+
+    pub async fn main_section(&self, seal: &Seal, name: &str) -> Result<Bytes> {
+        let mut sections = self.read(seal, name, |number| number == MAIN).await?;
+        Ok(sections.remove(&MAIN).ok_or(Damage::Changed).map_err(damaged(&name))?)
+    }
+
+    pub async fn header(&self, seal: &Seal, log: LogName) -> Result<Header> {
+        Ok(Header::decode(&self.main_section(seal, &log.to_string()).await?).map_err(damaged(&log))?)
+    }
+
+    /// Deletes what no instant of the last `keep` needs. Returns the number of objects.
+    pub async fn prune(&self, keep: Duration, dry_run: bool) -> Result<usize> {
+        let groups = self.catalog().await?.prunable(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
+        let count = groups.iter().map(Vec::len).sum();
+        for names in groups.into_iter().filter(|_| !dry_run) {
+            let mut deleted =
+                self.store.delete_stream(stream::iter(names).map(|name| Ok(name.into())).boxed());
+            while let Some(result) = deleted.next().await {
+                match result {
+                    // Another process may prune too.
+                    Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                    Err(error) => return Err(without_secrets(&error).context(format!("cannot prune {self}"))),
+                }
+            }
+        }
+        Ok(count)
+    }
+
+    fn failed(&self, name: &str, error: &object_store::Error) -> anyhow::Error {
+        match error {
+            object_store::Error::NotFound { .. } => BadObject::Missing(name.to_owned()).into(),
+            _ => without_secrets(error).context(format!("cannot read {name} in {self}")),
+        }
+    }
+}
+
+fn without_secrets(error: &object_store::Error) -> anyhow::Error {
+    // The library's text ends before the cause of a failed connection.
+    let cause = anyhow::Chain::new(error).next_back().map(ToString::to_string).unwrap_or_default();
+    let mut text = error.to_string();
+    if !text.contains(&cause) {
+        text = format!("{text}: {cause}");
+    }
+    // An answer of S3 repeats the request after its message, also in hexadecimal.
+    if let Some((message, _)) = text.split_once("</Message>") {
+        text = format!("{message}</Message>");
+    }
+    let secrets =
+        SECRETS.iter().filter_map(|name| env::var(name).ok()).filter(|value| !value.trim().is_empty());
+    anyhow!(secrets.fold(text, |text, secret| text.replace(secret.trim(), "(hidden)")).replace('\n', " "))
+}
