@@ -242,6 +242,7 @@ fn status_page_shows_the_cluster() {
     let name = page.text("name");
     assert!(name.contains(NAME), "{name}");
     assert_eq!(page.evaluate("document.querySelectorAll('[id^=injected], img').length"), 0);
+    assert_page_shows_a_backup(&cluster, &mut page);
 
     cluster.node_mut(3).kill();
     until("the page to report the node", SOON, || {
@@ -250,6 +251,20 @@ fn status_page_shows_the_cluster() {
         is_shown.then_some(()).ok_or(format!("{alerts}: {states:?}"))
     });
     assert!(page.exceptions.is_empty(), "{:?}", page.exceptions);
+}
+
+fn assert_page_shows_a_backup(cluster: &Cluster, page: &mut Browser) {
+    assert_eq!(page.text("backup"), "");
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a writable folder");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    command.args(["backup", "create", "--no-encryption", "--profile", "none"]).arg(folder.path());
+    command.arg("--endpoints").arg(cluster.endpoints().join(","));
+    let output = command.output().expect("the binary starts");
+    assert!(output.status.success(), "{output:?}");
+    until("the page to show the backup", SOON, || {
+        let shown = page.text("backup");
+        if shown.starts_with("Backup: the last restorable instant is") { Ok(()) } else { Err(shown) }
+    });
 }
 
 #[test]

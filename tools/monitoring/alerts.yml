@@ -225,6 +225,40 @@ groups:
           summary: The replicas of shard {{ $labels.shard }} have different data.
           runbook: docs/monitoring.md#ringkvreplicasdiffer
 
+  # Only the leaders of shards hear from a running backup, so the newest instant of all nodes counts.
+  - name: ringkv-backup
+    rules:
+      - alert: RingKVBackupBehind
+        expr: |
+          time() - max by (job, cluster) (ringkv_backup_restorable_timestamp_seconds != 0) > 300
+            and on (job, cluster) ringkv_backup_mode{mode="continuous"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The continuous backup is {{ $value | humanizeDuration }} behind.
+          runbook: docs/monitoring.md#ringkvbackupbehind
+
+      # The first copy of a large cluster takes hours.
+      - alert: RingKVBackupEmpty
+        expr: |
+          max by (job, cluster) (ringkv_backup_restorable_timestamp_seconds) == 0
+            and on (job, cluster) ringkv_backup_mode == 1
+        for: 12h
+        labels: { severity: warning }
+        annotations:
+          summary: Nothing in the backup is restorable yet.
+          runbook: docs/monitoring.md#ringkvbackupempty
+
+      - alert: RingKVBackupOld
+        expr: |
+          time() - max by (job, cluster) (ringkv_backup_restorable_timestamp_seconds != 0) > 2 * 86400
+            and on (job, cluster) ringkv_backup_mode{mode!="continuous"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The last backup is {{ $value | humanizeDuration }} old.
+          runbook: docs/monitoring.md#ringkvbackupold
+
   - name: ringkv-hosts
     rules:
       - alert: RingKVNodeTooOld

@@ -432,3 +432,69 @@ tests:
             exp_annotations:
               summary: The authority certificate on b expires soon, or has expired.
               runbook: docs/monitoring.md#ringkvcertificateexpiring
+
+  - interval: 1m
+    input_series:
+      - { series: 'ringkv_backup_mode{cluster="stuck", instance="a", mode="continuous"}', values: 1x10 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="stuck", instance="a"}', values: 60x10 }
+      # Only one node leads shards.
+      - { series: 'ringkv_backup_mode{cluster="current", instance="a", mode="continuous"}', values: 1x10 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="current", instance="a"}', values: 1x10 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="current", instance="b"}', values: 0+60x10 }
+      - { series: 'ringkv_backup_mode{cluster="new", instance="a", mode="continuous"}', values: 1x10 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="new", instance="a"}', values: "0x10" }
+      - { series: 'ringkv_backup_mode{cluster="daily", instance="a", mode="continuous"}', values: "0x10" }
+      - { series: 'ringkv_backup_mode{cluster="daily", instance="a", mode="ended"}', values: 1x10 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="daily", instance="a"}', values: 60x10 }
+    alert_rule_test:
+      - { alertname: RingKVBackupBehind, eval_time: 6m }
+      - alertname: RingKVBackupBehind
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: stuck }
+            exp_annotations:
+              summary: The continuous backup is 9m 0s behind.
+              runbook: docs/monitoring.md#ringkvbackupbehind
+
+  - interval: 4m
+    input_series:
+      - { series: 'ringkv_backup_mode{cluster="empty", instance="a", mode="continuous"}', values: 1x180 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="empty", instance="a"}', values: "0x180" }
+      - { series: 'ringkv_backup_mode{cluster="copied", instance="a", mode="continuous"}', values: 1x180 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="copied", instance="a"}', values: "0x180" }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="copied", instance="b"}', values: 0x90 21840+240x89 }
+      - { series: 'ringkv_backup_mode{cluster="none", instance="a", mode="continuous"}', values: "0x180" }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="none", instance="a"}', values: "0x180" }
+    alert_rule_test:
+      - { alertname: RingKVBackupEmpty, eval_time: 11h }
+      - alertname: RingKVBackupEmpty
+        eval_time: 12h
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: empty }
+            exp_annotations:
+              summary: Nothing in the backup is restorable yet.
+              runbook: docs/monitoring.md#ringkvbackupempty
+
+  - interval: 1m
+    input_series:
+      # The time begins at 0. These instants are three days and one day earlier.
+      - { series: 'ringkv_backup_mode{cluster="old", instance="a", mode="ended"}', values: 1x1 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="old", instance="a"}', values: -259200x1 }
+      - { series: 'ringkv_backup_mode{cluster="killed", instance="a", mode="once"}', values: 1x1 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="killed", instance="a"}', values: -259200x1 }
+      - { series: 'ringkv_backup_mode{cluster="stuck", instance="a", mode="continuous"}', values: 1x1 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="stuck", instance="a"}', values: -259200x1 }
+      - { series: 'ringkv_backup_mode{cluster="daily", instance="a", mode="ended"}', values: 1x1 }
+      - { series: 'ringkv_backup_restorable_timestamp_seconds{cluster="daily", instance="a"}', values: -86400x1 }
+    alert_rule_test:
+      - alertname: RingKVBackupOld
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: old }
+            exp_annotations:
+              summary: The last backup is 3d 0h 1m 0s old.
+              runbook: docs/monitoring.md#ringkvbackupold
+          - exp_labels: { severity: warning, cluster: killed }
+            exp_annotations:
+              summary: The last backup is 3d 0h 1m 0s old.
+              runbook: docs/monitoring.md#ringkvbackupold

@@ -1,5 +1,6 @@
 //! `ringkv status` and `ringkv watch-status`: requests the status of every node and combines the results.
 
+mod backup;
 mod redundancy;
 
 use std::collections::BTreeMap;
@@ -361,7 +362,8 @@ impl Report {
             })
             .collect();
         json!({"well": self.is_well(), "faults": self.faults(), "slowed": self.slowed(), "catch_ups": self.catch_ups(),
-            "survives_failures": self.survived_failures(), "advice": self.advice(), "nodes": nodes, "shards": shards})
+            "survives_failures": self.survived_failures(), "advice": self.advice(), "backup": self.backup_json(),
+            "nodes": nodes, "shards": shards})
     }
 
     /// Returns the number of user shards that each core of a node leads.
@@ -439,7 +441,7 @@ impl Report {
             println!("{shard:>5}  {leader:>6} {term:>6}  {members:<12}  {}", progress.join("  "));
         }
         println!("{}\n{}", self.level(), self.redundancy());
-        self.advice().iter().for_each(|line| println!("{line}"));
+        self.backup_line().iter().chain(&self.advice()).for_each(|line| println!("{line}"));
         self.catch_ups().iter().for_each(|line| println!("{line}"));
         self.slowed().iter().chain(&self.faults()).for_each(|line| println!("{line}"));
     }

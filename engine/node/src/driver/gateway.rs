@@ -39,6 +39,7 @@ mod sessions;
 use super::meter::Meter;
 use super::{BatchTime, Driver, Mesh, NodeState};
 use crate::access::Guard;
+use crate::cluster::backup::BackupStatus;
 use crate::cluster::level::Level;
 use crate::config::Config;
 pub(crate) use crate::core::OVERLOADED;
@@ -343,6 +344,11 @@ impl Gateway {
     /// Returns the number of expired keys that the node's replicas have removed as leaders.
     pub(crate) fn expired_keys(&self) -> u64 {
         self.driver.core.borrow().expired_keys()
+    }
+
+    /// Returns `None` if the cluster has no backup.
+    pub(crate) fn backup_status(&self) -> Option<BackupStatus> {
+        self.driver.core.borrow().backup_status()
     }
 
     /// Returns the status of the node, as in the binary protocol.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::requests::Requests;
 use crate::cluster::backlog::Backlog;
+use crate::cluster::backup::{BackupStatus, Mode};
 use crate::cluster::routes::Link;
 use crate::core::{Cause, CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
 use crate::driver::cpu::{Cpu, Loop};
@@ -255,6 +256,24 @@ pub(super) fn render_backlog(backlog: &Backlog) -> String {
     let causes =
         Cause::ALL.map(Cause::name).map(|cause| (cause, u8::from(backlog.slowed_by.contains(cause))));
     text.labelled("slowing_writes", "gauge", "1 while writes keep having to wait.", "cause", causes);
+    text.0
+}
+
+/// Returns the families of the backup. They are all 0 if the cluster has none.
+pub(super) fn render_backup(backup: Option<BackupStatus>) -> String {
+    let mut text = Text::default();
+    let modes = [("continuous", Mode::Continuous), ("once", Mode::Once), ("ended", Mode::Ended)];
+    let modes = modes.map(|(name, mode)| (name, u8::from(backup.is_some_and(|it| it.mode == mode))));
+    text.labelled(
+        "backup_mode",
+        "gauge",
+        "1 for the backup's mode: continuous, once or ended.",
+        "mode",
+        modes,
+    );
+    let help = "Last restorable instant, or 0. Use the maximum of all nodes.";
+    let instant = Duration::from_millis(backup.and_then(|it| it.restorable_ms).unwrap_or(0));
+    text.single("backup_restorable_timestamp_seconds", "gauge", help, instant.as_secs_f64());
     text.0
 }
 

@@ -4,6 +4,7 @@
 const SLOTS = 16384, PAUSE_MS = 1000, PATIENCE_MS = 6000;
 const HISTORY_MS = 300_000, STEP_MS = 2000, NOW_SAMPLES = 3; // the plots; the samples of a node that make its present figures
 const LAG_ENTRIES = 500, LAG_LOOKS = 3, SLOW_SECONDS = 0.1, THROTTLED_SHARE = 0.05, CHANGES_MAX = 4096, HOT_KEYS = 10;
+const CONTINUOUS_AGE_MS_MAX = 300_000, BACKUP_AGE_MS_MAX = 2 * 86_400_000; // as in `ringkv status`
 const READS = ["get", "read"], WRITES = ["set", "delete", "write"];
 const FAULTS = ["busy", "unavailable", "timeout", "disk_full", "internal"]; // the errors that no client has caused
 const SLOWED = new Map([["apply", "they arrive faster than the replicas apply them"], ["replication", "they arrive faster than a majority logs them"],
@@ -103,6 +104,20 @@ const isLagging = (shard, node) => (lagging.get(`${shard}/${node}`) || 0) >= LAG
 const isSlow = durations => durations?.count >= 20 && durations.p99 > SLOW_SECONDS;
 
 function list(ids) { return ids.length > 8 ? ids.slice(0, 8).join(", ") + " …" : ids.join(", "); }
+
+// Returns null without a backup. The mode is that in the newest map, and the instant the newest of all nodes, because only
+// leaders hear from a running backup.
+function backupView() {
+  const statuses = [...nodes.values()].map(node => node.status).filter(status => status?.backup !== undefined);
+  const mode = statuses.sort((a, b) => number(b.epoch) - number(a.epoch))[0]?.backup?.mode;
+  if (!mode) return null;
+  const name = mode === "continuous" ? "Continuous backup" : mode === "once" ? "Unfinished backup" : "Backup";
+  const ages = statuses.map(status => status.backup?.age_ms).filter(ms => ms != null).map(number);
+  if (!ages.length) return { text: `${name}: nothing is restorable yet`, isLate: false };
+  const ms = Math.min(...ages), [unit_ms, unit] = ms < 120_000 ? [1000, "s"] : ms < 7_200_000 ? [60_000, "min"] : [3_600_000, "h"];
+  return { text: `${name}: the last restorable instant is ${Math.floor(ms / unit_ms)} ${unit} old`,
+    isLate: ms > (mode === "continuous" ? CONTINUOUS_AGE_MS_MAX : BACKUP_AGE_MS_MAX) };
+}
 
 function alerts(view, sample) {
   const found = [];
@@ -427,7 +442,9 @@ async function round() {
   const sample = summary([...nodes.values()].filter(node => node.figures).map(node => node.samples.slice(-NOW_SAMPLES)));
   const view = shardView();
   watchLag(view);
-  const found = alerts(view, sample);
+  const found = alerts(view, sample), backup = backupView();
+  if (backup?.isLate) found.push(["warn", `${backup.text}. Check the backup process and its log`]);
+  $("backup").textContent = backup?.text ?? "";
   $("name").textContent = `cluster ${visible(cluster.cluster)}, seen from node ${cluster.node} · ${[...nodes.values()].find(n => n.status)?.status.version || ""}`;
   const worst = found.some(([kind]) => kind === "bad") ? "bad" : found.length ? "warn" : "good";
   $("state").textContent = worst === "good" ? "✓ no alerts" : `${worst === "bad" ? "✗" : "!"} ${found.length} alert${found.length > 1 ? "s" : ""}`;

@@ -38,6 +38,7 @@ fn everything() -> String {
         + &render_client_memory(0, 0)
         + &render_slowed(&SlowedWrites::default())
         + &render_backlog(&Backlog::default())
+        + &render_backup(None)
         + &render_links(&[Link { node: 2, reachable: true, relay: None }])
         + &render_values(&ValueFileStats::default())
         + &render_clients(&meters.totals(), &[ShardLoad::default()])
@@ -72,6 +73,18 @@ fn backlog_is_in_seconds_and_names_the_causes() {
     ] {
         assert!(text.lines().any(|it| it == line), "{text}");
     }
+}
+
+#[test]
+fn backup_has_one_mode_and_an_instant_in_seconds() {
+    let values = |backup: Option<BackupStatus>| {
+        let text = render_backup(backup);
+        let samples = text.lines().filter(|line| !line.starts_with('#'));
+        Vec::from_iter(samples.filter_map(|line| line.rsplit(' ').next())).join(" ")
+    };
+    assert_eq!(values(None), "0 0 0 0");
+    let backup = BackupStatus { mode: Mode::Continuous, restorable_ms: Some(2_500), age_ms: Some(1) };
+    assert_eq!(values(Some(backup)), "1 0 0 2.5");
 }
 
 #[test]

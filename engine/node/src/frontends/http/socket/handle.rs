@@ -127,6 +127,7 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         + &metrics::render_client_memory(node.client_memory.bytes(), node.client_memory.closed())
         + &metrics::render_slowed(&node.slowed_writes)
         + &metrics::render_backlog(&gateway.backlog())
+        + &metrics::render_backup(gateway.backup_status())
         + &metrics::render_links(&node.links())
         + &metrics::render_values(&node.value_stats())
         + &metrics::render_clients(&node.meters.totals(), &node.loads.shards())
