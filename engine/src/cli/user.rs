@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use engine_node::access::User;
 use engine_node::access::rules::password_rule;
@@ -13,7 +13,7 @@ use net::protocol::{ClusterOp, Refusal};
 use serde_json::json;
 
 use super::admin::Access;
-use super::{Cluster, Output, namespace};
+use super::{Cluster, Output, Usage, namespace};
 use crate::cli::Client;
 
 /// What client libraries send when they connect, and to find the nodes.
@@ -91,6 +91,8 @@ pub enum Ability {
     Write,
     /// Read the status, the metrics, and the slow log without its arguments.
     Monitor,
+    /// Run `ringkv backup`, which reads all keys, functions and users, with the hashes of their passwords.
+    Backup,
     /// Run all commands, including changes to the cluster and to users.
     Admin,
 }
@@ -110,6 +112,10 @@ impl UserCommand {
     async fn execute(self) -> Result<()> {
         match self {
             UserCommand::Add { user, can, keys, namespaces, certificate_only, password } => {
+                let has_all_keys = keys == ["*"] && namespaces.is_empty();
+                let advice =
+                    "a backup reads all keys; with `--can backup`, leave out --keys and --namespaces";
+                ensure!(has_all_keys || !can.contains(&Ability::Backup), Usage(advice.to_owned()));
                 user.set(rules_of(&can, &keys, &namespaces), false, (!certificate_only).then_some(password))
                     .await
             }
@@ -183,14 +189,21 @@ fn rules_of(can: &[Ability], keys: &[String], namespaces: &[u8]) -> Vec<String> 
         given(Ability::Write, "+@write -function"),
         BASIC_RULES,
         given(Ability::Monitor, "+metrics +slowlog|get +slowlog|len"),
+        given(Ability::Backup, "+backup +acl|list +function|dump +scan +get"),
         given(Ability::Admin, "+@all"),
     ];
     let mut rules = vec!["on".to_owned()];
     rules.extend(commands.iter().flat_map(|rules| rules.split_whitespace()).map(str::to_owned));
     // Some writes, such as GETSET, also return the value.
     let reads = can.contains(&Ability::Read) || can.contains(&Ability::Admin);
-    if reads || can.contains(&Ability::Write) {
-        rules.extend(keys.iter().map(|pattern| format!("{}~{pattern}", if reads { "" } else { "%W" })));
+    let sign = match (reads, can.contains(&Ability::Write), can.contains(&Ability::Backup)) {
+        (true, _, _) | (false, true, true) => Some("~"),
+        (false, true, false) => Some("%W~"),
+        (false, false, true) => Some("%R~"),
+        (false, false, false) => None,
+    };
+    if let Some(sign) = sign {
+        rules.extend(keys.iter().map(|pattern| format!("{sign}{pattern}")));
     }
     if !namespaces.is_empty() {
         rules.push(format!("db={}", namespaces.iter().map(u8::to_string).collect::<Vec<_>>().join(",")));
@@ -234,6 +247,9 @@ fn show(users: &[(String, User)], output: Output) {
 
 #[cfg(test)]
 mod tests {
+    use engine_node::cluster::backup::Registration;
+    use net::protocol::Op;
+
     use super::*;
 
     #[test]
@@ -247,6 +263,21 @@ mod tests {
     fn the_ability_monitor_reads_the_slow_log() {
         let user = User::parse(&rules_of(&[Ability::Monitor], &[], &[]).join(" ")).unwrap();
         assert!(user.check("slowlog|get").is_ok() && user.check("slowlog|reset").is_err());
+    }
+
+    #[test]
+    fn the_ability_backup_suffices_and_changes_nothing_else() {
+        let user = |can: &[Ability]| User::parse(&rules_of(can, &["*".to_owned()], &[]).join(" ")).unwrap();
+        let stop = Op::Cluster(Registration::op(None));
+        for other in [Ability::Backup, Ability::Read, Ability::Write, Ability::Monitor] {
+            assert_eq!(user(&[Ability::Backup, other]).check_op(&stop, 0), Ok(()), "{other:?}");
+        }
+        assert!(user(&[Ability::Read, Ability::Write, Ability::Monitor]).check_op(&stop, 0).is_err());
+        let backup = user(&[Ability::Backup]);
+        assert_eq!(backup.key_rules(), "%R~*");
+        for name in ["set", "del", "flushall", "function|load", "acl|setuser", "manage"] {
+            assert!(backup.check(name).is_err(), "{name}");
+        }
     }
 
     #[test]

@@ -8,10 +8,12 @@ use net::map::ClusterMap;
 use net::protocol::{Access, Op, Program, ProgramCommand, ReadConsistency, Refusal, WriteConsistency};
 
 use crate::access::{Caller, Denial, Guard, User, audit, permission, rules, users};
+use crate::cluster::backup::Registration;
+use crate::cluster::backup::wire::Ask;
 use crate::cluster::level;
 use crate::cluster::topology::{Change, ChangeKind, Recent, digest};
 use crate::config::Protection;
-use crate::core::views::{Export, Position};
+use crate::core::views::{Export, Position, opening};
 use crate::frontends::http::login;
 use crate::machine::ScanPosition;
 use crate::machine::redis::table;
@@ -119,6 +121,34 @@ fn an_export_of_stored_scripts_needs_its_own_permission() {
     assert_eq!(check("+@read ~* db=0", 1), Ok(()));
     assert_eq!(check("+@read ~* db=0", 2), Err(Denial::Command("function|dump")));
     assert_eq!(check("+@read +function|dump ~* db=0", 2), Ok(()));
+}
+
+#[test]
+fn a_backup_needs_all_keys_databases_functions_and_users() {
+    const LEAST: &str = "+backup +acl|list +function|dump +scan +get %R~*";
+    let consistency = ReadConsistency::Stale;
+    let scan = |start: Bytes| Op::Scan { start, end: None, limit: 1, consistency, keys_only: false };
+    let start = ScanPosition { slot: 0, key: Bytes::new() };
+    let view = Position { node: 1, shard: 1, view: 1, last_slot: 0, namespace: 0, start };
+    let ops = [
+        Op::Cluster(Registration::op(None)),
+        Ask::Hold { ms: 1 }.op(1),
+        Ask::Log { after: 0, stored: None, owner: 1, restorable_ms: 0 }.op(1),
+        scan(view.rows_from(Bytes::new())),
+    ];
+    for (rules, expected) in [
+        (LEAST, Ok(())),
+        ("+@all ~app:*", Err(Denial::AllKeys)),
+        ("+@all ~* db=0", Err(Denial::Database(u8::MAX))),
+        ("+@all -acl ~*", Err(Denial::Command("acl|list"))),
+        ("+@all -function ~*", Err(Denial::Command("function|dump"))),
+        ("+@read +manage ~*", Err(Denial::Command("backup"))),
+    ] {
+        for op in &ops {
+            assert_eq!(User::parse(rules).unwrap().check_op(op, 0), expected, "{rules}: {op:?}");
+        }
+    }
+    assert_eq!(User::parse(LEAST).unwrap().check_op(&scan(opening(0)), 0), Ok(()));
 }
 
 #[test]
