@@ -132,11 +132,15 @@ fn packaging_file(name: &str) -> String {
 
 /// Returns the `spec` of an object in `kubernetes.yaml`.
 fn kubernetes(kind: &str) -> Json {
+    spec_in("kubernetes.yaml", kind, "ringkv")
+}
+
+fn spec_in(file: &str, kind: &str, name: &str) -> Json {
     let convert = "puts JSON.generate(YAML.load_stream(ARGV[0]))";
     let mut ruby = Command::new("ruby");
-    let json = printed(ruby.args(["-ryaml", "-rjson", "-e", convert]).arg(packaging_file("kubernetes.yaml")));
+    let json = printed(ruby.args(["-ryaml", "-rjson", "-e", convert]).arg(packaging_file(file)));
     let objects: Vec<Json> = serde_json::from_str(&json).expect("a list");
-    let object = objects.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == "ringkv");
+    let object = objects.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
     object.expect(kind)["spec"].clone()
 }
 
@@ -167,6 +171,21 @@ fn kubernetes_never_takes_two_nodes_at_once() {
     let apart = &rules["requiredDuringSchedulingIgnoredDuringExecution"][0];
     assert_eq!(apart["topologyKey"], "kubernetes.io/hostname");
     assert_eq!(apart["labelSelector"]["matchLabels"], set["template"]["metadata"]["labels"]);
+}
+
+#[test]
+fn kubernetes_runs_one_backup_that_may_reach_the_nodes() {
+    let backup = spec_in("kubernetes-backup.yaml", "Deployment", "ringkv-backup");
+    assert!(backup["replicas"] == 1 && backup["strategy"]["type"] == "Recreate", "{backup}");
+    let labels = &backup["template"]["metadata"]["labels"];
+    let selects = |selector: &Json| {
+        selector.as_object().expect("labels").iter().all(|(name, value)| labels[name] == *value)
+    };
+    assert!(selects(&backup["selector"]["matchLabels"]));
+    assert!(selects(&kubernetes("NetworkPolicy")["ingress"][1]["from"][0]["podSelector"]["matchLabels"]));
+    assert!(!selects(&kubernetes("Service")["selector"]), "the backup is no node");
+    let arguments = backup["template"]["spec"]["containers"][0]["args"].as_array().expect("a list");
+    printed(Command::new(RINGKV).args(arguments.iter().filter_map(Json::as_str)).arg("--help"));
 }
 
 #[test]

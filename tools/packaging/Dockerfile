@@ -13,8 +13,9 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     && tar -C /staged --strip-components=1 -xf /packages/*.tar.gz
 
 FROM debian:bookworm-slim
-# The health check needs curl. Kubernetes needs a numeric user to see that it is not root.
-RUN apt-get update && apt-get install -y --no-install-recommends curl libstdc++6 \
+# The health check needs curl, and a backup to S3 the CA certificates.
+# Kubernetes needs a numeric user to see that it is not root.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 ringkv \
     && useradd --uid 10001 --gid 10001 --home-dir /var/lib/ringkv --shell /usr/sbin/nologin ringkv \
