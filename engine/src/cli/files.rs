@@ -4,7 +4,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, IsTerminal, Seek, SeekFrom, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -80,13 +80,15 @@ pub(super) struct Partial {
 }
 
 impl Partial {
-    /// Creates an empty file beside `target`. Each process has its own, which it locks. A file that is not locked
+    /// Creates an empty, private file beside `target`. Each process has its own, which it locks. A file that is not locked
     /// is left over from a process that was killed, and is used again.
     fn create(target: &Path) -> io::Result<(Partial, File)> {
         for number in 1..=PARTIAL_FILES_MAX {
             let suffix = if number == 1 { ".partial".to_owned() } else { format!(".partial{number}") };
             let path = with_suffix(target, &suffix);
-            let file = match OpenOptions::new().write(true).create(true).truncate(false).open(&path) {
+            // A later change of the mode would not affect a user that has opened the file by then.
+            let opened = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
+            let file = match opened {
                 // It belongs to another user.
                 Err(error) if error.kind() == ErrorKind::PermissionDenied && path.exists() => continue,
                 result => result?,
@@ -177,13 +179,7 @@ impl Sink {
             bail!("{} exists; use --force to replace it", path.display());
         }
         match Partial::create(&target) {
-            Ok((partial, file)) => {
-                if exists {
-                    let permissions = fs::metadata(&target).map(|known| known.permissions());
-                    permissions.and_then(|it| file.set_permissions(it)).with_context(denied)?;
-                }
-                Ok(Sink::Replaced { path: target, partial, file })
-            }
+            Ok((partial, file)) => Ok(Sink::Replaced { path: target, partial, file }),
             // The file may be writable although its folder is not.
             Err(error)
                 if exists
@@ -293,7 +289,7 @@ fn replace(partial: &Path, path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::*;
 
@@ -333,6 +329,16 @@ mod tests {
         drop(Sink::open(Some(&link), true).unwrap());
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
         assert!(Sink::open(Some(folder.path()), true).is_err(), "a folder is no file");
+    }
+
+    #[test]
+    fn output_is_private_from_its_creation() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("file");
+        fs::write(&path, "old").unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
+        let _sink = Sink::open(Some(&path), true).unwrap();
+        assert_eq!(fs::metadata(with_suffix(&path, ".partial")).unwrap().mode() & 0o777, 0o600);
     }
 
     #[test]
