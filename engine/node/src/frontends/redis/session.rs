@@ -416,7 +416,7 @@ pub(super) fn is_about_scripts(spec: &CommandSpec) -> bool {
 fn resolve_foreign(args: &mut [Bytes], error: String) -> Result<&'static CommandSpec, String> {
     let is = |names: &[&str]| names.iter().any(|name| args[0].eq_ignore_ascii_case(name.as_bytes()));
     let advice = if is(&["save", "bgsave", "bgrewriteaof", "lastsave", "sync", "psync"]) {
-        "RingKV has every write on disk, and writes no RDB file; for a backup, run `ringkv dump FILE --all`"
+        "RingKV has every write on disk, and writes no RDB file; for a backup, run `ringkv backup create`"
     } else if is(&["replicaof", "slaveof"]) {
         "RingKV cannot follow a Redis server; import its snapshot with `ringkv load --rdb FILE`"
     } else if is(&["migrate"]) {

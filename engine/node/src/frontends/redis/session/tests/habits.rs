@@ -87,6 +87,7 @@ fn commands_that_move_or_save_data_work_or_name_a_substitute() {
     );
     for line in ["SAVE", "bgsave SCHEDULE", "SYNC", "PSYNC ? -1", "MIGRATE host 1 k 0 1"] {
         let error = client.error(line);
-        assert!(error.starts_with("ERR unknown command") && error.contains("`ringkv dump"), "{error}");
+        let substitute = if line.starts_with("MIGRATE") { "`ringkv dump`" } else { "`ringkv backup create`" };
+        assert!(error.starts_with("ERR unknown command") && error.contains(substitute), "{error}");
     }
 }
