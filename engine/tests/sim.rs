@@ -7,6 +7,8 @@ use engine::sim::{self, Options};
 
 /// Seeds that found a bug, each with a description.
 const SEEDS: &str = include_str!("seeds.txt");
+/// These have a backup, apart from every tenth one.
+const BACKUP_SEEDS: std::ops::Range<u64> = 7_000_001..7_000_500;
 
 fn must_pass(seed: u64) {
     if let Some(failure) = sim::run(&Options::new(seed)).failure {
@@ -61,7 +63,7 @@ fn other_seeds_pass() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let mut hashes = Vec::new();
-    for seed in [1, 2, 3, 4, 5, 6] {
+    for seed in [1, 2, 3, 4, 5, 6, BACKUP_SEEDS.start] {
         let (once, added) = sim::run_with_counts(&Options::new(seed));
         let (again, added_again) = sim::run_with_counts(&Options::new(seed));
         assert_eq!((once.hash, once.counts, added), (again.hash, again.counts, added_again), "seed {seed}");
@@ -69,7 +71,7 @@ fn the_same_seed_gives_the_same_run() {
     }
     hashes.sort_unstable();
     hashes.dedup();
-    assert_eq!(hashes.len(), 6, "every seed is another world");
+    assert_eq!(hashes.len(), 7, "every seed is another world");
 }
 
 #[test]
@@ -101,6 +103,17 @@ fn faults_do_happen() {
         "followers fall behind, and writes wait at gates: {added:?}"
     );
     assert!(added.computed > 200, "leaders compute updates of cold keys: {added:?}");
+}
+
+#[test]
+fn backups_are_restored() {
+    let mut added = sim::AddedCounts::default();
+    for seed in BACKUP_SEEDS.filter(|seed| !seed.is_multiple_of(10)).take(24) {
+        let (report, counts) = sim::run_with_counts(&Options::new(seed));
+        assert!(report.failure.is_none(), "{}", report.failure.map(|it| it.text).unwrap_or_default());
+        added.add(&counts);
+    }
+    assert!(added.cuts_restored > 24 && added.cuts_through_parent > 0 && added.backup_gaps > 0, "{added:?}");
 }
 
 /// Every tenth seed has overload instead of faults. These have one scenario each.
@@ -240,6 +253,24 @@ fn stale_caches_are_found() {
     use raft::mutation::AddedMutation::{CacheKeepsRemovedKey, CacheMissesMove};
     must_find(CacheKeepsRemovedKey, 1..=60, "a cache equals the stored state");
     must_find(CacheMissesMove, 1..=60, "a cache equals the stored state");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_backups_can_fail() {
+    use raft::mutation::AddedMutation;
+    for (mutation, property) in [
+        (AddedMutation::CutIgnoresCommit, "a cut is an instant of the run"),
+        (AddedMutation::CutRoundsOverlap, "a cut is an instant of the run"),
+        (AddedMutation::CutByDeposedLeader, "a cut is an instant of the run"),
+        (AddedMutation::ShipUncommitted, "a backup gets only committed entries"),
+        (AddedMutation::StoredBeforeDurable, "a leader hears only of durable entries as stored"),
+        (AddedMutation::BaseWithoutSessions, "a listed cut can be restored"),
+        (AddedMutation::CutOmitsChild, "a cut has each slot once"),
+        (AddedMutation::PruneParent, "a listed cut can be restored"),
+    ] {
+        must_find(mutation, BACKUP_SEEDS.filter(|seed| !seed.is_multiple_of(10)), property);
+    }
 }
 
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.

@@ -12,6 +12,7 @@
 //!   overload   runs with more writes than the cluster can apply; costs sets the speed of each core
 //!   links      single links that stay broken, and the routes of each node around them
 //!   users      an operator who adds and removes users, and the watch of each node over them
+//!   backup     a backup process with its store, and restores of its cuts
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
 //! ```
@@ -19,6 +20,7 @@
 //! Invariant: a run depends only on its seed and options. Nothing here reads a clock, and nothing iterates
 //! over a hash table in an order that could matter.
 
+mod backup;
 mod bursts;
 mod chaos;
 mod client;
@@ -68,6 +70,7 @@ use raft::testing::checker::Violation;
 use crate::machine::{Machine, SessionLimits};
 use crate::store::StorageEngine;
 
+pub use backup::BACKUP_SEEDS;
 pub use plan::{Plan, SECOND};
 
 /// Options of one run.
@@ -196,6 +199,12 @@ pub struct AddedCounts {
     pub values_damaged: u64,
     /// Committed entries with the results of a program that their leader has computed.
     pub computed: u64,
+    /// Cuts of a backup that were restored.
+    pub cuts_restored: u64,
+    /// Those of them in which a shard was restored from the base of its parent.
+    pub cuts_through_parent: u64,
+    /// Gaps in the entries of a backup.
+    pub backup_gaps: u64,
 }
 
 impl AddedCounts {
@@ -212,6 +221,9 @@ impl AddedCounts {
         self.backlog_reports += other.backlog_reports;
         self.values_damaged += other.values_damaged;
         self.computed += other.computed;
+        self.cuts_restored += other.cuts_restored;
+        self.cuts_through_parent += other.cuts_through_parent;
+        self.backup_gaps += other.backup_gaps;
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod acknowledgement;
 mod commitment;
+mod commits;
 mod computed;
 mod cursors;
 mod exactly_once;
@@ -36,6 +37,7 @@ use computed::Sent;
 use mirror::Mirror;
 
 pub use acknowledgement::Claim;
+pub use commits::Commits;
 pub use reference::Execution;
 pub use stale_reads::StaleRead;
 
@@ -79,6 +81,7 @@ pub struct Shared {
     sent: Sent,
     /// What the committed entries contain.
     pub tally: Tally,
+    pub commits: Commits,
     /// Child shards of recent splits that are not registered yet.
     cut_off: Vec<(u32, Shard)>,
     /// News: the number of replicas that became leader.
@@ -365,7 +368,9 @@ impl Shard {
                     shared.has_conf_change = true;
                     self.last_conf_change = index;
                 }
-                if let Some((into, reference)) = self.reference.split_by(entry) {
+                let child = self.reference.split_by(entry);
+                shared.commits.record(replica.id.shard, entry, child.as_ref().map(|(into, _)| *into));
+                if let Some((into, reference)) = child {
                     shared.cut_off.push((into, Shard::new(self.commitment.of_cut_off(), reference)));
                 }
                 self.reference.apply(entry, shared)?;

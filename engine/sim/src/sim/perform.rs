@@ -200,6 +200,9 @@ impl World {
         if origin.connection == super::stalls::CONNECTION {
             return self.on_list_reply(&reply);
         }
+        if origin.connection == super::backup::CONNECTION {
+            return self.send_backup_reply(reply);
+        }
         self.end_wait(reply.id);
         self.check_reply(place, &reply)?;
         self.check_nearly_full(&reply)?;

@@ -15,6 +15,7 @@ mod image;
 mod lookups;
 mod renames;
 mod values;
+mod view;
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,7 @@ use super::plan::Values;
 use super::rng::{Rng, hash_bytes};
 use crate::store::values::cache::follow_flush;
 use crate::store::values::findings::Findings;
-use crate::store::values::ledger::{Lease, Leases, Ledger};
+use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::repair::{self, Held, Wanted};
 use crate::store::values::separate::Separated;
@@ -138,18 +139,6 @@ impl Content {
         };
         let load = |key: &[u8]| self.load(key, &self.renamed(key).unwrap_or_else(|| items[key].clone()));
         self.young.scan(start..end, limit, bytes_max, keys, load)
-    }
-}
-
-/// The content at one point in time.
-struct View {
-    content: Content,
-    _lease: Lease,
-}
-
-impl StateView for View {
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
-        self.content.scan(start, end, limit, bytes_max)
     }
 }
 
@@ -500,7 +489,7 @@ impl StorageEngine for SimEngine {
     }
 
     fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
-        Ok(Some(Arc::new(View { _lease: self.leases.take(), content: self.live()?.content.clone() })))
+        Ok(Some(Arc::new(view::View::of(self)?)))
     }
 
     fn create_checkpoint(&self, path: &Path) -> Result<Applied, StoreError> {
@@ -582,6 +571,18 @@ mod tests {
             engine.applied().unwrap().index
         };
         assert_eq!((0..30).map(after_crash).collect::<std::collections::BTreeSet<_>>(), [0, 1, 2].into());
+    }
+
+    #[test]
+    fn a_view_has_all_keys_and_their_index() {
+        let engine = SimEngine::plain();
+        put(&engine, 1, "\0stored", Some("1"));
+        engine.flush().unwrap();
+        put(&engine, 2, "\u{5}young", Some("2"));
+        let view = engine.view().unwrap().unwrap();
+        put(&engine, 3, "later", Some("3"));
+        let rows = view.scan(b"", &[u8::MAX], 9, 99).unwrap().items.len();
+        assert_eq!((rows, view.applied_index().unwrap()), (2, Some(2)));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use net::protocol::{Reply, Request};
 
+use super::backup::{self, Backup};
 use super::bursts::Burst;
 use super::chaos::Chaos;
 use super::client::Timer;
@@ -68,6 +69,8 @@ pub enum Happening {
     Cost,
     /// A timer of the clients of an overloaded cluster fires.
     Load(overload::Step),
+    /// The backup process or its store continues.
+    Backup(backup::Step),
 }
 
 /// A core of one process of a node.
@@ -132,6 +135,7 @@ pub struct World {
     pub(super) users: Users,
     pub(super) routers: Routers,
     pub(super) growth: Growth,
+    pub(super) backup: Backup,
     pub(super) load: overload::Clients,
     /// The interpreter of all cores, once a script has run.
     pub(super) runner: Option<Runner>,
@@ -171,6 +175,7 @@ impl World {
         let overload = Overload::draw(seed, &mut plan);
         let growth = Growth::draw(seed, &mut plan);
         let has_stalls = super::stalls::draw(seed, &mut plan);
+        let backup = Backup::draw(seed, &mut plan, overload.is_some());
         let map = placement::cluster_map(&configuration(&plan));
         let founders: Vec<_> = map.shards.iter().map(|info| placement::founders(&map, info.id)).collect();
         let stream = |name| Rng::new(seed, name);
@@ -209,6 +214,7 @@ impl World {
             load: overload::Clients::default(),
             runner: None,
             growth,
+            backup,
             oracle: Oracle::new(nodes.len(), &founders, plan.sessions.limits),
             nodes,
             streams,
@@ -243,6 +249,7 @@ impl World {
         self.plan_costs();
         self.begin_workload();
         self.plan_train();
+        self.begin_backup();
         self.run_until(self.setup.plan.length)?;
         self.fill_disks()?;
         self.converge()
@@ -342,6 +349,7 @@ impl World {
             Happening::Chaos(chaos) => return self.on_chaos(chaos),
             Happening::Cost => self.change_cost(),
             Happening::Load(step) => return self.on_load_step(step),
+            Happening::Backup(step) => return self.on_backup_step(step),
         }
         Ok(())
     }
@@ -544,6 +552,7 @@ impl World {
             core.log().check_invariants();
             core.replicas().for_each(|replica| replica.raft.check_invariants());
         }
+        self.oracle.shared.commits.now = self.now;
         self.oracle.observe(node.id, core, &slot.disk)?;
         self.follow_executions()?;
         (0..std::mem::take(&mut self.oracle.shared.elections)).for_each(|_| self.on_elected(place.node));

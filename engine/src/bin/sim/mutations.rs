@@ -8,6 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use engine_sim::sim::BACKUP_SEEDS;
 use raft::mutation::{ALL, ALL_ADDED, set, set_added};
 
 use super::{Arguments, jobs};
@@ -56,6 +57,18 @@ const ELSEWHERE: &[(&str, &str)] = &[
         "resume-on-later-state",
         "found by a_lookup_never_returns_a_later_state of engine/rocks; here engines have no tables",
     ),
+];
+
+/// Bugs that only a run with a backup can find. The search for them begins among [`BACKUP_SEEDS`].
+const OF_BACKUPS: &[&str] = &[
+    "cut-ignores-commit",
+    "cut-rounds-overlap",
+    "cut-by-deposed-leader",
+    "ship-uncommitted",
+    "stored-before-durable",
+    "base-without-sessions",
+    "cut-omits-child",
+    "prune-parent",
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {
@@ -127,6 +140,8 @@ fn line(row: &Row) -> String {
 
 fn look_for(name: &'static str, arguments: &Arguments) -> io::Result<Row> {
     let (from, seeds, seeds_max) = (arguments.seed_from, arguments.seeds.unwrap_or(50), arguments.seeds_max);
+    let is_moved = OF_BACKUPS.contains(&name) && !BACKUP_SEEDS.contains(&from);
+    let from = if is_moved { BACKUP_SEEDS.start + from % 500_000 } else { from };
     let mut row = Row { name, first: None, found: 0, run: 0 };
     let (mut seed, mut end) = (from, from + seeds);
     while seed < end {
