@@ -88,7 +88,9 @@ impl Backups {
         let (shard, log) = (replica.id.shard, replica.log());
         let committed = match AddedMutation::ShipUncommitted.is_active() {
             true => log.last_index(),
-            false => replica.raft.committed().min(log.last_index()),
+            false if replica.raft.is_leader() => replica.raft.committed().min(log.last_index()),
+            // Until the turn ends, a follower's log may have entries that committed ones have replaced.
+            false => replica.raft.applied().min(log.last_index()),
         };
         if after >= committed {
             return Ok(reply((origin, id, committed), Ok(Vec::new()), epoch));
