@@ -94,10 +94,9 @@ impl Rebuild {
 
     /// True if it needs nothing of the log object with this header, nor of an earlier one.
     pub fn is_past(&self, header: &Header) -> bool {
-        self.wanted()
-            .next()
-            .and_then(|shard| header.shard(shard)?.last)
-            .is_none_or(|last| last <= self.applied)
+        let shard = self.wanted().next().and_then(|shard| header.shard(shard));
+        // A parent has no last entry after a gap, but its child still needs the earlier ones.
+        shard.is_none_or(|shard| shard.last.is_some_and(|last| last <= self.applied))
     }
 
     /// Applies what it needs of the entries of one log object, which are given by shard.
