@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use std::mem::take;
 
 use engine_base::width::{u64_of, usize_of};
+use engine_machine::cluster::backup::ENTRY;
 use engine_machine::cluster::backup::wire::{Ask, Told};
 use engine_machine::machine::command::SplitEntry;
 use net::ClientError;
@@ -257,8 +258,10 @@ impl Shipper {
             }
             CallId::Map => {
                 self.map_due_at = Some(now + MAP_PAUSE_MS);
+                // A node hides all users, and so the registration, from a client that has just lost its permission.
                 if let Ok(Answer::ClusterMap(map)) = reply
                     && map.epoch >= self.map.epoch
+                    && map.users.contains_key(ENTRY)
                 {
                     self.map = map;
                 }
