@@ -14,7 +14,7 @@ use clap::Args;
 use engine_backup::Damage;
 use engine_backup::catalog::{Catalog, Unrestorable};
 use engine_backup::header::Header;
-use engine_backup::names::{DESCRIPTOR, LogName};
+use engine_backup::names::{BASES, DESCRIPTOR, LOGS, LogName, MARKS};
 use engine_backup::seal::{Descriptor, FORMAT, Key, START_BYTES, Seal};
 use engine_backup::section::MAIN;
 use engine_node::host::files;
@@ -194,8 +194,10 @@ impl Location {
     }
 
     async fn list(&self) -> Result<Vec<(String, u64)>> {
-        let listed =
-            self.store.list(None).map_ok(|object| (object.location.into(), object.size)).try_collect().await;
+        // The root of a disk also has `lost+found`, which only root can read.
+        let folders = [BASES, LOGS, MARKS].map(|folder| self.store.list(Some(&Name::from(folder))));
+        let objects = stream::iter(folders).flatten().map_ok(|it| (String::from(it.location), it.size));
+        let listed = objects.try_collect::<Vec<_>>().await;
         listed.map_err(|error| without_secrets(&error).context(format!("cannot list {self}")))
     }
 
