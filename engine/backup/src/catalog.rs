@@ -1,7 +1,7 @@
 //! What the names of the objects of a backup say: the restorable instants, and the objects that they do not need.
 //!
 //! Invariants:
-//! - a process that was replaced may still store some objects. They do not count from the first sequence of its successor on;
+//! - a process that was replaced may still store some objects. Only those count that its successors have continued;
 //! - an instant is listed only if all log objects that it needs exist. A base is complete before a header names it, and is
 //!   deleted after the log objects that need it. So an interrupted upload or pruning never makes the list wrong.
 
@@ -57,12 +57,14 @@ impl Catalog {
             catalog.bytes += bytes;
         }
         logs.sort_unstable_by_key(|log| (Reverse(log.name.owner), log.name.sequence));
-        let mut end = u64::MAX;
+        let (mut end, mut owner_max) = (u64::MAX, u64::MAX);
         for of_owner in logs.chunk_by(|one, next| one.name.owner == next.name.owner) {
-            let (valid, void) = of_owner.split_at(of_owner.partition_point(|log| log.name.sequence < end));
+            let counts = |log: &Log| log.name.owner <= owner_max && log.name.sequence < end;
+            let (valid, void) = of_owner.split_at(of_owner.partition_point(counts));
             catalog.logs.extend(valid);
             catalog.void.extend(void.iter().map(|log| log.name));
-            end = end.min(of_owner[0].name.sequence);
+            (end, owner_max) =
+                valid.first().map_or((end, owner_max), |it| (it.name.sequence, it.name.follows));
         }
         catalog.logs.sort_unstable_by_key(|log| log.name);
         catalog.marks.sort_unstable();
@@ -132,6 +134,11 @@ impl Catalog {
         (last.map_or(end, |last| last.sequence) + 1, last)
     }
 
+    /// Returns [`LogName::follows`] for a process that begins with this sequence.
+    pub fn owner_before(&self, sequence: u64) -> u64 {
+        self.logs.iter().rfind(|log| log.name.sequence < sequence).map_or(0, |log| log.name.owner)
+    }
+
     /// Returns the objects that no instant of the last `keep_ms` before the newest one needs. Each group may be deleted only
     /// after those before it.
     pub fn prunable(&self, keep_ms: u64) -> [Vec<String>; 3] {
@@ -143,9 +150,11 @@ impl Catalog {
         let first_ms = self.restorable().find(|log| log.needs >= needed).map_or(0, |log| log.first_ms);
         let marks = self.marks.iter().filter(|mark| mark.wall_ms < first_ms).map(Mark::to_string);
         let logs = self.logs.iter().map(|log| log.name).filter(|log| log.sequence < needed);
+        // A later one may count again, if a process has continued it and has stored nothing yet.
+        let void = self.void.iter().filter(|log| log.sequence < needed);
         let parts = self.parts.iter().filter(|(base, _)| base.sequence < needed);
         [
-            marks.chain(self.void.iter().map(LogName::to_string)).collect(),
+            marks.chain(void.map(LogName::to_string)).collect(),
             logs.map(|log| log.to_string()).collect(),
             parts.map(|(_, name)| name.clone()).collect(),
         ]
@@ -158,7 +167,14 @@ mod tests {
 
     /// Its cuts are at 10,000 times its sequence, and a second later.
     fn log(sequence: u64, owner: u64, needs: u64) -> LogName {
-        LogName { sequence, owner, needs, first_ms: sequence * 10_000, last_ms: sequence * 10_000 + 1000 }
+        LogName {
+            sequence,
+            owner,
+            follows: u64::from(owner > 1),
+            needs,
+            first_ms: sequence * 10_000,
+            last_ms: sequence * 10_000 + 1000,
+        }
     }
 
     fn catalog(logs: impl IntoIterator<Item = LogName>, others: &[String]) -> Catalog {
@@ -192,6 +208,13 @@ mod tests {
         assert_eq!((continued.find(None), continued.next().0), (Ok(log(2, 5, 1)), 3));
         let lost = catalog([1, 3, 4, 5, 6, 7].map(|sequence| log(sequence, 1, 1)), &[]);
         assert_eq!(lost.next(), (8, None), "the missing object may still be found");
+    }
+
+    #[test]
+    fn late_object_of_a_skipped_process_does_not_count() {
+        let catalog = catalog([log(1, 1, 1), log(2, 1, 1), log(2, 5, 1), log(3, 7, 1)], &[]);
+        assert_eq!(Vec::from_iter(catalog.logs.iter().map(|log| log.name.owner)), [1, 1, 7]);
+        assert_eq!([1, 3, 4].map(|sequence| catalog.owner_before(sequence)), [0, 1, 7]);
     }
 
     #[test]

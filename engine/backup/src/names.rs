@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! ringkv-backup.json                                 see `seal::Descriptor`
-//! log/SEQUENCE-OWNER-NEEDS-FIRST_MS-LAST_MS          the times are those of its cuts, or 0
+//! log/SEQUENCE-OWNER-FOLLOWS-NEEDS-FIRST_MS-LAST_MS  the times are those of its cuts, or 0
 //! base/SEQUENCE-OWNER-NUMBER-PART
 //! mark/MS-NAME                                       without content
 //! ```
@@ -24,6 +24,8 @@ pub struct LogName {
     /// Counts from 1, across all processes.
     pub sequence: u64,
     pub owner: u64,
+    /// The owner of the object before the first one of this process; 0 if there is none.
+    pub follows: u64,
     /// The lowest sequence of the log objects and bases that this object and later ones depend on.
     pub needs: u64,
     pub first_ms: u64,
@@ -32,8 +34,8 @@ pub struct LogName {
 
 impl LogName {
     pub fn parse(name: &str) -> Option<LogName> {
-        let [sequence, owner, needs, first_ms, last_ms] = numbers(name, LOGS)?;
-        let parsed = LogName { sequence, owner, needs, first_ms, last_ms };
+        let [sequence, owner, follows, needs, first_ms, last_ms] = numbers(name, LOGS)?;
+        let parsed = LogName { sequence, owner, follows, needs, first_ms, last_ms };
         ((1..=sequence).contains(&needs) && sequence < u64::MAX && parsed.to_string() == name)
             .then_some(parsed)
     }
@@ -45,8 +47,8 @@ impl LogName {
 
 impl fmt::Display for LogName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let LogName { sequence, owner, needs, first_ms, last_ms } = self;
-        write!(f, "{LOGS}/{sequence:012}-{owner}-{needs}-{first_ms}-{last_ms}")
+        let LogName { sequence, owner, follows, needs, first_ms, last_ms } = self;
+        write!(f, "{LOGS}/{sequence:012}-{owner}-{follows}-{needs}-{first_ms}-{last_ms}")
     }
 }
 
@@ -114,8 +116,8 @@ mod tests {
 
     #[test]
     fn names_keep_their_form() {
-        let log = LogName { sequence: 12, owner: 3, needs: 4, first_ms: 500, last_ms: 600 };
-        assert_eq!(LogName::parse("log/000000000012-3-4-500-600"), Some(log));
+        let log = LogName { sequence: 12, owner: 3, follows: 2, needs: 4, first_ms: 500, last_ms: 600 };
+        assert_eq!(LogName::parse("log/000000000012-3-2-4-500-600"), Some(log));
         let base = BaseName { sequence: 4, owner: 3, number: 2 };
         assert_eq!(base.part(7), "base/000000000004-3-2-000007");
         assert_eq!(BaseName::of_part(&base.part(7)), Some(base));
@@ -125,7 +127,7 @@ mod tests {
     #[test]
     fn other_files_are_not_taken_for_objects() {
         for name in
-            ["log/12-3-4-500-600", "log/000000000012-3-13-0-0", "log/000000000012-3-4-0-0.bak", "log/"]
+            ["log/12-3-2-4-500-600", "log/000000000012-3-2-13-0-0", "log/000000000012-3-2-4-0-0.bak", "log/"]
         {
             assert_eq!(LogName::parse(name), None, "{name}");
         }

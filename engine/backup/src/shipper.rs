@@ -43,7 +43,8 @@ const BASES_MAX: usize = 2;
 const CUTS_MAX: usize = 512;
 /// Time after a log object from which the next one is due if there is a cut for it. Without one, it is due after twice that.
 const OBJECT_MS: u64 = 3000;
-const FAILED_BASE_PAUSE_MS: u64 = 2000;
+/// Limits on the pause after a failed base. It doubles if parts were stored, because each attempt stores them again.
+const FAILED_BASE_PAUSE_MS: (u64, u64) = (2000, 3_600_000);
 const MAP_PAUSE_MS: u64 = 250;
 /// Bases are renewed when the entries since then exceed all bases by this factor. That bounds the work of a restore.
 const RENEWAL_FACTOR: u64 = 4;
@@ -81,6 +82,7 @@ pub struct Start {
     pub map: ClusterMap,
     /// See [`Catalog::next`](crate::catalog::Catalog::next).
     pub sequence: u64,
+    pub follows: u64,
     pub last: Option<Header>,
     /// The time of the backup's last cut; 0 if there is none.
     pub restorable_ms: u64,
@@ -159,6 +161,7 @@ struct Upload {
 pub struct Shipper {
     settings: Settings,
     owner: u64,
+    follows: u64,
     map: ClusterMap,
     /// The highest epoch that a node has reported, and the time of the next request for the map; `None` during one.
     heard_epoch: u64,
@@ -173,6 +176,8 @@ pub struct Shipper {
     fetched_cuts: usize,
     jobs: Vec<Job>,
     bases_begun: u64,
+    /// Parts of failed bases that are still being stored.
+    abandoned_puts: u32,
     /// The next log object: its sequence, the size of its entries, and whether it has any or a new base.
     sequence: u64,
     open_bytes: u64,
@@ -189,12 +194,13 @@ pub struct Shipper {
 
 impl Shipper {
     pub fn new(settings: Settings, start: Start, now: u64) -> Shipper {
-        let Start { owner, map, sequence, last, restorable_ms } = start;
+        let Start { owner, map, sequence, follows, last, restorable_ms } = start;
         let first = || Header { shards: vec![Shard::default(); map.shards.len() - 1], ..Header::default() };
         let header = Header { cuts: Vec::new(), ..last.unwrap_or_else(first) };
         Shipper {
             settings,
             owner,
+            follows,
             heard_epoch: map.epoch,
             map,
             map_due_at: Some(now),
@@ -205,6 +211,7 @@ impl Shipper {
             fetched_cuts: 0,
             jobs: Vec::new(),
             bases_begun: 0,
+            abandoned_puts: 0,
             sequence,
             open_bytes: 0,
             is_changed: false,
@@ -273,9 +280,13 @@ impl Shipper {
     pub fn on_stored(&mut self, id: PutId) {
         match id {
             PutId::Part(number) => {
-                self.jobs.iter_mut().filter(|job| job.base.name.number == number).for_each(Job::on_stored);
+                match self.jobs.iter_mut().find(|job| job.base.name.number == number) {
+                    Some(job) => job.puts -= 1,
+                    None => self.abandoned_puts -= 1,
+                }
                 for Job { shard, base, .. } in self.jobs.extract_if(.., |job| job.is_complete()) {
                     (self.header.shards[usize_of(shard - 1)].newer, self.is_changed) = (Some(base), true);
+                    self.tails[usize_of(shard - 1)].base_pause_ms = 0;
                     self.effects.push(Effect::Notice(Notice::BaseStored { shard, bytes: base.bytes }));
                 }
             }
@@ -372,8 +383,14 @@ impl Shipper {
         cuts.retain(|cut| self.header.reaches(cut));
         let time = |cut: Option<&Cut>| cut.map_or(0, |cut| cut.wall_ms);
         let (first_ms, last_ms) = (time(cuts.first()), time(cuts.last()));
-        let name =
-            LogName { sequence: self.sequence, owner: self.owner, needs: self.needs(), first_ms, last_ms };
+        let name = LogName {
+            sequence: self.sequence,
+            owner: self.owner,
+            follows: self.follows,
+            needs: self.needs(),
+            first_ms,
+            last_ms,
+        };
         let ClusterMap { epoch, level, users, .. } = &self.map;
         let header =
             Header { epoch: *epoch, level: *level, users: users.clone(), cuts, ..self.header.clone() };
@@ -470,7 +487,8 @@ impl Shipper {
         let Settings { renewal_ms: (age_ms_min, age_ms_max), renewal_bytes_min, base_bytes_per_s, .. } =
             self.settings;
         let (wall_ms, log_bytes) = (self.cutter.wall_ms, self.header.log_bytes);
-        if self.jobs.len() >= if base_bytes_per_s.is_some() { 1 } else { BASES_MAX } || wall_ms == 0 {
+        let jobs_max = if base_bytes_per_s.is_some() { 1 } else { BASES_MAX };
+        if self.jobs.len() >= jobs_max || self.abandoned_puts > 0 || wall_ms == 0 {
             return;
         }
         let base_of = |shard: &Shard| shard.chain.as_ref().map(|chain| chain.base);
@@ -506,7 +524,11 @@ impl Shipper {
     /// Gives up the base that is being read of a shard. Pruning deletes its parts.
     fn end_base(&mut self, shard: u32, now: u64) {
         for mut job in self.jobs.extract_if(.., |job| job.shard == shard) {
-            self.tails[usize_of(shard - 1)].base_due_at = now + FAILED_BASE_PAUSE_MS;
+            let tail = &mut self.tails[usize_of(shard - 1)];
+            let pause_ms = tail.base_pause_ms * if job.base.parts > 0 { 2 } else { 1 };
+            tail.base_pause_ms = pause_ms.clamp(FAILED_BASE_PAUSE_MS.0, FAILED_BASE_PAUSE_MS.1);
+            tail.base_due_at = now + tail.base_pause_ms;
+            self.abandoned_puts += job.puts;
             self.effects.extend(job.close());
         }
     }

@@ -133,7 +133,7 @@ impl Backup {
             Backup::Prune { place, keep, dry_run } => {
                 let location = place.open()?;
                 location.existing().await?;
-                let objects = location.prune(keep.keep, dry_run).await?;
+                let objects = location.prune(&location.catalog().await?, keep.keep, dry_run).await?;
                 let verb = if dry_run { "would delete" } else { "deleted" };
                 place.output.show(&json!({ "objects": objects, "dry_run": dry_run }), || {
                     format!("{verb} {objects} objects")

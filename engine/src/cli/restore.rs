@@ -150,6 +150,14 @@ impl Restore {
         let cut = header.cuts.iter().rfind(|cut| until_ms.is_none_or(|ms| cut.wall_ms <= ms));
         let source =
             Source { backup: *id, log, cut: cut.with_context(|| format!("{log} lacks its cut"))?.clone() };
+        // A process that was replaced at that moment may have stored the cut of a mark.
+        let mark =
+            catalog.marks.iter().find(|mark| Some(&*mark.name) == self.until.as_deref().map(str::trim));
+        ensure!(
+            mark.is_none_or(|mark| mark.wall_ms == source.cut.wall_ms),
+            "the instant of this mark is lost; the last one before it is {}",
+            instant(source.cut.wall_ms)
+        );
         // A damaged object must not block the times before it.
         let mut newest = header;
         for later in

@@ -36,7 +36,8 @@ pub(super) struct Job {
     failures: u32,
     rows: Vec<Row>,
     rows_bytes: u64,
-    puts: u32,
+    /// Number of parts that are being stored.
+    pub puts: u32,
 }
 
 impl Job {
@@ -118,10 +119,6 @@ impl Job {
             effects.extend(self.close());
         }
         Ok(())
-    }
-
-    pub fn on_stored(&mut self) {
-        self.puts -= 1;
     }
 
     pub fn is_complete(&self) -> bool {

@@ -20,8 +20,9 @@ pub(super) struct Tail {
     pub due_at: u64,
     /// The time of the leader's last answer.
     pub answered_at: Option<u64>,
-    /// The time before which no base is begun.
+    /// The time before which no base is begun, and the pause after the last failed one.
     pub base_due_at: u64,
+    pub base_pause_ms: u64,
     /// The `after` of the request in flight.
     asked: Option<u64>,
     /// While the leader lacks the next entry: the nodes that may have it, and whether one has had entries.

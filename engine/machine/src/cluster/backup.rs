@@ -17,6 +17,8 @@ pub const NAME: &str = "backup";
 /// Its name among the users of a map.
 pub const ENTRY: &str = ":backup";
 const OFF: &str = "off";
+/// The prefix of a value that only changes the record of the present owner.
+const UPDATE: &str = "update ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -57,6 +59,11 @@ impl Registration {
         Assignment::new(NAME, registration.map_or_else(|| OFF.to_owned(), Registration::text)).op()
     }
 
+    /// Returns the request that stores a new mode or instant, unless this process was fenced.
+    pub fn update(self) -> ClusterOp {
+        Assignment::new(NAME, format!("{UPDATE}{}", self.text())).op()
+    }
+
     fn text(self) -> String {
         serde_json::to_string(&self).expect("plain data can be written")
     }
@@ -68,12 +75,18 @@ pub(super) fn change(map: &ClusterMap, value: &str) -> Result<Option<ChangeKind>
     if value == OFF {
         return Ok(entry(None).filter(|_| map.users.contains_key(ENTRY)));
     }
-    let Ok(new) = serde_json::from_str::<Registration>(value) else {
+    let update = value.strip_prefix(UPDATE);
+    let Ok(mut new) = serde_json::from_str::<Registration>(update.unwrap_or(value)) else {
         return Err(Refusal::Invalid { why: "use `ringkv backup` to start or stop a backup".to_owned() });
     };
-    let why = match (Registration::of(map).map(|(it, _)| it), new.mode) {
-        (Some(known), _) if known == new => return Ok(None),
-        (known, Mode::Ended) if known.is_none_or(|it| it.process != new.process) => return Ok(None),
+    let (known, owner) = Registration::of(map).unzip();
+    // A backup to a new location may fail, and the last one is still there.
+    new.restorable_ms = new.restorable_ms.max(known.map_or(0, |it| it.restorable_ms));
+    if let Some(created) = owner.filter(|_| known.is_some_and(|it| it.process == new.process)) {
+        return Ok(entry(Some(UserInfo { created, rules: new.text() })).filter(|_| known != Some(new)));
+    }
+    let why = match (known, new.mode) {
+        _ if update.is_some() => return Ok(None),
         (Some(Registration { mode: Mode::Continuous, .. }), Mode::Once) => {
             "the cluster has a continuous backup; name an instant of it with `ringkv backup mark`, or end it with \
              `ringkv backup stop`"
@@ -123,7 +136,11 @@ mod tests {
 
     /// Returns the owner afterwards, counted from the first epoch.
     fn register(map: &mut ClusterMap, registration: Option<Registration>) -> Result<Option<u64>, String> {
-        let request = Assignment::of(&Registration::op(registration)).unwrap();
+        send(map, &Registration::op(registration))
+    }
+
+    fn send(map: &mut ClusterMap, op: &ClusterOp) -> Result<Option<u64>, String> {
+        let request = Assignment::of(op).unwrap();
         if let Some(what) = request.change(map, 3).map_err(|refusal| refusal.to_string())? {
             Change { epoch: map.epoch + 1, what }.apply(map).unwrap();
         }
@@ -138,7 +155,10 @@ mod tests {
         assert_eq!(register(map, process(Mode::Continuous, 1, 11)), Ok(Some(2)));
         assert!(register(map, process(Mode::Continuous, 2, 12)).unwrap_err().contains("another location"));
         assert!(register(map, process(Mode::Once, 1, 12)).unwrap_err().contains("backup mark"));
-        assert_eq!(register(map, process(Mode::Ended, 1, 10)), Ok(Some(2)), "a fenced process");
+        let later =
+            |id| Registration { restorable_ms: id, ..process(Mode::Continuous, 1, id - 600).unwrap() };
+        assert_eq!([611, 610].map(|id| send(map, &later(id).update())), [Ok(Some(2)), Ok(Some(2))]);
+        assert_eq!(Registration::of(map).unwrap().0, later(611), "the other process is fenced");
         assert_eq!(register(map, None), Ok(None));
         assert!(map.users.is_empty());
     }

@@ -217,13 +217,14 @@ impl World {
             (catalog.next(), catalog.newest().map_or(0, |log| log.last_ms));
         note!(self.now, 0, 0, "backup starts", owner = owner, sequence = sequence);
         let last = last.map(|log| backup.objects.header(&log.to_string()));
-        let start = Start { owner, map, sequence, last: last.cloned(), restorable_ms };
+        let follows = catalog.owner_before(sequence);
+        let start = Start { owner, map, sequence, follows, last: last.cloned(), restorable_ms };
         let process = backup.process.insert(Process {
             shipper: Shipper::new(backup.settings, start, self.now / MS),
             sequence,
             overtaking: BTreeMap::new(),
             stored_max: BTreeMap::new(),
-            prune_at: self.now,
+            prune_at: u64::MAX,
             prunable: Vec::new(),
         });
         if let Some(header) = last {
@@ -318,6 +319,8 @@ impl World {
         while let Some(header) = process.overtaking.remove(&process.sequence) {
             process.on_durable(&header);
             process.sequence += 1;
+            // The real process, too, prunes only once its own objects say what it needs.
+            process.prune_at = if process.prune_at == u64::MAX { 0 } else { process.prune_at };
         }
         process.shipper.on_stored(upload.id);
         Ok(())

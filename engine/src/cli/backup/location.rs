@@ -5,7 +5,7 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{env, fmt};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -263,8 +263,11 @@ impl Location {
     }
 
     /// Deletes what no instant of the last `keep` needs. Returns the number of objects.
-    pub async fn prune(&self, keep: Duration, dry_run: bool) -> Result<usize> {
-        let groups = self.catalog().await?.prunable(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
+    pub async fn prune(&self, catalog: &Catalog, keep: Duration, dry_run: bool) -> Result<usize> {
+        // If the nodes' clocks have jumped ahead, the newest instant would leave all others behind.
+        let newest = UNIX_EPOCH + Duration::from_millis(catalog.newest().map_or(0, |log| log.last_ms));
+        let keep = keep.saturating_add(newest.duration_since(SystemTime::now()).unwrap_or_default());
+        let groups = catalog.prunable(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
         let count = groups.iter().map(Vec::len).sum();
         for names in groups.into_iter().filter(|_| !dry_run) {
             let mut deleted =
@@ -278,6 +281,15 @@ impl Location {
             }
         }
         Ok(count)
+    }
+
+    /// Removes the files of uploads that a killed process has left in a folder. The library names them `NAME#NUMBER`.
+    pub fn remove_partial_files(&self) {
+        for dir in self.folder.iter().flat_map(|folder| [LOGS, BASES].map(|name| folder.join(name))) {
+            let names = files::names(&dir).unwrap_or_default().into_iter().filter(|name| name.contains('#'));
+            // One that stays only takes space.
+            names.for_each(|name| drop(files::remove_file(&dir.join(name))));
+        }
     }
 
     fn failed(&self, name: &str, error: &object_store::Error) -> anyhow::Error {

@@ -18,7 +18,7 @@ use net::{ClientError, notation};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::task::spawn_local;
+use tokio::task::{JoinHandle, spawn_local};
 
 use super::Place;
 use super::location::{BadObject, KeyFile, Location};
@@ -56,6 +56,8 @@ enum Event {
     Reply(CallId, Result<Answer, ClientError>),
     Stored(PutId),
     NotStored(anyhow::Error),
+    /// A log object that was stored, and is still needed, is missing.
+    Lost(u64),
 }
 
 struct Process {
@@ -75,6 +77,8 @@ struct Process {
     failure: Option<String>,
     /// True from the start, and after a warning, until the next restorable cut.
     is_behind: bool,
+    /// The last pruning, with the pause after it.
+    tidying: Option<JoinHandle<()>>,
 }
 
 impl Options {
@@ -95,12 +99,8 @@ impl Options {
         let seal = descriptor.seal(key)?;
         let mode = if keep.is_some() { Mode::Continuous } else { Mode::Once };
         let restorable_ms = location.catalog().await?.newest().map_or(0, |log| log.last_ms);
-        let registration = Registration {
-            mode,
-            backup: descriptor.id,
-            process: u64::from_le_bytes(random()),
-            restorable_ms,
-        };
+        let (backup, process) = (descriptor.id, u64::from_le_bytes(random()));
+        let registration = Registration { mode, backup, process, restorable_ms };
         let (events, received) = unbounded_channel();
         let bar = progress::bar("copying the shards", None, Unit::Bytes);
         let (progressed_at, failure) = (Instant::now(), None);
@@ -117,18 +117,14 @@ impl Options {
             progressed_at,
             failure,
             is_behind: true,
+            tidying: None,
         };
-        let mut settings = Settings { base_bytes_per_s: self.rate, ..Settings::STANDARD };
-        if let Some(keep) = keep {
-            // Only new bases let pruning delete anything.
-            settings.renewal_ms.1 =
-                settings.renewal_ms.1.min(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
-        }
-        let ended = future::or(interrupted(mode), process.ship(settings, keep, received)).await;
+        let ended =
+            future::or(interrupted(mode), process.ship(settings(self.rate, keep), keep, received)).await;
         process.bar.finish_and_clear();
         if mode == Mode::Once {
             let last = Registration { mode: Mode::Ended, ..process.registration };
-            if let Err(error) = process.client.cluster(Registration::op(Some(last))).await
+            if let Err(error) = process.client.cluster(last.update()).await
                 && ended.is_ok()
             {
                 eprintln!(
@@ -153,7 +149,8 @@ impl Process {
     async fn register(&mut self) -> Result<Start> {
         self.check_cluster()?;
         let map = self.client.cluster(Registration::op(Some(self.registration))).await.map_err(refused)?.map;
-        let own = map.as_ref().and_then(Registration::of).filter(|(it, _)| *it == self.registration);
+        let own =
+            map.as_ref().and_then(Registration::of).filter(|(it, _)| it.process == self.registration.process);
         let (Some(map), Some((_, owner))) = (map, own) else {
             bail!("another backup process has started at the same time")
         };
@@ -177,7 +174,9 @@ impl Process {
             },
         };
         self.registration.restorable_ms = catalog.newest().map_or(0, |log| log.last_ms);
-        Ok(Start { owner, map, sequence, last, restorable_ms: self.registration.restorable_ms })
+        self.location.remove_partial_files();
+        let follows = catalog.owner_before(sequence);
+        Ok(Start { owner, map, sequence, follows, last, restorable_ms: self.registration.restorable_ms })
     }
 
     /// The client follows a recovery, after which the logs have other entries.
@@ -197,7 +196,6 @@ impl Process {
         mut events: UnboundedReceiver<Event>,
     ) -> Result<()> {
         let mut shipper = Shipper::new(settings, self.register().await?, 0);
-        keep.into_iter().for_each(|keep| drop(spawn_local(prune(self.location.clone(), keep))));
         let begun = Instant::now();
         let now = || u64::try_from(begun.elapsed().as_millis()).expect("64 bits outlast any process");
         loop {
@@ -206,8 +204,13 @@ impl Process {
                     Effect::Call(call) => self.call(call, &shipper),
                     Effect::Put { id, object } => self.put(id, object)?,
                     Effect::Notice(Notice::Refused(refusal)) => return self.on_refused(refusal).await,
-                    Effect::Notice(Notice::Stored(log)) if self.on_stored(log) && keep.is_none() => {
-                        return Ok(());
+                    Effect::Notice(Notice::Stored(log)) => {
+                        self.on_stored(log);
+                        match keep {
+                            Some(keep) if log.has_cuts() => self.tidy(log, keep),
+                            None if log.has_cuts() => return Ok(()),
+                            _ => {}
+                        }
                     }
                     Effect::Notice(notice) => self.report(notice),
                 }
@@ -224,6 +227,11 @@ impl Process {
                         shipper.on_reply(id, reply, now());
                     }
                     Event::Stored(id) => shipper.on_stored(id),
+                    Event::Lost(sequence) => {
+                        bail!(
+                            "the object log/{sequence:012}-… has disappeared; the next start copies all shards again"
+                        )
+                    }
                     Event::NotStored(error) if keep.is_none() => return Err(error),
                     Event::NotStored(error) => self.failure = Some(format!("{error:#}")),
                 }
@@ -267,8 +275,7 @@ impl Process {
         Ok(())
     }
 
-    /// Returns true if the object has a restorable cut.
-    fn on_stored(&mut self, log: LogName) -> bool {
+    fn on_stored(&mut self, log: LogName) {
         if log.has_cuts() {
             (self.registration.restorable_ms, self.progressed_at, self.failure) =
                 (log.last_ms, Instant::now(), None);
@@ -277,7 +284,29 @@ impl Process {
                 eprintln!("ringkv: the backup has reached {}, and follows the cluster", instant(log.last_ms));
             }
         }
-        log.has_cuts()
+    }
+
+    /// Prunes from time to time, and puts the last instant into the map, where it outlasts restarts of the nodes.
+    fn tidy(&mut self, stored: LogName, keep: Duration) {
+        if self.tidying.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        let (location, client, events) = (self.location.clone(), self.client.clone(), self.events.clone());
+        let update = self.registration.update();
+        let tidy = async move {
+            // The nodes hear the same instant with each request, so a failure loses nothing.
+            let _ = client.cluster(update).await;
+            let catalog = location.catalog().await?;
+            let lost = catalog.logs.last().and_then(|log| log.lacks).filter(|lost| *lost <= stored.sequence);
+            lost.into_iter().for_each(|lost| drop(events.send(Event::Lost(lost))));
+            location.prune(&catalog, keep, false).await
+        };
+        self.tidying = Some(spawn_local(async move {
+            if let Err(error) = tidy.await {
+                eprintln!("ringkv: warning: {error:#}");
+            }
+            executor::pause((keep / 4).clamp(PRUNE_PAUSE.0, PRUNE_PAUSE.1)).await;
+        }));
     }
 
     fn report(&mut self, notice: Notice) {
@@ -346,21 +375,19 @@ impl Process {
     }
 }
 
+fn settings(base_bytes_per_s: Option<u64>, keep: Option<Duration>) -> Settings {
+    let (age_ms_min, age_ms_max) = Settings::STANDARD.renewal_ms;
+    // Only new bases let pruning delete anything.
+    let keep_ms = keep.and_then(|keep| u64::try_from(keep.as_millis()).ok()).unwrap_or(u64::MAX);
+    Settings { base_bytes_per_s, renewal_ms: (age_ms_min, age_ms_max.min(keep_ms)), ..Settings::STANDARD }
+}
+
 fn refused(error: ClientError) -> anyhow::Error {
     match error {
         ClientError::Refused(Refusal::Denied { .. }) => {
             anyhow!("{error}; use an account from `ringkv user add NAME --can backup`")
         }
         _ => error.into(),
-    }
-}
-
-async fn prune(location: Location, keep: Duration) {
-    loop {
-        if let Err(error) = location.prune(keep, false).await {
-            eprintln!("ringkv: warning: {error:#}");
-        }
-        executor::pause((keep / 4).clamp(PRUNE_PAUSE.0, PRUNE_PAUSE.1)).await;
     }
 }
 
