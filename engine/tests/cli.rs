@@ -278,7 +278,7 @@ fn old_kernel_is_refused_with_advice() {
 
 #[test]
 fn commands_of_other_programs_get_the_right_tip() {
-    for (typed, tip) in [("restore", "'load'"), ("backup", "'dump'"), ("stauts", "'status'")] {
+    for (typed, tip) in [("import", "'load'"), ("snapshot", "'dump'"), ("stauts", "'status'")] {
         let output = ringkv(Path::new("/"), &[typed, "file"]);
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(
