@@ -7,6 +7,8 @@ mod client;
 mod harness;
 
 mod cluster_admin;
+mod cluster_backup;
+mod cluster_backup_history;
 mod cluster_bad_input;
 mod cluster_bench;
 mod cluster_cli;

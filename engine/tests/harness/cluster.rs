@@ -28,13 +28,21 @@ pub struct Cluster {
     pub settings: Settings,
     nodes: Vec<Node>,
     dir: TempDir,
-    _turn: File,
+    turn: File,
 }
 
 impl Cluster {
     /// Writes the configurations without starting any node.
     pub fn prepare(settings: Settings) -> Cluster {
-        let turn = take_turn();
+        Cluster::prepare_in(take_turn(), settings)
+    }
+
+    /// Like [`Cluster::prepare`], for a cluster that may run while this one exists.
+    pub fn prepare_beside(&self, settings: Settings) -> Cluster {
+        Cluster::prepare_in(self.turn.try_clone().expect("a descriptor to spare"), settings)
+    }
+
+    fn prepare_in(turn: File, settings: Settings) -> Cluster {
         let dir = tempfile::Builder::new()
             .prefix("cluster-")
             .tempdir_in(env!("CARGO_TARGET_TMPDIR"))
@@ -49,7 +57,7 @@ impl Cluster {
             Node::new(id, *address, dir)
         });
         let nodes: Vec<Node> = nodes.collect();
-        let cluster = Cluster { settings, nodes, dir, _turn: turn };
+        let cluster = Cluster { settings, nodes, dir, turn };
         let all: Vec<u64> = cluster.nodes.iter().map(|node| node.id).collect();
         all.iter().for_each(|id| cluster.configure(*id, &all));
         cluster

@@ -8,6 +8,9 @@
 //!     turn     which clusters may run at the same time
 //!   soak       more rounds, and goals on time, for `tools/test --soak`
 //!   secured    a cluster from `ringkv init --out`, with certificates or a secret
+//!   backup     the commands of an operator who backs a cluster up, and restores it
+//!     process  a program that runs beside the nodes
+//!     s3       an S3 server on loopback
 //!   forge      invalid frames, and a kernel without io_uring
 //!   fake_peer  messages to the peer port from a process that is not a node
 //!   relay      interruptible connections between a node and the others
@@ -28,10 +31,11 @@
 //!   register   conversion between numbers and values
 //! ```
 //!
-//! Invariants: every process started here ends with its [`Node`], whether the test passes, fails or is
+//! Invariants: every process started here ends with its [`Node`] or `Process`, whether the test passes, fails or is
 //! killed; every wait has a deadline and a condition; ports are outside the kernel's range for outgoing
 //! connections.
 
+mod backup;
 mod clock;
 mod cluster;
 mod deadline;
@@ -45,10 +49,12 @@ mod library;
 mod load;
 mod node;
 mod ports;
+mod process;
 mod quiet_disk;
 mod redis;
 mod register;
 mod relay;
+mod s3;
 mod secured;
 mod settings;
 mod small_disk;
@@ -60,6 +66,7 @@ mod turn;
 mod walread;
 mod wire;
 
+pub use backup::{Operator, Said, now_ms, patient_client, until_option};
 pub use clock::{HostClock, TestClock, clocks_missing};
 pub use cluster::Cluster;
 pub use deadline::{until, within};
@@ -76,6 +83,7 @@ pub use quiet_disk::wait_for_quiet_disk;
 pub use redis::{Redis, keys_of};
 pub use register::{noise, token_of, value_of};
 pub use relay::Relay;
+pub use s3::{S3, S3_SECRET};
 pub use secured::{Secured, exchange, frames_of, replies_of};
 pub use settings::{LEADERS_STAY, MIB, Settings};
 pub use small_disk::SmallDisk;

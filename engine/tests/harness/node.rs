@@ -315,10 +315,15 @@ impl Drop for Node {
 }
 
 fn serve_command(program: &Path, config: &Path, log: &Path) -> Command {
-    let log = open_log(log);
     let mut command = Command::new(program);
-    command.arg("serve").arg("--config").arg(config).stdin(Stdio::null());
-    command.stdout(log.try_clone().expect("a descriptor to spare")).stderr(log);
+    command.arg("serve").arg("--config").arg(config);
+    supervised(command, log)
+}
+
+/// Makes a command write to `log`, and end with the thread that starts it.
+pub(super) fn supervised(mut command: Command, log: &Path) -> Command {
+    let log = open_log(log);
+    command.stdin(Stdio::null()).stdout(log.try_clone().expect("a descriptor to spare")).stderr(log);
     command.env("RUST_BACKTRACE", "1");
     // SAFETY: the closure runs between fork and exec and makes one system call, which allocates nothing.
     unsafe {

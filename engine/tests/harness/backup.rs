@@ -1,0 +1,198 @@
+//! The commands of an operator who backs a cluster up, and restores it.
+//!
+//! Invariant: a command inherits no variable, so it has no real credentials and no proxy.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use engine::cluster::level::NEWEST;
+use net::ClientConfig;
+use net::blocking::Client;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::cluster::Cluster;
+use super::deadline::until;
+use super::node::Node;
+use super::process::Process;
+use super::s3::{self, S3_SECRET};
+use super::settings::Settings;
+use super::wire::Wire;
+
+const SOON: Duration = Duration::from_secs(60);
+/// The time of a cut is at most this much after its instant.
+const CUT_MS_MAX: u64 = 1500;
+/// Time between two listings of a backup. Each one starts a process.
+const LIST_PAUSE: Duration = Duration::from_millis(200);
+
+/// The operator's directory, with the key file `key`, and unless the backup is in S3, its folder `store`.
+pub struct Operator {
+    dir: TempDir,
+    url: &'static str,
+    variables: Vec<(&'static str, String)>,
+}
+
+/// The output of a command.
+pub struct Said {
+    /// Standard output.
+    pub out: String,
+    /// Standard error.
+    pub error: String,
+}
+
+impl Operator {
+    /// Waits until the cluster has all features, and writes a key file.
+    pub fn of(cluster: &Cluster) -> Operator {
+        for node in cluster.nodes() {
+            until("the feature level to rise", SOON, || {
+                let (_, hello) = Wire::connect(node.binary, None).map_err(|error| error.to_string())?;
+                if hello.map.level >= NEWEST { Ok(()) } else { Err(hello.map.level.to_string()) }
+            });
+        }
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the test folder is writable");
+        let variables =
+            vec![("RINGKV_PROFILE", "none".to_owned()), ("RINGKV_ENDPOINTS", cluster.endpoints().join(","))];
+        let operator = Operator { dir, url: "store", variables };
+        operator.run(0, "backup key key");
+        operator
+    }
+
+    /// Puts the backup into the S3 server at this address.
+    pub fn use_s3(&mut self, address: SocketAddr) {
+        self.url = s3::URL;
+        self.variables.extend([
+            ("AWS_ACCESS_KEY_ID", s3::KEY_ID.to_owned()),
+            ("AWS_SECRET_ACCESS_KEY", S3_SECRET.to_owned()),
+            ("AWS_ENDPOINT_URL", format!("http://{address}")),
+            // Even a faulty command must not ask a cloud for credentials.
+            ("AWS_METADATA_ENDPOINT", format!("http://{address}")),
+        ]);
+    }
+
+    /// Returns a path in the directory.
+    pub fn path(&self, relative: &str) -> PathBuf {
+        self.dir.path().join(relative)
+    }
+
+    /// Returns `ringkv` with the words of a line, in which `URL` stands for the backup.
+    pub fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+        command.args(line.replace("URL", self.url).split_whitespace()).current_dir(self.dir.path());
+        command.env_clear().env("HOME", self.dir.path()).envs(self.variables.clone());
+        command
+    }
+
+    /// Like [`Operator::command`], for another cluster.
+    pub fn command_at(&self, cluster: &Cluster, line: &str) -> Command {
+        let mut command = self.command(line);
+        command.env("RINGKV_ENDPOINTS", cluster.endpoints().join(","));
+        command
+    }
+
+    /// Runs a line that must end with this exit code.
+    #[track_caller]
+    pub fn run(&self, code: i32, line: &str) -> Said {
+        Said::of(self.command(line), code)
+    }
+
+    /// Starts `backup run` with more options, and waits until it has stored an instant.
+    #[track_caller]
+    pub fn start_backup(&self, options: &str) -> Process {
+        let process = Process::start(self.command(&format!("backup run URL --key key {options}")));
+        process.wait_to_say("follows the cluster");
+        process
+    }
+
+    /// Returns the first and last time of each restorable interval.
+    #[track_caller]
+    pub fn intervals(&self) -> Vec<(u64, u64)> {
+        let listed = self.run(0, "backup list URL --output json").json();
+        let ms = |interval: &Value, name: &str| interval[name].as_u64().expect("a time");
+        let intervals = listed["intervals"].as_array().expect("a list");
+        intervals.iter().map(|it| (ms(it, "from_ms"), ms(it, "until_ms"))).collect()
+    }
+
+    /// Waits until the restorable intervals satisfy a condition.
+    #[track_caller]
+    pub fn wait_for_intervals(&self, what: &str, is_met: impl Fn(&[(u64, u64)]) -> bool) {
+        until(what, SOON, || {
+            thread::sleep(LIST_PAUSE);
+            let intervals = self.intervals();
+            if is_met(&intervals) { Ok(()) } else { Err(format!("{intervals:?}")) }
+        });
+    }
+
+    /// Waits until the backup has all writes that were acknowledged before the call.
+    #[track_caller]
+    pub fn wait_for_present(&self) {
+        let wanted_ms = now_ms() + CUT_MS_MAX;
+        self.wait_for_intervals("the backup to reach the present", |intervals| {
+            intervals.last().is_some_and(|(_, until_ms)| *until_ms > wanted_ms)
+        });
+    }
+
+    /// Runs `ringkv restore` for a node. It must end with this exit code.
+    #[track_caller]
+    pub fn restore(&self, node: &Node, code: i32, arguments: &str) -> Said {
+        let mut command = self.command(&format!("restore {arguments}"));
+        command.arg("--config").arg(node.config_path());
+        Said::of(command, code)
+    }
+
+    /// Restores the backup into a new single node, and starts that. Also returns the report of the command.
+    #[track_caller]
+    pub fn restore_beside(&self, cluster: &Cluster, options: &str) -> (Cluster, Value) {
+        let mut restored = cluster.prepare_beside(Settings { nodes: 1, shards: 1, ..Settings::default() });
+        let said = self.restore(restored.node(1), 0, &format!("URL --key key --output json {options}"));
+        restored.start_all();
+        restored.wait_until_all_shards_have_leaders();
+        (restored, said.json())
+    }
+}
+
+impl Said {
+    /// Runs a command that must end with this exit code, and must not show the secret for S3.
+    #[track_caller]
+    pub fn of(mut command: Command, code: i32) -> Said {
+        let output = command.output().expect("the command runs");
+        let [out, error] =
+            [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
+        let all = format!("ringkv {:?}: {out}{error}", Vec::from_iter(command.get_args()));
+        assert!(output.status.code() == Some(code), "{} instead of {code}: {all}", output.status);
+        assert!(!all.contains(S3_SECRET), "{all}");
+        Said { out, error }
+    }
+
+    /// Checks that the output contains these words.
+    #[track_caller]
+    pub fn has(&self, words: &str) {
+        let Said { out, error } = self;
+        assert!(out.contains(words) || error.contains(words), "`{words}` is missing in: {out}{error}");
+    }
+
+    /// Returns the document on standard output.
+    #[track_caller]
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.out).expect("one JSON document")
+    }
+}
+
+/// Returns the time in milliseconds since 1970.
+pub fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set");
+    since.as_millis().try_into().expect("64 bits are enough")
+}
+
+/// Returns the option that restores a time in milliseconds since 1970.
+pub fn until_option(ms: u64) -> String {
+    format!("--until @{}.{:03}", ms / 1000, ms % 1000)
+}
+
+/// Returns a client whose requests outlast starts and elections.
+pub fn patient_client(cluster: &Cluster) -> Client {
+    let config = ClientConfig { request_timeout: SOON, ..ClientConfig::new(cluster.endpoints()) };
+    Client::connect(config).expect("a node answers")
+}
