@@ -209,7 +209,7 @@ fn random_times_restore_to_instants_after_kills_splits_and_moves() {
     }
 }
 
-/// Lists and prunes a backup whose log objects come after the first page of a listing.
+/// Lists and prunes a backup whose bases need more than one page of a listing.
 fn prune_many_objects(operator: &Operator, s3: &S3) {
     // These are the names of bases that a killed process has left unfinished.
     for number in 0..MANY_OBJECTS {
