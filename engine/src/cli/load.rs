@@ -235,7 +235,8 @@ impl Load {
         }
         let mut blocks = dumped::Blocks::new(&mut reader, &mut targets, self.resume);
         loading.all(async || blocks.next_block()).await?;
-        if !has_higher_versions(client, created_ms, reader.origin()).await {
+        // Selected keys go into a cluster that is in use, and whose versions keep rising.
+        if self.selection.is_everything() && !has_higher_versions(client, created_ms, reader.origin()).await {
             eprintln!(
                 "ringkv: warning: versions, and so fencing tokens, start again: they may be lower here than in the dump's \
                  cluster. To avoid that, run `ringkv restore --empty` before the first start of a new cluster, or restore \

@@ -322,6 +322,8 @@ impl Process {
             Notice::BaseFailed { shard, why } => {
                 format!("warning: cannot copy shard {shard}, trying again: {why}")
             }
+            // The nodes keep no entries between two runs of `create`.
+            Notice::Gap(_) if self.registration.mode == Mode::Once => return,
             Notice::Gap(shard) => {
                 self.is_behind = true;
                 format!(

@@ -31,8 +31,12 @@ pub(super) async fn run(place: &Place, key: &KeyFile) -> Result<ExitCode> {
     let bar = progress::bar("verifying", Some(catalog.bytes), Unit::Bytes);
     let (mut problems, mut audit, mut bases) = (Vec::new(), Audit::default(), BTreeMap::new());
     problems.extend(catalog.find(None).err().map(|why| time::unrestorable(&catalog, None, why)));
-    // The objects before the first one were pruned.
-    for pair in catalog.logs.windows(2).filter(|pair| pair[1].name.sequence != pair[0].name.sequence + 1) {
+    // An interrupted pruning leaves holes among the objects that no listed time needs.
+    let first = catalog.logs.iter().find(|log| log.lacks.is_none() && log.name.has_cuts());
+    let pruned = catalog.logs.partition_point(|log| Some(log.name.sequence) < first.map(|it| it.name.needs));
+    for pair in
+        catalog.logs[pruned..].windows(2).filter(|pair| pair[1].name.sequence != pair[0].name.sequence + 1)
+    {
         problems.push(format!("the log objects between {} and {} are missing", pair[0].name, pair[1].name));
     }
     let mut logs = stream::iter(&catalog.logs)
