@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
+use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{env, fmt};
 
@@ -78,6 +80,8 @@ pub(in crate::cli) struct Location {
     store: Arc<dyn ObjectStore>,
     shown: String,
     folder: Option<PathBuf>,
+    /// True once the server has failed to return a part of an object.
+    lacks_ranges: Arc<AtomicBool>,
 }
 
 impl fmt::Display for Location {
@@ -111,7 +115,12 @@ impl Location {
         ensure!(!folder.is_file(), "{shown} is a file, and a backup is a folder; `ringkv load` reads dumps");
         folder.read_dir().with_context(|| format!("cannot read the folder {shown}"))?;
         let store = LocalFileSystem::new_with_prefix(folder)?.with_fsync(true);
-        Ok(Location { store: Arc::new(store), shown, folder: Some(folder.to_owned()) })
+        Ok(Location {
+            store: Arc::new(store),
+            shown,
+            folder: Some(folder.to_owned()),
+            lacks_ranges: Arc::default(),
+        })
     }
 
     fn in_s3(place: &str, cloud_credentials: bool) -> Result<Location> {
@@ -148,14 +157,19 @@ impl Location {
             !bucket.is_empty() && bucket.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
         ensure!(is_bucket, Usage(format!("`{bucket}` is not the name of a bucket")));
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(5), ..BackoffConfig::default() };
-        let retry = RetryConfig { backoff, retry_timeout: RETRY_TIME, ..RetryConfig::default() };
+        let retry = RetryConfig { backoff, retry_timeout: RETRY_TIME, max_retries: usize::MAX };
         let store = builder
             .with_bucket_name(bucket)
             .with_retry(retry)
             .build()
             .map_err(|error| without_secrets(&error))?;
         let store = PrefixStore::new(store, Name::parse(prefix)?);
-        Ok(Location { store: Arc::new(store), shown: format!("s3://{place}"), folder: None })
+        Ok(Location {
+            store: Arc::new(store),
+            shown: format!("s3://{place}"),
+            folder: None,
+            lacks_ranges: Arc::default(),
+        })
     }
 
     /// Returns `None` if there is no backup yet.
@@ -223,16 +237,7 @@ impl Location {
         wanted: impl Fn(u32) -> bool,
     ) -> Result<BTreeMap<u32, Bytes>> {
         let path = Name::from(name);
-        let first = async {
-            let first =
-                self.store.get_opts(&path, GetOptions::new().with_range(Some(0..START_BYTES))).await?;
-            Ok::<_, object_store::Error>((first.meta.size, first.bytes().await?))
-        };
-        let (size, start) = match first.await {
-            // An empty object has no range.
-            Err(_) if self.store.head(&path).await.is_ok_and(|it| it.size == 0) => (0, Bytes::new()),
-            first => first.map_err(|error| self.failed(name, &error))?,
-        };
+        let (size, start) = self.start_of(&path).await.map_err(|error| self.failed(name, &error))?;
         let table = seal.open(name, &start, size).map_err(damaged(&name))?;
         let sections = table.sections.iter().filter(|(number, _)| wanted(*number));
         let (near, far): (Vec<_>, Vec<_>) =
@@ -251,6 +256,26 @@ impl Location {
         };
         let opened: Result<_, Damage> = executor::blocking(open).await;
         Ok(opened.map_err(damaged(&name))?)
+    }
+
+    /// Returns the size of an object, and at least its first [`START_BYTES`].
+    async fn start_of(&self, path: &Name) -> object_store::Result<(u64, Bytes)> {
+        let get = |range: Option<Range<u64>>| async {
+            let found = self.store.get_opts(path, GetOptions::new().with_range(range)).await?;
+            Ok::<_, object_store::Error>((found.meta.size, found.bytes().await?))
+        };
+        if !self.lacks_ranges.load(Ordering::Relaxed) {
+            match get(Some(0..START_BYTES)).await {
+                // The library has no other sign of a server that answers with status 200, as rclone does.
+                Err(error) if error.to_string().contains("non-partial response") => {
+                    self.lacks_ranges.store(true, Ordering::Relaxed);
+                }
+                // An empty object has no range.
+                Err(_) if self.store.head(path).await.is_ok_and(|it| it.size == 0) => {}
+                start => return start,
+            }
+        }
+        get(None).await
     }
 
     pub async fn main_section(&self, seal: &Seal, name: &str) -> Result<Bytes> {
