@@ -221,8 +221,11 @@ fn keys_return_after_flushall_while_the_cluster_serves() {
         [Value::bulk("new"), Value::bulk("old"), list, Value::Integer(0)]
     );
 
+    let stopped_ms = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_millis();
     operator.run(0, "backup stop");
     assert_eq!(backup.wait_exit(), Some(0));
+    let newest_ms = operator.intervals().last().expect("an interval").1;
+    assert!(u128::from(newest_ms) > stopped_ms, "the backup has all writes before its stop");
     operator.run(1, "backup mark URL after").has("no continuous backup");
 }
 

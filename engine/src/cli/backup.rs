@@ -15,8 +15,10 @@ use engine_backup::seal::Key;
 use engine_backup::shipper::CUT_MS_MAX;
 use engine_node::cluster::backup::wire::{Ask, Told};
 use engine_node::cluster::backup::{Mode, Registration};
+use futures_util::future::join_all;
 use indicatif::BinaryBytes;
 use net::client::Target;
+use net::tokio::Client;
 use net::{ClientError, notation};
 use serde_json::json;
 
@@ -31,6 +33,8 @@ mod verify;
 
 /// Time between two looks for the cut of a mark.
 const MARK_PAUSE: Duration = Duration::from_secs(1);
+/// Limit on the time for which `stop` waits for the last writes.
+const STOP_WAIT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Subcommand)]
 pub enum Backup {
@@ -49,7 +53,7 @@ pub enum Backup {
         #[command(flatten)]
         keep: Keep,
     },
-    /// Name the present instant, and wait until the running backup has stored it.
+    /// Name an instant between the start and the end of this command, which waits for the running backup.
     Mark(NewMark),
     /// Show the times and marks that can be restored. It reads only the names of the objects.
     List(Place),
@@ -70,7 +74,7 @@ pub enum Backup {
         #[arg(long)]
         dry_run: bool,
     },
-    /// End the backup of a cluster: its process exits, the nodes keep no entries for it, and its alert ends. The stored
+    /// End the backup of a cluster, after its last writes: its process exits, the nodes keep no entries for it, and its alert ends. The stored
     /// objects stay.
     Stop(Cluster),
 }
@@ -139,10 +143,7 @@ impl Backup {
                     format!("{verb} {objects} objects")
                 });
             }
-            Backup::Stop(cluster) => {
-                cluster.connect().await?.cluster(Registration::op(None)).await?;
-                println!("the cluster has no backup now");
-            }
+            Backup::Stop(cluster) => stop(&cluster.connect().await?).await?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -181,6 +182,42 @@ async fn list(place: &Place) -> Result<()> {
     Ok(())
 }
 
+/// Returns a time after which a cut has all writes that were acknowledged before this call.
+async fn fresh_after_ms(client: &Client) -> Result<u64> {
+    match Told::of(client.call(Target::Shard(1), Ask::Hold { ms: 0 }.op(1)).await?) {
+        Some(Told::Held { wall_ms, .. }) => Ok(wall_ms + CUT_MS_MAX),
+        _ => bail!(ClientError::UnexpectedAnswer),
+    }
+}
+
+/// Lets a running backup store the last writes first: an operator may be about to move the cluster with it.
+async fn stop(client: &Client) -> Result<()> {
+    let map = client.fetch_cluster_map().await?;
+    let reach_present = async {
+        let fresh_ms = fresh_after_ms(client).await.ok()?;
+        loop {
+            let statuses = join_all(
+                map.nodes.iter().map(|node| executor::within(MARK_PAUSE, client.status(&node.binary_addr))),
+            );
+            let statuses = statuses.await.into_iter().flatten().flatten();
+            let mut statuses = statuses.flat_map(|json| serde_json::from_slice::<serde_json::Value>(&json));
+            if statuses.any(|status| status["backup"]["restorable_ms"].as_u64() > Some(fresh_ms)) {
+                return Some(());
+            }
+            executor::pause(MARK_PAUSE).await;
+        }
+    };
+    let is_running = Registration::of(&map).is_some_and(|(it, _)| it.mode == Mode::Continuous);
+    if is_running && executor::within(STOP_WAIT, reach_present).await.flatten().is_none() {
+        eprintln!(
+            "ringkv: warning: cannot confirm that the backup has the last writes; see `ringkv backup list`"
+        );
+    }
+    client.cluster(Registration::op(None)).await?;
+    println!("the cluster has no backup now");
+    Ok(())
+}
+
 impl NewMark {
     async fn run(self) -> Result<ExitCode> {
         let (location, client) = (self.place.open()?, self.cluster.connect().await?);
@@ -188,11 +225,7 @@ impl NewMark {
         let registration =
             Registration::of(&client.fetch_cluster_map().await?).map(|(it, _)| (it.mode, it.backup));
         // The request fails first if the user may not see the registration.
-        let Some(Told::Held { wall_ms, .. }) =
-            Told::of(client.call(Target::Shard(1), Ask::Hold { ms: 0 }.op(1)).await?)
-        else {
-            bail!(ClientError::UnexpectedAnswer)
-        };
+        let fresh_ms = fresh_after_ms(&client).await?;
         if registration != Some((Mode::Continuous, descriptor.id)) {
             eprintln!(
                 "ringkv: this cluster has no continuous backup to {location}; start one with `ringkv backup run`"
@@ -210,8 +243,7 @@ impl NewMark {
                 );
                 return Ok(ExitCode::from(1));
             }
-            // Such a cut has begun after this command.
-            if let Some(log) = catalog.newest().filter(|log| log.last_ms > wall_ms + CUT_MS_MAX) {
+            if let Some(log) = catalog.newest().filter(|log| log.last_ms > fresh_ms) {
                 let mark = Mark { wall_ms: log.last_ms, name: self.name };
                 location.put(&mark.to_string(), Vec::new()).await?;
                 let document = json!({ "name": mark.name, "ms": mark.wall_ms });

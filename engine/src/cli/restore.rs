@@ -24,6 +24,9 @@ use super::{Output, Usage};
 
 mod shards;
 
+/// The usual limit on the time between two cuts.
+const EARLY_MS_MAX: u64 = 5000;
+
 #[derive(Debug, Args)]
 pub struct Restore {
     /// The backup: a folder, or s3://BUCKET/PREFIX, as for `ringkv backup`.
@@ -150,6 +153,10 @@ impl Restore {
         let cut = header.cuts.iter().rfind(|cut| until_ms.is_none_or(|ms| cut.wall_ms <= ms));
         let source =
             Source { backup: *id, log, cut: cut.with_context(|| format!("{log} lacks its cut"))?.clone() };
+        let early_ms = until_ms.map_or(0, |ms| ms - source.cut.wall_ms);
+        if early_ms > EARLY_MS_MAX {
+            eprintln!("ringkv: warning: the last instant before that time is {} s earlier", early_ms / 1000);
+        }
         // A process that was replaced at that moment may have stored the cut of a mark.
         let mark =
             catalog.marks.iter().find(|mark| Some(&*mark.name) == self.until.as_deref().map(str::trim));
