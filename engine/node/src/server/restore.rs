@@ -34,11 +34,11 @@ pub enum RestoreError {
     )]
     OtherUser { path: PathBuf, owner: u32 },
     #[error(transparent)]
-    DataDir(#[from] DataDirError),
+    DataDir(DataDirError),
     #[error(transparent)]
-    Serve(#[from] ServeError),
+    Serve(ServeError),
     #[error(transparent)]
-    Replica(#[from] ReplicaDirError),
+    Replica(ReplicaDirError),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("{path}: {error}")]
@@ -74,13 +74,18 @@ impl Target {
         if interrupted.is_none() && !contents::files(dir).map_err(io_error(dir))?.is_empty() {
             return Err(RestoreError::HasData(dir.clone()));
         }
-        let lock = identity::lock(dir)?;
-        Ok(Target { config: config.clone(), shared: open_shared(config, None)?, interrupted, _lock: lock })
+        let lock = identity::lock(dir).map_err(RestoreError::DataDir)?;
+        Ok(Target {
+            config: config.clone(),
+            shared: open_shared(config, None).map_err(RestoreError::Serve)?,
+            interrupted,
+            _lock: lock,
+        })
     }
 
     /// Begins the restore with this description. It removes what one with another description has left.
     pub fn begin(&self, description: &str, map: &ClusterMap) -> Result<(), RestoreError> {
-        check_level(&self.config, map.level)?;
+        check_level(&self.config, map.level).map_err(RestoreError::Serve)?;
         if self.interrupted.as_deref() == Some(description) {
             return Ok(());
         }
@@ -103,7 +108,7 @@ impl Target {
         let core = self.core(shard);
         // The collector frees the values that later entries replace, but only for an engine with a log.
         files::ensure_dir(&core.join("wal")).map_err(io_error(&core))?;
-        Ok(ReplicaDirs::new(core, self.shared.clone()).open_store(shard, FOUNDING)?)
+        ReplicaDirs::new(core, self.shared.clone()).open_store(shard, FOUNDING).map_err(RestoreError::Replica)
     }
 
     /// Makes the state in a shard's engine that of a new group, whose log begins after `start`. Closes the engine.
