@@ -1,7 +1,7 @@
 //! Answers the requests of a backup process (`cluster::backup::wire`), apart from those for views.
 //!
 //! Invariants:
-//! - only committed entries leave a node;
+//! - only applied entries leave a node;
 //! - a backup delays writes only by its holds. Its entries are kept like those of an absent member (`super::history`).
 
 use std::collections::BTreeMap;
@@ -88,8 +88,8 @@ impl Backups {
         let (shard, log) = (replica.id.shard, replica.log());
         let committed = match AddedMutation::ShipUncommitted.is_active() {
             true => log.last_index(),
-            false if replica.raft.is_leader() => replica.raft.committed().min(log.last_index()),
-            // Until the turn ends, a follower's log may have entries that committed ones have replaced.
+            // A single replica may still give up on a committed entry. And until the turn ends, a follower's log may have
+            // entries that committed ones have replaced.
             false => replica.raft.applied().min(log.last_index()),
         };
         if after >= committed {

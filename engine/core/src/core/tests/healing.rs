@@ -5,6 +5,8 @@ use net::protocol::ClusterOp;
 
 use super::operators::operate;
 use super::*;
+use crate::cluster::backup::wire::{Ask, Told};
+use crate::cluster::backup::{Mode, Registration};
 use crate::cluster::level::REDIS_LIMITS;
 use crate::cluster::stop_check::replicas_in;
 use crate::core::Transfer;
@@ -95,6 +97,8 @@ fn halted_follower_leaves_entries_in_the_log() {
 fn halted_single_voter_gives_up_when_its_silent_learner_is_moved_away() {
     let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
     cluster.raise_level(REDIS_LIMITS);
+    let process = Registration { mode: Mode::Continuous, backup: 1, process: 1, restorable_ms: 0 };
+    let owner = operate(&mut cluster, &Registration::op(Some(process))).unwrap().epoch;
     let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
     let learner = (1..=3).find(|node| *node != leader && Some(*node) != cluster.leader(0)).unwrap();
     cluster.do_at_leader("k", put("k", "v")).unwrap();
@@ -103,13 +107,23 @@ fn halted_single_voter_gives_up_when_its_silent_learner_is_moved_away() {
         !cluster.node(leader).core.shards.replica(shard).members.conf.learners.is_empty()
     });
     cluster.cut = vec![learner];
+    let after = cluster.node(leader).core.shards.replica(shard).raft.committed().0;
+    let shipped = |cluster: &mut Cluster| {
+        let ask = Ask::Log { after, stored: Some(after), owner, restorable_ms: 0 };
+        match Told::of(cluster.do_at_shard(shard, ask.op(shard)).unwrap()) {
+            Some(Told::Log { entries, .. }) => entries,
+            other => panic!("{other:?}"),
+        }
+    };
     damage(&mut cluster, leader);
     cluster.ask(leader, swap(WriteConsistency::Strong), "k");
     cluster.pass(5_000);
     let is_halted = |cluster: &mut Cluster| cluster.node(leader).core.shards.replica(shard).apply.is_halted();
     assert!(is_halted(&mut cluster), "the learner may still have the value");
+    assert_eq!(shipped(&mut cluster), Some(Vec::new()), "a restore would execute the entry");
     operate(&mut cluster, &ClusterOp::Move { shard, nodes: vec![leader], dry_run: false }).unwrap();
     cluster.pass_until("the replica gives up", 30_000, |cluster| !is_halted(cluster));
+    assert_eq!(shipped(&mut cluster), None, "the backup needs a new base");
     assert_eq!(value(cluster.do_at_leader("k", get("{k}other", ReadConsistency::Linearizable))), None);
 }
 
