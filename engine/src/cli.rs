@@ -308,11 +308,17 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
 #[error("{0}")]
 struct Usage(String);
 
+/// A refusal that a repetition does not change, so a supervisor should not start the command again.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Declined(String);
+
 /// Returns the exit code for an error.
 pub fn exit_code(error: &anyhow::Error) -> ExitCode {
     match error.downcast_ref::<ClientError>() {
         Some(ClientError::Indeterminate { .. }) => ExitCode::from(UNKNOWN),
         _ if error.is::<Usage>() => ExitCode::from(USAGE),
+        _ if error.is::<Declined>() => ExitCode::from(1),
         _ => ExitCode::from(FAILURE),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -13,8 +13,8 @@ use net::blocking::Client;
 use net::resp::Value;
 
 use crate::harness::{
-    Cluster, MIB, Node, Operator, Redis, Said, Settings, bytes_below, files_below, key_in, noise, now_ms,
-    patient_client, until, until_option,
+    Cluster, MIB, Node, Operator, Process, Redis, Said, Settings, bytes_below, files_below, key_in, noise,
+    now_ms, patient_client, until, until_option,
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -109,7 +109,9 @@ fn assert_setting(operator: &Operator, cluster: &Cluster) {
 /// Restores the newest instant of three shards into five nodes, and kills the first one when all are healthy.
 fn restore_five_nodes(operator: &Operator, source: &Cluster) -> Cluster {
     let settings = Settings { nodes: 5, replicas: 3, shards: 4, cores: 1, ..source.settings.clone() };
-    let mut five = source.prepare_beside(settings);
+    let surplus = source.prepare_beside(settings.clone());
+    operator.restore(surplus.node(1), 3, "URL --key key --write-plan plan").has("set cluster.shards = 3");
+    let mut five = source.prepare_beside(Settings { shards: 2, ..settings });
     operator.restore(five.node(1), 2, "URL --key key").has("need one plan");
     let planned = operator.restore(five.node(1), 0, "URL --key key --write-plan plan --output json").json();
     assert_eq!(planned["shards"], 3, "the shards are those of the backup");
@@ -164,13 +166,18 @@ fn restore_brings_back_all_data_users_and_settings_with_higher_versions() {
     assert!(!said.contains("copied shard"), "the second backup needs only entries: {said}");
     let mut version = version_above(&source, kept_version);
 
-    let five = restore_five_nodes(&operator, &source);
+    let mut five = restore_five_nodes(&operator, &source);
     assert_contents(five.node(2), &second);
     assert_setting(&operator, &five);
     read(five.node(2).resp, &format!("AUTH app {app}"));
     let lock = patient_client(&five).get("lock").expect("a read");
     assert_eq!(lock.map(|value| value.version), Some(kept_version));
     version = version_above(&five, version);
+    five.node_mut(1).wipe();
+    operator.restore(five.node(1), 3, "URL --key key --plan plan").has("is already running");
+    five.node_mut(1).start();
+    five.wait_until_caught_up(1, SOON);
+    assert_contents(five.node(1), &second);
     drop(five);
 
     let config =
@@ -195,9 +202,15 @@ fn keys_return_after_flushall_while_the_cluster_serves() {
     let (operator, address) = (Operator::of(&cluster), cluster.node(1).resp);
     change(address, "SET user:1 old; SET other old");
     let mut replaced = operator.start_backup("");
-    operator.run(3, "backup create URL --key key").has("the cluster has a continuous backup");
+    operator.run(1, "backup create URL --key key").has("the cluster has a continuous backup");
+    operator.run(1, "backup run other --key key").has("a continuous backup to another location");
+    assert_eq!(
+        objects(&operator.path("other")),
+        [""; 0].map(PathBuf::from),
+        "it must stay free for any backup"
+    );
     let mut backup = operator.start_backup("");
-    assert_eq!(replaced.wait_exit(), Some(3));
+    assert_eq!(replaced.wait_exit(), Some(1));
     replaced.wait_to_say("another backup process has replaced this one");
 
     change(address, "SET user:2 old; RPUSH user:3 a b");
@@ -221,8 +234,11 @@ fn keys_return_after_flushall_while_the_cluster_serves() {
         [Value::bulk("new"), Value::bulk("old"), list, Value::Integer(0)]
     );
 
+    let saver = add_user(&operator, cluster.node(1), "saver", "--can backup");
     let stopped_ms = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_millis();
-    operator.run(0, "backup stop");
+    let mut stop = operator.command("backup stop");
+    stop.envs([("RINGKV_USER", "saver"), ("RINGKV_PASSWORD", &saver)]);
+    assert_eq!(Said::of(stop, 0).error, "");
     assert_eq!(backup.wait_exit(), Some(0));
     let newest_ms = operator.intervals().last().expect("an interval").1;
     assert!(u128::from(newest_ms) > stopped_ms, "the backup has all writes before its stop");
@@ -277,13 +293,23 @@ fn check_cut_and_changed(operator: &Operator, target: &Node, object: &Path) {
     check_damage(operator, target, object, Some(&bytes), "it was changed");
 }
 
-fn check_s3_without_credentials(mut operator: Operator) {
+fn check_bad_s3_settings(mut operator: Operator) {
     let server = TcpListener::bind("127.0.0.1:0").expect("a free port");
     server.set_nonblocking(true).expect("a socket");
     operator.use_s3(server.local_addr().expect("it is bound"));
     let mut list = operator.command("backup list URL");
     list.env_remove("AWS_ACCESS_KEY_ID").env_remove("AWS_SECRET_ACCESS_KEY");
     Said::of(list, 2).has("set AWS_ACCESS_KEY_ID");
+    for (name, value) in [
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:PORT"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:90000"),
+        ("AWS_REGION", "eu west"),
+        ("AWS_SESSION_TOKEN", "two\nlines"),
+    ] {
+        let mut list = operator.command("backup list URL");
+        list.env(name, value);
+        Said::of(list, 2).has(name);
+    }
     assert!(server.accept().is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "it has connected");
 }
 
@@ -329,7 +355,58 @@ fn bad_input_is_named_and_replaces_nothing() {
     Said::of(operator.command_at(&target, "backup create plain --no-encryption"), 0);
     operator.run(0, "backup verify plain").has("objects are intact");
     operator.run(3, "backup verify plain --key key").has("the backup is not encrypted");
-    check_s3_without_credentials(operator);
+    check_bad_s3_settings(operator);
+}
+
+/// Interrupts `verify` at the last part of a base, and checks that it then reads no earlier part again.
+fn check_verify_continues(operator: &Operator) {
+    let (parts, line) =
+        (objects(&operator.path("store/base")), "backup verify URL --key key --journal journal");
+    let [first, .., last] = &parts[..] else { panic!("each shard has a base: {parts:?}") };
+    let aside = operator.path("aside");
+    fs::rename(last, &aside).expect("it is ours");
+    // An open of a pipe waits for a writer.
+    assert!(Command::new("mkfifo").arg(last).status().expect("coreutils are installed").success());
+    let verify = Process::start(operator.command(line));
+    let name = first.file_name().expect("a name").to_string_lossy();
+    until("the first part to be read", SOON, || {
+        let journal = fs::read_to_string(operator.path("journal")).unwrap_or_default();
+        if journal.contains(&*name) { Ok(()) } else { Err(journal) }
+    });
+    verify.kill();
+    fs::rename(&aside, last).expect("it is ours");
+    fs::write(first, "damage").expect("it is ours");
+    operator.run(0, line).has("objects are intact");
+    operator.run(1, line).has("is damaged");
+    operator.run(3, "backup verify URL --key key --journal key").has("choose another file");
+}
+
+#[test]
+fn backup_recovers_from_lost_and_damaged_objects() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let operator = Operator::of(&cluster);
+    change(cluster.node(1).resp, "SET bar 1; SET foo 2");
+    let check_restore = || {
+        let (restored, _) = operator.restore_beside(&cluster, "");
+        assert_eq!(read(restored.node(1).resp, "GET bar; GET foo"), [Value::bulk("1"), Value::bulk("2")]);
+    };
+    operator.run(0, "backup create URL --key key");
+    check_verify_continues(&operator);
+    operator.run(0, "backup create URL --key key --full").has("copied shard 1");
+    check_restore();
+
+    let mut backup = operator.start_backup("--keep 20s");
+    fs::remove_file(operator.path("store/ringkv-backup.json")).expect("it is ours");
+    backup.wait_to_say("storing it again");
+    until("the process to miss its bases", SOON, || {
+        // It renews them meanwhile.
+        objects(&operator.path("store/base")).iter().for_each(|part| drop(fs::remove_file(part)));
+        let log = backup.log();
+        if log.contains("a part of a base has disappeared") { Ok(()) } else { Err(log) }
+    });
+    assert_eq!(backup.wait_exit(), Some(3));
+    assert!(operator.start_backup("").kill().contains("parts of bases are missing"));
+    check_restore();
 }
 
 /// Fails while the first entries after `ends`, by shard, are in a leader's log, or while a node's log is far above its limit.

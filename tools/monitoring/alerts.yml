@@ -230,7 +230,7 @@ groups:
     rules:
       - alert: RingKVBackupBehind
         expr: |
-          time() - max by (job, cluster) (ringkv_backup_restorable_timestamp_seconds != 0) > 300
+          abs(time() - max by (job, cluster) (ringkv_backup_restorable_timestamp_seconds != 0)) > 300
             and on (job, cluster) ringkv_backup_mode{mode="continuous"} == 1
         for: 1m
         labels: { severity: warning }
@@ -251,7 +251,7 @@ groups:
 
       - alert: RingKVBackupOld
         expr: |
-          time() - max by (job, cluster) (ringkv_backup_restorable_timestamp_seconds != 0) > 2 * 86400
+          abs(time() - max by (job, cluster) (ringkv_backup_restorable_timestamp_seconds != 0)) > 2 * 86400
             and on (job, cluster) ringkv_backup_mode{mode!="continuous"} == 1
         for: 1m
         labels: { severity: warning }

@@ -6,15 +6,17 @@
 //!   deleted after the log objects that need it. So an interrupted upload or pruning never makes the list wrong.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use engine_base::width::u64_of;
 
+use crate::header::Base;
 use crate::names::{BaseName, LogName, Mark};
 use crate::shipper::PUTS_MAX;
 
 /// A longer time without cuts ends an interval.
-const PAUSE_MS_MAX: u64 = 30_000;
+pub(crate) const PAUSE_MS_MAX: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub struct Catalog {
@@ -123,6 +125,12 @@ impl Catalog {
     pub fn up_to(&self, last: LogName) -> Option<&[Log]> {
         let end = self.logs.iter().position(|log| log.name == last && log.lacks.is_none())?;
         Some(&self.logs[self.logs.partition_point(|log| log.name.sequence < last.needs)..=end])
+    }
+
+    /// Returns a test of whether a base lacks any part.
+    pub fn incomplete(&self) -> impl Fn(&Base) -> bool {
+        let names: BTreeSet<&str> = self.parts.iter().map(|(_, name)| name.as_str()).collect();
+        move |base| (0..base.parts).any(|part| !names.contains(base.name.part(part).as_str()))
     }
 
     /// Returns the sequence of the next log object, and the object that it continues, if it can continue any.

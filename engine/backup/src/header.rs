@@ -87,6 +87,18 @@ impl Header {
         self.shards.get(usize_of(shard.checked_sub(1)?))
     }
 
+    /// Drops the chains that `is_unwanted` selects, so that a process which continues this header copies their shards again.
+    /// Returns true if there were any.
+    pub fn forget(&mut self, is_unwanted: impl Fn(&Chain) -> bool) -> bool {
+        let before = self.clone();
+        self.children.retain(|_, chain| !is_unwanted(chain));
+        for shard in &mut self.shards {
+            shard.newer.take_if(|base| is_unwanted(&Chain { base: *base, parents: Vec::new() }));
+            shard.chain.take_if(|chain| is_unwanted(chain));
+        }
+        *self != before
+    }
+
     /// True if the chains lead to a cut.
     pub fn reaches(&self, cut: &Cut) -> bool {
         cut.indexes().all(|(shard, index)| {

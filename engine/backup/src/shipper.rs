@@ -25,6 +25,7 @@ use net::protocol::{Answer, Op, Refusal};
 use raft::mutation::AddedMutation;
 use raft::{Entry, EntryKind};
 
+use crate::catalog::PAUSE_MS_MAX;
 use crate::header::{Base, Chain, Cut, Header, Shard};
 use crate::names::{BaseName, LogName};
 use crate::section::{MAIN, Object, Section, entry_bytes};
@@ -39,7 +40,7 @@ pub(crate) const PUTS_MAX: usize = 4;
 const POLLS_MAX: usize = 16;
 /// Limit on the bases that are read at once while shards have none.
 const BASES_MAX: usize = 2;
-/// Limit on the cuts that wait for a log object. Beyond it, every second one is dropped.
+/// Limit on the cuts that wait for a log object. Beyond it, they are thinned out evenly.
 const CUTS_MAX: usize = 512;
 /// Time after a log object from which the next one is due if there is a cut for it. Without one, it is due after twice that.
 const OBJECT_MS: u64 = 3000;
@@ -339,7 +340,12 @@ impl Shipper {
             }
         }
         if self.cuts.len() >= CUTS_MAX {
-            (self.cuts, self.fetched_cuts) = (self.cuts.drain(..).step_by(2).collect(), 0);
+            // With a power of two, each step is made of whole earlier ones.
+            let step_ms =
+                (cut.wall_ms - self.cuts[0].wall_ms).div_ceil(u64_of(CUTS_MAX / 2)).next_power_of_two();
+            let mut cuts = Vec::from(take(&mut self.cuts));
+            cuts.dedup_by_key(|cut| cut.wall_ms / step_ms);
+            (self.cuts, self.fetched_cuts) = (cuts.into(), 0);
         }
         self.cuts.push_back(cut);
     }
@@ -373,7 +379,11 @@ impl Shipper {
     }
 
     fn close_object(&mut self, now: u64) {
-        let mut cuts = Vec::from_iter(self.cuts.drain(..take(&mut self.fetched_cuts)));
+        // All times between the cuts of one object count as restorable.
+        let is_pause = |at: &usize| self.cuts[*at].wall_ms - self.cuts[at - 1].wall_ms > PAUSE_MS_MAX;
+        let count = (1..self.fetched_cuts).find(is_pause).unwrap_or(self.fetched_cuts);
+        let mut cuts = Vec::from_iter(self.cuts.drain(..count));
+        self.fetched_cuts -= count;
         for (position, Shard { chain, newer, .. }) in self.header.shards.iter_mut().enumerate() {
             let first = cuts.first().and_then(|cut| cut.shards.get(position)).map(|(index, _)| *index);
             if let Some(base) = newer.take_if(|base| chain.is_none() || Some(base.index) <= first) {
@@ -403,8 +413,10 @@ impl Shipper {
         }
         let object = Some(Object { name: name.to_string(), sections });
         self.uploads.push_back(Upload { name, lasts, object, is_stored: false });
-        (self.sequence, self.open_bytes, self.is_changed, self.closed_at) =
-            (self.sequence + 1, 0, false, now);
+        (self.sequence, self.open_bytes, self.is_changed) = (self.sequence + 1, 0, false);
+        if self.fetched_cuts == 0 {
+            self.closed_at = now;
+        }
         self.has_closed_cut |= name.has_cuts();
     }
 
@@ -493,17 +505,19 @@ impl Shipper {
         }
         let base_of = |shard: &Shard| shard.chain.as_ref().map(|chain| chain.base);
         let bases_bytes: u64 = self.header.shards.iter().filter_map(base_of).map(|base| base.bytes).sum();
-        let is_outdated = |base: Base| {
+        let is_outdated = |Chain { base, parents }: &Chain| {
             let is_far = log_bytes - base.log_bytes > (RENEWAL_FACTOR * bases_bytes).max(renewal_bytes_min);
             let age_ms = wall_ms.saturating_sub(base.wall_ms);
-            self.jobs.is_empty() && (age_ms >= age_ms_max || (is_far && age_ms >= age_ms_min))
+            // A restore loads the whole base of an ancestor for each child.
+            let is_costly = is_far || !parents.is_empty();
+            self.jobs.is_empty() && (age_ms >= age_ms_max || (is_costly && age_ms >= age_ms_min))
         };
         let due =
             (1..).zip(self.header.shards.iter().zip(&self.tails)).filter_map(|(number, (shard, tail))| {
                 let is_free = now >= tail.base_due_at
                     && shard.newer.is_none()
                     && self.jobs.iter().all(|job| job.shard != number);
-                let index = shard.last.filter(|_| is_free && base_of(shard).is_none_or(is_outdated))?;
+                let index = shard.last.filter(|_| is_free && shard.chain.as_ref().is_none_or(is_outdated))?;
                 Some((
                     base_of(shard).map(|base| base.name),
                     number,
@@ -539,3 +553,6 @@ fn note_stored(tails: &mut [Tail], lasts: &[Option<u64>]) {
         tail.stored = tail.stored.max(last.unwrap_or(0));
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,9 +5,9 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use engine_backup::catalog::Unrestorable;
 use engine_backup::names::Mark;
@@ -15,14 +15,16 @@ use engine_backup::seal::Key;
 use engine_backup::shipper::CUT_MS_MAX;
 use engine_node::cluster::backup::wire::{Ask, Told};
 use engine_node::cluster::backup::{Mode, Registration};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use indicatif::BinaryBytes;
 use net::client::Target;
+use net::map::ClusterMap;
+use net::protocol::Refusal;
 use net::tokio::Client;
 use net::{ClientError, notation};
 use serde_json::json;
 
-use super::{Cluster, Output, UNKNOWN, Usage, executor};
+use super::{Cluster, Declined, Output, UNKNOWN, Usage, executor};
 use location::{KeyFile, Location};
 use time::instant;
 
@@ -31,8 +33,9 @@ mod process;
 pub(super) mod time;
 mod verify;
 
-/// Time between two looks for the cut of a mark.
-const MARK_PAUSE: Duration = Duration::from_secs(1);
+/// Time between two looks at the progress of a running backup, and the limit on a node's answer.
+const LOOK_PAUSE: Duration = Duration::from_millis(500);
+const STATUS_WAIT: Duration = Duration::from_secs(2);
 /// Limit on the time for which `stop` waits for the last writes.
 const STOP_WAIT: Duration = Duration::from_secs(20);
 
@@ -63,6 +66,10 @@ pub enum Backup {
         place: Place,
         #[command(flatten)]
         key: KeyFile,
+        /// Note the intact objects in this file, and skip those that it has, so that the command continues after an
+        /// interruption. It is deleted at the end.
+        #[arg(long, value_name = "FILE", value_parser = super::path())]
+        journal: Option<PathBuf>,
     },
     /// Delete the objects that only older times need.
     Prune {
@@ -133,7 +140,7 @@ impl Backup {
             Backup::Run { options, keep } => options.run(Some(keep.keep)).await?,
             Backup::Mark(mark) => return mark.run().await,
             Backup::List(place) => list(&place).await?,
-            Backup::Verify { place, key } => return verify::run(&place, &key).await,
+            Backup::Verify { place, key, journal } => return verify::run(&place, &key, journal).await,
             Backup::Prune { place, keep, dry_run } => {
                 let location = place.open()?;
                 location.existing().await?;
@@ -182,33 +189,48 @@ async fn list(place: &Place) -> Result<()> {
     Ok(())
 }
 
-/// Returns a time after which a cut has all writes that were acknowledged before this call.
-async fn fresh_after_ms(client: &Client) -> Result<u64> {
-    match Told::of(client.call(Target::Shard(1), Ask::Hold { ms: 0 }.op(1)).await?) {
-        Some(Told::Held { wall_ms, .. }) => Ok(wall_ms + CUT_MS_MAX),
+/// Waits until the running backup has all writes that were acknowledged before this call. Returns such an instant.
+async fn reach_present(client: &Client, map: &ClusterMap) -> Result<u64> {
+    // A cut has the latest time of all leaders, or follows the previous cut if that is later.
+    let ask = async |shard: u32| match Told::of(
+        client.call(Target::Shard(shard), Ask::Hold { ms: 0 }.op(shard)).await?,
+    ) {
+        Some(Told::Held { wall_ms, .. }) => Ok(wall_ms),
         _ => bail!(ClientError::UnexpectedAnswer),
+    };
+    let times = try_join_all(map.shards[1..].iter().map(|shard| ask(shard.id))).await?;
+    let fresh_ms = times.into_iter().fold(reported_ms(client, map).await?, u64::max) + CUT_MS_MAX;
+    loop {
+        executor::pause(LOOK_PAUSE).await;
+        if let Some(ms) = Some(reported_ms(client, map).await?).filter(|ms| *ms > fresh_ms) {
+            return Ok(ms);
+        }
     }
+}
+
+/// Returns the newest restorable instant that any node has heard of. A listing of a large backup would take minutes.
+async fn reported_ms(client: &Client, map: &ClusterMap) -> Result<u64> {
+    let statuses =
+        map.nodes.iter().map(|node| executor::within(STATUS_WAIT, client.status(&node.binary_addr)));
+    let mut newest_ms = 0;
+    for status in join_all(statuses).await.into_iter().flatten() {
+        match status {
+            Err(error @ ClientError::Refused(Refusal::Denied { .. })) => bail!(error),
+            Err(_) => {}
+            Ok(json) => {
+                let status: serde_json::Value = serde_json::from_slice(&json)?;
+                newest_ms = newest_ms.max(status["backup"]["restorable_ms"].as_u64().unwrap_or(0));
+            }
+        }
+    }
+    Ok(newest_ms)
 }
 
 /// Lets a running backup store the last writes first: an operator may be about to move the cluster with it.
 async fn stop(client: &Client) -> Result<()> {
     let map = client.fetch_cluster_map().await?;
-    let reach_present = async {
-        let fresh_ms = fresh_after_ms(client).await.ok()?;
-        loop {
-            let statuses = join_all(
-                map.nodes.iter().map(|node| executor::within(MARK_PAUSE, client.status(&node.binary_addr))),
-            );
-            let statuses = statuses.await.into_iter().flatten().flatten();
-            let mut statuses = statuses.flat_map(|json| serde_json::from_slice::<serde_json::Value>(&json));
-            if statuses.any(|status| status["backup"]["restorable_ms"].as_u64() > Some(fresh_ms)) {
-                return Some(());
-            }
-            executor::pause(MARK_PAUSE).await;
-        }
-    };
     let is_running = Registration::of(&map).is_some_and(|(it, _)| it.mode == Mode::Continuous);
-    if is_running && executor::within(STOP_WAIT, reach_present).await.flatten().is_none() {
+    if is_running && !matches!(executor::within(STOP_WAIT, reach_present(client, &map)).await, Some(Ok(_))) {
         eprintln!(
             "ringkv: warning: cannot confirm that the backup has the last writes; see `ringkv backup list`"
         );
@@ -221,46 +243,37 @@ async fn stop(client: &Client) -> Result<()> {
 impl NewMark {
     async fn run(self) -> Result<ExitCode> {
         let (location, client) = (self.place.open()?, self.cluster.connect().await?);
-        let descriptor = location.existing().await?;
-        let registration =
-            Registration::of(&client.fetch_cluster_map().await?).map(|(it, _)| (it.mode, it.backup));
-        // The request fails first if the user may not see the registration.
-        let fresh_ms = fresh_after_ms(&client).await?;
-        if registration != Some((Mode::Continuous, descriptor.id)) {
+        let (descriptor, map) = (location.existing().await?, client.fetch_cluster_map().await?);
+        // This request fails if the user may not see the registration.
+        client.call(Target::Shard(1), Ask::Hold { ms: 0 }.op(1)).await?;
+        ensure!(
+            Registration::of(&map)
+                .is_some_and(|(it, _)| (it.mode, it.backup) == (Mode::Continuous, descriptor.id)),
+            Declined(format!(
+                "this cluster has no continuous backup to {location}; start one with `ringkv backup run`"
+            ))
+        );
+        if let Some(taken) = location.marks().await?.iter().find(|mark| mark.name == self.name) {
+            bail!(Declined(format!(
+                "the mark {} names {}; choose another name",
+                taken.name,
+                instant(taken.wall_ms)
+            )));
+        }
+        let Some(reached) =
+            executor::within(Duration::from_secs(self.wait), reach_present(&client, &map)).await
+        else {
             eprintln!(
-                "ringkv: this cluster has no continuous backup to {location}; start one with `ringkv backup run`"
+                "ringkv: the backup has not reached the present within {} s, so there is no mark; check its process",
+                self.wait
             );
-            return Ok(ExitCode::from(1));
-        }
-        let end = Instant::now() + Duration::from_secs(self.wait);
-        loop {
-            let catalog = location.catalog().await?;
-            if let Some(taken) = catalog.marks.iter().find(|mark| mark.name == self.name) {
-                eprintln!(
-                    "ringkv: the mark {} names {}; choose another name",
-                    taken.name,
-                    instant(taken.wall_ms)
-                );
-                return Ok(ExitCode::from(1));
-            }
-            if let Some(log) = catalog.newest().filter(|log| log.last_ms > fresh_ms) {
-                let mark = Mark { wall_ms: log.last_ms, name: self.name };
-                location.put(&mark.to_string(), Vec::new()).await?;
-                let document = json!({ "name": mark.name, "ms": mark.wall_ms });
-                self.place
-                    .output
-                    .show(&document, || format!("mark {}: {}", mark.name, instant(mark.wall_ms)));
-                return Ok(ExitCode::SUCCESS);
-            }
-            if Instant::now() >= end {
-                eprintln!(
-                    "ringkv: the backup has not reached the present within {} s, so there is no mark; check its process",
-                    self.wait
-                );
-                return Ok(ExitCode::from(UNKNOWN));
-            }
-            executor::pause(MARK_PAUSE).await;
-        }
+            return Ok(ExitCode::from(UNKNOWN));
+        };
+        let mark = Mark { wall_ms: reached?, name: self.name };
+        location.put(&mark.to_string(), Vec::new()).await?;
+        let document = json!({ "name": mark.name, "ms": mark.wall_ms });
+        self.place.output.show(&document, || format!("mark {}: {}", mark.name, instant(mark.wall_ms)));
+        Ok(ExitCode::SUCCESS)
     }
 }
 

@@ -14,6 +14,7 @@ use engine_node::cluster::topology::sound;
 use engine_node::config::{Config, Log};
 use engine_node::host::{files, logging};
 use engine_node::server::restore::Target;
+use engine_node::width::usize_of;
 use net::credentials::read_text;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -93,6 +94,7 @@ impl Restore {
         let backup = self.open().await?;
         if let Some(path) = &self.write_plan {
             let plan = self.make_plan(&config, backup.as_ref()).await?;
+            fits(&plan, &config)?;
             // Only the owner may read the plan: it contains password hashes.
             let written = files::create(path).and_then(|file| Ok(serde_json::to_writer_pretty(file, &plan)?));
             written.with_context(|| format!("cannot write {}", path.display()))?;
@@ -120,6 +122,8 @@ impl Restore {
         let description = serde_json::to_string(&Work { options, plan: plan.clone() })?;
         if target.interrupted.as_ref() == Some(&description) {
             eprintln!("ringkv: continuing the interrupted restore of {}", describe(&plan));
+        } else if nodes > 1 {
+            target.check_plan_is_unused(&plan.map, plan.timeline)?;
         }
         shards::restore(&target, &description, &config, &plan, backup.as_ref()).await?;
         target.finish(&plan.map, plan.timeline)?;
@@ -221,6 +225,12 @@ fn fits(plan: &Plan, config: &Config) -> Result<()> {
         "the plan is for the cluster `{}`, but cluster.id is `{}`; {advice}",
         plan.cluster,
         config.cluster.id
+    );
+    // A node with a new disk begins with the shards of its configuration, and no leader would remove a surplus one.
+    let shards = plan.map.shards.len() - 1;
+    ensure!(
+        plan.map.nodes.len() == 1 || usize_of(config.cluster.shards) <= shards,
+        "the backup has only {shards} shards; set cluster.shards = {shards} in the configuration of each node"
     );
     match plan.map.node(id) {
         None => bail!("the plan has no node {id}; {advice}"),

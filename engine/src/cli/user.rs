@@ -189,7 +189,7 @@ fn rules_of(can: &[Ability], keys: &[String], namespaces: &[u8]) -> Vec<String> 
         given(Ability::Write, "+@write -function"),
         BASIC_RULES,
         given(Ability::Monitor, "+metrics +slowlog|get +slowlog|len"),
-        given(Ability::Backup, "+backup +acl|list +function|dump +scan +get"),
+        given(Ability::Backup, "+backup +acl|list +function|dump +scan +get +metrics"),
         given(Ability::Admin, "+@all"),
     ];
     let mut rules = vec!["on".to_owned()];

@@ -79,6 +79,7 @@ pub use hosts::Hosts;
 pub use library::{with_client, with_config};
 pub use load::{Load, LoadConfig, Outage, read_back};
 pub use node::{Node, Signal};
+pub use process::Process;
 pub use quiet_disk::wait_for_quiet_disk;
 pub use redis::{Redis, keys_of};
 pub use register::{noise, token_of, value_of};

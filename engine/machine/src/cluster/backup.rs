@@ -59,6 +59,11 @@ impl Registration {
         Assignment::new(NAME, registration.map_or_else(|| OFF.to_owned(), Registration::text)).op()
     }
 
+    /// Returns a request that is refused like the registration, but changes nothing.
+    pub fn trial(self) -> ClusterOp {
+        Assignment { dry_run: true, ..Assignment::new(NAME, self.text()) }.op()
+    }
+
     /// Returns the request that stores a new mode or instant, unless this process was fenced.
     pub fn update(self) -> ClusterOp {
         Assignment::new(NAME, format!("{UPDATE}{}", self.text())).op()
@@ -118,7 +123,8 @@ impl BackupStatus {
         let (registration, owner) = Registration::of(map)?;
         let reported = reported.filter(|(by, _)| *by == owner).map(|(_, ms)| ms);
         let restorable_ms = Some(reported.fold(registration.restorable_ms, u64::max)).filter(|ms| *ms > 0);
-        let age_ms = restorable_ms.map(|ms| now_ms.saturating_sub(ms));
+        // After a jump of the clocks, an instant in the future must not look fresh.
+        let age_ms = restorable_ms.map(|ms| now_ms.abs_diff(ms));
         Some(BackupStatus { mode: registration.mode, restorable_ms, age_ms })
     }
 }
@@ -170,6 +176,7 @@ mod tests {
         assert_eq!(age(map, (0, 0)), None);
         assert_eq!(register(map, process(Mode::Once, 1, 10)), Ok(Some(1)));
         assert_eq!([age(map, (map.epoch, 800)), age(map, (map.epoch - 1, 800))], [Some(100), Some(400)]);
+        assert_eq!(age(map, (map.epoch, 1600)), Some(700));
         assert_eq!(register(map, process(Mode::Ended, 1, 10)), Ok(None));
         assert_eq!(age(map, (0, 0)), Some(400));
     }

@@ -19,9 +19,14 @@ use crate::config::Config;
 use crate::data_dir::identity::{self, DataDirError};
 use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs};
 use crate::data_dir::{contents, map_file};
+use crate::driver::join::{self, Running};
 use crate::host::files;
 use crate::machine::split;
 use crate::store::{Applied, RocksShared, StorageEngine, StoreError};
+
+/// A restore reads little of what it writes, and may run beside a node. Its caches would fill up all the same.
+const CACHE_BYTES_MAX: u64 = 32 << 20;
+const WRITE_BUFFER_BYTES_MAX: u64 = 160 << 20;
 
 #[derive(Debug, Error)]
 pub enum RestoreError {
@@ -33,6 +38,11 @@ pub enum RestoreError {
         "{path} belongs to user {owner}; run this command as that user: sudo -u '#{owner}' ringkv restore …"
     )]
     OtherUser { path: PathBuf, owner: u32 },
+    #[error(
+        "the cluster of this plan is already running, and a second restore would make this node forget its votes and writes; \
+         start it with an empty data directory, and it gets its data from the other nodes"
+    )]
+    PlanIsUsed,
     #[error(transparent)]
     DataDir(DataDirError),
     #[error(transparent)]
@@ -75,12 +85,29 @@ impl Target {
             return Err(RestoreError::HasData(dir.clone()));
         }
         let lock = identity::lock(dir).map_err(RestoreError::DataDir)?;
+        let mut small = config.clone();
+        small.storage.cache_bytes = CACHE_BYTES_MAX.min(config.storage.cache_bytes);
+        small.storage.write_buffer_bytes = WRITE_BUFFER_BYTES_MAX.min(config.storage.write_buffer_bytes);
         Ok(Target {
             config: config.clone(),
-            shared: open_shared(config, None).map_err(RestoreError::Serve)?,
+            shared: open_shared(&small, None).map_err(RestoreError::Serve)?,
             interrupted,
             _lock: lock,
         })
+    }
+
+    /// Fails if a majority of each shard runs in this timeline. This node may then have run in it too, with a disk that is
+    /// lost, and it needs no backup. With fewer nodes, it may merely be late, and the others need it.
+    pub fn check_plan_is_unused(&self, map: &ClusterMap, timeline: Timeline) -> Result<(), RestoreError> {
+        let own = placement::own_entry(&self.config, 0);
+        // A restore also works where io_uring is forbidden.
+        let running = join::running(self.config.clone().into(), own, map).unwrap_or_default();
+        let runs = |node: &&u64| running.contains(&(**node, Running::WithData(timeline)));
+        let mut founders = map.shards.iter().map(|shard| &shard.plan.founders);
+        match founders.all(|nodes| 2 * nodes.iter().filter(runs).count() > nodes.len()) {
+            true => Err(RestoreError::PlanIsUsed),
+            false => Ok(()),
+        }
     }
 
     /// Begins the restore with this description. It removes what one with another description has left.
@@ -108,7 +135,8 @@ impl Target {
         let core = self.core(shard);
         // The collector frees the values that later entries replace, but only for an engine with a log.
         files::ensure_dir(&core.join("wal")).map_err(io_error(&core))?;
-        ReplicaDirs::new(core, self.shared.clone()).open_store(shard, FOUNDING).map_err(RestoreError::Replica)
+        let engine = ReplicaDirs::new(core, self.shared.clone()).open_store(shard, FOUNDING);
+        engine.inspect(|engine| engine.expect_reads(false)).map_err(RestoreError::Replica)
     }
 
     /// Makes the state in a shard's engine that of a new group, whose log begins after `start`. Closes the engine.

@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use std::{env, fmt};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -16,7 +16,7 @@ use clap::Args;
 use engine_backup::Damage;
 use engine_backup::catalog::{Catalog, Unrestorable};
 use engine_backup::header::Header;
-use engine_backup::names::{BASES, DESCRIPTOR, LOGS, LogName, MARKS};
+use engine_backup::names::{BASES, DESCRIPTOR, LOGS, LogName, MARKS, Mark};
 use engine_backup::seal::{Descriptor, FORMAT, Key, START_BYTES, Seal};
 use engine_backup::section::MAIN;
 use engine_node::host::files;
@@ -27,14 +27,19 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as Name;
 use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{
+    BackoffConfig, ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
+};
 
+use super::time;
 use crate::cli::{Usage, executor};
 
 /// The variables whose values an error of S3 may repeat.
 const SECRETS: [&str; 4] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_TOKEN"];
 /// Time for which a request is repeated after errors that may pass, such as throttling.
 const RETRY_TIME: Duration = Duration::from_secs(30);
+/// Attempts at a read or a listing. The library repeats none that has stalled for longer, or that S3 answers with status 400.
+const ATTEMPTS_MAX: u32 = 3;
 /// Time in which the uploads of a running backup normally end.
 const UPLOAD_TIME: Duration = Duration::from_secs(3);
 /// A folder leaves a tenth of its disk free, but at most this much. The disk may be that of a node.
@@ -135,6 +140,11 @@ impl Location {
             if let (true, Ok(key)) =
                 (name.starts_with("AWS_") && !value.trim().is_empty(), name.to_ascii_lowercase().parse())
             {
+                // The library panics if it cannot make a header or an address of these.
+                let is_region = matches!(key, AmazonS3ConfigKey::Region | AmazonS3ConfigKey::DefaultRegion);
+                let is_valid =
+                    if is_region { is_name(value.trim()) } else { !value.trim().contains(char::is_control) };
+                ensure!(is_valid, Usage(format!("{name} contains a line break or another wrong character")));
                 builder = builder.with_config(key, value.trim());
             }
         }
@@ -145,17 +155,16 @@ impl Location {
         );
         let endpoints = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
         if let Some(endpoint) = endpoints.iter().find_map(|key| builder.get_config_value(key)) {
-            let is_valid = (endpoint.starts_with("https://") || endpoint.starts_with("http://"))
-                && !endpoint.contains(['@', ' ']);
+            let is_valid = endpoint.parse::<url::Url>().is_ok()
+                && (endpoint.starts_with("https://") || endpoint.starts_with("http://"))
+                && endpoint.chars().all(|it| it.is_ascii_alphanumeric() || "-._:/[]".contains(it));
             ensure!(
                 is_valid,
                 Usage("AWS_ENDPOINT_URL must have the form https://HOST or http://HOST:PORT".to_owned())
             );
             builder = builder.with_allow_http(endpoint.starts_with("http://"));
         }
-        let is_bucket =
-            !bucket.is_empty() && bucket.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it));
-        ensure!(is_bucket, Usage(format!("`{bucket}` is not the name of a bucket")));
+        ensure!(is_name(bucket), Usage(format!("`{bucket}` is not the name of a bucket")));
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(5), ..BackoffConfig::default() };
         let retry = RetryConfig { backoff, retry_timeout: RETRY_TIME, max_retries: usize::MAX };
         let store = builder
@@ -194,7 +203,7 @@ impl Location {
     }
 
     pub async fn catalog(&self) -> Result<Catalog> {
-        let mut objects = self.list().await?;
+        let mut objects = self.list(&[BASES, LOGS, MARKS]).await?;
         let catalog = Catalog::of(objects.iter().cloned());
         if !matches!(catalog.find(None), Err(Unrestorable::Lacks(_))) {
             return Ok(catalog);
@@ -202,17 +211,34 @@ impl Location {
         // A running backup stores several objects at once, and a listing is no snapshot.
         executor::pause(UPLOAD_TIME).await;
         let last = catalog.logs.last().map(|log| log.name.sequence);
-        objects = self.list().await?;
+        objects = self.list(&[BASES, LOGS, MARKS]).await?;
         objects.retain(|(name, _)| LogName::parse(name).is_none_or(|log| Some(log.sequence) <= last));
         Ok(Catalog::of(objects))
     }
 
-    async fn list(&self) -> Result<Vec<(String, u64)>> {
-        // The root of a disk also has `lost+found`, which only root can read.
-        let folders = [BASES, LOGS, MARKS].map(|folder| self.store.list(Some(&Name::from(folder))));
-        let objects = stream::iter(folders).flatten().map_ok(|it| (String::from(it.location), it.size));
-        let listed = objects.try_collect::<Vec<_>>().await;
-        listed.map_err(|error| without_secrets(&error).context(format!("cannot list {self}")))
+    pub async fn marks(&self) -> Result<Vec<Mark>> {
+        Ok(Catalog::of(self.list(&[MARKS]).await?).marks)
+    }
+
+    /// Lists only these folders: the root of a disk also has `lost+found`, which only root can read.
+    async fn list(&self, folders: &[&str]) -> Result<Vec<(String, u64)>> {
+        let list = async || {
+            let folders = folders.iter().map(|folder| self.store.list(Some(&Name::from(*folder))));
+            let objects = stream::iter(folders).flatten().map_ok(|it| (String::from(it.location), it.size));
+            let listed = objects.try_collect::<Vec<_>>().await;
+            listed.map_err(|error| without_secrets(&error).context(format!("cannot list {self}")))
+        };
+        repeated(list).await
+    }
+
+    /// Stores a descriptor, unless another process has just done so.
+    pub async fn describe(&self, descriptor: &Descriptor) -> Result<()> {
+        let json = Bytes::from(serde_json::to_vec_pretty(descriptor)?);
+        match self.store.put_opts(&DESCRIPTOR.into(), json.clone().into(), PutMode::Create.into()).await {
+            Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
+            // Not every store has conditional writes.
+            Err(_) => self.put(DESCRIPTOR, vec![json]).await,
+        }
     }
 
     /// Stores an object durably, whole or not at all.
@@ -231,6 +257,15 @@ impl Location {
 
     /// Reads and verifies the sections of an object that are `wanted`.
     pub async fn read(
+        &self,
+        seal: &Seal,
+        name: &str,
+        wanted: impl Fn(u32) -> bool,
+    ) -> Result<BTreeMap<u32, Bytes>> {
+        repeated(async || self.read_once(seal, name, &wanted).await).await
+    }
+
+    async fn read_once(
         &self,
         seal: &Seal,
         name: &str,
@@ -290,8 +325,7 @@ impl Location {
     /// Deletes what no instant of the last `keep` needs. Returns the number of objects.
     pub async fn prune(&self, catalog: &Catalog, keep: Duration, dry_run: bool) -> Result<usize> {
         // If the nodes' clocks have jumped ahead, the newest instant would leave all others behind.
-        let newest = UNIX_EPOCH + Duration::from_millis(catalog.newest().map_or(0, |log| log.last_ms));
-        let keep = keep.saturating_add(newest.duration_since(SystemTime::now()).unwrap_or_default());
+        let keep = keep.saturating_add(time::ahead(catalog.newest().map_or(0, |log| log.last_ms)));
         let groups = catalog.prunable(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
         let count = groups.iter().map(Vec::len).sum();
         for names in groups.into_iter().filter(|_| !dry_run) {
@@ -323,6 +357,21 @@ impl Location {
             _ => without_secrets(error).context(format!("cannot read {name} in {self}")),
         }
     }
+}
+
+fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it))
+}
+
+/// Repeats a request that has failed, unless its object is at fault.
+async fn repeated<T>(request: impl AsyncFn() -> Result<T>) -> Result<T> {
+    for _ in 1..ATTEMPTS_MAX {
+        match request().await {
+            Err(error) if !error.is::<BadObject>() => {}
+            result => return result,
+        }
+    }
+    request().await
 }
 
 fn without_secrets(error: &object_store::Error) -> anyhow::Error {

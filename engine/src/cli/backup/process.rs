@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
+use engine_backup::catalog::Catalog;
 use engine_backup::names::{DESCRIPTOR, LogName};
 use engine_backup::seal::{Descriptor, Seal, random};
 use engine_backup::section::Object;
@@ -22,15 +23,17 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use super::Place;
 use super::location::{BadObject, KeyFile, Location};
-use super::time::instant;
+use super::time::{self, instant};
 use crate::cli::progress::{self, Unit};
-use crate::cli::{Cluster, Usage, executor};
+use crate::cli::{Cluster, Declined, Usage, executor};
 
 const TICK: Duration = Duration::from_millis(20);
 const PUT_PAUSE: Duration = Duration::from_secs(2);
 /// Time without progress after which `run` warns, and that after which `create` fails.
 const WARN_AFTER: Duration = Duration::from_secs(30);
 const FAIL_AFTER: Duration = Duration::from_secs(300);
+/// Limit on the time by which the nodes' clocks may be ahead of this machine's without a warning.
+const SKEW_MAX: Duration = Duration::from_secs(300);
 /// Limits on the time between two prunings.
 const PRUNE_PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 
@@ -47,6 +50,9 @@ pub struct Options {
     /// the backup yet, otherwise 32MiB.
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
+    /// Copy all shards again, so that new instants need no earlier object. Use it once after `verify` has found damage.
+    #[arg(long)]
+    full: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -56,8 +62,8 @@ enum Event {
     Reply(CallId, Result<Answer, ClientError>),
     Stored(PutId),
     NotStored(anyhow::Error),
-    /// A log object that was stored, and is still needed, is missing.
-    Lost(u64),
+    /// Something that new instants need has disappeared.
+    Lost(String),
 }
 
 struct Process {
@@ -77,6 +83,10 @@ struct Process {
     failure: Option<String>,
     /// True from the start, and after a warning, until the next restorable cut.
     is_behind: bool,
+    /// True from a failed upload until the next successful one.
+    is_store_failing: bool,
+    /// The sequence of the last log object that this process has stored.
+    stored: Option<u64>,
     /// The last pruning, with the pause after it.
     tidying: Option<JoinHandle<()>>,
 }
@@ -91,16 +101,18 @@ impl Options {
         let (client, urgent) = (self.cluster.clone().connect().await?, self.cluster.connect().await?);
         let cluster =
             client.cluster_identity().context("the cluster has not finished its first start; try again")?;
+        let mode = if keep.is_some() { Mode::Continuous } else { Mode::Once };
+        let process = u64::from_le_bytes(random());
         if location.descriptor().await?.is_none() {
-            let json = serde_json::to_vec_pretty(&Descriptor::new(cluster, key.as_ref()))?;
-            location.put(DESCRIPTOR, vec![json.into()]).await?;
+            let descriptor = Descriptor::new(cluster, key.as_ref());
+            // The descriptor binds the location to this cluster and this key.
+            let trial = Registration { mode, backup: descriptor.id, process, restorable_ms: 0 }.trial();
+            client.cluster(trial).await.map_err(refused)?;
+            location.describe(&descriptor).await?;
         }
         let descriptor = location.existing().await?;
         let seal = descriptor.seal(key)?;
-        let mode = if keep.is_some() { Mode::Continuous } else { Mode::Once };
-        let restorable_ms = location.catalog().await?.newest().map_or(0, |log| log.last_ms);
-        let (backup, process) = (descriptor.id, u64::from_le_bytes(random()));
-        let registration = Registration { mode, backup, process, restorable_ms };
+        let registration = Registration { mode, backup: descriptor.id, process, restorable_ms: 0 };
         let (events, received) = unbounded_channel();
         let bar = progress::bar("copying the shards", None, Unit::Bytes);
         let (progressed_at, failure) = (Instant::now(), None);
@@ -117,16 +129,18 @@ impl Options {
             progressed_at,
             failure,
             is_behind: true,
+            is_store_failing: false,
+            stored: None,
             tidying: None,
         };
         let ended =
-            future::or(interrupted(mode), process.ship(settings(self.rate, keep), keep, received)).await;
+            future::or(interrupted(mode), process.ship(settings(self.rate, keep), keep, self.full, received))
+                .await;
         process.bar.finish_and_clear();
-        if mode == Mode::Once {
+        // After a failure, the nodes keep their entries, so that the next attempt keeps the finished bases.
+        if mode == Mode::Once && ended.is_ok() {
             let last = Registration { mode: Mode::Ended, ..process.registration };
-            if let Err(error) = process.client.cluster(last.update()).await
-                && ended.is_ok()
-            {
+            if let Err(error) = process.client.cluster(last.update()).await {
                 eprintln!(
                     "ringkv: warning: the nodes still keep entries for this backup ({error}); run `ringkv backup stop`"
                 );
@@ -146,7 +160,7 @@ impl Options {
 
 impl Process {
     /// Registers this process, which fences earlier ones, and finds out where it continues.
-    async fn register(&mut self) -> Result<Start> {
+    async fn register(&mut self, is_full: bool) -> Result<Start> {
         self.check_cluster()?;
         let map = self.client.cluster(Registration::op(Some(self.registration))).await.map_err(refused)?.map;
         let own =
@@ -162,7 +176,7 @@ impl Process {
             self.location
         );
         let (mut sequence, last) = catalog.next();
-        let last = match last {
+        let mut last = match last {
             None => None,
             Some(log) => match self.location.header(&self.seal, log).await {
                 Err(error) if error.is::<BadObject>() => {
@@ -173,6 +187,18 @@ impl Process {
                 header => Some(header?),
             },
         };
+        if let Some(header) = &mut last {
+            let is_incomplete = catalog.incomplete();
+            if header.forget(|chain| is_incomplete(&chain.base)) {
+                eprintln!("ringkv: warning: parts of bases are missing; copying their shards again");
+            }
+            // `create` ends before any renewal would, and only new bases let pruning delete anything.
+            let old_ms = time::now_ms().saturating_sub(Settings::STANDARD.renewal_ms.1);
+            let is_once = self.registration.mode == Mode::Once;
+            header.forget(|chain| {
+                is_full || (is_once && (chain.base.wall_ms < old_ms || !chain.parents.is_empty()))
+            });
+        }
         self.registration.restorable_ms = catalog.newest().map_or(0, |log| log.last_ms);
         self.location.remove_partial_files();
         let follows = catalog.owner_before(sequence);
@@ -193,9 +219,10 @@ impl Process {
         &mut self,
         settings: Settings,
         keep: Option<Duration>,
+        is_full: bool,
         mut events: UnboundedReceiver<Event>,
     ) -> Result<()> {
-        let mut shipper = Shipper::new(settings, self.register().await?, 0);
+        let mut shipper = Shipper::new(settings, self.register(is_full).await?, 0);
         let begun = Instant::now();
         let now = || u64::try_from(begun.elapsed().as_millis()).expect("64 bits outlast any process");
         loop {
@@ -207,7 +234,7 @@ impl Process {
                     Effect::Notice(Notice::Stored(log)) => {
                         self.on_stored(log);
                         match keep {
-                            Some(keep) if log.has_cuts() => self.tidy(log, keep),
+                            Some(keep) if log.has_cuts() => self.tidy(keep),
                             None if log.has_cuts() => return Ok(()),
                             _ => {}
                         }
@@ -226,14 +253,14 @@ impl Process {
                         }
                         shipper.on_reply(id, reply, now());
                     }
-                    Event::Stored(id) => shipper.on_stored(id),
-                    Event::Lost(sequence) => {
-                        bail!(
-                            "the object log/{sequence:012}-… has disappeared; the next start copies all shards again"
-                        )
+                    Event::Stored(id) => {
+                        self.is_store_failing = false;
+                        shipper.on_stored(id);
                     }
-                    Event::NotStored(error) if keep.is_none() => return Err(error),
-                    Event::NotStored(error) => self.failure = Some(format!("{error:#}")),
+                    Event::Lost(what) => {
+                        bail!("{what} has disappeared; the next start copies the shards again")
+                    }
+                    Event::NotStored(error) => self.on_not_stored(&error, keep),
                 }
                 next = events.try_recv().ok();
             }
@@ -275,7 +302,17 @@ impl Process {
         Ok(())
     }
 
+    fn on_not_stored(&mut self, error: &anyhow::Error, keep: Option<Duration>) {
+        if !std::mem::replace(&mut self.is_store_failing, true) {
+            self.bar.suspend(|| eprintln!("ringkv: warning: {error:#}; trying again"));
+        }
+        self.failure = Some(format!("{error:#}"));
+        // The store may be full.
+        keep.into_iter().for_each(|keep| self.tidy(keep));
+    }
+
     fn on_stored(&mut self, log: LogName) {
+        self.stored = Some(log.sequence);
         if log.has_cuts() {
             (self.registration.restorable_ms, self.progressed_at, self.failure) =
                 (log.last_ms, Instant::now(), None);
@@ -287,18 +324,30 @@ impl Process {
     }
 
     /// Prunes from time to time, and puts the last instant into the map, where it outlasts restarts of the nodes.
-    fn tidy(&mut self, stored: LogName, keep: Duration) {
+    fn tidy(&mut self, keep: Duration) {
         if self.tidying.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
+        if time::ahead(self.registration.restorable_ms) > SKEW_MAX {
+            eprintln!(
+                "ringkv: warning: the newest instant, {}, is in the future, and the times of a backup never go back; correct \
+                 the clocks, then run `ringkv backup stop`, and start a backup in an empty location",
+                instant(self.registration.restorable_ms)
+            );
+        }
         let (location, client, events) = (self.location.clone(), self.client.clone(), self.events.clone());
-        let update = self.registration.update();
+        let (update, stored) = (self.registration.update(), self.stored);
+        let (descriptor, seal) = (self.descriptor.clone(), self.seal.clone());
         let tidy = async move {
             // The nodes hear the same instant with each request, so a failure loses nothing.
             let _ = client.cluster(update).await;
             let catalog = location.catalog().await?;
-            let lost = catalog.logs.last().and_then(|log| log.lacks).filter(|lost| *lost <= stored.sequence);
-            lost.into_iter().for_each(|lost| drop(events.send(Event::Lost(lost))));
+            // Earlier losses are known: this process has begun new chains because of them.
+            if let Some(stored) = stored
+                && let Some(what) = find_loss(&location, (&descriptor, &seal), &catalog, stored).await?
+            {
+                let _ = events.send(Event::Lost(what));
+            }
             location.prune(&catalog, keep, false).await
         };
         self.tidying = Some(spawn_local(async move {
@@ -371,17 +420,46 @@ impl Process {
                 eprintln!("ringkv: `ringkv backup stop` has ended this backup")
             }
             None => bail!("`ringkv backup stop` has ended this backup"),
-            Some(_) => bail!("another backup process has replaced this one"),
+            Some(_) => bail!(Declined("another backup process has replaced this one".to_owned())),
         }
         Ok(())
     }
 }
 
+/// Names something that the instants after the log object `stored` need, and that is missing. Stores a lost descriptor again:
+/// as the oldest object, it is the first that a rule of the bucket deletes.
+async fn find_loss(
+    location: &Location,
+    (descriptor, seal): (&Descriptor, &Seal),
+    catalog: &Catalog,
+    stored: u64,
+) -> Result<Option<String>> {
+    match location.descriptor().await {
+        Ok(Some(found)) if found != *descriptor => return Ok(Some(format!("this backup's {DESCRIPTOR}"))),
+        Ok(Some(_)) => {}
+        Err(error) if !error.is::<BadObject>() => return Err(error),
+        _ => {
+            eprintln!("ringkv: warning: {DESCRIPTOR} is missing or damaged; storing it again");
+            location.put(DESCRIPTOR, vec![serde_json::to_vec_pretty(descriptor)?.into()]).await?;
+        }
+    }
+    // A listing is no snapshot, so it may lack what later objects need.
+    let found = catalog.logs.iter().find(|log| log.name.sequence == stored);
+    let log = match found.map_or(Err(stored), |log| log.lacks.map_or(Ok(log.name), Err)) {
+        Ok(log) => log,
+        Err(lost) => return Ok(Some(format!("the object log/{lost:012}-…"))),
+    };
+    let is_incomplete = catalog.incomplete();
+    let is_lost = location.header(seal, log).await?.forget(|chain| is_incomplete(&chain.base));
+    Ok(is_lost.then(|| "a part of a base".to_owned()))
+}
+
 fn settings(base_bytes_per_s: Option<u64>, keep: Option<Duration>) -> Settings {
     let (age_ms_min, age_ms_max) = Settings::STANDARD.renewal_ms;
     // Only new bases let pruning delete anything.
-    let keep_ms = keep.and_then(|keep| u64::try_from(keep.as_millis()).ok()).unwrap_or(u64::MAX);
-    Settings { base_bytes_per_s, renewal_ms: (age_ms_min, age_ms_max.min(keep_ms)), ..Settings::STANDARD }
+    let keep_ms = keep.map(|keep| u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
+    let renewal_ms = keep_ms.map_or((u64::MAX, u64::MAX), |keep_ms| (age_ms_min, age_ms_max.min(keep_ms)));
+    Settings { base_bytes_per_s, renewal_ms, ..Settings::STANDARD }
 }
 
 fn refused(error: ClientError) -> anyhow::Error {
@@ -389,6 +467,7 @@ fn refused(error: ClientError) -> anyhow::Error {
         ClientError::Refused(Refusal::Denied { .. }) => {
             anyhow!("{error}; use an account from `ringkv user add NAME --can backup`")
         }
+        ClientError::Refused(Refusal::Conflict { why }) => Declined(why).into(),
         _ => error.into(),
     }
 }
@@ -397,7 +476,10 @@ fn refused(error: ClientError) -> anyhow::Error {
 async fn interrupted(mode: Mode) -> Result<()> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     future::or(interrupt.recv(), terminate.recv()).await;
-    ensure!(mode == Mode::Continuous, "interrupted; the same command continues");
+    ensure!(
+        mode == Mode::Continuous,
+        "interrupted; the same command continues, and `ringkv backup stop` gives up"
+    );
     eprintln!(
         "ringkv: the nodes keep their entries for the next `backup run`; `ringkv backup stop` ends that"
     );

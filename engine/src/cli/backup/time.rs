@@ -18,6 +18,15 @@ pub(in crate::cli) fn instant(ms: u64) -> String {
     time.map_or_else(|| format!("@{}", ms / 1000), |time| time.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string())
 }
 
+/// Returns the time by which an instant is after this machine's clock.
+pub(super) fn ahead(ms: u64) -> Duration {
+    Duration::from_millis(ms.saturating_sub(now_ms()))
+}
+
+pub(super) fn now_ms() -> u64 {
+    Utc::now().timestamp_millis().try_into().unwrap_or(0)
+}
+
 pub(super) fn interval(interval: &RangeInclusive<u64>) -> String {
     match interval.start() == interval.end() {
         true => instant(*interval.start()),

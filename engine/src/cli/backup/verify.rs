@@ -1,15 +1,19 @@
 //! `ringkv backup verify`: reads and authenticates every object that a listed time needs.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use engine_backup::Damage;
 use engine_backup::audit::Audit;
 use engine_backup::catalog::Log;
 use engine_backup::header::Header;
 use engine_backup::seal::Seal;
 use engine_backup::section::{self, MAIN};
+use engine_backup::shipper::Settings;
 use engine_node::width::u64_of;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
@@ -21,12 +25,50 @@ use crate::cli::progress::{self, Unit};
 /// Number of objects that are read at once.
 const READS: usize = 8;
 
-/// The header of a log object, and the first and last index of each shard's entries.
-type Summary = (Header, Vec<(u32, u64, u64)>);
+/// The first and last index of each shard's entries in an object.
+type Runs = Vec<(u32, u64, u64)>;
 
-pub(super) async fn run(place: &Place, key: &KeyFile) -> Result<ExitCode> {
+/// The intact objects, in a file: a line that names the backup, then a line of JSON for each.
+#[derive(Default)]
+struct Journal {
+    file: Option<(PathBuf, File)>,
+    earlier: BTreeMap<String, Runs>,
+}
+
+impl Journal {
+    fn open(path: PathBuf, backup: u64) -> Result<Journal> {
+        let title = format!("ringkv backup verify {backup}");
+        let mut file = File::options().read(true).append(true).create(true).open(&path)?;
+        let text = io::read_to_string(&file)?;
+        let mut lines = text.lines();
+        ensure!(
+            lines.next().is_none_or(|first| first == title),
+            "it is not one of this backup; choose another file"
+        );
+        // The last line may be incomplete.
+        writeln!(file, "{}", if text.is_empty() { &title } else { "" })?;
+        Ok(Journal {
+            file: Some((path, file)),
+            earlier: lines.flat_map(serde_json::from_str::<(String, Runs)>).collect(),
+        })
+    }
+
+    fn note(&self, name: &str, runs: &Runs) -> Result<()> {
+        let Some((path, file)) = &self.file else { return Ok(()) };
+        let line = format!("{}\n", json!((name, runs)));
+        (&*file).write_all(line.as_bytes()).with_context(|| format!("cannot write {}", path.display()))
+    }
+}
+
+pub(super) async fn run(place: &Place, key: &KeyFile, journal: Option<PathBuf>) -> Result<ExitCode> {
     let location = &place.open()?;
-    let seal = &location.existing().await?.seal(key.read()?)?;
+    let descriptor = location.existing().await?;
+    let seal = &descriptor.seal(key.read()?)?;
+    let open = |path: PathBuf| {
+        Journal::open(path.clone(), descriptor.id)
+            .with_context(|| format!("cannot use the journal {}", path.display()))
+    };
+    let journal = &journal.map(open).transpose()?.unwrap_or_default();
     let catalog = location.catalog().await?;
     let bar = progress::bar("verifying", Some(catalog.bytes), Unit::Bytes);
     let (mut problems, mut audit, mut bases) = (Vec::new(), Audit::default(), BTreeMap::new());
@@ -40,7 +82,7 @@ pub(super) async fn run(place: &Place, key: &KeyFile) -> Result<ExitCode> {
         problems.push(format!("the log objects between {} and {} are missing", pair[0].name, pair[1].name));
     }
     let mut logs = stream::iter(&catalog.logs)
-        .map(|log| async move { (log, summary(location, seal, log).await) })
+        .map(|log| async move { (log, summary(location, seal, log, journal).await) })
         .buffered(READS);
     while let Some((log, read)) = logs.next().await {
         bar.inc(log.bytes);
@@ -62,17 +104,22 @@ pub(super) async fn run(place: &Place, key: &KeyFile) -> Result<ExitCode> {
         }
     }
     let parts = bases.iter().flat_map(|(name, parts)| (0..*parts).map(move |part| name.part(part)));
+    let part_bytes = Settings::STANDARD.part_bytes;
     let read_part = |name: String| async move {
+        if journal.earlier.contains_key(&name) {
+            return Ok(part_bytes);
+        }
         let rows = location.main_section(seal, &name).await?;
         let bytes = u64_of(rows.len());
         section::rows(rows).map_err(damaged(&name))?;
-        Ok(bytes)
+        journal.note(&name, &Runs::new()).map(|()| bytes)
     };
     let mut parts = stream::iter(parts).map(read_part).buffered(READS);
     while let Some(read) = parts.next().await {
         bar.inc(unless_bad(read, &mut problems)?.unwrap_or(0));
     }
     bar.finish_and_clear();
+    journal.file.iter().try_for_each(|(path, _)| fs::remove_file(path))?;
     let objects = u64_of(catalog.logs.len()) + bases.values().sum::<u64>();
     place.output.show(&json!({ "objects": objects, "problems": problems }), || match problems.is_empty() {
         true => format!("all {objects} objects are intact; restorable: {}", time::intervals(&catalog)),
@@ -81,8 +128,12 @@ pub(super) async fn run(place: &Place, key: &KeyFile) -> Result<ExitCode> {
     Ok(ExitCode::from(u8::from(!problems.is_empty())))
 }
 
-async fn summary(location: &Location, seal: &Seal, log: &Log) -> Result<Summary> {
-    let mut sections = location.read(seal, &log.name.to_string(), |_| true).await?;
+async fn summary(location: &Location, seal: &Seal, log: &Log, journal: &Journal) -> Result<(Header, Runs)> {
+    let name = log.name.to_string();
+    if let Some(runs) = journal.earlier.get(&name) {
+        return Ok((location.header(seal, log.name).await?, runs.clone()));
+    }
+    let mut sections = location.read(seal, &name, |_| true).await?;
     let decode = || {
         let header = Header::decode(&sections.remove(&MAIN).ok_or(Damage::Changed)?)?;
         let runs = sections.into_iter().map(|(shard, bytes)| {
@@ -92,7 +143,8 @@ async fn summary(location: &Location, seal: &Seal, log: &Log) -> Result<Summary>
         });
         Ok((header, runs.collect::<Result<_, Damage>>()?))
     };
-    Ok(decode().map_err(damaged(&log.name))?)
+    let (header, runs) = decode().map_err(damaged(&name))?;
+    journal.note(&name, &runs).map(|()| (header, runs))
 }
 
 /// A bad object is a finding. Any other error says nothing about the backup.

@@ -1,0 +1,59 @@
+//! Cases that take longer than a run of the simulator, which tests all others.
+
+use engine_machine::cluster::topology::samples::founding;
+use net::map::SlotRange;
+
+use super::*;
+use crate::catalog::Catalog;
+
+/// Returns the shipper of one shard whose base has this age, in a cluster without writes.
+fn shipper(parents: Vec<(u32, u64)>, age_ms: u64) -> Shipper {
+    let name = BaseName { sequence: 1, owner: 1, number: 1 };
+    let chain =
+        Chain { base: Base { name, index: 1, parts: 1, bytes: 1, wall_ms: 0, log_bytes: 0 }, parents };
+    let shards = vec![Shard { last: Some(5), chain: Some(chain), newer: None }];
+    let last = Some(Header { shards, ..Header::default() });
+    let start = Start { owner: 1, map: founding(), sequence: 1, follows: 0, last, restorable_ms: age_ms };
+    Shipper::new(Settings::STANDARD, start, 0)
+}
+
+#[test]
+fn child_gets_its_own_base_soon() {
+    let is_renewed = |parents, age_ms| {
+        let effects = shipper(parents, age_ms).settle(0);
+        effects.iter().any(|it| matches!(it, Effect::Call(Call { id: CallId::Base(_), .. })))
+    };
+    let soon_ms = Settings::STANDARD.renewal_ms.0;
+    assert!(is_renewed(vec![(2, 3)], soon_ms));
+    assert!(!is_renewed(vec![(2, 3)], soon_ms - 1) && !is_renewed(Vec::new(), soon_ms));
+}
+
+#[test]
+fn listed_times_are_near_a_cut_after_a_long_outage_of_the_store() {
+    for (hours, is_continuous) in [(1, true), (12, false)] {
+        let (mut shipper, mut names, mut times) = (shipper(Vec::new(), 1), Vec::new(), Vec::new());
+        let end_ms = hours * 3_600_000;
+        for wall_ms in (1000..=end_ms).step_by(1000) {
+            shipper.add_cut(Cut { wall_ms, shards: vec![(5, SlotRange { first: 0, last: 16383 })] }, wall_ms);
+            assert!(shipper.cuts.len() <= CUTS_MAX);
+        }
+        while !shipper.cuts.is_empty() {
+            let puts = shipper.settle(end_ms).into_iter().filter_map(|effect| match effect {
+                Effect::Put { id, object } => Some((id, object)),
+                _ => None,
+            });
+            let [(id, Object { name, sections })] =
+                <[_; 1]>::try_from(Vec::from_iter(puts)).expect("it is due");
+            let Section::Header(header) = &sections[0].1 else { panic!("{name} has no header") };
+            times.extend(header.cuts.iter().map(|cut| cut.wall_ms));
+            names.push((name, 0));
+            shipper.on_stored(id);
+        }
+        let intervals = Catalog::of(names).intervals();
+        assert_eq!(intervals == [1000..=end_ms], is_continuous);
+        for pair in times.windows(2) {
+            let is_listed = intervals.iter().any(|it| it.contains(&(pair[1] - 1)));
+            assert_eq!(is_listed, pair[1] - pair[0] <= PAUSE_MS_MAX, "{pair:?}");
+        }
+    }
+}
