@@ -7,6 +7,7 @@ The result is a directory for engine/tests/cluster_releases.rs:
     ENGINE-END.tar.xz three nodes with their configurations and data, stopped or killed; keys.json lists their keys,
                       and Redis commands that read the other data, with their replies
     dumps.tar.xz      dumps, each with the list of its keys
+    backup.tar.xz     an encrypted backup, its key, and keys.json
 """
 
 import base64
@@ -358,6 +359,18 @@ def dumps(cluster: Cluster) -> Files:
     }
 
 
+def back_up(cluster: Cluster) -> Files:
+    """Adds an instant to the backup of a cluster. Returns the whole backup, or nothing if the release has no backups."""
+    if not cluster.offers("backup"):
+        return {}
+    key, store = cluster.root / "key", cluster.root / "store"
+    if not key.exists():
+        output_of(cluster.ringkv, "backup", "key", key)
+    wait("a backup", lambda: cluster.attempt("backup", "create", store, "--key", key).returncode == 0)
+    paths = [key, *sorted(path for path in store.rglob("*") if path.is_file())]
+    return {**{str(path.relative_to(cluster.root)): path.read_bytes() for path in paths}, "keys.json": cluster.listing()}
+
+
 def record(binaries: Path, work: Path, out: Path, engine: str) -> None:
     private = [os.fsencode(work), os.fsencode(binaries)]
     cluster = Cluster(binaries / "ringkv", work / engine, engine)
@@ -367,6 +380,8 @@ def record(binaries: Path, work: Path, out: Path, engine: str) -> None:
         if engine == "rocksdb":
             lines = [*command_line(cluster.ringkv), *command_line(binaries / "ringkv-bench"), *served(cluster)]
             (out / "interface.txt").write_text("".join(f"{line}\n" for line in sorted(set(lines))))
+            # The last instant then needs bases, entries, and a split among them.
+            back_up(cluster)
             cluster.admin("split", 2)
         else:
             cluster.move_a_replica()
@@ -375,6 +390,8 @@ def record(binaries: Path, work: Path, out: Path, engine: str) -> None:
         cluster.admin("snapshot", 1)
         cluster.admin("compact", 1)
         cluster.write(2)
+        if engine == "rocksdb" and (backup := back_up(cluster)):
+            archive(out / "backup.tar.xz", backup, private)
         cluster.end(signal.SIGTERM)
         if engine == "rocksdb" and not any(cluster.root.rglob("*.val")):
             sys.exit("record-release: the nodes wrote no value file")

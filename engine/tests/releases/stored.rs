@@ -1,4 +1,4 @@
-//! The data directories and dumps that earlier releases wrote open with every key.
+//! The data directories, dumps and backups that earlier releases wrote open with every key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +15,7 @@ use net::resp::Value;
 use net::slot::slot_of;
 use serde::Deserialize;
 
-use super::{done, releases, run};
+use super::{RINGKV, done, releases, repository, run};
 use crate::harness::{Cluster, Redis, Settings, Topology, until};
 
 const SELECT_REDIS_NAMESPACE: &str = "SELECT 7";
@@ -177,6 +177,17 @@ fn check_replies(cluster: &Cluster, replies: &[Reply]) {
     }
 }
 
+fn check_users(cluster: &Cluster, users: &[User]) {
+    for User { name, password } in users {
+        let mut redis = Redis::connect(cluster.node(1).resp);
+        let replies = redis.ask_all(&[&format!("AUTH {name} {password}"), "EXISTS key-2-1", "DEL key-2-1"]);
+        assert!(
+            matches!(replies[1..], [Value::Integer(1), Value::Error(_)]),
+            "{name} may only read: {replies:?}"
+        );
+    }
+}
+
 /// Checks that every replica has opened its own data. The cluster would hide a loss by copying that of the others.
 fn check_replicas(cluster: &Cluster) {
     for node in cluster.nodes() {
@@ -212,15 +223,7 @@ fn open_all(name: &str) {
         let client = connect(&cluster);
         assert_eq!(check_keys(&client, &keys), keys.iter().map(|key| key.version).collect::<Vec<_>>());
         check_replies(&cluster, &replies);
-        for User { name, password } in users {
-            let mut redis = Redis::connect(cluster.node(1).resp);
-            let replies =
-                redis.ask_all(&[&format!("AUTH {name} {password}"), "EXISTS key-2-1", "DEL key-2-1"]);
-            assert!(
-                matches!(replies[1..], [Value::Integer(1), Value::Error(_)]),
-                "{name} may only read: {replies:?}"
-            );
-        }
+        check_users(&cluster, &users);
         check_changes(&cluster, &client, &keys);
         check_replies(&cluster, &replies);
         check_replicas(&cluster);
@@ -260,5 +263,29 @@ fn dumps_are_loaded() {
             check_replies(&cluster, &replies);
             Redis::connect(cluster.node(1).resp).ask("FLUSHALL");
         }
+    }
+}
+
+#[test]
+fn backups_are_restored() {
+    // The first backup is older than any release that has them.
+    let first = repository().join("engine/tests/releases/backup-format-1.tar.xz");
+    let recorded = releases().into_iter().map(|it| it.join("backup.tar.xz")).filter(|it| it.exists());
+    for archive in recorded.chain([first]) {
+        let mut cluster =
+            Cluster::prepare(Settings { nodes: 1, shards: 1, one_shard: true, ..Settings::default() });
+        let dir = directory_of(&cluster, 1);
+        unpack(&archive, &dir);
+        for line in ["backup verify store --key key", "restore store --key key --config ringkv.toml"] {
+            let ran = run(Command::new(RINGKV).args(line.split(' ')).current_dir(&dir));
+            assert_eq!(ran.code, Some(0), "{line}: {ran:?}");
+        }
+        cluster.start_all();
+        cluster.wait_until_all_shards_have_leaders();
+        let (client, Listing { keys, users, replies }) = (connect(&cluster), listing(&dir.join("keys.json")));
+        assert_eq!(check_keys(&client, &keys), Vec::from_iter(keys.iter().map(|key| key.version)));
+        check_replies(&cluster, &replies);
+        check_users(&cluster, &users);
+        check_changes(&cluster, &client, &keys);
     }
 }
