@@ -39,11 +39,11 @@ fn every_target_can_be_fuzzed() {
         .map(|path| path.file_stem().expect("a file has a name").to_string_lossy().into_owned())
         .collect();
     found.sort_unstable();
-    // The parsers of credentials, of the HTTP adapter and of snapshots have their tests next to them.
+    // The parsers of backups, of credentials, of the HTTP adapter and of snapshots have their tests next to them.
     let mut named: Vec<&str> = TARGETS
         .iter()
         .map(|(name, _)| *name)
-        .chain(["credentials", "http_requests", "rdb_snapshots"])
+        .chain(["backup_objects", "credentials", "http_requests", "rdb_snapshots"])
         .collect();
     named.sort_unstable();
     assert_eq!(found, named);

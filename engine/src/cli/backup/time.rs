@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use chrono::{DateTime, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveTime, TimeZone, Utc};
+use chrono::{DateTime, Datelike, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveTime, TimeZone, Utc};
 use engine_backup::catalog::{Catalog, Unrestorable};
 use net::notation;
 
@@ -14,8 +14,12 @@ const UNITS: [(&str, &str); 5] =
 
 /// Formats an instant so that [`parse`] reads it back.
 pub(in crate::cli) fn instant(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
-    time.map_or_else(|| format!("@{}", ms / 1000), |time| time.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string())
+    let time =
+        i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis).filter(|it| it.year() <= 9999);
+    time.map_or_else(
+        || format!("@{}.{:03}", ms / 1000, ms % 1000),
+        |time| time.format("%Y-%m-%dT%H:%M:%S%.3fZ").to_string(),
+    )
 }
 
 /// Returns the time by which an instant is after this machine's clock.
