@@ -255,7 +255,9 @@ fn check_bad_options(operator: &Operator, target: &Node) {
     operator.run(3, "backup key key").has("cannot create key");
     operator.run(2, "backup create URL").has("--no-encryption");
     operator.run(3, "backup create URL --key wrong").has("the key is not the one");
+    operator.run(2, "backup create s3:/bucket --key key").has("s3://BUCKET/PREFIX");
     for (code, arguments, message) in [
+        (2, "URL --key key --write-plan key", "choose a new file"),
         (3, "URL --key wrong", "the key is not the one"),
         (3, "URL", "give its key file with --key"),
         (3, ". --key key", "there is no backup in"),

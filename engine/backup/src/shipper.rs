@@ -177,6 +177,8 @@ pub struct Shipper {
     fetched_cuts: usize,
     jobs: Vec<Job>,
     bases_begun: u64,
+    /// The time at which the rate of bases allows the next one.
+    base_due_at: u64,
     /// Parts of failed bases that are still being stored.
     abandoned_puts: u32,
     /// The next log object: its sequence, the size of its entries, and whether it has any or a new base.
@@ -212,6 +214,7 @@ impl Shipper {
             fetched_cuts: 0,
             jobs: Vec::new(),
             bases_begun: 0,
+            base_due_at: now,
             abandoned_puts: 0,
             sequence,
             open_bytes: 0,
@@ -285,7 +288,8 @@ impl Shipper {
                     Some(job) => job.puts -= 1,
                     None => self.abandoned_puts -= 1,
                 }
-                for Job { shard, base, .. } in self.jobs.extract_if(.., |job| job.is_complete()) {
+                for Job { shard, base, due_at, .. } in self.jobs.extract_if(.., |job| job.is_complete()) {
+                    self.base_due_at = due_at.unwrap_or(0);
                     (self.header.shards[usize_of(shard - 1)].newer, self.is_changed) = (Some(base), true);
                     self.tails[usize_of(shard - 1)].base_pause_ms = 0;
                     self.effects.push(Effect::Notice(Notice::BaseStored { shard, bytes: base.bytes }));
@@ -500,7 +504,7 @@ impl Shipper {
             self.settings;
         let (wall_ms, log_bytes) = (self.cutter.wall_ms, self.header.log_bytes);
         let jobs_max = if base_bytes_per_s.is_some() { 1 } else { BASES_MAX };
-        if self.jobs.len() >= jobs_max || self.abandoned_puts > 0 || wall_ms == 0 {
+        if self.jobs.len() >= jobs_max || self.abandoned_puts > 0 || wall_ms == 0 || now < self.base_due_at {
             return;
         }
         let base_of = |shard: &Shard| shard.chain.as_ref().map(|chain| chain.base);

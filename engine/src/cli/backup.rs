@@ -236,7 +236,7 @@ async fn stop(client: &Client) -> Result<()> {
         );
     }
     client.cluster(Registration::op(None)).await?;
-    println!("the cluster has no backup now");
+    println!("no backup is running now; the stored objects stay");
     Ok(())
 }
 

@@ -93,6 +93,11 @@ impl Restore {
         );
         let backup = self.open().await?;
         if let Some(path) = &self.write_plan {
+            // It may be the key, or a plan that some nodes have followed.
+            ensure!(
+                !path.is_file(),
+                Usage(format!("{} exists; choose a new file for the plan", path.display()))
+            );
             let plan = self.make_plan(&config, backup.as_ref()).await?;
             fits(&plan, &config)?;
             // Only the owner may read the plan: it contains password hashes.
@@ -133,6 +138,12 @@ impl Restore {
             self.config.display()
         );
         self.show(&plan, "restored", &start);
+        if nodes > 1 {
+            eprintln!(
+                "ringkv: if this node has run with this plan before, acknowledged writes may be lost; in that case, empty its \
+                 data directory before you start it"
+            );
+        }
         Ok(ExitCode::SUCCESS)
     }
 

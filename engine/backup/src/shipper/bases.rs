@@ -32,7 +32,7 @@ pub(super) struct Job {
     /// The first key of the next page; `None` after the last one.
     from: Option<Bytes>,
     /// The time of the next request; `None` while one is in flight.
-    due_at: Option<u64>,
+    pub due_at: Option<u64>,
     failures: u32,
     rows: Vec<Row>,
     rows_bytes: u64,

@@ -1,6 +1,9 @@
 //! Cases that take longer than a run of the simulator, which tests all others.
 
+use bytes::Bytes;
+use engine_core::core::views::Position;
 use engine_machine::cluster::topology::samples::founding;
+use engine_machine::machine::ScanPosition;
 use net::map::SlotRange;
 
 use super::*;
@@ -26,6 +29,25 @@ fn child_gets_its_own_base_soon() {
     let soon_ms = Settings::STANDARD.renewal_ms.0;
     assert!(is_renewed(vec![(2, 3)], soon_ms));
     assert!(!is_renewed(vec![(2, 3)], soon_ms - 1) && !is_renewed(Vec::new(), soon_ms));
+}
+
+#[test]
+fn rate_also_holds_between_small_bases() {
+    let mut shipper = shipper(Vec::new(), Settings::STANDARD.renewal_ms.1);
+    shipper.settings.base_bytes_per_s = Some(1000);
+    shipper.header.shards.push(Shard { last: Some(5), ..Shard::default() });
+    shipper.tails.push(Tail::after(Some(5)));
+    let has_base = |effects: Vec<Effect>| {
+        effects.iter().any(|it| matches!(it, Effect::Call(Call { id: CallId::Base(_), .. })))
+    };
+    assert!(has_base(shipper.settle(0)));
+    let start = ScanPosition { slot: 0, key: Bytes::new() };
+    let next = Some(Position { node: 1, shard: 2, view: 1, last_slot: 0, namespace: 0, start }.wire());
+    shipper.on_reply(CallId::Base(1), Ok(Answer::Scan { items: Vec::new(), next, freshness: None }), 0);
+    let rows = vec![("k".into(), vec![0; 1991].into())];
+    shipper.on_reply(CallId::Base(1), Ok(Told::Rows { rows, index: 5, more: false }.answer()), 0);
+    shipper.on_stored(PutId::Part(1));
+    assert_eq!([1999, 2000].map(|now| has_base(shipper.settle(now))), [false, true]);
 }
 
 #[test]

@@ -100,13 +100,13 @@ impl Location {
     pub fn open(url: &Path, cloud_credentials: bool, creates: bool) -> Result<Location> {
         let text = url.to_string_lossy();
         let folder = match text.trim().split_once("://") {
-            None => url,
+            None if !text.trim().to_ascii_lowercase().starts_with("s3:") => url,
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("file") => Path::new(rest),
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") && !rest.contains(['@', '?']) => {
                 return Location::in_s3(rest, cloud_credentials);
             }
             // The text may contain a password.
-            Some(_) => bail!(Usage(
+            _ => bail!(Usage(
                 "a backup is in a folder or in s3://BUCKET/PREFIX; give the server in AWS_ENDPOINT_URL, and its credentials \
                  in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
                     .to_owned()

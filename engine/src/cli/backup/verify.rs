@@ -125,6 +125,12 @@ pub(super) async fn run(place: &Place, key: &KeyFile, journal: Option<PathBuf>) 
         true => format!("all {objects} objects are intact; restorable: {}", time::intervals(&catalog)),
         false => problems.join("\n"),
     });
+    if !problems.is_empty() {
+        eprintln!(
+            "ringkv: start `backup run` or `create` once with --full, so that later instants need no damaged object; `verify` \
+             reports those until they are pruned"
+        );
+    }
     Ok(ExitCode::from(u8::from(!problems.is_empty())))
 }
 
