@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use engine_backup::Damage;
 use engine_backup::audit::Audit;
-use engine_backup::catalog::Log;
+use engine_backup::catalog::{Catalog, Log};
 use engine_backup::header::Header;
 use engine_backup::seal::Seal;
 use engine_backup::section::{self, MAIN};
@@ -73,14 +73,7 @@ pub(super) async fn run(place: &Place, key: &KeyFile, journal: Option<PathBuf>) 
     let bar = progress::bar("verifying", Some(catalog.bytes), Unit::Bytes);
     let (mut problems, mut audit, mut bases) = (Vec::new(), Audit::default(), BTreeMap::new());
     problems.extend(catalog.find(None).err().map(|why| time::unrestorable(&catalog, None, why)));
-    // An interrupted pruning leaves holes among the objects that no listed time needs.
-    let first = catalog.logs.iter().find(|log| log.lacks.is_none() && log.name.has_cuts());
-    let pruned = catalog.logs.partition_point(|log| Some(log.name.sequence) < first.map(|it| it.name.needs));
-    for pair in
-        catalog.logs[pruned..].windows(2).filter(|pair| pair[1].name.sequence != pair[0].name.sequence + 1)
-    {
-        problems.push(format!("the log objects between {} and {} are missing", pair[0].name, pair[1].name));
-    }
+    problems.extend(holes(&catalog));
     let mut logs = stream::iter(&catalog.logs)
         .map(|log| async move { (log, summary(location, seal, log, journal).await) })
         .buffered(READS);
@@ -132,6 +125,16 @@ pub(super) async fn run(place: &Place, key: &KeyFile, journal: Option<PathBuf>) 
         );
     }
     Ok(ExitCode::from(u8::from(!problems.is_empty())))
+}
+
+/// Describes the log objects that are missing between others.
+fn holes(catalog: &Catalog) -> impl Iterator<Item = String> {
+    // An interrupted pruning leaves holes among the objects that no listed time needs.
+    let first = catalog.logs.iter().find(|log| log.lacks.is_none() && log.name.has_cuts());
+    let pruned = catalog.logs.partition_point(|log| Some(log.name.sequence) < first.map(|it| it.name.needs));
+    let holes =
+        catalog.logs[pruned..].windows(2).filter(|pair| pair[1].name.sequence != pair[0].name.sequence + 1);
+    holes.map(|pair| format!("the log objects between {} and {} are missing", pair[0].name, pair[1].name))
 }
 
 async fn summary(location: &Location, seal: &Seal, log: &Log, journal: &Journal) -> Result<(Header, Runs)> {
