@@ -314,12 +314,12 @@ struct Usage(String);
 struct Declined(String);
 
 /// Returns the exit code for an error.
-pub fn exit_code(error: &anyhow::Error) -> ExitCode {
+pub fn exit_code(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<ClientError>() {
-        Some(ClientError::Indeterminate { .. }) => ExitCode::from(UNKNOWN),
-        _ if error.is::<Usage>() => ExitCode::from(USAGE),
-        _ if error.is::<Declined>() => ExitCode::from(1),
-        _ => ExitCode::from(FAILURE),
+        Some(ClientError::Indeterminate { .. }) => UNKNOWN,
+        _ if error.is::<Usage>() => USAGE,
+        _ if error.is::<Declined>() => 1,
+        _ => FAILURE,
     }
 }
 
@@ -450,8 +450,8 @@ mod tests {
     #[test]
     fn a_write_in_doubt_has_an_exit_code_of_its_own() {
         let doubt = anyhow::Error::from(ClientError::Indeterminate { cause: "lost".into() });
-        assert_eq!(exit_code(&doubt), ExitCode::from(4));
-        assert_eq!(exit_code(&doubt.context("while loading")), ExitCode::from(4));
-        assert_eq!(exit_code(&ClientError::Closed.into()), ExitCode::from(3));
+        assert_eq!(exit_code(&doubt), 4);
+        assert_eq!(exit_code(&doubt.context("while loading")), 4);
+        assert_eq!(exit_code(&ClientError::Closed.into()), 3);
     }
 }

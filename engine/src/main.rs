@@ -36,7 +36,7 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             logging::say_last(&output::visible(format!("ringkv: {error:#}\n")), fatal::LAST_WORDS_MAX);
-            cli::exit_code(&error)
+            output::exit_now(cli::exit_code(&error))
         }
     }
 }

@@ -27,7 +27,7 @@ macro_rules! eprintln {
 }
 
 /// Exit code if standard output cannot be written.
-const FAILURE: i32 = 3;
+const FAILURE: u8 = 3;
 
 static IS_CLOSED: AtomicBool = AtomicBool::new(false);
 
@@ -97,7 +97,11 @@ fn end(error: &io::Error) -> ! {
         }
     }
     eprintln!("ringkv: cannot write to standard output: {error}");
-    // SAFETY: _exit(2) does not access memory of the process. Threads of the client library may still be
-    // running.
-    unsafe { libc::_exit(FAILURE) }
+    exit_now(FAILURE)
+}
+
+/// Ends the process without running static destructors. After an error, other threads may still use those of RocksDB.
+pub(crate) fn exit_now(code: u8) -> ! {
+    // SAFETY: _exit(2) does not access memory of the process.
+    unsafe { libc::_exit(code.into()) }
 }
