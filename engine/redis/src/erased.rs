@@ -6,7 +6,7 @@ use bytes::Bytes;
 use feature_level::Level;
 
 use crate::arguments::Stopped;
-use crate::{BodyId, Collections, Entry, KeyPage, Keyspace, Message};
+use crate::{BodyId, Collections, Entry, Event, KeyPage, Keyspace, Message};
 
 /// A keyspace, and the first error that it returned.
 pub(crate) struct Erased<'k, K: Keyspace> {
@@ -66,6 +66,11 @@ impl<K: Keyspace> Keyspace for Erased<'_, K> {
         fn exceeds(error: &str) -> ();
         fn delete(namespace: u8, key: &[u8]) -> ();
         fn absence(namespace: u8, key: &[u8]) -> u64;
+        fn has_expired(expiry_ms: u64) -> bool;
+    }
+
+    fn notify(&mut self, namespace: u8, key: &[u8], event: Event) {
+        self.inner.notify(namespace, key, event);
     }
 
     fn prefetch(&mut self, namespace: u8, keys: &[Bytes]) {

@@ -237,6 +237,16 @@ pub trait Keyspace {
         Ok(())
     }
 
+    /// Internal to RingKV. Reports a keyspace notification. It changes no result, and counts against no limit.
+    #[doc(hidden)]
+    fn notify(&mut self, _namespace: u8, _key: &[u8], _event: crate::Event) {}
+
+    /// Internal to RingKV. True if a part of a value with this expiry, which is not 0, is no longer visible.
+    #[doc(hidden)]
+    fn has_expired(&mut self, expiry_ms: u64) -> Result<bool, Self::Error> {
+        Ok(expiry_ms <= self.now_ms())
+    }
+
     /// Removes a key, if it exists.
     fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Self::Error>;
 

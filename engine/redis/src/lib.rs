@@ -37,6 +37,7 @@ mod database;
 mod dump;
 mod elements;
 mod erased;
+mod event;
 mod execute;
 mod expiry;
 mod export;
@@ -65,6 +66,8 @@ mod tree;
 mod zset;
 
 pub use arguments::{WRONG_TYPE, integer};
+#[doc(hidden)]
+pub use event::Event;
 pub use execute::{REPLY_BYTES_MAX, execute};
 pub use keys::{NAMESPACES, memory_help, object_help};
 pub use keyspace::{
