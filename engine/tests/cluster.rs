@@ -57,6 +57,8 @@ mod cluster_redis_once;
 mod cluster_redis_one_shard;
 mod cluster_redis_order;
 mod cluster_redis_scripts;
+mod cluster_redis_sentinel;
+mod cluster_redis_tools;
 mod cluster_redis_waits;
 mod cluster_releases;
 mod cluster_resp;

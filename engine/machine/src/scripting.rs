@@ -40,7 +40,7 @@ use script::Stop;
 
 pub use permit::Permit;
 pub use request::has_scripts;
-pub use runner::{Receivers, Runner};
+pub use runner::{Receivers, Runner, Subscriptions};
 pub use view::Overlay;
 
 use crate::cluster::level::{self, Level};

@@ -29,6 +29,8 @@ pub struct AddedKeys {
     /// `listen.resp_one_shard`: address for Redis clients of the databases that are in one shard each; disabled if
     /// absent.
     pub resp_one_shard: Option<Address>,
+    /// `resp.sentinel_name`: the name of the master for the clients of Redis Sentinel.
+    pub sentinel_name: String,
     /// `node.pin`: true if the node pins its executors where it has its CPUs to itself.
     #[doc(hidden)] // Internal.
     pub pin: bool,
@@ -48,6 +50,7 @@ impl Default for AddedKeys {
             compression: true,
             client_bytes_max: 512 * MIB,
             resp_one_shard: None,
+            sentinel_name: "mymaster".to_owned(),
             pin: false,
             node_names: Vec::new(),
             password_file: None,
@@ -64,6 +67,9 @@ impl AddedKeys {
         if self.resp_one_shard.as_ref().is_some_and(is_ambiguous) {
             return invalid("listen.resp_one_shard", "give a port other than 0 and that of listen.resp");
         }
+        let is_word =
+            !self.sentinel_name.is_empty() && self.sentinel_name.bytes().all(|it| it.is_ascii_graphic());
+        require(is_word, "resp.sentinel_name", "give a name of ASCII characters without spaces")?;
         require(self.replay_bytes >= MIB, "storage.replay_bytes", "must be at least 1 MiB")?;
         within("storage.space_percent", self.space_percent, 110..=1000)?;
         within("storage.history_percent", self.history_percent, 0..=90)?;

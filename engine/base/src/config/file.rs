@@ -113,6 +113,7 @@ section! {
     }
     added {
         password_file: Option<PathBuf>,
+        sentinel_name: String,
     }
 }
 

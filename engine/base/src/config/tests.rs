@@ -146,6 +146,7 @@ fn limits_that_cannot_work_together_are_refused() {
         ("[storage]\nspace_percent = 109\n", "storage.space_percent"),
         ("[storage]\nspace_percent = 1001\n", "storage.space_percent"),
         ("[limits]\nclient_bytes_max = 33554431\n", "limits.client_bytes_max"),
+        ("[resp]\nsentinel_name = \"my master\"\n", "resp.sentinel_name"),
         ("[snapshot]\nthreshold_bytes = 5\n", "snapshot.threshold_bytes"),
         ("[security]\nhttp_hosts = [\"http://a.example\"]\n", "security.http_hosts"),
     ];

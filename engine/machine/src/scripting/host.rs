@@ -1,6 +1,7 @@
 //! Executes the commands of one program, whether a script calls them or they stand in its transaction, and collects
 //! those that wrote.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use net::slot::slot_of;
 use script::{Abort, Stop};
 
 use super::view::View;
-use super::{Conditions, Receivers};
+use super::{Conditions, Receivers, Subscriptions};
 use crate::access::{Denial, User};
 use crate::machine::directive::Space;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
@@ -68,6 +69,7 @@ pub(super) struct Host<'a> {
     pub user: Option<&'a User>,
     pub may_write: bool,
     pub receivers: &'a Receivers,
+    pub subscriptions: Option<&'a Arc<dyn Subscriptions>>,
     /// Returns the time since the program began.
     pub elapsed: &'a dyn Fn() -> Duration,
     /// Returns the time of day, which rises with each call.
@@ -197,6 +199,11 @@ impl Host<'_> {
 
     /// Returns the reply of a command that uses no key.
     fn answer(&mut self, spec: &CommandSpec, args: &[Bytes]) -> Value {
+        if let (Some(subcommand), Some(subscriptions)) =
+            (spec.name.strip_prefix("pubsub|"), self.subscriptions)
+        {
+            return subscriptions.pubsub(subcommand, args);
+        }
         match (&spec.name[..], &args[1..]) {
             ("ping", []) => Value::Simple("PONG".into()),
             ("ping" | "echo", [text]) => Value::Bulk(text.clone()),
@@ -211,6 +218,7 @@ impl Host<'_> {
             }
             ("info", _) => Value::Verbatim { format: *b"txt", text: Bytes::from_static(INFO.as_bytes()) },
             ("cluster|keyslot", [_, key]) => Value::Integer(slot_of(key).into()),
+            (name, _) if name.starts_with("command") => table::command(args),
             (name, _) if name.starts_with("script|") || name.starts_with("function|") => {
                 Value::error("ERR Command not allowed inside a transaction")
             }

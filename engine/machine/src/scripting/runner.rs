@@ -1,5 +1,6 @@
 //! Runs the programs of a task, one after the other.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -39,6 +40,12 @@ const NEVER: u64 = PROVISIONAL - 1;
 /// Returns the number of subscribers of a channel, or of a sharded channel.
 pub type Receivers = dyn Fn(&[u8], bool) -> i64;
 
+/// The subscriptions of the cluster, as the node knows them.
+pub trait Subscriptions {
+    /// Answers `PUBSUB`. The number of arguments was checked.
+    fn pubsub(&self, subcommand: &str, args: &[Bytes]) -> Value;
+}
+
 /// An interpreter with its caches. It needs a stack of [`script::STACK_BYTES`].
 pub struct Runner {
     interpreter: Interpreter,
@@ -46,6 +53,7 @@ pub struct Runner {
     time_limit: Duration,
     memory_bytes: usize,
     receivers: Box<Receivers>,
+    subscriptions: Option<Arc<dyn Subscriptions>>,
     is_trial: bool,
 }
 
@@ -80,6 +88,7 @@ impl Runner {
             time_limit,
             memory_bytes,
             receivers,
+            subscriptions: None,
             is_trial: false,
         }
     }
@@ -88,6 +97,12 @@ impl Runner {
     #[doc(hidden)] // Internal.
     pub fn for_trials(receivers: Box<Receivers>) -> Runner {
         Runner { is_trial: true, ..Runner::new(TRIAL_TIME, TRIAL_BYTES, receivers) }
+    }
+
+    /// Lets scripts call `PUBSUB`.
+    #[doc(hidden)] // Internal.
+    pub fn use_subscriptions(&mut self, subscriptions: Arc<dyn Subscriptions>) {
+        self.subscriptions = Some(subscriptions);
     }
 
     /// Like [`Self::run`]. A runner for trials runs only short programs, and never waits for memory. It returns the task
@@ -209,6 +224,7 @@ impl Runner {
             user: user.as_ref(),
             may_write: run.may_write,
             receivers: &*self.receivers,
+            subscriptions: self.subscriptions.as_ref(),
             elapsed: &|| (run.elapsed)().saturating_sub(begun),
             time_us: &|| task.time_us((run.elapsed)()),
             time_limit: self.time_limit,

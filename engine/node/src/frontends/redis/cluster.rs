@@ -35,7 +35,15 @@ pub(super) fn cluster(subcommand: &str, args: &[Bytes], on_cluster_port: bool, n
     }
     match subcommand {
         "keyslot" => Value::Integer(slot_of(&args[2]).into()),
-        "myid" => Value::bulk(name_of(node.id())),
+        // A shard of Redis is a master with all its slots.
+        "myid" | "myshardid" => Value::bulk(name_of(node.id())),
+        "links" => links(&node.map(), node),
+        "replicas" | "slaves" | "count-failure-reports" if !is_node(&node.map(), &args[2]) => {
+            Value::error(format!("ERR Unknown node {}", args[2][..args[2].len().min(128)].escape_ascii()))
+        }
+        // `CLUSTER NODES` lists every node as a master, and nodes send no reports about each other.
+        "replicas" | "slaves" => Value::Array(Vec::new()),
+        "count-failure-reports" => Value::Integer(0),
         "slots" => slots(&node.map(), node),
         "shards" => shards(&node.map(), node),
         "nodes" => text(nodes(&node.map(), node)),
@@ -53,11 +61,15 @@ const HELP: &[&str] = &[
     "    Return information about the cluster.",
     "KEYSLOT <key>",
     "    Return the hash slot for <key>.",
-    "MYID",
+    "LINKS",
+    "    Return the nodes to which this one is connected.",
+    "MYID | MYSHARDID",
     "    Return the node id.",
     "NODES",
     "    Return cluster configuration seen by node. Output format:",
     "    <id> <ip:port> <flags> <master> <pings> <pongs> <epoch> <link> <slot> ...",
+    "REPLICAS <node-id> | COUNT-FAILURE-REPORTS <node-id>",
+    "    Return none: every node is a master, and detects failures itself.",
     "SLOTS",
     "    Return information about slots range mappings.",
     "SHARDS",
@@ -65,8 +77,21 @@ const HELP: &[&str] = &[
 ];
 
 /// Formats a node id for Redis clients: forty hexadecimal digits.
-fn name_of(node: u64) -> String {
+pub(super) fn name_of(node: u64) -> String {
     format!("{node:040x}")
+}
+
+fn is_node(map: &ClusterMap, name: &[u8]) -> bool {
+    map.nodes.iter().any(|node| name_of(node.id).as_bytes() == name)
+}
+
+/// Answers `CLUSTER LINKS`, without the fields about buffers and times.
+fn links(map: &ClusterMap, own: &dyn Node) -> Value {
+    let linked = map.nodes.iter().filter(|node| node.id != own.id() && own.is_linked(node.id));
+    let link = |node: &NodeInfo| {
+        Value::Map(vec![(bulk("direction"), bulk("to")), (bulk("node"), bulk(name_of(node.id)))])
+    };
+    Value::Array(linked.map(link).collect())
 }
 
 /// Returns host and port of a node's Redis Cluster port; `None` if it is disabled.
@@ -76,7 +101,7 @@ fn endpoint(node: &NodeInfo) -> Option<(&str, u16)> {
 
 /// Splits an address. Redis writes IPv6 addresses without brackets (`::1:6379`), so its clients look for the
 /// last colon, and would take brackets for a part of the name.
-fn host_and_port(address: &str) -> Option<(&str, u16)> {
+pub(super) fn host_and_port(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
 }
@@ -109,7 +134,8 @@ fn served<'a>(map: &'a ClusterMap) -> Vec<Served<'a>> {
 }
 
 /// Returns the nodes that own slots. Clients assume one role per node: an owner that was also listed as a
-/// replica would get no requests for the slots that it leads.
+/// replica would get no requests for the slots that it leads. redis-py keeps the role of a node's first entry, and would leave
+/// it out of `SCAN` and `FLUSHALL`; node-redis closes the connection to a master that it finds among the replicas.
 fn owners(served: &[Served<'_>]) -> BTreeSet<u64> {
     served.iter().filter_map(|it| it.owner).collect()
 }

@@ -8,9 +8,10 @@ use net::resp::{Value, Version};
 use super::Step;
 use super::session::{Node, Session};
 use super::values::{help, number};
-use crate::driver::messages::{CHANNEL_BYTES_MAX, Letter, PATTERN_BYTES_MAX, Topic};
+use crate::driver::messages::{CHANNEL_BYTES_MAX, Hub, Letter, PATTERN_BYTES_MAX, Topic};
 use crate::machine::redis::glob;
 use crate::machine::redis::table::CommandSpec;
+use crate::scripting::Subscriptions;
 
 /// Memory of a subscription in the session and in the node's tables, in addition to its name.
 const SUBSCRIPTION_BYTES: usize = 512;
@@ -62,6 +63,10 @@ impl Subscriber {
     /// Returns the number of subscriptions of each [`Topic`].
     pub fn counts(&self) -> [usize; 3] {
         self.names.each_ref().map(BTreeSet::len)
+    }
+
+    pub fn has_channel(&self, channel: &[u8]) -> bool {
+        self.names[Topic::Channel as usize].contains(channel)
     }
 
     /// Returns all subscriptions.
@@ -179,8 +184,7 @@ pub(super) fn receivers(node: &dyn Node, channel: &[u8], is_sharded: bool) -> i6
 }
 
 /// Answers `PUBSUB`. The number of arguments was checked.
-pub(super) fn answer(subcommand: &str, args: &[Bytes], node: &dyn Node) -> Value {
-    let hub = node.registry().messages();
+pub(super) fn answer(subcommand: &str, args: &[Bytes], hub: &Hub) -> Value {
     let topic = if subcommand.starts_with("shard") { Topic::ShardChannel } else { Topic::Channel };
     match (subcommand, &args[2..]) {
         ("channels" | "shardchannels", [pattern]) if pattern.len() > PATTERN_BYTES_MAX => {
@@ -198,6 +202,12 @@ pub(super) fn answer(subcommand: &str, args: &[Bytes], node: &dyn Node) -> Value
             "ERR unknown subcommand or wrong number of arguments for '{}'. Try PUBSUB HELP.",
             String::from_utf8_lossy(&args[1])
         )),
+    }
+}
+
+impl Subscriptions for Hub {
+    fn pubsub(&self, subcommand: &str, args: &[Bytes]) -> Value {
+        answer(subcommand, args, self)
     }
 }
 

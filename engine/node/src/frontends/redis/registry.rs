@@ -12,6 +12,8 @@ use net::version::Level;
 use super::command_stats::CommandStats;
 use super::config::Settings;
 use super::key_counts::KeyCounts;
+use super::monitor::Monitors;
+use super::sentinel::Sentinel;
 use super::session::Node;
 use super::slow_log::SlowLog;
 use super::vitals::Vitals;
@@ -48,6 +50,8 @@ pub struct Registry {
     pub vitals: Vitals,
     pub(super) command_stats: CommandStats,
     pub(super) slow_log: SlowLog,
+    pub(super) monitors: Monitors,
+    pub(super) sentinel: Sentinel,
     /// The highest feature level that the cluster map was seen at. Levels never fall.
     level: AtomicU16,
     /// Number of error replies since then, by the first word of the error.
@@ -189,6 +193,11 @@ impl Registry {
         before - rows.len()
     }
 
+    /// Calls `act` with the descriptor of each connection to a local port. The lock is held meanwhile, as in [`Self::kill`].
+    pub(super) fn each_at(&self, port: &str, act: impl Fn(i32)) {
+        lock(&self.rows).values().filter(|row| row.local_port() == port).for_each(|row| act(row.fd));
+    }
+
     /// Number of connections.
     pub fn count(&self) -> usize {
         lock(&self.rows).len()
@@ -283,6 +292,10 @@ impl Row {
     /// True if the connection must start no further command.
     pub(super) fn is_killed(&self) -> bool {
         self.is_killed.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn local_port(&self) -> &str {
+        self.local.rsplit(':').next().unwrap_or_default()
     }
 
     /// Publishes the number of the connection's channels, patterns and shard channels.

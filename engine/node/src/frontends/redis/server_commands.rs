@@ -6,8 +6,8 @@ use bytes::Bytes;
 use net::resp::{Value, Version};
 
 use super::session::{NOT_AN_INTEGER, Node, Replies, SYNTAX, Session, integer};
-use super::values::{help, number};
-use super::{acl, cluster, config, info, pubsub};
+use super::values::{bulk, help, number};
+use super::{acl, cluster, config, diagnostics, info, pubsub};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandSpec};
 
@@ -51,12 +51,21 @@ impl Session {
             "info" => info::info(args, self.port(), node),
             "cluster" => cluster::cluster(subcommand, args, self.cluster, node),
             "slowlog" => node.registry().slow_log.answer(subcommand, args, self.caller.user()),
-            "pubsub" => pubsub::answer(subcommand, args, node),
+            "pubsub" => pubsub::answer(subcommand, args, node.registry().messages()),
             "xgroup" | "xinfo" => crate::machine::redis::stream_help(name),
-            "memory" => crate::machine::redis::memory_help(),
+            "sentinel" => self.sentinel(subcommand, args, node),
+            "monitor" => {
+                self.is_monitor = true;
+                Value::OK
+            }
+            "latency" => diagnostics::latency(subcommand, args),
+            "memory" => diagnostics::memory(subcommand, node),
+            "module" => diagnostics::module(subcommand),
+            "role" => diagnostics::role(node),
+            "lolwut" => diagnostics::lolwut(),
             "swapdb" => Value::error(NO_SWAPDB),
             "debug" => debug(args),
-            "unwatch" => Value::OK,
+            "unwatch" | "asking" => Value::OK,
             _ => Value::error(format!("ERR '{name}' is not supported on this connection")),
         }
     }
@@ -170,7 +179,15 @@ impl Session {
             }
             "kill" => self.kill(&args[2..], node),
             "unblock" => self.unblock(&args[2..], node),
-            "no-evict" | "no-touch" => match switch(&args[2]) {
+            "getredir" => Value::Integer(-1),
+            "trackinginfo" => Value::Map(vec![
+                (bulk("flags"), Value::Set(vec![bulk("off")])),
+                (bulk("redirect"), Value::Integer(-1)),
+                (bulk("prefixes"), Value::Array(Vec::new())),
+            ]),
+            // RingKV keeps no times of access.
+            "no-touch" => switch(&args[2]).map_or_else(|| Value::error(SYNTAX), |_| Value::OK),
+            "no-evict" => match switch(&args[2]) {
                 Some(on) => {
                     self.no_evict = on;
                     Value::OK
@@ -250,6 +267,8 @@ const CLIENT_HELP: &[&str] = &[
     "    Unblock the specified blocked client.",
     "NO-EVICT (ON|OFF)",
     "    Protect current client connection from eviction.",
+    "GETREDIR | NO-TOUCH (ON|OFF) | TRACKINGINFO",
+    "    Reply like a Redis that tracks no keys.",
 ];
 
 /// Returns a text for human readers.

@@ -14,7 +14,7 @@ use super::info::Facts;
 use super::registry::{Registry, Row};
 use super::step::Step;
 use super::transaction::Transaction;
-use super::{Port, pubsub, slow_log};
+use super::{Port, pubsub, slow_log, substitutes};
 use crate::access::{Caller, Denial, Guard, User, audit};
 use crate::cluster::level;
 use crate::config::Address;
@@ -96,6 +96,8 @@ pub struct Session {
     subject: Option<Subject>,
     pub(super) follower: bool,
     pub(super) no_evict: bool,
+    /// True after `MONITOR`.
+    pub(super) is_monitor: bool,
     pub(super) replies: Replies,
     pub(super) name: String,
     pub(super) library: (String, String),
@@ -134,6 +136,7 @@ impl Session {
             subject: None,
             follower: false,
             no_evict: false,
+            is_monitor: false,
             replies: Replies::All,
             name: String::new(),
             library: (String::new(), String::new()),
@@ -336,6 +339,7 @@ impl Session {
                 Value::OK.into()
             }
             "quit" => Action::Close(Value::OK).into(),
+            "waitaof" => wait_for_disks(&args).unwrap_or_else(|error| Value::error(error).into()),
             "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args).into(),
             // Below this level, there are no functions.
             "function|flush" if !node.registry().has_level(node, level::REDIS_TYPES) => Value::OK.into(),
@@ -412,23 +416,27 @@ pub(super) fn is_about_scripts(spec: &CommandSpec) -> bool {
     ["eval", "fcall", "script|", "function|"].iter().any(|start| spec.name.starts_with(start))
 }
 
-/// Resolves the commands with which Redis moves and saves data, or says what to use instead. Other commands keep their `error`.
+/// Resolves a command that the table lacks, or says what to use instead. Other commands keep their `error`.
 fn resolve_foreign(args: &mut [Bytes], error: String) -> Result<&'static CommandSpec, String> {
-    let is = |names: &[&str]| names.iter().any(|name| args[0].eq_ignore_ascii_case(name.as_bytes()));
-    let advice = if is(&["save", "bgsave", "bgrewriteaof", "lastsave", "sync", "psync"]) {
-        "RingKV has every write on disk, and writes no RDB file; for a backup, run `ringkv backup create`"
-    } else if is(&["replicaof", "slaveof"]) {
-        "RingKV cannot follow a Redis server; import its snapshot with `ringkv load --rdb FILE`"
-    } else if is(&["migrate"]) {
-        "to copy keys, use DUMP and RESTORE, or `ringkv dump` and `ringkv load`"
-    } else if is(&["restore-asking"]) {
-        // MIGRATE sends this from a Redis Cluster.
+    // MIGRATE sends this from a Redis Cluster.
+    if args[0].eq_ignore_ascii_case(b"restore-asking") {
         args[0] = Bytes::from_static(b"RESTORE");
         return table::resolve(args);
-    } else {
-        return Err(error);
+    }
+    Err(substitutes::error(args).unwrap_or(error))
+}
+
+/// Returns the step for `WAITAOF`.
+fn wait_for_disks(args: &[Bytes]) -> Result<Step, &'static str> {
+    let local = match integer(&args[1]).ok_or(NOT_AN_INTEGER)? {
+        count @ 0..=1 => count == 1,
+        _ => return Err("ERR value is out of range, value must between 0 and 1"),
     };
-    Err(format!("ERR unknown command '{}': {advice}", String::from_utf8_lossy(&args[0])))
+    let replicas =
+        integer(&args[2]).filter(|count| *count >= 0).ok_or("ERR value is out of range, must be positive")?;
+    let timeout = integer(&args[3]).ok_or("ERR timeout is not an integer or out of range")?;
+    let timeout_ms = u64::try_from(timeout).map_err(|_| "ERR timeout is negative")?;
+    Ok(Step::WaitAof { local, replicas, timeout_ms: (timeout_ms > 0).then_some(timeout_ms) })
 }
 
 /// Converts the payload of `RESTORE` to the version that every replica reads.

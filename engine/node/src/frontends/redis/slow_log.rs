@@ -61,17 +61,18 @@ struct State {
     next_id: u64,
 }
 
+/// A command in the slow log, or for `MONITOR`.
 #[derive(Debug)]
-struct Entry {
+pub(super) struct Entry {
     id: u64,
-    wall_s: u64,
+    pub wall_us: u64,
     us: u64,
-    namespace: u8,
+    pub namespace: u8,
     command: &'static str,
     /// The words of the command's name, and its arguments.
     name: Vec<Bytes>,
     args: Vec<Bytes>,
-    peer: Bytes,
+    pub peer: Bytes,
     client_name: Bytes,
 }
 
@@ -89,24 +90,11 @@ impl SlowLog {
         us >= self.threshold_us.load(Ordering::Relaxed)
     }
 
-    /// Adds a command of a session that was run. `wall_s` is the time of its end.
-    pub fn add(&self, trace: &Trace, us: u64, wall_s: u64, session: &Session) {
-        let Some(command) = trace.command else { return };
-        let mut name = shown(command.name, trace);
-        let args = name.split_off(command.name.split('|').count().min(name.len()));
-        let (peer, client_name) = (session.row.peer.clone().into(), session.name.clone().into());
+    /// Adds a command of a session that was run. `wall_us` is the time of its end.
+    pub fn add(&self, trace: &Trace, us: u64, wall_us: u64, session: &Session) {
+        let Some(mut entry) = Entry::new(trace, wall_us, session) else { return };
         let mut state = lock(&self.state);
-        let entry = Entry {
-            id: state.next_id,
-            wall_s,
-            us,
-            namespace: trace.namespace,
-            command: command.name,
-            name,
-            args,
-            peer,
-            client_name,
-        };
+        (entry.id, entry.us) = (state.next_id, us);
         state.next_id += 1;
         state.bytes += entry.bytes();
         state.entries.push_front(entry);
@@ -153,13 +141,11 @@ impl SlowLog {
 
     fn latest(&self, count: usize, user: Option<&User>) -> Value {
         let reply = |entry: &Entry| {
-            let may_read = user.is_some_and(|user| entry.is_open_to(user));
-            let args = entry.args.iter().map(|arg| if may_read { arg.clone() } else { REDACTED });
             Value::Array(vec![
                 number(entry.id),
-                number(entry.wall_s),
+                number(entry.wall_us / 1_000_000),
                 number(entry.us),
-                Value::Array(entry.name.iter().cloned().chain(args).map(Value::Bulk).collect()),
+                Value::Array(entry.words(user).into_iter().map(Value::Bulk).collect()),
                 Value::Bulk(entry.peer.clone()),
                 Value::Bulk(entry.client_name.clone()),
             ])
@@ -179,6 +165,22 @@ impl State {
 }
 
 impl Entry {
+    /// Copies a command of a session; `None` if it is unknown.
+    pub fn new(trace: &Trace, wall_us: u64, session: &Session) -> Option<Entry> {
+        let (command, namespace) = (trace.command?.name, trace.namespace);
+        let mut name = shown(command, trace);
+        let args = name.split_off(command.split('|').count().min(name.len()));
+        let (peer, client_name) = (session.row.peer.clone().into(), session.name.clone().into());
+        Some(Entry { id: 0, wall_us, us: 0, namespace, command, name, args, peer, client_name })
+    }
+
+    /// Returns the name and the arguments, as far as a user may see them.
+    pub fn words(&self, user: Option<&User>) -> Vec<Bytes> {
+        let may_read = user.is_some_and(|user| self.is_open_to(user));
+        let args = self.args.iter().map(|arg| if may_read { arg.clone() } else { REDACTED });
+        self.name.iter().cloned().chain(args).collect()
+    }
+
     /// True if a user may see the arguments.
     fn is_open_to(&self, user: &User) -> bool {
         let Some(spec) = table::named(self.command.as_bytes()) else { return false };
@@ -196,7 +198,7 @@ impl Entry {
         }
     }
 
-    fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         let texts = self.name.iter().chain(&self.args).chain([&self.peer, &self.client_name]);
         OVERHEAD_BYTES + texts.map(|text| OVERHEAD_BYTES + text.len()).sum::<usize>()
     }
@@ -259,7 +261,7 @@ mod tests {
             let user = User::parse(rules).unwrap();
             let is_open = |&command: &&'static str| {
                 let (name, args, peer, client_name) = Default::default();
-                Entry { id: 0, wall_s: 0, us: 0, namespace: 0, command, name, args, peer, client_name }
+                Entry { id: 0, wall_us: 0, us: 0, namespace: 0, command, name, args, peer, client_name }
                     .is_open_to(&user)
             };
             assert_eq!(commands.into_iter().filter(is_open).collect::<Vec<_>>(), open, "{rules}");

@@ -61,6 +61,18 @@ fn shut_down(fd: i32) {
     unsafe { libc::shutdown(fd, libc::SHUT_RDWR) };
 }
 
+/// Lets the clients of Sentinel follow the node's [`super::vitals`]. Call this after each observation.
+fn guide_sentinel_clients(gateway: &Gateway, registry: &Registry) {
+    for port in registry.sentinel.observe(gateway.uptime(), gateway.linked_nodes() - 1, &registry.vitals) {
+        tracing::warn!(%port, "closing the connections of a Redis port, so that the clients of Sentinel move to another node");
+        // Each connection finds the end of its input, and still answers the commands that it has started.
+        registry.each_at(&port, |fd| {
+            // SAFETY: as in `shut_down`.
+            unsafe { libc::shutdown(fd, libc::SHUT_RD) };
+        });
+    }
+}
+
 /// The state that all Redis connections of a core share.
 pub(crate) struct RedisServer {
     gateway: Gateway,
@@ -83,6 +95,7 @@ impl RedisServer {
         // A command that writes more than may be in flight would never succeed.
         let request_bytes_max = usize_of(limits.inflight_bytes_max / 4 * 3).min(REQUEST_BYTES_MAX);
         registry.use_messages(&gateway.node_state().messages);
+        registry.sentinel.configure(gateway.config());
         RedisServer {
             limits: DecoderLimits {
                 bulk_bytes_max: bulk_bytes_max.max(BULK_BYTES_MAX),

@@ -20,6 +20,12 @@ pub(crate) enum Step {
     Block(blocking::Block),
     /// A command about the subscriptions of the connection.
     PubSub(pubsub::Change),
+    /// Like [`Task::Wait`]; if `local` is true, also for the disks of the leaders.
+    WaitAof {
+        local: bool,
+        replicas: i64,
+        timeout_ms: Option<u64>,
+    },
 }
 
 impl From<Action> for Step {

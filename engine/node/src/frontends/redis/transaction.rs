@@ -165,6 +165,11 @@ impl Session {
             transaction.commands.push((spec, args.iter().map(|arg| detached(arg)).collect()));
         }
         self.trace.stage = Stage::Queued;
+        if node.registry().monitors.is_used() {
+            self.trace.namespace = transaction.selected.unwrap_or(self.namespace);
+            self.trace.arg_count = args.len();
+            self.trace.args = args;
+        }
         Action::Reply(Value::Simple("QUEUED".into()))
     }
 
@@ -353,7 +358,10 @@ impl OwnReplies {
         let command = spec.name.split('|').next().unwrap_or_default();
         let is_report =
             matches!(command, "acl" | "cluster" | "command" | "config" | "info" | "pubsub" | "slowlog")
-                || matches!(&spec.name[..], "client|list" | "client|kill");
+                || matches!(
+                    &spec.name[..],
+                    "client|list" | "client|kill" | "memory|stats" | "sentinel|sentinels"
+                );
         let bytes_min = if is_report { REPORT_BYTES_MIN } else { 0 };
         if self.bytes_left >= bytes_min {
             let reply = execute();
@@ -388,7 +396,18 @@ fn version_of(key: &Bytes) -> Vec<Bytes> {
 
 /// True for commands over all keys, and for those that wait. A log entry of one shard cannot execute them.
 fn takes_steps(name: &str) -> bool {
-    let names = ["keys", "scan", "dbsize", "randomkey", "flushdb", "flushall", "wait", "client|reply"];
+    let names = [
+        "keys",
+        "scan",
+        "dbsize",
+        "randomkey",
+        "flushdb",
+        "flushall",
+        "wait",
+        "waitaof",
+        "monitor",
+        "client|reply",
+    ];
     let in_slot = ["cluster|countkeysinslot", "cluster|getkeysinslot"];
     let of_users = ["acl|setuser", "acl|deluser"];
     names.contains(&name) || in_slot.contains(&name) || of_users.contains(&name) || name.starts_with("debug")

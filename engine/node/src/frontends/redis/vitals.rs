@@ -67,6 +67,17 @@ impl Vitals {
         self.is_down.load(Ordering::Relaxed).then(|| lock(&self.state).last.obstacle.clone()).flatten()
     }
 
+    /// True if the last observation found no obstacle. Unlike [`Self::down`], this has no grace period.
+    pub(super) fn is_ready(&self) -> bool {
+        let state = lock(&self.state);
+        state.unready_since.is_none() && !state.last.uptime.is_zero()
+    }
+
+    /// True if the node counts as down, but keeps running.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.is_down.load(Ordering::Relaxed) && !lock(&self.state).last.is_stopping
+    }
+
     /// Returns the rate of commands between the last two observations.
     pub fn commands_per_s(&self) -> u64 {
         lock(&self.state).commands_per_s

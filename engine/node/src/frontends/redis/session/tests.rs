@@ -1,5 +1,7 @@
 mod habits;
 mod one_shard;
+mod sentinel;
+mod tools;
 
 use net::map::{NodeInfo, ReplicaInfo, ShardInfo, SlotRange};
 use net::protocol::{Access, Mutation, Op};

@@ -11,6 +11,7 @@
 
 mod blocking;
 pub(super) mod lifetime;
+mod monitor;
 mod pubsub;
 mod queue;
 mod receive;
@@ -103,6 +104,7 @@ struct Connection {
     blocking: Option<blocking::Running>,
     habit: Habit,
     subscribed: Option<Box<pubsub::Subscribed>>,
+    monitor: Option<Box<monitor::Monitor>>,
     phase: Phase,
 }
 
@@ -170,6 +172,7 @@ impl Connection {
             blocking: None,
             habit: Habit::default(),
             subscribed: None,
+            monitor: None,
             phase: Phase::Open,
         }
     }
@@ -196,7 +199,8 @@ impl Connection {
         self.lanes.send(cx, room, needed);
         let has_collected = self.collect(cx);
         self.watch_client(cx);
-        let was_full = self.poll_messages(cx) || self.output_room() == 0;
+        let has_more = [self.poll_messages(cx), self.poll_monitor(cx)].contains(&true);
+        let was_full = has_more || self.output_room() == 0;
         let has_sent = self.flush(cx);
         let waited_for_room = is_blocked || was_full || self.lanes.lacks_room();
         if waited_for_room && (has_collected || has_sent) {
@@ -334,6 +338,9 @@ impl Connection {
                 let own: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
                 let queued = self.session.held_bytes();
                 let step = self.session.step(args, &*self.server);
+                if self.server.registry.monitors.is_used() {
+                    self.server.registry.monitors.add(&self.session, wall_us());
+                }
                 // `EXEC` takes over the commands of its transaction.
                 let bytes = own + queued.saturating_sub(self.session.held_bytes());
                 self.decoder.set_authenticated(self.session.is_authenticated());
@@ -397,6 +404,10 @@ impl Connection {
                 }
                 let (server, cluster) = (self.server.clone(), self.session.is_cluster());
                 (Work::Task(Box::pin(tasks::run_job(server, cluster, job, self.built_bytes.clone()))), 0)
+            }
+            Step::WaitAof { local, replicas, timeout_ms } => {
+                self.alone = true;
+                (Work::Task(self.wait(Some(local), replicas, timeout_ms)), 0)
             }
             // These two get their replies in `collect`.
             Step::Block(block) => {
@@ -481,10 +492,7 @@ impl Connection {
     fn task(&mut self, task: Task) -> Pin<Box<dyn Future<Output = Value>>> {
         let server = self.server.clone();
         match task {
-            Task::Wait { replicas, timeout_ms } => {
-                let (written, client) = (self.written.clone(), self.stream.as_raw_fd());
-                Box::pin(wait::run(server, written, client, replicas, timeout_ms.map(Duration::from_millis)))
-            }
+            Task::Wait { replicas, timeout_ms } => self.wait(None, replicas, timeout_ms),
             task => {
                 if matches!(task, Task::Flush { .. }) {
                     self.written.note_all();
@@ -493,6 +501,16 @@ impl Connection {
                 Box::pin(tasks::run(server, self.session.port(), task, user, self.built_bytes.clone()))
             }
         }
+    }
+
+    fn wait(
+        &self,
+        local: Option<bool>,
+        replicas: i64,
+        timeout_ms: Option<u64>,
+    ) -> Pin<Box<dyn Future<Output = Value>>> {
+        let (server, written, client) = (self.server.clone(), self.written.clone(), self.stream.as_raw_fd());
+        Box::pin(wait::run(server, written, client, local, replicas, timeout_ms.map(Duration::from_millis)))
     }
 
     // ---- Replies

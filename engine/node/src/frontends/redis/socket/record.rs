@@ -123,7 +123,7 @@ impl RedisServer {
             && !command.may_wait
             && self.recorder.may_log(now_us)
         {
-            slow_log.add(trace, us, wall_us() / 1_000_000, session);
+            slow_log.add(trace, us, wall_us(), session);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `WAIT`: the number of replicas that have the writes of a connection.
+//! `WAIT` and `WAITAOF`: the number of replicas that have the writes of a connection.
 //!
 //! An acknowledged write is on the disks of a majority. The leaders of its shards know how many more replicas
 //! have it. They are queried until the number is reached or the time is up. For each group, the end of the
@@ -70,6 +70,8 @@ struct Group {
     end: Option<u64>,
     /// Number of replicas, without the leader, that have the log up to `end` on disk.
     count: usize,
+    /// True if the leader has it on disk too. A majority can do without the leader.
+    is_local: bool,
 }
 
 impl Group {
@@ -78,34 +80,46 @@ impl Group {
         let have = described.members.iter().filter(|member| !member.is_leader && member.match_index >= end);
         // A newly elected leader knows less than its predecessor.
         self.count = self.count.max(have.count());
+        self.is_local |= described.members.iter().any(|member| member.is_leader && member.match_index >= end);
     }
 }
 
 /// Waits until `wanted` replicas, without the leaders, have all writes. Stops after `timeout`, if there is
 /// one, or when the client closes its connection. Returns the number of replicas.
+///
+/// `WAITAOF` has `local`, which is true if the leaders must have the writes too. Its reply also says whether they do.
 pub(super) async fn run(
     server: Rc<RedisServer>,
     written: Written,
     client: RawFd,
+    local: Option<bool>,
     wanted: i64,
     timeout: Option<Duration>,
 ) -> Value {
     let begun = Instant::now();
     let wanted = usize::try_from(wanted).unwrap_or(0);
-    let group = |shard| Group { shard, end: None, count: 0 };
+    let needs_local = local == Some(true);
+    let group = |shard| Group { shard, end: None, count: 0, is_local: false };
     let mut groups: Vec<Group> = written.shards(&server).into_iter().map(group).collect();
     let mut pause = PAUSE_MIN;
     loop {
         let left = timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
         match left {
             // Query at least once, however short the time is.
-            Some(left) => _ = within(left.max(PAUSE_MAX), ask(&server, &mut groups, wanted)).await,
-            None => ask(&server, &mut groups, wanted).await,
+            Some(left) => {
+                _ = within(left.max(PAUSE_MAX), ask(&server, &mut groups, wanted, needs_local)).await
+            }
+            None => ask(&server, &mut groups, wanted, needs_local).await,
         }
         let count = groups.iter().map(|group| group.count).min().unwrap_or_else(|| replicas(&server));
         let left = timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
-        if count >= wanted || left == Some(Duration::ZERO) || is_gone(client) {
-            return number(count);
+        let is_local = groups.iter().all(|group| group.is_local);
+        if (count >= wanted && (is_local || !needs_local)) || left == Some(Duration::ZERO) || is_gone(client)
+        {
+            return match local {
+                Some(_) => Value::Array(vec![Value::Integer(is_local.into()), number(count)]),
+                None => number(count),
+            };
         }
         glommio::timer::sleep(left.map_or(pause, |left| left.min(pause))).await;
         pause = (pause * 2).min(PAUSE_MAX);
@@ -114,11 +128,11 @@ pub(super) async fn run(
 
 /// Queries the leaders of the groups that have not reached the number yet. Leaders that do not answer are
 /// queried again later.
-async fn ask(server: &RedisServer, groups: &mut [Group], wanted: usize) {
+async fn ask(server: &RedisServer, groups: &mut [Group], wanted: usize, needs_local: bool) {
     let describe = |shard| server.gateway.call(Mode::Proxy, 0, shard, Op::Admin(AdminOp::Describe));
     let asked: Vec<_> = groups
         .iter_mut()
-        .filter(|group| group.end.is_none() || group.count < wanted)
+        .filter(|group| group.end.is_none() || group.count < wanted || (needs_local && !group.is_local))
         .map(|group| (describe(group.shard), group))
         .collect();
     for (call, group) in asked {

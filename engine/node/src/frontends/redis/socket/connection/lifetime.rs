@@ -66,9 +66,9 @@ impl Connection {
         ended.unwrap_or(Ok(()))
     }
 
-    /// Ends the blocking command and the subscriptions.
+    /// Ends the blocking command, `MONITOR` and the subscriptions.
     fn stop_waiting(&mut self) {
-        self.blocking = None;
+        (self.blocking, self.monitor) = (None, None);
         if self.subscribed.is_some() {
             self.begin_change(Change::Reset);
         }

@@ -18,17 +18,20 @@ use crate::driver::BatchTime;
 use crate::driver::executor::within;
 use crate::driver::messages::Mailbox;
 use crate::frontends::redis::pubsub::{Change, push_of};
+use crate::frontends::redis::sentinel;
 use crate::frontends::redis::values::value_bytes;
 
 /// Time limit for the other nodes to learn of a change. Only the counts in their replies depend on it.
 const ANNOUNCE_MAX: Duration = Duration::from_millis(250);
 /// Messages stay in the mailbox, where subscribers share them, while the connection has this much to send.
-const OUTPUT_BYTES_MAX: usize = 128 << 10;
+pub(super) const OUTPUT_BYTES_MAX: usize = 128 << 10;
 
 /// The state of a connection that has used a command of publish/subscribe.
 pub(super) struct Subscribed {
     mailbox: Arc<Mailbox>,
     news: RecvFut<'static, ()>,
+    /// Ends when the node announces itself to the clients of Sentinel.
+    announcement: RecvFut<'static, ()>,
     /// The epoch of the users that allowed the subscriptions.
     epoch: u64,
     /// The changes in progress. They are the last commands of the connection.
@@ -62,6 +65,7 @@ impl Connection {
             self.session.row.set_mailbox(&mailbox);
             Box::new(Subscribed {
                 news: mailbox.news(),
+                announcement: self.server.registry.sentinel.next_announcement(),
                 mailbox,
                 epoch: 0,
                 changes: VecDeque::new(),
@@ -181,6 +185,15 @@ impl Connection {
         if !subscribed.changes.is_empty() || self.phase > Phase::Ended {
             return false;
         }
+        while self.session.subscriber.has_channel(sentinel::SWITCH)
+            && Pin::new(&mut subscribed.announcement).poll(cx).is_ready()
+        {
+            subscribed.announcement = self.server.registry.sentinel.next_announcement();
+            if let Some(push) = self.session.announcement(&*self.server) {
+                let version = self.session.version();
+                self.output.append(value_bytes(&push), |output| encode(&push, version, output));
+            }
+        }
         while self.output.len() < OUTPUT_BYTES_MAX {
             if !self.take_message(self.session.version()) {
                 return false;
@@ -192,7 +205,9 @@ impl Connection {
     /// Moves one message to the output. Returns false if there is none.
     fn take_message(&mut self, version: Version) -> bool {
         let Some(letter) = self.subscribed.as_ref().and_then(|it| it.mailbox.take()) else { return false };
-        self.output.append(letter.bytes(), |output| encode(&push_of(&letter), version, output));
+        if !sentinel::RESERVED.into_iter().any(|channel| letter.message.channel[..] == *channel) {
+            self.output.append(letter.bytes(), |output| encode(&push_of(&letter), version, output));
+        }
         true
     }
 }
