@@ -159,6 +159,10 @@ def check_coverage(servers):
     """Checks that all supported commands were called, with the statistics of the real servers."""
     # This version of Redis does not count QUIT; ACL SAVE needs an ACL file there; programs do not use the others.
     called = {"quit", "acl|save", "command|getkeysandflags", "command|list", "object|refcount"}
+    # The replies to these describe the server, so they differ.
+    called |= {name for name in SUPPORTED if name.startswith((
+        "asking", "client|getredir", "client|trackinginfo", "cluster|count-failure-reports", "cluster|links", "cluster|replicas",
+        "cluster|slaves", "latency", "memory|doctor", "memory|stats", "module", "monitor", "role"))}
     for address in servers:
         with redis.Redis(*address) as client:
             called |= {name.removeprefix("cmdstat_") for name in client.info("commandstats")}

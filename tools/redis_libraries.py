@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import functools
 import itertools
+import json
 import os
 import pathlib
 import signal
@@ -56,6 +57,15 @@ APPLICATIONS = {
     "socket.io": Application("node with_socket_io.js", "node with_socket_io.js work"),
 }
 
+# The clients of Sentinel, by the list that each writes.
+SENTINEL_WRITERS = {
+    "redis-py": "python with_sentinel.py",
+    "ioredis": "node with_sentinel.js",
+    "queue:kept": "ruby with_sentinel.rb",
+}
+# Number of jobs that each of them must report while a node is dead.
+SENTINEL_STEP = 20
+
 
 class Failure(Exception):
     """An application got a wrong result, or none."""
@@ -95,6 +105,9 @@ class Process:
         self.read_bytes += sum(map(len, lines))
         self.reported += [int(line.split()[1]) for line in lines if line.startswith(JOB_REPORTS)]
         return self.reported
+
+    def count(self) -> int:
+        return len(self.jobs())
 
     def last_output(self) -> str:
         lines = self.log.read_bytes().splitlines()
@@ -241,6 +254,48 @@ def run_crashes(nodes: list[Address], control: Control, jobs: int, kills: int) -
         return f"all {jobs} jobs are done after {kills} crashes; {repeated} runs were repeated"
 
 
+def names_itself(node: Address) -> bool:
+    with Raw(node) as raw:
+        reply = raw.call(b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", b"mymaster")
+    return not reply.is_error and reply.value is not None
+
+
+def stored_numbers(node: Address, key: str) -> set[int]:
+    """Returns the numbers in a list, or in its jobs of Sidekiq; none after an error."""
+    with Raw(node) as raw:
+        reply = raw.call(b"LRANGE", key.encode(), b"0", b"-1")
+    items = [] if reply.is_error else [json.loads(item) for _, item in reply.value]
+    return {item["args"][0] if isinstance(item, dict) else item for item in items}
+
+
+def run_sentinel(nodes: list[Address], control: Control) -> str:
+    """Kills each node in turn, and lets all clients make progress without it. They know the nodes only as sentinels."""
+    setting = "env SENTINELS=" + ",".join(f"{host}:{port}" for host, port in nodes)
+    commands = [*SENTINEL_WRITERS.values(), "sidekiq --require ./with_sentinel.rb --concurrency 1"]
+
+    def wait_for_nodes() -> None:
+        until("waiting for all nodes to name themselves", PATIENCE_SECONDS, lambda: all(map(names_itself, nodes)))
+
+    def wait_for_progress(processes: list[Process]) -> None:
+        for process, wanted in [(process, process.count() + SENTINEL_STEP) for process in processes]:
+            wait_for_count(f"reported by `{process.command}`", process.count, wanted, processes)
+
+    wait_for_nodes()
+    with running(0, *((f"{setting} {command}", nodes[0]) for command in commands)) as processes:
+        wait_for_progress(processes)
+        for number in range(1, len(nodes) + 1):
+            control.do("kill", [number])
+            wait_for_progress(processes)
+            control.do("restart", [number])
+            wait_for_nodes()
+        acknowledged = {key: set(process.jobs()) for key, process in zip(SENTINEL_WRITERS, processes, strict=False)}
+        for key, numbers in acknowledged.items():
+            stored = until(f"reading {key}", PATIENCE_SECONDS, functools.partial(stored_numbers, nodes[0], key))
+            if lost := numbers - stored:
+                raise Failure(f"{key} lacks the acknowledged numbers {sorted(lost)}")
+    return f"all {sum(map(len, acknowledged.values()))} acknowledged writes are there after {len(nodes)} crashes"
+
+
 def addresses(text: str) -> list[Address]:
     return [(host, int(port)) for host, port in (part.rsplit(":", 1) for part in text.split(","))]
 
@@ -257,12 +312,13 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--kills", type=int, default=10)
     options = parser.parse_args()
     can_kill = options.self_test or options.cluster and (options.control or options.control_pipe)
-    names = (options.only or ("libraries,crashes" if can_kill else "libraries")).split(",")
+    possible = ["libraries", *(["crashes"] if can_kill else []), *(["sentinel"] if can_kill and not options.self_test else [])]
+    names = options.only.split(",") if options.only else possible
     options.only = [each for name in names for each in (APPLICATIONS if name == "libraries" else [name])]
-    if unknown := set(options.only) - {*APPLICATIONS, "crashes"}:
+    if unknown := set(options.only) - {*APPLICATIONS, "crashes", "sentinel"}:
         parser.error(f"--only does not know {', '.join(sorted(unknown))}")
-    if "crashes" in options.only and not can_kill:
-        parser.error("`crashes` needs --cluster and --control-pipe")
+    if impossible := set(options.only) - {*APPLICATIONS, *possible}:
+        parser.error(f"`{min(impossible)}` needs --cluster and --control-pipe")
     return options
 
 
@@ -285,6 +341,8 @@ def main() -> None:
             try:
                 if name == "crashes":
                     result = run_crashes(nodes, control, options.jobs, options.kills)
+                elif name == "sentinel":
+                    result = run_sentinel(nodes, control)
                 else:
                     result = run_application(name, nodes)
             except (Failure, OSError, EOFError) as failure:

@@ -5,7 +5,9 @@ from pathlib import Path
 
 TABLE, = Path(__file__).parent.parent.glob("engine/redis/src/table/commands.json")
 ROWS = [row for row in json.loads(TABLE.read_text(encoding="utf-8")) if not row.get("internal")]
-# Redis 7.0 has no CLIENT SETINFO.
-SUPPORTED = sorted({spec["name"] for row in ROWS for spec in [row, *row.get("subcommands", [])]} - {"client|setinfo"})
+# Redis 7.0 lacks these, has them only in Sentinel, or counts them as reads of keys (LOLWUT).
+OTHERS = ("client|no-touch", "client|setinfo", "cluster|myshardid", "lolwut", "sentinel", "waitaof")
+SUPPORTED = sorted(spec["name"] for row in ROWS for spec in [row, *row.get("subcommands", [])]
+                   if not spec["name"].startswith(OTHERS))
 # The commands and subcommands of feature level 6, without those that only contain subcommands.
 TYPES = {spec["name"] for row in ROWS for spec in row.get("subcommands") or [row] if spec.get("level", row.get("level")) == 6}

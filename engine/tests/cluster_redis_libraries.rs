@@ -67,3 +67,8 @@ fn acknowledged_jobs_survive_kills_of_the_leader_and_of_all_nodes() {
     let kills = run_tool(&mut start(), &["--only", "crashes", "--jobs", "900", "--kills", "3"]);
     assert_eq!(kills, [1, 3, 1]);
 }
+
+#[test]
+fn sentinel_clients_work_through_a_kill_of_each_node() {
+    assert_eq!(run_tool(&mut start(), &["--only", "sentinel"]), [1, 1, 1]);
+}

@@ -18,7 +18,7 @@ use crate::cli::Client;
 
 /// What client libraries send when they connect, and to find the nodes.
 const BASIC_RULES: &str = "+@connection +@transaction -@dangerous +info +time +acl|whoami +cluster|info +cluster|keyslot \
-                           +cluster|myid +cluster|nodes +cluster|shards +cluster|slots";
+                           +cluster|myid +cluster|nodes +cluster|shards +cluster|slots +role";
 
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {

@@ -206,7 +206,9 @@ pub fn action_of_command(name: &str, args: &[Bytes], database: u8) -> Option<Str
     let texts = |from: usize| args[from..].iter().map(|arg| String::from_utf8_lossy(arg));
     Some(match name {
         "flushdb" => format!("flushdb {database}"),
-        "flushall" | "config|set" | "config|resetstat" | "slowlog|reset" | "debug" => name.replace('|', " "),
+        "flushall" | "config|set" | "config|resetstat" | "slowlog|reset" | "debug" | "monitor" => {
+            name.replace('|', " ")
+        }
         "client|kill" => line_of("client kill", texts(2)),
         "acl|log" if args.get(2).is_some_and(|it| it.eq_ignore_ascii_case(b"reset")) => {
             "acl log reset".to_owned()

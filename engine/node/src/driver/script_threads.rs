@@ -157,11 +157,13 @@ impl Driver {
         let work = move || {
             // An endless script must not share the CPU to which the executor is pinned.
             background::give_way(0);
+            let subscriptions = hub.clone();
             let receivers = Box::new(move |channel: &[u8], is_sharded| hub.receivers(channel, is_sharded));
             let mut runner = match is_for_trials {
                 true => Runner::for_trials(receivers),
                 false => Runner::new(time_limit, memory_bytes, receivers),
             };
+            runner.use_subscriptions(subscriptions);
             while let Ok(task) = queue.recv() {
                 let begun = Instant::now();
                 if done.send(runner.try_run(task, &|| begun.elapsed())).is_err() {

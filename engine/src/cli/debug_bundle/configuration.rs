@@ -12,7 +12,7 @@ use net::credentials::read_text;
 use toml::{Table, Value};
 
 /// The keys whose text is no secret.
-const PUBLIC: [&str; 15] = [
+const PUBLIC: [&str; 16] = [
     "binary",
     "data_dir",
     "engine",
@@ -27,6 +27,7 @@ const PUBLIC: [&str; 15] = [
     "resp",
     "resp_cluster",
     "resp_one_shard",
+    "sentinel_name",
     "zone",
 ];
 

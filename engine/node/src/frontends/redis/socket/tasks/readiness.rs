@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use crate::driver::State;
 use crate::driver::gateway::Gateway;
 use crate::frontends::redis::Registry;
+use crate::frontends::redis::socket::guide_sentinel_clients;
 use crate::frontends::redis::vitals::{self, Observation};
 
 /// Observes the node for as long as it runs, for `PING` and `INFO`. The first core does that for all.
@@ -27,6 +28,7 @@ pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
                 commands: registry.commands.load(Ordering::Relaxed),
                 resident_bytes: crate::host::resident_bytes(),
             });
+            guide_sentinel_clients(&gateway, &registry);
         }
     })
     .detach();
