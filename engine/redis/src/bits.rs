@@ -71,8 +71,11 @@ pub(crate) fn put_edited(
     data: Vec<u8>,
 ) -> Result<(), Halt> {
     context.work(data.len())?;
-    if former.as_ref().is_some_and(|entry| entry.flags & ENCODING_RAW != 0 && entry.data == data) {
-        return Ok(());
+    if let Some(same) = former.as_ref().filter(|entry| entry.data == data) {
+        if same.flags & ENCODING_RAW != 0 {
+            return Ok(());
+        }
+        context.event = None;
     }
     context.put(key, Entry { data: data.into(), flags: ENCODING_RAW, ..former.unwrap_or_default() })
 }
@@ -205,7 +208,7 @@ fn bitop(context: &mut Context<'_>) -> Outcome {
     let (destination, length) = (&context.args[2], result.len());
     if result.is_empty() {
         if context.exists(destination)? {
-            context.delete(destination)?;
+            context.remove(destination)?;
         }
     } else {
         let data = Bytes::from(result);

@@ -71,7 +71,7 @@ fn each_key(
 }
 
 fn keys(context: &mut Context<'_>) -> Outcome {
-    let scan = Scan { count: PAGE_KEYS_MAX, pattern: context.args.get(1), kind: None };
+    let scan = Scan { count: PAGE_KEYS_MAX, pattern: context.args.get(1), kind: None, omits_values: false };
     let (mut found, mut budget) = (Vec::new(), Budget::default());
     each_key(context, scan.count, |context, key| {
         if scan.matches(context, &key)? {
@@ -84,7 +84,7 @@ fn keys(context: &mut Context<'_>) -> Outcome {
 
 fn scan(context: &mut Context<'_>) -> Outcome {
     let cursor = Scan::cursor(&context.args[1])?;
-    let scan = Scan::parse(&context.args[2..], true)?;
+    let scan = Scan::parse(context, &context.args[2..])?;
     let KeyPage { keys, next } = page(context, cursor, scan.count.min(PAGE_KEYS_MAX))?;
     let mut found = Vec::new();
     for (key, kind) in keys {

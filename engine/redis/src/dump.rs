@@ -9,14 +9,16 @@ use resp::Value;
 use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax};
 use crate::elements::{Budget, plain};
 use crate::execute::{Context, Outcome, commands};
+use crate::hash::{self, times};
 use crate::head::Collection;
 use crate::held::ALLOCATION;
 use crate::keyspace::{Entry, Kind};
 use crate::list::{self, End};
 use crate::rdb::{self, Piece, RdbError, Unsupported, put_length, put_string};
+use crate::set;
 use crate::stream::Stream;
+use crate::tree::{Element, unhashed};
 use crate::zset::{SortedSet, score};
-use crate::{hash, set};
 
 commands! {
     "dump" => dump,
@@ -31,6 +33,9 @@ fn dump(context: &mut Context<'_>) -> Outcome {
         return Ok(Value::Bulk(rdb::encode(&entry.data)));
     }
     let mut collection = Collection::decode(context, &entry)?;
+    if collection.has_times() {
+        return timed_hash(context, &mut collection);
+    }
     let mut out = vec![rdb::plain_type(collection.kind)];
     match collection.kind {
         Kind::Stream => Stream::of(context, collection)?.dump(context, &mut out)?,
@@ -47,6 +52,29 @@ fn dump(context: &mut Context<'_>) -> Outcome {
         _ => put_elements(context, &mut collection, &mut out)?,
     }
     Ok(Value::Bulk(rdb::with_footer(out)))
+}
+
+/// Returns the payload of a hash with expiring fields. Redis and Valkey share no encoding for it; this is Valkey's.
+fn timed_hash(context: &mut Context<'_>, hash: &mut Collection) -> Outcome {
+    let (mut out, mut budget, tree) = (vec![rdb::HASH_TTL_VALKEY], Budget::default(), hash.trees[0].clone());
+    put_length(&mut out, times::visible_len(context, hash)?);
+    let mut fields = tree.iter(0..u64::MAX, false);
+    while let Some(Element { key, value }) = fields.next(context, &mut hash.body)? {
+        let field = unhashed(&key);
+        if times::is_expired(context, hash, &field)? {
+            continue;
+        }
+        budget.take(context, field.len() + value.len())?;
+        let time_ms = match times::get(context, hash, &field)? {
+            0 => -1,
+            expiry_ms => context.time_of(expiry_ms.cast_signed()),
+        };
+        put_string(&mut out, &field);
+        put_string(&mut out, &value);
+        out.extend(time_ms.to_le_bytes());
+        context.expect_range(out.len())?;
+    }
+    Ok(Value::Bulk(rdb::with_version(out, rdb::VALKEY_VERSION_MIN)))
 }
 
 /// Appends a list, a hash or a set. Each element is copied while its page is still in the CPU's cache.
@@ -139,7 +167,7 @@ fn restore(context: &mut Context<'_>) -> Outcome {
     };
     if ttl != 0 && when <= context.now_ms() {
         if taken {
-            context.delete(key)?;
+            context.remove(key)?;
         }
         return Ok(Value::OK);
     }
@@ -210,6 +238,9 @@ fn add(context: &mut Context<'_>, mut collection: Collection, piece: &Piece) -> 
                 are_distinct &= former.is_none();
             }
             collection = set.0;
+        }
+        Kind::Hash if piece.name == rdb::HRESTORE => {
+            are_distinct = hash::expiring::insert_timed(context, &mut collection, &piece.args)?;
         }
         Kind::Hash => {
             for [field, value] in pairs {

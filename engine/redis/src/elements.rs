@@ -16,8 +16,8 @@ use crate::glob::Matching;
 use crate::head::Collection;
 pub(crate) use crate::held::Budget;
 use crate::held::{ALLOCATION, ELEMENT, ELEMENT_BYTES, VALUE, too_long};
-use crate::set;
 use crate::tree::{Body, Element, HASH_BYTES, Tree, unhashed};
+use crate::{hash, set};
 
 /// A page of a scan ends after this many bytes, whatever its COUNT.
 pub(crate) const SCAN_BYTES_MAX: usize = 4 << 20;
@@ -82,6 +82,8 @@ pub(crate) struct Scan<'a> {
     pub(crate) pattern: Option<&'a Bytes>,
     /// The argument of TYPE.
     pub(crate) kind: Option<&'a Bytes>,
+    /// True for NOVALUES.
+    pub(crate) omits_values: bool,
 }
 
 impl<'a> Scan<'a> {
@@ -96,16 +98,21 @@ impl<'a> Scan<'a> {
         cursor.ok_or(complaint("ERR invalid cursor"))
     }
 
-    pub(crate) fn parse(options: &'a [Bytes], allows_type: bool) -> Result<Scan<'a>, Halt> {
-        let mut scan = Scan { count: 10, pattern: None, kind: None };
-        for option in options.chunks(2) {
-            match option {
-                [name, count] if is_word(name, b"count") => {
+    pub(crate) fn parse(context: &Context<'_>, mut options: &'a [Bytes]) -> Result<Scan<'a>, Halt> {
+        let command = context.spec.name.as_str();
+        let mut scan = Scan { count: 10, pattern: None, kind: None, omits_values: false };
+        while let Some(name) = options.split_off_first() {
+            if command == "hscan" && context.has_newer_options() && is_word(name, b"novalues") {
+                scan.omits_values = true;
+                continue;
+            }
+            match options.split_off_first() {
+                Some(count) if is_word(name, b"count") => {
                     let count = usize::try_from(integer_argument(count)?).ok();
                     scan.count = count.filter(|&count| count > 0).ok_or(syntax())?;
                 }
-                [name, pattern] if is_word(name, b"match") => scan.pattern = Some(pattern),
-                [name, kind] if allows_type && is_word(name, b"type") => scan.kind = Some(kind),
+                Some(pattern) if is_word(name, b"match") => scan.pattern = Some(pattern),
+                Some(kind) if command == "scan" && is_word(name, b"type") => scan.kind = Some(kind),
                 _ => return Err(syntax()),
             }
         }
@@ -172,17 +179,17 @@ pub(crate) fn scan(context: &mut Context<'_>, kind: Kind) -> Outcome {
     let Some(mut collection) = Collection::open(context, &context.args[1], kind)? else {
         return Ok(scan_reply(0, Vec::new()));
     };
-    let scan = Scan::parse(&context.args[3..], false)?;
+    let scan = Scan::parse(context, &context.args[3..])?;
     let limits = (scan.count, SCAN_BYTES_MAX);
     let (next, page) = match collection.is_large {
         true => hashed_page(context, &mut collection.body, &collection.trees[0], cursor, limits)?,
         false => (0, all(context, &mut collection)?),
     };
     let mut items = Vec::new();
-    for Element { key, value } in page {
+    for Element { key, value } in hash::times::visible(context, &mut collection, page)? {
         if scan.matches(context, &key)? {
             items.push(Value::Bulk(key));
-            items.extend((kind == Kind::Hash).then_some(Value::Bulk(value)));
+            items.extend((kind == Kind::Hash && !scan.omits_values).then_some(Value::Bulk(value)));
         }
     }
     Ok(scan_reply(next, items))

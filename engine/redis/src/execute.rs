@@ -10,7 +10,7 @@ use crate::database;
 use crate::erased::Erased;
 use crate::held::{ALLOCATION, Held};
 use crate::table::{CommandSpec, lookup, resolve};
-use crate::{Collections, Entry, Keyspace, Kind};
+use crate::{Collections, Entry, Event, Keyspace, Kind};
 use crate::{bitfield, bits, dump, expiry, hash, keys, lcs, list, numbers, set, strings};
 use crate::{export, sort};
 
@@ -32,6 +32,8 @@ pub(crate) struct Context<'a> {
     pub(crate) args: &'a [Bytes],
     pub(crate) spec: &'static CommandSpec,
     pub(crate) held: Held,
+    /// The notification for each key that the command stores.
+    pub(crate) event: Option<Event>,
 }
 
 pub(crate) type Outcome = Result<Value, Halt>;
@@ -43,7 +45,23 @@ impl<'a> Context<'a> {
         args: &'a [Bytes],
         spec: &'static CommandSpec,
     ) -> Context<'a> {
-        Context { keyspace, namespace, args, spec, held: Held::of_arguments(args) }
+        Context { keyspace, namespace, args, spec, held: Held::of_arguments(args), event: spec.event }
+    }
+
+    /// True if the command may have the options that are newer than Redis 7.0.
+    pub(crate) fn has_newer_options(&self) -> bool {
+        self.keyspace.level() >= feature_level::REDIS_LIMITS
+    }
+
+    pub(crate) fn notify(&mut self, key: &[u8], event: Event) {
+        self.keyspace.notify(self.namespace, key, event);
+    }
+
+    /// Reports [`Self::event`].
+    pub(crate) fn notify_change(&mut self, key: &[u8]) {
+        if let Some(event) = self.event {
+            self.notify(key, event);
+        }
     }
 
     /// True from feature level 7 on, where commands read less and build other rows. Below it, each read counts against a
@@ -120,23 +138,38 @@ impl<'a> Context<'a> {
 
     pub(crate) fn put_in(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Halt> {
         if value.expiry_ms != 0 && value.expiry_ms <= self.keyspace.now_ms() {
+            if self.is_economical() && self.exists_in(namespace, key)? {
+                self.keyspace.notify(namespace, key, Event::Del);
+            }
             return Ok(self.keyspace.delete(namespace, key)?);
         }
         if value.kind() == Kind::String {
             self.check_length(value.data.len())?;
         }
-        Ok(self.keyspace.put(namespace, key, value)?)
+        self.keyspace.put(namespace, key, value)?;
+        if let Some(event) = self.event {
+            self.keyspace.notify(namespace, key, event);
+        }
+        Ok(())
     }
 
     /// Like [`Self::put`], for the value of this length that was just looked up, with another expiry.
     pub(crate) fn put_expiry(&mut self, key: &[u8], bytes: usize, value: Entry) -> Result<(), Halt> {
         if value.expiry_ms != 0 && value.expiry_ms <= self.keyspace.now_ms() {
-            return self.delete(key);
+            return self.remove(key);
         }
         if value.kind() == Kind::String {
             self.check_length(bytes)?;
         }
-        Ok(self.keyspace.put_expiry(self.namespace, key, value)?)
+        let event = if value.expiry_ms == 0 { Event::Persist } else { Event::Expire };
+        self.keyspace.put_expiry(self.namespace, key, value)?;
+        self.notify(key, event);
+        Ok(())
+    }
+
+    /// Deletes a key that exists, and reports that.
+    pub(crate) fn remove(&mut self, key: &[u8]) -> Result<(), Halt> {
+        self.delete(key).map(|()| self.notify(key, Event::Del))
     }
 
     pub(crate) fn delete(&mut self, key: &[u8]) -> Result<(), Halt> {
@@ -165,7 +198,7 @@ impl<'a> Context<'a> {
 }
 
 /// Defines `run`, which runs the commands that a file implements, and returns `None` for all others. A function that
-/// serves several types gets the type as its second argument.
+/// serves several types or units gets that as its second argument.
 macro_rules! commands {
     ($($($name:literal)|+ => $function:ident $(($kind:expr))?,)+) => {
         pub(crate) fn run(context: &mut Context<'_>) -> Option<Outcome> {
@@ -226,6 +259,7 @@ fn dispatch(
         database::run,
         crate::geo::run,
         crate::hyperloglog::run,
+        hash::expiring::run,
     ];
     let unknown = || {
         let text = format!("ERR '{}' is not a command on the keys of one shard", spec.name);

@@ -6,13 +6,14 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Halt, WRONG_TYPE, complaint};
+use crate::arguments::{Halt, WRONG_TYPE, complaint, decimal};
 use crate::elements::{self, Scan, hashed_page, length};
 use crate::execute::{Context, Outcome, commands};
+use crate::hash::times;
 use crate::head::Collection;
 use crate::held::{ALLOCATION, VALUE};
 use crate::tree::Element;
-use crate::{Kind, stream, zset};
+use crate::{Kind, rdb, stream, zset};
 
 /// A piece ends when it has reached one of these.
 const PIECE_ELEMENTS: usize = 1024;
@@ -36,11 +37,14 @@ fn export(context: &mut Context<'_>) -> Outcome {
         Kind::Stream => stream::export(context, key, &mut collection, cursor)?,
         kind => {
             let (next, elements) = piece(context, &mut collection, Scan::cursor(cursor)?)?;
-            (next.to_string().into(), command(kind, key, elements).into_iter().collect())
+            let args = match collection.has_times() {
+                true => timed_command(context, &mut collection, elements)?,
+                false => command(kind, key, elements),
+            };
+            (next.to_string().into(), Vec::from_iter((args.len() > 2).then_some(args)))
         }
     };
-    let expiry_ms =
-        if entry.expiry_ms == 0 { 0 } else { context.time_of(entry.expiry_ms.cast_signed()).max(1) };
+    let expiry_ms = time_of_day(context, collection.expiry_ms);
     // Each argument may have an allocation, and is in a growing vector and in the reply.
     context.hold(commands.iter().map(Vec::len).sum::<usize>() * (ALLOCATION + 3 * VALUE))?;
     let command = |args: Vec<Bytes>| Value::Array(args.into_iter().map(Value::Bulk).collect());
@@ -72,7 +76,7 @@ fn piece(
     Ok((0, piece))
 }
 
-fn command(kind: Kind, key: &Bytes, elements: Vec<Element>) -> Option<Vec<Bytes>> {
+fn command(kind: Kind, key: &Bytes, elements: Vec<Element>) -> Vec<Bytes> {
     let name = match kind {
         Kind::Hash => "HSET",
         Kind::Set => "SADD",
@@ -83,5 +87,23 @@ fn command(kind: Kind, key: &Bytes, elements: Vec<Element>) -> Option<Vec<Bytes>
         args.push(element.key);
         args.extend((kind == Kind::Hash).then_some(element.value));
     }
-    (args.len() > 2).then_some(args)
+    args
+}
+
+/// Expired fields are included, and go when the hash has been loaded.
+fn timed_command(
+    context: &mut Context<'_>,
+    hash: &mut Collection,
+    fields: Vec<Element>,
+) -> Result<Vec<Bytes>, Halt> {
+    let mut args = vec![rdb::HRESTORE.into(), context.args[1].clone()];
+    for Element { key, value } in fields {
+        let expiry_ms = times::get(context, hash, &key)?;
+        args.extend([key, value, decimal(time_of_day(context, expiry_ms))]);
+    }
+    Ok(args)
+}
+
+fn time_of_day(context: &Context<'_>, expiry_ms: u64) -> i64 {
+    if expiry_ms == 0 { 0 } else { context.time_of(expiry_ms.cast_signed()).max(1) }
 }

@@ -1,12 +1,15 @@
 //! Hashes. A small one keeps its fields in the order of insertion, as Redis does, and is searched from the start. A large
 //! one is a hashed tree.
 
+pub(crate) mod expiring;
+pub(crate) mod times;
+
 use bytes::Bytes;
 use resp::Value;
 
 use crate::Kind;
 use crate::arguments::{Halt, complaint, count, decimal, integer, integer_argument};
-use crate::elements::{self, Budget, keys, length_of, pick, random_count, random_ranks, scan};
+use crate::elements::{self, Budget, keys, length, pick, random_count, random_ranks, scan};
 use crate::execute::{Context, Outcome, commands};
 use crate::extended::{Extended, Parsed};
 use crate::head::Collection;
@@ -26,7 +29,7 @@ commands! {
     "hexists" => hexists,
     "hstrlen" => hstrlen,
     "hdel" => hdel,
-    "hlen" => length_of(Kind::Hash),
+    "hlen" => hlen,
     "hgetall" | "hkeys" | "hvals" => hgetall,
     "hincrby" => hincrby,
     "hincrbyfloat" => hincrbyfloat,
@@ -87,14 +90,36 @@ pub(crate) fn get(
     rank.map(|rank| Ok(hash.trees[0].at(context, &mut hash.body, rank)?.value)).transpose()
 }
 
-/// Returns the hash under the first argument, or an empty one.
-fn open(context: &mut Context<'_>) -> Result<Collection, Halt> {
-    Collection::open_or_new(context, &context.args[1], Kind::Hash)
+fn contains(context: &mut Context<'_>, hash: &mut Collection, field: &[u8]) -> Result<bool, Halt> {
+    match hash.is_large {
+        true => hash.trees[0].contains(context, &mut hash.body, &hashed_key(field)),
+        false => Ok(find(context, hash, field)?.is_some()),
+    }
+}
+
+/// Removes a field with its expiry, and returns true if it existed.
+fn remove(context: &mut Context<'_>, hash: &mut Collection, field: &[u8]) -> Result<bool, Halt> {
+    if hash.is_large {
+        times::set(context, hash, field, 0)?;
+        return hash.trees[0].remove(context, &mut hash.body, &hashed_key(field));
+    }
+    let Some(rank) = find(context, hash, field)? else { return Ok(false) };
+    hash.trees[0].remove_range(context, &mut hash.body, rank..rank + 1).map(|()| true)
+}
+
+/// Returns the hash under the first argument, or an empty one. It lacks those of the `fields` that have expired.
+fn open<'f>(
+    context: &mut Context<'_>,
+    fields: impl IntoIterator<Item = &'f Bytes>,
+) -> Result<Collection, Halt> {
+    let mut hash = Collection::open_or_new(context, &context.args[1], Kind::Hash)?;
+    times::reap(context, &mut hash, fields)?;
+    Ok(hash)
 }
 
 /// Returns the hash under the first argument, and the value of the field in the second.
 fn open_field(context: &mut Context<'_>) -> Result<(Collection, Option<Bytes>), Halt> {
-    let mut hash = open(context)?;
+    let mut hash = open(context, [&context.args[2]])?;
     let value = get(context, &mut hash, &context.args[2])?;
     Ok((hash, value))
 }
@@ -121,9 +146,12 @@ fn hset(context: &mut Context<'_>) -> Outcome {
     let (pairs, []) = context.args[2..].as_chunks() else {
         return Err(complaint(wrong_arity(context.spec)));
     };
-    let (mut hash, mut added) = (open(context)?, 0);
+    let (mut hash, mut added) = (open(context, pairs.iter().map(|[field, _]| field))?, 0);
     for [field, value] in pairs {
         added += usize::from(insert(context, &mut hash, field, value)?);
+        if hash.has_times() {
+            times::set(context, &mut hash, field, 0)?;
+        }
     }
     hash.save(context, &context.args[1])?;
     Ok(if context.spec.name == "hset" { count(added) } else { Value::OK })
@@ -142,9 +170,20 @@ fn hget(context: &mut Context<'_>) -> Outcome {
 }
 
 fn hmget(context: &mut Context<'_>) -> Outcome {
-    let (mut hash, mut budget, mut values) = (open(context)?, Budget::default(), Vec::new());
-    for field in &context.args[2..] {
-        let value = get(context, &mut hash, field)?;
+    let fields = &context.args[2..];
+    let mut hash = open(context, fields)?;
+    values(context, fields, |context, field| get(context, &mut hash, field))
+}
+
+/// Returns the values that `read` finds for the fields, as a reply.
+fn values(
+    context: &mut Context<'_>,
+    fields: &[Bytes],
+    mut read: impl FnMut(&mut Context<'_>, &[u8]) -> Result<Option<Bytes>, Halt>,
+) -> Outcome {
+    let (mut budget, mut values) = (Budget::default(), Vec::new());
+    for field in fields {
+        let value = read(context, field)?;
         let bytes = value.as_ref().map_or(0, Bytes::len);
         budget.take_with(context, bytes, bytes)?;
         values.push(value.map(detached).map_or(Value::Null, Value::Bulk));
@@ -153,12 +192,14 @@ fn hmget(context: &mut Context<'_>) -> Outcome {
 }
 
 fn hexists(context: &mut Context<'_>) -> Outcome {
-    let mut hash = open(context)?;
-    let exists = match hash.is_large {
-        true => hash.trees[0].contains(context, &mut hash.body, &hashed_key(&context.args[2]))?,
-        false => find(context, &mut hash, &context.args[2])?.is_some(),
-    };
-    Ok(count(exists.into()))
+    let field = &context.args[2];
+    let mut hash = open(context, [field])?;
+    Ok(count(contains(context, &mut hash, field)?.into()))
+}
+
+fn hlen(context: &mut Context<'_>) -> Outcome {
+    let mut hash = open(context, [])?;
+    times::visible_len(context, &mut hash).map(length)
 }
 
 fn hstrlen(context: &mut Context<'_>) -> Outcome {
@@ -166,14 +207,10 @@ fn hstrlen(context: &mut Context<'_>) -> Outcome {
 }
 
 fn hdel(context: &mut Context<'_>) -> Outcome {
-    let (mut hash, mut removed) = (open(context)?, 0);
-    for field in &context.args[2..] {
-        if hash.is_large {
-            removed += usize::from(hash.trees[0].remove(context, &mut hash.body, &hashed_key(field))?);
-        } else if let Some(rank) = find(context, &mut hash, field)? {
-            hash.trees[0].remove_range(context, &mut hash.body, rank..rank + 1)?;
-            removed += 1;
-        }
+    let fields = &context.args[2..];
+    let (mut hash, mut removed) = (open(context, fields)?, 0);
+    for field in fields {
+        removed += usize::from(remove(context, &mut hash, field)?);
     }
     if removed > 0 {
         hash.save(context, &context.args[1])?;
@@ -183,12 +220,13 @@ fn hdel(context: &mut Context<'_>) -> Outcome {
 
 /// HGETALL, HKEYS and HVALS.
 fn hgetall(context: &mut Context<'_>) -> Outcome {
-    let mut hash = open(context)?;
+    let mut hash = open(context, [])?;
     let name = context.spec.name.as_str();
     if name == "hkeys" && hash.is_large && context.is_economical() {
         return names(context, &mut hash);
     }
     let fields = elements::all(context, &mut hash)?;
+    let fields = times::visible(context, &mut hash, fields)?;
     context.hold(fields.len() * 2 * VALUE)?;
     Ok(match name {
         "hkeys" => Value::Array(fields.into_iter().map(|field| Value::Bulk(field.key)).collect()),
@@ -199,10 +237,14 @@ fn hgetall(context: &mut Context<'_>) -> Outcome {
 
 /// Returns the fields of a large hash, without reading or keeping its values.
 fn names(context: &mut Context<'_>, hash: &mut Collection) -> Outcome {
-    let (mut cursor, mut budget) = (hash.trees[0].iter(0..u64::MAX, false), Budget::default());
+    let tree = hash.trees[0].clone();
+    let (mut cursor, mut budget) = (tree.iter(0..u64::MAX, false), Budget::default());
     let mut names = Vec::with_capacity(context.hold_each(hash.len(), VALUE)?);
     while let Some(key) = cursor.next_key(context, &mut hash.body)? {
-        names.push(Value::Bulk(budget.keep(context, unhashed(&key), 0)?));
+        let field = unhashed(&key);
+        if !times::is_expired(context, hash, &field)? {
+            names.push(Value::Bulk(budget.keep(context, field, 0)?));
+        }
     }
     Ok(Value::Array(names))
 }
@@ -237,8 +279,10 @@ fn hrandfield(context: &mut Context<'_>) -> Outcome {
     let options = &context.args[2..];
     let (count, with_values) =
         if options.is_empty() { (1, false) } else { random_count(options, b"withvalues")? };
-    let mut hash = open(context)?;
-    let ranks = random_ranks(context, hash.len(), count)?;
+    let mut hash = open(context, [])?;
+    let len = times::visible_len(context, &mut hash)?;
+    let mut ranks = random_ranks(context, len, count)?;
+    times::to_ranks(context, &mut hash, len, &mut ranks)?;
     let fields = pick(context, &mut hash, &ranks, with_values)?;
     let pair = |field: Element| Value::Array(vec![Value::Bulk(field.key), Value::Bulk(field.value)]);
     Ok(match with_values {

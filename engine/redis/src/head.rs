@@ -1,7 +1,7 @@
 //! The head of a collection: the value under its key.
 //!
 //! ```text
-//!   IS_LARGE, HAS_BODY: u8 | with HAS_BODY: slot: u16, index: u64, ordinal: u32, last row: u64 | trees | extra
+//!   HAS_TIMES, IS_LARGE, HAS_BODY: u8 | with HAS_BODY: slot: u16, index: u64, ordinal: u32, last row: u64 | trees | extra
 //! ```
 //!
 //! Every change of a collection rewrites its head, so versions and expiry work as for strings.
@@ -11,11 +11,14 @@ use bytes::{Buf, BufMut, Bytes};
 use crate::arguments::{Halt, Stopped};
 use crate::erased::Erased;
 use crate::execute::Context;
+use crate::hash::times::{self, Summary};
 use crate::tree::{Body, Bundle, Shape, Tree};
-use crate::{BodyId, Entry, Keyspace, Kind, table};
+use crate::{BodyId, Entry, Event, Keyspace, Kind, table};
 
 const HAS_BODY: u8 = 1;
 const IS_LARGE: u8 = 2;
+/// Marks a hash with expiring fields. Its head ends with a [`Summary`].
+const HAS_TIMES: u8 = 4;
 const PREFIX_BYTES_MAX: usize = 23;
 
 /// Returns the body that a value points to. Strings and small collections have none.
@@ -26,6 +29,27 @@ pub fn body_of(entry: &Entry) -> Option<BodyId> {
 /// Like [`body_of`], for the data of a collection.
 pub fn body_in(mut head: &[u8]) -> Option<BodyId> {
     parse_prefix(&mut head)?.1.map(|(id, _)| id)
+}
+
+/// Internal to RingKV. Returns the earliest expiry of a field in the head of a hash; 0 for none.
+#[doc(hidden)]
+#[inline]
+pub fn field_expiry_in(data: &[u8]) -> u64 {
+    summary_in(data).map_or(0, |summary| summary.earliest_ms)
+}
+
+/// Internal to RingKV. Returns the expiry of the key itself. [`Entry::expiry_ms`] is earlier if all fields of a hash expire
+/// before it.
+#[doc(hidden)]
+pub fn key_expiry(entry: &Entry) -> u64 {
+    let summary = if entry.kind() == Kind::Hash { summary_in(&entry.data) } else { None };
+    // If the entry has another expiry than its head knows, that was given to the key since.
+    summary.filter(|it| it.entry_ms == entry.expiry_ms).map_or(entry.expiry_ms, |it| it.key_ms)
+}
+
+#[inline]
+fn summary_in(head: &[u8]) -> Option<Summary> {
+    if head.first()? & HAS_TIMES == 0 { None } else { Summary::at_end_of(head) }
 }
 
 /// Returns the number of elements of a collection; 0 for a string or a damaged head.
@@ -64,7 +88,7 @@ pub(crate) fn damaged(context: &mut Context<'_>, what: &'static str) -> Halt {
 
 /// Returns `IS_LARGE`, and the body with its last row.
 fn parse_prefix(bytes: &mut impl Buf) -> Option<(bool, Option<(BodyId, u64)>)> {
-    let flags = bytes.try_get_u8().ok().filter(|flags| flags & !(HAS_BODY | IS_LARGE) == 0)?;
+    let flags = bytes.try_get_u8().ok().filter(|flags| flags & !(HAS_BODY | IS_LARGE | HAS_TIMES) == 0)?;
     let mut body = None;
     if flags & HAS_BODY != 0 {
         let (slot, index) = (bytes.try_get_u16_le().ok()?, bytes.try_get_u64_le().ok()?);
@@ -85,7 +109,10 @@ pub(crate) struct Collection {
     pub(crate) extra: Bytes,
     /// True once Redis would have left its compact encoding. Hashes and sets then change their order, as in Redis.
     pub(crate) is_large: bool,
+    /// The expiry of the key itself.
     pub(crate) expiry_ms: u64,
+    /// True if the command has removed expired fields of a hash.
+    pub(crate) is_reaped: bool,
 }
 
 fn shapes(kind: Kind) -> &'static [Shape] {
@@ -99,7 +126,15 @@ fn shapes(kind: Kind) -> &'static [Shape] {
 impl Collection {
     pub(crate) fn new(kind: Kind) -> Collection {
         let trees = shapes(kind).iter().copied().map(Tree::new).collect();
-        Collection { kind, body: Body::default(), trees, extra: Bytes::new(), is_large: false, expiry_ms: 0 }
+        Collection {
+            kind,
+            body: Body::default(),
+            trees,
+            extra: Bytes::new(),
+            is_large: false,
+            expiry_ms: 0,
+            is_reaped: false,
+        }
     }
 
     /// Returns the collection under a key. A key of another type is the client's mistake.
@@ -126,7 +161,27 @@ impl Collection {
         let body = body.map_or_else(Body::default, |(id, last_row)| Body::stored(id, last_row));
         let Bundle { trees, extra } = Bundle::parse(bytes)?;
         let is_valid = trees.len() >= shapes(kind).len() && (kind == Kind::Stream || !trees[0].is_empty());
-        is_valid.then_some(Collection { kind, body, trees, extra, is_large, expiry_ms: entry.expiry_ms })
+        let has_its_trees = kind != Kind::Hash || trees.len() == 1 || trees.len() == times::TREES;
+        let expiry_ms = key_expiry(entry);
+        (is_valid && has_its_trees).then_some(Collection {
+            kind,
+            body,
+            trees,
+            extra,
+            is_large,
+            expiry_ms,
+            is_reaped: false,
+        })
+    }
+
+    /// True for a hash with expiring fields.
+    pub(crate) fn has_times(&self) -> bool {
+        self.kind == Kind::Hash && self.trees.len() == times::TREES
+    }
+
+    /// Returns the summary of such a hash, as it was last saved.
+    pub(crate) fn summary(&self) -> Option<Summary> {
+        if self.has_times() { Summary::at_end_of(&self.extra) } else { None }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -134,13 +189,36 @@ impl Collection {
     }
 
     /// Writes the changed rows and the head. Only a stream can be empty: the key of any other type is removed.
-    pub(crate) fn save(mut self, context: &mut Context<'_>, key: &[u8]) -> Result<(), Halt> {
-        if self.len() == 0 && self.kind != Kind::Stream {
-            return context.delete(key);
+    pub(crate) fn save(self, context: &mut Context<'_>, key: &[u8]) -> Result<(), Halt> {
+        let event = context.event;
+        self.save_with(context, key, event.as_slice())
+    }
+
+    /// Like [`Self::save`], for the result of a command that replaces a key. An empty one only reports the removal.
+    pub(crate) fn store(self, context: &mut Context<'_>, key: &[u8]) -> Result<(), Halt> {
+        if self.len() == 0 { context.remove(key) } else { self.save(context, key) }
+    }
+
+    /// Like [`Self::save`], with other events than the command's.
+    pub(crate) fn save_with(
+        mut self,
+        context: &mut Context<'_>,
+        key: &[u8],
+        events: &[Event],
+    ) -> Result<(), Halt> {
+        let is_empty = self.len() == 0 && self.kind != Kind::Stream;
+        let remains = !is_empty && (!self.has_times() || times::summarize(context, &mut self)?);
+        let is_reaped = self.is_reaped;
+        if remains {
+            context.collections()?;
+            self.body.flush(context, key)?;
+            context.keyspace.put(context.namespace, key, self.into_entry())?;
         }
-        context.collections()?;
-        self.body.flush(context, key)?;
-        Ok(context.keyspace.put(context.namespace, key, self.into_entry())?)
+        if is_reaped {
+            context.notify(key, Event::Hexpired);
+        }
+        events.iter().for_each(|&event| context.notify(key, event));
+        if remains { Ok(()) } else { context.remove(key) }
     }
 
     /// Stores a copy with a body of its own under another key.
@@ -177,7 +255,10 @@ impl Collection {
     fn into_entry(self) -> Entry {
         let mut prefix = [0; PREFIX_BYTES_MAX];
         let mut rest = &mut prefix[..];
-        rest.put_u8(u8::from(self.body.id.is_some()) * HAS_BODY + u8::from(self.is_large) * IS_LARGE);
+        let flags = u8::from(self.body.id.is_some()) * HAS_BODY + u8::from(self.is_large) * IS_LARGE;
+        rest.put_u8(flags + u8::from(self.has_times()) * HAS_TIMES);
+        let expiry_ms =
+            self.summary().filter(|it| it.key_ms == self.expiry_ms).map_or(self.expiry_ms, |it| it.entry_ms);
         if let Some(id) = self.body.id {
             rest.put_u16_le(id.slot);
             rest.put_u64_le(id.index);
@@ -186,6 +267,6 @@ impl Collection {
         }
         let used = PREFIX_BYTES_MAX - rest.len();
         let data = Bundle { trees: self.trees, extra: self.extra }.encode_after(&prefix[..used]).into();
-        Entry { data, flags: self.kind.flags(), expiry_ms: self.expiry_ms, version: 0 }
+        Entry { data, flags: self.kind.flags(), expiry_ms, version: 0 }
     }
 }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
+use crate::Event;
 use crate::arguments::{Halt, complaint, count, help_reply, integer, integer_argument, is_word, syntax};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, body_of};
@@ -34,7 +35,7 @@ fn del(context: &mut Context<'_>) -> Outcome {
     let mut deleted = 0;
     for key in &context.args[1..] {
         if context.exists(key)? {
-            context.delete(key)?;
+            context.remove(key)?;
             deleted += 1;
         }
     }
@@ -73,6 +74,8 @@ fn rename(context: &mut Context<'_>) -> Outcome {
         return Ok(refused);
     }
     transfer(context, found, context.namespace, to)?;
+    context.notify(from, Event::RenameFrom);
+    context.notify(to, Event::RenameTo);
     Ok(done)
 }
 
@@ -122,7 +125,10 @@ fn move_key(context: &mut Context<'_>) -> Outcome {
     check_reachable(context, namespace)?;
     match look_up_source(context)? {
         Some(found) if !context.exists_in(namespace, key)? => {
-            transfer(context, found, namespace, key).map(|()| count(1))
+            transfer(context, found, namespace, key)?;
+            context.notify(key, Event::MoveFrom);
+            context.keyspace.notify(namespace, key, Event::MoveTo);
+            Ok(count(1))
         }
         _ => Ok(count(0)),
     }
@@ -153,10 +159,11 @@ fn copy(context: &mut Context<'_>) -> Outcome {
     }
     if entry.kind() != Kind::String {
         Collection::decode(context, &entry)?.copy_to(context, namespace, to)?;
-        return Ok(Value::Integer(1));
+    } else {
+        let flags = if is_integer(&entry) { entry.flags | ENCODING_UNSHARED } else { entry.flags };
+        context.put_in(namespace, to, Entry { flags, ..entry })?;
     }
-    let flags = if is_integer(&entry) { entry.flags | ENCODING_UNSHARED } else { entry.flags };
-    context.put_in(namespace, to, Entry { flags, ..entry })?;
+    context.keyspace.notify(namespace, to, Event::CopyTo);
     Ok(Value::Integer(1))
 }
 

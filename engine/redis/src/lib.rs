@@ -12,6 +12,7 @@
 //!     list  hash  set  zset  geo  stream  sort  export            on collections
 //!     keys  expiry  dump  database                                on any keys, or on none
 //!       arguments  elements  extended (80-bit floats)  rdb (the format of DUMP and of snapshots)
+//!   event      the keyspace notifications of commands
 //!   held       counts the memory of a command
 //!   head       the value under the key of a collection
 //!   tree       the counted B+tree that holds the elements of every collection; `prefetch` speeds it up
@@ -20,7 +21,7 @@
 //! ```
 //!
 //! Replies and errors equal those of Redis 7.0.15 byte for byte; `tools/redis-differential` compares them with
-//! a real server. Intended differences (`docs/redis-types.md` lists those of each type):
+//! a real server. Newer commands and options follow Valkey 9.1. Intended differences (`docs/redis-types.md` lists those of each type):
 //!
 //! - Blocking commands do not wait, and PUBLISH counts no subscribers. The gateway does both.
 //! - The last use of a key is not recorded, so OBJECT IDLETIME returns 0.

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::Kind;
 use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax};
 use crate::elements::{self, Budget, keys, length, length_of, multi_pop, positive, ranks, timeout};
 use crate::execute::{Context, Outcome, commands};
 use crate::head::Collection;
 use crate::held::VALUE;
 use crate::table::wrong_arity;
+use crate::{Event, Kind};
 
 commands! {
     "lpush" | "rpush" | "lpushx" | "rpushx" => lpush,
@@ -37,6 +37,14 @@ pub(crate) enum End {
 impl End {
     fn right_if(is_right: bool) -> End {
         if is_right { End::Right } else { End::Left }
+    }
+
+    fn pushed(self) -> Event {
+        if self == End::Left { Event::Lpush } else { Event::Rpush }
+    }
+
+    fn popped(self) -> Event {
+        if self == End::Left { Event::Lpop } else { Event::Rpop }
     }
 
     fn parse(argument: &[u8]) -> Result<End, Halt> {
@@ -69,7 +77,7 @@ fn pop_many(context: &mut Context<'_>, key: &[u8], mut list: Collection, end: En
     let popped = elements::some(context, &mut list, ranks.clone(), end == End::Right)?;
     if count > 0 {
         list.trees[0].remove_range(context, &mut list.body, ranks)?;
-        list.save(context, key)?;
+        list.save_with(context, key, &[end.popped()])?;
     }
     keys(context, popped).map(Value::Array)
 }
@@ -135,8 +143,9 @@ fn blpop(context: &mut Context<'_>) -> Outcome {
     let Some((key, mut list)) = open_first(context, keys)? else {
         return Ok(Value::NullArray);
     };
-    let element = pop_one(context, &mut list, End::right_if(context.spec.name == "brpop"))?;
-    list.save(context, key)?;
+    let end = End::right_if(context.spec.name == "brpop");
+    let element = pop_one(context, &mut list, end)?;
+    list.save_with(context, key, &[end.popped()])?;
     Ok(Value::Array(vec![Value::Bulk(key.clone()), Value::Bulk(element)]))
 }
 
@@ -175,7 +184,8 @@ fn lmove(context: &mut Context<'_>) -> Outcome {
         push(context, &mut destination, to, &element)?;
         destination.save(context, &args[2])?;
     }
-    source.save(context, &args[1])?;
+    context.notify(&args[2], to.pushed());
+    source.save_with(context, &args[1], &[from.popped()])?;
     Ok(Value::Bulk(element))
 }
 
@@ -221,7 +231,8 @@ fn ltrim(context: &mut Context<'_>) -> Outcome {
     };
     let kept = ranks(start, stop, list.len());
     if kept.is_empty() {
-        context.delete(key)?;
+        context.notify_change(key);
+        context.remove(key)?;
         return Ok(Value::OK);
     }
     list.trees[0].remove_range(context, &mut list.body, kept.end..u64::MAX)?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use crate::tree::hash;
-use crate::{BodyId, Collections, Entry, KeyPage, Keyspace, Message, execute, head};
+use crate::{BodyId, Collections, Entry, Event, KeyPage, Keyspace, Message, execute, head};
 
 /// Error of a [`Memory`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,6 +33,7 @@ enum Undo {
     Row((BodyId, u64), Option<Bytes>),
     Owner(BodyId, Option<Place>),
     Message,
+    Event,
 }
 
 /// All databases of one shard. Call [`Memory::run`]; or call [`execute`], and then [`Memory::commit`] or
@@ -49,6 +50,9 @@ pub struct Memory {
     pub is_one_shard: bool,
     /// The published messages, oldest first.
     pub messages: Vec<Message>,
+    /// Internal to RingKV. Unless this is `None`, it collects the notifications.
+    #[doc(hidden)]
+    pub events: Option<Vec<(u8, Bytes, Event)>>,
     entries: BTreeMap<Place, Entry>,
     pub(crate) rows: BTreeMap<(BodyId, u64), Bytes>,
     owners: BTreeMap<BodyId, Place>,
@@ -66,6 +70,7 @@ impl Default for Memory {
             work_bytes_max: usize::MAX,
             is_one_shard: true,
             messages: Vec::new(),
+            events: None,
             entries: BTreeMap::new(),
             rows: BTreeMap::new(),
             owners: BTreeMap::new(),
@@ -104,7 +109,7 @@ impl Memory {
             match change {
                 Undo::Entry(_, former) => former.as_ref().and_then(head::body_of),
                 Undo::Owner(body, _) => Some(body),
-                Undo::Row(..) | Undo::Message => None,
+                Undo::Row(..) | Undo::Message | Undo::Event => None,
             }
             .into_iter()
             .for_each(|body| self.collect_body(body));
@@ -120,6 +125,7 @@ impl Memory {
                 Undo::Row(row, former) => drop(assign(&mut self.rows, row, former)),
                 Undo::Owner(body, former) => drop(assign(&mut self.owners, body, former)),
                 Undo::Message => drop(self.messages.pop()),
+                Undo::Event => drop(self.events.as_mut().and_then(Vec::pop)),
             }
         }
     }
@@ -207,6 +213,13 @@ impl Keyspace for Memory {
     fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), MemoryError> {
         self.set_entry(place(namespace, key), None);
         Ok(())
+    }
+
+    fn notify(&mut self, namespace: u8, key: &[u8], event: Event) {
+        if let Some(events) = &mut self.events {
+            events.push((namespace, Bytes::copy_from_slice(key), event));
+            self.undo.push(Undo::Event);
+        }
     }
 
     fn now_ms(&self) -> u64 {

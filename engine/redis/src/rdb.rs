@@ -8,7 +8,7 @@
 //!   length  = 00 + 6 bits | 01 + 14 bits | 0x80 u32 | 0x81 u64      big-endian
 //! ```
 //!
-//! DUMP writes version 10 (Redis 7.0) without compression. Newer servers write other versions (Redis 7.2: 11,
+//! DUMP writes version 10 (Redis 7.0) without compression, and Valkey's for a hash with expiring fields. Newer servers write other versions (Redis 7.2: 11,
 //! Valkey 9: 80); [`in_known_version`] changes that number before a payload gets to a shard, so that all replicas,
 //! also those of an older release, store the same. RESTORE runs in the state machine, so the set of encodings that
 //! it accepts belongs to the feature level (`Dialect`).
@@ -28,15 +28,23 @@ use feature_level::{self as level, Level};
 
 use self::input::Input;
 pub use self::snapshot::{Item, SnapshotError, Unsupported, read_snapshot};
+pub(crate) use self::value::HASH_TTL_VALKEY;
 pub use self::value::Piece;
 use crate::arguments::integer;
 use crate::{Kind, REPLY_BYTES_MAX};
+
+/// Internal to RingKV. The command that adds fields with their expiry times to a hash.
+#[doc(hidden)]
+pub const HRESTORE: &str = "RINGKV.HRESTORE";
+/// Internal to RingKV. The command that removes expired fields. It must follow the last [`HRESTORE`] of a key.
+#[doc(hidden)]
+pub const PURGE: &str = "RINGKV.PURGE";
 
 static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 const TYPE_STRING: u8 = 0;
 const VERSION: u16 = 10;
 /// Valkey's own versions begin here. The lower ones are those of Redis.
-const VALKEY_VERSION_MIN: u16 = 80;
+pub(crate) const VALKEY_VERSION_MIN: u16 = 80;
 const FOOTER_BYTES: usize = 10;
 /// Maximum length of a 32-bit integer's text.
 const INTEGER_TEXT_BYTES_MAX: usize = 11;
@@ -124,7 +132,13 @@ pub fn in_known_version(payload: Bytes) -> Bytes {
     let Some((body, version, checksum)) = parts(&payload) else { return payload };
     let is_valkeys_own = version >= VALKEY_VERSION_MIN
         && body.first().is_some_and(|&code| code > value::HASH_TTL_VALKEY && code != snapshot::FUNCTION);
-    if version <= VERSION || is_valkeys_own || CHECKSUM.checksum(&payload[..body.len() + 2]) != checksum {
+    // The release candidates of Redis 7.4 gave this number to another encoding.
+    let is_draft = version < VALKEY_VERSION_MIN && body.first() == Some(&HASH_TTL_VALKEY);
+    if version <= VERSION
+        || is_valkeys_own
+        || is_draft
+        || CHECKSUM.checksum(&payload[..body.len() + 2]) != checksum
+    {
         return payload;
     }
     with_footer(body.to_vec())
@@ -139,17 +153,21 @@ fn parts(payload: &[u8]) -> Option<(&[u8], u16, u64)> {
 }
 
 /// Appends the version and the checksum.
-pub(crate) fn with_footer(mut out: Vec<u8>) -> Bytes {
-    out.extend_from_slice(&VERSION.to_le_bytes());
+pub(crate) fn with_footer(out: Vec<u8>) -> Bytes {
+    with_version(out, VERSION)
+}
+
+pub(crate) fn with_version(mut out: Vec<u8>, version: u16) -> Bytes {
+    out.extend_from_slice(&version.to_le_bytes());
     let checksum = CHECKSUM.checksum(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
     out.into()
 }
 
 /// Returns a payload without its footer.
-fn checked(payload: &[u8]) -> Result<&[u8], RdbError> {
+fn checked(payload: &[u8], version_max: u16) -> Result<&[u8], RdbError> {
     let (body, version, checksum) = parts(payload).ok_or(RdbError::Checksum)?;
-    if version > VERSION || CHECKSUM.checksum(&payload[..body.len() + 2]) != checksum {
+    if version > version_max || CHECKSUM.checksum(&payload[..body.len() + 2]) != checksum {
         return Err(RdbError::Checksum);
     }
     Ok(body)
@@ -162,7 +180,7 @@ pub(crate) fn collection_kind(payload: &[u8], level: Level) -> Option<Kind> {
 
 /// Returns the string in a payload. Decompression stops at the limit, whatever length the payload states.
 pub(crate) fn decode(payload: &[u8], value_bytes_max: usize) -> Result<Bytes, RdbError> {
-    let mut value = checked(payload)?.strip_prefix(&[TYPE_STRING]).ok_or(RdbError::Format)?;
+    let mut value = checked(payload, VERSION)?.strip_prefix(&[TYPE_STRING]).ok_or(RdbError::Format)?;
     let mut input = Input::of_payload(&mut value, value_bytes_max);
     input.string(usize::MAX).map_err(|_| RdbError::Format)?.ok_or(RdbError::Unsupported(Unsupported::TooLong))
 }
@@ -175,17 +193,20 @@ pub(crate) fn decode_collection(
     hold: &dyn Fn(usize) -> bool,
     visit: &mut dyn FnMut(Piece) -> ControlFlow<()>,
 ) -> Result<(), RdbError> {
-    let (&code, mut value) = checked(payload)?.split_first().ok_or(RdbError::Format)?;
+    let (dialect, version_max) = match Dialect::of_payloads(level) {
+        Dialect::Redis if payload.first() == Some(&HASH_TTL_VALKEY) => (Dialect::Valkey, VALKEY_VERSION_MIN),
+        dialect => (dialect, VERSION),
+    };
+    let (&code, mut value) = checked(payload, version_max)?.split_first().ok_or(RdbError::Format)?;
     let mut input = Input::of_payload(&mut value, REPLY_BYTES_MAX);
     input.hold = hold;
     // Strings and pending entries are read into growing vectors.
     input.reserve(3 * payload.len()).map_err(|_| RdbError::Format)?;
     let problem = match code {
-        // Redis and Valkey give this number to different encodings of such a hash, and the version that tells them apart
-        // is gone.
-        value::HASH_TTL_VALKEY => Some(Unsupported::FieldExpiry),
-        _ => value::read(&mut input, code, Dialect::of_payloads(level), element_bytes_max, visit)
-            .map_err(|_| RdbError::Format)?,
+        HASH_TTL_VALKEY if dialect == Dialect::Level6 => Some(Unsupported::FieldExpiry),
+        _ => {
+            value::read(&mut input, code, dialect, element_bytes_max, visit).map_err(|_| RdbError::Format)?
+        }
     };
     problem.map(RdbError::Unsupported).map_or(Ok(()), Err)
 }
@@ -203,7 +224,7 @@ pub fn encode_libraries(codes: &[Bytes]) -> Bytes {
 /// Returns the code of the libraries in a payload of FUNCTION DUMP, at most `bytes_max` in all, or the error reply.
 pub fn decode_libraries(payload: &[u8], mut bytes_max: usize) -> Result<Vec<Bytes>, &'static str> {
     const INVALID: &str = "ERR failed loading the given functions payload";
-    let mut body = checked(payload).map_err(|_| "ERR DUMP payload version or checksum are wrong")?;
+    let mut body = checked(payload, VERSION).map_err(|_| "ERR DUMP payload version or checksum are wrong")?;
     let (mut input, mut codes) = (Input::of_payload(&mut body, bytes_max), Vec::new());
     while let Ok(code) = input.byte() {
         if code != snapshot::FUNCTION {

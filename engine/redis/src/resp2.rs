@@ -37,6 +37,7 @@ pub fn reshape(args: &[Bytes], reply: Value) -> Value {
     };
     match (spec.name.as_str(), reply) {
         ("lpop" | "rpop", Value::Null) if args.len() > 2 => Value::NullArray,
+        ("zrank" | "zrevrank", Value::Null) if args.len() > 3 => Value::NullArray,
         (
             "blpop" | "brpop" | "lmpop" | "blmpop" | "bzpopmin" | "bzpopmax" | "zmpop" | "bzmpop" | "xread"
             | "xreadgroup",

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use resp::Value;
 
-use crate::Kind;
 use crate::arguments::{Halt, complaint, count, decimal, integer, is_word, syntax};
 use crate::elements::{self, Budget, above_zero, keys, length, length_of, pick, positive, scan};
 use crate::execute::{Context, Outcome, commands};
@@ -13,6 +12,7 @@ use crate::hash::make_large;
 use crate::head::Collection;
 use crate::held::{ALLOCATION, VALUE};
 use crate::tree::{Batch, Shape, ShortBytes, Tree, hash, hashed_key, stored_hash};
+use crate::{Event, Kind};
 
 /// Redis' default limit for the encoding `intset`.
 const SMALL_MEMBERS_MAX: u64 = 512;
@@ -119,10 +119,14 @@ fn smove(context: &mut Context<'_>) -> Outcome {
     let mut destination = open(context, to)?;
     let is_member = remove(context, &mut source, member)?;
     if is_member && from != to {
-        if insert(context, &mut destination, member)? {
+        let is_new = insert(context, &mut destination, member)?;
+        if is_new {
             destination.save(context, to)?;
         }
-        source.save(context, from)?;
+        source.save_with(context, from, &[Event::Srem])?;
+        if is_new {
+            context.notify(to, Event::Sadd);
+        }
     }
     Ok(count(is_member.into()))
 }
@@ -243,7 +247,7 @@ fn combine(context: &mut Context<'_>) -> Outcome {
     }
     let len = result.len();
     if len > 0 || context.exists(&args[1])? {
-        result.save(context, &args[1])?;
+        result.store(context, &args[1])?;
     }
     Ok(length(len))
 }

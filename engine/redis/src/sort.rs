@@ -115,7 +115,9 @@ fn look_up(context: &mut Context<'_>, pattern: &[u8], element: &Bytes) -> Result
         (Some(entry), None) if entry.kind() == Kind::String => Some(entry.data),
         (Some(entry), Some(arrow)) if entry.kind() == Kind::Hash => {
             let mut fields = Collection::decode(context, &entry)?;
-            hash::get(context, &mut fields, &rest[arrow + 2..])?
+            let field = &rest[arrow + 2..];
+            hash::times::reap(context, &mut fields, [field])?;
+            hash::get(context, &mut fields, field)?
         }
         _ => None,
     };
@@ -214,7 +216,7 @@ fn sort(context: &mut Context<'_>) -> Outcome {
         values.iter().try_for_each(|value| list::push(context, &mut result, End::Right, value))?;
     }
     if !values.is_empty() || context.exists(key)? {
-        result.save(context, key)?;
+        result.store(context, key)?;
     }
     Ok(length(values.len() as u64))
 }

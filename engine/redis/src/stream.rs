@@ -33,7 +33,6 @@ use self::transfer::restore;
 use self::trim::{Options, trim};
 pub use self::waiting::entries_added;
 use self::waiting::group_position;
-use crate::Kind;
 use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax, word};
 use crate::elements::{Budget, length};
 use crate::execute::{Context, Outcome, commands};
@@ -41,6 +40,7 @@ use crate::head::{Collection, damaged};
 use crate::held::{ALLOCATION, VALUE, detached};
 use crate::table::wrong_arity;
 use crate::tree::Element;
+use crate::{Event, Kind};
 
 commands! {
     "xadd" => add,
@@ -375,8 +375,11 @@ fn add(context: &mut Context<'_>) -> Outcome {
         Wanted::Exactly(id) => id,
     };
     stream.append(context, id, fields)?;
-    options.trim(context, &mut stream)?;
+    let trimmed = options.trim(context, &mut stream)?;
     stream.save(context, key)?;
+    if trimmed > 0 {
+        context.notify(key, Event::Xtrim);
+    }
     Ok(id.reply())
 }
 

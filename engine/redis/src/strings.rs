@@ -3,8 +3,11 @@
 use bytes::Bytes;
 use resp::Value;
 
-use crate::arguments::{Halt, WRONG_TYPE, complaint, count, integer_argument, is_word, syntax};
+use crate::Event;
+use crate::arguments::{Halt, WRONG_TYPE, complaint, count, integer, integer_argument, is_word, syntax};
 use crate::execute::{Context, Outcome, REPLY_BYTES_MAX, commands};
+use crate::expiry::{Unit, instant_ms};
+use crate::head::key_expiry;
 use crate::keyspace::{ENCODING_RAW, Entry, Kind};
 
 commands! {
@@ -14,64 +17,63 @@ commands! {
     "setex" | "psetex" => setex,
     "getset" => getset,
     "getdel" => getdel,
+    "delifeq" => delifeq,
     "getex" => getex,
     "mget" => mget,
     "mset" => mset,
     "msetnx" => msetnx,
+    "msetex" => msetex,
     "append" => append,
     "strlen" => strlen,
     "getrange" | "substr" => getrange,
     "setrange" => setrange,
 }
 
-/// Unit of an expiry option.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Unit {
-    Seconds,
-    Milliseconds,
-    SecondsSinceEpoch,
-    MillisecondsSinceEpoch,
-}
-
-/// The options of SET and GETEX.
+/// The options of SET and of similar commands.
 #[derive(Default)]
-struct Options<'a> {
-    only_new: bool,
-    only_existing: bool,
+pub(crate) struct Options<'a> {
+    pub(crate) only_new: bool,
+    pub(crate) only_existing: bool,
+    only_equal: Option<&'a Bytes>,
     get: bool,
-    keep_ttl: bool,
-    persist: bool,
-    expiry: Option<(Unit, &'a Bytes)>,
+    pub(crate) keep_ttl: bool,
+    pub(crate) persist: bool,
+    pub(crate) expiry: Option<(Unit, &'a Bytes)>,
 }
 
 impl<'a> Options<'a> {
-    /// Parses the options after the fixed arguments, of SET if `is_set`, otherwise of GETEX. As in Redis, an
-    /// option may be repeated, but not combined with a contradicting one.
-    fn parse(mut rest: &'a [Bytes], is_set: bool) -> Result<Options<'a>, Halt> {
+    /// Parses an expiry, and the options with the `known` names. As in Redis, an option may be repeated, but not combined
+    /// with a contradicting one.
+    pub(crate) fn parse(mut rest: &'a [Bytes], known: &[&str]) -> Result<Options<'a>, Halt> {
         let mut options = Options::default();
         while let Some(option) = rest.split_off_first() {
-            let is = |name: &[u8]| is_word(option, name);
-            if is_set && is(b"nx") && !options.only_existing {
-                options.only_new = true;
-            } else if is_set && is(b"xx") && !options.only_new {
-                options.only_existing = true;
-            } else if is_set && is(b"get") {
-                options.get = true;
-            } else if is_set && is(b"keepttl") && options.expiry.is_none() {
-                options.keep_ttl = true;
-            } else if !is_set && is(b"persist") && options.expiry.is_none() {
-                options.persist = true;
-            } else {
-                let unit = unit(option).ok_or(syntax())?;
-                let value = rest.split_off_first().ok_or(syntax())?;
-                let contradicted = options.expiry.is_some_and(|(other, _)| other != unit);
-                if options.keep_ttl || options.persist || contradicted {
-                    return Err(syntax());
+            match known.iter().copied().find(|name| is_word(option, name.as_bytes())) {
+                Some("nx" | "fnx") => options.only_new = true,
+                Some("xx" | "fxx") => options.only_existing = true,
+                Some("ifeq") if options.only_equal.is_none() => {
+                    options.only_equal = Some(rest.split_off_first().ok_or(syntax())?);
                 }
-                options.expiry = Some((unit, value));
+                Some("get") => options.get = true,
+                Some("keepttl") => options.keep_ttl = true,
+                Some("persist") => options.persist = true,
+                _ => {
+                    let unit =
+                        unit(option).filter(|&unit| options.expiry.is_none_or(|(other, _)| other == unit));
+                    options.expiry = Some(unit.zip(rest.split_off_first()).ok_or(syntax())?);
+                }
             }
         }
-        Ok(options)
+        let conditions = u8::from(options.only_new)
+            + u8::from(options.only_existing)
+            + u8::from(options.only_equal.is_some());
+        let contradicts =
+            conditions > 1 || (options.expiry.is_some() && (options.keep_ttl || options.persist));
+        if contradicts { Err(syntax()) } else { Ok(options) }
+    }
+
+    /// Returns the expiry to store; 0 for none.
+    fn expiry_ms(&self, context: &Context<'_>) -> Result<u64, Halt> {
+        self.expiry.map_or(Ok(0), |(unit, text)| instant_ms(context, unit, text, 1))
     }
 }
 
@@ -85,26 +87,23 @@ fn unit(option: &[u8]) -> Option<Unit> {
     units.into_iter().find(|(name, _)| is_word(option, name)).map(|(_, unit)| unit)
 }
 
-/// Returns the expiry time in milliseconds since the Unix epoch. Zero and negative numbers are errors; times
-/// in the past are not.
-fn expiry_ms(context: &Context<'_>, unit: Unit, text: &[u8]) -> Result<u64, Halt> {
-    let invalid = || complaint(format!("ERR invalid expire time in '{}' command", context.spec.name));
-    let given = integer_argument(text)?;
-    if given <= 0 {
-        return Err(invalid());
+/// Stores a string with a new expiry, or with none for 0.
+fn put_expiring(context: &mut Context<'_>, key: &[u8], value: &Bytes, expiry_ms: u64) -> Result<(), Halt> {
+    context.put(key, Entry { data: value.clone(), expiry_ms, ..Entry::default() })?;
+    if expiry_ms != 0 && expiry_ms > context.keyspace.now_ms() {
+        context.notify(key, Event::Expire);
     }
-    let milliseconds = match unit {
-        Unit::Seconds | Unit::SecondsSinceEpoch => given.checked_mul(1000).ok_or_else(invalid)?,
-        Unit::Milliseconds | Unit::MillisecondsSinceEpoch => given,
-    };
-    let instant = match unit {
-        Unit::Seconds | Unit::Milliseconds => {
-            milliseconds.checked_add(context.now_ms()).ok_or_else(invalid)?
+    Ok(())
+}
+
+/// Returns the expiry that KEEPTTL keeps of a key that was described. That of a hash is in its head.
+fn kept_ms(context: &mut Context<'_>, key: &[u8], former: Option<&Entry>) -> Result<u64, Halt> {
+    Ok(match former {
+        Some(entry) if entry.kind() == Kind::Hash && context.is_economical() => {
+            context.get_any(key)?.as_ref().map_or(0, key_expiry)
         }
-        // At least 1, because 0 means that the key never expires.
-        Unit::SecondsSinceEpoch | Unit::MillisecondsSinceEpoch => context.expiry_at(milliseconds).max(1),
-    };
-    u64::try_from(instant).map_err(|_| invalid())
+        _ => former.map_or(0, |entry| entry.expiry_ms),
+    })
 }
 
 fn bulk_or_null(entry: Option<Entry>) -> Value {
@@ -117,22 +116,24 @@ fn get(context: &mut Context<'_>) -> Outcome {
 
 fn set(context: &mut Context<'_>) -> Outcome {
     let (key, value) = (&context.args[1], &context.args[2]);
-    let options = Options::parse(&context.args[3..], true)?;
-    let expiry = match options.expiry {
-        Some((unit, text)) => expiry_ms(context, unit, text)?,
-        None => 0,
+    let known = &["ifeq", "nx", "xx", "get", "keepttl"][usize::from(!context.has_newer_options())..];
+    let options = Options::parse(&context.args[3..], known)?;
+    let expiry_ms = options.expiry_ms(context)?;
+    let former = if options.get || options.only_equal.is_some() {
+        context.get(key)?
+    } else if options.only_new || options.only_existing || options.keep_ttl {
+        context.describe(key)?.map(|(_, entry)| entry)
+    } else {
+        None
     };
-    let looks = options.get || options.only_new || options.only_existing || options.keep_ttl;
-    let former = match looks {
-        true if options.get => context.get(key)?,
-        true => context.describe(key)?.map(|(_, entry)| entry),
-        false => None,
-    };
-    let refused = (options.only_new && former.is_some()) || (options.only_existing && former.is_none());
-    if !refused {
-        let kept = former.as_ref().map_or(0, |entry| entry.expiry_ms);
-        let expiry = if options.keep_ttl { kept } else { expiry };
-        context.put(key, Entry { data: value.clone(), expiry_ms: expiry, ..Entry::default() })?;
+    let differs = options.only_equal.is_some_and(|wanted| former.as_ref().is_none_or(|it| it.data != wanted));
+    let refused =
+        differs || (options.only_new && former.is_some()) || (options.only_existing && former.is_none());
+    if !refused && options.keep_ttl {
+        let expiry_ms = kept_ms(context, key, former.as_ref())?;
+        context.put(key, Entry { data: value.clone(), expiry_ms, ..Entry::default() })?;
+    } else if !refused {
+        put_expiring(context, key, value, expiry_ms)?;
     }
     Ok(match (options.get, refused) {
         (true, _) => bulk_or_null(former),
@@ -153,9 +154,8 @@ fn setnx(context: &mut Context<'_>) -> Outcome {
 /// SETEX and PSETEX.
 fn setex(context: &mut Context<'_>) -> Outcome {
     let unit = if context.spec.name == "setex" { Unit::Seconds } else { Unit::Milliseconds };
-    let expiry_ms = expiry_ms(context, unit, &context.args[2])?;
-    let value = context.args[3].clone();
-    context.put(&context.args[1], Entry { data: value, expiry_ms, ..Entry::default() })?;
+    let expiry_ms = instant_ms(context, unit, &context.args[2], 1)?;
+    put_expiring(context, &context.args[1], &context.args[3], expiry_ms)?;
     Ok(Value::OK)
 }
 
@@ -170,24 +170,35 @@ fn getdel(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     let former = context.get(key)?;
     if former.is_some() {
-        context.delete(key)?;
+        context.remove(key)?;
     }
     Ok(bulk_or_null(former))
 }
 
+fn delifeq(context: &mut Context<'_>) -> Outcome {
+    let key = &context.args[1];
+    let is_equal = context.get(key)?.is_some_and(|entry| entry.data == context.args[2]);
+    if is_equal {
+        context.remove(key)?;
+    }
+    Ok(count(is_equal.into()))
+}
+
 fn getex(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
-    let options = Options::parse(&context.args[2..], false)?;
+    let options = Options::parse(&context.args[2..], &["persist"])?;
     let Some(entry) = context.get(key)? else {
         return Ok(Value::Null);
     };
     let expiry = match options.expiry {
-        Some((unit, text)) => expiry_ms(context, unit, text)?,
+        Some(_) => options.expiry_ms(context)?,
         None if options.persist => 0,
         None => entry.expiry_ms,
     };
     if expiry != entry.expiry_ms {
         context.put_expiry(key, entry.data.len(), Entry { expiry_ms: expiry, ..entry.clone() })?;
+    } else if options.expiry.is_some() {
+        context.notify(key, Event::Expire);
     }
     Ok(Value::Bulk(entry.data))
 }
@@ -240,6 +251,33 @@ fn msetnx(context: &mut Context<'_>) -> Outcome {
         }
     }
     put_pairs(context, pairs, Value::Integer(1))
+}
+
+fn msetex(context: &mut Context<'_>) -> Outcome {
+    let number = integer(&context.args[1]).filter(|number| (1..=i32::MAX.into()).contains(number));
+    let number = number.ok_or(complaint("ERR invalid numkeys value or out of range"))?;
+    let (pairs, options) = context.args[2..].split_at_checked(2 * number as usize).ok_or(syntax())?;
+    let (pairs, options) = (pairs.as_chunks().0, Options::parse(options, &["nx", "xx", "keepttl"])?);
+    let (expiry_ms, mut kept) = (options.expiry_ms(context)?, Vec::new());
+    for [key, value] in pairs {
+        context.check_length(value.len())?;
+        if (options.only_new || options.only_existing) && context.exists(key)? == options.only_new {
+            return Ok(count(0));
+        }
+        if options.keep_ttl {
+            let former = context.describe(key)?.map(|(_, entry)| entry);
+            kept.push(kept_ms(context, key, former.as_ref())?);
+        }
+    }
+    for (index, [key, value]) in pairs.iter().enumerate() {
+        match kept.get(index) {
+            Some(&expiry_ms) => {
+                context.put(key, Entry { data: value.clone(), expiry_ms, ..Entry::default() })?
+            }
+            None => put_expiring(context, key, value, expiry_ms)?,
+        }
+    }
+    Ok(count(1))
 }
 
 fn append(context: &mut Context<'_>) -> Outcome {

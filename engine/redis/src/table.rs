@@ -1,6 +1,6 @@
 //! The table of commands: their names, arity, and key positions.
 //!
-//! `table/commands.json` holds, for every command of every protocol, the data that Redis 7.0.15 returns for
+//! `table/commands.json` holds, for every command of every protocol, the data that Redis 7.0.15 (for newer ones, Valkey 9.1) returns for
 //! `COMMAND INFO` and `COMMAND DOCS` (`tools/redis-differential` compares the two, apart from prose), and
 //! `whole_value`, which is RingKV's own: see [`WholeValue`]. It is loaded at the first use. [`command`] implements
 //! `COMMAND`. [`resolve`] rejects unknown commands and wrong numbers of arguments, with Redis' error texts.
@@ -108,6 +108,8 @@ pub struct CommandSpec {
     pub summary: String,
     /// The subcommands, if any.
     pub subcommands: Vec<CommandSpec>,
+    /// The notification for a key that the command stores.
+    pub(crate) event: Option<crate::Event>,
     key_specs: Json,
     docs: Json,
 }
@@ -223,11 +225,8 @@ impl CommandSpec {
     /// SSUBSCRIBE count as keys, because they are routed like keys.
     pub fn keys_at(&self, args: &[Bytes]) -> Result<impl Iterator<Item = usize> + use<>, KeysError> {
         let is_movable = self.flags.contains(CommandFlags::MOVABLEKEYS);
-        Ok(self.key_positions(args)?.chain(if is_movable {
-            movable::positions(&self.name, args)
-        } else {
-            0..0
-        }))
+        let fixed = self.key_positions(args)?;
+        Ok(fixed.chain(if is_movable { movable::positions(&self.name, args) } else { (0..0).step_by(1) }))
     }
 
     /// Returns the positions of the keys that do not depend on other arguments; see [`Self::keys_at`].

@@ -9,6 +9,8 @@ use resp::{Value, Version, decode_value, encode};
 use crate::*;
 
 mod collections;
+mod fields;
+mod newer;
 
 /// A shard in memory.
 #[derive(Default)]

@@ -14,7 +14,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use resp::Value;
 
-use crate::Kind;
 use crate::arguments::{Halt, complaint, is_word, syntax};
 use crate::elements::{
     SCAN_BYTES_MAX, Scan, hashed_page, length, length_of, pick, random_count, random_ranks, scan_reply,
@@ -23,7 +22,9 @@ use crate::execute::{Context, Outcome, commands};
 use crate::head::{Collection, damaged};
 use crate::held::{ALLOCATION, ELEMENT, VALUE, detached};
 use crate::prefetch::loading;
+use crate::table::wrong_arity;
 use crate::tree::{Batch, Element, ShortBytes, hashed_key, joined, stored_hash, unhashed};
+use crate::{Event, Kind};
 use algebra::combine;
 use ranges::{count_range, pop, pop_first_of, pop_many, range, remove_range};
 
@@ -225,7 +226,8 @@ impl SortedSet {
             return Ok(());
         }
         if ranks == (0..self.len()) {
-            return context.delete(key);
+            context.notify_change(key);
+            return context.remove(key);
         }
         if ranks.end - ranks.start > UNSORTED_REMOVALS_MAX && context.is_economical() {
             self.remove_by_hash(context, ranks.clone())?;
@@ -281,7 +283,9 @@ pub(crate) fn store(context: &mut Context<'_>, key: &[u8], members: Vec<Scored>)
         }
     }
     let stored = length(set.len());
-    set.0.save(context, key)?;
+    if set.len() > 0 || !context.is_economical() || context.exists(key)? {
+        set.0.store(context, key)?;
+    }
     Ok(stored)
 }
 
@@ -381,7 +385,7 @@ pub(crate) fn add_members(
         }
     }
     if changed > 0 {
-        set.0.save(context, key)?;
+        set.0.save_with(context, key, &[if options.increments { Event::Zincr } else { Event::Zadd }])?;
     }
     Ok(if options.increments { last } else { length(if options.counts_changes { changed } else { added }) })
 }
@@ -415,10 +419,18 @@ fn scores(context: &mut Context<'_>) -> Outcome {
 
 fn rank(context: &mut Context<'_>) -> Outcome {
     let member = &context.args[2];
+    let with_score = match &context.args[3..] {
+        [] => false,
+        [option] if context.has_newer_options() => {
+            is_word(option, b"withscore").then_some(true).ok_or(syntax())?
+        }
+        _ => return Err(complaint(wrong_arity(context.spec))),
+    };
     let mut set = SortedSet::open(context, &context.args[1])?;
     let Some(score) = set.score(context, member)? else { return Ok(Value::Null) };
     let rank = set.0.trees[BY_SCORE].rank(context, &mut set.0.body, &ordered_key(score, member))?;
-    Ok(length(if context.spec.name == "zrank" { rank } else { set.len().saturating_sub(rank + 1) }))
+    let rank = length(if context.spec.name == "zrank" { rank } else { set.len().saturating_sub(rank + 1) });
+    Ok(if with_score { Value::Array(vec![rank, Value::Double(score)]) } else { rank })
 }
 
 fn scan(context: &mut Context<'_>) -> Outcome {
@@ -427,7 +439,7 @@ fn scan(context: &mut Context<'_>) -> Outcome {
     if set.len() == 0 {
         return Ok(scan_reply(0, Vec::new()));
     }
-    let scan = Scan::parse(&context.args[3..], false)?;
+    let scan = Scan::parse(context, &context.args[3..])?;
     let (next, members) = if set.0.is_large {
         let limits = (scan.count, SCAN_BYTES_MAX);
         let (next, page) = hashed_page(context, &mut set.0.body, &set.0.trees[BY_MEMBER], cursor, limits)?;

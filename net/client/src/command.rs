@@ -9,14 +9,15 @@ use crate::IntoBytes;
 /// The commands on keys that only read. Any other command is sent as a write, which is correct for every command.
 const READ_ONLY: &str = "bitcount bitfield_ro bitpos dump eval_ro evalsha_ro exists expiretime fcall_ro geodist geohash \
     geopos georadius_ro georadiusbymember_ro geosearch get getbit getrange hexists hget hgetall hkeys \
-    hlen hmget hrandfield hscan hstrlen hvals lcs lindex llen lpos lrange memory mget object pexpiretime \
+    hexpiretime hlen hmget hpexpiretime hpttl hrandfield hscan hstrlen httl hvals \
+    lcs lindex llen lpos lrange memory mget object pexpiretime \
     pfcount pttl ringkv.version ringkv.wait scard sdiff sinter sintercard sismember smembers smismember sort_ro srandmember sscan \
     strlen substr sunion touch ttl type xinfo xlen xpending xrange xread xrevrange zcard zcount zdiff \
     zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex zrangebyscore zrank zrevrange \
     zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion";
 /// The commands whose first key is their second argument, not their first, and those with the third.
 const KEY_IS_SECOND: &str =
-    "bitop lmpop memory object pfdebug sintercard xgroup xinfo zdiff zinter zintercard zmpop zunion";
+    "bitop lmpop memory msetex object pfdebug sintercard xgroup xinfo zdiff zinter zintercard zmpop zunion";
 const KEY_IS_THIRD: &str = "blmpop bzmpop eval eval_ro evalsha evalsha_ro fcall fcall_ro";
 
 /// A Redis command on keys of one shard, for [`Client::execute`](crate::Client::execute).

@@ -76,7 +76,7 @@ pub enum Unsupported {
     /// The value has a type that RingKV lacks, with this name; usually that of a module.
     #[error("the value has the type {0}, which belongs to a module or to a newer Redis")]
     Module(String),
-    /// A field of the hash expires.
+    /// A field of the hash expires. Only RESTORE below feature level 7 refuses that.
     #[error("fields of the hash have an expiry time")]
     FieldExpiry,
     /// A string or an element exceeds the caller's limit.

@@ -8,8 +8,9 @@ use bytes::Bytes;
 
 use super::input::{Fault, Input};
 use super::packed::{Format, Packed};
-use super::{Dialect, TYPE_STRING, Unsupported};
+use super::{Dialect, HRESTORE, TYPE_STRING, Unsupported};
 use crate::Kind;
+use crate::arguments::decimal;
 use crate::zset::score;
 
 pub(super) const LIST: u8 = 1;
@@ -31,7 +32,7 @@ pub(super) const STREAM_2: u8 = 19;
 const SET_LISTPACK: u8 = 20;
 const STREAM_3: u8 = 21;
 /// In Valkey, a hash whose fields are followed by their expiry times.
-pub(super) const HASH_TTL_VALKEY: u8 = 22;
+pub(crate) const HASH_TTL_VALKEY: u8 = 22;
 /// In the release candidates of Redis 7.4, the next two types without the earliest expiry time.
 const HASH_TTL_DRAFT: u8 = 22;
 const HASH_TTL_LISTPACK_DRAFT: u8 = 23;
@@ -53,7 +54,8 @@ const PIECE_ELEMENTS: usize = 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Piece {
-    /// `SET`, `RPUSH`, `SADD`, `HSET`, `ZADD` or `RINGKV.XRESTORE`.
+    /// `SET`, `RPUSH`, `SADD`, `HSET`, `ZADD`, `RINGKV.XRESTORE` or `RINGKV.HRESTORE`. The fields that the last one adds
+    /// begin to expire with `RINGKV.PURGE key`.
     pub name: &'static str,
     /// The arguments after the key: up to 1,024 elements, which exceed 256 KiB only by the last one.
     pub args: Vec<Bytes>,
@@ -92,7 +94,10 @@ pub(super) fn read(
     visit: &mut dyn FnMut(Piece) -> ControlFlow<()>,
 ) -> Result<Option<Unsupported>, Fault> {
     let kind = kind(code, dialect).ok_or(Fault::Damaged("a value has an unknown type"))?;
-    let name = ["SET", "HSET", "RPUSH", "SADD", "ZADD", "RINGKV.XRESTORE"][kind as usize];
+    let name = match code {
+        HASH_TTL_DRAFT..=HASH_TTL_LISTPACK if dialect != Dialect::Level6 => HRESTORE,
+        _ => ["SET", "HSET", "RPUSH", "SADD", "ZADD", "RINGKV.XRESTORE"][kind as usize],
+    };
     let mut decoder = Decoder {
         input,
         visit,
@@ -103,6 +108,7 @@ pub(super) fn read(
         args: Vec::new(),
         size: (0, 0),
         problem: None,
+        base_ms: 0,
     };
     decoder.value(code)?;
     decoder.flush()?;
@@ -122,6 +128,8 @@ struct Decoder<'a, 'b> {
     size: (usize, usize),
     /// Once this is set, the value is only skipped.
     problem: Option<Unsupported>,
+    /// What the stored expiry times of fields are relative to.
+    base_ms: i64,
 }
 
 impl Decoder<'_, '_> {
@@ -141,7 +149,7 @@ impl Decoder<'_, '_> {
             STREAM | STREAM_2 | STREAM_3 | STREAM_4 | STREAM_5 => self.stream(code),
             _ => {
                 if code == HASH_TTL {
-                    let _earliest_expiry = self.input.time()?;
+                    self.base_ms = self.input.time()?.saturating_sub(1);
                 }
                 (0..self.input.length()?).try_for_each(|_| self.element(code))
             }
@@ -168,12 +176,13 @@ impl Decoder<'_, '_> {
             }
             HASH | HASH_TTL | HASH_TTL_DRAFT => {
                 let time_follows = code == HASH_TTL_VALKEY && self.dialect == Dialect::Valkey;
-                let expires = code != HASH && !time_follows && self.input.length()? != 0;
+                let offset_ms = if code == HASH || time_follows { 0 } else { self.input.length()? };
                 let pair = [self.string()?, self.string()?];
-                if expires || (time_follows && self.input.time()? != -1) {
-                    self.problem = Some(Unsupported::FieldExpiry);
-                }
-                self.push(pair)
+                let time_ms = match time_follows {
+                    true => Some(self.input.time()?).filter(|&time_ms| time_ms != -1),
+                    false => (offset_ms != 0).then(|| self.base_ms.saturating_add_unsigned(offset_ms)),
+                };
+                self.push_field(pair, time_ms)
             }
             _ => self.string().and_then(|element| self.push([element])),
         }
@@ -195,10 +204,9 @@ impl Decoder<'_, '_> {
                 Some(Kind::SortedSet) => self.push_scored(first, score::parse_loosely(&packed.element()?))?,
                 Some(Kind::Hash) => {
                     let value = packed.element()?;
-                    if matches!(code, HASH_TTL_LISTPACK | HASH_TTL_LISTPACK_DRAFT) && packed.integer()? != 0 {
-                        self.problem = Some(Unsupported::FieldExpiry);
-                    }
-                    self.push([first, value])?;
+                    let has_time = matches!(code, HASH_TTL_LISTPACK | HASH_TTL_LISTPACK_DRAFT);
+                    let time_ms = if has_time { packed.integer()? } else { 0 };
+                    self.push_field([first, value], (time_ms != 0).then_some(time_ms))?;
                 }
                 _ => self.push([first])?,
             }
@@ -220,6 +228,16 @@ impl Decoder<'_, '_> {
             self.problem = Some(Unsupported::TooLong);
             Bytes::new()
         }))
+    }
+
+    fn push_field(&mut self, [field, value]: [Bytes; 2], time_ms: Option<i64>) -> Result<(), Fault> {
+        if self.name == HRESTORE {
+            return self.push([field, value, decimal(time_ms.map_or(0, |time_ms| time_ms.max(1)))]);
+        }
+        if time_ms.is_some() {
+            self.problem = Some(Unsupported::FieldExpiry);
+        }
+        self.push([field, value])
     }
 
     fn push_scored(&mut self, member: Bytes, score: Option<f64>) -> Result<(), Fault> {

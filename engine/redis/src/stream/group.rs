@@ -15,6 +15,7 @@ use bytes::{Buf, Bytes};
 
 use super::id::Id;
 use super::{GROUP_TREE, Stream};
+use crate::Event;
 use crate::arguments::Halt;
 use crate::execute::Context;
 use crate::head::damaged;
@@ -116,18 +117,19 @@ pub(super) struct Group {
     /// The entries that were ever added up to `last`, or [`UNKNOWN`].
     pub(super) read: i64,
     trees: Vec<Tree>,
+    has_new_consumer: bool,
 }
 
 impl Group {
     pub(super) fn new(name: Bytes, last: Id, read: i64) -> Group {
-        Group { name, last, read, trees: vec![Tree::new(Shape::Ordered); 3] }
+        Group { name, last, read, trees: vec![Tree::new(Shape::Ordered); 3], has_new_consumer: false }
     }
 
     fn decode(context: &mut Context<'_>, name: Bytes, value: &Bytes) -> Result<Group, Halt> {
         let Bundle { trees, extra } = Bundle::decode(context, value)?;
         let mut extra = &extra[..];
         match (Id::take(&mut extra), extra.try_get_i64(), trees.len()) {
-            (Some(last), Ok(read), 3) => Ok(Group { name, last, read, trees }),
+            (Some(last), Ok(read), 3) => Ok(Group { name, last, read, trees, has_new_consumer: false }),
             _ => Err(damaged(context, "a consumer group")),
         }
     }
@@ -317,7 +319,8 @@ impl Group {
     ) -> Result<(), Halt> {
         context.check_length(name.len())?;
         context.work(NAME_WORK * name.len())?;
-        self.trees[CONSUMERS].put(context, body, name, &time_ms.to_be_bytes()).map(drop)
+        self.has_new_consumer |= self.trees[CONSUMERS].put(context, body, name, &time_ms.to_be_bytes())?;
+        Ok(())
     }
 
     /// Removes a consumer, and returns the number of its pending entries, if it existed.
@@ -375,6 +378,8 @@ impl Stream {
 
     pub(super) fn put_group(&mut self, context: &mut Context<'_>, group: Group) -> Result<(), Halt> {
         context.check_length(group.name.len())?;
+        // Reads and claims have no event of their own.
+        context.event = context.spec.event.or(group.has_new_consumer.then_some(Event::XgroupCreateconsumer));
         let extra = [&group.last.key()[..], &group.read.to_be_bytes()].concat().into();
         let value = Bundle { trees: group.trees, extra }.encode();
         self.collection.trees[GROUP_TREE]

@@ -81,8 +81,17 @@ impl<'a> Request<'a> {
     }
 
     /// Returns the id after which to read. For a group, the highest id stands for `>`.
-    fn parse_id(&self, text: &[u8], stream: Option<&Stream>) -> Result<Id, Halt> {
+    fn parse_id(
+        &self,
+        context: &mut Context<'_>,
+        text: &[u8],
+        stream: Option<&mut Stream>,
+    ) -> Result<Id, Halt> {
         match (word(text), self.reader) {
+            (b"+", None) if context.has_newer_options() => match stream.filter(|stream| stream.len() > 1) {
+                Some(stream) => Ok(stream.at(context, stream.len() - 2)?.id),
+                None => Ok(Id::MIN),
+            },
             (b"$", None) => Ok(stream.map_or(Id::MIN, |stream| stream.counters.last)),
             (b">", Some(_)) => Ok(Id::MAX),
             (b"$", Some(_)) => Err(complaint(
@@ -265,7 +274,7 @@ pub(super) fn read(context: &mut Context<'_>) -> Outcome {
             btree_map::Entry::Occupied(known) => known.into_mut(),
             btree_map::Entry::Vacant(new) => new.insert(Source::open(context, &request, key)?),
         };
-        ids.push(request.parse_id(id, source.stream.as_ref())?);
+        ids.push(request.parse_id(context, id, source.stream.as_mut())?);
     }
     let (mut replies, mut room) = (Vec::new(), Room::new(context, &request));
     for (key, after) in request.keys.iter().zip(ids) {

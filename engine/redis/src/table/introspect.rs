@@ -228,7 +228,9 @@ pub fn key_flags<'a>(spec: &'a CommandSpec, position: usize, args: &[Bytes]) -> 
     });
     let Some(covering) = covering else { return Vec::new() };
     match spec.name.as_str() {
-        "set" if args[3..].iter().any(|option| is_word(option, b"get")) => vec!["RW", "access", "update"],
+        "set" if args[3..].iter().any(|option| is_word(option, b"get") || is_word(option, b"ifeq")) => {
+            vec!["RW", "access", "update"]
+        }
         "set" => vec!["OW", "update"],
         "bitfield" if only_gets(&args[2..]) => vec!["RO", "access"],
         "bitfield" => vec!["RW", "access", "update"],

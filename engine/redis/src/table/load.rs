@@ -36,6 +36,7 @@ fn spec(entry: &Json) -> CommandSpec {
         complexity: text(&docs["complexity"]),
         summary: text(&docs["summary"]),
         subcommands: list(&entry["subcommands"]).iter().map(spec).collect(),
+        event: crate::Event::of_command(&text(&entry["name"])),
         key_specs: Json::Array(list(&entry["key_specs"]).to_vec()),
         docs: docs.clone(),
     }

@@ -4,11 +4,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::KeyPositions;
 use crate::arguments::{integer, is_word};
 
 /// Returns the positions of these keys for a command with the flag `MOVABLEKEYS`, whose arity was checked.
-pub(super) fn positions(name: &str, args: &[Bytes]) -> Range<usize> {
+pub(super) fn positions(name: &str, args: &[Bytes]) -> KeyPositions {
     let found = match name {
+        "msetex" => return pairs(args).unwrap_or(0..0).step_by(2),
         "lmpop" | "zmpop" | "sintercard" | "zdiff" | "zinter" | "zintercard" | "zunion" => counted(args, 1),
         "xread" | "xreadgroup" => streams(args),
         "sort" => destination(args, 2, &[("limit", 2), ("by", 1), ("get", 1)]),
@@ -17,7 +19,13 @@ pub(super) fn positions(name: &str, args: &[Bytes]) -> Range<usize> {
         "sort_ro" => None,
         _ => counted(args, 2),
     };
-    found.unwrap_or(0..0)
+    found.unwrap_or(0..0).step_by(1)
+}
+
+/// Keys and values alternate after the number of keys.
+fn pairs(args: &[Bytes]) -> Option<Range<usize>> {
+    let end = 2 + 2 * counted(args, 1)?.len();
+    (end <= args.len()).then_some(2..end)
 }
 
 /// The keys follow their number, which is at position `at`.

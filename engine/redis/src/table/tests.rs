@@ -45,6 +45,8 @@ fn key_positions_match_redis() {
         ("EVAL text 3 a b", Ok(vec![])),
         ("ZUNIONSTORE d 2 a b WEIGHTS 1 2", Ok(vec!["d", "a", "b"])),
         ("BLMPOP 0 1 a LEFT", Ok(vec!["a"])),
+        ("MSETEX 2 a 1 b 2 EX 9", Ok(vec!["a", "b"])),
+        ("MSETEX 2 a 1 b", Ok(vec![])),
         ("LMPOP -1 a LEFT", Ok(vec![])),
         ("XREADGROUP GROUP streams streams COUNT 1 STREAMS a b > >", Ok(vec!["a", "b"])),
         ("XREAD STREAMS a b 0", Ok(vec![])),

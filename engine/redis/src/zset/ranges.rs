@@ -6,6 +6,7 @@ use bytes::Bytes;
 use resp::Value;
 
 use super::{BY_SCORE, Scored, SortedSet, ordered_key, reply, score, store};
+use crate::Event;
 use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax, word};
 use crate::elements::{length, multi_pop, positive, ranks, timeout};
 use crate::execute::{Context, Outcome};
@@ -204,6 +205,7 @@ fn take(
             let count = count.min(set.len());
             let ranks = if is_highest { set.len() - count..set.len() } else { 0..count };
             let members = set.range(context, ranks.clone(), is_highest)?;
+            context.event = Some(if is_highest { Event::Zpopmax } else { Event::Zpopmin });
             set.remove_and_save(context, key, ranks)?;
             return Ok(Some((Value::Bulk(key.clone()), members)));
         }

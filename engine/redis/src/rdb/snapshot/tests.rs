@@ -44,6 +44,15 @@ fn load(items: &[Item]) -> Memory {
     memory
 }
 
+/// Returns the expiry times of all fields that may have one.
+fn times(items: &[Item]) -> Vec<i64> {
+    let args = items.iter().flat_map(|item| match item {
+        Item::Piece(piece) if piece.name == crate::rdb::HRESTORE => &piece.args[..],
+        _ => &[],
+    });
+    args.skip(2).step_by(3).map(|time| crate::integer(time).unwrap()).collect()
+}
+
 fn original() -> Memory {
     let mut memory = Memory::new();
     include_str!("../fixtures/commands.txt").lines().for_each(|line| drop(memory.line(line)));
@@ -70,8 +79,8 @@ fn snapshots_of_real_servers_are_rebuilt() {
         assert_eq!(count(|item| matches!(item, Item::Key { expiry_ms: Some(4_102_444_800_000), .. })), 1);
         assert_eq!(count(|item| matches!(item, Item::Function(_))), libraries);
         assert_eq!(count(|item| matches!(item, Item::Key { database: 1, .. })), expiring);
-        assert_eq!(count(|item| matches!(item, Item::End(Some(Unsupported::FieldExpiry)))), expiring);
-        assert_eq!(count(|item| matches!(item, Item::End(None))), 13);
+        assert_eq!(times(&items).iter().filter(|&&time| time > 1 << 40).count(), expiring);
+        assert_eq!(count(|item| matches!(item, Item::End(None))), 13 + expiring);
     }
 }
 
@@ -149,11 +158,12 @@ fn unknown_records_are_refused_but_no_versions() {
 }
 
 #[test]
-fn hashes_of_release_candidates_are_imported_unless_a_field_expires() {
-    for (time, expected) in [(0, None), (9, Some(Unsupported::FieldExpiry))] {
+fn hashes_of_release_candidates_are_imported() {
+    for time in [0, 9] {
         let plain = [&b"\x16\x01a\x01"[..], &[time], b"\x01f\x01v"].concat();
         let packed = [&b"\x17\x01b\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02"[..], &[time], b"\x01\xff"].concat();
-        assert_eq!(ends(&file_of("REDIS0012", &[plain, packed].concat())), [expected.clone(), expected]);
+        let items = items(&file_of("REDIS0012", &[plain, packed].concat()), 100).unwrap();
+        assert_eq!(times(&items), [i64::from(time); 2]);
     }
 }
 
@@ -239,12 +249,10 @@ fn dumps_of_all_types_are_restored() {
 
 #[test]
 fn restore_says_why_it_refuses_a_value() {
-    let cases: [(&[u8], &str); 5] = [
+    let cases: [(&[u8], &str); 3] = [
         // 200 compressed bytes.
         (b"\0\xc3\x0a\x40\xc8\x02aba\xe0\xba\x01\x01ab", "value_bytes_max"),
         (b"\x01\x01\x0bhello world", "value_bytes_max"),
-        (b"\x18\x01\0\0\0\0\0\0\0\x01\x01\x01f\x01v", "expiry time"),
-        (b"\x16\x01\x01f\x01v\x01\0\0\0\0\0\0\0", "expiry time"),
         // No two bytes expand to 200.
         (b"\0\xc3\x02\x40\xc8\0a", "Bad data format"),
     ];
@@ -253,6 +261,18 @@ fn restore_says_why_it_refuses_a_value() {
     for (value, words) in cases {
         let reply = restore(&mut memory, &Bytes::from("k"), with_footer(value.to_vec()));
         assert!(matches!(&reply, Value::Error(text) if text.contains(words)), "{reply:?}");
+    }
+}
+
+#[test]
+fn expiring_fields_are_restored_from_level_7_on() {
+    for value in [&b"\x18\x07\0\0\0\0\0\0\0\x01\x03\x01f\x01v"[..], b"\x16\x01\x01f\x01v\x09\0\0\0\0\0\0\0"] {
+        let (mut memory, payload) = (Memory::new(), with_footer(value.to_vec()));
+        let older =
+            decode_collection(&payload, level::REDIS_TYPES, 9, &|_| true, &mut |_| ControlFlow::Continue(()));
+        assert_eq!(older, Err(RdbError::Unsupported(Unsupported::FieldExpiry)));
+        assert_eq!(restore(&mut memory, &Bytes::from("k"), payload), Value::OK);
+        assert_eq!(memory.line("HPEXPIRETIME k FIELDS 1 f"), Value::Array(vec![Value::Integer(9)]));
     }
 }
 
