@@ -27,6 +27,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use engine_node::core::views::Export;
 use engine_node::machine::names::XRESTORE;
 use engine_node::machine::redis::Kind;
+use engine_node::machine::redis::rdb::HRESTORE;
 use engine_node::width::u64_of;
 use net::protocol::ClusterIdentity;
 use net::resp::{self, Value};
@@ -98,7 +99,7 @@ impl Record {
     }
 }
 
-/// Decodes a piece. Only the command of its type is accepted, so that a file cannot change any other key.
+/// Decodes a piece. Only the commands of its type are accepted, so that a file cannot change any other key.
 pub fn commands(kind: Kind, mut piece: Bytes) -> Option<Vec<Command>> {
     let name = match kind {
         Kind::Hash => "HSET",
@@ -107,10 +108,14 @@ pub fn commands(kind: Kind, mut piece: Bytes) -> Option<Vec<Command>> {
         Kind::SortedSet => "ZADD",
         _ => XRESTORE,
     };
+    let is_of_kind = |given: &Bytes| given == name || (kind == Kind::Hash && given == HRESTORE);
     let array = |value| if let Value::Array(values) = value { Some(values.into_iter()) } else { None };
     let bulk = |value| if let Value::Bulk(bytes) = value { Some(bytes) } else { None };
     let command = |value| {
-        array(value)?.map(bulk).collect::<Option<Command>>().filter(|args| args.len() > 2 && args[0] == name)
+        array(value)?
+            .map(bulk)
+            .collect::<Option<Command>>()
+            .filter(|args| args.len() > 2 && is_of_kind(&args[0]))
     };
     array(resp::decode_value(&mut piece).ok()??)?.map(command).collect()
 }

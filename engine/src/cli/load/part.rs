@@ -93,6 +93,7 @@ pub(super) fn split(command: Command, bytes_max: usize) -> Vec<Command> {
         _ if size(&command) <= bytes_max => return vec![command],
         b"RPUSH" | b"SADD" => (2, 1),
         b"HSET" | b"ZADD" => (2, 2),
+        b"RINGKV.HRESTORE" => (2, 3),
         b"ENTRIES" => (3, 0),
         b"CONSUMERS" => (4, 2),
         b"PENDING" => (4, 4),
@@ -136,6 +137,7 @@ mod tests {
         check("RPUSH k a b c", 1000, &["RPUSH k a b c"]);
         check("RPUSH k a b c", size(&words("RPUSH k a b")), &["RPUSH k a b", "RPUSH k c"]);
         check("HSET k a 1 b 2", 0, &["HSET k a 1", "HSET k b 2"]);
+        check("RINGKV.HRESTORE k a 1 0 b 2 9", 0, &["RINGKV.HRESTORE k a 1 0", "RINGKV.HRESTORE k b 2 9"]);
         check(
             "@ k ENTRIES 1-1 2 a b c d 1-2 1 e f",
             0,

@@ -287,7 +287,6 @@ impl Converter<'_> {
             Unsupported::TooLong => {
                 format!("; limits.value_bytes_max is {}", self.snapshot.limits.value_bytes_max)
             }
-            Unsupported::FieldExpiry => "; remove these times with HPERSIST".to_owned(),
             _ => String::new(),
         };
         self.list(format!("the key {} of database {number}: {problem}{advice}", shown(&key.name)))?;
@@ -366,11 +365,12 @@ mod tests {
         let mut listed = Vec::new();
         let findings = snapshot.check(&mut |problem| listed.push(problem.to_owned())).unwrap();
         let Findings { problems, needs_commands, databases, .. } = findings;
-        assert_eq!((problems, needs_commands, databases), (6, true, BTreeSet::from([0])), "{listed:#?}");
-        let words = ["#!js", "key_bytes_max", "value_bytes_max is 30", "module", "expiry", "database 16"];
+        assert_eq!((problems, needs_commands, databases), (5, true, BTreeSet::from([0])), "{listed:#?}");
+        let words = ["#!js", "key_bytes_max", "value_bytes_max is 30", "module", "database 16"];
         assert!(listed.iter().zip(words).all(|(problem, word)| problem.contains(word)), "{listed:#?}");
         let all = parts(&snapshot, 0);
-        assert!(!all.contains(&Part::End) && all.iter().filter(|part| **part == Part::Abandon).count() == 3);
+        let count = |wanted: Part| all.iter().filter(|part| **part == wanted).count();
+        assert_eq!((count(Part::End), count(Part::Abandon)), (1, 2));
         assert!(matches!(&parts(&snapshot, 5)[..], [Part::String(key, _)] if key.name == "ok"));
     }
 

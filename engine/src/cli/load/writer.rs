@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use engine_node::cluster::level;
+use engine_node::machine::redis::rdb::{HRESTORE, PURGE};
 use engine_node::scripting::library;
 use net::protocol::{Oversize, Program, Refusal, Watched};
 use net::resp::Value;
@@ -81,6 +82,8 @@ struct Collection {
     bytes: usize,
     /// The name of its temporary key, and the version of that; 0 before the first reply.
     temporary: Option<(Bytes, u64)>,
+    /// True for a hash with expiring fields. They begin to expire with [`PURGE`].
+    has_times: bool,
 }
 
 /// Commands that write whole keys.
@@ -170,7 +173,13 @@ impl Writer {
             }
             Part::Begin(key) => {
                 self.prepare(&key).await?;
-                self.open = Some(Collection { key, commands: Vec::new(), bytes: 0, temporary: None });
+                self.open = Some(Collection {
+                    key,
+                    commands: Vec::new(),
+                    bytes: 0,
+                    temporary: None,
+                    has_times: false,
+                });
             }
             Part::Elements(command) => self.extend(command).await?,
             Part::End => self.end().await?,
@@ -272,6 +281,7 @@ impl Writer {
         let bytes_max = self.program_bytes();
         let Some(open) = &mut self.open else { return Ok(()) };
         command[1] = open.key.name.clone();
+        open.has_times |= command[0] == HRESTORE;
         // The temporary key may be longer than the key.
         let margin = TEMPORARY_MARK.len() + 8;
         for command in split(command, bytes_max.saturating_sub(margin)) {
@@ -290,10 +300,13 @@ impl Writer {
         let Some(open) = &mut self.open else { return Ok(()) };
         let (key, name) = (open.key.clone(), open.key.name.clone());
         let expire = expiry(&key).map(|at| command("PEXPIREAT", [name.clone(), at]));
-        if open.temporary.is_some() || (open.bytes > 0 && open.bytes + 2 * name.len() > bytes_max) {
+        let purge = open.has_times.then(|| command(PURGE, [name.clone()]));
+        let names = 2 + usize::from(open.has_times);
+        if open.temporary.is_some() || (open.bytes > 0 && open.bytes + names * name.len() > bytes_max) {
             let (temporary, version) = open.flush(&self.client, self.limits).await?;
             let rename = command("RENAME", [temporary.clone(), name.clone()]);
-            let commands = vec![rename, expire.unwrap_or_else(|| command("PERSIST", [name]))];
+            let mut commands = vec![rename, expire.unwrap_or_else(|| command("PERSIST", [name]))];
+            commands.extend(purge);
             let mut watched = vec![key.database.watch(temporary.clone(), version)];
             watched.extend(self.absence(&key));
             if run_watching(&self.client, &key, watched, commands).await?.is_some() {
@@ -306,7 +319,7 @@ impl Writer {
             }
         } else if open.bytes > 0 {
             let commands = [command("DEL", [name])].into_iter().chain(open.commands.drain(..)).chain(expire);
-            let commands = commands.collect();
+            let commands = commands.chain(purge).collect();
             self.batch(&key, commands);
         }
         self.open = None;
