@@ -105,32 +105,15 @@ fn refusal(args: &[Bytes], is_read_only: bool) -> Option<String> {
         spec.flags.contains(CommandFlags::WRITE) || matches!(name, "publish" | "spublish" | "pfcount");
     let error = if !spec.check_arity(args.len()) {
         "Wrong number of args calling Redis command from script"
-    } else if spec.flags.contains(CommandFlags::NOSCRIPT) {
+    } else if spec.flags.contains(CommandFlags::NOSCRIPT) && !spec.flags.contains(CommandFlags::BLOCKING) {
+        // The table has the flags of Redis 7.0. Later versions run blocking commands without waiting.
         "This Redis command is not allowed from script"
     } else if is_read_only && writes {
         "Write commands are not allowed from read-only scripts."
-    } else if matches!(name, "xread" | "xreadgroup") && has_block_option(&args[1..]) {
-        let name = crate::header::text(&args[0]);
-        return Some(format!("ERR {name} command is not allowed with BLOCK option from scripts"));
     } else {
         return None;
     };
     Some(format!("ERR {error}"))
-}
-
-fn has_block_option(mut options: &[Bytes]) -> bool {
-    while let Some(option) = options.first() {
-        let length = match option.to_ascii_lowercase().as_slice() {
-            b"block" => return true,
-            b"noack" => 1,
-            // The command itself refuses any other count, and Redis reports that first.
-            b"count" if options.get(1).is_some_and(|count| redis::integer(count).is_some()) => 2,
-            b"group" => 3,
-            _ => break,
-        };
-        options = options.get(length..).unwrap_or_default();
-    }
-    false
 }
 
 fn acl_check_cmd(lua: Lua<'_>) -> Result<c_int, Error> {

@@ -10,7 +10,7 @@
 //!       api  functions  base  bit  cjson  cmsgpack  structs      the libraries
 //!     convert     replies to Lua values, and back
 //!   vm            all access to Luau; the limits
-//!     compile  number
+//!     compile  varargs  number
 //! ```
 //!
 //! Invariants:
@@ -32,6 +32,7 @@ mod interpreter;
 mod number;
 mod sandbox;
 mod structs;
+mod varargs;
 mod vm;
 
 use std::fmt;

@@ -36,11 +36,15 @@ base.coroutine = pick(coroutine, "create resume running status wrap yield")
 base.math = pick(math, [[abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max
     min modf pi pow rad random randomseed sin sinh sqrt tan tanh]])
 base.math.mod = math.fmod
+base.os = pick(os, "clock")
 base.string = pick(string, "byte char find format gmatch gsub len lower match rep reverse sub upper")
 base.string.gfind = string.gmatch
 base.table = pick(table, "concat getn insert maxn remove")
 getmetatable("").__index = base.string
 freeze(getmetatable(""))
+
+-- Builds the table `arg` of a function with `...`; see varargs.rs.
+function base.__arg(...) return { n = select("#", ...), ... } end
 
 local function expect_function(value, name)
     if type(value) ~= "function" then
@@ -103,7 +107,7 @@ redis.REDIS_VERSION, redis.REDIS_VERSION_NUM = "7.0.15", 0x07000f
 
 local function globals_with(api)
     local globals = clone(base)
-    globals._G, globals.redis = globals, api
+    globals._G, globals.redis, globals.server = globals, api, api
     function globals.loadstring(source, name)
         return internal.load(source, name or source, globals)
     end
@@ -137,4 +141,4 @@ local phase = {}
 
 -- The order is that of the constants in sandbox.rs.
 return internal.locate, globals_with(for_scripts), freeze(setmetatable({}, phase)), phase,
-    seal({ redis = seal(for_loading) }), globals_with(for_functions)
+    seal({ redis = seal(for_loading), server = for_loading, __arg = base.__arg }), globals_with(for_functions)

@@ -115,9 +115,9 @@ fn scripts_cannot_change_shared_tables() {
         visit(_G) visit(getmetatable(''))
         KEYS[1] = 'changed'
         return count";
-    assert_eq!(client.eval(script), ":12");
+    assert_eq!(client.eval(script), ":13");
     assert_eq!(client.eval("return {KEYS[1], ARGV[1]}"), "*2 $3 key $3 arg");
-    for name in ["getfenv", "setfenv", "newproxy", "os", "debug", "print", "require", "internal", "buffer"] {
+    for name in ["getfenv", "setfenv", "newproxy", "debug", "print", "require", "internal", "buffer"] {
         assert!(client.eval(&format!("return {name}")).contains("nonexistent global variable"), "{name}");
     }
     client.eval("math.randomseed(1)");
@@ -194,4 +194,19 @@ fn bad_libraries_are_refused() {
         let found = interpreter.load_library(format!("#!lua name=lib\n{body}").as_bytes()).unwrap_err();
         assert!(found.contains(error), "{body}: {found}");
     }
+}
+
+#[test]
+fn scripts_have_the_names_of_current_servers() {
+    let mut client = Client::new(Limits::default());
+    assert_eq!(
+        client.eval("return {server.call('ping'), type(os.clock()), type(os.time)}"),
+        "*3 +PONG $6 number $3 nil"
+    );
+    let waits =
+        "return {server.call('blpop', 'k', 0), server.call('xread', 'block', 0, 'streams', 's', '$')}";
+    assert_eq!(client.eval(waits), "*2 $-1 $-1");
+    let library =
+        "#!lua name=l\nserver.register_function('f', function(...) return server.call('echo', arg.n) end)";
+    assert_eq!(client.reply(library, Some("f")), "$1 2");
 }

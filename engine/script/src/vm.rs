@@ -112,6 +112,7 @@ impl Vm {
                 ffi::luaopen_base,
                 ffi::luaopen_coroutine,
                 ffi::luaopen_math,
+                ffi::luaopen_os,
                 ffi::luaopen_string,
                 ffi::luaopen_table,
             ] {
