@@ -29,6 +29,8 @@ mod generated;
 
 pub mod client;
 pub mod credentials;
+#[doc(hidden)]
+pub mod keys;
 pub mod map;
 #[doc(hidden)]
 pub mod notation;

@@ -25,6 +25,8 @@ pub mod client;
 pub mod connection;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 mod drive;
+#[doc(hidden)]
+pub mod keys;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 mod linger;
 #[cfg(any(feature = "glommio", feature = "tokio"))]

@@ -278,6 +278,16 @@ pub enum AddedMutation {
     CutOmitsChild,
     /// Backups: pruning ignores what the chain of a child needs of its parent's.
     PruneParent,
+    /// Watches: a retry of a put is reported as a change.
+    RetryNotifies,
+    /// Watches: a command that is undone is reported as a change.
+    UndoneCommandNotifies,
+    /// Watches: the removal of an expired value is not reported.
+    SweepIsSilent,
+    /// Watches: a replica claims to have the changes that a snapshot has skipped.
+    SnapshotHidesGap,
+    /// Watches: a hibernating leader without a quorum keeps answering polls.
+    IsolatedLeaderHolds,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -346,6 +356,11 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("base-without-sessions", AddedMutation::BaseWithoutSessions),
     ("cut-omits-child", AddedMutation::CutOmitsChild),
     ("prune-parent", AddedMutation::PruneParent),
+    ("retry-notifies", AddedMutation::RetryNotifies),
+    ("undone-command-notifies", AddedMutation::UndoneCommandNotifies),
+    ("sweep-is-silent", AddedMutation::SweepIsSilent),
+    ("snapshot-hides-gap", AddedMutation::SnapshotHidesGap),
+    ("isolated-leader-holds", AddedMutation::IsolatedLeaderHolds),
 ];
 
 impl AddedMutation {

@@ -1,18 +1,23 @@
 //! The client and its calls.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use net::ClientError;
+use net::keys::{Database, Range};
 use net::resp::decode_value;
+use net::tokio::lock::Claim;
 
 use crate::{
-    Command, Config, Expected, Freshness, FromReply, IntoBytes, Mutation, MutationOutcome, PutOptions,
-    ReadConsistency, Reply, Result, Scan, Swap, Transaction, Value, WriteConsistency,
+    Command, Config, Error, Expected, Freshness, FromReply, IntoBytes, Lock, Mutation, MutationOutcome,
+    PutOptions, ReadConsistency, Reply, Result, Scan, Swap, Transaction, Value, WatchOptions,
+    WriteConsistency,
 };
 
 /// A client of one cluster.
 ///
 /// Clone it into any task: all clones share their connections, and concurrent calls are pipelined. Every call ends
-/// within the [time limit](Config::timeout), or fails with an [`Error`](crate::Error). A write whose future is dropped may
+/// within the [time limit](Config::timeout), or fails with an [`Error`]. A write whose future is dropped may
 /// still take effect. Only a command such as `BLPOP` waits longer, for its own timeout.
 #[derive(Clone, Debug)]
 pub struct Client(net::tokio::Client);
@@ -118,10 +123,46 @@ impl Client {
     /// Scans the keys with a prefix in all shards, ordered by slot and then by key.
     ///
     /// Each key that exists during the whole scan is returned exactly once, even if shards are split. The keys are not read
-    /// at one moment. Keys are stored by slot, so the scan reads the other keys too, unless the prefix contains a whole
-    /// `{hash tag}`.
+    /// at one moment. The nodes seek to the prefix in each of the 16,384 slots, or in one if it contains a whole `{hash tag}`.
     pub fn scan_prefix(&self, prefix: impl IntoBytes) -> Scan {
-        Scan::new(self.0.clone(), prefix.into_bytes())
+        Scan::new(self.0.clone(), Range::of_prefix(prefix.into_bytes()))
+    }
+
+    /// Deletes the keys with a prefix, page by page, and returns their number. An empty prefix deletes all keys. After an
+    /// error, some keys may be deleted.
+    pub async fn delete_prefix(&self, prefix: impl IntoBytes) -> Result<u64> {
+        let (range, mut deleted) = (Range::of_prefix(prefix.into_bytes()), 0);
+        match net::transport::keys::delete(self.0.clone(), self.database(), range, &mut deleted).await {
+            Err(error) if deleted > 0 => {
+                Err(Error::Indeterminate(format!("deleted {deleted} keys, then: {error}")))
+            }
+            done => Ok(done.map(|()| deleted)?),
+        }
+    }
+
+    /// Prepares a watch of one key. [`WatchOptions::start`] begins it.
+    pub fn watch(&self, key: impl IntoBytes) -> WatchOptions {
+        WatchOptions::new(self.clone(), key.into_bytes(), false)
+    }
+
+    /// Prepares a watch of all keys with a prefix.
+    pub fn watch_prefix(&self, prefix: impl IntoBytes) -> WatchOptions {
+        WatchOptions::new(self.clone(), prefix.into_bytes(), true)
+    }
+
+    /// Waits for the lock with this key. If this client cannot renew it, it is free after `ttl`, which must be at least 2 s.
+    /// Waiting clients form no queue.
+    pub async fn lock(&self, key: impl IntoBytes, ttl: Duration) -> Result<Lock> {
+        Ok(Lock(Claim::new(self.0.clone(), self.database(), key.into_bytes(), ttl)?.acquire().await?))
+    }
+
+    /// Like [`Client::lock`], but returns `None` if another client holds the lock.
+    pub async fn try_lock(&self, key: impl IntoBytes, ttl: Duration) -> Result<Option<Lock>> {
+        Ok(Claim::new(self.0.clone(), self.database(), key.into_bytes(), ttl)?.try_acquire().await?.map(Lock))
+    }
+
+    pub(crate) fn database(&self) -> Database {
+        Database { namespace: self.0.namespace(), is_one_shard: false }
     }
 
     /// Runs a Redis command, and converts its reply into `T`. A command such as `BLPOP` waits for its own timeout.

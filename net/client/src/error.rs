@@ -93,7 +93,7 @@ fn of_refusal(refusal: Refusal) -> Error {
 }
 
 /// True if a conflict with this text is about a key that holds a Redis collection instead of a string.
-pub(crate) fn is_wrong_type(why: &str) -> bool {
+fn is_wrong_type(why: &str) -> bool {
     why.starts_with("WRONGTYPE")
 }
 

@@ -20,12 +20,16 @@ mod command;
 mod config;
 mod error;
 mod into_bytes;
+mod lock;
 mod reply;
 mod scan;
+mod watch;
 
 pub use bytes::Bytes;
 pub use net;
 pub use net::credentials::{Profile, Tls, TlsFiles};
+#[doc(inline)]
+pub use net::keys::{Item, changes::Event};
 pub use net::protocol::{
     Expected, Freshness, Mutation, MutationOutcome, ReadConsistency, ScanItem, WriteConsistency,
 };
@@ -37,5 +41,7 @@ pub use command::{Command, Transaction};
 pub use config::Config;
 pub use error::{Error, Result};
 pub use into_bytes::IntoBytes;
+pub use lock::Lock;
 pub use reply::FromReply;
 pub use scan::Scan;
+pub use watch::{Watch, WatchOptions};

@@ -1,62 +1,97 @@
 //! The scan of all keys with a prefix.
-//!
-//! Nodes do not filter by prefix, and refuse a page with values if any of its keys holds a collection. The scan then reads
-//! the keys of that page, and the values of those with the prefix one by one.
 
-use std::collections::VecDeque;
+use net::keys::list::List;
+use net::keys::{Database, Range};
+use net::protocol::{ReadConsistency, ScanItem};
+use net::transport::keys::Lister;
 
-use bytes::Bytes;
-use net::ClientError;
-use net::client::cursor::Cursor;
-use net::protocol::{ReadConsistency, Refusal, ScanItem};
+use crate::{Error, IntoBytes, Result, Value};
 
-use crate::error::is_wrong_type;
-use crate::{Error, Result};
-
-/// Default number of keys to read with one request.
-const PAGE_ITEMS: u32 = 1000;
-
-/// The keys with a prefix, from [`Client::scan_prefix`](crate::Client::scan_prefix). It holds one page in memory.
+/// The keys with a prefix, from [`Client::scan_prefix`](crate::Client::scan_prefix). It holds one page in memory, or one for each
+/// shard if it is sorted.
 #[derive(Debug)]
 #[must_use = "a scan reads nothing before `try_next` or `try_collect`"]
 pub struct Scan {
     client: net::tokio::Client,
-    cursor: Cursor,
-    page: VecDeque<ScanItem>,
-    /// True if the values of `page` are wanted, but were not read with it.
-    lacks_values: bool,
-    page_items: u32,
+    first: List,
     consistency: ReadConsistency,
-    keys_only: bool,
+    left: u64,
+    lister: Option<Lister<net::tokio::Client>>,
 }
 
 impl Scan {
-    pub(crate) fn new(client: net::tokio::Client, prefix: Bytes) -> Scan {
-        Scan {
-            client,
-            cursor: Cursor::of_prefix(prefix),
-            page: VecDeque::new(),
-            lacks_values: false,
-            page_items: PAGE_ITEMS,
-            consistency: ReadConsistency::Linearizable,
-            keys_only: false,
+    pub(crate) fn new(client: net::tokio::Client, range: Range) -> Scan {
+        let first = List { has_values: true, ..List::of(range) };
+        Scan { client, first, consistency: ReadConsistency::Linearizable, left: u64::MAX, lister: None }
+    }
+
+    /// Returns the keys in byte order. The default order, by slot and then by key, is faster for many keys.
+    pub fn sorted(self) -> Scan {
+        self.with(|first| first.is_sorted = true)
+    }
+
+    /// Leaves out the keys before this one.
+    pub fn start_at(self, key: impl IntoBytes) -> Scan {
+        self.within(Range { from: key.into_bytes(), ..Range::default() })
+    }
+
+    /// Leaves out this key and all later ones, unless it is empty.
+    pub fn end_before(self, key: impl IntoBytes) -> Scan {
+        self.within(Range { to: key.into_bytes(), ..Range::default() })
+    }
+
+    /// Ends after this many keys.
+    pub fn limit(self, keys: u64) -> Scan {
+        Scan { left: keys, ..self }
+    }
+
+    fn within(self, range: Range) -> Scan {
+        self.with(|first| {
+            first.range = range.within(first.range.clone());
+            first.slots = first.range.slots();
+        })
+    }
+
+    /// Changes the request. A scan that has begun continues with it at its next key.
+    fn with(mut self, change: impl FnOnce(&mut List)) -> Scan {
+        change(&mut self.first);
+        self.restart()
+    }
+
+    fn restart(mut self) -> Scan {
+        let place = self.lister.as_ref().and_then(|lister| lister.listing.place()).cloned();
+        if place.is_some() {
+            self.lister = Some(self.begin(place));
         }
+        self
+    }
+
+    fn begin(&self, place: Option<(u16, bytes::Bytes)>) -> Lister<net::tokio::Client> {
+        let limit = self.first.limit.min(u32::try_from(self.left).unwrap_or(u32::MAX)).max(1);
+        let database = Database { namespace: self.client.namespace(), is_one_shard: false };
+        Lister::new(
+            self.client.clone(),
+            database,
+            List { limit, ..self.first.clone() },
+            place,
+            self.consistency,
+        )
     }
 
     /// Reads no values, and so needs no permission to read them. The data of a string are empty, and those of a Redis
     /// collection are the name of its type, such as `hash`.
     pub fn keys_only(self) -> Scan {
-        Scan { keys_only: true, ..self }
+        self.with(|first| first.has_values = false)
     }
 
     /// Sets the consistency of each page. The default is linearizable.
     pub fn consistency(self, consistency: ReadConsistency) -> Scan {
-        Scan { consistency, ..self }
+        Scan { consistency, ..self }.restart()
     }
 
     /// Sets the number of keys to read with one request. The default is 1,000.
     pub fn page_size(self, keys: u32) -> Scan {
-        Scan { page_items: keys.max(1), ..self }
+        self.with(|first| first.limit = keys)
     }
 
     /// Returns the next key; `None` at the end.
@@ -65,24 +100,20 @@ impl Scan {
     /// [`Error`]; [`Error::Refused`] if a scan with values comes to a Redis collection that has the prefix. After an error,
     /// or if the future is dropped, the next call continues at the same key.
     pub async fn try_next(&mut self) -> Result<Option<ScanItem>> {
-        loop {
-            while self.page.is_empty() && self.cursor.position().is_some() {
-                self.read_page().await?;
-            }
-            let Some(first) = self.page.front().filter(|_| self.lacks_values) else {
-                return Ok(self.page.pop_front());
-            };
-            let key = first.key.clone();
-            let value = match self.client.get_with(key.clone(), self.consistency).await {
-                Err(error) if is_at_collection(&error) => return Err(collection_error(&key)),
-                value => value?,
-            };
-            self.page.pop_front();
-            // The key may have been deleted since its page was read.
-            if let Some(value) = value {
-                return Ok(Some(ScanItem { key, value }));
-            }
+        if self.lister.is_none() {
+            self.lister = Some(self.begin(None));
         }
+        let Some(lister) = self.lister.as_mut().filter(|_| self.left > 0) else { return Ok(None) };
+        if let Some(item) =
+            lister.peek().await?.filter(|item| self.first.has_values && item.collection.is_some())
+        {
+            return Err(collection_error(&item.key));
+        }
+        self.left -= 1;
+        Ok(lister.listing.pop().map(|item| {
+            let data = item.value.or(item.collection.map(Into::into)).unwrap_or_default();
+            ScanItem { key: item.key, value: Value { data, version: item.version } }
+        }))
     }
 
     /// Returns all remaining keys.
@@ -96,21 +127,6 @@ impl Scan {
         }
         Ok(items)
     }
-
-    async fn read_page(&mut self) -> Result<()> {
-        let Scan { client, cursor, page_items, consistency, .. } = self;
-        let mut page = client.next_page(cursor, *page_items, *consistency, self.keys_only).await;
-        let lacks_values = page.as_ref().is_err_and(is_at_collection);
-        if lacks_values {
-            page = client.next_page(cursor, *page_items, *consistency, true).await;
-        }
-        (self.page, self.lacks_values) = (page?.unwrap_or_default().into(), lacks_values);
-        Ok(())
-    }
-}
-
-fn is_at_collection(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused(Refusal::Conflict { why }) if is_wrong_type(why))
 }
 
 /// Returns the error of a scan with values at a collection. Unlike the refusal of a `get`, it names the key.

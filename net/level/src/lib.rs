@@ -14,7 +14,7 @@
 //! | 4 | large values stay in log segments, so replicas and snapshots contain value files |
 //! | 5 | the puts of one turn share a log entry; values may be compressed |
 //! | 6 | Redis: sessions for programs, collections, databases in one shard, scripts, messages |
-//! | 7 | Redis: higher limits, which undo a whole transaction; scripts in several entries; more encodings for `RESTORE`; waits of consumer groups; expiry keeps step with programs; early reads; computed updates. The cluster map contains settings |
+//! | 7 | Redis: higher limits, which undo a whole transaction; scripts in several entries; more encodings for `RESTORE`; waits of consumer groups; expiry keeps step with programs; early reads; computed updates. Listings, watches and exact expiry. The cluster map contains settings |
 //!
 //! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
 //! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
@@ -82,6 +82,9 @@ pub const REDIS_TYPES: Level = Level(6);
 
 /// Commands, transactions and scripts have higher limits, and a transaction that meets one has no effect.
 pub const REDIS_LIMITS: Level = Level(7);
+
+/// Shards list ranges of keys and report changes. Expired keys are removed within a second.
+pub const WATCH: Level = REDIS_LIMITS;
 
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.

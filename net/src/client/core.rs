@@ -7,7 +7,7 @@
 //!
 //! **Invariants**
 //! - Every submitted request ends in exactly one [`Effect::Complete`], unless cancelled, at the latest when
-//!   its deadline is handled.
+//!   its deadline is handled. A poll of a watch has none while a node holds it, and that node answers other polls.
 //! - A write that may have reached a server is sent again only with the session stamp it had.
 //! - A write is reported as not executed only if none of its attempts can have been executed.
 //! - A request that overload has delayed is not sent if its answer could come too late: it ends as not executed.
@@ -30,6 +30,7 @@ mod session;
 mod stalls;
 
 use super::{ClientConfig, ClientError, ConnectError};
+use crate::keys::changes::Poll;
 use crate::map::{ClusterMap, RoutingTable, SlotRange};
 use crate::protocol::{
     Access, Answer, ClusterIdentity, HASH_ORDER, HelloReply, Mutation, Op, Oversize, Reply, Request,
@@ -344,9 +345,10 @@ impl ClientCore {
             self.stamp(&mut op);
         }
         let window_bytes = match op {
-            // It may be a long poll, which the node does not count.
-            Op::Execute { consistency: Access::Read(_), .. } => size_bytes,
-            _ => size_bytes.max(self.config.inflight_bytes_max / WINDOW_REQUESTS),
+            Op::Execute { .. } if Poll::is_held(&op) => None,
+            // It may be another long poll, which the node does not count.
+            Op::Execute { consistency: Access::Read(_), .. } => Some(size_bytes),
+            _ => Some(size_bytes.max(self.config.inflight_bytes_max / WINDOW_REQUESTS)),
         };
         let deadline = now.after(self.config.request_timeout);
         let op = self.operations.insert(|| Operation {

@@ -17,7 +17,6 @@ pub struct Cursor {
     start: Option<Bytes>,
     /// The position after the last key with the prefix, if a hash tag puts all these keys into one slot.
     end: Option<Bytes>,
-    keys_seen: u64,
 }
 
 impl Cursor {
@@ -25,13 +24,7 @@ impl Cursor {
     #[must_use]
     pub fn of_slots(slots: impl Into<SlotRange>) -> Cursor {
         let slots = slots.into();
-        Cursor {
-            prefix: Bytes::new(),
-            slots,
-            start: Some(position(slots.first, &[])),
-            end: None,
-            keys_seen: 0,
-        }
+        Cursor { prefix: Bytes::new(), slots, start: Some(position(slots.first, &[])), end: None }
     }
 
     /// Starts a scan of the keys with a prefix, which may be empty.
@@ -45,7 +38,7 @@ impl Cursor {
             after[last] += 1;
             (slots, end) = ((slot, slot).into(), Some(position(slot, &after)));
         }
-        Cursor { start: Some(position(slots.first, &prefix)), prefix, slots, end, keys_seen: 0 }
+        Cursor { start: Some(position(slots.first, &prefix)), prefix, slots, end }
     }
 
     /// Returns the position of the next page; `None` at the end.
@@ -58,12 +51,6 @@ impl Cursor {
     #[must_use]
     pub fn slot(&self) -> Option<u16> {
         self.start.as_deref().map(slot_of_position)
-    }
-
-    /// Returns the number of keys in all pages so far, including those that were left out.
-    #[must_use]
-    pub fn keys_seen(&self) -> u64 {
-        self.keys_seen
     }
 
     /// Returns the request for the next page, and its slot; `None` at the end.
@@ -92,7 +79,6 @@ impl Cursor {
     /// refuse a request from before their last split, so the answer covers at least the slots up to that one.
     pub fn advance(&mut self, answer: Answer, last: u16) -> Option<Vec<ScanItem>> {
         let Answer::Scan { mut items, next, .. } = answer else { return None };
-        self.keys_seen += items.len() as u64;
         // A replica that lags behind a split also has keys of the child shard, which a later page will return.
         let last = last.min(self.slots.last);
         items.retain(|item| item.key.starts_with(&self.prefix) && slot_of(&item.key) <= last);

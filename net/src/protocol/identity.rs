@@ -51,6 +51,10 @@ impl ClusterIdentity {
         identity
     }
 
+    pub(crate) fn timeline(&self) -> u64 {
+        self.timeline
+    }
+
     /// Returns the ids.
     pub fn ids(&self) -> impl Iterator<Item = u64> + use<'_> {
         self.ids.iter().copied()

@@ -14,8 +14,11 @@
 //! Requests of all tasks share one connection per (node, core) and are sent together.
 
 mod driver;
+#[doc(hidden)] // Internal.
+pub mod lock;
 
 use super::drive::{Drive, Shutdown, bootstrap};
+use super::keys::Caller;
 use crate::client::cursor::Cursor;
 use crate::client::methods::typed_methods;
 use crate::client::{ClientConfig, ClientError, ConnectError, calls};
@@ -127,5 +130,31 @@ impl Client {
         let calls::Call { target, op, read } = call;
         let waiting = self.driver.call(target, self.namespace, op);
         async move { read(waiting.await?) }
+    }
+}
+
+#[doc(hidden)] // Internal.
+impl Caller for Client {
+    type Call = futures_lite::future::Boxed<Result<Answer, ClientError>>;
+
+    fn send(&self, namespace: u8, op: Op) -> Self::Call {
+        let client = self.clone();
+        Box::pin(async move { client.call_in(namespace, Target::Key, op).await })
+    }
+
+    fn level(&self) -> feature_level::Level {
+        self.driver.with(|state| state.core.cluster_map().map(|map| map.level).unwrap_or_default())
+    }
+
+    fn first_slots(&self) -> Vec<u16> {
+        self.driver.with(|state| state.core.cluster_map().map(crate::keys::first_slots).unwrap_or_default())
+    }
+
+    fn identity(&self) -> Option<ClusterIdentity> {
+        self.cluster_identity()
+    }
+
+    fn timeline(&self) -> u64 {
+        self.driver.with(|state| state.core.cluster_identity().map_or(0, ClusterIdentity::timeline))
     }
 }

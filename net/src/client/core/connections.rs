@@ -2,6 +2,7 @@
 
 use super::operations::OpId;
 use super::{ClientConfig, ClientCore, ConnectionId, Effect, LOOKUP_PENDING, State};
+use crate::keys::changes::BEAT;
 use crate::map::ReplicaInfo;
 use crate::protocol::ClusterIdentity;
 use crate::types::Nanos;
@@ -34,6 +35,9 @@ pub(super) struct Connection {
     in_flight_bytes: usize,
     /// Time since when the hello or requests are in flight and nothing was received; `None`: nothing is in flight.
     pub(super) silent_since: Option<Nanos>,
+    /// Number of the polls of watches, which do not count as in flight, and the time since when they have waited in silence.
+    polls: usize,
+    polled_since: Nanos,
 }
 
 #[derive(Debug, Default)]
@@ -103,19 +107,31 @@ impl Connection {
     fn deadline(&self, silence: Duration) -> Option<Nanos> {
         match self.phase {
             Phase::Connecting(until) => Some(until),
-            Phase::Ready => self.silent_since.map(|since| since.after(silence)),
+            Phase::Ready => {
+                let beat = (self.polls > 0).then(|| self.polled_since.after(BEAT));
+                self.silent_since.into_iter().chain(beat).min().map(|since| since.after(silence))
+            }
         }
     }
 
     /// Restarts the measurement of silence, because something was received.
     pub(super) fn heard(&mut self, now: Nanos) {
         self.silent_since = (self.in_flight > 0).then_some(now);
+        self.polled_since = now;
     }
 
     /// Counts one more request in flight, or returns false if it must wait. One request always fits, however large.
-    fn admit(&mut self, size_bytes: usize, config: &ClientConfig, now: Nanos) -> bool {
+    fn admit(&mut self, size_bytes: Option<usize>, config: &ClientConfig, now: Nanos) -> bool {
+        if self.phase != Phase::Ready {
+            return false;
+        }
+        let Some(size_bytes) = size_bytes else {
+            self.polled_since = if self.polls == 0 { now } else { self.polled_since };
+            self.polls += 1;
+            return true;
+        };
         let bytes = self.in_flight_bytes.saturating_add(size_bytes);
-        if self.phase != Phase::Ready || (self.in_flight > 0 && bytes > config.inflight_bytes_max) {
+        if self.in_flight > 0 && bytes > config.inflight_bytes_max {
             return false;
         }
         self.in_flight += 1;
@@ -125,7 +141,8 @@ impl Connection {
     }
 
     /// Notes that one request less is in flight.
-    pub(super) fn released(&mut self, size_bytes: usize) {
+    pub(super) fn released(&mut self, size_bytes: Option<usize>) {
+        let Some(size_bytes) = size_bytes else { return self.polls -= 1 };
         self.in_flight -= 1;
         self.in_flight_bytes -= size_bytes;
         if self.in_flight == 0 {
@@ -165,6 +182,7 @@ impl ClientCore {
         }
         for connection in self.connections.live.values_mut() {
             connection.silent_since = connection.silent_since.map(|since| since.after(delay).min(now));
+            connection.polled_since = connection.polled_since.after(delay).min(now);
             if let Phase::Connecting(until) = &mut connection.phase {
                 *until = until.after(delay).min(now.after(self.config.connect_timeout));
             }
@@ -193,6 +211,8 @@ impl ClientCore {
             in_flight: 0,
             in_flight_bytes: 0,
             silent_since: Some(now),
+            polls: 0,
+            polled_since: now,
         };
         self.connections.live.insert(id, connection);
         if let Some(replica) = replica {

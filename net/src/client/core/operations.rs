@@ -46,8 +46,8 @@ pub(super) struct Operation {
     pub(super) token: u64,
     pub(super) request: Request,
     pub(super) size_bytes: usize,
-    /// Its part of the window of a connection.
-    pub(super) window_bytes: usize,
+    /// Its part of the window of a connection; `None` for a poll that the leader may hold.
+    pub(super) window_bytes: Option<usize>,
     /// The end of its request timeout.
     pub(super) deadline: Nanos,
     pub(super) state: State,
@@ -74,7 +74,7 @@ impl Operation {
             token: 0,
             request: Request { id: RequestId(0), shard: 0, epoch: 0, namespace, op },
             size_bytes: 0,
-            window_bytes: 0,
+            window_bytes: Some(0),
             deadline: Nanos(u64::MAX),
             state: State::Idle,
             retries: 0,

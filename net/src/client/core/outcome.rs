@@ -427,7 +427,10 @@ impl ClientCore {
     /// Handles an operation whose request timeout has passed at `deadline`.
     fn extend_or_expire(&mut self, op: OpId, deadline: Nanos, now: Nanos) {
         let Some(operation) = self.operations.get_mut(op) else { return };
-        if !self.extension.is_zero() && operation.may_have_executed() {
+        if operation.window_bytes.is_none() && matches!(operation.state, State::InFlight(_)) {
+            operation.deadline = now.after(self.config.request_timeout);
+            self.deadlines.push_back((operation.deadline, op));
+        } else if !self.extension.is_zero() && operation.may_have_executed() {
             operation.is_overdue = true;
             self.extended.push_back((deadline.after(self.extension), op));
         } else {

@@ -42,7 +42,6 @@ fn scan(
         found.extend(items.into_iter().map(|item| item.key));
         requests += 1;
     }
-    assert!(cursor.keys_seen() >= found.len() as u64);
     (found, requests)
 }
 
