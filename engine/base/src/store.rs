@@ -22,6 +22,7 @@ pub mod conformance;
 mod error;
 pub mod mem;
 pub mod parts;
+mod skip;
 pub mod values;
 mod view;
 pub mod young;
@@ -36,6 +37,7 @@ use crate::host::space;
 
 pub use error::{OpenError, StoreError, open_io};
 pub use mem::MemEngine;
+pub use skip::{Skip, skipping};
 use values::repair::{Held, Rebuild, Span, Wanted};
 use values::{Located, Logged};
 pub use view::{APPLIED_KEY, IDENTITY_KEY, StateView};
@@ -442,6 +444,18 @@ pub trait StorageEngine: Send + Sync {
             let Some((last, _)) = page.items.last().filter(|_| page.more) else { return Ok(()) };
             from = [&last[..], &[0]].concat();
         }
+    }
+
+    /// Like [`Self::visit_keys`], for the keys that `skip` does not refuse. An engine may seek to the key that it returns.
+    #[doc(hidden)] // Internal.
+    fn visit_some(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        skip: &Skip<'_>,
+        visit: &mut KeyVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        self.visit_keys(start, end, &mut skipping(skip, visit))
     }
 
     /// Like [`Self::visit_keys`], with the lengths of the values. One that would need a disk access is guessed.

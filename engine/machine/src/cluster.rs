@@ -22,6 +22,7 @@ pub mod backlog;
 pub mod backup;
 pub mod controller;
 pub mod level;
+pub mod notifications;
 pub mod placement;
 pub mod recovery;
 pub mod replica_id;

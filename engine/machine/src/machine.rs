@@ -20,6 +20,7 @@
 
 mod bundle;
 mod census;
+pub mod changes;
 mod clock;
 pub mod command;
 pub mod computed;
@@ -33,6 +34,7 @@ mod halting;
 mod hash_order;
 mod in_memory;
 mod keys;
+mod list;
 mod logged;
 mod look_ahead;
 pub mod membership;
@@ -50,6 +52,7 @@ mod session;
 pub mod split;
 pub mod staged;
 pub mod survey;
+mod sweep;
 mod topology;
 
 use std::sync::Arc;
@@ -57,14 +60,13 @@ use std::sync::Arc;
 use bumpalo::Bump;
 use bytes::Bytes;
 use net::map::SlotRange;
-use raft::mutation::{self, Mutation};
+use raft::mutation::{self, AddedMutation, Mutation};
 use raft::{ConfState, EntryKind};
 
 use crate::cluster::level::{self, Level};
 use crate::cluster::topology::{Change, Topology};
 use crate::store::{Applied, StorageEngine, StoreError, Write, WriteSet};
-use crate::width::u64_of;
-use command::{SplitEntry, StoredKey, decode, removal_time};
+use command::{SplitEntry, StoredKey, decode};
 
 pub use census::Census;
 pub use census::{census, census_of};
@@ -77,6 +79,7 @@ pub use hash_order::scan_kind_by_hash;
 pub use hash_order::{HashPage, HashPosition, scan_by_hash};
 pub(crate) use keys::{Changes, Halt};
 pub use keys::{Keys, Source, Terms};
+pub use list::{LISTED_SLOTS_MAX, item_of, list};
 pub use logged::Place;
 pub(crate) use look_ahead::{WINDOW_KEYS_MAX, keys_read_by};
 pub use membership::ConfStateCorrupt;
@@ -98,7 +101,7 @@ pub use split::{Domain, SlotsCorrupt, SplitPlan};
 pub use topology::TopologyCorrupt;
 
 use clock::Clock;
-use expiry::{Expiries, Swept, writes_in};
+use expiry::{Expiries, Swept};
 use flush::Flush;
 use logged::Sources;
 use look_ahead::Misses;
@@ -348,19 +351,6 @@ impl Machine {
         Ok(AppliedBatch { applied: self.applied, outcomes: outcomes.outcomes, changes })
     }
 
-    /// Returns the time up to which expired values are removed just before `entry`, or `None` if no removal
-    /// happens there. The result depends only on the log: on the entry's index and writes, on whether it is a removal
-    /// entry, and on the values that are due.
-    fn sweep_time_before(&self, entry: &MachineEntry) -> Option<u64> {
-        let removal_ms = removal_time(&entry.payload);
-        let clock_ms = self.clock.ms.max(removal_ms.unwrap_or(0));
-        let is_its_turn = || {
-            let every = (self.sweep_every / u64_of(writes_in(entry))).max(1);
-            removal_ms.is_some() || self.applied.index / every != entry.index / every
-        };
-        (self.expiries.is_due(clock_ms) && is_its_turn()).then_some(clock_ms)
-    }
-
     /// Sweeps if that is due, and applies a *run* of entries in one atomic write. Stops before the next sweep, which
     /// must find these writes in the engine. Returns the number of applied entries.
     fn apply_next(
@@ -369,13 +359,7 @@ impl Machine {
         places: Option<&[Place]>,
         outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
-        let swept = match self.sweep_time_before(&entries[0]) {
-            Some(clock_ms) => {
-                let (index, writes) = (entries[0].index, writes_in(&entries[0]));
-                self.expiries.sweep(self.engine.as_ref(), index, clock_ms, writes, self.gives_up)?
-            }
-            None => Vec::new(),
-        };
+        let swept = self.sweep(&entries[0])?;
         let mut arena = std::mem::take(&mut self.arena);
         let count = self.apply_over(&arena, entries, places, &swept, outcomes)?;
         if arena.allocated_bytes() > ARENA_KEPT_BYTES_MAX {
@@ -395,15 +379,7 @@ impl Machine {
         outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
         let mut overlay = Overlay::with_capacity(swept.len() + entries.len() + 2);
-        overlay.begin_command();
-        for Swept { key, version, body } in swept {
-            self.report.garbage.extend(*body);
-            if let Some(version) = *version {
-                self.report.expired += 1;
-                self.removals.note(self.engine.as_ref(), &mut overlay, arena, key, version)?;
-            }
-            overlay.push(Write::Delete { key });
-        }
+        self.remove_swept(&mut overlay, arena, entries[0].index, swept)?;
         let (mut count, mut sources) = (0, Sources::new(places));
         let (mut read_ahead, mut misses) = (0, Misses::default());
         overlay.fetched.end_index = self.misses.end_index;
@@ -426,6 +402,7 @@ impl Machine {
                 read_ahead += self.look_ahead(&mut overlay.fetched, &mut misses);
             }
             self.sessions.pass(self.applied.index, entry.index);
+            self.report.changes.index = entry.index;
             if let Some(bundle) = bundle::bundle_in(entry)? {
                 self.apply_bundle(&mut overlay, entry, bundle, &mut sources, outcomes)?;
             } else {
@@ -480,7 +457,7 @@ impl Machine {
             });
         }
         writes.extend(horizon.iter().map(|(key, value)| Write::Put { key, value }));
-        writes.extend(self.expiries.pending().map(|key| Write::Put { key, value: &[] }));
+        writes.extend(self.expiries.pending());
         if !self.clock_stored {
             writes.push(self.clock.write(&clock));
         }
@@ -537,6 +514,7 @@ impl Machine {
         }
         self.clock_stored &= self.clock.ms >= time_ms;
         self.clock.ms = self.clock.ms.max(time_ms);
+        self.expiries.is_punctual = level >= level::WATCH;
         if level >= level::REMOVALS {
             self.removals.start(overlay);
         }
@@ -566,7 +544,12 @@ impl Machine {
         };
         match self.sessions.admit(index, session) {
             Admission::Expired => Ok(Some(Outcome::SessionExpired)),
-            Admission::Duplicate(remembered) => Ok(Some(remembered)),
+            Admission::Duplicate(remembered) => {
+                for op in command.ops().filter(|_| AddedMutation::RetryNotifies.is_active()) {
+                    self.report.changes.add_removal(op.key().as_bytes(), true);
+                }
+                Ok(Some(remembered))
+            }
             Admission::Fresh => {
                 // The outcome becomes part of the session on every replica, so every replica must compute it.
                 let outcome = self.execute(overlay, arena, index, &command, true)?;

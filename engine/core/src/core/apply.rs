@@ -60,6 +60,8 @@ const TASK_BYTES_MAX: u64 = 4 << 20;
 const GATHERED_BYTES_MAX: u64 = 2 << 20;
 /// Gathered entries count as writes in flight, so they may use only 1/N of that limit.
 const GATHERED_PART: u64 = 16;
+/// The changes that a core keeps for watchers take 1/N of that limit, in addition to it.
+const CHANGES_PART: u64 = 2;
 
 impl Core {
     /// Passes tasks to the apply thread while there is room and work.
@@ -156,7 +158,7 @@ impl Core {
                 replica.apply.published_at = Some(self.now);
             }
             let (slots, was_untrimmed) = (replica.slots, replica.splits.is_untrimmed);
-            let halted = applied.halted.take();
+            let (halted, listed) = (applied.halted.take(), std::mem::take(&mut applied.report.changes.bytes));
             self.lane.proposed_bytes -= replica.on_applied(applied, clock, &mut self.outputs);
             let is_troubled = halted.is_some() || replica.apply.halt.is_some();
             if is_troubled {
@@ -167,6 +169,10 @@ impl Core {
             if was_untrimmed && !replica.splits.is_untrimmed {
                 tracing::info!(shard, "deleted the keys that moved to the new shard");
                 self.effects.push(Effect::Reclaim { shard, engine: Engine(replica.engine.clone()) });
+            }
+            if !listed.is_empty() {
+                let bytes_max = self.config.inflight_bytes_max / CHANGES_PART;
+                self.polls.keep_changes(id, &listed, &mut self.shards, bytes_max, self.now);
             }
             if !messages.is_empty() {
                 self.polls.keep_messages(id, messages, &mut self.shards, self.now, &mut self.outputs);

@@ -95,6 +95,7 @@ impl Core {
         for silent in self.peers.newly_silent(self.now, timeout) {
             self.shards.wake_led_from(silent, raft.election_ticks, self.now);
         }
+        self.polls.wake_isolated(&mut self.shards, &self.peers, self.now);
     }
 }
 

@@ -1,28 +1,36 @@
-//! Requests that a leader holds until something happens: `RINGKV.WAIT` (`replica/waiters.rs`) and `RINGKV.MESSAGES`
-//! (`replica/messages.rs`).
+//! Requests that a leader holds until something happens: `RINGKV.WAIT` (`replica/waiters.rs`), `RINGKV.MESSAGES`
+//! (`replica/messages.rs`) and `RINGKV.CHANGES` (`replica/watchers.rs`).
 //!
 //! They need no confirmation of the leadership, because a deposed leader only answers late. So they wake no hibernating
-//! group, and their time limits do not depend on the ticks of a replica.
+//! group, and their time limits do not depend on the ticks of a replica. Only a leader that has lost its quorum is woken, so
+//! that it steps down.
 //!
-//! Invariant: the held requests of a core are bounded in bytes, apart from all others; so are its kept messages.
+//! Invariant: the held requests of a core are bounded in bytes, apart from all others; so are its kept messages and changes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use net::keys::changes::{self, BEAT, Mark};
 use net::protocol::{Access, Op, Program, Refusal, Request};
 use net::types::RequestId;
 use raft::Nanos;
+use raft::mutation::AddedMutation;
 
+use super::peers::Peers;
 use super::programs::invalid;
-use super::replica::{Clock, Messages, Output, Outputs, Poll, Replica, ReplicaId, Waiter, Wants};
+use super::replica::{
+    Clock, Messages, Output, Outputs, Poll, Replica, ReplicaId, Waiter, Wanted, Wants, Watcher,
+};
 use super::shards::Shards;
 use super::{Core, Origin};
+use crate::cluster::replica_id::node_of;
+use crate::convert::SPLITTING;
 use crate::machine::History;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
-use crate::machine::names::{MESSAGES, WAIT};
+use crate::machine::names::{CHANGES, MESSAGES, WAIT};
 use crate::machine::redis::Message;
-use crate::width::u64_of;
+use crate::width::{u64_of, usize_of};
 
 /// Limit on the time for which a request is held.
 const HOLD_MS_MAX: u64 = 60_000;
@@ -45,6 +53,12 @@ pub(super) struct Polls {
     kept_bytes: u64,
     /// The last thinned batch of each shard, until the messages that were spared are too old.
     thinned: BTreeMap<u32, Kept>,
+    /// The chunks of changes that the replicas keep, oldest first, with their memory.
+    chunks: VecDeque<(ReplicaId, usize)>,
+    chunk_bytes: usize,
+    /// The connections that may have watchers, and the times at which each gets an answer, in order.
+    watching: BTreeSet<(u32, u64)>,
+    beats: VecDeque<(Nanos, (u32, u64))>,
 }
 
 #[derive(Debug)]
@@ -59,7 +73,7 @@ struct Kept {
 pub fn is_long_poll(op: &Op) -> bool {
     let Op::Execute { program, consistency: Access::Read(_) } = op else { return false };
     let name = program.commands.last().and_then(|command| command.args.first());
-    name.is_some_and(|name| name == WAIT || name == MESSAGES)
+    name.is_some_and(|name| name == WAIT || name == MESSAGES || name == CHANGES)
 }
 
 impl Core {
@@ -83,6 +97,9 @@ impl Core {
         let clock = self.clock();
         let replica = self.shards.replica_mut(request.shard);
         self.polls.hold((origin, request.id), program, replica, room_bytes, clock, &mut self.outputs)?;
+        if replica.watchers.are_ready() {
+            self.shards.touch(request.shard);
+        }
         self.pass_outputs();
         Ok(())
     }
@@ -116,6 +133,22 @@ impl Polls {
                     replica.wait(since_us, waiter, clock, outputs);
                 }
             }
+            [name, args @ ..] if name == CHANGES => {
+                let (poll, space) = (changes::Poll::decode(args).ok_or_else(malformed)?, Space::of(program));
+                check_watch(replica, program.slot, space, poll.after)?;
+                let Some(after) = poll.after else {
+                    outputs.push(Output::reply(origin, request, replica.present_mark()));
+                    return Ok(());
+                };
+                let wanted = Wanted { space, namespace: command.namespace, filter: poll.filter };
+                let deadline =
+                    clock.now.saturating_add(Nanos::from_millis(HOLD_MS_MAX.min(poll.hold_ms.into())));
+                let watcher =
+                    Watcher { origin, request, wanted, after, bytes_max: usize_of(poll.bytes), deadline };
+                admit(watcher.bytes())?;
+                replica.watchers.add(watcher);
+                self.expect_beat((origin.core, origin.connection.0), clock.now);
+            }
             [name, after, _] if name == MESSAGES && after == "$" => {
                 // Messages that this leader is still replaying are older than the subscription.
                 if !replica.knows_its_log() {
@@ -141,6 +174,13 @@ impl Polls {
         Ok(())
     }
 
+    fn expect_beat(&mut self, connection: (u32, u64), now: Nanos) {
+        if self.watching.insert(connection) {
+            let pause = Nanos::from_millis(u64::try_from(BEAT.as_millis()).unwrap_or(u64::MAX));
+            self.beats.push_back((now.saturating_add(pause), connection));
+        }
+    }
+
     /// True if it is time for [`Polls::answer_due`].
     pub fn is_due(&self, now: Nanos) -> bool {
         !self.shards.is_empty() && now >= self.look_at
@@ -155,6 +195,14 @@ impl Polls {
         outputs: &mut Outputs,
     ) {
         self.look_at = clock.now.saturating_add(LOOK_PAUSE);
+        while let Some((_, connection)) = self.beats.pop_front_if(|(at, _)| *at <= clock.now) {
+            self.watching.remove(&connection);
+            let mut beat =
+                |replica: &mut Replica| replica.watchers.beat(connection, replica.raft.applied().0, outputs);
+            if self.shards.iter().any(|shard| shards.get_mut(*shard).is_some_and(&mut beat)) {
+                self.expect_beat(connection, clock.now);
+            }
+        }
         self.shards.retain(|shard| {
             let Some(replica) = shards.get_mut(*shard) else { return false };
             if is_stopping {
@@ -163,8 +211,50 @@ impl Polls {
             let applied = replica.raft.applied().0;
             replica.waiters.on_time(clock.now, applied, outputs);
             replica.messages.answer(applied, clock.now, outputs);
+            replica.watchers.on_time(clock.now, applied, outputs);
             replica.held_bytes() > 0
         });
+    }
+
+    /// Wakes the hibernating leaders that hold requests, but do not hear a quorum. Another leader may be taking writes.
+    pub fn wake_isolated(&self, shards: &mut Shards, peers: &Peers, now: Nanos) {
+        for &shard in self.shards.iter().filter(|_| !AddedMutation::IsolatedLeaderHolds.is_active()) {
+            let Some(replica) = shards.get(shard).filter(|replica| replica.raft.is_dormant()) else {
+                continue;
+            };
+            let voters = &replica.members.conf.voters;
+            let others = voters.iter().filter(|id| **id != replica.raft.id());
+            let silent = others.filter(|id| peers.heard_at(node_of(id.0), shard).is_some_and(|(_, it)| it));
+            if 2 * silent.count() >= voters.len() {
+                shards.activate(shard, now);
+            }
+        }
+    }
+
+    /// Keeps the changes of a batch that a current replica has applied, within `bytes_max` for the core.
+    pub fn keep_changes(
+        &mut self,
+        id: ReplicaId,
+        changes: &[u8],
+        shards: &mut Shards,
+        bytes_max: u64,
+        now: Nanos,
+    ) {
+        let replica = shards.replica_mut(id.shard);
+        replica.changes.extend(changes, |bytes| {
+            self.chunks.push_back((id, bytes));
+            self.chunk_bytes += bytes;
+        });
+        // A replica whose watchers get events applies its puts at once, as after a read.
+        if replica.watchers.on_changes(changes) || replica.watchers.are_ready() {
+            replica.apply.read_at = Some(now);
+        }
+        while u64_of(self.chunk_bytes) > bytes_max
+            && let Some((id, bytes)) = self.chunks.pop_front()
+        {
+            self.chunk_bytes -= bytes;
+            shards.current_mut(id).into_iter().for_each(|replica| replica.changes.drop_chunk());
+        }
     }
 
     /// Keeps the messages of a batch that a current replica has applied, and answers its polls.
@@ -227,6 +317,20 @@ impl Polls {
     }
 }
 
+/// Checks that this leader can continue the feed of the shard whose first slot is `slot`, after a mark.
+fn check_watch(replica: &Replica, slot: u16, space: Space, after: Option<Mark>) -> Result<(), Refusal> {
+    let why = match after {
+        _ if space == Space::Library => return Err(malformed()),
+        _ if replica.slots.is_none_or(|slots| slots.first != slot) => SPLITTING,
+        // This leader may be deposed.
+        Some(mark) if mark.index > replica.raft.last_index().0 => {
+            "the position lies beyond the log of the shard"
+        }
+        _ => return Ok(()),
+    };
+    Err(Refusal::Unavailable { why: why.to_owned() })
+}
+
 /// Returns the stored keys that a program watches, with their versions. A waiter does not care what an absent key held
 /// meanwhile.
 fn seen_keys(program: &Program) -> Vec<(Bytes, u64)> {
@@ -252,8 +356,8 @@ fn number(text: &[u8]) -> Result<u64, Refusal> {
 
 fn malformed() -> Refusal {
     invalid(
-        "expected 'RINGKV.WAIT since_us max_ms one|all|group:N' with watched keys, or 'RINGKV.MESSAGES after max_ms \
-         [partial]', as the only command of a read"
+        "expected 'RINGKV.WAIT since_us max_ms one|all|group:N' with watched keys, 'RINGKV.MESSAGES after max_ms \
+         [partial]', or 'RINGKV.CHANGES key options index skip max_ms bytes', as the only command of a read"
             .to_owned(),
     )
 }

@@ -1,25 +1,27 @@
 //! Admission of programs: their directives, commands, keys and size, and the way that each takes from here.
 
 use bytes::{Bytes, BytesMut};
+use net::keys::{self, list::List};
+use net::map::SlotRange;
 use net::protocol::{
     Access, Op, Oversize, Program, ProgramCommand, Refusal, Request, Watched, WriteConsistency,
 };
 
 use super::condition::adds_data;
 use super::polls::is_long_poll;
-use super::replica::{Change, Query};
+use super::replica::{Change, Query, Scan};
 use super::requests::{check_session, len64};
 use super::{Core, CoreConfig, Origin};
 use crate::cluster::level::{self, Level};
 use crate::convert::SEVERAL_SHARDS;
 use crate::host::command_memory;
-use crate::machine::StampedLimits;
 use crate::machine::command::request_bytes;
 use crate::machine::directive::{self, Space};
 use crate::machine::early::{self, Reduced};
-use crate::machine::names::FLUSH;
+use crate::machine::names::{FLUSH, LIST};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
+use crate::machine::{LISTED_SLOTS_MAX, StampedLimits};
 use crate::width::usize_of;
 
 /// Number of arguments up to which the executor runs a program itself; a longer one runs on a reader thread.
@@ -62,6 +64,10 @@ impl Core {
         let is_light = self.check_program(request.shard, program, may_write)?;
         match access {
             _ if is_long_poll(&request.op) => self.hold(origin, request, program),
+            Access::Read(consistency) if keys::arguments(program, LIST).is_some() => {
+                let query = list_query(program, self.slots(request.shard)?)?;
+                self.read(origin, request, query, consistency)
+            }
             Access::Write(_) if early::is_in(program) => {
                 // The waiting puts come before this entry, and may write the keys of its reads.
                 self.propose_waiting(request.shard);
@@ -270,6 +276,26 @@ impl Checks<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the query for a checked program that ends with `RINGKV.LIST`, in a shard with the slots `own`.
+fn list_query(program: &Program, own: SlotRange) -> Result<Query, Refusal> {
+    let (space, commands) = (Space::of(program), directive::split(program).1);
+    let list = keys::arguments(program, LIST).and_then(List::decode);
+    let mut list = list.filter(|_| commands.len() == 1 && space != Space::Library).ok_or_else(|| {
+        invalid(format!(
+            "expected '{LIST} from to first last resume limit bytes options' as the only command"
+        ))
+    })?;
+    let (namespace, first) = (commands[0].namespace, list.slots.first);
+    let fixed = space.fixed_slot(namespace);
+    if fixed.is_none() && first != program.slot {
+        return Err(invalid(format!("the slot of the program must be the first one of {LIST}")));
+    }
+    list.slots.last =
+        list.slots.last.min(first + LISTED_SLOTS_MAX - 1).min(fixed.map_or(own.last, |_| u16::MAX));
+    let slots = fixed.map_or(list.slots, |slot| (slot, slot).into());
+    Ok(Query::Scan { namespace, slots, limit: list.limit, scan: Box::new(Scan::List(space, list)) })
 }
 
 /// True if a program removes all keys of a database from its shard.

@@ -27,6 +27,7 @@ mod backlog;
 mod backup;
 mod bundle;
 mod catch_up;
+mod changes;
 mod clock;
 mod cold;
 mod describe;
@@ -52,6 +53,7 @@ mod split;
 mod start;
 mod view;
 mod waiters;
+mod watchers;
 mod writes;
 
 pub(crate) use apply::LargeValues;
@@ -61,6 +63,7 @@ pub use backlog::APPLY_LONG;
 pub(crate) use backlog::Load;
 pub(crate) use bundle::WaitingPut;
 pub(crate) use catch_up::Advance;
+pub(crate) use changes::Wanted;
 pub use clock::{Clock, signed};
 pub use describe::ShardStatus;
 pub use digest::{Digest, DigestTask};
@@ -81,6 +84,7 @@ pub(crate) use view::position::PageStart;
 pub use view::position::{Export, Position, opening};
 pub use waiters::Waiter;
 pub(crate) use waiters::Wants;
+pub(crate) use watchers::Watcher;
 pub(crate) use writes::Admit;
 pub use writes::{Change, is_unbounded};
 
@@ -138,6 +142,8 @@ pub struct Replica {
     pub digests: Digests,
     pub waiters: Waiters,
     pub messages: Messages,
+    pub(crate) changes: changes::ChangeLog,
+    pub(crate) watchers: watchers::Watchers,
     garbage: Garbage,
     backup: backup::Backup,
     pub(crate) healing: healing::Healing,
@@ -193,7 +199,7 @@ impl Replica {
 
     /// Returns the memory of the requests that this leader holds: see `core::polls`.
     pub fn held_bytes(&self) -> u64 {
-        self.waiters.bytes() + self.messages.poll_bytes()
+        self.waiters.bytes() + self.messages.poll_bytes() + self.watchers.bytes()
     }
 
     /// Answers the requests that it holds, so that their senders turn to the next leader.
@@ -205,6 +211,7 @@ impl Replica {
                 false => self.not_leader(epoch),
             };
             self.messages.refuse_polls(&refusal, outputs);
+            self.watchers.release(self.raft.applied().0, &refusal, outputs);
         }
     }
 

@@ -223,6 +223,8 @@ impl Core {
         // Reads that find an expired value propose an entry.
         let has_more = replica.has_confirmed_reads()
             && (replica.serve_reads(clock, &mut self.outputs) || replica.raft.has_ready());
+        let has_more =
+            (replica.watchers.are_ready() && replica.serve_watchers(clock, &mut self.outputs)) || has_more;
         self.pass_outputs();
         has_more
     }

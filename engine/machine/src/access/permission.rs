@@ -6,13 +6,16 @@
 use std::fmt;
 
 use bytes::Bytes;
+use net::keys::Range;
+use net::keys::changes::Poll;
+use net::keys::list::List;
 use net::protocol::{AddedOp, AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
 
 use super::rules::{KeyUse, User};
 use crate::cluster::backup;
 use crate::cluster::settings::Assignment;
 use crate::machine::directive;
-use crate::machine::names::OVERVIEW;
+use crate::machine::names::{CHANGES, LIST, OVERVIEW};
 use crate::machine::redis::glob;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 
@@ -278,6 +281,22 @@ impl User {
         self.check_database(database)
     }
 
+    /// Checks a listing or a watch: like a `get` for one key, otherwise like a scan.
+    #[doc(hidden)] // Internal.
+    pub fn check_range(&self, database: u8, range: &Range, with_values: bool) -> Checked {
+        match range.is_one_key() {
+            true => self.check_key("get", database, &range.from, KeyUse::READ),
+            false => self.check_scan(database, range.prefix(), with_values),
+        }
+    }
+
+    /// Checks the deletion of all keys of a range.
+    #[doc(hidden)] // Internal.
+    pub fn check_deletion(&self, database: u8, range: &Range) -> Checked {
+        self.check_range(database, range, false)?;
+        self.check("del").and_then(|()| self.check_prefix(range.prefix(), KeyUse::WRITE))
+    }
+
     /// A backup shows all keys, functions and users. `+@all` includes its permission, and must not open these.
     fn check_backup(&self) -> Checked {
         [BACKUP, "acl|list", "function|dump"].into_iter().try_for_each(|name| self.check(name))?;
@@ -313,6 +332,19 @@ impl User {
             self.check_key("watch", watched.namespace, &watched.key, KeyUse::NONE)?;
         }
         commands.iter().try_for_each(|command| {
+            match command.args.split_first() {
+                Some((name, args)) if name == LIST => {
+                    let list = List::decode(args).ok_or(Denial::Command("(invalid)"))?;
+                    return self.check_range(command.namespace, &list.range, list.has_values);
+                }
+                Some((name, args)) if name == CHANGES => {
+                    let poll = Poll::decode(args)
+                        .filter(|it| !it.filter.has_notifications || self.is_unrestricted());
+                    let filter = poll.ok_or(Denial::Command("(invalid)"))?.filter;
+                    return self.check_range(command.namespace, &filter.range(), filter.has_values);
+                }
+                _ => {}
+            }
             let spec = command.args.first().and_then(|name| table::lookup(name)?.leaf(&command.args).ok());
             let spec = spec.filter(|spec| spec.check_arity(command.args.len()));
             let spec = spec.ok_or(Denial::Command("(invalid)"))?;

@@ -16,12 +16,13 @@ use raft::mutation::AddedMutation;
 
 use super::backup;
 use super::level::{self, Level};
+use super::notifications::Flags;
 use super::placement::copies;
 use super::topology::{ChangeError, ChangeKind};
 use crate::width::usize_of;
 
 const PREFIX: char = ':';
-const OFF: &str = "off";
+pub const OFF: &str = "off";
 /// Limit on the length of a value.
 const VALUE_BYTES_MAX: usize = 256;
 
@@ -73,7 +74,17 @@ pub const SPLIT_INTERVAL: Setting = Setting {
     parse: nanoseconds,
 };
 
-pub const ALL: [&Setting; 3] = [&REMOVE_AFTER, &SPLIT_BYTES, &SPLIT_INTERVAL];
+/// The bits of [`Flags`].
+pub const NOTIFICATIONS: Setting = Setting {
+    name: "notify-keyspace-events",
+    about: "the keyspace notifications of Redis, in its letters",
+    default: OFF,
+    least: "",
+    level: level::WATCH,
+    parse: |text| Flags::parse(text).map(|flags| flags.0),
+};
+
+pub const ALL: [&Setting; 4] = [&REMOVE_AFTER, &SPLIT_BYTES, &SPLIT_INTERVAL, &NOTIFICATIONS];
 
 fn nanoseconds(text: &str) -> Result<u64, String> {
     let time = notation::duration(text, Duration::from_secs(1))?;
@@ -260,7 +271,7 @@ mod tests {
     #[test]
     fn setting_at_its_default_has_no_entry() {
         let mut map = map();
-        assert_eq!(ALL.map(|setting| setting.get(&map)), [None, None, Some(600_000_000_000)]);
+        assert_eq!(ALL.map(|setting| setting.get(&map)), [None, None, Some(600_000_000_000), None]);
         assert_eq!(assign(&mut map, &Assignment::new("split-bytes", "32GiB")), Ok(true));
         assert_eq!(assign(&mut map, &Assignment::new("split-bytes", " 32GiB")), Ok(false));
         assert_eq!((SPLIT_BYTES.get(&map), SPLIT_BYTES.text(&map)), (Some(32 << 30), "32GiB"));

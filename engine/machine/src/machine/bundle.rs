@@ -12,6 +12,9 @@ use super::session::Admission;
 use super::{ApplyError, Machine, MachineEntry, MutationOutcome, Outcome};
 use crate::store::Write;
 
+/// The usual size of a change.
+const CHANGE_BYTES: usize = 64;
+
 /// Returns the bundle in an entry; `None` for other entries.
 pub(super) fn bundle_in(entry: &MachineEntry) -> Result<Option<Bundle<'_>>, ApplyError> {
     let bundle = (entry.kind == EntryKind::Normal).then(|| decode_bundle(&entry.payload)).flatten();
@@ -31,6 +34,7 @@ impl Machine {
         let index = entry.index;
         self.begin_command(overlay, index, bundle.version, bundle.time_ms, bundle.level)?;
         overlay.begin_command();
+        self.report.changes.bytes.reserve(bundle.puts().len() * CHANGE_BYTES);
         overlay.reserve(bundle.puts().len());
         sources.reserve(&entry.payload, bundle.puts().len());
         let (place, mut before) = (sources.place_of(entry), Checksum::UNKNOWN);
@@ -42,6 +46,7 @@ impl Machine {
                 std::mem::swap(&mut put.checksum, &mut before);
             }
             let outcome = self.admit_put(index, &put).unwrap_or_else(|| {
+                self.report.changes.add_put(put.key.as_bytes(), put.record);
                 let (key, value) = (put.key.as_bytes(), put.record.as_bytes());
                 self.expiries.note(key, put.record.expiry_ms(), self.clock.ms);
                 sources.add_bundled(&entry.payload, place, overlay.writes().len(), value, put.checksum);

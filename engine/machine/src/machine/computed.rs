@@ -2,7 +2,7 @@
 //! reads the keys. They exist from feature level 7 on.
 //!
 //! ```text
-//! RINGKV.COMPUTED replies
+//! RINGKV.COMPUTED replies notifications         for each: the number of its record as u16, little-endian, and its code
 //! RINGKV.RECORD stored-key header data          for each changed key
 //! ```
 //!
@@ -13,11 +13,13 @@ use bumpalo::Bump;
 use bytes::Bytes;
 use net::protocol::{Program, ProgramCommand};
 
+use super::changes::Effect;
 use super::command::{self, Body, Lengths, Record, StoredKey, StoredKeyBuf};
 use super::directive::{self, COMPUTED, EARLY, ONE_SHARD, SESSION, Space};
 use super::keys::{Keys, Source, Stop, Terms};
 use super::names::{BATCH, RECORD};
 use super::overlay::Overlay;
+use super::redis::Event;
 use super::redis::table::{self, CommandFlags, CommandSpec};
 use super::{Machine, Outcome, ReadError, Replies, early};
 use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine};
@@ -86,7 +88,13 @@ pub fn compute(engine: &dyn StorageEngine, terms: Terms, program: &Program) -> O
         return None;
     }
     let session = directives.iter().filter(|it| it.args[0] == SESSION).cloned();
-    let mut commands = Vec::from_iter(session.chain([directive::new(COMPUTED, [replies.finish()])]));
+    let (changed, mut events) = (Vec::from_iter(changes.keys.keys()), Vec::new());
+    for (key, event) in &changes.events {
+        events.extend(u16::try_from(changed.binary_search(&key).ok()?).ok()?.to_le_bytes());
+        events.push(event.code());
+    }
+    let mut commands =
+        Vec::from_iter(session.chain([directive::new(COMPUTED, [replies.finish(), events.into()])]));
     for (key, change) in changes.keys {
         // `ringkv recover` may remove a damaged body before it replays the log. The entry would bring its head back.
         let value = change.value.filter(|it| change.removed.is_none() && it.body_id().is_none())?;
@@ -150,11 +158,12 @@ impl Machine {
         arena: &'a Bump,
         program: &command::Program<'_>,
     ) -> Result<Outcome, ReadError> {
-        let (mut replies, mut records) = (None, Vec::new());
+        let (mut replies, mut events, mut records) = (None, &[][..], Vec::new());
         for (_, args) in program.commands() {
             match args[..] {
                 // The session must not keep the whole entry alive.
                 [_, all] => replies = Some(Bytes::copy_from_slice(all)),
+                [_, all, codes] => (replies, events) = (Some(Bytes::copy_from_slice(all)), codes),
                 [_, key, header, data] => {
                     let record = arena.alloc_slice_fill_copy(header.len() + data.len(), 0);
                     record[..header.len()].copy_from_slice(header);
@@ -168,7 +177,18 @@ impl Machine {
             return Ok(Outcome::WrongShard);
         }
         overlay.begin_command();
-        records.into_iter().for_each(|(key, record)| self.put(overlay, key, record));
+        let event = |&[low, high, code]: &[u8; 3]| {
+            Some((
+                records.get(usize::from(u16::from_le_bytes([low, high])))?.0.as_bytes(),
+                Event::of_code(code)?,
+            ))
+        };
+        let effects = records.iter().map(|(key, record)| (key.as_bytes(), Effect::Put(record.redis_kind())));
+        self.report.changes.add_program(effects, events.as_chunks().0.iter().filter_map(event));
+        for (key, record) in records {
+            self.expiries.note_fields(key.as_bytes(), record.redis_kind(), record.value());
+            self.store(overlay, key, record);
+        }
         Ok(Outcome::Executed(replies))
     }
 }

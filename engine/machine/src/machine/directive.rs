@@ -23,7 +23,7 @@ pub const LIBRARY: &[u8] = b"RINGKV.LIBRARY";
 /// `RINGKV.EARLY [basis]`: the program has the early reads of a batch, or is that batch. Only nodes may send it, from
 /// level 7 on. It never enters the log.
 pub const EARLY: &[u8] = b"RINGKV.EARLY";
-/// `RINGKV.COMPUTED replies`: the program has the results of one that the leader has executed (`computed.rs`). Only a leader
+/// `RINGKV.COMPUTED replies notifications`: the program has the results of one that the leader has executed (`computed.rs`). Only a leader
 /// adds it, from level 7 on.
 pub const COMPUTED: &[u8] = b"RINGKV.COMPUTED";
 

@@ -5,7 +5,7 @@
 //! be removed:
 //!
 //! ```text
-//! due record = meta tag | 'e' | due_ms u64 big-endian | stored key        (no value)
+//! due record = meta tag | 'e' | due_ms u64 big-endian | stored key  =  nothing, or if it is early: log2 of its step in ms, u8
 //! ```
 //!
 //! The machine sweeps at regular intervals of [writes](writes_in), and at removal entries
@@ -14,27 +14,30 @@
 //! its key if that value has expired. A value written later has a due record of its own. Commands cannot
 //! observe the removal, because they treat an expired value like a missing one.
 //!
-//! Due times are rounded up by at most an eighth of the time to live at the write. So a key that is often
+//! Due times are rounded by at most an eighth of the time to live at the write. So a key that is often
 //! rewritten with the same time to live has at most some twenty due records, not one per write, and no read
-//! is needed to write one.
+//! is needed to write one. They are rounded up, but from level 7 on down if that would take a second or more. The sweep
+//! replaces such an *early* record with one for the exact time. A hash also has a due record for its first field that expires.
 //!
 //! Invariants:
-//! - Each stored value with an expiry has a due record at or after its expiry. Values written before due
-//!   records existed are exempt.
+//! - Each stored value with an expiry has a due record at or after its expiry, or an early one whose step contains it.
+//!   Values written before due records existed are exempt.
 //! - `next_ms` is the lowest due time in the engine and in `pending`.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 use raft::EntryKind;
 
 use super::command::{self, META_TAG, Record};
+use super::garbage::stored;
 use super::look_ahead::{Fetched, WINDOW_KEYS_MAX, if_short};
 use super::overlay::Overlay;
-use super::redis::BodyId;
+use super::redis::{self, BodyId, Kind};
 use super::{ApplyError, MachineEntry, puts_in};
 use crate::cluster::level;
-use crate::store::{Need, StorageEngine, StoreError};
+use crate::store::{Need, StorageEngine, StoreError, Write};
 use crate::width::u64_of;
 
 /// Limit on the due records of one sweep; two per write before a large entry. Each may cost a disk read on the apply thread.
@@ -47,6 +50,8 @@ const KIND: u8 = b'e';
 const PREFIX_BYTES: usize = 10;
 /// Due times are rounded up to a multiple of about the time to live shifted right by this.
 const ROUNDING_BITS: u32 = 3;
+/// The least step of an early record, as a power of two.
+const EARLY_BITS_MIN: u8 = 10;
 
 /// The due records of a machine.
 #[derive(Debug)]
@@ -56,21 +61,36 @@ pub(super) struct Expiries {
     /// No due record lies below this key. Sweeps start here, because an engine is slow at skipping many
     /// deleted keys.
     lowest: Vec<u8>,
-    /// Due records of the current batch, as ranges of `keys`.
-    pending: Vec<Range<usize>>,
+    /// True while the entries have early records. Each entry that writes a value sets it.
+    pub(super) is_punctual: bool,
+    /// Due records of the current batch: a range of `keys`, and the value of an early one.
+    pending: Vec<(Range<usize>, Option<u8>)>,
     keys: Vec<u8>,
     /// See [`Self::excess`]; `None` if the last sweep has left nothing. Not part of the state.
     excess: Option<u64>,
 }
 
-/// A key that a sweep removes.
+/// A key that a sweep has found.
 #[derive(Debug)]
 pub(super) struct Swept {
     pub(super) key: Bytes,
-    /// The version of an expired value; `None` for a due record.
-    pub(super) version: Option<u64>,
-    /// The body of an expired collection.
-    pub(super) body: Option<BodyId>,
+    pub(super) due: Due,
+}
+
+/// What a sweep removes.
+#[derive(Debug)]
+pub(super) enum Due {
+    Record,
+    /// An expired value, and the body of a collection. It `is_repeated` if another due record has found it too.
+    Value {
+        version: u64,
+        body: Option<BodyId>,
+        is_repeated: bool,
+    },
+    /// The fields of a hash that have expired at this time.
+    Fields {
+        clock_ms: u64,
+    },
 }
 
 /// State between two commands, for [`Expiries::undo`].
@@ -91,7 +111,7 @@ impl Expiries {
         // A truncated record lacks the last zeros of its time, and sorts before the whole prefix.
         let mut lowest = prefix(next_ms).to_vec();
         while lowest.pop_if(|byte| *byte == 0).is_some() {}
-        Self { next_ms, lowest, pending: Vec::new(), keys: Vec::new(), excess: None }
+        Self { next_ms, lowest, is_punctual: false, pending: Vec::new(), keys: Vec::new(), excess: None }
     }
 
     /// The next due time; `u64::MAX` for never.
@@ -115,9 +135,24 @@ impl Expiries {
         if expiry_ms == 0 {
             return;
         }
+        match step_bits(expiry_ms, clock_ms) {
+            bits @ EARLY_BITS_MIN.. if self.is_punctual => {
+                self.add(key, expiry_ms >> bits << bits, Some(bits))
+            }
+            _ => self.add(key, due_ms(expiry_ms, clock_ms), None),
+        }
+    }
+
+    /// Adds the due record for the fields of a collection that is being written. Call it before [`Self::note`], whose record
+    /// must win if both have the same time.
+    pub(super) fn note_fields(&mut self, key: &[u8], kind: Kind, head: &[u8]) {
+        if let Some(expiry_ms) = field_expiry(kind, head) {
+            self.add(key, expiry_ms, None);
+        }
+    }
+
+    fn add(&mut self, key: &[u8], due_ms: u64, bits: Option<u8>) {
         let start = self.keys.len();
-        let due_ms = due_ms(expiry_ms, clock_ms);
-        assert!(due_ms >= expiry_ms, "a sweep would drop the record and keep the value");
         self.next_ms = self.next_ms.min(due_ms);
         self.keys.extend_from_slice(&prefix(due_ms));
         self.keys.extend_from_slice(key);
@@ -126,12 +161,11 @@ impl Expiries {
             self.lowest.clear();
             self.lowest.extend_from_slice(record);
         }
-        self.pending.push(start..self.keys.len());
+        self.pending.push((start..self.keys.len(), bits));
     }
 
-    /// Removes all due records, because no value is left. Nothing may be pending.
+    /// Removes all due records, because no value is left.
     pub(super) fn clear(&mut self, overlay: &mut Overlay<'_>) {
-        assert!(self.pending.is_empty(), "a flush is alone in its run");
         overlay.push_range(&[META_TAG, KIND], &[META_TAG, KIND + 1]);
         *self = Self::starting_at(u64::MAX);
     }
@@ -143,18 +177,20 @@ impl Expiries {
 
     /// Drops the due records noted since `mark`.
     pub(super) fn undo(&mut self, mark: Mark) {
-        if let Some(first) = self.pending.get(mark.pending) {
+        if let Some((first, _)) = self.pending.get(mark.pending) {
             self.keys.truncate(first.start);
             self.pending.truncate(mark.pending);
         }
         self.next_ms = mark.next_ms;
-        let last = self.pending.last().map(|range| due_of(&self.keys[range.clone()]));
+        let last = self.pending.last().map(|(range, _)| due_of(&self.keys[range.clone()]));
         assert!(last.is_none_or(|due_ms| due_ms >= self.next_ms), "no record is due before `next_ms`");
     }
 
     /// The due records to write with the current batch.
-    pub(super) fn pending(&self) -> impl Iterator<Item = &[u8]> {
-        self.pending.iter().map(|range| &self.keys[range.clone()])
+    pub(super) fn pending(&self) -> impl Iterator<Item = Write<'_>> {
+        self.pending
+            .iter()
+            .map(|(range, bits)| Write::Put { key: &self.keys[range.clone()], value: bits.as_slice() })
     }
 
     /// Clears the pending records after the batch was written.
@@ -179,29 +215,47 @@ impl Expiries {
     ) -> Result<Vec<Swept>, ApplyError> {
         assert!(self.pending.is_empty(), "a sweep sees what is written only");
         let end = prefix(clock_ms.saturating_add(1));
-        let page = engine.scan(&self.lowest, &end, SWEPT_MAX.max(2 * writes), SWEPT_BYTES_MAX)?;
+        let mut page = engine.scan(&self.lowest, &end, SWEPT_MAX.max(2 * writes), SWEPT_BYTES_MAX)?;
+        // A value with an early record needs two.
+        let early = page.items.iter().filter(|(_, bits)| !bits.is_empty()).count();
+        if let Some((last, _)) = page.items.last().filter(|_| page.more && early > 0) {
+            let further = engine.scan(&net::keys::after(last), &end, early, SWEPT_BYTES_MAX)?;
+            page.items.extend(further.items);
+            page.more = further.more;
+        }
         self.excess = page.more.then(|| self.excess().saturating_sub(u64_of(page.items.len())));
-        let mut keys = Vec::with_capacity(2 * page.items.len());
+        let (mut keys, mut exact) = (Vec::with_capacity(2 * page.items.len()), Vec::new());
         let key_in = |due: &Bytes| due.slice(PREFIX_BYTES.min(due.len())..);
-        let mut fetched = Fetched::default();
-        for (position, (due, _)) in page.items.iter().enumerate() {
+        let (mut fetched, mut expired) = (Fetched::default(), BTreeSet::new());
+        for (position, (due, bits)) in page.items.iter().enumerate() {
             if position.is_multiple_of(WINDOW_KEYS_MAX) {
                 let window = page.items[position..].iter().take(WINDOW_KEYS_MAX);
                 fetched.read(engine, window.filter_map(|(due, _)| if_short(&key_in(due), Need::Start)));
             }
             let key = key_in(due);
-            let value = match fetched.header(engine, &key) {
+            let value = match read(&mut fetched, engine, &key, clock_ms) {
                 Err(StoreError::Corrupt { .. }) if gives_up => None,
-                value => value?.0,
+                value => value?,
             };
             if let Some(value) = value {
                 let record =
                     Record::parse(&value).map_err(|source| ApplyError::StoredRecord { index, source })?;
+                let is_in_step =
+                    |bits: &u8| (record.expiry_ms() ^ due_of(due)).unbounded_shr((*bits).into()) == 0;
                 if !record.is_visible(clock_ms) {
-                    keys.push(Swept { key, version: Some(record.version()), body: record.body_id() });
+                    let (version, body, is_repeated) =
+                        (record.version(), record.body_id(), !expired.insert(key.clone()));
+                    keys.push(Swept { key, due: Due::Value { version, body, is_repeated } });
+                } else {
+                    exact.extend(
+                        bits.first().filter(|it| is_in_step(it)).map(|_| (key.clone(), record.expiry_ms())),
+                    );
+                    if field_expiry(record.redis_kind(), record.value()).is_some_and(|it| it <= clock_ms) {
+                        keys.push(Swept { key, due: Due::Fields { clock_ms } });
+                    }
                 }
             }
-            keys.push(Swept { key: due.clone(), version: None, body: None });
+            keys.push(Swept { key: due.clone(), due: Due::Record });
         }
         self.lowest.clear();
         self.next_ms = match page.items.last() {
@@ -214,8 +268,30 @@ impl Expiries {
                 first_due(engine, &end)?
             }
         };
+        exact.into_iter().for_each(|(key, expiry_ms)| self.add(&key, expiry_ms, None));
         Ok(keys)
     }
+}
+
+/// Returns the header of a value, or the whole head of a hash that is visible.
+fn read(
+    fetched: &mut Fetched<'_>,
+    engine: &dyn StorageEngine,
+    key: &[u8],
+    clock_ms: u64,
+) -> Result<Option<Bytes>, StoreError> {
+    let is_hash = |header: &[u8]| {
+        Record::parse(header).is_ok_and(|it| it.redis_kind() == Kind::Hash && it.is_visible(clock_ms))
+    };
+    match fetched.header(engine, key)? {
+        (Some(header), Some(_)) if is_hash(&header) => stored(engine, key),
+        (header, _) => Ok(header),
+    }
+}
+
+/// Returns the time at which the first field of a hash expires.
+pub(super) fn field_expiry(kind: Kind, head: &[u8]) -> Option<u64> {
+    (kind == Kind::Hash).then(|| redis::head::field_expiry_in(head)).filter(|expiry_ms| *expiry_ms != 0)
 }
 
 /// Returns the number of writes that an entry counts as, so that values are removed faster than they are written: its
@@ -245,9 +321,18 @@ fn first_due(engine: &dyn StorageEngine, from: &[u8]) -> Result<u64, StoreError>
 
 /// Returns the time at which a value that expires at `expiry_ms` may be removed: the expiry, rounded up.
 fn due_ms(expiry_ms: u64, clock_ms: u64) -> u64 {
-    let left = expiry_ms.saturating_sub(clock_ms);
-    let step = left.checked_ilog2().map_or(1, |bits| 1_u64 << bits.saturating_sub(ROUNDING_BITS));
+    let step = 1 << step_bits(expiry_ms, clock_ms);
     expiry_ms.div_ceil(step).saturating_mul(step)
+}
+
+/// Returns a time before which no record of such a value is due.
+pub(super) fn earliest_due_ms(expiry_ms: u64, clock_ms: u64) -> u64 {
+    expiry_ms.saturating_sub((1 << step_bits(expiry_ms, clock_ms)) - 1)
+}
+
+fn step_bits(expiry_ms: u64, clock_ms: u64) -> u8 {
+    let bits = expiry_ms.saturating_sub(clock_ms).checked_ilog2().unwrap_or(0).saturating_sub(ROUNDING_BITS);
+    u8::try_from(bits).expect("below 64")
 }
 
 fn prefix(due_ms: u64) -> [u8; PREFIX_BYTES] {

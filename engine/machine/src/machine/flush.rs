@@ -13,6 +13,7 @@ use bumpalo::Bump;
 use net::map::SlotRange;
 use raft::mutation::AddedMutation;
 
+use super::changes::Effect;
 use super::command::{HEADS_RANGE, OWNER_TAG, Program, namespace_range, slot_range_end, slot_range_start};
 use super::directive::Space;
 use super::names::FLUSH;
@@ -77,6 +78,7 @@ impl Machine {
             self.expiries.clear(overlay);
         }
         self.report.has_flushed = true;
+        self.report.changes.add(Effect::Flush, None, &start);
         Ok(Outcome::Executed(Some(format!(":{}\r\n", own.last).into())))
     }
 }

@@ -59,7 +59,7 @@ impl Machine {
         let (mut rest, mut run_max) = (entries, usize::MAX);
         while !rest.is_empty() && error.is_none() {
             let before = (self.applied, self.clock, self.domain, self.report.expired);
-            let changes = self.topology_changes.len();
+            let (changes, listed) = (self.topology_changes.len(), self.report.changes.bytes.len());
             let (written, run) = (self.report.written.len(), &rest[..rest.len().min(run_max)]);
             let mut apply = |run: &[MachineEntry]| self.apply_next(run, places, &mut outcomes);
             let result = match &mut guard {
@@ -72,6 +72,7 @@ impl Machine {
                     (self.applied, self.clock, self.domain, self.report.expired) = before;
                     self.topology_changes.truncate(changes);
                     self.report.written.truncate(written);
+                    self.report.changes.bytes.truncate(listed);
                     self.report.messages.retain(|(index, _)| *index <= self.applied.index);
                     outcomes.outcomes.retain(|(index, _)| *index <= self.applied.index);
                     // Nothing of the run was written. Its entries are applied one by one, up to the one that fails.

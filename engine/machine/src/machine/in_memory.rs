@@ -4,6 +4,7 @@ use raft::EntryKind;
 
 use super::bundle::bundle_in;
 use super::command::{Op, decode};
+use super::expiry::earliest_due_ms;
 use super::{Machine, MachineEntry};
 
 impl Machine {
@@ -15,7 +16,8 @@ impl Machine {
                 clock_ms = clock_ms.max(bundle.time_ms);
                 let expiries =
                     bundle.puts().map(|put| put.record.expiry_ms()).filter(|expiry_ms| *expiry_ms != 0);
-                due_ms = expiries.fold(due_ms, u64::min);
+                due_ms =
+                    expiries.map(|expiry_ms| earliest_due_ms(expiry_ms, clock_ms)).fold(due_ms, u64::min);
                 continue;
             }
             let command = decode(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Normal);
@@ -24,7 +26,7 @@ impl Machine {
             for op in command.ops() {
                 let Op::Put { record, .. } = op else { return false };
                 if record.expiry_ms() != 0 {
-                    due_ms = due_ms.min(record.expiry_ms());
+                    due_ms = due_ms.min(earliest_due_ms(record.expiry_ms(), clock_ms));
                 }
             }
         }

@@ -549,6 +549,15 @@ impl<S: Source> Keyspace for Keys<S> {
         if self.budget.work(bytes) { Ok(()) } else { Err(Halt::WorksTooMuch) }
     }
 
+    fn notify(&mut self, namespace: u8, key: &[u8], event: redis::Event) {
+        let key = StoredKeyBuf::in_space(self.terms.space, namespace, key);
+        self.changes.events.push((Key::from_slice(key.as_bytes()), event));
+    }
+
+    fn has_expired(&mut self, expiry_ms: u64) -> Result<bool, Self::Error> {
+        self.source.has_expired(expiry_ms, self.terms.now_ms).map_err(Halt::Failed)
+    }
+
     fn now_ms(&self) -> u64 {
         self.terms.now_ms
     }

@@ -25,6 +25,7 @@ impl Machine {
         // Allocates only if several outcomes are wanted.
         let mut outcomes = SmallVec::<[MutationOutcome; 1]>::with_capacity(if wanted { count } else { 0 });
         let (mark, garbage) = (self.expiries.mark(), self.report.garbage.len());
+        let changes = self.report.changes.bytes.len();
         overlay.begin_command();
         for (at, op) in ops.enumerate() {
             let outcome = match op {
@@ -41,6 +42,9 @@ impl Machine {
                 overlay.undo_command();
                 self.expiries.undo(mark);
                 self.report.garbage.truncate(garbage);
+                if !AddedMutation::UndoneCommandNotifies.is_active() {
+                    self.report.changes.bytes.truncate(changes);
+                }
                 return Ok(wanted.then(|| Outcome::refused(count, at, outcome)));
             }
             if wanted {
@@ -53,7 +57,12 @@ impl Machine {
         }))
     }
 
-    pub(super) fn put<'a>(&mut self, overlay: &mut Overlay<'a>, key: StoredKey<'a>, record: Record<'a>) {
+    fn put<'a>(&mut self, overlay: &mut Overlay<'a>, key: StoredKey<'a>, record: Record<'a>) {
+        self.report.changes.add_put(key.as_bytes(), record);
+        self.store(overlay, key, record);
+    }
+
+    pub(super) fn store<'a>(&mut self, overlay: &mut Overlay<'a>, key: StoredKey<'a>, record: Record<'a>) {
         self.expiries.note(key.as_bytes(), record.expiry_ms(), self.clock.ms);
         overlay.push(Write::Put { key: key.as_bytes(), value: record.as_bytes() });
     }
@@ -71,6 +80,7 @@ impl Machine {
         let write = Write::Delete { key: key.as_bytes() };
         if !wanted && !self.removals.is_recording() {
             overlay.push(write);
+            self.report.changes.add_removal(key.as_bytes(), true);
             return Ok(MutationOutcome::Deleted { existed: false });
         }
         let existed = match self.current(overlay, key, false) {
@@ -80,7 +90,7 @@ impl Machine {
                 true
             }
             Err(error) => return Err(error.into()),
-            Ok(None) => false,
+            Ok(None) => return Ok(MutationOutcome::Deleted { existed: false }),
             Ok(Some(current)) => {
                 let record = current.record(index)?;
                 self.removals.note(self.engine.as_ref(), overlay, arena, key.as_bytes(), record.version())?;
@@ -89,6 +99,7 @@ impl Machine {
                 record.is_visible(self.clock.ms)
             }
         };
+        self.report.changes.add_removal(key.as_bytes(), existed);
         Ok(MutationOutcome::Deleted { existed })
     }
 
@@ -124,6 +135,7 @@ impl Machine {
             Some(record) => self.put(overlay, key, record),
             None => {
                 if let Some(old) = record {
+                    self.report.changes.add_removal(key.as_bytes(), visible.is_some());
                     self.removals.note(
                         self.engine.as_ref(),
                         overlay,

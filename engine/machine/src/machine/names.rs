@@ -13,6 +13,8 @@ pub const XRESTORE: &str = "RINGKV.XRESTORE";
 pub const LAST_ID: &str = "RINGKV.LASTID";
 pub const GROUP: &str = "RINGKV.GROUP";
 
+/// Only sweeps run it.
+pub const PURGE: &str = "RINGKV.PURGE";
 /// A result of a [computed](super::computed) program. Only entries have it.
 pub const RECORD: &str = "RINGKV.RECORD";
 
@@ -22,6 +24,8 @@ pub const KEYSPACE: &str = "RINGKV.KEYSPACE";
 pub const FLUSH: &str = "RINGKV.FLUSH";
 pub const WAIT: &str = "RINGKV.WAIT";
 pub const MESSAGES: &str = "RINGKV.MESSAGES";
+pub use net::keys::changes::CHANGES;
+pub use net::keys::list::LIST;
 
 // Requests between nodes. The port of the binary protocol answers them; they reach no shard.
 

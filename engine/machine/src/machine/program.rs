@@ -19,12 +19,13 @@ use net::protocol::ProgramCommand;
 use net::resp::Value;
 use raft::mutation::AddedMutation;
 
-use super::command::{Lengths, Program, Session};
+use super::changes::Effect;
+use super::command::{Body, Lengths, Program, Session, StoredKey};
 use super::directive::{self, Space};
 use super::flush::Flush;
 use super::keys::{Changes, Halt, Keys, Source, Terms};
 use super::look_ahead::Fetched;
-use super::names::BATCH;
+use super::names::{BATCH, PURGE};
 use super::overlay::Overlay;
 use super::read::LazyValue;
 use super::redis::Kind;
@@ -44,6 +45,9 @@ use replies::payload_bytes;
 const EARLIER_REPLIES_MAX: usize = 2;
 /// Room that the reply of one command of a batch needs in addition to one value.
 const BATCH_MARGIN_BYTES: usize = 512;
+
+/// The highest limit on values that a node can have.
+const PURGED_BYTES_MAX: usize = 64 << 20;
 
 /// The time at which a script ran, the offset of the wall clock then, and its replies.
 type Script = (u64, i64, Bytes);
@@ -161,6 +165,27 @@ impl Machine {
         Ok((outcome, keys.finish().1))
     }
 
+    /// Removes some of the fields of a hash that have expired at `now_ms`, just before the entry `index`.
+    pub(super) fn purge<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        index: u64,
+        key: StoredKey<'_>,
+        now_ms: u64,
+    ) -> Result<(), ReadError> {
+        let (space, ahead_ms, level) = (key.space(), self.clock.ahead_ms, level::WATCH);
+        let terms =
+            Terms { space, slots: None, index, now_ms, ahead_ms, level, value_bytes_max: PURGED_BYTES_MAX };
+        let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay, assembled: None }, terms);
+        keys.records_removals = self.removals.is_recording();
+        keys.budget.allow_all();
+        keys.run(key.namespace(), &[PURGE.into(), Bytes::copy_from_slice(key.user_key())])?;
+        let changes = keys.finish().1;
+        self.expiries.is_punctual = true;
+        Ok(self.add_changes(overlay, arena, index, changes)?)
+    }
+
     pub(super) fn terms(&self, entry: &MachineEntry, program: &Program<'_>, space: Space) -> Terms {
         Terms {
             space,
@@ -181,7 +206,11 @@ impl Machine {
         index: u64,
         changes: Changes,
     ) -> Result<(), StoreError> {
-        let Changes { keys, rows, messages, mut garbage, .. } = changes;
+        let Changes { keys, rows, messages, events, mut garbage, .. } = changes;
+        let effect =
+            |value: &Option<LazyValue>| value.as_ref().map_or(Effect::Delete, |it| Effect::Put(it.kind()));
+        let effects = keys.iter().map(|(key, change)| (&key[..], effect(&change.value)));
+        self.report.changes.add_program(effects, events.iter().map(|(key, event)| (&key[..], *event)));
         overlay.begin_command();
         for (key, version) in keys.iter().filter_map(|(key, change)| Some((key, change.removed?))) {
             self.removals.note(self.engine.as_ref(), overlay, arena, key, version)?;
@@ -200,6 +229,9 @@ impl Machine {
                 overlay.push(Write::Delete { key: arena.alloc_slice_copy(&key) });
                 continue;
             };
+            if let Body::Plain(head) = &value.body {
+                self.expiries.note_fields(&key, value.kind(), head);
+            }
             self.expiries.note(&key, value.expiry_ms, self.clock.ms);
             if let Some(origin) = change.origin {
                 overlay.headers.push(NewHeader { key, header: value.header(), origin: *origin });

@@ -9,7 +9,7 @@ use raft::ConfState;
 use super::command::{
     DAMAGED_COLLECTION, HEADS_RANGE, OWNER_TAG, Owner, Record, StoredKeyBuf, body_of_row, owner_key, row_key,
 };
-use super::expiry::{Expiries, due_key};
+use super::expiry::{Expiries, due_key, field_expiry};
 use super::garbage::stored;
 use super::redis::BodyId;
 use super::session::SessionTable;
@@ -102,8 +102,9 @@ impl Machine {
             let page = engine.scan(&from, &HEADS_RANGE.1, usize::MAX, PAGE_BYTES)?;
             for (key, record) in &page.items {
                 let record = Record::parse(record)?;
-                if record.expiry_ms() != 0 {
-                    add(due_key(key, record.expiry_ms(), self.clock.ms), Bytes::new())?;
+                let own = Some(record.expiry_ms()).filter(|expiry_ms| *expiry_ms != 0);
+                for expiry_ms in own.into_iter().chain(field_expiry(record.redis_kind(), record.value())) {
+                    add(due_key(key, expiry_ms, self.clock.ms), Bytes::new())?;
                 }
                 if let Some(body) = record.body_id()
                     && let Some((key, owner)) = missing_owner(engine, body, key)?

@@ -1,8 +1,9 @@
-//! What an apply tells the replica besides outcomes: messages, written keys and garbage. It is not part of the state.
+//! What an apply tells the replica besides outcomes: messages, changes, written keys and garbage. It is not part of the state.
 
 use bytes::Bytes;
 
 use super::Machine;
+use super::changes::ChangeList;
 use super::command::{Record, StoredKey};
 use super::redis::{self, BodyId, Message};
 use crate::store::Write;
@@ -12,6 +13,8 @@ use crate::store::Write;
 pub struct Report {
     /// Published messages with the index of their entry, in order. A retry publishes nothing.
     pub messages: Vec<(u64, Message)>,
+    /// What the entries have done to keys.
+    pub changes: ChangeList,
     /// See [`Machine::report_writes`]. The last item of a key gives its present state; earlier ones may be left out.
     pub written: Vec<Written>,
     /// Bodies that have lost their head, or that a collect entry has not finished. Those that a write replaces without

@@ -25,6 +25,7 @@ use raft::mutation::{self, Mutation};
 use raft::{ConfState, NodeId};
 use thiserror::Error;
 
+use super::changes::Effect;
 use super::command::{
     META_TAG, OWNER_TAG, SESSION_RANGE, SLOT_LAST, SplitEntry, namespace_range, slot_range_end,
     slot_range_start,
@@ -111,6 +112,9 @@ impl Machine {
         if let Some(Domain { slots: new, .. }) = domain {
             let is_within = |old: SlotRange| old.first == new.first && new.last <= old.last;
             assert!(self.slots().is_none_or(is_within), "a shard keeps the first part of its slots");
+            if split != SplitEntry::Trim {
+                self.report.changes.add(Effect::Split, None, &(new.last + 1).to_be_bytes());
+            }
             self.domain = domain;
             self.domain_stored = false;
         }

@@ -350,6 +350,16 @@ impl StorageEngine for RocksEngine {
         self.live()?.visit_keys(start, end, visit)
     }
 
+    fn visit_some(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        skip: &super::Skip<'_>,
+        visit: &mut super::KeyVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        keys::visit_some(&*self.live()?, start, end, skip, visit)
+    }
+
     fn visit_sizes(
         &self,
         start: &[u8],

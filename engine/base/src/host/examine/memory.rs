@@ -72,9 +72,9 @@ impl Needs {
         };
         let caches = stored.saturating_add(cores.saturating_mul(config.wal.cache_bytes));
         // A core exchanges entries with one core of each other node. Reads, writes and waiting clients have the same
-        // limit each.
+        // limit each, and the changes for watchers half of it.
         let peers = peers.saturating_mul(limits.peer_bytes_max);
-        let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(3));
+        let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(7) / 2);
         let scripts = u64_of(SCRIPTS_RUNNING_MAX) * (config.script_bytes_max() + SCRIPT_THREAD_BYTES);
         let of_a_core = of_a_core.saturating_add(scripts + TRIAL_THREAD_BYTES + MESSAGES_BYTES);
         let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));

@@ -74,6 +74,7 @@ impl ReadTask {
                 self.on_located(located)
             }
             Query::Program { is_light: true, .. } => self.run_program(1),
+            Query::Changes(_) => self.run(ReadTier::Memory),
             _ => None,
         }
     }

@@ -12,6 +12,7 @@ use net::protocol::{self, Answer, Program, ProgramCommand, Refusal, Reply};
 use net::types::{RequestId, Value};
 use raft::Nanos;
 
+use super::changes::Selected;
 use super::healing::{Done, Job};
 use super::located::Values;
 use super::program::{self, ProgramTask, ReadHalt};
@@ -76,6 +77,8 @@ pub enum Query {
     Repair(Job),
     /// Brings a stored key into memory, for the deferred write with this number.
     Fetch(u64, Bytes),
+    /// The answer to the poll of a watcher.
+    Changes(Box<Selected>),
 }
 
 impl Query {
@@ -93,6 +96,7 @@ impl Query {
                     && program_keys(program).all(|(namespace, key)| has(space.owner_slot(namespace, key)))
             }
             Query::Scan { slots, .. } | Query::Count { slots, .. } => has(slots.first) && has(slots.last),
+            Query::Changes(selected) => selected.slots().all(has),
             // A view keeps the keys that it had.
             Query::Page(_) => true,
             Query::Versions(..) | Query::Garbage { .. } | Query::Repair(_) | Query::Fetch(..) => true,
@@ -110,6 +114,7 @@ impl Query {
             }
             Query::Versions(_, keys) => keys.iter().map(|(key, _)| key.len()).sum(),
             Query::Repair(job) => job.bytes(),
+            Query::Changes(selected) => selected.bytes(),
             Query::Count { .. } | Query::Page(_) | Query::Garbage { .. } => 0,
         };
         u64_of(keys) + OVERHEAD
@@ -277,7 +282,11 @@ impl ReadTask {
             command.args[0] != names::BATCH && !table::lookup(&command.args[0]).is_some_and(is_fast)
         };
         match &self.query {
-            Query::Get { .. } | Query::Exists { .. } | Query::Versions(..) | Query::Fetch(..) => false,
+            Query::Get { .. }
+            | Query::Exists { .. }
+            | Query::Versions(..)
+            | Query::Fetch(..)
+            | Query::Changes(_) => false,
             Query::Program { program, .. } => directive::split(program).1.iter().any(is_slow),
             Query::Scan { .. } | Query::Count { .. } | Query::Page(_) | Query::Garbage { .. } => true,
             // A halted replica waits for the other jobs.
@@ -390,6 +399,7 @@ impl ReadTask {
                     .map_err(|error| failed(&error.into()).into())
             }
             Query::Scan { namespace, slots, scan, limit } => self.scan(*namespace, *slots, scan, *limit),
+            Query::Changes(selected) => self.changes(selected, tier)?,
             Query::Page(page) => {
                 let (view, at, limit) = &**page;
                 view.read(at, *limit).map_err(Unread::Refused)

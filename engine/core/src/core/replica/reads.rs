@@ -209,7 +209,7 @@ impl Replica {
         }
     }
 
-    fn serve(&mut self, read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
+    pub(super) fn serve(&mut self, read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
         if self.slots != read.slots && self.slots.is_some_and(|slots| !read.query.lies_in(slots)) {
             return outputs.push(refuse(&read, Refusal::Unavailable { why: SPLITTING.to_owned() }));
         }

@@ -1,6 +1,7 @@
 //! Scans: a reader thread returns one part of a shard's keys in each answer.
 
 use bytes::Bytes;
+use net::keys::list::List;
 use net::map::SlotRange;
 use net::protocol::{self, Answer, Refusal};
 use net::types::Value;
@@ -8,6 +9,7 @@ use net::types::Value;
 use super::read_task::{ReadTask, Unread, failed, is_string};
 use super::view::position::opened_slot;
 use crate::cluster::backup::wire::Told;
+use crate::machine::directive::Space;
 use crate::machine::redis::Kind;
 use crate::machine::{self, HashPosition, ScanPosition};
 use crate::width::usize_of;
@@ -23,6 +25,8 @@ pub enum Scan {
     Keys { start: Option<ScanPosition>, end: Option<ScanPosition>, keys_only: bool },
     /// Keys in the order of SCAN. The request's `end` may name their kind; `Some(None)` if no kind has that name.
     ByHash { from: HashPosition, kind: Option<Option<Kind>> },
+    /// A page of `RINGKV.LIST`, which comes as a program.
+    List(Space, List),
     /// Opens a view, from this slot on.
     OpenView(u16),
     /// Confirms the cut of a backup, which has arrived at this time.
@@ -45,8 +49,11 @@ impl Scan {
 
     /// Returns the size of its keys.
     pub(super) fn bytes(&self) -> usize {
-        let Scan::Keys { start, end, .. } = self else { return 0 };
-        start.iter().chain(end).map(|position| position.key.len()).sum()
+        match self {
+            Scan::Keys { start, end, .. } => start.iter().chain(end).map(|position| position.key.len()).sum(),
+            Scan::List(_, list) => list.range.from.len() + list.range.to.len() + list.resume.len(),
+            _ => 0,
+        }
     }
 }
 
@@ -62,6 +69,15 @@ impl ReadTask {
             Scan::Keys { start, end, keys_only } => (start, end, *keys_only),
             Scan::ByHash { from, kind } => {
                 return Ok(self.scan_by_hash(namespace, slots, *from, *kind, limit)?);
+            }
+            Scan::List(space, list) => {
+                let listed = machine::list(self.engine.as_ref(), (*space, namespace), list, self.seen_ms);
+                let (page, expiry_ms) = listed.map_err(|error| failed(&error))?;
+                let (index, freshness) = (self.applied_index, self.freshness);
+                return match self.is_due(expiry_ms) {
+                    true => Err(Unread::Due),
+                    false => Ok(Answer::Executed { index, replies: Some(page.encode()), freshness }),
+                };
             }
             Scan::Slots { wall_ms } => return Ok(Told::Confirmed { slots, wall_ms: *wall_ms }.answer()),
             Scan::OpenView(first) => {

@@ -227,6 +227,8 @@ impl Replica {
         assert!(self.apply.is_drained(), "entries are applied over a snapshot");
         (self.apply.covered, self.apply.halt) = (index, None);
         self.messages.forget_through(index.0);
+        self.changes.skip_through(index.0);
+        self.watchers.look_again();
         (self.snapshots.last, self.snapshots.bytes_since) = ((index, now), 0);
         self.clock.applied(installed.times);
         self.follow_domain(installed.domain);

@@ -83,6 +83,8 @@ impl Replica {
             digests: Digests::default(),
             waiters: Waiters::default(),
             messages: Messages::after(seed.applied.0),
+            changes: super::changes::ChangeLog::after(seed.applied.0),
+            watchers: Default::default(),
             garbage: Garbage::default(),
             backup: Default::default(),
             healing: Default::default(),

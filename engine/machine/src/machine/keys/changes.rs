@@ -7,7 +7,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::machine::read::LazyValue;
-use crate::machine::redis::{BodyId, Kind, Message};
+use crate::machine::redis::{BodyId, Event, Kind, Message};
 use crate::store::KeyVisitor;
 use crate::store::young::Key;
 
@@ -39,6 +39,8 @@ pub struct Changes {
     /// Rows and owner rows in their stored form; `None` for a deleted one.
     pub(in crate::machine) rows: BTreeMap<Key, Option<Bytes>>,
     pub(in crate::machine) messages: Vec<Message>,
+    /// Keyspace notifications with their stored keys. They count against no limit, which would change the meaning of entries.
+    pub(in crate::machine) events: SmallVec<[(Key, Event); 2]>,
     /// Bodies whose head was deleted or replaced. Another key may own them now.
     pub(in crate::machine) garbage: Vec<BodyId>,
     /// The memory of the heads, rows and messages.
@@ -59,6 +61,7 @@ struct Before {
     /// The number of changed keys and rows.
     records: usize,
     messages: usize,
+    events: usize,
     garbage: usize,
     collection_bytes: usize,
     key_bytes: usize,
@@ -83,6 +86,7 @@ impl Changes {
         self.before = Before {
             records: self.keys.len() + self.rows.len(),
             messages,
+            events: self.events.len(),
             garbage,
             collection_bytes: self.collection_bytes,
             key_bytes: self.key_bytes,
@@ -103,6 +107,7 @@ impl Changes {
         );
         (self.key_bytes, self.replaced_bytes) = (self.before.key_bytes, 0);
         self.messages.truncate(self.before.messages);
+        self.events.truncate(self.before.events);
         self.garbage.truncate(self.before.garbage);
         self.collection_bytes = self.before.collection_bytes;
     }

@@ -20,7 +20,7 @@ use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, ValueStore, repair};
 use crate::store::young::Young;
-use crate::store::{APPLIED_KEY, KeyVisitor, ScanPage, StateView, StoreError, emptied};
+use crate::store::{APPLIED_KEY, KeyVisitor, ScanPage, Skip, StateView, StoreError, emptied, skipping};
 use crate::width::{u64_of, usize_of};
 
 /// Calls `visit` with the keys of `[start, end)` in order, from one view of the database, and with those
@@ -34,6 +34,30 @@ pub(super) fn visit(
     visit: &mut KeyVisitor<'_>,
 ) -> Result<(), String> {
     Walk::new(database, &left_out, end, ptr::null()).visit(start, visit)
+}
+
+/// See [`StorageEngine::visit_some`](crate::store::StorageEngine::visit_some). One iterator makes all seeks.
+pub(super) fn visit_some(
+    live: &Live,
+    start: &[u8],
+    end: &[u8],
+    skip: &Skip<'_>,
+    visit: &mut KeyVisitor<'_>,
+) -> Result<(), StoreError> {
+    let young = live.young().clone();
+    let stored = |visit: &mut KeyVisitor<'_>| {
+        let left_out = &[][..];
+        let (walk, mut next) =
+            (Walk::new(live.database(), &left_out, end, ptr::null()), Some(start.to_vec()));
+        while let Some(from) = next.take().filter(|from| from[..] < *end) {
+            walk.visit(&from, &mut |key, stored| {
+                next = skip(key);
+                if next.is_some() { ControlFlow::Break(()) } else { visit(key, live.inline(key, stored)) }
+            })?;
+        }
+        Ok(())
+    };
+    young.visit(start, end, &mut skipping(skip, visit), stored).map_err(|detail| live.table_failure(detail))
 }
 
 /// Reads all blocks of all tables, and verifies their checksums. Returns RocksDB's message on an error.

@@ -216,7 +216,7 @@ impl Live {
         if self.is_retired() { 0 } else { measure(&self.young()) }
     }
 
-    pub(super) fn young(&self) -> RwLockReadGuard<'_, Young> {
+    pub(in crate::store::rocks) fn young(&self) -> RwLockReadGuard<'_, Young> {
         self.young.read().unwrap_or_else(PoisonError::into_inner)
     }
 

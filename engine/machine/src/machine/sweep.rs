@@ -1,0 +1,70 @@
+//! The sweeps of a machine: when they happen, and what they do with the keys that `expiry` finds.
+
+use bumpalo::Bump;
+use raft::mutation::AddedMutation;
+
+use super::command::{StoredKey, removal_time};
+use super::expiry::{Due, Swept, writes_in};
+use super::overlay::Overlay;
+use super::{ApplyError, Machine, MachineEntry, ReadError};
+use crate::store::{StoreError, Write};
+use crate::width::u64_of;
+
+impl Machine {
+    /// Returns the time up to which expired values are removed just before `entry`, or `None` if no removal
+    /// happens there. The result depends only on the log: on the entry's index and writes, on whether it is a removal
+    /// entry, and on the values that are due.
+    pub(super) fn sweep_time_before(&self, entry: &MachineEntry) -> Option<u64> {
+        let removal_ms = removal_time(&entry.payload);
+        let clock_ms = self.clock.ms.max(removal_ms.unwrap_or(0));
+        let is_its_turn = || {
+            let every = (self.sweep_every / u64_of(writes_in(entry))).max(1);
+            removal_ms.is_some() || self.applied.index / every != entry.index / every
+        };
+        (self.expiries.is_due(clock_ms) && is_its_turn()).then_some(clock_ms)
+    }
+
+    /// Returns what is to be removed just before an entry.
+    pub(super) fn sweep(&mut self, entry: &MachineEntry) -> Result<Vec<Swept>, ApplyError> {
+        let Some(clock_ms) = self.sweep_time_before(entry) else { return Ok(Vec::new()) };
+        self.expiries.sweep(self.engine.as_ref(), entry.index, clock_ms, writes_in(entry), self.gives_up)
+    }
+
+    /// Adds these removals to the batch that begins with the entry `index`.
+    pub(super) fn remove_swept<'a>(
+        &mut self,
+        overlay: &mut Overlay<'a>,
+        arena: &'a Bump,
+        index: u64,
+        swept: &'a [Swept],
+    ) -> Result<(), ApplyError> {
+        overlay.begin_command();
+        self.report.changes.index = index;
+        for Swept { key, due } in swept {
+            // After a split, the child reports the keys that are not trimmed here yet.
+            let own = StoredKey::parse(key).ok().filter(|key| !self.is_outside(*key));
+            match *due {
+                Due::Record => overlay.push(Write::Delete { key }),
+                Due::Value { version, body, is_repeated } => {
+                    self.report.garbage.extend(body);
+                    self.report.expired += 1;
+                    self.removals.note(self.engine.as_ref(), overlay, arena, key, version)?;
+                    overlay.push(Write::Delete { key });
+                    if own.is_some() && !is_repeated && !AddedMutation::SweepIsSilent.is_active() {
+                        self.report.changes.add_removal(key, false);
+                    }
+                }
+                Due::Fields { clock_ms } => {
+                    match own.map(|key| self.purge(overlay, arena, index, key, clock_ms)) {
+                        Some(Err(ReadError::Store(StoreError::Corrupt { .. }) | ReadError::Record(_)))
+                            if self.gives_up => {}
+                        purged => {
+                            purged.transpose().map(drop).map_err(|error| ApplyError::of_read(index, error))?
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
