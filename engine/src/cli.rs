@@ -37,6 +37,7 @@ mod files;
 mod init;
 mod keys;
 mod load;
+mod lock;
 mod manual_pages;
 mod node_dir;
 mod profiles;
@@ -51,6 +52,7 @@ mod sizing;
 mod status;
 mod text;
 mod user;
+mod watch;
 
 /// Exit code of a failure.
 pub const FAILURE: u8 = 3;
@@ -108,8 +110,17 @@ enum Command {
     Del(keys::Del),
     /// Add to the number stored at a key and print the sum. A missing key counts as 0.
     Incr(keys::Incr),
-    /// List keys, in slot order.
+    /// List keys.
     Scan(scan::Scan),
+    /// Print the changes of a key, or of all keys with a prefix, until Ctrl-C.
+    ///
+    /// If changes were missed, it prints `reset`, the present keys, and `synced`.
+    Watch(watch::Watch),
+    /// Run a command while holding a lock, which is renewed in the background.
+    ///
+    /// The exit code is that of the command; 1 if --wait has passed; 4 if the lock was lost, which stops the command. Give
+    /// options before the command.
+    Lock(lock::Lock),
     /// Show nodes, shards and leaders. Exit code 1 if a node does not answer or is behind, a shard has no leader, or a
     /// replica is at fault.
     Status(status::Status),
@@ -276,6 +287,8 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Del(del) => on_executor(del.run()),
         Command::Incr(incr) => on_executor(incr.run()),
         Command::Scan(scan) => on_executor(scan.run()),
+        Command::Watch(watch) => on_executor(watch.run()),
+        Command::Lock(lock) => on_executor(lock.run()),
         Command::Status(status) => on_executor(status.run()),
         Command::WatchStatus(watch) => on_executor(watch.run()),
         Command::Admin(admin) => on_executor(admin::run(admin)),

@@ -77,3 +77,4 @@ mod cluster_tls;
 mod cluster_upgrade;
 mod cluster_users;
 mod cluster_values;
+mod cluster_watch;

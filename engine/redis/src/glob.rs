@@ -106,6 +106,12 @@ fn class(pattern: &[u8], mut at: usize, byte: u8, fold: impl Fn(u8) -> u8) -> (b
     (is_in != negated, at)
 }
 
+/// Returns the bytes with which every match of a pattern begins.
+#[doc(hidden)] // Internal.
+pub fn literal_prefix(pattern: &[u8]) -> &[u8] {
+    &pattern[..pattern.iter().position(|byte| b"*?[\\".contains(byte)).unwrap_or(pattern.len())]
+}
+
 #[cfg(test)]
 mod tests {
     use super::{Matching, matches};

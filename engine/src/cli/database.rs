@@ -50,6 +50,11 @@ impl Database {
         Ok(self)
     }
 
+    /// Returns it as listings and watches name it.
+    pub(super) fn keys(self) -> net::keys::Database {
+        net::keys::Database { namespace: self.namespace, is_one_shard: self.space == Space::OneShard }
+    }
+
     /// Returns the slot whose shard holds a key.
     pub(super) fn slot_of(self, key: &[u8]) -> u16 {
         self.space.owner_slot(self.namespace, key)

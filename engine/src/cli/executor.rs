@@ -3,6 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use tokio::signal::unix::{SignalKind, signal};
+
 /// Runs `work` on this thread until it is done.
 pub(super) fn run<T>(work: impl Future<Output = T>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -15,6 +17,13 @@ pub(super) fn run<T>(work: impl Future<Output = T>) -> io::Result<T> {
 /// Waits for `length`.
 pub(super) async fn pause(length: Duration) {
     tokio::time::sleep(length).await;
+}
+
+/// Waits for Ctrl-C or SIGTERM.
+pub(super) async fn interrupted() -> anyhow::Result<()> {
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    futures_lite::future::or(interrupt.recv(), terminate.recv()).await;
+    Ok(())
 }
 
 /// Runs `work` on a thread that may block.

@@ -12,8 +12,8 @@ use net::PutOptions;
 use net::resp::Value;
 use serde_json::{Map, json};
 
-use super::database::{self, ErrorReply, Space, WRITE, command, is_wrong_type};
-use super::{Data, Output, ReadLevel, WriteLevel, bytes, text};
+use super::database::{self, Database, ErrorReply, Space, WRITE, command, is_wrong_type};
+use super::{Client, Data, Output, ReadLevel, Usage, WriteLevel, bytes, text};
 use crate::output::{Stdout, visible};
 
 /// Limit on the value read from standard input. The servers' own limit is lower.
@@ -135,6 +135,12 @@ pub struct Del {
     /// The keys.
     #[arg(required = true)]
     keys: Vec<OsString>,
+    /// Delete all keys that begin with one of KEYS, page by page, and print their number. Exit code 1 if there is none.
+    #[arg(long, conflicts_with = "consistency")]
+    prefix: bool,
+    /// Allow an empty prefix, which deletes all keys of the namespace.
+    #[arg(long, requires = "prefix")]
+    all: bool,
     /// When a deletion counts as done. Only `strong` reports whether the key existed.
     #[arg(long, value_enum, default_value = "strong")]
     consistency: WriteLevel,
@@ -146,7 +152,15 @@ impl Del {
     pub(super) async fn run(self) -> Result<ExitCode> {
         let (level, output, database) = (self.consistency, self.data.output, self.data.database()?);
         let keys: Vec<Bytes> = self.keys.into_iter().map(bytes).collect();
+        if self.prefix && !self.all && keys.iter().any(Bytes::is_empty) {
+            bail!(Usage(format!(
+                "an empty prefix would delete all keys of {database}; to do that, add --all"
+            )));
+        }
         let client = self.data.connect().await?;
+        if self.prefix {
+            return delete_prefixes(client, database, keys, output).await;
+        }
         let mut missing = false;
         for key in keys {
             let existed = if database.space == Space::Sharded {
@@ -175,6 +189,27 @@ impl Del {
         }
         Ok(ExitCode::from(u8::from(missing)))
     }
+}
+
+async fn delete_prefixes(
+    client: Client,
+    database: Database,
+    prefixes: Vec<Bytes>,
+    output: Output,
+) -> Result<ExitCode> {
+    let mut deleted = 0;
+    for prefix in prefixes {
+        let (range, before) = (net::keys::Range::of_prefix(prefix.clone()), deleted);
+        let done = net::transport::keys::delete(client.clone(), database.keys(), range, &mut deleted).await;
+        done.with_context(|| format!("deleted {deleted} keys, and others may be left"))?;
+        if deleted == before {
+            super::scan::warn_of_pattern(&prefix, "");
+        }
+    }
+    output.show(&json!({"deleted": deleted}), || {
+        format!("deleted {deleted} key{}", if deleted == 1 { "" } else { "s" })
+    });
+    Ok(ExitCode::from(u8::from(deleted == 0)))
 }
 
 #[derive(Debug, Args)]

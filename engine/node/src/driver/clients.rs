@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 use net::frame::{Frame, FrameError, FrameKind};
+use net::keys::changes::Poll;
 use net::map::ClusterMap;
 use net::protocol::{
     Answer, ClusterIdentity, Encoder, ErrorCode, ErrorReport, HelloReply, Op, PROTOCOL_VERSION, Refusal,
@@ -99,6 +100,10 @@ impl Client {
     /// True if the client must read its answers first, because the node is short of memory.
     fn must_catch_up(&self) -> bool {
         self.sender.queued_bytes() >= SCARCE_BYTES_MAX && self.memory.is_scarce()
+    }
+
+    fn is_unrestricted(&self) -> bool {
+        self.caller.borrow_mut().user().is_some_and(crate::access::User::is_unrestricted)
     }
 
     fn awaits_too_much(&self) -> bool {
@@ -194,8 +199,14 @@ impl Clients {
     pub fn reply(&self, connection: ConnectionId, mut reply: Reply) {
         let open = self.open.borrow();
         let Some(client) = open.get(&connection) else { return };
-        if !client.held.borrow_mut().remove(reply.id) {
-            client.unanswered.set(client.unanswered.get().saturating_sub(1));
+        match client.held.borrow_mut().remove(reply.id) {
+            None => client.unanswered.set(client.unanswered.get().saturating_sub(1)),
+            // The user may have lost a permission while the poll was held. Its next attempt is checked again.
+            Some(Some(epoch)) if epoch != self.guard.epoch() && !client.is_unrestricted() => {
+                reply.result =
+                    Err(Refusal::Unavailable { why: "the users have changed; try again".to_owned() });
+            }
+            Some(_) => {}
         }
         let large = matches!(
             &reply.result,
@@ -439,7 +450,8 @@ impl Clients {
         }
         let forwarded = (core_of(request.shard, self.cores) != self.core).then_some(bytes);
         // The core bounds the requests that it holds on purpose. Their time is no latency, and a stop does not wait for them.
-        if is_long_poll(&request.op) && client.held.borrow_mut().add(request.id, forwarded) {
+        let epoch = || Poll::is_held(&request.op).then(|| self.guard.epoch());
+        if is_long_poll(&request.op) && client.held.borrow_mut().add(request.id, forwarded, epoch()) {
             return self.inbox.push(Event::Request { origin, request });
         }
         client.unanswered.set(client.unanswered.get() + 1);

@@ -34,6 +34,7 @@ use thiserror::Error;
 
 mod call;
 mod forward;
+mod keys;
 mod sessions;
 
 use super::meter::Meter;
@@ -49,6 +50,7 @@ use crate::width::u64_of;
 pub(crate) use call::Call;
 use call::State;
 pub(super) use forward::client_config;
+pub(crate) use forward::error_of;
 use forward::{Dialing, Purpose};
 use sessions::Sessions;
 

@@ -14,6 +14,7 @@
 mod exchange;
 mod follow;
 mod mailbox;
+mod notifications;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -24,6 +25,7 @@ use bytes::Bytes;
 use crate::machine::redis::{Message, glob};
 use exchange::{Peer, Remote};
 pub(crate) use mailbox::{Letter, Mailbox};
+pub(crate) use notifications::Scope;
 
 /// Limits on the names that a client may subscribe to. A match takes up to the product of both in steps.
 pub(crate) const CHANNEL_BYTES_MAX: usize = 16 << 10;
@@ -120,6 +122,8 @@ struct State {
     version: u64,
     /// True while the node has a position in every shard, and so misses no message.
     is_following: bool,
+    /// The epoch of the last map whose keyspace notifications the node follows.
+    notified_epoch: u64,
     /// What the other nodes know of `local`.
     peers: BTreeMap<u64, Peer>,
     /// The subscriptions of the other nodes.
@@ -228,6 +232,11 @@ impl Hub {
 
     /// Gives a message to its subscribers on this node.
     fn deliver(&self, message: &Message) {
+        self.deliver_to(message, |_| true);
+    }
+
+    /// Like [`Hub::deliver`], for the subscribers of some ports.
+    fn deliver_to(&self, message: &Message, is_in: impl Fn(Scope) -> bool) {
         let mut shared = None;
         for (found, subscribers) in self.read().local.matching(&message.channel, message.is_sharded) {
             let pattern = match found {
@@ -245,7 +254,7 @@ impl Hub {
                     (Bytes::copy_from_slice(&message.channel), Bytes::copy_from_slice(&message.payload));
                 Arc::new(Message { channel, payload, is_sharded: message.is_sharded })
             });
-            for mailbox in subscribers.values() {
+            for mailbox in subscribers.values().filter(|mailbox| is_in(mailbox.scope)) {
                 mailbox.put(Letter { pattern: pattern.cloned(), message: shared.clone() });
             }
         }

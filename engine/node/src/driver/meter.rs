@@ -63,6 +63,9 @@ impl Operation {
                 [Mutation::Delete { .. }] => Operation::Delete,
                 _ => Operation::Write,
             },
+            Op::Execute { program, .. } if net::keys::arguments(program, net::keys::list::LIST).is_some() => {
+                Operation::Scan
+            }
             Op::Exists { .. } | Op::Execute { consistency: Access::Read(_), .. } => Operation::Read,
             Op::Execute { .. } => Operation::Write,
             Op::Scan { .. } | Op::Count { .. } => Operation::Scan,

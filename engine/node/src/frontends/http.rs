@@ -32,6 +32,7 @@ pub mod reply;
 pub mod requests;
 pub mod route;
 pub mod scan;
+mod selection;
 pub(crate) mod socket;
 
 pub(crate) use health::obstacle;

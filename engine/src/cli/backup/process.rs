@@ -17,7 +17,6 @@ use net::protocol::{Answer, Refusal};
 use net::tokio::Client;
 use net::{ClientError, notation};
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{JoinHandle, spawn_local};
 
@@ -474,8 +473,7 @@ fn refused(error: ClientError) -> anyhow::Error {
 
 /// Waits for a signal to end. The nodes keep what `run` has not stored yet, so it need not finish anything.
 async fn interrupted(mode: Mode) -> Result<()> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    future::or(interrupt.recv(), terminate.recv()).await;
+    executor::interrupted().await?;
     ensure!(
         mode == Mode::Continuous,
         "interrupted; the same command continues, and `ringkv backup stop` gives up"

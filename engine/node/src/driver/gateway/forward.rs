@@ -217,7 +217,7 @@ fn has_moved(client: &Client, shard: u32, op: &Op) -> bool {
     !client.cluster_map().shard(shard).and_then(|it| it.slots).is_some_and(|slots| slots.contains(slot))
 }
 
-pub(super) fn error_of(error: ClientError) -> GatewayError {
+pub(crate) fn error_of(error: ClientError) -> GatewayError {
     GatewayError::Refused(match error {
         error if error.is_busy() => OVERLOADED,
         ClientError::Indeterminate { cause } => return GatewayError::Indeterminate { cause },

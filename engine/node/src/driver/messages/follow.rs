@@ -13,8 +13,10 @@ use bytes::Bytes;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
 use net::resp::{Value, decode_value};
 
+use super::notifications::Notifier;
 use super::{Hub, Mailbox};
-use crate::cluster::level;
+use crate::cluster::notifications::Flags;
+use crate::cluster::{level, settings};
 use crate::driver::gateway::{Gateway, Mode};
 use crate::driver::{Driver, executor};
 use crate::machine::names::MESSAGES;
@@ -56,6 +58,7 @@ struct Tasks {
     /// By the first slot of the shard.
     shards: BTreeMap<u16, (Rc<Cursor>, glommio::Task<()>)>,
     nodes: BTreeMap<u64, glommio::Task<()>>,
+    notifier: Option<Notifier>,
 }
 
 impl Driver {
@@ -85,7 +88,8 @@ impl Driver {
                 // Each connection checks its permissions when it wakes.
                 hub.each_subscriber(|mailbox| mailbox.bell.ring());
             }
-            let has_positions = tasks.shards.values().all(|(cursor, _)| cursor.after.get().is_some());
+            let has_positions = tasks.shards.values().all(|(cursor, _)| cursor.after.get().is_some())
+                && tasks.notifier.as_ref().is_none_or(|notifier| notifier.is_ready.get());
             {
                 let mut state = hub.write();
                 if std::mem::replace(&mut version, state.version) != state.version
@@ -94,10 +98,11 @@ impl Driver {
                     needed_at = Instant::now();
                 }
                 if needed_at.elapsed() >= LINGER || self.clients.is_draining() {
-                    (state.is_following, state.peers) = (false, BTreeMap::new());
+                    (state.is_following, state.notified_epoch, state.peers) = (false, 0, BTreeMap::new());
                     return state.note_progress();
                 }
-                if has_positions && !std::mem::replace(&mut state.is_following, true) {
+                state.is_following = has_positions || (state.is_following && state.notified_epoch == epoch);
+                if has_positions && std::mem::replace(&mut state.notified_epoch, epoch) != epoch {
                     state.note_progress();
                 }
             }
@@ -121,6 +126,10 @@ impl Driver {
             let cursor = Rc::new(Cursor { gateway: Gateway::new(self.clone()), shard, slot, after });
             let task = glommio::spawn_local(cursor.clone().follow(parent));
             tasks.shards.insert(slot, (cursor, task));
+        }
+        let flags = Flags(settings::NOTIFICATIONS.get(&map).unwrap_or(0));
+        if tasks.notifier.as_ref().is_none_or(|notifier| notifier.flags != flags) {
+            tasks.notifier = Some(Notifier::start(Gateway::new(self.clone()), flags));
         }
         tasks.nodes.retain(|id, _| map.node(*id).is_some());
         hub.write().peers.retain(|id, _| map.node(*id).is_some());

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
-use super::Bell;
+use super::{Bell, Scope};
 use crate::lock;
 use crate::machine::redis::Message;
 
@@ -39,6 +39,7 @@ impl Letter {
 pub(crate) struct Mailbox {
     /// The id of the connection.
     pub(super) id: u64,
+    pub scope: Scope,
     contents: Mutex<Contents>,
     pub(super) bell: Bell,
 }
@@ -53,7 +54,7 @@ struct Contents {
 
 impl Mailbox {
     pub fn new(id: u64) -> Mailbox {
-        Mailbox { id, contents: Mutex::default(), bell: Bell::default() }
+        Mailbox { id, scope: Scope::default(), contents: Mutex::default(), bell: Bell::default() }
     }
 
     /// Returns a future that ends when the connection has something to do. Poll it before [`Mailbox::take`].

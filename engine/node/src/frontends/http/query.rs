@@ -59,6 +59,14 @@ impl Query {
         self.get(name).map(|value| text(value)).transpose()
     }
 
+    /// Returns a parameter that is `true` or `false`.
+    pub(super) fn flag(&self, name: &str) -> Result<Option<bool>, Problem> {
+        let parse = |text: &str| {
+            text.parse().map_err(|_| Problem::invalid(format!("`{name}` must be true or false")))
+        };
+        self.text(name)?.map(parse).transpose()
+    }
+
     /// Returns a parameter as a number within a range.
     pub fn number(&self, name: &str, range: std::ops::RangeInclusive<u32>) -> Result<Option<u32>, Problem> {
         let Some(text) = self.text(name)? else { return Ok(None) };

@@ -94,11 +94,6 @@ impl Problem {
         Problem::new(409, "wrong_type", message)
     }
 
-    /// True if a request for strings has met a collection.
-    pub(super) fn is_wrong_type(&self) -> bool {
-        self.code == "wrong_type"
-    }
-
     /// The body is longer than the route allows.
     pub fn body_too_long(limit: u64) -> Problem {
         Problem::new(413, "too_large", format!("the request body is larger than {limit} bytes"))

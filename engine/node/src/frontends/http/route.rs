@@ -6,6 +6,7 @@ use percent_encoding::percent_decode_str;
 
 use super::query::Query;
 use super::reply::Problem;
+use super::selection::{self, Selection};
 use crate::machine::directive::Space;
 
 /// The relevant parts of a request's head.
@@ -58,6 +59,8 @@ const ENTRIES: &[Entry] = &[
     Entry { path: "/raft/read", methods: &["GET"], shared: false },
     Entry { path: "/raft/write", methods: &["POST"], shared: false },
     Entry { path: "/v1/scan", methods: &["GET"], shared: false },
+    Entry { path: selection::WATCH, methods: &["GET"], shared: false },
+    Entry { path: selection::KEYS, methods: &["DELETE"], shared: false },
     Entry { path: KV, methods: &["GET", "PUT", "DELETE"], shared: false },
 ];
 
@@ -65,7 +68,7 @@ const CAN_STOP: &str = "/can-stop";
 const HOT_KEYS: &str = "/v1/hot-keys";
 const OVERVIEW: &str = "/v1/overview";
 /// The parameter that selects the one-shard databases.
-const ONE_SHARD: &str = "one_shard";
+pub(super) const ONE_SHARD: &str = "one_shard";
 /// Prefix of paths that end with a key.
 const KV: &str = "/v1/kv/";
 /// Default and maximum number of keys in a page of a scan.
@@ -197,7 +200,7 @@ pub enum Route {
     DeleteJson(Bytes, WriteOptions),
     /// `/v1/kv/…`
     DeleteRaw(Bytes, WriteOptions),
-    /// `/v1/scan`
+    /// `/v1/scan`, and also `/v1/watch` and `/v1/keys`. Their paths tell them apart.
     Scan(Scan),
     /// `OPTIONS`: returns the allowed methods.
     Options(String),
@@ -286,7 +289,7 @@ fn is_own(origin: &str, head: &Head<'_>) -> bool {
 
 /// Returns the path without the slashes that proxies and people add: `//health` and `/health/` are `/health`.
 /// A key keeps its slashes.
-fn plain(path: &str) -> &str {
+pub(super) fn plain(path: &str) -> &str {
     let doubled = path.len() - path.trim_start_matches('/').len();
     let path = &path[doubled.saturating_sub(1)..];
     match path.trim_end_matches('/') {
@@ -339,7 +342,10 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
             let options = write_of(&query, condition_of(head)?)?;
             Ok(Route::DeleteJson(query.need("key")?.clone(), options))
         }
-        "/v1/scan" => scan_of(head.query).map(Route::Scan),
+        selection::KEYS if condition_of(head)? != Condition::None => Err(Problem::invalid(
+            "a deletion of many keys has no condition; remove If-Match and If-None-Match",
+        )),
+        "/v1/scan" | selection::WATCH | selection::KEYS => scan_of(head).map(Route::Scan),
         _ => kv_of(method, head),
     }
 }
@@ -370,9 +376,10 @@ pub(super) fn space_of(head: &Head<'_>, route: &Route) -> Result<Space, Problem>
         return Ok(Space::Sharded);
     }
     // The route has refused the parameters that it does not know.
-    let known =
-        ["key", "consistency", "namespace", "ttl", "prefix", "start", "limit", "cursor", "values", ONE_SHARD];
-    let query = Query::parse(head.query.as_bytes(), &known)?;
+    let query = match route {
+        Route::Scan(_) => selection::query_of(head)?,
+        _ => Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace", "ttl", ONE_SHARD])?,
+    };
     match query.text(ONE_SHARD)? {
         None | Some("false") => Ok(Space::Sharded),
         Some("true") if query.get("start").is_some() => Err(Problem::invalid(
@@ -464,9 +471,8 @@ fn read_consistency(query: &Query) -> Result<ReadConsistency, Problem> {
     }
 }
 
-fn scan_of(query: &str) -> Result<Scan, Problem> {
-    let known = ["prefix", "start", "limit", "cursor", "values", "consistency", "namespace", ONE_SHARD];
-    let query = Query::parse(query.as_bytes(), &known)?;
+fn scan_of(head: &Head<'_>) -> Result<Scan, Problem> {
+    let query = selection::query_of(head)?;
     // A client gets the next page with the query of the first one and the cursor, so `start` may still be
     // present.
     let from = match (query.get("cursor"), query.get("start")) {
@@ -474,19 +480,15 @@ fn scan_of(query: &str) -> Result<Scan, Problem> {
         (None, Some(start)) => Some((net::slot::slot_of(start), start.clone())),
         (None, None) => None,
     };
-    let values = match query.text("values")? {
-        None | Some("true") => true,
-        Some("false") => false,
-        Some(_) => return Err(Problem::invalid("`values` must be true or false")),
-    };
-    Ok(Scan {
+    let scan = Scan {
         namespace: namespace(&query)?,
         prefix: query.get("prefix").cloned().unwrap_or_default(),
         from,
         limit: query.number("limit", 1..=SCAN_LIMIT_MAX)?.unwrap_or(SCAN_LIMIT),
-        values,
+        values: query.flag("values")?.unwrap_or(true),
         consistency: read_consistency(&query)?,
-    })
+    };
+    Selection::of(head, &scan, None).map(|_| scan)
 }
 
 /// True if a request's path is `/can-stop`.

@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
+use net::keys::Item;
 use net::protocol::ScanItem;
 use net::slot::SLOT_COUNT;
 use serde_json::{Map, Value};
@@ -32,7 +33,7 @@ pub fn position_of(cursor: &[u8]) -> Result<(u16, Bytes), Problem> {
 }
 
 /// Returns the error for a cursor that no scan of the database has returned.
-pub(super) fn foreign_cursor() -> Problem {
+fn foreign_cursor() -> Problem {
     Problem::invalid("`cursor` is not from an earlier scan; start again without it")
 }
 
@@ -52,11 +53,14 @@ pub fn item(item: &ScanItem, values: bool) -> Value {
     Value::Object(fields)
 }
 
-/// Formats a collection, whose data are the name of its type.
-pub(super) fn collection(collection: &ScanItem) -> Value {
-    let mut fields = item(collection, false);
-    fields["type"] = String::from_utf8_lossy(&collection.value.data).into();
-    fields
+/// Formats a key of a listing or an event.
+pub(super) fn listed(item: &Item) -> Value {
+    let mut fields = Map::new();
+    put_bytes(&mut fields, "key", &item.key);
+    item.value.iter().for_each(|value| put_bytes(&mut fields, "value", value));
+    fields.insert("version".to_owned(), item.version.into());
+    fields.extend(item.collection.clone().map(|name| ("type".to_owned(), name.into())));
+    Value::Object(fields)
 }
 
 /// Adds bytes to an object: as text if they are UTF-8, otherwise as base64 under the name with the suffix

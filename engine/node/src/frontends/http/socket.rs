@@ -7,7 +7,8 @@
 //!   authorize the login and the permissions of a request
 //!   handle    a route → calls of the gateway → an answer
 //!   programs  the calls that need Redis commands, such as those for one-shard databases
-//!   pages     the calls for a page of a scan
+//!   pages     the calls for a page of a scan, and for a deletion of many keys
+//!   events    a watch, as server-sent events
 //!   hot_keys  the busiest keys, as far as the user may see them
 //!   overview  the state of all nodes, for the status page
 //!   record    the operation of a request and the reason of its error, for the metrics
@@ -37,6 +38,7 @@ use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response};
 
 mod authorize;
+mod events;
 mod handle;
 mod hot_keys;
 mod memory;
@@ -51,7 +53,8 @@ mod stream;
 use super::hosts::Hosts;
 use super::reply::{Problem, Reply};
 use super::requests::Requests;
-use super::route::{Head, Route, is_hot_keys, route, space_of};
+use super::route::{Head, Route, is_hot_keys, plain, route, space_of};
+use super::selection::WATCH;
 use crate::config::Config;
 use crate::driver::gateway::Gateway;
 use crate::driver::meter::{Operation, Reason, micros};
@@ -173,7 +176,7 @@ async fn answer(
     let begun = Instant::now();
     let (parts, body) = request.into_parts();
     let head = head_of(&parts);
-    let mut is_whole = true;
+    let (mut is_whole, mut events) = (true, None);
     let routed = route(&head).and_then(|routed| {
         server.hosts.check(head.host, &routed.route)?;
         Ok((space_of(&head, &routed.route)?, routed))
@@ -186,11 +189,15 @@ async fn answer(
         }
         Ok((space, routed)) => {
             let redirect_request = RedirectRequest::new(routed.redirect, &parts.uri, space);
-            let admitted = authorize::authorize(gateway, line, &parts.headers, &routed.route)
+            let admitted = authorize::authorize(gateway, line, &parts.headers, &head, &routed.route)
                 .and_then(|caller| redirect_request.redirect_early(gateway, &routed.route).map(|()| caller));
             let result = match admitted {
                 Ok(caller) if matches!(routed.route, Route::Status) && is_hot_keys(head.path) => {
                     Ok(hot_keys::answer(gateway, caller))
+                }
+                Ok(caller) if plain(head.path) == WATCH && matches!(routed.route, Route::Scan(_)) => {
+                    let opened = events::open(gateway, (&parts, space), &routed.route, caller, line).await;
+                    opened.map(|(reply, later)| (reply, events = Some(later)).0)
                 }
                 Ok(caller) => {
                     handle::handle(gateway, server, caller, &head, routed.route, body, redirect_request).await
@@ -220,6 +227,7 @@ async fn answer(
     server.requests.record(head.path, reply.status, took);
     gateway.meter().record(Protocol::Http, operation, micros(took), failed);
     let mut response = response_of(reply, held, line);
+    response.body_mut().events = events.filter(|_| failed.is_none());
     if shared
         && let Some(origin) = parts.headers.get(ORIGIN)
         && head.origin.is_some_and(|origin| server.hosts.is_status_page(origin, &gateway.map().nodes))

@@ -1,4 +1,4 @@
-//! `CONFIG`: the Redis parameters that have an equivalent here. Only those of the slow log can change at
+//! `CONFIG`: the Redis parameters that have an equivalent here. Only those of the slow log and `notify-keyspace-events` can change at
 //! runtime; for the others, `CONFIG SET` accepts only the current value. Parameters that tune the inner workings of
 //! Redis can be set too, because applications do so when they connect, but have no effect.
 
@@ -11,7 +11,10 @@ use net::resp::Value;
 use super::Port;
 use super::session::{Node, integer};
 use super::values::help;
-use super::{Registry, info, slow_log};
+use super::{Registry, Step, Task, info, slow_log};
+use crate::cluster::level;
+use crate::cluster::notifications::Flags;
+use crate::cluster::settings::{self, Assignment, NOTIFICATIONS};
 use crate::config::Address;
 use crate::lock;
 use crate::machine::redis::{NAMESPACES, glob};
@@ -117,6 +120,35 @@ pub(super) fn config(args: &[Bytes], port: Port, node: &dyn Node) -> Value {
     }
 }
 
+/// Returns the step for a `CONFIG SET` that names `notify-keyspace-events`, which is a setting of the cluster. Sets its other
+/// parameters.
+pub(super) fn set_notifications(args: &[Bytes], port: Port, node: &dyn Node) -> Option<Step> {
+    let (pairs, []) = args[2..].as_chunks() else { return None };
+    let (own, others): (Vec<&[Bytes; 2]>, _) =
+        pairs.iter().partition(|[name, _]| name.eq_ignore_ascii_case(NOTIFICATIONS.name.as_bytes()));
+    let parsed = match own[..] {
+        [] => return None,
+        [[_, letters]] => Flags::parse(&String::from_utf8_lossy(letters)),
+        _ => Err("duplicate parameter".to_owned()),
+    };
+    let value = match parsed {
+        // Below its level, the cluster refuses even the default.
+        Ok(Flags(0)) if !node.registry().has_level(node, level::WATCH) => return None,
+        Ok(Flags(0)) => settings::OFF.to_owned(),
+        Ok(flags) => flags.to_string(),
+        Err(why) => return Some(failed(NOTIFICATIONS.name, &why).into()),
+    };
+    let others = Vec::from_iter(others.into_iter().flatten().cloned());
+    Some(match set(&others, &parameters(port, node), node.registry()) {
+        error @ Value::Error(_) => error.into(),
+        _ => Task::Users(vec![Assignment::new(NOTIFICATIONS.name, value).op()]).into(),
+    })
+}
+
+fn failed(name: &str, why: &str) -> Value {
+    Value::error(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"))
+}
+
 const HELP: &[&str] = &[
     "GET <pattern>",
     "    Return parameters matching the glob-like <pattern> and their values.",
@@ -152,7 +184,7 @@ fn parameters(port: Port, node: &dyn Node) -> Vec<Parameter> {
         ("maxmemory-policy", "noeviction".to_owned()),
         ("min-replicas-to-write", "0".to_owned()),
         ("min-slaves-to-write", "0".to_owned()),
-        ("notify-keyspace-events", String::new()),
+        (NOTIFICATIONS.name, Flags(NOTIFICATIONS.get(&node.map()).unwrap_or(0)).to_string()),
         ("port", facts.port.to_string()),
         ("proto-max-bulk-len", facts.value_bytes_max.to_string()),
         ("replica-read-only", "yes".to_owned()),
@@ -214,16 +246,15 @@ fn set(pairs: &[Bytes], parameters: &[Parameter], registry: &Registry) -> Value 
                 Some((_, Ok(_))) => Err("duplicate parameter".to_owned()),
                 Some((_, Err(why))) => Err(why),
                 None if pair[1].eq_ignore_ascii_case(value.as_bytes()) => continue,
+                None if *name == NOTIFICATIONS.name => {
+                    Err("it cannot be changed in a transaction".to_owned())
+                }
                 None => Err("can't set immutable config".to_owned()),
             },
         };
         match change {
             Ok(value) => changes.push((*name, value)),
-            Err(why) => {
-                return Value::error(format!(
-                    "ERR CONFIG SET failed (possibly related to argument '{shown}') - {why}"
-                ));
-            }
+            Err(why) => return failed(&shown, &why),
         }
     }
     changes.into_iter().for_each(|(name, value)| registry.slow_log.set(name, value));

@@ -12,9 +12,10 @@ use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_sc
 use super::step::{Amendment, Finish, Job, Scan, Step};
 use super::{info, pubsub};
 use crate::cluster::level;
+use crate::machine::HashPosition;
 use crate::machine::directive::Space;
-use crate::machine::redis::Kind;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
+use crate::machine::redis::{Kind, glob};
 
 pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 /// Bytes that an argument takes in a log entry in addition to its own.
@@ -201,7 +202,15 @@ impl Session {
     pub(super) fn whole(&mut self, spec: &CommandSpec, args: &[Bytes], node: &dyn Node) -> Option<Step> {
         let (namespace, consistency) = (self.namespace, self.consistency());
         let task = match &spec.name[..] {
-            "scan" | "randomkey" if self.space == Space::OneShard => return None,
+            "scan" if self.space == Space::OneShard => {
+                let scan =
+                    self.parse_scan(args).ok().filter(|_| node.registry().has_level(node, level::WATCH))?;
+                let has_prefix = !glob::literal_prefix(scan.pattern.as_ref()?).is_empty();
+                return (has_prefix && HashPosition::of_cursor(scan.cursor).is_some())
+                    .then(|| Step::Job(Job::ScanKind(scan)));
+            }
+            "randomkey" if self.space == Space::OneShard => return None,
+            "config|set" => return super::config::set_notifications(args, self.port(), node),
             "keys" => Task::Keys { namespace, pattern: args[1].clone(), consistency },
             "dbsize" => Task::Size { namespace, consistency },
             "randomkey" => Task::RandomKey { namespace, consistency },
@@ -227,7 +236,7 @@ impl Session {
         Some(task.into())
     }
 
-    fn scan(&self, args: &[Bytes], node: &dyn Node) -> Result<Step, &'static str> {
+    fn parse_scan(&self, args: &[Bytes]) -> Result<Scan, &'static str> {
         let cursor = std::str::from_utf8(&args[1]).ok().and_then(|text| text.parse().ok());
         let cursor = cursor.ok_or("ERR invalid cursor")?;
         let (mut pattern, mut count, mut kind) = (None, 10, None);
@@ -249,17 +258,17 @@ impl Session {
             }
         }
         let (namespace, consistency) = (self.namespace, self.consistency());
+        let is_one_shard = self.space == Space::OneShard;
+        Ok(Scan { namespace, is_one_shard, cursor, pattern, count, kind, consistency })
+    }
+
+    fn scan(&self, args: &[Bytes], node: &dyn Node) -> Result<Step, &'static str> {
+        let scan = self.parse_scan(args)?;
         let is_known = |name: &Bytes| Kind::ALL.iter().any(|kind| name == kind.name());
-        if kind.as_ref().is_some_and(is_known) && node.registry().has_level(node, level::REDIS_TYPES) {
-            return Ok(Step::Job(Job::ScanKind(Scan {
-                namespace,
-                cursor,
-                pattern,
-                count,
-                kind,
-                consistency,
-            })));
+        if scan.kind.as_ref().is_some_and(is_known) && node.registry().has_level(node, level::REDIS_TYPES) {
+            return Ok(Step::Job(Job::ScanKind(scan)));
         }
+        let Scan { namespace, cursor, pattern, count, kind, consistency, .. } = scan;
         let any = kind.is_none_or(|name| name == "string");
         Ok(Task::Scan { namespace, cursor, pattern, count, any, consistency }.into())
     }

@@ -68,7 +68,7 @@ pub(crate) enum Amendment {
 pub(crate) enum Job {
     /// `SCRIPT` or `FUNCTION`.
     Script(scripts::Task),
-    /// `SCAN` over the sharded databases, for keys of one type.
+    /// `SCAN` for keys of one type, or in a one-shard database for those with a prefix.
     ScanKind(Scan),
 }
 
@@ -83,9 +83,10 @@ impl Job {
 }
 
 /// The arguments of `SCAN`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Scan {
     pub namespace: u8,
+    pub is_one_shard: bool,
     pub cursor: u64,
     pub pattern: Option<Bytes>,
     pub count: u32,

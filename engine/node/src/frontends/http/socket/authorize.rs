@@ -12,7 +12,8 @@ use crate::config::Protection;
 use crate::driver::gateway::Gateway;
 use crate::frontends::http::login;
 use crate::frontends::http::reply::Problem;
-use crate::frontends::http::route::{Route, WriteOptions};
+use crate::frontends::http::route::{Head, Route, WriteOptions};
+use crate::frontends::http::selection::Selection;
 
 /// Logs the client in for one request, and checks what the head of the request asks for. Each request is checked by itself,
 /// because a proxy sends those of several users over one connection.
@@ -20,6 +21,7 @@ pub(super) fn authorize(
     gateway: &Gateway,
     line: &Line,
     headers: &HeaderMap,
+    head: &Head<'_>,
     route: &Route,
 ) -> Result<Caller, Problem> {
     let mut caller = line.caller.clone();
@@ -51,7 +53,18 @@ pub(super) fn authorize(
         return Err(Problem::new(401, "unauthenticated", message).with("www-authenticate", challenge));
     }
     line.logged_in();
-    caller.check(|user| check_route(user, route)).map_err(denied)?;
+    match route {
+        Route::Scan(scan) => {
+            let selection = Selection::of(head, scan, None)?;
+            caller.check(|user| match &selection {
+                Selection::List { range, .. } => user.check_range(scan.namespace, range, scan.values),
+                Selection::Watch(filter, _) => user.check_range(scan.namespace, &filter.range(), scan.values),
+                Selection::Delete(range) => user.check_deletion(scan.namespace, range),
+            })
+        }
+        _ => caller.check(|user| check_route(user, route)),
+    }
+    .map_err(denied)?;
     // The part would replace the whole value (RFC 9110, 14.5).
     if headers.contains_key(CONTENT_RANGE)
         && matches!(route, Route::SetJson | Route::SetForm | Route::PutRaw(..))
@@ -85,10 +98,10 @@ fn check_route(user: &User, route: &Route) -> Checked {
         Route::DeleteJson(key, options) | Route::DeleteRaw(key, options) => {
             user.check_key("del", options.namespace, key, KeyUse::WRITE)
         }
-        Route::Scan(scan) => user.check_scan(scan.namespace, &scan.prefix, scan.values),
+        Route::Scan(_) => unreachable!("its path decides"),
     }
 }
 
-fn denied(denial: Denial) -> Problem {
+pub(super) fn denied(denial: Denial) -> Problem {
     Problem::new(403, "denied", denial.to_string())
 }

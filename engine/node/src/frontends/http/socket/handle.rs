@@ -22,6 +22,7 @@ use crate::frontends::http::reply::{self, Problem, Reply, etag};
 use crate::frontends::http::route::{
     Condition, Head, Known, Read, Route, WriteOptions, condition_of, is_can_stop, is_overview,
 };
+use crate::frontends::http::selection::Selection;
 use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, health, obstacle, probes, scan};
 use crate::host;
 use crate::machine::directive::Space;
@@ -99,7 +100,13 @@ pub(super) async fn handle(
                 Done::Accepted => Ok(Reply::json(202, &json!({ "accepted": true }))),
             }
         }
-        Route::Scan(wanted) => pages::scan(database(wanted.namespace), wanted).await,
+        Route::Scan(wanted) => match (Selection::of(head, &wanted, None)?, database(wanted.namespace)) {
+            (Selection::List { range, is_sorted }, database) => {
+                pages::scan(database, wanted, range, is_sorted).await
+            }
+            (Selection::Delete(range), database) => pages::delete(database, range).await,
+            (Selection::Watch(..), _) => unreachable!("its body has no end"),
+        },
     }
 }
 

@@ -10,8 +10,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures_lite::StreamExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
+use super::events::Events;
 use super::memory::Memory;
 use crate::frontends::http::reply::Problem;
 use crate::width::{u64_of, usize_of};
@@ -133,6 +135,8 @@ pub(super) async fn pass_over(mut body: Incoming, is_expected: bool, bytes_max: 
 /// The body of an answer.
 pub(super) struct ReplyBody {
     rest: Bytes,
+    /// The pieces after `rest`, for a watch.
+    pub events: Option<Events>,
     _held: Held,
     memory: Rc<Memory>,
 }
@@ -140,7 +144,7 @@ pub(super) struct ReplyBody {
 impl ReplyBody {
     pub fn new(rest: Bytes, held: Held, memory: Rc<Memory>) -> ReplyBody {
         memory.replying(rest.len());
-        ReplyBody { rest, _held: held, memory }
+        ReplyBody { rest, events: None, _held: held, memory }
     }
 }
 
@@ -156,20 +160,21 @@ impl Body for ReplyBody {
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         if self.rest.is_empty() {
-            return Poll::Ready(None);
+            let Some(events) = &mut self.events else { return Poll::Ready(None) };
+            return events.pieces.poll_next(context).map(|piece| piece.map(|piece| Ok(Frame::data(piece))));
         }
         let length = self.rest.len().min(PIECE_BYTES);
         Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.rest.is_empty()
+        self.rest.is_empty() && self.events.is_none()
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(u64_of(self.rest.len()))
+        if self.events.is_some() { SizeHint::new() } else { SizeHint::with_exact(u64_of(self.rest.len())) }
     }
 }

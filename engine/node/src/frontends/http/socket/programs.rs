@@ -23,6 +23,10 @@ pub(super) struct Database<'a> {
 }
 
 impl Database<'_> {
+    pub fn keys(self) -> net::keys::Database {
+        net::keys::Database { namespace: self.namespace, is_one_shard: self.space == Space::OneShard }
+    }
+
     /// Returns where else a client may have written the keys that it does not find here.
     pub fn hint(self) -> Option<&'static str> {
         let has_twin = self.space == Space::Sharded

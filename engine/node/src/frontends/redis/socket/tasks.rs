@@ -3,6 +3,7 @@
 mod databases;
 mod flush;
 mod keyspace;
+mod prefixed;
 mod readiness;
 mod scripts;
 
@@ -13,6 +14,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use net::client::cursor::{Cursor, DatabaseCursor};
 use net::credentials::random_bytes;
+use net::keys::Database;
+use net::keys::list::Page;
 use net::map::{META_SHARD, SlotRange};
 use net::protocol::{Answer, ClusterOp, Op, ReadConsistency, Refusal};
 use net::resp::Value;
@@ -21,6 +24,8 @@ use net::slot::SLOT_COUNT;
 use super::RedisServer;
 use super::answers::{failed, unexpected};
 use crate::access::users;
+use crate::cluster::settings::Assignment;
+use crate::driver::executor;
 use crate::driver::gateway::{GatewayError, Mode};
 use crate::frontends::redis::step::Scan;
 use crate::frontends::redis::values::number;
@@ -72,7 +77,9 @@ pub(super) async fn run(
             tasks.keys(namespace, Walk::Sharded(Cursor::of_prefix(Bytes::new())), &pattern, consistency).await
         }
         Task::Scan { namespace, cursor, pattern, count, any, consistency } => {
-            tasks.scan(Scan { namespace, cursor, pattern, count, kind: None, consistency }, any).await
+            tasks
+                .scan(Scan { namespace, is_one_shard, cursor, pattern, count, kind: None, consistency }, any)
+                .await
         }
         Task::Size { namespace, consistency } => tasks.size(namespace, consistency).await.map(number),
         Task::RandomKey { namespace, consistency } => tasks.random_key(namespace, consistency).await,
@@ -184,7 +191,13 @@ impl Tasks {
         consistency: ReadConsistency,
     ) -> Result<Value, Value> {
         let (mut filter, mut found, mut bytes) = (Filter::new(pattern)?, Vec::new(), 0);
-        while let Some(keys) = self.next_keys(namespace, &mut walk, PAGE_KEYS, consistency).await? {
+        let database = Database { namespace, is_one_shard: matches!(walk, Walk::OneShard(_)) };
+        let mut prefixed = self.prefixed(pattern);
+        let names = |page: Page| page.items.into_iter().map(|item| item.key).collect();
+        while let Some(keys) = match &mut prefixed {
+            Some(list) => self.list(database, list, consistency).await?.map(names),
+            None => self.next_keys(namespace, &mut walk, PAGE_KEYS, consistency).await?,
+        } {
             for key in keys {
                 if filter.accepts(&key).await {
                     bytes += key.len() + KEY_OVERHEAD_BYTES;
@@ -200,10 +213,23 @@ impl Tasks {
         Ok(Value::Array(found))
     }
 
-    /// Returns the next keys after a cursor; none unless `any` is true. In the order of hashes, a shard names the next
-    /// position at its end too, so a replica that lags behind a split repeats no key.
+    /// Returns the next keys after a cursor; none unless `any` is true.
     async fn scan(&self, scan: Scan, any: bool) -> Result<Value, Value> {
-        let Scan { namespace, cursor, pattern, count, kind, consistency } = scan;
+        let (cursor, keys) = match scan.pattern.as_ref().and_then(|pattern| self.prefixed(pattern)) {
+            Some(list) => self.scan_prefixed(&scan, list).await?,
+            None => self.scan_by_hash(&scan).await?,
+        };
+        let keys = keys.into_iter().filter(|_| any).map(Value::Bulk).collect();
+        Ok(Value::Array(vec![Value::bulk(cursor.to_string()), Value::Array(keys)]))
+    }
+
+    /// Returns the next cursor and the keys. In the order of hashes, a shard names the next position at its end too, so a
+    /// replica that lags behind a split repeats no key.
+    async fn scan_by_hash(&self, scan: &Scan) -> Result<(u64, Vec<Bytes>), Value> {
+        if scan.is_one_shard {
+            return self.scan_database(scan).await;
+        }
+        let Scan { namespace, cursor, ref pattern, count, ref kind, consistency, .. } = *scan;
         let Some(mut at) = HashPosition::of_cursor(cursor) else {
             return Err(Value::error("ERR invalid cursor"));
         };
@@ -234,14 +260,14 @@ impl Tasks {
             left =
                 if is_full { 0 } else { left.saturating_sub(u32::try_from(items.len()).unwrap_or(u32::MAX)) };
             for item in items {
-                if any && filter.accepts(&item.key).await {
-                    keys.push(Value::Bulk(item.key));
+                if filter.accepts(&item.key).await {
+                    keys.push(item.key);
                 }
             }
             let Some(next) = next else { break 0 };
             at = HashPosition::of_wire(&next).ok_or_else(unexpected)?;
         };
-        Ok(Value::Array(vec![Value::bulk(cursor.to_string()), Value::Array(keys)]))
+        Ok((cursor, keys))
     }
 
     async fn size(&self, namespace: u8, consistency: ReadConsistency) -> Result<u64, Value> {
@@ -348,7 +374,7 @@ impl Tasks {
         Ok(Value::Array(found))
     }
 
-    /// Asks the leader of the meta shard to change users. Waits until this node knows the change, so that the client's next
+    /// Asks the leader of the meta shard to change users or a setting. Waits until this node knows the change, so that the client's next
     /// command sees it.
     async fn change_users(&self, ops: Vec<ClusterOp>, by: Option<String>) -> Result<Value, Value> {
         let gateway = &self.server.gateway;
@@ -358,6 +384,7 @@ impl Tasks {
             self.confirm_user(&name).await?;
         }
         let removes = matches!(ops[0], ClusterOp::RemoveUser { .. });
+        let is_setting = Assignment::of(&ops[0]).is_some();
         let (mut changed, mut epoch) = (0, 0);
         for op in ops {
             match gateway.call(Mode::Proxy, 0, META_SHARD, Op::Cluster(op)).await {
@@ -369,6 +396,9 @@ impl Tasks {
             }
         }
         self.wait_for_users(epoch).await;
+        if is_setting {
+            executor::within(USERS_WAIT_MAX, gateway.node_state().messages.notifying(epoch)).await;
+        }
         Ok(if removes { number(changed) } else { Value::OK })
     }
 

@@ -16,7 +16,8 @@ use net::resp::{Value, Version, encode};
 use super::{Connection, Phase, ROUNDS_MAX, Step, Work};
 use crate::driver::BatchTime;
 use crate::driver::executor::within;
-use crate::driver::messages::Mailbox;
+use crate::driver::messages::{Mailbox, Scope};
+use crate::frontends::redis::Port;
 use crate::frontends::redis::pubsub::{Change, push_of};
 use crate::frontends::redis::sentinel;
 use crate::frontends::redis::values::value_bytes;
@@ -61,7 +62,13 @@ impl Connection {
         let (names, confirmations) = self.session.subscriber.apply(change);
         self.session.row.set_subscriptions(self.session.subscriber.counts());
         let subscribed = self.subscribed.get_or_insert_with(|| {
-            let mailbox = Arc::new(Mailbox::new(self.session.row.id));
+            let mut mailbox = Mailbox::new(self.session.row.id);
+            mailbox.scope = match self.session.port() {
+                Port::Plain => Scope::Sharded,
+                Port::Cluster => Scope::Led,
+                Port::OneShard => Scope::OneShard,
+            };
+            let mailbox = Arc::new(mailbox);
             self.session.row.set_mailbox(&mailbox);
             Box::new(Subscribed {
                 news: mailbox.news(),

@@ -19,7 +19,12 @@ use crate::machine::redis::NAMESPACES;
 
 impl Tasks {
     /// Executes one command in a database.
-    async fn execute(&self, database: u8, args: Vec<Bytes>, consistency: Access) -> Result<Answer, Value> {
+    pub(super) async fn execute(
+        &self,
+        database: u8,
+        args: Vec<Bytes>,
+        consistency: Access,
+    ) -> Result<Answer, Value> {
         let slot = Space::OneShard.owner_slot(database, &[]);
         let op = command(Space::OneShard, database, slot, args, consistency);
         self.ask(database, self.server.gateway.shard_of_slot(slot), slot, op).await

@@ -1,0 +1,141 @@
+//! A watch as server-sent events.
+//!
+//! A task of its own takes the answers of the shards, also while the client reads nothing. So all that waits for a slow client
+//! counts as memory of its connection.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flume::r#async::RecvStream;
+use futures_lite::FutureExt;
+use hyper::http::request::Parts;
+use net::keys::changes::Filter;
+use net::transport::keys::Watcher;
+
+use super::authorize::denied;
+use super::handle::unexpected;
+use super::head_of;
+use super::memory::Memory;
+use super::pages::failed;
+use super::programs::Database;
+use super::stream::Line;
+use crate::access::Caller;
+use crate::driver::executor::within;
+use crate::driver::gateway::Gateway;
+use crate::frontends::http::reply::{Problem, Reply};
+use crate::frontends::http::route::Route;
+use crate::frontends::http::scan;
+use crate::frontends::http::selection::Selection;
+use crate::machine::directive::Space;
+
+/// Silence after which a comment is sent. It keeps proxies from closing the connection, and shows that the client is gone.
+const QUIET_MAX: Duration = Duration::from_secs(5);
+/// A piece of the body ends with the event that reaches this size.
+const PIECE_BYTES: usize = 16 << 10;
+/// Memory of the poll for one shard, on this node.
+const POLL_BYTES: usize = 1 << 10;
+
+/// The pieces of a body that has no end. Dropping it ends the watch.
+pub(super) struct Events {
+    pub pieces: RecvStream<'static, Bytes>,
+    _task: glommio::Task<()>,
+}
+
+/// Starts a watch. Returns the head of the reply with the first piece, and the later ones.
+pub(super) async fn open(
+    gateway: &Gateway,
+    (parts, space): (&Parts, Space),
+    route: &Route,
+    caller: Caller,
+    line: &Line,
+) -> Result<(Reply, Events), Problem> {
+    let last_event = parts.headers.get("last-event-id").map(|id| id.to_str().unwrap_or("?"));
+    let Route::Scan(scan) = route else { return Err(unexpected()) };
+    let Selection::Watch(filter, start) = Selection::of(&head_of(parts), scan, last_event)? else {
+        return Err(unexpected());
+    };
+    let database = Database { gateway, space, namespace: scan.namespace };
+    let (gateway, memory) = (gateway.clone(), line.memory.clone());
+    let watcher =
+        Watcher::start(gateway.clone(), database.keys(), filter.clone(), &start).await.map_err(failed)?;
+    let id = watcher.watch.position().map(|position| format!("id: {position}\n")).unwrap_or_default();
+    // The last header keeps nginx from collecting the events.
+    let reply =
+        Reply::new(200, "text/event-stream", format!("retry: 1000\n{id}\n")).with("x-accel-buffering", "no");
+    let (sender, pieces) = flume::bounded(0);
+    let source = Source { gateway, watcher, filter, namespace: database.namespace, caller, memory };
+    Ok((reply, Events { pieces: pieces.into_stream(), _task: glommio::spawn_local(source.run(sender)) }))
+}
+
+struct Source {
+    gateway: Gateway,
+    watcher: Watcher<Gateway>,
+    filter: Filter,
+    namespace: u8,
+    caller: Caller,
+    memory: Rc<Memory>,
+}
+
+impl Source {
+    async fn run(mut self, sender: flume::Sender<Bytes>) {
+        let Err(problem) = self.send_events(&sender).await else { return };
+        // `error` would be taken for the event with which a browser reports a lost connection.
+        let piece = [b"event: failed\ndata: ", &problem.into_reply().body[..], b"\n"].concat();
+        drop(self.watcher);
+        self.memory.replying(0);
+        let _ = sender.send_async(piece.into()).await;
+    }
+
+    async fn send_events(&mut self, sender: &flume::Sender<Bytes>) -> Result<(), Problem> {
+        let polls_bytes = POLL_BYTES * self.watcher.watch.shards();
+        while !self.gateway.is_draining() {
+            let mut piece = self.next_piece();
+            if piece.is_empty() {
+                self.memory.replying(polls_bytes);
+                match within(QUIET_MAX, self.watcher.step()).await {
+                    Some(stepped) => {
+                        stepped.map_err(failed)?;
+                        continue;
+                    }
+                    // An idle watch advances too.
+                    None => {
+                        piece =
+                            self.watcher.watch.position().map_or(":\n\n".into(), |it| format!("id: {it}\n\n"))
+                    }
+                }
+            }
+            let range = self.filter.range();
+            self.caller
+                .check(|user| user.check_range(self.namespace, &range, self.filter.has_values))
+                .map_err(denied)?;
+            let (bytes, mut sent) = (piece.len(), sender.send_async(piece.into()));
+            loop {
+                self.memory.replying(polls_bytes + bytes + self.watcher.watch.bytes());
+                let is_sent = async { Ok((&mut sent).await.is_ok()) };
+                let stepped = async { self.watcher.step().await.map(|()| false) };
+                if is_sent.or(stepped).await.map_err(failed)? {
+                    break;
+                }
+                if sender.is_disconnected() {
+                    return Ok(());
+                }
+            }
+            glommio::executor().yield_if_needed().await;
+        }
+        Ok(())
+    }
+
+    /// Takes the events that wait.
+    fn next_piece(&mut self) -> String {
+        let (watch, mut piece) = (&mut self.watcher.watch, String::new());
+        while piece.len() < PIECE_BYTES
+            && let Some(event) = watch.next_event()
+        {
+            let data = event.item().map_or_else(|| serde_json::json!({}), scan::listed);
+            piece += &format!("event: {}\ndata: {data}\n", event.name());
+            piece += &watch.position_to_print().map_or("\n".into(), |position| format!("id: {position}\n\n"));
+        }
+        piece
+    }
+}
