@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use resp::Value;
 
+use crate::Event;
 use crate::arguments::{Halt, complaint, integer, integer_argument, is_word, syntax, word};
 use crate::bits::{bit_offset, put_edited, writable};
 use crate::execute::{Context, Outcome, commands};
@@ -58,8 +59,18 @@ fn bitfield(context: &mut Context<'_>) -> Outcome {
     let entry = context.get(key)?;
     context.check_length(last_bit / 8 + 1)?;
     let mut data = writable(entry.as_ref(), last_bit);
-    let values = operations.iter().map(|operation| operation.run(&mut data)).collect();
+    let grows = entry.as_ref().is_none_or(|entry| entry.data.len() < data.len());
+    let mut is_reported = false;
+    let values = operations.iter().map(|operation| {
+        let (reply, is_changed) = operation.run(&mut data);
+        is_reported |= is_changed.is_some_and(|is_changed| is_changed || grows);
+        reply
+    });
+    let values = values.collect();
     put_edited(context, key, entry, data)?;
+    if is_reported {
+        context.notify(key, Event::Setbit);
+    }
     Ok(Value::Array(values))
 }
 
@@ -187,9 +198,10 @@ impl Field {
 }
 
 impl Operation {
-    fn run(&self, data: &mut [u8]) -> Value {
+    /// Returns the reply and, if the operation has written its field, whether that has changed.
+    fn run(&self, data: &mut [u8]) -> (Value, Option<bool>) {
         let (field, written, answered) = match *self {
-            Operation::Get(field) => return Value::Integer(field.get(data)),
+            Operation::Get(field) => return (Value::Integer(field.get(data)), None),
             Operation::Set(field, value, overflow) => {
                 (field, field.fit(value, 0, overflow), Some(field.get(data)))
             }
@@ -199,9 +211,10 @@ impl Operation {
             }
         };
         let Some(value) = written else {
-            return Value::Null;
+            return (Value::Null, None);
         };
+        let former = field.get(data);
         field.set(data, value);
-        answered.map_or(Value::Null, Value::Integer)
+        (answered.map_or(Value::Null, Value::Integer), Some(field.get(data) != former))
     }
 }

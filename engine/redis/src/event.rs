@@ -55,7 +55,6 @@ impl Event {
         Some(match name {
             "setnx" | "setex" | "psetex" | "getset" | "mset" | "msetnx" | "msetex" | "bitop" => Event::Set,
             "incr" | "decr" | "decrby" => Event::Incrby,
-            "bitfield" => Event::Setbit,
             "pfmerge" => Event::Pfadd,
             "lpushx" => Event::Lpush,
             "rpushx" => Event::Rpush,

@@ -86,7 +86,8 @@ fn older_entries_keep_their_errors() {
 fn commands_report_the_events_of_redis() {
     let script = "SET s 1 EX 9: set s, expire s; SET s 2 KEEPTTL: set s; SETNX s 1: ; DECR s: incrby s; PERSIST s: persist s; \
         RENAME s t: rename_from s, rename_to t; COPY t s: copy_to s; MOVE t 1: move_from t, move_to t; \
-        SETBIT s 2 1: ; SET s 1 PXAT 1: del s; SET s 1 PXAT 1: ; RPUSH l a: rpush l; LMOVE l l LEFT LEFT: lpush l, lpop l; \
+        SETBIT s 2 1: ; BITFIELD s OVERFLOW FAIL INCRBY u2 99 9: ; BITFIELD s SET u1 0 1 SET u1 0 0: setbit s; \
+        SET s 1 PXAT 1: del s; SET s 1 PXAT 1: ; RPUSH l a: rpush l; LMOVE l l LEFT LEFT: lpush l, lpop l; \
         SORT l ALPHA STORE o: sortstore o; RPOPLPUSH l m: lpush m, rpop l, del l; LTRIM m 1 0: ltrim m, del m; \
         SADD a 1: sadd a; SMOVE a b 1: srem a, del a, sadd b; SINTERSTORE o a b: del o; ZUNIONSTORE o 1 a: ; \
         ZADD z INCR 1 a: zincr z; ZMPOP 1 z MAX: zpopmax z, del z; XADD x MAXLEN 0 1 f v: xadd x, xtrim x; \
