@@ -22,6 +22,10 @@ UNKNOWN = [b"NOSUCH", b"GETT", b"foo bar", b"", b"\xff\xfe", b"x" * 200, b"GET\r
 FAR_SECONDS, FAR_MS = 4102444800, 4102444800000
 
 
+def may_block(command):
+    return command[0].startswith((b"BL", b"BR", b"BZ")) or b"BLOCK" in command
+
+
 class Commands:
     """The generator."""
 

@@ -2,6 +2,7 @@
 """Sends the same random commands to RingKV and to a real Redis, and compares every reply byte by byte.
 
 usage: redis_differential.py --subject HOST:PORT [--one-shard HOST:PORT] [--seed N] [--commands N] [--jobs N] [--only EPISODE]
+                             [--reference PATH]
 
 Commands are sent in episodes. Each episode has a seed and starts without keys; it sends commands one by one or pipelined,
 with RESP2 or RESP3, and with transactions in between. Then all keys are compared. After the episodes, fixed scripts test
@@ -10,6 +11,8 @@ exit code is then 1.
 
 This file runs the episodes of strings; `ALLOWED` lists their replies that may differ. redis_types_differential.py runs those
 of all types, and has its own list. All other replies must be equal byte by byte.
+
+With --reference, only the episodes of all types run, with the commands and the comparison of redis_current.
 """
 
 import argparse
@@ -23,6 +26,8 @@ import redis_scripts
 import redis_types_differential
 import redis_types_scripts
 from redis_commands import TAGS, Commands
+from redis_current.commands import CurrentCollections
+from redis_current.servers import CurrentServers
 from redis_reference import Raw, Redis
 from redis_supported import TYPES
 
@@ -360,10 +365,10 @@ def run_strings(pair, options, report):
         return sum(pool.map(job, range(len(DATABASES))))
 
 
-def run_types(pair, options, commands, report):
+def run_types(real, pair, options, commands, report):
     first = options.seed if options.only is None else options.only
     count = -(-commands // redis_types_differential.EPISODE_COMMANDS) if options.only is None else 1
-    results = redis_types_differential.run_episodes(*pair.addresses, options.one_shard, range(first, first + count), options.jobs)
+    results = redis_types_differential.run_episodes(real, *pair.addresses, options.one_shard, range(first, first + count), options.jobs)
     for result in results:
         pair.answered.update(result.answered)
         for difference in result.differences:
@@ -392,16 +397,20 @@ def main():
     parser.add_argument("--jobs", type=int, default=8, choices=range(1, 9))
     parser.add_argument("--only", type=int, help="run this episode alone")
     parser.add_argument("--skip-scripts", action="store_true")
+    parser.add_argument("--reference", help="a current valkey-server, in place of Redis 7.0")
     options = parser.parse_args()
     began = time.monotonic()
     report = Report()
     os.environ["LC_ALL"] = "C"  # Redis sorts text by its locale.
+    real = redis_types_differential.Version()
+    if options.reference:
+        real = redis_types_differential.Version(options.reference, CurrentServers, CurrentCollections, separates_ports=True)
     # Redis ends the waits of clients at its next tick.
-    with Redis("--enable-debug-command", "yes", "--hz", "500") as reference:
+    with Redis("--enable-debug-command", "yes", "--hz", "500", program=real.program) as reference:
         pair = Pair(reference.address, options.subject, set())
-        done = run_strings(pair, options, report)
-        done += run_types(pair, options, options.commands - done, report)
-        if not options.skip_scripts and options.only is None:
+        done = 0 if options.reference else run_strings(pair, options, report)
+        done += run_types(real, pair, options, options.commands - done, report)
+        if not options.skip_scripts and not options.reference and options.only is None:
             done += run_scripts(pair, options.one_shard, report)
             left_out = TYPES - ONLY_ERRORS - {name.decode("latin-1").lower() for name in pair.answered}
             if left_out and options.commands >= COVERING_COMMANDS:

@@ -214,10 +214,11 @@ def limits(pair, report):
 
 def command_info(pair, report):
     """COMMAND: the information about every supported command and subcommand, and the positions of its keys."""
-    from redis_supported import SUPPORTED, TYPES
+    from redis_supported import EXTENDED, SUPPORTED, TYPES
 
-    def normalized(_, one, other):
-        return part(one) == part(other)
+    def normalized(command, one, other):
+        first = 2 if command[2] in (b"zrank", b"zrevrank") else 0  # WITHSCORE has changed their arity.
+        return part(one)[first:] == part(other)[first:]
 
     def part(reply):
         """Ignores the list of subcommands, because Redis has more, and the order of flags, which is not specified."""
@@ -231,6 +232,7 @@ def command_info(pair, report):
 
     def documented(command, one, other):
         ignored = {b"subcommands", *(PROSE if is_of_types(command[2].decode()) else ())}
+        ignored |= {b"arguments"} if command[2].decode() in EXTENDED else set()
         return fields(one, ignored) == fields(other, ignored)
 
     def is_of_types(name):

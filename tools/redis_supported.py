@@ -5,7 +5,11 @@ from pathlib import Path
 
 TABLE, = Path(__file__).parent.parent.glob("engine/redis/src/table/commands.json")
 ROWS = [row for row in json.loads(TABLE.read_text(encoding="utf-8")) if not row.get("internal")]
-# Redis 7.0 has no CLIENT SETINFO.
-SUPPORTED = sorted({spec["name"] for row in ROWS for spec in [row, *row.get("subcommands", [])]} - {"client|setinfo"})
+# Those that Redis 7.0 lacks.
+NEWER = set("""client|setinfo delifeq hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime hpttl
+    hsetex httl msetex""".split())
+# Those that have more options than in Redis 7.0.
+EXTENDED = {"hscan", "set", "zrank", "zrevrank"}
+SUPPORTED = sorted({spec["name"] for row in ROWS for spec in [row, *row.get("subcommands", [])]} - NEWER)
 # The commands and subcommands of feature level 6, without those that only contain subcommands.
 TYPES = {spec["name"] for row in ROWS for spec in row.get("subcommands") or [row] if spec.get("level", row.get("level")) == 6}

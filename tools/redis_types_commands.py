@@ -8,7 +8,7 @@ import hashlib
 import random
 from collections.abc import Callable, Sequence
 
-from redis_commands import Commands
+from redis_commands import Commands, may_block
 
 Command = list[bytes]
 
@@ -56,7 +56,7 @@ FAMILIES = {
 UNSPECIFIED = set(
     b"""SMEMBERS SINTER SUNION SDIFF HGETALL HKEYS HVALS HSCAN SSCAN ZSCAN SPOP SRANDMEMBER HRANDFIELD ZRANDMEMBER
     XINFO XPENDING GEOPOS GEOSEARCH GEORADIUS GEORADIUS_RO GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO TTL PTTL EXPIRETIME
-    PEXPIRETIME DUMP KEYS""".split()
+    PEXPIRETIME DUMP KEYS HTTL HPTTL HEXPIRETIME HPEXPIRETIME""".split()
 )
 
 ODD = [b"", b"a b", b"\xff\xfe", b"\x01\x00z", b"line\r\n", b"x" * 64, b"x" * 65]
@@ -533,11 +533,16 @@ class Collections:
         self.after.append([b"DEL", junk])
         if self.rnd.random() < 0.3 and at > 1:
             return [*command[:at], junk, *command[at + 1 :]]
-        if self.rnd.random() < 0.5 and len(command) > 1:
+        # Since Redis 7.2, ZRANK takes another argument, so the error for a wrong one differs.
+        if self.rnd.random() < 0.5 and len(command) > 1 or command[0] in (b"ZRANK", b"ZREVRANK"):
             return command[:-1]
         # After another argument, the timeout of these commands would be a key of another slot.
         ends_with_timeout = command[0].upper() in (b"BLPOP", b"BRPOP", b"BZPOPMIN", b"BZPOPMAX")
         return [*command[:-1], junk] if ends_with_timeout else [*command, junk]
+
+    def suits_scripts(self, command: Command) -> bool:
+        """Redis 7.0 refuses blocking commands in scripts; RingKV runs them, as later versions do."""
+        return command[0] not in UNSPECIFIED and not may_block(command)
 
     def scripted(self, command: Command) -> Command:
         text = self.rnd.choice(CALLS)
@@ -556,7 +561,8 @@ class Collections:
             # Damage could make the order of SORT unspecified.
             if self.rnd.random() < 0.05 and maker != self.make_sort:
                 command = self.damaged(command)
-            if self.rnd.random() < 0.06 and command[0] not in UNSPECIFIED:
+            # Lua leaves the order of a map of several streams open.
+            if self.rnd.random() < 0.06 and self.suits_scripts(command) and b"STREAMS" not in command[:-4]:
                 command = self.scripted(command)
         return [*self.before, command, *self.after]
 

@@ -9,7 +9,7 @@ import gc
 import multiprocessing
 import random
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -89,7 +89,7 @@ def normal(command: Command, tree: Tree) -> Tree:
     if name == b"HGETALL":
         return in_order(tree, 2)
     if name in (b"SSCAN", b"HSCAN", b"ZSCAN"):
-        return kind, [items[0], in_order(items[1], 1 if name == b"SSCAN" else 2)]
+        return kind, [items[0], in_order(items[1], 1 if name == b"SSCAN" or b"NOVALUES" in command else 2)]
     if name == b"XINFO":
         return without_times(tree)
     if name == b"XPENDING" and len(command) > 3:  # Idle times are compared in hours.
@@ -167,14 +167,14 @@ def call(connection: socket.socket, *commands: Command) -> list[Tree]:
     return replies
 
 
-def pipelines(commands: list[Command], together: int) -> Iterator[list[Command]]:
-    """A pipeline ends after SPOP, whose choice must be repaired, and never inside a transaction."""
+def pipelines(commands: list[Command], together: int, is_last: Callable[[Command], bool]) -> Iterator[list[Command]]:
+    """A pipeline never ends inside a transaction."""
     group: list[Command] = []
     queuing = False
     for command in commands:
         group.append(command)
         queuing = command[0] == b"MULTI" or queuing and command[0] not in (b"EXEC", b"DISCARD")
-        if not queuing and (command[0] == b"SPOP" or len(group) >= together and command[0] not in SAMPLES):
+        if not queuing and (is_last(command) or len(group) >= together and command[0] not in SAMPLES):
             yield group
             group = []
     if group:
@@ -196,6 +196,10 @@ class Servers:
             replies = call(side, *map(line, start))
             if any(kind == b"-" for kind, _ in replies):
                 raise RuntimeError(f"cannot start an episode: {replies}")
+
+    def ends_pipeline(self, command: Command) -> bool:
+        """The choice of SPOP must be repaired."""
+        return command[0] == b"SPOP"
 
     def same(self, command: Command, one: Tree, other: Tree) -> bool:
         name = command[0].upper()
@@ -278,7 +282,7 @@ class Servers:
     def run(self, version: int, commands: list[Command], together: int) -> Difference | None:
         self.fresh(version)
         done = 0
-        for group in pipelines(commands, together):
+        for group in pipelines(commands, together, self.ends_pipeline):
             if found := self.compare(group):
                 found.at += done
                 return found
@@ -310,14 +314,25 @@ class Servers:
         return commands, found
 
 
-def work(reference: Address, subject: Address, one_shard: bool, database: int, seeds: Sequence[int]) -> Result:
+@dataclass(frozen=True)
+class Version:
+    """A real server, with the comparison and the commands for it."""
+
+    program: str = "redis-server"
+    servers: type[Servers] = Servers
+    generator: type[Collections] = Collections
+    # Events name only the number of a database, so to compare them the two ports need different ones.
+    separates_ports: bool = False
+
+
+def work(real: Version, reference: Address, subject: Address, one_shard: bool, database: int, seeds: Sequence[int]) -> Result:
     result = Result()
-    servers = Servers(reference, subject, database, one_shard, result)
+    servers = real.servers(reference, subject, database, one_shard, result)
     gc.disable()  # Replies have no cycles; one collection for each episode frees its generator.
     for seed in seeds:
         gc.collect()
         rnd, version = random.Random(seed), 2 + seed % 2
-        generator = Collections(rnd, database, servers.one_shard)
+        generator = real.generator(rnd, database, servers.one_shard)
         commands = generator.start() if rnd.random() < 0.7 else []
         while len(commands) < EPISODE_COMMANDS:
             commands += generator.next()
@@ -334,16 +349,20 @@ def work(reference: Address, subject: Address, one_shard: bool, database: int, s
     return result
 
 
-def run_episodes(reference: Address, plain: Address, one_shard: Address | None, seeds: range, jobs: int) -> list[Result]:
+def run_episodes(
+    real: Version, reference: Address, plain: Address, one_shard: Address | None, seeds: range, jobs: int
+) -> list[Result]:
     """Runs `jobs` episodes at a time on each port. The more run together, the more of their commands share a commit."""
-    with Redis("--hz", "500") as second:
+    with Redis("--hz", "500", program=real.program) as second:
         for address in (reference, second.address, plain):
             with socket.create_connection(address, timeout=60) as connection:
                 call(connection, [b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY], *([b"SCRIPT", b"LOAD", text] for text in CALLS))
         ports = [(reference, plain, False), *([(second.address, one_shard, True)] if one_shard else [])]
         tasks = []
+        jobs = min(jobs, 8 // len(ports)) if real.separates_ports else jobs
         for number, port in enumerate(ports):
             own = [seed for seed in seeds if seed // 2 % len(ports) == number]
-            tasks += [(*port, 2 * job, own[job::jobs]) for job in range(min(jobs, len(own)))]
+            first = 8 * number * real.separates_ports
+            tasks += [(real, *port, first + 2 * job, own[job::jobs]) for job in range(min(jobs, len(own)))]
         with multiprocessing.Pool(jobs * len(ports)) as pool:
             return pool.starmap(work, tasks, chunksize=1)
