@@ -218,6 +218,26 @@ class Methods(unittest.TestCase):
                 self.assertEqual(sorted(self.client.scan(prefix)), matching)
                 self.assertEqual(sorted(self.client.scan_keys(prefix)), [item[0] for item in matching])
 
+    def test_scans_take_ranges_with_and_without_listings(self):
+        keys = sorted(b"%s%03d" % (prefix, number) for prefix in (b"a:", b"b:", b"{t}") for number in range(100))
+        self.fill(dict(zip(keys, keys)))
+        client = self.client
+        client.execute_command("SADD", "set", "member")
+        with mock.patch("ringkv._client._PAGE_ITEMS", 3):
+            self.assertEqual(list(client.scan_keys(sorted=True)), sorted([*keys, b"set"]))
+        found = client.scan("b:", sorted=True, start="b:010", limit=5)
+        self.assertEqual([item[:2] for item in found], [(key, key) for key in keys[110:115]])
+        for level in 7, 6:
+            with mock.patch.object(client, "_level", return_value=level):
+                self.assertEqual(sorted(item.value for item in client.scan("a:", start="a:090", end="b:010")), keys[90:100])
+                self.assertEqual([len(list(client.scan_keys("{t}", limit=limit))) for limit in (0, 7, 200)], [0, 7, 100])
+                self.assertRaisesRegex(ringkv.InvalidRequestError, "WRONGTYPE", list, client.scan("s"))
+                self.assertEqual(client.delete_prefix(f"b:0{level}"), 10)
+        with mock.patch.object(client, "_level", return_value=6):
+            for needs_level in client.watch, client.lock, lambda prefix: client.scan_keys(prefix, sorted=True):
+                self.assertRaisesRegex(ringkv.InvalidRequestError, "needs feature level 7", needs_level, "k")
+        self.assertEqual((client.delete_prefix(""), list(client.scan_keys())), (281, []))
+
     def test_lost_reply_of_write_is_fetched_again(self):
         with replies_get_lost(2):
             version = self.client.put_if_absent("k", "v")

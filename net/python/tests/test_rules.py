@@ -1,5 +1,6 @@
-"""The parts without sockets: retries and sessions, routing, the order in pipelines, scans, and arguments."""
+"""The parts without sockets: retries and sessions, routing, the order in pipelines, scans, watches, and arguments."""
 
+import itertools
 import random
 import unittest
 from datetime import timedelta
@@ -9,7 +10,9 @@ import ringkv
 from ringkv import _commands as commands
 from ringkv import _messages as m
 from ringkv._call import Call, Session
+from ringkv._changes import Progress, Subject
 from ringkv._driver import Driver, Settings
+from ringkv._listing import Database, Listing
 from ringkv._messages import RefusalKind, Refused
 from ringkv._pool import Pool
 from ringkv._routing import SLOTS, Relation, Target, View, slot_of
@@ -247,6 +250,107 @@ class Scans(unittest.TestCase):
                 page = m.Page([m.Item(key, b"", 1) for _, key in rest[:7]], rest[6][0] + b"\0" if len(rest) > 7 else None)
                 found += [item.key for item in cursor.advance(page, last)]
             self.assertEqual(found, [key for _, key in stored if key.startswith(prefix)])
+
+
+class Listings(unittest.TestCase):
+    def page(self, op):
+        """Answers like shards that are split all the time."""
+        _, start, end, first, last, resume, limit, _, options = op.commands[0]
+        first, last = int(first), self.chance.choice([int(last), self.chance.randint(int(first), int(last))])
+        own = [key for key in self.keys if first <= slot_of(key) <= last and start <= key and (key < end or not end)]
+        rest = sorted(place for key in own if (place := (first if b"s" in options else slot_of(key), key)) >= (first, resume))
+        following = rest[int(limit) :] or [(None, None)]
+        return [last, *following[0], *(field for _, key in rest[: int(limit)] for field in (key, 1, None))]
+
+    def test_listing_returns_each_key_once_during_splits(self):
+        chance = self.chance = random.Random(1)
+
+        def key(length):
+            return chance.choice([b"", b"", b"{t}"]) + bytes(chance.choices(b"\0a{}\xff", k=chance.randrange(length)))
+
+        self.keys = {key(5) for _ in range(200)}
+        for _ in range(300):
+            prefix, start, end, is_sorted = key(3), key(3), key(3), chance.random() < 0.5
+            listing = Listing.of(Database(0, None), prefix, start, end)._replace(is_sorted=is_sorted, page_items=3)
+            expected = sorted(it for it in self.keys if it.startswith(prefix) and start <= it and (it < end or not end))
+            found = [item.key for item in listing.items(self.page, 4)]
+            self.assertEqual(found, expected if is_sorted else sorted(expected, key=slot_of))
+
+
+def changes(entry, *puts, split=None):
+    return [entry, 0, split, *(field for key, version in puts for field in (1, key, version, None))]
+
+
+class Watches(unittest.TestCase):
+    def start(self, prefix=b"k", position=None, identity=IDENTITY):
+        self.progress = Progress(Subject(Database(0, None), prefix, True, False), identity, [0], False, position)
+
+    def answer(self, reply, count=99):
+        """Answers the only request, and takes events."""
+        (ticket,) = self.progress.tickets()
+        self.progress.on_reply(ticket, reply)
+        return [event[:3] for event in itertools.islice(iter(self.progress.next_event, None), count)]
+
+    def polls(self):
+        return [(op.slot, *map(int, op.commands[0][3:5])) for op in map(self.progress.op, self.progress.tickets())]
+
+    def test_child_begins_at_mark_of_split(self):
+        for prefix, slots in (b"k", [0, 100]), (b"{t}", [100]):
+            self.start(prefix)
+            self.answer(changes(5))
+            self.assertEqual(self.answer(changes(7, (prefix, 6), split=100)), [("put", prefix, 6)])
+            self.assertEqual(self.polls(), [(slot, 7, 0) for slot in slots])
+
+    def test_position_resumes_within_entry_and_only_for_same_watch(self):
+        self.start()
+        self.answer(changes(5))
+        self.answer(changes(9, (b"k1", 9), (b"k2", 9), (b"k3", 9)), count=2)
+        position = self.progress.position()
+        self.assertRegex(position, r"^0-65-0\.8\.2-[0-9a-f]{8}$")
+        self.start(position=f' "{position}"\r\n')
+        self.assertEqual(self.polls(), [(0, 8, 2)])
+        for prefix, text in (b"other", position), (b"k", position.replace(".2-", "-")), (b"k", ""):
+            self.assertRaisesRegex(ValueError, "position", self.start, prefix, text)
+        for identity in IDENTITY._replace(ids=frozenset([9])), IDENTITY._replace(timeline=1):
+            self.start(position=position, identity=identity)
+            self.assertEqual(self.progress.next_event().kind, "reset")
+
+    def test_gap_lists_keys_and_no_version_goes_back(self):
+        self.start()
+        self.answer(changes(5))
+        (before,) = self.progress.tickets()
+        self.assertEqual(self.answer(ringkv.CommandError("GAP")), [("reset", b"", 0)])
+        self.progress.on_reply(before, changes(6))
+        self.answer(changes(20))
+        self.assertEqual(self.answer([SLOTS - 1, None, None, b"k1", 22, None]), [("put", b"k1", 22)])
+        unsynced = self.progress.position()
+        events = self.answer(changes(23, (b"k1", 21), (b"k2", 21), (b"k1", 22), (b"k1", 23)))
+        self.assertEqual(events, [("put", b"k2", 21), ("put", b"k1", 23), ("synced", b"", 0)])
+        for position, first in (self.progress.position(), None), (unsynced, ringkv.Event("reset")):
+            self.start(position=position)
+            self.assertEqual(self.progress.next_event(), first)
+
+    def test_timeout_stands_still_while_poll_is_held_or_watcher_is_away(self):
+        clock = [0]
+        with mock.patch("ringkv._driver.monotonic", lambda: clock[0]):
+            driver = Driver(Settings(("endpoint",), None, None, None, 0, 10, 1))
+            driver.view = new_view()
+            call = driver.begin(Database(0, None).read(0, [b"RINGKV.CHANGES"])._replace(is_held=True))
+
+            def step(seconds):
+                with mock.patch.object(driver, "_poll", lambda _: clock.append(clock.pop() + seconds)):
+                    with mock.patch.object(driver, "_route", return_value=None):
+                        driver.step([call], 1000)
+
+            driver._target_of[call] = Target("endpoint")
+            step(60)
+            del driver._target_of[call]
+            clock[0] += 100
+            for _ in range(2):
+                step(6)
+                self.assertFalse(call.is_done)
+            step(0)
+        self.assertIsInstance(call.result, ringkv.UnavailableError)
 
 
 class Arguments(unittest.TestCase):

@@ -25,6 +25,10 @@ class Security(unittest.TestCase):
             self.assertTrue([item[:2] for item in client.scan("app:l")] == [(b"app:large", value)])
             self.assertRaises(ringkv.PermissionDeniedError, client.put, "other", "v")
             self.assertRaises(ringkv.PermissionDeniedError, list, client.scan())
+            self.assertEqual([item.key for item in client.scan("app")], list(client.scan_keys("app:")))
+            self.assertRaises(ringkv.PermissionDeniedError, client.watch_prefix, "")
+            with client.watch("app:lock") as watch, client.lock("app:lock") as lock:
+                self.assertGreaterEqual(watch.next(60).version, lock.token)
 
     def test_certificate_replaces_password(self):
         with connect(**certificate_of("shop/admin")) as client:

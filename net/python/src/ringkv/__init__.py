@@ -6,7 +6,11 @@ The modules, from the user to the socket:
     _commands    checks arguments, and converts answers to results
     _programs    requests that need Redis commands, such as those for one-shard databases
     _blocking    commands that wait, such as BLPOP
-    _scan        the positions of a scan
+    _lock        Lock, and its renewals
+    _watch       Watch, and its requests in progress
+    _changes     what a watch asks the shards next, and its position
+    _listing     the pages of a scan, and their merge
+    _scan        the positions of a scan below feature level 7
     _pool        lends a driver to each calling thread
     _driver      runs calls until they end: deadlines and connections
     _window      which requests of a pipeline run at the same time
@@ -15,7 +19,8 @@ The modules, from the user to the socket:
     _connection  one non-blocking socket, with TLS and the hello
     _messages    the tables of the protocol, by means of _tables (FlatBuffers) and _frames
 
-Only _driver and _connection use sockets; they and _blocking use clocks. docs/protocol.md of RingKV specifies the protocol.
+Only _driver and _connection use sockets; they, _blocking, _lock and _watch use clocks. docs/protocol.md of RingKV specifies the
+protocol.
 """
 
 from ._client import Client, Pipeline
@@ -26,6 +31,7 @@ from ._errors import (
     DiskFullError,
     Error,
     InvalidRequestError,
+    LockLostError,
     OutcomeUnknownError,
     PermissionDeniedError,
     PipelineError,
@@ -34,7 +40,10 @@ from ._errors import (
     UnavailableError,
     WrongClusterError,
 )
+from ._listing import Event
+from ._lock import Lock
 from ._messages import Item, ReadConsistency, WriteConsistency
+from ._watch import Watch
 
 __version__ = "0.1.0"
 
@@ -45,8 +54,11 @@ __all__ = [
     "CommandError",
     "DiskFullError",
     "Error",
+    "Event",
     "InvalidRequestError",
     "Item",
+    "Lock",
+    "LockLostError",
     "OutcomeUnknownError",
     "PermissionDeniedError",
     "Pipeline",
@@ -55,6 +67,7 @@ __all__ = [
     "ServerError",
     "TooLargeError",
     "UnavailableError",
+    "Watch",
     "WriteConsistency",
     "WrongClusterError",
 ]

@@ -7,19 +7,25 @@ import os
 import ssl
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
+from time import monotonic
 from typing import Any, TypeVar, Union
 
 from . import _blocking as blocking
 from . import _commands as commands
+from ._changes import Subject
 from ._commands import Argument, Batch, Command, Data, Duration
 from ._connection import split_address
 from ._driver import Settings
-from ._errors import Error, InvalidRequestError, PipelineError
+from ._errors import Error, InvalidRequestError, OutcomeUnknownError, PermissionDeniedError, PipelineError
+from ._listing import LEVEL, Database, Event, Listing
+from ._lock import Claim, Lock
 from ._messages import Count, Execute, Item, MapQuery, Op, ReadConsistency, Scan, WriteConsistency
 from ._pool import Pool
 from ._programs import adapt, checked
 from ._routing import SLOTS
 from ._scan import Cursor
+from ._watch import Watch
 from ._window import Request
 
 File = Union[str, "os.PathLike[str]"]
@@ -89,6 +95,7 @@ class Client:
         tls = _tls_context(ca_file, cert_file, key_file, ssl_context)
         self._one_shard = one_shard
         self._slot = namespace * (SLOTS // _ONE_SHARD_DATABASES) if one_shard else None
+        self._database = Database(namespace, self._slot)
         self._wait_step_s = min(timeout / 2, socket_timeout / 2, 1.0)
         self._pool = Pool(Settings(addresses, tls, username, password, namespace, timeout, socket_timeout))
         weakref.finalize(self, self._pool.close).atexit = False
@@ -105,7 +112,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Closes the connections. Requests that other threads have begun still finish."""
+        """Closes the connections. Requests that other threads have begun still finish. Watches stay open; locks expire."""
         self._pool.close()
 
     def ping(self) -> None:
@@ -183,29 +190,88 @@ class Client:
         """
         return self._run(commands.transaction(redis_commands, watch or {}, read_only, one_shard=self._one_shard))
 
-    def scan_keys(self, prefix: Data = b"", *, consistency: ReadConsistency = _LINEARIZABLE) -> Iterator[bytes]:
-        """Yields the keys that begin with the prefix, from all shards and not sorted.
+    def scan_keys(
+        self,
+        prefix: Data = b"",
+        *,
+        sorted: bool = False,
+        start: Data = b"",
+        end: Data = b"",
+        limit: int | None = None,
+        consistency: ReadConsistency = _LINEARIZABLE,
+    ) -> Iterator[bytes]:
+        """Yields the keys that begin with the prefix, from all shards.
 
-        A key that exists during the whole scan appears exactly once. The scan reads the names of all keys in the namespace,
-        unless the prefix contains a whole hash tag. `timeout` applies to each page.
+        A key that exists during the whole scan appears exactly once. The nodes seek to the prefix in each of the 16,384 slots,
+        or in one if it contains a whole hash tag. `timeout` applies to each page.
+
+        Args:
+            sorted: Byte order. The default order, by slot, is faster for many keys.
+            start: Leaves out the keys before this one.
+            end: Leaves out this key and all later ones, unless it is empty.
+            limit: Ends after this many keys.
         """
-        return (item.key for page in self._pages(commands.to_bytes(prefix), consistency, keys_only=True) for item in page)
+        listing = self._listing(prefix, sorted, start, end, limit, consistency)
+        return (key for key in islice(self._keys(listing), limit))
 
-    def scan(self, prefix: Data = b"", *, consistency: ReadConsistency = _LINEARIZABLE) -> Iterator[Item]:
+    def scan(
+        self,
+        prefix: Data = b"",
+        *,
+        sorted: bool = False,
+        start: Data = b"",
+        end: Data = b"",
+        limit: int | None = None,
+        consistency: ReadConsistency = _LINEARIZABLE,
+    ) -> Iterator[Item]:
         """Like `scan_keys`, but yields the values and versions too. They are not from one moment."""
-        start = commands.to_bytes(prefix)
-        # Nodes do not filter: pages with values would carry the values of all keys, and need the permission to read them.
-        for page in self._pages(start, consistency, keys_only=bool(start)):
-            if not start and not self._one_shard:
-                yield from page
-                continue
-            for first in range(0, len(page), _VALUES_AT_ONCE):
-                reads = [commands.get_item(it.key, consistency) for it in page[first : first + _VALUES_AT_ONCE]]
-                for item in self._run_all([adapt(read, self._slot) for read in reads]):
-                    if isinstance(item, Error):
-                        raise item
-                    if item is not None:
-                        yield item
+        yield from islice(self._items(self._listing(prefix, sorted, start, end, limit, consistency)), limit)
+
+    def delete_prefix(self, prefix: Data) -> int:
+        """Deletes the keys that begin with the prefix, and returns their number. An empty prefix deletes all keys.
+
+        It is not atomic. An error after the first deletion is an `OutcomeUnknownError`.
+        """
+        keys, deleted = self.scan_keys(prefix), 0
+        try:
+            while page := list(islice(keys, _PAGE_ITEMS)):
+                results = self._run_all([adapt(commands.write(Batch().delete(it), commands.existed), self._slot) for it in page])
+                deleted += results.count(True)
+                if errors := [result for result in results if isinstance(result, Error)]:
+                    raise max(errors, key=lambda error: isinstance(error, OutcomeUnknownError))
+        except Error as error:
+            if deleted:
+                raise OutcomeUnknownError(f"deleted {deleted} keys, then: {error}") from error
+            raise
+        return deleted
+
+    def watch(self, key: Data, *, values: bool = True, initial: bool = False, position: str | None = None) -> Watch:
+        """Begins a watch of one key. It reports every change that is made after this returns.
+
+        Args:
+            values: False reads no values, so no event is `superseded`.
+            initial: Begins with `reset`, a `put` for each present key, and `synced`.
+            position: Continues at the position of an earlier watch of the same keys, also one of `ringkv watch`.
+        """
+        self._check_level("a watch")
+        return Watch(self._pool, Subject(self._database, commands.to_bytes(key), False, bool(values)), initial, position)
+
+    def watch_prefix(self, prefix: Data, *, values: bool = True, initial: bool = False, position: str | None = None) -> Watch:
+        """Like `watch`, for all keys that begin with the prefix."""
+        self._check_level("a watch")
+        return Watch(self._pool, Subject(self._database, commands.to_bytes(prefix), True, bool(values)), initial, position)
+
+    def lock(self, key: Data, *, ttl: Duration = 10.0, wait: Duration | None = None) -> Lock:
+        """Waits for the lock with this key, and returns it. Waiting clients form no queue.
+
+        Args:
+            ttl: The lock is free after so many seconds without a renewal; at least 2. After an error, it may stay taken so long.
+            wait: Raises `TimeoutError` if another client still holds the lock after so many seconds. 0 tries once.
+        """
+        claim = Claim(self._run, commands.to_bytes(key), commands.to_seconds(ttl))
+        until = math.inf if wait is None else monotonic() + commands.to_seconds(wait)
+        self._check_level("a lock")
+        return claim.acquire(lambda: self.watch(key, values=False), until)
 
     def count(self, *, consistency: ReadConsistency = _LINEARIZABLE) -> int:
         """Returns the number of keys in the namespace, including expired ones that are not removed yet."""
@@ -221,6 +287,66 @@ class Client:
     def pipeline(self) -> Pipeline:
         """Returns a pipeline, which sends many requests without waiting for each reply."""
         return Pipeline(self)
+
+    def _level(self) -> int:
+        return self._pool.known()[1].level
+
+    def _check_level(self, what: str) -> None:
+        if self._level() < LEVEL:
+            # The map may be from before the last upgrade.
+            self.ping()
+        if (level := self._level()) < LEVEL:
+            raise InvalidRequestError(f"{what} needs feature level {LEVEL}, but the cluster has {level}; upgrade all nodes")
+
+    def _listing(
+        self, prefix: Data, is_sorted: bool, start: Data, end: Data, limit: int | None, consistency: ReadConsistency
+    ) -> Listing:
+        if limit is not None and (not isinstance(limit, int) or limit < 0):
+            raise ValueError(f"limit must be a number of keys, not {limit!r}")
+        if is_sorted:
+            self._check_level("a sorted scan")
+        listing = Listing.of(self._database, *map(commands.to_bytes, (prefix, start, end)))
+        page_items = min(limit or _PAGE_ITEMS, _PAGE_ITEMS)
+        return listing._replace(is_sorted=bool(is_sorted), consistency=ReadConsistency(consistency), page_items=page_items)
+
+    def _list(self, listing: Listing) -> Iterator[Event]:
+        shards = len(self._pool.known()[1].shards)
+        return listing.items(lambda op: checked(self._ask(op, op.slot)[0].replies)[0], shards)
+
+    def _unfiltered(self, listing: Listing, keys_only: bool) -> Iterator[Item]:
+        """Lists with the requests of clusters below feature level 7, which send the other keys too."""
+        pages = self._pages(listing.prefix, listing.consistency, keys_only)
+        return (item for page in pages for item in page if listing.contains(item.key))
+
+    def _keys(self, listing: Listing) -> Iterator[bytes]:
+        for item in self._list(listing) if self._level() >= LEVEL else self._unfiltered(listing, keys_only=True):
+            yield item.key
+
+    def _items(self, listing: Listing) -> Iterator[Item]:
+        if self._level() >= LEVEL:
+            found = self._list(listing._replace(has_values=True))
+            try:
+                first = list(islice(found, 1))
+            except PermissionDeniedError:
+                # The user may not read all keys with the prefix, but perhaps those that exist.
+                if not listing.prefix and not self._one_shard:
+                    raise
+            else:
+                for it in chain(first, found):
+                    if it.value is None:
+                        raise InvalidRequestError(f"WRONGTYPE the key {it.key!r} holds a Redis {it.collection}; use scan_keys")
+                    yield Item(it.key, it.value, it.version)
+                return
+        elif not listing.prefix and not self._one_shard:
+            yield from self._unfiltered(listing, keys_only=False)
+            return
+        keys = self._keys(listing)
+        while reads := [commands.get_item(key, listing.consistency) for key in islice(keys, _VALUES_AT_ONCE)]:
+            for item in self._run_all([adapt(read, self._slot) for read in reads]):
+                if isinstance(item, Error):
+                    raise item
+                if item is not None:
+                    yield item
 
     def _pages(self, prefix: bytes, consistency: ReadConsistency, keys_only: bool) -> Iterator[list[Item]]:
         if self._one_shard:

@@ -20,6 +20,7 @@ from ._frames import Frame, FrameKind
 from ._messages import (
     UNAUTHENTICATED,
     ClusterMap,
+    Execute,
     Identity,
     MapQuery,
     Shard,
@@ -65,7 +66,7 @@ class _Failure(NamedTuple):
 
 
 class Driver:
-    """Not for use by several threads at once. After an exception from `run`, it must be closed."""
+    """Not for use by several threads at once. After an exception from `run` or `step`, it must be closed."""
 
     def __init__(self, settings: Settings) -> None:
         self.view = View(settings.endpoints)
@@ -82,6 +83,7 @@ class Driver:
         self._ids = itertools.count(1)
         self._turn = secrets.randbits(16)
         self._map_query: Call | None = None
+        self._stepped_at = monotonic()
 
     def run(self, requests: Sequence[Request]) -> list[Call]:
         """Returns a finished call for each request."""
@@ -99,6 +101,29 @@ class Driver:
             refusal = self._refusal_of_all_nodes(begun)
             wake = min([self._step(call, refusal, now) for call in running] + [self._refresh_map(now)])
             self._poll(min(wake - now, _WAIT_MAX_S))
+
+    def begin(self, op: Execute) -> Call:
+        """Returns a call for `step`."""
+        return Call(op, op.slot, self.view, self._session)
+
+    def step(self, calls: Sequence[Call], until: float) -> None:
+        """Sends the unfinished calls of a watch, and waits for the sockets once.
+
+        Their timeouts stand still between the steps, and while a node holds them.
+        """
+        now, wake = monotonic(), until
+        for call in calls:
+            call.deadline = min(call.deadline + now - self._stepped_at, now + self._settings.timeout)
+            if not self._is_held(call):
+                wake = min(wake, self._step(call, None, now))
+        held = list(filter(self._is_held, calls))
+        self._poll(min(wake, self._refresh_map(now)) - now)
+        self._stepped_at = monotonic()
+        for call in held:
+            call.deadline += self._stepped_at - now
+
+    def _is_held(self, call: Call) -> bool:
+        return call in self._target_of and isinstance(call.op, Execute) and call.op.is_held
 
     def close(self) -> None:
         for connection in self._connections.values():

@@ -45,6 +45,10 @@ class CommandError(Error):
     """The error reply of a Redis command."""
 
 
+class LockLostError(Error):
+    """A lock was lost before the end of its `with` block."""
+
+
 class ServerError(Error):
     """The node failed to execute a read, or sent a reply that is not valid."""
 

@@ -139,6 +139,8 @@ class Execute(NamedTuple):
     """Commands before the others that say how they run. They have no replies."""
     has_session: bool = False
     """True if each attempt gets the directive of a session, so that the write may be repeated."""
+    is_held: bool = False
+    """True for a poll of a watch. The time for which a node holds it does not count towards its timeout."""
 
 
 class MapQuery(NamedTuple):
@@ -209,6 +211,10 @@ class Outcome(NamedTuple):
 class Written(NamedTuple):
     log_index: int
     outcomes: list[Outcome]
+
+
+class SimpleString(bytes):
+    """A simple string of RESP. In listings and events it names a type, whereas a bulk string is a value."""
 
 
 class Executed(NamedTuple):
@@ -384,7 +390,7 @@ def _decode_resp(line: bytes, rest: io.BytesIO) -> Any:
     """Decodes the RESP3 value that begins with this line."""
     kind, text = line[:1], line[1:-2]
     if kind == b"+":
-        return text
+        return SimpleString(text)
     if kind == b"-":
         return CommandError(text.decode(errors="replace"))
     if kind in (b":", b"("):

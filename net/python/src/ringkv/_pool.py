@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 
 from ._call import Call
 from ._driver import Driver, Settings
@@ -49,12 +50,29 @@ class Pool:
             # For example KeyboardInterrupt, which may have struck between any two statements.
             driver.close()
             raise
-        if self._known is None or driver.view.map.epoch >= self._known[1].epoch:
-            self._known = driver.view.identity, driver.view.map
+        self.learn(driver)
         self._idle.append((process, driver))
         if self._is_closed:
             self.close()
         return calls
+
+    def learn(self, driver: Driver) -> None:
+        if self._known is None or driver.view.map.epoch >= self._known[1].epoch:
+            self._known = driver.view.identity, driver.view.map
+
+    def known(self) -> tuple[Identity | None, ClusterMap]:
+        """Returns the newest identity and map. A request must have ended before."""
+        if self._is_closed:
+            raise ValueError("the client is closed")
+        assert self._known is not None
+        return self._known
+
+    def new_driver(self, silence_s: float) -> Driver:
+        """Returns a driver that the caller must close. Its nodes may be silent for so much longer."""
+        driver = Driver(replace(self._settings, socket_timeout=self._settings.socket_timeout + silence_s))
+        if self._known is not None:
+            driver.learn(*self._known)
+        return driver
 
     def close(self) -> None:
         """Closes the idle drivers now, and the others when their requests have ended."""
