@@ -288,6 +288,12 @@ pub enum AddedMutation {
     SnapshotHidesGap,
     /// Watches: a hibernating leader without a quorum keeps answering polls.
     IsolatedLeaderHolds,
+    /// Watches: the feed of a child begins before its parent's last events are reported. The simulator's client has it.
+    ChildOvertakesParent,
+    /// Watches: the marks are taken after the present keys are listed. The simulator's client has it.
+    InitialListsFirst,
+    /// Listings: a shard answers for the slots after its own, as before its split.
+    ParentListsChildKeys,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -361,6 +367,9 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("sweep-is-silent", AddedMutation::SweepIsSilent),
     ("snapshot-hides-gap", AddedMutation::SnapshotHidesGap),
     ("isolated-leader-holds", AddedMutation::IsolatedLeaderHolds),
+    ("child-overtakes-parent", AddedMutation::ChildOvertakesParent),
+    ("initial-lists-first", AddedMutation::InitialListsFirst),
+    ("parent-lists-child-keys", AddedMutation::ParentListsChildKeys),
 ];
 
 impl AddedMutation {

@@ -181,6 +181,7 @@ pub type Answers<'a> = dyn FnMut(usize, (Lookup, usize)) + 'a;
 pub type Look<'a> = dyn Fn(&[u8], ReadTier) -> Result<Lookup, StoreError> + 'a;
 /// Receives a key, and its value if that needs no additional disk access. Returns whether to continue.
 pub type KeyVisitor<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
+type Visited = Result<(), StoreError>;
 /// Receives a key, and the length of its value. Returns whether to continue.
 pub type SizeVisitor<'a> = dyn FnMut(&[u8], usize) -> ControlFlow<()> + 'a;
 
@@ -448,13 +449,7 @@ pub trait StorageEngine: Send + Sync {
 
     /// Like [`Self::visit_keys`], for the keys that `skip` does not refuse. An engine may seek to the key that it returns.
     #[doc(hidden)] // Internal.
-    fn visit_some(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        skip: &Skip<'_>,
-        visit: &mut KeyVisitor<'_>,
-    ) -> Result<(), StoreError> {
+    fn visit_some(&self, start: &[u8], end: &[u8], skip: &Skip<'_>, visit: &mut KeyVisitor<'_>) -> Visited {
         self.visit_keys(start, end, &mut skipping(skip, visit))
     }
 

@@ -379,7 +379,7 @@ impl Machine {
         outcomes: &mut BatchOutcomes,
     ) -> Result<usize, ApplyError> {
         let mut overlay = Overlay::with_capacity(swept.len() + entries.len() + 2);
-        self.remove_swept(&mut overlay, arena, entries[0].index, swept)?;
+        self.remove_swept(&mut overlay, arena, &entries[0], swept)?;
         let (mut count, mut sources) = (0, Sources::new(places));
         let (mut read_ahead, mut misses) = (0, Misses::default());
         overlay.fetched.end_index = self.misses.end_index;

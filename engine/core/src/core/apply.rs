@@ -158,7 +158,7 @@ impl Core {
                 replica.apply.published_at = Some(self.now);
             }
             let (slots, was_untrimmed) = (replica.slots, replica.splits.is_untrimmed);
-            let (halted, listed) = (applied.halted.take(), std::mem::take(&mut applied.report.changes.bytes));
+            let (halted, listed) = (applied.halted.take(), std::mem::take(&mut applied.report.changes));
             self.lane.proposed_bytes -= replica.on_applied(applied, clock, &mut self.outputs);
             let is_troubled = halted.is_some() || replica.apply.halt.is_some();
             if is_troubled {
@@ -170,7 +170,7 @@ impl Core {
                 tracing::info!(shard, "deleted the keys that moved to the new shard");
                 self.effects.push(Effect::Reclaim { shard, engine: Engine(replica.engine.clone()) });
             }
-            if !listed.is_empty() {
+            if !listed.bytes.is_empty() {
                 let bytes_max = self.config.inflight_bytes_max / CHANGES_PART;
                 self.polls.keep_changes(id, &listed, &mut self.shards, bytes_max, self.now);
             }

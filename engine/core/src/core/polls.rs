@@ -26,6 +26,7 @@ use super::{Core, Origin};
 use crate::cluster::replica_id::node_of;
 use crate::convert::SPLITTING;
 use crate::machine::History;
+use crate::machine::changes::ChangeList;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
 use crate::machine::names::{CHANGES, MESSAGES, WAIT};
@@ -34,6 +35,7 @@ use crate::width::{u64_of, usize_of};
 
 /// Limit on the time for which a request is held.
 const HOLD_MS_MAX: u64 = 60_000;
+const HOLD_STEP_MS: u64 = 1_000;
 /// Time between two checks of the time limits.
 const LOOK_PAUSE: Nanos = Nanos::from_millis(10);
 /// Limits on the messages that a core keeps. Those of the latest batch stay, whatever their size.
@@ -141,8 +143,7 @@ impl Polls {
                     return Ok(());
                 };
                 let wanted = Wanted { space, namespace: command.namespace, filter: poll.filter };
-                let deadline =
-                    clock.now.saturating_add(Nanos::from_millis(HOLD_MS_MAX.min(poll.hold_ms.into())));
+                let deadline = end_of_hold(clock.now, poll.hold_ms.into());
                 let watcher =
                     Watcher { origin, request, wanted, after, bytes_max: usize_of(poll.bytes), deadline };
                 admit(watcher.bytes())?;
@@ -235,7 +236,7 @@ impl Polls {
     pub fn keep_changes(
         &mut self,
         id: ReplicaId,
-        changes: &[u8],
+        changes: &ChangeList,
         shards: &mut Shards,
         bytes_max: u64,
         now: Nanos,
@@ -246,7 +247,7 @@ impl Polls {
             self.chunk_bytes += bytes;
         });
         // A replica whose watchers get events applies its puts at once, as after a read.
-        if replica.watchers.on_changes(changes) || replica.watchers.are_ready() {
+        if replica.watchers.on_changes(&changes.bytes) || replica.watchers.are_ready() {
             replica.apply.read_at = Some(now);
         }
         while u64_of(self.chunk_bytes) > bytes_max
@@ -315,6 +316,12 @@ impl Polls {
             }
         }
     }
+}
+
+/// Returns the time at which a watcher's poll ends. Long ones end in steps, so that the answers to a client leave together.
+fn end_of_hold(now: Nanos, hold_ms: u64) -> Nanos {
+    let end = now.saturating_add(Nanos::from_millis(hold_ms.min(HOLD_MS_MAX)));
+    if hold_ms < 4 * HOLD_STEP_MS { end } else { Nanos(end.0 - end.0 % Nanos::from_millis(HOLD_STEP_MS).0) }
 }
 
 /// Checks that this leader can continue the feed of the shard whose first slot is `slot`, after a mark.

@@ -6,6 +6,7 @@ use net::map::SlotRange;
 use net::protocol::{
     Access, Op, Oversize, Program, ProgramCommand, Refusal, Request, Watched, WriteConsistency,
 };
+use raft::mutation::AddedMutation;
 
 use super::condition::adds_data;
 use super::polls::is_long_poll;
@@ -163,7 +164,9 @@ impl Core {
                         "{FLUSH} must be alone in a program on a database, in capitals"
                     )));
                 }
-                check_slot(space.fixed_slot(command.namespace).unwrap_or(program.slot))?;
+                // A watcher must hear from a shard that a split has taken its one-shard database away.
+                let fixed = space.fixed_slot(command.namespace).filter(|_| spec.name != "ringkv.changes");
+                check_slot(fixed.unwrap_or(program.slot))?;
             }
             keys.try_for_each(|key| check_key(command.namespace, key))?;
         }
@@ -292,8 +295,10 @@ fn list_query(program: &Program, own: SlotRange) -> Result<Query, Refusal> {
     if fixed.is_none() && first != program.slot {
         return Err(invalid(format!("the slot of the program must be the first one of {LIST}")));
     }
-    list.slots.last =
-        list.slots.last.min(first + LISTED_SLOTS_MAX - 1).min(fixed.map_or(own.last, |_| u16::MAX));
+    list.slots.last = list.slots.last.min(first + LISTED_SLOTS_MAX - 1);
+    if fixed.is_none() && !AddedMutation::ParentListsChildKeys.is_active() {
+        list.slots.last = list.slots.last.min(own.last);
+    }
     let slots = fixed.map_or(list.slots, |slot| (slot, slot).into());
     Ok(Query::Scan { namespace, slots, limit: list.limit, scan: Box::new(Scan::List(space, list)) })
 }

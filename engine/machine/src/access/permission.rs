@@ -355,7 +355,7 @@ impl User {
             }
             match &spec.name[..] {
                 "ringkv.export" => self.check("dump")?,
-                "ringkv.xrestore" => self.check("restore")?,
+                "ringkv.xrestore" | "ringkv.hrestore" | "ringkv.purge" => self.check("restore")?,
                 _ => {}
             }
             self.check_command(spec, &command.args, command.namespace)

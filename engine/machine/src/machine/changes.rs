@@ -84,25 +84,24 @@ pub fn changes_in(mut bytes: &[u8]) -> impl Iterator<Item = KeyChange<'_>> {
 #[derive(Debug, Default)]
 pub struct ChangeList {
     pub bytes: Vec<u8>,
-    /// The entry that is being applied.
-    pub(super) index: u64,
+    /// The entry that is being applied; afterwards, the last one.
+    pub index: u64,
 }
 
 impl ChangeList {
-    #[inline]
+    #[inline(always)]
     pub(super) fn add(&mut self, effect: Effect, notification: Option<Event>, key: &[u8]) {
         let mut header = [0; HEADER_BYTES];
         header[..8].copy_from_slice(&self.index.to_le_bytes());
         (header[8], header[9]) = (effect.code(), notification.map_or(0, Event::code));
         header[10..]
             .copy_from_slice(&u32::try_from(key.len()).expect("a key fits into a frame").to_le_bytes());
-        self.bytes.reserve(HEADER_BYTES + key.len());
         self.bytes.extend_from_slice(&header);
         self.bytes.extend_from_slice(key);
     }
 
     /// Adds a put that no Redis command has made, with the notifications of `SET`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn add_put(&mut self, key: &[u8], record: Record<'_>) {
         self.add(Effect::Put(Kind::String), Some(Event::Set), key);
         if record.expiry_ms() != 0 {
@@ -116,6 +115,12 @@ impl ChangeList {
             true => self.add(Effect::Delete, Some(Event::Del), key),
             false => self.add(Effect::Expired, Some(Event::Expired), key),
         }
+    }
+
+    /// Adds the removal of a hash whose last field has expired.
+    pub(super) fn add_emptied(&mut self, key: &[u8]) {
+        self.add(Effect::Expired, Some(Event::Hexpired), key);
+        self.add(Effect::None, Some(Event::Del), key);
     }
 
     /// Adds the effects of a program on its keys, and its notifications in their order.

@@ -86,6 +86,8 @@ pub(super) enum Due {
         version: u64,
         body: Option<BodyId>,
         is_repeated: bool,
+        /// True for a hash that ends because all its fields have expired.
+        is_emptied: bool,
     },
     /// The fields of a hash that have expired at this time.
     Fields {
@@ -151,7 +153,8 @@ impl Expiries {
         }
     }
 
-    fn add(&mut self, key: &[u8], due_ms: u64, bits: Option<u8>) {
+    /// Adds a due record; an early one if it has the `bits` of its step.
+    pub(super) fn add(&mut self, key: &[u8], due_ms: u64, bits: Option<u8>) {
         let start = self.keys.len();
         self.next_ms = self.next_ms.min(due_ms);
         self.keys.extend_from_slice(&prefix(due_ms));
@@ -233,7 +236,7 @@ impl Expiries {
                 fetched.read(engine, window.filter_map(|(due, _)| if_short(&key_in(due), Need::Start)));
             }
             let key = key_in(due);
-            let value = match read(&mut fetched, engine, &key, clock_ms) {
+            let value = match read(&mut fetched, engine, &key) {
                 Err(StoreError::Corrupt { .. }) if gives_up => None,
                 value => value?,
             };
@@ -245,7 +248,8 @@ impl Expiries {
                 if !record.is_visible(clock_ms) {
                     let (version, body, is_repeated) =
                         (record.version(), record.body_id(), !expired.insert(key.clone()));
-                    keys.push(Swept { key, due: Due::Value { version, body, is_repeated } });
+                    let is_emptied = is_emptied(record, &value);
+                    keys.push(Swept { key, due: Due::Value { version, body, is_repeated, is_emptied } });
                 } else {
                     exact.extend(
                         bits.first().filter(|it| is_in_step(it)).map(|_| (key.clone(), record.expiry_ms())),
@@ -273,20 +277,24 @@ impl Expiries {
     }
 }
 
-/// Returns the header of a value, or the whole head of a hash that is visible.
+/// Returns the header of a value, or the whole head of a hash.
 fn read(
     fetched: &mut Fetched<'_>,
     engine: &dyn StorageEngine,
     key: &[u8],
-    clock_ms: u64,
 ) -> Result<Option<Bytes>, StoreError> {
-    let is_hash = |header: &[u8]| {
-        Record::parse(header).is_ok_and(|it| it.redis_kind() == Kind::Hash && it.is_visible(clock_ms))
-    };
+    let is_hash = |header: &[u8]| Record::parse(header).is_ok_and(|it| it.redis_kind() == Kind::Hash);
     match fetched.header(engine, key)? {
         (Some(header), Some(_)) if is_hash(&header) => stored(engine, key),
         (header, _) => Ok(header),
     }
+}
+
+/// True if a record in these `bytes` is a hash that has the expiry of its last field.
+fn is_emptied(record: Record<'_>, bytes: &Bytes) -> bool {
+    let (data, expiry_ms) = (bytes.slice_ref(record.value()), record.expiry_ms());
+    let entry = redis::Entry { data, flags: record.redis_kind().flags(), expiry_ms, version: 0 };
+    redis::head::key_expiry(&entry) != expiry_ms
 }
 
 /// Returns the time at which the first field of a hash expires.
@@ -327,7 +335,10 @@ fn due_ms(expiry_ms: u64, clock_ms: u64) -> u64 {
 
 /// Returns a time before which no record of such a value is due.
 pub(super) fn earliest_due_ms(expiry_ms: u64, clock_ms: u64) -> u64 {
-    expiry_ms.saturating_sub((1 << step_bits(expiry_ms, clock_ms)) - 1)
+    match step_bits(expiry_ms, clock_ms) {
+        bits @ EARLY_BITS_MIN.. => expiry_ms.saturating_sub((1 << bits) - 1),
+        _ => expiry_ms,
+    }
 }
 
 fn step_bits(expiry_ms: u64, clock_ms: u64) -> u8 {

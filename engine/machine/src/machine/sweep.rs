@@ -5,8 +5,9 @@ use raft::mutation::AddedMutation;
 
 use super::command::{StoredKey, removal_time};
 use super::expiry::{Due, Swept, writes_in};
+use super::flush::Flush;
 use super::overlay::Overlay;
-use super::{ApplyError, Machine, MachineEntry, ReadError};
+use super::{ApplyError, Machine, MachineEntry, ReadError, split_entry_in};
 use crate::store::{StoreError, Write};
 use crate::width::u64_of;
 
@@ -30,29 +31,39 @@ impl Machine {
         self.expiries.sweep(self.engine.as_ref(), entry.index, clock_ms, writes_in(entry), self.gives_up)
     }
 
-    /// Adds these removals to the batch that begins with the entry `index`.
+    /// Adds these removals to the batch that begins with `entry`.
     pub(super) fn remove_swept<'a>(
         &mut self,
         overlay: &mut Overlay<'a>,
         arena: &'a Bump,
-        index: u64,
+        entry: &MachineEntry,
         swept: &'a [Swept],
     ) -> Result<(), ApplyError> {
         overlay.begin_command();
+        let index = entry.index;
         self.report.changes.index = index;
         for Swept { key, due } in swept {
-            // After a split, the child reports the keys that are not trimmed here yet.
-            let own = StoredKey::parse(key).ok().filter(|key| !self.is_outside(*key));
+            // A child reports its keys: it begins with the state before this sweep, and they stay here until the trim.
+            let kept = self.split_by(entry).map(|split| split.kept).or(self.slots());
+            let own =
+                StoredKey::parse(key).ok().filter(|key| kept.is_none_or(|it| it.contains(key.owner_slot())));
             match *due {
                 Due::Record => overlay.push(Write::Delete { key }),
-                Due::Value { version, body, is_repeated } => {
+                Due::Value { version, body, is_repeated, is_emptied } => {
                     self.report.garbage.extend(body);
                     self.report.expired += 1;
                     self.removals.note(self.engine.as_ref(), overlay, arena, key, version)?;
                     overlay.push(Write::Delete { key });
                     if own.is_some() && !is_repeated && !AddedMutation::SweepIsSilent.is_active() {
-                        self.report.changes.add_removal(key, false);
+                        match is_emptied {
+                            true => self.report.changes.add_emptied(key),
+                            false => self.report.changes.add_removal(key, false),
+                        }
                     }
+                }
+                // No command may share a batch with the removal of a range.
+                Due::Fields { clock_ms } if split_entry_in(entry).is_some() || Flush::may_be_in(entry) => {
+                    self.expiries.add(key, clock_ms + 1, None);
                 }
                 Due::Fields { clock_ms } => {
                     match own.map(|key| self.purge(overlay, arena, index, key, clock_ms)) {

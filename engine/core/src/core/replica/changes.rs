@@ -14,7 +14,7 @@ use net::protocol::Answer;
 use raft::mutation::AddedMutation;
 
 use super::read_task::{ReadTask, Unread, failed};
-use crate::machine::changes::{Effect, KeyChange, changes_in};
+use crate::machine::changes::{ChangeList, Effect, KeyChange, changes_in};
 use crate::machine::command::{STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::directive::Space;
 use crate::machine::redis::Kind;
@@ -22,7 +22,9 @@ use crate::machine::{self, ReadError};
 use crate::store::{Lookup, ReadTier};
 
 /// Memory is taken and freed in chunks. An answer begins with a search within one.
-const CHUNK_BYTES: usize = 4096;
+const CHUNK_BYTES: usize = 8 << 10;
+/// The changes of a batch stay in one chunk up to this size, which spares a look at each.
+const WHOLE_BYTES_MAX: usize = 32 << 10;
 /// An answer divides an entry only at this size.
 pub(super) const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// What a value is expected to add to an answer before it is read.
@@ -31,7 +33,7 @@ const VALUE_BYTES: usize = 256;
 /// The changes that a replica keeps.
 #[derive(Debug, Default)]
 pub struct ChangeLog {
-    /// Each chunk with the index of its last change.
+    /// Each chunk with the last entry that it covers.
     chunks: VecDeque<(u64, Vec<u8>)>,
     /// All changes of later entries are kept.
     complete_after: u64,
@@ -44,20 +46,22 @@ impl ChangeLog {
     }
 
     /// Adds the changes of a batch, and reports the memory of each new chunk.
-    pub fn extend(&mut self, changes: &[u8], mut on_chunk: impl FnMut(usize)) {
-        for KeyChange { encoded, index } in changes_in(changes) {
-            match self.chunks.back_mut() {
-                Some((last, chunk)) if chunk.capacity() - chunk.len() >= encoded.len() => {
-                    *last = index;
-                    chunk.extend_from_slice(encoded);
-                }
-                _ => {
-                    let mut chunk = Vec::with_capacity(CHUNK_BYTES.max(encoded.len()));
-                    chunk.extend_from_slice(encoded);
-                    on_chunk(chunk.capacity());
-                    self.chunks.push_back((index, chunk));
-                }
+    pub fn extend(&mut self, changes: &ChangeList, mut on_chunk: impl FnMut(usize)) {
+        let mut add = |encoded: &[u8], index| match self.chunks.back_mut() {
+            Some((last, chunk)) if chunk.capacity() - chunk.len() >= encoded.len() => {
+                *last = index;
+                chunk.extend_from_slice(encoded);
             }
+            _ => {
+                let mut chunk = Vec::with_capacity(CHUNK_BYTES.max(encoded.len()));
+                chunk.extend_from_slice(encoded);
+                on_chunk(chunk.capacity());
+                self.chunks.push_back((index, chunk));
+            }
+        };
+        match changes.bytes.len() {
+            ..=WHOLE_BYTES_MAX => add(&changes.bytes, changes.index),
+            _ => changes_in(&changes.bytes).for_each(|KeyChange { encoded, index }| add(encoded, index)),
         }
     }
 

@@ -43,7 +43,11 @@ impl ShardView {
         for (stored_key, record) in &stored.items {
             let key = stored_key.slice_ref(StoredKey::parse(stored_key)?.user_key());
             let Some(mut value) = machine::visible(record.clone(), self.now_ms)? else { continue };
-            let (kind, version) = (Kind::of_flags(value.flags), self.wall_ms(value.expiry_ms));
+            let kind = Kind::of_flags(value.flags);
+            let version = self.wall_ms(match kind {
+                Kind::Hash => machine::redis::head::key_expiry(&value.entry()?),
+                _ => value.expiry_ms,
+            });
             loop {
                 if items.len() >= limit || bytes >= SCAN_BYTES_MAX {
                     return page(items, Some(Export { cursor, ..at_key(at, stored_key)? }));

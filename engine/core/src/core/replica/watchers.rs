@@ -186,11 +186,14 @@ impl Watchers {
         }
     }
 
-    /// Answers the oldest held poll of a connection. Returns false if it has none.
+    /// Answers the oldest held poll of a connection. Returns false if it has no poll at all.
     pub fn beat(&mut self, (core, connection): (u32, u64), applied: u64, outputs: &mut Outputs) -> bool {
         let Some((&id, _)) = self.held.range((core, connection, 0)..=(core, connection, u64::MAX)).next()
         else {
-            return false;
+            return self
+                .ready
+                .iter()
+                .any(|it| (it.origin.core, it.origin.connection.0) == (core, connection));
         };
         outputs.push(self.take(id).reply_idle(applied));
         true

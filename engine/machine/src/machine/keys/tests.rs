@@ -211,15 +211,20 @@ const OTHERS: &str = "HKEYS wide; HSCAN wide 0 COUNT N MATCH *7; SORT list LIMIT
     EXPIREAT set 9; PEXPIREAT hash 1; PERSIST zset; TTL zset; PTTL zset; EXPIRETIME zset; PEXPIRETIME zset; TYPE zset; \
     OBJECT ENCODING zset; OBJECT REFCOUNT zset; OBJECT IDLETIME zset; MEMORY USAGE stream SAMPLES 0; PUBLISH c x; \
     RINGKV.VERSION zset; RINGKV.WATCH to; RINGKV.LASTID stream; RINGKV.BATCH zset; RINGKV.XRESTORE stream GROUP g 0 0; \
-    RINGKV.GROUP stream old";
+    RINGKV.GROUP stream old; DELIFEQ text x; MSETEX 1 to x PX 9; HEXPIRE hash 9 FIELDS 2000 MS; HPEXPIRE wide 9 FIELDS 2000 MS; \
+    HEXPIREAT hash 1 FIELDS 2000 MS; HPEXPIREAT hash 1 FIELDS 1 M; HPERSIST hash FIELDS 2000 MS; HTTL hash FIELDS 2000 MS; \
+    HPTTL hash FIELDS 1 M; HEXPIRETIME hash FIELDS 1 M; HPEXPIRETIME hash FIELDS 1 M; HGETDEL wide FIELDS 2000 MS; \
+    HGETEX wide PX 9 FIELDS 2000 MS; HSETEX hash PX 9 FIELDS 2000 MS MS; RINGKV.HRESTORE hash M x 9; RINGKV.PURGE hash";
 
 /// Commands on keys that have only an error here, or that no keyspace executes.
-const ELSEWHERE: [&str; 8] = [
+const ELSEWHERE: [&str; 10] = [
     "move",
     "object|freq",
     "flushall",
     "swapdb",
+    "ringkv.changes",
     "ringkv.flush",
+    "ringkv.list",
     "ringkv.keyspace",
     "ringkv.messages",
     "ringkv.wait",

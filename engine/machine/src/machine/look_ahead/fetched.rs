@@ -208,7 +208,7 @@ pub(crate) fn keys_read_by<A: AsRef<[Bytes]>>(
 fn need_of(name: &str, args: &[Bytes]) -> Option<Need> {
     let has = |option: &str| args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(option.as_bytes()));
     match name {
-        "set" if has("get") => Some(Need::Whole),
+        "set" if has("get") || has("ifeq") => Some(Need::Whole),
         "set" if has("nx") || has("xx") || has("keepttl") => Some(Need::Start),
         "set" | "setex" | "psetex" | "mset" | "spublish" | "ringkv.batch" => None,
         "setnx" | "msetnx" | "del" | "unlink" | "exists" | "touch" | "type" | "strlen" | "ttl" | "pttl"

@@ -2,6 +2,7 @@
 
 mod batches;
 mod computed;
+mod events;
 mod flush;
 mod limits;
 mod retries;
