@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Command, ExitCode, ExitStatus};
+use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -31,6 +31,9 @@ pub struct Lock {
     data: Data,
 }
 
+/// Limit on the time between SIGTERM and SIGKILL.
+const GRACE_MAX: Duration = Duration::from_secs(5);
+
 /// What ends the wait for the command.
 enum Wake {
     Child,
@@ -57,7 +60,7 @@ impl Lock {
             );
             return Ok(ExitCode::from(1));
         };
-        let status = supervise(&self.command, &lock, ttl / 20).await;
+        let status = supervise(&self.command, &lock, (ttl / 20).min(GRACE_MAX)).await;
         if matches!(status, Ok(None)) {
             eprintln!(
                 "ringkv: the lock {shown} was deleted or could not be renewed, so the command was stopped"
@@ -86,13 +89,10 @@ async fn supervise(command: &[OsString], lock: &lock::Lock, grace: Duration) -> 
     let signals = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP].into_iter();
     let signals = signals.filter(|number| !engine_node::host::signals::is_ignored(*number));
     let mut signals = signals.map(listen).collect::<io::Result<Vec<(libc::c_int, Signal)>>>()?;
-    let (mut child, has_group) =
+    let child =
         spawn(command, lock.token()).with_context(|| format!("cannot run {}", command[0].display()))?;
-    let pid = libc::pid_t::try_from(child.id())?;
-    // SAFETY: kill(2) accesses no memory. The child has not been waited for, so the id is still its own.
-    let send = |signal| unsafe { libc::kill(if has_group { -pid } else { pid }, signal) };
     loop {
-        if let Some(status) = child.try_wait()? {
+        if let Some(status) = reap(child) {
             return Ok(Some(status));
         }
         let wake = std::future::poll_fn(|context| {
@@ -110,34 +110,62 @@ async fn supervise(command: &[OsString], lock: &lock::Lock, grace: Duration) -> 
         match wake.or(lost).await {
             Wake::Child => {}
             // The terminal has sent Ctrl-C to the command too.
-            Wake::Signal(libc::SIGINT) if !has_group => {}
-            Wake::Signal(number) => drop(send(number)),
+            Wake::Signal(libc::SIGINT) if io::IsTerminal::is_terminal(&io::stdin()) => {}
+            Wake::Signal(number) => signal_descendants(number),
             Wake::Lost => break,
         }
     }
-    send(libc::SIGTERM);
+    signal_descendants(libc::SIGTERM);
     executor::pause(grace).await;
-    send(libc::SIGKILL);
-    child.wait()?;
+    signal_descendants(libc::SIGKILL);
     Ok(None)
 }
 
-/// Starts the command. Returns true if it has a process group of its own, so that its children can be stopped with it. A
-/// command that may read the terminal must stay in the foreground group.
-fn spawn(command: &[OsString], token: u64) -> io::Result<(Child, bool)> {
-    let has_group = !io::IsTerminal::is_terminal(&io::stdin());
+/// Waits for the children that have ended, adopted ones too. Returns the status of `child` if it is among them.
+fn reap(child: u32) -> Option<ExitStatus> {
+    let mut status = 0;
+    loop {
+        // SAFETY: waitpid(2) writes only `status`.
+        match u32::try_from(unsafe { libc::waitpid(-1, &raw mut status, libc::WNOHANG) }) {
+            Ok(0) | Err(_) => return None,
+            Ok(pid) if pid == child => return Some(ExitStatus::from_raw(status)),
+            Ok(_) => {}
+        }
+    }
+}
+
+/// Sends a signal to the command and to all that it has started. They have no process group of their own, because they may
+/// need the terminal.
+fn signal_descendants(number: libc::c_int) {
+    let with_parent = |entry: io::Result<std::fs::DirEntry>| {
+        let stat = std::fs::read(entry.ok()?.path().join("stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        let parent = stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse::<u32>().ok()?;
+        Some((stat.split(' ').next()?.parse::<u32>().ok()?, parent))
+    };
+    let mut others = Vec::from_iter(std::fs::read_dir("/proc").into_iter().flatten().filter_map(with_parent));
+    let mut parents = vec![std::process::id()];
+    while let Some(next) = parents.pop() {
+        for (pid, _) in others.extract_if(.., |(_, parent)| *parent == next) {
+            // SAFETY: kill(2) accesses no memory.
+            unsafe { libc::kill(pid.cast_signed(), number) };
+            parents.push(pid);
+        }
+    }
+}
+
+/// Starts the command, and returns its process id. This process adopts the command's orphans, so that they can be stopped too.
+fn spawn(command: &[OsString], token: u64) -> io::Result<u32> {
     let mut process = Command::new(&command[0]);
     process.args(&command[1..]).env("RINGKV_LOCK_TOKEN", token.to_string());
-    if has_group {
-        process.process_group(0);
-    }
-    // Nothing renews the lock once this process is killed.
     // SAFETY: prctl(2) with these arguments accesses no memory, and may be called between fork and exec.
     unsafe {
+        libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1);
+        // Nothing renews the lock once this process is killed.
         process.pre_exec(|| {
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
             Ok(())
         });
     }
-    Ok((process.spawn()?, has_group))
+    Ok(process.spawn()?.id())
 }

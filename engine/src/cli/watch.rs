@@ -59,9 +59,7 @@ impl Watch {
             watcher => watcher?,
         };
         let ended = executor::interrupted().or(print_events(&mut watcher, output, values, limit)).await;
-        if let Some(position) = watcher.watch.position() {
-            eprintln!("ringkv: to continue, add --from {position}");
-        }
+        eprintln!("ringkv: to continue, add --from {}", watcher.watch.position());
         ended.map(|()| ExitCode::SUCCESS)
     }
 }

@@ -62,9 +62,10 @@ impl Watch {
         Ok(self.0.next().await?)
     }
 
-    /// Returns the position after the last event, for [`WatchOptions::resume`]; `None` from a gap until [`Event::Synced`].
+    /// Returns the position after the last event, for [`WatchOptions::resume`]. From a gap until [`Event::Synced`], it
+    /// leads to another [`Event::Reset`].
     #[must_use]
-    pub fn position(&self) -> Option<String> {
+    pub fn position(&self) -> String {
         self.0.watch.position()
     }
 }

@@ -3,16 +3,14 @@
 //! ```text
 //! position = timeline "-" ids "-" marks "-" checksum         all numbers are hexadecimal
 //! ids      = id { "_" id }                                   a part of the cluster's identity
-//! marks    = mark { "_" mark }
+//! marks    = [ mark { "_" mark } ]                           none: the watch must be reset
 //! mark     = first slot "." index [ "." skip ]
 //! ```
 //!
 //! The checksum also covers the database and the filter. A position that is cut off, or belongs to another watch, would
 //! otherwise leave changes out without notice.
 
-use std::fmt::Write;
-
-use checksum::Checksum;
+use crc32c::{crc32c, crc32c_append};
 
 use super::Database;
 use super::changes::{Filter, Mark};
@@ -31,9 +29,16 @@ fn short(id: u64) -> String {
     format!("{:x}", id & u64::from(u32::MAX))
 }
 
-fn checksum(text: &str, database: Database, filter: &Filter) -> String {
+fn checksum(text: &str, database: Database, filter: &Filter) -> u64 {
     let kind = [database.namespace, database.is_one_shard.into(), filter.is_prefix.into()];
-    format!("{:08x}", Checksum::of(&[text.as_bytes(), &kind, &filter.key].concat()).0)
+    crc32c_append(crc32c_append(crc32c(text.as_bytes()), &kind), &filter.key).into()
+}
+
+/// Appends a number with at least this many digits. `write!` would take a third of the time of an event.
+fn push_hex(text: &mut String, number: u64, digits_min: u32) {
+    for digit in (0..digits_min.max((number | 1).ilog2() / 4 + 1)).rev() {
+        text.push(b"0123456789abcdef"[usize::from((number >> (4 * digit)).to_le_bytes()[0] & 15)].into());
+    }
 }
 
 /// Formats a position.
@@ -43,15 +48,25 @@ pub(super) fn format(
     database: Database,
     filter: &Filter,
 ) -> String {
-    let mut text = cluster.to_owned();
+    let mut text = String::with_capacity(cluster.len() + 16 * (marks.size_hint().1.unwrap_or(0) + 1));
+    text.push_str(cluster);
+    text.push('-');
     for (number, (slot, Mark { index, skip })) in marks.enumerate() {
-        let separator = if number == 0 { '-' } else { '_' };
-        write!(text, "{separator}{slot:x}.{index:x}").expect("a string takes everything");
+        if number > 0 {
+            text.push('_');
+        }
+        push_hex(&mut text, slot.into(), 1);
+        text.push('.');
+        push_hex(&mut text, index, 1);
         if skip > 0 {
-            write!(text, ".{skip:x}").expect("a string takes everything");
+            text.push('.');
+            push_hex(&mut text, skip.into(), 1);
         }
     }
-    format!("{text}-{}", checksum(&text, database, filter))
+    let sum = checksum(&text, database, filter);
+    text.push('-');
+    push_hex(&mut text, sum, 8);
+    text
 }
 
 /// Returns the marks of a position, or none if it is from another cluster or timeline. Returns `None` for any other text.
@@ -64,7 +79,7 @@ pub(super) fn parse(
     let text = text.trim_matches(|it: char| it.is_whitespace() || "\"'\u{feff}".contains(it));
     let (text, sum) = text.rsplit_once('-')?;
     let [timeline, ids, marks] = text.split('-').collect::<Vec<_>>()[..] else { return None };
-    if sum != checksum(text, database, filter) {
+    if sum != format!("{:08x}", checksum(text, database, filter)) {
         return None;
     }
     let is_known = |id: u64| ids.split('_').any(|known| known == short(id));
@@ -76,5 +91,5 @@ pub(super) fn parse(
         let (slot, index) = (numbers.next()??.try_into().ok()?, numbers.next()??);
         Some((slot, Mark { index, skip: numbers.next().unwrap_or(Some(0))?.try_into().ok()? }))
     };
-    marks.split('_').map(mark).collect()
+    marks.split_terminator('_').map(mark).collect()
 }

@@ -129,7 +129,7 @@ fn position_resumes_within_an_entry_and_only_for_the_same_watch() {
     answer(&mut watch, found(&[], 5, None));
     answer(&mut watch, found(&[put("k1", 9), put("k2", 9), put("k3", 9)], 9, None));
     assert_eq!([watch.next_event(), watch.next_event()], [put("k1", 9), put("k2", 9)].map(Some));
-    let position = watch.position().unwrap();
+    let position = watch.position();
     let after = |text: &str| Start::After(text.to_owned());
     let mut resumed = watch_of("k", &after(&format!(" \"{position}\"\r\n")), &identity()).unwrap();
     assert_eq!(requests(&mut resumed)[0].2, Some(Mark { index: 8, skip: 2 }));
@@ -149,10 +149,11 @@ fn gap_lists_the_keys_and_no_version_goes_back() {
     answer(&mut watch, found(&[], 20, None));
     let items = vec![Item::new("k1".into(), 22)];
     answer(&mut watch, Page { items, last_slot: ALL_SLOTS.last, next: None }.encode());
-    assert_eq!((events(&mut watch), watch.position()), (vec![Event::Reset, put("k1", 22)], None));
+    assert_eq!(events(&mut watch), [Event::Reset, put("k1", 22)]);
+    assert!(watch.position().contains("--"), "an incomplete listing has no marks");
     answer(&mut watch, found(&[put("k1", 21), put("k2", 21), put("k1", 22), put("k1", 23)], 23, None));
     assert_eq!(events(&mut watch), [put("k2", 21), put("k1", 23), Event::Synced]);
-    assert!(watch.position().is_some());
+    assert!(!watch.position().contains("--"));
 }
 
 #[test]

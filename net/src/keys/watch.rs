@@ -98,7 +98,7 @@ pub struct Watch {
     /// Number of resets. The requests from before one no longer count.
     resets: u64,
     /// True until the last `Reset` is taken.
-    owes_reset: bool,
+    has_reset: bool,
     /// The requests to send.
     due: Vec<Option<u16>>,
     queue: VecDeque<Queued>,
@@ -127,7 +127,7 @@ impl Watch {
             feeds: BTreeMap::new(),
             phase: Phase::Following,
             resets: 0,
-            owes_reset: false,
+            has_reset: false,
             due: Vec::new(),
             queue: VecDeque::new(),
             newer: BTreeMap::new(),
@@ -161,18 +161,19 @@ impl Watch {
         self.feeds.len()
     }
 
-    /// Returns the position after the events that were taken; `None` between a gap and `Synced`.
+    /// Returns the position after the events that were taken. Between a gap and `Synced`, it leads to another `Reset`.
     #[must_use]
-    pub fn position(&self) -> Option<String> {
-        let marks = self.feeds.iter().filter_map(|(slot, feed)| Some((*slot, feed.mark?)));
-        matches!(self.phase, Phase::Following)
-            .then(|| position::format(&self.cluster, marks, self.database, &self.filter))
+    pub fn position(&self) -> String {
+        let feeds = self.feeds.iter().take_while(|_| matches!(self.phase, Phase::Following));
+        let marks = feeds.filter_map(|(slot, feed)| Some((*slot, feed.mark?)));
+        position::format(&self.cluster, marks, self.database, &self.filter)
     }
 
     /// Like [`Watch::position`], to be printed with the last event. A long one is returned only when no event waits.
     #[must_use]
     pub fn position_to_print(&self) -> Option<String> {
-        (self.feeds.len() <= SHORT_FEEDS_MAX || self.queue.is_empty()).then(|| self.position())?
+        let is_short = self.feeds.len() <= SHORT_FEEDS_MAX || !matches!(self.phase, Phase::Following);
+        (is_short || self.queue.is_empty()).then(|| self.position())
     }
 
     /// Begins again with the present keys, because the cluster was recovered.
@@ -182,7 +183,7 @@ impl Watch {
     }
 
     fn on_gap(&mut self, first_slots: &[u16]) {
-        (self.resets, self.owes_reset) = (self.resets + 1, true);
+        (self.resets, self.has_reset) = (self.resets + 1, true);
         self.locate(first_slots);
     }
 
@@ -329,7 +330,7 @@ impl Watch {
 
     /// Takes the next event.
     pub fn next_event(&mut self) -> Option<Event> {
-        if std::mem::take(&mut self.owes_reset) {
+        if std::mem::take(&mut self.has_reset) {
             return Some(Event::Reset);
         }
         loop {

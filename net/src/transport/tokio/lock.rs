@@ -133,7 +133,9 @@ impl Claim {
                     renewed = sent;
                     until.send_replace(self.held_until(sent));
                 }
-                Ok(Err(_)) if sent + RETRY_PAUSE < self.held_until(renewed) => sleep(RETRY_PAUSE).await,
+                Ok(Err(_)) if Instant::now() + RETRY_PAUSE < self.held_until(renewed) => {
+                    sleep(RETRY_PAUSE).await
+                }
                 _ => return,
             }
         }

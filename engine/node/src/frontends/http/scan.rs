@@ -6,6 +6,7 @@ use bytes::Bytes;
 use net::keys::Item;
 use net::protocol::ScanItem;
 use net::slot::SLOT_COUNT;
+use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Map, Value};
 
 use super::reply::Problem;
@@ -54,13 +55,29 @@ pub fn item(item: &ScanItem, values: bool) -> Value {
 }
 
 /// Formats a key of a listing or an event.
-pub(super) fn listed(item: &Item) -> Value {
-    let mut fields = Map::new();
-    put_bytes(&mut fields, "key", &item.key);
-    item.value.iter().for_each(|value| put_bytes(&mut fields, "value", value));
-    fields.insert("version".to_owned(), item.version.into());
-    fields.extend(item.collection.clone().map(|name| ("type".to_owned(), name.into())));
-    Value::Object(fields)
+pub(super) fn listed(item: &Item) -> impl Serialize {
+    Listed(item)
+}
+
+struct Listed<'a>(&'a Item);
+
+impl Serialize for Listed<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Item { key, version, value, collection, .. } = self.0;
+        let mut fields = serializer.serialize_map(None)?;
+        for (name, bytes) in [("key", Some(key)), ("value", value.as_ref())] {
+            match bytes.map(|bytes| std::str::from_utf8(bytes).map_err(|_| bytes)) {
+                Some(Ok(text)) => fields.serialize_entry(name, text)?,
+                Some(Err(bytes)) => {
+                    fields.serialize_entry(&format!("{name}_base64"), &STANDARD.encode(bytes))?
+                }
+                None => {}
+            }
+        }
+        collection.iter().try_for_each(|name| fields.serialize_entry("type", name))?;
+        fields.serialize_entry("version", version)?;
+        fields.end()
+    }
 }
 
 /// Adds bytes to an object: as text if they are UTF-8, otherwise as base64 under the name with the suffix

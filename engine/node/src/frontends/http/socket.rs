@@ -228,11 +228,8 @@ async fn answer(
     gateway.meter().record(Protocol::Http, operation, micros(took), failed);
     let mut response = response_of(reply, held, line);
     response.body_mut().events = events.filter(|_| failed.is_none());
-    if shared
-        && let Some(origin) = parts.headers.get(ORIGIN)
-        && head.origin.is_some_and(|origin| server.hosts.is_status_page(origin, &gateway.map().nodes))
-    {
-        share_with(origin, response.headers_mut());
+    if shared && head.origin.is_some_and(|origin| server.hosts.is_status_page(origin, &gateway.map().nodes)) {
+        parts.headers.get(ORIGIN).into_iter().for_each(|origin| share_with(origin, response.headers_mut()));
     }
     if is_over {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

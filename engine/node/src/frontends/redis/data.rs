@@ -126,7 +126,8 @@ impl Session {
             // Counted now: a subscriber may leave as soon as it has the message.
             return Some(Amendment::Receivers(pubsub::receivers(node, &args[1], spec.name == "spublish")));
         }
-        let is_short = spec.whole_value.is_some_and(|whole| whole.is_empty());
+        let has_score = args.len() > 3 && spec.name.ends_with("rank");
+        let is_short = spec.whole_value.is_some_and(|whole| whole.is_empty()) && !has_score;
         let may_differ = spec.level >= level::REDIS_TYPES && !is_short && !is_about_scripts(spec);
         (may_differ && self.version == Version::Resp2).then(|| Amendment::Reshape(args.to_vec()))
     }

@@ -30,6 +30,8 @@ use crate::lock;
 pub(super) const SWITCH: &[u8] = b"+switch-master";
 /// Clients send their passwords to the addresses in the messages of these channels. So published ones are not delivered.
 pub(super) const RESERVED: [&[u8]; 3] = [SWITCH, b"+sentinel", b"+reboot"];
+/// Clients whose connections have closed get this time to reconnect. ioredis gives up for good if an announcement interrupts that.
+const DELAY: Duration = Duration::from_secs(1);
 /// An announcement is repeated after this time. The lost node may have named itself later, before it noticed its state.
 const REPEAT: Duration = Duration::from_secs(3);
 
@@ -105,7 +107,7 @@ impl Sentinel {
         let (is_ready, is_cut_off) = (vitals.is_ready(), vitals.is_cut_off());
         let mut state = lock(&self.state);
         if std::mem::replace(&mut state.others, others) > others || !is_ready {
-            state.due = vec![uptime, uptime + REPEAT];
+            state.due = vec![uptime + DELAY, uptime + DELAY + REPEAT];
         }
         if is_ready && state.due.first().is_some_and(|due| *due <= uptime) {
             state.due.remove(0);

@@ -4,7 +4,7 @@
 //! counts as memory of its connection.
 
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flume::r#async::RecvStream;
@@ -29,10 +29,12 @@ use crate::frontends::http::scan;
 use crate::frontends::http::selection::Selection;
 use crate::machine::directive::Space;
 
-/// Silence after which a comment is sent. It keeps proxies from closing the connection, and shows that the client is gone.
+/// Silence after which the position is sent. It keeps proxies from closing the connection, and shows that the client is gone.
 const QUIET_MAX: Duration = Duration::from_secs(5);
 /// A piece of the body ends with the event that reaches this size.
 const PIECE_BYTES: usize = 16 << 10;
+/// Room for a usual event.
+const EVENT_BYTES: usize = 512;
 /// Memory of the poll for one shard, on this node.
 const POLL_BYTES: usize = 1 << 10;
 
@@ -59,10 +61,9 @@ pub(super) async fn open(
     let (gateway, memory) = (gateway.clone(), line.memory.clone());
     let watcher =
         Watcher::start(gateway.clone(), database.keys(), filter.clone(), &start).await.map_err(failed)?;
-    let id = watcher.watch.position().map(|position| format!("id: {position}\n")).unwrap_or_default();
+    let start = format!("retry: 1000\nid: {}\n\n", watcher.watch.position());
     // The last header keeps nginx from collecting the events.
-    let reply =
-        Reply::new(200, "text/event-stream", format!("retry: 1000\n{id}\n")).with("x-accel-buffering", "no");
+    let reply = Reply::new(200, "text/event-stream", start).with("x-accel-buffering", "no");
     let (sender, pieces) = flume::bounded(0);
     let source = Source { gateway, watcher, filter, namespace: database.namespace, caller, memory };
     Ok((reply, Events { pieces: pieces.into_stream(), _task: glommio::spawn_local(source.run(sender)) }))
@@ -89,27 +90,25 @@ impl Source {
 
     async fn send_events(&mut self, sender: &flume::Sender<Bytes>) -> Result<(), Problem> {
         let polls_bytes = POLL_BYTES * self.watcher.watch.shards();
+        let mut last_sent = Instant::now();
         while !self.gateway.is_draining() {
             let mut piece = self.next_piece();
             if piece.is_empty() {
                 self.memory.replying(polls_bytes);
-                match within(QUIET_MAX, self.watcher.step()).await {
+                match within(QUIET_MAX.saturating_sub(last_sent.elapsed()), self.watcher.step()).await {
                     Some(stepped) => {
                         stepped.map_err(failed)?;
                         continue;
                     }
                     // An idle watch advances too.
-                    None => {
-                        piece =
-                            self.watcher.watch.position().map_or(":\n\n".into(), |it| format!("id: {it}\n\n"))
-                    }
+                    None => piece = format!("id: {}\n\n", self.watcher.watch.position()).into(),
                 }
             }
             let range = self.filter.range();
             self.caller
                 .check(|user| user.check_range(self.namespace, &range, self.filter.has_values))
                 .map_err(denied)?;
-            let (bytes, mut sent) = (piece.len(), sender.send_async(piece.into()));
+            let (bytes, mut sent) = (piece.capacity(), sender.send_async(piece.into()));
             loop {
                 self.memory.replying(polls_bytes + bytes + self.watcher.watch.bytes());
                 let is_sent = async { Ok((&mut sent).await.is_ok()) };
@@ -121,20 +120,31 @@ impl Source {
                     return Ok(());
                 }
             }
+            last_sent = Instant::now();
             glommio::executor().yield_if_needed().await;
         }
         Ok(())
     }
 
     /// Takes the events that wait.
-    fn next_piece(&mut self) -> String {
-        let (watch, mut piece) = (&mut self.watcher.watch, String::new());
+    fn next_piece(&mut self) -> Vec<u8> {
+        let (watch, mut piece) = (&mut self.watcher.watch, Vec::new());
+        let push = |piece: &mut Vec<u8>, texts: [&str; 3]| {
+            texts.into_iter().for_each(|text| piece.extend_from_slice(text.as_bytes()));
+        };
         while piece.len() < PIECE_BYTES
             && let Some(event) = watch.next_event()
         {
-            let data = event.item().map_or_else(|| serde_json::json!({}), scan::listed);
-            piece += &format!("event: {}\ndata: {data}\n", event.name());
-            piece += &watch.position_to_print().map_or("\n".into(), |position| format!("id: {position}\n\n"));
+            piece.reserve(EVENT_BYTES);
+            push(&mut piece, ["event: ", event.name(), "\ndata: "]);
+            match event.item() {
+                Some(item) => serde_json::to_writer(&mut piece, &scan::listed(item)).expect("names are text"),
+                None => piece.extend_from_slice(b"{}"),
+            }
+            match watch.position_to_print() {
+                Some(position) => push(&mut piece, ["\nid: ", &position, "\n\n"]),
+                None => piece.extend_from_slice(b"\n\n"),
+            }
         }
         piece
     }

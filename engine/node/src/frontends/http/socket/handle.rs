@@ -20,7 +20,7 @@ use crate::frontends::http::body::{self, Set};
 use crate::frontends::http::metrics::{self, NodeFacts};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
 use crate::frontends::http::route::{
-    Condition, Head, Known, Read, Route, WriteOptions, condition_of, is_can_stop, is_overview,
+    Condition, Head, Known, Read, Route, Scan, WriteOptions, condition_of, is_can_stop, is_overview,
 };
 use crate::frontends::http::selection::Selection;
 use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, health, obstacle, probes, scan};
@@ -100,13 +100,15 @@ pub(super) async fn handle(
                 Done::Accepted => Ok(Reply::json(202, &json!({ "accepted": true }))),
             }
         }
-        Route::Scan(wanted) => match (Selection::of(head, &wanted, None)?, database(wanted.namespace)) {
-            (Selection::List { range, is_sorted }, database) => {
-                pages::scan(database, wanted, range, is_sorted).await
-            }
-            (Selection::Delete(range), database) => pages::delete(database, range).await,
-            (Selection::Watch(..), _) => unreachable!("its body has no end"),
-        },
+        Route::Scan(wanted) => with_keys(database(wanted.namespace), head, wanted).await,
+    }
+}
+
+async fn with_keys(database: Database<'_>, head: &Head<'_>, wanted: Scan) -> Result<Reply, Problem> {
+    match Selection::of(head, &wanted, None)? {
+        Selection::List { range, is_sorted } => pages::scan(database, wanted, range, is_sorted).await,
+        Selection::Delete(range) => pages::delete(database, range).await,
+        Selection::Watch(..) => unreachable!("its body has no end"),
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) async fn scan(
     while items.len() < usize_of(wanted.limit) && bytes < SCAN_BYTES {
         if let Some(item) = lister.listing.pop() {
             bytes += item.bytes();
-            items.push(scan::listed(&item));
+            items.push(serde_json::json!(scan::listed(&item)));
             continue;
         }
         // A sorted scan makes no progress before all shards have answered.
