@@ -62,6 +62,7 @@ fn every_route_matches_the_openapi_document() {
     assert_eq!(deleted, json!({ "deleted": true }));
     let deleted = checked.request(&mut http, "DELETE", "/delete?key=key+3", &[], b"").json();
     assert_eq!(deleted, json!({ "deleted": false }));
+    expect(&checked.request(&mut http, "DELETE", "/v1/keys?prefix=none", &[], b""), 200, "\"deleted\":0");
     expect(&checked.request(&mut http, "GET", "/v1/cluster", &[], b""), 200, "\"cluster\":\"tested\"");
     expect(&checked.request(&mut http, "GET", "/v1/hot-keys", &[], b""), 200, "\"hidden\":0");
     expect(&checked.request(&mut http, "GET", "/v1/overview?seconds=300", &[], b""), 200, "\"history\"");
@@ -92,7 +93,7 @@ fn every_route_matches_the_openapi_document() {
     }
     assert_eq!(checked.request(&mut http, "GET", "/openapi.json", &[], b"").json(), document);
     checked_kv(&mut checked, &mut http);
-    checked.all_were_used(&["/v1/scan"]);
+    checked.all_were_used(&["/v1/scan", "/v1/watch"]);
 }
 
 /// Requests as load balancers, monitors and proxies send them.

@@ -73,6 +73,11 @@ fn methods_work() {
 }
 
 #[test]
+fn listings_watches_and_locks_work() {
+    passes_with_cluster(&["test_watch"]);
+}
+
+#[test]
 fn failover_loses_and_repeats_nothing() {
     passes_with_cluster(&["test_failover.Failover", "test_failover.Timeouts"]);
 }

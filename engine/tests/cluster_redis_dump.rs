@@ -505,6 +505,5 @@ fn scan_of_a_one_shard_database_needs_only_the_keys_of_its_prefix() {
     run(&mut redis, ["MSET app:a 1 other 2", "ACL SETUSER app on >secret ~app:* +@all"]);
     let app = [("RINGKV_USER", "app"), ("RINGKV_PASSWORD", "secret")];
     assert_eq!(ringkv_with(&cluster, &app, 0, &["scan", "app:", "--one-shard", "--values"]), "app:a\t1\n");
-    let refusal = ringkv_with(&cluster, &app, 3, &["scan", "--one-shard"]);
-    has(&refusal, "needs access to all keys with its prefix");
+    has(&ringkv_with(&cluster, &app, 3, &["scan", "--one-shard", "--values"]), "access all keys");
 }

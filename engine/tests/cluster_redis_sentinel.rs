@@ -86,7 +86,7 @@ fn node_without_a_majority_names_no_master_and_closes_the_connections_of_its_cli
 
 #[test]
 fn user_of_an_application_finds_a_node_with_tls_and_resp3() {
-    let cluster = Secured::start("");
+    let cluster = Secured::start("--tls");
     cluster.add_user("app", "+@connection");
     let (address, tls) = (cluster.nodes[0].resp, cluster.tls());
     let request = "HELLO 3 AUTH app app-password\r\nSENTINEL get-master-addr-by-name mymaster\r\nSENTINEL MASTER mymaster\r\n";

@@ -127,6 +127,7 @@ fn every_http_route_needs_a_login_and_a_permission() {
             "/raft/write" => ("", "key=k&value=v"),
             "/v1/kv/" => ("k", ""),
             "/v1/scan" => ("?values=true", ""),
+            "/v1/watch" | "/v1/keys" => ("?prefix=k", ""),
             _ => ("", ""),
         };
         let status = |tls, login: &str| {

@@ -32,7 +32,8 @@ fn text(bytes: &[u8]) -> String {
 fn next(runtime: &Runtime, watch: &mut Watch, count: usize) -> Vec<String> {
     let show = |event: Event| {
         let content = |item: &ringkv::Item| item.value.as_deref().map(text).or(item.collection.clone());
-        let item = event.item().map(|item| format!(" {} {}", text(&item.key), content(item).unwrap_or_default()));
+        let item =
+            event.item().map(|item| format!(" {} {}", text(&item.key), content(item).unwrap_or_default()));
         format!("{}{}", event.name(), item.unwrap_or_default()).trim_end().to_owned()
     };
     let mut next = || runtime.block_on(async { tokio::time::timeout(SOON, watch.next()).await });
@@ -56,7 +57,9 @@ fn pages(http: &mut Http, query: &str) -> Vec<String> {
     let (mut keys, mut cursor) = (Vec::new(), String::new());
     loop {
         let page = http.get(&format!("/v1/scan?{query}{cursor}")).json();
-        keys.extend(page["items"].as_array().unwrap().iter().map(|it| it["key"].as_str().unwrap().to_owned()));
+        keys.extend(
+            page["items"].as_array().unwrap().iter().map(|it| it["key"].as_str().unwrap().to_owned()),
+        );
         let Some(next) = page["cursor"].as_str() else { return keys };
         cursor = format!("&cursor={next}");
     }
@@ -65,7 +68,11 @@ fn pages(http: &mut Http, query: &str) -> Vec<String> {
 /// Writes 300 keys `a:`, with a hash among them, 300 in one slot, and others. Returns the first ones in order.
 fn fill(address: SocketAddr) -> Vec<String> {
     let names = |prefix: &'static str| (0..300).map(move |number| format!("{prefix}{number:03}"));
-    let sets = names("a:").chain(names("{t}:")).chain(names("a")).chain(names("b:")).map(|key| format!("SET {key} v"));
+    let sets = names("a:")
+        .chain(names("{t}:"))
+        .chain(names("a"))
+        .chain(names("b:"))
+        .map(|key| format!("SET {key} v"));
     let sets = Vec::from_iter(sets.chain(["DEL a:150".to_owned(), "HSET a:150 f v".to_owned()]));
     Redis::connect(address).ask_all(&Vec::from_iter(sets.iter().map(String::as_str)));
     names("a:").collect()
@@ -78,28 +85,37 @@ fn sorted(mut keys: Vec<String>) -> Vec<String> {
 
 #[test]
 fn ranges_are_listed_in_order_and_deleted() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 3, one_shard: true, ..Settings::default() });
+    let mut cluster =
+        Cluster::start(Settings { nodes: 1, shards: 3, one_shard: true, ..Settings::default() });
     let ports = [cluster.node(1).resp, cluster.node(1).addresses().resp_one_shard];
     let [all, _] = ports.map(fill);
     // The restart moves the keys to tables; some of them get a young state on top.
     cluster.node(1).signal(Signal::Terminate);
     cluster.node_mut(1).wait_exit(SOON);
     cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
     for port in ports {
         Redis::connect(port).ask_all(&["DEL a:007", "SET a:007 v", "SET a:3 gone", "DEL a:3", "DEL b:299"]);
     }
     let mut http = Http::connect(cluster.node(1).http, SOON);
     for (port, option, parameter) in [(ports[0], "", ""), (ports[1], " --one-shard", "&one_shard=true")] {
-        let lines = |line: &str| Vec::from_iter(run(&cluster, &format!("{line}{option}")).1.lines().map(str::to_owned));
+        let lines = |line: &str| {
+            Vec::from_iter(run(&cluster, &format!("{line}{option}")).1.lines().map(str::to_owned))
+        };
         assert_eq!(lines("scan a: --sorted"), all);
-        assert_eq!(lines("scan --sorted --from a:149 --to a:152 --values"), ["a:149\tv", "a:150\t(hash)", "a:151\tv"]);
+        assert_eq!(
+            lines("scan --sorted --from a:149 --to a:152 --values"),
+            ["a:149\tv", "a:150\t(hash)", "a:151\tv"]
+        );
         assert_eq!(lines("scan {t}: --sorted --limit 2 --from {t}:1"), ["{t}:100", "{t}:101"]);
         assert_eq!(pages(&mut http, &format!("prefix=a:&sorted=true&limit=7{parameter}")), all);
         assert_eq!(sorted(pages(&mut http, &format!("prefix=a:&limit=70&values=false{parameter}"))), all);
 
         let mut redis = Redis::connect(port);
         assert_eq!(Vec::from_iter(keys_of(&redis.ask("KEYS a:*"))), all);
-        for (pattern, count) in [("a:*", 300), ("a:1?0", 10), ("{t}:*", 300), ("{t*", 300), ("a:* TYPE hash", 1)] {
+        for (pattern, count) in
+            [("a:*", 300), ("a:1?0", 10), ("{t}:*", 300), ("{t*", 300), ("a:* TYPE hash", 1)]
+        {
             let (mut cursor, mut found) = (Bytes::from("0"), Vec::new());
             while cursor != "0" || found.is_empty() {
                 let reply = redis.ask(&format!("SCAN {} MATCH {pattern}", text(&cursor)));
@@ -108,7 +124,11 @@ fn ranges_are_listed_in_order_and_deleted() {
                 cursor = next.clone();
                 found.extend(keys_of(&page[1]));
             }
-            assert_eq!((found.len(), std::collections::BTreeSet::from_iter(found).len()), (count, count), "{pattern}");
+            assert_eq!(
+                (found.len(), std::collections::BTreeSet::from_iter(found).len()),
+                (count, count),
+                "{pattern}"
+            );
         }
 
         assert_eq!(lines("del a: --prefix"), ["deleted 300 keys"]);
@@ -116,7 +136,10 @@ fn ranges_are_listed_in_order_and_deleted() {
         assert_eq!(deleted.json()["deleted"], 199);
         assert_eq!(redis.ask("DBSIZE"), Value::Integer(700));
     }
-    assert_eq!((run(&cluster, "del  --prefix").0, http.request("DELETE", "/v1/keys", &[], b"").status), (2, 400));
+    assert_eq!(
+        (run(&cluster, "del  --prefix").0, http.request("DELETE", "/v1/keys", &[], b"").status),
+        (2, 400)
+    );
     assert!(run(&cluster, "scan b:*").2.contains("`*` is an ordinary character"));
     let (runtime, client) = connect(&cluster);
     let items = runtime.block_on(client.scan_prefix("b:").sorted().start_at("b:050").limit(2).try_collect());
@@ -126,7 +149,8 @@ fn ranges_are_listed_in_order_and_deleted() {
 
 #[test]
 fn cluster_of_an_earlier_level_lists_but_cannot_watch() {
-    let cluster = Cluster::start(Settings { nodes: 1, one_shard: true, level_max: Some(6), ..Settings::default() });
+    let cluster =
+        Cluster::start(Settings { nodes: 1, one_shard: true, level_max: Some(6), ..Settings::default() });
     until("level 6", SOON, || (cluster.map().level.0 == 6).then_some(()).ok_or_else(String::new));
     let [all, _] = [cluster.node(1).resp, cluster.node(1).addresses().resp_one_shard].map(fill);
     let mut http = Http::connect(cluster.node(1).http, SOON);
@@ -149,7 +173,7 @@ fn watch_reports_each_kind_of_change_and_resumes() {
     redis.ask("SET {w}old 0");
     let mut watch = runtime.block_on(client.watch_prefix("{w}").start()).unwrap();
     let mut of_key = runtime.block_on(client.watch("{w}a").keys_only().start()).unwrap();
-    let start = watch.position().unwrap();
+    let start = watch.position();
     for (command, events) in [
         ("SET {w}a 1", &["put {w}a 1"][..]),
         ("INCR {w}a", &["put {w}a 2"]),
@@ -171,13 +195,15 @@ fn watch_reports_each_kind_of_change_and_resumes() {
 
     let mut resumed = runtime.block_on(client.watch_prefix("{w}").resume(&start).start()).unwrap();
     assert_eq!(next(&runtime, &mut resumed, 3), ["superseded {w}a", "superseded {w}a", "put {w}h hash"]);
-    let printed = run(&cluster, &format!("watch {{w}} --prefix --limit 2 --from {}", resumed.position().unwrap()));
+    let printed = run(&cluster, &format!("watch {{w}} --prefix --limit 2 --from {}", resumed.position()));
     assert_eq!((printed.0, printed.1.as_str()), (0, "delete\t{w}a\nput\t{w}b\n"), "{}", printed.2);
     assert!(matches!(runtime.block_on(client.watch("{w}").resume(&start).start()), Err(Error::Refused(_))));
     assert_eq!(run(&cluster, "watch a --from 1-2-3").0, 2);
 
     let mut initial = runtime.block_on(client.watch_prefix("{w}").initial().start()).unwrap();
-    assert_eq!(next(&runtime, &mut initial, 3), ["reset", "put {w}old 0", "synced"]);
+    assert_eq!(next(&runtime, &mut initial, 1), ["reset"]);
+    let mut again = runtime.block_on(client.watch_prefix("{w}").resume(initial.position()).start()).unwrap();
+    assert_eq!(next(&runtime, &mut again, 3), ["reset", "put {w}old 0", "synced"]);
 }
 
 /// Keeps a copy of the keys of a watch, and counts its resets.
@@ -187,7 +213,8 @@ async fn mirror(mut watch: Watch, copy: Arc<Mutex<(BTreeMap<Bytes, ringkv::Value
         let (keys, resets) = &mut *copy.lock().unwrap();
         match event {
             Ok(Event::Put(item)) => {
-                let old = keys.insert(item.key, ringkv::Value { data: item.value.unwrap(), version: item.version });
+                let old =
+                    keys.insert(item.key, ringkv::Value { data: item.value.unwrap(), version: item.version });
                 assert!(old.is_none_or(|old| old.version < item.version));
             }
             Ok(Event::Delete(item)) => drop(keys.remove(&item.key)),
@@ -242,7 +269,9 @@ fn mirror_follows_through_failures_and_is_reset_only_after_a_gap() {
     cluster.start_all();
     write(4);
     let stored = runtime.block_on(client.scan_prefix("m").try_collect()).unwrap().len();
-    until("the keys", SOON, || (copy.lock().unwrap().0.len() == stored).then_some(()).ok_or_else(String::new));
+    until("the keys", SOON, || {
+        (copy.lock().unwrap().0.len() == stored).then_some(()).ok_or_else(String::new)
+    });
     let resets = copy.lock().unwrap().1;
     check(resets);
     assert!(!task.is_finished());
@@ -265,7 +294,9 @@ impl Events {
     /// Returns the value of the next line with this field.
     fn field(&mut self, name: &str) -> String {
         let mut lines = self.0.by_ref().lines().map(|line| line.expect("a line in time"));
-        lines.find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(": ")?.to_owned())).expect("it is open")
+        lines
+            .find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(": ")?.to_owned()))
+            .expect("it is open")
     }
 
     fn next(&mut self) -> (String, serde_json::Value) {
@@ -282,16 +313,27 @@ fn server_sent_events_resume_on_another_node_and_follow_permissions() {
     let mut events = Events::open(cluster.node(1).http, "prefix=cfg/", login);
     redis.ask("SET cfg/a line\nevent:forged");
     let (name, data) = events.next();
-    assert_eq!((name.as_str(), &data["key"], &data["value"]), ("put", &"cfg/a".into(), &"line\nevent:forged".into()));
+    assert_eq!(
+        (name.as_str(), &data["key"], &data["value"]),
+        ("put", &"cfg/a".into(), &"line\nevent:forged".into())
+    );
     let position = format!("last-event-id: {}\r\n", events.field("id"));
     redis.ask("DEL cfg/a");
     assert_eq!(events.next().0, "delete");
+    // The second one is that of an idle watch.
+    assert!((0..2).all(|_| !events.field("id").is_empty()));
     assert_eq!(Events::open(cluster.node(2).http, "prefix=cfg/&initial=true", &position).next().0, "delete");
 
     let mut http = Http::connect(cluster.node(1).http, SOON);
     let bearer = [("authorization", "Bearer app:a-long-enough-password")];
-    for (target, status) in [("prefix=cfg", 403), ("key=other", 403), ("", 400), ("key=cfg/a&position=x", 400)] {
-        assert_eq!(http.request("GET", &format!("/v1/watch?{target}"), &bearer, b"").status, status, "{target}");
+    for (target, status) in
+        [("prefix=cfg", 403), ("key=other", 403), ("", 400), ("key=cfg/a&position=x", 400)]
+    {
+        assert_eq!(
+            http.request("GET", &format!("/v1/watch?{target}"), &bearer, b"").status,
+            status,
+            "{target}"
+        );
     }
     let (runtime, _) = connect(&cluster);
     let config = Config::from(cluster.endpoints().join(",").as_str()).login("app", "a-long-enough-password");
@@ -332,11 +374,15 @@ fn holders_of_a_lock_take_turns_with_growing_tokens() {
     let holders = Vec::from_iter((0..4).map(holder));
     until("some turns", SOON, || (tokens.lock().unwrap().len() > 10).then_some(()).ok_or_else(String::new));
     let leaders = cluster.wait_until_all_shards_have_leaders();
-    let shard = cluster.map().shards.into_iter().find(|it| it.slots.is_some_and(|it| it.contains(slot_of(b"job"))));
+    let shard =
+        cluster.map().shards.into_iter().find(|it| it.slots.is_some_and(|it| it.contains(slot_of(b"job"))));
     cluster.node_mut(leaders[&shard.unwrap().id]).kill();
     holders.into_iter().for_each(|holder| runtime.block_on(holder).unwrap());
     let tokens = tokens.lock().unwrap();
-    assert!(tokens.is_sorted() && tokens.chunk_by(|one, other| one == other).all(|turn| turn.len() == 2), "{tokens:?}");
+    assert!(
+        tokens.is_sorted() && tokens.chunk_by(|one, other| one == other).all(|turn| turn.len() == 2),
+        "{tokens:?}"
+    );
 }
 
 #[test]
@@ -344,7 +390,10 @@ fn lock_command_renews_passes_its_token_and_stops_when_the_lock_is_lost() {
     let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
     let mut redis = Redis::connect(cluster.node(1).resp);
     let script = "echo $RINGKV_LOCK_TOKEN; sleep 100; echo late";
-    let mut first = ringkv(&cluster, &["lock", "--ttl", "8", "job", "sh", "-c", script]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut first = ringkv(&cluster, &["lock", "--ttl", "8", "job", "sh", "-c", script])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut lines = BufReader::new(first.stdout.take().unwrap()).lines();
     let token: u64 = lines.next().unwrap().unwrap().parse().unwrap();
     let (runtime, client) = connect(&cluster);
@@ -367,7 +416,9 @@ fn lock_command_renews_passes_its_token_and_stops_when_the_lock_is_lost() {
 fn messages(subscriber: &mut Redis, count: usize) -> Vec<String> {
     let show = |message| match message {
         Some(Value::Array(parts)) => match &parts[..] {
-            [_, _, Value::Bulk(channel), Value::Bulk(payload)] => format!("{} {}", text(channel), text(payload)),
+            [_, _, Value::Bulk(channel), Value::Bulk(payload)] => {
+                format!("{} {}", text(channel), text(payload))
+            }
             _ => panic!("{parts:?}"),
         },
         other => panic!("{other:?}"),
@@ -378,10 +429,13 @@ fn messages(subscriber: &mut Redis, count: usize) -> Vec<String> {
 #[test]
 fn keyspace_notifications_reach_the_subscribers_of_their_port() {
     let cluster = Cluster::start(Settings { one_shard: true, ..Settings::default() });
-    let ports = |node| [cluster.node(node).resp, cluster.node(node).addresses().resp_one_shard].map(Redis::connect);
+    let ports =
+        |node| [cluster.node(node).resp, cluster.node(node).addresses().resp_one_shard].map(Redis::connect);
     let (mut subscribers, [mut plain, mut one_shard]) = (ports(1), ports(1));
     subscribers.iter_mut().for_each(|subscriber| drop(subscriber.ask("PSUBSCRIBE __key*")));
-    assert!(matches!(plain.ask("CONFIG SET notify-keyspace-events Kn"), Value::Error(why) if why.contains("(n)")));
+    assert!(
+        matches!(plain.ask("CONFIG SET notify-keyspace-events Kn"), Value::Error(why) if why.contains("(n)"))
+    );
     assert_eq!(plain.ask("CONFIG SET notify-keyspace-events Egxh"), Value::OK);
     assert_eq!(keys_of(&plain.ask("CONFIG GET notify-keyspace-events")).first().unwrap(), "ghxE");
     one_shard.ask_all(&["SELECT 3", "HSET h a 1 b 2", "HPEXPIRE h 200 FIELDS 1 a"]);

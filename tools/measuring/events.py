@@ -7,7 +7,7 @@ import socket
 import struct
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import etcd_load as grpc
@@ -21,7 +21,7 @@ PREFIX = b"watched/"
 KEYS = 100_000
 NUMBER = re.compile(PREFIX + rb"(\d{6})")
 VALUE = b"v" * 32
-SUPERSEDED, RESET = b"event: superseded", b"event: reset"
+RESET = b"event: reset"
 IN_FLIGHT = 256
 WARMUP_S = 1
 SILENCE_S_MAX = 30
@@ -42,6 +42,25 @@ class Writer(Protocol):
 
     def receive(self, stream: socket.socket) -> int:
         """Reads once, and returns the number of puts that have succeeded. Repeats the others."""
+
+
+class Watcher(Protocol):
+    sockets: list[socket.socket]
+
+    def read(self, stream: socket.socket) -> bytes:
+        """Reads once, and returns bytes with the events."""
+
+
+class Stream:
+    """A watcher that has sent its only request."""
+
+    def __init__(self, stream: socket.socket) -> None:
+        self.sockets = [stream]
+
+    def read(self, stream: socket.socket) -> bytes:
+        if not (piece := stream.recv(1 << 18)):
+            raise Failure("a server has ended a watch")
+        return piece
 
 
 class EtcdWriter:
@@ -106,7 +125,7 @@ class Markers:
 
     def count(self, piece: bytes, counts: Counter[bytes]) -> None:
         data = self.tail + piece
-        for marker in PREFIX, SUPERSEDED, RESET:
+        for marker in PREFIX, RESET:
             counts[marker] += data.count(marker) - self.tail.count(marker)
         self.tail = data[-self.KEPT_BYTES:]
 
@@ -121,12 +140,13 @@ class Markers:
 class Run:
     """One load. It closes its sockets at the end."""
 
-    def __init__(self, writer: Writer, watchers: list[socket.socket], pids: list[int]) -> None:
+    def __init__(self, writer: Writer, watchers: Sequence[Watcher], pids: list[int]) -> None:
         self.writer, self.pids = writer, pids
-        self.watchers = {stream: Markers() for stream in watchers}
+        self.watchers = {watcher: Markers() for watcher in watchers}
+        self.owners = {stream: watcher for watcher in watchers for stream in watcher.sockets}
         self.sent = self.written = 0
         self.selector = selectors.DefaultSelector()
-        for stream in [*writer.sockets, *watchers]:
+        for stream in [*writer.sockets, *self.owners]:
             self.selector.register(stream, selectors.EVENT_READ, stream)
 
     def __enter__(self) -> "Run":
@@ -134,7 +154,7 @@ class Run:
 
     def __exit__(self, *_: object) -> None:
         self.selector.close()
-        for stream in [*self.writer.sockets, *self.watchers]:
+        for stream in [*self.writer.sockets, *self.owners]:
             stream.close()
 
     def put(self, number: int) -> None:
@@ -144,12 +164,10 @@ class Run:
     def turn(self, wait_s: float, on_piece: Callable[[Markers, bytes], object]) -> None:
         self.writer.flush()
         for key, _ in self.selector.select(wait_s):
-            if key.data not in self.watchers:
-                self.written += self.writer.receive(key.data)
-            elif piece := key.data.recv(1 << 18):
-                on_piece(self.watchers[key.data], piece)
+            if watcher := self.owners.get(key.data):
+                on_piece(self.watchers[watcher], watcher.read(key.data))
             else:
-                raise Failure(f"a server has ended a watch: {self.watchers[key.data].tail!r}")
+                self.written += self.writer.receive(key.data)
 
     def await_watchers(self) -> None:
         """Writes until each watcher has had an event."""
@@ -210,5 +228,4 @@ class Run:
         events, written = max(counts[PREFIX], 1), max(self.written - written, 1)
         return {"events_per_s": events / seconds, "writes_per_s": written / seconds,
                 "delivered_percent": 100 * events / written / len(self.watchers),
-                "superseded_percent": 100 * counts[SUPERSEDED] / events,
                 "servers_cpu_us_per_event": servers * 1e6 / events, "generator_cpu_us_per_event": generator * 1e6 / events}

@@ -119,6 +119,26 @@ class Client:
             stream.close()
 
 
+class Watcher(Client):
+    """Polls all shards for the changes of the prefix that the loads write."""
+
+    def __init__(self, routes: Routes) -> None:
+        super().__init__(routes)
+        for slot, mark in routes.marks.items():
+            self.send(routes.poll(slot, events.PREFIX, mark))
+        self.flush()
+
+    def read(self, stream: socket.socket) -> bytes:
+        replies = []
+        for slot, _, reply in self.answers(stream):
+            if not reply.startswith(b"*"):
+                raise Failure(f"a watcher has got {reply[:100]!r}")
+            self.send(self.routes.poll(slot, events.PREFIX, reply[:40].split(b"\r\n")[1][1:]))
+            replies.append(reply)
+        self.flush()
+        return b"".join(replies)
+
+
 def renew(routes: Routes, clients: list[Client], ended: threading.Event) -> Figures:
     """Sends the next poll after each answer."""
     polls, begun = 0, time.monotonic()

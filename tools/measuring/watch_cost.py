@@ -82,17 +82,19 @@ class Experiment:
             undo.enter_context(cluster.running())
             cluster.await_leaders()
 
-            def of_ringkv(count: int) -> events.Run:
-                nodes = itertools.islice(itertools.cycle(cluster.ids), count)
-                watchers = [events.ringkv_watcher(cluster.address(node, "http")) for node in nodes]
-                return events.Run(polls.Client(polls.Routes(cluster)), watchers, [node.pid for node in cluster.nodes])
-
-            def of_etcd(count: int) -> events.Run:
-                watchers = list(map(events.etcd_watcher, itertools.islice(itertools.cycle(etcd.addresses), count)))
-                return events.Run(events.EtcdWriter(etcd.leader_port()), watchers, list(etcd.processes.values()))
+            def begin(system: str, count: int) -> events.Run:
+                if system == "etcd":
+                    members = itertools.islice(itertools.cycle(etcd.addresses), count)
+                    streams = [events.Stream(events.etcd_watcher(member)) for member in members]
+                    return events.Run(events.EtcdWriter(etcd.leader_port()), streams, list(etcd.processes.values()))
+                routes = polls.Routes(cluster)
+                watchers: list[events.Watcher] = [
+                    polls.Watcher(routes) if system == "binary" else events.Stream(events.ringkv_watcher(cluster.address(node, "http")))
+                    for node in itertools.islice(itertools.cycle(cluster.ids), count)]
+                return events.Run(polls.Client(routes), watchers, [node.pid for node in cluster.nodes])
 
             for run, system in self.turns():
-                self.report.add(run, system, self.event_rows(of_etcd if system == "etcd" else of_ringkv))
+                self.report.add(run, system, self.event_rows(functools.partial(begin, system)))
 
     def event_rows(self, begin: Callable[[int], events.Run]) -> Rows:
         options = self.options
@@ -207,7 +209,7 @@ def main() -> None:
     parser.add_argument("--etcd", default=shutil.which("etcd"))
     parser.add_argument("parts", nargs="*", metavar="PART")
     options = parser.parse_args()
-    columns = {"events": ["etcd", "ringkv"] if options.etcd else ["ringkv"], "idle": ["without", "with"],
+    columns = {"events": ["etcd", "binary", "http"][not options.etcd:], "idle": ["without", "with"],
                "stalled": ["binary", "http"], "listing": [f"{options.keys // 10} keys", f"{options.keys} keys"]}
     if not set(options.parts) <= columns.keys() or min(getattr(options, name) for name in numbers) < 1 or options.keys < 10:
         parser.error(f"the parts are {', '.join(columns)}; the numbers must be positive, and --keys at least 10")

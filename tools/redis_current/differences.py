@@ -1,4 +1,7 @@
-"""All that may differ between Valkey 9.1 and RingKV, which keeps the behaviour of Redis 7.0 for the commands of that version."""
+"""All that may differ between Valkey 9.1 and RingKV, which keeps the behaviour of Redis 7.0 for the commands of that version.
+
+Besides, a flush of few keys gives `del` events.
+"""
 
 import re
 

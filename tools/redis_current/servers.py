@@ -53,6 +53,15 @@ class CurrentServers(Servers):
         self.expected, self.got = Subscriber(reference, database), Subscriber(subject, database)
         self.are_events_pending = False
 
+    def fresh(self, version: int) -> None:
+        """RingKV reports the keys of a small flush as deleted."""
+        counts = [text for number in (self.database, self.database + 1) for text in (f"SELECT {number}", "DBSIZE")]
+        left = sum(int(reply[1]) for reply in call(self.sides[1], *map(line, counts))[1::2])
+        super().fresh(version)
+        while left and self.got.receive(EVENTS_SECONDS):
+            left -= 1
+        self.got.events.clear()
+
     def ends_pipeline(self, command: Command) -> bool:
         """Valkey 9.1 may stop answering a long pipeline after a command that has waited."""
         return super().ends_pipeline(command) or may_block(command)

@@ -33,16 +33,16 @@ class Events(unittest.TestCase):
     def begin(self, server):
         for _, stream in server.pairs:
             self.addCleanup(stream.close)
-        return events.Run(server, [stream for stream, _ in server.pairs[1:]], [])
+        return events.Run(server, [events.Stream(stream) for stream, _ in server.pairs[1:]], [])
 
     def test_markers_count_once_wherever_the_stream_is_cut(self):
-        data = b"".join(b"event: superseded\ndata: %b\n\n" % events.key_of(number) for number in range(20))
+        data = b"".join(b"event: reset\ndata: %b\n\n" % events.key_of(number) for number in range(20))
         for size in range(1, 80):
             counter, finder, counts, numbers = events.Markers(), events.Markers(), Counter(), []
             for at in range(0, len(data), size):
                 counter.count(data[at:at + size], counts)
                 numbers += finder.numbers(data[at:at + size])
-            self.assertEqual((counts, numbers), (Counter({events.PREFIX: 20, events.SUPERSEDED: 20}), list(range(20))))
+            self.assertEqual((counts, numbers), (Counter({events.PREFIX: 20, events.RESET: 20}), list(range(20))))
 
     def test_each_write_counts_once_for_each_watcher(self):
         with self.begin(Server(3)) as run:

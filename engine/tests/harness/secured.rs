@@ -155,7 +155,7 @@ pub fn exchange(address: SocketAddr, tls: Option<&Tls>, request: impl AsRef<[u8]
         let Some(tls) = tls else {
             // The node may answer and close before it has read everything.
             let _ = stream.write_all(request.as_ref()).and_then(|()| stream.shutdown(Shutdown::Write));
-            return stream.read_to_end(&mut received);
+            return read_answer(&mut stream, &mut received);
         };
         let name = tls::server_name(&address.to_string())?;
         let mut session = rustls::ClientConnection::new(tls.client(), name).map_err(io::Error::other)?;
@@ -163,10 +163,19 @@ pub fn exchange(address: SocketAddr, tls: Option<&Tls>, request: impl AsRef<[u8]
         stream.write_all(request.as_ref())?;
         stream.flush()?;
         let _ = stream.sock.shutdown(Shutdown::Write);
-        stream.read_to_end(&mut received)
+        read_answer(&mut stream, &mut received)
     };
     let _ = talk();
     received
+}
+
+/// Reads to the end, or to the start of server-sent events, which have none.
+fn read_answer(stream: &mut impl Read, received: &mut Vec<u8>) -> io::Result<usize> {
+    let count = stream.by_ref().take(64).read_to_end(received)?;
+    if String::from_utf8_lossy(received).contains("text/event-stream") {
+        return Ok(count);
+    }
+    stream.read_to_end(received)
 }
 
 /// Decodes the frames of the binary or the peer protocol.

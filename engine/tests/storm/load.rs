@@ -14,7 +14,7 @@ use engine::sim::history::{Action, Answer, End, Record};
 use super::access::{Access, Failure, Json, Library, Outcome, Redis, Reply};
 use super::random::Random;
 use super::shared::{Kept, Shared};
-use super::{lock, pipeline, probe, visitor};
+use super::{lock, pipeline, probe, visitor, watch};
 use crate::harness::{Cluster, Node, noise, token_of, value_of};
 
 /// Number of registers in use.
@@ -107,6 +107,7 @@ impl Load {
         load.threads.extend(probe::start(cluster, shared));
         load.threads.extend(lock::start(cluster, shared));
         load.threads.extend(pipeline::start(cluster, shared, seed));
+        load.threads.extend(watch::start(cluster, shared));
         load.threads.extend(visitor::start(cluster, shared));
         load
     }

@@ -17,6 +17,7 @@ mod rot;
 mod shared;
 mod site;
 mod visitor;
+mod watch;
 
 pub use fault::{Active, Fault};
 pub use journal::{Journal, Who};
