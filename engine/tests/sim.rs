@@ -9,6 +9,8 @@ use engine::sim::{self, Options};
 const SEEDS: &str = include_str!("seeds.txt");
 /// These have a backup, apart from every tenth one.
 const BACKUP_SEEDS: std::ops::Range<u64> = 7_000_001..7_000_500;
+/// These have watchers, apart from every tenth one.
+const WATCH_SEEDS: std::ops::Range<u64> = 8_000_001..8_000_500;
 
 fn must_pass(seed: u64) {
     if let Some(failure) = sim::run(&Options::new(seed)).failure {
@@ -63,7 +65,7 @@ fn other_seeds_pass() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let mut hashes = Vec::new();
-    for seed in [1, 2, 3, 4, 5, 6, BACKUP_SEEDS.start] {
+    for seed in [1, 2, 3, 4, 5, 6, BACKUP_SEEDS.start, WATCH_SEEDS.start] {
         let (once, added) = sim::run_with_counts(&Options::new(seed));
         let (again, added_again) = sim::run_with_counts(&Options::new(seed));
         assert_eq!((once.hash, once.counts, added), (again.hash, again.counts, added_again), "seed {seed}");
@@ -71,7 +73,7 @@ fn the_same_seed_gives_the_same_run() {
     }
     hashes.sort_unstable();
     hashes.dedup();
-    assert_eq!(hashes.len(), 7, "every seed is another world");
+    assert_eq!(hashes.len(), 8, "every seed is another world");
 }
 
 #[test]
@@ -114,6 +116,17 @@ fn backups_are_restored() {
         added.add(&counts);
     }
     assert!(added.cuts_restored > 24 && added.cuts_through_parent > 0 && added.backup_gaps > 0, "{added:?}");
+}
+
+#[test]
+fn watchers_and_listers_get_their_keys() {
+    let mut added = sim::AddedCounts::default();
+    for seed in WATCH_SEEDS.take(9) {
+        let (report, counts) = sim::run_with_counts(&Options::new(seed));
+        assert!(report.failure.is_none(), "{}", report.failure.map(|it| it.text).unwrap_or_default());
+        added.add(&counts);
+    }
+    assert!(added.watch_events > 10 * added.watch_resets && added.keys_listed > 100, "{added:?}");
 }
 
 /// Every tenth seed has overload instead of faults. These have one scenario each.
@@ -270,6 +283,25 @@ fn the_checkers_of_backups_can_fail() {
         (AddedMutation::PruneParent, "a listed cut can be restored"),
     ] {
         must_find(mutation, BACKUP_SEEDS.filter(|seed| !seed.is_multiple_of(10)), property);
+    }
+}
+
+/// Each search begins at a seed that has found its bug.
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_watches_can_fail() {
+    use raft::mutation::AddedMutation;
+    for (mutation, first, property) in [
+        (AddedMutation::RetryNotifies, 8_000_011, "a watch reports only committed changes"),
+        (AddedMutation::UndoneCommandNotifies, 8_000_011, "a watch reports only committed changes"),
+        (AddedMutation::SweepIsSilent, 8_000_011, "no gap is silent"),
+        (AddedMutation::SnapshotHidesGap, 8_000_023, "no gap is silent"),
+        (AddedMutation::InitialListsFirst, 8_000_011, "no gap is silent"),
+        (AddedMutation::ChildOvertakesParent, 8_000_014, "a child's changes follow its parent's"),
+        (AddedMutation::IsolatedLeaderHolds, 8_000_011, "a deposed leader keeps no watcher waiting"),
+        (AddedMutation::ParentListsChildKeys, 8_000_011, "a listing shows the present keys"),
+    ] {
+        must_find(mutation, (first..WATCH_SEEDS.end).filter(|seed| !seed.is_multiple_of(10)), property);
     }
 }
 

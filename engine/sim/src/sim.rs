@@ -13,6 +13,7 @@
 //!   links      single links that stay broken, and the routes of each node around them
 //!   users      an operator who adds and removes users, and the watch of each node over them
 //!   backup     a backup process with its store, and restores of its cuts
+//!   watchers   clients that watch and list keys, and their checkers
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
 //! ```
@@ -59,6 +60,7 @@ mod store;
 #[doc(hidden)]
 pub mod trace;
 mod users;
+mod watchers;
 mod workload;
 mod world;
 
@@ -72,6 +74,7 @@ use crate::store::StorageEngine;
 
 pub use backup::BACKUP_SEEDS;
 pub use plan::{Plan, SECOND};
+pub use watchers::WATCH_SEEDS;
 
 /// Options of one run.
 #[derive(Clone, Debug)]
@@ -205,6 +208,12 @@ pub struct AddedCounts {
     pub cuts_through_parent: u64,
     /// Gaps in the entries of a backup.
     pub backup_gaps: u64,
+    /// Events that watchers have taken.
+    pub watch_events: u64,
+    /// Resets among them.
+    pub watch_resets: u64,
+    /// Keys that listings have returned.
+    pub keys_listed: u64,
 }
 
 impl AddedCounts {
@@ -224,6 +233,9 @@ impl AddedCounts {
         self.cuts_restored += other.cuts_restored;
         self.cuts_through_parent += other.cuts_through_parent;
         self.backup_gaps += other.backup_gaps;
+        self.watch_events += other.watch_events;
+        self.watch_resets += other.watch_resets;
+        self.keys_listed += other.keys_listed;
     }
 }
 

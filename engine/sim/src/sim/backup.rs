@@ -32,7 +32,7 @@ use objects::Objects;
 /// All these seeds have a backup, unless they have overload.
 pub const BACKUP_SEEDS: Range<u64> = 7_000_000..8_000_000;
 /// So has every twentieth seed beyond this one. Tests rely on the earlier ones.
-const TESTED_SEEDS: u64 = 200;
+pub(super) const TESTED_SEEDS: u64 = 200;
 /// Time between two wake-ups of the process.
 const TICK: u64 = 25 * MS;
 /// Time that the backup has to reach a recovered cluster.

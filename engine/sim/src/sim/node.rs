@@ -160,6 +160,8 @@ pub struct Setup {
     pub overload: Option<Overload>,
     /// True in a run with the reads of `stalls`.
     pub has_stalls: bool,
+    /// True if cores have little memory, which also limits the changes that they keep for watchers.
+    pub has_small_buffers: bool,
     /// The cluster map.
     pub map: ClusterMap,
     /// Initial members of each group, starting with the meta shard.
@@ -183,8 +185,11 @@ impl Setup {
     pub fn core_config(&self, node: u64, core: u32, level: Level) -> CoreConfig {
         let plan = &self.plan;
         // Overload must meet the default limits. Low ones would bound the backlog by themselves.
-        let (inflight_bytes_max, timeout_ms) =
-            if self.overload.is_some() { (64 << 20, 5_000) } else { (256 << 10, 2_000) };
+        let (inflight_bytes_max, timeout_ms) = match self.overload {
+            Some(_) => (64 << 20, 5_000),
+            None if self.has_small_buffers => (24 << 10, 2_000),
+            None => (256 << 10, 2_000),
+        };
         CoreConfig {
             node,
             store: 0,

@@ -10,6 +10,7 @@ mod commits;
 mod computed;
 mod cursors;
 mod exactly_once;
+mod key_changes;
 mod mirror;
 mod open_changes;
 mod reference;
@@ -38,6 +39,7 @@ use mirror::Mirror;
 
 pub use acknowledgement::Claim;
 pub use commits::Commits;
+pub use key_changes::{Change, KeyChanges};
 pub use reference::Execution;
 pub use stale_reads::StaleRead;
 
@@ -82,6 +84,7 @@ pub struct Shared {
     /// What the committed entries contain.
     pub tally: Tally,
     pub commits: Commits,
+    pub key_changes: KeyChanges,
     /// Child shards of recent splits that are not registered yet.
     cut_off: Vec<(u32, Shard)>,
     /// News: the number of replicas that became leader.
@@ -369,11 +372,15 @@ impl Shard {
                     self.last_conf_change = index;
                 }
                 let child = self.reference.split_by(entry);
-                shared.commits.record(replica.id.shard, entry, child.as_ref().map(|(into, _)| *into));
+                let into = child.as_ref().map(|(into, _)| *into);
+                shared.commits.record(replica.id.shard, entry, into);
                 if let Some((into, reference)) = child {
                     shared.cut_off.push((into, Shard::new(self.commitment.of_cut_off(), reference)));
                 }
                 self.reference.apply(entry, shared)?;
+                if shared.key_changes.is_kept {
+                    shared.key_changes.record(replica.id.shard, entry, into, &self.reference.machine);
+                }
             }
         }
         if let Some(of) = newest.filter(|of| replica.raft.is_leader() && *of != term) {

@@ -203,6 +203,10 @@ impl World {
         if origin.connection == super::backup::CONNECTION {
             return self.send_backup_reply(reply);
         }
+        if super::watchers::CONNECTIONS.contains(&origin.connection.0) {
+            self.send_read_reply(reply);
+            return Ok(());
+        }
         self.end_wait(reply.id);
         self.check_reply(place, &reply)?;
         self.check_nearly_full(&reply)?;

@@ -7,6 +7,7 @@ use wal::WalConfig;
 use wal::disk::sim::SimConfig;
 
 use super::rng::Rng;
+use crate::config;
 use crate::machine::SessionLimits;
 use crate::store::values::LOGGED_BYTES_MIN;
 use crate::width::u64_of;
@@ -381,6 +382,24 @@ impl Plan {
             wal_retain_bytes: *rng.pick(&[256 << 10, 1 << 20, 64 << 20]),
             impatience: *rng.pick(&[0, 0, 2]),
         }
+    }
+
+    /// Returns a configuration for a cluster of this shape.
+    pub(super) fn configuration(&self) -> config::Config {
+        let nodes: String = (1..=self.nodes)
+            .map(|id| {
+                format!(
+                    "[[cluster.nodes]]\nid = {id}\nbinary = \"127.0.0.1:{id}\"\npeer = \"127.0.0.1:1{id}\"\ncores = {}\n",
+                    self.cores
+                )
+            })
+            .collect();
+        let text = format!(
+            "[node]\nid = 1\ndata_dir = \"d\"\ncores = {}\n[listen]\nbinary = \"127.0.0.1:1\"\npeer = \"127.0.0.1:11\"\n\
+             [cluster]\nid = \"sim\"\nshards = {}\nreplicas = {}\n{nodes}",
+            self.cores, self.shards, self.replicas
+        );
+        config::Config::parse(&text, std::path::Path::new("sim")).expect("a valid configuration")
     }
 
     /// Returns the Raft configuration of a node.

@@ -73,7 +73,7 @@ impl World {
         Ok(())
     }
 
-    fn isolate(&mut self, node: usize, is_cut: bool) {
+    pub(super) fn isolate(&mut self, node: usize, is_cut: bool) {
         note!(self.now, self.nodes[node].id, 0, "isolate", is_cut = u64::from(is_cut));
         for other in 0..self.nodes.len() {
             self.network.cut(node, other, is_cut);

@@ -12,6 +12,7 @@ mod wake_ups;
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+use net::keys::Database;
 use net::protocol::{Access, Answer, Op, ReadConsistency, WriteConsistency};
 use net::resp::Value;
 
@@ -110,6 +111,11 @@ impl Queues {
     /// True if a client belongs to an application.
     pub fn has(&self, client: usize) -> bool {
         self.members.contains_key(&client)
+    }
+
+    /// Returns the database and the hash tag of some application, if there is one.
+    pub fn some_place(&self, rng: &mut Rng) -> Option<(Database, String)> {
+        (!self.applications.is_empty()).then(|| rng.pick(&self.applications).place())
     }
 
     /// True if no application has a key.

@@ -22,10 +22,10 @@ use super::rng::Rng;
 use super::rot::LateAnswer;
 use super::trace::note;
 use super::users::Users;
+use super::watchers::{self, Watchers};
 use super::workload::Workload;
 use super::{AddedCounts, Counts};
 use crate::cluster::{placement, replica_id};
-use crate::config;
 use crate::core::replica::Replica;
 use crate::core::{ConnectionId, Effect, Event, Input, Origin, ReadStart};
 use crate::data_dir::founding::{self, Decision};
@@ -71,6 +71,8 @@ pub enum Happening {
     Load(overload::Step),
     /// The backup process or its store continues.
     Backup(backup::Step),
+    /// The watchers continue.
+    Watchers(watchers::Step),
 }
 
 /// A core of one process of a node.
@@ -124,6 +126,32 @@ pub struct Streams {
     pub growth: Rng,
 }
 
+impl Streams {
+    fn new(seed: u64) -> Streams {
+        let stream = |name| Rng::new(seed, name);
+        Streams {
+            executor: stream("executor"),
+            store: stream("store"),
+            values: stream("value files"),
+            clock: stream("clock"),
+            disk: stream("disk"),
+            crash: stream("crash"),
+            members: stream("members"),
+            splits: stream("split"),
+            confusion: stream("confusion"),
+            folders: stream("folders that move"),
+            freezes: stream("freeze"),
+            missets: stream("misset"),
+            bursts: stream("bursts"),
+            scripts: stream("scripts"),
+            costs: stream("costs"),
+            users: stream("users"),
+            links: stream("links"),
+            growth: stream("growth"),
+        }
+    }
+}
+
 /// A simulated cluster and its clients.
 pub struct World {
     pub(super) setup: Setup,
@@ -136,6 +164,7 @@ pub struct World {
     pub(super) routers: Routers,
     pub(super) growth: Growth,
     pub(super) backup: Backup,
+    pub(super) watchers: Watchers,
     pub(super) load: overload::Clients,
     /// The interpreter of all cores, once a script has run.
     pub(super) runner: Option<Runner>,
@@ -176,29 +205,11 @@ impl World {
         let growth = Growth::draw(seed, &mut plan);
         let has_stalls = super::stalls::draw(seed, &mut plan);
         let backup = Backup::draw(seed, &mut plan, overload.is_some());
-        let map = placement::cluster_map(&configuration(&plan));
+        let watchers = Watchers::draw(seed, &mut plan, overload.is_some());
+        let map = placement::cluster_map(&plan.configuration());
         let founders: Vec<_> = map.shards.iter().map(|info| placement::founders(&map, info.id)).collect();
         let stream = |name| Rng::new(seed, name);
-        let mut streams = Streams {
-            executor: stream("executor"),
-            store: stream("store"),
-            values: stream("value files"),
-            clock: stream("clock"),
-            disk: stream("disk"),
-            crash: stream("crash"),
-            members: stream("members"),
-            splits: stream("split"),
-            confusion: stream("confusion"),
-            folders: stream("folders that move"),
-            freezes: stream("freeze"),
-            missets: stream("misset"),
-            bursts: stream("bursts"),
-            scripts: stream("scripts"),
-            costs: stream("costs"),
-            users: stream("users"),
-            links: stream("links"),
-            growth: stream("growth"),
-        };
+        let mut streams = Streams::new(seed);
         let nodes: Vec<Node> = (1..=plan.nodes + plan.members.joiners)
             .map(|id| Node::new(id, &plan, &mut streams.clock, &mut streams.disk))
             .collect();
@@ -232,7 +243,15 @@ impl World {
             queue: BTreeMap::new(),
             order: 0,
             events_left: (plan.length / super::SECOND + 120) * EVENTS_PER_SECOND_MAX,
-            setup: Setup { plan, overload, has_stalls, map, founders },
+            setup: Setup {
+                plan,
+                overload,
+                has_stalls,
+                has_small_buffers: watchers.has_small_buffers,
+                map,
+                founders,
+            },
+            watchers,
         }
     }
 
@@ -250,6 +269,7 @@ impl World {
         self.begin_workload();
         self.plan_train();
         self.begin_backup();
+        self.begin_watchers();
         self.run_until(self.setup.plan.length)?;
         self.fill_disks()?;
         self.converge()
@@ -350,6 +370,7 @@ impl World {
             Happening::Cost => self.change_cost(),
             Happening::Load(step) => return self.on_load_step(step),
             Happening::Backup(step) => return self.on_backup_step(step),
+            Happening::Watchers(step) => return self.on_watchers_step(step),
         }
         Ok(())
     }
@@ -455,6 +476,7 @@ impl World {
             self.wake(place);
             self.after(CLOCK, Happening::Clock(place));
             self.check_waits(place)?;
+            self.check_deposed(place)?;
             self.watch_users(place)?;
             self.keep_routes(place)?;
             self.watch_growth(place);
@@ -568,24 +590,6 @@ impl World {
 const CLOCK: u64 = 25 * MS;
 /// Number of turns between thorough self-checks of the machines.
 const DEEP_LOOK_TURNS: u64 = 251;
-
-/// Returns a configuration for a cluster of this shape.
-fn configuration(plan: &Plan) -> config::Config {
-    let nodes: String = (1..=plan.nodes)
-        .map(|id| {
-            format!(
-                "[[cluster.nodes]]\nid = {id}\nbinary = \"127.0.0.1:{id}\"\npeer = \"127.0.0.1:1{id}\"\ncores = {}\n",
-                plan.cores
-            )
-        })
-        .collect();
-    let text = format!(
-        "[node]\nid = 1\ndata_dir = \"d\"\ncores = {}\n[listen]\nbinary = \"127.0.0.1:1\"\npeer = \"127.0.0.1:11\"\n\
-         [cluster]\nid = \"sim\"\nshards = {}\nreplicas = {}\n{nodes}",
-        plan.cores, plan.shards, plan.replicas
-    );
-    config::Config::parse(&text, std::path::Path::new("sim")).expect("a valid configuration")
-}
 
 /// Returns the position of a node in [`World::nodes`].
 pub fn index_of(node: u64) -> usize {

@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use engine_sim::sim::BACKUP_SEEDS;
+use engine_sim::sim::{BACKUP_SEEDS, WATCH_SEEDS};
 use raft::mutation::{ALL, ALL_ADDED, set, set_added};
 
 use super::{Arguments, jobs};
@@ -69,6 +69,18 @@ const OF_BACKUPS: &[&str] = &[
     "base-without-sessions",
     "cut-omits-child",
     "prune-parent",
+];
+
+/// The same for runs with watchers, and [`WATCH_SEEDS`].
+const OF_WATCHES: &[&str] = &[
+    "retry-notifies",
+    "undone-command-notifies",
+    "sweep-is-silent",
+    "snapshot-hides-gap",
+    "isolated-leader-holds",
+    "child-overtakes-parent",
+    "initial-lists-first",
+    "parent-lists-child-keys",
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {
@@ -140,8 +152,10 @@ fn line(row: &Row) -> String {
 
 fn look_for(name: &'static str, arguments: &Arguments) -> io::Result<Row> {
     let (from, seeds, seeds_max) = (arguments.seed_from, arguments.seeds.unwrap_or(50), arguments.seeds_max);
-    let is_moved = OF_BACKUPS.contains(&name) && !BACKUP_SEEDS.contains(&from);
-    let from = if is_moved { BACKUP_SEEDS.start + from % 500_000 } else { from };
+    let moved = [(OF_BACKUPS, BACKUP_SEEDS), (OF_WATCHES, WATCH_SEEDS)]
+        .into_iter()
+        .find(|(names, seeds)| names.contains(&name) && !seeds.contains(&from));
+    let from = moved.map_or(from, |(_, seeds)| seeds.start + from % 500_000);
     let mut row = Row { name, first: None, found: 0, run: 0 };
     let (mut seed, mut end) = (from, from + seeds);
     while seed < end {

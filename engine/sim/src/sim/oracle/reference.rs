@@ -39,7 +39,7 @@ pub struct Execution {
 /// The state machine and its history.
 pub struct Reference {
     engine: Arc<SimEngine>,
-    machine: Machine,
+    pub machine: Machine,
     limits: SessionLimits,
     past: Past,
 }

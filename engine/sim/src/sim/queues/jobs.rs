@@ -11,6 +11,7 @@
 //! | `h`, `z`, `s` | a hash, a sorted set and a stream |
 
 use bytes::Bytes;
+use net::keys::Database;
 use net::protocol::{Op, Program, ProgramCommand};
 use net::slot::slot_of;
 
@@ -105,6 +106,14 @@ impl Application {
             elements: 0,
             empty_at: 0,
         }
+    }
+
+    /// Returns its database and its hash tag.
+    pub fn place(&self) -> (Database, String) {
+        (
+            Database { namespace: self.namespace, is_one_shard: self.space == Space::OneShard },
+            self.tag.clone(),
+        )
     }
 
     /// True if no other of `all` applications uses its database, and neither does the plain workload.

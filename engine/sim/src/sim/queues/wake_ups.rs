@@ -33,8 +33,10 @@ impl World {
     /// Takes note of a request that arrives, if it is a wait. Those that another core must forward are left out.
     pub(in crate::sim) fn note_wait(&mut self, place: Place, request: &Request) {
         let Op::Execute { program, .. } = &request.op else { return };
-        if self.core_of(request.shard) == place.core && is_long_poll(&request.op) {
-            let watched = &program.watched[0];
+        if self.core_of(request.shard) == place.core
+            && is_long_poll(&request.op)
+            && let Some(watched) = program.watched.first()
+        {
             let key = StoredKeyBuf::in_space(Space::of(program), watched.namespace, &watched.key);
             self.queues.held.insert(request.id.0, Wait { place, shard: request.shard, key, clocks: 0 });
         }

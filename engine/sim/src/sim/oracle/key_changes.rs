@@ -1,0 +1,145 @@
+//! What the committed entries have done to the keys, for the checkers of watches and listings. It is the difference between
+//! the reference's keys before and after each entry, so it does not depend on the changes that a state machine reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use net::keys::{Database, Item, Range};
+use raft::Entry;
+
+use super::reference::is_visible;
+use super::writes::Writes;
+use crate::machine::command::{KEYS_RANGE, StoredKey};
+use crate::machine::directive::Space;
+use crate::machine::redis::Kind;
+use crate::machine::{Machine, visible};
+
+/// The effect of one entry on one key.
+#[derive(Debug)]
+pub struct Change {
+    /// Its position among all changes, in the order of their commits.
+    pub number: usize,
+    pub shard: u32,
+    pub index: u64,
+    pub database: Database,
+    pub key: Bytes,
+    /// The key afterwards; `None` if it was removed.
+    item: Option<Item>,
+    expiry_ms: u64,
+    /// True if the key had a value whose time to live had ended.
+    pub had_expired: bool,
+}
+
+/// The changes of all shards.
+#[derive(Default)]
+pub struct KeyChanges {
+    /// Only runs with watchers keep them.
+    pub is_kept: bool,
+    pub all: Vec<Change>,
+    /// The numbers of each key's changes, in all databases.
+    by_key: BTreeMap<Bytes, Vec<usize>>,
+    /// By shard: the stored keys with their records, after its last entry.
+    records: BTreeMap<u32, Vec<(Bytes, Bytes)>>,
+    /// The keys that an entry may have changed several times, with its index.
+    rewritten: BTreeSet<(u64, Bytes)>,
+    /// By child: its parent, and the index of the split.
+    splits: BTreeMap<u32, (u32, u64)>,
+    /// The latest clock of any shard.
+    clock_ms: u64,
+}
+
+impl Change {
+    /// Returns the key afterwards, as a watch or a listing shows it.
+    pub fn item(&self, has_values: bool) -> Option<Item> {
+        let mut item = self.item.clone()?;
+        item.value = item.value.filter(|_| has_values);
+        Some(item)
+    }
+}
+
+impl KeyChanges {
+    /// Records an entry that the reference has just applied. `child` is the shard that it splits off.
+    pub(super) fn record(&mut self, shard: u32, entry: &Entry, child: Option<u32>, machine: &Machine) {
+        let page = machine.engine().scan(&KEYS_RANGE.0, &KEYS_RANGE.1, usize::MAX, usize::MAX);
+        let (index, after) = (entry.index.0, page.expect("nothing is damaged").items);
+        let before = self.records.remove(&shard).unwrap_or_default();
+        self.splits.extend(child.map(|child| (child, (shard, index))));
+        self.records.extend(child.map(|child| (child, before.clone())));
+        self.clock_ms = self.clock_ms.max(machine.clock_ms());
+        self.note_rewritten(entry);
+        let removed = before.iter().filter(|(key, _)| find(&after, key).is_none());
+        let written = after.iter().filter(|(key, record)| find(&before, key) != Some(record));
+        for (stored, _) in removed.chain(written) {
+            let key = StoredKey::parse(stored).expect("a stored key");
+            if machine.domain().is_some_and(|own| !own.slots.contains(key.owner_slot())) {
+                continue;
+            }
+            let database =
+                Database { namespace: key.namespace(), is_one_shard: key.space() == Space::OneShard };
+            let (number, key) = (self.all.len(), Bytes::copy_from_slice(key.user_key()));
+            let (item, expiry_ms) = find(&after, stored).map(|record| item_in(&key, record)).unzip();
+            let expiry_ms = expiry_ms.unwrap_or(0);
+            let had_expired = find(&before, stored).is_some_and(|old| !is_visible(old, machine.clock_ms()));
+            self.by_key.entry(key.clone()).or_default().push(number);
+            self.all.push(Change { number, shard, index, database, key, item, expiry_ms, had_expired });
+        }
+        self.records.insert(shard, after);
+    }
+
+    /// Takes note of the arguments of a program, and of the keys that a command has twice.
+    fn note_rewritten(&mut self, entry: &Entry) {
+        let writes = Writes::of(&entry.data);
+        let commands = writes.program.into_iter().flat_map(|program| program.commands());
+        let pairs = writes.all.iter().flat_map(|write| {
+            let keys = Vec::from_iter(write.ops.iter().map(|op| op.key().user_key()));
+            (1..keys.len()).filter_map(move |at| keys[..at].contains(&keys[at]).then_some(keys[at]))
+        });
+        let keys = commands.flat_map(|(_, args)| args).map(Bytes::copy_from_slice);
+        let keys = keys.chain(pairs.map(Bytes::copy_from_slice));
+        self.rewritten.extend(keys.map(|key| (entry.index.0, key)));
+    }
+
+    /// Returns the changes of a key, oldest first.
+    pub fn of_key(&self, database: Database, key: &[u8]) -> Vec<&Change> {
+        let changes = self.by_key.get(key).into_iter().flatten().map(|number| &self.all[*number]);
+        changes.filter(|change| change.database == database).collect()
+    }
+
+    /// Returns the changes of each key of a range that has any.
+    pub fn of_range(&self, database: Database, range: &Range) -> impl Iterator<Item = Vec<&Change>> {
+        let keys = self.by_key.keys().filter(|key| range.contains(key));
+        keys.map(move |key| self.of_key(database, key)).filter(|changes| !changes.is_empty())
+    }
+
+    /// True if an entry with this index may have removed the key, although the difference does not show it.
+    pub fn is_rewritten(&self, index: u64, key: &Bytes) -> bool {
+        self.rewritten.contains(&(index, key.clone()))
+    }
+
+    /// True if a change has left a value that no shard can consider expired yet.
+    pub fn is_alive(&self, change: &Change) -> bool {
+        change.item.is_some() && !(1..=self.clock_ms).contains(&change.expiry_ms)
+    }
+
+    /// True if `earlier` is in an earlier entry of the log of `later`, which begins with that of its parent.
+    pub fn precedes(&self, earlier: &Change, later: &Change) -> bool {
+        let start = Some((later.shard, later.index - 1));
+        let mut logs = std::iter::successors(start, |(shard, _)| self.splits.get(shard).copied());
+        logs.any(|(shard, last)| shard == earlier.shard && earlier.index <= last)
+    }
+}
+
+fn find<'a>(records: &'a [(Bytes, Bytes)], key: &Bytes) -> Option<&'a Bytes> {
+    records.binary_search_by(|(other, _)| other.cmp(key)).ok().map(|at| &records[at].1)
+}
+
+/// Returns the item in a record, and its expiry.
+fn item_in(key: &Bytes, record: &Bytes) -> (Item, u64) {
+    let value = visible(record.clone(), 0).ok().flatten().and_then(|it| it.expand().ok()).expect("a record");
+    let mut item = Item::new(key.clone(), value.version);
+    match value.kind() {
+        Kind::String => item.value = Some(value.data),
+        kind => item.collection = Some(kind.name().to_owned()),
+    }
+    (item, value.expiry_ms)
+}
