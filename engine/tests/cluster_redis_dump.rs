@@ -507,3 +507,18 @@ fn scan_of_a_one_shard_database_needs_only_the_keys_of_its_prefix() {
     assert_eq!(ringkv_with(&cluster, &app, 0, &["scan", "app:", "--one-shard", "--values"]), "app:a\t1\n");
     has(&ringkv_with(&cluster, &app, 3, &["scan", "--one-shard", "--values"]), "access all keys");
 }
+
+#[test]
+fn fields_keep_their_expiry_unless_the_dump_leaves_it_out() {
+    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let mut redis = connect(cluster.node(1).resp, 0);
+    let times = |times: [i64; 2]| Value::Array(times.map(Value::Integer).into());
+    for (options, expected) in [(&[][..], 4_102_444_800), (&["--without-expiry"], -1)] {
+        run(&mut redis, ["DEL h", "HSETEX h EXAT 4102444800 FIELDS 1 a 1", "HSET h b 2"]);
+        let dump = folder.path().join(expected.to_string());
+        ringkv(&cluster, 0, &[&["dump", text(&dump)], options].concat());
+        run(&mut redis, ["DEL h"]);
+        ringkv(&cluster, 0, &["load", text(&dump)]);
+        assert_eq!(redis.ask("HEXPIRETIME h FIELDS 2 a b"), times([expected, -1]));
+    }
+}

@@ -144,6 +144,7 @@ fn ranges_are_listed_in_order_and_deleted() {
     let (runtime, client) = connect(&cluster);
     let items = runtime.block_on(client.scan_prefix("b:").sorted().start_at("b:050").limit(2).try_collect());
     assert_eq!(Vec::from_iter(items.unwrap().iter().map(|item| text(&item.key))), ["b:050", "b:051"]);
+    assert!(matches!(runtime.block_on(client.delete_prefix("")), Err(Error::Refused(_))));
     assert_eq!(runtime.block_on(client.delete_prefix("{t}")), Ok(300));
 }
 

@@ -20,6 +20,7 @@ use clap::Args;
 use engine_node::access::users;
 use engine_node::config::Protection;
 use engine_node::core::views::Export;
+use engine_node::machine::redis::Kind;
 use indicatif::ProgressBar;
 use net::client::cursor::Cursor;
 use net::protocol::{ClusterOp, NAMESPACES, ReadConsistency, Refusal, ScanItem};
@@ -302,7 +303,10 @@ impl Dumping<'_> {
         if let Some(last) = records.last().filter(|last| last.database.space == Space::Sharded) {
             self.bar.set_position(self.bar.position().max(u64::from(slot_of(&last.key))));
         }
-        for record in records {
+        for mut record in records {
+            if !self.keeps_expiry && record.kind == Kind::Hash {
+                record.value = format::without_times(record.value, now_ms());
+            }
             let expiry_ms = if self.keeps_expiry { record.expiry_ms } else { 0 };
             let texts = || format::texts(record.value.clone()).map_or(0, Iterator::count) as u64;
             match record.database.space {

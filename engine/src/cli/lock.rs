@@ -56,7 +56,7 @@ impl Lock {
         };
         let Some(lock) = taken else {
             eprintln!(
-                "ringkv: another client holds the lock {shown}; `ringkv get` shows its host and process"
+                "ringkv: the lock {shown} is taken, because this key exists; `ringkv get` shows its holder"
             );
             return Ok(ExitCode::from(1));
         };
@@ -86,7 +86,8 @@ impl Lock {
 async fn supervise(command: &[OsString], lock: &lock::Lock, grace: Duration) -> Result<Option<ExitStatus>> {
     let mut ended = signal(SignalKind::child())?;
     let listen = |number| Ok((number, signal(SignalKind::from_raw(number))?));
-    let signals = [libc::SIGINT, libc::SIGTERM, libc::SIGHUP].into_iter();
+    let signals =
+        [libc::SIGINT, libc::SIGQUIT, libc::SIGTERM, libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2].into_iter();
     let signals = signals.filter(|number| !engine_node::host::signals::is_ignored(*number));
     let mut signals = signals.map(listen).collect::<io::Result<Vec<(libc::c_int, Signal)>>>()?;
     let child =
@@ -109,8 +110,8 @@ async fn supervise(command: &[OsString], lock: &lock::Lock, grace: Duration) -> 
         };
         match wake.or(lost).await {
             Wake::Child => {}
-            // The terminal has sent Ctrl-C to the command too.
-            Wake::Signal(libc::SIGINT) if io::IsTerminal::is_terminal(&io::stdin()) => {}
+            // The terminal has sent it to the command too.
+            Wake::Signal(libc::SIGINT | libc::SIGQUIT) if io::IsTerminal::is_terminal(&io::stdin()) => {}
             Wake::Signal(number) => signal_descendants(number),
             Wake::Lost => break,
         }

@@ -13,7 +13,7 @@ use net::transport::keys::Lister;
 use serde_json::{Map, Value};
 
 use super::progress::{Unit, bar};
-use super::{Client, Data, Output, ReadLevel, bytes, text};
+use super::{Client, Data, Output, ReadLevel, Usage, bytes, text};
 use crate::output::{Stdout, visible};
 
 /// Number of items to request at once. The servers may return fewer, and limit the bytes.
@@ -23,6 +23,9 @@ pub(super) const PAGE_ITEMS: u32 = 1000;
 pub struct Scan {
     /// Print only keys with this prefix.
     prefix: Option<OsString>,
+    /// Has no effect; `del` and `watch` need it.
+    #[arg(long = "prefix", hide = true)]
+    _is_prefix: bool,
     /// Print the keys in byte order. The default order, by slot, is faster for many keys.
     #[arg(long)]
     sorted: bool,
@@ -47,8 +50,11 @@ pub struct Scan {
 
 impl Scan {
     pub(super) async fn run(self) -> Result<ExitCode> {
-        let Scan { prefix, sorted, from, to, values, limit, consistency, data } = self;
+        let Scan { prefix, sorted, from, to, values, limit, consistency, data, .. } = self;
         let [prefix, from, to] = [prefix, from, to].map(|key| bytes(key.unwrap_or_default()));
+        if !to.is_empty() && from > to {
+            Err(Usage("--from lies after --to; exchange them".to_owned()))?;
+        }
         let (output, database, limit) = (data.output, data.database()?, limit.unwrap_or(u64::MAX));
         let first = List {
             limit: u32::try_from(limit).unwrap_or(u32::MAX).clamp(1, PAGE_ITEMS),

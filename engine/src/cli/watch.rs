@@ -37,7 +37,7 @@ pub struct Watch {
     /// Continue an earlier watch of the same keys. Its position is printed when it ends, and with each event in JSON.
     #[arg(long, value_name = "POSITION", conflicts_with = "initial")]
     from: Option<String>,
-    /// End after this many changes.
+    /// End after this many events of keys, including the `put`s after a `reset`.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     #[command(flatten)]

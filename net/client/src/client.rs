@@ -128,10 +128,15 @@ impl Client {
         Scan::new(self.0.clone(), Range::of_prefix(prefix.into_bytes()))
     }
 
-    /// Deletes the keys with a prefix, page by page, and returns their number. An empty prefix deletes all keys. After an
+    /// Deletes the keys with a prefix, page by page, and returns their number. An empty prefix is refused. After an
     /// error, some keys may be deleted.
     pub async fn delete_prefix(&self, prefix: impl IntoBytes) -> Result<u64> {
         let (range, mut deleted) = (Range::of_prefix(prefix.into_bytes()), 0);
+        if range == Range::default() {
+            return Err(Error::Refused(
+                "the prefix is empty; to delete all keys, use `ringkv del '' --prefix --all`".to_owned(),
+            ));
+        }
         match net::transport::keys::delete(self.0.clone(), self.database(), range, &mut deleted).await {
             Err(error) if deleted > 0 => {
                 Err(Error::Indeterminate(format!("deleted {deleted} keys, then: {error}")))

@@ -236,7 +236,9 @@ class Methods(unittest.TestCase):
         with mock.patch.object(client, "_level", return_value=6):
             for needs_level in client.watch, client.lock, lambda prefix: client.scan_keys(prefix, sorted=True):
                 self.assertRaisesRegex(ringkv.InvalidRequestError, "needs feature level 7", needs_level, "k")
-        self.assertEqual((client.delete_prefix(""), list(client.scan_keys())), (281, []))
+        self.assertRaises(ValueError, client.delete_prefix, "")
+        initials = {key[:1] for key in client.scan_keys()}
+        self.assertEqual((sum(map(client.delete_prefix, initials)), list(client.scan_keys())), (281, []))
 
     def test_lost_reply_of_write_is_fetched_again(self):
         with replies_get_lost(2):

@@ -99,6 +99,29 @@ impl Record {
     }
 }
 
+/// Returns a piece of a hash without the expiry times of its fields, and without those that have expired at `now_ms`.
+pub fn without_times(piece: Bytes, now_ms: u64) -> Bytes {
+    let Some(commands) = commands(Kind::Hash, piece.clone()) else { return piece };
+    let plain = |command: Command| {
+        if command[0] != HRESTORE {
+            return command;
+        }
+        let has_expired = |time: &Bytes| {
+            String::from_utf8_lossy(time).parse().is_ok_and(|ms: u64| (1..=now_ms).contains(&ms))
+        };
+        let fields = command[2..].chunks_exact(3).filter(|field| !has_expired(&field[2]));
+        ["HSET".into(), command[1].clone()]
+            .into_iter()
+            .chain(fields.flat_map(|it| it[..2].to_vec()))
+            .collect()
+    };
+    let commands = commands.into_iter().map(plain).filter(|command| command.len() > 2);
+    let commands = commands.map(|command| Value::Array(command.into_iter().map(Value::Bulk).collect()));
+    let mut encoded = BytesMut::new();
+    resp::encode(&Value::Array(commands.collect()), resp::Version::Resp3, &mut encoded);
+    encoded.freeze()
+}
+
 /// Decodes a piece. Only the commands of its type are accepted, so that a file cannot change any other key.
 pub fn commands(kind: Kind, mut piece: Bytes) -> Option<Vec<Command>> {
     let name = match kind {

@@ -29,7 +29,7 @@ from ._messages import Execute, Identity
 from ._programs import checked
 from ._routing import slot_of
 
-_HOLD_MS_MIN, _HOLD_MS_MAX = 2_000, 60_000
+_HOLD_MS_MIN, _HOLD_MS_MAX = 2_000, 300_000
 """A poll is held for longer while its feed is idle. It stays at the leader for so long after its watcher has gone."""
 _ANSWERS_BYTES = 1 << 20
 _ANSWER_BYTES_MIN, _ANSWER_BYTES_MAX = 8 << 10, 256 << 10

@@ -228,10 +228,12 @@ class Client:
         yield from islice(self._items(self._listing(prefix, sorted, start, end, limit, consistency)), limit)
 
     def delete_prefix(self, prefix: Data) -> int:
-        """Deletes the keys that begin with the prefix, and returns their number. An empty prefix deletes all keys.
+        """Deletes the keys that begin with the prefix, and returns their number. An empty prefix is a `ValueError`.
 
         It is not atomic. An error after the first deletion is an `OutcomeUnknownError`.
         """
+        if prefix in ("", b""):
+            raise ValueError("the prefix is empty; to delete all keys, use `ringkv del '' --prefix --all`")
         keys, deleted = self.scan_keys(prefix), 0
         try:
             while page := list(islice(keys, _PAGE_ITEMS)):
