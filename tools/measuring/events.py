@@ -22,7 +22,6 @@ KEYS = 100_000
 NUMBER = re.compile(PREFIX + rb"(\d{6})")
 VALUE = b"v" * 32
 RESET = b"event: reset"
-IN_FLIGHT = 256
 WARMUP_S = 1
 SILENCE_S_MAX = 30
 
@@ -208,22 +207,22 @@ class Run:
                 "servers_cpu_us_per_write": (servers_after - servers) * 1e6 / count,
                 "generator_cpu_us_per_write": (generator_after - generator) * 1e6 / count}
 
-    def flood(self, seconds: float) -> Counter[bytes]:
+    def flood(self, seconds: float, in_flight: int) -> Counter[bytes]:
         counts, end = Counter[bytes](), time.monotonic() + seconds
         while time.monotonic() < end:
-            for _ in range(IN_FLIGHT - self.sent + self.written):
+            for _ in range(in_flight - self.sent + self.written):
                 self.put(random.randrange(KEYS))
             self.turn(0.1, lambda markers, piece: markers.count(piece, counts))
         if counts[RESET]:
             raise Failure("a watcher has fallen so far behind that it was reset; its listing would count as events")
         return counts
 
-    def throughput(self, seconds: float) -> Figures:
+    def throughput(self, seconds: float, in_flight: int = 256) -> Figures:
         """`delivered_percent` is below 100 if the watchers fall behind the writes."""
         self.await_watchers()
-        self.flood(WARMUP_S)
+        self.flood(WARMUP_S, in_flight)
         before, written = self.clocks(), self.written
-        counts = self.flood(seconds)
+        counts = self.flood(seconds, in_flight)
         seconds, servers, generator = (now - then for now, then in zip(self.clocks(), before, strict=True))
         events, written = max(counts[PREFIX], 1), max(self.written - written, 1)
         return {"events_per_s": events / seconds, "writes_per_s": written / seconds,

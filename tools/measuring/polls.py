@@ -22,7 +22,7 @@ from ringkv._tables import U8, Table
 from measuring import events
 
 REFUSED = 7
-HOLD_MS = 60_000
+HOLD_MS = 300_000
 ANSWER_BYTES = 64 << 10
 WATCHERS_PER_CLIENT = 100
 REFUSALS_MAX = 100_000
@@ -53,7 +53,7 @@ class Routes:
         return messages.encode_request(0, self.shards[slot], self.map.epoch, 0, op).metadata
 
     def poll(self, slot: int, prefix: bytes, mark: bytes, hold_ms: int = HOLD_MS) -> Request:
-        words = [b"RINGKV.CHANGES", prefix, b"pv", mark, b"0", b"%05d" % hold_ms, b"%d" % ANSWER_BYTES]
+        words = [b"RINGKV.CHANGES", prefix, b"pv", mark, b"0", b"%06d" % hold_ms, b"%d" % ANSWER_BYTES]
         if (shape := (slot, len(prefix), len(mark))) not in self._metadata:
             self._metadata[shape] = self.encode(slot, Database(0, None).read(slot, words))
         return slot, self._metadata[shape], b"".join(words)

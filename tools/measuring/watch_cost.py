@@ -101,8 +101,9 @@ class Experiment:
         self.machine.wait_until_quiet(30)
         with begin(3) as run:
             yield f"{options.rate} writes/s", run.latency(options.rate, options.seconds)
-        with begin(options.watchers) as run:
-            yield f"{options.watchers} watchers", run.throughput(options.seconds)
+        for in_flight in 256, 2048:
+            with begin(options.watchers) as run:
+                yield f"{options.watchers} watchers, {in_flight} writes in flight", run.throughput(options.seconds, in_flight)
 
     def measure_idle(self) -> None:
         # A leader holds the polls of watchers that have gone, so a cluster cannot go back to none.

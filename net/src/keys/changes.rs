@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::{
     Database, Item, Range, arguments, decimal, encoded, integer, letters, number, options, replies, unsigned,
 };
 use crate::protocol::{Access, Answer, Op, ReadConsistency};
-use crate::resp::Value;
+use crate::resp::{self, Value, Version};
 use crate::slot::SLOT_COUNT;
 
 /// The name of the command.
@@ -182,8 +182,13 @@ impl Changes {
     #[must_use]
     pub fn encode(self) -> Bytes {
         let Changes::Found { events, next, split } = self else { return encoded(&Value::error(GAP)) };
-        let mut fields = Vec::with_capacity(3 + 4 * events.len());
-        fields.extend([integer(next.index), integer(next.skip), split.map_or(Value::Null, integer)]);
+        let items = events.iter().filter_map(Event::item);
+        let mut out = BytesMut::with_capacity(items.clone().map(Item::bytes).sum::<usize>() + 64);
+        out.extend_from_slice(format!("*{}\r\n", 3 + 4 * items.count()).as_bytes());
+        let mut push = |field: &Value| resp::encode(field, Version::Resp3, &mut out);
+        [integer(next.index), integer(next.skip), split.map_or(Value::Null, integer)]
+            .iter()
+            .for_each(&mut push);
         for event in events {
             let (code, item) = match event {
                 Event::Put(item) => (1_u8, item),
@@ -192,10 +197,10 @@ impl Changes {
                 Event::Expired(item) => (4, item),
                 Event::Reset | Event::Synced => continue,
             };
-            fields.push(integer(code));
-            fields.extend(item.encode());
+            push(&integer(code));
+            item.encode().iter().for_each(&mut push);
         }
-        encoded(&Value::Array(fields))
+        out.freeze()
     }
 
     /// Decodes an answer.

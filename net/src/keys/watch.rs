@@ -30,7 +30,7 @@ use crate::slot::slot_of;
 /// Times for which a leader holds a poll. They grow while a feed is idle: then it costs little, but a poll stays at the leader
 /// for so long after its watcher has gone.
 const HOLD_MS_MIN: u32 = 2_000;
-const HOLD_MS_MAX: u32 = 60_000;
+const HOLD_MS_MAX: u32 = 300_000;
 /// The size of the answers of all feeds together, and the limits on that of one.
 const ANSWERS_BYTES: u32 = 1 << 20;
 const ANSWER_BYTES_MIN: u32 = 8 << 10;

@@ -35,6 +35,8 @@ use crate::width::{u64_of, usize_of};
 
 /// Limit on the time for which a request is held.
 const HOLD_MS_MAX: u64 = 60_000;
+/// That of a watcher is longer, because thousands of them poll every shard.
+const WATCH_HOLD_MS_MAX: u64 = 300_000;
 const HOLD_STEP_MS: u64 = 1_000;
 /// Time between two checks of the time limits.
 const LOOK_PAUSE: Nanos = Nanos::from_millis(10);
@@ -320,7 +322,7 @@ impl Polls {
 
 /// Returns the time at which a watcher's poll ends. Long ones end in steps, so that the answers to a client leave together.
 fn end_of_hold(now: Nanos, hold_ms: u64) -> Nanos {
-    let end = now.saturating_add(Nanos::from_millis(hold_ms.min(HOLD_MS_MAX)));
+    let end = now.saturating_add(Nanos::from_millis(hold_ms.min(WATCH_HOLD_MS_MAX)));
     if hold_ms < 4 * HOLD_STEP_MS { end } else { Nanos(end.0 - end.0 % Nanos::from_millis(HOLD_STEP_MS).0) }
 }
 

@@ -80,6 +80,9 @@ pub fn changes_in(mut bytes: &[u8]) -> impl Iterator<Item = KeyChange<'_>> {
     })
 }
 
+/// Room for the changes of a small batch.
+const FIRST_BYTES: usize = 256;
+
 /// The changes of some entries, in the order of the log.
 #[derive(Debug, Default)]
 pub struct ChangeList {
@@ -96,6 +99,9 @@ impl ChangeList {
         (header[8], header[9]) = (effect.code(), notification.map_or(0, Event::code));
         header[10..]
             .copy_from_slice(&u32::try_from(key.len()).expect("a key fits into a frame").to_le_bytes());
+        if self.bytes.capacity() == 0 {
+            self.bytes = Vec::with_capacity(FIRST_BYTES);
+        }
         self.bytes.extend_from_slice(&header);
         self.bytes.extend_from_slice(key);
     }

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use net::keys::Item;
 use net::keys::changes::{Changes, Event, Filter, Mark};
 use net::protocol::Answer;
@@ -27,6 +27,7 @@ const CHUNK_BYTES: usize = 8 << 10;
 const WHOLE_BYTES_MAX: usize = 32 << 10;
 /// An answer divides an entry only at this size.
 pub(super) const ANSWER_BYTES_MAX: usize = 1 << 20;
+const KEYS_BYTES: usize = 1 << 10;
 /// What a value is expected to add to an answer before it is read.
 const VALUE_BYTES: usize = 256;
 
@@ -97,6 +98,7 @@ impl ChangeLog {
         let changes =
             chunks.flat_map(|(_, chunk)| changes_in(chunk)).skip_while(|it| it.index <= after.index);
         let (mut mark, mut skip, mut bytes, mut entry) = (after, after.skip, 0, None);
+        let mut keys = BytesMut::new();
         for change in changes {
             if let Some(before) = entry.replace(change.index).filter(|before| *before != change.index)
                 && (*steps == 0 || bytes >= bytes_max)
@@ -121,7 +123,7 @@ impl ChangeLog {
                 _ => {
                     bytes += size_of::<Item>() + change.key().len() + usize::from(has_values) * VALUE_BYTES;
                     mark.pass(change.index);
-                    found.changes.push(wanted.copy(change));
+                    found.changes.push(wanted.copy(change, &mut keys));
                 }
             }
         }
@@ -157,9 +159,14 @@ impl Wanted {
             }
     }
 
-    fn copy(&self, change: KeyChange<'_>) -> Change {
+    /// The keys of an answer share the memory of `keys`.
+    fn copy(&self, change: KeyChange<'_>, keys: &mut BytesMut) -> Change {
         let notification = change.notification().filter(|_| self.filter.has_notifications);
-        let (index, key) = (change.index, Bytes::copy_from_slice(change.key()));
+        if keys.capacity() < change.key().len() {
+            *keys = BytesMut::with_capacity(change.key().len().max(KEYS_BYTES));
+        }
+        keys.extend_from_slice(change.key());
+        let (index, key) = (change.index, keys.split().freeze());
         Change { index, key, effect: change.effect(), notification: notification.map(|it| it.code()) }
     }
 }
