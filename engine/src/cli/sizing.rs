@@ -371,6 +371,8 @@ fn shrunk(config: &Config, parts: u64) -> Config {
     if parts == 1 {
         // The last resort is the least valid limit. It also halves the memory of scripts.
         limits.inflight_bytes_max = 2 * limits.value_bytes_max;
+        // This lets a node fit into 1 GiB.
+        config.storage.cache_bytes -= config.storage.cache_bytes / 5;
     }
     limits.connections_max = usize_of(u64_of(limits.connections_max) / PARTS * parts);
     config
