@@ -144,6 +144,10 @@ class Result:
     differences: list[tuple[str, list[str], str, str]] = field(default_factory=list)
 
 
+class SilenceError(Exception):
+    """A server has not answered: its number, and the pipeline."""
+
+
 def packed(commands: list[Command]) -> bytes:
     return b"".join(map(Raw.pack, [*commands, [b"ECHO", END]]))
 
@@ -216,7 +220,13 @@ class Servers:
         data = packed(commands)
         for side in self.sides:
             side.sendall(data)
-        expected, got = (receive(side) for side in self.sides)
+        replies = []
+        for side in self.sides:
+            try:
+                replies.append(receive(side))
+            except TimeoutError:
+                raise SilenceError(len(replies), commands) from None
+        expected, got = replies
         start = at = 0
         queued: list[Command] = []
         for number, command in enumerate(commands):
@@ -336,7 +346,17 @@ def work(real: Version, reference: Address, subject: Address, one_shard: bool, d
         commands = generator.start() if rnd.random() < 0.7 else []
         while len(commands) < EPISODE_COMMANDS:
             commands += generator.next()
-        found = servers.run(version, commands, rnd.choice([10, 50, 200, 200]))
+        try:
+            found = servers.run(version, commands, rnd.choice([10, 50, 200, 200]))
+        except SilenceError as silence:
+            side, pipeline = silence.args
+            last = [show(command) for command in pipeline[-30:]]
+            if side == 0:
+                print(f"episode {seed} is left out: the reference has stopped answering a pipeline that ends with {last[-1]}")
+            else:
+                result.differences.append((f"episode {seed}, RESP{version}: a pipeline", last, "replies", "silence"))
+            servers = real.servers(reference, subject, database, one_shard, result)
+            continue
         result.commands += min(found.at + 1, len(commands)) if found else len(commands)
         if found:
             commands, found = servers.shrink(version, commands, found)

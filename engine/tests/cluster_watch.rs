@@ -17,6 +17,19 @@ use crate::harness::{Cluster, Redis, Settings, Signal, cut_at, keys_of, until};
 
 const SOON: Duration = Duration::from_secs(40);
 
+/// A new cluster takes a moment to raise its feature level.
+pub(crate) fn start(settings: Settings) -> Cluster {
+    let cluster = Cluster::start(settings);
+    for node in cluster.nodes() {
+        let mut redis = Redis::connect(node.resp);
+        until("the level of watches", SOON, || match redis.ask("DELIFEQ none none") {
+            Value::Error(why) => Err(why),
+            _ => Ok(()),
+        });
+    }
+    cluster
+}
+
 fn connect(cluster: &Cluster) -> (Runtime, Client) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let config = Config::from(cluster.endpoints().join(",").as_str()).timeout(Duration::from_secs(20));
@@ -85,8 +98,7 @@ fn sorted(mut keys: Vec<String>) -> Vec<String> {
 
 #[test]
 fn ranges_are_listed_in_order_and_deleted() {
-    let mut cluster =
-        Cluster::start(Settings { nodes: 1, shards: 3, one_shard: true, ..Settings::default() });
+    let mut cluster = start(Settings { nodes: 1, shards: 3, one_shard: true, ..Settings::default() });
     let ports = [cluster.node(1).resp, cluster.node(1).addresses().resp_one_shard];
     let [all, _] = ports.map(fill);
     // The restart moves the keys to tables; some of them get a young state on top.
@@ -168,13 +180,13 @@ fn cluster_of_an_earlier_level_lists_but_cannot_watch() {
 
 #[test]
 fn watch_reports_each_kind_of_change_and_resumes() {
-    let cluster = Cluster::start(Settings::default());
+    let cluster = start(Settings::default());
     let (runtime, client) = connect(&cluster);
     let mut redis = Redis::connect(cluster.node(2).resp);
     redis.ask("SET {w}old 0");
     let mut watch = runtime.block_on(client.watch_prefix("{w}").start()).unwrap();
     let mut of_key = runtime.block_on(client.watch("{w}a").keys_only().start()).unwrap();
-    let start = watch.position();
+    let first = watch.position();
     for (command, events) in [
         ("SET {w}a 1", &["put {w}a 1"][..]),
         ("INCR {w}a", &["put {w}a 2"]),
@@ -194,11 +206,11 @@ fn watch_reports_each_kind_of_change_and_resumes() {
     runtime.block_on(client.put_with("{w}t", "x", brief)).unwrap();
     assert_eq!(next(&runtime, &mut watch, 2)[1], "expired {w}t");
 
-    let mut resumed = runtime.block_on(client.watch_prefix("{w}").resume(&start).start()).unwrap();
+    let mut resumed = runtime.block_on(client.watch_prefix("{w}").resume(&first).start()).unwrap();
     assert_eq!(next(&runtime, &mut resumed, 3), ["superseded {w}a", "superseded {w}a", "put {w}h hash"]);
     let printed = run(&cluster, &format!("watch {{w}} --prefix --limit 2 --from {}", resumed.position()));
     assert_eq!((printed.0, printed.1.as_str()), (0, "delete\t{w}a\nput\t{w}b\n"), "{}", printed.2);
-    assert!(matches!(runtime.block_on(client.watch("{w}").resume(&start).start()), Err(Error::Refused(_))));
+    assert!(matches!(runtime.block_on(client.watch("{w}").resume(&first).start()), Err(Error::Refused(_))));
     assert_eq!(run(&cluster, "watch a --from 1-2-3").0, 2);
 
     let mut initial = runtime.block_on(client.watch_prefix("{w}").initial().start()).unwrap();
@@ -228,7 +240,7 @@ async fn mirror(mut watch: Watch, copy: Arc<Mutex<(BTreeMap<Bytes, ringkv::Value
 
 #[test]
 fn mirror_follows_through_failures_and_is_reset_only_after_a_gap() {
-    let mut cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
+    let mut cluster = start(Settings { cores: 2, ..Settings::default() });
     let (runtime, client) = connect(&cluster);
     let copy = Arc::new(Mutex::default());
     let watch = runtime.block_on(client.watch_prefix("m").start()).unwrap();
@@ -307,7 +319,7 @@ impl Events {
 
 #[test]
 fn server_sent_events_resume_on_another_node_and_follow_permissions() {
-    let cluster = Cluster::start(Settings::default());
+    let cluster = start(Settings::default());
     let mut redis = Redis::connect(cluster.node(1).resp);
     assert_eq!(redis.ask("ACL SETUSER app on >a-long-enough-password ~cfg/* +get +scan"), Value::OK);
     let login = "authorization: Bearer app:a-long-enough-password\r\n";
@@ -357,7 +369,7 @@ fn server_sent_events_resume_on_another_node_and_follow_permissions() {
 
 #[test]
 fn holders_of_a_lock_take_turns_with_growing_tokens() {
-    let mut cluster = Cluster::start(Settings::default());
+    let mut cluster = start(Settings::default());
     let (runtime, client) = connect(&cluster);
     let (tokens, ttl) = (Arc::new(Mutex::new(Vec::new())), Duration::from_secs(60));
     let holder = |_| {
@@ -388,7 +400,7 @@ fn holders_of_a_lock_take_turns_with_growing_tokens() {
 
 #[test]
 fn lock_command_renews_passes_its_token_and_stops_when_the_lock_is_lost() {
-    let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
+    let cluster = start(Settings { nodes: 1, ..Settings::default() });
     let mut redis = Redis::connect(cluster.node(1).resp);
     let script = "echo $RINGKV_LOCK_TOKEN; sleep 100; echo late";
     let mut first = ringkv(&cluster, &["lock", "--ttl", "8", "job", "sh", "-c", script])
@@ -429,7 +441,7 @@ fn messages(subscriber: &mut Redis, count: usize) -> Vec<String> {
 
 #[test]
 fn keyspace_notifications_reach_the_subscribers_of_their_port() {
-    let cluster = Cluster::start(Settings { one_shard: true, ..Settings::default() });
+    let cluster = start(Settings { one_shard: true, ..Settings::default() });
     let ports =
         |node| [cluster.node(node).resp, cluster.node(node).addresses().resp_one_shard].map(Redis::connect);
     let (mut subscribers, [mut plain, mut one_shard]) = (ports(1), ports(1));

@@ -89,7 +89,8 @@ class Experiment:
                     return events.Run(events.EtcdWriter(etcd.leader_port()), streams, list(etcd.processes.values()))
                 routes = polls.Routes(cluster)
                 watchers: list[events.Watcher] = [
-                    polls.Watcher(routes) if system == "binary" else events.Stream(events.ringkv_watcher(cluster.address(node, "http")))
+                    polls.Watcher(routes) if system == "binary"
+                    else events.Stream(events.ringkv_watcher(cluster.address(node, "http")))
                     for node in itertools.islice(itertools.cycle(cluster.ids), count)]
                 return events.Run(polls.Client(routes), watchers, [node.pid for node in cluster.nodes])
 

@@ -48,7 +48,7 @@ class Events(unittest.TestCase):
         with self.begin(Server(3)) as run:
             run.await_watchers()
             written = run.written
-            self.assertEqual(run.flood(0.05)[events.PREFIX], 3 * (run.written - written))
+            self.assertEqual(run.flood(0.05, 256)[events.PREFIX], 3 * (run.written - written))
 
     def test_latency_waits_for_all_events(self):
         with self.begin(Server(2)) as run, mock.patch.object(events, "WARMUP_S", 0):
@@ -57,4 +57,4 @@ class Events(unittest.TestCase):
 
     def test_reset_fails_the_measurement(self):
         with self.begin(Server(1, b"reset")) as run:
-            self.assertRaisesRegex(Failure, "reset", run.flood, 1)
+            self.assertRaisesRegex(Failure, "reset", run.flood, 1, 256)

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use engine::cluster::level::NEWEST;
 use ringkv::{Bytes, Client, Config, Event, Value};
 use tokio::time::{sleep, timeout};
 
 use super::load::spawn;
 use super::shared::Shared;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, until};
 
 /// Time that the other clients get to end, and a mirror to follow them.
 const SETTLING_MAX: Duration = Duration::from_secs(90);
@@ -20,6 +21,9 @@ const QUIET: Duration = Duration::from_millis(500);
 
 /// Starts the watchers and the holders.
 pub fn start(cluster: &Cluster, shared: &Arc<Shared>) -> Vec<JoinHandle<()>> {
+    until("the level of watches", SETTLING_MAX, || {
+        (cluster.map().level >= NEWEST).then_some(()).ok_or_else(String::new)
+    });
     let highest = Arc::new(Mutex::new(0));
     let start = |(number, prefix): (usize, Option<&'static str>)| {
         let (shared, highest) = (Arc::clone(shared), Arc::clone(&highest));
@@ -40,7 +44,15 @@ fn wrong(shared: &Shared, what: String) {
 }
 
 async fn mirror(shared: &Shared, client: &Client, prefix: &'static str) {
-    let mut watch = client.watch_prefix(prefix).initial().start().await.expect("no fault has begun");
+    let mut watch = loop {
+        match client.watch_prefix(prefix).initial().start().await {
+            Ok(watch) => break watch,
+            Err(error) if !shared.is_running() => {
+                return wrong(shared, format!("no watch has begun: {error}"));
+            }
+            Err(_) => sleep(QUIET).await,
+        }
+    };
     let (mut keys, mut stopped) = (BTreeMap::<Bytes, Value>::new(), None);
     loop {
         match timeout(QUIET, watch.next()).await {
