@@ -92,13 +92,15 @@ fn node_announces_itself_twice_after_a_loss_and_after_a_recovery() {
     let client = on(Port::Plain, "10.0.0.1");
     let story = [
         (1, 2, None, false),
-        (2, 1, None, true),
-        (3, 2, None, false),
-        (5, 2, None, true),
+        (2, 1, None, false),
+        (3, 2, None, true),
+        (5, 2, None, false),
+        (6, 2, None, true),
         (9, 2, None, false),
         (10, 0, Some("no majority"), false),
         (11, 1, None, true),
-        (13, 1, None, true),
+        (13, 1, None, false),
+        (14, 1, None, true),
         (20, 1, None, false),
     ];
     for (seconds, others, obstacle, announces) in story {
