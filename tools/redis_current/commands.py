@@ -103,10 +103,10 @@ class CurrentCollections(Collections):
                     commands += [[b"XGROUP", b"CREATECONSUMER", key, group, consumer] for key in rest if b"stream" in key]
                 case [b"XCLAIM" | b"XAUTOCLAIM", key, group, consumer, *_]:
                     commands.append([b"XGROUP", b"CREATECONSUMER", key, group, consumer])
-                # It refuses an id below one that was deleted.
+                # Valkey refuses an id below one that was deleted.
                 case [b"XSETID", _, _, *rest]:
                     command[-1 - len(rest)] = self.new_id()
-                # With `+`, it finds nothing unless an entry has the last id. Redis 8.8 and RingKV return the last entry.
+                # With `+`, Valkey finds nothing unless an entry has the last id. Redis 8.8 and RingKV return the last entry.
                 case [b"XREAD", *rest] if b"+" in rest:
                     commands += [[b"XADD", key, self.new_id(), b"f", b"v"] for key in rest if b"stream" in key]
                 # Its LSET may accept an index that is far out of range.
