@@ -212,13 +212,14 @@ impl Live {
         let frame = this.frame();
         let (memory, all) = (frame.options(RocksTier::BlockCache), frame.options(RocksTier::All));
         read(&|key, tier| {
-            let options = if tier == ReadTier::Memory { &memory } else { &all };
+            let stored = || match tier {
+                ReadTier::Memory => Self::cached_or_stored(this, key, frame.cache, &memory),
+                ReadTier::All => Self::stored(this, key, frame.cache, &all),
+            };
             let found = match this.in_frame(&frame, key) {
                 Some(Lookup::NotInMemory) if tier == ReadTier::All => this.read_renamed(&frame, key)?,
                 Some(found) => found,
-                None => {
-                    this.resolve(key, Self::stored(this, key, frame.cache, options)?, frame.cache, tier)?
-                }
+                None => this.resolve(key, stored()?, frame.cache, tier)?,
             };
             Ok(frame.young.update_lookup(key, found))
         });
