@@ -37,7 +37,6 @@ use crate::width::{u64_of, usize_of};
 const HOLD_MS_MAX: u64 = 60_000;
 /// That of a watcher is longer, because thousands of them poll every shard.
 const WATCH_HOLD_MS_MAX: u64 = 300_000;
-const HOLD_STEP_MS: u64 = 1_000;
 /// Time between two checks of the time limits.
 const LOOK_PAUSE: Nanos = Nanos::from_millis(10);
 /// Limits on the messages that a core keeps. Those of the latest batch stay, whatever their size.
@@ -145,7 +144,8 @@ impl Polls {
                     return Ok(());
                 };
                 let wanted = Wanted { space, namespace: command.namespace, filter: poll.filter };
-                let deadline = end_of_hold(clock.now, poll.hold_ms.into());
+                let hold = Nanos::from_millis(WATCH_HOLD_MS_MAX.min(poll.hold_ms.into()));
+                let deadline = clock.now.saturating_add(hold);
                 let watcher =
                     Watcher { origin, request, wanted, after, bytes_max: usize_of(poll.bytes), deadline };
                 admit(watcher.bytes())?;
@@ -318,12 +318,6 @@ impl Polls {
             }
         }
     }
-}
-
-/// Returns the time at which a watcher's poll ends. Long ones end in steps, so that the answers to a client leave together.
-fn end_of_hold(now: Nanos, hold_ms: u64) -> Nanos {
-    let end = now.saturating_add(Nanos::from_millis(hold_ms.min(WATCH_HOLD_MS_MAX)));
-    if hold_ms < 4 * HOLD_STEP_MS { end } else { Nanos(end.0 - end.0 % Nanos::from_millis(HOLD_STEP_MS).0) }
 }
 
 /// Checks that this leader can continue the feed of the shard whose first slot is `slot`, after a mark.
