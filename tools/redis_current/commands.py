@@ -109,7 +109,7 @@ class CurrentCollections(Collections):
                 # With `+`, Valkey finds nothing unless an entry has the last id. Redis 8.8 and RingKV return the last entry.
                 case [b"XREAD", *rest] if b"+" in rest:
                     commands += [[b"XADD", key, self.new_id(), b"f", b"v"] for key in rest if b"stream" in key]
-                # Its LSET may accept an index that is far out of range.
+                # Valkey's LSET may accept an index that is far out of range.
                 case [b"LSET", _, index, *rest] if len(index) > 10:
                     command[-1 - len(rest)] = index[:9]
             commands.append(command)
