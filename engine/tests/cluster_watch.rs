@@ -179,6 +179,32 @@ fn cluster_of_an_earlier_level_lists_but_cannot_watch() {
 }
 
 #[test]
+fn lock_and_watches_wait_while_the_cluster_has_its_first_level() {
+    let mut cluster = Cluster::prepare(Settings::default());
+    cluster.settings.level_max = Some(0);
+    cluster.configure(3, &[1, 2, 3]);
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    cluster.node_mut(3).kill();
+    cluster.settings.level_max = None;
+    cluster.configure(3, &[1, 2, 3]);
+    until("a leader of the map", SOON, || {
+        let leader = cluster.map().shards[0].leader;
+        leader.filter(|node| *node != 3).ok_or_else(String::new)
+    });
+    let (address, (runtime, client)) = (cluster.node(1).http, connect(&cluster));
+    let mut lock = ringkv(&cluster, &["lock", "--wait", "1", "l", "true"]).spawn().unwrap();
+    std::thread::scope(|scope| {
+        let http = scope.spawn(|| Events::open(address, "key=a", ""));
+        let binary = scope.spawn(|| runtime.block_on(client.watch("a").start()).unwrap());
+        std::thread::sleep(Duration::from_millis(1_200));
+        assert!(!http.is_finished() && !binary.is_finished());
+        cluster.node_mut(3).start();
+    });
+    assert!(lock.wait().unwrap().success());
+}
+
+#[test]
 fn watch_reports_each_kind_of_change_and_resumes() {
     let cluster = start(Settings::default());
     let (runtime, client) = connect(&cluster);

@@ -49,10 +49,13 @@ impl Lock {
             Err(Usage("the name of the lock is empty".to_owned()))?;
         }
         let claim = Claim::new(self.data.connect().await?, database.keys(), name, ttl)?;
-        let taken = match self.wait {
-            None => Some(claim.acquire().await?),
-            Some(0) => claim.try_acquire().await?,
-            Some(wait) => executor::within(Duration::from_secs(wait), claim.acquire()).await.transpose()?,
+        // The first attempt has no limit of its own, so that a cluster that does not answer is not taken for a holder.
+        let taken = match (claim.try_acquire().await?, self.wait.map(Duration::from_secs)) {
+            (None, None) => Some(claim.acquire().await?),
+            (None, Some(wait)) if !wait.is_zero() => {
+                executor::within(wait, claim.acquire()).await.transpose()?
+            }
+            (taken, _) => taken,
         };
         let Some(lock) = taken else {
             eprintln!(

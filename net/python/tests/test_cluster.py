@@ -236,6 +236,8 @@ class Methods(unittest.TestCase):
         with mock.patch.object(client, "_level", return_value=6):
             for needs_level in client.watch, client.lock, lambda prefix: client.scan_keys(prefix, sorted=True):
                 self.assertRaisesRegex(ringkv.InvalidRequestError, "needs feature level 7", needs_level, "k")
+        with mock.patch.object(client, "_level", side_effect=itertools.chain([0] * 6, itertools.repeat(7))):
+            self.assertEqual(list(client.scan_keys("set", sorted=True)), [b"set"])
         self.assertRaises(ValueError, client.delete_prefix, "")
         initials = {key[:1] for key in client.scan_keys()}
         self.assertEqual((sum(map(client.delete_prefix, initials)), list(client.scan_keys())), (281, []))

@@ -2,6 +2,8 @@
 
 mod earlier;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use feature_level::{self as level, Level};
 use futures_util::StreamExt;
@@ -20,6 +22,9 @@ use crate::slot::slot_of;
 
 /// Limit on the keys of one `DEL`, in bytes.
 const DELETED_BYTES_MAX: u32 = 256 << 10;
+/// A new cluster has the lowest feature level until its nodes have met. A caller waits for that with so many pauses.
+const LEVEL_PAUSES: u32 = 100;
+const LEVEL_PAUSE: Duration = Duration::from_millis(100);
 
 /// The way to a cluster.
 pub trait Caller {
@@ -28,6 +33,8 @@ pub trait Caller {
 
     /// Sends a request to the shard of its slot or key.
     fn send(&self, namespace: u8, op: Op) -> Self::Call;
+    /// Waits.
+    fn pause(&self, time: Duration) -> impl Future<Output = ()>;
     /// Returns the feature level of the cluster.
     fn level(&self) -> Level;
     /// Returns the first slots of the shards, in ascending order.
@@ -40,11 +47,18 @@ pub trait Caller {
 
 /// Fails unless all nodes have listings and watches. The caller's map may be from before the last upgrade.
 pub(crate) async fn check_level(caller: &impl Caller, what: &str) -> Result<(), ClientError> {
-    if caller.level() < level::WATCH {
-        caller.send(0, Op::ClusterMap).await?;
+    for _ in 0..LEVEL_PAUSES {
+        if caller.level() < level::WATCH {
+            caller.send(0, Op::ClusterMap).await?;
+        }
+        if !caller.level().is_lowest() {
+            break;
+        }
+        caller.pause(LEVEL_PAUSE).await;
     }
     let (has, needs) = (caller.level(), level::WATCH);
-    let why = format!("{what} needs feature level {needs}, but the cluster has {has}; upgrade all nodes");
+    let why =
+        format!("{what} needs feature level {needs}, but the cluster has {has}; start or upgrade all nodes");
     if has < needs { Err(ClientError::Refused(Refusal::Invalid { why })) } else { Ok(()) }
 }
 

@@ -273,7 +273,7 @@ impl Checks<'_> {
         let level = self.level;
         if level < needed {
             let why = format!(
-                "'{what}' needs feature level {needed}, but the cluster has {level}; upgrade all nodes"
+                "'{what}' needs feature level {needed}, but the cluster has {level}; start or upgrade all nodes"
             );
             return Err(Refusal::Unavailable { why });
         }

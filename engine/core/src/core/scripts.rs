@@ -300,7 +300,7 @@ fn check_leader(replica: &Replica, program: &Program, clock: Clock) -> Result<()
         return Err(replica.not_leader(clock.epoch));
     }
     if clock.level < level::REDIS_TYPES {
-        let why = format!("scripts need feature level {}; upgrade all nodes", level::REDIS_TYPES);
+        let why = format!("scripts need feature level {}; start or upgrade all nodes", level::REDIS_TYPES);
         return Err(Refusal::Unavailable { why });
     }
     check_session(program.stamp().as_ref())?;

@@ -225,7 +225,7 @@ pub fn check_level(map: &ClusterMap, needed: Level) -> Result<(), Refusal> {
         return Ok(());
     }
     let why = format!(
-        "this needs feature level {needed}, but the cluster has {}; upgrade all nodes (see `ringkv status`)",
+        "this needs feature level {needed}, but the cluster has {}; start or upgrade all nodes (see `ringkv status`)",
         map.level
     );
     Err(Refusal::Conflict { why })

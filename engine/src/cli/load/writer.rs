@@ -115,7 +115,7 @@ impl Writer {
         while !self.has_types && self.client.fetch_cluster_map().await?.level < level::REDIS_TYPES {
             if begun.elapsed() > LEVEL_WAIT {
                 bail!(
-                    "collections, scripts, one-shard databases and --keep-existing need feature level {}; upgrade all nodes",
+                    "collections, scripts, one-shard databases and --keep-existing need feature level {}; start or upgrade all nodes",
                     level::REDIS_TYPES
                 );
             }

@@ -8,7 +8,7 @@ import ssl
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, TypeVar, Union
 
 from . import _blocking as blocking
@@ -294,11 +294,17 @@ class Client:
         return self._pool.known()[1].level
 
     def _check_level(self, what: str) -> None:
-        if self._level() < LEVEL:
-            # The map may be from before the last upgrade.
-            self.ping()
+        for _ in range(100):
+            if self._level() < LEVEL:
+                # The map may be from before the last upgrade.
+                self.ping()
+            # A new cluster has level 0 until its nodes have met.
+            if self._level() > 0:
+                break
+            sleep(0.1)
         if (level := self._level()) < LEVEL:
-            raise InvalidRequestError(f"{what} needs feature level {LEVEL}, but the cluster has {level}; upgrade all nodes")
+            why = f"{what} needs feature level {LEVEL}, but the cluster has {level}"
+            raise InvalidRequestError(f"{why}; start or upgrade all nodes")
 
     def _listing(
         self, prefix: Data, is_sorted: bool, start: Data, end: Data, limit: int | None, consistency: ReadConsistency

@@ -47,7 +47,7 @@ pub(super) struct Outbox {
 /// What all clones of a client share.
 pub(super) struct Driver {
     state: Mutex<State<Outbox>>,
-    runtime: Handle,
+    pub(super) runtime: Handle,
     credentials: Credentials,
     connect_timeout: Duration,
     frame_bytes_max: u32,

@@ -31,6 +31,10 @@ impl Caller for Gateway {
         })
     }
 
+    async fn pause(&self, time: std::time::Duration) {
+        glommio::timer::sleep(time).await;
+    }
+
     fn level(&self) -> Level {
         Gateway::level(self)
     }

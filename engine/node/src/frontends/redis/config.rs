@@ -135,6 +135,9 @@ pub(super) fn set_notifications(args: &[Bytes], port: Port, node: &dyn Node) -> 
         // Below its level, the cluster refuses even the default.
         Ok(Flags(0)) if !node.registry().has_level(node, level::WATCH) => return None,
         Ok(Flags(0)) => settings::OFF.to_owned(),
+        Ok(_) if !node.registry().has_level(node, level::WATCH) => {
+            return Some(Value::Error(super::server_commands::needs_level(NOTIFICATIONS.name, node)).into());
+        }
         Ok(flags) => flags.to_string(),
         Err(why) => return Some(failed(NOTIFICATIONS.name, &why).into()),
     };

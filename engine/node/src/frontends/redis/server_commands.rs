@@ -271,6 +271,13 @@ const CLIENT_HELP: &[&str] = &[
     "    Reply like a Redis that tracks no keys.",
 ];
 
+/// Returns the error for what needs a higher feature level. A new cluster has the lowest one in its first seconds, and clients try
+/// again after `LOADING`.
+pub(super) fn needs_level(what: &str, node: &dyn Node) -> String {
+    let word = if node.map().level.is_lowest() { "LOADING" } else { "ERR" };
+    format!("{word} {what} is available as soon as all nodes of the cluster are running and upgraded")
+}
+
 /// Returns a text for human readers.
 pub(super) fn text(text: String) -> Value {
     Value::Verbatim { format: *b"txt", text: text.into() }

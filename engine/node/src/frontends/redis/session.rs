@@ -281,7 +281,7 @@ impl Session {
         (needs_level && !node.registry().has_level(node, level::REDIS_TYPES)).then(|| {
             let what =
                 if is_new { spec.name.replace('|', " ").to_uppercase() } else { "this port".to_owned() };
-            format!("ERR {what} is available as soon as all nodes of the cluster are upgraded")
+            super::server_commands::needs_level(&what, node)
         })
     }
 

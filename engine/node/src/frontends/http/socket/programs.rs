@@ -136,8 +136,10 @@ impl Database<'_> {
         consistency: Access,
     ) -> Result<Option<(Vec<Value>, Option<Freshness>)>, Problem> {
         if self.space != Space::Sharded && self.gateway.level() < level::REDIS_TYPES {
-            let message =
-                format!("one-shard databases need feature level {}; upgrade all nodes", level::REDIS_TYPES);
+            let message = format!(
+                "one-shard databases need feature level {}; start or upgrade all nodes",
+                level::REDIS_TYPES
+            );
             return Err(Problem::new(503, "unavailable", message).with("retry-after", "1"));
         }
         let shard = self.gateway.shard_of_slot(program.slot);

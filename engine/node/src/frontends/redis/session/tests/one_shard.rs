@@ -89,6 +89,10 @@ fn replies_are_amended_also_in_a_transaction() {
 #[test]
 fn nothing_new_leaves_the_node_below_its_level() {
     let mut client = Client::plain();
+    for line in ["LPUSH list 1", "CONFIG SET notify-keyspace-events Ex"] {
+        assert!(client.error(line).starts_with("LOADING "), "{line}");
+    }
+    client.node.level = level::Level(2);
     assert!(client.error("LPUSH list 1").starts_with("ERR LPUSH is available as soon as"));
     client.session = Session::on_port(Port::OneShard, client.session.row.clone(), &client.node);
     for line in ["GET foo", "WATCH foo", "FLUSHALL", "DBSIZE"] {
