@@ -197,7 +197,12 @@ fn lock_and_watches_wait_while_the_cluster_has_its_first_level() {
     std::thread::scope(|scope| {
         let http = scope.spawn(|| Events::open(address, "key=a", ""));
         let binary = scope.spawn(|| runtime.block_on(client.watch("a").start()).unwrap());
-        std::thread::sleep(Duration::from_millis(1_200));
+        // Each of the three asks for the map ten times a second, so 45 requests outlast `--wait`.
+        let requests = || [1, 2].map(|id| cluster.node(id).metric("ringkv_requests_total").unwrap());
+        let enough = requests().iter().sum::<u64>() + 45;
+        until("repeated requests for the map", SOON, || {
+            (requests().iter().sum::<u64>() >= enough).then_some(()).ok_or_else(String::new)
+        });
         assert!(!http.is_finished() && !binary.is_finished());
         cluster.node_mut(3).start();
     });

@@ -103,7 +103,7 @@ class CurrentCollections(Collections):
                     commands += [[b"XGROUP", b"CREATECONSUMER", key, group, consumer] for key in rest if b"stream" in key]
                 case [b"XCLAIM" | b"XAUTOCLAIM", key, group, consumer, *_]:
                     commands.append([b"XGROUP", b"CREATECONSUMER", key, group, consumer])
-                # Valkey refuses an id below one that was deleted.
+                # Valkey's XSETID refuses an id below that of a deleted entry.
                 case [b"XSETID", _, _, *rest]:
                     command[-1 - len(rest)] = self.new_id()
                 # With `+`, Valkey finds nothing unless an entry has the last id. Redis 8.8 and RingKV return the last entry.
