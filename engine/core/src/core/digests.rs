@@ -4,6 +4,7 @@
 
 use net::map::META_SHARD;
 use net::peer::GroupBody;
+use net::protocol::Op;
 use raft::Nanos;
 
 use super::Counters;
@@ -13,6 +14,9 @@ use super::peers::Peers;
 use super::replica::{Digest, Replica};
 use super::shards::Shards;
 use crate::cluster::{level, replica_id};
+use crate::machine::directive;
+use crate::machine::names::BATCH;
+use crate::width::u64_of;
 
 /// Ticks between two rounds: half a second by default.
 const ROUND_TICKS: u32 = 10;
@@ -34,11 +38,28 @@ pub(super) struct Comparison {
     /// The core's count of requests at the last round, and the rounds that were skipped since the last part.
     requests: u64,
     skipped: u32,
+    /// The commands and mutations so far that came behind the first of their request.
+    batched: u64,
 }
 
 impl Comparison {
+    /// Counts each command or mutation of a request as a request. A pipeline keeps a core busy with few requests.
+    pub fn note_request(&mut self, op: &Op) {
+        let count = match op {
+            Op::Write { mutations, .. } => mutations.len(),
+            Op::Execute { program, .. } => directive::split(program)
+                .1
+                .iter()
+                .filter(|it| it.args.first().is_some_and(|name| name != BATCH))
+                .count(),
+            _ => return,
+        };
+        self.batched += u64_of(count.saturating_sub(1));
+    }
+
     /// Begins a round, given the number of all requests so far. Returns true if it gives way to them.
     fn skips_round(&mut self, requests: u64) -> bool {
+        let requests = requests + self.batched;
         let is_busy = requests - std::mem::replace(&mut self.requests, requests) >= BUSY_REQUESTS;
         self.skipped = if is_busy && self.skipped < SKIPPED_ROUNDS_MAX { self.skipped + 1 } else { 0 };
         self.skipped > 0
@@ -111,6 +132,9 @@ fn compare(replica: &mut Replica, now: Nanos, counters: &mut Counters) {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use net::protocol::{Access, Program, ProgramCommand, WriteConsistency};
+
     use super::*;
 
     #[test]
@@ -120,5 +144,19 @@ mod tests {
             (1..=25).filter(|round| !comparison.skips_round(round * BUSY_REQUESTS)).collect();
         assert_eq!(used, [10, 20]);
         assert!(!comparison.skips_round(26 * BUSY_REQUESTS - 1));
+    }
+
+    #[test]
+    fn each_command_of_a_pipeline_counts_as_a_request() {
+        let command =
+            |name| ProgramCommand { namespace: 0, args: vec![Bytes::from_static(name), "k".into()] };
+        let commands = [directive::SESSION, BATCH.as_bytes(), b"INCR", b"GET", b"INCR"].map(command).into();
+        let program = Program { slot: 0, watched: Vec::new(), commands };
+        let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
+        for (requests, is_busy) in [(BUSY_REQUESTS / 3 - 1, false), (BUSY_REQUESTS / 3, true)] {
+            let mut comparison = Comparison::default();
+            (0..requests).for_each(|_| comparison.note_request(&op));
+            assert_eq!(comparison.skips_round(requests), is_busy);
+        }
     }
 }

@@ -49,6 +49,7 @@ impl Core {
             }
             return;
         }
+        self.comparison.note_request(&request.op);
         if let Some((at, limit)) = page {
             return self.read_view(origin, &request, at, limit);
         }
