@@ -10,11 +10,12 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use net::protocol::{Access, Op, Refusal, Request, WriteConsistency};
 use raft::mutation::AddedMutation;
 use raft::{Index, Nanos};
 
-use super::replica::{ReplicaId, WaitingPut};
+use super::replica::{Fetch, ReplicaId, WaitingPut};
 use super::scripts::bytes_of;
 use super::{Core, Event, Origin, Shards};
 use crate::cluster::level;
@@ -33,6 +34,8 @@ const ROUND_WAIT_MAX: Nanos = Nanos::from_millis(10);
 /// Limits on the deferred writes that wait for their keys. Beyond them, each replica reads the keys.
 const FETCH_WAIT_MAX: Nanos = Nanos::from_millis(20);
 const DEFERRED_BYTES_MAX: u64 = 1 << 20;
+/// Limit on their fetched records. Further ones are looked up again.
+const FETCHED_BYTES_MAX: usize = 4 << 20;
 /// Number of waiting puts for which a replica keeps memory.
 const KEPT_PUTS: usize = 32;
 
@@ -49,11 +52,13 @@ pub(super) struct Bundles {
     deferred: VecDeque<Deferred>,
     deferred_bytes: u64,
     first: u64,
+    /// The size of their fetched records.
+    fetched_bytes: usize,
     /// The count and the size of those at the front that are ready.
     ready: usize,
     ready_bytes: u64,
-    /// True while the core handles them.
-    is_releasing: bool,
+    /// While the core handles them, the fetch of the present one.
+    releasing: Option<Fetch>,
     /// The size of the round, from their release to the end of the turn.
     released: Option<usize>,
     /// The last entry that the core has proposed in this round.
@@ -82,20 +87,31 @@ impl Bundles {
             Op::Execute { consistency: Access::Write(_), .. } => is_behind || !has_scripts(&request.op),
             _ => false,
         };
-        may_wait && !self.is_releasing && shards.get(request.shard).is_some_and(|it| it.raft.is_leader())
+        may_wait
+            && self.releasing.is_none()
+            && shards.get(request.shard).is_some_and(|it| it.raft.is_leader())
     }
 
     /// Handles the end of a read for the deferred write with this number, which may be gone.
-    pub fn on_fetched(&mut self, number: u64) {
-        if let Some(write) = number.checked_sub(self.first).and_then(|at| self.deferred.get_mut(usize_of(at)))
-        {
-            write.fetches -= 1;
+    pub fn on_fetched(&mut self, number: u64, found: Option<(Bytes, Bytes)>) {
+        let at = number.checked_sub(self.first).map(usize_of);
+        let Some(Deferred { fetch, .. }) = at.and_then(|at| self.deferred.get_mut(at)) else { return };
+        fetch.reads -= 1;
+        if let Some((key, record)) = found.filter(|_| self.fetched_bytes < FETCHED_BYTES_MAX) {
+            self.fetched_bytes += record.len();
+            // A program may name a key twice.
+            self.fetched_bytes -= fetch.records.insert(key, record).map_or(0, |earlier| earlier.len());
         }
+    }
+
+    /// Takes the fetch of the write that is being released, if that is for this shard.
+    pub fn take_fetch(&mut self, shard: u32) -> Fetch {
+        self.releasing.as_mut().filter(|fetch| fetch.shard == shard).map(std::mem::take).unwrap_or_default()
     }
 
     fn find_ready(&mut self, now: Nanos, is_ending: bool) {
         while let Some(write) = self.deferred.get(self.ready)
-            && (write.fetches == 0
+            && (write.fetch.reads == 0
                 || now.since(write.at) >= FETCH_WAIT_MAX
                 || self.deferred_bytes - self.ready_bytes > DEFERRED_BYTES_MAX
                 || is_ending)
@@ -127,8 +143,11 @@ struct Deferred {
     request: Request,
     bytes: u64,
     at: Nanos,
-    /// Number of its keys that are being read.
-    fetches: usize,
+    fetch: Fetch,
+}
+
+fn bytes_in(fetch: &Fetch) -> usize {
+    fetch.records.values().map(Bytes::len).sum()
 }
 
 /// Writes that were proposed together.
@@ -170,18 +189,23 @@ impl Core {
 
     /// Lets a write wait for the round.
     pub(super) fn defer_write(&mut self, origin: Origin, request: Request) {
-        let (number, mut fetches) = (self.bundles.first + u64_of(self.bundles.deferred.len()), 0);
+        let (number, mut fetch) =
+            (self.bundles.first + u64_of(self.bundles.deferred.len()), Fetch::default());
         if let Op::Execute { program, .. } = &request.op {
             let (clock, replica) = (self.clock(), self.shards.replica_mut(request.shard));
-            if let Some(reads) = replica.fetch_keys(program, number, clock, &mut self.outputs) {
-                fetches = reads;
+            if let Some(begun) = replica.fetch_keys(program, number, clock, &mut self.outputs) {
+                fetch = begun;
                 self.recent.expect_batch(replica, self.now);
                 self.pass_outputs();
             }
         }
         let (bundles, bytes) = (&mut self.bundles, bytes_of(&request.op));
+        if bundles.fetched_bytes + bytes_in(&fetch) > FETCHED_BYTES_MAX {
+            fetch.records.clear();
+        }
+        bundles.fetched_bytes += bytes_in(&fetch);
         bundles.deferred_bytes += bytes;
-        bundles.deferred.push_back(Deferred { origin, request, bytes, at: self.now, fetches });
+        bundles.deferred.push_back(Deferred { origin, request, bytes, at: self.now, fetch });
         bundles.find_ready(self.now, false);
         // The driver limits the time for the events of a turn, but not for its end.
         if bundles.is_round_full() {
@@ -204,12 +228,14 @@ impl Core {
         *bundles.released.get_or_insert(bundles.puts) += bundles.ready;
         bundles.deferred_bytes -= std::mem::take(&mut bundles.ready_bytes);
         bundles.first += u64_of(bundles.ready);
-        bundles.is_releasing = true;
         for _ in 0..std::mem::take(&mut bundles.ready) {
-            let Deferred { origin, request, .. } = self.bundles.deferred.pop_front().expect("it was ready");
+            let Deferred { origin, request, fetch, .. } =
+                self.bundles.deferred.pop_front().expect("it was ready");
+            self.bundles.fetched_bytes -= bytes_in(&fetch);
+            self.bundles.releasing = Some(fetch);
             self.handle(Event::Request { origin, request });
         }
-        self.bundles.is_releasing = false;
+        self.bundles.releasing = None;
     }
 
     /// Proposes all waiting puts, unless they should wait for more.

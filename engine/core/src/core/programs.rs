@@ -111,8 +111,9 @@ impl Core {
             // The waiting puts come before this entry, and may write its keys.
             self.propose_waiting(request.shard);
             let (clock, value_bytes_max) = (self.clock(), usize_of(self.config.value_bytes_max));
-            computed =
-                self.recent.compute(self.shards.replica_mut(request.shard), program, clock, value_bytes_max);
+            let (replica, fetch) =
+                (self.shards.replica_mut(request.shard), self.bundles.take_fetch(request.shard));
+            computed = self.recent.compute(replica, program, fetch, clock, value_bytes_max);
         }
         let program =
             computed.as_ref().filter(|it| request_bytes(it) <= self.entry_bytes_max()).unwrap_or(program);

@@ -15,11 +15,12 @@ use net::protocol::{Mutation, Program};
 use raft::mutation::AddedMutation;
 use raft::{Index, Nanos};
 
-use super::replica::{Change, Clock, Replica};
+use super::replica::{Change, Clock, Fetch, Replica};
+use crate::machine::Terms;
 use crate::machine::command::StoredKey;
+use crate::machine::computed::{self, Records};
 use crate::machine::directive::Space;
 use crate::machine::early::{self, Basis, Reduced};
-use crate::machine::{Terms, computed};
 
 /// Limit on the items, which then take 192 KiB. The reads of a batch stay in its entry if more were added since they ran.
 const ITEMS_MAX: usize = 8192;
@@ -39,6 +40,10 @@ struct Item {
     shard: u32,
     index: Index,
     hash: u64,
+}
+
+fn hash_of(stored_key: &[u8]) -> Option<u64> {
+    StoredKey::parse(stored_key).ok().map(|key| early::hash(key.user_key()))
 }
 
 impl RecentWrites {
@@ -95,6 +100,7 @@ impl RecentWrites {
         &self,
         replica: &mut Replica,
         program: &Program,
+        fetch: Fetch,
         clock: Clock,
         value_bytes_max: usize,
     ) -> Option<Program> {
@@ -105,11 +111,10 @@ impl RecentWrites {
         written.sort_unstable();
         let is_written = |hash: u64| written.binary_search(&hash).is_ok();
         // A hot key must not cost a needless execution.
-        if updated.any(|key| {
-            StoredKey::parse(key.as_bytes()).is_ok_and(|key| is_written(early::hash(key.user_key())))
-        }) {
+        if updated.any(|key| hash_of(key.as_bytes()).is_some_and(is_written)) {
             return None;
         }
+        let fetched = self.unchanged(replica, fetch, clock.now);
         let terms = Terms {
             space: Space::of(program),
             slots: replica.slots,
@@ -119,8 +124,18 @@ impl RecentWrites {
             level: clock.level,
             value_bytes_max,
         };
-        let (results, read) = computed::compute(replica.engine.as_ref(), terms, program)?;
+        let (results, read) = computed::compute(replica.engine.as_ref(), &fetched, terms, program)?;
         (!read.into_iter().any(is_written)).then_some(results)
+    }
+
+    /// Returns the fetched records whose keys no later entry has written.
+    fn unchanged(&self, replica: &Replica, fetch: Fetch, now: Nanos) -> Records {
+        let Fetch { index, mut records, .. } = fetch;
+        let written = (!records.is_empty()).then(|| self.written_after(replica, index, now)).flatten();
+        let Some(mut written) = written.map(Vec::from_iter) else { return Records::new() };
+        written.sort_unstable();
+        records.retain(|key, _| hash_of(key).is_some_and(|hash| written.binary_search(&hash).is_err()));
+        records
     }
 
     /// Returns the hashes of the keys that a leader's entries after `index` may write, if they are all known.

@@ -65,6 +65,7 @@ pub(crate) use bundle::WaitingPut;
 pub(crate) use catch_up::Advance;
 pub(crate) use changes::Wanted;
 pub use clock::{Clock, signed};
+pub(crate) use cold::Fetch;
 pub use describe::ShardStatus;
 pub use digest::{Digest, DigestTask};
 pub use log::WalLog;

@@ -272,7 +272,9 @@ impl Core {
             End::Found { replica, finding: Finding::Repair(done) } => {
                 self.heal(|healer, shards, parts| healer.on_done(replica, done, shards, parts));
             }
-            End::Found { finding: Finding::Fetched(number), .. } => self.bundles.on_fetched(number),
+            End::Found { finding: Finding::Fetched(number, found), .. } => {
+                self.bundles.on_fetched(number, found)
+            }
             End::Found { replica, finding } => {
                 if let Some(replica) = self.shards.current_mut(replica) {
                     replica.on_finding(finding, &mut self.outputs);

@@ -9,6 +9,8 @@
 //! Invariant: the entry has the effect and the replies that the program itself would have in its place, except that a batch
 //! never ends early. The leader ensures that no earlier entry changes a key that the program has read.
 
+use std::collections::BTreeMap;
+
 use bumpalo::Bump;
 use bytes::Bytes;
 use net::protocol::{Program, ProgramCommand};
@@ -16,6 +18,7 @@ use net::protocol::{Program, ProgramCommand};
 use super::changes::Effect;
 use super::command::{self, Body, Lengths, Record, StoredKey, StoredKeyBuf};
 use super::directive::{self, COMPUTED, EARLY, ONE_SHARD, SESSION, Space};
+use super::expiry::field_expiry;
 use super::keys::{Keys, Source, Stop, Terms};
 use super::names::{BATCH, RECORD};
 use super::overlay::Overlay;
@@ -37,6 +40,9 @@ const READ_BYTES_MAX: usize = 256 << 10;
 pub const RECORD_BYTES_MAX: usize = 8 << 10;
 /// Limit on the bytes of the arguments, and on those of the replies.
 const BYTES_MAX: usize = 64 << 10;
+
+/// Records by their stored keys.
+pub type Records = BTreeMap<Bytes, Bytes>;
 
 /// Returns the stored keys that a program updates; `None` if it cannot be computed. The program may be unchecked.
 pub fn updated_keys(program: &Program) -> Option<impl Iterator<Item = StoredKeyBuf>> {
@@ -68,11 +74,20 @@ fn may_accompany(spec: &CommandSpec) -> bool {
         || matches!(spec.name.as_str(), "expire" | "pexpire")
 }
 
-/// Executes a checked program for which [`updated_keys`] has keys, on what is in memory. Returns the program with its results,
-/// and the [hashes](early::hash) of the keys that it has read. Returns `None` unless it has only replaced whole records.
-pub fn compute(engine: &dyn StorageEngine, terms: Terms, program: &Program) -> Option<(Program, Vec<u64>)> {
+/// Executes a checked program for which [`updated_keys`] has keys, on the `fetched` records and on what else is in memory.
+/// Returns the program with its results, and the [hashes](early::hash) of the keys that it has read. Returns `None` unless it has
+/// only replaced whole records.
+pub fn compute(
+    engine: &dyn StorageEngine,
+    fetched: &Records,
+    terms: Terms,
+    program: &Program,
+) -> Option<(Program, Vec<u64>)> {
     let (mut keys, mut replies) = (
-        Keys::new(InMemory { engine, read: Vec::new(), room_bytes: READ_BYTES_MAX }, terms),
+        Keys::new(
+            InMemory { engine, fetched, now_ms: terms.now_ms, read: Vec::new(), room_bytes: READ_BYTES_MAX },
+            terms,
+        ),
         Replies::default(),
     );
     let (directives, commands) = directive::split(program);
@@ -112,6 +127,8 @@ pub fn compute(engine: &dyn StorageEngine, terms: Terms, program: &Program) -> O
 /// The stored state, as far as it consists of short records of keys that are in memory.
 struct InMemory<'e> {
     engine: &'e dyn StorageEngine,
+    fetched: &'e Records,
+    now_ms: u64,
     read: Vec<u64>,
     room_bytes: usize,
 }
@@ -122,7 +139,16 @@ impl Source for InMemory<'_> {
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Stop> {
         self.read.push(early::hash(StoredKey::parse(key).map_err(|_| Stop)?.user_key()));
-        match self.engine.get(key, ReadTier::Memory) {
+        // The removal of expired values and fields is no write that the leader knows of, and must not be undone.
+        let is_visible = |record: &&Bytes| Record::parse(record).is_ok_and(|it| it.is_visible(self.now_ms));
+        let has_expired_field = |record: &Bytes| {
+            let expiry_ms =
+                Record::parse(record).ok().and_then(|it| field_expiry(it.redis_kind(), it.value()));
+            expiry_ms.is_some_and(|expiry_ms| expiry_ms <= self.now_ms)
+        };
+        let fetched = self.fetched.get(key).filter(is_visible).cloned().map(Lookup::Found);
+        match fetched.map_or_else(|| self.engine.get(key, ReadTier::Memory), Ok) {
+            Ok(Lookup::Found(record)) if has_expired_field(&record) => Err(Stop),
             Ok(Lookup::Found(record)) if record.len() <= RECORD_BYTES_MAX.min(self.room_bytes) => {
                 self.room_bytes -= record.len();
                 Ok(Some(record))
@@ -148,6 +174,16 @@ impl Source for InMemory<'_> {
     fn may_wait(&mut self) -> Result<(), Stop> {
         Err(Stop)
     }
+}
+
+/// Returns the times at which the records of a computed program expire, or their first fields.
+pub(super) fn expiries_in(program: &command::Program<'_>) -> impl Iterator<Item = u64> {
+    let expiries = program.commands().filter_map(|(_, args)| {
+        let [_, _, header, data] = args[..] else { return None };
+        let record = Record::parse(header).ok()?;
+        Some([record.expiry_ms(), field_expiry(record.redis_kind(), data).unwrap_or(0)])
+    });
+    expiries.flatten().filter(|expiry_ms| *expiry_ms != 0)
 }
 
 impl Machine {

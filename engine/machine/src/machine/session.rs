@@ -277,6 +277,11 @@ impl SessionTable {
         }
     }
 
+    /// True if the outcome of the write with `stamp` is remembered.
+    pub(super) fn knows(&self, stamp: Session) -> bool {
+        self.sessions.get(&stamp.client).is_some_and(|session| session.find(stamp.sequence).is_ok())
+    }
+
     /// Decides about the write with `stamp` in entry `index`, and marks its session as used.
     pub(super) fn admit(&mut self, index: u64, stamp: Session) -> Admission {
         self.touch(index, stamp.client);

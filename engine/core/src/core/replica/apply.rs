@@ -15,7 +15,7 @@ use super::digest::DigestTask;
 use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
-use crate::machine::command::{bundled_puts, count_of, decode};
+use crate::machine::command::{bundled_puts, count_of, decode, only_puts};
 use crate::machine::{
     self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Partial, Place, Recall,
     Report, SplitPlan, Times,
@@ -108,7 +108,8 @@ impl ApplyBatch {
         let writes_in = |entry: &MachineEntry| {
             let count = count_of(&entry.payload).map_or(1, |(_, count)| count.max(1));
             // The engine refers to the values of a single put or a bundle.
-            let is_copied = count > 1 && bundled_puts(&entry.payload).is_none();
+            let is_copied =
+                bundled_puts(&entry.payload).is_none() && (count > 1 || only_puts(&entry.payload).is_none());
             if is_copied { count.max(entry.payload.len() / COPIED_BYTES_PER_WRITE) } else { count }
         };
         self.entries.iter().map(writes_in).sum()

@@ -1,15 +1,16 @@
 //! Updates of cold keys. Each replica would have to read them from its disk, so the leader
-//! [computes](crate::machine::computed) the results. It first fetches the keys into memory, while the write waits for its round.
+//! [computes](crate::machine::computed) the results. It first fetches their records, while the write waits for its round.
 //!
 //! A key is *cold* unless it is among the young values, which all replicas have in memory.
 
 use bytes::Bytes;
 use net::protocol::Program;
+use raft::Index;
 
-use super::read_task::Query;
+use super::read_task::{End, Finding, Query, ReadDone};
 use super::{Clock, Output, Outputs, Replica};
 use crate::cluster::level;
-use crate::machine::computed;
+use crate::machine::computed::{self, Records};
 
 /// A cold key raises the score by this much, and a young one lowers it by 1. So a shard computes if over a quarter of its updates
 /// have cold keys. For the others, the smaller entries of programs cost less.
@@ -27,27 +28,38 @@ pub(super) struct Coldness {
     to_skip: u8,
 }
 
+/// The fetch of a program's cold keys. It keeps their records, because a second lookup would cost nearly as much as the first.
+#[derive(Debug, Default)]
+pub(crate) struct Fetch {
+    pub shard: u32,
+    /// The records are those after this entry, or after a later one.
+    pub index: Index,
+    pub records: Records,
+    /// Number of keys that are being read.
+    pub reads: usize,
+}
+
 impl Replica {
     /// True if the shard's recent updates had enough cold keys.
     pub(crate) fn computes(&self) -> bool {
         self.coldness.score >= SCORE_MIN
     }
 
-    /// Takes note of the keys of an unchecked program. If it is to be computed, returns the number of reads that fetch them. Each
-    /// ends with [`Finding::Fetched`](super::Finding::Fetched) and this `number`.
+    /// Takes note of the keys of an unchecked program. If it is to be computed, begins to fetch them. Each read
+    /// ends with [`Finding::Fetched`] and this `number`.
     pub(crate) fn fetch_keys(
         &mut self,
         program: &Program,
         number: u64,
         clock: Clock,
         outputs: &mut Outputs,
-    ) -> Option<usize> {
+    ) -> Option<Fetch> {
         if self.coldness.score == 0 && self.coldness.to_skip > 0 {
             self.coldness.to_skip -= 1;
             return None;
         }
         self.coldness.to_skip = SAMPLE_EVERY - 1;
-        let mut reads = 0;
+        let mut fetch = Fetch { shard: self.id.shard, index: self.raft.applied(), ..Fetch::default() };
         for key in computed::updated_keys(program).filter(|_| clock.level >= level::REDIS_LIMITS)? {
             if self.engine.is_young(key.as_bytes()) {
                 self.coldness.score = self.coldness.score.saturating_sub(1);
@@ -57,12 +69,18 @@ impl Replica {
             if self.computes() {
                 let mut task =
                     self.own_task(Query::Fetch(number, Bytes::copy_from_slice(key.as_bytes())), clock);
-                if task.start().is_none() {
-                    outputs.push(Output::Read(task));
-                    reads += 1;
+                match task.start() {
+                    Some(ReadDone(End::Found { finding: Finding::Fetched(_, found), .. })) => {
+                        fetch.records.extend(found)
+                    }
+                    Some(_) => {}
+                    None => {
+                        outputs.push(Output::Read(task));
+                        fetch.reads += 1;
+                    }
                 }
             }
         }
-        self.computes().then_some(reads)
+        self.computes().then_some(fetch)
     }
 }

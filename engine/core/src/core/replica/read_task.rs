@@ -20,6 +20,7 @@ use super::waiters::{self, WaiterId};
 use super::{Origin, PageStart, ReplicaId, Scan, ShardView};
 use crate::convert::{DAMAGED, SPLITTING, wrong_type};
 use crate::machine::command::StoredKeyBuf;
+use crate::machine::computed::RECORD_BYTES_MAX;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::machine::redis::{BodyId, Kind};
@@ -75,7 +76,7 @@ pub enum Query {
         from: Bytes,
     },
     Repair(Job),
-    /// Brings a stored key into memory, for the deferred write with this number.
+    /// Reads a stored key for the deferred write with this number.
     Fetch(u64, Bytes),
     /// The answer to the poll of a watcher.
     Changes(Box<Selected>),
@@ -220,8 +221,8 @@ pub enum Finding {
     /// Bodies without a head, and where the search continues.
     Garbage(Vec<BodyId>, Option<Bytes>),
     Repair(Done),
-    /// The number of a [`Query::Fetch`].
-    Fetched(u64),
+    /// The number of a [`Query::Fetch`], and its key and record if that was found and is short enough to compute on.
+    Fetched(u64, Option<(Bytes, Bytes)>),
 }
 
 /// Reasons why a read has no answer.
@@ -420,7 +421,10 @@ impl ReadTask {
     pub(super) fn answer_of(&self, lookup: Lookup) -> Option<Result<Answer, Unread>> {
         let found = match (lookup, &self.query) {
             (Lookup::NotInMemory, _) => return None,
-            (_, Query::Fetch(number, _)) => return Some(Err(Unread::Found(Finding::Fetched(*number)))),
+            (Lookup::Found(record), Query::Fetch(number, key)) if record.len() <= RECORD_BYTES_MAX => {
+                return Some(Err(Unread::Found(Finding::Fetched(*number, Some((key.clone(), record))))));
+            }
+            (_, Query::Fetch(number, _)) => return Some(Err(Unread::Found(Finding::Fetched(*number, None)))),
             (Lookup::Found(record), _) => machine::visible(record, self.seen_ms),
             (Lookup::Missing, _) => Ok(None),
         };

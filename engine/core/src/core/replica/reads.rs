@@ -241,7 +241,7 @@ impl Replica {
         match finding {
             Finding::Versions(id, has_changed) => self.on_checked(id, has_changed, outputs),
             Finding::Garbage(bodies, next) => self.garbage.on_walked(bodies, next),
-            Finding::Repair(_) | Finding::Fetched(_) => unreachable!("the core handles it"),
+            Finding::Repair(_) | Finding::Fetched(..) => unreachable!("the core handles it"),
         }
     }
 

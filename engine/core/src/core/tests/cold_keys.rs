@@ -195,6 +195,39 @@ fn write_waits_for_its_key_and_later_writes_stay_behind_it() {
     assert_eq!(outcome_of(&mut cluster, later[1]), (11, false));
 }
 
+/// Lets the leader read the key of an increment, but keeps the result from it.
+fn hold_record(cluster: &mut Cluster, id: RequestId) -> Event {
+    let Effect::Read(task) = hold_fetch(cluster, id, A) else { unreachable!() };
+    Event::Read(task.run(ReadTier::All).expect("a thread has an answer"))
+}
+
+#[test]
+fn fetched_record_needs_no_second_lookup() {
+    let (mut cluster, id) = (computing(), RequestId(1 << 40));
+    let (leader, record) = (cluster.leader_of(A), hold_record(&mut cluster, id));
+    let replica = cluster.node(leader).core.shards.replica_mut(shard_of(A));
+    replica.engine = Arc::new(Cold { inner: replica.engine.clone(), cached: Mutex::default() });
+    cluster.node(leader).events.push_back(record);
+    cluster.settle();
+    assert_eq!(outcome_of(&mut cluster, id), (2, true));
+}
+
+#[test]
+fn fetched_record_of_a_key_that_was_written_since_is_dropped() {
+    let (mut cluster, id) = (computing(), RequestId(1 << 40));
+    let leader = cluster.leader_of(A);
+    cluster.node(leader).held_batches = Some(Vec::new());
+    cluster.ask(leader, put(A, "5"), A);
+    cluster.settle();
+    let record = hold_record(&mut cluster, id);
+    let batches = cluster.node(leader).held_batches.take().unwrap();
+    cluster.node(leader).perform(Effect::Apply(batches));
+    cluster.settle();
+    cluster.node(leader).events.push_back(record);
+    cluster.settle();
+    assert_eq!(outcome_of(&mut cluster, id), (6, true));
+}
+
 #[test]
 fn slow_fetch_leaves_the_program_to_the_replicas() {
     let (mut cluster, [first, second]) = (computing(), [1 << 40, 1 << 41].map(RequestId));

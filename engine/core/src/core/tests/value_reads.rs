@@ -416,7 +416,7 @@ fn fetch_skips_a_value_that_is_too_long_to_compute() {
         let Op::Execute { program, .. } = execute("k", WRITE, &[&["APPEND", key, "x"]]) else {
             unreachable!()
         };
-        replica.fetch_keys(&program, 0, clock, &mut Outputs::new())
+        replica.fetch_keys(&program, 0, clock, &mut Outputs::new()).map(|fetch| fetch.reads)
     };
     // The shard computes only after many cold keys.
     for _ in 0..40 {

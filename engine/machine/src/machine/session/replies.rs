@@ -95,6 +95,11 @@ impl SessionTable {
         Ok(replies.map_or(Outcome::SessionExpired, |replies| Outcome::Executed(Some(replies))))
     }
 
+    /// True if so many more bytes of replies displace none. Finding the oldest ones takes long.
+    pub(in crate::machine) fn has_room_for_replies(&self, bytes: usize) -> bool {
+        self.replies.bytes + u64_of(bytes) <= STORED_BYTES_MAX
+    }
+
     /// Returns the memory of the records that [`Self::drain_replies`] would return.
     pub(in crate::machine) fn pending_bytes(&self) -> usize {
         self.replies.pending_bytes

@@ -195,7 +195,10 @@ impl ApplyThreads {
                         }
                     }) as _
                 });
-                return Some(applier.apply(machine, &batch, applier.is_too_full()));
+                let applied = applier.apply(machine, &batch, applier.is_too_full());
+                // The executor may apply the next program, and must not give way.
+                machine.before_program = None;
+                return Some(applied);
             }
             ApplyJob::Open { replica } => {
                 report(Event::ReplicaOpened { replica, opened: applier.open(shard, hosted) });

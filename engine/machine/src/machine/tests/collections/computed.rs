@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::machine::command::COMPARED_RANGE;
-use crate::machine::computed::{compute, updated_keys};
+use crate::machine::computed::{Records, compute, updated_keys};
 
 const SESSION: Session = Session { client: 7, sequence: 1, acked_below: 1, since: Some(1) };
 
@@ -51,7 +51,7 @@ fn results_of(machine: &Machine, request: &Request) -> Option<Request> {
         level: request.level,
         value_bytes_max: 1 << 20,
     };
-    let (program, _) = compute(machine.engine().as_ref(), terms, &request.program)?;
+    let (program, _) = compute(machine.engine().as_ref(), &Records::new(), terms, &request.program)?;
     Some(Request { program, ..request.clone() })
 }
 
@@ -94,6 +94,41 @@ fn results_leave_the_records_and_replies_of_their_program() {
             assert_eq!(all(&stored), all(&executed), "{case}");
         }
     }
+}
+
+#[test]
+fn results_are_applied_in_memory_unless_something_must_be_read() {
+    let program = Request { session: Some(SESSION), ..request(Space::Sharded, 1, "INCR k") };
+    let mut machine = machine_after(Space::Sharded, "SET k 5");
+    let results = results_of(&machine, &program).unwrap();
+    assert!(machine.applies_in_memory(&[results.entry(2)]));
+    assert!(!machine.applies_in_memory(&[program.entry(2)]));
+    results.apply(&mut machine);
+    assert!(!machine.applies_in_memory(&[results.entry(3)]), "a retry reads its replies");
+
+    for expiring in ["HSET k f 1; PEXPIRE k 100", "HSET k f 1; HPEXPIRE k 100 FIELDS 1 f"] {
+        let leader = machine_after(Space::Sharded, expiring);
+        let first = results_of(&leader, &request(Space::Sharded, 1, "HSET k g 2")).unwrap().entry(2);
+        // This machine learns of the expiry from the first entry.
+        let follower = machine_after(Space::Sharded, "SET k 5");
+        for (time_ms, is_quick) in [(50, true), (5000, false)] {
+            let next =
+                results_of(&follower, &request(Space::Sharded, time_ms, "INCR {k}n")).unwrap().entry(3);
+            assert_eq!(
+                follower.applies_in_memory(&[first.clone(), next]),
+                is_quick,
+                "{expiring} at {time_ms}"
+            );
+        }
+    }
+}
+
+#[test]
+fn hash_with_an_expired_field_is_not_computed() {
+    let machine = machine_after(Space::Sharded, "HSET k f 1 g 2; HPEXPIRE k 100 FIELDS 1 f");
+    let is_computed =
+        |time_ms| results_of(&machine, &request(Space::Sharded, time_ms, "HSET k h 3")).is_some();
+    assert_eq!([100, 101].map(is_computed), [true, false]);
 }
 
 #[test]
