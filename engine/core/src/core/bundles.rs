@@ -34,7 +34,7 @@ const ROUND_WAIT_MAX: Nanos = Nanos::from_millis(10);
 /// Limits on the deferred writes that wait for their keys. Beyond them, each replica reads the keys.
 const FETCH_WAIT_MAX: Nanos = Nanos::from_millis(20);
 const DEFERRED_BYTES_MAX: u64 = 1 << 20;
-/// Limit on their fetched records. Further ones are looked up again.
+/// Limit on the fetched records that deferred writes keep. The leader looks further ones up again.
 const FETCHED_BYTES_MAX: usize = 4 << 20;
 /// Number of waiting puts for which a replica keeps memory.
 const KEPT_PUTS: usize = 32;
@@ -57,7 +57,7 @@ pub(super) struct Bundles {
     /// The count and the size of those at the front that are ready.
     ready: usize,
     ready_bytes: u64,
-    /// While the core handles them, the fetch of the present one.
+    /// The fetch of the deferred write that the core is handling; `None` outside of a release.
     releasing: Option<Fetch>,
     /// The size of the round, from their release to the end of the turn.
     released: Option<usize>,

@@ -38,7 +38,7 @@ pub(super) struct Comparison {
     /// The core's count of requests at the last round, and the rounds that were skipped since the last part.
     requests: u64,
     skipped: u32,
-    /// The commands and mutations so far that came behind the first of their request.
+    /// Number of all commands and mutations so far, without the first of each request.
     batched: u64,
 }
 
