@@ -84,7 +84,7 @@ pub(super) struct Live {
     is_cached: AtomicBool,
     /// Number of further lookups that leave blocks to the threads, because one has met a closed file.
     wary_lookups: AtomicU64,
-    /// The shape that flushes have chosen since the database was opened, and whether its new blocks are wanted in the cache.
+    /// The shape, and whether new blocks are wanted in the cache; `None` until a flush has confirmed the small levels of a start.
     levels: Mutex<Option<(Levels, bool)>>,
     /// See [`Levels::merged_flushes`].
     phase: u64,
@@ -132,8 +132,8 @@ impl Live {
     ) -> Result<Self, OpenError> {
         let names = files::names(folder).map_err(open_io(folder))?;
         let ledger = Ledger::open(names.iter().filter_map(|name| FileId::of_name(name)));
-        // With large levels, a database of pointers would begin with a compaction, while the node replays its log.
-        let levels = if ledger.is_unknown() { Levels::Small } else { Levels::Large };
+        let tables = names.iter().filter(|name| name.ends_with(".sst")).count();
+        let levels = Levels::at_start(ledger.is_unknown(), tables);
         // The phase stays the same over restarts, so that no compaction becomes due by one.
         let inode = std::fs::metadata(folder).map_or(0, |about| about.ino());
         let phase = u64::from(crc32c::crc32c(&inode.to_le_bytes()));
@@ -166,7 +166,7 @@ impl Live {
             cache_epoch: AtomicU64::new(0),
             is_cached: AtomicBool::new(false),
             wary_lookups: AtomicU64::new(0),
-            levels: Mutex::default(),
+            levels: Mutex::new((!levels.is_small()).then_some((levels, false))),
             phase,
             write_options: write_options(),
             read_memory: read_options(RocksTier::BlockCache),

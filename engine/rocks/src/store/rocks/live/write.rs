@@ -124,12 +124,13 @@ impl Live {
         if self.has_pointers() {
             self.update_cache(table, &separated);
         }
-        if ledger.files().len() == 0 {
-            return Ok(());
+        if ledger.files().len() > 0 {
+            self.publish(ledger);
+            self.shared.collector().note_stored(table.bytes());
         }
-        self.publish(ledger);
-        self.shared.collector().note_stored(table.bytes());
-        self.change_levels(|now| Levels::for_flush(bytes, separated.has_pointers()).or(now));
+        let table_bytes = self.figure("rocksdb.live-sst-files-size").unwrap_or(0);
+        let may_gather = Levels::may_gather(table_bytes, self.shared.config().open_tables_max);
+        self.change_levels(|now| Levels::for_flush(now, bytes, separated.has_pointers(), may_gather));
         Ok(())
     }
 
@@ -145,10 +146,11 @@ impl Live {
         }
     }
 
-    /// Lets small levels merge their flushes, because there are no writes.
+    /// Lets a database merge its many flushes, because there are no writes.
     pub fn rest(&self) -> Result<(), StoreError> {
-        if self.level0_files()? >= RESTING_FLUSHES_MIN {
-            self.change_levels(|now| (now == Some(Levels::Small)).then_some(Levels::Resting));
+        // A database that was only opened may be waiting for the replay of its log.
+        if self.writes() > 0 && self.level0_files()? >= RESTING_FLUSHES_MIN {
+            self.change_levels(|now| now?.at_rest());
         }
         Ok(())
     }
@@ -161,6 +163,7 @@ impl Live {
         let are_wanted = self.expects_reads.load(Ordering::Relaxed)
             || self.has_redis_types.load(Ordering::SeqCst)
             || self.shared.blocks().extra_bytes() == 0;
+        let are_wanted = are_wanted && levels.is_small();
         if present.replace((levels, are_wanted)) == Some((levels, are_wanted)) {
             return;
         }

@@ -124,6 +124,71 @@ fn a_full_disk_rewrites_no_tables_whose_keys_are_unchanged() {
     assert!(before.len() > 4 && rewritten <= 2, "{before:?}, then {after:?}");
 }
 
+/// Returns the number of flushes that wait, once no compaction is due.
+fn waiting_flushes(engine: &RocksEngine) -> u64 {
+    let live = engine.live().expect("open");
+    live.database().wait_for_compact(&rocksdb::WaitForCompactOptions::default()).expect("compactions");
+    engine.stats().expect("stats").level0_files
+}
+
+fn flush_one_value(engine: &RocksEngine) -> u64 {
+    write(engine, 0..1, Some(b"1"));
+    engine.flush().expect("flush");
+    waiting_flushes(engine)
+}
+
+/// Writes values of 1,000 bytes that do not compress, as one flush.
+fn flush_many_values(engine: &RocksEngine, numbers: Range<u32>) -> u64 {
+    let mut state = 1u64;
+    let mut next = || {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        state.to_be_bytes()[0]
+    };
+    for number in numbers {
+        write(engine, number..number + 1, Some(&Vec::from_iter((0..1000).map(|_| next()))));
+    }
+    engine.flush().expect("flush");
+    waiting_flushes(engine)
+}
+
+/// Returns the number of small flushes that a compaction merges.
+fn merged_flushes(engine: &RocksEngine) -> u64 {
+    1 + (0..16).map(|_| flush_one_value(engine)).max().expect("some flushes")
+}
+
+/// Opens a database, and passes it on while the tidier cannot let it rest.
+fn without_tidier(folder: &Path, config: RocksConfig, test: impl FnOnce(&RocksEngine)) {
+    let engine =
+        RocksEngine::open(folder, &RocksShared::new(config).expect("the shared parts")).expect("open");
+    let turn = engine.live().expect("open").turn();
+    let _turn = turn.lock().expect("no panic");
+    test(&engine);
+}
+
+#[test]
+fn small_flushes_of_a_large_database_gather() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let gather = |engine: &RocksEngine| assert!((0..16).any(|_| flush_one_value(engine) == 6));
+    without_tidier(folder.path(), RocksConfig::default(), |engine| {
+        assert_eq!(merged_flushes(engine), 4, "the database is small");
+        flush_many_values(engine, 0..80_000);
+        assert!((10..=15).contains(&merged_flushes(engine)));
+        gather(engine);
+        assert!(flush_many_values(engine, 0..10_000) < 4, "a large flush ends the gathering");
+        gather(engine);
+    });
+    without_tidier(folder.path(), RocksConfig::default(), |engine| {
+        let rest = || engine.live().expect("open").rest().expect("stats");
+        rest();
+        assert_eq!(waiting_flushes(engine), 6, "a start makes no compaction due");
+        write(engine, 0..1, Some(b"1"));
+        rest();
+        assert!(waiting_flushes(engine) < 4);
+    });
+    let few_files = RocksConfig { open_tables_max: Some(20), ..RocksConfig::default() };
+    without_tidier(folder.path(), few_files, |engine| assert_eq!(merged_flushes(engine), 4));
+}
+
 /// Removes the lower half of the keys, as the trim after a split does.
 fn remove_half(engine: &RocksEngine) {
     apply(engine, &[Write::DeleteRange { start: &[1], end: &[1, 0x80] }]);
