@@ -94,11 +94,15 @@ fn start(level: Level) -> Cluster {
     let mut cluster = Cluster::at_level(level);
     cluster.pass(20_000);
     cluster.do_at_leader(A, put(A, "1")).unwrap();
+    evict(&mut cluster);
+    cluster
+}
+
+fn evict(cluster: &mut Cluster) {
     for node in &mut cluster.nodes {
         let replica = node.core.shards.replica_mut(shard_of(A));
         replica.engine = Arc::new(Cold { inner: replica.engine.clone(), cached: Mutex::default() });
     }
-    cluster
 }
 
 /// Sends so many updates that the shard's leader begins to compute them. They change nothing.
@@ -205,11 +209,37 @@ fn hold_record(cluster: &mut Cluster, id: RequestId) -> Event {
 fn fetched_record_needs_no_second_lookup() {
     let (mut cluster, id) = (computing(), RequestId(1 << 40));
     let (leader, record) = (cluster.leader_of(A), hold_record(&mut cluster, id));
-    let replica = cluster.node(leader).core.shards.replica_mut(shard_of(A));
-    replica.engine = Arc::new(Cold { inner: replica.engine.clone(), cached: Mutex::default() });
+    evict(&mut cluster);
     cluster.node(leader).events.push_back(record);
     cluster.settle();
     assert_eq!(outcome_of(&mut cluster, id), (2, true));
+}
+
+#[test]
+fn waiting_writes_keep_4_mib_of_records() {
+    let mut cluster = computing();
+    cluster.nodes.iter_mut().for_each(|node| node.core.config.inflight_bytes_max = 64 << 20);
+    let (leader, keys) = (cluster.leader_of(A), Vec::from_iter((0..600).map(|n| format!("{{k}}{n}"))));
+    // An update of a compressed value is not computed.
+    let noise = std::iter::successors(Some(1u32), |n| Some(n.wrapping_mul(1_664_525).wrapping_add(1)));
+    let text = String::from_iter(noise.take(8000).map(|n| char::from(b'!' + n.to_be_bytes()[0] % 90)));
+    for (first, are_in_memory) in [(1 << 40, false), (1 << 41, true), (1 << 42, false)] {
+        keys.iter().for_each(|key| _ = cluster.do_at_leader(key, put(key, &text)).unwrap());
+        evict(&mut cluster);
+        keys.iter().filter(|_| are_in_memory).for_each(|key| _ = stored(&mut cluster, key));
+        let fetch = hold_fetch(&mut cluster, RequestId(first), A);
+        let append = |key: &String| cluster.ask(leader, execute(key, WRITE, &[&["APPEND", key, "v"]]), key);
+        let ids = Vec::from_iter(keys.iter().map(append));
+        cluster.settle();
+        // Now a write can only be computed if it has kept its record.
+        evict(&mut cluster);
+        cluster.node(leader).perform(fetch);
+        cluster.settle();
+        let outcomes = Vec::from_iter(ids.into_iter().map(|id| outcome_of(&mut cluster, id)));
+        assert!(outcomes.iter().all(|(length, _)| *length == 8001));
+        let kept = outcomes.iter().filter(|(_, is_computed)| *is_computed).count();
+        assert!((520..=525).contains(&kept), "{kept} records, in memory: {are_in_memory}");
+    }
 }
 
 #[test]

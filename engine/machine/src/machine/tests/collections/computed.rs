@@ -124,6 +124,24 @@ fn results_are_applied_in_memory_unless_something_must_be_read() {
 }
 
 #[test]
+fn results_that_may_displace_stored_replies_are_not_applied_in_memory() {
+    let mut machine = machine_after(Space::Sharded, "SETRANGE k 1000000 x");
+    let append = request(Space::Sharded, 1, &format!("APPEND {{k}}n {}", "v".repeat(4000)));
+    let results = results_of(&machine, &append).unwrap();
+    let is_quick = |machine: &Machine, count: u64| {
+        let next = machine.applied().index + 1;
+        machine.applies_in_memory(&Vec::from_iter((next..next + count).map(|index| results.entry(index))))
+    };
+    assert!(is_quick(&machine, 40));
+    // These replies leave about 100 KB of the shard's 64 MiB.
+    for client in 1..=67 {
+        let session = Some(Session { client, ..SESSION });
+        Request { session, ..request(Space::Sharded, 1, "GET k; INCR {k}c") }.apply(&mut machine);
+    }
+    assert_eq!([is_quick(&machine, 10), is_quick(&machine, 40)], [true, false]);
+}
+
+#[test]
 fn hash_with_an_expired_field_is_not_computed() {
     let machine = machine_after(Space::Sharded, "HSET k f 1 g 2; HPEXPIRE k 100 FIELDS 1 f");
     let is_computed =
