@@ -11,7 +11,7 @@ const FLUSH_BYTES: (usize, usize) = (1 << 20, 8 << 20);
 /// The least and the greatest number of flushes that small levels merge at once.
 const SMALL_MERGES: (u64, u64) = (12, 28);
 
-/// The same for [`Levels::Gathering`].
+/// The least and the greatest number of flushes that [`Levels::Gathering`] merges at once.
 const GATHERING_MERGES: (u64, u64) = (10, 15);
 
 /// Size of a database's tables from which its small flushes are gathered. Below it, a rewrite costs too little to
@@ -38,8 +38,8 @@ pub(super) enum Levels {
 }
 
 impl Levels {
-    /// Returns the shape for a database that is being opened. With too few merged flushes, it would begin with a compaction,
-    /// while the node replays its log.
+    /// Returns the shape for a database that is being opened. The shape tolerates the flushes that may be waiting, so that no
+    /// compaction begins while the node replays its log.
     pub fn at_start(has_value_files: bool, tables: usize) -> Levels {
         match has_value_files {
             true => Levels::Small,

@@ -84,7 +84,7 @@ pub(super) struct Live {
     is_cached: AtomicBool,
     /// Number of further lookups that leave blocks to the threads, because one has met a closed file.
     wary_lookups: AtomicU64,
-    /// The shape, and whether new blocks are wanted in the cache; `None` until a flush has confirmed the small levels of a start.
+    /// The shape, and whether new blocks are wanted in the cache. `None` if it was opened with small levels, until a flush sets it.
     levels: Mutex<Option<(Levels, bool)>>,
     /// See [`Levels::merged_flushes`].
     phase: u64,
