@@ -18,6 +18,7 @@
 //!     probe, lock   stale reads and outages of each shard; locks that are held too long or too briefly
 //!     pipeline      the order of the commands in Redis pipelines
 //!     collections   scripts with a constant sum beside expiring fields; lists, sets and hashes
+//!     drawn         commands from the command table, compared with a keyspace in memory
 //!     visitor       new connections to every port, also while a node starts
 //!     shared        shared state of the clients: acknowledged data and errors
 //!   storm/verify    the data at the end
@@ -44,8 +45,8 @@ use std::{fs, thread};
 use engine::sim::history::Nanos;
 use serde_json::{Value, json};
 use storm::{
-    Active, DAMAGE, Fault, Journal, Load, Plan, Shared, Site, Who, check_replicas, has_values, settled_map,
-    verify,
+    Active, DAMAGE, DRAWN, Fault, Journal, Load, Plan, Shared, Site, Who, check_replicas, has_values,
+    settled_map, verify,
 };
 
 use crate::harness::{Operator, Process, Settings, Signal, extent, time_limit, until, within};
@@ -301,6 +302,9 @@ impl Storm {
         if moved.iter().sum::<u64>() == 0 {
             wrong("the collectors have moved no value");
         }
+        for kind in DRAWN.into_iter().filter(|kind| self.shared.successes(kind) == 0) {
+            wrong(&format!("the model has checked no {kind}"));
+        }
         if faults.contains(&Fault::Rot) && says("damaged") == 0 {
             wrong("no node has noticed any damage");
         }
@@ -327,6 +331,11 @@ impl Storm {
             self.operator.wait_for_present();
             backup.kill();
             self.operator.run(0, "backup verify URL --key key");
+            if let Some(kept) = self.shared.kept.lock().expect("the clients have ended").last() {
+                let get = format!("backup get URL --key key {} --dump one.dump", kept.key);
+                self.operator.run(0, &get).has("1 keys as of");
+            }
+            self.journal.note("the backup is verified, and has supplied one key");
             let (restored, _) = self.operator.restore_beside(&self.site.cluster, "");
             verify(&self.shared, &restored, "in the restored backup");
         }));
@@ -444,8 +453,8 @@ fn nodes_survive_all_faults_at_the_same_time() {
     let in_suite = |_| Fault::ALL.into_iter().filter(|fault| *fault != Fault::Move).collect();
     let asked = std::env::var("RINGKV_STORM_ONLY").map_or_else(in_suite, |names| Fault::parse_all(&names));
     let nodes = if asked.contains(&Fault::Move) { 4 } else { 3 };
-    let site =
-        Site::start(Settings { nodes, replicas: 3, cores: 2, compression: None, ..Settings::small_files() });
+    let settings = Settings { nodes, replicas: 3, cores: 2, compression: None, ..Settings::small_files() };
+    let site = Site::start(Settings { one_shard: true, ..settings });
     let operator = Operator::of(&site.cluster);
     // A long run also renews the bases, and prunes.
     let backup = operator.start_backup("--keep 5m");

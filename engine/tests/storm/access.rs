@@ -3,7 +3,7 @@
 //! each failure as refused or unknown.
 
 use std::collections::HashMap;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -116,8 +116,8 @@ pub enum Reply {
     Integer(i64),
     /// A value, or null.
     Bulk(Option<Bytes>),
-    /// A list of values.
-    Members(Vec<Bytes>),
+    /// A list of replies.
+    List(Vec<Reply>),
     /// An error, including its code.
     Error(String),
 }
@@ -239,7 +239,8 @@ pub fn redis_failure(error: String) -> Failure {
     }
 }
 
-fn read_reply(from: &mut BufReader<TcpStream>) -> io::Result<Reply> {
+/// Reads one reply in RESP2.
+pub fn read_reply(from: &mut impl BufRead) -> io::Result<Reply> {
     let mut line = String::new();
     from.read_line(&mut line)?;
     let Some((kind, rest)) = line.trim_end().split_at_checked(1) else {
@@ -259,13 +260,8 @@ fn read_reply(from: &mut BufReader<TcpStream>) -> io::Result<Reply> {
                 Reply::Bulk(Some(bytes.into()))
             }
         },
-        "*" => {
-            let member = |_| match read_reply(from)? {
-                Reply::Bulk(Some(member)) => Ok(member),
-                other => Err(io::Error::other(format!("not a member: {other:?}"))),
-            };
-            Reply::Members((0..number()?).map(member).collect::<io::Result<_>>()?)
-        }
+        "*" if number()? < 0 => Reply::Bulk(None),
+        "*" => Reply::List((0..number()?).map(|_| read_reply(from)).collect::<io::Result<_>>()?),
         _ => return Err(io::Error::other(format!("not a reply: {line:?}"))),
     })
 }

@@ -178,9 +178,14 @@ impl Collection {
 
     /// Checks that the collection has each of its members once, and no others.
     pub fn check(&self, redis: &mut Redis) -> Outcome<()> {
-        let Reply::Members(mut found) = self.send(redis, self.commands[2], b"")? else {
+        let Reply::List(found) = self.send(redis, self.commands[2], b"")? else {
             return Err(Failure::Absurd(format!("{} is not answered with a list", self.commands[2])));
         };
+        let member = |reply| match reply {
+            Reply::Bulk(Some(member)) => Ok(member),
+            other => Err(Failure::Absurd(format!("{} has the member {other:?}", self.key))),
+        };
+        let mut found = found.into_iter().map(member).collect::<Outcome<Vec<Bytes>>>()?;
         found.retain(|member| !self.doubtful.contains(member));
         found.sort();
         if found.iter().eq(&self.members) {

@@ -15,7 +15,7 @@ use super::access::{Access, Failure, Json, Library, Outcome, Redis, Reply};
 use super::collections::counter_key;
 use super::random::Random;
 use super::shared::{Kept, Shared};
-use super::{collections, lock, pipeline, probe, visitor, watch};
+use super::{collections, drawn, lock, pipeline, probe, visitor, watch};
 use crate::harness::{Cluster, Node, noise, token_of, value_of};
 
 /// Number of registers in use.
@@ -106,6 +106,7 @@ impl Load {
             load.also(&format!("counter {start}"), move || count_up(&shared, redis, by, random));
         }
         load.threads.extend(collections::start(cluster, shared, seed));
+        load.threads.extend(drawn::start(cluster, shared, seed));
         load.threads.extend(probe::start(cluster, shared));
         load.threads.extend(lock::start(cluster, shared));
         load.threads.extend(pipeline::start(cluster, shared, seed));

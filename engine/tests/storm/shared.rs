@@ -205,6 +205,11 @@ impl Shared {
         *self.done.lock().expect("not poisoned").entry(by).or_default() += 1;
     }
 
+    /// Returns the number of answered operations of a kind.
+    pub fn successes(&self, by: &str) -> u64 {
+        self.done.lock().expect("not poisoned").get(by).copied().unwrap_or(0)
+    }
+
     /// Records a failed operation that started at `from`.
     pub fn failed(&self, by: &'static str, from: Nanos, failure: &Failure) {
         let now = self.journal.now();

@@ -5,6 +5,7 @@ mod access;
 mod collections;
 mod copies;
 mod damage;
+mod drawn;
 mod fault;
 mod journal;
 mod links;
@@ -23,6 +24,7 @@ mod visitor;
 mod watch;
 
 pub use damage::has_values;
+pub use drawn::DRAWN;
 pub use fault::{Active, Fault};
 pub use journal::{DAMAGE, Journal, Who};
 pub use load::Load;

@@ -129,6 +129,22 @@ fn damage_on_all_nodes_is_repaired_while_the_shard_serves() {
 }
 
 #[test]
+fn script_waits_for_the_repair_of_the_value_that_it_reads() {
+    let (mut cluster, data) = stopped(3);
+    // Whichever node leads, it lacks two of these values.
+    for node in 1..=3 {
+        flip(cluster.node(node), &data, (0..3).filter(|number| *number != node - 1));
+    }
+    restart(&mut cluster);
+    let mut redis = leader(&cluster);
+    for key in (0..3).map(key) {
+        let script = vec![&b"EVAL"[..], b"return redis.call('GET', KEYS[1])", b"1", key.as_bytes()];
+        let expected = Value::Bulk(data.expected[&key].clone().expect("a value"));
+        assert_eq!(pipeline(&mut redis, &[script]), [expected]);
+    }
+}
+
+#[test]
 fn halted_replica_whose_value_is_gone_gets_a_copy() {
     let (mut cluster, mut data) = stopped(3);
     flip(cluster.node(3), &data, [0]);

@@ -87,16 +87,26 @@ fn collection_with_a_lost_page_fails_alone() {
 
 #[test]
 fn split_completes_although_the_followers_cannot_copy_their_tables() {
+    split_with_damaged_tables(2, |bytes| bytes - 6);
+}
+
+#[test]
+fn split_completes_although_a_follower_cannot_read_its_sessions() {
+    split_with_damaged_tables(1, |_| 10);
+}
+
+/// Damages each table of some followers at a place that depends on its size, and splits their shard.
+fn split_with_damaged_tables(followers: usize, place: fn(u64) -> u64) {
     let (mut cluster, mut data) = stopped(3);
     restart(&mut cluster);
     let first = cluster.wait_for_preferred_leaders()[&1];
-    for node in cluster.nodes().iter().filter(|node| node.id != first) {
+    for node in cluster.nodes().iter().filter(|node| node.id != first).take(followers) {
         let tables =
             files(node, "sst").into_iter().filter(|(path, _)| path.iter().any(|part| part == "shard-1"));
-        // The open database has read its footers.
+        // The open database has read its footers, and its first blocks.
         for (path, about) in tables {
             let file = fs::File::options().write(true).open(path).expect("a table");
-            file.write_all_at(b"damage", about.len() - 6).and_then(|()| file.sync_all()).expect("written");
+            file.write_all_at(b"damage", place(about.len())).and_then(|()| file.sync_all()).expect("written");
         }
     }
     succeeds(&cluster, "admin split 1 --wait");

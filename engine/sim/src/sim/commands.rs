@@ -4,6 +4,7 @@
 //! `engine/tests/sim.rs` fails if it never succeeds; `words` then needs values for its arguments. The commands use few keys, all
 //! with one hash tag, and most times to live are below a second.
 
+mod expected;
 mod words;
 
 use std::sync::LazyLock;
@@ -14,6 +15,7 @@ use net::resp::{self, Value};
 use super::rng::Rng;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::machine::redis::{NAMESPACES, resp2};
+pub use expected::{at_time, compare, next_expiry};
 
 /// The database to which `MOVE` and `COPY` write.
 pub const OTHER_NAMESPACE: u8 = NAMESPACES - 1;

@@ -7,15 +7,15 @@
 //! The model shares only the code of the commands with the cluster. It runs no Lua, has no sessions, stored rows or collect
 //! entries, and removes expired keys and fields at once.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use net::protocol::ProgramCommand;
-use net::resp::{self, Value, Version, decode_value};
+use net::resp::{Value, decode_value};
 
 use super::jobs::Job;
-use crate::machine::names::{FLUSH, PURGE};
+use crate::machine::names::FLUSH;
 use crate::machine::redis::memory::{Memory, MemoryError};
-use crate::machine::redis::{self, Collections, Entry, Keyspace, Kind, head};
-use crate::sim::commands::{calls_of, scripted_reply};
+use crate::machine::redis::{self, Collections, Entry, Keyspace, head};
+use crate::sim::commands::{at_time, calls_of, compare, next_expiry, scripted_reply};
 use crate::sim::oracle::{Execution, Verdict, violated};
 
 /// The limit of the simulated nodes, and what the errors of the commands call it.
@@ -23,9 +23,6 @@ const VALUE_BYTES_MAX: usize = 8 << 10;
 /// Part of the error that stands in an entry for a long reply. Only the first attempt gets the reply itself.
 pub const UNKEPT_REPLY: &str = "its reply was too long to keep for a retry";
 const LIMIT_NAME: &str = "proto-max-bulk-len";
-/// The first bytes of these payloads of `DUMP`.
-const DUMPED_HASH: u8 = 0x04;
-const DUMPED_TIMED_HASH: u8 = 0x16;
 /// A key with more elements is large. The replies of a script could then exceed an entry.
 const LENGTH_MAX: u64 = 16;
 
@@ -136,24 +133,6 @@ impl Model {
     }
 }
 
-/// Returns the keys and fields that are left at a time.
-fn at_time(state: &Memory, time_ms: u64) -> Memory {
-    let mut memory = state.clone();
-    memory.now_ms = time_ms;
-    memory.collect();
-    for (namespace, key, _) in state.entries().filter(|(.., entry)| entry.kind() == Kind::Hash) {
-        memory.run(namespace, &[PURGE.into(), key.clone()]);
-    }
-    memory
-}
-
-/// Returns the first time at which a key or a field expires.
-fn next_expiry(state: &Memory) -> Option<u64> {
-    let of_field = |it: &Entry| if it.kind() == Kind::Hash { head::field_expiry_in(&it.data) } else { 0 };
-    let expiries = state.entries().flat_map(|(.., entry)| [entry.expiry_ms, of_field(entry)]);
-    expiries.filter(|expiry_ms| *expiry_ms > state.now_ms).min()
-}
-
 /// Executes a job at a time with its lead over the wall clocks. Describes the first of the `replies` that is another one.
 fn difference(
     memory: &mut Memory,
@@ -203,45 +182,6 @@ fn is_too_new(args: &[Bytes], reply: &Value) -> bool {
     let has_new_option = args[0] == "HSETEX" && args.iter().any(|arg| arg == "NX" || arg == "XX");
     matches!(reply, Value::Error(text)
         if text.ends_with("of the cluster are upgraded") || (has_new_option && text.contains("syntax error")))
-}
-
-/// Describes the difference between two replies of a command, apart from what it may choose.
-fn compare(args: &[Bytes], reply: Value, expected: Value) -> Option<String> {
-    // Until the purge, a hash is dumped in the encoding with times. Both begin with the number of visible fields.
-    if let (b"DUMP", Value::Bulk(reply), Value::Bulk(expected)) = (&args[0][..], &reply, &expected)
-        && (reply[0], expected[0], reply[1]) == (DUMPED_TIMED_HASH, DUMPED_HASH, expected[1])
-    {
-        return None;
-    }
-    let encoded = |reply: &Value| {
-        let mut encoded = BytesMut::new();
-        resp::encode(reply, Version::Resp3, &mut encoded);
-        encoded
-    };
-    let [reply, expected] = [reply, expected].map(|reply| {
-        encoded(&match (&args[0][..], reply) {
-            (_, reply @ (Value::Error(_) | Value::Null)) => reply,
-            (b"KEYS", Value::Array(mut keys)) => {
-                keys.sort_by_key(encoded);
-                Value::Array(keys)
-            }
-            (b"HRANDFIELD" | b"SRANDMEMBER" | b"ZRANDMEMBER", Value::Array(chosen)) => {
-                Value::bulk(chosen.len().to_string())
-            }
-            // Pages and sizes depend on the expired keys and fields that are still stored.
-            (
-                b"HRANDFIELD" | b"SRANDMEMBER" | b"ZRANDMEMBER" | b"RANDOMKEY" | b"SCAN" | b"HSCAN"
-                | b"MEMORY",
-                _,
-            ) => Value::OK,
-            (_, reply) => reply,
-        })
-    });
-    let short = |bytes: &[u8], max: usize| bytes[..bytes.len().min(max)].escape_ascii().to_string();
-    (reply != expected).then(|| {
-        let line = Vec::from_iter(args.iter().map(|arg| short(arg, 16))).join(" ");
-        format!("{line} replies {}, but the model {}", short(&reply, 120), short(&expected, 120))
-    })
 }
 
 /// A keyspace whose time is ahead of the wall clocks.
