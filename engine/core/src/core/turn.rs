@@ -245,7 +245,7 @@ impl Core {
         }
         self.effects.extend(self.outputs.drain().map(|output| match output {
             Output::Reply { origin, reply } => Effect::Reply { origin, reply },
-            Output::Read(task) => Effect::Read(task),
+            Output::Read(task) => Effect::Read(*task),
         }));
     }
 

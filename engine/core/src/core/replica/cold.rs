@@ -75,7 +75,7 @@ impl Replica {
                     }
                     Some(_) => {}
                     None => {
-                        outputs.push(Output::Read(task));
+                        outputs.push(Output::Read(Box::new(task)));
                         fetch.reads += 1;
                     }
                 }

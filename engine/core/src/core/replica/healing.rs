@@ -410,6 +410,6 @@ impl Replica {
 
     /// Starts a job. It may be dropped under overload.
     pub fn begin_repair_job(&self, job: Job, clock: Clock, outputs: &mut Outputs) {
-        outputs.push(Output::Read(self.own_task(Query::Repair(job), clock)));
+        outputs.push(Output::Read(Box::new(self.own_task(Query::Repair(job), clock))));
     }
 }

@@ -35,8 +35,8 @@ pub struct Outputs {
 pub enum Output {
     /// Send a reply to a client.
     Reply { origin: Origin, reply: Reply },
-    /// Read data that is not in memory.
-    Read(ReadTask),
+    /// Read data that is not in memory. The box keeps replies cheap to move.
+    Read(Box<ReadTask>),
 }
 
 impl Outputs {

@@ -132,7 +132,7 @@ impl Replica {
         let Some((origin, request, deadline)) = asker else { return ReadStart::NeedsTurn };
         let (query, slots) = (Query::Get { namespace, slot, key: Bytes::copy_from_slice(key) }, self.slots);
         let read = ReadRequest { origin, request, query, slots, stale: false, deadline, as_of_ms: None };
-        outputs.push(Output::Read(ReadTask { values, ..self.task(read, clock) }));
+        outputs.push(Output::Read(Box::new(ReadTask { values, ..self.task(read, clock) })));
         ReadStart::Pending
     }
 
@@ -215,6 +215,9 @@ impl Replica {
             return outputs.push(refuse(&read, Refusal::Unavailable { why: SPLITTING.to_owned() }));
         }
         let mut task = self.task(read, clock);
+        if matches!(task.query, Query::Scan { .. } | Query::Changes(_)) {
+            task.beyond = self.beyond_repair();
+        }
         match task.start() {
             Some(ReadDone(End::Answered { origin, reply })) => {
                 outputs.push_read(origin, reply);
@@ -223,7 +226,7 @@ impl Replica {
             Some(ReadDone(End::Viewed { .. } | End::Found { .. })) => {
                 unreachable!("results of reader threads")
             }
-            None => outputs.push(Output::Read(task)),
+            None => outputs.push(Output::Read(Box::new(task))),
         }
     }
 
@@ -257,7 +260,6 @@ impl Replica {
         let applied_index = self.raft.applied().0;
         let now_ms = read.as_of_ms.unwrap_or_else(|| self.clock.read(clock));
         let is_unlogged = read.stale || mutation::active(Fault::ExpireUnlogged);
-        let reads_many = matches!(read.query, Query::Scan { .. } | Query::Changes(_));
         ReadTask {
             replica: self.id,
             engine: self.engine.clone(),
@@ -273,7 +275,7 @@ impl Replica {
             query: read.query,
             values: Values::Unknown,
             expects_repair: self.healing.can_fetch,
-            beyond: if reads_many { self.beyond_repair() } else { Default::default() },
+            beyond: Default::default(),
         }
     }
 }

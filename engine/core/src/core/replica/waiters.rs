@@ -291,7 +291,9 @@ impl Replica {
         match has_changed(self.engine.as_ref(), keys, self.clock.read(clock), ReadTier::Memory) {
             // After an error, the client's next read reports it.
             Some(found) => self.on_checked(id, found.unwrap_or(true), outputs),
-            None => outputs.push(Output::Read(self.own_task(Query::Versions(id, keys.clone()), clock))),
+            None => {
+                outputs.push(Output::Read(Box::new(self.own_task(Query::Versions(id, keys.clone()), clock))))
+            }
         }
     }
 
