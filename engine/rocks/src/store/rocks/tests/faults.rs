@@ -165,6 +165,8 @@ fn scrub_finds_damage_in_all_that_a_start_reads() {
     // All blocks are in the cache now.
     (0..KEYS).for_each(|number| drop(replica.engine.get(&Logging::key(number), ReadTier::All).unwrap()));
     let (live, mut missed) = (replica.engine.live().unwrap(), Vec::new());
+    // The scrubber's thread would replace the manifest while it is damaged.
+    replica.shared.leave(&live);
     for path in files_with(&replica.database(), &[".sst", ".blob", "MANIFEST", "CURRENT"]) {
         let bytes = fs::read(&path).unwrap();
         let end = u64_of(bytes.len());
