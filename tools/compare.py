@@ -293,6 +293,7 @@ def parse_arguments():
     for program in ("command", "ringkv", "other", "bench", "etcd", "valkey", "kvrocks", "baseline"):
         parser.add_argument(f"--{program}", default="")
     parser.add_argument("--time-max", type=float, default=0)
+    parser.add_argument("--one-node", action="store_true")
     parser.add_argument("--precision", type=float)
     parser.add_argument("load", nargs="*", help="arguments of ringkv-bench")
     options = parser.parse_args()

@@ -216,6 +216,7 @@ class RedisBench(RingkvBench):
 
     name = "ringkv-bench redis"
     LOADS = {"load": "set", "write": "set", "read": "get", "mixed": "get-set"}
+    READS = frozenset({"get", "mget", "hgetall", "zrevrange"})
 
     def __init__(self, program, ports, directory, waitaof=False, host="127.0.0.1"):
         super().__init__(program, ",".join(f"{host}:{port}" for port in ports), directory)
@@ -231,7 +232,7 @@ class RedisBench(RingkvBench):
 
     def measure(self, load, seconds):
         if not load.fills:
-            writes = "get" not in load.words if load.words else load.operation == "write"
+            writes = self.READS.isdisjoint(load.words) if load.words else load.operation == "write"
             return self.run(load, seconds, "--no-load", *["--waitaof"] * (self.waitaof and writes))
         begun, cpu = time.monotonic(), cpu_seconds()
         self.fill(load, seconds)

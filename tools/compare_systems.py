@@ -161,11 +161,17 @@ class Ringkv(System):
 
     @property
     def promise(self):
-        return "as --consistency says" if "--consistency" in " ".join(getattr(self.options, "load", ())) else ON_MAJORITY
+        if "--consistency" in " ".join(getattr(self.options, "load", ())):
+            return "as --consistency says"
+        return ON_MAJORITY if self.copies > 1 else "synced on the only server"
+
+    @property
+    def copies(self):
+        return 1 if getattr(self.options, "one_node", False) else 3
 
     @property
     def endpoints(self):
-        return [f"{self.host}:{port}" for port in BINARY_PORTS]
+        return [f"{self.host}:{port}" for port in BINARY_PORTS[:self.copies]]
 
     def cluster(self, *words):
         run([CLUSTER_TOOL, *words, "--data", self.directory], START_SECONDS, variables={"RINGKV_BIN": self.program()})
@@ -175,7 +181,7 @@ class Ringkv(System):
 
     def create(self):
         """Writes the configurations. Returns the settings to change in them."""
-        self.cluster("configure", "--nodes", "3")
+        self.cluster("configure", "--nodes", str(self.copies))
         return {}
 
     def start(self):
@@ -238,7 +244,7 @@ class RingkvRedis(Ringkv):
     ports = CLUSTER_PORTS
 
     def generate(self):
-        return RedisBench(self.options.bench, self.ports, self.directory, host=self.host)
+        return RedisBench(self.options.bench, self.ports[:self.copies], self.directory, host=self.host)
 
 
 class RingkvPlain(RingkvRedis):
@@ -396,13 +402,17 @@ class RedisMemory(RedisAlways):
     persistence = ()
 
 
-class Valkey(RedisAlways):
-    name = "valkey"
-    promise = ON_MAJORITY
-    copies = 3
+class ValkeyAlways(RedisAlways):
+    name = "valkey-always"
 
     def program(self):
         return self.options.valkey
+
+
+class Valkey(ValkeyAlways):
+    name = "valkey"
+    promise = ON_MAJORITY
+    copies = 3
 
     def start(self):
         primary = self.server(*ALWAYS, "--repl-diskless-sync-delay", "0")
@@ -434,7 +444,7 @@ class Disk(System):
 
 
 SYSTEMS = {system.name: system for system in (Disk, Ringkv, RingkvTls, RingkvRedis, RingkvPlain, RingkvOneShard, Rocksdb, Etcd,
-                                              Kvrocks, KvrocksSync, Valkey, RedisAlways, RedisMemory)}
+                                              Kvrocks, KvrocksSync, Valkey, ValkeyAlways, RedisAlways, RedisMemory)}
 
 
 def new_system(name, options):

@@ -230,7 +230,7 @@ impl Worker {
     async fn command(&self, client: &redis::Client, action: Action) -> Result<u64, Failure> {
         let request = {
             let (values, mut workload) = (self.values.borrow(), self.workload.borrow_mut());
-            client.load().request(action, &client.script(), &values, workload.random())
+            client.load().request((action, self.plan.keys), &client.script(), &values, workload.random())
         };
         let reply = client.perform(&request).await.map_err(|(failure, text)| {
             self.exemplify(failure, || text);

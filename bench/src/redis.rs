@@ -24,6 +24,12 @@ const FIELDS: [&str; 10] = ["f0", "f1", "f2", "f3", "f4", "f5", "f6", "f7", "f8"
 /// Returns the old value of a field and replaces it, if the field exists.
 const SCRIPT: &str = "local old = redis.call('HGET', KEYS[1], ARGV[1]) \
     if old then redis.call('HSET', KEYS[1], ARGV[1], ARGV[2]) end return old";
+/// Counts a request in a window, which begins with the first one.
+const LIMITER: &str = "local count = redis.call('INCR', KEYS[1]) \
+    if count == 1 then redis.call('EXPIRE', KEYS[1], ARGV[1]) end return count";
+/// The length of such a window in seconds.
+const WINDOW_S: &str = "60";
+const APPENDED_BYTES: usize = 5;
 
 /// The loads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -44,14 +50,45 @@ pub enum RedisLoad {
     SetNx,
     /// INCR of counters. Each is written next to one of the same strings, so few of them share a block.
     Incr,
+    /// MGET of ten of the same strings. They have different slots, so the cluster port refuses it.
+    Mget,
+    /// HGETALL of the same hashes.
+    Hgetall,
+    /// ZREVRANGE of all ten members of the same sorted sets.
+    Zrevrange,
+    /// Half LPUSH and half RPOP, on lists that begin with three elements.
+    Queue,
+    /// EVALSHA of a rate limiter: INCR of one of the same counters, and EXPIRE if it is new.
+    Limiter,
+    /// MULTI, INCR of a counter, EXPIRE in a minute, and EXEC, as one request.
+    Transaction,
+    /// SETBIT at a random offset of a string.
+    Setbit,
+    /// APPEND of five bytes to a string.
+    Append,
+}
+
+/// The keys of a load.
+#[derive(Clone, Copy)]
+enum Data {
+    Hash,
+    SortedSet,
+    String,
+    /// A string and its counter.
+    Counter,
+    List,
+    /// A string that is changed in part.
+    Edited,
 }
 
 /// A command for one key number.
 #[derive(Debug)]
 pub struct Request {
     slot: u16,
+    /// The commands that are sent before it. Their replies are dropped, so its own must show their errors.
+    before: Vec<Value>,
     words: Value,
-    /// The reply if the key does not exist, although it should.
+    /// The reply, or a part of it, if the key does not exist, although it should.
     if_missing: Option<Value>,
     /// The bytes of the value that is written or read.
     value_bytes: usize,
@@ -69,59 +106,85 @@ impl RedisLoad {
             Self::GetSet => "get-set",
             Self::SetNx => "set-nx",
             Self::Incr => "incr",
+            Self::Mget => "mget",
+            Self::Hgetall => "hgetall",
+            Self::Zrevrange => "zrevrange",
+            Self::Queue => "queue",
+            Self::Limiter => "limiter",
+            Self::Transaction => "transaction",
+            Self::Setbit => "setbit",
+            Self::Append => "append",
+        }
+    }
+
+    /// Returns the script that each node needs.
+    fn script(self) -> Option<&'static str> {
+        match self {
+            Self::Script => Some(SCRIPT),
+            Self::Limiter => Some(LIMITER),
+            _ => None,
+        }
+    }
+
+    /// True if the load only reads.
+    pub fn only_reads(self) -> bool {
+        matches!(self, Self::Get | Self::Mget | Self::Hgetall | Self::Zrevrange)
+    }
+
+    fn data(self) -> Data {
+        match self {
+            Self::Hset | Self::Script | Self::Hgetall => Data::Hash,
+            Self::Zadd | Self::Zrevrange => Data::SortedSet,
+            Self::Get | Self::Set | Self::GetSet | Self::SetNx | Self::Mget => Data::String,
+            Self::Incr | Self::Limiter | Self::Transaction => Data::Counter,
+            Self::Queue => Data::List,
+            Self::Setbit | Self::Append => Data::Edited,
         }
     }
 
     /// Returns the size of a field, member or string, if a key holds `key_bytes` in all.
     pub fn part_bytes(self, key_bytes: usize) -> usize {
-        match self {
-            Self::Hset | Self::Script | Self::Zadd => key_bytes / FIELDS.len(),
-            Self::Get | Self::Set | Self::GetSet | Self::SetNx | Self::Incr => key_bytes,
-        }
+        if matches!(self.data(), Data::Hash | Data::SortedSet) { key_bytes / FIELDS.len() } else { key_bytes }
     }
 
     /// Returns the command that creates the data of a key number. It may be repeated.
     pub fn fill(self, number: u64, values: &Values, random: &mut Random) -> Request {
-        let mut value = || Value::Bulk(values.plain(random));
-        let mut words = Vec::new();
-        match self {
-            Self::Hset | Self::Script => {
-                words.extend([word("HSET"), self.key(number, "")]);
-                words.extend(FIELDS.into_iter().flat_map(|field| [word(field), value()]));
+        let (key, mut value) = (self.key(number, ""), || Value::Bulk(values.plain(random)));
+        let words = match self.data() {
+            Data::Hash => {
+                let fields = FIELDS.into_iter().flat_map(|field| [word(field), value()]);
+                [word("HSET"), key].into_iter().chain(fields).collect()
             }
-            Self::Zadd => {
-                words.extend([word("ZADD"), self.key(number, "")]);
-                words.extend((0..FIELDS.len()).flat_map(|part| [word("0"), member(number, part, values)]));
+            Data::SortedSet => {
+                let members = (0..FIELDS.len()).flat_map(|part| [word("0"), member(number, part, values)]);
+                [word("ZADD"), key].into_iter().chain(members).collect()
             }
-            Self::Get | Self::Set | Self::GetSet | Self::SetNx => {
-                words.extend([word("SET"), self.key(number, ""), value()]);
-            }
-            Self::Incr => {
-                words.extend([
-                    word("MSET"),
-                    self.key(number, ""),
-                    value(),
-                    self.key(number, ":n"),
-                    word("1"),
-                ]);
-            }
-        }
-        Request { slot: slot_of(number), words: Value::Array(words), if_missing: None, value_bytes: 0 }
+            Data::String | Data::Edited => vec![word("SET"), key, value()],
+            Data::Counter => vec![word("MSET"), key, value(), self.key(number, ":n"), word("1")],
+            Data::List => vec![word("LPUSH"), key, value(), value(), value()],
+        };
+        Request::new(number, words)
     }
 
-    /// Returns the command of an action. `script` is the digest of the loaded script.
-    pub fn request(self, action: Action, script: &Bytes, values: &Values, random: &mut Random) -> Request {
+    /// Returns the command of an action, among so many `keys`. `script` is the digest of the loaded script.
+    pub fn request(
+        self,
+        (action, keys): (Action, u64),
+        script: &Bytes,
+        values: &Values,
+        random: &mut Random,
+    ) -> Request {
         let number = action.key_number;
         // Lossless: usize has 64 bits here.
         let part = random.below(FIELDS.len() as u64) as usize;
         let (field, value) = (word(FIELDS[part]), values.plain(random));
-        let value_bytes = if self == Self::Incr { 0 } else { value.len() };
+        let (bytes, tail) = (value.len(), Value::Bulk(value.slice(..value.len().min(APPENDED_BYTES))));
         let (key, value, added) = (|suffix| self.key(number, suffix), Value::Bulk(value), Value::Integer(1));
+        let (script, empty) = (|| Value::Bulk(script.clone()), || Some(Value::Array(Vec::new())));
         let (words, if_missing) = match self {
             Self::Hset => (vec![word("HSET"), key(""), field, value], Some(added)),
             Self::Script => {
-                let script = Value::Bulk(script.clone());
-                (vec![word("EVALSHA"), script, word("1"), key(""), field, value], Some(Value::Null))
+                (vec![word("EVALSHA"), script(), word("1"), key(""), field, value], Some(Value::Null))
             }
             Self::Zadd => {
                 let score = Value::bulk(random.below(1_000_000_000).to_string());
@@ -139,24 +202,66 @@ impl RedisLoad {
                 (vec![word("SET"), self.key(number, &suffix), value, word("NX")], None)
             }
             Self::Incr => (vec![word("INCR"), key(":n")], Some(added)),
+            Self::Mget => {
+                let others = (1..FIELDS.len()).map(|_| self.key(random.below(keys), ""));
+                ([word("MGET"), key("")].into_iter().chain(others).collect(), Some(Value::Null))
+            }
+            Self::Hgetall => (vec![word("HGETALL"), key("")], empty()),
+            Self::Zrevrange => (vec![word("ZREVRANGE"), key(""), word("0"), word("9")], empty()),
+            Self::Queue if random.unit() < 0.5 => (vec![word("LPUSH"), key(""), value], None),
+            Self::Queue => (vec![word("RPOP"), key("")], None),
+            Self::Limiter => (vec![word("EVALSHA"), script(), word("1"), key(":n"), word(WINDOW_S)], None),
+            Self::Transaction => (vec![word("EXEC")], None),
+            Self::Setbit => {
+                let offset = Value::bulk(random.below(8 * bytes.max(1) as u64).to_string());
+                (vec![word("SETBIT"), key(""), offset, word(["0", "1"][part % 2])], None)
+            }
+            Self::Append => (vec![word("APPEND"), key(""), tail], None),
         };
-        Request { slot: slot_of(number), words: Value::Array(words), if_missing, value_bytes }
+        let mut request =
+            Request { if_missing, value_bytes: self.value_bytes(bytes), ..Request::new(number, words) };
+        if self == Self::Transaction {
+            let expire = vec![word("EXPIRE"), key(":t"), word(WINDOW_S)];
+            request.before =
+                [vec![word("MULTI")], vec![word("INCR"), key(":t")], expire].map(Value::Array).into();
+        }
+        request
+    }
+
+    /// Returns the bytes of values in one request, if a field, member or string has `part_bytes`.
+    fn value_bytes(self, part_bytes: usize) -> usize {
+        match self {
+            Self::Incr | Self::Limiter | Self::Transaction | Self::Setbit => 0,
+            Self::Mget | Self::Hgetall | Self::Zrevrange => FIELDS.len() * part_bytes,
+            Self::Append => part_bytes.min(APPENDED_BYTES),
+            _ => part_bytes,
+        }
     }
 
     fn key(self, number: u64, suffix: &str) -> Value {
-        let prefix: &[u8] = match self {
-            Self::Hset | Self::Script => b"hash:{",
-            Self::Zadd => b"zset:{",
-            Self::Get | Self::Set | Self::GetSet | Self::SetNx | Self::Incr => b"string:{",
+        let prefix: &[u8] = match self.data() {
+            Data::Hash => b"hash:{",
+            Data::SortedSet => b"zset:{",
+            Data::String | Data::Counter => b"string:{",
+            Data::List => b"list:{",
+            Data::Edited => b"edited:{",
         };
         Value::bulk([prefix, &keys::digits(number), b"}", suffix.as_bytes()].concat())
     }
 }
 
 impl Request {
-    /// Returns the number of value bytes transferred; `None` if the reply shows that the key did not exist.
+    fn new(number: u64, words: Vec<Value>) -> Request {
+        let (slot, words) = (slot_of(number), Value::Array(words));
+        Request { slot, before: Vec::new(), words, if_missing: None, value_bytes: 0 }
+    }
+
+    /// Returns the number of value bytes transferred; `None` if the reply shows that a key did not exist.
     pub fn judge(&self, reply: &Value) -> Option<u64> {
-        (self.if_missing.as_ref() != Some(reply)).then_some(self.value_bytes as u64)
+        let is_missing = self.if_missing.as_ref().is_some_and(|missing| {
+            reply == missing || matches!(reply, Value::Array(each) if each.contains(missing))
+        });
+        (!is_missing).then_some(self.value_bytes as u64)
     }
 }
 
@@ -199,7 +304,7 @@ mod tests {
         let action = Action { kind: Kind::Write, key_number: 585 };
         for (load, part) in [(RedisLoad::Hset, 2), (RedisLoad::Zadd, 3), (RedisLoad::Incr, 1)] {
             let fill = load.fill(585, &values, &mut random);
-            let update = load.request(action, &Bytes::new(), &values, &mut random);
+            let update = load.request((action, 1000), &Bytes::new(), &values, &mut random);
             assert!([1, part].iter().all(|at| words(&fill).contains(&words(&update)[*at])), "{load:?}");
             let Value::Bulk(key) = &words(&update)[1] else { panic!("{update:?} has no key") };
             assert_eq!(net::slot::slot_of(key), update.slot);
@@ -214,8 +319,25 @@ mod tests {
         assert_eq!(words(&fill).len(), 3, "no counter is written");
         for (load, kind, name) in [(RedisLoad::Get, Kind::Read, "GET"), (RedisLoad::Set, Kind::Write, "SET")]
         {
-            let request = load.request(Action { kind, key_number: 585 }, &Bytes::new(), &values, &mut random);
+            let request =
+                load.request((Action { kind, key_number: 585 }, 1000), &Bytes::new(), &values, &mut random);
             assert_eq!(words(&request)[..2], [word(name), words(&fill)[1].clone()]);
+        }
+    }
+
+    #[test]
+    fn reads_of_several_values_notice_a_missing_key() {
+        let (values, mut random) = (Values::new(10, 0), Random::new(1, 0));
+        let action = (Action { kind: Kind::Read, key_number: 585 }, 1000);
+        for (load, missing) in [
+            (RedisLoad::Mget, vec![word("value"), Value::Null]),
+            (RedisLoad::Hgetall, Vec::new()),
+            (RedisLoad::Zrevrange, Vec::new()),
+        ] {
+            let read = load.request(action, &Bytes::new(), &values, &mut random);
+            assert_eq!(words(&read)[1], words(&load.fill(585, &values, &mut random))[1], "{load:?}");
+            assert_eq!(read.judge(&Value::Array(missing)), None, "{load:?}");
+            assert_eq!(read.judge(&Value::Array(vec![word("value")])), Some(100), "{load:?}");
         }
     }
 

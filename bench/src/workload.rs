@@ -67,7 +67,8 @@ impl Workload {
     pub fn next_action(&mut self) -> Action {
         let kind = match self.load {
             Load::Write => Kind::Write,
-            Load::Read | Load::Redis(RedisLoad::Get) => Kind::Read,
+            Load::Read => Kind::Read,
+            Load::Redis(load) if load.only_reads() => Kind::Read,
             Load::Mixed { read_ratio } if self.random.unit() < read_ratio => Kind::Read,
             Load::Redis(RedisLoad::GetSet) if self.random.unit() < 0.5 => Kind::Read,
             Load::Ycsb(mix) if self.random.unit() < mix.read_ratio() => Kind::Read,

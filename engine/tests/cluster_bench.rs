@@ -133,7 +133,15 @@ fn the_load_generator_loads_each_node_through_the_redis_ports() {
         (redirecting, "get --no-load"),
         (redirecting, "get-set --no-load"),
         (redirecting, "set-nx --no-load"),
+        (redirecting, "hgetall --no-load"),
+        (redirecting, "zrevrange --no-load"),
+        (redirecting, "queue"),
+        (redirecting, "setbit"),
+        (redirecting, "append --no-load"),
+        (plain, "mget --no-load"),
         (plain, "incr"),
+        (plain, "limiter --no-load"),
+        (plain, "transaction --no-load"),
         (nodes.map(|it| it.resp_one_shard), "hset"),
     ] {
         let output = run(ports, line);

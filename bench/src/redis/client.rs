@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::link::Link;
 use super::routes::Routes;
-use super::{RedisLoad, Request, SCRIPT, classify, slot_of, word};
+use super::{RedisLoad, Request, classify, slot_of, word};
 use crate::cli::Plan;
 use crate::sample::Failure;
 use crate::workload::{Action, Workload};
@@ -157,8 +157,15 @@ impl Client {
             routes.borrow().leader(request.slot).unwrap_or_else(|| routes.borrow().home(self.index));
         let mut redirected_at: Option<Instant> = None;
         loop {
-            let error = match self.link(node).call(&request.words).await {
+            let link = self.link(node);
+            request.before.iter().for_each(|command| drop(link.queue(command)));
+            let error = match link.call(&request.words).await {
                 Ok(Value::Error(error)) => error,
+                // The errors of a transaction's commands are in its reply.
+                Ok(Value::Array(replies)) => match replies.iter().find(|it| matches!(it, Value::Error(_))) {
+                    Some(Value::Error(error)) => error.clone(),
+                    _ => return Ok(Value::Array(replies)),
+                },
                 Ok(reply) => return Ok(reply),
                 Err(why) => {
                     routes.borrow_mut().set_down(node, true);
@@ -192,9 +199,8 @@ impl Client {
 
     /// Checks that a node serves, and gives it the script.
     async fn prepare(&self, node: usize) -> Result<()> {
-        let words: &[_] =
-            if self.load() == RedisLoad::Script { &["SCRIPT", "LOAD", SCRIPT] } else { &["PING"] };
-        match self.ask(node, words).await? {
+        let words = self.load().script().map_or(vec!["PING"], |script| vec!["SCRIPT", "LOAD", script]);
+        match self.ask(node, &words).await? {
             Value::Error(error) => bail!(error),
             Value::Bulk(digest) => *self.cluster.script.borrow_mut() = digest,
             _ => {}

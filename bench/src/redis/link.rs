@@ -57,16 +57,18 @@ impl Link {
     /// # Errors
     /// The reason why the connection has ended.
     pub async fn call(&self, command: &Value) -> Result<Value, String> {
+        self.queue(command).await.map_err(|_| self.ended.get().cloned().unwrap_or_default())
+    }
+
+    /// Sends a command, unless the connection has ended.
+    pub fn queue(&self, command: &Value) -> oneshot::Receiver<Value> {
+        let (sender, reply) = oneshot::channel();
         if !self.has_ended() {
-            let (sender, reply) = oneshot::channel();
             resp::encode(command, Version::Resp2, &mut self.unsent.borrow_mut());
             self.waiting.borrow_mut().push_back(sender);
             self.has_unsent.notify_one();
-            if let Ok(reply) = reply.await {
-                return Ok(reply);
-            }
         }
-        Err(self.ended.get().cloned().unwrap_or_default())
+        reply
     }
 
     async fn exchange(&self, address: SocketAddr) -> io::Result<()> {
