@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use net::resp::Value;
 
 use super::damage::{is_healed, leader, restart, run, settings, stopped_after};
-use super::data::{Data, SOON, files, pipeline, start, stop};
+use super::data::{Data, SOON, files, pipeline, start, stop, wait_for};
 use crate::harness::{Cluster, Node, Redis, Settings, Signal, Strace, shard_of, until};
 
 const SMALL_KEYS: usize = 6_000;
@@ -87,6 +88,40 @@ fn leader_tries_again_if_a_snapshot_fails_at_once() {
     strace.finish();
     cluster.node(3).wait_to_say("installed a snapshot", 1);
     data.check();
+}
+
+#[test]
+fn snapshot_that_is_damaged_after_its_arrival_is_sent_again() {
+    let (mut cluster, mut data) = start(Settings { snapshot: "send_bytes_per_s = 2097152", ..settings(3) });
+    data.put(0..10);
+    cluster.wait_until_all_caught_up(SOON);
+    stop(&mut cluster, 3);
+    // The sessions fill the blocks after the first, which only the state machine reads. The values slow the transfer down.
+    for number in 0..400 {
+        data.reconnect(&cluster);
+        data.put([number]);
+    }
+    let shard = until("a leader", SOON, || data.client.describe_shard(1).map_err(|it| it.to_string()));
+    [1, 2].into_iter().for_each(|node| stop(&mut cluster, node));
+    [1, 2].into_iter().for_each(|node| cluster.node_mut(node).start());
+    until("the log to be compacted", SOON, || {
+        match data.client.compact(1).and_then(|_| data.client.describe_shard(1)) {
+            Ok(now) if now.first_index > shard.first_index + 100 => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    cluster.node_mut(3).start();
+    let received = |extension| {
+        let all = files(cluster.node(3), extension).into_iter();
+        Vec::from_iter(all.filter(|(path, _)| path.iter().any(|part| part == "incoming")))
+    };
+    wait_for("the values, which follow the tables", 1.., || received("val").len() as u64);
+    let (table, _) = received("sst").into_iter().max_by_key(|(_, about)| about.len()).expect("a table");
+    fs::File::options().write(true).open(table).and_then(|it| it.write_all_at(b"damage", 6000)).unwrap();
+    for line in ["a snapshot was damaged after its arrival", "installed a snapshot"] {
+        cluster.node(3).wait_to_say(line, 1);
+    }
+    is_healed(&mut cluster, &data);
 }
 
 #[test]

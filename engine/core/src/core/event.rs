@@ -196,7 +196,7 @@ pub enum Event {
         snapshot: ReceivedSnapshot,
     },
     /// Installing a snapshot ended: either it has replaced the state machine's data, durably, or nothing
-    /// changed.
+    /// changed. If the new data were damaged, it has failed and has destroyed the engine.
     SnapshotInstalled {
         /// The replica.
         replica: ReplicaId,

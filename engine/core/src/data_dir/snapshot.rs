@@ -93,7 +93,7 @@ pub enum InstallError {
         /// Expected path of the snapshot.
         path: PathBuf,
     },
-    /// The snapshot does not match its manifest and was deleted. Receive it again. The old state is
+    /// The snapshot cannot be read or does not match its manifest, and was deleted. Receive it again. The old state is
     /// unchanged.
     #[error("{path}: the snapshot is damaged and was not installed: {detail}")]
     Damaged {

@@ -425,6 +425,30 @@ fn nothing_else_is_received_before_the_last_is_installed_or_dropped() {
 }
 
 #[test]
+fn snapshot_with_an_unreadable_file_is_not_installed() {
+    for open in ENGINES {
+        let mut leader = Replica::new(open);
+        leader.apply_to(30);
+        let snapshot = leader.take();
+        let data =
+            snapshot.manifest().files.iter().filter(|file| ["CURRENT", "image"].contains(&&*file.name));
+        for name in data.map(|file| format!("data/{}", file.name)).chain(["MANIFEST".to_owned()]) {
+            let mut follower = Replica::new(open);
+            follower.apply_to(5);
+            let before = follower.everything();
+            let place = receive_all(&snapshot, &follower.snapshot_store).expect("received");
+            // Each read of a directory fails.
+            let path = place.join(&name);
+            std::fs::remove_file(&path).and_then(|()| std::fs::create_dir(&path)).expect("a file");
+            let error = follower.install(&place).expect_err(&name);
+            assert!(matches!(error, InstallError::Damaged { .. }), "{name}: {error}");
+            assert!(!place.exists());
+            assert_eq!(follower.everything(), before);
+        }
+    }
+}
+
+#[test]
 fn a_checkpoint_that_contradicts_its_manifest_is_not_installed() {
     for open in ENGINES {
         let mut leader = Replica::new(open);

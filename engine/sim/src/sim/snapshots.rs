@@ -36,6 +36,14 @@ impl World {
                 Engine(slot.host(&self.setup, replica, generation, &mut self.streams.store).engine.clone());
             self.push(place, Event::ReplicaCreated { replica, engine });
         }
+        // Half of the failures are damage that shows only after the former data were replaced.
+        if fails
+            && image.as_ref().is_some_and(|image| image.applied().index % 2 == 0)
+            && self.nodes[place.node].cores[place.core].hosted.contains_key(&replica)
+            && !self.has_last_copy(place.node)
+        {
+            self.discard(place, replica)?;
+        }
         let node = &mut self.nodes[place.node];
         let slot = &mut node.cores[place.core];
         let hosted = slot.hosted.get_mut(&replica);

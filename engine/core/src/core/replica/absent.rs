@@ -97,11 +97,11 @@ impl StorageEngine for Absent {
 }
 
 impl Replica {
-    /// Halts a replica that has just started without data.
+    /// Halts a replica that has no data and is applying nothing.
     pub(super) fn halt_without_data(&mut self, now: Nanos) {
         self.retention.durable = self.retention.compacted;
         self.apply.lacks_data = true;
-        self.apply.halt = Some((self.raft.applied().next(), now));
+        self.apply.halt = Some((self.position().next(), now));
         self.apply.park();
         (self.healing.is_active, self.healing.needs_copy) = (true, true);
     }
@@ -112,6 +112,10 @@ impl Replica {
             shard = self.id.shard,
             "the disk has no room for a snapshot beside the data of this halted replica, so they are deleted; the leader has verified its copy"
         );
+        self.drop_engine()
+    }
+
+    pub(super) fn drop_engine(&mut self) -> Arc<dyn StorageEngine> {
         let index = self.position();
         let base = Applied { index: index.0, term: self.log().term(index).map_or(0, |term| term.0) };
         (self.apply.lacks_data, self.gaps.copy) = (true, None);

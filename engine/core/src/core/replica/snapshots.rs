@@ -208,8 +208,8 @@ impl Replica {
         Some(snapshot)
     }
 
-    /// Handles the result of installing a snapshot: the state machine's data were replaced, or nothing
-    /// changed.
+    /// Handles the result of installing a snapshot: the state machine's data were replaced, nothing changed, or the
+    /// new data were damaged and their engine was destroyed.
     pub fn on_snapshot_installed(&mut self, result: Result<Installed, ()>, now: Nanos) {
         let shard = self.id.shard;
         let (meta, is_copy) = match self.snapshots.incoming.take() {
@@ -217,6 +217,10 @@ impl Replica {
             Some(Incoming::InstallingCopy(meta)) => (meta, true),
             _ => panic!("shard {shard} installed an unknown snapshot"),
         };
+        if result.is_err() && !self.apply.lacks_data && self.engine.applied().is_err() {
+            self.drop_engine();
+            self.halt_without_data(now);
+        }
         let installed = match result {
             Ok(installed) => installed,
             Err(()) if is_copy => return,

@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use super::store::{Inner, SnapshotStore};
 use super::{DATA, InstallError, MANIFEST, Manifest, ManifestError, SnapshotFile};
-use crate::host::files;
+use crate::host::{files, space};
 use crate::machine::membership;
 use crate::store::{Applied, OpenError, StorageEngine};
 use crate::width::u64_of;
@@ -220,7 +220,7 @@ fn install(inner: &Inner, engine: &dyn StorageEngine, place: &Path) -> Result<Sn
     let manifest = match std::fs::read(place.join(MANIFEST)) {
         Ok(manifest) => Manifest::decode(&manifest).map_err(|error| damaged(error.to_string()))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(missing()),
-        Err(error) => return Err(InstallError::Io { path: place.to_owned(), detail: error.to_string() }),
+        Err(error) => return Err(damaged(error.to_string())),
     };
     if manifest.shard != inner.shard {
         return Err(damaged(format!("it belongs to shard {}", manifest.shard)));
@@ -240,7 +240,11 @@ fn install(inner: &Inner, engine: &dyn StorageEngine, place: &Path) -> Result<Sn
     // stated in the manifest.
     let data = place.join(DATA);
     let wanted = Applied { index: meta.index.0, term: meta.term.0 };
-    let (found, stored) = membership::of_checkpoint(engine, &data).map_err(open_error)?;
+    // Nothing was changed yet, so an error of a read costs only this snapshot.
+    let (found, stored) = membership::of_checkpoint(engine, &data).map_err(|error| match error {
+        OpenError::Io { .. } if !space::is_lacking(&error) => damaged(error.to_string()),
+        error => open_error(error),
+    })?;
     if found != wanted {
         return Err(damaged(format!("it contains {found:?}, but its manifest says {wanted:?}")));
     }

@@ -284,7 +284,8 @@ impl Applier {
                 let detail = format!("cannot create shard {} from it: {error}", plan.into);
                 match error {
                     SplitCopyError::Store(StoreError::Corrupt { path, .. })
-                    | SplitCopyError::Open(OpenError::Corrupt { path, .. }) => {
+                    // This process has just written the copy, so only damage makes it unreadable.
+                    | SplitCopyError::Open(OpenError::Corrupt { path, .. } | OpenError::Unreadable { path, .. }) => {
                         StoreError::Corrupt { path, detail }
                     }
                     _ => fatal::abort(Reason::Apply { shard, detail }),
@@ -368,7 +369,7 @@ impl Applier {
                 return Err(());
             }
         };
-        match self.replica_dirs.machine(engine.0, meta.conf_state) {
+        match self.replica_dirs.machine(engine.0.clone(), meta.conf_state) {
             Ok(mut machine) => {
                 // The snapshot may end before a fatal entry.
                 machine.replay_guard = hosted.as_mut().and_then(|former| former.replay_guard.take());
@@ -379,6 +380,14 @@ impl Applier {
                 *hosted = Some(Box::new(machine));
                 tracing::info!(shard, index = meta.index.0, term = meta.term.0, "installed a snapshot");
                 Ok(installed)
+            }
+            // The former data are gone. The core sees that the engine was destroyed, and asks for another copy.
+            Err(ReplicaDirError::Damaged(detail)) => {
+                tracing::error!(shard, detail, "a snapshot was damaged after its arrival; check the disk");
+                if hosted.is_some() {
+                    self.discard(hosted, shard, &engine);
+                }
+                Err(())
             }
             Err(error) => failed(error.to_string()),
         }
