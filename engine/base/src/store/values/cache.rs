@@ -1,4 +1,4 @@
-//! How a cache of large values and their pointers follows the stored state of a replica.
+//! How a cache of values and pointers follows the stored state of a replica.
 //!
 //! Invariant: what the cache has of a key equals its stored state. Young values hide the cache, so a flush updates it before
 //! it releases them.
@@ -14,6 +14,9 @@ use crate::store::young::headers::with_header;
 /// A smaller value may share its log entry with others, which the cache must not keep alive: it gets a copy. A bundle
 /// takes values below 32 KiB, and a stored value also has a header.
 const OWN_ENTRY_BYTES_MIN: usize = 33 << 10;
+
+/// A cache takes a value without a pointer only up to this size, and only after it was read.
+pub const SMALL_BYTES_MAX: usize = 1024;
 
 /// A cache that replicas share. Each has a `name` in it.
 pub trait KeyCache {
@@ -43,7 +46,7 @@ pub trait KeyCache {
 }
 
 /// Replaces what the cache has of the keys of a stored table. While there is room, it adds the other rows, and if it `adds`,
-/// all other keys.
+/// all other keys with pointers.
 pub fn follow_flush<C: KeyCache>(cache: &C, name: u64, table: &Table, separated: &Separated<'_>, adds: bool) {
     for ((key, header), (_, pointer)) in table.headers().zip(separated.updated()) {
         cache.update_pointer(name, key, pointer);
@@ -56,8 +59,10 @@ pub fn follow_flush<C: KeyCache>(cache: &C, name: u64, table: &Table, separated:
     let adds_pointers = adds && cache.has_room_for_pointers(table.items().count());
     for (position, (key, item)) in table.items().enumerate() {
         let Some(pointer) = separated.pointer(position) else {
+            let small = item.data().filter(|data| data.len() <= SMALL_BYTES_MAX && cache.contains(name, key));
             if !AddedMutation::CacheKeepsRemovedKey.is_active() {
                 cache.remove(name, key);
+                small.into_iter().for_each(|data| cache.store(name, key, Bytes::copy_from_slice(data)));
             }
             continue;
         };

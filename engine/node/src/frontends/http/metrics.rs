@@ -195,9 +195,7 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
     ("block_cache_bytes", "Bytes of keys, small values, indexes and filters in the cache.", |values| {
         values.block_cache_bytes
     }),
-    ("value_cache_bytes", "Bytes of large values and their pointers in the cache.", |values| {
-        values.cache_bytes
-    }),
+    ("value_cache_bytes", "Bytes of values and pointers in the value cache.", |values| values.cache_bytes),
 ];
 
 const VALUE_COUNTERS: &[Metric<ValueFileStats>] = &[

@@ -50,6 +50,28 @@ fn apply_one(engine: &dyn StorageEngine, index: u64) {
 }
 
 #[test]
+fn small_value_is_cached_by_its_second_read_and_follows_flushes() {
+    let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(1 << 20));
+    let (engine, key) = (RocksEngine::open(folder.path(), &shared).expect("open"), b"\x01key");
+    let mut index = 0;
+    let mut flushed = |value: Option<&[u8]>| {
+        index += 1;
+        let writes = [value.map_or(Write::Delete { key }, |value| Write::Put { key, value })];
+        let applied = Applied { index, term: 1 };
+        engine.apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
+        engine.flush().expect("flush");
+        let is_cached = shared.value_stats().cache_bytes > 0;
+        let expected = value.map_or(Lookup::Missing, |value| Lookup::Found(value.to_vec().into()));
+        assert!(engine.get(key, ReadTier::All).expect("get") == expected, "write {index}");
+        is_cached
+    };
+    assert!(!flushed(Some(b"not read yet")) && !flushed(Some(b"read once")));
+    assert!(flushed(Some(b"read twice")));
+    assert!(!flushed(Some(&[7; 2000])) && !flushed(Some(b"small again")));
+    assert!(!flushed(None));
+}
+
+#[test]
 fn a_directory_is_opened_only_once() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = open(folder.path());

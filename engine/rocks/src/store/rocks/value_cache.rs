@@ -1,11 +1,12 @@
-//! The node's cache of the values in value files, and of their pointers, by key. A hit needs no lookup in RocksDB, which
-//! would ask the filter of each recent flush. Pointers are small, so they cover far more keys than the values do.
+//! The node's cache of the values in value files, of their pointers, and of the small values that were read twice, by key. A hit needs no
+//! lookup in RocksDB, which would ask the filter of each recent flush. Pointers are small, so they cover far more keys than the values do.
 //!
 //! The cache [mirrors](crate::store::values::cache) the *stored* state. The collector updates it before it drops a file.
 //! It shares its memory with RocksDB's caches: see [`super::division`].
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::hash::BuildHasher;
+use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
@@ -31,6 +32,9 @@ const MARGIN_PART: usize = 8;
 const BYTES_MIN: usize = 1 << 20;
 /// Share of the cache for values that were read again. The rest has the newest ones.
 const HOT_SHARE: f64 = 0.85;
+
+/// The cache remembers one small value that it has not taken for so many of its bytes.
+const OFFER_BYTES: usize = 256;
 
 /// Pointers may take this part of the memory for large values.
 const POINTERS_PART: usize = 4;
@@ -109,6 +113,8 @@ pub(super) struct ValueCache {
     pub hits: Count,
     pub misses: Count,
     pub pointer_hits: Count,
+    /// By the hash of a key: other bits of the hash of the last small value that was offered.
+    offered: Box<[AtomicU16]>,
     next_name: AtomicU64,
     /// Former names that may still have pointers.
     retired: Mutex<BTreeSet<u64>>,
@@ -127,6 +133,7 @@ impl ValueCache {
             hits: Count::default(),
             misses: Count::default(),
             pointer_hits: Count::default(),
+            offered: (0..=(bytes + spare_bytes) / OFFER_BYTES).map(|_| AtomicU16::new(0)).collect(),
             next_name: AtomicU64::new(1),
             retired: Mutex::default(),
             bytes,
@@ -211,6 +218,16 @@ impl ValueCache {
     pub fn insert(&self, name: u64, key: &[u8], value: Bytes) {
         self.misses.add(name, 1);
         self.store(name, key, value);
+    }
+
+    /// Stores a small value if it was offered recently. One that is read only once must not evict others.
+    pub fn offer(&self, name: u64, key: &[u8], value: &Bytes) {
+        let hash = foldhash::quality::FixedState::default().hash_one((name, key));
+        let ([.., high, highest], place) = (hash.to_le_bytes(), usize_of(hash) % self.offered.len());
+        let mark = u16::from_le_bytes([high, highest]) | 1;
+        if self.offered[place].swap(mark, Ordering::Relaxed) == mark {
+            self.store(name, key, value.clone());
+        }
     }
 
     pub fn pointer(&self, name: u64, key: &[u8]) -> Option<StoredPointer> {

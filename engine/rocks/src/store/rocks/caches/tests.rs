@@ -88,14 +88,20 @@ fn samples_estimate_lookups_that_alternate() {
 #[test]
 fn reads_move_memory_to_blocks_and_back() {
     let (block_cache_bytes, blob_cache_bytes, memtables_bytes) = (MIB / 4, 4 * MIB, 8 * MIB);
-    let config =
-        RocksConfig { block_cache_bytes, blob_cache_bytes, memtables_bytes, ..RocksConfig::default() };
+    let config = RocksConfig {
+        block_cache_bytes,
+        blob_cache_bytes,
+        memtables_bytes,
+        blob_min_bytes: 2048,
+        ..RocksConfig::default()
+    };
     let (shared, folder) = (RocksShared::new(config).unwrap(), tempfile::tempdir().unwrap());
     let engine = RocksEngine::open(folder.path(), &shared).unwrap();
-    let keys: Vec<_> = (0..9000).map(Logging::key).collect();
-    let (small, large) = keys.split_at(5000);
+    let keys: Vec<_> = (0..5200).map(Logging::key).collect();
+    // The small values stay in the tables, but are too long for the cache of values.
+    let (small, large) = keys.split_at(1200);
     let store = |index, small: &[Vec<u8>], large: &[Vec<u8>]| {
-        let values = small.iter().map(|key| (key, &[1_u8; 256][..]));
+        let values = small.iter().map(|key| (key, &[1_u8; 1100][..]));
         let values = values.chain(large.iter().map(|key| (key, &[2_u8; 4000][..])));
         let writes: Vec<_> = values.map(|(key, value)| Write::Put { key, value }).collect();
         let set = WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes };

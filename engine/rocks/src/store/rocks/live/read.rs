@@ -15,7 +15,7 @@ use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::pinned::Pinned;
 use crate::store::rocks::tables::{Block, without_waiting};
 use crate::store::rocks::value_cache::ValueCache;
-use crate::store::values::cache::KeyCache;
+use crate::store::values::cache::{KeyCache, SMALL_BYTES_MAX};
 use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, FileId, Located, ValueRead};
@@ -23,9 +23,6 @@ use crate::store::young::{Key, Young};
 use crate::store::{Look, Lookup, ReadTier, StoreError, emptied};
 use crate::width::usize_of;
 
-/// Values up to this size are copied instead of pinned. That costs the same, and does not keep the database
-/// open.
-const COPY_BYTES_MAX: usize = 1024;
 /// Limit on the blocks of one lookup: a filter on each level, an index, and the keys. A thread takes over beyond it, because
 /// the cache seems to lose blocks before the lookup has used them.
 const BLOCKS_MAX: u8 = 12;
@@ -281,7 +278,7 @@ impl Live {
     }
 
     fn cached(&self, key: &[u8], cache: CacheState) -> Option<Lookup> {
-        if !self.has_pointers() {
+        if !self.is_cached.load(Ordering::SeqCst) {
             return None;
         }
         self.shared
@@ -356,10 +353,13 @@ impl Live {
             this.remember(cache, |values| values.insert_pointer(cache.name, key, &slice));
             return Ok(Stored::Pointer(Key::from_slice(head), extent));
         }
-        Ok(Stored::Known(Lookup::Found(match slice.len() <= COPY_BYTES_MAX {
-            true => Bytes::copy_from_slice(&slice),
-            false => Bytes::from_owner(Pinned::new(this, slice)),
-        })))
+        if slice.len() > SMALL_BYTES_MAX {
+            return Ok(Stored::Known(Lookup::Found(Bytes::from_owner(Pinned::new(this, slice)))));
+        }
+        // A copy costs the same as a pin, and does not keep the database open.
+        let value = Bytes::copy_from_slice(&slice);
+        this.remember(cache, |values| values.offer(cache.name, key, &value));
+        Ok(Stored::Known(Lookup::Found(value)))
     }
 
     fn resolve(

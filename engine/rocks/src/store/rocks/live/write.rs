@@ -120,7 +120,7 @@ impl Live {
         separated.note_stored(ledger);
         self.check_renames(table);
         // The cache may have pointers even if all files are lost.
-        if self.has_pointers() {
+        if self.has_pointers() || self.is_cached.load(Ordering::SeqCst) {
             self.update_cache(table, &separated);
         }
         if ledger.files().len() > 0 {
