@@ -63,6 +63,7 @@ mod scripts;
 mod scrub;
 mod shard_reports;
 mod shards;
+mod short_reads;
 mod sizes;
 mod snapshots;
 mod split;
@@ -82,6 +83,8 @@ pub use event::{Event, Input, OpenedChild};
 pub use polls::is_long_poll;
 pub use reach::Reach;
 pub use replica::APPLY_LONG;
+#[doc(hidden)] // Internal.
+pub use replica::ShortRead;
 pub use replica::busy::{Busy, OVERLOADED, STALLED};
 pub use replica::is_unbounded;
 pub use replica::{

@@ -26,7 +26,7 @@ use crate::machine::{LISTED_SLOTS_MAX, StampedLimits};
 use crate::width::usize_of;
 
 /// Number of arguments up to which the executor runs a program itself; a longer one runs on a reader thread.
-const LIGHT_ARGS_MAX: usize = 64;
+pub(super) const LIGHT_ARGS_MAX: usize = 64;
 /// Size reserved in an entry in addition to one key and one value of the largest size.
 const ENTRY_RESERVE_BYTES: u64 = 4096;
 
@@ -48,6 +48,11 @@ const BOUNDED_BY_ROWS: [&str; 14] = [
     "zrevrange",
     "zrevrangebyscore",
 ];
+
+/// True for a command that the executor may start.
+pub(super) fn is_light(spec: &CommandSpec) -> bool {
+    spec.flags.contains(CommandFlags::FAST) || BOUNDED_BY_ROWS.contains(&spec.name.as_str())
+}
 
 impl Core {
     /// Checks a program, and passes it on to its replica.
@@ -149,12 +154,11 @@ impl Core {
             check_namespace(space, watched.namespace)?;
             check_key(watched.namespace, &watched.key)?;
         }
-        let mut is_light = true;
+        let mut are_light = true;
         let mut args = program.watched.len();
         for command in commands {
             let spec = checks.check_command(command, space, may_write)?;
-            is_light &=
-                spec.flags.contains(CommandFlags::FAST) || BOUNDED_BY_ROWS.contains(&spec.name.as_str());
+            are_light &= is_light(spec);
             args += command.args.len();
             let keys = table::keys(spec, &command.args).map_err(|error| invalid(error.to_string()))?;
             let mut keys = keys.peekable();
@@ -175,7 +179,7 @@ impl Core {
         if !directives.is_empty() {
             check_slot(program.slot)?;
         }
-        Ok(is_light && args <= LIGHT_ARGS_MAX)
+        Ok(are_light && args <= LIGHT_ARGS_MAX)
     }
 
     /// Returns the limit on the size of a program's entry.

@@ -111,19 +111,10 @@ impl Core {
         else {
             return None;
         };
-        self.shard_of(shard, false)?;
-        if !self.shards.get(shard)?.raft.is_leader() || self.outputs.are_full() {
+        if !self.leads_between_turns(time, shard) {
             return None;
         }
         let slot = self.check_key(shard, key).ok()?;
-        if !mutation::active(Fault::ReadWithOldClock) {
-            let (now, wall_ms) = time();
-            // A tick has effects.
-            if self.clocks.is_tick_due(now) {
-                return None;
-            }
-            self.on_time(now, wall_ms);
-        }
         let (clock, asker) = (self.clock(), asker.map(|(origin, id)| (origin, id, self.deadline())));
         let replica = self.shards.replica_mut(shard);
         let start = replica.read_now((namespace, slot, key), clock, asker, &mut self.outputs);
@@ -137,6 +128,25 @@ impl Core {
         }
         self.counters.requests += 1;
         Some(start)
+    }
+
+    /// True if a read of a shard may be tried without a turn. The core then has the present time.
+    #[inline]
+    pub(super) fn leads_between_turns(&mut self, time: impl FnOnce() -> (Nanos, u64), shard: u32) -> bool {
+        let leads =
+            self.shard_of(shard, false).and(self.shards.get(shard)).is_some_and(|it| it.raft.is_leader());
+        if !leads || self.outputs.are_full() {
+            return false;
+        }
+        if !mutation::active(Fault::ReadWithOldClock) {
+            let (now, wall_ms) = time();
+            // A tick has effects.
+            if self.clocks.is_tick_due(now) {
+                return false;
+            }
+            self.on_time(now, wall_ms);
+        }
+        true
     }
 
     /// Returns the shard if it takes such requests: the meta shard has no keys.

@@ -30,6 +30,7 @@ mod quiet;
 mod readiness;
 mod scripts;
 mod scrub;
+mod short_reads;
 mod snapshots;
 mod split;
 mod stuck;

@@ -27,6 +27,7 @@ use net::map::{ClusterMap, NodeInfo, SlotRange};
 use net::protocol::{
     Access, Answer, Expected, Mutation, Op, ReadConsistency, Refusal, Reply, Request, ScanItem,
 };
+use net::resp::Value;
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::Nanos;
@@ -42,8 +43,10 @@ use super::{BatchTime, Driver, Mesh, NodeState};
 use crate::access::Guard;
 use crate::cluster::backup::BackupStatus;
 use crate::cluster::level::Level;
+use crate::cluster::placement::core_of;
 use crate::config::Config;
 pub(crate) use crate::core::OVERLOADED;
+use crate::core::ShortRead;
 use crate::core::{Busy, ConnectionId, CoreStatus, Event, Origin, Reach, ReadStart};
 use crate::store::StoreStats;
 use crate::width::u64_of;
@@ -338,6 +341,11 @@ impl Gateway {
         self.leader_of(shard) == Some(self.driver.config.node.id)
     }
 
+    /// True if this core of the node leads a shard.
+    pub fn leads(&self, shard: u32) -> bool {
+        self.is_local(shard) && core_of(shard, self.driver.mesh.cores()) == self.core()
+    }
+
     /// Returns the status of all cores of the node; that of this core is current.
     pub fn statuses(&self) -> Vec<CoreStatus> {
         self.driver.core.borrow().statuses()
@@ -442,6 +450,18 @@ impl Gateway {
             return ReadStart::NeedsTurn;
         }
         self.driver.start_read(time, self.asker(), shard, namespace, op)
+    }
+
+    /// See [`Core::read_command`](crate::core::Core::read_command).
+    pub fn read_command(&self, time: &BatchTime, shard: u32, read: &ShortRead<'_>) -> Option<Value> {
+        let driver = &self.driver;
+        if self.exceeds_limit(0) || !driver.has_current_users() {
+            return None;
+        }
+        let (reply, bytes) =
+            driver.core.borrow_mut().read_command(|| time.read(&driver.clock), shard, read)?;
+        driver.load.borrow_mut().count_short_read(shard, read, bytes);
+        Some(reply)
     }
 
     /// Returns the call for a read that [`Self::start_read`] has just passed to the disk.

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use bytes::Bytes;
 use net::map::META_SHARD;
 use net::protocol::{Access, Answer, Op, ProgramCommand, Reply};
 
@@ -16,6 +17,7 @@ use super::cpu::Loop;
 use super::hot_keys::{HotKey, Sampler, busiest, per_second};
 use super::mesh::data_bytes;
 use super::store_stats::Size;
+use crate::core::ShortRead;
 use crate::core::{Effect, ShardLoad};
 use crate::lock;
 use crate::machine::directive::Space;
@@ -119,13 +121,24 @@ impl Load {
         self.operations.1 > now + BURST
     }
 
+    /// Returns the counts of a shard that exists, and the sampler.
+    fn of_shard(&mut self, shard: u32) -> (&mut Counts, &mut Sampler) {
+        if self.counts.len() <= usize_of(shard) {
+            self.counts.resize(usize_of(shard) + 1, Counts::default());
+        }
+        (&mut self.counts[usize_of(shard)], &mut self.sampler)
+    }
+
+    /// Counts a command that was answered without a request, and the size of its reply.
+    pub fn count_short_read(&mut self, shard: u32, read: &ShortRead<'_>, bytes: usize) {
+        self.further += u64_of(bytes / OPERATION_BYTES);
+        let (counts, sampler) = self.of_shard(shard);
+        count_command((read.namespace, read.args), read.space, false, shard, counts, sampler);
+    }
+
     /// Counts a request for a shard that exists. Each command of a batch counts as a request.
     pub fn count(&mut self, shard: u32, namespace: u8, op: &Op) {
-        let Load { counts, sampler, .. } = self;
-        if counts.len() <= usize_of(shard) {
-            counts.resize(usize_of(shard) + 1, Counts::default());
-        }
-        let counts = &mut counts[usize_of(shard)];
+        let (counts, sampler) = self.of_shard(shard);
         let mut offer = |key: &[u8]| {
             if sampler.is_due() {
                 sampler.take(shard, Space::Sharded, namespace, std::iter::once(key));
@@ -144,8 +157,8 @@ impl Load {
             Op::Execute { program, consistency: Access::Read(_) } if early::is_in(program) => {}
             Op::Execute { program, consistency } => {
                 let (space, writes) = (Space::of(program), matches!(consistency, Access::Write(_)));
-                for command in &program.commands {
-                    count_command(command, space, writes, shard, counts, sampler);
+                for ProgramCommand { namespace, args } in &program.commands {
+                    count_command((*namespace, args), space, writes, shard, counts, sampler);
                 }
             }
             Op::Scan { .. } | Op::Count { .. } => counts.reads += 1,
@@ -183,7 +196,7 @@ impl Load {
 /// Counts a command of a program. Only a sample is looked up in the table of commands, which would take too long for all. So
 /// in a program that writes, every command but `GET` counts as a write.
 fn count_command(
-    command: &ProgramCommand,
+    (namespace, args): (u8, &[Bytes]),
     space: Space,
     writes: bool,
     shard: u32,
@@ -191,17 +204,17 @@ fn count_command(
     sampler: &mut Sampler,
 ) {
     // The internal commands are not requests of clients.
-    let Some(name) = command.args.first().filter(|name| !name.starts_with(b"RINGKV.")) else { return };
+    let Some(name) = args.first().filter(|name| !name.starts_with(b"RINGKV.")) else { return };
     match writes && !name.eq_ignore_ascii_case(b"get") {
         true => counts.writes += 1,
         false => counts.reads += 1,
     }
     if sampler.is_due()
         && let Some(spec) = table::lookup(name)
-        && let Ok(positions) = spec.keys_at(&command.args)
+        && let Ok(positions) = spec.keys_at(args)
     {
-        let keys: Vec<&[u8]> = positions.filter_map(|at| Some(&command.args.get(at)?[..])).collect();
-        sampler.take(shard, space, command.namespace, keys.into_iter());
+        let keys: Vec<&[u8]> = positions.filter_map(|at| Some(&args.get(at)?[..])).collect();
+        sampler.take(shard, space, namespace, keys.into_iter());
     }
 }
 

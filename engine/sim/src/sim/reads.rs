@@ -1,7 +1,10 @@
-//! Reads that miss the memory, in place of the driver: reads of value files that are in flight for some time, and
-//! reader threads.
+//! Reads, in place of the driver: those that a connection tries before a turn, reads of value files that are in flight for some
+//! time, and reader threads.
 
 use std::sync::Arc;
+
+use net::protocol::{Access, Answer, Op, ReadConsistency, Request};
+use raft::Nanos;
 
 use super::files::Folder;
 use super::oracle::value_files;
@@ -9,7 +12,10 @@ use super::perform::Task;
 use super::plan::MS;
 use super::stalls;
 use super::world::{Happening, Place, World};
-use crate::core::{Event, ReadTask};
+use crate::core::{Core, Event, Origin, ReadStart, ReadTask, ShortRead};
+use crate::machine::Replies;
+use crate::machine::directive::{self, Space};
+use crate::machine::redis::table;
 use crate::store::Lookup;
 use crate::store::values::{Located, ValueRead};
 
@@ -18,6 +24,33 @@ const NO_RING: u64 = 50_000;
 /// Greatest duration of a read, and of a slow one. A slow read outlasts a pass of the collector.
 const READ: u64 = 2 * MS;
 const SLOW_READ: u64 = 500 * MS;
+
+/// Tries a request without a turn. A program of one short read stands for a command on a Redis port.
+pub(super) fn start(core: &mut Core, time: (Nanos, u64), origin: Origin, request: &Request) -> ReadStart {
+    let Op::Execute { program, consistency: Access::Read(ReadConsistency::Linearizable) } = &request.op
+    else {
+        return core.start_read(|| time, (origin, request.id), request.shard, request.namespace, &request.op);
+    };
+    let (space, (directives, commands)) = (Space::of(program), directive::split(program));
+    let is_plain = program.watched.is_empty() && directives.len() == usize::from(space == Space::OneShard);
+    if let [command] = commands
+        && is_plain
+        && let Ok(spec) = table::resolve(&command.args)
+        && ShortRead::is_possible(spec, &command.args)
+        && let read = (ShortRead { space, namespace: command.namespace, spec, args: &command.args })
+        && let Some((reply, _)) = core.read_command(|| time, request.shard, &read)
+    {
+        let replica = core.replicas().find(|it| it.id.shard == request.shard).expect("it has answered");
+        let (index, mut replies) = (replica.raft.applied().0, Replies::default());
+        replies.push(&reply);
+        return ReadStart::Answered(Answer::Executed {
+            index,
+            replies: Some(replies.finish()),
+            freshness: None,
+        });
+    }
+    ReadStart::NeedsTurn
+}
 
 impl World {
     /// Starts a read.

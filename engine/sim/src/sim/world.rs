@@ -467,7 +467,7 @@ impl World {
                 return true;
             }
             let (origin, id) = (*origin, request.id);
-            match core.start_read(|| time, (origin, id), request.shard, request.namespace, &request.op) {
+            match super::reads::start(core, time, origin, request) {
                 ReadStart::Answered(answer) => {
                     effects.push(Effect::Reply { origin, reply: Reply { id, result: Ok(answer) } });
                 }

@@ -65,6 +65,11 @@ impl Outputs {
             Some(Answer::Executed { replies: Some(replies), .. }) => replies.len(),
             _ => 0,
         };
+        self.count_read_bytes(bytes);
+    }
+
+    /// Like [`Self::count_read`], for an answer of this size.
+    pub fn count_read_bytes(&mut self, bytes: usize) {
         self.read_bytes_left = self.read_bytes_left.saturating_sub(u64_of(bytes) + ANSWER_OVERHEAD_BYTES);
     }
 

@@ -11,6 +11,7 @@ use crate::cluster::level;
 use crate::machine::command::{Lengths, StoredKey, StoredKeyBuf};
 use crate::machine::directive::{self, Space};
 use crate::machine::early;
+use crate::machine::redis::table::CommandSpec;
 use crate::machine::{self, Keys, ReadError, Replies, Source, Terms, names};
 use crate::store::{KeyVisitor, Look, Lookup, ReadTier, StorageEngine, version_of};
 
@@ -48,6 +49,16 @@ impl From<ReadError> for ReadHalt {
     fn from(error: ReadError) -> ReadHalt {
         ReadHalt::Failed(error)
     }
+}
+
+/// A command for which [`Self::is_possible`] is true, and its database.
+#[doc(hidden)] // Internal.
+#[derive(Clone, Copy, Debug)]
+pub struct ShortRead<'a> {
+    pub space: Space,
+    pub namespace: u8,
+    pub spec: &'static CommandSpec,
+    pub args: &'a [Bytes],
 }
 
 /// The state to read, and the conditions of the read.
@@ -100,6 +111,14 @@ pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<By
         task.engine.read_consistently(&mut |look| done = Some(run_over(Stored::new(task, look), program)));
     viewed.map_err(|error| ReadHalt::Failed(error.into()))?;
     done.expect("an engine calls back once")
+}
+
+/// Executes a command on a state that does not change meanwhile. Returns `None` if it fails or needs more than memory.
+pub(super) fn run_command(task: &ProgramTask<'_>, read: &ShortRead<'_>) -> Option<Value> {
+    let look = |key: &[u8], tier| task.engine.get(key, tier);
+    let mut keys = Stored { viewed_ms: Some(task.seen_ms), ..Stored::new(task, &look) }.into_keys(read.space);
+    let reply = keys.run(read.namespace, read.args).ok()?;
+    (!matches!(reply, Value::Error(_)) && !keys.has_written()).then_some(reply)
 }
 
 /// `RINGKV.KEYSPACE first last limit`: returns namespace, keys, keys with an expiry and their average time to live, for

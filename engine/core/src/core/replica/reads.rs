@@ -22,13 +22,20 @@ use raft::{Index, Nanos, ReadError, ReadState};
 
 use super::busy::Busy;
 use super::located::Values;
+use super::program::{self, ProgramTask, ShortRead};
 use super::read_task::{End, Finding, Query, ReadDone, ReadRequest, ReadTask, failed, is_string};
 use super::{Clock, ConnectionId, Origin, Output, Outputs, Replica};
 use crate::convert::SPLITTING;
-use crate::machine::ReadValue;
 use crate::machine::command::StoredKeyBuf;
-use crate::store::Lookup;
+use crate::machine::{ReadValue, Replies};
 use crate::store::values::Located;
+use crate::store::{Lookup, ReadTier};
+
+/// Limit on the reply to a [`ShortRead`]. A program counts the memory of a longer one.
+const SHORT_REPLY_BYTES_MAX: usize = 64 << 10;
+/// A command that misses in memory runs again as a program. So while more than one in eight do, few are tried.
+const MISS_POINTS: u8 = 8;
+const MISS_POINTS_MAX: u8 = 32;
 
 /// The result of [`Core::start_read`](crate::core::Core::start_read).
 #[derive(Debug)]
@@ -54,6 +61,8 @@ pub(crate) struct Reads {
     confirmed: VecDeque<(Index, ReadRequest)>,
     /// Total size of all waiting reads.
     bytes: u64,
+    /// Rises when [`Replica::read_command`] gets no reply from a command, and falls by one with each call.
+    miss_points: u8,
 }
 
 impl Replica {
@@ -104,12 +113,9 @@ impl Replica {
         asker: Option<(Origin, RequestId, Nanos)>,
         outputs: &mut Outputs,
     ) -> ReadStart {
-        let Some(index) = self.raft.lease_index(clock.now) else { return ReadStart::NeedsTurn };
-        let is_applied = index <= self.raft.applied() || mutation::active(Fault::ReadBeforeApply);
-        if !is_applied || self.snapshots.is_installing() {
+        if !self.begin_read(clock.now) {
             return ReadStart::NeedsTurn;
         }
-        (self.active_at, self.apply.read_at) = (clock.now, Some(clock.now));
         let (now_ms, seen_ms) = (self.clock.read(clock), self.clock.applied_ms);
         let values = match self.engine.seek(StoredKeyBuf::new(namespace, slot, key).as_bytes()) {
             Ok(Located::InFile(read)) => Values::One(read),
@@ -134,6 +140,51 @@ impl Replica {
         let read = ReadRequest { origin, request, query, slots, stale: false, deadline, as_of_ms: None };
         outputs.push(Output::Read(Box::new(ReadTask { values, ..self.task(read, clock) })));
         ReadStart::Pending
+    }
+
+    /// Like [`Self::read_now`], for a command whose keys are in this shard. Returns its reply, unless that is an error or long, with
+    /// its size. `seed` is for commands that choose at random.
+    pub(crate) fn read_command(
+        &mut self,
+        read: &ShortRead<'_>,
+        clock: Clock,
+        value_bytes_max: usize,
+        seed: u64,
+    ) -> Option<(net::resp::Value, usize)> {
+        let is_tried = self.reads.miss_points <= MISS_POINTS_MAX;
+        self.reads.miss_points = self.reads.miss_points.saturating_sub(1);
+        if !is_tried || !self.begin_read(clock.now) {
+            return None;
+        }
+        let (now_ms, applied_index) = (self.clock.read(clock), self.raft.applied().0);
+        let task = ProgramTask {
+            engine: self.engine.as_ref(),
+            tier: ReadTier::Memory,
+            is_brief: true,
+            located: None,
+            applied_index,
+            now_ms,
+            seen_ms: if mutation::active(Fault::ExpireUnlogged) { now_ms } else { self.clock.applied_ms },
+            ahead_ms: self.clock.ahead_ms,
+            value_bytes_max,
+            seed: applied_index ^ (seed << 16),
+        };
+        let reply = program::run_command(&task, read).map(|reply| (Replies::bytes_of(&reply), reply));
+        let reply = reply.filter(|(bytes, _)| *bytes <= SHORT_REPLY_BYTES_MAX);
+        self.reads.miss_points += if reply.is_none() { MISS_POINTS } else { 0 };
+        reply.map(|(bytes, reply)| (reply, bytes))
+    }
+
+    /// True if the present state is linearizable. The replica then counts as read.
+    #[inline]
+    fn begin_read(&mut self, now: Nanos) -> bool {
+        let Some(index) = self.raft.lease_index(now) else { return false };
+        let is_applied = index <= self.raft.applied() || mutation::active(Fault::ReadBeforeApply);
+        if !is_applied || self.snapshots.is_installing() {
+            return false;
+        }
+        (self.active_at, self.apply.read_at) = (now, Some(now));
+        true
     }
 
     /// Returns the size of the reads that wait for a quorum, for apply or for the next turn.

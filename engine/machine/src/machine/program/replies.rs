@@ -40,6 +40,11 @@ impl Replies {
         encoded.strip_prefix(b"-").is_some_and(|error| error.starts_with(Replies::DISCARDED.as_bytes()))
     }
 
+    /// Returns the encoded size of a reply, or a little more.
+    pub fn bytes_of(reply: &Value) -> usize {
+        encoded_bytes(reply)
+    }
+
     pub fn bytes(&self) -> usize {
         self.encoded.len()
     }

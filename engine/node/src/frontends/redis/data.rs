@@ -104,9 +104,20 @@ impl Session {
             || (self.space == Space::OneShard && reads_all_keys())
     }
 
+    /// Returns how a command is split if its keys have several slots; `None` if it is refused then.
+    pub(super) fn way_to_split(&self, spec: &CommandSpec) -> Option<Split> {
+        splittable(&spec.name).filter(|_| !self.cluster && self.space == Space::Sharded)
+    }
+
+    /// Returns the owner slot of a command's keys, if they all have the same.
+    pub(super) fn only_slot(&self, spec: &CommandSpec, args: &[Bytes]) -> Option<u16> {
+        let mut slots = table::keys(spec, args).ok()?.map(|key| self.owner_slot(key));
+        slots.next().filter(|first| slots.all(|slot| slot == *first))
+    }
+
     /// Returns the step for a command that a shard executes.
     pub(super) fn data(&mut self, spec: &CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
-        if let Some(kind) = splittable(&spec.name).filter(|_| !self.cluster && self.space == Space::Sharded) {
+        if let Some(kind) = self.way_to_split(spec) {
             let slots = slots_of(spec, &args);
             if slots.len() > PIECE_KEYS_MAX || slots.iter().any(|slot| *slot != slots[0]) {
                 return self.split(spec, kind, &args, &slots, node).into();

@@ -18,6 +18,7 @@ use super::{Port, pubsub, slow_log, substitutes};
 use crate::access::{Caller, Denial, Guard, User, audit};
 use crate::cluster::level;
 use crate::config::Address;
+use crate::core::ShortRead;
 use crate::machine::directive::Space;
 use crate::machine::redis::in_known_version;
 pub(super) use crate::machine::redis::integer;
@@ -109,6 +110,8 @@ pub struct Session {
     pub(super) trace: Trace,
     /// True if the connection must be closed after the reply to the last command.
     pub(super) is_ending: bool,
+    /// True if the next command may get a [`Step::Read`], because no other is in progress.
+    pub(super) is_idle: bool,
 }
 
 impl Session {
@@ -145,6 +148,7 @@ impl Session {
             last_command: "NULL",
             trace: Trace::default(),
             is_ending: false,
+            is_idle: false,
         }
     }
 
@@ -296,12 +300,23 @@ impl Session {
             self.trace = self.trace_of(command, args.len(), args);
             return action.into();
         }
+        if self.is_idle && !self.subscriber.is_active() && ShortRead::is_possible(spec, &args) {
+            self.trace = self.trace_of(command, args.len(), args);
+            return Step::Read(spec);
+        }
         let shown = args.iter().take(slow_log::ARGS_MAX).cloned().collect();
         let trace = self.trace_of(command, args.len(), shown);
         // `RESET` replaces the whole session.
         let step = self.run(spec, args, node);
         self.trace = trace;
         step
+    }
+
+    /// Returns the step that replaces a [`Step::Read`] without a reply.
+    pub(super) fn send_read(&mut self, spec: &CommandSpec, node: &dyn Node) -> Step {
+        let shown = self.trace.args.iter().take(slow_log::ARGS_MAX).cloned().collect();
+        let args = std::mem::replace(&mut self.trace.args, shown);
+        self.data(spec, args, node)
     }
 
     /// Returns the trace of a command that is run now.

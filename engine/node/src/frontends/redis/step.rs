@@ -7,11 +7,14 @@ use net::resp::Value;
 use super::action::{Action, Task};
 use super::{pubsub, scripts};
 use crate::blocking;
+use crate::machine::redis::table::CommandSpec;
 
 /// The step for one command.
 #[derive(Debug)]
 pub(crate) enum Step {
     Action(Action),
+    /// A command that may be [read at once](crate::core::ShortRead). The session's trace has all its arguments.
+    Read(&'static CommandSpec),
     /// An action whose reply is changed before it is sent.
     Finished(Action, Finish),
     /// No earlier or later command of the connection may run at the same time.

@@ -3,7 +3,7 @@
 //! **Order.** Replies are sent in the order of the commands. The commands of one shard take effect in their
 //! order (`lanes`). A command with several steps waits for all earlier ones, and all later ones wait for it.
 //!
-//! A `GET` with no earlier command in progress is answered as it is parsed, if its value is in this core's memory.
+//! A short read with no earlier command in progress is answered as it is parsed, if its data are in this core's memory.
 //!
 //! **Limits.** The node starts commands only while the connection has few of them in progress and few unread
 //! replies. Everything that the connection holds counts against the limit of the node
@@ -15,6 +15,7 @@ mod monitor;
 mod pubsub;
 mod queue;
 mod receive;
+mod short_reads;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -337,6 +338,7 @@ impl Connection {
             Ok(Some(args)) => {
                 let own: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
                 let queued = self.session.held_bytes();
+                self.session.is_idle = self.under_way.is_empty();
                 let step = self.session.step(args, &*self.server);
                 if self.server.registry.monitors.is_used() {
                     self.server.registry.monitors.add(&self.session, wall_us());
@@ -385,9 +387,16 @@ impl Connection {
                 if self.under_way.is_empty() && matches!(call.op, Op::Get { .. }) =>
             {
                 match self.lanes.read_or_push(cx, time, call) {
-                    Some(reply) => return self.answer_read(&reply, silent, version),
+                    Some(reply) => return self.answer_read(reply, silent, version),
                     None => (Work::Call, 1),
                 }
+            }
+            Step::Read(spec) => {
+                if let Some(reply) = self.read_now(spec, time) {
+                    return self.answer_read(Answered::Value(reply), silent, version);
+                }
+                let step = self.session.send_read(spec, &*self.server);
+                return self.begin(cx, Decided { step, silent, version, bytes }, time);
             }
             Step::Action(action) => {
                 silent |= matches!(action, Action::Cut);
@@ -463,19 +472,6 @@ impl Connection {
                 (Work::Task(self.task(task)), 0)
             }
         }
-    }
-
-    /// Ends a `GET` that was answered at once.
-    fn answer_read(&mut self, reply: &Answered, silent: bool, version: Version) {
-        if !silent {
-            self.output.append(reply.bytes(), |output| reply.append(version, output));
-        }
-        let is_miss = matches!(reply, Answered::Value(Value::Null));
-        self.server.note_read(
-            std::mem::take(&mut self.session.trace),
-            self.parsed_us.max(self.resumed_us),
-            is_miss,
-        );
     }
 
     /// Queues the calls of a command, and returns their number.

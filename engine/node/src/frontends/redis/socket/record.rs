@@ -3,8 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
-use net::resp::Value;
-
 use super::answers::Answered;
 use super::refusals::{RefusalLog, is_limit};
 use super::{RedisServer, lookups, wall_us};
@@ -39,9 +37,9 @@ pub(super) struct Recorder {
     refusals: RefusalLog,
     /// A second since the start of the process, and the number of commands that were logged in it.
     logged: Cell<(u64, u32)>,
-    /// The successful reads that are not counted yet, each with the time at which it was parsed, and true for a miss. They
+    /// The successful reads that are not counted yet, each with the time at which it was parsed, and its reply. They
     /// share one reading of the clock. The list is empty between two wake-ups.
-    reads: RefCell<Vec<(Trace, u64, bool)>>,
+    reads: RefCell<Vec<(Trace, u64, Answered)>>,
 }
 
 impl Recorder {
@@ -69,8 +67,8 @@ impl RedisServer {
     }
 
     /// Notes a successful read. [`Self::record_reads`] must follow before another task runs.
-    pub(super) fn note_read(&self, trace: Trace, begun_us: u64, is_miss: bool) {
-        self.recorder.reads.borrow_mut().push((trace, begun_us, is_miss));
+    pub(super) fn note_read(&self, trace: Trace, begun_us: u64, reply: Answered) {
+        self.recorder.reads.borrow_mut().push((trace, begun_us, reply));
     }
 
     /// Counts the noted reads, which are those of `session`.
@@ -79,9 +77,9 @@ impl RedisServer {
         if reads.is_empty() {
             return;
         }
-        let (now_us, replies) = (self.now_us(), [Value::Boolean(true), Value::Null].map(Answered::Value));
-        for (trace, begun_us, is_miss) in reads.drain(..) {
-            self.record(&trace, begun_us, now_us, &replies[usize::from(is_miss)], session);
+        let now_us = self.now_us();
+        for (trace, begun_us, reply) in reads.drain(..) {
+            self.record(&trace, begun_us, now_us, &reply, session);
         }
     }
 
@@ -148,6 +146,8 @@ fn failed_part(reply: &Answered) -> Option<&[u8]> {
 
 #[cfg(test)]
 mod tests {
+    use net::resp::Value;
+
     use super::*;
 
     #[test]
