@@ -93,35 +93,35 @@ fn leader_tries_again_if_a_snapshot_fails_at_once() {
 #[test]
 fn snapshot_that_is_damaged_after_its_arrival_is_sent_again() {
     let (mut cluster, mut data) = start(Settings { snapshot: "send_bytes_per_s = 2097152", ..settings(3) });
-    data.put(0..10);
+    // Sessions fill several blocks before the keys, which only the state machine reads. The values slow the transfer down.
+    for _ in 0..500 {
+        data.reconnect(&cluster);
+        data.client.put("session", "1").expect("the cluster takes writes");
+    }
+    data.put(0..400);
     cluster.wait_until_all_caught_up(SOON);
     stop(&mut cluster, 3);
-    // The sessions fill the blocks after the first, which only the state machine reads. The values slow the transfer down.
-    for number in 0..400 {
-        data.reconnect(&cluster);
-        data.put([number]);
-    }
-    let shard = until("a leader", SOON, || data.client.describe_shard(1).map_err(|it| it.to_string()));
-    [1, 2].into_iter().for_each(|node| stop(&mut cluster, node));
-    [1, 2].into_iter().for_each(|node| cluster.node_mut(node).start());
-    until("the log to be compacted", SOON, || {
-        match data.client.compact(1).and_then(|_| data.client.describe_shard(1)) {
-            Ok(now) if now.first_index > shard.first_index + 100 => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    cluster.node_mut(3).wipe();
+    compact(&data, 1);
     cluster.node_mut(3).start();
     let received = |extension| {
         let all = files(cluster.node(3), extension).into_iter();
         Vec::from_iter(all.filter(|(path, _)| path.iter().any(|part| part == "incoming")))
     };
     wait_for("the values, which follow the tables", 1.., || received("val").len() as u64);
-    let (table, _) = received("sst").into_iter().max_by_key(|(_, about)| about.len()).expect("a table");
-    fs::File::options().write(true).open(table).and_then(|it| it.write_all_at(b"damage", 6000)).unwrap();
+    let with_keys = received("sst").into_iter().filter_map(|(table, _)| {
+        let first_key = fs::read(&table).expect("a table").windows(4).position(|it| it == b"key-")?;
+        (first_key > 10_000).then_some((table, first_key / 2))
+    });
+    let (oldest, at) = with_keys.min().expect("a table with sessions");
+    let file = fs::File::options().write(true).open(oldest).expect("a table");
+    file.write_all_at(b"damage", at as u64).expect("written");
     for line in ["a snapshot was damaged after its arrival", "installed a snapshot"] {
         cluster.node(3).wait_to_say(line, 1);
     }
-    is_healed(&mut cluster, &data);
+    cluster.wait_until_caught_up(3, SOON);
+    assert!(cluster.node_mut(3).is_running());
+    data.check();
 }
 
 #[test]
