@@ -28,7 +28,8 @@ impl Cursors {
         let stream = replica.log().stream();
         let now = Cursors {
             purged: log.first_index(stream) - 1,
-            durable: replica.engine.applied_durable().map_or(u64::MAX, |applied| applied.index),
+            // The driver has destroyed a damaged copy, and its core is about to hear of that.
+            durable: replica.engine.applied_durable().map_or(self.durable, |applied| applied.index),
             applied: replica.raft.applied().0,
             committed: replica.raft.committed().0,
             flushed: replica.raft.flushed().0,
