@@ -14,7 +14,7 @@ use super::computed::Computed;
 use super::exactly_once::ExactlyOnce;
 use super::key_changes::has_expired_field;
 use super::unique_versions::{UniqueVersions, Writer};
-use super::writes::{Write, Writes, record_of};
+use super::writes::{Write, Writes, record_of, stage};
 use super::{Records, Shared, Verdict, violated};
 use crate::core::machine_entry;
 use crate::machine::command::{Expected, Op, Record, decode_collect};
@@ -63,6 +63,8 @@ struct Past {
     values: HashMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     exactly_once: ExactlyOnce,
     versions: UniqueVersions,
+    /// The payload of the latest script that came in parts.
+    staged: Vec<u8>,
 }
 
 impl Reference {
@@ -112,6 +114,7 @@ impl Reference {
         let entry = machine_entry(entry.clone(), true);
         let payload = entry.payload.clone();
         let writes = Writes::of(&payload);
+        stage(&mut self.past.staged, &payload);
         if self.gives_up(&entry, &writes) {
             return Ok(());
         }
@@ -167,7 +170,9 @@ impl Reference {
             if let (Some(session), Some(replies)) = (write.session, replies) {
                 let (stamp, outcome) = ((session.client, session.sequence), outcome.clone());
                 let clock_ms = self.machine.clock_ms();
-                let times = writes.script_times().unwrap_or((clock_ms, self.machine.times().ahead_ms));
+                let times = writes
+                    .script_times(&self.past.staged)
+                    .unwrap_or((clock_ms, self.machine.times().ahead_ms));
                 shared.executions.push(Execution { stamp, index, clock_ms, times, replies, outcome });
             }
         }

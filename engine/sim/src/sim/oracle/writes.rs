@@ -60,8 +60,12 @@ impl<'a> Writes<'a> {
     }
 
     /// Returns the time at which the leader ran the script and its lead over the wall clocks, if the entry has the writes of one.
-    pub fn script_times(&self) -> Option<(u64, i64)> {
+    /// The last entry of a script in parts has only their length, and its times are among the `staged` parts.
+    pub fn script_times(&self, staged: &[u8]) -> Option<(u64, i64)> {
         let (_, args) = self.program?.commands().find(|(_, args)| args[0] == directive::SCRIPTED)?;
+        if args.len() == 2 {
+            return Writes::of(staged).script_times(&[]);
+        }
         Some((u64::from_le_bytes(*args[1].first_chunk()?), i64::from_le_bytes(*args[1].last_chunk()?)))
     }
 }
@@ -70,6 +74,16 @@ impl Write<'_> {
     /// Returns the stored keys of the mutations.
     pub fn keys(&self) -> Vec<Bytes> {
         self.ops.iter().map(|op| Bytes::copy_from_slice(op.key().as_bytes())).collect()
+    }
+}
+
+/// Adds the bytes of an entry to `staged` if the entry is a part of a script.
+pub fn stage(staged: &mut Vec<u8>, payload: &[u8]) {
+    if payload.starts_with(command::DISCARD_PARTS) {
+        staged.clear();
+    }
+    if payload.first() == command::DISCARD_PARTS.first() {
+        staged.extend(payload.iter().skip(command::DISCARD_PARTS.len()));
     }
 }
 
