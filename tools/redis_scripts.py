@@ -196,20 +196,16 @@ def patterns(pair, report):
 
 
 def limits(pair, report):
-    """Values of the maximum length, and longer ones."""
-    reference, subject = (side[0] for side in pair.sides)
-    option = b"proto-max-bulk-len"
-    (_, usual), (_, limit) = (side.call(b"CONFIG", b"GET", option).value[1] for side in (reference, subject))
-    reference.call(b"CONFIG", b"SET", option, limit)
-    most = int(limit)
-    done = compare(pair, report, "the greatest length", words(
+    """Strings that are stored in pages: up to the limit on values, beyond it, and up to that of Redis."""
+    _, subject = (side[0] for side in pair.sides)
+    most = int(subject.call(b"CONFIG", b"GET", b"proto-max-bulk-len").value[1][1])
+    return compare(pair, report, "the greatest length", words(
         f"SETRANGE {{a}}a {most - 1} x", f"SETRANGE {{a}}a {most} x", f"SETRANGE {{a}}a {most - 1} xy",
         "SETRANGE {a}a 9223372036854775807 x", "APPEND {a}a x", "STRLEN {a}a", f"SETBIT {{a}}b {most * 8 - 1} 1",
         f"SETBIT {{a}}b {most * 8} 1", f"GETBIT {{a}}b {most * 8}", "BITCOUNT {a}b", "BITPOS {a}b 1",
         "BITOP NOT {a}c {a}b", "BITPOS {a}c 0", "BITPOS {a}c 0 0 -2", "BITOP XOR {a}d {a}a {a}b {a}c", "BITCOUNT {a}d",
-        "LCS {a}a {a}b", f"GETRANGE {{a}}d {most - 2} -1"))
-    reference.call(b"CONFIG", b"SET", option, usual)
-    return done
+        "LCS {a}a {a}b", f"GETRANGE {{a}}d {most - 2} -1", "SETBIT {a}b 4294967296 1", "SETRANGE {a}a 536870912 x",
+        "BITFIELD {a}d INCRBY i13 100000 -9 GET u8 100004", "TYPE {a}d", "OBJECT ENCODING {a}d", "GET {a}a"))
 
 
 def command_info(pair, report):

@@ -337,17 +337,24 @@ fn a_snapshot_of_redis_is_imported_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_long_field_with_the_longest_value_is_imported_and_loaded() {
+fn a_long_field_with_the_longest_value_and_a_longer_bitmap_are_imported_and_loaded() {
     let folder = folder();
     let (redis, snapshot) = (RedisServer::start(folder.path()), folder.path().join("dump.rdb"));
     let (field, value) = ("f".repeat(2 << 10), "v".repeat(600 << 10));
-    run(&mut connect(redis.1, 0), [format!("HSET k {field} {value}"), "SAVE".to_owned()]);
+    run(
+        &mut connect(redis.1, 0),
+        [&format!("HSET k {field} {value}"), "SETBIT b 77 1", "SETBIT b 99999999 1", "SAVE"],
+    );
     let (cluster, dump) = (start(1, 600 << 10), folder.path().join("all.dump"));
     let mut target = connect(cluster.node(1).resp_one_shard, 0);
     ringkv(&cluster, 0, &["load", "--rdb", text(&snapshot)]);
     ringkv(&cluster, 0, &["dump", text(&dump), "--all"]);
-    assert_eq!(target.ask("DEL k"), Value::Integer(1));
+    assert_eq!(target.ask("DEL k b"), Value::Integer(2));
     ringkv(&cluster, 0, &["load", text(&dump)]);
+    assert_eq!(
+        run(&mut target, ["BITPOS b 1", "BITPOS b 1 10", "BITCOUNT b"]),
+        [77, 99_999_999, 2].map(Value::Integer)
+    );
     assert_eq!(target.ask(&format!("HSTRLEN k {field}")), Value::Integer(600 << 10));
 }
 

@@ -64,24 +64,31 @@ fn a_limit_discards_a_transaction_and_shows_in_the_log_and_the_metrics() {
         Some(Value::Error(text)) => text,
         other => panic!("{commands:?}: {other:?}"),
     };
-    let error =
-        error_of(&["SADD {t}set x", "MULTI", "SELECT 1", "INCR {t}n", "SETRANGE {t}s 9000000 x", "EXEC"]);
-    assert!(error.starts_with("EXECABORT") && error.contains("'setrange': string exceeds"), "{error}");
+    let error = error_of(&[
+        "SADD {t}set x",
+        "MULTI",
+        "SELECT 1",
+        "INCR {t}n",
+        "SETRANGE {t}s 9000 x",
+        "LCS {t}s {t}s",
+        "EXEC",
+    ]);
+    assert!(error.starts_with("EXECABORT") && error.contains("'lcs': Insufficient memory"), "{error}");
     assert!(error_of(&["SRANDMEMBER {t}set -1000000000"]).contains("bytes of memory"));
     let reports = [&["MULTI", "INCR {t}n"][..], &["INFO server"; 200], &["EXEC"]].concat();
     assert!(error_of(&reports).starts_with("EXECABORT"));
     assert!(error_of(&["EVAL return(string.rep('x',2^29)) 0"]).contains("memory limit"));
     // The commands of a pipeline share a program, but not their fate.
-    let replies = client.ask_all(&["INCR {t}n", "INCR {t}n", "SETRANGE {t}s 9000000 x", "INCR {t}n"]);
+    let replies = client.ask_all(&["INCR {t}n", "SETRANGE {t}s 9000 x", "LCS {t}s {t}s", "INCR {t}n"]);
     assert!(
-        matches!(&replies[2], Value::Error(text) if text.starts_with("ERR string exceeds")),
+        matches!(&replies[2], Value::Error(text) if text.starts_with("ERR Insufficient memory")),
         "{replies:?}"
     );
-    assert_eq!(replies[3], Value::Integer(3));
+    assert_eq!(replies[3], Value::Integer(2));
     let series = |operation| format!(r#"{{protocol="redis",operation="{operation}",reason="limit"}}"#);
     let count = |operation| node.metric(&format!("ringkv_request_errors_total{}", series(operation)));
-    assert_eq!([count("write").expect("a series"), count("read").expect("a series")], [4, 1]);
-    until("the warning", SOON, || match node.says("'setrange': string exceeds") {
+    assert_eq!([count("write").expect("a series"), count("read").expect("a series")], [3, 2]);
+    until("the warning", SOON, || match node.says("'lcs': Insufficient memory") {
         1 => Ok(()),
         lines => Err(format!("{lines} lines")),
     });

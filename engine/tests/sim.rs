@@ -221,6 +221,14 @@ fn the_checkers_of_repairs_can_fail() {
 
 #[cfg(feature = "mutations")]
 #[test]
+fn the_checkers_of_shared_commits_and_trials_can_fail() {
+    use raft::mutation::AddedMutation::{HalfUndoneTransaction, TrialHidesWrite};
+    must_find(HalfUndoneTransaction, 1..=200, "a pipeline takes effect in its order");
+    must_find(TrialHidesWrite, 1..=200, "a read sees one moment of its duration");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
 fn the_checkers_of_last_copies_can_fail() {
     use raft::mutation::AddedMutation::{AwaitLostValue, RemoveUnverified};
     let rotting =
@@ -252,7 +260,11 @@ fn split_at_a_large_slot_is_found() {
 #[test]
 fn the_checkers_of_cold_reads_can_fail() {
     use raft::mutation::AddedMutation::{RerunIgnoresTrim, UnreadKeyIsMissing};
-    must_find(RerunIgnoresTrim, Feature::Stalls.seeds(1).take(30), "a read that waits sees no trimmed state");
+    must_find(
+        RerunIgnoresTrim,
+        Feature::Stalls.seeds(1).take(300),
+        "a read that waits sees no trimmed state",
+    );
     must_find(UnreadKeyIsMissing, 1..=60, "stale reads show a prefix");
 }
 

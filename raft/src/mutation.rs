@@ -306,6 +306,10 @@ pub enum AddedMutation {
     InitialListsFirst,
     /// Listings: a shard answers for the slots after its own, as before its split.
     ParentListsChildKeys,
+    /// Pipelines: a transaction that meets a limit keeps the effects of its earlier commands.
+    HalfUndoneTransaction,
+    /// Pipelines: a read that tries a command returns its reply, although the command would write.
+    TrialHidesWrite,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -388,6 +392,8 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("child-overtakes-parent", AddedMutation::ChildOvertakesParent),
     ("initial-lists-first", AddedMutation::InitialListsFirst),
     ("parent-lists-child-keys", AddedMutation::ParentListsChildKeys),
+    ("half-undone-transaction", AddedMutation::HalfUndoneTransaction),
+    ("trial-hides-write", AddedMutation::TrialHidesWrite),
 ];
 
 impl AddedMutation {

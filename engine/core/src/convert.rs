@@ -304,6 +304,12 @@ pub const DAMAGED: &str = "the data is damaged on this replica";
 /// Refusal for a program with keys in several shards. A split may have separated them after it was sent.
 pub const SEVERAL_SHARDS: &str = "the keys are in different shards, perhaps because of a split";
 
+/// The refusal of a get for a string that Redis commands have made longer than a value may be. Clients treat it
+/// like that for a collection.
+#[doc(hidden)] // Internal.
+pub const LONG_STRING: &str =
+    "WRONGTYPE the string has grown beyond limits.value_bytes_max; read it with GETRANGE on a Redis port";
+
 /// Returns the refusal for a key that holds a collection instead of a string. The Redis port passes its text on.
 pub(crate) fn wrong_type() -> Refusal {
     Refusal::Conflict { why: WRONG_TYPE.to_owned() }

@@ -43,6 +43,8 @@ pub mod names;
 mod outcome;
 mod overlay;
 mod payload;
+pub mod pipeline;
+pub mod polls;
 mod program;
 mod read;
 mod removals;
@@ -55,6 +57,7 @@ pub mod survey;
 mod sweep;
 mod topology;
 mod unreadable;
+pub mod whole;
 
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
 //! BITFIELD: integers of any width from 1 to 64 bits, anywhere in a value.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use resp::Value;
 
@@ -7,6 +9,7 @@ use crate::Event;
 use crate::arguments::{Halt, complaint, integer, integer_argument, is_word, syntax, word};
 use crate::bits::{bit_offset, put_edited, writable};
 use crate::execute::{Context, Outcome, commands};
+use crate::paged::{Paged, Text};
 
 commands! {
     "bitfield" | "bitfield_ro" => bitfield,
@@ -28,6 +31,7 @@ struct Field {
     offset: usize,
 }
 
+#[derive(Clone, Copy)]
 enum Operation {
     Get(Field),
     Set(Field, i64, Overflow),
@@ -45,18 +49,20 @@ fn bitfield(context: &mut Context<'_>) -> Outcome {
     });
     let key = &context.args[1];
     let Some(last_bit) = written.max() else {
-        let data = context.get(key)?.unwrap_or_default().data;
-        let values = operations.iter().map(|operation| match operation {
-            Operation::Get(field) | Operation::Set(field, ..) | Operation::Increment(field, ..) => {
-                Value::Integer(field.get(&data))
-            }
-        });
-        return Ok(Value::Array(values.collect()));
+        let mut text = Text::open(context, key)?;
+        let get = |mut operation: Operation| {
+            let data = text.read(context, operation.field().narrow())?;
+            Ok(Value::Integer(operation.field().get(&data)))
+        };
+        return operations.into_iter().map(get).collect::<Result<_, _>>().map(Value::Array);
     };
     if context.spec.name == "bitfield_ro" {
         return Err(complaint("ERR BITFIELD_RO only supports the GET subcommand"));
     }
-    let entry = context.get(key)?;
+    let entry = context.get_text(key)?;
+    if let Some(paged) = Paged::to_edit(context, entry.as_ref(), last_bit / 8 + 1)? {
+        return edit_pages(context, paged, operations);
+    }
     context.check_length(last_bit / 8 + 1)?;
     let mut data = writable(entry.as_ref(), last_bit);
     let grows = entry.as_ref().is_none_or(|entry| entry.data.len() < data.len());
@@ -74,7 +80,27 @@ fn bitfield(context: &mut Context<'_>) -> Outcome {
     Ok(Value::Array(values))
 }
 
-fn parse(context: &Context<'_>) -> Result<Vec<Operation>, Halt> {
+fn edit_pages(context: &mut Context<'_>, mut paged: Paged, operations: Vec<Operation>) -> Outcome {
+    let (key, grows, mut is_reported) = (&context.args[1], paged.is_changed, false);
+    let mut values = Vec::with_capacity(operations.len());
+    for mut operation in operations {
+        let range = operation.field().narrow();
+        let mut data = paged.read(context, range.clone())?;
+        let (reply, is_changed) = operation.run(&mut data);
+        if is_changed == Some(true) {
+            paged.write(context, range.start, &data)?;
+        }
+        is_reported |= is_changed.is_some_and(|is_changed| is_changed || grows);
+        values.push(reply);
+    }
+    paged.save(context, key)?;
+    if is_reported {
+        context.notify(key, Event::Setbit);
+    }
+    Ok(Value::Array(values))
+}
+
+fn parse(context: &mut Context<'_>) -> Result<Vec<Operation>, Halt> {
     let mut operations = Vec::new();
     let mut overflow = Overflow::Wrap;
     let mut rest = &context.args[2..];
@@ -110,7 +136,7 @@ fn overflow_kind(kind: &Bytes) -> Result<Overflow, Halt> {
 }
 
 impl Field {
-    fn parse(context: &Context<'_>, kind: &[u8], offset: &[u8]) -> Result<Field, Halt> {
+    fn parse(context: &mut Context<'_>, kind: &[u8], offset: &[u8]) -> Result<Field, Halt> {
         let invalid = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
         let (signed, bits) = match word(kind) {
             [b'i', bits @ ..] => (true, bits),
@@ -123,6 +149,13 @@ impl Field {
             _ => return Err(complaint(invalid)),
         };
         Ok(Field { signed, bits, offset: bit_offset(context, offset, Some(bits))? })
+    }
+
+    /// Returns the bytes that hold the field, and makes its offset count from the first of them.
+    fn narrow(&mut self) -> Range<usize> {
+        let bytes = self.offset / 8..(self.offset + self.bits as usize).div_ceil(8);
+        self.offset %= 8;
+        bytes
     }
 
     /// Reads the number in the field. Bits after the end of the value are zero.
@@ -198,6 +231,11 @@ impl Field {
 }
 
 impl Operation {
+    fn field(&mut self) -> &mut Field {
+        let (Operation::Get(field) | Operation::Set(field, ..) | Operation::Increment(field, ..)) = self;
+        field
+    }
+
     /// Returns the reply and, if the operation has written its field, whether that has changed.
     fn run(&self, data: &mut [u8]) -> (Value, Option<bool>) {
         let (field, written, answered) = match *self {

@@ -1,11 +1,14 @@
 //! Values as arrays of bits. Bit 0 is the highest bit of the first byte.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use resp::Value;
 
 use crate::arguments::{Halt, complaint, count, integer, integer_argument, is_word, syntax, too_long};
 use crate::execute::{Context, Outcome, commands};
 use crate::keyspace::{ENCODING_RAW, Entry};
+use crate::paged::{self, Paged, Sparse, Text};
 use crate::strings::clamp;
 
 commands! {
@@ -16,9 +19,13 @@ commands! {
     "bitop" => bitop,
 }
 
-/// Parses the position of a bit, which must lie within the size limit for values. With `field_bits`, `#n` is
+/// Parses the position of a bit, which must lie within the size limit for strings. With `field_bits`, `#n` is
 /// the position of the n-th field of that width.
-pub(crate) fn bit_offset(context: &Context<'_>, text: &[u8], field_bits: Option<u32>) -> Result<usize, Halt> {
+pub(crate) fn bit_offset(
+    context: &mut Context<'_>,
+    text: &[u8],
+    field_bits: Option<u32>,
+) -> Result<usize, Halt> {
     const OUT_OF_RANGE: &str = "ERR bit offset is not an integer or out of range";
     let (text, times) = match (text, field_bits) {
         ([b'#', rest @ ..], Some(bits)) => (rest, i64::from(bits)),
@@ -28,6 +35,7 @@ pub(crate) fn bit_offset(context: &Context<'_>, text: &[u8], field_bits: Option<
         integer(text).map(|offset| offset.wrapping_mul(times)).and_then(|at| usize::try_from(at).ok());
     match offset.ok_or(complaint(OUT_OF_RANGE))? {
         offset if offset / 8 < context.keyspace.value_bytes_max() => Ok(offset),
+        offset if offset / 8 < paged::LENGTH_MAX && paged::is_possible(context) => Ok(offset),
         offset => Err(too_long(offset / 8 + 1, OUT_OF_RANGE)),
     }
 }
@@ -49,16 +57,20 @@ fn setbit(context: &mut Context<'_>) -> Outcome {
         Some(bit @ (0 | 1)) => bit == 1,
         _ => return Err(complaint("ERR bit is not an integer or out of range")),
     };
-    let entry = context.get(key)?;
-    let mut data = writable(entry.as_ref(), offset);
-    let mask = 0x80 >> (offset % 8);
-    let former = data[offset / 8] & mask != 0;
-    if on {
-        data[offset / 8] |= mask;
+    let (entry, at) = (context.get_text(key)?, offset / 8);
+    let (mask, mut former) = (0x80 >> (offset % 8), false);
+    let mut set = |byte: &mut u8| {
+        former = *byte & mask != 0;
+        *byte = if on { *byte | mask } else { *byte & !mask };
+    };
+    if let Some(mut paged) = Paged::to_edit(context, entry.as_ref(), at + 1)? {
+        paged.edit(context, at..at + 1, |_, bytes| set(&mut bytes[0]))?;
+        paged.save(context, key)?;
     } else {
-        data[offset / 8] &= !mask;
+        let mut data = writable(entry.as_ref(), offset);
+        set(&mut data[at]);
+        put_edited(context, key, entry, data)?;
     }
-    put_edited(context, key, entry, data)?;
     Ok(Value::Integer(former.into()))
 }
 
@@ -82,8 +94,8 @@ pub(crate) fn put_edited(
 
 fn getbit(context: &mut Context<'_>) -> Outcome {
     let offset = bit_offset(context, &context.args[2], None)?;
-    let data = context.get(&context.args[1])?.unwrap_or_default().data;
-    let byte = data.get(offset / 8).copied().unwrap_or(0);
+    let data = Text::open(context, &context.args[1])?.read(context, offset / 8..offset / 8 + 1)?;
+    let byte = data.first().copied().unwrap_or(0);
     Ok(Value::Integer((byte & (0x80 >> (offset % 8)) != 0).into()))
 }
 
@@ -96,30 +108,38 @@ fn counts_bits(unit: &[u8]) -> Result<bool, Halt> {
 }
 
 fn bitcount(context: &mut Context<'_>) -> Outcome {
-    let Some(Entry { data, .. }) = context.get_to_work_through(&context.args[1])? else {
+    let Some(mut text) = Text::to_work_through(context, &context.args[1])? else {
         return Ok(Value::Integer(0));
     };
     let (start, end, unit) = match &context.args[2..] {
-        [] => return Ok(count(ones(&data))),
-        [start, end] => (start, end, None),
-        [start, end, unit] => (start, end, Some(unit)),
+        [] => (0, -1, None),
+        [start, end] => (integer_argument(start)?, integer_argument(end)?, None),
+        [start, end, unit] => (integer_argument(start)?, integer_argument(end)?, Some(unit)),
         _ => return Err(syntax()),
     };
-    let (start, end) = (integer_argument(start)?, integer_argument(end)?);
     if start < 0 && end < 0 && start > end {
         return Ok(Value::Integer(0));
     }
     let by_bit = unit.map_or(Ok(false), |unit| counts_bits(unit))?;
-    let length = if by_bit { data.len() * 8 } else { data.len() };
-    let Some((first, last)) = clamp(start, end, length) else {
+    let Some((first, last)) = bits_between(start, end, text.len(), by_bit) else {
         return Ok(Value::Integer(0));
     };
-    if !by_bit {
-        return Ok(count(ones(&data[first..=last])));
+    let mut sum = 0;
+    text.each(context, first / 8..last / 8 + 1, &mut |offset, part| {
+        let before = if offset == first / 8 { part[0] & !(0xff >> (first % 8)) } else { 0 };
+        let after = part.get(last / 8 - offset).map_or(0, |byte| byte & !head_mask(last));
+        sum += ones(part) - ones(&[before, after]);
+        ControlFlow::Continue(())
+    })?;
+    Ok(count(sum))
+}
+
+/// Returns the first and the last bit of a range in a string of this length; `None` if the range is empty.
+fn bits_between(start: i64, end: i64, length: usize, by_bit: bool) -> Option<(usize, usize)> {
+    match by_bit {
+        true => clamp(start, end, length * 8),
+        false => clamp(start, end, length).map(|(first, last)| (first * 8, last * 8 + 7)),
     }
-    let before = (data[first / 8] & !(0xff >> (first % 8))).count_ones();
-    let after = (data[last / 8] & !head_mask(last)).count_ones();
-    Ok(count(ones(&data[first / 8..=last / 8]) - before as usize - after as usize))
 }
 
 /// Returns a mask for the bits of a byte up to and including this position.
@@ -138,7 +158,7 @@ fn bitpos(context: &mut Context<'_>) -> Outcome {
         bit @ (0 | 1) => bit == 1,
         _ => return Err(complaint("ERR The bit argument must be 1 or 0.")),
     };
-    let Some(Entry { data, .. }) = context.get_to_work_through(&context.args[1])? else {
+    let Some(mut text) = Text::to_work_through(context, &context.args[1])? else {
         return Ok(Value::Integer(if one { -1 } else { 0 }));
     };
     let (start, end, unit) = match &context.args[3..] {
@@ -151,15 +171,24 @@ fn bitpos(context: &mut Context<'_>) -> Outcome {
     let by_bit = unit.map_or(Ok(false), |unit| counts_bits(unit))?;
     let end_given = end.is_some();
     let end = end.map_or(Ok(-1), |end| integer_argument(end))?;
-    let length = if by_bit { data.len() * 8 } else { data.len() };
-    let Some((first, last)) = clamp(start, end, length) else {
+    let Some((mut first, last)) = bits_between(start, end, text.len(), by_bit) else {
         return Ok(Value::Integer(-1));
     };
-    let (first, last) = if by_bit { (first, last) } else { (first * 8, last * 8 + 7) };
-    Ok(match position(&data, one, first, last) {
+    let mut found = None;
+    text.each(context, first / 8..last / 8 + 1, &mut |offset, part| {
+        let (start, end) = (offset * 8, (offset + part.len()) * 8);
+        // The bits before a stored part are zero.
+        if one || start <= first {
+            found =
+                position(part, one, first.max(start) - start, last.min(end - 1) - start).map(|at| start + at);
+            first = end;
+        }
+        if found.is_none() && first == end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    Ok(match found.or((!one && first <= last).then_some(first)) {
         Some(position) => count(position),
         // A value is followed by zeros, unless the client gave an end position.
-        None if !one && !end_given => count(data.len() * 8),
+        None if !one && !end_given => count(text.len() * 8),
         None => Value::Integer(-1),
     })
 }
@@ -196,7 +225,11 @@ fn bitop(context: &mut Context<'_>) -> Outcome {
     }
     let mut result: Vec<u8> = Vec::new();
     for (at, key) in context.args[3..].iter().enumerate() {
-        let data = context.get_to_work_through(key)?.unwrap_or_default().data;
+        let data = match Text::to_work_through(context, key)? {
+            Some(Text::Paged(_)) => return sparse_bitop(context, name),
+            Some(Text::Whole(data)) => data,
+            None => Bytes::new(),
+        };
         match name {
             b"not" => result.extend(data.iter().map(|byte| !byte)),
             _ if at == 0 => result.extend_from_slice(&data),
@@ -215,6 +248,26 @@ fn bitop(context: &mut Context<'_>) -> Outcome {
         context.put(destination, Entry { data, flags: ENCODING_RAW, ..Entry::default() })?;
     }
     Ok(count(length))
+}
+
+/// BITOP with a paged source.
+fn sparse_bitop(context: &mut Context<'_>, name: &[u8]) -> Outcome {
+    let mut result = Sparse::default();
+    for (at, key) in context.args[3..].iter().enumerate() {
+        let mut text = Text::to_work_through(context, key)?.unwrap_or(Text::Whole(Bytes::new()));
+        let source = Sparse::of(context, &mut text)?;
+        match name {
+            _ if at == 0 => result = source,
+            b"and" => result.combine(source, |byte, other| byte & other),
+            b"or" => result.combine(source, |byte, other| byte | other),
+            _ => result.combine(source, |byte, other| byte ^ other),
+        }
+    }
+    if name == b"not" {
+        result.invert(context)?;
+    }
+    let length = result.len;
+    result.save(context, &context.args[2]).map(|()| count(length))
 }
 
 /// Missing bytes of the shorter value count as zeros; the result is as long as the longer value.

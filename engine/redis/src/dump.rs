@@ -26,7 +26,7 @@ commands! {
 }
 
 fn dump(context: &mut Context<'_>) -> Outcome {
-    let Some(entry) = context.get_any(&context.args[1])? else { return Ok(Value::Null) };
+    let Some(entry) = context.get_whole(&context.args[1])? else { return Ok(Value::Null) };
     context.work(entry.data.len())?;
     if entry.kind() == Kind::String {
         context.hold(2 * entry.data.len())?;

@@ -72,7 +72,31 @@ impl<'a> Context<'a> {
 
     /// Returns a string. A key of another type is the client's mistake.
     pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt> {
-        self.get_of_kind(key, Kind::String)
+        let found = self.get_text(key)?;
+        self.whole(found)
+    }
+
+    /// Like [`Self::get`], but returns only the head of a paged string.
+    pub(crate) fn get_text(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt> {
+        match self.get_any(key)? {
+            Some(entry) if entry.kind().shown() != Kind::String => Err(complaint(WRONG_TYPE)),
+            found => Ok(found),
+        }
+    }
+
+    /// Like [`Self::get_any`], but assembles a paged string.
+    pub(crate) fn get_whole(&mut self, key: &[u8]) -> Result<Option<Entry>, Halt> {
+        let found = self.get_any(key)?;
+        self.whole(found)
+    }
+
+    /// Assembles a paged string, and returns any other value as it is.
+    #[inline]
+    pub(crate) fn whole(&mut self, found: Option<Entry>) -> Result<Option<Entry>, Halt> {
+        match found {
+            Some(head) if head.kind() == Kind::Paged => crate::paged::whole(self, &head).map(Some),
+            found => Ok(found),
+        }
     }
 
     /// Returns a value of this type. A key of another type is the client's mistake.

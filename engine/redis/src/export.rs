@@ -12,6 +12,7 @@ use crate::execute::{Context, Outcome, commands};
 use crate::hash::times;
 use crate::head::Collection;
 use crate::held::{ALLOCATION, VALUE};
+use crate::paged::Paged;
 use crate::tree::Element;
 use crate::{Kind, rdb, stream, zset};
 
@@ -35,6 +36,11 @@ fn export(context: &mut Context<'_>) -> Outcome {
     let (next, commands) = match collection.kind {
         Kind::SortedSet => zset::export(context, key, &mut collection, cursor)?,
         Kind::Stream => stream::export(context, key, &mut collection, cursor)?,
+        Kind::Paged => {
+            let offset = usize::try_from(Scan::cursor(cursor)?).unwrap_or(usize::MAX);
+            let (next, commands) = Paged::decode(context, &entry)?.export(context, key, offset)?;
+            (next.to_string().into(), commands)
+        }
         kind => {
             let (next, elements) = piece(context, &mut collection, Scan::cursor(cursor)?)?;
             let args = match collection.has_times() {

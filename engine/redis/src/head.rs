@@ -115,6 +115,11 @@ pub(crate) struct Collection {
     pub(crate) is_reaped: bool,
 }
 
+/// True for a stream, and for a string, whose zeros have no pages.
+fn may_be_empty(kind: Kind) -> bool {
+    matches!(kind, Kind::Stream | Kind::Paged)
+}
+
 fn shapes(kind: Kind) -> &'static [Shape] {
     match kind {
         Kind::SortedSet => &[Shape::Ordered, Shape::Hashed],
@@ -160,7 +165,7 @@ impl Collection {
         let (is_large, body) = parse_prefix(&mut bytes)?;
         let body = body.map_or_else(Body::default, |(id, last_row)| Body::stored(id, last_row));
         let Bundle { trees, extra } = Bundle::parse(bytes)?;
-        let is_valid = trees.len() >= shapes(kind).len() && (kind == Kind::Stream || !trees[0].is_empty());
+        let is_valid = trees.len() >= shapes(kind).len() && (may_be_empty(kind) || !trees[0].is_empty());
         let has_its_trees = kind != Kind::Hash || trees.len() == 1 || trees.len() == times::TREES;
         let expiry_ms = key_expiry(entry);
         (is_valid && has_its_trees).then_some(Collection {
@@ -188,7 +193,7 @@ impl Collection {
         self.trees[0].len()
     }
 
-    /// Writes the changed rows and the head. Only a stream can be empty: the key of any other type is removed.
+    /// Writes the changed rows and the head. The key of an empty collection is removed, unless it [`may_be_empty`].
     pub(crate) fn save(self, context: &mut Context<'_>, key: &[u8]) -> Result<(), Halt> {
         let event = context.event;
         self.save_with(context, key, event.as_slice())
@@ -206,7 +211,7 @@ impl Collection {
         key: &[u8],
         events: &[Event],
     ) -> Result<(), Halt> {
-        let is_empty = self.len() == 0 && self.kind != Kind::Stream;
+        let is_empty = self.len() == 0 && !may_be_empty(self.kind);
         let remains = !is_empty && (!self.has_times() || times::summarize(context, &mut self)?);
         let is_reaped = self.is_reaped;
         if remains {

@@ -23,7 +23,7 @@ commands! {
     "object|help" => help,
     "memory|usage" => memory_usage,
     "memory|help" => help_with_memory,
-    "ringkv.batch" => batch,
+    "ringkv.batch" | "ringkv.multi" => batch,
     "ringkv.version" | "ringkv.watch" => version,
 }
 
@@ -202,6 +202,7 @@ fn inspect(context: &mut Context<'_>, key: &[u8]) -> Result<Option<(usize, Entry
 fn encoding(context: &mut Context<'_>, bytes: usize, entry: &Entry) -> Result<&'static str, Halt> {
     let (small, large) = match entry.kind() {
         Kind::String => return Ok(string_encoding(bytes, entry)),
+        Kind::Paged => return Ok("raw"),
         Kind::List => return Ok("quicklist"),
         Kind::Stream => return Ok("stream"),
         Kind::Hash => ("listpack", "hashtable"),
@@ -311,7 +312,7 @@ pub fn memory_help() -> Value {
     ])
 }
 
-/// RINGKV.BATCH: does nothing itself. It marks a program: see `machine::program::execute`.
+/// RINGKV.BATCH and RINGKV.MULTI do nothing themselves. They mark a program: see `machine::pipeline`.
 fn batch(_: &mut Context<'_>) -> Outcome {
     Ok(Value::OK)
 }

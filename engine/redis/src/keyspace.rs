@@ -56,16 +56,33 @@ pub enum Kind {
     SortedSet,
     /// Entries with ids, and consumer groups.
     Stream,
+    /// Internal to RingKV. A long string that is stored like a collection. Clients see a string.
+    #[doc(hidden)]
+    Paged,
 }
 
 impl Kind {
-    /// All types, in the order of their stored numbers.
+    /// All types that clients see, in the order of their stored numbers.
     pub const ALL: [Kind; 6] =
         [Kind::String, Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream];
 
     /// Returns the type in [`Entry::flags`].
     pub fn of_flags(flags: u8) -> Kind {
-        Kind::ALL.get(usize::from(flags >> 4)).copied().unwrap_or(Kind::String)
+        Kind::numbered(flags >> 4).unwrap_or(Kind::String)
+    }
+
+    /// Internal to RingKV. Returns the type with this stored number.
+    #[doc(hidden)]
+    #[inline]
+    pub fn numbered(number: u8) -> Option<Kind> {
+        Kind::ALL.get(usize::from(number)).copied().or((number == Kind::Paged as u8).then_some(Kind::Paged))
+    }
+
+    /// Internal to RingKV. Returns the type that clients see.
+    #[doc(hidden)]
+    #[inline]
+    pub fn shown(self) -> Kind {
+        if self == Kind::Paged { Kind::String } else { self }
     }
 
     /// Returns the bits of this type in [`Entry::flags`].
@@ -75,7 +92,7 @@ impl Kind {
 
     /// Returns the name that TYPE gives.
     pub fn name(self) -> &'static str {
-        ["string", "hash", "list", "set", "zset", "stream"][self as usize]
+        ["string", "hash", "list", "set", "zset", "stream"][self.shown() as usize]
     }
 }
 

@@ -46,7 +46,7 @@ impl Options {
 
 /// Returns the string under the key in an argument. An absent key counts as empty.
 fn string(context: &mut Context<'_>, argument: usize) -> Result<Bytes, Halt> {
-    match context.get_any(&context.args[argument])?.unwrap_or_default() {
+    match context.get_whole(&context.args[argument])?.unwrap_or_default() {
         entry if entry.kind() == Kind::String => Ok(entry.data),
         _ => Err(complaint("ERR The specified keys must contain string values")),
     }

@@ -26,8 +26,8 @@
 //! - Blocking commands do not wait, and PUBLISH counts no subscribers. The gateway does both.
 //! - The last use of a key is not recorded, so OBJECT IDLETIME returns 0.
 //! - DUMP does not compress; RESTORE accepts compressed data.
-//! - [`Keyspace::value_bytes_max`] takes the place of `proto-max-bulk-len`. BITFIELD must not exceed it even
-//!   by the width of a field. A reply or a temporary result above [`REPLY_BYTES_MAX`] is an error, unless the
+//! - [`Keyspace::value_bytes_max`] takes the place of `proto-max-bulk-len`, except for long strings that are edited in place in
+//!   a keyspace with collections. BITFIELD must not exceed its limit even by the width of a field. A reply or a temporary result above [`REPLY_BYTES_MAX`] is an error, unless the
 //!   keyspace limits the memory of commands itself, as that of a shard does.
 //! - Client bytes that are quoted in an error and are not UTF-8 become U+FFFD.
 
@@ -55,6 +55,8 @@ mod lcs;
 mod list;
 pub mod memory;
 mod numbers;
+#[doc(hidden)] // Internal.
+pub mod paged;
 mod prefetch;
 pub mod rdb;
 pub mod resp2;

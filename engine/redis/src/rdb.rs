@@ -27,6 +27,8 @@ use crc::{CRC_64_REDIS, Crc, Table};
 use feature_level::{self as level, Level};
 
 use self::input::Input;
+#[doc(hidden)] // Internal.
+pub use self::snapshot::read_snapshot_with;
 pub use self::snapshot::{Item, SnapshotError, Unsupported, read_snapshot};
 pub(crate) use self::value::HASH_TTL_VALKEY;
 pub use self::value::Piece;
@@ -86,7 +88,7 @@ pub(crate) fn encode(value: &[u8]) -> Bytes {
 /// Returns the first byte of the payloads that DUMP writes for a type.
 pub(crate) fn plain_type(kind: Kind) -> u8 {
     match kind {
-        Kind::String => TYPE_STRING,
+        Kind::String | Kind::Paged => TYPE_STRING,
         Kind::List => value::LIST,
         Kind::Set => value::SET,
         Kind::Hash => value::HASH,

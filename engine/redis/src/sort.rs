@@ -111,7 +111,7 @@ fn look_up(context: &mut Context<'_>, pattern: &[u8], element: &Bytes) -> Result
     let arrow = word(rest).windows(3).position(|three| three.starts_with(b"->"));
     let key = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
     let held = context.held();
-    let found = match (context.get_any(&key)?, arrow) {
+    let found = match (context.get_whole(&key)?, arrow) {
         (Some(entry), None) if entry.kind() == Kind::String => Some(entry.data),
         (Some(entry), Some(arrow)) if entry.kind() == Kind::Hash => {
             let mut fields = Collection::decode(context, &entry)?;

@@ -9,6 +9,7 @@ use crate::execute::{Context, Outcome, REPLY_BYTES_MAX, commands};
 use crate::expiry::{Unit, instant_ms};
 use crate::head::key_expiry;
 use crate::keyspace::{ENCODING_RAW, Entry, Kind};
+use crate::paged::{Paged, Text};
 
 commands! {
     "get" => get,
@@ -192,7 +193,7 @@ fn delifeq(context: &mut Context<'_>) -> Outcome {
 fn getex(context: &mut Context<'_>) -> Outcome {
     let key = &context.args[1];
     let options = Options::parse(&context.args[2..], &["persist"])?;
-    let Some(entry) = context.get(key)? else {
+    let Some(entry) = context.get_text(key)? else {
         return Ok(Value::Null);
     };
     let expiry = match options.expiry {
@@ -200,12 +201,13 @@ fn getex(context: &mut Context<'_>) -> Outcome {
         None if options.persist => 0,
         None => entry.expiry_ms,
     };
+    let reply = bulk_or_null(context.whole(Some(entry.clone()))?);
     if expiry != entry.expiry_ms {
-        context.put_expiry(key, entry.data.len(), Entry { expiry_ms: expiry, ..entry.clone() })?;
+        context.put_expiry(key, entry.data.len(), Entry { expiry_ms: expiry, ..entry })?;
     } else if options.expiry.is_some() {
         context.notify(key, Event::Expire);
     }
-    Ok(Value::Bulk(entry.data))
+    Ok(reply)
 }
 
 fn mget(context: &mut Context<'_>) -> Outcome {
@@ -213,7 +215,7 @@ fn mget(context: &mut Context<'_>) -> Outcome {
     let mut values = Vec::with_capacity(keys.len());
     let mut bytes = 0;
     for key in keys {
-        let value = context.get_any(key)?.filter(|entry| entry.kind() == Kind::String);
+        let value = context.get_whole(key)?.filter(|entry| entry.kind() == Kind::String);
         bytes += value.as_ref().map_or(0, |entry| entry.data.len());
         if bytes > REPLY_BYTES_MAX && keys.len() > 1 && context.keyspace.memory_bytes_max().is_none() {
             return Err(crate::held::too_long());
@@ -287,11 +289,15 @@ fn msetex(context: &mut Context<'_>) -> Outcome {
 
 fn append(context: &mut Context<'_>) -> Outcome {
     let (key, addition) = (&context.args[1], &context.args[2]);
-    let Some(entry) = context.get(key)? else {
+    let Some(entry) = context.get_text(key)? else {
         context.put(key, Entry { data: addition.clone(), ..Entry::default() })?;
         return Ok(count(addition.len()));
     };
-    let bytes = entry.data.len() + addition.len();
+    let former = Text::of(context, entry.clone())?.len();
+    let bytes = former + addition.len();
+    if let Some(paged) = Paged::to_edit(context, Some(&entry), bytes)? {
+        return put_range(context, paged, former, addition);
+    }
     context.check_length(bytes)?;
     let mut data = Vec::with_capacity(bytes);
     data.extend_from_slice(&entry.data);
@@ -300,8 +306,19 @@ fn append(context: &mut Context<'_>) -> Outcome {
     Ok(count(bytes))
 }
 
+/// Writes into a paged string, and replies with its length. As in Redis, the same bytes count as a change too.
+fn put_range(context: &mut Context<'_>, mut paged: Paged, offset: usize, data: &[u8]) -> Outcome {
+    paged.write(context, offset, data)?;
+    paged.is_changed = true;
+    let length = paged.len;
+    paged.save(context, &context.args[1]).map(|()| count(length))
+}
+
 fn strlen(context: &mut Context<'_>) -> Outcome {
     match context.describe(&context.args[1])? {
+        Some((_, entry)) if entry.kind() == Kind::Paged => {
+            Ok(count(Text::open(context, &context.args[1])?.len()))
+        }
         Some((_, entry)) if entry.kind() != Kind::String => Err(complaint(WRONG_TYPE)),
         found => Ok(count(found.map_or(0, |(bytes, _)| bytes))),
     }
@@ -311,9 +328,9 @@ fn strlen(context: &mut Context<'_>) -> Outcome {
 fn getrange(context: &mut Context<'_>) -> Outcome {
     let start = integer_argument(&context.args[2])?;
     let end = integer_argument(&context.args[3])?;
-    let data = context.get(&context.args[1])?.map_or(Bytes::new(), |entry| entry.data);
-    let range = if start < 0 && end < 0 && start > end { None } else { clamp(start, end, data.len()) };
-    Ok(Value::Bulk(range.map_or(Bytes::new(), |(first, last)| data.slice(first..=last))))
+    let mut text = Text::open(context, &context.args[1])?;
+    let range = if start < 0 && end < 0 && start > end { None } else { clamp(start, end, text.len()) };
+    Ok(Value::Bulk(text.read(context, range.map_or(0..0, |(first, last)| first..last + 1))?))
 }
 
 /// Converts a range with inclusive ends, in which negative positions count from the end, to positions in a
@@ -335,12 +352,15 @@ fn setrange(context: &mut Context<'_>) -> Outcome {
     let Ok(offset) = usize::try_from(offset) else {
         return Err(complaint("ERR offset is out of range"));
     };
-    let entry = context.get(key)?;
-    let length = entry.as_ref().map_or(0, |entry| entry.data.len());
+    let entry = context.get_text(key)?;
+    let length = Text::of(context, entry.clone().unwrap_or_default())?.len();
     if patch.is_empty() {
         return Ok(count(length));
     }
     let end = offset.saturating_add(patch.len());
+    if let Some(paged) = Paged::to_edit(context, entry.as_ref(), end)? {
+        return put_range(context, paged, offset, patch);
+    }
     context.check_length(end)?;
     let entry = entry.unwrap_or_default();
     let mut data = Vec::with_capacity(end.max(length));

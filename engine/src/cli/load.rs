@@ -316,6 +316,9 @@ impl Load {
             return Ok(ExitCode::from(1));
         }
         loading.notes.fresh.left_out_under = (findings.problems > 0).then_some(snapshot.limits);
+        if findings.needs_pages {
+            loading.writer.require_pages().await?;
+        }
         if findings.needs_commands {
             loading.writer.require_types().await?;
         }

@@ -22,9 +22,11 @@ use super::random::Random;
 use super::shared::Shared;
 use crate::harness::{Cluster, Node};
 
-/// What the clients count when the model agrees: the four forms of a job, and jobs that follow an expiry.
-pub const DRAWN: [&str; 5] =
-    ["drawn command", "drawn pipeline", "drawn transaction", "drawn script", "drawn expiry"];
+/// What the clients count when the model agrees: the five forms of a job, and jobs that follow an expiry.
+pub const DRAWN: [&str; 6] =
+    ["drawn command", "drawn pipeline", "drawn transaction", "drawn script", "drawn mixture", "drawn expiry"];
+/// A mixture is a pipeline of a command, a transaction, and perhaps a script. That begins with this call.
+const SCRIPTED_FROM: usize = 3;
 /// The time to live of the key that shows the time. It outlasts its jobs.
 const CLOCK_MS: u64 = 3_600_000;
 /// The model's time at the first job. Small numbers are then times of the past, as they are in the cluster.
@@ -99,9 +101,14 @@ impl Keys<'_> {
 
     /// Sends a job, and checks its replies. Returns false if the model cannot tell what happened.
     fn job(&mut self, shared: &Shared, random: &mut Random) -> Outcome<bool> {
-        let kind = *random.pick(&DRAWN[..4]);
+        let kind = *random.pick(&DRAWN[..5]);
         let count = if kind == "drawn command" { 1 } else { 2 + random.below(4) };
-        let calls = Vec::from_iter((0..count).map(|_| self.draw()));
+        let mut calls = Vec::from_iter((0..count).map(|_| self.draw()));
+        // No drawn command makes a string so long that it gets pages.
+        if random.below(30) == 0 {
+            let (key, bit) = (format!("{}d", self.tag), (270_000 + random.below(9_000)).to_string());
+            calls[0] = vec!["SETBIT".into(), key.into(), bit.into(), "1".into()];
+        }
         let begun_ms = self.time()?;
         let passed_ms = begun_ms.saturating_sub(self.slack_ms).max(self.model.now_ms);
         if self.expires_by(passed_ms) {
@@ -114,12 +121,13 @@ impl Keys<'_> {
         let mut replies = match kind {
             "drawn transaction" => self.transaction(calls.clone())?,
             "drawn script" => items(self.send(&[self.commands.script(calls.clone())])?.pop())?,
+            "drawn mixture" => self.mixture(&calls)?,
             _ => self.send(&calls)?,
         }
         .into_iter();
         let ended_ms = self.time()?;
         (self.slack_ms, self.model.now_ms) = (self.slack_ms.max(ended_ms - begun_ms), begun_ms);
-        for call in calls {
+        for (position, call) in calls.into_iter().enumerate() {
             if self.expires_by(ended_ms) {
                 return Ok(false);
             }
@@ -130,6 +138,7 @@ impl Keys<'_> {
             let expected = self.model.run(0, &call);
             let expected = match kind {
                 "drawn script" => scripted_reply(&call, expected),
+                "drawn mixture" if position >= SCRIPTED_FROM => scripted_reply(&call, expected),
                 _ => resp2::reshape(&call, expected),
             };
             let reply = replies.next().ok_or_else(|| Failure::Absurd(format!("a {kind} lacks a reply")))?;
@@ -194,6 +203,18 @@ impl Keys<'_> {
             Some(error) => items(Some(error)),
             None => items(last),
         }
+    }
+
+    fn mixture(&mut self, calls: &[Vec<Bytes>]) -> Outcome<Vec<Reply>> {
+        let (plain, scripted) = calls.split_at(SCRIPTED_FROM.min(calls.len()));
+        let mut request =
+            [&plain[..1], &[vec!["MULTI".into()]], &plain[1..], &[vec!["EXEC".into()]]].concat();
+        request.extend((!scripted.is_empty()).then(|| self.commands.script(scripted.to_vec())));
+        let mut replies = self.send(&request)?;
+        let of_script = if scripted.is_empty() { Vec::new() } else { items(replies.pop())? };
+        let last = replies.pop();
+        let refusal = replies.drain(1..).find(|reply| matches!(reply, Reply::Error(_)));
+        Ok([replies, items(refusal.or(last))?, of_script].concat())
     }
 
     fn send(&mut self, calls: &[Vec<Bytes>]) -> Outcome<Vec<Reply>> {

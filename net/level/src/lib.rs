@@ -15,7 +15,7 @@
 //! | 5 | the puts of one turn share a log entry; values may be compressed |
 //! | 6 | Redis: sessions for programs, collections, databases in one shard, scripts, messages |
 //! | 7 | Redis: higher limits, which undo a whole transaction; scripts in several entries; more encodings for `RESTORE`; waits of consumer groups; expiry keeps step with programs; early reads; computed updates. Listings, watches and exact expiry. The cluster map contains settings |
-//! | 8 | a majority confirms that it is intact before a shard is split; a write that needs lost data fails alone. Watches get each write of a pipeline, and the expiry of a key that a write finds expired. The due times of fields are rounded. `HSETEX` has `NX` and `XX`. A listing can check the permission to delete its range |
+//! | 8 | a majority confirms that it is intact before a shard is split; a write that needs lost data fails alone. Watches get each write of a pipeline, and the expiry of a key that a write finds expired. The due times of fields are rounded. `HSETEX` has `NX` and `XX`. A listing can check the permission to delete its range. Transactions share the batches of a pipeline, and a read may try a write. Long strings have pages |
 //!
 //! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
 //! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
@@ -106,6 +106,18 @@ pub const HSETEX_KEY_CONDITIONS: Level = Level(8);
 /// `RINGKV.LIST` has the option `d`.
 #[doc(hidden)] // Internal.
 pub const CHECKED_DELETION: Level = Level(8);
+
+/// A batch of a pipeline may contain transactions, and one with scripts also other commands and slots.
+#[doc(hidden)] // Internal.
+pub const SHARED_COMMITS: Level = Level(8);
+
+/// A read may try commands that write.
+#[doc(hidden)] // Internal.
+pub const TRIALS: Level = Level(8);
+
+/// A long string is stored in pages once it is edited in place, and may then exceed the limit on values.
+#[doc(hidden)] // Internal.
+pub const PAGED_STRINGS: Level = Level(8);
 
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.

@@ -15,7 +15,7 @@ use super::replica::{Digest, Replica};
 use super::shards::Shards;
 use crate::cluster::{level, replica_id};
 use crate::machine::directive;
-use crate::machine::names::BATCH;
+use crate::machine::names::{BATCH, MULTI};
 use crate::width::u64_of;
 
 /// Ticks between two rounds: half a second by default.
@@ -50,7 +50,7 @@ impl Comparison {
             Op::Execute { program, .. } => directive::split(program)
                 .1
                 .iter()
-                .filter(|it| it.args.first().is_some_and(|name| name != BATCH))
+                .filter(|it| it.args.first().is_some_and(|name| name != BATCH && name != MULTI))
                 .count(),
             _ => return,
         };

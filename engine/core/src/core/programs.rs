@@ -22,7 +22,7 @@ use crate::machine::early::{self, Reduced};
 use crate::machine::names::{FLUSH, LIST};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
-use crate::machine::{LISTED_SLOTS_MAX, StampedLimits};
+use crate::machine::{LISTED_SLOTS_MAX, StampedLimits, polls};
 use crate::width::usize_of;
 
 /// Number of arguments up to which the executor runs a program itself; a longer one runs on a reader thread.
@@ -32,16 +32,21 @@ const ENTRY_RESERVE_BYTES: u64 = 4096;
 
 /// Slow commands whose work is in proportion to the rows that they read. The executor starts them, and leaves them to a
 /// reader thread if the rows are many.
-const BOUNDED_BY_ROWS: [&str; 14] = [
+const BOUNDED_BY_ROWS: [&str; 19] = [
+    "del",
     "hgetall",
     "hkeys",
     "hvals",
     "lindex",
+    "lmove",
     "lrange",
+    "rpoplpush",
+    "set",
     "smembers",
     "xpending",
     "xrange",
     "xread",
+    "xreadgroup",
     "xrevrange",
     "zrange",
     "zrangebyscore",
@@ -137,6 +142,13 @@ impl Core {
         let (directives, commands) = directive::split(program);
         let checks = Checks { config: &self.config, level: self.map.level };
         checks.check_directives(program, directives)?;
+        let is_trial = polls::is_trial(program);
+        if is_trial {
+            checks.check_level(level::TRIALS, "RINGKV.TRY")?;
+            if may_write {
+                return Err(invalid("only a read may have the directive RINGKV.TRY".to_owned()));
+            }
+        }
         self.check_program_size(request_bytes(program))?;
         let space = Space::of(program);
         // If the program was routed correctly, no other shard would accept it either.
@@ -157,7 +169,7 @@ impl Core {
         let mut are_light = true;
         let mut args = program.watched.len();
         for command in commands {
-            let spec = checks.check_command(command, space, may_write)?;
+            let spec = checks.check_command(command, space, may_write || is_trial)?;
             are_light &= is_light(spec);
             args += command.args.len();
             let keys = table::keys(spec, &command.args).map_err(|error| invalid(error.to_string()))?;

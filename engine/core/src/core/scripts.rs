@@ -1,7 +1,7 @@
 //! Decides when the scripts of a shard run, and holds back the writes that would spoil them.
 //!
 //! A script runs on another thread (`scripting`), and becomes a program that watches what it has read. The watches make
-//! it safe. A *latch* on its slot makes it succeed:
+//! it safe. A *latch* on its slots makes it succeed:
 //!
 //! ```text
 //!   queue ─▶ batch: its slots are latched ─▶ earlier writes are applied ─▶ it runs ─▶ its entries are proposed
@@ -48,6 +48,7 @@ use super::shards::Shards;
 use super::throttle::wait_max;
 use super::{Busy, Core, CoreConfig, Effect, Origin};
 use crate::cluster::level;
+use crate::convert::SEVERAL_SHARDS;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::{NAMESPACES, table};
 use crate::scripting::request::{self, NOT_BUSY};
@@ -125,7 +126,7 @@ impl Core {
         let check = |program: &Program| {
             let replica = self.shards.get(request.shard).ok_or_else(|| self.not_here(request.shard))?;
             check_leader(replica, program, self.clock())?;
-            self.check_slot(request.shard, program.slot)?;
+            check_slots(self, request.shard, program)?;
             self.check_program_size(program.payload_bytes())?;
             program.watched.iter().try_for_each(|watched| self.check_key_size(&watched.key))?;
             check_own_slot(program)
@@ -190,7 +191,7 @@ impl Core {
                 }
             }
             let Some((job, version, ran)) = results.next() else { break };
-            let routed = self.check_slot(shard, job.program.slot);
+            let routed = check_slots(self, shard, &job.program);
             again.extend(latch.finish_job(job, version, ran, routed, &mut Turn::of(self)));
         }
         latch.requeue(again);
@@ -203,7 +204,7 @@ impl Core {
             self.admit_data(request)?;
         }
         if proposal.is_large {
-            self.check_slot(shard, job.program.slot)?;
+            check_slots(self, shard, &job.program)?;
             let limits = self.stamped_limits();
             let staging =
                 staging.get_or_insert_with(|| Staging::of(&mut request.op, limits, &Turn::of(self)));
@@ -317,6 +318,15 @@ fn check_leader(replica: &Replica, program: &Program, clock: Clock) -> Result<()
     check_session(program.stamp().as_ref())?;
     // If only its entry were refused, the script would run a second time.
     replica.check_position(program.stamp())
+}
+
+/// Checks that a shard has all slots of a program with scripts. If it has only the first, no other shard would accept the program either.
+fn check_slots(core: &Core, shard: u32, program: &Program) -> Result<(), Refusal> {
+    core.check_slot(shard, program.slot)?;
+    request::slots(program).skip(1).try_for_each(|slot| match core.check_slot(shard, slot) {
+        Err(Refusal::WrongShard { .. }) => Err(Refusal::Conflict { why: SEVERAL_SHARDS.to_owned() }),
+        checked => checked,
+    })
 }
 
 fn check_own_slot(program: &Program) -> Result<(), Refusal> {

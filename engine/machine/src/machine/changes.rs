@@ -32,7 +32,7 @@ impl Effect {
 
     fn code(self) -> u8 {
         match self {
-            Effect::Put(kind) => kind.flags(),
+            Effect::Put(kind) => kind.shown().flags(),
             Effect::None => 1,
             Effect::Delete => 2,
             Effect::Expired => 3,

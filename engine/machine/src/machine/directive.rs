@@ -26,10 +26,13 @@ pub const EARLY: &[u8] = b"RINGKV.EARLY";
 /// `RINGKV.COMPUTED replies notifications`: the program has the results of one that the leader has executed (`computed.rs`). Only a leader
 /// adds it, from level 7 on.
 pub const COMPUTED: &[u8] = b"RINGKV.COMPUTED";
+/// `RINGKV.TRY`: the program is a read, but may have commands that write. It has no replies if one of them would change something
+/// (`polls.rs`). It exists from level 8 on, and never enters the log.
+pub(crate) const TRY: &[u8] = b"RINGKV.TRY";
 
 /// True if a command with this name is a directive. Case matters, because only programs write these names.
 pub(crate) fn is_directive(name: &[u8]) -> bool {
-    [SESSION, ONE_SHARD, CALLER, SCRIPTED, LIBRARY, EARLY, COMPUTED].contains(&name)
+    [SESSION, ONE_SHARD, CALLER, SCRIPTED, LIBRARY, EARLY, COMPUTED, TRY].contains(&name)
 }
 
 /// Returns the directives of a program, and its other commands.

@@ -196,7 +196,7 @@ fn visible_of(
                 _ => None,
             },
         };
-        if found.is_some_and(|found| kind.is_none_or(|kind| kind == found)) {
+        if found.is_some_and(|found| kind.is_none_or(|kind| kind == found.shown())) {
             page.keys.push(key.user_key());
         }
     }

@@ -120,6 +120,11 @@ impl<S: Source> Keys<S> {
         self.budget.reply_to(halt)
     }
 
+    /// Halts the next commands if they use a key of another owner slot.
+    pub(crate) fn confine(&mut self, slot: u16) {
+        self.terms.slots = Some(SlotRange { first: slot, last: slot });
+    }
+
     /// Undoes the last command.
     pub(crate) fn undo_command(&mut self) {
         self.changes.undo_command();

@@ -15,7 +15,7 @@ use super::command::{STORED_KEY_PREFIX_BYTES, StoredKey, slot_start_in};
 use super::directive::Space;
 use super::read::{LazyValue, record_in};
 use super::redis::Kind;
-use super::{ReadError, header_of, lookup_beyond, page_beyond, visible};
+use super::{ReadError, header_of, lookup_beyond, page_beyond, visible, whole};
 use crate::store::values::stand_in::Beyond;
 use crate::store::{ReadTier, StorageEngine};
 use crate::width::usize_of;
@@ -39,6 +39,7 @@ pub fn item_of(key: Bytes, value: LazyValue, has_values: bool) -> Result<Item, R
         Kind::String if has_values && value.is_lost() => item.collection = Some(Item::LOST.to_owned()),
         Kind::String if has_values => item.value = Some(value.expand()?.data),
         Kind::String => {}
+        Kind::Paged if !has_values => {}
         kind => item.collection = Some(kind.name().to_owned()),
     }
     Ok(item)
@@ -72,6 +73,10 @@ pub fn list(
             Some(record) => Some(record.clone()),
             None if list.has_values => found(engine.get(key, ReadTier::All))?,
             None => found(header_of(engine, key, ReadTier::All).map(|(header, _)| header))?,
+        };
+        let record = match record {
+            Some(record) if list.has_values => whole::of_key((engine, beyond), key, record)?,
+            record => record,
         };
         let Some(value) = record.map_or(Ok(None), |record| visible(record, now_ms))? else { continue };
         expiry_ms = expiry_ms.min(if value.expiry_ms == 0 { u64::MAX } else { value.expiry_ms });

@@ -7,6 +7,8 @@ use smallvec::SmallVec;
 
 use super::command::{Command, Expected, LOST, Op, Record, StoredKey};
 use super::overlay::Overlay;
+use super::redis::Kind;
+use super::whole;
 use super::{ApplyError, Machine, MutationOutcome, Outcome};
 use crate::cluster::level;
 use crate::store::{StoreError, Write};
@@ -115,6 +117,15 @@ impl Machine {
         let holds = match (expected, visible) {
             (Expected::Absent, None) => true,
             (Expected::Version(version), Some(record)) => record.version() == version,
+            (Expected::Value(value), Some(head)) if head.redis_kind() == Kind::Paged => {
+                let mut get = |key: &[u8]| Ok(overlay.get(self.engine.as_ref(), key)?);
+                let string = whole::of_record(Bytes::copy_from_slice(head.as_bytes()), &mut get);
+                match string.map_err(|error| ApplyError::of_read(index, error))? {
+                    string if whole::is_needed(&string) => return Ok(MutationOutcome::LOST),
+                    string if string == head.as_bytes() => return Ok(MutationOutcome::WRONG_TYPE),
+                    string => Record::parse(&string).is_ok_and(|it| it.value() == value),
+                }
+            }
             (Expected::Value(_), Some(record)) if record.is_head() => return Ok(MutationOutcome::WRONG_TYPE),
             (Expected::Value(value), Some(record)) if AddedMutation::CompareCompressed.is_active() => {
                 record.value() == value

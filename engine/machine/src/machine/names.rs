@@ -6,6 +6,8 @@
 
 /// The first command of a program that is a part of a pipeline.
 pub const BATCH: &str = "RINGKV.BATCH";
+/// The mark of a transaction in such a program.
+pub const MULTI: &str = "RINGKV.MULTI";
 pub const VERSION: &str = "RINGKV.VERSION";
 pub const WATCH: &str = "RINGKV.WATCH";
 pub const EXPORT: &str = "RINGKV.EXPORT";

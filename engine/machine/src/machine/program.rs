@@ -30,7 +30,7 @@ use super::overlay::Overlay;
 use super::read::LazyValue;
 use super::redis::Kind;
 use super::session::Admission;
-use super::{Machine, MachineEntry, Outcome, ReadError};
+use super::{Machine, MachineEntry, Outcome, ReadError, pipeline};
 use crate::cluster::level;
 use crate::host::command_memory::REPLIES_PART;
 use crate::store::young::headers::NewHeader;
@@ -89,7 +89,7 @@ impl Machine {
                 Admission::Duplicate(Outcome::One(_) | Outcome::Batch(_))
                     if AddedMutation::RetryReadsAgain.is_active() =>
                 {
-                    return Ok(self.run_program(overlay, entry, program)?.0);
+                    return Ok(self.run_program(overlay, entry, program, usize::MAX)?.0);
                 }
                 Admission::Duplicate(Outcome::RepliesDropped) if entry.want_outcome => {
                     return Ok(self.sessions.recall_replies(self.engine.as_ref(), stamp)?);
@@ -102,7 +102,7 @@ impl Machine {
             None if program.is_computed() => {
                 (self.store_computed(overlay, arena, program)?, Changes::default())
             }
-            None => self.run_program(overlay, entry, program)?,
+            None => self.run_program(overlay, entry, program, usize::MAX)?,
         };
         if let Outcome::Executed(Some(replies)) = &outcome {
             self.add_changes(overlay, arena, entry.index, changes)?;
@@ -116,12 +116,13 @@ impl Machine {
         Ok(outcome)
     }
 
-    /// Runs a program. Its changes count only if the outcome has replies.
+    /// Runs the first `commands_max` commands of a program. Its changes count only if the outcome has replies.
     fn run_program(
         &self,
         overlay: &mut Overlay<'_>,
         entry: &MachineEntry,
         program: &Program<'_>,
+        commands_max: usize,
     ) -> Result<(Outcome, Changes), ReadError> {
         let mut commands = program.commands_in(&entry.payload).peekable();
         let (space, script) = directives_of(program, &mut commands);
@@ -158,7 +159,16 @@ impl Machine {
                 // The session must not keep the whole entry alive.
                 Some(Bytes::copy_from_slice(&replies))
             }
-            None if program.level >= level::REDIS_LIMITS => Some(run_commands(&mut keys, commands)?),
+            None if program.level >= level::REDIS_LIMITS => {
+                match run_commands(&mut keys, commands.take(commands_max))? {
+                    Ended::Replies(replies) => Some(replies),
+                    // The earlier steps have the same results again. That is rare, and spares a log to undo many commands.
+                    Ended::Before(position) => {
+                        drop(keys);
+                        return self.run_program(overlay, entry, program, position);
+                    }
+                }
+            }
             None => Some(run_earlier_commands(&mut keys, commands, entry.want_outcome)?),
         };
         let outcome = if keys.went_outside { Outcome::WrongShard } else { Outcome::Executed(replies) };
@@ -271,21 +281,45 @@ pub(super) fn directives_of(
     (space, script)
 }
 
-/// Runs the commands of a program, and returns their replies.
+/// The result of [`run_commands`].
+enum Ended {
+    Replies(Bytes),
+    /// The transaction at this position of a batch has met a limit, and has left changes. The batch must run again without it.
+    Before(usize),
+}
+
+/// Runs the commands of a program.
 ///
 /// A program that begins with `RINGKV.BATCH` is a part of a pipeline, not a transaction. It ends early if the reply of its next
-/// command may not fit or a budget is used up, and its sender passes the rest again. At least one command after the mark is
+/// command may not fit or a budget is used up, and its sender passes the rest again. At least one [step](pipeline) after the mark is
 /// executed.
 fn run_commands(
     keys: &mut Keys<Batch<'_, '_>>,
     commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
-) -> Result<Bytes, ReadError> {
+) -> Result<Ended, ReadError> {
     let (mut commands, mut replies, mut is_batch) =
         (commands.enumerate().peekable(), Replies::default(), false);
     while let Some((position, (namespace, args))) = commands.next() {
         is_batch |= position == 0 && args[0] == BATCH;
         let may_end = is_batch && position > 1;
         if may_end && replies.bytes() + BATCH_MARGIN_BYTES > keys.terms.value_bytes_max {
+            break;
+        }
+        if let Some(length) = pipeline::transaction_length(&args)
+            && is_batch
+            && keys.terms.level >= level::SHARED_COMMITS
+        {
+            let (transaction, before) = (commands.by_ref().take(length).map(|(_, it)| it), replies.bytes());
+            let Some(error) = run_transaction(keys, &mut replies, &Vec::from_iter(transaction))? else {
+                continue;
+            };
+            replies.truncate(before);
+            match may_end {
+                _ if AddedMutation::HalfUndoneTransaction.is_active() => {}
+                true => return Ok(Ended::Before(position)),
+                false => keys.undo_all(),
+            }
+            replies.push(&error);
             break;
         }
         let Err(halt) = replies.run(keys, namespace, &args) else {
@@ -300,11 +334,30 @@ fn run_commands(
         }
         if !is_batch && (position > 0 || commands.peek().is_some()) {
             keys.undo_all();
-            return Ok(Replies::of_discarded(&args[0], &error, position + 1 + commands.count()));
+            let count = position + 1 + commands.count();
+            return Ok(Ended::Replies(Replies::of_discarded(&args[0], &error, count)));
         }
         replies.push(&error);
     }
-    Ok(replies.finish())
+    Ok(Ended::Replies(replies.finish()))
+}
+
+/// Runs a transaction of a batch. Returns its error if it meets a limit; its earlier commands are then not undone yet.
+fn run_transaction(
+    keys: &mut Keys<Batch<'_, '_>>,
+    replies: &mut Replies,
+    commands: &[(u8, Vec<Bytes>)],
+) -> Result<Option<Value>, ReadError> {
+    let mut changed = Vec::new();
+    replies.begin_array(commands.len());
+    for (namespace, args) in commands {
+        if let Err(halt) = replies.run(keys, *namespace, args) {
+            return Ok(Some(Replies::discarded_at(&args[0], &keys.reply_to(halt)?)));
+        }
+        changed.extend(keys.last_changed().cloned());
+    }
+    keys.end_transaction(Some(changed));
+    Ok(None)
 }
 
 /// Like [`run_commands`], below level 7: a limit fails only its command. Below level 6, the replies are empty unless they
@@ -360,7 +413,7 @@ fn run_script(
     let mut changed = None;
     for (namespace, args) in commands {
         if keys.reports_each_change && args[0] == BATCH {
-            keys.end_script(changed.replace(Vec::new()));
+            keys.end_transaction(changed.replace(Vec::new()));
             continue;
         }
         match keys.try_run(namespace, &args) {
@@ -371,7 +424,7 @@ fn run_script(
         }
     }
     if changed.is_some() {
-        keys.end_script(changed);
+        keys.end_transaction(changed);
     }
     Ok(())
 }

@@ -110,6 +110,20 @@ impl Host<'_> {
         Abort
     }
 
+    /// Confines the next commands to a slot.
+    pub fn enter(&mut self, slot: u16) {
+        self.slot = slot;
+        self.keys.confine(slot);
+    }
+
+    /// Like [`Self::execute`], for a command that the gateway has permitted. In a pipeline it may be that of an earlier user.
+    pub fn execute_permitted(&mut self, args: &[Bytes]) -> Result<Value, Cut> {
+        let user = self.user.take();
+        let reply = self.execute(args);
+        self.user = user;
+        reply
+    }
+
     /// Executes a command that runs no script.
     pub fn execute(&mut self, args: &[Bytes]) -> Result<Value, Cut> {
         if args.is_empty() {

@@ -5,19 +5,24 @@
 //!   EVAL text numkeys ...
 //!   EVALSHA sha numkeys ...                              the texts of the directive fill the leader's cache
 //!   FCALL <sha of the library><function> numkeys ...
-//!   any other command of a transaction
+//!   any other command
 //! ```
 //!
 //! The gateway decides whether a script or function exists, and leaves its name empty if not. The leader only knows texts
-//! by their hashes. A transaction is executed completely or not at all; a pipeline may end after any command.
+//! by their hashes. A transaction is executed completely or not at all; a pipeline may end after any [step](pipeline). Each step
+//! stays in the slot of its first key, or else in that of the program.
 
 use bytes::Bytes;
 use net::protocol::{Op, Program, ProgramCommand};
 use net::resp::{Value, Version};
+use net::slot::slot_of;
 use script::Sha;
 
 use crate::access::User;
-use crate::machine::directive::{self, CALLER};
+use crate::machine::directive::{self, CALLER, Space};
+use crate::machine::names::MULTI;
+use crate::machine::pipeline;
+use crate::machine::redis::table;
 
 /// The replies of a program that was not executed because the leader lacks a text. No script can return them: they are
 /// not RESP.
@@ -88,6 +93,36 @@ pub fn caller(user: Option<&User>, version: Version, is_pipeline: bool) -> Progr
     let version = Bytes::from_static(if version == Version::Resp3 { b"3" } else { b"2" });
     let mode = Bytes::from_static(if is_pipeline { PIPELINE } else { b"multi" });
     directive::new(CALLER, [rules, version, mode])
+}
+
+/// Returns the directive for a pipeline of this caller.
+pub fn pipeline_of(caller: Caller<'_>) -> ProgramCommand {
+    let version = Bytes::from_static(if caller.version == Version::Resp3 { b"3" } else { b"2" });
+    directive::new(CALLER, [Bytes::copy_from_slice(caller.rules), version, Bytes::from_static(PIPELINE)])
+}
+
+/// Returns the owner slot of the first key of some commands. It is `default` if they have none, or if their space fixes it.
+pub fn slot_of_step(space: Space, commands: &[ProgramCommand], default: u16) -> u16 {
+    let first_slot = |ProgramCommand { args, .. }: &ProgramCommand| {
+        let spec = table::lookup(args.first()?).filter(|spec| spec.check_arity(args.len()))?;
+        table::keys(spec, args).ok()?.next().map(|key| slot_of(key))
+    };
+    commands.iter().take_while(|_| space == Space::Sharded).find_map(first_slot).unwrap_or(default)
+}
+
+/// True if a program has only scripts that declare no keys.
+pub fn is_keyless(program: &Program) -> bool {
+    let has_none = |args: &[Bytes]| args[0] == MULTI || (naming(args).is_some() && args[2] == "0");
+    directive::split(program).1.iter().all(|command| has_none(&command.args))
+}
+
+/// Returns the slots that a program may use, some perhaps several times.
+pub fn slots(program: &Program) -> impl Iterator<Item = u16> {
+    let (space, commands) = (Space::of(program), directive::split(program).1);
+    let has_others = space == Space::Sharded && Caller::of(program).is_pipeline;
+    let steps = pipeline::steps(commands).take_while(move |_| has_others);
+    let others = steps.map(move |step| slot_of_step(space, &commands[step.commands], program.slot));
+    std::iter::once(program.slot).chain(others)
 }
 
 /// Adds texts to the directive that [`caller`] has made.

@@ -22,6 +22,7 @@ use crate::host::command_memory::large_script_bytes;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
 use crate::machine::names::BATCH;
+use crate::machine::pipeline::{self, Step};
 use crate::machine::redis::table;
 use crate::machine::{Changes, Keys, Replies, Terms};
 use crate::width::u64_of;
@@ -159,10 +160,11 @@ impl Runner {
         let version = task.first_version + u64_of(position);
         let run = Run { task, program, caller, may_write, version, sources, elapsed };
         let attempt = match self.attempt(&run, commands, None) {
-            // Only the command that was stopped loses its effect. The later ones are sent again.
+            // Only the step that was stopped loses its effect. The later ones are sent again.
             Err(Failure::Stopped(stopped, error)) if caller.is_pipeline && !self.is_trial => {
                 task.control.is_killed.store(false, Ordering::Relaxed);
-                self.attempt(&run, &commands[..stopped], Some(&error))
+                let (start, reply) = stopped_step(commands, stopped, error);
+                self.attempt(&run, &commands[..start], Some(&reply))
             }
             attempt => attempt,
         };
@@ -313,30 +315,32 @@ fn run_commands(
         }
     }
     let mut replies = Replies::default();
-    for (next, (command, source)) in commands.iter().zip(&run.sources).enumerate() {
+    for step in pipeline::steps(commands) {
         let bytes = host.written_bytes + host.keys.source.read_bytes + replies.bytes();
         // Without its error, a command that was killed would be sent again.
         let is_late = last.is_none() && (host.elapsed)() >= SLICE;
-        if next > 0 && run.caller.is_pipeline && (bytes > PIPELINE_BYTES_MAX || is_late) {
+        if step.start > 0 && run.caller.is_pipeline && (bytes > PIPELINE_BYTES_MAX || is_late) {
             last = None;
             break;
         }
-        (*position, host.namespace) = (next, command.namespace);
-        host.check_time()?;
-        let first_write = host.writes.len();
-        let reply = match request::naming(&command.args) {
-            _ if host.space == Space::Library => library::execute(interpreter, host, &command.args)?,
-            Some(naming) => {
-                let caller = (run.caller.version, &*run.task.control);
-                run_script(interpreter, host, &command.args, naming, source.as_ref(), caller)?
-            }
-            None => host.execute(&command.args)?,
-        };
-        // The limits of a trial may be the cause, as when a source is compiled or a library is loaded.
-        if host.keys.source.trial_lookups.is_some() && matches!(reply, Value::Error(_)) {
-            return Err(not_short());
+        if run.caller.is_pipeline {
+            host.enter(request::slot_of_step(host.space, &commands[step.commands.clone()], run.program.slot));
         }
-        host.adds_data |= host.writes.get(first_write).is_some_and(|write| table::adds_data(&write.args));
+        if step.is_transaction() {
+            replies.begin_array(step.commands.len());
+        }
+        let first_write = host.writes.len();
+        for next in step.commands {
+            *position = next;
+            replies.push_long(&run_command(
+                interpreter,
+                host,
+                run,
+                &commands[next],
+                run.sources[next].as_ref(),
+            )?);
+            host.count_replies(replies.bytes())?;
+        }
         if run.caller.is_pipeline
             && (1..host.writes.len()).contains(&first_write)
             && host.conditions.level >= level::EACH_CHANGE
@@ -345,11 +349,48 @@ fn run_commands(
             host.written_bytes += logged_bytes(&boundary.args);
             host.writes.insert(first_write, boundary);
         }
-        replies.push_long(&reply);
-        host.count_replies(replies.bytes())?;
     }
     last.into_iter().for_each(|last| replies.push(last));
     Ok(Some(replies.finish()))
+}
+
+/// Returns the start of the step whose command at `position` was stopped with an error, and the reply that the step would have alone.
+fn stopped_step(commands: &[ProgramCommand], position: usize, error: Value) -> (usize, Value) {
+    let step = pipeline::steps(commands).find(|step| step.commands.contains(&position));
+    let Some(Step { start, commands: own }) = step.filter(Step::is_transaction) else {
+        return (position, error);
+    };
+    match commands[own.clone()].iter().any(|command| request::naming(&command.args).is_some()) {
+        true => (start, Value::Array(vec![error; own.len()])),
+        false => (start, Replies::discarded_at(&commands[position].args[0], &error)),
+    }
+}
+
+fn run_command(
+    interpreter: &mut Interpreter,
+    host: &mut Host<'_>,
+    run: &Run<'_>,
+    command: &ProgramCommand,
+    source: Option<&(Sha, Bytes)>,
+) -> Result<Value, Cut> {
+    host.namespace = command.namespace;
+    host.check_time()?;
+    let first_write = host.writes.len();
+    let reply = match request::naming(&command.args) {
+        _ if host.space == Space::Library => library::execute(interpreter, host, &command.args)?,
+        Some(naming) => {
+            let caller = (run.caller.version, &*run.task.control);
+            run_script(interpreter, host, &command.args, naming, source, caller)?
+        }
+        None if run.caller.is_pipeline => host.execute_permitted(&command.args)?,
+        None => host.execute(&command.args)?,
+    };
+    // The limits of a trial may be the cause, as when a source is compiled or a library is loaded.
+    if host.keys.source.trial_lookups.is_some() && matches!(reply, Value::Error(_)) {
+        return Err(not_short());
+    }
+    host.adds_data |= host.writes.get(first_write).is_some_and(|write| table::adds_data(&write.args));
+    Ok(reply)
 }
 
 fn run_script(

@@ -132,7 +132,7 @@ impl Gateway {
         }
         let commands = &program.commands[first..];
         // A script without keys has no slot to which its client could be redirected.
-        if commands.iter().all(|it| request::naming(&it.args).is_some() && it.args[2] == "0") {
+        if request::is_keyless(program) {
             mode = Mode::Proxy;
         }
         let only = if let ([only], []) = (commands, &program.watched[..]) {

@@ -119,10 +119,20 @@ pub enum SnapshotError {
 pub fn read_snapshot(
     reader: impl Read,
     element_bytes_max: usize,
+    visit: impl FnMut(Item) -> ControlFlow<()>,
+) -> Result<(), SnapshotError> {
+    read_snapshot_with(reader, (element_bytes_max, element_bytes_max), visit)
+}
+
+/// Like [`read_snapshot`], with another limit for the values of the type string.
+pub fn read_snapshot_with(
+    reader: impl Read,
+    (element_bytes_max, string_bytes_max): (usize, usize),
     mut visit: impl FnMut(Item) -> ControlFlow<()>,
 ) -> Result<(), SnapshotError> {
     let mut reader = BufReader::with_capacity(64 << 10, reader);
-    let mut file = File { input: Input::of_file(&mut reader), element_bytes_max, visit: &mut visit };
+    let mut file =
+        File { input: Input::of_file(&mut reader), element_bytes_max, string_bytes_max, visit: &mut visit };
     let (read, offset) = (file.read(), file.input.offset);
     match read {
         Ok(()) => {}
@@ -139,6 +149,7 @@ pub fn read_snapshot(
 struct File<'a> {
     input: Input<'a>,
     element_bytes_max: usize,
+    string_bytes_max: usize,
     visit: &'a mut dyn FnMut(Item) -> ControlFlow<()>,
 }
 
@@ -207,7 +218,9 @@ impl File<'_> {
             ARRAY if dialect == Dialect::Redis => self.skip_array().map(|()| "array".to_owned())?,
             _ => {
                 let visit = &mut |piece| (self.visit)(Item::Piece(piece));
-                return value::read(&mut self.input, code, dialect, self.element_bytes_max, visit);
+                let bytes_max =
+                    if code == super::TYPE_STRING { self.string_bytes_max } else { self.element_bytes_max };
+                return value::read(&mut self.input, code, dialect, bytes_max, visit);
             }
         };
         Ok(Some(Unsupported::Module(name)))

@@ -205,6 +205,12 @@ impl Queues {
                 Next::Reply(_) | Next::Leave => return None,
             },
         };
+        let may_try =
+            application.shares_commits && !*is_ending && member.consumer.is_none() && !job.is_read();
+        if let Some(trial) = job.trial().filter(|_| may_try && rng.coin()) {
+            member.job = Some(job);
+            return Some(operation(trial, Kind::Other));
+        }
         let (consistency, kind) = match job.is_read() {
             true => (read, Kind::Other),
             // A script that writes nothing may be answered without an entry.
@@ -252,6 +258,7 @@ impl Queues {
         if let (Some(unlogged), Some(replies)) = (read.as_ref().or(script), &replies) {
             return model.observe(unlogged, replies);
         }
+        // A trial without replies has found that it would write.
         let Some(stamp) = stamp else { return Ok(()) };
         let executed = self.executed.get(&stamp);
         let is_unkept = executed.is_some_and(|it| String::from_utf8_lossy(it).contains(model::UNKEPT_REPLY));
@@ -299,6 +306,8 @@ impl World {
         if rests || self.newest_map().level < level::REDIS_LIMITS {
             return None;
         }
+        let shares_commits = self.newest_map().level >= level::SHARED_COMMITS;
+        self.queues.applications.iter_mut().for_each(|it| it.shares_commits = shares_commits);
         self.queues.next_operation(client, self.now, self.nodes[0].clock.wall_ms(self.now))
     }
 

@@ -18,7 +18,7 @@
 //!
 //! A record in a block of type 1 is a string in a sharded database. Format 1 has nothing else, and a dump of only such
 //! strings is written in it. `space` is 0 for the sharded databases, 1 for the one-shard databases, and 2 for the hashes
-//! [`SCRIPTS`] and [`LIBRARIES`]. `kind` counts string, hash, list, set, sorted set and stream from 0. A collection is one
+//! [`SCRIPTS`] and [`LIBRARIES`]. `kind` counts string, hash, list, set, sorted set and stream from 0; 6 is a string that exceeds the limit on values. That, or a collection, is one
 //! or more pieces in a row. The value of each is a RESP3 array of the commands that add its elements.
 
 use std::io::{self, Read, Write};
@@ -129,6 +129,7 @@ pub fn commands(kind: Kind, mut piece: Bytes) -> Option<Vec<Command>> {
         Kind::List => "RPUSH",
         Kind::Set => "SADD",
         Kind::SortedSet => "ZADD",
+        Kind::Paged => "SETRANGE",
         _ => XRESTORE,
     };
     let is_of_kind = |given: &Bytes| given == name || (kind == Kind::Hash && given == HRESTORE);
@@ -457,11 +458,7 @@ fn records_of(mut block: Bytes, has_pieces: bool) -> Option<Vec<Record>> {
             return None;
         }
         let (space, kind, ends) = match has_pieces {
-            true => (
-                Space::numbered(block.get_u8())?,
-                *Kind::ALL.get(usize::from(block.get_u8()))?,
-                block.get_u8(),
-            ),
+            true => (Space::numbered(block.get_u8())?, Kind::numbered(block.get_u8())?, block.get_u8()),
             false => (Space::Sharded, Kind::String, WHOLE),
         };
         let (namespace, expiry_ms) = (block.get_u8(), block.get_u64_le());

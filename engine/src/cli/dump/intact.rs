@@ -29,7 +29,7 @@ impl Found {
         if kind == Export::LOST {
             return Some(Found::Lost((database, key)));
         }
-        let (kind, expiry_ms) = (*Kind::ALL.get(usize::from(kind))?, value.version);
+        let (kind, expiry_ms) = (Kind::numbered(kind)?, value.version);
         Some(Found::Record(Record { database, kind, ends, expiry_ms, key, value: value.data.slice(2..) }))
     }
 }

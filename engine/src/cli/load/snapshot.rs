@@ -7,8 +7,8 @@ use std::ops::ControlFlow;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use engine_node::machine::redis::Kind;
 use engine_node::machine::redis::rdb::{self, Item, SnapshotError, Unsupported};
+use engine_node::machine::redis::{Kind, paged};
 use net::protocol::NAMESPACES;
 
 use super::contents::Contents;
@@ -41,6 +41,8 @@ pub(super) struct Findings {
     pub problems: u64,
     /// True if there is anything but strings for sharded databases.
     pub needs_commands: bool,
+    /// True if a string exceeds the limit on values.
+    pub needs_pages: bool,
     /// The numbers of the first databases that have keys to import.
     pub databases: BTreeSet<u64>,
     pub contents: Contents,
@@ -67,6 +69,7 @@ impl Snapshot {
         self.read(bar.wrap_read(&self.file), &mut |found| {
             if let Found::Part(part) = &found {
                 findings.contents.count(part);
+                findings.needs_pages |= part.needs_pages();
             }
             match found {
                 Found::Time(seconds) => findings.contents.created_ms = seconds.checked_mul(1000),
@@ -129,22 +132,25 @@ impl Snapshot {
         };
         // The key that is being read, and its database.
         let (mut is_log, mut open) = (false, None);
-        let read = rdb::read_snapshot(reader, self.limits.value_bytes_max, |item| match item {
-            Item::Property { name, value }
-                if (name == "aof-preamble" || name == "aof-base") && value == "1" =>
-            {
-                is_log = true;
-                ControlFlow::Break(())
-            }
-            item => {
-                match &item {
-                    Item::Key { key, database, .. } => open = Some((key.clone(), *database)),
-                    Item::End(_) => open = None,
-                    _ => {}
+        let read =
+            rdb::read_snapshot_with(reader, (self.limits.value_bytes_max, paged::LENGTH_MAX), |item| {
+                match item {
+                    Item::Property { name, value }
+                        if (name == "aof-preamble" || name == "aof-base") && value == "1" =>
+                    {
+                        is_log = true;
+                        ControlFlow::Break(())
+                    }
+                    item => {
+                        match &item {
+                            Item::Key { key, database, .. } => open = Some((key.clone(), *database)),
+                            Item::End(_) => open = None,
+                            _ => {}
+                        }
+                        converter.on_item(item)
+                    }
                 }
-                converter.on_item(item)
-            }
-        });
+            });
         match read {
             Ok(()) if is_log => Err(FormatError::AppendOnly.into()),
             Ok(()) => Ok(()),
@@ -205,7 +211,7 @@ impl Converter<'_> {
             Item::Key { database, key, kind, expiry_ms } => self.begin(database, key, kind, expiry_ms),
             Item::Piece(mut piece) => match &self.key {
                 None => ControlFlow::Continue(()),
-                Some((key, _, true)) => self.pass(Part::String(key.clone(), piece.args.swap_remove(0))),
+                Some((key, _, true)) => self.pass_string(key.clone(), piece.args.swap_remove(0)),
                 Some((key, ..)) => match piece.command(key.name.clone()) {
                     command if self.snapshot.limits.allow(&command) => self.pass(Part::Elements(command)),
                     _ => self.abandon(&Unsupported::TooLong),
@@ -278,6 +284,19 @@ impl Converter<'_> {
         let is_string = kind == Some(Kind::String);
         self.key = Some((key.clone(), number, is_string));
         if is_string { ControlFlow::Continue(()) } else { self.pass(Part::Begin(key)) }
+    }
+
+    /// Passes a string. One that exceeds the limit on values is written in parts, like a collection.
+    fn pass_string(&mut self, key: Key, value: Bytes) -> ControlFlow<()> {
+        if value.len() <= self.snapshot.limits.value_bytes_max {
+            return self.pass(Part::String(key, value));
+        }
+        let name = key.name.clone();
+        self.pass(Part::Begin(key))?;
+        let mut commands =
+            [paged::creation(&name, value.len())].into_iter().chain(paged::writes(&name, 0, &value));
+        commands.try_for_each(|command| self.pass(Part::Elements(command)))?;
+        self.pass(Part::End)
     }
 
     /// Reports the current key, and skips the rest of it.

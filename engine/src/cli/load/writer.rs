@@ -111,17 +111,27 @@ impl Writer {
 
     /// Fails if the cluster has only strings in sharded databases.
     pub async fn require_types(&mut self) -> Result<()> {
+        if !self.has_types {
+            self.require(level::REDIS_TYPES, "collections, scripts, one-shard databases and --keep-existing")
+                .await?;
+        }
+        self.has_types = true;
+        Ok(())
+    }
+
+    /// Fails if the cluster cannot store a string above its limit on values.
+    pub async fn require_pages(&self) -> Result<()> {
+        self.require(level::PAGED_STRINGS, "strings above limits.value_bytes_max").await
+    }
+
+    async fn require(&self, needed: level::Level, what: &str) -> Result<()> {
         let begun = Instant::now();
-        while !self.has_types && self.client.fetch_cluster_map().await?.level < level::REDIS_TYPES {
+        while self.client.fetch_cluster_map().await?.level < needed {
             if begun.elapsed() > LEVEL_WAIT {
-                bail!(
-                    "collections, scripts, one-shard databases and --keep-existing need feature level {}; start or upgrade all nodes",
-                    level::REDIS_TYPES
-                );
+                bail!("{what} need feature level {needed}; start or upgrade all nodes");
             }
             executor::pause(Duration::from_millis(100)).await;
         }
-        self.has_types = true;
         Ok(())
     }
 
@@ -129,6 +139,10 @@ impl Writer {
     pub async fn write(&mut self, parts: Vec<Part>) -> Written {
         let now_ms = now_ms();
         self.has_types |= self.client.cluster_map().level >= level::REDIS_TYPES;
+        if self.client.cluster_map().level < level::PAGED_STRINGS && parts.iter().any(Part::needs_pages) {
+            let unwritten = |error| Unwritten { what: "a long string".into(), error };
+            self.require_pages().await.map_err(unwritten)?;
+        }
         for part in parts {
             self.add(part, now_ms).await?;
         }

@@ -20,8 +20,8 @@ use crate::machine::changes::{ChangeList, Effect, KeyChange, changes_in};
 use crate::machine::command::{STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::directive::Space;
 use crate::machine::redis::Kind;
-use crate::machine::{self, LazyValue, ReadError};
-use crate::store::{Lookup, ReadTier, StoreError};
+use crate::machine::{self, LazyValue, ReadError, whole};
+use crate::store::{Lookup, ReadTier};
 
 /// Memory is taken and freed in chunks. An answer begins with a search within one.
 const CHUNK_BYTES: usize = 8 << 10;
@@ -258,11 +258,18 @@ impl ReadTask {
     }
 
     /// Looks a key up, and passes a value that is beyond repair.
-    fn value_of(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
-        match self.engine.get(key, tier) {
-            Err(_) if tier == ReadTier::Memory => Ok(Lookup::NotInMemory),
-            tried => machine::lookup_beyond(tried, self.source(), key),
-        }
+    fn value_of(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, ReadError> {
+        let found = match self.engine.get(key, tier) {
+            Err(_) if tier == ReadTier::Memory => Lookup::NotInMemory,
+            tried => machine::lookup_beyond(tried, self.source(), key)?,
+        };
+        Ok(match found {
+            Lookup::Found(head) if tier == ReadTier::Memory && whole::is_needed(&head) => Lookup::NotInMemory,
+            Lookup::Found(record) => {
+                whole::of_key(self.source(), key, record)?.map_or(Lookup::Missing, Lookup::Found)
+            }
+            other => other,
+        })
     }
 
     fn read_changes(&self, selected: &Selected, tier: ReadTier) -> Result<Option<Changes>, ReadError> {

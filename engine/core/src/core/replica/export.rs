@@ -39,7 +39,7 @@ impl ShardView {
         // A long collection takes many pages, which must not each read the keys behind it.
         let keys_max = if at.cursor.is_empty() { limit } else { 1 };
         let stored = match from[..] < end[..] {
-            true => self.scan(&from, &end, keys_max, SCAN_BYTES_MAX)?,
+            true => self.scan_whole(&from, &end, keys_max)?,
             false => Default::default(),
         };
         let (mut items, mut bytes, mut cursor) = (Vec::new(), 0, at.cursor.clone());
@@ -118,10 +118,7 @@ impl ShardView {
         key: &Bytes,
         cursor: &Bytes,
     ) -> Result<Result<Option<Piece>, Refusal>, ReadError> {
-        let look = |key: &[u8], _| {
-            let found = self.scan(key, &[key, &[0]].concat(), 1, 0)?.items.pop();
-            Ok(found.map_or(Lookup::Missing, |(_, stored)| Lookup::Found(stored)))
-        };
+        let look = |key: &[u8], _| Ok(self.get(key)?.map_or(Lookup::Missing, Lookup::Found));
         let task = ProgramTask {
             engine: self.engine.as_ref(),
             tier: ReadTier::All,

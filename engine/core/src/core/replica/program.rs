@@ -5,14 +5,14 @@ use net::map::SlotRange;
 use net::protocol::{Program, ProgramCommand};
 use net::resp::Value;
 use net::slot::slot_of;
+use raft::mutation::AddedMutation;
 
 use super::read_task::program_keys;
 use crate::cluster::level;
 use crate::machine::command::{Lengths, StoredKey, StoredKeyBuf};
 use crate::machine::directive::{self, Space};
-use crate::machine::early;
 use crate::machine::redis::table::CommandSpec;
-use crate::machine::{self, Keys, ReadError, Replies, Source, Terms, names};
+use crate::machine::{self, Keys, ReadError, Replies, Source, Terms, early, names, polls};
 use crate::store::{KeyVisitor, Look, Lookup, ReadTier, StorageEngine, version_of};
 
 /// Limit on the values that a program expands on the executor. Its reply may be short (`GETBIT`), so the limit on the
@@ -81,7 +81,7 @@ pub(super) struct ProgramTask<'e> {
     pub seed: u64,
 }
 
-/// Executes a program; returns `None` if a watched key has changed.
+/// Executes a program; returns `None` if a watched key has changed, or if it is a trial that only an entry can answer.
 pub(super) fn run(task: &ProgramTask<'_>, program: &Program) -> Result<Option<Bytes>, ReadHalt> {
     let commands = directive::split(program).1;
     if let ([], [command]) = (&program.watched[..], commands)
@@ -164,7 +164,7 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
             return Ok(None);
         }
     }
-    let (mut missed, is_early) = (Vec::new(), early::is_in(program));
+    let (mut missed, is_early, is_trial) = (Vec::new(), early::is_in(program), polls::is_trial(program));
     for (position, command) in commands.iter().enumerate() {
         let may_end = || (position > 0 && is_early) || (position > 1 && commands[0].args[0] == names::BATCH);
         if replies.bytes() > value_bytes_max && may_end() {
@@ -179,13 +179,16 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
                 }
                 error => error?,
             };
+            if is_trial {
+                return Ok(None);
+            }
             if may_end() {
                 break;
             }
             replies.push(&error);
         }
-        if keys.has_written() {
-            return Err(ReadHalt::Writes);
+        if keys.has_written() && !AddedMutation::TrialHidesWrite.is_active() {
+            return if is_trial { Ok(None) } else { Err(ReadHalt::Writes) };
         }
     }
     if is_early {

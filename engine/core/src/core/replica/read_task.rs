@@ -18,13 +18,13 @@ use super::located::Values;
 use super::program::{self, ProgramTask, ReadHalt};
 use super::waiters::{self, WaiterId};
 use super::{Origin, PageStart, ReplicaId, Scan, ShardView};
-use crate::convert::{DAMAGED, SPLITTING, wrong_type};
+use crate::convert::{DAMAGED, LONG_STRING, SPLITTING, wrong_type};
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::computed::RECORD_BYTES_MAX;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
-use crate::machine::redis::{BodyId, Kind};
-use crate::machine::{self, names, split};
+use crate::machine::redis::{BodyId, Kind, paged};
+use crate::machine::{self, names, split, whole};
 use crate::store::values::stand_in::Beyond;
 use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError};
 use crate::width::u64_of;
@@ -376,9 +376,19 @@ impl ReadTask {
                     Query::Get { .. } => engine.get(key.as_bytes(), tier),
                     _ => machine::header_of(engine, key.as_bytes(), tier).map(|(lookup, _)| lookup),
                 };
+                let is_whole = tier == ReadTier::All && matches!(self.query, Query::Get { .. });
+                let found = found.map_err(machine::ReadError::from).and_then(|lookup| match lookup {
+                    Lookup::Found(record) if is_whole => {
+                        match whole::of_key(self.source(), key.as_bytes(), record)? {
+                            Some(head) if whole::is_needed(&head) => Err(machine::command::LOST.into()),
+                            found => Ok(found.map_or(Lookup::Missing, Lookup::Found)),
+                        }
+                    }
+                    lookup => Ok(lookup),
+                });
                 match found {
                     Ok(lookup) => self.answer_of(lookup)?,
-                    Err(error) => Err(failed(&error.into(), self.expects_repair).into()),
+                    Err(error) => Err(failed(&error, self.expects_repair).into()),
                 }
             }
             // The write itself reports an error.
@@ -435,7 +445,9 @@ impl ReadTask {
                 Ok(Answer::Exists { exists: found.is_some(), freshness })
             }
             Ok(None) => Ok(Answer::Value { value: None, freshness }),
-            Ok(Some(value)) if !is_string(value.flags) => return Some(Err(wrong_type().into())),
+            Ok(Some(value)) if !is_string(value.flags) => {
+                return refusal_of_head(value).map(|it| Err(it.into()));
+            }
             Ok(Some(value)) => value.expand().map(|it| Answer::Value {
                 value: Some(Value { data: it.data, version: it.version }),
                 freshness,
@@ -483,6 +495,16 @@ impl ReadTask {
 /// True if a value with these flags is no head of a collection.
 pub(super) fn is_string(flags: u8) -> bool {
     flags < Kind::Hash.flags()
+}
+
+/// Returns the refusal of a get that has found a head; `None` for a paged string, which a reader thread assembles.
+#[cold]
+fn refusal_of_head(mut head: machine::LazyValue) -> Option<Refusal> {
+    match head.entry() {
+        Ok(head) if paged::is_large(&head) => Some(Refusal::Conflict { why: LONG_STRING.to_owned() }),
+        Ok(head) if head.kind() == Kind::Paged => None,
+        _ => Some(wrong_type()),
+    }
 }
 
 /// Returns the refusal of a read that the state machine could not answer. If the replica `expects_repair`, damage lets the

@@ -12,7 +12,7 @@ use crate::cluster::backup::wire::Told;
 use crate::machine::command::{LOST_VALUE, Record, StoredKeyBuf, slot_range_end};
 use crate::machine::directive::Space;
 use crate::machine::redis::Kind;
-use crate::machine::{self, HashPosition, ScanPosition, ScanValues};
+use crate::machine::{self, HashPosition, ScanPosition, ScanValues, whole};
 use crate::store::values::stand_in;
 use crate::store::{ScanPage, emptied};
 use crate::width::usize_of;
@@ -111,7 +111,7 @@ impl ReadTask {
             .map(|item| protocol::ScanItem {
                 key: item.key,
                 value: Value {
-                    data: match item.value.kind() {
+                    data: match item.value.kind().shown() {
                         Kind::String if keys_only => Bytes::new(),
                         Kind::String => item.value.data,
                         kind => kind.name().into(),
@@ -139,6 +139,10 @@ impl ReadTask {
         };
         let mut page = machine::page_beyond(tried, self.source(), (start, end), (limit, SCAN_BYTES_MAX))
             .map_err(|error| failed(&error.into(), self.expects_repair))?;
+        if !keys_only {
+            whole::of_page(&mut page, SCAN_BYTES_MAX, |key, head| whole::of_key(self.source(), key, head))
+                .map_err(|error| failed(&error, self.expects_repair))?;
+        }
         for (at, (key, record)) in
             page.items.iter_mut().enumerate().filter(|(_, it)| stand_in::is_lost(&it.1))
         {
@@ -196,7 +200,7 @@ fn position(wire: &[u8]) -> Result<ScanPosition, Refusal> {
 pub(super) fn met_collection(key: &[u8]) -> Refusal {
     let key = key[..key.len().min(128)].escape_ascii();
     let why = format!(
-        "WRONGTYPE the key '{key}' holds a Redis collection, which a scan with values cannot return; scan only the keys, or \
+        "WRONGTYPE the key '{key}' holds a Redis collection or a very long string, which a scan with values cannot return; scan only the keys, or \
          use a current 'ringkv dump'"
     );
     Refusal::Conflict { why }

@@ -150,10 +150,23 @@ impl ShardView {
         })
     }
 
+    /// Like [`Self::scan`], with the paged strings assembled.
+    pub(super) fn scan_whole(&self, start: &[u8], end: &[u8], limit: usize) -> Result<ScanPage, ReadError> {
+        let mut page = self.scan(start, end, limit, SCAN_BYTES_MAX)?;
+        let assemble =
+            |_: &[u8], head| machine::whole::of_record(head, &mut |key| Ok(self.get(key)?)).map(Some);
+        machine::whole::of_page(&mut page, SCAN_BYTES_MAX, assemble).map(|()| page)
+    }
+
+    /// Returns the record under a stored key, or its stand-in.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.scan(key, &[key, &[0]].concat(), 1, 0)?.items.pop().map(|(_, record)| record))
+    }
+
     fn items(&self, at: &Position, limit: usize) -> Result<Result<Answer, Refusal>, ReadError> {
         let from = StoredKeyBuf::new(at.namespace, at.start.slot, &at.start.key);
         let end = slot_range_end(at.namespace, self.slots.last);
-        let stored = self.scan(from.as_bytes(), &end, limit, SCAN_BYTES_MAX)?;
+        let stored = self.scan_whole(from.as_bytes(), &end, limit)?;
         let page = machine::ScanValues::of(stored, &at.start, self.now_ms, SCAN_BYTES_MAX)?;
         if let Some(item) = page.items.iter().find(|item| !is_string(item.value.flags)) {
             return Ok(Err(met_collection(&item.key)));

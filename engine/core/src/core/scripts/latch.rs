@@ -7,11 +7,12 @@ use bytes::Bytes;
 use net::protocol::{Answer, Program, Refusal, Request, SessionStamp};
 use net::types::RequestId;
 use raft::{Index, Nanos, Term};
+use smallvec::SmallVec;
 
 use super::Turn;
 use super::results::Proposal;
 use crate::core::{Origin, ReplicaId};
-use crate::scripting::{Control, Overlay, Permit};
+use crate::scripting::{Control, Overlay, Permit, request};
 
 /// Limit on the programs of a batch.
 const BATCH_MAX: usize = 256;
@@ -245,14 +246,14 @@ impl Latch {
         while self.batch.len() < jobs_max.min(BATCH_MAX)
             && let Some(job) = self.queue.front().filter(|job| !job.runs_alone() && !self.is_alone)
         {
-            let slot = job.program.slot;
-            if self.has_other_writes && !self.slots.contains(&slot) {
+            let slots = SmallVec::<[u16; 8]>::from_iter(request::slots(&job.program));
+            if self.has_other_writes && !slots.iter().all(|slot| self.slots.contains(slot)) {
                 if !is_new {
                     break;
                 }
                 moves = true;
             }
-            self.slots.insert(slot);
+            self.slots.extend(slots);
             self.batch.extend(self.queue.pop_front());
         }
         self.has_other_writes &= !moves;

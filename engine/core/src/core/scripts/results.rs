@@ -108,7 +108,7 @@ impl Latch {
         self.release_large();
     }
 
-    /// Answers a job, or makes it the `proposal`. Returns it if it must run again. `routed` is the check of its slot.
+    /// Answers a job, or makes it the `proposal`. Returns it if it must run again. `routed` is the check of its slots.
     pub fn finish_job(
         &mut self,
         job: Job,

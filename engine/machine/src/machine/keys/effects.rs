@@ -48,8 +48,8 @@ impl<S: Source> Keys<S> {
         self.changes.undo_keys.iter().map(|(key, _)| key)
     }
 
-    /// Takes note of the effects of one script of a pipeline on the keys that it has `changed`; `None` for the first one.
-    pub(in crate::machine) fn end_script(&mut self, changed: Option<Vec<Key>>) {
+    /// Takes note of the effects of a script or transaction of a pipeline on the keys that it has `changed`; `None` for all so far.
+    pub(in crate::machine) fn end_transaction(&mut self, changed: Option<Vec<Key>>) {
         let Changes { keys, steps, .. } = &mut self.changes;
         let mut changed = changed.unwrap_or_else(|| keys.keys().cloned().collect());
         changed.sort_unstable();

@@ -22,9 +22,8 @@ impl Replies {
     /// Returns the replies of a transaction of `count` commands that has no effect, because the one with this name had
     /// this error. Each command gets an error, and the first one says why.
     pub(super) fn of_discarded(name: &[u8], error: &Value, count: usize) -> Bytes {
-        let why = if let Value::Error(text) = error { text.trim_start_matches("ERR ") } else { "" };
-        let (mut replies, name) = (Replies::default(), String::from_utf8_lossy(name).to_lowercase());
-        replies.push(&Replies::discarded(&name, why));
+        let mut replies = Replies::default();
+        replies.push(&Replies::discarded_at(name, error));
         let short = Value::error("EXECABORT Transaction discarded");
         (1..count).for_each(|_| replies.push(&short));
         replies.finish()
@@ -33,6 +32,12 @@ impl Replies {
     /// Returns the error of a transaction in which the command with this name met a limit.
     pub fn discarded(name: &str, why: &str) -> Value {
         Value::Error(format!("{}. '{name}': {why}", Replies::DISCARDED))
+    }
+
+    /// Like [`Self::discarded`], for the name and the error as the command has them.
+    pub(crate) fn discarded_at(name: &[u8], error: &Value) -> Value {
+        let why = if let Value::Error(text) = error { text.trim_start_matches("ERR ") } else { "" };
+        Replies::discarded(&String::from_utf8_lossy(name).to_lowercase(), why)
     }
 
     /// True if these are the replies of a transaction that met a limit.
@@ -79,6 +84,16 @@ impl Replies {
             self.encoded.reserve(bytes + SPARE_BYTES + bytes / SPARE_PART);
         }
         self.push(reply);
+    }
+
+    /// Removes the replies after the first `bytes`.
+    pub(super) fn truncate(&mut self, bytes: usize) {
+        self.encoded.truncate(bytes);
+    }
+
+    /// Begins an array, whose elements are the next replies.
+    pub(crate) fn begin_array(&mut self, length: usize) {
+        self.encoded.extend_from_slice(format!("*{length}\r\n").as_bytes());
     }
 
     /// Appends a short reply, whatever the limits.

@@ -90,7 +90,10 @@ impl Problem {
         if !why.starts_with("WRONGTYPE") {
             return Problem::new(409, "conflict", why);
         }
-        let message = "the key holds a Redis collection, not a string; read it with a Redis client";
+        let message = match why.split_once(' ').filter(|_| why == crate::convert::LONG_STRING) {
+            Some((_, message)) => message,
+            None => "the key holds a Redis collection, not a string; read it with a Redis client",
+        };
         Problem::new(409, "wrong_type", message)
     }
 

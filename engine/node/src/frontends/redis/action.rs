@@ -1,7 +1,7 @@
 //! The actions that a command requires from the driver.
 
 use bytes::Bytes;
-use net::protocol::{ClusterOp, Op, ReadConsistency};
+use net::protocol::{Access, ClusterOp, Op, Program, ReadConsistency};
 use net::resp::Value;
 
 /// The action for one command.
@@ -44,6 +44,29 @@ pub struct Call {
     pub shape: Shape,
     /// The keys of the request.
     pub touches: Touches,
+}
+
+impl Call {
+    /// Takes the operation for its only request. A read that a follower may answer stays, for [`Self::make_program`].
+    pub(super) fn take_op(&mut self) -> Op {
+        match &self.op {
+            Op::Get { consistency, .. } if *consistency != ReadConsistency::Linearizable => self.op.clone(),
+            _ => std::mem::replace(&mut self.op, Op::Status),
+        }
+    }
+
+    /// Makes a program of a `GET` that has been sent.
+    pub(super) fn make_program(&mut self) {
+        let Slots::Key(slot, key) = &self.touches.slots else { unreachable!("a get has one key") };
+        let program = Program::single(*slot, self.namespace, vec!["GET".into(), key.clone()]);
+        let consistency = if let Op::Get { consistency, .. } = self.op {
+            consistency
+        } else {
+            ReadConsistency::Linearizable
+        };
+        self.op = Op::Execute { program, consistency: Access::Read(consistency) };
+        self.shape = Shape::Program;
+    }
 }
 
 /// Conversion of a shard's response to a reply.

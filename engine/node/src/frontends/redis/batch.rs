@@ -10,7 +10,8 @@
 //! A *marked* batch may contain many commands that return a value: the shard ends it before the first reply that may not fit.
 //! From feature level 6 on, the shard undoes a command that exceeds a limit and ends the batch there, so a marked batch may
 //! contain any command. From level 7 on, a batch of more than two reads is marked too, which keeps its replies short,
-//! and reads between writes stay out of the log (`machine/early.rs`). From level 8 on, every program with writes is marked.
+//! and reads between writes stay out of the log (`machine/early.rs`). From level 8 on, every program with writes is marked, and may
+//! contain transactions (`machine/pipeline.rs`).
 
 mod aliases;
 
@@ -20,7 +21,8 @@ use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsisten
 use super::action::{Call, Slots};
 use crate::cluster::level;
 use crate::machine::directive::{self, Space};
-use crate::machine::names::BATCH;
+use crate::machine::names::{BATCH, MULTI};
+use crate::machine::pipeline;
 use crate::machine::redis::table::{self, WholeValue};
 
 #[allow(deprecated, reason = "earlier releases had it here")]
@@ -30,7 +32,7 @@ pub use aliases::merge;
 const ARG_BYTES_MAX: usize = 256 << 10;
 /// Overhead of an argument in addition to its bytes.
 const ARG_BYTES: usize = 16;
-const COMMANDS_MAX: usize = 256;
+pub(crate) const COMMANDS_MAX: usize = 256;
 /// Maximum length of an error, or of a reply that contains no value.
 const SHORT_REPLY_BYTES: usize = 512;
 /// Maximum size of a number stored as a value.
@@ -65,11 +67,17 @@ pub fn count_marked<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest)
     count_to_last_write(calls, longest, true)
 }
 
-/// Like [`count_marked`], for a shard that ends a batch at any of its limits.
-pub(crate) fn count_stoppable<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest) -> usize {
+/// Like [`count_marked`], for a shard that ends a batch at any of its limits, and that perhaps `takes_transactions`.
+pub(crate) fn count_stoppable<'a>(
+    calls: impl Iterator<Item = &'a Call>,
+    longest: Longest,
+    takes_transactions: bool,
+) -> usize {
     let (mut bytes, mut is_program, mut namespace, mut count) = (0, false, None, 0);
     for (position, call) in calls.take(COMMANDS_MAX).enumerate() {
-        let Some(own_bytes) = arg_bytes(call).filter(|_| !is_follower_read(call)) else { break };
+        let Some(own_bytes) = step_bytes(call).filter(|_| takes_transactions || !is_transaction(call)) else {
+            break;
+        };
         bytes += own_bytes;
         if bytes > ARG_BYTES_MAX.min(longest.value_bytes) {
             break;
@@ -114,9 +122,12 @@ pub fn mark(batch: &mut Op) {
         unreachable!("a batch of puts and deletes needs no mark")
     };
     let first = directive::split(program).0.len();
-    let ProgramCommand { namespace, args } = &program.commands[first];
-    let key = table::lookup(&args[0]).and_then(|spec| table::keys(spec, args).ok()?.next());
-    // Without a key, the command is routed by its channel, or is for a one-shard database, where any key will do.
+    let ProgramCommand { namespace, args } =
+        &program.commands[first + usize::from(program.commands[first].args[0] == MULTI)];
+    let key = program.commands[first..]
+        .iter()
+        .find_map(|it| table::keys(table::lookup(&it.args[0])?, &it.args).ok()?.next());
+    // Without a key, the first command is routed by its channel, or is for a one-shard database, where any key will do.
     let key = key.or(args.get(1)).unwrap_or(&args[0]).clone();
     let mark = ProgramCommand { namespace: *namespace, args: vec![Bytes::from(BATCH), key] };
     program.commands.insert(first, mark);
@@ -245,6 +256,29 @@ fn arg_bytes(call: &Call) -> Option<usize> {
     }
 }
 
+/// Like [`arg_bytes`], for a call that a batch with writes can contain as a step. That may be a transaction without scripts.
+pub(crate) fn step_bytes(call: &Call) -> Option<usize> {
+    match &call.op {
+        _ if is_follower_read(call) => None,
+        Op::Execute { program, consistency: Access::Read(_) | Access::Write(WriteConsistency::Strong) }
+            if is_transaction(call) && program.watched.is_empty() =>
+        {
+            let (directives, commands) = directive::split(program);
+            let args = commands.iter().flat_map(|command| &command.args).map(|arg| ARG_BYTES + arg.len());
+            directives
+                .iter()
+                .all(|it| it.args[0] == directive::ONE_SHARD)
+                .then(|| 4 * ARG_BYTES + args.sum::<usize>())
+        }
+        _ => arg_bytes(call),
+    }
+}
+
+/// True for a call with several commands.
+pub(crate) fn is_transaction(call: &Call) -> bool {
+    matches!(&call.op, Op::Execute { program, .. } if program.commands.len() > 1 && directive::split(program).1.len() > 1)
+}
+
 /// Returns the command of a program that has no other, and no directive but that of the one-shard databases.
 fn only_command(program: &Program) -> Option<&ProgramCommand> {
     match &program.commands[..] {
@@ -299,7 +333,8 @@ pub fn combine<'a>(calls: impl Iterator<Item = &'a Call> + Clone) -> Op {
         _ => Access::Write(WriteConsistency::Strong),
     };
     let space = if let Op::Execute { program, .. } = &first.op { Space::of(program) } else { Space::Sharded };
-    let commands = space.directive().into_iter().chain(calls.map(command)).collect();
+    let mut commands = Vec::from_iter(space.directive());
+    calls.for_each(|call| add_step(call, &mut commands));
     Op::Execute { program: Program { slot: first.slot, watched: Vec::new(), commands }, consistency }
 }
 
@@ -314,8 +349,8 @@ fn mutation_of(call: &Call) -> Option<&Mutation> {
     if let Op::Write { mutations, .. } = &call.op { mutations.first() } else { None }
 }
 
-/// Converts a call to a command of a program.
-fn command(call: &Call) -> ProgramCommand {
+/// Adds a call to the commands of a batch.
+pub(super) fn add_step(call: &Call, commands: &mut Vec<ProgramCommand>) {
     let word = |word: &'static str| Bytes::from_static(word.as_bytes());
     let args = match &call.op {
         Op::Get { key, .. } => vec![word("GET"), key.clone()],
@@ -328,10 +363,12 @@ fn command(call: &Call) -> ProgramCommand {
             Mutation::Delete { key } => vec![word("DEL"), key],
             other @ Mutation::CompareAndSwap { .. } => unreachable!("no command of a batch: {other:?}"),
         },
-        Op::Execute { program, .. } => return only_command(program).expect("a command of a batch").clone(),
+        Op::Execute { program, .. } => {
+            return commands.extend(pipeline::step_of(directive::split(program).1));
+        }
         other => unreachable!("no command of a batch: {other:?}"),
     };
-    ProgramCommand { namespace: call.namespace, args }
+    commands.push(ProgramCommand { namespace: call.namespace, args });
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use crate::machine::directive::{COMPUTED, Space};
 use crate::machine::names::{BATCH, RECORD};
 use crate::machine::redis::{Kind, head};
 use crate::machine::{Machine, visible};
+use crate::store::values::stand_in::Beyond;
 
 /// The effect of one entry on one key.
 #[derive(Debug)]
@@ -83,7 +84,8 @@ impl KeyChanges {
             let database =
                 Database { namespace: key.namespace(), is_one_shard: key.space() == Space::OneShard };
             let (number, key) = (self.all.len(), Bytes::copy_from_slice(key.user_key()));
-            let (item, expiry_ms) = find(&after, stored).map(|record| item_in(&key, record)).unzip();
+            let (item, expiry_ms) =
+                find(&after, stored).map(|record| item_in(&key, &whole(machine, stored, record))).unzip();
             let expiry_ms = expiry_ms.unwrap_or(0);
             let had_expired = find(&before, stored).is_some_and(|old| !is_visible(old, machine.clock_ms()));
             let had_expired_field =
@@ -166,6 +168,13 @@ fn find<'a>(records: &'a [(Bytes, Bytes)], key: &Bytes) -> Option<&'a Bytes> {
 pub(super) fn has_expired_field(record: &Bytes, clock_ms: u64) -> bool {
     let value = visible(record.clone(), 0).ok().flatten().and_then(|it| it.expand().ok()).expect("a record");
     value.kind() == Kind::Hash && (1..=clock_ms).contains(&head::field_expiry_in(&value.data))
+}
+
+/// Returns a record as a watcher sees it.
+fn whole(machine: &Machine, key: &[u8], record: &Bytes) -> Bytes {
+    let assembled =
+        crate::machine::whole::of_key((machine.engine().as_ref(), &Beyond::None), key, record.clone());
+    assembled.ok().flatten().expect("the reference is intact, and does not change meanwhile")
 }
 
 /// Returns the item in a record, and its expiry.

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use net::keys::Database;
-use net::protocol::{Op, Program, ProgramCommand};
+use net::protocol::{Access, Op, Program, ProgramCommand, WriteConsistency};
 use net::resp::Version;
 use net::slot::slot_of;
 
@@ -14,7 +14,9 @@ use crate::blocking::Block;
 use crate::machine::computed::updated_keys;
 use crate::machine::directive::{self, Space};
 use crate::machine::early::MixedBatch;
-use crate::machine::names::{BATCH, FLUSH};
+use crate::machine::names::{BATCH, FLUSH, MULTI};
+use crate::machine::pipeline::step_of;
+use crate::machine::polls::{self, Polls};
 use crate::machine::redis::table::{self, CommandFlags};
 use crate::scripting::request::{self, Caller};
 use crate::sim::commands::{Commands, OTHER_NAMESPACE};
@@ -25,6 +27,9 @@ use crate::sim::rng::Rng;
 const LONG_VALUES: u32 = 3;
 /// Number of draws for a command with a certain property, which the types of an application may lack.
 const DRAWS_MAX: usize = 50;
+/// Edits that give a string pages, and keep it below the limit on values.
+const LONG_EDITS: [&str; 4] =
+    ["SETRANGE d 2100 0123", "SETRANGE d 2175 01", "SETBIT d 18000 1", "BITFIELD d INCRBY u9 17404 77"];
 
 /// A request of a client.
 pub struct Job {
@@ -60,7 +65,21 @@ impl Job {
                 ["ttl", "expiretime", "xpending", "xinfo", "dump"].iter().any(|it| spec.name.contains(it));
             spec.flags.contains(CommandFlags::READONLY) && !tells_time
         };
-        self.mixed.is_none() && self.commands().iter().all(is_read)
+        self.mixed.is_none() && self.commands().iter().all(|it| is_read(it) && it.args[0] != MULTI)
+    }
+
+    /// Returns the job as a trial, if the Redis port would try it, and if its replies do not depend on the time.
+    pub fn trial(&self) -> Option<Op> {
+        let names = ["EXPIRE", "CLAIM", "TTL", "XPENDING", "XINFO", "DUMP"];
+        let tells_time = |it: &ProgramCommand| {
+            names.iter().any(|name| String::from_utf8_lossy(&it.args[0]).contains(name))
+        };
+        let op = Op::Execute {
+            program: self.program.clone(),
+            consistency: Access::Write(WriteConsistency::Strong),
+        };
+        let is_poll = polls::is_poll(&op) && self.mixed.is_none() && !self.commands().iter().any(tells_time);
+        is_poll.then(|| Polls::default().trial(0, self.program.slot, &op))?
     }
 }
 
@@ -75,6 +94,8 @@ pub struct Application {
     /// Shares of the jobs with scripts, and of those that a leader may compute, in parts per million.
     scripts: u64,
     updates: u64,
+    /// True if pipelines may have transactions, and those with scripts several slots.
+    pub shares_commits: bool,
     /// Number of pushes to `w`.
     pushes: u64,
 }
@@ -93,6 +114,7 @@ impl Application {
             tag,
             scripts: *rng.pick(&[200_000, 500_000, 900_000]),
             updates: plan.workload.updates,
+            shares_commits: false,
             pushes: 0,
         }
     }
@@ -122,18 +144,31 @@ impl Application {
             (_, 0) if owns_database => vec![self.line(FLUSH)],
             (_, 1..=15) if self.model.length(&self.key("w")) == 0 => vec![self.push(1)],
             (_, 16) if self.model.length(&self.key("w")) < 4 => vec![self.push(2)],
+            (_, 17..=19) if self.shares_commits => vec![self.line(rng.pick::<&str>(&LONG_EDITS))],
             _ if self.commands.has_one_type => self.scripts(rng),
             _ if rng.chance(self.updates) => self.updates(rng),
             _ if rng.chance(self.scripts) => self.scripts(rng),
             _ if rng.coin() => return self.pipeline(rng),
             _ => (0..*rng.pick(&[1, 1, 2, 4])).map(|_| self.draw()).collect(),
         };
-        (self.job_of(self.program(commands)), None)
+        let mut program = self.program(commands);
+        // As after a script on another key, only the steps then name the slot that the leader must latch.
+        let has_key = |it: &ProgramCommand| {
+            request::slot_of_step(self.space, std::slice::from_ref(it), u16::MAX) == program.slot
+        };
+        if self.shares_commits
+            && Caller::of(&program).is_pipeline
+            && directive::split(&program).1.iter().all(|it| it.args[0] == MULTI || has_key(it))
+            && rng.coin()
+        {
+            program.slot ^= 1;
+        }
+        (self.job_of(program), None)
     }
 
     /// Returns a script; or several, with plain commands between them, as a transaction or a pipeline.
     fn scripts(&mut self, rng: &mut Rng) -> Vec<ProgramCommand> {
-        let mut commands = vec![request::caller(None, Version::Resp2, rng.coin())];
+        let (is_pipeline, mut commands) = (rng.coin(), Vec::new());
         let (only_reads, count) = (rng.chance(200_000), *rng.pick(&[1, 1, 1, 3]));
         // A sweep comes more often before an entry with many commands. The replies must fit into it too.
         let lengths = if only_reads || count > 1 { [1, 2, 3, 4] } else { [1, 2, 4, 10] };
@@ -148,7 +183,18 @@ impl Application {
             let calls = (0..*rng.pick(lengths)).map(|_| self.draw_such(has_flags(flags)).args).collect();
             commands.push(ProgramCommand { namespace: self.namespace, args: self.commands.script(calls) });
         }
-        commands
+        let commands = if is_pipeline { self.with_transaction(&commands, rng) } else { commands };
+        [request::caller(None, Version::Resp2, is_pipeline)].into_iter().chain(commands).collect()
+    }
+
+    /// Sometimes makes a transaction of some commands of a pipeline.
+    fn with_transaction(&self, commands: &[ProgramCommand], rng: &mut Rng) -> Vec<ProgramCommand> {
+        if !self.shares_commits || commands.len() < 3 || rng.coin() {
+            return commands.to_vec();
+        }
+        let (before, rest) = commands.split_at(usize::from(rng.coin()));
+        let (own, after) = rest.split_at(if rng.coin() { 2 } else { rest.len() });
+        before.iter().cloned().chain(step_of(own)).chain(after.iter().cloned()).collect()
     }
 
     /// Returns a transaction that a leader may compute, if the types have such commands.
@@ -173,10 +219,15 @@ impl Application {
             _ if has_mutations => self.draw_such(has_flags(CommandFlags::READONLY)),
             _ => self.draw(),
         };
-        let commands: Vec<_> = (0..4).map(command).collect();
-        let marked =
-            self.program([self.line(&format!("{BATCH} d"))].into_iter().chain(commands.clone()).collect());
-        match MixedBatch::plan(marked.clone()) {
+        let mut commands: Vec<_> = (0..4).map(command).collect();
+        // Few drawn commands meet a limit. LCS does so for a long string.
+        if self.shares_commits && rng.chance(150_000) {
+            commands.splice(1..3, [LONG_EDITS[0], "LCS d d"].map(|line| self.line(line)));
+        }
+        let steps = self.with_transaction(&commands, rng);
+        let has_transaction = steps.len() > commands.len();
+        let marked = self.program([self.line(&format!("{BATCH} d"))].into_iter().chain(steps).collect());
+        match MixedBatch::plan(marked.clone()).filter(|_| !has_transaction) {
             Some((mixed, reads)) => {
                 (Job { mixed: Some(mixed), ..self.job_of(self.program(commands)) }, Some(reads))
             }

@@ -13,6 +13,7 @@ use net::resp::{Value, decode_value};
 
 use super::jobs::Job;
 use crate::machine::names::FLUSH;
+use crate::machine::pipeline;
 use crate::machine::redis::memory::{Memory, MemoryError};
 use crate::machine::redis::{self, Collections, Entry, Keyspace, head};
 use crate::sim::commands::{at_time, calls_of, compare, next_expiry, scripted_reply};
@@ -155,25 +156,32 @@ fn difference(
     }
     memory.now_ms = now_ms;
     let mut keys = Shifted { memory, ahead_ms };
-    commands.iter().zip(replies).find_map(|(ProgramCommand { namespace, args }, reply)| {
-        match (calls_of(args), reply) {
-            (calls, Value::Error(text)) if text.contains(UNKEPT_REPLY) => {
-                calls
-                    .unwrap_or_else(|| vec![args])
-                    .into_iter()
-                    .for_each(|call| drop(keys.run(*namespace, call)));
-                None
-            }
-            (None, reply) if is_too_new(args, &reply) => None,
-            (None, reply) => compare(args, reply, keys.run(*namespace, args)),
-            (Some(calls), Value::Array(replies)) if calls.len() == replies.len() => {
-                let calls = calls.into_iter().zip(replies);
-                calls.filter(|(call, reply)| !is_too_new(call, reply)).find_map(|(call, reply)| {
-                    compare(call, reply, scripted_reply(call, keys.run(*namespace, call)))
-                })
-            }
-            (Some(calls), reply) => Some(format!("a script of {} calls replies {reply:?}", calls.len())),
+    let mut pairs = Vec::new();
+    for (step, reply) in pipeline::steps(commands).zip(replies) {
+        let own = &commands[step.commands.clone()];
+        match reply {
+            reply if !step.is_transaction() => pairs.push((&own[0], reply)),
+            // A batch ends with a transaction that it has undone. With scripts, each command of it gets the error.
+            Value::Array(all) if all.first().is_some_and(is_limit) => break,
+            reply if is_limit(&reply) => break,
+            Value::Array(all) if all.len() == own.len() => pairs.extend(own.iter().zip(all)),
+            reply => pairs.extend(own.iter().map(|command| (command, reply.clone()))),
         }
+    }
+    pairs.into_iter().find_map(|(ProgramCommand { namespace, args }, reply)| match (calls_of(args), reply) {
+        (calls, Value::Error(text)) if text.contains(UNKEPT_REPLY) => {
+            calls.unwrap_or_else(|| vec![args]).into_iter().for_each(|call| drop(keys.run(*namespace, call)));
+            None
+        }
+        (None, reply) if is_too_new(args, &reply) => None,
+        (None, reply) => compare(args, reply, keys.run(*namespace, args)),
+        (Some(calls), Value::Array(replies)) if calls.len() == replies.len() => {
+            let calls = calls.into_iter().zip(replies);
+            calls.filter(|(call, reply)| !is_too_new(call, reply)).find_map(|(call, reply)| {
+                compare(call, reply, scripted_reply(call, keys.run(*namespace, call)))
+            })
+        }
+        (Some(calls), reply) => Some(format!("a script of {} calls replies {reply:?}", calls.len())),
     })
 }
 

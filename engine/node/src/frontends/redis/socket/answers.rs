@@ -15,8 +15,8 @@ use crate::frontends::redis::batch::Longest;
 use crate::frontends::redis::step::Amendment;
 use crate::frontends::redis::values::{number, value_bytes};
 use crate::frontends::redis::{Finish, Merge, Shape, moved};
-use crate::machine::Replies;
 use crate::machine::redis::resp2::{self, Form};
+use crate::machine::{Replies, pipeline};
 
 /// Longer replies are not decoded for RESP2, because that would take several times their memory.
 const DECODED_BYTES_MAX: usize = 16 << 10;
@@ -129,7 +129,8 @@ pub(super) fn answered(shape: Shape, answer: Answer) -> Answered {
         {
             read(&replies)
         }
-        (Shape::Program, Answer::Executed { replies: Some(replies), .. }) => {
+        // A trial makes a program of a delete.
+        (Shape::Program | Shape::Removed, Answer::Executed { replies: Some(replies), .. }) => {
             return Answered::Written(replies);
         }
         (Shape::Program, Answer::Executed { replies: None, .. }) => Value::NullArray,
@@ -190,6 +191,16 @@ pub(super) fn each(answer: Answer) -> VecDeque<Answered> {
         }
         Answer::Executed { replies: Some(written), .. } => split(written),
         _ => VecDeque::new(),
+    }
+}
+
+/// Converts the reply to a transaction in a batch to the answer that it would have had alone.
+pub(super) fn of_transaction(reply: Answered) -> Answered {
+    match &reply {
+        Answered::Written(step) => {
+            pipeline::replies_in(step).map_or_else(|| Answered::Value(read(step)), Answered::Written)
+        }
+        _ => reply,
     }
 }
 

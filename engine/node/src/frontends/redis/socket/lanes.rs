@@ -4,6 +4,7 @@
 //! most one request in flight. Two requests could overtake each other in many places: a read may wait for a
 //! reader thread, and a refused request is forwarded or repeated. The calls that have gathered behind a request
 //! leave together as the next one (`frontends/redis/batch`), or as two if they have reads between writes (`mixed`).
+//! A write that may change nothing is first tried as a read (`machine/polls.rs`).
 //! Lanes rarely wait for each other (`order`).
 //!
 //! A split would give later calls for a key another lane than earlier ones. So after a change of the cluster
@@ -12,6 +13,7 @@
 //! A connection whose requests are served is only slowed down, however long its pipeline is. When a shard refuses a request
 //! after a wait, the calls behind it are refused too, and so are those that the connection had no room to receive.
 
+mod batches;
 mod mixed;
 mod order;
 
@@ -24,15 +26,15 @@ use net::protocol::{Answer, Op, Refusal};
 use net::resp::Value;
 
 use super::RedisServer;
-use super::answers::{Answered, answered, each, failed, refused, unexpected};
+use super::answers::{Answered, answered, each, failed, of_transaction, refused, unexpected};
 use crate::cluster::level;
+use crate::convert::LONG_STRING;
 use crate::core::{ReadStart, is_unbounded};
 use crate::driver::BatchTime;
 use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED};
-use crate::frontends::redis::{Call, Node, batch, scripts};
-use crate::machine::directive::Space;
+use crate::frontends::redis::{Call, batch, scripts};
 use crate::machine::early::MixedBatch;
-use crate::scripting::has_scripts;
+use crate::machine::polls::{self, Polls};
 use crate::width::u64_of;
 use order::{Fence, has_command};
 
@@ -83,6 +85,8 @@ struct Lane {
     sent: Option<Sent>,
     /// The batch of a request in flight that has the form [`Form::EarlyReads`] or [`Form::Mixed`].
     mixed: Option<Box<MixedBatch>>,
+    /// The write whose trial is in flight, with its mode.
+    tried: Option<Box<(Op, Mode)>>,
     /// Number of calls that are sent one by one, because their batch was refused.
     alone: usize,
     /// True if the last request was a `GET` that this node could not answer at once.
@@ -98,6 +102,8 @@ struct Sent {
     /// Number of calls that were in the lane when the request was sent.
     waiting: usize,
     expected_bytes: usize,
+    /// True for a write that may change nothing, and for its trial.
+    is_poll: bool,
 }
 
 /// The form of a request for several calls.
@@ -126,6 +132,7 @@ struct Replies {
     read_bytes: Option<usize>,
     /// Number of further calls that are refused as busy.
     to_shed: usize,
+    polls: Polls,
 }
 
 impl Replies {
@@ -213,12 +220,18 @@ impl Lanes {
             }
             ReadStart::NeedsTurn => self.push(call),
             ReadStart::Pending => {
-                let op = std::mem::replace(&mut call.op, Op::Status);
+                let op = call.take_op();
                 let read = gateway.pending_read(self.mode, call.namespace, call.shard, op);
                 self.queue(call);
                 let (lane, expected_bytes) = (&mut self.busy[0], self.replies.expected_bytes());
-                lane.sent =
-                    Some(Sent { call: read, count: 1, form: Form::Whole, waiting: 1, expected_bytes });
+                lane.sent = Some(Sent {
+                    call: read,
+                    count: 1,
+                    form: Form::Whole,
+                    waiting: 1,
+                    expected_bytes,
+                    is_poll: false,
+                });
                 lane.has_missed = true;
                 // The answer must wake this task.
                 self.receive(cx);
@@ -251,7 +264,7 @@ impl Lanes {
     /// Sends the next request of each idle lane, as long as the replies are expected to fit into `room` bytes.
     /// The first `needed` calls are sent in any case, because no reply can be taken before theirs.
     pub fn send(&mut self, cx: &mut Context<'_>, room: usize, needed: usize) {
-        let Lanes { server, mode, busy, epoch, replies } = self;
+        let Lanes { server, mode, busy, epoch, replies, .. } = self;
         let expected_of = |lane: &Lane| lane.sent.as_ref().map_or(0, |sent| sent.expected_bytes);
         let mut expected: usize = busy.iter().map(expected_of).sum();
         // No call is pushed meanwhile, so all reads can check their lease against the same time.
@@ -274,10 +287,10 @@ impl Lanes {
                 let reply_bytes = replies.expected_bytes();
                 let is_tried_alone = lane.is_likely_in_memory(server);
                 if is_tried_alone {
-                    lane.send(server, &time, *mode, 1, Form::Whole, reply_bytes);
+                    lane.send(server, &time, *mode, (1, Form::Whole), reply_bytes, &replies.polls);
                 } else {
                     let reads_max = left.min(BATCH_REPLY_BYTES_MAX) / reply_bytes;
-                    lane.send_batch(server, &time, *mode, reads_max, reply_bytes);
+                    lane.send_batch(server, &time, *mode, reads_max, reply_bytes, &replies.polls);
                 }
                 lane.receive(cx, server, replies);
                 lane.has_missed = is_tried_alone && lane.sent.is_some();
@@ -333,6 +346,7 @@ impl Lane {
             held_from: u64::MAX,
             sent: None,
             mixed: None,
+            tried: None,
             alone: 0,
             has_missed: false,
         }
@@ -354,72 +368,19 @@ impl Lane {
             && server.gateway.is_local(call.shard)
     }
 
-    /// Returns the first calls, as far as they may share a request.
-    fn joinable(&self) -> impl Iterator<Item = &Call> + Clone {
-        let (_, first) = &self.queue[0];
-        // A program uses one one-shard database.
-        let is_one_shard =
-            matches!(&first.op, Op::Execute { program, .. } if Space::of(program) == Space::OneShard);
-        let joins = move |(number, call): &&(u64, Call)| {
-            *number < self.held_from
-                && call.shard == first.shard
-                && (!is_one_shard || call.slot == first.slot)
-        };
-        self.queue.iter().take_while(joins).map(|(_, call)| call)
-    }
-
-    /// Returns the number of calls for the next request, and its form. Unless it `may_mix`, it has only reads or only writes.
-    fn count(&self, server: &RedisServer, reads_max: usize, may_mix: bool) -> (usize, Form) {
-        if self.alone > 0 || self.queue.len() == 1 {
-            return (1, Form::Whole);
-        }
-        let calls = self.joinable();
-        if has_scripts(&self.queue[0].1.op) {
-            return (scripts::count(calls), Form::Scripts);
-        }
-        let is_write = self.queue[0].1.touches.write;
-        let calls = calls.take_while(move |call| may_mix || call.touches.write == is_write);
-        let plain = batch::count(calls.clone(), server.longest, reads_max);
-        let only_reads = !self.queue.range(..plain).any(|(_, call)| call.touches.write);
-        // Their replies may be far longer than expected, and must not get the room of a transaction.
-        if only_reads && plain > 2 && server.gateway.level() >= level::REDIS_LIMITS {
-            return (plain, Form::Marked);
-        }
-        // Without the mark, watchers would get the events of a transaction: one for each key.
-        let is_program = || !batch::are_mutations(self.queue.range(..plain).map(|(_, call)| call));
-        let form = match plain > 1 && !only_reads && is_program() {
-            true if server.gateway.level() >= level::EACH_CHANGE => Form::Marked,
-            _ => Form::Whole,
-        };
-        // Reads at the start need not go through the log if the shard answers them in a request of their own.
-        if plain == self.queue.len() || only_reads {
-            return (plain, form);
-        }
-        let marked = match server.gateway.level() >= level::REDIS_TYPES {
-            true => batch::count_stoppable(calls, server.longest),
-            false => batch::count_marked(calls, server.longest),
-        };
-        match marked {
-            marked if marked > plain && server.registry().has_level(server, level::BATCHES) => {
-                (marked, Form::Marked)
-            }
-            _ => (plain, form),
-        }
-    }
-
     /// Sends the first `count` calls as one request. Each read is expected to return `reply_bytes`.
     fn send(
         &mut self,
         server: &RedisServer,
         time: &BatchTime,
         mode: Mode,
-        count: usize,
-        form: Form,
+        (count, form): (usize, Form),
         reply_bytes: usize,
+        polls: &Polls,
     ) {
         let mut op = match count {
             // Only the calls of a batch are ever sent again.
-            1 => std::mem::replace(&mut self.queue[0].1.op, Op::Status),
+            1 => self.queue[0].1.take_op(),
             _ if form == Form::Scripts => scripts::combine(self.queue.range(..count).map(|(_, call)| call)),
             _ => batch::combine(self.queue.range(..count).map(|(_, call)| call)),
         };
@@ -427,9 +388,13 @@ impl Lane {
             batch::mark(&mut op);
         }
         let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
-        let call = self.call(server, time, mode_for(&op, mode), op);
-        self.sent =
-            Some(Sent { call, count, form, waiting: self.queue.len(), expected_bytes: reads * reply_bytes });
+        let (first, mode) = (&self.queue[0].1, mode_for(&op, mode));
+        let is_poll = polls::is_poll(&op) && server.gateway.level() >= level::TRIALS;
+        if let Some(trial) = is_poll.then(|| polls.trial(first.namespace, first.slot, &op)).flatten() {
+            self.tried = Some(Box::new((std::mem::replace(&mut op, trial), mode)));
+        }
+        let (call, waiting) = (self.call(server, time, mode, op), self.queue.len());
+        self.sent = Some(Sent { call, count, form, waiting, expected_bytes: reads * reply_bytes, is_poll });
     }
 
     /// Starts a request for the first calls.
@@ -447,8 +412,21 @@ impl Lane {
     fn receive(&mut self, cx: &mut Context<'_>, server: &RedisServer, replies: &mut Replies) -> bool {
         let Some(sent) = &mut self.sent else { return false };
         let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return false };
-        let Sent { count, form, waiting, expected_bytes, .. } = *sent;
+        let Sent { count, form, waiting, expected_bytes, is_poll, .. } = *sent;
         self.sent = None;
+        match (self.tried.take(), &result) {
+            (Some(_), Ok(answer @ Answer::Executed { replies: Some(_), .. })) => {
+                replies.polls.on_answer(answer, true)
+            }
+            (Some(_), Err(error)) if error.follows_a_wait() => {}
+            (Some(tried), _) => {
+                let call = self.call(server, &BatchTime::default(), tried.1, tried.0);
+                self.sent = Some(Sent { call, count, form, waiting, expected_bytes, is_poll });
+                return self.receive(cx, server, replies);
+            }
+            (None, Ok(answer)) if is_poll => replies.polls.on_answer(answer, false),
+            (None, _) => {}
+        }
         if let Some(mut mixed) = self.mixed.take() {
             replies.bytes -= mixed.reply_bytes();
             match (&result, form) {
@@ -456,7 +434,8 @@ impl Lane {
                     let call = self.call(server, &BatchTime::default(), mode, mixed.on_reads(answer));
                     replies.bytes += mixed.reply_bytes();
                     let expected_bytes = expected_bytes.saturating_sub(mixed.reply_bytes());
-                    self.sent = Some(Sent { call, count, form: Form::Mixed, waiting, expected_bytes });
+                    self.sent =
+                        Some(Sent { call, count, form: Form::Mixed, waiting, expected_bytes, is_poll });
                     self.mixed = Some(mixed);
                     return self.receive(cx, server, replies);
                 }
@@ -485,6 +464,10 @@ impl Lane {
             // a full disk, a split.
             Err(GatewayError::Refused(refusal)) if count > 1 && !matches!(refusal, Refusal::Busy { .. }) => {
                 self.alone = count;
+            }
+            // Only a program can return such a string.
+            Err(GatewayError::Refused(Refusal::Conflict { why })) if why == LONG_STRING => {
+                self.queue[0].1.make_program()
             }
             Err(error) => self.fail(replies, count, &error, server),
         }
@@ -516,7 +499,10 @@ impl Lane {
             if only_reads && position > 0 && reply.error_word().is_some() {
                 return;
             }
-            self.answer(replies, |_| reply);
+            self.answer(
+                replies,
+                |call| if batch::is_transaction(call) { of_transaction(reply) } else { reply },
+            );
         }
     }
 

@@ -106,7 +106,8 @@ fn commands_that_arrive_together_become_one_program() {
     let mut client = on(Port::OneShard);
     let lines = ["PUBLISH news hi", "LPOP a 10", "HGETALL b", "SET c 1", "SORT a STORE d", "GET c"];
     let calls = lines.map(|line| call(&mut client, line));
-    let count = batch::count_stoppable(calls.iter(), Longest { key_bytes: 1 << 10, value_bytes: 1 << 20 });
+    let count =
+        batch::count_stoppable(calls.iter(), Longest { key_bytes: 1 << 10, value_bytes: 1 << 20 }, false);
     let mut op = batch::combine(calls[..count].iter());
     batch::mark(&mut op);
     assert_eq!(summary(&op).1, "RINGKV.ONESHARD RINGKV.BATCH PUBLISH LPOP HGETALL SET SORT");

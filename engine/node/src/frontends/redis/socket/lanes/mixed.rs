@@ -11,6 +11,7 @@ use crate::driver::BatchTime;
 use crate::driver::gateway::Mode;
 use crate::frontends::redis::batch;
 use crate::machine::early::MixedBatch;
+use crate::machine::polls::Polls;
 
 impl Lane {
     /// Sends a request for as many of the first calls as may share one. Each read is expected to return `reply_bytes`.
@@ -21,7 +22,11 @@ impl Lane {
         mode: Mode,
         reads_max: usize,
         reply_bytes: usize,
+        polls: &Polls,
     ) {
+        if let Some(batch) = self.count_steps(server, reply_bytes) {
+            return self.send(server, time, mode, batch, reply_bytes, polls);
+        }
         let mut may_mix =
             self.alone > 0 || self.queue.len() == 1 || server.gateway.level() < level::REDIS_LIMITS;
         let most = if may_mix { 0 } else { batch::count_mixed(self.joinable(), server.longest, reads_max) };
@@ -34,15 +39,21 @@ impl Lane {
                 let (count, form, waiting) = (mixed.count(), Form::EarlyReads(mode), self.queue.len());
                 let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
                 let call = self.call(server, time, mode, op);
-                self.sent = Some(Sent { call, count, form, waiting, expected_bytes: reads * reply_bytes });
+                self.sent = Some(Sent {
+                    call,
+                    count,
+                    form,
+                    waiting,
+                    expected_bytes: reads * reply_bytes,
+                    is_poll: false,
+                });
                 self.mixed = Some(Box::new(mixed));
                 return;
             }
             // No read between these writes can be early. Logging them costs less than a commit for each.
             may_mix = self.queue[0].1.touches.write;
         }
-        let (count, form) = self.count(server, reads_max, may_mix);
-        self.send(server, time, mode, count, form, reply_bytes);
+        self.send(server, time, mode, self.count(server, reads_max, may_mix), reply_bytes, polls);
     }
 
     /// Ends the calls of a mixed batch that were executed. The others begin the next request.
