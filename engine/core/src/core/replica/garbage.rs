@@ -53,8 +53,12 @@ impl Garbage {
         self.walked = None;
     }
 
-    /// Handles the result of a step.
-    pub fn on_walked(&mut self, bodies: Vec<BodyId>, next: Option<Bytes>) {
+    /// Handles the result of a step. A walk that has failed is repeated after the pause, even if the shard is idle.
+    pub fn on_walked(&mut self, found: Option<(Vec<BodyId>, Option<Bytes>)>) {
+        if found.is_none() {
+            self.walked = self.walked.map(|(term, _, at)| (term, Index::ZERO, at));
+        }
+        let (bodies, next) = found.unwrap_or_default();
         (self.stepping, self.next) = (None, next);
         self.add(bodies);
     }
@@ -121,10 +125,9 @@ impl ReadTask {
     /// Carries out a step of a walk. An error ends the walk.
     pub(super) fn find_garbage(&self, slots: SlotRange, from: &[u8]) -> Finding {
         let found = machine::find_garbage(self.engine.as_ref(), slots, from, STEP_BODIES);
-        let (bodies, next) = found.unwrap_or_else(|error| {
+        let found = found.inspect_err(|error| {
             tracing::warn!(shard = self.replica.shard, %error, "cannot search for the rows of deleted collections");
-            (Vec::new(), None)
         });
-        Finding::Garbage(bodies, next)
+        Finding::Garbage(found.ok())
     }
 }

@@ -221,8 +221,8 @@ pub enum End {
 pub enum Finding {
     /// True if a key of the waiter has changed.
     Versions(WaiterId, bool),
-    /// Bodies without a head, and where the search continues.
-    Garbage(Vec<BodyId>, Option<Bytes>),
+    /// Bodies without a head, and where the search continues; `None` after an error.
+    Garbage(Option<(Vec<BodyId>, Option<Bytes>)>),
     Repair(Done),
     /// The number of a [`Query::Fetch`], and its key and record if that was found and is short enough to compute on.
     Fetched(u64, Option<(Bytes, Bytes)>),

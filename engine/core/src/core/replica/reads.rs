@@ -300,7 +300,7 @@ impl Replica {
     pub fn on_finding(&mut self, finding: Finding, outputs: &mut Outputs) {
         match finding {
             Finding::Versions(id, has_changed) => self.on_checked(id, has_changed, outputs),
-            Finding::Garbage(bodies, next) => self.garbage.on_walked(bodies, next),
+            Finding::Garbage(found) => self.garbage.on_walked(found),
             Finding::Repair(_) | Finding::Fetched(..) => unreachable!("the core handles it"),
         }
     }
