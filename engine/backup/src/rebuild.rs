@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use engine_base::store::values::{LOGGED_BYTES_MIN, stand_in};
+use engine_base::store::values::{COPIED_BYTES_MIN, stand_in};
 use engine_base::store::{Applied, StorageEngine, StoreError, Write, WriteSet};
 use engine_core::core::{is_known, machine_entry};
 use engine_machine::cluster::level;
@@ -79,7 +79,7 @@ impl Rebuild {
         let parts = self.next_parts().expect("the base is not loaded yet");
         let index = self.chain.base.index - (self.chain.base.parts - parts.end);
         let writes: Vec<Write<'_>> = rows.iter().map(|(key, value)| Write::Put { key, value }).collect();
-        let large = rows.iter().map(|(_, value)| value).filter(|value| value.len() >= LOGGED_BYTES_MIN);
+        let large = rows.iter().map(|(_, value)| value).filter(|value| value.len() >= COPIED_BYTES_MIN);
         let shared: Vec<Bytes> = large.cloned().collect();
         let set = WriteSet { applied: Applied { index, term: 1 }, writes: &writes, shared: &shared };
         self.engine.apply_logged(&set, &[])?;

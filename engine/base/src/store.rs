@@ -412,7 +412,7 @@ pub trait StorageEngine: Send + Sync {
     /// Like [`Self::visit_keys`], with the lengths of the values. One that would need a disk access is guessed.
     #[doc(hidden)] // Internal.
     fn visit_sizes(&self, start: &[u8], end: &[u8], visit: &mut SizeVisitor<'_>) -> Result<(), StoreError> {
-        let bytes = |value: Option<&[u8]>| value.map_or(values::LOGGED_BYTES_MIN, <[u8]>::len);
+        let bytes = |value: Option<&[u8]>| value.map_or(values::COPIED_BYTES_MIN, <[u8]>::len);
         self.visit_keys(start, end, &mut |key, value| visit(key, bytes(value)))
     }
 

@@ -33,14 +33,14 @@ mod tests {
     use super::*;
     use crate::machine::command::compress::compressed;
     use crate::sim::{Plan, SECOND};
-    use crate::store::values::LOGGED_BYTES_MIN;
+    use crate::store::values::COPIED_BYTES_MIN;
 
     #[test]
     fn large_values_are_of_three_kinds() {
         let settings =
             Settings { value_bytes: 3_000, compressible: 500_000, ..Plan::new(1, SECOND).workload };
         let large = (1..300).map(|number| value_of(number, &settings)).filter(|value| value.len() > 2_000);
-        let stays_large = |value: Bytes| compressed(&value).map(|stored| stored.len() > LOGGED_BYTES_MIN);
+        let stays_large = |value: Bytes| compressed(&value).map(|stored| stored.len() > COPIED_BYTES_MIN);
         let kinds: std::collections::BTreeSet<_> = large.map(stays_large).collect();
         assert_eq!(kinds, [None, Some(false), Some(true)].into());
     }

@@ -9,7 +9,7 @@ use wal::disk::sim::SimConfig;
 use super::rng::Rng;
 use crate::config;
 use crate::machine::SessionLimits;
-use crate::store::values::LOGGED_BYTES_MIN;
+use crate::store::values::COPIED_BYTES_MIN;
 use crate::width::u64_of;
 
 /// A millisecond of true time.
@@ -466,7 +466,7 @@ impl Workload {
 
     /// True if some values are large enough for value files.
     pub fn has_large_values(&self) -> bool {
-        self.value_bytes > u64_of(LOGGED_BYTES_MIN)
+        self.value_bytes > u64_of(COPIED_BYTES_MIN)
     }
 }
 

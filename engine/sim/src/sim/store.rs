@@ -35,7 +35,7 @@ use crate::store::values::ledger::{Leases, Ledger};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::repair::{self, Held, Wanted};
 use crate::store::values::separate::Separated;
-use crate::store::values::{Extent, LOGGED_BYTES_MIN, Located, Logged, ValueStore};
+use crate::store::values::{COPIED_BYTES_MIN, Extent, Located, Logged, ValueStore};
 use crate::store::young::Young;
 use crate::store::young::headers::{self, NewHeader, with_header};
 use crate::store::young::renames::Renamed;
@@ -329,7 +329,7 @@ impl SimEngine {
         let separates = state.separates;
         drop(state);
         let separated = match separates {
-            true => Separated::of(&table, self, &mut ledger, LOGGED_BYTES_MIN)?,
+            true => Separated::of(&table, self, &mut ledger, COPIED_BYTES_MIN)?,
             false => Separated::unchanged(&table),
         };
         let mut state = self.state();

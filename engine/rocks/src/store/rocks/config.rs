@@ -27,7 +27,7 @@ pub struct RocksConfig {
     /// The same limit for one database. A flush briefly needs twice as much memory in addition.
     pub memtable_bytes: usize,
     /// Values of at least this many bytes, including their header, are stored in value files or blob files
-    /// instead of tables.
+    /// instead of tables. Those that can stay in the log do so from a smaller size on.
     pub blob_min_bytes: u64,
     /// Compression of values in blob files.
     pub blob_compression: BlobCompression,
@@ -57,7 +57,7 @@ impl Default for RocksConfig {
             blob_cache_bytes: 256 << 20,
             memtables_bytes: 512 << 20,
             memtable_bytes: 64 << 20,
-            blob_min_bytes: 1024,
+            blob_min_bytes: crate::width::u64_of(crate::store::values::COPIED_BYTES_MIN),
             blob_compression: BlobCompression::None,
             blob_file_bytes: 256 << 20,
             blob_gc_age_percent: 0,

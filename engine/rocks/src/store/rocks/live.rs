@@ -309,7 +309,7 @@ impl Live {
                     visit(key, head.len() + crate::width::usize_of(extent.bytes))
                 }
                 // A value in a blob file of an earlier release has no known length.
-                None => visit(key, stored.map_or(crate::store::values::LOGGED_BYTES_MIN, <[u8]>::len)),
+                None => visit(key, stored.map_or(crate::store::values::COPIED_BYTES_MIN, <[u8]>::len)),
             }
         };
         young.visit(start, end, &mut sized, stored).map_err(|detail| self.table_failure(detail))
