@@ -30,6 +30,7 @@ ETCD_KEY = b"key:000000000000"
 # string next to a counter.
 UPDATES = ("hset", "zadd", "incr")
 UPDATE_BYTES = 1000
+BULLMQ = os.path.join(os.path.dirname(__file__), "bullmq_load.js")
 # The limit for writing the large data set.
 LOAD_SECONDS_MAX = 1800
 
@@ -224,6 +225,10 @@ class RedisBench(RingkvBench):
 
     def command(self, operation):
         return ["redis", self.LOADS.get(operation, operation.removeprefix("load-"))]
+
+    def words(self, operation, load, seconds, *more):
+        words = super().words(operation, load, seconds, *more)
+        return ["node", BULLMQ, *words[1:]] if load.words[1:] == ("bullmq",) else words
 
     def fill(self, load, seconds=GRACE_SECONDS):
         # However few requests the load has in flight, filling takes many.
