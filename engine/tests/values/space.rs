@@ -273,7 +273,7 @@ fn halted_follower_without_room_gives_its_database_up_for_a_copy() {
     let settings = Settings { storage: "replay_bytes = 1048576\nhistory_percent = 0", ..settings(3) };
     let log_bytes = settings.retained_segments * settings.segment_bytes;
     let Some((mut cluster, mut data, disk)) = start_on_disk(settings, "data", 192 * MIB) else { return };
-    data.put(0..3000);
+    data.put(0..4000);
     cluster.wait_until_all_caught_up(SOON);
     stop(&mut cluster, 1);
     flip(cluster.node(1), &data, [0]);
