@@ -51,7 +51,7 @@ pub use pointer::{Extent, FileId};
 /// Values of at least this size stay in the log. For a smaller one, a pointer and a disk access of its own cost more
 /// than writing it again.
 pub const LOGGED_BYTES_MIN: usize = 512;
-/// By default, a value of this size that is not in the log is copied into a value file. Smaller ones are mostly heads and pages of
+/// By default, a value of this size that is not in the log is copied into a value file. Smaller values are mostly heads and pages of
 /// collections, which change often.
 pub const COPIED_BYTES_MIN: usize = 1024;
 

@@ -35,7 +35,7 @@ pub fn transaction_length(args: &[Bytes]) -> Option<usize> {
 /// The positions of a step's commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// That of its mark, if it has one.
+    /// The position of the step's mark, if the step is a transaction.
     pub start: usize,
     pub commands: Range<usize>,
 }

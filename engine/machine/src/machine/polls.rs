@@ -30,7 +30,7 @@ const IDLE_REPLIES: [&[u8]; 4] = [b"_\r\n", b":0\r\n", b"*0\r\n", b"~0\r\n"];
 /// Number of requests in a row that must have an effect before a connection stops its trials.
 const EFFECTS_MAX: u8 = 2;
 
-/// Decides which requests of a connection get a trial. One that fails costs a read, so a worker with a full queue has none.
+/// Decides which requests of a connection get a trial. A failed trial costs a read, so a worker with a full queue gets no trials.
 #[derive(Debug, Default)]
 pub struct Polls {
     /// Number of the latest polls that seem to have had an effect.

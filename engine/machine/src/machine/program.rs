@@ -162,7 +162,7 @@ impl Machine {
             None if program.level >= level::REDIS_LIMITS => {
                 match run_commands(&mut keys, commands.take(commands_max))? {
                     Ended::Replies(replies) => Some(replies),
-                    // The earlier steps have the same results again. That is rare, and spares a log to undo many commands.
+                    // The earlier steps have the same results again. Such a rerun is rare, and makes an undo log unnecessary.
                     Ended::Before(position) => {
                         drop(keys);
                         return self.run_program(overlay, entry, program, position);

@@ -33,7 +33,8 @@ use crate::store::{Lookup, ReadTier};
 
 /// Limit on the reply to a [`ShortRead`]. A program counts the memory of a longer one.
 const SHORT_REPLY_BYTES_MAX: usize = 64 << 10;
-/// A command that misses in memory runs again as a program. So while more than one in eight do, few are tried.
+/// A command that misses in memory runs again as a program. So while more than one command in eight misses,
+/// the replica tries few short reads.
 const MISS_POINTS: u8 = 8;
 const MISS_POINTS_MAX: u8 = 32;
 

@@ -220,7 +220,7 @@ impl ValueCache {
         self.store(name, key, value);
     }
 
-    /// Stores a small value if it was offered recently. One that is read only once must not evict others.
+    /// Stores a small value if it was offered recently. A value that is read only once must not evict other values.
     pub fn offer(&self, name: u64, key: &[u8], value: &Bytes) {
         let hash = foldhash::quality::FixedState::default().hash_one((name, key));
         let ([.., high, highest], place) = (hash.to_le_bytes(), usize_of(hash) % self.offered.len());
