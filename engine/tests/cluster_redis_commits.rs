@@ -12,7 +12,8 @@ const LIMITER: &str = "EVAL return(redis.call('incr',KEYS[1])) 1";
 
 fn start() -> Cluster {
     let settings = Settings { shards: 1, one_shard: true, request_timeout_ms: 15_000, ..Settings::steady() };
-    let cluster = Cluster::start(settings);
+    // Comparisons of replicas take entries too, whenever they are due.
+    let cluster = Cluster::start(Settings { compare_interval_s: Some(0), ..settings });
     cluster.wait_for_preferred_leaders();
     for node in cluster.nodes() {
         // Only feature level 8 has such offsets.
