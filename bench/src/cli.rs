@@ -102,7 +102,7 @@ pub enum Measure {
     ///
     /// --endpoints lists the same Redis port of every node. Each node has clients of its own; on the cluster port they use
     /// the keys that it leads. --value-size is the size of a string, or of all fields or members of a key.
-    #[command(mut_arg("value_size", |size| size.default_value("1000")))]
+    #[command(mut_arg("value_size", |size| size.default_value("1000").value_parser(parse::parse_string_size)))]
     Redis {
         /// The commands.
         load: RedisLoad,
@@ -508,7 +508,7 @@ impl Measure {
             }
         };
         let (write_level, read_level) = levels(load, &options.consistency)?;
-        // Lossless: a value's size is at most VALUE_BYTES_MAX, and usize has 64 bits here.
+        // Lossless: a value's size is at most 64 MiB, and usize has 64 bits here.
         let value_bytes = options.value_size as usize;
         if options.verify && value_bytes < values::STAMP_BYTES {
             return Err(PlanError::ValueTooSmallToVerify { min: values::STAMP_BYTES });

@@ -30,6 +30,7 @@ const LIMITER: &str = "local count = redis.call('INCR', KEYS[1]) \
 /// The length of such a window in seconds.
 const WINDOW_S: &str = "60";
 const APPENDED_BYTES: usize = 5;
+const PIECE_BYTES: usize = 4 << 20;
 
 /// The loads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -159,7 +160,8 @@ impl RedisLoad {
                 let members = (0..FIELDS.len()).flat_map(|part| [word("0"), member(number, part, values)]);
                 [word("ZADD"), key].into_iter().chain(members).collect()
             }
-            Data::String | Data::Edited => vec![word("SET"), key, value()],
+            Data::String => vec![word("SET"), key, value()],
+            Data::Edited => return fill_in_pieces(number, &key, &values.plain(random)),
             Data::Counter => vec![word("MSET"), key, value(), self.key(number, ":n"), word("1")],
             Data::List => vec![word("LPUSH"), key, value(), value(), value()],
         };
@@ -263,6 +265,17 @@ impl Request {
         });
         (!is_missing).then_some(self.value_bytes as u64)
     }
+}
+
+/// Writes a string that may exceed the limit on one value. The pieces behind a refused one are refused too.
+fn fill_in_pieces(number: u64, key: &Value, string: &Bytes) -> Request {
+    let piece = |start: usize| Value::Bulk(string.slice(start..string.len().min(start + PIECE_BYTES)));
+    let mut request = Request::new(number, vec![word("SET"), key.clone(), piece(0)]);
+    for start in (PIECE_BYTES..string.len()).step_by(PIECE_BYTES) {
+        let next = vec![word("SETRANGE"), key.clone(), Value::bulk(start.to_string()), piece(start)];
+        request.before.push(std::mem::replace(&mut request.words, Value::Array(next)));
+    }
+    request
 }
 
 fn slot_of(number: u64) -> u16 {

@@ -6,6 +6,8 @@ use net::notation;
 
 /// Largest value the command line accepts, in bytes: the largest a cluster takes by default.
 const VALUE_BYTES_MAX: u32 = 8 * 1024 * 1024;
+/// The same for Redis loads, some of which edit a longer string in place.
+const STRING_BYTES_MAX: u32 = 64 * 1024 * 1024;
 /// Longest measurement, and longest warm-up, in seconds.
 const SECONDS_MAX: f64 = 86_400.0;
 
@@ -40,6 +42,10 @@ pub fn parse_timeout_ms(text: &str) -> Result<u64, String> {
 
 pub fn parse_value_size(text: &str) -> Result<u32, String> {
     between(u32::try_from(notation::size_bytes(text)?).unwrap_or(u32::MAX), 0, VALUE_BYTES_MAX)
+}
+
+pub fn parse_string_size(text: &str) -> Result<u32, String> {
+    between(u32::try_from(notation::size_bytes(text)?).unwrap_or(u32::MAX), 0, STRING_BYTES_MAX)
 }
 
 pub fn parse_ratio(text: &str) -> Result<f64, String> {
