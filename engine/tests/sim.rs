@@ -221,8 +221,9 @@ fn the_checkers_of_repairs_can_fail() {
 
 #[cfg(feature = "mutations")]
 #[test]
-fn the_checkers_of_shared_commits_and_trials_can_fail() {
-    use raft::mutation::AddedMutation::{HalfUndoneTransaction, TrialHidesWrite};
+fn the_checkers_of_tallies_shared_commits_and_trials_can_fail() {
+    use raft::mutation::AddedMutation::{HalfUndoneTransaction, TallyAssumesNewKey, TrialHidesWrite};
+    must_find(TallyAssumesNewKey, 1..=200, "a tally has the number of keys");
     must_find(HalfUndoneTransaction, 1..=200, "a pipeline takes effect in its order");
     must_find(TrialHidesWrite, 1..=200, "a read sees one moment of its duration");
 }

@@ -310,6 +310,8 @@ pub enum AddedMutation {
     HalfUndoneTransaction,
     /// Pipelines: a read that tries a command returns its reply, although the command would write.
     TrialHidesWrite,
+    /// Storage: a tally counts each key that is not young as a new one.
+    TallyAssumesNewKey,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -394,6 +396,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("parent-lists-child-keys", AddedMutation::ParentListsChildKeys),
     ("half-undone-transaction", AddedMutation::HalfUndoneTransaction),
     ("trial-hides-write", AddedMutation::TrialHidesWrite),
+    ("tally-assumes-new-key", AddedMutation::TallyAssumesNewKey),
 ];
 
 impl AddedMutation {

@@ -24,6 +24,7 @@ mod figures;
 pub mod mem;
 pub mod parts;
 mod skip;
+pub mod tally;
 pub mod values;
 mod view;
 pub mod young;
@@ -133,6 +134,16 @@ pub enum Write<'a> {
         /// The end of the range, excluded.
         end: &'a [u8],
     },
+}
+
+/// Returns the number of keys that `keys` visits.
+pub fn count_visited<E>(keys: impl FnOnce(&mut KeyVisitor<'_>) -> Result<(), E>) -> Result<u64, E> {
+    let mut count = 0;
+    keys(&mut |_, _| {
+        count += 1;
+        ControlFlow::Continue(())
+    })?;
+    Ok(count)
 }
 
 /// The input of one [`StorageEngine::apply`]. It is written atomically; the last write of a key wins.
@@ -401,6 +412,12 @@ pub trait StorageEngine: Send + Sync {
             let Some((last, _)) = page.items.last().filter(|_| page.more) else { return Ok(()) };
             from = [&last[..], &[0]].concat();
         }
+    }
+
+    /// Returns the number of keys in `[start, end)`. It may or may not see concurrent writes. May block.
+    #[doc(hidden)] // Internal.
+    fn count_keys(&self, start: &[u8], end: &[u8]) -> Result<u64, StoreError> {
+        count_visited(|visit| self.visit_keys(start, end, visit))
     }
 
     /// Like [`Self::visit_keys`], for the keys that `skip` does not refuse. An engine may seek to the key that it returns.

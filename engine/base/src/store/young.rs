@@ -251,7 +251,8 @@ fn is_head(value: &[u8]) -> bool {
     value.first() == Some(&HEAD_KIND)
 }
 
-fn key_of<'a>(write: &Write<'a>) -> &'a [u8] {
+/// Returns the key of a write that removes no range.
+pub fn key_of<'a>(write: &Write<'a>) -> &'a [u8] {
     match *write {
         Write::Put { key, .. } | Write::Delete { key } => key,
         Write::DeleteRange { .. } => panic!("a table of young values cannot remove a range"),
@@ -292,6 +293,12 @@ impl Young {
     /// True if the key has a young value, or was removed.
     pub fn has(&self, key: &[u8]) -> bool {
         self.active.items.get(key).or_else(|| self.frozen.items.get(key)).is_some()
+    }
+
+    /// Says whether a key exists; `None` if the stored state has the answer.
+    pub fn exists(&self, key: &[u8]) -> Option<bool> {
+        let item = self.active.items.get(key).or_else(|| self.frozen.items.get(key))?;
+        Some(item.data().is_some() || self.renamed(key).is_some())
     }
 
     /// Returns the index of the last write set; `None` if nothing is young.

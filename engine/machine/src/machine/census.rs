@@ -76,7 +76,7 @@ pub fn census(
     Ok(all)
 }
 
-/// Like [`census`], for all keys of one namespace.
+/// Like [`census`], for all keys of one namespace. With a `keys_max` of 0, it returns only their number, and seldom reads them.
 pub fn census_of(
     engine: &dyn StorageEngine,
     space: Space,
@@ -84,7 +84,10 @@ pub fn census_of(
     keys_max: u64,
     now_ms: u64,
 ) -> Result<Census, ReadError> {
-    of_range(engine, namespace_range(space, namespace), keys_max, now_ms)
+    match (namespace_range(space, namespace), keys_max) {
+        ((start, end), 0) => Ok(Census::new(engine.count_keys(&start, &end)?, 0, 0)),
+        (keys, _) => of_range(engine, keys, keys_max, now_ms),
+    }
 }
 
 fn of_range(

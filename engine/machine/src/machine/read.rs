@@ -1,7 +1,5 @@
 //! Reads of user values, by the executor (from memory only) and by the reader threads (from memory and disk).
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 use net::map::SlotRange;
 use thiserror::Error;
@@ -226,13 +224,7 @@ impl ScanValues {
 /// Counts the stored items of `namespace` in `slots`. Expired items
 /// count; concurrent writes may or may not. May block and read all keys.
 pub fn count_stored(engine: &dyn StorageEngine, namespace: u8, slots: SlotRange) -> Result<u64, StoreError> {
-    let mut count = 0;
-    let (start, end) = (slot_range_start(namespace, slots.first), slot_range_end(namespace, slots.last));
-    engine.visit_keys(&start, &end, &mut |_, _| {
-        count += 1;
-        ControlFlow::Continue(())
-    })?;
-    Ok(count)
+    engine.count_keys(&slot_range_start(namespace, slots.first), &slot_range_end(namespace, slots.last))
 }
 
 /// Looks up a user's key for its header alone. If that saves reading a file, the record is [emptied], and

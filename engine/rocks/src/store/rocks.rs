@@ -354,6 +354,10 @@ impl StorageEngine for RocksEngine {
         self.live()?.visit_keys(start, end, visit)
     }
 
+    fn count_keys(&self, start: &[u8], end: &[u8]) -> Result<u64, StoreError> {
+        Live::count_keys(&self.live()?, start..end)
+    }
+
     fn visit_some(
         &self,
         start: &[u8],

@@ -14,6 +14,7 @@ mod damage;
 mod image;
 mod lookups;
 mod renames;
+mod tallies;
 mod values;
 mod view;
 
@@ -29,6 +30,7 @@ use super::files::{Folder, Names, Segments, lock};
 use super::oracle::value_files::{self, LOGGED};
 use super::plan::Values;
 use super::rng::{Rng, hash_bytes};
+use crate::store::tally::Tallies;
 use crate::store::values::cache::follow_flush;
 use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
@@ -165,6 +167,7 @@ impl Content {
 struct State {
     content: Content,
     cache: cache::Cache,
+    tallies: Tallies,
     applied: Applied,
     hash: u64,
     durable: Stored,
@@ -221,7 +224,8 @@ impl State {
         let write = value.map_or(Write::Delete { key }, |value| Write::Put { key, value });
         let logged = extent.map(|extent| Logged { write: 0, extent });
         let set = WriteSet { applied: self.applied, writes: &[write], shared: &[] };
-        self.content.young.apply(&set, logged.as_slice());
+        let apply = |young: &mut Young| young.apply(&set, logged.as_slice());
+        self.tallies.follow(&mut self.content.young, [key].into_iter(), apply);
     }
 
     fn apply(
@@ -264,7 +268,8 @@ impl State {
             self.change_hash(&new.key, Some(&string[..]));
             self.content.renamed.insert(pointer.stored.clone(), string);
         }
-        self.content.young.add_headers(headers, pointers);
+        let keys = headers.iter().map(|new| &new.key[..]);
+        self.tallies.follow(&mut self.content.young, keys, |young| young.add_headers(headers, pointers));
         if self.rng.chance(FREEZE) {
             self.content.young.freeze();
         }
@@ -289,6 +294,7 @@ impl SimEngine {
         let state = State {
             content: Content { young, renamed, stored, folder, rot, findings: findings.clone() },
             cache: cache::Cache::default(),
+            tallies: Tallies::default(),
             applied: Applied::default(),
             hash: 0,
             durable: Stored::default(),
@@ -326,6 +332,7 @@ impl SimEngine {
         let mut ledger = self.ledger();
         let mut state = self.live()?;
         let Some((table, applied)) = state.content.young.freeze() else { return Ok(false) };
+        state.check_tally();
         let separates = state.separates;
         drop(state);
         let separated = match separates {
@@ -381,7 +388,7 @@ impl SimEngine {
         self.findings.clear();
         let mut state = self.state();
         state.content.folder.close();
-        state.cache = cache::Cache::default();
+        (state.cache, state.tallies) = Default::default();
         (state.applied, state.hash, state.separates) = (stored.applied, stored.hash, !names.is_empty());
         state.content =
             Content { young: Young::default(), stored, folder: Folder::open(names), ..state.content.clone() };

@@ -105,5 +105,10 @@ fn run_history(open: Open, steps: &[Step]) {
         // This comes first, while the caches of a reopened engine are empty.
         lookups::agree(engine.as_ref(), states.last().expect("there is a first"));
         assert_eq!(&contents(engine.as_ref()), states.last().expect("there is a first"));
+        // Some writes are flushed before they are counted.
+        for (start, end) in [([1, 0], [1, 5]), ([1, 5], [1, 11])].into_iter().take(states.len() % 3) {
+            let keys = states.last().expect("there is a first").range(start.to_vec()..end.to_vec());
+            assert_eq!(engine.count_keys(&start, &end).expect("count"), crate::width::u64_of(keys.count()));
+        }
     }
 }

@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_uchar, c_void};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::ptr;
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ use crate::store::values::stand_in::{self, Beyond};
 use crate::store::values::{Extent, ValueStore, repair};
 use crate::store::young::Young;
 use crate::store::{
-    APPLIED_KEY, KeyVisitor, Lookup, ReadTier, ScanPage, Skip, StateView, StoreError, emptied, skipping,
+    APPLIED_KEY, KeyVisitor, Lookup, ReadTier, ScanPage, Skip, StateView, StoreError, count_visited, emptied,
+    skipping,
 };
 use crate::width::{u64_of, usize_of};
 
@@ -101,10 +102,15 @@ unsafe impl Sync for View {}
 
 impl View {
     pub(super) fn new(live: &Arc<Live>) -> View {
+        View::with(live, || ())
+    }
+
+    /// Takes a view, and calls `meanwhile` before any further write set changes the young values.
+    pub(super) fn with(live: &Arc<Live>, meanwhile: impl FnOnce()) -> View {
         // SAFETY: the database is open, and the view keeps it so.
         let take = |database: &DB| unsafe { ffi::rocksdb_create_snapshot(database.as_raw_ptr()) };
-        let (young, (snapshot, stored), lease) =
-            live.snapshot(|database| (take(database), live.stored_index()));
+        let (young, ((), snapshot, stored), lease) =
+            live.snapshot(|database| (meanwhile(), take(database), live.stored_index()));
         View {
             snapshot,
             index: young.index().unwrap_or(stored),
@@ -117,6 +123,13 @@ impl View {
 
     pub(super) fn index(&self) -> u64 {
         self.index
+    }
+
+    pub(super) fn count(&self, Range { start, end }: Range<&[u8]>) -> Result<u64, StoreError> {
+        let left_out = &[][..];
+        let walk = Walk::new(self.live.database(), &left_out, end, self.snapshot);
+        count_visited(|visit| self.young.visit(start, end, visit, |visit| walk.visit(start, visit)))
+            .map_err(|detail| self.live.table_failure(detail))
     }
 
     /// See [`StorageEngine::scan_headers`](crate::store::StorageEngine::scan_headers).

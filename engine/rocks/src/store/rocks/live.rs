@@ -3,6 +3,7 @@
 mod ages;
 mod checkpoint;
 mod compact;
+mod count;
 mod errors;
 mod flushed;
 mod paused;
@@ -30,6 +31,7 @@ use super::value_files::Reader;
 use super::{damage, keys};
 use crate::host::files;
 use crate::host::ring::OpenFile;
+use crate::store::tally::Tallies;
 use crate::store::values::FileId;
 use crate::store::values::findings::Findings;
 use crate::store::values::ledger::{Leases, Ledger};
@@ -68,6 +70,7 @@ pub(super) struct Live {
     /// Held while the database is written, so that the tables of young values arrive in order.
     ledger: Mutex<Ledger>,
     leases: Leases,
+    tallies: Tallies,
     unlinked: Mutex<Option<std::fs::File>>,
     files: Reader,
     /// The directory of the log whose segments the database may link.
@@ -162,6 +165,7 @@ impl Live {
             young: RwLock::default(),
             ledger: Mutex::new(ledger),
             leases: Leases::default(),
+            tallies: Tallies::default(),
             unlinked: Mutex::default(),
             files: Reader::sharing(folder, shared, shared.open_files()),
             log: log.map(Path::to_owned),

@@ -69,7 +69,7 @@ pub(super) async fn run(
             tasks.keys(namespace, Walk::OneShard(DatabaseCursor::START), &pattern, consistency).await
         }
         Task::Size { namespace, consistency } if is_one_shard => {
-            tasks.database_census(namespace, consistency).await.map(|census| number(census.keys))
+            tasks.database_size(namespace, consistency).await.map(number)
         }
         Task::Flush { namespace } if is_one_shard => tasks.flush_databases(namespace).await,
         Task::Keyspace { text } if is_one_shard => tasks.keyspace(Space::OneShard, text).await,
@@ -314,7 +314,8 @@ impl Tasks {
         let (keys, slots) = self.keys_here();
         // Without statistics, all slots of a shard are counted at once.
         let width = if slots == 0 { u64::MAX } else { COUNTED_KEYS_MAX * u64::from(slots) / keys.max(1) };
-        let width = u16::try_from(width).unwrap_or(SLOT_COUNT).clamp(1, SLOT_COUNT);
+        // The shard remembers the number of keys of each part, so the parts must seldom change.
+        let width = u16::try_from(width).unwrap_or(SLOT_COUNT).min(SLOT_COUNT).next_power_of_two();
         let part = move |first: u16| SlotRange { first, last: whole.last.min(first + width - 1) };
         (whole.first..=whole.last).step_by(width.into()).map(part)
     }

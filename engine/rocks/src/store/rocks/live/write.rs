@@ -19,7 +19,7 @@ use crate::store::values::ledger::Ledger;
 use crate::store::values::separate::{self, Separated};
 use crate::store::values::{Logged, ValueStore, pointer};
 use crate::store::young::headers::{NewHeader, pointers_of};
-use crate::store::young::{Table, Young};
+use crate::store::young::{Table, Young, key_of};
 use crate::store::{Applied, REDIS_TYPES_KEY, StoreError, Write, WriteSet};
 use crate::width::usize_of;
 
@@ -58,10 +58,12 @@ impl Live {
             self.remove_ranges(set)?;
         } else {
             let pointers = pointers_of(self, headers)?;
-            self.change_young(|young| {
+            let keys = set.writes.iter().map(key_of).chain(headers.iter().map(|new| &new.key[..]));
+            let apply = |young: &mut Young| {
                 young.apply(set, logged.unwrap_or_default());
                 young.add_headers(headers, pointers);
-            });
+            };
+            self.change_young(|young| self.tallies.follow(young, keys, apply));
         }
         *lock(&self.applied) = set.applied;
         self.writes.fetch_add(1, Ordering::Relaxed);
@@ -97,6 +99,7 @@ impl Live {
                 young.freeze().inspect(|_| _ = self.cache_epoch.fetch_add(1, Ordering::SeqCst))
             };
             let Some((table, applied)) = self.change_young(freeze) else { break };
+            self.tallies.settle(&mut self.is_stored(&ledger));
             self.store(&table, applied, &mut ledger)?;
             // `table` outlives the lock, so the values are not freed while readers wait.
             self.change_young(|young| {
@@ -202,6 +205,7 @@ impl Live {
         rename(0);
         let written = self.write(|| set.writes.iter().copied().enumerate().map(stored), set.applied, &ledger);
         rename(kept.unwrap_or_else(|| self.shared.value_cache().new_name()));
+        self.tallies.bypass(set.writes);
         ledger.note_change();
         written.map(drop)
     }

@@ -11,6 +11,7 @@ use net::resp::{Value, decode_value};
 use super::flush::Pages;
 use super::keyspace::rows_of;
 use super::{Tasks, Walk, unexpected};
+use crate::cluster::level;
 use crate::frontends::redis::key_counts::Censuses;
 use crate::machine::Census;
 use crate::machine::directive::Space;
@@ -48,13 +49,23 @@ impl Tasks {
         Ok(None)
     }
 
-    pub(super) async fn database_census(
+    pub(super) async fn database_size(
         &self,
         database: u8,
         consistency: ReadConsistency,
+    ) -> Result<u64, Value> {
+        let keys_max = if self.server.gateway.level() >= level::TALLIES { 0 } else { u64::MAX };
+        Ok(self.database_census(database, keys_max, consistency).await?.keys)
+    }
+
+    async fn database_census(
+        &self,
+        database: u8,
+        keys_max: u64,
+        consistency: ReadConsistency,
     ) -> Result<Census, Value> {
         // The two keys select slots, which do not matter here.
-        let args = vec![KEYSPACE.into(), "x".into(), "x".into(), u64::MAX.to_string().into()];
+        let args = vec![KEYSPACE.into(), "x".into(), "x".into(), keys_max.to_string().into()];
         let rows = rows_of(self.execute(database, args, Access::Read(consistency)).await?);
         Ok(rows.ok_or_else(unexpected)?.pop().map(|(_, census)| census).unwrap_or_default())
     }
@@ -64,9 +75,9 @@ impl Tasks {
         let count = |database| {
             let tasks = self.clone();
             // A replica that lags would miss the writes before `INFO`.
-            glommio::spawn_local(
-                async move { tasks.database_census(database, ReadConsistency::Follower).await },
-            )
+            glommio::spawn_local(async move {
+                tasks.database_census(database, u64::MAX, ReadConsistency::Follower).await
+            })
         };
         let (counts, mut all) = ((0..NAMESPACES).map(count).collect::<Vec<_>>(), Censuses::default());
         for (census, count) in all.iter_mut().zip(counts) {
