@@ -75,6 +75,7 @@ impl Core {
         {
             self.stuck.begin(stream, self.now, &mut self.shards, &self.log, &mut self.effects);
         }
+        self.fetches.tick(&self.shards, self.config.raft.tick);
         self.backlogs.tick(
             &mut self.shards,
             &self.peers,
@@ -132,7 +133,7 @@ impl Core {
         } else if id.incarnation == lost::READER {
             self.on_wanted_entry_read(id.shard, result);
         } else {
-            self.fetches.end(id, fetch);
+            self.fetches.end(id, fetch, result.as_deref().unwrap_or_default());
             if let Some(current) = self.shards.current_mut(id) {
                 let had_gap = current.has_gap();
                 let mut read = |fetch, plan| self.effects.push(Effect::ReadWal { replica: id, fetch, plan });
@@ -227,6 +228,7 @@ impl Core {
         }
         for proposed_at in replica.newly_committed() {
             self.stages.replicate.record(proposed_at, clock.now);
+            self.fetches.allowance.note_commit(clock.now.since(proposed_at));
         }
         self.backlogs.recount(replica);
         // Reads that find an expired value propose an entry.

@@ -71,6 +71,11 @@ impl Pacing {
         self.brake.spend(work);
     }
 
+    /// Returns the bytes that are committed in this time, at the recent rate.
+    pub fn committed_within(&self, time: Nanos) -> u64 {
+        self.committed_bytes.saturating_mul(time.0) / BACKLOG_MAX.0
+    }
+
     /// True while a follower sets the pace.
     pub fn is_paced(&self) -> bool {
         self.credit.is_some() || self.brake.credit.is_some()
@@ -84,6 +89,11 @@ impl Pacing {
     /// True if the leader must wait so that a follower can catch up.
     pub fn is_braked(&self) -> bool {
         self.brake.credit.is_some_and(|credit| credit < 0)
+    }
+
+    /// True while a follower asks for a lower rate.
+    pub fn has_brake(&self) -> bool {
+        self.brake.credit.is_some()
     }
 
     /// Returns the highest level of pressure that a follower asks for.
@@ -215,11 +225,23 @@ impl Replica {
 
     /// True if a follower has enough to apply, and the group commits without it.
     pub(crate) fn is_saturated(&self, follower: NodeId) -> bool {
-        let commits = |peer: &raft::PeerStatus| {
-            peer.active && !peer.learner && peer.node != follower && !self.pacing.lagging.contains(&peer.node)
-        };
         self.pacing.report_of(follower).is_some_and(|pace| pace.backlog_ms > SATURATED_MS)
-            && 2 * (1 + self.raft.peers().filter(commits).count()) > self.members.conf.voters.len()
+            && self.commits_without(Some(follower))
+    }
+
+    /// True if the group cannot commit until a follower has caught up.
+    pub(crate) fn lacks_majority(&self) -> bool {
+        !self.commits_without(None)
+    }
+
+    fn commits_without(&self, follower: Option<NodeId>) -> bool {
+        let commits = |peer: &raft::PeerStatus| {
+            peer.active
+                && !peer.learner
+                && Some(peer.node) != follower
+                && !self.pacing.lagging.contains(&peer.node)
+        };
+        2 * (1 + self.raft.peers().filter(commits).count()) > self.members.conf.voters.len()
     }
 
     /// True if Raft has work. While the apply lane `is_crowded`, a follower with entries in it leaves the next ones in the log.
