@@ -135,7 +135,7 @@ impl Runner {
             let goes_on =
                 !matches!(ran, Ran::Again | Ran::Alone) && entry_bytes <= task.conditions.entry_bytes_max;
             if let Some((changes, reads)) = changes.filter(|_| goes_on) {
-                task.overlay.extend(changes, &reads);
+                task.overlay.extend(changes, &reads, task.engine.as_ref());
             }
             bytes += entry_bytes;
             results.push(ran);

@@ -38,7 +38,7 @@ pub struct Overlay {
 #[derive(Debug)]
 struct Changed {
     record: Option<Bytes>,
-    /// The [`Read::purge_ms`] of the value that it replaces; 0 if its script has not read that.
+    /// The [`Read::purge_ms`] of the value that it replaces; 0 if that is unknown. A row has none, because its head covers it.
     purge_ms: u64,
 }
 
@@ -78,14 +78,42 @@ impl Overlay {
     }
 
     /// Adds the changes of a program that has made these `reads`.
-    pub(super) fn extend(&mut self, changes: Changes, reads: &Reads) {
+    pub(super) fn extend(&mut self, changes: Changes, reads: &Reads, engine: &dyn StorageEngine) {
         for (key, record) in changes.records() {
             let fixed = key.len() + OVERHEAD_BYTES;
             let bytes = |changed: &Changed| fixed + changed.record.as_ref().map_or(0, Bytes::len);
-            let changed = Changed { record, purge_ms: reads.0.get(&key[..]).map_or(0, |read| read.purge_ms) };
+            let purge_ms = match reads.0.get(&key[..]) {
+                Some(read) => read.purge_ms,
+                None if StoredKey::parse(&key).is_err() => u64::MAX,
+                None => self.purge_ms_of_unread(&key, engine).unwrap_or(0),
+            };
+            let changed = Changed { record, purge_ms };
             self.bytes += bytes(&changed);
             self.bytes -= self.records.insert(key, changed).as_ref().map_or(0, bytes);
         }
+    }
+
+    /// Returns the [`Read::purge_ms`] of a key that a script has only written, as far as memory shows it.
+    fn purge_ms_of_unread(&self, key: &[u8], engine: &dyn StorageEngine) -> Option<u64> {
+        let (stored, unread) = match self.records.get(key) {
+            Some(changed) => (changed.record.clone(), None),
+            None => match header_of(engine, key, ReadTier::Memory).ok()? {
+                (Lookup::Found(stored), unread) => (Some(stored), unread),
+                (Lookup::Missing, _) => (None, None),
+                (Lookup::NotInMemory, _) => return None,
+            },
+        };
+        Some(self.purge_ms(key, stored.as_deref().map(Record::parse).transpose().ok()?, unread.is_none()))
+    }
+
+    /// Returns the [`Read::purge_ms`] of a key with this record, of which only the header is known unless it `is_whole`.
+    fn purge_ms(&self, key: &[u8], record: Option<Record<'_>>, is_whole: bool) -> u64 {
+        let purge_ms = match record.filter(|record| record.redis_kind() == Kind::Hash) {
+            Some(hash) if is_whole => field_expiry(Kind::Hash, hash.value()).unwrap_or(u64::MAX),
+            Some(_) => 0,
+            None => u64::MAX,
+        };
+        self.records.get(key).map_or(purge_ms, |it| it.purge_ms.min(purge_ms))
     }
 }
 
@@ -208,12 +236,7 @@ impl<'a> View<'a> {
     /// Notes the first version that a key had. A later one differs only after an expiry, and then the watch fails.
     fn note(&mut self, stored_key: &[u8], stored: Option<&[u8]>, is_whole: bool) -> Result<(), Cut> {
         let record = stored.map(Record::parse).transpose().map_err(ReadError::from)?;
-        let purge_ms = match record.filter(|record| record.redis_kind() == Kind::Hash) {
-            Some(hash) if is_whole => field_expiry(Kind::Hash, hash.value()).unwrap_or(u64::MAX),
-            Some(_) => 0,
-            None => u64::MAX,
-        };
-        let purge_ms = self.overlay.records.get(stored_key).map_or(purge_ms, |it| it.purge_ms.min(purge_ms));
+        let purge_ms = self.overlay.purge_ms(stored_key, record, is_whole);
         let version =
             record.filter(|record| record.is_visible(self.conditions.now_ms)).map_or(0, Record::version);
         self.reads.0.insert(Bytes::copy_from_slice(stored_key), Read { version, purge_ms });

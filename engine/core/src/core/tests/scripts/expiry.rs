@@ -99,6 +99,17 @@ fn script_does_not_take_a_purge_for_the_write_of_a_failed_one() {
 }
 
 #[test]
+fn scripts_without_expiring_fields_share_one_batch() {
+    // A sweep may come before each entry. The scripts read pages and a key that the earlier ones have written unread.
+    let text = "for i = 1, 300 do redis.call('rpush', 'list', i) end redis.call('set', ARGV[1], 1)
+        return {redis.call('lindex', 'list', -301), redis.call('get', ARGV[1] - 1)}";
+    let mut scene = Scene::at_level(level::NEWEST);
+    let ids = ["1", "2", "3", "4"].map(|number| scene.ask(scripts(false, &[&["EVAL", text, "0", number]])));
+    assert_eq!(scene.run_all(), 2, "the first has begun alone");
+    assert_eq!(scene.replies(ids[3]), [Value::Array(vec![Value::bulk("300"), Value::bulk("1")])]);
+}
+
+#[test]
 fn script_runs_again_if_a_purge_removes_rows_that_it_reads() {
     let (text, mut repeats) =
         ("redis.call('hlen', 'h') redis.call('time') return #redis.call('hvals', 'h')", 0);
