@@ -30,7 +30,7 @@ const SEGMENT_PART: u64 = 8;
 const ROUND_PUTS: usize = 512;
 const ROUND_BYTES: u64 = 512 << 10;
 /// Time after which a round keeps no other one waiting, so that a distant or missing majority delays puts only a little.
-const ROUND_WAIT_MAX: Nanos = Nanos::from_millis(10);
+pub(super) const ROUND_WAIT_MAX: Nanos = Nanos::from_millis(10);
 /// Limits on the deferred writes that wait for their keys. Beyond them, each replica reads the keys.
 const FETCH_WAIT_MAX: Nanos = Nanos::from_millis(20);
 const DEFERRED_BYTES_MAX: u64 = 1 << 20;

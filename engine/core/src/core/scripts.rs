@@ -40,6 +40,7 @@ use net::slot::slot_of;
 use net::types::RequestId;
 use raft::Nanos;
 
+use super::bundles::ROUND_WAIT_MAX;
 use super::log::Log;
 use super::programs::{invalid, is_flush};
 use super::replica::{Clock, Replica};
@@ -54,7 +55,7 @@ use crate::machine::redis::{NAMESPACES, table};
 use crate::scripting::request::{self, NOT_BUSY};
 use crate::scripting::{self, Done, Task};
 use crate::width::u64_of;
-use latch::{Job, Latch};
+use latch::{Job, Latch, Proposed};
 use results::Proposal;
 use schedule::Tasks;
 use staging::Staging;
@@ -155,6 +156,7 @@ impl Core {
         let mut done = std::mem::take(&mut self.scripts.done);
         latches.values_mut().for_each(|latch| self.log_scripts(latch, &mut done));
         drop(done);
+        let gathers = self.shutdown.is_none() && should_gather(&latches, &self.shards, self.now);
         latches.retain(|shard, latch| {
             for (origin, request, _) in latch.release_writes(&mut Turn::of(self)) {
                 self.counters.requests -= 1;
@@ -163,10 +165,12 @@ impl Core {
             let would_start =
                 !latch.is_busy() && latch.batch.is_empty() && latch.queue.iter().any(|job| job.may_write);
             let jobs_max = self.shards.get(*shard).map_or(1, Replica::scripts_max);
+            let is_new = |job: &Job| self.now.since(job.at) < ROUND_WAIT_MAX;
+            let waits = would_start && gathers && latch.queue.front().is_some_and(is_new);
             if would_start && let Some(cause) = self.obstacle(*shard) {
                 latch.steps += 1;
                 self.throttle.note_cause(cause, self.now);
-            } else if latch.prepare_batch(&self.scripts.tasks, jobs_max) {
+            } else if !waits && latch.prepare_batch(&self.scripts.tasks, jobs_max) {
                 self.propose_waiting(*shard);
                 latch.set_barrier(&mut Turn::of(self));
             }
@@ -284,8 +288,20 @@ impl Scripts {
         let program = program.into();
         let patience =
             (turn.clock.now.saturating_add(wait_max(turn.config.tuning.request_timeout)), latch.steps);
-        let job =
-            Job { origin, id, program, may_write, stamp, log_end, deadline, patience, bytes, lost_runs: 0 };
+        let at = turn.clock.now;
+        let job = Job {
+            origin,
+            id,
+            at,
+            program,
+            may_write,
+            stamp,
+            log_end,
+            deadline,
+            patience,
+            bytes,
+            lost_runs: 0,
+        };
         if let Some((origin, id)) = latch.push(job) {
             turn.reply(origin, id, Err(Refusal::Timeout));
         }
@@ -304,6 +320,19 @@ impl Scripts {
             false => format!("-{NOT_BUSY}\r\n").into(),
         })
     }
+}
+
+/// True if the queued scripts should wait for more, like the writes of a [round](super::bundles). Each batch costs a wake-up of a
+/// script thread and a log write.
+fn should_gather(latches: &BTreeMap<u32, Latch>, shards: &Shards, now: Nanos) -> bool {
+    let in_flight = |latch: &Latch| {
+        let committed = shards.current(latch.replica).map(|replica| replica.raft.committed());
+        let is_awaited = |it: &&Proposed| {
+            committed.is_some_and(|index| it.index > index) && now.since(it.at) < ROUND_WAIT_MAX
+        };
+        latch.proposed.iter().rev().take_while(is_awaited).count()
+    };
+    latches.values().map(|latch| latch.queue.len()).sum::<usize>() < latches.values().map(in_flight).sum()
 }
 
 /// Checks that a replica can run the scripts of a program, and log their writes.

@@ -54,6 +54,11 @@ impl Replica {
         clock: Clock,
         outputs: &mut Outputs,
     ) -> Option<Fetch> {
+        // An only replica executes the program once anyway, and its apply thread reads cold keys side by side.
+        if self.raft.peers().next().is_none() {
+            self.coldness.score = 0;
+            return None;
+        }
         if self.coldness.score == 0 && self.coldness.to_skip > 0 {
             self.coldness.to_skip -= 1;
             return None;

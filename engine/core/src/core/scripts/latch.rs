@@ -26,6 +26,8 @@ const LOST_RUNS_MAX: u8 = 2;
 pub(super) struct Job {
     pub origin: Origin,
     pub id: RequestId,
+    /// The time of its arrival.
+    pub at: Nanos,
     pub program: Arc<Program>,
     pub may_write: bool,
     pub stamp: Option<SessionStamp>,
@@ -58,6 +60,7 @@ impl Job {
 pub(super) struct Proposed {
     pub index: Index,
     pub term: Term,
+    pub at: Nanos,
     pub job: Job,
 }
 

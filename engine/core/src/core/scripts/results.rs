@@ -251,7 +251,12 @@ impl Latch {
                 );
                 let follows_sweep = may_sweep_before(index.0, turn.clock.level, proposal.commands);
                 self.versions.push(Version { provisional: version, index, follows_sweep });
-                self.proposed.push_back(Proposed { index, term: self.term, job: proposal.job });
+                self.proposed.push_back(Proposed {
+                    index,
+                    term: self.term,
+                    at: turn.clock.now,
+                    job: proposal.job,
+                });
             }
             (Ok(()), None, _) => self.bytes -= proposal.job.bytes,
             (Err(Refusal::Busy { .. }), _, Some(staging)) if turn.clock.now < staging.stalls_at => {

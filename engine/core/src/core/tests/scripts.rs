@@ -160,6 +160,7 @@ fn scripts_build_on_uncommitted_ones_and_answer_after_the_commit() {
         "for i = 1, 300 do redis.call('rpush', 'list', i) end; return redis.call('lindex', 'list', -301)";
     let ids = [COUNT, COUNT, READ, push, push].map(|text| {
         let id = scene.ask(eval(text));
+        scene.cluster.pass(100);
         assert_eq!(scene.run_all(), 1, "it does not wait for the commit");
         id
     });
@@ -169,6 +170,22 @@ fn scripts_build_on_uncommitted_ones_and_answer_after_the_commit() {
     let expected = [Value::Integer(1), Value::Integer(2), Value::bulk("2"), Value::Null, Value::bulk("300")];
     assert_eq!(ids.map(|id| scene.replies(id).remove(0)), expected);
     assert_eq!(scene.plain(&["LLEN", "list"]), Value::Integer(600));
+}
+
+#[test]
+fn scripts_gather_while_more_of_them_wait_for_their_commit() {
+    let mut scene = Scene::new();
+    scene.stop_disks();
+    let runs = [(); 8].map(|()| {
+        scene.ask(eval(COUNT));
+        scene.run_all()
+    });
+    assert_eq!(runs, [1, 1, 0, 1, 0, 0, 0, 1]);
+    let id = scene.ask(eval(COUNT));
+    scene.cluster.pass(100);
+    assert_eq!(scene.run_all(), 1, "a slow commit delays them only briefly");
+    scene.start_disks();
+    assert_eq!(scene.replies(id), [Value::Integer(9)]);
 }
 
 #[test]
