@@ -1,11 +1,14 @@
 //! Numbers of keys that follow the writes, so that only the first count of a range reads its keys.
 //!
 //! A put does not read, so it does not know whether its key is new. A **tally** takes that from the young values. If they
-//! lack the key, the tally assumes a new one, and notes it as **unsettled**. The next count or flush looks it up among the
-//! stored keys. A tally ends when its lookups would cost more than a scan, so writes pay only while someone counts.
+//! lack the key, the tally assumes a new one, and notes it as **unsettled**. The engine soon looks it up among the
+//! stored keys. A tally ends when its lookups would cost more than a scan, or after a long time without a count. So writes pay only
+//! while someone counts.
 //!
-//! Invariant: the stored state of an unsettled key is that from before its write. So the engine settles all tallies between
-//! freezing a table and storing it, and stores no table during a count.
+//! Invariants:
+//! - The stored state of an unsettled key is that from before its write. So the engine settles all tallies between freezing a
+//!   table and storing it, and stores no table while it settles or counts.
+//! - Unsettled keys are young, so the write buffer limits their memory.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -19,12 +22,11 @@ use super::young::{Key, Young};
 
 /// A lookup costs about as much as a scan of this many keys.
 const SCANNED_PER_LOOKUP: u64 = 16;
-/// Bounds of the number of lookups of a tally between two counts.
+/// Number of lookups between two counts that every tally may make.
 const LOOKUPS_MIN: u64 = 1 << 12;
-const LOOKUPS_MAX: u64 = 1 << 16;
-/// Limits on the tallies of an engine, and on the memory of their unsettled keys.
+/// A tally ends when it was settled so often without a count.
+const IDLE_ROUNDS_MAX: u32 = 1 << 12;
 const TALLIES_MAX: usize = 1 << 12;
-const UNSETTLED_BYTES_MAX: usize = 4 << 20;
 
 /// Says whether a key is stored, whatever the young values have. `None` ends the tally.
 pub type IsStored<'a> = dyn FnMut(&[u8]) -> Option<bool> + 'a;
@@ -43,7 +45,6 @@ struct State {
     /// By the starts of their ranges, which do not overlap.
     all: BTreeMap<Key, Tally>,
     last_id: u64,
-    unsettled_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -55,17 +56,14 @@ struct Tally {
     /// The change since then.
     added: i64,
     unsettled: Vec<Key>,
-    /// Number of keys that have been unsettled since the last count.
+    /// The numbers of unsettled keys, and of calls of [`Tallies::settle`], since the last count.
     lookups: u64,
+    idle_rounds: u32,
 }
 
 /// Names a tally whose keys are being scanned.
 #[derive(Debug)]
 pub struct Ticket(Key, u64);
-
-fn bytes_of(key: &[u8]) -> usize {
-    size_of::<Key>() + key.len()
-}
 
 impl State {
     /// Returns the tally of a key, and its start.
@@ -78,7 +76,6 @@ impl State {
         let before = self.all.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(keys.end))).rev();
         let overlapping = before.take_while(|(_, tally)| *keys.start < tally.end[..]);
         for start in Vec::from_iter(overlapping.map(|(start, _)| start.clone())) {
-            self.take_unsettled(&start);
             self.all.remove(&start);
         }
     }
@@ -87,15 +84,8 @@ impl State {
         self.end_overlapping(key..&[key, &[0]].concat());
     }
 
-    fn take_unsettled(&mut self, start: &[u8]) -> Vec<Key> {
-        let keys = self.all.get_mut(start).map(|it| std::mem::take(&mut it.unsettled)).unwrap_or_default();
-        self.unsettled_bytes -= keys.iter().map(|key| bytes_of(key)).sum::<usize>();
-        keys
-    }
-
     /// Notes whether a key has existed before a write, if the young values knew that, and whether it exists now.
     fn note(&mut self, key: &[u8], before: Option<bool>, after: bool) {
-        let is_full = self.unsettled_bytes > UNSETTLED_BYTES_MAX;
         let Some((_, tally)) = self.of_key(key) else { return };
         tally.added += i64::from(after) - i64::from(before == Some(true));
         if before.is_some() || AddedMutation::TallyAssumesNewKey.is_active() {
@@ -103,13 +93,12 @@ impl State {
         }
         let lookups_max = tally
             .scanned
-            .map_or(LOOKUPS_MAX, |keys| keys.saturating_add_signed(tally.added) / SCANNED_PER_LOOKUP);
+            .map_or(u64::MAX, |keys| keys.saturating_add_signed(tally.added) / SCANNED_PER_LOOKUP);
         tally.lookups += 1;
-        if is_full || tally.lookups > lookups_max.clamp(LOOKUPS_MIN, LOOKUPS_MAX) {
+        if tally.lookups > lookups_max.max(LOOKUPS_MIN) {
             return self.end_at(key);
         }
         tally.unsettled.push(Key::from_slice(key));
-        self.unsettled_bytes += bytes_of(key);
     }
 }
 
@@ -125,7 +114,7 @@ impl Tallies {
         keys: impl Iterator<Item = &'a [u8]>,
         apply: impl FnOnce(&mut Young),
     ) {
-        if !self.is_used.load(Ordering::Relaxed) {
+        if !self.are_used() {
             return apply(young);
         }
         let mut state = self.state();
@@ -161,12 +150,12 @@ impl Tallies {
         let (id, end) = (state.last_id + 1, Key::from_slice(keys.end));
         state.end_overlapping(keys);
         if state.all.len() == TALLIES_MAX {
-            (state.all, state.unsettled_bytes) = Default::default();
+            state.all.clear();
         }
         state.last_id = id;
         state.all.insert(
             start.clone(),
-            Tally { id, end, scanned: None, added: 0, unsettled: Vec::new(), lookups: 0 },
+            Tally { id, end, scanned: None, added: 0, unsettled: Vec::new(), lookups: 0, idle_rounds: 0 },
         );
         self.is_used.store(true, Ordering::Relaxed);
         Some(Ticket(start, id))
@@ -187,30 +176,46 @@ impl Tallies {
         }
     }
 
+    /// True unless there is certainly no tally.
+    pub fn are_used(&self) -> bool {
+        self.is_used.load(Ordering::Relaxed)
+    }
+
     /// Returns the number of keys in a range, if it has a tally.
     pub fn count(&self, keys: Range<&[u8]>, is_stored: &mut IsStored<'_>) -> Option<u64> {
-        self.state().all.get_mut(keys.start).filter(|tally| tally.end[..] == *keys.end)?.lookups = 0;
-        self.settle_at(keys.start, is_stored).filter(|(end, _)| end[..] == *keys.end).map(|(_, count)| count)
+        let mut state = self.state();
+        let tally = state.all.get_mut(keys.start).filter(|tally| tally.end[..] == *keys.end)?;
+        (tally.lookups, tally.idle_rounds) = (0, 0);
+        self.settle_at(state, keys.start, is_stored)
     }
 
     /// Looks all unsettled keys up.
     pub fn settle(&self, is_stored: &mut IsStored<'_>) {
-        let starts = Vec::from_iter(self.state().all.keys().cloned());
+        let mut state = self.state();
+        state.all.values_mut().for_each(|tally| tally.idle_rounds += 1);
+        state.all.retain(|_, tally| tally.idle_rounds <= IDLE_ROUNDS_MAX);
+        let unsettled = state.all.iter().filter(|(_, tally)| !tally.unsettled.is_empty());
+        let starts = Vec::from_iter(unsettled.map(|(start, _)| start.clone()));
+        drop(state);
         for start in starts {
-            self.settle_at(&start, is_stored);
+            self.settle_at(self.state(), &start, is_stored);
         }
     }
 
-    /// Returns the end of the tally, and its number of keys at the time of the call.
-    fn settle_at(&self, start: &[u8], is_stored: &mut IsStored<'_>) -> Option<(Key, u64)> {
-        let mut state = self.state();
-        let unsettled = state.take_unsettled(start);
-        let Tally { id, ref end, scanned, added, .. } = *state.all.get(start)?;
-        let end = end.clone();
+    /// Returns the number of keys as of the time at which `state` was locked.
+    fn settle_at(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        start: &[u8],
+        is_stored: &mut IsStored<'_>,
+    ) -> Option<u64> {
+        let tally = state.all.get_mut(start)?;
+        let (unsettled, Tally { id, scanned, added, .. }) = (std::mem::take(&mut tally.unsettled), &*tally);
+        let (id, scanned, added) = (*id, *scanned, *added);
         drop(state);
         let stored = unsettled.iter().try_fold(0, |sum, key| Some(sum + i64::from(is_stored(key)?)));
         self.change(&Ticket(Key::from_slice(start), id), stored, |tally, stored| tally.added -= stored);
-        Some((end, scanned?.checked_add_signed(added - stored?)?))
+        scanned?.checked_add_signed(added - stored?)
     }
 }
 
@@ -256,10 +261,9 @@ mod tests {
             tallies.finish(&tallies.begin(ALL).unwrap(), Some(7));
             (0..writes).for_each(|number| put(&tallies, &mut young, number));
             tallies.settle(&mut |_| is_stored);
-            assert_eq!(
-                (tallies.count(ALL, &mut |_| unreachable!()), tallies.state().unsettled_bytes),
-                (count, 0)
-            );
+            assert_eq!(tallies.count(ALL, &mut |_| unreachable!()), count);
+            (0..=IDLE_ROUNDS_MAX).for_each(|_| tallies.settle(&mut |_| unreachable!()));
+            assert_eq!(tallies.count(ALL, &mut |_| unreachable!()), None);
         }
     }
 }

@@ -12,7 +12,7 @@
 //! old blob files that are mostly garbage                   ─▶ rewrite the values that are left (`garbage`)
 //! ```
 //!
-//! It also reclaims the space of removed ranges, unless a caller has done so.
+//! It also reclaims the space of removed ranges, unless a caller has done so, and settles the [tallies](crate::store::tally).
 //!
 //! It processes one database at a time, and then pauses for as long as that took, up to a minute. The cost is
 //! proportional to the amount of deleted data: a few tombstones among many keys wait for the next regular compaction.
@@ -130,6 +130,7 @@ impl Watched {
     fn look(&mut self) -> bool {
         let _turn = lock(&self.turn);
         let Some(live) = self.live.upgrade() else { return false };
+        live.settle_tallies();
         let tidied = match live.follow_compactions() {
             true => live.merge_flushes(),
             false => self.pace.next(live.writes()).map_or(Ok(()), |flushed_from| tidy(&live, flushed_from)),

@@ -15,7 +15,9 @@ const SETTLE_TIME_MAX: Duration = Duration::from_millis(200);
 
 impl Live {
     pub fn count_keys(this: &Arc<Self>, keys: Range<&[u8]>) -> Result<u64, StoreError> {
-        if let Some(count) = this.tallies.count(keys.clone(), &mut this.is_stored(&this.ledger())) {
+        if this.tallies.are_used()
+            && let Some(count) = this.tallies.count(keys.clone(), &mut this.is_stored(&this.ledger()))
+        {
             return Ok(count);
         }
         let mut ticket = None;
@@ -24,6 +26,13 @@ impl Live {
             this.tallies.finish(&ticket, scanned.as_ref().ok().copied());
         }
         scanned
+    }
+
+    /// Settles the tallies, so that little is left for the next flush or count.
+    pub fn settle_tallies(&self) {
+        if self.tallies.are_used() {
+            self.tallies.settle(&mut self.is_stored(&self.ledger()));
+        }
     }
 
     /// Returns the lookup for tallies. The locked ledger keeps the stored keys as they are.
