@@ -267,7 +267,7 @@ impl Request {
     }
 }
 
-/// Writes a string that may exceed the limit on one value. The pieces behind a refused one are refused too.
+/// Writes a string that may exceed the limit on one value.
 fn fill_in_pieces(number: u64, key: &Value, string: &Bytes) -> Request {
     let piece = |start: usize| Value::Bulk(string.slice(start..string.len().min(start + PIECE_BYTES)));
     let mut request = Request::new(number, vec![word("SET"), key.clone(), piece(0)]);

@@ -158,8 +158,11 @@ impl Client {
         let mut redirected_at: Option<Instant> = None;
         loop {
             let link = self.link(node);
-            request.before.iter().for_each(|command| drop(link.queue(command)));
-            let error = match link.call(&request.words).await {
+            let before = Vec::from_iter(request.before.iter().map(|command| link.queue(command)));
+            let last = link.call(&request.words).await;
+            let mut before = before.into_iter().filter_map(|mut reply| reply.try_recv().ok());
+            let error = match last.map(|last| before.find(|it| matches!(it, Value::Error(_))).unwrap_or(last))
+            {
                 Ok(Value::Error(error)) => error,
                 // The errors of a transaction's commands are in its reply.
                 Ok(Value::Array(replies)) => match replies.iter().find(|it| matches!(it, Value::Error(_))) {
