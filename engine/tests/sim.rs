@@ -230,6 +230,17 @@ fn the_checkers_of_tallies_shared_commits_and_trials_can_fail() {
 
 #[cfg(feature = "mutations")]
 #[test]
+fn the_checkers_of_short_reads_can_fail() {
+    use raft::mutation::AddedMutation::{
+        ShortReadIgnoresExpiry, ShortReadIgnoresSplit, ShortReadWithoutLease,
+    };
+    must_find(ShortReadIgnoresExpiry, 1..=200, "keys expire in time");
+    must_find(ShortReadWithoutLease, 29..=600, "linearizability");
+    must_find(ShortReadIgnoresSplit, 140..=1_000, "linearizability");
+}
+
+#[cfg(feature = "mutations")]
+#[test]
 fn the_checkers_of_last_copies_can_fail() {
     use raft::mutation::AddedMutation::{AwaitLostValue, RemoveUnverified};
     let rotting =

@@ -312,6 +312,12 @@ pub enum AddedMutation {
     TrialHidesWrite,
     /// Storage: a tally counts each key that is not young as a new one.
     TallyAssumesNewKey,
+    /// Short reads: a leader answers without its lease.
+    ShortReadWithoutLease,
+    /// Short reads: a value is visible until its removal is applied.
+    ShortReadIgnoresExpiry,
+    /// Short reads: a shard answers for keys that a split has taken from it.
+    ShortReadIgnoresSplit,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -397,6 +403,9 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("half-undone-transaction", AddedMutation::HalfUndoneTransaction),
     ("trial-hides-write", AddedMutation::TrialHidesWrite),
     ("tally-assumes-new-key", AddedMutation::TallyAssumesNewKey),
+    ("short-read-without-lease", AddedMutation::ShortReadWithoutLease),
+    ("short-read-ignores-expiry", AddedMutation::ShortReadIgnoresExpiry),
+    ("short-read-ignores-split", AddedMutation::ShortReadIgnoresSplit),
 ];
 
 impl AddedMutation {

@@ -20,6 +20,12 @@ impl Core {
         self.shards.get(shard)
     }
 
+    /// Returns the present time of a shard, by which its keys expire.
+    #[doc(hidden)] // Internal.
+    pub fn shard_time_ms(&self, shard: u32) -> u64 {
+        self.shards.replica(shard).clock.read(self.clock())
+    }
+
     /// Returns the counters of this core.
     #[doc(hidden)] // Internal.
     pub fn counters(&self) -> &Counters {

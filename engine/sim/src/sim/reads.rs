@@ -4,6 +4,9 @@
 use std::sync::Arc;
 
 use net::protocol::{Access, Answer, Op, ReadConsistency, Request};
+use net::resp;
+use net::slot::slot_of;
+use net::types::Value;
 use raft::Nanos;
 
 use super::files::Folder;
@@ -13,11 +16,11 @@ use super::plan::MS;
 use super::stalls;
 use super::world::{Happening, Place, World};
 use crate::core::{Core, Event, Origin, ReadStart, ReadTask, ShortRead};
-use crate::machine::Replies;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::table;
-use crate::store::Lookup;
+use crate::machine::{ReadValue, Replies, StoredValue, read_value};
 use crate::store::values::{Located, ValueRead};
+use crate::store::{Lookup, ReadTier};
 
 /// Chance, in parts per million, that the driver cannot read a file itself.
 const NO_RING: u64 = 50_000;
@@ -29,6 +32,9 @@ const SLOW_READ: u64 = 500 * MS;
 pub(super) fn start(core: &mut Core, time: (Nanos, u64), origin: Origin, request: &Request) -> ReadStart {
     let Op::Execute { program, consistency: Access::Read(ReadConsistency::Linearizable) } = &request.op
     else {
+        if let Some(answer) = get_as_command(core, time, request) {
+            return ReadStart::Answered(answer);
+        }
         return core.start_read(|| time, (origin, request.id), request.shard, request.namespace, &request.op);
     };
     let (space, (directives, commands)) = (Space::of(program), directive::split(program));
@@ -50,6 +56,40 @@ pub(super) fn start(core: &mut Core, time: (Nanos, u64), origin: Origin, request
         });
     }
     ReadStart::NeedsTurn
+}
+
+/// Tries every second linearizable get as a short `MGET`, so that the history checks short reads too.
+fn get_as_command(core: &mut Core, time: (Nanos, u64), request: &Request) -> Option<Answer> {
+    let Request {
+        id,
+        shard,
+        namespace,
+        op: Op::Get { ref key, consistency: ReadConsistency::Linearizable },
+        ..
+    } = *request
+    else {
+        return None;
+    };
+    let args = &["MGET".into(), key.clone()];
+    let spec = table::resolve(args).ok().filter(|_| id.0.is_multiple_of(2))?;
+    let (reply, _) =
+        core.read_command(|| time, shard, &ShortRead { space: Space::Sharded, namespace, spec, args })?;
+    let resp::Value::Array(replies) = reply else { panic!("MGET has replied {reply:?}") };
+    let [resp::Value::Bulk(data)] = &replies[..] else {
+        return Some(Answer::Value { value: None, freshness: None });
+    };
+    // Only the engine knows the version.
+    let engine = core.replicas().find(|it| it.id.shard == shard).expect("it has answered").engine.as_ref();
+    let Ok(ReadValue::Found(StoredValue { version, expiry_ms, .. })) =
+        read_value(engine, namespace, slot_of(key), key, 0, ReadTier::Memory)
+    else {
+        return None;
+    };
+    // The history tolerates a late expiry, because clocks differ.
+    if (1..=core.shard_time_ms(shard)).contains(&expiry_ms) {
+        value_files::report("keys expire in time", format!("a short read returns {key:?} after its time"));
+    }
+    Some(Answer::Value { value: Some(Value { data: data.clone(), version }), freshness: None })
 }
 
 impl World {

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use net::protocol::{self, Answer, ReadConsistency, Refusal};
 use net::types::{RequestId, Value};
-use raft::mutation::{self, Mutation as Fault};
+use raft::mutation::{self, AddedMutation, Mutation as Fault};
 use raft::{Index, Nanos, ReadError, ReadState};
 
 use super::busy::Busy;
@@ -154,10 +154,14 @@ impl Replica {
     ) -> Option<(net::resp::Value, usize)> {
         let is_tried = self.reads.miss_points <= MISS_POINTS_MAX;
         self.reads.miss_points = self.reads.miss_points.saturating_sub(1);
-        if !is_tried || !self.begin_read(clock.now) {
+        let is_unchecked =
+            AddedMutation::ShortReadWithoutLease.is_active() && self.raft.applied() == self.raft.committed();
+        if !is_tried || !(self.begin_read(clock.now) || is_unchecked) {
             return None;
         }
         let (now_ms, applied_index) = (self.clock.read(clock), self.raft.applied().0);
+        let now_ms =
+            if AddedMutation::ShortReadIgnoresExpiry.is_active() { self.clock.applied_ms } else { now_ms };
         let task = ProgramTask {
             engine: self.engine.as_ref(),
             tier: ReadTier::Memory,
