@@ -16,6 +16,7 @@ mod cluster_cli;
 mod cluster_client_library;
 mod cluster_client_memory;
 mod cluster_clocks;
+mod cluster_compactions;
 mod cluster_compression;
 mod cluster_cores;
 mod cluster_crash_all;

@@ -302,7 +302,7 @@ pub enum GroupBody {
 /// The problems of a core that other cores with the same shards must know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Condition {
-    /// The log is slow or cannot grow, data is damaged, or entries are applied late: the core should lead no group.
+    /// The log is slow or cannot grow, data is damaged, or entries are applied or compacted late: the core should lead no group.
     pub log_is_slow: bool,
     /// The disks are nearly full: they should take no more data.
     pub disk_is_full: bool,

@@ -86,6 +86,16 @@ groups:
           summary: "The cluster keeps slowing writes down (cause: {{ $labels.cause }})."
           runbook: docs/monitoring.md#ringkvwritesslowed
 
+      - alert: RingKVCompactionsBehind
+        expr: |
+          max by (job, cluster, instance) (ringkv_store_level0_files) >= 40
+            or max by (job, cluster, instance) (ringkv_store_compaction_pending_bytes) >= 64 * 2^30
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The compactions of {{ $labels.instance }} are behind."
+          runbook: docs/monitoring.md#ringkvcompactionsbehind
+
       - alert: RingKVRequestsFailing
         expr: |
           sum by (job, cluster, protocol) (

@@ -143,6 +143,24 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'ringkv_store_level0_files{instance="a", shard="1"}', values: 20 41 50 60 }
+      - { series: 'ringkv_store_level0_files{instance="b", shard="1"}', values: 28 28 2 41 }
+      - { series: 'ringkv_store_compaction_pending_bytes{instance="c", shard="1"}', values: 7e10x3 }
+    alert_rule_test:
+      - alertname: RingKVCompactionsBehind
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations:
+              summary: "The compactions of a are behind."
+              runbook: docs/monitoring.md#ringkvcompactionsbehind
+          - exp_labels: { severity: warning, instance: c }
+            exp_annotations:
+              summary: "The compactions of c are behind."
+              runbook: docs/monitoring.md#ringkvcompactionsbehind
+
+  - interval: 1m
+    input_series:
       - { series: 'ringkv_request_seconds_count{protocol="redis", operation="set"}', values: 0+1000x10 }
       - { series: 'ringkv_request_errors_total{protocol="redis", operation="set", reason="busy"}', values: 0+50x10 }
       # Redirects and the client's own mistakes.

@@ -95,7 +95,7 @@ pub use replica::{is_known, machine_entry};
 pub use scrub::Scrub;
 pub use stages::{BUCKETS, Durations, Stages};
 pub use status::{CoreStatus, Counters, FullStatus, ShardLoad};
-pub use throttle::{Cause, Pressure, wait_max};
+pub use throttle::{Cause, Pressure, compaction_pressure, wait_max};
 
 use crate::cluster::level::Level;
 use crate::cluster::routes::Link;

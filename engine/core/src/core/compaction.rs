@@ -66,7 +66,7 @@ impl Core {
     }
 
     pub(super) fn tick_compaction(&mut self) {
-        let pressed_bytes = match self.throttle.own {
+        let pressed_bytes = match self.throttle.collector {
             Pressure::NONE => u64::MAX,
             _ => PRESSED_SEGMENTS * self.log.wal.borrow().config().segment_bytes,
         };

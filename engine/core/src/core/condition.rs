@@ -20,7 +20,7 @@ use super::facts::Facts;
 use super::handover::Shutdown;
 use super::replica::Replica;
 use super::replica::healing::Fitness;
-use super::{Core, Pressure};
+use super::{Cause, Core, Pressure};
 use crate::cluster::{level, replica_id};
 use crate::machine::directive;
 use crate::machine::redis::table;
@@ -66,6 +66,7 @@ impl Core {
         let log_is_slow = self.has_bad_disk()
             || self.log.is_full()
             || self.backlogs.is_behind(self.now)
+            || self.throttle.compaction > Pressure::NONE
             || self.lack.is_lacking
             || self.shutdown.is_some();
         let own = Condition { log_is_slow, disk_is_full: self.has_no_room() };
@@ -82,7 +83,7 @@ impl Core {
         self.disks.some_are_full = condition.disk_is_full || self.peers.is_some_disk_full(self.now);
         self.disks.refuse_some = self.disks.some_are_full || self.healer.has_halted_leader;
         let due = self.disks.full_ticks == 1 || self.clocks.every(self.config.raft.heartbeat_ticks);
-        let pressure = self.throttle.own;
+        let pressure = self.throttle.own().0;
         let has_changed = std::mem::replace(&mut self.disks.pressure, pressure) != pressure;
         if has_changed || (due && (condition.is_troubled() || pressure > Pressure::NONE)) {
             // A report of nothing cannot be sent, so the end of a pressure is reported as the least one.
@@ -149,17 +150,21 @@ impl Conditions<'_> {
 
     /// Returns the highest pressure in the fastest majority of a shard's voters, given this core's `own`. One slow node
     /// slows no shard, as one full disk stops none.
-    pub fn pressure_of_majority(&self, replica: &Replica, own: Pressure) -> Pressure {
+    pub fn pressure_of_majority(&self, replica: &Replica, own: (Pressure, Cause)) -> (Pressure, Cause) {
         let (shard, voters) = (replica.id.shard, &replica.members.conf.voters);
         let pressure_of = |id: NodeId| match replica_id::node_of(id.0) {
             node if node == self.facts.config.node => own,
-            node => self.facts.peers.pressure_of(node, shard, self.facts.now),
+            node => {
+                // A report has no room for the cause. But only compactions also make a core unfit to lead.
+                let cause = if self.of(id, shard).log_is_slow { Cause::Compaction } else { Cause::Collector };
+                (self.facts.peers.pressure_of(node, shard, self.facts.now), cause)
+            }
         };
         let with_room = voters.iter().filter(|id| !self.of(**id, shard).disk_is_full);
-        let mut pressures: Vec<Pressure> = with_room.map(|id| pressure_of(*id)).collect();
+        let mut pressures: Vec<_> = with_room.map(|id| pressure_of(*id)).collect();
         pressures.sort_unstable();
         // Without a majority that has room, writes are refused.
-        pressures.get(voters.len() / 2).copied().unwrap_or(Pressure::NONE)
+        pressures.get(voters.len() / 2).copied().unwrap_or_default()
     }
 }
 

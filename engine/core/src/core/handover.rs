@@ -1,5 +1,5 @@
 //! When a core hands its leaderships over: when its log has become slow, when the disk is full, when it is
-//! behind in applying entries, when its clock is wrong or a replica is damaged, and during shutdown.
+//! behind in applying or compacting entries, when its clock is wrong or a replica is damaged, and during shutdown.
 //!
 //! A leader sends entries while its own write is in flight, so its groups do not wait for its disk. But the
 //! cause of one slow write makes the next one slow, and each election, new group or restart waits for the
@@ -12,13 +12,13 @@ use raft::{Nanos, Term};
 use super::leaders::Reason;
 use super::log::Slowness;
 use super::replica::Replica;
-use super::{Core, Effect};
+use super::{Core, Effect, Pressure};
 
 /// Time for which a process that shuts down waits for other nodes to take over its groups.
 const LEAVING_MAX: Nanos = Nanos::from_millis(3_000);
 /// Ticks from the detection of a full disk until leaderships are handed over.
 const FULL_TICKS: u32 = 3;
-/// Ticks between two attempts to hand a group over: during shutdown, and because of damage or a wrong clock.
+/// Ticks between two attempts to hand a group over: during shutdown, and because of compactions, damage or a wrong clock.
 const ATTEMPT_TICKS: (u32, u32) = (4, 10);
 
 /// A shutdown in progress.
@@ -49,7 +49,7 @@ impl Core {
             .map(|shard| (shard, self.shards.replica(shard).raft.term()))
             .collect();
         self.shutdown.get_or_insert(Shutdown { deadline, led, is_complete: false });
-        self.peers.send_condition(self.conditions().own, self.throttle.own, self.now, &mut self.effects);
+        self.peers.send_condition(self.conditions().own, self.throttle.own().0, self.now, &mut self.effects);
         self.hand_over_all(Reason::Shutdown, |_, _| true);
     }
 
@@ -74,6 +74,9 @@ impl Core {
             });
         }
         if self.clocks.every(ATTEMPT_TICKS.1) {
+            self.hand_over_all(Reason::Backlog, |core, leader| {
+                core.throttle.compaction > Pressure::NONE && !core.sending.is_awaited(leader.id, core.now)
+            });
             self.hand_over_all(Reason::Damage, |core, it| it.unfitness_of(it.raft.id(), core.now).is_some());
             self.hand_over_all(Reason::Clock, |core, _| core.clocks.is_wrong);
         }

@@ -9,9 +9,9 @@
 //! a [`Pressure`] instead, for a core or for a shard. That limits the rate of the writes that may add data:
 //!
 //! ```text
-//! collector ─▶ pressure of a core ─▶ reported with its condition ─▶ that of the fastest majority ─┐
-//! history   ─▶ pressure of a core ─▶ reported with its paces ─────▶ that of any member ───────────┤
-//! expiry    ─▶ pressure of a shard, on its leader ────────────────────────────────────────────────┴▶ the highest one
+//! collector, compactions ─▶ pressure of a core ─▶ reported with its condition ─▶ that of the fastest majority ─┐
+//! history                ─▶ pressure of a core ─▶ reported with its paces ─────▶ that of any member ───────────┤
+//! expiry                 ─▶ pressure of a shard, on its leader ────────────────────────────────────────────────┴▶ the highest one
 //! ```
 //!
 //! Invariant: waiting writes count as in flight, and never take all of that limit. So they need no further memory, and
@@ -42,6 +42,11 @@ const WARNING_PAUSE: Nanos = Nanos::from_millis(60_000);
 /// of that number halves the rate.
 const EXPIRY_BYTES_PER_S: u64 = 64 << 20;
 const EXPIRY_EXCESS: u64 = 16 << 10;
+/// Writes are limited to this rate when a database has this many tables in its first level, or this many bytes await their
+/// compaction. The second numbers are those that halve the rate. A database merges at most 28 tables at once.
+const COMPACTION_BYTES_PER_S: u64 = 64 << 20;
+const LEVEL0_TABLES: (u64, u64) = (40, 4);
+const PENDING_BYTES: (u64, u64) = (64 << 30, 16 << 30);
 
 /// The work that is behind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,11 +57,18 @@ pub enum Cause {
     Apply,
     Replication,
     CatchUp,
+    Compaction,
 }
 
 impl Cause {
-    pub const ALL: [Cause; 5] =
-        [Cause::Collector, Cause::Expiry, Cause::Apply, Cause::Replication, Cause::CatchUp];
+    pub const ALL: [Cause; 6] = [
+        Cause::Collector,
+        Cause::Expiry,
+        Cause::Apply,
+        Cause::Replication,
+        Cause::CatchUp,
+        Cause::Compaction,
+    ];
 
     /// Returns its name in metrics and in the log.
     pub fn name(self) -> &'static str {
@@ -66,6 +78,7 @@ impl Cause {
             Cause::Apply => "apply",
             Cause::Replication => "replication",
             Cause::CatchUp => "catch_up",
+            Cause::Compaction => "compaction",
         }
     }
 
@@ -88,6 +101,9 @@ impl Cause {
             Cause::CatchUp => {
                 "a replica that is new or was away cannot catch up at the full rate; this ends when it has"
             }
+            Cause::Compaction => {
+                "RocksDB's compactions are behind; leave them more CPU time or disk bandwidth, send fewer writes, or add nodes"
+            }
         }
     }
 }
@@ -102,8 +118,9 @@ pub struct Slowed {
 /// The pressure on a core, and the writes that wait because of it.
 #[derive(Default)]
 pub(super) struct Throttle {
-    /// The pressure of this core.
-    pub own: Pressure,
+    /// The pressures of this core.
+    pub collector: Pressure,
+    pub compaction: Pressure,
     gates: Gates<(Origin, Request, Cause)>,
     /// The shards under pressure that this core leads, as of the last tick.
     pressures: BTreeMap<u32, (Pressure, Cause)>,
@@ -116,6 +133,11 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
+    /// Returns the higher pressure of this core.
+    pub fn own(&self) -> (Pressure, Cause) {
+        (self.collector, Cause::Collector).max((self.compaction, Cause::Compaction))
+    }
+
     /// True if requests must go through [`Core::slow_down`].
     pub fn is_active(&self) -> bool {
         !self.gates.is_empty()
@@ -159,10 +181,10 @@ impl Throttle {
 }
 
 impl Core {
-    /// Sets the pressure of this core.
+    /// Sets the pressures of this core.
     #[doc(hidden)] // Internal.
-    pub fn set_pressure(&mut self, pressure: Pressure) {
-        self.throttle.own = pressure;
+    pub fn set_pressure(&mut self, collector: Pressure, compaction: Pressure) {
+        (self.throttle.collector, self.throttle.compaction) = (collector, compaction);
     }
 
     /// Returns the writes that were slowed down since the last call.
@@ -231,13 +253,13 @@ impl Core {
 
     /// Updates the pressures. A shard that this core no longer leads has no pressure.
     pub(super) fn tick_throttle(&mut self) {
-        let has_reports = self.throttle.own > Pressure::NONE || self.peers.has_some_pressure(self.now);
+        let has_reports = self.throttle.own().0 > Pressure::NONE || self.peers.has_some_pressure(self.now);
         let conditions = self.conditions();
-        let of_majority = |replica| conditions.pressure_of_majority(replica, self.throttle.own);
+        let of_majority = |replica| conditions.pressure_of_majority(replica, self.throttle.own());
         let led = self.shards.hosted().filter(|replica| replica.raft.is_leader() && self.shutdown.is_none());
         let pressures = led.filter_map(|replica| {
-            let of_cores = if has_reports { of_majority(replica) } else { Pressure::NONE };
-            let highest = (of_cores, Cause::Collector)
+            let of_cores = if has_reports { of_majority(replica) } else { Default::default() };
+            let highest = of_cores
                 .max((
                     self.backlogs.asked.max(Pressure::of_level(replica.pacing.asked(self.now))),
                     Cause::CatchUp,
@@ -285,6 +307,14 @@ pub fn wait_max(request_timeout: Nanos) -> Nanos {
 fn expiry_pressure(excess: u64) -> Pressure {
     let Some(beyond) = excess.checked_sub(EXPIRY_EXCESS) else { return Pressure::NONE };
     Pressure::allowing(EXPIRY_BYTES_PER_S >> (2 * beyond / EXPIRY_EXCESS).min(63))
+}
+
+/// Returns the pressure on the cores of a node whose databases have at most so many tables in their first level, and so many
+/// bytes that await their compaction.
+pub fn compaction_pressure(level0_tables: u64, pending_bytes: u64) -> Pressure {
+    let halvings = |value: u64, (start, step): (u64, u64)| Some(value.checked_sub(start)? / step);
+    let halvings = halvings(level0_tables, LEVEL0_TABLES).max(halvings(pending_bytes, PENDING_BYTES));
+    halvings.map_or(Pressure::NONE, |halvings| Pressure::allowing(COMPACTION_BYTES_PER_S >> halvings.min(63)))
 }
 
 /// True if a request adds data, or has scripts that may.

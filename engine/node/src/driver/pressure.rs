@@ -1,10 +1,10 @@
-//! Passes the pressure of the collector to a core, and counts the writes that the node's cores have slowed down.
+//! Passes the pressures of the collector and the compactions to a core, and counts the writes that the node's cores have slowed down.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use super::Driver;
-use crate::core::{Cause, Pressure};
+use crate::core::{Cause, Pressure, compaction_pressure};
 use crate::store::RocksShared;
 
 /// The writes of a node that had to wait, and those that were refused because they could not.
@@ -40,8 +40,11 @@ impl Driver {
     pub(super) fn pass_pressure(&self) {
         let (node, mut core) = (&self.mesh.node, self.core.borrow_mut());
         let of_a_core = |bytes_per_s: u64| Pressure::allowing(bytes_per_s / u64::from(self.mesh.cores()));
+        let (tables, pending_bytes) =
+            node.stores.get().map(RocksShared::compaction_backlog).unwrap_or_default();
         core.set_pressure(
             node.stores.get().and_then(RocksShared::write_bytes_per_s).map_or(Pressure::NONE, of_a_core),
+            compaction_pressure(tables, pending_bytes),
         );
         let wanted_bytes = self.transfers.wanted_bytes(Instant::now());
         self.space.set_wanted_bytes(wanted_bytes);

@@ -14,16 +14,19 @@ pub enum Feature {
     Stalls,
     Backup,
     Watchers,
+    /// The compactions of some nodes fall behind for some seconds.
+    Compactions,
 }
 
 /// The name of each feature, and its share of the seeds in parts per million.
-const ALL: [(Feature, &str, u64); 6] = [
+const ALL: [(Feature, &str, u64); 7] = [
     (Feature::Overload, "overload", 80_000),
     (Feature::Surge, "surge", 80_000),
     (Feature::Growth, "growth", 80_000),
     (Feature::Stalls, "stalls", 80_000),
     (Feature::Backup, "backup", 120_000),
     (Feature::Watchers, "watchers", 120_000),
+    (Feature::Compactions, "compactions", 80_000),
 ];
 
 impl Feature {

@@ -162,6 +162,8 @@ pub struct Setup {
     pub overload: Option<Overload>,
     /// True in a run with the reads of `stalls`.
     pub has_stalls: bool,
+    /// The seed that says when compactions are behind, if they ever are.
+    pub compactions: Option<u64>,
     pub losses: Losses,
     /// True if cores have little memory, which also limits the changes that they keep for watchers.
     pub has_small_buffers: bool,

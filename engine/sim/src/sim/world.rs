@@ -16,9 +16,9 @@ use super::node::{Node, Setup};
 use super::oracle::{Oracle, Tally, Verdict, value_files, violated};
 use super::overload::{self, Overload};
 use super::perform::{Frame, Task};
-use super::plan::{MS, Plan};
+use super::plan::{MS, Plan, SECOND};
 use super::queues::Queues;
-use super::rng::Rng;
+use super::rng::{Rng, mix};
 use super::rot::LateAnswer;
 use super::streams::Streams;
 use super::trace::note;
@@ -28,11 +28,11 @@ use super::workload::Workload;
 use super::{AddedCounts, Counts};
 use crate::cluster::{placement, replica_id};
 use crate::core::replica::Replica;
-use crate::core::{ConnectionId, Effect, Event, Input, Origin, ReadStart};
+use crate::core::{ConnectionId, Effect, Event, Input, Origin, Pressure, ReadStart, compaction_pressure};
 use crate::data_dir::founding::{self, Decision};
 use crate::data_dir::identity::Stage;
 use crate::scripting::Runner;
-use crate::width::usize_of;
+use crate::width::{u64_of, usize_of};
 
 /// A scheduled event.
 pub enum Happening {
@@ -185,6 +185,7 @@ impl World {
                 plan,
                 overload,
                 has_stalls,
+                compactions: super::Feature::Compactions.is_in(seed).then_some(seed),
                 losses: super::harm::Losses::draw(seed),
                 has_small_buffers: watchers.has_small_buffers,
                 map,
@@ -458,6 +459,11 @@ impl World {
         }
         let Some(core) = slot.running.as_mut() else { return Ok(()) };
         self.counts.turns += 1;
+        if let Some(seed) = self.setup.compactions {
+            // Every three seconds, each node draws its number of unmerged tables.
+            let tables = mix(seed ^ mix(now / (3 * SECOND) * 64 + u64_of(place.node))) % 80;
+            core.set_pressure(Pressure::NONE, compaction_pressure(if self.healed { 0 } else { tables }, 0));
+        }
         let time = (node.clock.monotonic(now), node.clock.wall_ms(now));
         let mut effects = Vec::new();
         // Connections try their reads before the turn. Some reads skip that, like those from another core.

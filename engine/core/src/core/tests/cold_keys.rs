@@ -345,7 +345,7 @@ fn removal_of_an_element_is_not_computed_on_full_disks() {
 fn update_is_not_computed_under_pressure() {
     let mut cluster = computing();
     for (pressure, expected) in [(Pressure::allowing(1 << 20), (1, false)), (Pressure::NONE, (2, true))] {
-        cluster.nodes.iter_mut().for_each(|node| node.core.set_pressure(pressure));
+        cluster.nodes.iter_mut().for_each(|node| node.core.set_pressure(pressure, Pressure::NONE));
         cluster.pass(5_000);
         raise_score(&mut cluster);
         assert_eq!(run(&mut cluster, increment(B)), expected);

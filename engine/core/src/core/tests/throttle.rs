@@ -3,8 +3,8 @@
 use super::collections::{self, SHARD};
 use super::programs::WRITE;
 use super::*;
-use crate::core::Pressure;
 use crate::core::throttle::Slowed;
+use crate::core::{Pressure, compaction_pressure};
 use crate::machine::directive::Space;
 
 const KEY: &str = "k";
@@ -21,7 +21,7 @@ fn cluster() -> (Cluster, u64, [u64; 2]) {
 }
 
 fn press(cluster: &mut Cluster, nodes: &[u64], pressure: Pressure) {
-    nodes.iter().for_each(|node| cluster.node(*node).core.set_pressure(pressure));
+    nodes.iter().for_each(|node| cluster.node(*node).core.set_pressure(pressure, Pressure::NONE));
     cluster.pass(100);
 }
 
@@ -40,6 +40,35 @@ fn answers(cluster: &mut Cluster, leader: u64, asked: &[RequestId]) -> (usize, u
 }
 
 #[test]
+fn compactions_slow_writes_the_more_they_are_behind() {
+    let kib_per_s = |tables, gib: u64| {
+        Some(compaction_pressure(tables, gib << 30))
+            .filter(|it| *it > Pressure::NONE)
+            .map(|it| it.bytes_per_s() >> 10)
+    };
+    assert_eq!(
+        [39, 40, 44, 72, 9_999].map(|tables| kib_per_s(tables, 63)),
+        [None, Some(65_536), Some(32_768), Some(256), Some(256)]
+    );
+    assert_eq!([64, 80, 192].map(|gib| kib_per_s(0, gib)), [65_536, 32_768, 256].map(Some));
+}
+
+#[test]
+fn node_with_late_compactions_stops_leading_and_only_a_majority_slows_writes() {
+    let (mut cluster, first, _) = cluster();
+    let mut fall_behind = |node: u64| {
+        cluster.node(node).core.set_pressure(Pressure::NONE, compaction_pressure(99, 0));
+        cluster.pass(10_000);
+        let leader = cluster.leader_of(KEY);
+        ask_puts(&mut cluster, leader, 3);
+        (leader, cluster.node(leader).core.take_slowed().waited)
+    };
+    let (second, waited) = fall_behind(first);
+    assert_eq!((second != first, waited), (true, [0; 6]));
+    assert_eq!(fall_behind(second), (6 - first - second, [0, 0, 0, 0, 0, 2]));
+}
+
+#[test]
 fn writes_wait_for_a_majority_under_pressure_and_are_refused_before_the_log() {
     let (mut cluster, leader, followers) = cluster();
     press(&mut cluster, &followers, Pressure::allowing(0));
@@ -53,7 +82,7 @@ fn writes_wait_for_a_majority_under_pressure_and_are_refused_before_the_log() {
     assert_eq!(answers(&mut cluster, leader, &asked), (4, 5), "the others have waited for too long");
     assert_eq!(last_index(&mut cluster), before + 6);
     let core = &mut cluster.node(leader).core;
-    assert_eq!(core.take_slowed(), Slowed { waited: [9, 0, 0, 0, 0], refused: [7, 0, 0, 0, 0] });
+    assert_eq!(core.take_slowed(), Slowed { waited: [9, 0, 0, 0, 0, 0], refused: [7, 0, 0, 0, 0, 0] });
     assert_eq!(core.status().inflight_bytes, 0);
 
     let asked = ask_puts(&mut cluster, leader, 8);
@@ -94,7 +123,7 @@ fn writes_wait_for_expiry() {
     // The state machine has reported with that write that it is not behind.
     cluster.pass(50);
     assert_eq!(answers(&mut cluster, leader, &asked), (2, 0));
-    assert_eq!(cluster.node(leader).core.take_slowed().waited, [0, 2, 0, 0, 0]);
+    assert_eq!(cluster.node(leader).core.take_slowed().waited, [0, 2, 0, 0, 0, 0]);
 }
 
 #[test]

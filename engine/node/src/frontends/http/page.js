@@ -9,7 +9,7 @@ const READS = ["get", "read"], WRITES = ["set", "delete", "write"];
 const FAULTS = ["busy", "unavailable", "timeout", "disk_full", "internal"]; // the errors that no client has caused
 const SLOWED = new Map([["apply", "they arrive faster than the replicas apply them"], ["replication", "they arrive faster than a majority logs them"],
   ["collector", "the disks are nearly full, and the collector is behind"], ["expiry", "the removal of expired keys is behind"],
-  ["catch_up", "a replica that was away is catching up"]]);
+  ["catch_up", "a replica that was away is catching up"], ["compaction", "RocksDB's compactions are behind"]]);
 const $ = id => document.getElementById(id);
 // Characters that are invisible, or that reorder the text around them (U+202E), are shown by their numbers.
 const visible = text => String(text).replace(/(?![\n\t])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, c => `\\u{${c.codePointAt(0).toString(16)}}`);

@@ -7,10 +7,11 @@
 //!
 //! If several databases are due, a node with many cores flushes them in parallel.
 //!
-//! The same thread gives the unused part of the budget to the caches, and divides their memory.
+//! The same thread gives the unused part of the budget to the caches, and divides their memory. It also measures the work that its
+//! flushes have left to the compactions.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -37,6 +38,7 @@ const PHASE_PERCENT: u64 = 20;
 pub(super) struct Budget {
     /// Size of all young values.
     bytes: Arc<AtomicUsize>,
+    backlog: Arc<[AtomicU64; 2]>,
     look_bytes: usize,
     wake: SyncSender<()>,
 }
@@ -46,6 +48,8 @@ struct Flusher {
     members: Members,
     caches: Caches,
     bytes: Arc<AtomicUsize>,
+    /// See [`RocksShared::compaction_backlog`](super::RocksShared::compaction_backlog).
+    backlog: Arc<[AtomicU64; 2]>,
     /// Limits on all young values, on the backlog of one database, and on all that stay in the log.
     all_max: usize,
     one_max: usize,
@@ -64,13 +68,21 @@ impl Budget {
         caches: Caches,
     ) -> io::Result<Budget> {
         let (wake, woken) = sync_channel(1);
-        let bytes = Arc::<AtomicUsize>::default();
+        let (bytes, backlog) = (Arc::<AtomicUsize>::default(), Arc::<[AtomicU64; 2]>::default());
         let (all_max, one_max) = (Budget::young_bytes_max(config), config.memtable_bytes);
-        let mut flusher =
-            Flusher { members, caches, bytes: Arc::clone(&bytes), all_max, one_max, logged_max, threads };
+        let mut flusher = Flusher {
+            members,
+            caches,
+            bytes: Arc::clone(&bytes),
+            backlog: Arc::clone(&backlog),
+            all_max,
+            one_max,
+            logged_max,
+            threads,
+        };
         thread::Builder::new().name("store-flush".to_owned()).spawn(move || flusher.work(&woken))?;
         let look_bytes = (config.memtables_bytes.min(logged_max.saturating_mul(2)) / LOOK).max(1);
-        Ok(Budget { bytes, look_bytes, wake })
+        Ok(Budget { bytes, backlog, look_bytes, wake })
     }
 
     /// Returns the size of the young values from which they are flushed.
@@ -81,6 +93,10 @@ impl Budget {
     /// Returns the size of all young values.
     pub(super) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn compaction_backlog(&self) -> (u64, u64) {
+        self.backlog.each_ref().map(|figure| figure.load(Ordering::Relaxed)).into()
     }
 
     /// Records a new size of one database's young values. Does not block.
@@ -107,6 +123,12 @@ impl Flusher {
                 self.caches.values.divide(sum(Live::blob_bytes), in_value_files);
                 self.caches.follow_load();
                 super::tables::close_unused();
+                let backlogs = Vec::from_iter(
+                    members.iter().filter_map(|member| member.with(Live::compaction_backlog)?),
+                );
+                for (position, most) in self.backlog.iter().enumerate() {
+                    most.store(backlogs.iter().map(|it| it[position]).max().unwrap_or(0), Ordering::Relaxed);
+                }
                 divided = Instant::now();
             }
             self.caches.resize(self.all_max.saturating_sub(self.bytes.load(Ordering::Relaxed)));

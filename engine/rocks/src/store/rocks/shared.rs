@@ -160,6 +160,12 @@ impl RocksShared {
         self.parts.collector.write_bytes_per_s()
     }
 
+    /// Returns the greatest number of tables in the first level of a database, and of bytes that await its compactions. Cheap.
+    #[doc(hidden)] // Internal.
+    pub fn compaction_backlog(&self) -> (u64, u64) {
+        self.parts.budget.compaction_backlog()
+    }
+
     /// Frees the garbage in the node's value files, as on a full disk. May block for long.
     #[doc(hidden)] // Internal.
     pub fn collect_values(&self) -> Result<(), StoreError> {

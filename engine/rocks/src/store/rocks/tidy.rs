@@ -53,6 +53,9 @@ const REMOVALS_FLUSHED_SHARE: u64 = 4;
 /// The same for an idle database. If few keys are left, most records are the state machine's own.
 const REMOVALS_FLUSHED_SHARE_IDLE: u64 = 64;
 const STORED_BYTES_MIN: u64 = 1 << 20;
+/// From this number of tables in the first level on, the thread merges them. Writes do not slow down for the compactions of a
+/// minority of the replicas, and each such table costs every read a lookup.
+const LEVEL0_TABLES_MAX: u64 = 80;
 
 /// Lock that gives access to a database that may be about to be closed.
 pub(super) type Turn = Arc<Mutex<()>>;
@@ -131,7 +134,8 @@ impl Watched {
         let _turn = lock(&self.turn);
         let Some(live) = self.live.upgrade() else { return false };
         live.settle_tallies();
-        let tidied = match live.follow_compactions() {
+        let is_behind = || live.compaction_backlog().is_some_and(|[tables, _]| tables >= LEVEL0_TABLES_MAX);
+        let tidied = match live.follow_compactions() || is_behind() {
             true => live.merge_flushes(),
             false => self.pace.next(live.writes()).map_or(Ok(()), |flushed_from| tidy(&live, flushed_from)),
         };

@@ -107,12 +107,20 @@ impl Live {
         is_paused
     }
 
+    /// Returns the number of tables in the first level, and the bytes that await their compaction. Returns `None` while
+    /// compactions are paused, because fewer writes would not help them.
+    pub fn compaction_backlog(&self) -> Option<[u64; 2]> {
+        let stats =
+            self.stats().ok().filter(|_| lock(&self.compactions.avoided).is_empty() && !self.is_retired())?;
+        Some([stats.level0_files, stats.compaction_pending_bytes])
+    }
+
     /// Returns the tables of the first level, newest first.
     fn flushes(&self) -> Vec<LiveFile> {
         self.tables().unwrap_or_default().into_iter().filter(|table| table.level == 0).collect()
     }
 
-    /// Merges the newest tables into one, while compactions are paused. A table joins only if it is at most twice as large as
+    /// Merges the newest tables into one, while compactions are paused or far behind. A table joins only if it is at most twice as large as
     /// the newer ones together, so each key is rewritten a few times.
     pub fn merge_flushes(&self) -> Result<(), StoreError> {
         let (avoided, mut names, mut bytes) = (lock(&self.compactions.avoided).clone(), Vec::new(), 0);

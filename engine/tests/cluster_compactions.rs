@@ -1,0 +1,94 @@
+//! Compactions that fall behind.
+
+use std::time::Duration;
+use std::{fs, io, ptr};
+
+use net::resp::Value;
+
+use crate::harness::{Cluster, MIB, Node, Redis, Settings, until};
+
+const SLOWING: &str = "ringkv_slowing_writes{cause=\"compaction\"}";
+const SOON: Duration = Duration::from_secs(120);
+
+/// The stopped compaction threads of a node.
+struct Held(Vec<libc::pid_t>);
+
+impl Held {
+    /// The node must be idle, so that these threads hold no lock.
+    fn of(node: &Node) -> Held {
+        let threads = fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap().flatten();
+        let compacts = |it: &fs::DirEntry| {
+            fs::read_to_string(it.path().join("comm")).is_ok_and(|name| name == "rocksdb:low\n")
+        };
+        let held = Held(
+            threads.filter(compacts).map(|it| it.file_name().to_str().unwrap().parse().unwrap()).collect(),
+        );
+        assert!(!held.0.is_empty(), "the node has compaction threads");
+        for (thread, request) in
+            held.0.iter().flat_map(|it| [(*it, libc::PTRACE_SEIZE), (*it, libc::PTRACE_INTERRUPT)])
+        {
+            assert_eq!(trace(request, thread), 0, "{}", io::Error::last_os_error());
+        }
+        held
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|thread| _ = trace(libc::PTRACE_DETACH, *thread));
+    }
+}
+
+fn trace(request: libc::c_uint, thread: libc::pid_t) -> libc::c_long {
+    // SAFETY: these requests touch no memory, and the thread belongs to a child of this test.
+    unsafe { libc::ptrace(request, thread, ptr::null_mut::<()>(), ptr::null_mut::<()>()) }
+}
+
+/// Overwrites 2,000 keys with values that lie in the tables, and returns the replies that are errors.
+fn write(client: &mut Redis) -> Vec<Value> {
+    let lines = Vec::from_iter((0..2_000).map(|key| format!("SET {key} {key:0400}")));
+    let replies = client.ask_all(&Vec::from_iter(lines.iter().map(String::as_str)));
+    replies.into_iter().filter(|reply| *reply != Value::OK).collect()
+}
+
+fn start(nodes: u64) -> Cluster {
+    Cluster::start(Settings { nodes, shards: 1, write_buffer_bytes: 8 * MIB, ..Settings::steady() })
+}
+
+fn tables(node: &Node) -> u64 {
+    node.metric("ringkv_store_level0_files{shard=\"1\"}").unwrap()
+}
+
+#[test]
+fn writes_slow_down_until_compactions_have_caught_up() {
+    let cluster = start(1);
+    let (node, mut client) = (cluster.node(1), Redis::connect(cluster.node(1).resp));
+    let held = Held::of(node);
+    until("writes to slow down", SOON, || match (write(&mut client), node.metric(SLOWING).unwrap()) {
+        (_, 1) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    assert!((40..80).contains(&tables(node)), "{} tables", tables(node));
+    drop(held);
+    until("the compactions", SOON, || match (tables(node), node.metric(SLOWING).unwrap()) {
+        (..40, 0) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    assert_eq!(write(&mut client), []);
+}
+
+#[test]
+fn only_node_with_late_compactions_merges_its_flushes_and_slows_nobody() {
+    let cluster = start(3);
+    let late = cluster.wait_for_preferred_leaders()[&1];
+    let (node, mut client) = (cluster.node(late), Redis::connect(cluster.node(late % 3 + 1).resp));
+    let (_held, mut most) = (Held::of(node), 0);
+    until("a merge", SOON, || {
+        write(&mut client);
+        let now = tables(node);
+        most = most.max(now);
+        if now < most / 2 { Ok(()) } else { Err(format!("{now} tables")) }
+    });
+    assert!(most > 40, "{most} tables");
+    assert!(cluster.nodes().iter().all(|node| node.metric(SLOWING).unwrap() == 0));
+}
