@@ -78,6 +78,14 @@ fn transactions_scripts_and_commands_of_a_pipeline_share_entries() {
 }
 
 #[test]
+fn long_pipeline_is_parsed_before_its_batch_leaves() {
+    let cluster = start();
+    let (mut client, lines) = (Redis::connect(cluster.node(1).resp), repeated("MULTI; INCR a; INCR a; EXEC"));
+    // TCP may divide a pipeline.
+    assert!((0..10).any(|_| entries_of(&cluster, &mut client, &lines).1 == 1));
+}
+
+#[test]
 fn transaction_that_meets_a_limit_is_undone_alone() {
     let cluster = start();
     let mut client = Redis::connect(cluster.node(1).resp_one_shard);

@@ -197,7 +197,10 @@ impl Connection {
         let (commands, is_blocked) = self.take_commands(cx);
         let room = self.output_room();
         let needed = self.under_way.front().filter(|_| room > 0).map_or(0, |entry| entry.calls);
-        self.lanes.send(cx, room, needed);
+        // After so many commands, the task runs again at once.
+        if commands < STARTED_MAX || self.input.is_empty() || self.lanes.have_full_batch() {
+            self.lanes.send(cx, room, needed);
+        }
         let has_collected = self.collect(cx);
         self.watch_client(cx);
         let has_more = [self.poll_messages(cx), self.poll_monitor(cx)].contains(&true);

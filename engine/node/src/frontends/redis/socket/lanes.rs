@@ -175,6 +175,11 @@ impl Lanes {
         self.busy.iter().any(|lane| lane.sent.is_none() && lane.queue[0].0 < lane.held_from)
     }
 
+    /// True if further calls may not fit into the next batches.
+    pub fn have_full_batch(&self) -> bool {
+        self.replies.places.len() >= batch::COMMANDS_MAX
+    }
+
     /// Starts or stops refusing the next calls as busy.
     pub fn set_shedding(&mut self, is_shedding: bool) {
         self.replies.to_shed = if is_shedding { SHED_MAX } else { 0 };
