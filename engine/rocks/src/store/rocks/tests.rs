@@ -68,7 +68,13 @@ fn small_value_is_cached_by_its_second_read_and_follows_flushes() {
     assert!(!flushed(Some(b"not read yet")) && !flushed(Some(b"read once")));
     assert!(flushed(Some(b"read twice")));
     assert!(!flushed(Some(&[7; 2000])) && !flushed(Some(b"small again")));
-    assert!(!flushed(None));
+    assert!(!flushed(None) && !flushed(None));
+    assert!(flushed(Some(b"it was missing twice")));
+    assert!(
+        [Some(&b""[..]); 3].map(&mut flushed) == [false; 3],
+        "an empty value is not taken for a missing key"
+    );
+    assert!(flushed(Some(&[crate::store::HEAD_KIND; 30])), "a head needs no read");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::Item;
 use crate::sim::oracle::value_files;
-use crate::store::values::cache::{KeyCache, SMALL_BYTES_MAX};
+use crate::store::values::cache::{KeyCache, is_small};
 
 /// The room that every flush finds. Some tables fit, and others do not.
 const ROOM_BYTES: usize = 8 << 10;
@@ -22,11 +22,13 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Checks what is cached of a key, and caches its `stored` item if that has a pointer or is small.
+    /// Checks what is cached of a key, and caches its `stored` item if that has a pointer or is small, or else that it has none.
     pub fn look_up(&self, key: &[u8], stored: Option<&Item>) {
         let pointer = stored.and_then(|item| item.pointer.as_ref());
-        let value =
-            stored.map(|item| &item.value).filter(|it| pointer.is_some() || it.len() <= SMALL_BYTES_MAX);
+        let missing = Bytes::new();
+        let value = stored.map_or(Some(&missing), |item| {
+            (pointer.is_some() || is_small(&item.value)).then_some(&item.value)
+        });
         for (what, cached, stored) in [("value", &self.values, value), ("pointer", &self.pointers, pointer)] {
             let old = stored.map_or_else(
                 || cached.borrow_mut().remove(key),

@@ -15,7 +15,7 @@ use crate::store::rocks::keys::skip_perf_counts;
 use crate::store::rocks::pinned::Pinned;
 use crate::store::rocks::tables::{Block, without_waiting};
 use crate::store::rocks::value_cache::ValueCache;
-use crate::store::values::cache::{KeyCache, SMALL_BYTES_MAX};
+use crate::store::values::cache::{KeyCache, is_small};
 use crate::store::values::ledger::Lease;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, FileId, Located, ValueRead};
@@ -285,7 +285,7 @@ impl Live {
             .value_cache()
             .get(cache.name, key)
             .filter(|_| self.cache_state() == cache)
-            .map(Lookup::Found)
+            .map(|value| if value.is_empty() { Lookup::Missing } else { Lookup::Found(value) })
     }
 
     /// Lets `insert` cache what a lookup has found, unless a flush or the collector may have replaced it meanwhile.
@@ -343,7 +343,10 @@ impl Live {
         this.shared.blocks().note_lookup(cache.name, is_in_memory);
         let slice = match this.database().get_pinned_opt(key, options) {
             Ok(Some(slice)) => slice,
-            Ok(None) => return Ok(Stored::Known(Lookup::Missing)),
+            Ok(None) => {
+                this.remember(cache, |values| values.offer(cache.name, key, &Bytes::new()));
+                return Ok(Stored::Known(Lookup::Missing));
+            }
             Err(error) if error.kind() == ErrorKind::Incomplete => {
                 return Ok(Stored::Known(Lookup::NotInMemory));
             }
@@ -353,7 +356,7 @@ impl Live {
             this.remember(cache, |values| values.insert_pointer(cache.name, key, &slice));
             return Ok(Stored::Pointer(Key::from_slice(head), extent));
         }
-        if slice.len() > SMALL_BYTES_MAX {
+        if !is_small(&slice) {
             return Ok(Stored::Known(Lookup::Found(Bytes::from_owner(Pinned::new(this, slice)))));
         }
         // A copy costs the same as a pin, and does not keep the database open.
