@@ -15,7 +15,7 @@ use crate::store::{HEAD_KIND, ROW_TAG};
 /// takes values below 32 KiB, and a stored value also has a header.
 const OWN_ENTRY_BYTES_MIN: usize = 33 << 10;
 
-/// True if a cache may take a value that has no pointer. It does so only after the value was read.
+/// True if a cache may take a value that has no pointer. Except for a head, it does so only after the value was read.
 pub fn is_small(value: &[u8]) -> bool {
     (1..=1024).contains(&value.len())
 }
