@@ -102,7 +102,7 @@ pub enum Measure {
     ///
     /// --endpoints lists the same Redis port of every node. Each node has clients of its own; on the cluster port they use
     /// the keys that it leads. --value-size is the size of a string, or of all fields or members of a key.
-    #[command(mut_arg("value_size", |size| size.default_value("1000").value_parser(parse::parse_string_size)))]
+    #[command(mut_arg("value_size", |size| size.default_value("1000").value_parser(parse::parse_string_size)), mut_args(parse::hide_native))]
     Redis {
         /// The commands.
         load: RedisLoad,

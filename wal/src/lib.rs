@@ -31,6 +31,8 @@ mod width;
 
 pub use batch::{BatchHeader, WriteBatch};
 pub use checksum::Checksum;
+#[doc(hidden)] // Internal.
+pub use checksum::crc;
 pub use config::{ConfigError, RecoveryMode, WalConfig};
 pub use error::{CorruptRecord, ReadError, RecoveryError};
 pub use pool::SegmentTask;

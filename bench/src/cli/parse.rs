@@ -59,3 +59,10 @@ pub fn parse_exponent(text: &str) -> Result<f64, String> {
 fn between<T: Copy + PartialOrd + std::fmt::Display>(number: T, low: T, high: T) -> Result<T, String> {
     if (low..=high).contains(&number) { Ok(number) } else { Err(format!("must be from {low} to {high}")) }
 }
+
+/// Hides an option from the help of `redis` if only the loads of the binary protocol have it.
+pub(super) fn hide_native(option: clap::Arg) -> clap::Arg {
+    let names = ["namespace", "key_size", "consistency", "verify", "runtime", "values_from"];
+    let is_native = names.contains(&option.get_id().as_str());
+    option.hide(is_native)
+}

@@ -72,7 +72,8 @@ impl Cluster {
         });
         let own = cluster.client(0);
         for (node, endpoint) in plan.endpoints.iter().enumerate() {
-            own.prepare(node).await.with_context(|| format!("cannot use the Redis port {endpoint}"))?;
+            let advice = || format!("cannot use the Redis port {endpoint}; give a Redis port, such as 63791");
+            own.prepare(node).await.with_context(advice)?;
         }
         own.find_leaders(0).await?;
         tokio::task::spawn_local(own.renew_routes());

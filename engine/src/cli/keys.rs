@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use clap::Args;
+use engine_node::convert::LONG_STRING;
 use net::PutOptions;
 use net::resp::Value;
 use serde_json::{Map, json};
@@ -44,6 +45,10 @@ impl Get {
             _ => database.get(&client, &key, level.into()).await.map(|value| (value, None)),
         };
         let (value, freshness) = read.map_err(|error| match is_wrong_type(&error) {
+            true if error.to_string().contains(LONG_STRING) => anyhow!(
+                "{} is a string that is too long for get; read it with GETRANGE in a Redis client",
+                text::printable(&key)
+            ),
             true => anyhow!(
                 "{} holds a Redis collection, not a string; read it with a Redis client",
                 text::printable(&key)

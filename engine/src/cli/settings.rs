@@ -89,7 +89,7 @@ fn node(argument: &str) -> Result<Node, String> {
     let (_, largest_distance) = PORTS[3];
     if address.port() == 0 || address.port().checked_add(largest_distance).is_none() {
         return Err(format!(
-            "give a port from 1 to {}: the other ports are derived from it",
+            "give a port from 1 to {}: the other ports are derived from it; for higher ones, edit the file that `init` writes",
             u16::MAX - largest_distance
         ));
     }

@@ -81,7 +81,7 @@ impl<'a> Sources<'a> {
             self.shared.push(payload.slice_ref(value));
         }
         if let Some(place) = place.filter(|_| value.len() >= LOGGED_BYTES_MIN) {
-            let crc32c = if checksum.is_known() { checksum.0 } else { crc32c::crc32c(value) };
+            let crc32c = if checksum.is_known() { checksum.0 } else { wal::crc(value) };
             self.logged.extend(place.extent(payload, value, crc32c).map(|extent| Logged { write, extent }));
         }
     }
@@ -114,7 +114,7 @@ impl Place {
     fn checksum_of(&self, payload: &[u8], part: &[u8]) -> u32 {
         match part.as_ptr_range().end == payload.as_ptr_range().end {
             true => self.checksum.of_suffix(payload, payload.len() - part.len()),
-            false => crc32c::crc32c(part),
+            false => wal::crc(part),
         }
     }
 

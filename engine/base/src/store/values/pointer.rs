@@ -77,7 +77,7 @@ impl Extent {
     /// True if `data` are the bytes of this extent.
     #[doc(hidden)] // Internal.
     pub fn is_intact(&self, data: &[u8]) -> bool {
-        data.len() == usize_of(self.bytes) && crc32c::crc32c(data) == self.crc32c
+        data.len() == usize_of(self.bytes) && wal::crc(data) == self.crc32c
     }
 }
 

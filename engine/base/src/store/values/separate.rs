@@ -83,7 +83,7 @@ impl<'a> Separated<'a> {
                     Pointer { head, extent }.encode(&mut separated.encoded);
                 } else if data.len() >= bytes_min.max(1) || pointer::is_ambiguous(key, data) {
                     let (head, rest) = data.split_at(head_bytes);
-                    let extent = Output::append(&mut output, store, rest, crc32c::crc32c(rest))?;
+                    let extent = Output::append(&mut output, store, rest, wal::crc(rest))?;
                     Pointer { head, extent }.encode(&mut separated.encoded);
                     copied.push(extent);
                     if let Some(full) = output.take_if(|output| output.is_full(store)) {
@@ -162,7 +162,7 @@ fn without_head(extent: Extent, value: &[u8], head_bytes: usize) -> Extent {
 /// Writes one value into a durable file of its own, and returns its pointer.
 pub fn copy<S: ValueStore>(store: &S, ledger: &mut Ledger, value: &[u8]) -> Result<Vec<u8>, StoreError> {
     let (mut output, mut pointer) = (None::<Output<S>>, Vec::new());
-    let extent = Output::append(&mut output, store, value, crc32c::crc32c(value))?;
+    let extent = Output::append(&mut output, store, value, wal::crc(value))?;
     output.map_or(Ok(()), |output| output.seal_into(store, ledger))?;
     ledger.add(extent.file, u64::from(extent.bytes));
     Pointer { head: &[], extent }.encode(&mut pointer);

@@ -241,7 +241,7 @@ impl Budget {
                 self.changes_max()
             ),
             Halt::RepliesTooMuch => format!(
-                "ERR the replies are longer than {} bytes in total; use smaller ranges or scans, {RAISE}",
+                "ERR the replies are longer than {} bytes in total; use smaller ranges, GETRANGE or scans, {RAISE}",
                 self.replies_max()
             ),
             Halt::Exceeds(error) => error,

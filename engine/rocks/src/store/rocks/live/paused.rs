@@ -152,6 +152,8 @@ impl Live {
             );
             take_error(error)
         };
-        merged.map_err(|detail| self.table_failure(detail))
+        // A compaction of RocksDB may have taken some of these tables.
+        let is_taken = |detail: &str| ["being compacted", "does not exist"].iter().any(|it| detail.contains(it));
+        merged.or_else(|detail| if is_taken(&detail) { Ok(()) } else { Err(self.table_failure(detail)) })
     }
 }
