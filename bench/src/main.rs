@@ -101,7 +101,10 @@ fn measure(plan: Plan) -> anyhow::Result<bool> {
     let printed = io::stdout().write_all(table::render(&report).as_bytes());
     let namespace = report.plan.namespace;
     say(&match report.plan.load {
-        Load::Redis(_) => "the keys stay in Redis database 0, and begin with string:{, hash:{, zset:{, list:{ or edited:{".to_owned(),
+        Load::Redis(_) => {
+            "the keys stay in Redis database 0, and begin with string:{, hash:{, zset:{, list:{ or edited:{"
+                .to_owned()
+        }
         _ => format!(
             "the keys stay in namespace {namespace}; `ringkv-bench clean --namespace {namespace}` deletes them"
         ),

@@ -37,6 +37,7 @@ mod cluster_join;
 mod cluster_kernels;
 mod cluster_links;
 mod cluster_locks;
+mod cluster_many_cores;
 mod cluster_members;
 mod cluster_monitoring;
 mod cluster_moves;

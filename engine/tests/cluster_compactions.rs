@@ -1,48 +1,13 @@
 //! Compactions that fall behind.
 
 use std::time::Duration;
-use std::{fs, io, ptr};
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, MIB, Node, Redis, Settings, until};
+use crate::harness::{Cluster, Held, MIB, Node, Redis, Settings, until};
 
 const SLOWING: &str = "ringkv_slowing_writes{cause=\"compaction\"}";
 const SOON: Duration = Duration::from_secs(120);
-
-/// The stopped compaction threads of a node.
-struct Held(Vec<libc::pid_t>);
-
-impl Held {
-    /// The node must be idle, so that these threads hold no lock.
-    fn of(node: &Node) -> Held {
-        let threads = fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap().flatten();
-        let compacts = |it: &fs::DirEntry| {
-            fs::read_to_string(it.path().join("comm")).is_ok_and(|name| name == "rocksdb:low\n")
-        };
-        let held = Held(
-            threads.filter(compacts).map(|it| it.file_name().to_str().unwrap().parse().unwrap()).collect(),
-        );
-        assert!(!held.0.is_empty(), "the node has compaction threads");
-        for (thread, request) in
-            held.0.iter().flat_map(|it| [(*it, libc::PTRACE_SEIZE), (*it, libc::PTRACE_INTERRUPT)])
-        {
-            assert_eq!(trace(request, thread), 0, "{}", io::Error::last_os_error());
-        }
-        held
-    }
-}
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        self.0.iter().for_each(|thread| _ = trace(libc::PTRACE_DETACH, *thread));
-    }
-}
-
-fn trace(request: libc::c_uint, thread: libc::pid_t) -> libc::c_long {
-    // SAFETY: these requests touch no memory, and the thread belongs to a child of this test.
-    unsafe { libc::ptrace(request, thread, ptr::null_mut::<()>(), ptr::null_mut::<()>()) }
-}
 
 /// Overwrites 2,000 keys with values that lie in the tables, and returns the replies that are errors.
 fn write(client: &mut Redis) -> Vec<Value> {

@@ -202,7 +202,7 @@ fn demo_explains_an_unfit_host() {
     let arguments = format!("demo --port-offset {offset}");
     Running::start_with(&home, &arguments, |command| refuse_io_uring(command, libc::EPERM))
         .fails_with("seccomp");
-    let error = home.try_run(&format!("ulimit -l 1024; TMPDIR=tmp timeout 20 ringkv {arguments}"));
+    let error = home.try_run(&format!("ulimit -l 256; TMPDIR=tmp timeout 20 ringkv {arguments}"));
     assert!(error.as_ref().is_err_and(|error| error.contains("need 1536 KiB")), "{error:?}");
     let _taken = TcpListener::bind(("127.0.0.1", 8083 + offset)).expect("it was free");
     Running::start(&home, &arguments).fails_with(&format!("listens on 127.0.0.1:{}", 8083 + offset));

@@ -241,8 +241,8 @@ fn quota_prevents_pinning() {
         return;
     }
     let limits = mock(&[
-        ("cpu.max", "400000 100000"),
-        ("cpu/cpu.cfs_quota_us", "400000"),
+        ("cpu.max", "50000 100000"),
+        ("cpu/cpu.cfs_quota_us", "50000"),
         ("cpu/cpu.cfs_period_us", "100000"),
     ]);
     let mut cluster = asking_to_pin();

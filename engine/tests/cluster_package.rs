@@ -241,6 +241,19 @@ fn seccomp_profile_suffices_for_nodes_and_clients() {
     cluster.node_mut(2).start();
     client(&ringkv, "status --wait 60");
     assert_eq!(client(&ringkv, "get greeting"), "hello\n");
+    // After a restart, updates look their keys up in the tables.
+    let updates = Vec::from_iter((0..2_000).map(|key| format!("HINCRBY cold{key} count 1")));
+    let updates = Vec::from_iter(updates.iter().map(String::as_str));
+    for count in 1..=2 {
+        assert_eq!(
+            Redis::connect(cluster.node(1).resp).ask_all(&updates),
+            vec![Value::Integer(count); 2_000]
+        );
+        client(&ringkv, "admin snapshot 1 --wait");
+        cluster.kill_all();
+        cluster.start_all();
+        client(&ringkv, "status --wait 60");
+    }
     assert_eq!(Redis::connect(cluster.node(3).resp).ask("GET greeting"), Value::Bulk("hello".into()));
     for id in 1..=3 {
         cluster.node(id).signal(Signal::Terminate);

@@ -453,7 +453,8 @@ fn nodes_survive_all_faults_at_the_same_time() {
     let in_suite = |_| Fault::ALL.into_iter().filter(|fault| *fault != Fault::Move).collect();
     let asked = std::env::var("RINGKV_STORM_ONLY").map_or_else(in_suite, |names| Fault::parse_all(&names));
     let nodes = if asked.contains(&Fault::Move) { 4 } else { 3 };
-    let settings = Settings { nodes, replicas: 3, cores: 2, compression: None, ..Settings::small_files() };
+    let cores = u32::try_from(from_environment("RINGKV_STORM_CORES", 2)).expect("a few cores");
+    let settings = Settings { nodes, replicas: 3, cores, compression: None, ..Settings::small_files() };
     let site = Site::start(Settings { one_shard: true, ..settings });
     let operator = Operator::of(&site.cluster);
     // A long run also renews the bases, and prunes.
@@ -500,7 +501,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
         let names: Vec<&str> = names.into_iter().filter(|name| faults.contains(name)).collect();
         let only = if names.is_empty() { String::new() } else { format!(" --only {}", names.join(",")) };
         let seconds = if seconds == 0 { SOAK_SECONDS } else { seconds };
-        format!("tools/storm --seconds {seconds} --seed {seed} --slowdown {slowdown}{only}")
+        format!("tools/storm --seconds {seconds} --seed {seed} --cores {cores} --slowdown {slowdown}{only}")
     };
     let summary = storm.journal.summary(repeat);
     // Stop everything before the result is printed, so that no output follows it.

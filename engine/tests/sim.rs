@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use engine::sim::{self, Options};
-use engine_sim::sim::{Feature, Meetings};
+use engine_sim::sim::{Feature, Meetings, scale};
 
 /// Seeds that found a bug, each with a description.
 const SEEDS: &str = include_str!("seeds.txt");
@@ -30,6 +30,19 @@ fn side_by_side(next: impl Fn() -> Option<u64> + Sync) {
             }
         }
     });
+}
+
+#[test]
+fn more_cores_and_nodes_serve_more_writes() {
+    let rate = |nodes, cores| scale::small_writes(nodes, cores).unwrap().writes_per_s;
+    let [four, many_cores, many_nodes] = [rate(3, 4), rate(3, 32), rate(9, 4)];
+    assert!(many_cores >= 6 * four && 10 * many_nodes >= 24 * four, "{four}, {many_cores}, {many_nodes}");
+}
+
+#[test]
+fn more_nodes_replace_a_lost_one_sooner() {
+    let [few, many] = [6, 24].map(|nodes| scale::repair(nodes).unwrap());
+    assert!(10 * many <= 4 * few, "{few:?}, {many:?}");
 }
 
 #[test]

@@ -30,6 +30,7 @@ pub use cluster::AddedOp;
 pub use cluster::{ClusterAccount, ClusterOp, PlannedMove, StuckShard};
 pub use decode::{
     decode_client_hello, decode_error, decode_hello_reply, decode_map, decode_reply, decode_request,
+    is_node_hello,
 };
 pub(crate) use encode::{Builder, piece_len};
 pub use encode::{Encoder, encode_map};

@@ -21,7 +21,7 @@ def run_case(case: Case, tools: packages.Tools, kernel: Path, programs: Path, ou
     binary, release = next(kernel.rglob("vmlinuz*")), next(kernel.rglob("lib/modules/*")).name
     image.write_initramfs(work / "initramfs", tools, kernel, programs, case.disk, case.file_system)
     image.write_disk(work / "disk", tools, case.file_system)
-    run = Run(case, lambda: Guest(tools, binary, work, case.disk, 500 if case.queue else 0))
+    run = Run(case, lambda: Guest(tools, binary, work, case.disk, 500 if case.queue else 0, case.has_numa))
     problem = None
     try:
         result = f"passed: {run.run()}"

@@ -66,10 +66,12 @@ class Case:
     # The requests in the disk's queue, and the KiB of each. Such a disk also takes only 500 requests per second.
     queue: tuple[int, int] | None = None
     is_main_job: bool = False
+    # Two NUMA nodes with two CPUs each. Those of the second are isolated.
+    has_numa: bool = False
 
     def words(self) -> list[str]:
         load = "main-job" if self.is_main_job else "queue-{}x{}k".format(*self.queue) if self.queue else "kill"
-        return [self.suite, self.disk, self.file_system, load]
+        return [self.suite, self.disk, self.file_system, "numa" if self.has_numa else load]
 
 
 def all_cases() -> list[Case]:
@@ -78,7 +80,7 @@ def all_cases() -> list[Case]:
         cases += [Case(suite, disk, file_system) for disk in ("virtio", "nvme") for file_system in ("ext4", "xfs")]
         # Kernels before 6 leave it to the program to repeat a request that does not fit into the queue.
         cases += [Case(suite, "virtio", "xfs", queue) for queue in ([(32, 64), (4, 16)] if suite == OLDEST else [(4, 16)])]
-    return [*cases, Case(DEBIAN_12, "virtio", "ext4", is_main_job=True)]
+    return [*cases, Case(DEBIAN_12, "virtio", "ext4", has_numa=True), Case(DEBIAN_12, "virtio", "ext4", is_main_job=True)]
 
 
 def value_of(key: int) -> bytes:
@@ -97,8 +99,30 @@ class Run:
     def run(self) -> str:
         """Returns what was checked."""
         self.mount()
+        if self.case.has_numa:
+            return self.pinning()
         self.start("first start", NODES)
         return self.main_job() if self.case.is_main_job else self.restart_and_kill()
+
+    def pinning(self) -> str:
+        """Checks that the executors and their buffers are on the isolated NUMA node, and no other threads of the cores."""
+        self.step = "start with node.pin"
+        self.guest.run("ringkv init /tmp/pin.toml --node 1=127.0.0.1 --cores 2 --shards 2 --no-sizing --data-dir /data/pin")
+        self.guest.run("sed -i 's/^pin = false/pin = true/' /tmp/pin.toml")
+        self.guest.run("taskset f ringkv serve --config /tmp/pin.toml >/tmp/1.log 2>&1 & node1=$!")
+        self.guest.run(f"ringkv status --wait {WAIT_S} && ringkv set key value")
+        self.step = "places of threads and memory"
+        threads = self.guest.run("cat /proc/$node1/task/*/status")
+        places = set(re.findall(r"Name:\s*((?:core|apply|keep|read)-\d).*?Cpus_allowed_list:\s*(\S+)", threads, re.DOTALL))
+        others = {(f"{name}-{core}", "0-1") for name in ("apply", "keep", "read") for core in (0, 1)}
+        if places != {("core-0", "2"), ("core-1", "3")} | others:
+            raise Failure(f"the threads are on the CPUs {sorted(places)}")
+        # Each executor registers 32 MiB.
+        maps = self.guest.run("grep -v file= /proc/$node1/numa_maps")
+        far, near = (sum(map(int, re.findall(rf" N{node}=(\d+)", maps))) // 256 for node in (0, 1))
+        if near < 64 or far >= 32:
+            raise Failure(f"{near} MiB are on the executors' NUMA node, and {far} MiB on the other")
+        return f"{near} MiB near the executors, {far} MiB far"
 
     def restart_and_kill(self) -> str:
         self.write("writes")

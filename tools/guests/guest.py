@@ -33,7 +33,7 @@ class Port:
 class Guest:
     """Boots `work`/initramfs with `work`/disk. The console and QEMU's messages are added to `work`/console.log."""
 
-    def __init__(self, tools: Tools, kernel: Path, work: Path, disk: str, requests_per_s: int) -> None:
+    def __init__(self, tools: Tools, kernel: Path, work: Path, disk: str, requests_per_s: int, has_numa: bool) -> None:
         self.shell, self.redis = Port(), Port()
         command = [str(tools.program("qemu-system-x86_64"))]
         # Without the CPU's support, a virtual machine may still have a /dev/kvm, but one that boots no ordinary kernel.
@@ -44,7 +44,13 @@ class Guest:
         command += ["-nodefaults", "-no-user-config", "-nic", "none", "-display", "none", "-no-reboot", "-m", "3G"]
         command += ["-L", f"{tools.root}/usr/share/seabios", "-L", f"{tools.root}/usr/share/qemu", "-serial", "stdio"]
         command += ["-kernel", str(kernel), "-initrd", "initramfs"]
-        command += ["-append", "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check cryptomgr.notests tsc=reliable"]
+        options = "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check cryptomgr.notests tsc=reliable"
+        command += ["-append", options + " isolcpus=2,3" * has_numa]
+        if has_numa:
+            command += ["-smp", "4,sockets=2,cores=2"]
+            for node, cpus in enumerate(("0-1", "2-3")):
+                command += ["-object", f"memory-backend-ram,id=memory{node},size=1536M"]
+                command += ["-numa", f"node,nodeid={node},cpus={cpus},memdev=memory{node}"]
         # A kill of QEMU loses what the guest has not written, but not the host's page cache. So the host need not sync.
         command += ["-drive", f"id=disk,file=disk,format=raw,if=none,cache=unsafe,throttling.iops-total={requests_per_s}"]
         command += ["-device", {"virtio": "virtio-blk-pci", "nvme": "nvme"}[disk] + ",drive=disk,serial=ringkv"]

@@ -62,7 +62,7 @@ fn between<T: Copy + PartialOrd + std::fmt::Display>(number: T, low: T, high: T)
 
 /// Hides an option from the help of `redis` if only the loads of the binary protocol have it.
 pub(super) fn hide_native(option: clap::Arg) -> clap::Arg {
-    let names = ["namespace", "key_size", "consistency", "verify", "runtime", "values_from"];
+    let names = ["namespace", "key_size", "consistency", "verify", "runtime"];
     let is_native = names.contains(&option.get_id().as_str());
     option.hide(is_native)
 }

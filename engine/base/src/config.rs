@@ -42,7 +42,7 @@ const MIB: u64 = 1024 * KIB;
 pub const NODE_ID_MAX: u64 = (1 << 20) - 1;
 
 /// Number of cores that one thread for flushes, and one for the collector, serve.
-const CORES_PER_STORE_THREAD: u32 = 4;
+const CORES_PER_STORE_THREAD: u32 = 2;
 
 /// The whole configuration of one node.
 #[derive(Clone, Debug, Deserialize)]

@@ -14,6 +14,7 @@
 //!   ring         reads of files through io_uring, many at a time
 //!   background   threads that may take long
 //!   allocator    arenas for the cores
+//!   striped      counters and locks with a part for each thread
 //!   command_memory   shares the memory for Redis commands between threads
 //!   logging      the log lines of the process
 //!   signals      blocks signals, and waits for them
@@ -39,6 +40,8 @@ pub mod ports;
 pub mod ring;
 pub mod signals;
 pub mod space;
+#[doc(hidden)] // Internal.
+pub mod striped;
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -71,8 +74,8 @@ pub enum HostError {
     IoUringForbidden(io::Error),
     /// The limit on locked memory is too low for the io_uring rings.
     #[error(
-        "the limit on locked memory is {limit_kib} KiB, and {cores} core(s) need {needed_kib} KiB for io_uring; \
-         raise it with `ulimit -l unlimited`, `LimitMEMLOCK=infinity` in the systemd unit, \
+        "the limit on locked memory is {limit_kib} KiB, and {cores} core(s) need {needed_kib} KiB for io_uring, beside that of this \
+         user's other processes; raise it with `ulimit -l unlimited`, `LimitMEMLOCK=infinity` in the systemd unit, \
          or linux-tuning/limits.conf"
     )]
     LockedMemory {
@@ -114,7 +117,11 @@ pub const PASSES_PER_STORE_THREAD: usize = 2;
 pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {
     examine::check_kernel()?;
     check_io_uring()?;
-    check_locked_memory(cores)?;
+    // The runtime refuses a lower limit. Whether the rings count against it depends on the kernel and on the capabilities of
+    // the process, so only their creation can tell.
+    if locked_limit_kib() < LOCKED_KIB_PER_CORE {
+        return Err(lacks_locked_memory(cores));
+    }
     let allowed = pinning::allowed_cpus();
     match cpus.iter().find(|cpu| !allowed.contains(cpu)) {
         Some(&cpu) => Err(HostError::NoSuchCpu { cpu, allowed }),
@@ -157,28 +164,23 @@ fn io_uring_error(call: &str, has_ring: bool) -> HostError {
         Some(libc::EPERM | libc::EACCES) => HostError::IoUringForbidden(named),
         // A kernel has all three calls or none, but some seccomp profiles answer like this.
         Some(libc::ENOSYS) if has_ring => HostError::IoUringForbidden(named),
-        Some(libc::ENOMEM) => HostError::LockedMemory {
-            limit_kib: locked_limit_kib(),
-            needed_kib: LOCKED_KIB_PER_CORE,
-            cores: 1,
-        },
+        Some(libc::ENOMEM) => lacks_locked_memory(1),
         _ => HostError::NoIoUring(named),
     }
 }
 
-fn check_locked_memory(cores: u32) -> Result<(), HostError> {
-    let limit_kib = locked_limit_kib();
+/// Returns the error for rings that the kernel refuses with `ENOMEM`.
+#[doc(hidden)] // Internal.
+pub fn lacks_locked_memory(cores: u32) -> HostError {
     let needed_kib = LOCKED_KIB_PER_CORE * u64::from(cores.max(1));
-    if limit_kib < needed_kib {
-        return Err(HostError::LockedMemory { limit_kib, needed_kib, cores });
-    }
-    Ok(())
+    HostError::LockedMemory { limit_kib: locked_limit_kib(), needed_kib, cores }
 }
 
 /// Returns the number of cores that the limit on locked memory allows. Half of it is left to the rings of other threads.
 #[must_use]
 pub fn lockable_cores() -> u32 {
-    u32::try_from(locked_limit_kib() / (2 * LOCKED_KIB_PER_CORE)).unwrap_or(u32::MAX)
+    let cores = u32::try_from(locked_limit_kib() / (2 * LOCKED_KIB_PER_CORE)).ok();
+    cores.filter(|_| !may_lock_memory()).unwrap_or(u32::MAX)
 }
 
 /// Returns the locked memory that cores need to register their buffers. glommio does so with three rings, and the kernel

@@ -51,6 +51,7 @@ mod lost;
 mod map_sync;
 mod membership;
 mod pace;
+mod pacing;
 mod peers;
 mod polls;
 mod programs;
@@ -405,6 +406,14 @@ impl Core {
     /// True if there is work left that needs nothing but another turn.
     pub fn wants_turn(&self) -> bool {
         self.shards.is_any_touched()
+    }
+
+    /// Takes the mean number of the node's logs that are busy, in percent. Returns the time for which this one was so far, and
+    /// whether writes are slow.
+    #[doc(hidden)] // Internal.
+    pub fn share_disk(&mut self, crowd_percent: u64) -> (Nanos, bool) {
+        self.log.pacing.crowd_percent = crowd_percent;
+        (self.log.pacing.busy(), self.fetches.allowance.is_slow(self.log.pacing.recent()))
     }
 
     /// Returns the cluster map with the members of the groups, but without their leaders.

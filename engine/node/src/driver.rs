@@ -9,7 +9,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -57,6 +56,7 @@ mod receivers;
 mod script_calls;
 mod script_threads;
 mod scrub;
+mod shares;
 mod snapshot_stores;
 mod snapshot_thread;
 mod snapshots;
@@ -71,7 +71,7 @@ pub(crate) use mesh::Message;
 pub use mesh::{ConnectionSlot, Cores, Mesh, MeshMessage, Protocol};
 pub use node_state::{NodeState, Progress, State};
 pub use ports::PortKind;
-pub(crate) use ports::{Port, Service};
+pub(crate) use ports::{Port, Service, Visitor};
 use snapshot_thread::SnapshotJob;
 use storage_threads::Maintenance;
 pub use storage_threads::{Hosted, Store, StoreParams};
@@ -139,7 +139,7 @@ pub struct Listeners {
 
 /// Serves a connection of a front end, accepted by this core or by another one. The front ends use this module; this
 /// module only calls what they return at their start.
-pub(crate) type ServeFrontend = Box<dyn Fn(Service, OwnedFd, ConnectionSlot)>;
+pub(crate) type ServeFrontend = Box<dyn Fn(Visitor, ConnectionSlot)>;
 
 /// A client connection is closed after this time without any sign of life from its host.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -181,6 +181,7 @@ struct Driver {
     /// Statistics of the storage engines of all cores, by shard.
     store_stats: RefCell<BTreeMap<u32, StoreStats>>,
     load: RefCell<Load>,
+    shares: RefCell<shares::Shares>,
     peers: Rc<Peers>,
     /// Reads of data that are not in memory.
     reads: RefCell<ValueReads>,
@@ -195,10 +196,9 @@ struct Driver {
 
 /// Runs a core until it has stopped on request.
 pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) -> ServeFrontend) {
-    let vote_hold = parts.core.vote_hold();
     let CoreParts { config, map, data, core, disk, store, mesh, listeners, transfers, space, guard, started } =
         parts;
-    let inbox = Rc::new(Inbox::default());
+    let (inbox, vote_hold) = (Rc::new(Inbox::default()), core.vote_hold());
     crate::host::command_memory::set_limit(config.command_memory_bytes());
     let limits = client_limits(&config);
     let connection = |limits: Limits, queue: u64, silence_max| ConnectionConfig {
@@ -207,7 +207,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         silence_max,
         ..ConnectionConfig::default()
     };
-    let wal_dir = config.node.data_dir.join(format!("core-{}", mesh.core)).join("wal");
+    let wal_dir = config.node.data_dir.join(format!("core-{}/wal", mesh.core));
     let moves = Moves::new(&crate::lock(&mesh.node.runs).record.former, &config);
     let map = CurrentMap::new(map).with(moves.clone());
     let wait_max = Duration::from_millis(config.limits.request_timeout_ms / 2);
@@ -238,6 +238,7 @@ pub(crate) async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) 
         scripts: script_threads::ScriptThreads::default(),
         store_stats: RefCell::default(),
         load: RefCell::new(Load::new(started.elapsed())),
+        shares: RefCell::new(shares::Shares::new(&mesh.node.uses, mesh.cores())),
         mesh,
         inbox,
         config,
@@ -403,6 +404,7 @@ impl Driver {
             AddedEffect::SendRepair { node, core, repair } => self.peers.send_repair(node, core, &repair),
             AddedEffect::FoundEmpty { core, shard } => self.mesh.send_any(core, Message::FoundEmpty(shard)),
             AddedEffect::DiscardData { replica, engine } => self.store.discard(replica, engine),
+            AddedEffect::Alarm(delay) => self.inbox.tick_after(Duration::from_nanos(delay.0)),
         });
         self.start_scripts(core);
     }

@@ -37,7 +37,7 @@ use crate::driver::{
 };
 use crate::frontends::Frontends;
 use crate::host::descriptors::{self, Division};
-use crate::host::pinning::{self, Pinning};
+use crate::host::pinning::Pinning;
 use crate::host::signals::Blocked;
 use crate::host::space::{self, Space};
 use crate::host::{self, HostError, fatal, logging, notify};
@@ -448,10 +448,14 @@ struct CoreSetup {
 
 impl CoreSetup {
     fn start(self, news: NewsSender) -> Result<(), ServeError> {
-        let (core, cpu) = (self.mesh.core, self.cpu());
+        let (core, cores, cpu) = (self.mesh.core, self.config.cores(), self.cpu().or(self.chosen_cpu));
         // The driver spins on the epoll instance. If glommio spun, it would miss the ends of log writes.
-        executor::start_core(core, cpu, Duration::ZERO, move || self.run_and_report(news))
-            .map_err(|error| start_failed("an executor", &error))
+        executor::start_core(core, cpu, Duration::ZERO, move || self.run_and_report(news)).map_err(|error| {
+            match error.kind() {
+                io::ErrorKind::OutOfMemory => host::lacks_locked_memory(cores).into(),
+                _ => start_failed("an executor", &error),
+            }
+        })
     }
 
     async fn run_and_report(self, news: NewsSender) {
@@ -496,10 +500,6 @@ impl CoreSetup {
         })
         .map_err(|error| start_failed("the storage threads", &error))?;
         store.host_absent(absent);
-        // Only now, so that the threads that the core has started keep all CPUs.
-        if let Some(cpu) = self.chosen_cpu {
-            pinning::pin_thread(cpu);
-        }
         drop(self.waits);
         let _ = news.send(Ok(News::Serves));
         let CoreSetup {

@@ -16,6 +16,7 @@
 //!   users      an operator who adds and removes users, and the watch of each node over them
 //!   backup     a backup process with its store, restores of its cuts, and the clusters made from them
 //!   watchers   clients that watch and list keys, and their checkers
+//!   scale      large clusters without faults, whose CPUs, disks and links take measured times
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
 //! ```
@@ -60,6 +61,8 @@ mod queues;
 mod reads;
 mod rng;
 mod rot;
+#[doc(hidden)] // Internal.
+pub mod scale;
 mod scripts;
 mod snapshots;
 mod stalls;

@@ -46,6 +46,9 @@ pub struct Init {
     password: Option<String>,
 }
 
+/// The default number of replicas if there are enough nodes. Each further one makes all writes slower.
+const REPLICAS: u32 = 3;
+
 impl Init {
     pub(super) fn run(self) -> Result<ExitCode> {
         if let Some(dir) = self.out.clone() {
@@ -109,7 +112,9 @@ impl Init {
     /// Returns the configuration of a node, or an error if the given values are invalid.
     fn text(&self, id: u64, sizing: Option<&Sizing>) -> Result<String> {
         let mut document = settings::shipped();
-        Settings { id: Some(id), ..self.settings.clone() }.fill(&mut document)?;
+        let replicas =
+            self.settings.replicas.or((self.settings.nodes.len() >= usize_of(REPLICAS)).then_some(REPLICAS));
+        Settings { id: Some(id), replicas, ..self.settings.clone() }.fill(&mut document)?;
         if let Some(sizing) = sizing {
             sizing.fill(&mut document);
         }
@@ -145,11 +150,14 @@ impl Init {
     }
 }
 
-/// Points out that a new cluster of one node gets no more replicas by itself.
+/// Points out that a new cluster of one node gets no more replicas by itself, and what three replicas mean for a larger one.
 pub(super) fn replica_advice(config: &Config) -> &'static str {
     match config.cluster.nodes.len() {
         1 => {
             "A cluster that one node creates keeps one replica of each shard. After two more nodes have joined, run `ringkv admin replicas 3`.\n"
+        }
+        _ if config.cluster.replicas == REPLICAS => {
+            "Each shard gets three replicas, which survive the loss of one node. Give --replicas for another number.\n"
         }
         _ => "",
     }
@@ -225,6 +233,9 @@ mod tests {
         let places: Vec<_> = (1..=5).map(|id| text.find(&format!("\nid = {id}\nbinary"))).collect();
         assert!(places.is_sorted() && places.iter().all(Option::is_some), "{places:?}");
         assert_eq!(config(&nodes[..1]).cluster.nodes.len(), 1);
+        assert_eq!([2, 3, 5].map(|count| config(&nodes[..count]).cluster.replicas), [0, 3, 3]);
+        assert!(replica_advice(&config(&nodes)).contains("three replicas"));
+        assert_eq!(config(&[&nodes[..], &["--replicas", "0"]].concat()).cluster.replicas, 0);
     }
 
     #[test]
@@ -240,7 +251,10 @@ mod tests {
         let defaults = [
             ("cluster", made.cluster.id.clone()),
             ("shards", format!("{}, or with several cores at least 3 for each", made.cluster.shards)),
-            ("replicas", made.cluster.replicas.to_string()),
+            (
+                "replicas",
+                format!("3 for `init` with three or more nodes, otherwise {}", made.cluster.replicas),
+            ),
             ("engine", made.storage.engine.to_string()),
         ];
         for (name, default) in defaults {

@@ -16,7 +16,7 @@ use toml_edit::DocumentMut;
 use super::settings::{set, set_cores};
 
 const MIB: u64 = 1 << 20;
-/// Two nodes have a connection for each pair of their cores, so more cores need a decision of the operator.
+/// Larger nodes are not simulated, so more cores need a decision of the operator.
 const CORES_MAX: u32 = 32;
 /// A joining node that lost its volume must get the cores that the cluster has recorded, so this never changes.
 const JOINING_CORES_MAX: u32 = 4;
@@ -40,6 +40,8 @@ const KEPT_SHARDS: &str = "the running cluster keeps its own number";
 #[derive(Clone, Copy, Debug)]
 pub struct Machine {
     pub cpus: u32,
+    /// The physical cores among them.
+    pub physical_cores: u32,
     pub memory_bytes: Option<u64>,
     /// True if unknown other nodes may count on the same memory, so that the cache must not grow into it.
     pub may_be_shared: bool,
@@ -81,6 +83,7 @@ impl Machine {
         host::raise_limits();
         Machine {
             cpus: examine::usable_cpus(),
+            physical_cores: host::pinning::physical_cores().try_into().unwrap_or(u32::MAX),
             memory_bytes: examine::usable_memory_bytes(),
             may_be_shared: false,
             is_container: host::pinning::is_in_container(),
@@ -245,6 +248,8 @@ fn most_cores(base: &Config, request: &Request, machine: &Machine) -> (u32, Stri
             examine::cores_for(cpus),
             if cpus > 1 { "a quarter is left to background threads" } else { "a node needs one" },
         ),
+        // Two executors on one physical core would be slower than the others, and still get as many shards.
+        (machine.physical_cores / request.sharers, "one for each physical core"),
         (CORES_MAX, "no more are chosen without --cores"),
         (u32::try_from(by_memory).unwrap_or(u32::MAX), "there is memory for no more"),
     ]);

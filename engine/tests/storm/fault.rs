@@ -16,7 +16,7 @@ use super::random::Random;
 use super::reshape;
 use super::restart::{Change, Restart};
 use super::site::Site;
-use crate::harness::{HostClock, Signal, clocks_missing};
+use crate::harness::{Held, HostClock, Signal, clocks_missing};
 
 /// Error of a wrong clock.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -70,11 +70,13 @@ pub enum Fault {
     OldDisk,
     /// Copies of one node or of all are started at other addresses.
     Clone,
+    /// The compaction threads of a node are stopped, perhaps while they hold a lock.
+    Compactions,
 }
 
 impl Fault {
     /// All faults. In the first rounds, the split and the restarts meet the damage of the rounds before them.
-    pub const ALL: [Fault; 20] = [
+    pub const ALL: [Fault; 21] = [
         Fault::Rot,
         Fault::Split,
         Fault::Move,
@@ -95,6 +97,7 @@ impl Fault {
         Fault::Clock,
         Fault::Disk,
         Fault::Disks,
+        Fault::Compactions,
     ];
 
     /// Returns its name on the command line.
@@ -120,6 +123,7 @@ impl Fault {
             Fault::Replicas => "replicas",
             Fault::OldDisk => "old-disk",
             Fault::Clone => "clone",
+            Fault::Compactions => "compactions",
         }
     }
 
@@ -149,7 +153,7 @@ impl Fault {
     }
 
     fn stops(self) -> bool {
-        self.restarts() || matches!(self, Fault::Freeze | Fault::Suspend)
+        self.restarts() || matches!(self, Fault::Freeze | Fault::Suspend | Fault::Compactions)
     }
 
     /// True if the two faults cannot be active at the same time.
@@ -180,6 +184,7 @@ impl Fault {
             Fault::Disks => "the disks of all nodes are full to the last block".to_owned(),
             Fault::Log => format!("the log output of node {node} is blocked"),
             Fault::Clock => format!("the time of day at node {node} is wrong by an hour"),
+            Fault::Compactions => format!("the compactions of node {node} are stopped"),
             Fault::Freeze => format!("node {node} is stopped"),
             Fault::Suspend => format!("the host of node {node} sleeps"),
             Fault::HangUp => format!("node {node} is sent SIGHUP"),
@@ -213,6 +218,7 @@ pub struct Active {
     /// The copy to which the node will return.
     image: Option<Image>,
     clones: Option<Clones>,
+    held: Option<Held>,
 }
 
 impl Active {
@@ -233,6 +239,7 @@ impl Active {
             Restart::begin(site, node, is_killed, lasts / 4, change)
         });
         let target = site.cluster.node(node);
+        let held = (fault == Fault::Compactions).then(|| Held::of(target));
         let (mut abuse, mut image, mut clones) = (None, None, None);
         match fault {
             Fault::Disk => fill(site, node),
@@ -246,7 +253,12 @@ impl Active {
                 site.equipment(node).clock().shift(HostClock::Wall, HOUR, is_ahead(lasts));
             }
             Fault::Freeze | Fault::Suspend => site.signal(node, Signal::Stop),
-            Fault::HangUp | Fault::Restart | Fault::Kill | Fault::RotStopped | Fault::Replicas => {}
+            Fault::HangUp
+            | Fault::Restart
+            | Fault::Kill
+            | Fault::RotStopped
+            | Fault::Replicas
+            | Fault::Compactions => {}
             Fault::Rot => damage::inflict(site, journal, node, Harm::SILENT, seed),
             Fault::Sectors => damage::inflict(site, journal, node, &[Harm::Unreadable], seed),
             Fault::OldDisk => image = Some(Image::take(site, journal, node)),
@@ -260,7 +272,18 @@ impl Active {
             Fault::Move => abuse = Some(reshape::start_move(site.operator(), node, lasts, &stop)),
             Fault::Split => abuse = Some(reshape::start_split(site.operator(), &stop)),
         }
-        Active { planned, event, since: Instant::now(), last_done: None, stop, abuse, restart, image, clones }
+        Active {
+            planned,
+            event,
+            since: Instant::now(),
+            last_done: None,
+            stop,
+            abuse,
+            restart,
+            image,
+            clones,
+            held,
+        }
     }
 
     /// True if the fault is about to damage a replica or to move one. The number of replicas changes only afterwards: the damage
@@ -319,6 +342,7 @@ impl Active {
             restart.go_on(site, journal);
             std::thread::sleep(Duration::from_millis(50));
         }
+        drop(self.held);
         let node = self.planned.node;
         self.stop.store(true, Ordering::Relaxed);
         if let Some(abuse) = self.abuse {

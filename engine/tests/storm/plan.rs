@@ -62,7 +62,9 @@ impl Plan {
                     round.push(Planned {
                         fault,
                         node,
-                        lasts: self.lasts(),
+                        // Tables take some time to pile up.
+                        lasts: self.lasts()
+                            * if fault == Fault::Compactions && extent(0, 1) == 1 { 4 } else { 1 },
                         seed: self.random.below(u64::MAX),
                     });
                 }

@@ -3064,6 +3064,7 @@ impl<'a> ClientHello<'a> {
   pub const VT_NEWEST: ::flatbuffers::VOffsetT = 8;
   pub const VT_USER: ::flatbuffers::VOffsetT = 10;
   pub const VT_PASSWORD: ::flatbuffers::VOffsetT = 12;
+  pub const VT_IS_NODE: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3080,6 +3081,7 @@ impl<'a> ClientHello<'a> {
     if let Some(x) = args.wants_core { builder.add_wants_core(x); }
     builder.add_newest(args.newest);
     builder.add_version(args.version);
+    builder.add_is_node(args.is_node);
     builder.finish()
   }
 
@@ -3119,6 +3121,13 @@ impl<'a> ClientHello<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(ClientHello::VT_PASSWORD, None)}
   }
+  #[inline]
+  pub fn is_node(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ClientHello::VT_IS_NODE, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ClientHello<'_> {
@@ -3132,6 +3141,7 @@ impl ::flatbuffers::Verifiable for ClientHello<'_> {
      .visit_field::<u16>("newest", Self::VT_NEWEST, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("user", Self::VT_USER, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("password", Self::VT_PASSWORD, false)?
+     .visit_field::<bool>("is_node", Self::VT_IS_NODE, false)?
      .finish();
     Ok(())
   }
@@ -3142,6 +3152,7 @@ pub struct ClientHelloArgs<'a> {
     pub newest: u16,
     pub user: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub password: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub is_node: bool,
 }
 impl<'a> Default for ClientHelloArgs<'a> {
   #[inline]
@@ -3152,6 +3163,7 @@ impl<'a> Default for ClientHelloArgs<'a> {
       newest: 0,
       user: None,
       password: None,
+      is_node: false,
     }
   }
 }
@@ -3182,6 +3194,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ClientHelloBuilder<'a, 'b, A>
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(ClientHello::VT_PASSWORD, password);
   }
   #[inline]
+  pub fn add_is_node(&mut self, is_node: bool) {
+    self.fbb_.push_slot::<bool>(ClientHello::VT_IS_NODE, is_node, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ClientHelloBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ClientHelloBuilder {
@@ -3204,6 +3220,7 @@ impl ::core::fmt::Debug for ClientHello<'_> {
       ds.field("newest", &self.newest());
       ds.field("user", &self.user());
       ds.field("password", &self.password());
+      ds.field("is_node", &self.is_node());
       ds.finish()
   }
 }

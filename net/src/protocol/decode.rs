@@ -29,6 +29,13 @@ pub fn decode_client_hello(frame: &Frame) -> Result<ClientHello, DecodeError> {
     Ok(ClientHello { versions, wants_core: hello.wants_core(), login })
 }
 
+/// True for a [`ClientHello`] that claims to be from a node.
+#[doc(hidden)] // Internal.
+#[must_use]
+pub fn is_node_hello(frame: &Frame) -> bool {
+    verified::<wire::ClientHello<'_>>(&frame.meta).is_ok_and(|hello| hello.is_node())
+}
+
 /// Reads a [`HelloReply`].
 ///
 /// # Errors

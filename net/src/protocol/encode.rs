@@ -42,8 +42,19 @@ impl Encoder {
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
     pub fn client_hello(&mut self, hello: &ClientHello, out: &mut BytesMut) -> Result<(), FrameTooLong> {
+        self.hello_of(hello, false, out)
+    }
+
+    /// Like [`Self::client_hello`], for a client or a node.
+    pub(crate) fn hello_of(
+        &mut self,
+        hello: &ClientHello,
+        is_node: bool,
+        out: &mut BytesMut,
+    ) -> Result<(), FrameTooLong> {
         self.builder.reset();
         let args = wire::ClientHelloArgs {
+            is_node,
             version: hello.versions.oldest,
             wants_core: hello.wants_core,
             newest: hello.versions.newest_on_wire(),

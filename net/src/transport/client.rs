@@ -44,6 +44,8 @@ pub trait Detours {
     ) -> Option<BoxedLocal<Result<Connection, String>>>;
     /// Notes that a connection to `address` has ended, or could not be made.
     fn on_lost(&self, address: &str);
+    /// Returns the core on which the client runs.
+    fn core(&self) -> u32;
 }
 
 /// A client with a connection pool, routing and retries, for one executor. Clones share everything.

@@ -207,11 +207,11 @@ impl Connection {
     /// Gives the connection up for another executor.
     ///
     /// # Errors
-    /// Those of dup(2); the connection is then closed.
+    /// None at present.
     pub fn into_handoff(self) -> io::Result<Handoff> {
         let shared = Rc::into_inner(self.reader.shared).expect("not split yet");
         Ok(Handoff {
-            socket: shared.stream.into_inner().detach()?,
+            socket: shared.stream.into_inner().release(),
             unread: self.reader.decoder.into_unread(),
         })
     }

@@ -80,12 +80,13 @@ impl From<WrongSecret> for LinkError {
 /// Appends a client's hello.
 pub(super) fn write_hello(
     wants_core: Option<u32>,
+    is_node: bool,
     credentials: &Credentials,
     frame_bytes_max: u32,
     out: &mut BytesMut,
 ) -> Result<(), FrameTooLong> {
     let hello = ClientHello { versions: PROTOCOL_VERSIONS, wants_core, login: credentials.login.clone() };
-    Encoder::new(frame_bytes_max).client_hello(&hello, out)
+    Encoder::new(frame_bytes_max).hello_of(&hello, is_node, out)
 }
 
 /// Reads a server's answer to the hello.

@@ -45,8 +45,16 @@ thread_local! {
 /// A descriptor in the epoll instance of this executor. One task at a time may wait for each direction.
 #[derive(Debug)]
 pub(super) struct Watched<T: AsRawFd> {
+    /// It comes first, because it must end before the descriptor is closed.
+    registration: Registration,
     io: T,
     state: Rc<State>,
+}
+
+/// A descriptor's place in the epoll instance of its executor.
+#[derive(Debug)]
+struct Registration {
+    fd: RawFd,
     poller: Rc<Poller>,
 }
 
@@ -74,18 +82,33 @@ struct Poller {
 impl<T: AsRawFd> Watched<T> {
     /// Watches a socket in both directions.
     pub(super) fn socket(io: T) -> io::Result<Watched<T>> {
+        Watched::try_socket(io).map_err(|(error, _)| error)
+    }
+
+    /// Like [`Self::socket`]. An error comes with the socket.
+    pub(super) fn try_socket(io: T) -> Result<Watched<T>, (io::Error, T)> {
         Watched::new(io, libc::EPOLLIN | libc::EPOLLOUT | IRREGULAR)
     }
 
-    fn new(io: T, events: libc::c_int) -> io::Result<Watched<T>> {
-        let (poller, state) = (Poller::current()?, Rc::<State>::default());
-        poller.control(libc::EPOLL_CTL_ADD, io.as_raw_fd(), events)?;
+    fn new(io: T, events: libc::c_int) -> Result<Watched<T>, (io::Error, T)> {
+        let add =
+            |poller: Rc<Poller>| poller.control(libc::EPOLL_CTL_ADD, io.as_raw_fd(), events).map(|()| poller);
+        let (poller, state) = match Poller::current().and_then(add) {
+            Ok(poller) => (poller, Rc::<State>::default()),
+            Err(error) => return Err((error, io)),
+        };
         poller.states.borrow_mut().insert(token(io.as_raw_fd()), Rc::clone(&state));
-        Ok(Watched { io, state, poller })
+        Ok(Watched { registration: Registration { fd: io.as_raw_fd(), poller }, io, state })
     }
 
     pub(super) fn io(&self) -> &T {
         &self.io
+    }
+
+    /// Stops watching.
+    pub(super) fn into_io(self) -> T {
+        drop(self.registration);
+        self.io
     }
 
     /// Calls `read`, which must not block, if the descriptor is readable.
@@ -115,11 +138,11 @@ impl<T: AsRawFd> Watched<T> {
     }
 }
 
-impl<T: AsRawFd> Drop for Watched<T> {
+impl Drop for Registration {
     fn drop(&mut self) {
         // Closing would not remove a socket that has moved to another executor.
-        let _ = self.poller.control(libc::EPOLL_CTL_DEL, self.io.as_raw_fd(), 0);
-        self.poller.states.borrow_mut().remove(&token(self.io.as_raw_fd()));
+        let _ = self.poller.control(libc::EPOLL_CTL_DEL, self.fd, 0);
+        self.poller.states.borrow_mut().remove(&token(self.fd));
     }
 }
 

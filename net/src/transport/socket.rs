@@ -17,7 +17,6 @@ use std::time::Duration;
 use futures_lite::future::poll_fn;
 
 use super::link::{self, detect_silence};
-use super::listener::duplicate;
 use super::readiness::Watched;
 use crate::credentials::tls::{FIRST_BYTE, NodeNames, server_name};
 use crate::credentials::{Certificate, Subject, Tls};
@@ -90,6 +89,15 @@ impl Detached {
         detect_silence(&stream, silence_max)?;
         Ok(Socket { stream: Watched::socket(stream)?, layer: self.layer })
     }
+
+    /// Like [`Self::attach`], for a connection that keeps its settings.
+    ///
+    /// # Errors
+    /// Those of epoll(7), with the socket.
+    #[doc(hidden)] // Internal.
+    pub fn reattach(self) -> Result<Socket, (io::Error, TcpStream)> {
+        Ok(Socket { stream: Watched::try_socket(self.fd.into())?, layer: self.layer })
+    }
 }
 
 impl Socket {
@@ -113,8 +121,11 @@ impl Socket {
         self.layer = Layer::Plain;
     }
 
-    pub(super) fn detach(self) -> io::Result<Detached> {
-        Ok(Detached { fd: duplicate(self.stream.io())?, layer: self.layer })
+    /// Takes the connection from this executor. It keeps its descriptor.
+    #[doc(hidden)] // Internal.
+    #[must_use]
+    pub fn release(self) -> Detached {
+        Detached { fd: self.stream.into_io().into(), layer: self.layer }
     }
 
     /// Prepares the server's end of a client connection: the client may pause reading for any time, and the kernel

@@ -7,8 +7,11 @@ use super::{Settings, Shipper};
 use crate::header::{Base, Chain, Shard};
 use crate::names::BaseName;
 
-/// Limit on the bases that are read at once while shards have none.
-const BASES_MAX: usize = 2;
+/// The number of bases that are read at once while shards have none, at least.
+const BASES_MIN: usize = 2;
+/// So many nodes add one base that is read or renewed at a time, up to a limit. Each takes about 50 MiB.
+const NODES_PER_BASE: usize = 3;
+const BASES_MAX: usize = 10;
 /// Limits on the pause after a failed base. It doubles if parts were stored, because each attempt stores them again.
 const FAILED_BASE_PAUSE_MS: (u64, u64) = (2000, 3_600_000);
 /// Bases are renewed when the entries since then exceed all bases by this factor. That bounds the work of a restore.
@@ -22,7 +25,8 @@ impl Shipper {
         let Settings { renewal_ms: (age_ms_min, age_ms_max), renewal_bytes_min, base_bytes_per_s, .. } =
             self.settings;
         let (wall_ms, log_bytes) = (self.cutter.wall_ms, self.header.log_bytes);
-        let jobs_max = if base_bytes_per_s.is_some() { 1 } else { BASES_MAX };
+        let renewals_max = (self.map.nodes.len() / NODES_PER_BASE).clamp(1, BASES_MAX);
+        let jobs_max = if base_bytes_per_s.is_some() { 1 } else { renewals_max.max(BASES_MIN) };
         if self.jobs.len() >= jobs_max || self.abandoned_puts > 0 || wall_ms == 0 || now < self.base_due_at {
             return;
         }
@@ -33,7 +37,7 @@ impl Shipper {
             let age_ms = wall_ms.saturating_sub(base.wall_ms);
             // A restore loads the whole base of an ancestor for each child.
             let is_costly = is_far || !parents.is_empty();
-            self.jobs.is_empty() && (age_ms >= age_ms_max || (is_costly && age_ms >= age_ms_min))
+            self.jobs.len() < renewals_max && (age_ms >= age_ms_max || (is_costly && age_ms >= age_ms_min))
         };
         let due =
             (1..).zip(self.header.shards.iter().zip(&self.tails)).filter_map(|(number, (shard, tail))| {

@@ -34,6 +34,21 @@ fn child_gets_its_own_base_soon() {
 }
 
 #[test]
+fn larger_cluster_renews_more_bases_at_once() {
+    let renewals = |nodes: usize| {
+        let mut shipper = shipper(Vec::new(), Settings::STANDARD.renewal_ms.1);
+        let (node, info) = (shipper.map.nodes[0].clone(), shipper.map.shards[1].clone());
+        shipper.map.nodes = vec![node; nodes];
+        shipper.map.shards = (0..=20).map(|id| net::map::ShardInfo { id, ..info.clone() }).collect();
+        shipper.header.shards = vec![shipper.header.shards[0].clone(); 20];
+        shipper.tails = (0..20).map(|_| Tail::after(Some(5))).collect();
+        (0..20).for_each(|now| drop(shipper.settle(now)));
+        shipper.jobs.len()
+    };
+    assert_eq!([3, 12, 90].map(renewals), [1, 4, 10]);
+}
+
+#[test]
 fn rate_also_holds_between_small_bases() {
     let mut shipper = shipper(Vec::new(), Settings::STANDARD.renewal_ms.1);
     shipper.settings.base_bytes_per_s = Some(1000);

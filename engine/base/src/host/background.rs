@@ -85,7 +85,7 @@ pub fn for_each<T: Send>(threads: usize, items: Vec<T>, work: impl Fn(T) + Sync)
     });
 }
 
-/// Lets the calling thread, and the threads it starts later, run on every CPU of the process and raises their
+/// Lets the calling thread, and the threads it starts later, run on every CPU of the process that is not isolated, and raises their
 /// nice value by `nicer`. Errors are ignored: they only cost speed.
 pub fn give_way(nicer: libc::c_int) {
     // SAFETY: the system calls use only values of this stack frame. The process id refers to the first
@@ -94,6 +94,12 @@ pub fn give_way(nicer: libc::c_int) {
     unsafe {
         let mut cpus: libc::cpu_set_t = std::mem::zeroed();
         if libc::sched_getaffinity(libc::getpid(), size_of::<libc::cpu_set_t>(), &raw mut cpus) == 0 {
+            // The scheduler would never move the thread away from an isolated CPU, which is that of its executor.
+            let mut balanced = cpus;
+            let isolated =
+                super::pinning::isolated_cpus().iter().filter(|cpu| **cpu < 8 * size_of_val(&cpus));
+            isolated.for_each(|cpu| libc::CPU_CLR(*cpu, &mut balanced));
+            let cpus = if libc::CPU_COUNT(&balanced) > 0 { balanced } else { cpus };
             libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const cpus);
         }
         let nice = libc::getpriority(libc::PRIO_PROCESS, 0);

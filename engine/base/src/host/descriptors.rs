@@ -16,9 +16,11 @@ const PER_CORE: u64 = 24;
 /// For a core's reads of value files: the executor's ring and event descriptor, a ring for each of the threads `store`,
 /// `keep` and `digest`, and files that the cache has evicted during a read.
 const VALUE_READS_PER_CORE: u64 = 5 + 16;
-/// Between two nodes: one connection for each pair of cores, a second one while it reconnects, and the
-/// connections for forwarded requests.
-const PER_PAIR_OF_CORES: u64 = 3;
+/// For a core and another node: connections to the core with the same shards and between the first cores and all others, and
+/// a second one while it reconnects.
+const LINKS_PER_CORE: u64 = 3 + 1;
+/// The clients with which a core forwards requests. Each has one connection to each node.
+const FORWARDING_CLIENTS: usize = 4;
 /// A snapshot transfer: socket, manifest, directory and data file, and the same again while the next one is
 /// prepared.
 const PER_SNAPSHOT: u64 = 8;
@@ -36,10 +38,10 @@ const TABLES_ENOUGH: u64 = 2048;
 /// opening another one takes much less than a millisecond.
 const TABLES_GOOD: u64 = 256;
 /// Value files that a node keeps open: at least, if clients compete for them, and at most. Each has the size of a
-/// segment, so these are 1 GiB, 32 GiB and 4 TiB by default. A read of another one needs a reader thread.
+/// segment, so these are 1 GiB, 32 GiB and 64 TiB by default. A read of another one needs a reader thread.
 const VALUE_FILES_MIN: u64 = 16;
 const VALUE_FILES_GOOD: u64 = 512;
-const VALUE_FILES_ENOUGH: u64 = 65_536;
+const VALUE_FILES_ENOUGH: u64 = 1 << 20;
 /// Value files get this part of the descriptors before tables and clients get theirs.
 const VALUE_FILES_PART: u64 = 8;
 /// Minimum number of client connections for a useful node.
@@ -88,7 +90,8 @@ impl Division {
         let segments = 4 * wal.retain_bytes.div_ceil(wal.segment_bytes) + u64_of(wal.pool_max) + 4;
         let fixed = PROCESS
             + cores * (PER_CORE + segments)
-            + cores * cores * nodes.saturating_sub(1) * PER_PAIR_OF_CORES
+            + cores * nodes.saturating_sub(1) * LINKS_PER_CORE
+            + 2 * u64_of(forwarding_connections(config.cores(), usize_of(nodes)))
             + u64::from(config.snapshot.concurrent_max) * 2 * PER_SNAPSHOT;
         let of_rocksdb = |files: u64| if config.storage.engine == EngineKind::Rocksdb { files } else { 0 };
         let threads = u64::from(config.storage.background_threads);
@@ -158,6 +161,12 @@ impl Share {
     }
 }
 
+/// Returns the number of connections on which a node gets forwarded requests, if all nodes have as many cores. It makes as many.
+#[doc(hidden)] // Internal.
+pub fn forwarding_connections(cores: u32, nodes: usize) -> usize {
+    usize_of(cores) * nodes * FORWARDING_CLIENTS
+}
+
 /// Returns the number of replicas that a node should be prepared for, in a cluster with `shards` user shards:
 /// its share plus half, to cover the loss of another node.
 pub fn shards_of(config: &Config, shards: usize, nodes: usize) -> usize {
@@ -217,7 +226,8 @@ mod tests {
     fn a_high_limit_limits_nothing() {
         let Division { share, value_files } = Division::of_config(&config(), 1 << 20);
         assert!(!share.is_limited() && !share.is_short, "{share:?}");
-        assert_eq!((share.connections, share.tables, value_files), (20_000, None, 65_536));
+        assert_eq!((share.connections, share.tables), (20_000, None));
+        assert!(value_files > 400_000, "{value_files}");
         assert!(
             share.connections_affordable > 100_000,
             "the configuration may ask for more later: {share:?}"
@@ -266,9 +276,9 @@ mod tests {
             config.node.cores = cores;
             (0..4096).find(|limit| !Share::new(&config, 1, 1, *limit).is_short).expect("enough files")
         };
-        // The fifth core brings the second store thread.
-        let [three, four, five] = [3, 4, 5].map(least_limit);
-        assert_eq!((five - four) - (four - three), 3);
+        // The third core brings the second store thread.
+        let [one, two, three] = [1, 2, 3].map(least_limit);
+        assert_eq!((three - two) - (two - one), 3);
     }
 
     #[test]

@@ -209,10 +209,13 @@ fn locked_memory(cores: u32, limit_kib: u64, is_exempt: bool) -> Finding {
     let remedy = "raise memlock: `ulimit -l unlimited`, LimitMEMLOCK=infinity in the systemd unit, or linux-tuning/limits.conf";
     let found = |what: String| format!("the limit is {limit_kib} KiB; {cores} core(s) {what}");
     match limit_kib {
-        limit if limit < needed => {
-            Finding::fault("locked memory", found(format!("need {needed} KiB")), remedy)
-        }
+        ..LOCKED_KIB_PER_CORE => Finding::fault("locked memory", found(format!("need {needed} KiB")), remedy),
         limit if is_exempt || limit >= u64::MAX / 1024 => Finding::good("locked memory", "no limit"),
+        limit if limit < needed => Finding::advice(
+            "locked memory",
+            found(format!("need {needed} KiB to start, on some kernels")),
+            remedy,
+        ),
         limit if limit < wanted => {
             let what = format!("need {wanted} KiB to register the log's buffers, which saves CPU time");
             Finding::advice("locked memory", found(what), remedy)

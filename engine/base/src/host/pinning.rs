@@ -5,11 +5,13 @@
 //! shared directory, and end with their process. An unpinned node has its reason in the place of the CPU, for `ringkv doctor`.
 //! Claims are visible only in one network namespace, so in a container only the operator sets `node.pin`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
+use std::sync::OnceLock;
 
 use super::cgroup::Limits;
 use crate::config::Config;
@@ -19,6 +21,7 @@ mod choice;
 
 use choice::{Choice, Cpu, Host, Unpinned, choose};
 
+const CPUS: &str = "/sys/devices/system/cpu";
 const CLAIM_PREFIX: &str = "ringkv-pin:";
 /// The kernel shows this setting only in the host's network namespace.
 const HOST_NETWORK_SIGN: &str = "/proc/sys/net/core/netdev_max_backlog";
@@ -115,10 +118,10 @@ fn choose_here(config: &Config, claimed: Vec<usize>) -> Choice {
     if !config.added().pin {
         return Choice::Unpinned(Unpinned::NotAsked);
     }
-    let locate = |id| read_cpu(Path::new("/sys/devices/system/cpu"), id);
+    let locate = |id| read_cpu(Path::new(CPUS), id);
     let host = Host {
         allowed: allowed_cpus().into_iter().map(locate).collect(),
-        has_quota: Limits::read().cpu_millis.is_some(),
+        quota_millis: Limits::read().cpu_millis,
         claimed,
     };
     choose(&host, usize_of(config.cores()))
@@ -131,7 +134,38 @@ fn read_cpu(root: &Path, id: usize) -> Cpu {
     let physical = siblings.split([',', '-', '\n']).next().and_then(|first| first.parse().ok());
     let mut entries = fs::read_dir(&dir).into_iter().flatten().flatten();
     let numa = entries.find_map(|entry| entry.file_name().to_str()?.strip_prefix("node")?.parse().ok());
-    Cpu { id, physical: physical.unwrap_or(id), numa: numa.unwrap_or(0) }
+    Cpu {
+        id,
+        physical: physical.unwrap_or(id),
+        numa: numa.unwrap_or(0),
+        is_isolated: isolated_in(root).contains(&id),
+    }
+}
+
+/// Returns the CPUs of `isolcpus`.
+pub(super) fn isolated_cpus() -> &'static [usize] {
+    static CPUS_ISOLATED: OnceLock<Vec<usize>> = OnceLock::new();
+    CPUS_ISOLATED.get_or_init(|| isolated_in(Path::new(CPUS)))
+}
+
+fn isolated_in(root: &Path) -> Vec<usize> {
+    let range = |text: &str| {
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        Some(first.parse::<usize>().ok()?..=last.parse().ok()?)
+    };
+    fs::read_to_string(root.join("isolated"))
+        .unwrap_or_default()
+        .trim()
+        .split(',')
+        .filter_map(range)
+        .flatten()
+        .collect()
+}
+
+/// Returns the number of physical cores that the calling thread may use.
+#[doc(hidden)] // Internal.
+pub fn physical_cores() -> usize {
+    BTreeSet::from_iter(allowed_cpus().into_iter().map(|id| read_cpu(Path::new(CPUS), id).physical)).len()
 }
 
 /// The claims on this machine, as one node sees them.

@@ -1,5 +1,5 @@
-//! Comparing the data of replicas in the background: see `replica::digest`. Each core compares one part of one shard per
-//! round, so the load is bounded, however many shards it leads. A difference is reported and changes no data. A
+//! Comparing the data of replicas in the background: see `replica::digest`. The cores of a node take turns to compare one part of one shard per
+//! round, so the load is bounded, however many cores and shards it has. A difference is reported and changes no data. A
 //! replica that differs from the majority stops leading, so that it spreads its data no further: see `core::healing`.
 
 use net::map::META_SHARD;
@@ -20,7 +20,7 @@ use crate::width::u64_of;
 
 /// Ticks between two rounds: half a second by default.
 const ROUND_TICKS: u32 = 10;
-/// A core with this many requests in a round is busy, and skips up to this many rounds in a row. A part of large values takes
+/// A core with this many requests between two of its rounds is busy, and skips up to this many rounds in a row. A part of large values takes
 /// hundreds of disk reads on each replica.
 const BUSY_REQUESTS: u64 = 1500;
 const SKIPPED_ROUNDS_MAX: u32 = 9;
@@ -38,6 +38,8 @@ pub(super) struct Comparison {
     /// The core's count of requests at the last round, and the rounds that were skipped since the last part.
     requests: u64,
     skipped: u32,
+    /// Number of all rounds, including those of the other cores.
+    rounds: u64,
     /// Number of all commands and mutations so far, without the first of each request.
     batched: u64,
 }
@@ -81,7 +83,9 @@ impl Comparison {
         // The meta shard has no keys.
         let led: Vec<u32> = shards.led().into_iter().filter(|shard| *shard != META_SHARD).collect();
         led.iter().for_each(|shard| compare(shards.replica_mut(*shard), facts.now, counters));
-        if self.skips_round(counters.requests) {
+        self.rounds += 1;
+        let has_turn = self.rounds % u64::from(facts.config.cores) == u64::from(facts.config.core);
+        if !has_turn || self.skips_round(counters.requests) {
             return;
         }
         let after = led.iter().filter(|shard| **shard > self.last);

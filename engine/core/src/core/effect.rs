@@ -135,6 +135,8 @@ pub enum AddedEffect {
     FoundEmpty { core: u32, shard: u32 },
     /// Close the state machine of a halted replica, and delete its database. The next snapshot gets a new one.
     DiscardData { replica: ReplicaId, engine: Engine },
+    /// Run a turn after this time, even without an event.
+    Alarm(raft::Nanos),
 }
 
 /// One output of a core.

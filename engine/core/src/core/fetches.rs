@@ -61,6 +61,11 @@ impl Allowance {
         }
     }
 
+    /// True if commits, or log writes that take this time, are slow.
+    pub fn is_slow(&self, log_write: Nanos) -> bool {
+        self.usual.unwrap_or_default().max(log_write) >= SLOW_COMMIT
+    }
+
     /// Renews the credit. The late shards have `written` so many bytes in this tick.
     fn tick(&mut self, written: u64, tick: Nanos) {
         let bytes = (written * OF_WRITES_PERCENT / 100).max(BYTES_PER_MS_MIN * tick.0 / 1_000_000);

@@ -15,6 +15,7 @@ use raft::mutation::{self, Mutation};
 use raft::{Message, Nanos, Ready, ReadyId};
 use wal::{BatchId, Lsn, SegmentTask, StreamId, Wal};
 
+use super::pacing::Pacing;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::{CoreConfig, Effect, ReplicaId};
@@ -46,6 +47,7 @@ pub(super) struct Log {
     /// The end of the log when it was last sealed.
     sealed: Lsn,
     watch: WriteWatch,
+    pub pacing: Pacing,
     /// True if writes were slow, or the log could not grow, at the last check.
     pub is_slow: bool,
     /// True if that was so even without the time in which the core did not run.
@@ -86,6 +88,7 @@ impl Log {
             removals: VecDeque::new(),
             sealed: Lsn::default(),
             watch: WriteWatch::default(),
+            pacing: Pacing::default(),
             is_slow: false,
             is_disk_slow: false,
             is_confined: false,
@@ -141,7 +144,9 @@ impl Log {
     /// Notes that a batch is on disk. Returns the time that the disk took.
     pub fn on_written(&mut self, batch: BatchId, now: Nanos) -> Option<Nanos> {
         self.wal.borrow_mut().on_written(batch);
-        self.watch.end(batch, now)
+        let (begun, took) = self.watch.end(batch, now)?;
+        self.pacing.on_written(begun, now);
+        Some(took)
     }
 
     /// Removes the first `Ready` whose log position is flushed.
@@ -176,7 +181,9 @@ impl Log {
         {
             effects.push(Effect::Segment(task));
         }
-        while let Some(batch) = wal.poll_write() {
+        while !self.pacing.holds(wal.queued_bytes(), wal.inflight() > 0, now)
+            && let Some(batch) = wal.poll_write()
+        {
             self.watch.begin(batch.id, now);
             effects.push(Effect::WriteWal(batch));
         }
@@ -345,15 +352,15 @@ impl WriteWatch {
         self.under_way.push_back((batch, now));
     }
 
-    /// Removes a write, and returns the time that the disk took.
-    fn end(&mut self, batch: BatchId, now: Nanos) -> Option<Nanos> {
+    /// Removes a write, and returns its start and the time that the disk took.
+    fn end(&mut self, batch: BatchId, now: Nanos) -> Option<(Nanos, Nanos)> {
         // Batches complete nearly in order, so this checks only the first few.
         let position = self.under_way.iter().position(|(id, _)| *id == batch)?;
         let (_, begun) = self.under_way.remove(position)?;
         self.slowest = self.slowest.max(now.since(begun));
         let took = self.without_stalls(begun, now);
         self.slowest_of_disk = self.slowest_of_disk.max(took);
-        Some(took)
+        Some((begun, took))
     }
 
     /// Returns the time since `begun` in which the core has run.

@@ -49,6 +49,8 @@ pub(super) struct Peers {
     here: (u64, u32, u32),
     /// All cores of all other nodes; the cores of a node are adjacent and in order.
     links: Vec<Link>,
+    /// The positions of the links with messages of this turn.
+    used: Vec<usize>,
     /// For each other node: its id, its number of cores, and the position of the first one in `links`.
     nodes: Vec<(u64, u32, usize)>,
     /// By node: the process that connected last.
@@ -71,7 +73,13 @@ pub(super) struct Process {
 impl Peers {
     pub fn new(map: &ClusterMap, this_node: u64, this_core: u32, this_cores: u32) -> Peers {
         let here = (this_node, this_core, this_cores);
-        let mut peers = Peers { here, links: Vec::new(), nodes: Vec::new(), processes: BTreeMap::new() };
+        let mut peers = Peers {
+            here,
+            links: Vec::new(),
+            used: Vec::new(),
+            nodes: Vec::new(),
+            processes: BTreeMap::new(),
+        };
         peers.follow(map, Nanos::ZERO);
         peers
     }
@@ -103,6 +111,8 @@ impl Peers {
                 self.links.push(Link { shares_shards, ..link });
             }
         }
+        self.used =
+            (0..self.links.len()).filter(|position| !self.links[*position].parcel.is_empty()).collect();
     }
 
     /// Returns the positions in `links` of the cores of a node.
@@ -146,8 +156,12 @@ impl Peers {
             );
             return;
         };
-        let core = placement::core_of(message.group, *cores);
-        self.links[first + usize_of(core)].parcel.push(message);
+        let position = first + usize_of(placement::core_of(message.group, *cores));
+        let parcel = &mut self.links[position].parcel;
+        if parcel.is_empty() {
+            self.used.push(position);
+        }
+        parcel.push(message);
     }
 
     /// Queues a message for the first core of a node, which hosts the meta shard.
@@ -185,12 +199,15 @@ impl Peers {
     }
 
     pub fn drain_into(&mut self, now: Nanos, effects: &mut Vec<Effect>) {
-        for link in &mut self.links {
-            if !link.parcel.is_empty() {
-                link.sent = now;
-                let messages = std::mem::take(&mut link.parcel);
-                effects.push(Effect::Send { node: link.node, core: link.core, messages });
-            }
+        if self.used.is_empty() {
+            return;
+        }
+        self.used.sort_unstable();
+        for position in self.used.drain(..) {
+            let link = &mut self.links[position];
+            link.sent = now;
+            let messages = std::mem::take(&mut link.parcel);
+            effects.push(Effect::Send { node: link.node, core: link.core, messages });
         }
     }
 

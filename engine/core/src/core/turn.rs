@@ -200,6 +200,9 @@ impl Core {
         self.fetches.begin(&mut self.shards, &mut self.effects);
         self.peers.drain_into(self.now, &mut self.effects);
         self.log.write(self.now, &mut self.effects);
+        if let Some(delay) = self.log.pacing.take_alarm(self.now) {
+            self.added_effects.push(super::AddedEffect::Alarm(delay));
+        }
         (self.effects.drain(..), self.added_effects.drain(..))
     }
 

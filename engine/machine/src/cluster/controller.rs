@@ -12,8 +12,8 @@
 //! ([`splits`]).
 //!
 //! Invariants:
-//! - at most `moves_max` shards move at a time, not counting stuck ones, and no shard moves to a node where
-//!   another shard is stuck;
+//! - a move begins only if each of its nodes sends, or receives, fewer than `moves_max` shards, not counting stuck ones. Only the
+//!   empty shards of a new cluster move faster. No shard moves to a node where another shard is stuck;
 //! - only an operator who lists the nodes of a shard, or sets the number of replicas, can reduce that number. In the second
 //!   case, a shard shrinks only while all nodes that keep it answer, and the meta shard shrinks last;
 //! - a shard whose group sends no reports or has no majority gets no new placement: it could not move;
@@ -31,7 +31,7 @@ use net::protocol::{PlannedMove, StuckShard};
 use raft::Nanos;
 use raft::mutation::AddedMutation;
 
-use super::placement::{copies, planned};
+use super::placement::{copies, planned, scattered};
 use super::settings::REMOVE_AFTER;
 use super::topology::{ChangeKind, Place};
 use crate::width::usize_of;
@@ -47,7 +47,7 @@ pub struct View<'a> {
     pub silent: &'a BTreeMap<u64, Nanos>,
     /// Silence after which a node counts as dead; zero for never.
     pub replace_after: Nanos,
-    /// Limit on the number of shards that move at the same time.
+    /// Limit on the number of shards that a node sends at the same time, and on those that it receives.
     pub moves_max: usize,
     /// Time for which this node has led the meta shard.
     pub led_for: Nanos,
@@ -70,7 +70,27 @@ const UNHEARD_AFTER: Nanos = Nanos::from_millis(10_000);
 /// block the others forever.
 const REPORTS_WITHIN: Nanos = Nanos::from_millis(30_000);
 
+/// A shard with fewer entries counts as empty.
+const EMPTY_ENTRIES: u64 = 64;
+/// The number of empty shards that a node of a new cluster sends or receives at a time, and that one change moves.
+const EMPTY_MOVES_MAX: usize = 16;
+const EMPTY_PLACES_MAX: usize = 64;
+
 impl View<'_> {
+    /// True if the cluster has only its founders, and its shards are still empty and where they began.
+    fn is_new(&self) -> bool {
+        let ClusterMap { shards, nodes, .. } = self.map;
+        let is_untouched = |ShardInfo { id, plan, .. }: &ShardInfo| {
+            let is_empty = self.reports.get(id).is_some_and(|report| report.index < EMPTY_ENTRIES);
+            let has_stayed = plan.placed.len() == copies(plan)
+                && BTreeSet::from_iter(&plan.placed) == BTreeSet::from_iter(&plan.founders);
+            is_empty && has_stayed && !plan.pinned && plan.split.is_none()
+        };
+        let has_founded = |node: &NodeInfo| shards.iter().any(|shard| shard.plan.founders.contains(&node.id));
+        shards.iter().skip(1).all(is_untouched)
+            && nodes.iter().all(|node| self.is_available(node) && has_founded(node))
+    }
+
     fn silence(&self, node: u64) -> Nanos {
         self.silent.get(&node).copied().unwrap_or_default()
     }
@@ -120,6 +140,7 @@ struct Basis {
     nodes: Vec<(u64, Option<String>, u32, u32, bool)>,
     /// Number of copies; and the nodes, if pinned.
     shards: Vec<(usize, Option<Vec<u64>>)>,
+    awaits_reports: bool,
 }
 
 impl Basis {
@@ -131,6 +152,7 @@ impl Basis {
         Basis {
             nodes: view.map.nodes.iter().map(node).collect(),
             shards: view.map.shards.iter().map(shard).collect(),
+            awaits_reports: view.awaits_reports(),
         }
     }
 }
@@ -139,6 +161,8 @@ impl Basis {
 #[derive(Clone, Debug)]
 struct Goal {
     basis: Basis,
+    /// True if it was made for a [new](View::is_new) cluster.
+    is_first: bool,
     /// Shards that keep their nodes and only change the order.
     orders: Vec<Place>,
     /// Shards that must move to other nodes, the most urgent first.
@@ -178,13 +202,17 @@ impl Controller {
         if goal.moves.is_empty() {
             return self.splits.next(view);
         }
-        let may_begin = self.moving.underway(view) < view.moves_max.max(1);
+        let (moves_max, places_max) = match goal.is_first {
+            true => (view.moves_max.max(EMPTY_MOVES_MAX), EMPTY_PLACES_MAX),
+            false => (view.moves_max.max(1), 1),
+        };
+        let mut underway = self.moving.underway(view);
         let dead_ends = self.moving.dead_ends(view);
         // A moving shard gets no other goal unless its current one cannot be reached.
         let ready = |place: &&Place| {
             let shard = view.map.shard(place.shard).expect("a goal is of the map's shards");
             let lost = is_lost(view, place.shard);
-            let may = if view.is_moving(shard) { lost || is_left(view, shard) } else { may_begin };
+            let may = !view.is_moving(shard) || lost || is_left(view, shard);
             let held = view.members(place.shard).unwrap_or_default();
             let reachable = |node: &u64| held.contains(node) || !dead_ends.contains(node);
             may && view.has_majority(place.shard)
@@ -194,7 +222,17 @@ impl Controller {
                 // lost: otherwise the split would wait forever.
                 && (shard.plan.split.is_none() || lost)
         };
-        goal.moves.iter().find(ready).map(|place| ChangeKind::Place(vec![place.clone()]))
+        let has_room = |place: &&Place| {
+            let ends = stuck::ends(view, place.shard, &place.nodes);
+            let is_free = |end| underway.iter().filter(|other| *other == end).count() < moves_max;
+            let may =
+                view.map.shard(place.shard).is_some_and(|it| view.is_moving(it)) || ends.iter().all(is_free);
+            underway.extend(ends.into_iter().filter(|_| may));
+            may
+        };
+        let places: Vec<Place> =
+            goal.moves.iter().filter(ready).filter(has_room).take(places_max).cloned().collect();
+        (!places.is_empty()).then_some(ChangeKind::Place(places))
     }
 
     /// Takes the request of a leader to split its shard at a slot, because it is too large.
@@ -264,8 +302,9 @@ impl Controller {
 
 impl Goal {
     fn new(view: &View<'_>, basis: Basis) -> Goal {
-        let wanted = planned(view.map, |node| view.is_available(node));
-        let mut goal = Goal { basis, orders: Vec::new(), moves: VecDeque::new() };
+        let start = view.is_new().then(|| scattered(view.map));
+        let wanted = planned(start.as_ref().unwrap_or(view.map), |node| view.is_available(node));
+        let mut goal = Goal { basis, is_first: start.is_some(), orders: Vec::new(), moves: VecDeque::new() };
         let mut urgent = Vec::new();
         for (shard, nodes) in view.map.shards.iter().zip(wanted) {
             let nodes = filled(view, nodes, &shard.plan);

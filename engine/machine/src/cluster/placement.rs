@@ -30,6 +30,20 @@ pub fn core_of(shard: u32, cores: u32) -> u32 {
     shard % cores
 }
 
+/// True if two cores of different nodes exchange messages. Each is given with the number of its node's cores.
+///
+/// They do if some shard number leads to both, or if one is a first core, which gets the reports of all. During a split, a
+/// parent's replicas also supply values to the child's.
+#[doc(hidden)] // Internal.
+pub fn are_linked(map: &ClusterMap, (core, cores): (u32, u32), (other, other_cores): (u32, u32)) -> bool {
+    let have = |own, others| core_of(own, cores) == core && core_of(others, other_cores) == other;
+    let mut splits = map.shards.iter().filter_map(|shard| Some((shard.id, shard.plan.split?.into)));
+    core == 0
+        || other == 0
+        || (0..other_cores).any(|round| core_of(core + round * cores, other_cores) == other)
+        || splits.any(|(parent, child)| have(parent, child) || have(child, parent))
+}
+
 /// Returns the node that should lead a shard if all nodes are healthy. Rotates over the nodes, so that
 /// leaders are spread evenly.
 pub fn preferred_leader(shard: u32, nodes: &[u64]) -> u64 {
@@ -115,6 +129,24 @@ pub fn planned(map: &ClusterMap, is_available: impl Fn(&NodeInfo) -> bool) -> Ve
     let nodes: Vec<plan::PlacedNode> = map.nodes.iter().map(node).collect();
     let shards: Vec<plan::PlacedShard> = map.shards.iter().map(shard).collect();
     plan::plan_on_cores(&nodes, &map.nodes.iter().map(|node| (node.id, node.cores)).collect(), &shards)
+}
+
+/// Returns a new cluster's map with the followers of each node's shards on all other nodes in turn.
+///
+/// Founders share shards only with their neighbours, so those few would have to send all data of a lost node.
+#[doc(hidden)] // Internal.
+pub fn scattered(map: &ClusterMap) -> ClusterMap {
+    let (mut map, count) = (map.clone(), map.nodes.len());
+    for ShardInfo { id, plan, .. } in map.shards.iter_mut().skip(1) {
+        let (first, followers) = (usize_of(*id) % count, copies(plan).saturating_sub(1));
+        if followers > 0 && count - 1 > 2 * followers {
+            let turn = usize_of(*id) / count * followers;
+            let steps = (turn..turn + followers).map(|turn| 1 + turn % (count - 1));
+            plan.placed =
+                [0].into_iter().chain(steps).map(|step| map.nodes[(first + step) % count].id).collect();
+        }
+    }
+    map
 }
 
 /// Returns the desired number of nodes of a shard.
@@ -241,6 +273,25 @@ mod tests {
         };
         assert_eq!([on(3, 0), on(3, 1), on(3, 2), on(3, 3)], [[1, 2, 3], [2, 3, 4], [1, 3, 4], [1, 2, 4]]);
         assert_eq!((on(0, 5), on(1, 5)), (vec![1, 2, 3, 4], vec![2]));
+    }
+
+    #[test]
+    fn links_grow_with_the_cores_and_serve_every_shard_and_split() {
+        let mut map = ClusterMap::default();
+        let count = |map: &ClusterMap, cores: u32| {
+            (0..cores * cores)
+                .filter(|pair| are_linked(map, (pair / cores, cores), (pair % cores, cores)))
+                .count()
+        };
+        assert_eq!([1, 2, 8, 32].map(|cores| count(&map, cores)), [1, 4, 22, 94]);
+        for (shard, cores, others) in (0..60).flat_map(|shard| [(shard, 4, 6), (shard, 6, 4), (shard, 3, 5)])
+        {
+            assert!(are_linked(&map, (core_of(shard, cores), cores), (core_of(shard, others), others)));
+        }
+        let plan = ShardPlan { split: Some(net::map::Split { at: 1, into: 11 }), ..ShardPlan::default() };
+        map.shards.push(ShardInfo { id: 2, plan, ..ShardInfo::default() });
+        assert_eq!(count(&map, 8), 24);
+        assert!(are_linked(&map, (2, 8), (3, 8)) && are_linked(&map, (3, 8), (2, 8)));
     }
 
     #[test]

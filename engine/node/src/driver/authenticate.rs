@@ -86,6 +86,12 @@ impl Proof {
         }
     }
 
+    /// True if the other end has proved all that nodes prove to each other.
+    pub fn may_be_node(&self, own: &Credentials) -> bool {
+        let node = if let Proof::Certificate(Subject::Node(node)) = self { *node } else { 0 };
+        self.check_node(node, own).is_ok()
+    }
+
     /// Logs a client in. A password takes precedence over the proof.
     pub fn log_in(self, login: Option<Login>, caller: &mut Caller) -> Result<(), ErrorReport> {
         if let Some(Login { user, password }) = login {

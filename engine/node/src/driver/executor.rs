@@ -6,10 +6,10 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use glommio::{Latency, LocalExecutorBuilder, Placement, Shares};
+use glommio::{GlommioError, Latency, LocalExecutorBuilder, Placement, Shares};
 use net::transport::alarms;
 
-use crate::host::IO_MEMORY_BYTES;
+use crate::host::{IO_MEMORY_BYTES, background, pinning};
 
 /// Depth of the submission queue of a core's executor, which has many connects and reads of the log at the
 /// same time.
@@ -25,7 +25,7 @@ where
     W: Future + 'static,
     W::Output: Send + 'static,
 {
-    let builder = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, Placement::Fixed))
+    let builder = LocalExecutorBuilder::new(Placement::Unbound)
         .spin_before_park(spin)
         .ring_depth(RING_DEPTH)
         .preempt_timer(PREEMPT)
@@ -36,7 +36,7 @@ where
             glommio::executor().create_task_queue(Shares::default(), Latency::Matters(PREEMPT), "core");
         glommio::spawn_local_into(work(), queue).expect("the queue exists").await
     };
-    spawn(format!("core-{core}"), builder, work).map(drop)
+    spawn(format!("core-{core}"), cpu, builder, work).map(drop)
 }
 
 /// Waits for `length`, on an executor.
@@ -66,13 +66,15 @@ where
     W: Future + 'static,
     W::Output: Send + 'static,
 {
-    let thread = spawn("ringkv-client".to_owned(), LocalExecutorBuilder::new(Placement::Unbound), work)?;
+    let thread =
+        spawn("ringkv-client".to_owned(), None, LocalExecutorBuilder::new(Placement::Unbound), work)?;
     thread.join().ok().flatten().ok_or_else(|| io::Error::other("the thread has panicked"))
 }
 
 /// Starts an executor on a new thread, and returns once it has started `work`.
 fn spawn<F, W>(
     name: String,
+    cpu: Option<usize>,
     builder: LocalExecutorBuilder,
     work: F,
 ) -> io::Result<JoinHandle<Option<W::Output>>>
@@ -84,10 +86,19 @@ where
     let (progress, reports) = mpsc::channel();
     let thread = thread::Builder::new().name(name).spawn(move || {
         let work = async {
+            if cpu.is_some() {
+                // The runtime's thread for blocking calls has inherited the executor's CPU.
+                glommio::executor().spawn_blocking(|| background::give_way(0)).await;
+            }
             let _ = progress.send(Ok(()));
             work().await
         };
-        let executor = builder.make().map_err(|error| io::Error::other(error.to_string()));
+        // Linux places pages near the CPU that first touches them, so this comes before the executor's buffers.
+        cpu.into_iter().for_each(pinning::pin_thread);
+        let executor = builder.make().map_err(|error| match error {
+            GlommioError::IoError(error) => error,
+            other => io::Error::other(other.to_string()),
+        });
         let result = executor.and_then(|executor| alarms::run(&executor, work));
         result.map_err(|error| progress.send(Err(error))).ok()
     })?;

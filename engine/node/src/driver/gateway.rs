@@ -12,7 +12,7 @@
 //! for one shard reach it in order. There is no further guarantee: a later call may overtake a call
 //! that is forwarded or repeated. To order two calls, wait for the first one.
 
-use std::cell::{Cell, Ref, RefCell};
+use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -115,6 +115,7 @@ pub(super) struct Calls {
     clients: [RefCell<Option<Rc<Dialing>>>; 4],
     sessions: RefCell<Sessions>,
     refusals: call::Refusals,
+    recent_scripts: RefCell<super::script_calls::Recent>,
 }
 
 #[derive(Default)]
@@ -212,6 +213,10 @@ impl Gateway {
     /// Statistics of the storage engines of all cores, by shard.
     pub fn store_stats(&self) -> Ref<'_, BTreeMap<u32, StoreStats>> {
         self.driver.store_stats.borrow()
+    }
+
+    pub(super) fn recent_scripts(&self) -> RefMut<'_, super::script_calls::Recent> {
+        self.driver.calls.recent_scripts.borrow_mut()
     }
 
     /// Returns the state of the node.

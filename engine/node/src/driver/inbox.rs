@@ -4,7 +4,9 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::rc::Rc;
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use crate::core::{Event, Input};
 
@@ -46,6 +48,16 @@ impl Inbox {
     pub fn tick(&self) {
         self.ticked.set(true);
         self.wake();
+    }
+
+    /// Like [`Self::tick`], after a delay.
+    pub fn tick_after(self: &Rc<Self>, delay: Duration) {
+        let inbox = self.clone();
+        glommio::spawn_local(async move {
+            glommio::timer::sleep(delay).await;
+            inbox.tick();
+        })
+        .detach();
     }
 
     /// Returns the next event of this turn.

@@ -6,6 +6,7 @@ use std::io;
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use net::peer::{
@@ -14,6 +15,7 @@ use net::peer::{
 };
 use net::protocol::{
     ClientHello, Encoder, ErrorCode, ErrorReport, PROTOCOL_VERSIONS, Request, decode_client_hello,
+    is_node_hello,
 };
 use net::transport::{Connection, ConnectionConfig, Detached, Handoff, Listener};
 use net::version::Level;
@@ -77,14 +79,18 @@ async fn accept_clients(driver: Rc<Driver>, listener: TcpListener) {
 async fn admit_client(
     driver: Rc<Driver>,
     mut connection: Connection,
-    slot: ConnectionSlot,
+    mut slot: ConnectionSlot,
     any_core: u32,
     is_full: bool,
 ) {
     let mut caller = Caller::new(&driver.clients.guard, "binary", connection.socket().peer_address());
     // A connection beyond the limit is not registered: closing it would free no slot.
     let awaited = (!is_full).then(|| driver.mesh.node.anonymous.enter(&*connection.socket()));
-    let hello = read_client_hello(&driver.config, &mut connection, &mut caller, is_full).await;
+    let has_room = |is_node: bool| {
+        let own = is_node.then(|| driver.mesh.node_slot(driver.map.get().nodes.len())).flatten();
+        own.map(|own| slot = own).is_some() || !is_full
+    };
+    let hello = read_client_hello(&driver.config, &mut connection, &mut caller, has_room).await;
     drop(awaited);
     let core = match hello {
         Ok(Some(hello)) => hello.wants_core.unwrap_or(any_core),
@@ -119,6 +125,7 @@ pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller
 
 async fn accept_peers(driver: Rc<Driver>, pending: Rc<PendingConnections>, listener: TcpListener) {
     let admit = |connection: Connection| {
+        driver.mesh.node.peer_accepts.fetch_add(1, Ordering::Relaxed);
         glommio::spawn_local(admit_peer(driver.clone(), pending.clone(), connection)).detach();
     };
     accept_each(listener, &driver.config, PEER_HELLO_BYTES_MAX, admit).await;
@@ -217,17 +224,19 @@ fn audit_refusal(caller: &Caller, refusal: &ErrorReport) {
 }
 
 /// Reads a client's hello, and logs the client in. Returns `None` if the client gave up, and an error if it must be refused.
+/// `has_room` is told whether the client is another node.
 async fn read_client_hello(
     ours: &Config,
     connection: &mut Connection,
     caller: &mut Caller,
-    full: bool,
+    has_room: impl FnOnce(bool) -> bool,
 ) -> Result<Option<ClientHello>, ErrorReport> {
     let hello = read_hello(connection, &ours.security.credentials).await;
     let Some((frame, proof)) = hello.inspect_err(|refusal| audit_refusal(caller, refusal))? else {
         return Ok(None);
     };
     let cores = ours.cores();
+    let full = !has_room(is_node_hello(&frame) && proof.may_be_node(&ours.security.credentials));
     let refusal = match decode_client_hello(&frame) {
         Err(error) => report(ErrorCode::BadMessage, error.to_string()),
         Ok(hello) if PROTOCOL_VERSIONS.common(hello.versions).is_none() => report(

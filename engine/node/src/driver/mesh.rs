@@ -15,10 +15,11 @@ use net::transport::Handoff;
 
 use super::gateway;
 use super::node_state::NodeState;
-use super::ports::{PortKind, Service};
+use super::ports::{PortKind, Visitor};
 use crate::access::Caller;
 use crate::config::Config;
 use crate::core::{Busy, ConnectionId, CoreStatus, FullStatus, MapNews, Origin, SplitMessage};
+use crate::host::descriptors;
 use crate::host::fatal::{self, Reason};
 use crate::lock;
 use crate::store::StoreStats;
@@ -61,7 +62,7 @@ pub enum MeshMessage {
 pub(crate) enum Message {
     Released(MeshMessage),
     /// Pass a Redis or HTTP connection to the receiver.
-    Frontend(Service, OwnedFd, ConnectionSlot),
+    Frontend(Visitor, ConnectionSlot),
     /// The status of the sender.
     Status(Arc<FullStatus>),
     /// Pass a connection that must be relayed to the receiver.
@@ -128,24 +129,26 @@ pub enum Protocol {
     Http,
 }
 
-/// Number of the node's connections, over all cores: of the binary protocol, of Redis, of HTTP.
-type Counts = [AtomicUsize; 3];
+/// Number of the node's connections, over all cores: of the binary protocol, of Redis, of HTTP, and of other nodes.
+type Counts = [AtomicUsize; 4];
+/// The position of those of other nodes, which are no clients.
+const OF_NODES: usize = 3;
 
 /// One of the node's client connections, on any core.
 pub struct ConnectionSlot {
     counts: Arc<Counts>,
-    /// `None`: a connection beyond the limit, which does not count, and may only send health requests.
-    protocol: Option<Protocol>,
+    /// Its position there. `None`: a connection beyond the limit, which does not count, and may only send health requests.
+    kind: Option<usize>,
 }
 
 impl ConnectionSlot {
     /// True for a connection beyond the limit, which may only send health requests.
     pub fn is_for_probes(&self) -> bool {
-        self.protocol.is_none()
+        self.kind.is_none()
     }
 
     fn count(&self) -> Option<&AtomicUsize> {
-        self.protocol.map(|protocol| &self.counts[protocol as usize])
+        self.kind.map(|kind| &self.counts[kind])
     }
 }
 
@@ -224,23 +227,30 @@ impl Mesh {
     /// Counts one more client connection of the node, until the slot is dropped. Also returns the number of
     /// connections beyond the limit.
     pub fn take_slot(&self, protocol: Protocol, limit: usize) -> (ConnectionSlot, usize) {
-        let slot = ConnectionSlot { counts: self.connections.clone(), protocol: Some(protocol) };
+        let slot = ConnectionSlot { counts: self.connections.clone(), kind: Some(protocol as usize) };
         let own = slot.count().map_or(0, |count| count.fetch_add(1, Ordering::Relaxed) + 1);
         // Connections beyond the limit are open only while they are refused, and take no room from the other
         // protocols.
         let served = |count: &AtomicUsize| count.load(Ordering::Relaxed).min(most_of_one(limit));
-        let all = self.connections.iter().map(served).sum();
+        let all = self.connections[..OF_NODES].iter().map(served).sum();
         (slot, excess(own, all, limit))
+    }
+
+    /// Returns a slot for a connection that another node makes for its clients, unless there are more than `nodes` need.
+    pub(super) fn node_slot(&self, nodes: usize) -> Option<ConnectionSlot> {
+        let slot = ConnectionSlot { counts: self.connections.clone(), kind: Some(OF_NODES) };
+        let limit = descriptors::forwarding_connections(self.cores(), nodes);
+        (self.connections[OF_NODES].fetch_add(1, Ordering::Relaxed) < limit).then_some(slot)
     }
 
     /// Returns a slot for a connection beyond the limit, which may only send health requests.
     pub fn probe_slot(&self) -> ConnectionSlot {
-        ConnectionSlot { counts: self.connections.clone(), protocol: None }
+        ConnectionSlot { counts: self.connections.clone(), kind: None }
     }
 
     /// Returns the current number of the node's client connections.
     pub fn connections(&self) -> usize {
-        self.connections.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+        self.connections[..OF_NODES].iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
     /// Queues a message for a core. It leaves with the next [`Mesh::flush`], or the next [`Mesh::send`] to that core.

@@ -1,7 +1,7 @@
 //! State shared by all threads of a node: whether it is starting, serving or stopping, its connection
 //! limits, and its statistics.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use super::anonymous::Anonymous;
@@ -50,6 +50,11 @@ pub struct NodeState {
     pub(super) snapshot_bytes: AtomicUsize,
     /// The ways to the other nodes.
     pub(super) routes: Arc<Mutex<Routes>>,
+    pub(super) attempts: Arc<super::pending_connections::Attempts>,
+    /// Number of connections that the peer port has accepted.
+    pub(crate) peer_accepts: AtomicU64,
+    /// What each core uses of the budgets of the node.
+    pub(super) uses: PerCore<super::shares::Use>,
     /// This process, and those of the other nodes.
     pub(crate) runs: Arc<Mutex<Runs>>,
     /// The scrub of the files outside of the storage engines.

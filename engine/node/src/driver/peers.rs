@@ -1,5 +1,5 @@
-//! Connections to the cores of the other nodes: one for each pair of cores, used in both directions, and
-//! established by the node with the lower id. Losing a connection loses messages, which Raft repairs.
+//! Connections to the cores of the other nodes: one for each pair of cores that [exchange messages](are_linked), used in both
+//! directions, and established by the node with the lower id. Losing a connection loses messages, which Raft repairs.
 //!
 //! The connections follow the cluster map: the node connects to new nodes, and closes the connections to
 //! removed ones. Attempts to connect alternate between the address in the map and that in the configuration.
@@ -39,8 +39,9 @@ use super::handshake::{Greeted, HandshakeError};
 use super::inbox::Inbox;
 use super::listeners::{refuse, unsupported};
 use super::mesh::Mesh;
-use super::pending_connections::Refusals;
+use super::pending_connections::{Attempts, Refusals};
 use crate::cluster::level::{self, Level};
+use crate::cluster::placement::are_linked;
 use crate::cluster::routes::Routes;
 use crate::config::Config;
 use crate::core::{Event, Input};
@@ -109,6 +110,7 @@ pub(super) struct Peers {
     links: RefCell<HashMap<(u64, u32), Link>>,
     /// The cores to which a task maintains a connection.
     dialled: RefCell<HashSet<(u64, u32)>>,
+    attempts: Arc<Attempts>,
     pub refusals: Refusals,
     /// The routes of the node, and their links as this core has last followed them.
     routes: Arc<Mutex<Routes>>,
@@ -139,6 +141,7 @@ impl Peers {
             encoder: RefCell::new(PeerEncoder::new(FRAME_BYTES_TARGET, connection.frame_bytes_max)),
             links: RefCell::default(),
             dialled: RefCell::default(),
+            attempts: mesh.node.attempts.clone(),
             refusals: Refusals::default(),
             routes: mesh.node.routes.clone(),
             ways: RefCell::default(),
@@ -151,14 +154,14 @@ impl Peers {
     pub fn follow_map(self: Rc<Self>) {
         let map = self.map.get();
         for node in map.nodes.iter().filter(|node| node.id > self.config.node.id) {
-            for core in 0..node.cores {
+            for core in (0..node.cores).filter(|core| self.dials(node.id, *core)) {
                 if self.dialled.borrow_mut().insert((node.id, core)) {
                     glommio::spawn_local(self.clone().dial(node.id, core)).detach();
                 }
             }
         }
         for ((node, core), link) in &*self.links.borrow() {
-            if !self.belongs(*node, *core) {
+            if !self.belongs(*node, *core) || (*node > self.config.node.id && !self.dials(*node, *core)) {
                 // Queued messages are still sent: they may contain the map that informs the node of its
                 // removal.
                 link.sender.close();
@@ -194,6 +197,12 @@ impl Peers {
 
     fn belongs(&self, node: u64, core: u32) -> bool {
         self.map.cores_of(node).is_some_and(|cores| core < cores)
+    }
+
+    /// True if this core keeps a connection to a core of a node with a higher id.
+    fn dials(&self, node: u64, core: u32) -> bool {
+        let is_needed = |cores| are_linked(&self.map.get(), (self.core, self.config.cores()), (core, cores));
+        self.map.cores_of(node).is_some_and(|cores| core < cores && is_needed(cores))
     }
 
     /// Returns the address for this attempt to connect to a node.
@@ -288,13 +297,16 @@ impl Peers {
         }
     }
 
-    /// Maintains a connection to one core of one node as long as that is in the map.
+    /// Maintains a connection to one core of one node as long as the map needs it.
     async fn dial(self: Rc<Self>, node: u64, core: u32) {
         let mut pause = REDIAL_MIN;
         let mut attempt = 0u32;
-        while self.belongs(node, core) {
+        while self.dials(node, core) {
+            let permit = self.attempts.begin(node).await;
             let (address, way) = (self.address_of(node, attempt), self.way_to(node));
-            match self.connect(node, core, &address).await {
+            let connected = self.connect(node, core, &address).await;
+            drop(permit);
+            match connected {
                 Ok(_) if way != self.way_to(node) => {}
                 Ok((reader, sender, (reply, _))) => {
                     pause = REDIAL_MIN;
@@ -320,7 +332,9 @@ impl Peers {
             self.lost(node);
             glommio::timer::sleep(pause).await;
         }
-        tracing::info!(node, core, "a node has left the cluster");
+        if !self.belongs(node, core) {
+            tracing::info!(node, core, "a node has left the cluster");
+        }
         self.dialled.borrow_mut().remove(&(node, core));
     }
 

@@ -6,15 +6,38 @@
 //! however many other connections there are. Refusals are logged at intervals.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use net::protocol::ErrorReport;
+
+use super::executor::within;
+use super::transfers::{Slot, Slots};
+use crate::lock;
 
 /// Time between two log messages about the same refusal.
 const SAME_PAUSE: Duration = Duration::from_secs(60);
 /// Time between two log messages about any refusal: there may be many, each with another text.
 const ANY_PAUSE: Duration = Duration::from_secs(2);
+
+/// Number of attempts to connect to one node that the cores make together, and the longest wait for one of them. A stalled core
+/// must not keep the others from connecting.
+const ATTEMPTS_MAX: u32 = 4;
+const ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// This node's attempts to connect, by the other node. Its first core makes all handshakes. If all cores of a cluster dialled at
+/// once, most attempts would time out there, and begin again.
+#[derive(Default)]
+pub(super) struct Attempts(Mutex<BTreeMap<u64, Slots>>);
+
+impl Attempts {
+    /// Waits until another attempt may begin. Keep the result until its end.
+    pub async fn begin(&self, node: u64) -> Option<Slot> {
+        let slots = lock(&self.0).entry(node).or_insert_with(|| Slots::new(ATTEMPTS_MAX)).clone();
+        within(ATTEMPT_WAIT_MAX, slots.take()).await
+    }
+}
 
 /// The last refusal that was logged, and its time.
 #[derive(Default)]

@@ -38,3 +38,10 @@ impl PortKind {
         }
     }
 }
+
+/// A connection for a front end.
+pub(crate) enum Visitor {
+    New(Service, std::os::fd::OwnedFd),
+    /// The front end of another core has packed it.
+    Moving(Box<dyn std::any::Any + Send>),
+}

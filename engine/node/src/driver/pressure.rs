@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use super::Driver;
+use super::shares::Reading;
 use crate::core::{Cause, Pressure, compaction_pressure};
 use crate::store::RocksShared;
 
@@ -39,7 +40,11 @@ impl Driver {
     /// Tells the transfers whether it is busy.
     pub(super) fn pass_pressure(&self) {
         let (node, mut core) = (&self.mesh.node, self.core.borrow_mut());
-        let of_a_core = |bytes_per_s: u64| Pressure::allowing(bytes_per_s / u64::from(self.mesh.cores()));
+        let mut shares = self.shares.borrow_mut();
+        let (log_busy, is_slow) = core.share_disk(shares.crowd_percent());
+        let (history_bytes, log_bytes) = (core.log().history_bytes(), core.log().end_lsn().0);
+        shares.publish(&node.uses, Reading { at: Instant::now(), history_bytes, log_bytes, log_busy });
+        let of_a_core = |bytes_per_s: u64| Pressure::allowing(shares.bytes_per_s(bytes_per_s));
         let (tables, pending_bytes) =
             node.stores.get().map(RocksShared::compaction_backlog).unwrap_or_default();
         core.set_pressure(
@@ -48,10 +53,11 @@ impl Driver {
         );
         let wanted_bytes = self.transfers.wanted_bytes(Instant::now());
         self.space.set_wanted_bytes(wanted_bytes);
-        core.history_mut().bytes_max = self.space.history_bytes_max(&self.config, wanted_bytes);
+        core.history_mut().bytes_max =
+            shares.history_bytes(self.space.history_bytes_max(&self.config, wanted_bytes));
         core.history_mut().is_room_wanted = wanted_bytes > 0;
         if self.load.borrow_mut().is_busy(self.started.elapsed()) {
-            self.transfers.note_busy(Instant::now());
+            self.transfers.note_busy(Instant::now(), is_slow);
         }
         let slowed = core.take_slowed();
         node.slowed_writes.waited.add(slowed.waited);

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::{Driver, MeshMessage, Message, ServeFrontend, listeners};
+use super::{Driver, MeshMessage, Message, ServeFrontend, Visitor, listeners};
 use crate::core::{Event, Input};
 use crate::host::fatal::{self, Reason};
 
@@ -18,7 +18,7 @@ impl Driver {
         loop {
             match self.mesh.receive_any().await {
                 Message::Released(message) => self.on_message(message, &serve_frontend),
-                Message::Frontend(service, fd, slot) => serve_frontend(service, fd, slot),
+                Message::Frontend(visitor, slot) => serve_frontend(visitor, slot),
                 Message::Status(status) => self.inbox.push(Input::Sibling(status)),
                 Message::FoundEmpty(shard) => self.inbox.push(Input::FoundEmpty(shard)),
                 Message::Relay(handoff, target) => {
@@ -33,7 +33,7 @@ impl Driver {
             MeshMessage::Client(handoff, caller, slot) => {
                 listeners::serve_client(self, handoff, caller, slot)
             }
-            MeshMessage::Frontend(kind, fd, slot) => serve_frontend(kind.service(), fd, slot),
+            MeshMessage::Frontend(kind, fd, slot) => serve_frontend(Visitor::New(kind.service(), fd), slot),
             MeshMessage::Peer(handoff, hello) => listeners::serve_peer(self, handoff, hello),
             MeshMessage::Request(origin, request) => {
                 self.inbox.push_forwarded(Event::Request { origin, request })

@@ -33,7 +33,11 @@ use crate::width::u64_of;
 
 const FUNCTIONS_LEASE: Duration = Duration::from_millis(50);
 /// The wait for the end of all leases is longer by this, because the clocks of nodes run at different rates.
-const LEASE_MARGIN: Duration = Duration::from_millis(2);
+/// It also covers [`RECENT`].
+const LEASE_MARGIN: Duration = Duration::from_millis(3);
+/// Time for which a core repeats its last lookups without the lock of the node, and their number.
+const RECENT: Duration = Duration::from_millis(1);
+const RECENT_MAX: usize = 16;
 const SCRIPTS_LEASE: Duration = Duration::from_secs(1);
 /// Time for which a known script waits for a check. Scripts must run while the library's shard has no leader.
 const CHECK_WAIT_MAX: Duration = Duration::from_millis(100);
@@ -45,6 +49,40 @@ const PROBES: u32 = 10;
 /// The scripts and functions that a node knows.
 #[derive(Default)]
 pub(super) struct Known(Mutex<State>);
+
+/// The lookups that a core has made since some time, within one millisecond of the wall clock. A flush compares that clock with
+/// the time at which a text was sent.
+#[derive(Default)]
+pub(super) struct Recent {
+    since: Option<(Instant, u64)>,
+    /// What a command has named in which way, and what was found.
+    lookups: Vec<(Naming, Bytes, Sha, Bytes)>,
+}
+
+impl Recent {
+    /// Forgets old lookups. Returns the time from which the others are.
+    fn renew(&mut self) -> Instant {
+        let now = (Instant::now(), wall_ms());
+        if self.since.take_if(|(at, ms)| now.0 - *at >= RECENT || *ms != now.1).is_some() {
+            self.lookups.clear();
+        }
+        self.since.get_or_insert(now).0
+    }
+
+    fn find(&self, naming: Naming, name: &[u8]) -> Option<(Sha, Bytes)> {
+        let found = self.lookups.iter().find(|it| it.0 == naming && it.1 == name);
+        found.map(|(.., sha, text)| (*sha, text.clone()))
+    }
+
+    /// Adds a lookup that began when [`Self::renew`] returned `since`.
+    fn add(&mut self, since: Instant, naming: Naming, name: &[u8], (sha, text): &(Sha, Bytes)) {
+        if self.since.is_some_and(|(at, _)| at == since) && self.lookups.len() < RECENT_MAX {
+            // The text gets a count of references for this core alone.
+            let text = Bytes::from_owner(text.clone());
+            self.lookups.push((naming, Bytes::copy_from_slice(name), *sha, text));
+        }
+    }
+}
 
 #[derive(Default)]
 struct State {
@@ -201,22 +239,32 @@ impl Gateway {
     /// Gives a command the form of `scripting::request`, and returns the text of its script.
     async fn resolve(&self, args: &mut [Bytes]) -> Result<Option<(Sha, Bytes)>, GatewayError> {
         let Some((naming, is_read_only)) = request::naming(args) else { return Ok(None) };
+        let since = self.recent_scripts().renew();
+        let recent = self.recent_scripts().find(naming, &args[1]);
+        let is_recent = recent.is_some();
         let found = match naming {
             Naming::Text => {
-                let (sha, text) = (Sha::of(&args[1]), args[1].clone());
+                let (sha, text) = (recent.map_or_else(|| Sha::of(&args[1]), |(sha, _)| sha), args[1].clone());
                 // The leader probably knows what this node has sent before.
-                if self.known().scripts.insert(sha, &text, wall_ms()) {
+                if is_recent || self.known().scripts.insert(sha, &text, wall_ms()) {
+                    if !is_recent {
+                        self.recent_scripts().add(since, naming, &text, &(sha, Bytes::new()));
+                    }
                     args[0] = Bytes::from_static(if is_read_only { b"EVALSHA_RO" } else { b"EVALSHA" });
                     args[1] = sha.to_string().into();
                 }
                 return Ok(Some((sha, text)));
             }
+            _ if is_recent => recent,
             Naming::Hash => match Sha::parse(&args[1]) {
                 Some(sha) => self.find_script(sha).await?.map(|text| (sha, text)),
                 None => None,
             },
             Naming::Function => self.find_function(&args[1].to_ascii_lowercase()).await?,
         };
+        if let Some(found) = found.as_ref().filter(|_| !is_recent) {
+            self.recent_scripts().add(since, naming, &args[1], found);
+        }
         match &found {
             Some((sha, _)) if naming == Naming::Function => args[1] = request::qualified(*sha, &args[1]),
             Some(_) => {}
@@ -364,6 +412,7 @@ impl Gateway {
                 // If this fails, the next check may drop a script that is sent in the same millisecond.
                 let _ = self.read_library([]).await;
                 self.known().scripts.remove_sent_until(u64::MAX);
+                executor::pause(RECENT).await;
             }
             _ => {
                 // The leases from before the last change are over if this node has known of that for long enough.

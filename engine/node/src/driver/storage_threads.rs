@@ -210,9 +210,10 @@ pub(super) fn spawn(
     run: impl FnOnce() + Send + 'static,
 ) -> std::io::Result<()> {
     let body = move || {
-        if let Some(id) = cpu {
+        match cpu {
             // A thread without pinning is slower, but correct.
-            core_affinity::set_for_current(core_affinity::CoreId { id });
+            Some(id) => _ = core_affinity::set_for_current(core_affinity::CoreId { id }),
+            None => crate::host::background::give_way(0),
         }
         run();
     };

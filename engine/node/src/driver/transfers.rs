@@ -1,6 +1,6 @@
 //! Limits on taking, sending and receiving snapshots, for all cores of a node: how many at a time, how many
 //! bytes per second, and how much disk space stays free. Client requests have priority: a rate that the operator
-//! has not chosen holds only while they keep the node busy.
+//! has not chosen holds only while they keep the node busy, and rises while their writes stay fast.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,6 +15,9 @@ use crate::width::{u64_of, usize_of};
 const BURST: Duration = Duration::from_millis(5);
 /// Time for which the node counts as busy after a core has said so. That must exceed the pause between two such reports.
 const BUSY_STAYS: Duration = Duration::from_secs(1);
+/// Such a rate rises by its first value in each of these times, up to this multiple.
+const RISE_TIME: Duration = Duration::from_secs(2);
+const RISE_MAX: u32 = 8;
 /// Time for which disk space is left to a refused snapshot. Its sender tries again at least every minute.
 const WANTED_FOR: Duration = Duration::from_secs(120);
 /// Time between two collections of garbage for such snapshots. Each one reads all keys of the node.
@@ -74,10 +77,11 @@ impl Transfers {
         }
     }
 
-    /// Notes that clients keep a core busy.
-    pub(super) fn note_busy(&self, now: Instant) {
-        for rate in [&self.sent, &self.summed, &self.received] {
-            lock(rate).busy_until = Some(now + BUSY_STAYS);
+    /// Notes that clients keep a core busy, and whether their writes are slow.
+    pub(super) fn note_busy(&self, now: Instant, is_slow: bool) {
+        for mut rate in [&self.sent, &self.summed, &self.received].map(|rate| lock(rate)) {
+            rate.busy_until = Some(now + BUSY_STAYS);
+            rate.rises_since.take_if(|_| is_slow);
         }
     }
 
@@ -151,7 +155,7 @@ fn pause(rate: &Mutex<Rate>, bytes: usize) -> Duration {
 
 /// Permits, as tokens in a channel.
 #[derive(Clone)]
-struct Slots {
+pub(super) struct Slots {
     back: flume::Sender<()>,
     free: flume::Receiver<()>,
 }
@@ -167,7 +171,7 @@ impl Drop for Slot {
 }
 
 impl Slots {
-    fn new(count: u32) -> Slots {
+    pub fn new(count: u32) -> Slots {
         let (back, free) = flume::bounded(usize_of(count));
         for _ in 0..count {
             back.try_send(()).expect("room for every token");
@@ -175,7 +179,7 @@ impl Slots {
         Slots { back, free }
     }
 
-    async fn take(&self) -> Slot {
+    pub async fn take(&self) -> Slot {
         self.free.recv_async().await.expect("the sender lives as long as the receiver");
         Slot(self.back.clone())
     }
@@ -189,13 +193,14 @@ struct Rate {
     /// False if the limit holds only until `busy_until`.
     is_fixed: bool,
     busy_until: Option<Instant>,
+    rises_since: Option<Instant>,
     /// Time at which all granted bytes have used up their share.
     free_at: Option<Instant>,
 }
 
 impl Rate {
     fn fixed(bytes_per_s: u64) -> Rate {
-        Rate { bytes_per_s, is_fixed: true, busy_until: None, free_at: None }
+        Rate { bytes_per_s, is_fixed: true, busy_until: None, rises_since: None, free_at: None }
     }
 
     fn pause(&mut self, bytes: usize, now: Instant) -> Duration {
@@ -203,8 +208,12 @@ impl Rate {
         if self.bytes_per_s == 0 || !holds {
             return Duration::ZERO;
         }
-        let bytes = u64_of(bytes);
-        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_s);
+        // Fast writes prove nothing about a time without transfers.
+        self.rises_since.take_if(|_| self.is_fixed || self.free_at.is_none_or(|at| now > at + RISE_TIME));
+        let rises =
+            now.duration_since(*self.rises_since.get_or_insert(now)).as_millis() / RISE_TIME.as_millis();
+        let bytes_per_s = u128::from(self.bytes_per_s) * (1 + rises).min(RISE_MAX.into());
+        let nanos = u128::from(u64_of(bytes)) * 1_000_000_000 / bytes_per_s;
         let time = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
         // Unused capacity is lost, except for a short burst.
         let earliest = now.checked_sub(BURST).unwrap_or(now);
@@ -241,11 +250,26 @@ mod tests {
         };
         transfers.set_rates(&config);
         assert_eq!(limited(start), [false, true], "the file states one rate");
-        transfers.note_busy(start);
+        transfers.note_busy(start, false);
         assert_eq!([limited(start), limited(start + BUSY_STAYS)], [[true, true], [false, true]]);
         config.snapshot.send_bytes_per_s = 1 << 20;
         transfers.set_rates(&config);
         assert_eq!(limited(start + BUSY_STAYS), [true, true], "a program has set the other");
+    }
+
+    #[test]
+    fn default_rate_rises_until_writes_are_slow() {
+        for (is_fixed, expected) in [(false, [100, 50, 12, 100, 50]), (true, [100; 5])] {
+            let (transfers, start) = (Transfers::new(&Snapshot::default(), 0), Instant::now());
+            *lock(&transfers.sent) = Rate { is_fixed, ..Rate::fixed(1_000_000) };
+            let pause_ms = |second: u64| {
+                let now = start + Duration::from_secs(second);
+                transfers.note_busy(now, second == 20);
+                (lock(&transfers.sent).pause(100_000, now) + BURST).as_millis()
+            };
+            let pauses = Vec::from_iter((0..=22).map(pause_ms));
+            assert_eq!([0, 2, 19, 20, 22].map(|second| pauses[second]), expected);
+        }
     }
 
     #[test]

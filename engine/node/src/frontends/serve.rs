@@ -15,7 +15,7 @@ use super::http::socket as http_socket;
 use super::redis::{Registry, socket as redis_socket};
 use crate::driver::gateway::Gateway;
 use crate::driver::listeners::accept_sockets;
-use crate::driver::{ConnectionSlot, Message, Port, PortKind, Protocol, ServeFrontend, Service};
+use crate::driver::{ConnectionSlot, Message, Port, PortKind, Protocol, ServeFrontend, Service, Visitor};
 
 /// The front ends of one core, before their start.
 pub struct Frontends {
@@ -81,20 +81,24 @@ impl Frontends {
             }
             glommio::spawn_local(accept(serving.clone(), service, listener)).detach();
         }
-        Box::new(move |service, fd, slot| serving.serve(service, fd, slot))
+        Box::new(move |visitor, slot| serving.serve(visitor, slot))
     }
 }
 
 impl Serving {
     /// Serves a connection that this or another core has accepted.
-    fn serve(&self, service: Service, fd: OwnedFd, slot: ConnectionSlot) {
+    fn serve(&self, visitor: Visitor, slot: ConnectionSlot) {
         let gateway = || self.gateway.clone();
-        match service {
-            Service::Http => glommio::spawn_local(http_socket::serve(gateway(), self.http.clone(), fd, slot)),
-            Service::Redis(port) => {
-                let new = || Rc::new(redis_socket::RedisServer::new(gateway(), self.registry.clone()));
-                glommio::spawn_local(self.redis.get_or_init(new).clone().serve(port, fd, slot))
+        let new = || Rc::new(redis_socket::RedisServer::new(gateway(), self.registry.clone()));
+        let redis = || self.redis.get_or_init(new).clone();
+        match visitor {
+            Visitor::New(Service::Http, fd) => {
+                glommio::spawn_local(http_socket::serve(gateway(), self.http.clone(), fd, slot))
             }
+            Visitor::New(Service::Redis(port), fd) => {
+                glommio::spawn_local(redis_socket::serve(redis(), port, fd, slot))
+            }
+            Visitor::Moving(packed) => glommio::spawn_local(redis_socket::resume(redis(), packed, slot)),
         }
         .detach();
     }
@@ -112,8 +116,8 @@ async fn accept(serving: Rc<Serving>, service: Service, listener: TcpListener) {
         let core = next_core;
         next_core = (next_core + 1) % mesh.cores();
         match core {
-            core if core == mesh.core => serving.serve(service, fd, slot),
-            core => mesh.send_any(core, Message::Frontend(service, fd, slot)),
+            core if core == mesh.core => serving.serve(Visitor::New(service, fd), slot),
+            core => mesh.send_any(core, Message::Frontend(Visitor::New(service, fd), slot)),
         }
     };
     accept_sockets(listener, admit).await;

@@ -16,10 +16,12 @@ pub enum Feature {
     Watchers,
     /// The compactions of some nodes fall behind for some seconds.
     Compactions,
+    /// The logs pause as if eight cores shared each disk.
+    Crowd,
 }
 
 /// The name of each feature, and its share of the seeds in parts per million.
-const ALL: [(Feature, &str, u64); 7] = [
+const ALL: [(Feature, &str, u64); 8] = [
     (Feature::Overload, "overload", 80_000),
     (Feature::Surge, "surge", 80_000),
     (Feature::Growth, "growth", 80_000),
@@ -27,6 +29,7 @@ const ALL: [(Feature, &str, u64); 7] = [
     (Feature::Backup, "backup", 120_000),
     (Feature::Watchers, "watchers", 120_000),
     (Feature::Compactions, "compactions", 80_000),
+    (Feature::Crowd, "crowd", 150_000),
 ];
 
 impl Feature {
@@ -42,6 +45,13 @@ impl Feature {
         let drawn = ALL.map(|(feature, _, share)| rng.chance(share).then_some(feature));
         drawn.contains(&Some(self))
             && (self == Feature::Overload || !drawn.contains(&Some(Feature::Overload)))
+    }
+
+    /// Returns a seed without any feature.
+    pub(super) fn plain_seed() -> u64 {
+        (1..)
+            .find(|seed| ALL.iter().all(|(feature, ..)| !feature.is_in(*seed)))
+            .expect("most seeds lack each")
     }
 
     /// Returns the seeds that have the feature, from this one on.

@@ -88,6 +88,8 @@ pub struct CoreSlot {
     pub applied_for: u64,
     /// Scheduled time of the next check of the disk.
     pub disk_due: Option<u64>,
+    /// The time for which the log had been busy at the last look, and the percentage of the period before it.
+    pub log_busy: (Nanos, u64),
 }
 
 /// Identity of a data directory.
@@ -164,6 +166,10 @@ pub struct Setup {
     pub has_stalls: bool,
     /// The seed that says when compactions are behind, if they ever are.
     pub compactions: Option<u64>,
+    /// True if the logs always pause as on a node with many busy cores.
+    pub has_crowded_disks: bool,
+    /// Set in a run whose work takes measured times.
+    pub(super) scale: Option<super::scale::Scale>,
     pub losses: Losses,
     /// True if cores have little memory, which also limits the changes that they keep for watchers.
     pub has_small_buffers: bool,
@@ -190,10 +196,10 @@ impl Setup {
     pub fn core_config(&self, node: u64, core: u32, level: Level) -> CoreConfig {
         let plan = &self.plan;
         // Overload must meet the default limits. Low ones would bound the backlog by themselves.
-        let (inflight_bytes_max, timeout_ms) = match self.overload {
-            Some(_) => (64 << 20, 5_000),
-            None if self.has_small_buffers => (24 << 10, 2_000),
-            None => (256 << 10, 2_000),
+        let (inflight_bytes_max, timeout_ms) = match () {
+            () if self.overload.is_some() || self.scale.is_some() => (64 << 20, 5_000),
+            () if self.has_small_buffers => (24 << 10, 2_000),
+            () => (256 << 10, 2_000),
         };
         CoreConfig {
             node,
@@ -266,6 +272,7 @@ impl CoreSlot {
             cost: 1,
             applied_for: 0,
             disk_due: None,
+            log_busy: (Nanos::ZERO, 0),
         }
     }
 

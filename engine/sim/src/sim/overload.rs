@@ -103,7 +103,7 @@ impl Overload {
 }
 
 /// Removes the faults that a repair does not end, and the tiny limits that would stop a load before admission control does.
-fn remove_faults(plan: &mut Plan) {
+pub(super) fn remove_faults(plan: &mut Plan) {
     (plan.length, plan.replicas, plan.upgrades, plan.impatience) = (plan.length.max(LENGTH_MIN), 0, false, 0);
     (plan.network.loss, plan.network.duplicate, plan.network.late, plan.network.confused) = (0, 0, 0, 0);
     (plan.time.skew_ms, plan.members.joiners, plan.members.replace_after) = (0, 0, 0);

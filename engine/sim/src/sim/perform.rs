@@ -90,7 +90,12 @@ impl World {
             }
             Effect::Send { node, core, messages } => self.send(place, node, core, Frame::Messages(messages)),
             Effect::WriteWal(batch) => {
-                self.nodes[place.node].cores[place.core].disk.write(batch, self.now);
+                let shared = self
+                    .setup
+                    .scale
+                    .as_mut()
+                    .map(|it| it.devices[place.node].write(batch.len_bytes, self.now));
+                self.nodes[place.node].cores[place.core].disk.write(batch, shared.unwrap_or(self.now));
                 self.watch_disk(place);
             }
             Effect::Segment(task) => {
@@ -147,6 +152,8 @@ impl World {
             AddedEffect::SendPaces { node, core, paces } => self.send(place, node, core, Frame::Paces(paces)),
             AddedEffect::FoundEmpty { core, shard } => self.mesh(place, core, Input::FoundEmpty(shard)),
             AddedEffect::DiscardData { replica, .. } => self.lane(place, Job::Discard(replica)),
+            // A node's clock may be slow.
+            AddedEffect::Alarm(delay) => self.after(delay.0 + delay.0 / 16, Happening::Alarm(place)),
             AddedEffect::SendRepair { node, core, repair } => {
                 self.send(place, node, core, Frame::Repair(repair))
             }
@@ -196,6 +203,9 @@ impl World {
 
     fn reply(&mut self, place: Place, origin: Origin, reply: Reply) -> Verdict {
         let own = u32::try_from(place.core).expect("few cores");
+        if origin.connection == super::scale::CONNECTION {
+            return self.on_scale_reply(&reply);
+        }
         if origin.connection == super::users::CONNECTION {
             self.on_users_reply(&reply);
             return Ok(());
@@ -234,11 +244,14 @@ impl World {
     fn send(&mut self, place: Place, node: u64, core: u32, frame: Frame) {
         let to = (usize::try_from(node - 1).expect("few nodes"), usize::try_from(core).expect("few cores"));
         let from = (place.node, place.core);
+        let mut sent_at = self.now;
         if let Frame::Messages(messages) = &frame {
             self.confuse(from, to, messages);
+            sent_at =
+                self.setup.scale.as_mut().map_or(sent_at, |it| it.devices[from.0].send(messages, sent_at));
         }
         let wall_ms = self.nodes[place.node].clock.wall_ms(self.now);
-        match self.network.fate(from, to, self.now) {
+        match self.network.fate(from, to, sent_at) {
             Fate::Lost { reported } => {
                 if reported {
                     self.after(MS, Happening::Disconnect(place, to.0));

@@ -389,13 +389,13 @@ impl Plan {
         let nodes: String = (1..=self.nodes)
             .map(|id| {
                 format!(
-                    "[[cluster.nodes]]\nid = {id}\nbinary = \"127.0.0.1:{id}\"\npeer = \"127.0.0.1:1{id}\"\ncores = {}\n",
+                    "[[cluster.nodes]]\nid = {id}\nbinary = \"127.0.0.1:{id}\"\npeer = \"127.0.0.2:1{id}\"\ncores = {}\n",
                     self.cores
                 )
             })
             .collect();
         let text = format!(
-            "[node]\nid = 1\ndata_dir = \"d\"\ncores = {}\n[listen]\nbinary = \"127.0.0.1:1\"\npeer = \"127.0.0.1:11\"\n\
+            "[node]\nid = 1\ndata_dir = \"d\"\ncores = {}\n[listen]\nbinary = \"127.0.0.1:1\"\npeer = \"127.0.0.2:11\"\n\
              [cluster]\nid = \"sim\"\nshards = {}\nreplicas = {}\n{nodes}",
             self.cores, self.shards, self.replicas
         );

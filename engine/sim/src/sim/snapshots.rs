@@ -138,9 +138,8 @@ impl World {
         }
         match image {
             Some(image) => {
-                let (fastest, slowest) = self.setup.plan.store.transfer;
                 self.tell_receiver(offer, &image, Input::SnapshotOffered);
-                self.task(place, fastest, slowest, Task::Arrive { replica, offer, image });
+                self.transfer(place, receiver.node, Task::Arrive { replica, offer, image });
             }
             None => {
                 self.push(place, Event::SnapshotSent { replica, to: offer.to, outcome: Transfer::Refused })

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use net::map::ClusterMap;
 use net::protocol::{Reply, Request};
 
 use super::backup::{self, Backup};
@@ -20,6 +21,7 @@ use super::plan::{MS, Plan, SECOND};
 use super::queues::Queues;
 use super::rng::{Rng, mix};
 use super::rot::LateAnswer;
+use super::scale::hardware;
 use super::streams::Streams;
 use super::trace::note;
 use super::users::Users;
@@ -28,16 +30,20 @@ use super::workload::Workload;
 use super::{AddedCounts, Counts};
 use crate::cluster::{placement, replica_id};
 use crate::core::replica::Replica;
-use crate::core::{ConnectionId, Effect, Event, Input, Origin, Pressure, ReadStart, compaction_pressure};
+use crate::core::{
+    AddedEffect, ConnectionId, Effect, Event, Input, Origin, Pressure, ReadStart, compaction_pressure,
+};
 use crate::data_dir::founding::{self, Decision};
 use crate::data_dir::identity::Stage;
-use crate::scripting::Runner;
+use crate::scripting::{self, Runner};
 use crate::width::{u64_of, usize_of};
 
 /// A scheduled event.
 pub enum Happening {
     /// The executor wakes up, twice per Raft tick.
     Clock(Place),
+    /// The executor wakes up at the end of a pause of its log.
+    Alarm(Place),
     /// A core runs a turn.
     Turn(Place),
     /// An event arrives at a core from its own node.
@@ -137,13 +143,18 @@ const EVENTS_PER_SECOND_MAX: u64 = 400_000;
 
 impl World {
     /// Creates the cluster of a seed.
-    pub fn new(seed: u64, mut plan: Plan) -> World {
+    pub fn new(seed: u64, plan: Plan) -> World {
+        World::with_map(seed, plan, |map| map)
+    }
+
+    /// Like [`Self::new`], with what `change` makes of the first cluster map.
+    pub fn with_map(seed: u64, mut plan: Plan, change: fn(ClusterMap) -> ClusterMap) -> World {
         let overload = Overload::draw(seed, &mut plan);
         let growth = Growth::draw(seed, &mut plan);
         let has_stalls = super::stalls::draw(seed, &mut plan);
         let backup = Backup::draw(seed, &mut plan);
         let watchers = Watchers::draw(seed, &mut plan);
-        let map = placement::cluster_map(&plan.configuration());
+        let map = change(placement::cluster_map(&plan.configuration()));
         let founders: Vec<_> = map.shards.iter().map(|info| placement::founders(&map, info.id)).collect();
         let stream = |name| Rng::new(seed, name);
         let mut streams = Streams::new(seed);
@@ -186,6 +197,8 @@ impl World {
                 overload,
                 has_stalls,
                 compactions: super::Feature::Compactions.is_in(seed).then_some(seed),
+                has_crowded_disks: super::Feature::Crowd.is_in(seed),
+                scale: None,
                 losses: super::harm::Losses::draw(seed),
                 has_small_buffers: watchers.has_small_buffers,
                 map,
@@ -286,7 +299,9 @@ impl World {
             Happening::Task(place, task) => return self.on_task(place, *task),
             Happening::Store(place) if self.is_current(place) => self.on_store(place),
             Happening::Collect(place) if self.is_current(place) => self.on_collect(place),
+            Happening::Alarm(place) if self.is_current(place) => self.wake(place),
             Happening::Turn(_)
+            | Happening::Alarm(_)
             | Happening::Local(..)
             | Happening::Disconnect(..)
             | Happening::Disk(_)
@@ -416,6 +431,10 @@ impl World {
         if self.is_current(place) {
             self.wake(place);
             self.after(CLOCK, Happening::Clock(place));
+            self.share_disk(place, CLOCK);
+            if self.setup.scale.is_some() {
+                return Ok(());
+            }
             self.check_waits(place)?;
             self.check_deposed(place)?;
             self.watch_users(place)?;
@@ -435,8 +454,11 @@ impl World {
 
     /// Schedules a turn of a core soon.
     pub fn wake(&mut self, place: Place) {
-        let delay = self.streams.executor.between(500, 20_000);
         let slot = &mut self.nodes[place.node].cores[place.core];
+        let delay = match self.setup.scale {
+            Some(_) => u64::from(slot.paused_until < self.now) * hardware::WAKE,
+            None => self.streams.executor.between(500, 20_000),
+        };
         if slot.turn_at.is_none() && slot.running.is_some() {
             let at = (self.now + delay).max(slot.paused_until);
             slot.turn_at = Some(at);
@@ -447,7 +469,8 @@ impl World {
     /// Runs one turn, in the same way as the driver: advance the time, handle the inbox, perform the effects.
     fn turn(&mut self, place: Place) -> Verdict {
         let now = self.now;
-        let handled_max = self.streams.executor.between(8, 256);
+        let is_timed = self.setup.scale.is_some();
+        let handled_max = if is_timed { 1 << 20 } else { self.streams.executor.between(8, 256) };
         let node = &mut self.nodes[place.node];
         let slot = &mut node.cores[place.core];
         slot.turn_at = None;
@@ -483,10 +506,11 @@ impl World {
             false
         });
         core.handle(Event::Tick { now: time.0, wall_ms: time.1 });
-        let mut handled = 0;
+        let (mut handled, mut took) = (0, 0);
         while handled < handled_max
             && let Some(event) = slot.inbox.pop_front()
         {
+            took += hardware::time_of_input(&event);
             core.handle_input(event);
             handled += 1;
         }
@@ -498,16 +522,33 @@ impl World {
         self.added_counts.writes_waited += slowed.waited.iter().sum::<u64>();
         self.added_counts.writes_refused += slowed.refused.iter().sum::<u64>();
         let again = core.wants_turn() || !slot.inbox.is_empty();
+        if is_timed {
+            // The effects begin at the end of the turn.
+            self.now += took + effects.iter().map(hardware::time_of_effect).sum::<u64>();
+            slot.paused_until = self.now;
+        }
         self.look(place)?;
+        self.end_turn(place, effects, added, scripts)?;
+        if again {
+            self.wake(place);
+        }
+        self.now = now;
+        Ok(())
+    }
+
+    fn end_turn(
+        &mut self,
+        place: Place,
+        effects: Vec<Effect>,
+        added: Vec<AddedEffect>,
+        scripts: Vec<scripting::Task>,
+    ) -> Verdict {
         self.wait_for_split(place);
         for effect in effects {
             self.perform(place, effect)?;
         }
         added.into_iter().for_each(|effect| self.perform_added(place, effect));
         scripts.into_iter().for_each(|task| self.begin_scripts(place, task));
-        if again {
-            self.wake(place);
-        }
         Ok(())
     }
 

@@ -38,7 +38,7 @@ struct Arguments {
     /// The first seed of several.
     #[arg(long, default_value_t = 1)]
     seed_from: u64,
-    /// Leave out the seeds without this feature: overload, surge, growth, stalls, backup or watchers.
+    /// Leave out the seeds without this feature: overload, surge, growth, stalls, backup, watchers, compactions or crowd.
     #[arg(long, value_parser = Feature::named)]
     with: Option<Feature>,
     /// Worlds at a time; all CPUs if not given.
@@ -54,6 +54,9 @@ struct Arguments {
     /// (needs the feature `mutations`).
     #[arg(long)]
     mutations: bool,
+    /// Print the rates and the repair times of large clusters; or only the rate for NODES,CORES, or the repair for NODES.
+    #[arg(long, num_args = 0..=2, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=32))]
+    scale: Option<Vec<u32>>,
     /// Seeds after which a bug that was not found has survived.
     #[arg(long, default_value_t = 1000)]
     seeds_max: u64,
@@ -67,6 +70,9 @@ fn main() -> ExitCode {
         eprintln!("{}", trace::report(&what).unwrap_or(what));
         std::process::exit(1);
     }));
+    if let Some(only) = &arguments.scale {
+        return print_scale(only).map_or_else(|violation| fail(&violation), |()| ExitCode::SUCCESS);
+    }
     if arguments.mutations {
         return prove_mutations(&arguments);
     }
@@ -91,6 +97,30 @@ fn build_in(name: Option<&str>) {
         eprintln!("this build has no mutations; build it with --features mutations");
         std::process::exit(2);
     }
+}
+
+fn fail(why: &dyn std::fmt::Display) -> ExitCode {
+    eprintln!("FAILED: {why}");
+    ExitCode::FAILURE
+}
+
+fn print_scale(only: &[u32]) -> Result<(), Box<dyn std::error::Error>> {
+    let (shapes, repairs) = match *only {
+        [] => (vec![(3, 1), (3, 4), (3, 12), (3, 32), (30, 32)], vec![6, 12, 24]),
+        [nodes] if nodes > 3 => (vec![], vec![nodes]),
+        [nodes, cores] if nodes >= 3 => (vec![(nodes, cores)], vec![]),
+        _ => return Err("three replicas need three nodes, and their repair four".into()),
+    };
+    for (nodes, cores) in shapes {
+        let rate = sim::scale::small_writes(nodes.into(), cores).map_err(|it| it.to_string())?;
+        let (writes, log_writes) = (rate.writes_per_s, rate.log_writes_per_thousand);
+        println!("{nodes} nodes of {cores} cores: {writes} writes/s, {log_writes} log writes per 1,000");
+    }
+    for nodes in repairs {
+        let time = sim::scale::repair(nodes.into()).map_err(|it| it.to_string())?;
+        println!("{nodes} nodes: a lost one is replaced in {} s", time.as_secs());
+    }
+    Ok(())
 }
 
 fn jobs(arguments: &Arguments) -> usize {

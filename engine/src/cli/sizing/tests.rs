@@ -9,6 +9,7 @@ const GIB: u64 = 1024 * MIB;
 
 fn machine(cpus: u32, memory_bytes: u64) -> Option<Machine> {
     Some(Machine {
+        physical_cores: cpus,
         is_container: false,
         cpus,
         memory_bytes: Some(memory_bytes),
@@ -157,6 +158,7 @@ fn the_scarcest_resource_limits_the_cores() {
     let large = machine(64, 512 * GIB).unwrap();
     for (machine, why) in [
         (Machine { memory_bytes: Some(4 * GIB), ..large }, "memory for no more"),
+        (Machine { physical_cores: 4, ..large }, "each physical core"),
         (Machine { lockable_cores: 16, ..large }, "locked memory"),
         (Machine { open_files: 4096, ..large }, "open files"),
     ] {
@@ -166,7 +168,7 @@ fn the_scarcest_resource_limits_the_cores() {
         assert!(!share.is_short && share.connections >= 512, "{share}");
         assert_eq!(
             report.contains("give --cores 32"),
-            machine.memory_bytes == large.memory_bytes,
+            ["locked memory", "open files"].contains(&why),
             "{report}"
         );
     }

@@ -44,6 +44,8 @@ pub(super) struct Connection {
 pub(super) struct Connections {
     live: BTreeMap<ConnectionId, Connection>,
     by_core: BTreeMap<(u64, u32), ConnectionId>,
+    /// See [`ClientCore::use_core`].
+    only_core: Option<u32>,
     opened: u64,
 }
 
@@ -61,7 +63,11 @@ impl Connections {
     }
 
     pub(super) fn to_core(&self, replica: ReplicaInfo) -> Option<ConnectionId> {
-        self.by_core.get(&(replica.node, replica.core)).copied()
+        self.by_core.get(&self.key(replica.node, replica.core)).copied()
+    }
+
+    fn key(&self, node: u64, core: u32) -> (u64, u32) {
+        (node, self.only_core.unwrap_or(core))
     }
 
     pub(super) fn to_address(&self, address: &str) -> Option<ConnectionId> {
@@ -75,7 +81,7 @@ impl Connections {
     /// Notes the node and core at the other end of a connection, unless another connection is known to lead
     /// there.
     pub(super) fn identify(&mut self, id: ConnectionId, node: u64, core: u32) {
-        self.by_core.entry((node, core)).or_insert(id);
+        self.by_core.entry(self.key(node, core)).or_insert(id);
         if let Some(connection) = self.live.get_mut(&id) {
             connection.node = Some(node);
         }
@@ -191,6 +197,13 @@ impl ClientCore {
 }
 
 impl ClientCore {
+    /// With `Some`, the client connects only to this core of each node, which passes requests on to the others. Each core of a
+    /// node has clients, so their connections would otherwise grow with the square of the cores.
+    #[cfg(feature = "glommio")]
+    pub(crate) fn use_core(&mut self, core: Option<u32>) {
+        self.connections.only_core = core;
+    }
+
     /// Opens a connection. `replica` is the core that it is meant for.
     pub(super) fn open(
         &mut self,
@@ -216,9 +229,11 @@ impl ClientCore {
         };
         self.connections.live.insert(id, connection);
         if let Some(replica) = replica {
-            self.connections.by_core.insert((replica.node, replica.core), id);
+            self.connections.by_core.insert(self.connections.key(replica.node, replica.core), id);
         }
-        let wants_core = replica.map(|replica| replica.core);
+        let cores_of = |node| Some(self.cluster_map()?.node(node)?.cores.max(1));
+        let only = |node| Some(self.connections.only_core? % cores_of(node)?);
+        let wants_core = replica.map(|replica| only(replica.node).unwrap_or(replica.core));
         self.effects.push_back(Effect::Connect { connection: id, address, wants_core });
         id
     }

@@ -86,6 +86,7 @@ impl Driver {
         detours: Option<Rc<dyn Detours>>,
     ) -> Result<Rc<Driver>, ConnectError> {
         let state = RefCell::new(State::new(&config)?);
+        state.borrow_mut().core.use_core(detours.as_ref().map(|node| node.core()));
         let ClientConfig { credentials, connect_timeout, frame_bytes_max, .. } = config;
         let driver = Rc::new(Driver {
             state,
@@ -137,8 +138,15 @@ impl Driver {
         let connection = self.connect(id, address).await?;
         let connection = connection.authenticate(&self.credentials, address, self.connect_timeout).await?;
         let (mut reader, sender) = connection.split();
-        let written =
-            sender.append(|out| link::write_hello(wants_core, &self.credentials, self.frame_bytes_max, out));
+        let written = sender.append(|out| {
+            link::write_hello(
+                wants_core,
+                self.detours.is_some(),
+                &self.credentials,
+                self.frame_bytes_max,
+                out,
+            )
+        });
         written.map_err(|_| LinkError::Closed)??;
         self.state.borrow_mut().links.get_mut(&id).ok_or(LinkError::Closed)?.queue = Some(sender);
         let hello = reader.read_frame().await?.ok_or(LinkError::Closed)?;

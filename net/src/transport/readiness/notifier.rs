@@ -22,7 +22,7 @@ impl Notifier {
     /// # Errors
     /// Those of epoll_create(2) and epoll_ctl(2).
     pub fn watch(eventfd: OwnedFd) -> io::Result<Notifier> {
-        Watched::new(Arc::new(eventfd), libc::EPOLLIN).map(Notifier)
+        Watched::new(Arc::new(eventfd), libc::EPOLLIN).map(Notifier).map_err(|(error, _)| error)
     }
 
     /// Waits until the eventfd has been written to since the last wait.

@@ -155,7 +155,7 @@ impl Driver {
         }
         let (reader, mut writer) = ::tokio::io::split(stream);
         let mut hello = BytesMut::new();
-        link::write_hello(dial.wants_core, &self.credentials, self.frame_bytes_max, &mut hello)?;
+        link::write_hello(dial.wants_core, false, &self.credentials, self.frame_bytes_max, &mut hello)?;
         send(&mut writer, &hello).await?;
         or(self.receive(dial.id, reader), self.write(dial.id, writer, work)).await
     }

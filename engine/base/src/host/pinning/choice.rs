@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::fmt;
 
+use crate::width::u64_of;
+
 /// A CPU, and its place in the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cpu {
@@ -11,6 +13,8 @@ pub(super) struct Cpu {
     pub physical: usize,
     /// Its NUMA node.
     pub numa: usize,
+    /// True if the scheduler moves no thread to it or away from it (`isolcpus`).
+    pub is_isolated: bool,
 }
 
 /// The inputs of [`choose`].
@@ -18,8 +22,8 @@ pub(super) struct Cpu {
 pub(super) struct Host {
     /// The affinity mask of the process.
     pub allowed: Vec<Cpu>,
-    /// True if a control group limits the CPU time.
-    pub has_quota: bool,
+    /// The limit of a control group on the CPU time, in thousandths of a CPU.
+    pub quota_millis: Option<u64>,
     /// The CPUs to which other nodes are pinned.
     pub claimed: Vec<usize>,
 }
@@ -51,7 +55,8 @@ impl Unpinned {
 /// Chooses a CPU for each of `cores` executors.
 pub(super) fn choose(host: &Host, cores: usize) -> Choice {
     let reasons = [
-        (host.has_quota, Unpinned::Quota),
+        // Kubernetes gives a pod CPUs of its own only together with a quota for all of them.
+        (host.quota_millis.is_some_and(|millis| millis < 1000 * u64_of(host.allowed.len())), Unpinned::Quota),
         (host.allowed.len() < cores, Unpinned::FewCpus),
         (host.allowed.iter().any(|cpu| host.claimed.contains(&cpu.id)), Unpinned::Claimed),
     ];
@@ -61,8 +66,8 @@ pub(super) fn choose(host: &Host, cores: usize) -> Choice {
     }
 }
 
-/// Returns `count` CPUs in ascending order. CPU 0 handles most interrupts, so it is left out if there is room. Then distinct
-/// physical cores count most, and then a single NUMA node.
+/// Returns `count` CPUs in ascending order. CPU 0 handles most interrupts, so it is left out if there is room. Then isolated
+/// CPUs count most, then distinct physical cores, and then a single NUMA node.
 fn best(allowed: &[Cpu], count: usize) -> Vec<usize> {
     let mut cpus: Vec<Cpu> = allowed.to_vec();
     cpus.retain(|cpu| cpu.id != 0 || allowed.len() == count);
@@ -71,7 +76,7 @@ fn best(allowed: &[Cpu], count: usize) -> Vec<usize> {
     };
     let numa_size = |cpu: &Cpu| allowed.iter().filter(|it| it.numa == cpu.numa && it.physical != 0).count();
     cpus.sort_by_cached_key(|cpu| {
-        (siblings_before(cpu), Reverse(numa_size(cpu)), cpu.numa, cpu.physical == 0, cpu.id)
+        (!cpu.is_isolated, siblings_before(cpu), Reverse(numa_size(cpu)), cpu.numa, cpu.physical == 0, cpu.id)
     });
     let mut ids: Vec<usize> = cpus.iter().take(count).map(|cpu| cpu.id).collect();
     ids.sort_unstable();
@@ -84,7 +89,9 @@ impl fmt::Display for Choice {
             Choice::Listed(cpus) => return write!(f, "pinned to the CPUs {cpus:?} of node.cpus"),
             Choice::Chosen(cpus) => return write!(f, "pinned to the CPUs {cpus:?}"),
             Choice::Unpinned(Unpinned::NotAsked) => "node.pin is false",
-            Choice::Unpinned(Unpinned::Quota) => "the container or service has a CPU limit",
+            Choice::Unpinned(Unpinned::Quota) => {
+                "the container or service has a CPU limit below the number of its CPUs"
+            }
             Choice::Unpinned(Unpinned::FewCpus) => "the node has more cores than CPUs",
             Choice::Unpinned(Unpinned::Claimed) => {
                 "another node on this machine is pinned to some of its CPUs"

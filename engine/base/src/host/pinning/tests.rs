@@ -3,7 +3,7 @@ use super::*;
 /// Returns a whole machine, numbered as Linux does on x86: first one CPU of each physical core.
 fn machine(numa_nodes: usize, cores_each: usize, threads: usize) -> Host {
     let cores = numa_nodes * cores_each;
-    let cpu = |id| Cpu { id, physical: id % cores, numa: id % cores / cores_each };
+    let cpu = |id| Cpu { id, physical: id % cores, numa: id % cores / cores_each, is_isolated: false };
     Host { allowed: (0..cores * threads).map(cpu).collect(), ..Host::default() }
 }
 
@@ -45,7 +45,8 @@ fn one_numa_node_is_filled_first() {
 #[test]
 fn limited_or_claimed_cpus_are_not_pinned() {
     let host = || within(0..4, machine(1, 8, 1));
-    assert_eq!(choose(&Host { has_quota: true, ..host() }, 3), Choice::Unpinned(Unpinned::Quota));
+    assert_eq!(choose(&Host { quota_millis: Some(3999), ..host() }, 3), Choice::Unpinned(Unpinned::Quota));
+    assert_eq!(choose(&Host { quota_millis: Some(4000), ..host() }, 3), chosen(&[1, 2, 3]));
     assert_eq!(choose(&host(), 5), Choice::Unpinned(Unpinned::FewCpus));
     assert_eq!(choose(&Host::default(), 1), Choice::Unpinned(Unpinned::FewCpus), "an unreadable mask");
     assert_eq!(choose(&Host { claimed: vec![3], ..host() }, 1), Choice::Unpinned(Unpinned::Claimed));
@@ -66,10 +67,33 @@ fn topology_is_read_or_assumed() {
 }
 
 #[test]
+fn executors_get_the_isolated_cpus_of_two_sockets() {
+    let root = tempfile::tempdir().unwrap();
+    for Cpu { id, physical, numa, .. } in machine(2, 4, 2).allowed {
+        let dir = root.path().join(format!("cpu{id}"));
+        fs::create_dir_all(dir.join("topology")).unwrap();
+        fs::create_dir(dir.join(format!("node{numa}"))).unwrap();
+        fs::write(dir.join("topology/thread_siblings_list"), format!("{physical},{}\n", physical + 8))
+            .unwrap();
+    }
+    let choice = |isolated: &str, cores| {
+        fs::write(root.path().join("isolated"), isolated).unwrap();
+        choose(
+            &Host { allowed: (0..16).map(|id| read_cpu(root.path(), id)).collect(), ..Host::default() },
+            cores,
+        )
+    };
+    assert_eq!(choice("\n", 3), chosen(&[4, 5, 6]));
+    assert_eq!(choice("2-3,7,10-11\n", 3), chosen(&[2, 3, 7]));
+    assert_eq!(choice("2\n", 3), chosen(&[2, 4, 5]));
+}
+
+#[test]
 fn claims_keep_a_second_node_unpinned_until_the_first_ends() {
     // No machine has this CPU, so the test meets neither real nodes nor another run of itself.
     let id = 1_000_000 + usize_of(std::process::id());
-    let host = Host { allowed: vec![Cpu { id, physical: id, numa: 0 }], ..Host::default() };
+    let host =
+        Host { allowed: vec![Cpu { id, physical: id, numa: 0, is_isolated: false }], ..Host::default() };
     let start = |node: &str| Pinning::claim_as(node, |claimed| choose(&Host { claimed, ..host.clone() }, 1));
     let [a, b, c] = ["a", "b", "c"].map(|node| format!("{node}{id}"));
     let first = start(&a);

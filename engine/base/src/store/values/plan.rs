@@ -40,8 +40,8 @@ const SLACK_DISK_PART: u64 = 20;
 const TIGHT_FACTOR: u64 = 2;
 /// The limit if the disk is full. Copying a hundred bytes to free one is slow, but better than refusing writes.
 const FULL_PERCENT: u64 = 101;
-/// The least and the greatest limit on spare files.
-const SPARES: (u64, u64) = (4, 256);
+/// The least limit on spare files.
+const SPARES_MIN: u64 = 4;
 /// A file is small if it has less than this part of a segment. A replica merges its small files when it has this many.
 const SMALL_PART: u64 = 64;
 /// The same part of the largest file that a pass writes.
@@ -143,7 +143,7 @@ impl Situation {
     pub fn spares_max(&self, plan: &Plan) -> u64 {
         match self.is_idle || self.is_tight() {
             true => 0,
-            false => (plan.headroom_max_bytes / 4 * 5 / self.segment_bytes).clamp(SPARES.0, SPARES.1),
+            false => (plan.headroom_max_bytes / 4 * 5 / self.segment_bytes).max(SPARES_MIN),
         }
     }
 }

@@ -387,10 +387,11 @@ impl Replica {
             batch.work += work_of(&entry.data);
             match bare(&entry) {
                 Some(Bare::Compaction(index)) => batch.compact_to = batch.compact_to.max(Some(Index(index))),
-                Some(Bare::Digest(first))
-                    if batch.mode == Mode::Ordinary && self.wants_digest(entry.index) =>
-                {
-                    batch.digest = Some(entry.data.slice_ref(first));
+                Some(Bare::Digest(first)) => {
+                    self.digests.logged = Bytes::copy_from_slice(first);
+                    if batch.mode == Mode::Ordinary && self.wants_digest(entry.index) {
+                        batch.digest = Some(self.digests.logged.clone());
+                    }
                 }
                 _ => {}
             }

@@ -90,6 +90,10 @@ fn next(page: &ScanPage) -> Option<Bytes> {
 pub struct Digests {
     /// True if there may be entries whose effects were not compared yet.
     pub(super) is_due: bool,
+    /// The first key of the last part in the log. A new leader begins there, or elections could keep it from the later parts.
+    pub(super) logged: Bytes,
+    /// True if the current round has begun with the first part, under this leader.
+    is_whole: bool,
     /// The term in which this replica compares as leader, and the time from which on the next round may begin.
     led: Option<Term>,
     next_round: Nanos,
@@ -183,7 +187,7 @@ impl Replica {
             return None;
         }
         if digests.led != Some(self.raft.term()) {
-            return Some(Bytes::new());
+            return Some(digests.logged.clone());
         }
         let begins = digests.is_due && now >= digests.next_round;
         let next = digests.next.clone().or_else(|| begins.then(Bytes::new));
@@ -202,7 +206,7 @@ impl Replica {
         let digests = &mut self.digests;
         if first.is_empty() {
             (digests.is_due, digests.next_round) = (false, now.saturating_add(interval));
-            digests.is_unanimous = true;
+            (digests.is_unanimous, digests.is_whole) = (true, true);
         }
         digests.next = None;
         digests.part = Some(Part { index, first, since: now, hashes: BTreeMap::new(), own: None });
@@ -267,7 +271,8 @@ impl Digests {
         match part.own.filter(|_| part.hashes.len() > 1 || missing.is_empty()) {
             Some(Digest { next, .. }) => {
                 if next.is_none() {
-                    (self.found_before, self.has_ended_round) = (std::mem::take(&mut self.found), true);
+                    (self.found_before, self.has_ended_round) =
+                        (std::mem::take(&mut self.found), self.is_whole);
                 }
                 if next.is_none() && self.is_unanimous {
                     self.standings = part.hashes.keys().map(|id| (*id, Standing::Confirmed)).collect();

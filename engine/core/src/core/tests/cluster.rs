@@ -259,9 +259,7 @@ impl Node {
             AddedEffect::SendRepair { node, repair, .. } => {
                 Some((node, Input::Repair { node: self.id, repair }))
             }
-            AddedEffect::Publish(_) | AddedEffect::FoundEmpty { .. } | AddedEffect::DiscardData { .. } => {
-                None
-            }
+            _ => None,
         }));
         for effect in effects.collect::<Vec<Effect>>() {
             match effect {

@@ -161,6 +161,24 @@ fn comparisons_cover_one_shard_databases_scripts_and_collections() {
     }
 }
 
+#[test]
+fn new_leader_continues_the_comparison() {
+    let mut cluster = Cluster::at_level(Level(1));
+    // Values that do not compress, so that the shard has several parts.
+    let value: String =
+        (0..8_000u32).map(|it| format!("{:08x}", crc32c::crc32c(&it.to_le_bytes()))).collect();
+    for number in 0..100 {
+        let key = format!("{{k}}{number}");
+        assert!(cluster.do_at_leader(&key, put(&key, &value)).is_ok());
+    }
+    compare_every(&mut cluster, 600_000);
+    let follower = cluster.leader_of("k") % 3 + 1;
+    cluster.pass_until("a follower would begin after the first part", 30_000, |it| {
+        let first = it.node(follower).core.shards.replica(shard_of("k")).next_part(Nanos::ZERO);
+        first.is_some_and(|key| !key.is_empty())
+    });
+}
+
 fn compare_every(cluster: &mut Cluster, ms: u64) {
     for node in &mut cluster.nodes {
         node.core.config.tuning.compare_interval = Nanos::from_millis(ms);

@@ -22,6 +22,20 @@ const ARRIVES_WITHIN: Nanos = Nanos::from_millis(15 * 60_000);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Moving(BTreeMap<u32, Way>);
 
+/// A node's part in a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum End {
+    Sends(u64),
+    Receives(u64),
+}
+
+/// Returns the ends of a move of a shard to these nodes.
+pub(super) fn ends(view: &View<'_>, shard: u32, nodes: &[u64]) -> Vec<End> {
+    let Some(report) = view.reports.get(&shard) else { return Vec::new() };
+    let new = nodes.iter().filter(|node| !report.voters.contains(node)).map(|node| End::Receives(*node));
+    new.chain([End::Sends(report.leader)]).collect()
+}
+
 /// State of one move.
 #[derive(Clone, Debug, PartialEq)]
 struct Way {
@@ -49,11 +63,12 @@ impl Moving {
         }
     }
 
-    /// Returns the number of moves that make progress.
-    pub fn underway(&self, view: &View<'_>) -> usize {
+    /// Returns the ends of the moves that make progress.
+    pub fn underway(&self, view: &View<'_>) -> Vec<End> {
         let gets_on =
             |(shard, way): &(&u32, &Way)| view.has_majority(**shard) && !self.is_late(view, **shard, way);
-        self.0.iter().filter(gets_on).count()
+        let of = |(shard, _): (&u32, _)| ends(view, *shard, super::placed(view, *shard));
+        self.0.iter().filter(gets_on).flat_map(of).collect()
     }
 
     /// Returns the nodes that stuck moves are waiting for: no other shard should move there.

@@ -4,6 +4,7 @@ use super::*;
 use crate::cluster::topology::{Change, Topology};
 
 mod growth;
+mod scale;
 
 const FOR_EVER: Nanos = Nanos(u64::MAX);
 
@@ -68,7 +69,7 @@ impl World {
 
     fn report(&mut self, shard: u32, voters: Vec<u64>) {
         let info = self.topology.map().shard(shard).cloned();
-        let index = self.reports.get(&shard).map_or(1, |report| report.index + 1);
+        let index = self.reports.get(&shard).map_or(EMPTY_ENTRIES, |report| report.index + 1);
         let slots = info.and_then(|info| info.slots);
         let leader = voters[0];
         let report = ShardReport { shard, term: 1, index, leader, voters, slots, ..ShardReport::default() };
@@ -318,7 +319,13 @@ fn shards_that_have_lost_their_majority_do_not_keep_the_others_from_being_mended
         for shard in sent(&mut world) {
             assert!(!lost.contains(&shard), "shard {shard} cannot go anywhere");
         }
-        assert!(world.moving().len() <= 2, "no more than it was told");
+        for node in 1..=4 {
+            let receives = |shard: &&u32| {
+                world.topology.map().shards[**shard as usize].plan.placed.contains(&node)
+                    && !world.reports[*shard].voters.contains(&node)
+            };
+            assert!(world.moving().iter().filter(receives).count() <= 2, "no more than it was told");
+        }
         wait(&mut world, 1);
         if let Some(shard) = world.moving().first().copied() {
             let placed = world.topology.map().shards[shard as usize].plan.placed.clone();

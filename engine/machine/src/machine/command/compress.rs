@@ -10,6 +10,7 @@
 //! - A value is at most `RATIO_MAX` times as long as its compressed form; the zeros see to that. Queues of reads know
 //!   only the size of a value in its file, and a block alone may expand 250 times.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lz4_flex::block;
@@ -18,6 +19,7 @@ use raft::mutation::AddedMutation;
 use super::decode::u32_at;
 use super::encode::length;
 use crate::cluster::level::{COMPRESSION, Level};
+use crate::host::striped::Striped;
 use crate::width::{u64_of, usize_of};
 
 /// Smaller values gain too few bytes for the time that it takes.
@@ -37,8 +39,8 @@ const NOISE_VALUES_MIN: u8 = 50;
 const TABLE_BITS: u32 = 9;
 const _: () = assert!(WINDOWS * WINDOW_BYTES <= VALUE_BYTES_MIN);
 
-static ORIGINAL_BYTES: AtomicU64 = AtomicU64::new(0);
-static STORED_BYTES: AtomicU64 = AtomicU64::new(0);
+/// The bytes before and after compression.
+static TOTALS: LazyLock<Striped<[AtomicU64; 2]>> = LazyLock::new(Striped::default);
 
 /// True if leaders may compress in a cluster of this level.
 pub fn is_allowed(level: Level) -> bool {
@@ -59,14 +61,15 @@ pub fn compressed(value: &[u8]) -> Option<Vec<u8>> {
     stored[4..LENGTHS_BYTES].copy_from_slice(&length(block_bytes).to_le_bytes());
     stored.truncate(LENGTHS_BYTES + block_bytes);
     stored.resize(stored.len().max(value.len().div_ceil(RATIO_MAX)), 0);
-    ORIGINAL_BYTES.fetch_add(u64_of(value.len()), Ordering::Relaxed);
-    STORED_BYTES.fetch_add(u64_of(stored.len()), Ordering::Relaxed);
+    let [before, after] = TOTALS.own();
+    before.fetch_add(u64_of(value.len()), Ordering::Relaxed);
+    after.fetch_add(u64_of(stored.len()), Ordering::Relaxed);
     Some(stored)
 }
 
 /// Returns the total size of the values that this process has compressed, before and after.
 pub fn totals() -> (u64, u64) {
-    (ORIGINAL_BYTES.load(Ordering::Relaxed), STORED_BYTES.load(Ordering::Relaxed))
+    (TOTALS.sum(|[before, _]| before), TOTALS.sum(|[_, after]| after))
 }
 
 /// Returns the length of a value from its compressed form; `None` if that is damaged.

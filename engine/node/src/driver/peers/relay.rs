@@ -90,9 +90,12 @@ impl Peers {
 }
 
 impl Driver {
-    /// Counts a socket of a relayed connection as a client, so that it takes no file descriptor of the engine. If clients
-    /// have all slots, it uses those for refusals, half of which are left to the connections between peer ports.
+    /// Counts a socket of a relayed connection, so that it takes no file descriptor of the engine. Beyond the slots for nodes,
+    /// it takes those of clients, and then those for refusals, half of which are left to the connections between peer ports.
     fn slot_for(&self, target: RelayTarget) -> Option<ConnectionSlot> {
+        if let Some(slot) = self.mesh.node_slot(self.map.get().nodes.len()) {
+            return Some(slot);
+        }
         let node = &self.mesh.node;
         let (slot, excess) = self.mesh.take_slot(Protocol::Binary, node.connections_max());
         if excess > 0 {

@@ -136,6 +136,10 @@ impl Detours for Peers {
         Some(Box::pin(async move { self.connect_through(relay, target, config).await }))
     }
 
+    fn core(&self) -> u32 {
+        self.core
+    }
+
     fn on_lost(&self, address: &str) {
         self.node_at(address).inspect(|node| lock(&self.routes).on_lost(*node));
     }

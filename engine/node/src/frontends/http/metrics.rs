@@ -278,13 +278,14 @@ pub(super) fn render_backup(backup: Option<BackupStatus>) -> String {
 }
 
 /// Returns the families of the links to the other nodes.
-pub(super) fn render_links(links: &[Link]) -> String {
+pub(super) fn render_links(links: &[Link], accepts: u64) -> String {
     let mut text = Text::default();
     let reachable = links.iter().map(|link| (link.node, u8::from(link.reachable)));
     text.labelled("peer_reachable", "gauge", "1 while messages of the other node arrive.", "peer", reachable);
     let help = "1 while a third node relays the connections to the other node.";
     let relayed = links.iter().map(|link| (link.node, u8::from(link.working_relay().is_some())));
     text.labelled("peer_relayed", "gauge", help, "peer", relayed);
+    text.single("peer_accepts_total", "counter", "Connections that the peer port has accepted.", accepts);
     text.0
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::route;
 use crate::core::{BUCKETS, Durations};
+use crate::host::striped::Striped;
 
 /// Number of status classes: 1xx to 5xx.
 const KINDS: usize = 5;
@@ -12,7 +13,7 @@ const KINDS: usize = 5;
 /// The statistics of all routes, and of requests to unknown paths.
 #[derive(Debug)]
 pub struct Requests {
-    routes: Vec<Figures>,
+    routes: Vec<Striped<Figures>>,
 }
 
 #[derive(Debug, Default)]
@@ -24,7 +25,7 @@ struct Figures {
 
 impl Default for Requests {
     fn default() -> Requests {
-        Requests { routes: (0..=route::paths().len()).map(|_| Figures::default()).collect() }
+        Requests { routes: (0..=route::paths().len()).map(|_| Striped::default()).collect() }
     }
 }
 
@@ -32,7 +33,7 @@ impl Requests {
     /// Records a request: its path, the status of the reply, and the time from the request's head to the
     /// reply.
     pub fn record(&self, path: &str, status: u16, took: Duration) {
-        let figures = &self.routes[route::number_of(path).unwrap_or(self.routes.len() - 1)];
+        let figures = self.routes[route::number_of(path).unwrap_or(self.routes.len() - 1)].own();
         let kind = usize::from(status / 100).clamp(1, KINDS) - 1;
         let us = u64::try_from(took.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX);
         figures.by_kind[kind].fetch_add(1, Ordering::Relaxed);
@@ -44,11 +45,11 @@ impl Requests {
     /// 1xx), and the durations.
     pub fn read(&self) -> impl Iterator<Item = (&'static str, [u64; KINDS], Durations)> {
         let paths = route::paths().chain(["other"]);
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         self.routes.iter().zip(paths).filter_map(move |(figures, path)| {
-            let buckets = std::array::from_fn(|bucket| read(&figures.buckets[bucket]));
-            let durations = Durations { buckets, count: buckets.iter().sum(), sum_us: read(&figures.sum_us) };
-            let by_kind = std::array::from_fn(|kind| read(&figures.by_kind[kind]));
+            let buckets = std::array::from_fn(|bucket| figures.sum(|it| &it.buckets[bucket]));
+            let durations =
+                Durations { buckets, count: buckets.iter().sum(), sum_us: figures.sum(|it| &it.sum_us) };
+            let by_kind = std::array::from_fn(|kind| figures.sum(|it| &it.by_kind[kind]));
             (durations.count > 0).then_some((path, by_kind, durations))
         })
     }

@@ -19,6 +19,7 @@ use super::slow_log::SlowLog;
 use super::vitals::Vitals;
 use crate::blocking::Interruption;
 use crate::driver::messages::{Hub, Mailbox};
+use crate::host::striped::Striped;
 use crate::lock;
 
 /// All Redis connections, and their total statistics.
@@ -28,6 +29,8 @@ pub struct Registry {
     rows: Mutex<BTreeMap<u64, Arc<Row>>>,
     /// Number of connections since the start or the last `CONFIG RESETSTAT`.
     pub received: AtomicU64,
+    /// What the connections have counted since then. It adds to the next three numbers.
+    pub(super) traffic: Striped<Traffic>,
     /// Number of commands since then.
     pub commands: AtomicU64,
     /// Number of bytes received since then.
@@ -55,12 +58,19 @@ pub struct Registry {
     /// The highest feature level that the cluster map was seen at. Levels never fall.
     level: AtomicU16,
     /// Number of error replies since then, by the first word of the error.
-    errors: Mutex<BTreeMap<String, u64>>,
+    errors: Striped<Mutex<BTreeMap<String, u64>>>,
     /// Number of connections whose command waits for an element.
     pub(super) blocked: AtomicUsize,
     /// The blocked commands that may take several elements.
     lines: Mutex<BTreeSet<Place>>,
     messages: OnceLock<Arc<Hub>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    pub commands: AtomicU64,
+    pub bytes_in: AtomicU64,
+    pub bytes_out: AtomicU64,
 }
 
 /// A place among the commands that wait for the same keys: their line, the time of arrival, and the connection.
@@ -263,7 +273,7 @@ impl Registry {
 
     /// Counts an error reply by the first word of its text.
     pub fn note_error(&self, word: &str) {
-        let mut errors = lock(&self.errors);
+        let mut errors = lock(self.errors.own());
         if let Some(count) = errors.get_mut(word) {
             *count += 1;
         } else if errors.len() < ERRORS_MAX {
@@ -273,17 +283,27 @@ impl Registry {
 
     /// Returns the number of error replies by the first word of their text.
     pub fn errors(&self) -> Vec<(String, u64)> {
-        lock(&self.errors).iter().map(|(word, count)| (word.clone(), *count)).collect()
+        let mut all = BTreeMap::new();
+        for part in self.errors.all() {
+            lock(part).iter().for_each(|(word, count)| *all.entry(word.clone()).or_default() += count);
+        }
+        all.into_iter().collect()
+    }
+
+    pub(super) fn all_commands(&self) -> u64 {
+        self.commands.load(Ordering::Relaxed) + self.traffic.sum(|it| &it.commands)
     }
 
     /// Resets the statistics.
     pub fn reset(&self) {
+        let own =
+            [&self.received, &self.commands, &self.bytes_in, &self.bytes_out, &self.rejected, &self.expired];
         for counter in
-            [&self.received, &self.commands, &self.bytes_in, &self.bytes_out, &self.rejected, &self.expired]
+            self.traffic.all().flat_map(|it| [&it.commands, &it.bytes_in, &it.bytes_out]).chain(own)
         {
             counter.store(0, Ordering::Relaxed);
         }
-        lock(&self.errors).clear();
+        self.errors.all().for_each(|part| lock(part).clear());
         self.command_stats.reset();
     }
 }

@@ -15,8 +15,6 @@ mod wait;
 mod work;
 
 use std::cell::RefCell;
-use std::os::fd::OwnedFd;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -26,15 +24,15 @@ use net::map::ClusterMap;
 use net::resp::DecoderLimits;
 
 use super::batch::Longest;
-use super::{Facts, Node, Port, Registry};
+use super::{Facts, Node, Registry};
 use crate::access::Guard;
 use crate::config::Address;
-use crate::driver::ConnectionSlot;
 use crate::driver::client_memory::Budget;
 use crate::driver::gateway::{Gateway, Mode};
 use crate::host;
 use crate::width::usize_of;
 
+pub(crate) use connection::lifetime::{resume, serve};
 pub(crate) use tasks::follow_readiness;
 
 /// Limit on the size of a request, unless two values need more.
@@ -113,14 +111,6 @@ impl RedisServer {
             registry,
             gateway,
         }
-    }
-
-    /// Serves a connection until its end.
-    pub async fn serve(self: Rc<Self>, port: Port, fd: OwnedFd, slot: ConnectionSlot) {
-        if let Err(error) = connection::lifetime::serve(self, port, fd).await {
-            tracing::debug!(%error, "a Redis connection failed");
-        }
-        drop(slot);
     }
 
     fn mode(cluster: bool) -> Mode {
@@ -220,9 +210,9 @@ impl Node for RedisServer {
             value_bytes_max: config.limits.value_bytes_max,
             resident_bytes: host::resident_bytes(),
             received: count(&registry.received),
-            commands: count(&registry.commands),
-            bytes_in: count(&registry.bytes_in),
-            bytes_out: count(&registry.bytes_out),
+            commands: registry.all_commands(),
+            bytes_in: count(&registry.bytes_in) + registry.traffic.sum(|it| &it.bytes_in),
+            bytes_out: count(&registry.bytes_out) + registry.traffic.sum(|it| &it.bytes_out),
             errors: registry.errors(),
             led: map.shards.iter().filter(|shard| shard.leader == Some(config.node.id)).count(),
             others: self.gateway.live_nodes(),

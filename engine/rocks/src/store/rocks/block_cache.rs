@@ -2,15 +2,18 @@
 
 use std::sync::Mutex;
 
-use rocksdb::Cache;
+use rocksdb::{Cache, LruCacheOptions};
 
 use super::caches::Count;
 use super::tidy::lock;
 
 /// Limit on the loans of a node's rebuilds. They also get at most half of the cache's least size.
 const LENT_BYTES_MAX: usize = 64 << 20;
-/// The cache shrinks by this much at a time. RocksDB evicts under the lock of each of its 64 parts, which executors need.
+/// The cache shrinks by this much at a time. RocksDB evicts under the lock of each of its parts, which executors need.
 const SHRINK_BYTES: usize = 16 << 20;
+/// A large cache has a part for each of these sizes, so that more cores do not meet more often at a lock.
+const PART_BYTES: usize = 4 << 20;
+const PART_BITS_MAX: u32 = 11;
 /// RocksDB does not say whether a lookup has read a block. So one lookup in this many is tried in memory first.
 const SAMPLE_LOOKUPS: u64 = 32;
 
@@ -50,8 +53,13 @@ impl Size {
 impl BlockCache {
     /// Returns a cache of `bytes_min`, which may grow to `bytes_max`.
     pub fn new(bytes_min: usize, bytes_max: usize) -> BlockCache {
-        // RocksDB derives the number of locks from the first capacity.
-        let mut cache = Cache::new_lru_cache(bytes_max);
+        let mut options = LruCacheOptions::default();
+        options.set_capacity(bytes_max);
+        // Otherwise RocksDB derives the number of locks from the first capacity, and chooses at most 64.
+        if let parts @ 128.. = bytes_min / PART_BYTES {
+            options.set_num_shard_bits(parts.ilog2().min(PART_BITS_MAX).cast_signed());
+        }
+        let mut cache = Cache::new_lru_cache_opts(&options);
         cache.set_capacity(bytes_min);
         BlockCache {
             cache,
@@ -107,14 +115,12 @@ impl BlockCache {
         true
     }
 
-    /// Counts a lookup that is about to begin, in the database that has this name in the cache of values.
-    pub fn note_lookup(&self, name: u64, is_in_memory: impl FnOnce() -> bool) {
+    /// Counts a lookup that is about to begin.
+    pub fn note_lookup(&self, is_in_memory: impl FnOnce() -> bool) {
         // A fixed period would pick only the first or only the second attempts of reads that take two.
-        if self.lookups.add(name, 1).wrapping_mul(0x9E37_79B9_7F4A_7C15)
-            > u64::MAX - u64::MAX / SAMPLE_LOOKUPS
-        {
+        if self.lookups.add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15) > u64::MAX - u64::MAX / SAMPLE_LOOKUPS {
             let count = if is_in_memory() { &self.hits } else { &self.misses };
-            count.add(name, SAMPLE_LOOKUPS);
+            count.add(SAMPLE_LOOKUPS);
         }
     }
 }

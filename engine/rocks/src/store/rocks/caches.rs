@@ -10,32 +10,27 @@ use super::block_cache::BlockCache;
 use super::config::RocksConfig;
 use super::division::{Division, Load, Usage};
 use super::value_cache::ValueCache;
-use crate::width::usize_of;
+use crate::host::striped::Striped;
 
 /// A window lasts until it has this many hits and misses. Fewer say too little.
 const WINDOW_LOOKUPS_MIN: u64 = 4096;
-const COUNT_PARTS: usize = 32;
 
-/// A number that all cores raise. It is divided by database, so that they seldom write to the same cache line.
+/// A number that all cores raise.
 #[derive(Default)]
-pub(super) struct Count([CountPart; COUNT_PARTS]);
-
-#[derive(Default)]
-#[repr(align(64))]
-struct CountPart(AtomicU64);
+pub(super) struct Count(Striped<AtomicU64>);
 
 impl Count {
-    /// Adds to the part of the database with this name. Returns the former value of that part.
-    pub fn add(&self, name: u64, count: u64) -> u64 {
-        self.0[usize_of(name) % COUNT_PARTS].0.fetch_add(count, Ordering::Relaxed)
+    /// Adds to the part of this thread. Returns the former value of that part.
+    pub fn add(&self, count: u64) -> u64 {
+        self.0.own().fetch_add(count, Ordering::Relaxed)
     }
 
     fn sum(&self) -> u64 {
-        self.0.iter().map(|part| part.0.load(Ordering::Relaxed)).sum()
+        self.0.sum(|part| part)
     }
 
     fn take(&self) -> f64 {
-        self.0.iter().map(|part| part.0.swap(0, Ordering::Relaxed)).sum::<u64>() as f64
+        self.0.all().map(|part| part.swap(0, Ordering::Relaxed)).sum::<u64>() as f64
     }
 }
 

@@ -42,7 +42,8 @@ pub struct RocksConfig {
     /// Maximum number of concurrent flushes and compactions in the process. A quarter of them, at least one,
     /// are flushes.
     pub background_jobs: u16,
-    /// True if flushes and compactions bypass the page cache. With buffered writes, puts of 4 KiB cost one
+    /// True if the writes of flushes and compactions bypass the page cache. Their reads use it: with tables of ten times the
+    /// memory, direct reads gained nothing. With buffered writes, puts of 4 KiB cost one
     /// and a half to two times the CPU of all threads; most of that is the kernel's copy into the page cache.
     /// The file system must support `O_DIRECT`.
     pub direct_writes: bool,

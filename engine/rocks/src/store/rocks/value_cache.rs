@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU16, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use quick_cache::sync::{Cache, DefaultLifecycle};
@@ -16,6 +16,7 @@ use smallvec::SmallVec;
 
 use super::caches::Count;
 use super::tidy::lock;
+use crate::host::striped::Striped;
 use crate::store::values::cache::KeyCache;
 use crate::store::young::Key;
 use crate::width::{u64_of, usize_of};
@@ -45,6 +46,8 @@ const FIRST_BLOBS_PART: usize = 16;
 
 /// A pointer, as it is stored. One with the header of a record needs no allocation.
 pub(super) type StoredPointer = SmallVec<[u8; 47]>;
+
+type Pointers = Cache<Owned, StoredPointer, Memory>;
 
 /// A database's name in the cache, and a key.
 #[derive(PartialEq, Eq, Hash)]
@@ -107,8 +110,8 @@ where
 /// See the module's documentation.
 pub(super) struct ValueCache {
     items: Cache<Owned, Cached, Memory>,
-    /// Locked for writing only to replace the cache.
-    pointers: RwLock<Cache<Owned, StoredPointer, Memory>>,
+    /// All parts have the same cache. They are locked for writing only to replace it, and then all together.
+    pointers: Striped<RwLock<Arc<Pointers>>>,
     /// The values that reads have found here, and in their files; and the pointers that they have found here.
     pub hits: Count,
     pub misses: Count,
@@ -127,9 +130,10 @@ pub(super) struct ValueCache {
 impl ValueCache {
     /// `spare_bytes` is the size of the write buffer. Call [`Self::resize`] next.
     pub fn new(bytes: usize, spare_bytes: usize) -> ValueCache {
+        let pointers = Arc::new(cache_of(bytes / POINTERS_PART, ITEM_BYTES));
         ValueCache {
             items: cache_of(bytes + spare_bytes, USUAL_VALUE_BYTES),
-            pointers: RwLock::new(cache_of(bytes / POINTERS_PART, ITEM_BYTES)),
+            pointers: Striped::with(|| RwLock::new(Arc::clone(&pointers))),
             hits: Count::default(),
             misses: Count::default(),
             pointer_hits: Count::default(),
@@ -181,12 +185,13 @@ impl ValueCache {
     pub fn limit_pointers(&self, halvings: u32) {
         let bytes = u64_of(((self.bytes / POINTERS_PART) >> halvings).max(1));
         if bytes < self.pointers().capacity() {
-            let empty = cache_of::<StoredPointer>(self.bytes / POINTERS_PART, ITEM_BYTES);
+            let empty = Arc::new(cache_of::<StoredPointer>(self.bytes / POINTERS_PART, ITEM_BYTES));
             empty.set_capacity(bytes);
-            let former =
-                std::mem::replace(&mut *self.pointers.write().unwrap_or_else(PoisonError::into_inner), empty);
-            // The lock is free again.
-            drop(former);
+            // It is freed only after the locks.
+            let _former = Arc::clone(&self.pointers());
+            let parts = self.pointers.all().map(|part| part.write().unwrap_or_else(PoisonError::into_inner));
+            let mut parts = Vec::from_iter(parts);
+            parts.iter_mut().for_each(|part| **part = Arc::clone(&empty));
         }
         self.pointers().set_capacity(bytes);
     }
@@ -216,7 +221,7 @@ impl ValueCache {
 
     /// Like [`KeyCache::store`], for a value that a read has fetched from its file.
     pub fn insert(&self, name: u64, key: &[u8], value: Bytes) {
-        self.misses.add(name, 1);
+        self.misses.add(1);
         self.store(name, key, value);
     }
 
@@ -231,7 +236,7 @@ impl ValueCache {
     }
 
     pub fn pointer(&self, name: u64, key: &[u8]) -> Option<StoredPointer> {
-        self.pointers().get(&Borrowed(name, key)).inspect(|_| _ = self.pointer_hits.add(name, 1))
+        self.pointers().get(&Borrowed(name, key)).inspect(|_| _ = self.pointer_hits.add(1))
     }
 
     /// Returns the memory in use.
@@ -239,8 +244,8 @@ impl ValueCache {
         self.items.weight() + self.pointers().weight()
     }
 
-    fn pointers(&self) -> RwLockReadGuard<'_, Cache<Owned, StoredPointer, Memory>> {
-        self.pointers.read().unwrap_or_else(PoisonError::into_inner)
+    fn pointers(&self) -> RwLockReadGuard<'_, Arc<Pointers>> {
+        self.pointers.own().read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -252,7 +257,7 @@ impl KeyCache for ValueCache {
     }
 
     fn get(&self, name: u64, key: &[u8]) -> Option<Bytes> {
-        self.items.get(&Borrowed(name, key)).map(|value| value.0).inspect(|_| _ = self.hits.add(name, 1))
+        self.items.get(&Borrowed(name, key)).map(|value| value.0).inspect(|_| _ = self.hits.add(1))
     }
 
     fn store(&self, name: u64, key: &[u8], value: Bytes) {

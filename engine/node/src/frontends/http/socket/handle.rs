@@ -137,7 +137,7 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         + &metrics::render_slowed(&node.slowed_writes)
         + &metrics::render_backlog(&gateway.backlog())
         + &metrics::render_backup(gateway.backup_status())
-        + &metrics::render_links(&node.links())
+        + &metrics::render_links(&node.links(), node.peer_accepts.load(std::sync::atomic::Ordering::Relaxed))
         + &metrics::render_values(&node.value_stats())
         + &metrics::render_clients(&node.meters.totals(), &node.loads.shards())
 }

@@ -12,6 +12,7 @@
 mod blocking;
 pub(super) mod lifetime;
 mod monitor;
+mod moving;
 mod pubsub;
 mod queue;
 mod receive;
@@ -22,7 +23,6 @@ use std::collections::VecDeque;
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -41,7 +41,7 @@ use crate::blocking::Habit;
 use crate::driver::BatchTime;
 use crate::driver::client_memory::{Account, SCARCE_BYTES_MAX};
 use crate::frontends::redis::command_stats::Trace;
-use crate::frontends::redis::{Action, Call, Node, Port, Row, Session, Step, Task};
+use crate::frontends::redis::{Action, Call, Node, Session, Step, Task};
 use crate::width::u64_of;
 use queue::Queue;
 use receive::Reader;
@@ -106,6 +106,9 @@ struct Connection {
     habit: Habit,
     subscribed: Option<Box<pubsub::Subscribed>>,
     monitor: Option<Box<monitor::Monitor>>,
+    /// The number of the node's cores, and the one that the connection needs.
+    cores: u32,
+    affinity: moving::Affinity,
     phase: Phase,
 }
 
@@ -141,17 +144,18 @@ struct Entry {
 }
 
 impl Connection {
-    fn new(server: Rc<RedisServer>, port: Port, stream: Socket, row: Arc<Row>) -> Connection {
-        let session = Session::on_port(port, row, &*server);
+    fn new(server: Rc<RedisServer>, stream: Socket, session: Session) -> Connection {
         let mut decoder = RequestDecoder::new(server.limits);
         decoder.set_authenticated(session.is_authenticated());
         Connection {
-            session,
             decoder,
             memory: Rc::new(server.budget.open("redis", stream.peer_address())),
             is_scarce: false,
             woken_us: None,
-            lanes: Lanes::new(server.clone(), RedisServer::mode(port == Port::Cluster)),
+            lanes: Lanes::new(server.clone(), RedisServer::mode(session.is_cluster())),
+            session,
+            cores: server.gateway.mesh().cores(),
+            affinity: moving::Affinity::default(),
             server,
             stream,
             input: BytesMut::new(),
@@ -216,6 +220,7 @@ impl Connection {
             self.read_ahead(cx);
         }
         self.account(commands);
+        self.consider_move();
         let is_answered = self.under_way.is_empty() && self.waiting.is_none();
         let over = match self.phase {
             Phase::Open => false,
@@ -244,7 +249,7 @@ impl Connection {
         let messages = self.subscribed.as_ref().map_or(0, |it| it.bytes() + self.session.subscriber.bytes());
         self.memory.set(received + waiting + started + replies + messages + self.stream.memory_bytes());
         if commands > 0 {
-            self.server.registry().commands.fetch_add(u64_of(commands), Ordering::Relaxed);
+            self.server.registry().traffic.own().commands.fetch_add(u64_of(commands), Ordering::Relaxed);
         }
         // A command that was started earlier may add to the unread replies.
         if commands > 0 || !self.output.is_empty() {
@@ -254,7 +259,7 @@ impl Connection {
 
     /// True if another command may start.
     fn has_room(&self) -> bool {
-        self.is_within_limits() && !self.alone
+        self.is_within_limits() && !self.alone && !(self.affinity.is_leaving && self.phase == Phase::Open)
     }
 
     fn is_within_limits(&self) -> bool {
@@ -389,6 +394,7 @@ impl Connection {
             Step::Action(Action::Call(call))
                 if self.under_way.is_empty() && matches!(call.op, Op::Get { .. }) =>
             {
+                self.note_shard(call.shard);
                 match self.lanes.read_or_push(cx, time, call) {
                     Some(reply) => return self.answer_read(reply, silent, version),
                     None => (Work::Call, 1),
@@ -396,6 +402,7 @@ impl Connection {
             }
             Step::Read(spec) => {
                 if let Some(reply) = self.read_now(spec, time) {
+                    self.note_core(self.server.gateway.core());
                     return self.answer_read(Answered::Value(reply), silent, version);
                 }
                 let step = self.session.send_read(spec, &*self.server);
@@ -482,6 +489,7 @@ impl Connection {
         let mut count = 0;
         for call in calls {
             self.written.note(&call.touches);
+            self.note_shard(call.shard);
             self.lanes.push(call);
             count += 1;
         }
@@ -561,7 +569,7 @@ impl Connection {
         let sent = before - self.output.len();
         if sent > 0 {
             self.reader = Reader::Reading;
-            self.server.registry().bytes_out.fetch_add(u64_of(sent), Ordering::Relaxed);
+            self.server.registry().traffic.own().bytes_out.fetch_add(u64_of(sent), Ordering::Relaxed);
         }
         sent > 0
     }

@@ -11,6 +11,7 @@ use crate::store::rocks::{RocksEngine, RocksShared};
 use crate::store::values::Located;
 use crate::store::values::cache::KeyCache;
 use crate::store::{Applied, Lookup, ReadTier, StorageEngine, Write, WriteSet};
+use crate::width::usize_of;
 
 const MIB: usize = 1 << 20;
 
@@ -43,10 +44,10 @@ fn caches_and_loans_stay_within_the_budget() {
     }
     assert!(caches.values.used_bytes() > 100 << 20);
     assert!(caches.blocks.lend(Purpose::Rebuild, 0, MIB) && !caches.blocks.lend(Purpose::Rebuild, 0, 1));
-    caches.blocks.misses.add(1, WINDOW_LOOKUPS_MIN - 1);
+    caches.blocks.misses.add(WINDOW_LOOKUPS_MIN - 1);
     caches.follow_load();
     assert_eq!(caches.division, Division::default(), "the window is too short");
-    caches.blocks.misses.add(1, 1);
+    caches.blocks.misses.add(1);
     caches.follow_load();
     for spare_bytes in [64 * MIB, 0, 32 * MIB] {
         caches.resize(spare_bytes);
@@ -79,7 +80,7 @@ fn pointers_give_their_memory_back() {
 #[test]
 fn samples_estimate_lookups_that_alternate() {
     let blocks = BlockCache::new(MIB, MIB);
-    (0..200_000).for_each(|number| blocks.note_lookup(1, || number % 2 == 0));
+    (0..200_000).for_each(|number| blocks.note_lookup(|| number % 2 == 0));
     for count in [blocks.hits.sum(), blocks.misses.sum()] {
         assert!((95_000..105_000).contains(&count), "{count}");
     }

@@ -153,7 +153,8 @@ impl Live {
             take_error(error)
         };
         // A compaction of RocksDB may have taken some of these tables.
-        let is_taken = |detail: &str| ["being compacted", "does not exist"].iter().any(|it| detail.contains(it));
+        let is_taken =
+            |detail: &str| ["being compacted", "does not exist"].iter().any(|it| detail.contains(it));
         merged.or_else(|detail| if is_taken(&detail) { Ok(()) } else { Err(self.table_failure(detail)) })
     }
 }

@@ -340,7 +340,7 @@ impl Live {
     ) -> Result<Stored, rocksdb::Error> {
         skip_perf_counts();
         let is_in_memory = || this.database().get_pinned_opt(key, &this.read_memory).is_ok();
-        this.shared.blocks().note_lookup(cache.name, is_in_memory);
+        this.shared.blocks().note_lookup(is_in_memory);
         let slice = match this.database().get_pinned_opt(key, options) {
             Ok(Some(slice)) => slice,
             Ok(None) => {

@@ -35,6 +35,7 @@ impl Connection {
     pub(super) fn begin_blocking(&mut self, block: Block) {
         let write = block.spec.flags.contains(CommandFlags::WRITE);
         self.written.note(&Touches { write, slots: Slots::One(block.slot) });
+        self.note_shard(self.server.gateway.shard_of_slot(block.slot));
         let (sender, receiver) = flume::unbounded();
         let blocked = Blocked {
             server: self.server.clone(),

@@ -1,17 +1,21 @@
 //! The start of a Redis connection, the time for its login, and its end.
 
+use std::any::Any;
 use std::future::poll_fn;
 use std::io;
 use std::net::Shutdown;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use net::transport::Detached;
 
-use super::{Connection, Node, Phase, Port, READ_BYTES_MIN, RedisServer, wall_us};
+use super::moving::Packed;
+use super::{Connection, Node, Phase, READ_BYTES_MIN, RedisServer, Session, wall_us};
+use crate::driver::{ConnectionSlot, Message, Visitor};
+use crate::frontends::redis::Port;
 use crate::frontends::redis::pubsub::Change;
 
 /// A connection is closed after this time without any sign of life from the client's host.
@@ -21,30 +25,49 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for a closing connection to deliver its queued replies.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves a connection until its end.
-pub(crate) async fn serve(server: Rc<RedisServer>, port: Port, fd: OwnedFd) -> io::Result<()> {
+/// Serves a new connection until it ends or moves.
+pub(crate) async fn serve(server: Rc<RedisServer>, port: Port, fd: OwnedFd, slot: ConnectionSlot) {
     let tls = server.gateway.config().security.credentials.tls.as_ref();
-    let stream = Detached::accepted(fd, tls).attach(SILENCE_MAX)?;
-    stream.tune_for_client()?;
-    let row = server.registry().enter(
-        stream.peer_address(),
-        stream.local_address(),
-        stream.as_raw_fd(),
-        wall_us() / 1000,
-    );
-    let mut connection = Connection::new(server.clone(), port, stream, row.clone());
-    let memory = connection.memory.clone();
-    let ended = memory.run(pin!(connection.serve())).await;
-    connection.stop_waiting();
-    if ended.is_none() {
-        connection.stream.reset();
+    let stream = Detached::accepted(fd, tls).attach(SILENCE_MAX);
+    let Ok(stream) = stream.and_then(|it| it.tune_for_client().map(|()| it)).inspect_err(log_failure) else {
+        return;
+    };
+    let (peer, local) = (stream.peer_address(), stream.local_address());
+    let row = server.registry().enter(peer, local, stream.as_raw_fd(), wall_us() / 1000);
+    let session = Session::on_port(port, row, &*server);
+    run(Connection::new(server, stream, session), slot).await;
+}
+
+/// Like [`serve`], for a connection that another core has packed.
+pub(crate) async fn resume(server: Rc<RedisServer>, packed: Box<dyn Any + Send>, slot: ConnectionSlot) {
+    let packed: Box<Packed> = packed.downcast().expect("only Redis connections move");
+    if let Ok(connection) = packed.unpack(server).inspect_err(log_failure) {
+        run(connection, slot).await;
     }
-    server.registry().leave(row.id);
-    ended.unwrap_or(Ok(()))
+}
+
+async fn run(mut connection: Connection, slot: ConnectionSlot) {
+    let (server, memory) = (connection.server.clone(), connection.memory.clone());
+    let ended = memory.run(pin!(connection.serve())).await;
+    match ended {
+        Some(Ok(Some(core))) => {
+            let visitor = Visitor::Moving(Box::new(connection.pack()));
+            return server.gateway.mesh().send_any(core, Message::Frontend(visitor, slot));
+        }
+        Some(ended) => drop(ended.inspect_err(log_failure)),
+        None => connection.stream.reset(),
+    }
+    connection.stop_waiting();
+    server.registry().leave(connection.session.row.id);
+}
+
+fn log_failure(error: &io::Error) {
+    tracing::debug!(%error, "a Redis connection failed");
 }
 
 impl Connection {
-    async fn serve(&mut self) -> io::Result<()> {
+    /// Returns the core to which the connection must move, unless it has ended.
+    async fn serve(&mut self) -> io::Result<Option<u32>> {
         let mut awaited = None;
         if !self.session.is_authenticated() {
             awaited = Some(self.server.gateway.node_state().anonymous.enter(&self.stream));
@@ -59,11 +82,17 @@ impl Connection {
             awaited.take_if(|_| self.session.is_authenticated());
             self.memory.set_anonymous(awaited.is_some());
         }
-        poll_fn(|cx| self.poll(cx)).await;
+        let end_or_move = |cx: &mut Context<'_>| match self.poll(cx) {
+            Poll::Ready(()) => Poll::Ready(None),
+            Poll::Pending => self.destination().map_or(Poll::Pending, |core| Poll::Ready(Some(core))),
+        };
+        if let Some(core) = poll_fn(end_or_move).await {
+            return Ok(Some(core));
+        }
         self.stop_waiting();
         let ended = glommio::timer::timeout(CLOSE_TIMEOUT, async { Ok(self.end().await) }).await;
         drop(awaited);
-        ended.unwrap_or(Ok(()))
+        ended.unwrap_or(Ok(())).map(|()| None)
     }
 
     /// Ends the blocking command, `MONITOR` and the subscriptions.

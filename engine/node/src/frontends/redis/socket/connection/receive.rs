@@ -54,7 +54,7 @@ impl Connection {
             Poll::Ready(Ok(count)) => {
                 self.drained = false;
                 let count = u64_of(count);
-                self.server.registry().bytes_in.fetch_add(count, Ordering::Relaxed);
+                self.server.registry().traffic.own().bytes_in.fetch_add(count, Ordering::Relaxed);
             }
             Poll::Ready(Err(error)) => {
                 if was_handshaking && tls::describe_error(&error).is_some() {

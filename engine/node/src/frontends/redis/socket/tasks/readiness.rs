@@ -25,7 +25,7 @@ pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
                 uptime: gateway.uptime(),
                 obstacle: crate::frontends::http::obstacle(&gateway),
                 is_stopping: gateway.node_state().get() == State::Stopping,
-                commands: registry.commands.load(Ordering::Relaxed),
+                commands: registry.all_commands(),
                 resident_bytes: crate::host::resident_bytes(),
             });
             guide_sentinel_clients(&gateway, &registry);
