@@ -37,7 +37,7 @@ use crate::driver::{
 };
 use crate::frontends::Frontends;
 use crate::host::descriptors::{self, Division};
-use crate::host::pinning::Pinning;
+use crate::host::pinning::{self, Pinning};
 use crate::host::signals::Blocked;
 use crate::host::space::{self, Space};
 use crate::host::{self, HostError, fatal, logging, notify};
@@ -475,6 +475,10 @@ impl CoreSetup {
 
     async fn run(self, news: &NewsSender) -> Result<(), ServeError> {
         let core = self.mesh.core;
+        if self.chosen_cpu.is_some() {
+            // The threads that start now, also within RocksDB, must keep all CPUs.
+            host::background::give_way(0);
+        }
         let Opened { disk, wal, seeds, hosted, lost, refilling, absent } = self.open().await?;
         // The log may be ahead of the saved map.
         let newest = seeds.iter().filter_map(|seed| Some(seed.topology.as_ref()?.map().level)).max();
@@ -500,6 +504,7 @@ impl CoreSetup {
         })
         .map_err(|error| start_failed("the storage threads", &error))?;
         store.host_absent(absent);
+        self.chosen_cpu.into_iter().for_each(pinning::pin_thread);
         drop(self.waits);
         let _ = news.send(Ok(News::Serves));
         let CoreSetup {

@@ -181,7 +181,8 @@ impl Log {
         {
             effects.push(Effect::Segment(task));
         }
-        while !self.pacing.holds(wal.queued_bytes(), wal.inflight() > 0, now)
+        // The log also counts a batch that it withholds after a restart. No write would end a pause for that one.
+        while !self.pacing.holds(wal.queued_bytes(), !self.watch.under_way.is_empty(), now)
             && let Some(batch) = wal.poll_write()
         {
             self.watch.begin(batch.id, now);
