@@ -145,7 +145,7 @@ enum Command {
     Restore(restore::Restore),
     /// Write all keys of one namespace, or of all namespaces, to a file. Exit code 1 if it lacks a key whose value is lost.
     Dump(dump::Dump),
-    /// Write the keys of a dump, or with --rdb those of a Redis snapshot, into the cluster.
+    /// Write the keys of a dump, of a Redis snapshot (--rdb) or of a running Redis (redis://HOST) into the cluster.
     Load(load::Load),
     /// Write a configuration file with comments, or with --out all files of a secured cluster.
     Init(init::Init),

@@ -19,6 +19,7 @@
 //!     pipeline      the order of the commands in Redis pipelines
 //!     collections   scripts with a constant sum beside expiring fields; lists, sets and hashes
 //!     drawn         commands from the command table, compared with a keyspace in memory
+//!     migration     a move from a real Redis, and a client with a cache
 //!     visitor       new connections to every port, also while a node starts
 //!     shared        shared state of the clients: acknowledged data and errors
 //!   storm/verify    the data at the end
@@ -302,7 +303,9 @@ impl Storm {
         if moved.iter().sum::<u64>() == 0 {
             wrong("the collectors have moved no value");
         }
-        for kind in DRAWN.into_iter().filter(|kind| self.shared.successes(kind) == 0) {
+        for kind in
+            DRAWN.into_iter().chain(["cache: invalidation"]).filter(|kind| self.shared.successes(kind) == 0)
+        {
             wrong(&format!("the model has checked no {kind}"));
         }
         if faults.contains(&Fault::Rot) && says("damaged") == 0 {

@@ -243,6 +243,15 @@ fn the_checkers_of_tallies_shared_commits_and_trials_can_fail() {
 
 #[cfg(feature = "mutations")]
 #[test]
+fn the_checker_of_followers_can_fail() {
+    use raft::mutation::AddedMutation::{ReplayRepeats, SweepIgnoresHold};
+    for bug in [ReplayRepeats, SweepIgnoresHold] {
+        must_find(bug, 1..=200, "a replayed write takes effect once, and stays");
+    }
+}
+
+#[cfg(feature = "mutations")]
+#[test]
 fn the_checkers_of_short_reads_can_fail() {
     use raft::mutation::AddedMutation::{
         ShortReadIgnoresExpiry, ShortReadIgnoresSplit, ShortReadWithoutLease,

@@ -43,7 +43,7 @@ fn every_target_can_be_fuzzed() {
     let mut named: Vec<&str> = TARGETS
         .iter()
         .map(|(name, _)| *name)
-        .chain(["backup_objects", "credentials", "http_requests", "rdb_snapshots"])
+        .chain(["backup_objects", "credentials", "http_requests", "rdb_snapshots", "replication_stream"])
         .collect();
     named.sort_unstable();
     assert_eq!(found, named);

@@ -318,6 +318,10 @@ pub enum AddedMutation {
     ShortReadIgnoresExpiry,
     /// Short reads: a shard answers for keys that a split has taken from it.
     ShortReadIgnoresSplit,
+    /// Following Redis: a command that is sent again takes effect again.
+    ReplayRepeats,
+    /// Following Redis: a sweep removes the expired values of a held database.
+    SweepIgnoresHold,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -406,6 +410,8 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("short-read-without-lease", AddedMutation::ShortReadWithoutLease),
     ("short-read-ignores-expiry", AddedMutation::ShortReadIgnoresExpiry),
     ("short-read-ignores-split", AddedMutation::ShortReadIgnoresSplit),
+    ("replay-repeats", AddedMutation::ReplayRepeats),
+    ("sweep-ignores-hold", AddedMutation::SweepIgnoresHold),
 ];
 
 impl AddedMutation {

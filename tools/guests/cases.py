@@ -114,7 +114,8 @@ class Run:
         self.step = "places of threads and memory"
         threads = self.guest.run("cat /proc/$node1/task/*/status")
         places = set(re.findall(r"Name:\s*((?:core|apply|keep|read)-\d).*?Cpus_allowed_list:\s*(\S+)", threads, re.DOTALL))
-        others = {(f"{name}-{core}", "0-1") for name in ("apply", "keep", "read") for core in (0, 1)}
+        # The runtime's thread for blocking calls has the name of its executor.
+        others = {(f"{name}-{core}", "0-1") for name in ("core", "apply", "keep", "read") for core in (0, 1)}
         if places != {("core-0", "2"), ("core-1", "3")} | others:
             raise Failure(f"the threads are on the CPUs {sorted(places)}")
         # Each executor registers 32 MiB.

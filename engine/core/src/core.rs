@@ -221,7 +221,7 @@ pub struct Core {
     counters: Counters,
     stages: Stages,
     /// The load of the node's shards, for its status. The driver measures it.
-    load: Vec<ShardLoad>,
+    load: (Vec<ShardLoad>, u64),
     links: Vec<Link>,
     effects: Vec<Effect>,
     added_effects: Vec<AddedEffect>,
@@ -283,7 +283,7 @@ impl Core {
             clocks: clocks::Clocks::default(),
             counters: Counters::default(),
             stages: Stages::default(),
-            load: Vec::new(),
+            load: Default::default(),
             links: Vec::new(),
             effects: Vec::new(),
             added_effects: Vec::new(),

@@ -49,6 +49,7 @@ mod program;
 mod read;
 mod removals;
 mod repair;
+pub mod replay;
 mod report;
 mod session;
 pub mod split;

@@ -40,6 +40,7 @@ use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{self, Value, Version};
 use script::Stop;
 
+pub use host::{OUTSIDE, SLOT_MARK};
 pub use permit::Permit;
 pub use request::has_scripts;
 pub use runner::{Receivers, Runner, Subscriptions};

@@ -415,7 +415,9 @@ impl Driver {
         let Request { shard, namespace, op, .. } = request;
         let exists = usize_of(*shard) < core.known_map().shards.len();
         if matches!(op, Op::Status) {
-            core.set_load(self.mesh.node.loads.shards());
+            let cross_slot_errors =
+                self.mesh.node.cross_slot_errors.load(std::sync::atomic::Ordering::Relaxed);
+            core.set_load(self.mesh.node.loads.shards(), cross_slot_errors);
         } else if exists && core_of(*shard, self.mesh.cores()) == self.mesh.core {
             self.load.borrow_mut().count(*shard, *namespace, op);
         }

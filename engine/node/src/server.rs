@@ -323,6 +323,7 @@ fn attend(
             state.serve();
             tracing::info!(node = config.node.id, cores = config.cores(), binary = %config.listen.binary,
                 peer = %config.listen.peer, ports = ?others_of(config), seconds = started.elapsed().as_secs_f64(), "the node is serving");
+            uses_of(config).for_each(|line| tracing::info!("{line}"));
         }
         if serving == 0 {
             break;
@@ -339,6 +340,28 @@ fn others_of(config: &Config) -> Vec<&Address> {
         .into_iter()
         .flatten()
         .collect()
+}
+
+/// Says which URL each kind of client needs.
+fn uses_of(config: &Config) -> impl Iterator<Item = String> {
+    let (listen, tls) = (&config.listen, if config.security.credentials.tls.is_some() { "s" } else { "" });
+    let uses = [
+        (
+            &config.added().resp_one_shard,
+            "redis",
+            "Redis applications with transactions, scripts, queues or locks (one-shard port, separate keys)",
+        ),
+        (
+            &listen.resp,
+            "redis",
+            "Redis clients whose commands each use one key or one {hash tag} (plain port)",
+        ),
+        (&listen.resp_cluster, "redis", "Redis Cluster clients (cluster port)"),
+        (&listen.http, "http", "HTTP, metrics and the status page"),
+    ];
+    uses.into_iter().filter_map(move |(address, scheme, clients)| {
+        Some(format!("{scheme}{tls}://{} is for {clients}", address.as_ref()?))
+    })
 }
 
 fn start_failed(what: &'static str, error: &io::Error) -> ServeError {

@@ -165,7 +165,7 @@ fn restore(context: &mut Context<'_>) -> Outcome {
         true => context.expiry_at(ttl),
         false => ttl.wrapping_add(context.now_ms()),
     };
-    if ttl != 0 && when <= context.now_ms() {
+    if ttl != 0 && when <= context.keyspace.now_ms().cast_signed() {
         if taken {
             context.remove(key)?;
         }

@@ -85,6 +85,10 @@ impl<K: Keyspace> Keyspace for Erased<'_, K> {
         self.inner.now_ms()
     }
 
+    fn clock_ms(&self) -> u64 {
+        self.inner.clock_ms()
+    }
+
     fn ahead_ms(&self) -> i64 {
         self.inner.ahead_ms()
     }

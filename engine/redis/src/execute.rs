@@ -207,7 +207,7 @@ impl<'a> Context<'a> {
 
     /// The current time, in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> i64 {
-        i64::try_from(self.keyspace.now_ms()).unwrap_or(i64::MAX)
+        i64::try_from(self.keyspace.clock_ms()).unwrap_or(i64::MAX)
     }
 
     /// Converts a time of day, in milliseconds since the Unix epoch, to the expiry to store.

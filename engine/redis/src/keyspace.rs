@@ -278,6 +278,12 @@ pub trait Keyspace {
     /// It advances with real time, even if wall clocks are changed.
     fn now_ms(&self) -> u64;
 
+    /// Internal to RingKV. The time for everything but the question whether a value has expired.
+    #[doc(hidden)]
+    fn clock_ms(&self) -> u64 {
+        self.now_ms()
+    }
+
     /// The difference between [`Keyspace::now_ms`] and the wall clocks. It converts between stored expiry
     /// times and times of day in commands and replies.
     fn ahead_ms(&self) -> i64 {

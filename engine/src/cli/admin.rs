@@ -100,7 +100,7 @@ pub enum Admin {
         /// The setting.
         #[arg(value_parser = engine_node::cluster::settings::ALL.map(|setting| setting.name))]
         name: String,
-        /// A time or a size with its unit, or `off`.
+        /// A time or a size with its unit, names, or `off`.
         value: String,
         #[command(flatten)]
         change: Change,

@@ -1,4 +1,4 @@
-//! `ringkv load`: writes the keys of a dump, or of a snapshot of Redis, to the cluster.
+//! `ringkv load`: writes the keys of a dump, or of a snapshot of Redis, to the cluster. `server` copies a running Redis instead.
 //!
 //! A file is checked whole before the first write; a pipe cannot be. Both are loaded block by block. After each block, the
 //! progress is saved next to the file, so that `--resume` can continue an interrupted load. The keys of an unfinished block,
@@ -9,6 +9,7 @@ mod dumped;
 mod notes;
 mod part;
 mod selection;
+mod server;
 mod snapshot;
 mod writer;
 
@@ -22,7 +23,6 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use engine_node::width::usize_of;
 use net::NodeInfo;
 use net::client::Target;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
@@ -38,7 +38,7 @@ use dumped::Targets;
 use notes::{Destination, Notes, Progress};
 use part::{Block, Limits, Redirection};
 use selection::Selection;
-use snapshot::{Findings, Snapshot};
+use snapshot::{Findings, Rules, Snapshot};
 use writer::{Done, Writer};
 
 /// Length to which a key is cut in an error.
@@ -47,7 +47,7 @@ const SHOWN_KEY_BYTES: usize = 200;
 #[derive(Debug, Args)]
 pub struct Load {
     /// The file. Standard input if it is not given, or `-`. Nothing is written if a file is damaged; a pipe is loaded up
-    /// to the damage.
+    /// to the damage. Or a running Redis or Valkey: redis://[USER@]HOST[:PORT][/DATABASE], or rediss:// for TLS.
     #[arg(value_parser = super::path())]
     file: Option<PathBuf>,
     /// Only check the whole file, and print its time, its cluster, and the keys to load into each database. This needs no
@@ -85,6 +85,8 @@ pub struct Load {
     /// all with --keep-existing, are strong.
     #[arg(long, value_enum, default_value = "strong")]
     consistency: WriteLevel,
+    #[command(flatten)]
+    server: server::Options,
     #[command(flatten)]
     cluster: Cluster,
     /// The output format.
@@ -152,7 +154,8 @@ impl Load {
     }
 
     fn snapshot(&self, file: File, limits: Limits) -> Snapshot {
-        Snapshot { file, selection: self.selection.clone(), redirection: self.redirection(), limits }
+        let (selection, redirection) = (self.selection.clone(), self.redirection());
+        Snapshot { file, rules: Rules { selection, redirection, limits, is_replica: false } }
     }
 
     /// Returns the file for the progress of this load. Without `--resume`, removes that of an earlier one.
@@ -170,7 +173,10 @@ impl Load {
     }
 
     pub(super) async fn run(self) -> Result<ExitCode> {
-        self.load(self.input()?).await
+        match self.server.url(self.file.as_deref())? {
+            Some(url) => server::run(&self, &url).await,
+            None => self.load(self.input()?).await,
+        }
     }
 
     /// Loads a temporary dump of one database.
@@ -194,6 +200,7 @@ impl Load {
             selection: Selection::of(database),
             keep_existing,
             consistency: WriteLevel::Strong,
+            server: server::Options::default(),
             cluster,
             output,
         };
@@ -208,8 +215,7 @@ impl Load {
             return self.describe(input);
         }
         let client = self.cluster.clone().connect().await?;
-        let (key, value) = client.lengths_max().context("the cluster has not named its limits")?;
-        let limits = Limits { key_bytes_max: key.try_into()?, value_bytes_max: value.try_into()? };
+        let limits = Limits::of(&client)?;
         let writer = Writer::new(client.clone(), self.consistency, limits, self.keep_existing);
         let mut loading = Loading { writer, notes: Notes::none(), length: input.length };
         if !self.rdb {
@@ -231,12 +237,7 @@ impl Load {
             contents.print(self.output, 0);
             return Ok(ExitCode::SUCCESS);
         }
-        let usual = engine_node::config::Limits::default();
-        let limits = Limits {
-            key_bytes_max: usize_of(usual.key_bytes_max),
-            value_bytes_max: usize_of(usual.value_bytes_max),
-        };
-        let snapshot = self.snapshot(input.file, limits);
+        let snapshot = self.snapshot(input.file, Limits::usual());
         let findings =
             snapshot.check(&mut |problem| eprintln!("cannot import {problem}")).context(unusable)?;
         findings.contents.print(self.output, findings.problems);
@@ -307,7 +308,7 @@ impl Load {
         name: &str,
         node: Option<NodeInfo>,
     ) -> Result<ExitCode> {
-        let skipped = if self.resume { loading.notes.read()?.keys_done(snapshot.limits)? } else { 0 };
+        let skipped = if self.resume { loading.notes.read()?.keys_done(snapshot.rules.limits)? } else { 0 };
         // The client must go on answering its connections meanwhile.
         let check = move || (snapshot.check(&mut |problem| eprintln!("cannot import {problem}")), snapshot);
         let (findings, snapshot) = tokio::task::spawn_blocking(check).await?;
@@ -315,14 +316,14 @@ impl Load {
         if self.refuses(&findings) {
             return Ok(ExitCode::from(1));
         }
-        loading.notes.fresh.left_out_under = (findings.problems > 0).then_some(snapshot.limits);
+        loading.notes.fresh.left_out_under = (findings.problems > 0).then_some(snapshot.rules.limits);
         if findings.needs_pages {
             loading.writer.require_pages().await?;
         }
         if findings.needs_commands {
             loading.writer.require_types().await?;
         }
-        let space = snapshot.redirection.space.unwrap_or(Space::OneShard);
+        let space = snapshot.rules.redirection.space.unwrap_or(Space::OneShard);
         // The decoder pushes its items, so it needs a thread. It is at most two blocks ahead.
         let (sender, blocks) = flume::bounded(1);
         tokio::task::spawn_blocking(move || {

@@ -11,6 +11,7 @@ mod journal;
 mod links;
 mod load;
 mod lock;
+mod migration;
 mod pipeline;
 mod plan;
 mod probe;

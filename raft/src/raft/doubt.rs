@@ -7,7 +7,7 @@
 //! | evidence | the node may have acknowledged |
 //! |---|---|
 //! | a read index, which a quorum without this node has confirmed | the entries up to that index |
-//! | the pre-votes of all other voters | the entries of the newest of their logs |
+//! | the pre-votes of all other voters, in the newest term | the entries of the newest of their logs |
 //!
 //! The second row lets a group continue in which several nodes were set back. From then on, the rules of `lost_entries`
 //! apply.
@@ -95,10 +95,12 @@ impl<S: LogStorage> Raft<S> {
     /// Ends the doubt if all other voters have sent the ends of their logs.
     fn compare_logs(&mut self) {
         let (own, voters, logs) = (self.config.id, &self.membership.voters, &self.doubt.logs);
-        if !voters.contains(own) || voters.voters().any(|voter| voter != own && !logs.contains_key(&voter)) {
+        let term = logs.values().map(|(term, _)| *term).fold(self.term, Term::max);
+        // A late message of an earlier term says nothing about the entries that its sender has got since.
+        let is_known = |voter| voter == own || logs.get(&voter).is_some_and(|(of, _)| *of == term);
+        if !voters.contains(own) || !voters.voters().all(is_known) {
             return;
         }
-        let term = logs.values().map(|(term, _)| *term).fold(self.term, Term::max);
         let newest = logs.values().map(|(_, last)| *last).max().unwrap_or((Term::ZERO, Index::ZERO));
         if term > self.term {
             self.become_follower(term, None);

@@ -22,6 +22,7 @@ use crate::machine::early::{self, Reduced};
 use crate::machine::names::{FLUSH, LIST};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
+use crate::machine::replay::Replay;
 use crate::machine::{LISTED_SLOTS_MAX, StampedLimits, polls};
 use crate::width::usize_of;
 
@@ -233,6 +234,10 @@ impl Checks<'_> {
                 directive::EARLY => {
                     self.check_level(level::REDIS_LIMITS, &text())?;
                     args.len() <= 2
+                }
+                directive::REPLAY => {
+                    self.check_level(level::REPLAYS, &text())?;
+                    Replay::decode(0, args).is_some() && Space::of(program) != Space::Library
                 }
                 _ => args.len() == 1,
             };

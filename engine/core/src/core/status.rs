@@ -189,6 +189,7 @@ struct NodeStatus<'a> {
     oversized: Vec<Oversized>,
     cores: Vec<CoreJson<'a>>,
     load: Vec<ShardLoad>,
+    cross_slot_errors: u64,
 }
 
 /// A [`FullStatus`] as one object.
@@ -347,10 +348,10 @@ impl Core {
         self.siblings.with(self.full_status()).values().map(|it| it.released.clone()).collect()
     }
 
-    /// Sets the load that the status of the node reports.
+    /// Sets the load that the status of the node reports, and the number of its recent `CROSSSLOT` errors.
     #[doc(hidden)] // Internal.
-    pub fn set_load(&mut self, load: Vec<ShardLoad>) {
-        self.load = load;
+    pub fn set_load(&mut self, load: Vec<ShardLoad>, cross_slot_errors: u64) {
+        self.load = (load, cross_slot_errors);
     }
 
     /// Returns the status of the node.
@@ -371,7 +372,8 @@ impl Core {
             voters: led.map(|report| (report.shard, &report.voters[..])).collect(),
             oversized: all.values().flat_map(|it| it.oversized.iter().copied()).collect(),
             cores: all.values().map(|it| CoreJson::new(it)).collect(),
-            load: self.load.clone(),
+            load: self.load.0.clone(),
+            cross_slot_errors: self.load.1,
         };
         Bytes::from(serde_json::to_vec(&status).expect("plain numbers and names serialize"))
     }

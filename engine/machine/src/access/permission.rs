@@ -173,6 +173,10 @@ impl User {
             name if spec.flags.contains(CommandFlags::PUBSUB) => {
                 return self.denied_channel(name, args).map_or(Ok(()), |_| Err(Denial::CHANNEL));
             }
+            // A broadcast names the changed keys of all databases, like a scan of each.
+            "client|tracking" if args.iter().any(|arg| arg.eq_ignore_ascii_case(b"bcast")) => {
+                self.check_scan(u8::MAX, b"", false)?;
+            }
             "move" => check_number(&args[2])?,
             "swapdb" => {
                 self.check_prefix(b"", KeyUse::BOTH)?;
@@ -317,6 +321,9 @@ impl User {
 
     fn check_program(&self, program: &Program) -> Checked {
         let commands = directive::split(program).1;
+        if directive::find(program, directive::REPLAY).is_some() {
+            return self.is_unrestricted().then_some(()).ok_or(Denial::Command("ringkv.replay"));
+        }
         if commands.is_empty() {
             return Err(Denial::Command("exec"));
         }

@@ -31,8 +31,8 @@ use net::protocol::{PlannedMove, StuckShard};
 use raft::Nanos;
 use raft::mutation::AddedMutation;
 
-use super::placement::{copies, planned, scattered};
-use super::settings::REMOVE_AFTER;
+use super::placement::{copies, lead_from, planned, scattered};
+use super::settings::{REMOVE_AFTER, leader_zones};
 use super::topology::{ChangeKind, Place};
 use crate::width::usize_of;
 
@@ -141,6 +141,7 @@ struct Basis {
     /// Number of copies; and the nodes, if pinned.
     shards: Vec<(usize, Option<Vec<u64>>)>,
     awaits_reports: bool,
+    leader_zones: Vec<String>,
 }
 
 impl Basis {
@@ -153,6 +154,7 @@ impl Basis {
             nodes: view.map.nodes.iter().map(node).collect(),
             shards: view.map.shards.iter().map(shard).collect(),
             awaits_reports: view.awaits_reports(),
+            leader_zones: leader_zones(view.map),
         }
     }
 }
@@ -303,7 +305,8 @@ impl Controller {
 impl Goal {
     fn new(view: &View<'_>, basis: Basis) -> Goal {
         let start = view.is_new().then(|| scattered(view.map));
-        let wanted = planned(start.as_ref().unwrap_or(view.map), |node| view.is_available(node));
+        let mut wanted = planned(start.as_ref().unwrap_or(view.map), |node| view.is_available(node));
+        lead_from(&basis.leader_zones, view.map, &mut wanted);
         let mut goal = Goal { basis, is_first: start.is_some(), orders: Vec::new(), moves: VecDeque::new() };
         let mut urgent = Vec::new();
         for (shard, nodes) in view.map.shards.iter().zip(wanted) {

@@ -131,6 +131,21 @@ pub fn planned(map: &ClusterMap, is_available: impl Fn(&NodeInfo) -> bool) -> Ve
     plan::plan_on_cores(&nodes, &map.nodes.iter().map(|node| (node.id, node.cores)).collect(), &shards)
 }
 
+/// Reorders the result of [`planned`], so that the nodes of these zones come first, and share the leaders evenly.
+pub(super) fn lead_from(zones: &[String], map: &ClusterMap, planned: &mut [Vec<u64>]) {
+    let zone_of = |node: u64| map.node(node).and_then(|node| node.zone.as_ref());
+    let is_far = |node: u64| !zone_of(node).is_some_and(|zone| zones.contains(zone));
+    let mut led = std::collections::BTreeMap::<u64, u64>::new();
+    for (_, nodes) in map.shards.iter().zip(planned).filter(|(shard, _)| !shard.plan.pinned) {
+        let share = |node: u64| {
+            let weight = map.node(node).map_or(1, |node| node.weight.max(1));
+            led.get(&node).map_or(0, |count| (count << 20) / u64::from(weight))
+        };
+        nodes.sort_by_key(|node| if is_far(*node) { (true, 0, 0) } else { (false, share(*node), *node) });
+        nodes.first().into_iter().for_each(|node| *led.entry(*node).or_default() += 1);
+    }
+}
+
 /// Returns a new cluster's map with the followers of each node's shards on all other nodes in turn.
 ///
 /// Founders share shards only with their neighbours, so those few would have to send all data of a lost node.

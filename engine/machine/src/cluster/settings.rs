@@ -85,7 +85,34 @@ pub const NOTIFICATIONS: Setting = Setting {
     parse: |text| Flags::parse(text).map(|flags| flags.0),
 };
 
-pub const ALL: [&Setting; 4] = [&REMOVE_AFTER, &SPLIT_BYTES, &SPLIT_INTERVAL, &NOTIFICATIONS];
+/// In nanoseconds.
+pub const IDLE_TIMEOUT: Setting = Setting {
+    name: "idle-timeout",
+    about: "time without a command after which a Redis connection is closed",
+    default: OFF,
+    least: "1s",
+    level: level::ZONE_AND_TIMEOUT,
+    parse: nanoseconds,
+};
+
+/// See [`leader_zones`].
+const LEADER_ZONES: Setting = Setting {
+    name: "leader-zones",
+    about: "the zones whose nodes lead the shards, separated by commas",
+    default: OFF,
+    least: "",
+    level: level::ZONE_AND_TIMEOUT,
+    parse: |_| Ok(0),
+};
+
+pub const ALL: [&Setting; 6] =
+    [&REMOVE_AFTER, &SPLIT_BYTES, &SPLIT_INTERVAL, &NOTIFICATIONS, &IDLE_TIMEOUT, &LEADER_ZONES];
+
+/// Returns the zones that should have the leaders; none if any may.
+pub(super) fn leader_zones(map: &ClusterMap) -> Vec<String> {
+    let text = Some(LEADER_ZONES.text(map)).filter(|text| *text != OFF);
+    text.into_iter().flat_map(|text| text.split(',')).map(|zone| zone.trim().to_owned()).collect()
+}
 
 fn nanoseconds(text: &str) -> Result<u64, String> {
     let time = notation::duration(text, Duration::from_secs(1))?;
@@ -115,7 +142,7 @@ impl Setting {
                 self.least, self.default
             )),
             // A forgotten unit would remove nodes or split shards, and neither can be undone.
-            _ if value.ends_with(|last: char| last.is_ascii_digit()) => {
+            _ if !self.least.is_empty() && value.ends_with(|last: char| last.is_ascii_digit()) => {
                 Err(format!("`{value}` needs a unit"))
             }
             _ => Ok(()),
@@ -196,6 +223,13 @@ impl Assignment {
         let value = Some(&*self.value).filter(|value| *value != setting.default);
         if let Some(Err(why)) = value.map(|value| setting.check(value)) {
             return Err(Refusal::Invalid { why: format!("{}: {why}", setting.name) });
+        }
+        let is_missing =
+            |zone: &&str| !map.nodes.iter().any(|node| node.zone.as_deref() == Some(zone.trim()));
+        let zones = value.filter(|_| setting.name == LEADER_ZONES.name);
+        if let Some(zone) = zones.and_then(|zones| zones.split(',').find(is_missing)) {
+            let why = format!("no node has the zone `{zone}`; `ringkv admin map` shows the zones");
+            return Err(Refusal::Invalid { why });
         }
         Ok((setting.text(map) != self.value).then(|| entry(setting.name, value)))
     }
@@ -286,7 +320,10 @@ mod tests {
     #[test]
     fn setting_at_its_default_has_no_entry() {
         let mut map = map();
-        assert_eq!(ALL.map(|setting| setting.get(&map)), [None, None, Some(600_000_000_000), None]);
+        assert_eq!(
+            ALL.map(|setting| setting.get(&map)),
+            [None, None, Some(600_000_000_000), None, None, None]
+        );
         assert_eq!(assign(&mut map, &Assignment::new("split-bytes", "32GiB")), Ok(true));
         assert_eq!(assign(&mut map, &Assignment::new("split-bytes", " 32GiB")), Ok(false));
         assert_eq!((SPLIT_BYTES.get(&map), SPLIT_BYTES.text(&map)), (Some(32 << 30), "32GiB"));

@@ -13,6 +13,9 @@ use crate::width::usize_of;
 
 const HEADER_BYTES: usize = 14;
 
+/// In place of the classes of a poll for notifications: it wants each change of a key, and a gap for a flush. From level 8 on.
+pub const ALL_CHANGES: &str = "*";
+
 /// What has become of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {

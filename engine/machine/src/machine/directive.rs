@@ -29,10 +29,14 @@ pub const COMPUTED: &[u8] = b"RINGKV.COMPUTED";
 /// `RINGKV.TRY`: the program is a read, but may have commands that write. It has no replies if one of them would change something
 /// (`polls.rs`). It exists from level 8 on, and never enters the log.
 pub(crate) const TRY: &[u8] = b"RINGKV.TRY";
+/// `RINGKV.REPLAY terms data`: the commands are writes of a Redis server (`replay.rs`). Only unrestricted users may send it, from
+/// level 8 on.
+pub const REPLAY: &[u8] = b"RINGKV.REPLAY";
 
 /// True if a command with this name is a directive. Case matters, because only programs write these names.
 pub(crate) fn is_directive(name: &[u8]) -> bool {
-    [SESSION, ONE_SHARD, CALLER, SCRIPTED, LIBRARY, EARLY, COMPUTED, TRY].contains(&name)
+    name.first() == Some(&b'R')
+        && [SESSION, ONE_SHARD, CALLER, SCRIPTED, LIBRARY, EARLY, COMPUTED, TRY, REPLAY].contains(&name)
 }
 
 /// Returns the directives of a program, and its other commands.

@@ -38,9 +38,10 @@ use super::garbage::stored;
 use super::look_ahead::{Fetched, WINDOW_KEYS_MAX, if_short};
 use super::overlay::Overlay;
 use super::redis::{self, BodyId, Kind};
+use super::replay::{Held, POSTPONED_MS};
 use super::{ApplyError, MachineEntry, puts_in};
 use crate::cluster::level::{self, Level};
-use crate::store::{Need, StorageEngine, StoreError, Write};
+use crate::store::{Need, ScanPage, StorageEngine, StoreError, Write};
 use crate::width::u64_of;
 
 /// Limit on the due records of one sweep; two per write before a large entry. Each may cost a disk read on the apply thread.
@@ -238,18 +239,11 @@ impl Expiries {
     ) -> Result<Vec<Swept>, ApplyError> {
         assert!(self.pending.is_empty(), "a sweep sees what is written only");
         let end = prefix(clock_ms.saturating_add(1));
-        let mut page = engine.scan(&self.lowest, &end, SWEPT_MAX.max(2 * writes), SWEPT_BYTES_MAX)?;
-        // A value with an early record needs two.
-        let early = page.items.iter().filter(|(_, bits)| !bits.is_empty()).count();
-        if let Some((last, _)) = page.items.last().filter(|_| page.more && early > 0) {
-            let further = engine.scan(&net::keys::after(last), &end, early, SWEPT_BYTES_MAX)?;
-            page.items.extend(further.items);
-            page.more = further.more;
-        }
+        let page = due_records(engine, &self.lowest, &end, SWEPT_MAX.max(2 * writes))?;
         self.excess = page.more.then(|| self.excess().saturating_sub(u64_of(page.items.len())));
         let (mut keys, mut exact) = (Vec::with_capacity(2 * page.items.len()), Vec::new());
         let key_in = |due: &Bytes| due.slice(PREFIX_BYTES.min(due.len())..);
-        let (mut fetched, mut expired) = (Fetched::default(), BTreeSet::new());
+        let (mut fetched, mut expired, mut held) = (Fetched::default(), BTreeSet::new(), Held::default());
         for (position, (due, bits)) in page.items.iter().enumerate() {
             if position.is_multiple_of(WINDOW_KEYS_MAX) {
                 let window = page.items[position..].iter().take(WINDOW_KEYS_MAX);
@@ -267,7 +261,14 @@ impl Expiries {
                     (bits.first().map(|it| it & !OF_FIELDS), bits.first() >= Some(&OF_FIELDS));
                 let is_in_step =
                     |ms: u64| bits.is_some_and(|it| (ms ^ due_of(due)).unbounded_shr(it.into()) == 0);
-                if !record.is_visible(clock_ms) {
+                let field_ms = field_expiry(record.redis_kind(), record.value());
+                let is_due = !record.is_visible(clock_ms) || field_ms.is_some_and(|ms| ms <= clock_ms);
+                if is_due && !gives_up && held.has(engine, &key, clock_ms)? {
+                    // This record has no step, so a later expiry of the key needs one of its own.
+                    let later = Some(record.expiry_ms()).filter(|ms| *ms > clock_ms);
+                    let times = later.into_iter().chain([clock_ms + POSTPONED_MS]);
+                    exact.extend(times.map(|ms| (key.clone(), ms, None)));
+                } else if !record.is_visible(clock_ms) {
                     let (version, body, is_repeated) =
                         (record.version(), record.body_id(), !expired.insert(key.clone()));
                     let is_emptied = is_emptied(record, &value);
@@ -276,7 +277,7 @@ impl Expiries {
                     if is_in_step(record.expiry_ms()) {
                         exact.push((key.clone(), record.expiry_ms(), None));
                     }
-                    match field_expiry(record.redis_kind(), record.value()) {
+                    match field_ms {
                         Some(field_ms) if field_ms <= clock_ms => {
                             let level = if of_fields { level::ROUNDED_FIELDS } else { level::WATCH };
                             keys.push(Swept { key, due: Due::Fields { clock_ms, level } });
@@ -297,6 +298,24 @@ impl Expiries {
         exact.into_iter().for_each(|(key, expiry_ms, bits)| self.add(&key, expiry_ms, bits));
         Ok(keys)
     }
+}
+
+/// Returns the due records of about `count` values.
+fn due_records(
+    engine: &dyn StorageEngine,
+    start: &[u8],
+    end: &[u8],
+    count: usize,
+) -> Result<ScanPage, StoreError> {
+    let mut page = engine.scan(start, end, count, SWEPT_BYTES_MAX)?;
+    // A value with an early record needs two.
+    let early = page.items.iter().filter(|(_, bits)| !bits.is_empty()).count();
+    if let Some((last, _)) = page.items.last().filter(|_| page.more && early > 0) {
+        let further = engine.scan(&net::keys::after(last), end, early, SWEPT_BYTES_MAX)?;
+        page.items.extend(further.items);
+        page.more = further.more;
+    }
+    Ok(page)
 }
 
 /// Returns the header of a value, or the whole head of a hash.

@@ -19,18 +19,21 @@ use super::directive::Space;
 use super::names::FLUSH;
 use super::overlay::Overlay;
 use super::program::directives_of;
+use super::replay::{Hold, NOT_HELD, Replay};
 use super::{Machine, MachineEntry, Outcome, removals};
 use crate::cluster::level;
 use crate::store::{ROW_TAG, StorageEngine, StoreError};
 
 /// A database, and where its flush was sent.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Flush {
     space: Space,
     namespace: u8,
     slot: u16,
     /// The shard's slots as its leader knew them.
     slots: SlotRange,
+    /// The follower that has sent it.
+    replay: Option<Box<Replay>>,
 }
 
 impl Flush {
@@ -45,10 +48,10 @@ impl Flush {
         let route =
             program.route.filter(|_| Flush::may_be_in(entry) && program.level >= level::REDIS_LIMITS)?;
         let mut commands = program.commands_in(&entry.payload).peekable();
-        let (space, _) = directives_of(program, &mut commands);
+        let (space, _, replay) = directives_of(program, &mut commands);
         let (namespace, args) = commands.next()?;
         let slot = space.fixed_slot(namespace).unwrap_or(route.slot);
-        (args[0] == FLUSH).then_some(Flush { space, namespace, slot, slots: route.slots })
+        (args[0] == FLUSH).then_some(Flush { space, namespace, slot, slots: route.slots, replay })
     }
 }
 
@@ -59,11 +62,16 @@ impl Machine {
         overlay: &mut Overlay<'a>,
         arena: &'a Bump,
         index: u64,
-        Flush { space, namespace, slot, slots }: Flush,
+        Flush { space, namespace, slot, slots, replay }: Flush,
     ) -> Result<Outcome, StoreError> {
         let own = self.slots().unwrap_or(slots);
         if !own.contains(slot) {
             return Ok(Outcome::WrongShard);
+        }
+        if let Some(replay) = replay
+            && !replay.is_within(&Hold::read(self.engine.as_ref(), (space, namespace), self.clock.ms)?)
+        {
+            return Ok(Outcome::Executed(Some(format!("-{NOT_HELD}\r\n").into())));
         }
         let (start, end) = match space {
             Space::Sharded => (slot_range_start(namespace, own.first), slot_range_end(namespace, own.last)),

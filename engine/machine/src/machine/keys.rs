@@ -78,6 +78,8 @@ pub struct Keys<S: Source> {
     /// Number of bodies created, and of random numbers drawn.
     bodies: u32,
     draws: u64,
+    /// The time, while `terms` have one at which nothing has expired.
+    clock_ms: Option<u64>,
 }
 
 impl<S: Source> Keys<S> {
@@ -99,6 +101,7 @@ impl<S: Source> Keys<S> {
             expanded: None,
             bodies: 0,
             draws: 0,
+            clock_ms: None,
         }
     }
 
@@ -123,6 +126,16 @@ impl<S: Source> Keys<S> {
     /// Halts the next commands if they use a key of another owner slot.
     pub(crate) fn confine(&mut self, slot: u16) {
         self.terms.slots = Some(SlotRange { first: slot, last: slot });
+    }
+
+    /// Lets the next commands see and store expired values.
+    pub(super) fn suspend_expiry(&mut self) {
+        self.clock_ms = Some(std::mem::take(&mut self.terms.now_ms));
+    }
+
+    /// Stores a record of the machine together with the changes.
+    pub(super) fn put_meta(&mut self, key: Key, record: Bytes) {
+        self.changes.rows.insert(key, Some(record));
     }
 
     /// Undoes the last command.
@@ -539,6 +552,10 @@ impl<S: Source> Keyspace for Keys<S> {
 
     fn now_ms(&self) -> u64 {
         self.terms.now_ms
+    }
+
+    fn clock_ms(&self) -> u64 {
+        self.clock_ms.unwrap_or(self.terms.now_ms)
     }
 
     fn ahead_ms(&self) -> i64 {

@@ -69,7 +69,7 @@ impl Machine {
         for entry in entries {
             let Some(program) = program_in(entry) else { continue };
             let mut commands = program.commands_in(&entry.payload).peekable();
-            let (space, _) = directives_of(&program, &mut commands);
+            let (space, ..) = directives_of(&program, &mut commands);
             let probe = Probe { engine: self.engine.as_ref(), missing: &mut missing, lookups: 0 };
             let mut keys = Keys::new(probe, self.terms(entry, &program, space));
             for (namespace, args) in commands {

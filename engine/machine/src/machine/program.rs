@@ -29,6 +29,7 @@ use super::names::{BATCH, PURGE};
 use super::overlay::Overlay;
 use super::read::LazyValue;
 use super::redis::Kind;
+use super::replay::Replay;
 use super::session::Admission;
 use super::{Machine, MachineEntry, Outcome, ReadError, pipeline};
 use crate::cluster::level;
@@ -125,7 +126,7 @@ impl Machine {
         commands_max: usize,
     ) -> Result<(Outcome, Changes), ReadError> {
         let mut commands = program.commands_in(&entry.payload).peekable();
-        let (space, script) = directives_of(program, &mut commands);
+        let (space, script, replay) = directives_of(program, &mut commands);
         let terms = self.terms(entry, program, space);
         let assembled = program.is_assembled.then(|| Box::new(Fetched::of(entry)));
         let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay, assembled }, terms);
@@ -154,6 +155,7 @@ impl Machine {
         }
         let replies = match script {
             _ if !is_as_watched || keys.went_outside => None,
+            _ if replay.is_some() => run_replay(&mut keys, program, replay, commands)?,
             Some((_, _, replies)) => {
                 run_script(&mut keys, commands)?;
                 // The session must not keep the whole entry alive.
@@ -259,17 +261,20 @@ impl Machine {
     }
 }
 
-/// Takes the directives from the start of a program's commands. Returns its space and its script.
+/// Takes the directives from the start of a program's commands. Returns its space, its script and its replay.
 pub(super) fn directives_of(
     program: &Program<'_>,
     commands: &mut Peekable<impl Iterator<Item = (u8, Vec<Bytes>)>>,
-) -> (Space, Option<Script>) {
-    let (mut space, mut script) = (Space::Sharded, None);
+) -> (Space, Option<Script>, Option<Box<Replay>>) {
+    let (mut space, mut script, mut replay) = (Space::Sharded, None, None);
     let leads = |(_, args): &(u8, Vec<Bytes>)| {
         program.level >= level::REDIS_TYPES && directive::is_directive(&args[0])
     };
-    while let Some((_, args)) = commands.next_if(leads) {
+    while let Some((namespace, args)) = commands.next_if(leads) {
         space = Space::named(&args[0]).unwrap_or(space);
+        if args[0] == directive::REPLAY {
+            replay = Replay::decode(namespace, &args).map(Box::new);
+        }
         if let [name, times, replies] = &args[..]
             && name == directive::SCRIPTED
         {
@@ -278,7 +283,26 @@ pub(super) fn directives_of(
             script = times.first().map(|time_ms| (u64::from_le_bytes(*time_ms), ahead_ms, replies.clone()));
         }
     }
-    (space, script)
+    (space, script, replay)
+}
+
+/// Runs a program with the directive `RINGKV.REPLAY`, and returns its one reply.
+#[cold]
+fn run_replay(
+    keys: &mut Keys<Batch<'_, '_>>,
+    program: &Program<'_>,
+    replay: Option<Box<Replay>>,
+    commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
+) -> Result<Option<Bytes>, ReadError> {
+    let Some((replay, route)) = replay.zip(program.route) else { return Ok(None) };
+    let own = keys.recorded_slots.unwrap_or(route.slots);
+    keys.went_outside = !own.contains(route.slot);
+    let (reply, mut replies) = (replay.run(keys, (route.slot, own.last), commands)?, Replies::default());
+    if matches!(reply, Value::Error(_)) {
+        keys.undo_all();
+    }
+    replies.push(&reply);
+    Ok(Some(replies.finish()))
 }
 
 /// The result of [`run_commands`].

@@ -24,10 +24,13 @@ pub(super) const PIECE_BYTES: usize = 24;
 /// What an argument takes in memory, beyond its size in an entry.
 const HELD_ARGUMENT_BYTES: usize = 48;
 
-const OUTSIDE: &str = "ERR Script attempted to access keys that do not hash to the same slot, and had no effect; pass \
+/// The error of a script that uses a key of another slot.
+pub const OUTSIDE: &str = "ERR Script attempted to access keys that do not hash to the same slot, and had no effect; pass \
                        all keys as KEYS with a common {hash tag}, or use the one-shard port (listen.resp_one_shard)";
-/// What `INFO` returns in a script. Libraries look only for the version.
-const INFO: &str = "# Server\r\nredis_version:7.0.15\r\n";
+/// Follows that error, with the slot of the command's first key.
+pub const SLOT_MARK: &str = ". The key has the slot ";
+/// What `INFO` returns in a script. Libraries look only for the version and the role.
+const INFO: &str = "# Server\r\nredis_version:7.0.15\r\n\r\n# Replication\r\nrole:master\r\n";
 
 /// Returns an upper bound of the size of a command in an entry.
 pub(super) fn logged_bytes(args: &[Bytes]) -> usize {
@@ -166,7 +169,12 @@ impl Host<'_> {
     pub fn run(&mut self, args: &[Bytes]) -> Result<Value, Cut> {
         let reply = match self.keys.try_run(self.namespace, args) {
             Ok(reply) => reply,
-            Err(Halt::Outside) => return Err(Cut::error(OUTSIDE)),
+            Err(Halt::Outside) => {
+                let key = table::resolve(args).ok().and_then(|spec| table::keys(spec, args).ok()?.next());
+                let slot = key.map(|key| slot_of(key)).filter(|slot| *slot != self.slot);
+                let slot = slot.map(|slot| format!("{SLOT_MARK}{slot}")).unwrap_or_default();
+                return Err(Cut::error(format!("{OUTSIDE}{slot}")));
+            }
             Err(halt) => return Err(Cut::Stopped(self.keys.reply_to(halt)?)),
         };
         if self.keys.has_written() {
@@ -230,6 +238,7 @@ impl Host<'_> {
                     [us / 1_000_000, us % 1_000_000].map(|part| Value::bulk(part.to_string())).into(),
                 )
             }
+            ("lastsave", _) => Value::Integer(((self.time_us)() / 1_000_000).cast_signed()),
             ("info", _) => Value::Verbatim { format: *b"txt", text: Bytes::from_static(INFO.as_bytes()) },
             ("cluster|keyslot", [_, key]) => Value::Integer(slot_of(key).into()),
             (name, _) if name.starts_with("command") => table::command(args),

@@ -52,6 +52,11 @@ pub fn program(args: Vec<Bytes>) -> Program {
     Program { slot: 0, watched: Vec::new(), commands }
 }
 
+/// True for a `SCRIPT LOAD` that full disks allow. Clients load a script when they first need it, which may be to release a lock.
+pub(super) fn is_short_script(args: &[Bytes]) -> bool {
+    matches!(args, [name, _, text] if name.eq_ignore_ascii_case(b"script") && text.len() <= 64 << 10)
+}
+
 /// Executes a `SCRIPT` or `FUNCTION` command.
 pub(super) fn execute(
     interpreter: &mut Interpreter,

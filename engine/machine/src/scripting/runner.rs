@@ -389,7 +389,8 @@ fn run_command(
     if host.keys.source.trial_lookups.is_some() && matches!(reply, Value::Error(_)) {
         return Err(not_short());
     }
-    host.adds_data |= host.writes.get(first_write).is_some_and(|write| table::adds_data(&write.args));
+    let adds_data = host.writes.get(first_write).is_some_and(|write| table::adds_data(&write.args));
+    host.adds_data |= adds_data && !(host.space == Space::Library && library::is_short_script(&command.args));
     Ok(reply)
 }
 

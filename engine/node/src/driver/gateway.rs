@@ -374,7 +374,10 @@ impl Gateway {
     /// Returns the status of the node, as in the binary protocol.
     pub fn status_json(&self) -> Bytes {
         let mut core = self.driver.core.borrow_mut();
-        core.set_load(self.node_state().loads.shards());
+        core.set_load(
+            self.node_state().loads.shards(),
+            self.node_state().cross_slot_errors.load(std::sync::atomic::Ordering::Relaxed),
+        );
         core.status_json()
     }
 

@@ -85,7 +85,7 @@ enum Match<'a> {
 
 /// Wakes a task on any core. Rings before the task waits count as one.
 #[derive(Clone, Debug)]
-struct Bell(flume::Sender<()>, flume::Receiver<()>);
+pub(crate) struct Bell(flume::Sender<()>, flume::Receiver<()>);
 
 impl Default for Bell {
     fn default() -> Bell {
@@ -95,11 +95,11 @@ impl Default for Bell {
 }
 
 impl Bell {
-    fn ring(&self) {
+    pub fn ring(&self) {
         let _ = self.0.try_send(());
     }
 
-    async fn rung(&self) {
+    pub async fn rung(&self) {
         let _ = self.1.recv_async().await;
     }
 }

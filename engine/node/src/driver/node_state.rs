@@ -53,6 +53,8 @@ pub struct NodeState {
     pub(super) attempts: Arc<super::pending_connections::Attempts>,
     /// Number of connections that the peer port has accepted.
     pub(crate) peer_accepts: AtomicU64,
+    /// Number of `CROSSSLOT` errors, while they keep coming.
+    pub(crate) cross_slot_errors: AtomicU64,
     /// What each core uses of the budgets of the node.
     pub(super) uses: PerCore<super::shares::Use>,
     /// This process, and those of the other nodes.

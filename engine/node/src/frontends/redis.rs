@@ -33,9 +33,11 @@ mod slow_log;
 pub(crate) mod socket;
 mod step;
 mod substitutes;
+mod tracking;
 mod transaction;
 mod values;
 pub mod vitals;
+mod wrong_port;
 
 pub use action::{Action, Call, Merge, Part, Shape, Task, Touches};
 pub use cluster::moved;
@@ -43,5 +45,7 @@ pub use info::Facts;
 pub use registry::{Registry, Row};
 pub use session::{Node, Session};
 pub(crate) use step::{Finish, Job, Step};
+#[doc(hidden)] // Internal.
+pub use wrong_port::CROSS_SLOT_REMEDY;
 
 use crate::driver::Port;

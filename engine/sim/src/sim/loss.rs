@@ -107,6 +107,10 @@ impl World {
             // Otherwise a cache might have the value, and the oracle could not tell which replicas execute the write.
             engine.verify_all();
         }
+        // A stored snapshot would give a new replica the value.
+        for slot in self.nodes.iter_mut().flat_map(|node| &mut node.cores) {
+            slot.snapshots.retain(|(of, _), _| *of != shard);
+        }
         self.oracle.expect_loss(shard, &key, is_single);
         let swap =
             Mutation::CompareAndSwap { key: LOST, expected: Expected::Value(value.clone()), new: None };

@@ -2,9 +2,10 @@
 //! continue from printed positions. Some watchers are slow, and some cores keep so few changes that gaps are frequent.
 //!
 //! `calls` is their client. `mirror` and `listed` compare what they get with `oracle::key_changes`, and `isolation` checks
-//! their leaders.
+//! their leaders. `followers` use the same client to replay the writes of a Redis server.
 
 mod calls;
+mod followers;
 mod isolation;
 mod listed;
 mod mirror;
@@ -56,6 +57,7 @@ pub struct Watchers {
     rng: Rng,
     all: Vec<Watcher>,
     lister: Option<(Listing, Listed)>,
+    followers: followers::Followers,
     client: Client,
     /// By node and shard: see `isolation`.
     deposed: BTreeMap<(usize, u32), u32>,
@@ -90,6 +92,7 @@ impl Watchers {
             rng,
             all: Vec::new(),
             lister: None,
+            followers: Default::default(),
             client: Client::default(),
             deposed: BTreeMap::new(),
         }
@@ -143,6 +146,7 @@ impl World {
             self.assign_undone_write();
             self.begin_listing()?;
         }
+        self.tick_followers();
         self.repeat_reads()?;
         (0..WATCHERS).try_for_each(|number| self.continue_watcher(number))
     }
@@ -339,6 +343,7 @@ impl World {
         let listing =
             |world: &World| world.watchers.lister.as_ref().map(|(listing, _)| format!("{listing:?}"));
         self.run_until_solved(deadline, 250 * MS, "a listing ends", listing)?;
+        self.run_until_solved(deadline, 250 * MS, "a follower ends its hold", World::open_follower)?;
         self.run_until_solved(deadline, 250 * MS, "a watcher's mirror equals the store", |world| {
             world.watchers.all.iter().find_map(|Watcher { watch, mirror, .. }| {
                 let missing = mirror.missing(&world.oracle.shared.key_changes);

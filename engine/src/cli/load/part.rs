@@ -1,9 +1,12 @@
 //! The parts of keys, in which both kinds of files are loaded, and their sizes.
 
+use anyhow::{Context, Result};
 use bytes::Bytes;
 use engine_node::machine::names::XRESTORE;
+use engine_node::width::usize_of;
 use serde::{Deserialize, Serialize};
 
+use crate::cli::Client;
 use crate::cli::database::{Command, Database, Space};
 
 /// Size that each argument of a command counts in addition to its bytes. It is more than a request, a log entry or a
@@ -77,6 +80,20 @@ pub(super) struct Limits {
 }
 
 impl Limits {
+    pub fn of(client: &Client) -> Result<Limits> {
+        let (key, value) = client.lengths_max().context("the cluster has not named its limits")?;
+        Ok(Limits { key_bytes_max: key.try_into()?, value_bytes_max: value.try_into()? })
+    }
+
+    /// Returns those of the default configuration.
+    pub fn usual() -> Limits {
+        let usual = engine_node::config::Limits::default();
+        Limits {
+            key_bytes_max: usize_of(usual.key_bytes_max),
+            value_bytes_max: usize_of(usual.value_bytes_max),
+        }
+    }
+
     /// True if each element of a command fits into a request.
     pub fn allow(self, command: &Command) -> bool {
         // A shard accepts the two limits plus 4 KiB. The other 3 KiB are for the rest of the request: a long element
@@ -92,14 +109,19 @@ pub(super) fn size(args: &[Bytes]) -> usize {
     args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum()
 }
 
+fn is_option(arg: &[u8]) -> bool {
+    ["nx", "xx", "gt", "lt", "ch", "incr"].iter().any(|option| arg.eq_ignore_ascii_case(option.as_bytes()))
+}
+
 /// Splits a command into several of at most `bytes_max`, or else of one element.
 pub(super) fn split(command: Command, bytes_max: usize) -> Vec<Command> {
     let is_stream = command[0] == XRESTORE;
     // The arguments that each command begins with, and those of an element; 0 if the element says how many.
     let (head, width) = match command.get(2).filter(|_| is_stream).unwrap_or(&command[0]).as_ref() {
         _ if size(&command) <= bytes_max => return vec![command],
-        b"RPUSH" | b"SADD" => (2, 1),
-        b"HSET" | b"ZADD" => (2, 2),
+        b"RPUSH" | b"SADD" | b"LPUSH" | b"SREM" | b"HDEL" | b"ZREM" | b"PFADD" => (2, 1),
+        b"HSET" | b"HMSET" => (2, 2),
+        b"ZADD" => (2 + command[2..].iter().take_while(|arg| is_option(arg)).count(), 2),
         b"RINGKV.HRESTORE" => (2, 3),
         b"ENTRIES" => (3, 0),
         b"CONSUMERS" => (4, 2),

@@ -36,6 +36,12 @@ impl Selection {
         }
     }
 
+    /// Returns the selected database, or `Err` if the options select single keys.
+    pub fn only_database(&self) -> Result<Option<u8>, ()> {
+        let whole = Selection { from_namespace: self.from_namespace, ..Selection::default() };
+        if *self == whole { Ok(self.from_namespace) } else { Err(()) }
+    }
+
     /// True if no option is given.
     pub fn is_everything(&self) -> bool {
         *self == Selection::default()

@@ -29,9 +29,17 @@ const NAMED_DATABASES_MAX: usize = 32;
 /// An open snapshot file.
 pub(super) struct Snapshot {
     pub file: File,
+    pub rules: Rules,
+}
+
+/// How a snapshot is converted.
+#[derive(Clone)]
+pub(super) struct Rules {
     pub selection: Selection,
     pub redirection: Redirection,
     pub limits: Limits,
+    /// True if the server's later writes follow. They may need any key that has expired, and any function.
+    pub is_replica: bool,
 }
 
 /// The result of checking a snapshot.
@@ -49,7 +57,7 @@ pub(super) struct Findings {
 }
 
 /// What a snapshot is converted to.
-enum Found {
+pub(super) enum Found {
     Part(Part),
     /// Something that cannot be imported, and the reason.
     Problem(String),
@@ -66,7 +74,7 @@ impl Snapshot {
     pub fn check(&self, list: &mut dyn FnMut(&str)) -> Result<Findings> {
         let bar = bar("checked", Some(self.file.metadata()?.len()).filter(|bytes| *bytes > 0), Unit::Bytes);
         let mut findings = Findings::default();
-        self.read(bar.wrap_read(&self.file), &mut |found| {
+        self.rules.read(bar.wrap_read(&self.file), &mut |found| {
             if let Found::Part(part) = &found {
                 findings.contents.count(part);
                 findings.needs_pages |= part.needs_pages();
@@ -98,7 +106,7 @@ impl Snapshot {
             let read_bytes = (&self.file).stream_position().unwrap_or(0);
             visit(Block { parts, read_bytes, resume_at: (0, keys.max(skipped)) })
         };
-        self.read(&self.file, &mut |found| {
+        self.rules.read(&self.file, &mut |found| {
             match found {
                 Found::KeyEnd => keys += 1,
                 Found::Part(part) if keys >= skipped => {
@@ -116,15 +124,17 @@ impl Snapshot {
         let _ = pass(parts, keys);
         Ok(())
     }
+}
 
-    /// Decodes the file from its start through `reader`.
-    fn read(&self, mut reader: impl Read, visit: &mut dyn FnMut(Found) -> ControlFlow<()>) -> Result<()> {
+impl Rules {
+    /// Decodes a snapshot from its start.
+    pub fn read(&self, mut reader: impl Read, visit: &mut dyn FnMut(Found) -> ControlFlow<()>) -> Result<()> {
         let mut start = Vec::new();
         reader.by_ref().take(16).read_to_end(&mut start)?;
         check_start(&start)?;
         let reader = start.as_slice().chain(reader);
         let mut converter = Converter {
-            snapshot: self,
+            rules: self,
             visit,
             interpreter: script::Interpreter::new(script::Limits::default()),
             key: None,
@@ -195,7 +205,7 @@ fn bytes_of(part: &Part) -> usize {
 }
 
 struct Converter<'a> {
-    snapshot: &'a Snapshot,
+    rules: &'a Rules,
     visit: &'a mut dyn FnMut(Found) -> ControlFlow<()>,
     interpreter: script::Interpreter,
     /// The key whose pieces are being read, its database in the file, and whether it is a string. `None` while a key
@@ -213,7 +223,7 @@ impl Converter<'_> {
                 None => ControlFlow::Continue(()),
                 Some((key, _, true)) => self.pass_string(key.clone(), piece.args.swap_remove(0)),
                 Some((key, ..)) => match piece.command(key.name.clone()) {
-                    command if self.snapshot.limits.allow(&command) => self.pass(Part::Elements(command)),
+                    command if self.rules.limits.allow(&command) => self.pass(Part::Elements(command)),
                     _ => self.abandon(&Unsupported::TooLong),
                 },
             },
@@ -233,7 +243,7 @@ impl Converter<'_> {
                 }
             }
             // The other items belong to no key.
-            _ if !self.snapshot.selection.is_everything() => ControlFlow::Continue(()),
+            _ if !self.rules.selection.is_everything() && !self.rules.is_replica => ControlFlow::Continue(()),
             Item::Function(code) => match self.check_text(&code, true) {
                 Ok(()) => self.pass(Part::Library(code)),
                 Err(why) => self.list(format!("the library that begins with {}: {why}", first_line(&code))),
@@ -257,15 +267,15 @@ impl Converter<'_> {
         kind: Option<Kind>,
         expiry_ms: Option<i64>,
     ) -> ControlFlow<()> {
-        if !self.snapshot.selection.has(None, number, &name) {
+        if !self.rules.selection.has(None, number, &name) {
             return self.pass(Part::Unselected);
         }
-        let Snapshot { redirection, limits, .. } = *self.snapshot;
+        let Rules { redirection, limits, is_replica, .. } = *self.rules;
         let own = u8::try_from(number).ok().filter(|number| *number < NAMESPACES);
         let database = redirection.of(Database { space: Space::OneShard, namespace: own.unwrap_or(0) });
         let expiry_ms = expiry_ms.map_or(0, |at| at.max(1).unsigned_abs());
         let key = Key { database, name, expiry_ms };
-        if expiry_ms != 0 && expiry_ms <= now_ms() {
+        if expiry_ms != 0 && expiry_ms <= now_ms() && !is_replica {
             // The key is only counted, so it does not matter whether it could be imported.
             return self.pass(Part::String(key, Bytes::new()));
         }
@@ -288,7 +298,7 @@ impl Converter<'_> {
 
     /// Passes a string. One that exceeds the limit on values is written in parts, like a collection.
     fn pass_string(&mut self, key: Key, value: Bytes) -> ControlFlow<()> {
-        if value.len() <= self.snapshot.limits.value_bytes_max {
+        if value.len() <= self.rules.limits.value_bytes_max {
             return self.pass(Part::String(key, value));
         }
         let name = key.name.clone();
@@ -304,7 +314,7 @@ impl Converter<'_> {
         let Some((key, number, _)) = self.key.take() else { return ControlFlow::Continue(()) };
         let advice = match problem {
             Unsupported::TooLong => {
-                format!("; limits.value_bytes_max is {}", self.snapshot.limits.value_bytes_max)
+                format!("; limits.value_bytes_max is {}", self.rules.limits.value_bytes_max)
             }
             _ => String::new(),
         };
@@ -315,7 +325,7 @@ impl Converter<'_> {
     /// Compiles a script or a library, as the cluster will.
     fn check_text(&mut self, text: &[u8], is_library: bool) -> Result<(), String> {
         match is_library {
-            _ if text.len() > self.snapshot.limits.value_bytes_max => {
+            _ if text.len() > self.rules.limits.value_bytes_max => {
                 Err(format!("it has {} bytes; raise limits.value_bytes_max", text.len()))
             }
             true => self.interpreter.load_library(text).map(drop),
@@ -353,9 +363,12 @@ mod tests {
         file.rewind().unwrap();
         Snapshot {
             file,
-            selection: Selection::default(),
-            redirection: Redirection::default(),
-            limits: Limits { key_bytes_max: 4, value_bytes_max: 30 },
+            rules: Rules {
+                selection: Selection::default(),
+                redirection: Redirection::default(),
+                limits: Limits { key_bytes_max: 4, value_bytes_max: 30 },
+                is_replica: false,
+            },
         }
     }
 

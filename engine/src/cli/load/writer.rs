@@ -112,8 +112,12 @@ impl Writer {
     /// Fails if the cluster has only strings in sharded databases.
     pub async fn require_types(&mut self) -> Result<()> {
         if !self.has_types {
-            self.require(level::REDIS_TYPES, "collections, scripts, one-shard databases and --keep-existing")
-                .await?;
+            require(
+                &self.client,
+                level::REDIS_TYPES,
+                "collections, scripts, one-shard databases and --keep-existing",
+            )
+            .await?;
         }
         self.has_types = true;
         Ok(())
@@ -121,18 +125,7 @@ impl Writer {
 
     /// Fails if the cluster cannot store a string above its limit on values.
     pub async fn require_pages(&self) -> Result<()> {
-        self.require(level::PAGED_STRINGS, "strings above limits.value_bytes_max").await
-    }
-
-    async fn require(&self, needed: level::Level, what: &str) -> Result<()> {
-        let begun = Instant::now();
-        while self.client.fetch_cluster_map().await?.level < needed {
-            if begun.elapsed() > LEVEL_WAIT {
-                bail!("{what} need feature level {needed}; start or upgrade all nodes");
-            }
-            executor::pause(Duration::from_millis(100)).await;
-        }
-        Ok(())
+        require(&self.client, level::PAGED_STRINGS, "strings above limits.value_bytes_max").await
     }
 
     /// Writes a block. Afterwards only the end of a collection that continues in the next block is not written.
@@ -341,6 +334,18 @@ impl Writer {
     }
 }
 
+/// Fails unless the cluster soon has a feature level.
+pub(super) async fn require(client: &Client, needed: level::Level, what: &str) -> Result<()> {
+    let begun = Instant::now();
+    while client.fetch_cluster_map().await?.level < needed {
+        if begun.elapsed() > LEVEL_WAIT {
+            bail!("{what} need feature level {needed}; start or upgrade all nodes");
+        }
+        executor::pause(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
+
 impl Collection {
     /// Sends the commands to the temporary key. Returns its name and its version.
     async fn flush(&mut self, client: &Client, limits: Limits) -> Result<(Bytes, u64), Unwritten> {
@@ -402,7 +407,7 @@ async fn run_watching(
 }
 
 /// Returns the argument for the expiry time of a key, if it has one.
-fn expiry(key: &Key) -> Option<Bytes> {
+pub(super) fn expiry(key: &Key) -> Option<Bytes> {
     (key.expiry_ms != 0).then(|| key.expiry_ms.min(i64::MAX.unsigned_abs()).to_string().into())
 }
 
@@ -423,7 +428,7 @@ fn temporary_name(key: &Key, limits: Limits) -> Bytes {
 }
 
 impl Unwritten {
-    fn key(database: Database, name: &[u8], error: anyhow::Error) -> Unwritten {
+    pub fn key(database: Database, name: &[u8], error: anyhow::Error) -> Unwritten {
         Unwritten { what: format!("the key {} of {database}", shown(name)), error }
     }
 

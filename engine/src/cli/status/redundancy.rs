@@ -6,6 +6,7 @@ use engine_node::cluster::backlog::Backlog;
 use engine_node::cluster::controller::splits::has_room;
 use engine_node::cluster::placement::{copies, is_placed};
 use engine_node::cluster::routes::find_broken;
+use engine_node::frontends::redis::CROSS_SLOT_REMEDY;
 use serde_json::Value;
 
 use super::{Report, cores, field, replicas, replicas_of};
@@ -54,6 +55,12 @@ impl Report {
             if status.is_err() && !self.map.shards.iter().any(|shard| is_placed(shard, *id)) {
                 advice.push(format!(
                     "node {id} is down and has no replicas; if it does not return, run `ringkv admin leave {id}`"
+                ));
+            }
+            if let Some(errors @ 1..) = status.as_ref().ok().map(|status| field(status, "cross_slot_errors"))
+            {
+                advice.push(format!(
+                    "node {id} has answered {errors} Redis commands with CROSSSLOT; {CROSS_SLOT_REMEDY}"
                 ));
             }
             let oversized = status.iter().filter_map(|status| status["oversized"].as_array()).flatten();

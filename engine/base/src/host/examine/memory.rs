@@ -34,6 +34,12 @@ impl Config {
         (usize_of(self.added().client_bytes_max) / STEP_BYTES).max(least).min(STEPS_MAX) * STEP_BYTES
     }
 
+    /// Returns the limit on the memory for the keys that Redis clients cache.
+    #[doc(hidden)] // Internal.
+    pub fn tracking_bytes_max(&self) -> u64 {
+        self.added().client_bytes_max / 16
+    }
+
     /// Returns the limit on the memory of one running script. It shrinks with the queues of a small node.
     #[doc(hidden)] // Internal.
     pub fn script_bytes_max(&self) -> u64 {
@@ -98,7 +104,8 @@ fn client_bytes(config: &Config) -> u64 {
     let connections = u64_of(config.limits.connections_max).saturating_mul(CONNECTION_BYTES);
     // The allocator rounds sizes up by as much as a quarter. With `ALLOCATOR_PART`, this fifth makes over a third.
     let counted = config.added().client_bytes_max;
-    counted.saturating_add(counted / 5).saturating_add(connections).saturating_add(in_transit_bytes(config))
+    let counted = counted.saturating_add(counted / 5).saturating_add(config.tracking_bytes_max());
+    counted.saturating_add(connections).saturating_add(in_transit_bytes(config))
 }
 
 /// Returns the memory of ordinary answers that have not reached their connection, where they are counted. Each exists in up

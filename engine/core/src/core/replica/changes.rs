@@ -16,7 +16,7 @@ use raft::mutation::AddedMutation;
 
 use super::read_task::{ReadTask, Unread, failed};
 use super::spared::Spared;
-use crate::machine::changes::{ChangeList, Effect, KeyChange, changes_in};
+use crate::machine::changes::{ALL_CHANGES, ChangeList, Effect, KeyChange, changes_in};
 use crate::machine::command::{STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::directive::Space;
 use crate::machine::redis::Kind;
@@ -162,7 +162,10 @@ impl Wanted {
         };
         if self.filter.has_notifications {
             return key.space() != Space::Library
-                && change.notification().is_some_and(|event| wanted.contains(&event.class()));
+                && match wanted == ALL_CHANGES {
+                    true => change.effect() != Effect::None,
+                    false => change.notification().is_some_and(|event| wanted.contains(&event.class())),
+                };
         }
         (key.space(), key.namespace()) == (self.space, self.namespace)
             && match change.effect() {
@@ -175,13 +178,13 @@ impl Wanted {
 
     /// The keys of an answer share the memory of `keys`.
     fn copy(&self, change: KeyChange<'_>, keys: &mut BytesMut) -> Change {
-        let notification = change.notification().filter(|_| self.filter.has_notifications);
+        let code = || change.notification().map_or(0, |event| event.code());
+        let notification = self.filter.has_notifications.then(code);
         if keys.capacity() < change.key().len() {
             *keys = BytesMut::with_capacity(change.key().len().max(KEYS_BYTES));
         }
         keys.extend_from_slice(change.key());
         let (index, key) = (change.index, keys.split().freeze());
-        let notification = notification.map(|it| it.code());
         Change { index, key, effect: change.effect(), notification, is_replaced: false }
     }
 }

@@ -9,6 +9,13 @@ use net::transport::keys::Caller;
 use super::{Gateway, GatewayError, Mode};
 use crate::cluster::level::Level;
 
+impl Gateway {
+    /// Returns the value of a setting of the cluster.
+    pub(crate) fn setting(&self, setting: &crate::cluster::settings::Setting) -> Option<u64> {
+        setting.get(self.driver.core.borrow().known_map())
+    }
+}
+
 impl Caller for Gateway {
     type Call = BoxedLocal<Result<Answer, ClientError>>;
 

@@ -1,4 +1,4 @@
-//! `CONFIG`: the Redis parameters that have an equivalent here. Only those of the slow log and `notify-keyspace-events` can change at
+//! `CONFIG`: the Redis parameters that have an equivalent here. Only those of the slow log, `timeout` and `notify-keyspace-events` can change at
 //! runtime; for the others, `CONFIG SET` accepts only the current value. Parameters that tune the inner workings of
 //! Redis can be set too, because applications do so when they connect, but have no effect.
 
@@ -14,11 +14,12 @@ use super::values::help;
 use super::{Registry, Step, Task, info, slow_log};
 use crate::cluster::level;
 use crate::cluster::notifications::Flags;
-use crate::cluster::settings::{self, Assignment, NOTIFICATIONS};
+use crate::cluster::settings::{self, Assignment, IDLE_TIMEOUT, NOTIFICATIONS};
 use crate::config::Address;
 use crate::lock;
 use crate::machine::redis::{NAMESPACES, glob};
 
+const TIMEOUT: &str = "timeout";
 /// The parameters without an effect, with the defaults of Redis.
 const IGNORED: [(&str, &str); 25] = [
     ("activerehashing", "yes"),
@@ -120,31 +121,49 @@ pub(super) fn config(args: &[Bytes], port: Port, node: &dyn Node) -> Value {
     }
 }
 
-/// Returns the step for a `CONFIG SET` that names `notify-keyspace-events`, which is a setting of the cluster. Sets its other
-/// parameters.
-pub(super) fn set_notifications(args: &[Bytes], port: Port, node: &dyn Node) -> Option<Step> {
+/// Returns the step for a `CONFIG SET` that names settings of the cluster. Sets its other parameters.
+pub(super) fn set_in_cluster(args: &[Bytes], port: Port, node: &dyn Node) -> Option<Step> {
     let (pairs, []) = args[2..].as_chunks() else { return None };
-    let (own, others): (Vec<&[Bytes; 2]>, _) =
-        pairs.iter().partition(|[name, _]| name.eq_ignore_ascii_case(NOTIFICATIONS.name.as_bytes()));
-    let parsed = match own[..] {
-        [] => return None,
-        [[_, letters]] => Flags::parse(&String::from_utf8_lossy(letters)),
-        _ => Err("duplicate parameter".to_owned()),
-    };
-    let value = match parsed {
-        // Below its level, the cluster refuses even the default.
-        Ok(Flags(0)) if !node.registry().has_level(node, level::WATCH) => return None,
-        Ok(Flags(0)) => settings::OFF.to_owned(),
-        Ok(_) if !node.registry().has_level(node, level::WATCH) => {
-            return Some(Value::Error(super::server_commands::needs_level(NOTIFICATIONS.name, node)).into());
+    let (mut assignments, mut others) = (Vec::<Assignment>::new(), Vec::new());
+    for [name, value] in pairs {
+        let name_text = String::from_utf8_lossy(name).to_ascii_lowercase();
+        let (setting, level, parsed) = match &name_text[..] {
+            TIMEOUT => {
+                let seconds =
+                    integer(value).filter(|it| *it >= 0).ok_or("argument must be a number of seconds".into());
+                (
+                    IDLE_TIMEOUT.name,
+                    level::ZONE_AND_TIMEOUT,
+                    seconds.map(|it| (it > 0).then(|| format!("{it}s"))),
+                )
+            }
+            name if name == NOTIFICATIONS.name => {
+                let flags = Flags::parse(&String::from_utf8_lossy(value));
+                (NOTIFICATIONS.name, level::WATCH, flags.map(|it| (it.0 != 0).then(|| it.to_string())))
+            }
+            _ => {
+                others.extend([name.clone(), value.clone()]);
+                continue;
+            }
+        };
+        match (parsed, node.registry().has_level(node, level)) {
+            _ if assignments.iter().any(|it| it.name == setting) => {
+                return Some(failed(&name_text, "duplicate parameter").into());
+            }
+            (Ok(value), true) => {
+                assignments.push(Assignment::new(setting, value.as_deref().unwrap_or(settings::OFF)))
+            }
+            // Below its level, the cluster refuses even the default.
+            (Ok(None), false) => others.extend([name.clone(), value.clone()]),
+            (Ok(_), false) => {
+                return Some(Value::Error(super::server_commands::needs_level(&name_text, node)).into());
+            }
+            (Err(why), _) => return Some(failed(&name_text, &why).into()),
         }
-        Ok(flags) => flags.to_string(),
-        Err(why) => return Some(failed(NOTIFICATIONS.name, &why).into()),
-    };
-    let others = Vec::from_iter(others.into_iter().flatten().cloned());
-    Some(match set(&others, &parameters(port, node), node.registry()) {
+    }
+    (!assignments.is_empty()).then(|| match set(&others, &parameters(port, node), node.registry()) {
         error @ Value::Error(_) => error.into(),
-        _ => Task::Users(vec![Assignment::new(NOTIFICATIONS.name, value).op()]).into(),
+        _ => Task::Users(assignments.iter().map(Assignment::op).collect()).into(),
     })
 }
 
@@ -200,7 +219,7 @@ fn parameters(port: Port, node: &dyn Node) -> Vec<Parameter> {
         length_max,
         ("stop-writes-on-bgsave-error", "no".to_owned()),
         ("tcp-keepalive", "60".to_owned()),
-        ("timeout", "0".to_owned()),
+        (TIMEOUT, IDLE_TIMEOUT.get(&node.map()).unwrap_or(0).div_ceil(1_000_000_000).to_string()),
         ("unixsocket", String::new()),
     ];
     all.extend(node.registry().settings.parameters());
@@ -249,7 +268,7 @@ fn set(pairs: &[Bytes], parameters: &[Parameter], registry: &Registry) -> Value 
                 Some((_, Ok(_))) => Err("duplicate parameter".to_owned()),
                 Some((_, Err(why))) => Err(why),
                 None if pair[1].eq_ignore_ascii_case(value.as_bytes()) => continue,
-                None if *name == NOTIFICATIONS.name => {
+                None if [NOTIFICATIONS.name, TIMEOUT].contains(name) => {
                     Err("it cannot be changed in a transaction".to_owned())
                 }
                 None => Err("can't set immutable config".to_owned()),

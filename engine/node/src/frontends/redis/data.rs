@@ -222,7 +222,7 @@ impl Session {
                     .then(|| Step::Job(Job::ScanKind(scan)));
             }
             "randomkey" if self.space == Space::OneShard => return None,
-            "config|set" => return super::config::set_notifications(args, self.port(), node),
+            "config|set" => return super::config::set_in_cluster(args, self.port(), node),
             "keys" => Task::Keys { namespace, pattern: args[1].clone(), consistency },
             "dbsize" => Task::Size { namespace, consistency },
             "randomkey" => Task::RandomKey { namespace, consistency },

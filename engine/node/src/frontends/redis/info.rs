@@ -123,7 +123,7 @@ fn render(sections: &[Bytes], port: Port, node: &dyn Node) -> String {
         ("Server", &|| server(facts) + &key_spaces(port, registry)),
         ("Clients", &|| clients(facts, registry)),
         ("Memory", &|| memory(facts, vitals, node.cached_scripts())),
-        ("Persistence", &persistence),
+        ("Persistence", &|| persistence(facts)),
         ("Stats", &|| stats(facts, registry)),
         ("Replication", &|| replication(facts, vitals, replicas(node))),
         ("CPU", &|| cpu(facts)),
@@ -150,7 +150,8 @@ fn server(facts: &Facts) -> String {
     let uptime = facts.uptime_s;
     let mode = if facts.on_cluster_port { "cluster" } else { "standalone" };
     format!(
-        "redis_version:{REDIS_VERSION}\r\nredis_mode:{mode}\r\nringkv_version:{}\r\nringkv_node:{}\r\nos:Linux\r\n\
+        "redis_version:{REDIS_VERSION}\r\nredis_mode:{mode}\r\nserver_name:ringkv\r\nserver_mode:{mode}\r\n\
+         redis_git_sha1:00000000\r\nredis_git_dirty:0\r\nringkv_version:{}\r\nringkv_node:{}\r\nos:Linux\r\n\
          arch_bits:64\r\nmultiplexing_api:io_uring\r\nprocess_id:{}\r\nrun_id:{}\r\n\
          tcp_port:{}\r\nserver_time_usec:{}\r\n\
          uptime_in_seconds:{uptime}\r\nuptime_in_days:{}\r\nio_threads_active:{}\r\n",
@@ -174,10 +175,16 @@ fn key_spaces(port: Port, registry: &Registry) -> String {
 
 fn clients(facts: &Facts, registry: &Registry) -> String {
     let blocked = registry.blocked.load(Ordering::Relaxed);
+    let (input, output) = registry.longest_buffers();
     let (subscribers, _) = registry.messages().local_counts();
     format!(
-        "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:{}\r\npubsub_clients:{}\r\ntracking_clients:0\r\n",
-        facts.clients, facts.connections_max, blocked, subscribers
+        "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:{}\r\npubsub_clients:{}\r\n\
+         tracking_clients:{}\r\nclient_recent_max_input_buffer:{input}\r\nclient_recent_max_output_buffer:{output}\r\n",
+        facts.clients,
+        facts.connections_max,
+        blocked,
+        subscribers,
+        registry.tracking.counts()[0]
     )
 }
 
@@ -185,31 +192,43 @@ fn memory(facts: &Facts, vitals: &Vitals, scripts: usize) -> String {
     let used = facts.resident_bytes;
     let peak = vitals.resident_peak_bytes().max(used);
     let human = |bytes: u64| format!("{}.{:02}M", bytes >> 20, ((bytes & 0xf_ffff) * 100) >> 20);
-    let (used_human, peak_human) = (human(used), human(peak));
+    static SYSTEM_BYTES: LazyLock<u64> =
+        LazyLock::new(|| crate::host::examine::usable_memory_bytes().unwrap_or(0));
+    let system = *SYSTEM_BYTES;
+    let (used_human, peak_human, system_human) = (human(used), human(peak), human(system));
     format!(
         "used_memory:{used}\r\nused_memory_human:{used_human}\r\nused_memory_rss:{used}\r\n\
          used_memory_rss_human:{used_human}\r\nused_memory_peak:{peak}\r\nused_memory_peak_human:{peak_human}\r\n\
          used_memory_lua:0\r\nnumber_of_cached_scripts:{scripts}\r\nmaxmemory:0\r\nmaxmemory_human:0B\r\n\
-         maxmemory_policy:noeviction\r\nmem_fragmentation_ratio:1.00\r\nmem_allocator:jemalloc\r\n"
+         total_system_memory:{system}\r\ntotal_system_memory_human:{system_human}\r\nused_memory_lua_human:0B\r\n\
+         maxmemory_policy:noeviction\r\nmem_fragmentation_ratio:1.00\r\nmem_fragmentation_bytes:0\r\nlazyfree_pending_objects:0\r\nmem_allocator:jemalloc\r\n"
     )
 }
 
-fn persistence() -> String {
-    "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\nrdb_bgsave_in_progress:0\r\n\
+fn persistence(facts: &Facts) -> String {
+    format!(
+        "loading:0\r\nasync_loading:0\r\nrdb_changes_since_last_save:0\r\nrdb_bgsave_in_progress:0\r\n\
      rdb_last_bgsave_status:ok\r\naof_enabled:1\r\naof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0\r\n\
-     aof_last_bgrewrite_status:ok\r\naof_last_write_status:ok\r\n"
-        .to_owned()
+     aof_last_bgrewrite_status:ok\r\naof_last_write_status:ok\r\nrdb_last_save_time:{}\r\n",
+        facts.wall_us / 1_000_000
+    )
 }
 
 fn stats(facts: &Facts, registry: &Registry) -> String {
     let (_, [channels, patterns, shard_channels]) = registry.messages().local_counts();
+    let [_, tracked, prefixes] = registry.tracking.counts();
+    let [input, output] =
+        registry.vitals.bytes_per_s().map(|rate| format!("{}.{:02}", rate >> 10, (rate % 1024 * 100) >> 10));
     let (hits, misses) = registry.command_stats.hits_and_misses();
     let [rejected, expired] = [&registry.rejected, &registry.expired].map(|it| it.load(Ordering::Relaxed));
     format!(
         "total_connections_received:{}\r\ntotal_commands_processed:{}\r\ninstantaneous_ops_per_sec:{}\r\n\
          total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nrejected_connections:{rejected}\r\n\
          expired_keys:{expired}\r\nevicted_keys:0\r\nkeyspace_hits:{hits}\r\nkeyspace_misses:{misses}\r\npubsub_channels:{}\r\n\
-         pubsub_patterns:{}\r\npubsubshard_channels:{}\r\nlatest_fork_usec:0\r\ntotal_forks:0\r\ntotal_error_replies:{}\r\n",
+         pubsub_patterns:{}\r\npubsubshard_channels:{}\r\nlatest_fork_usec:0\r\ntotal_forks:0\r\ntotal_error_replies:{}\r\n\
+         instantaneous_input_kbps:{input}\r\ninstantaneous_output_kbps:{output}\r\nevicted_clients:0\r\nsync_full:0\r\n\
+         sync_partial_ok:0\r\nsync_partial_err:0\r\ntracking_total_keys:{tracked}\r\ntracking_total_items:{tracked}\r\n\
+         tracking_total_prefixes:{prefixes}\r\n",
         facts.received,
         facts.commands,
         registry.vitals.commands_per_s(),
@@ -238,8 +257,8 @@ fn replication(facts: &Facts, vitals: &Vitals, replicas: usize) -> String {
     let role = if vitals.down().is_some() { "none" } else { "master" };
     format!(
         "role:{role}\r\nconnected_slaves:{replicas}\r\nmaster_failover_state:no-failover\r\nmaster_repl_offset:0\r\n\
-         ringkv_shards_led:{}\r\n",
-        facts.led,
+         master_replid:{}\r\nrepl_backlog_active:0\r\nrepl_backlog_size:0\r\nringkv_shards_led:{}\r\n",
+        *RUN_ID, facts.led,
     )
 }
 

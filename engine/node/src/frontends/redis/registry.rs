@@ -16,6 +16,7 @@ use super::monitor::Monitors;
 use super::sentinel::Sentinel;
 use super::session::Node;
 use super::slow_log::SlowLog;
+use super::tracking::{self, Notice, Notices};
 use super::vitals::Vitals;
 use crate::blocking::Interruption;
 use crate::driver::messages::{Hub, Mailbox};
@@ -55,6 +56,7 @@ pub struct Registry {
     pub(super) slow_log: SlowLog,
     pub(super) monitors: Monitors,
     pub(super) sentinel: Sentinel,
+    pub(super) tracking: tracking::Table,
     /// The highest feature level that the cluster map was seen at. Levels never fall.
     level: AtomicU16,
     /// Number of error replies since then, by the first word of the error.
@@ -96,6 +98,7 @@ pub struct Row {
     /// True after `CLIENT KILL` from another connection.
     is_killed: AtomicBool,
     waits: Mutex<Waits>,
+    pub(super) notices: Notices,
 }
 
 /// What a connection waits for.
@@ -107,6 +110,8 @@ struct Waits {
     subscriptions: [usize; 3],
     /// The messages that wait for room in the output.
     mailbox: Weak<Mailbox>,
+    /// While it tracks keys: the connection that gets its invalidations, or 0.
+    redirect: Option<u64>,
 }
 
 /// The variable state of a connection.
@@ -166,6 +171,7 @@ impl Registry {
             detail,
             is_killed,
             waits: Mutex::default(),
+            notices: Notices::default(),
         });
         lock(&self.rows).insert(id, row.clone());
         row
@@ -208,6 +214,31 @@ impl Registry {
         lock(&self.rows).values().filter(|row| row.local_port() == port).for_each(|row| act(row.fd));
     }
 
+    pub(super) fn row(&self, id: u64) -> Option<Arc<Row>> {
+        lock(&self.rows).get(&id).cloned()
+    }
+
+    /// Returns the most bytes that a connection has not processed yet, and the most that one has not sent.
+    pub(super) fn longest_buffers(&self) -> (usize, usize) {
+        lock(&self.rows).values().map(|row| row.detail()).fold((0, 0), |(input, output), detail| {
+            (input.max(detail.unread_bytes), output.max(detail.unsent_bytes))
+        })
+    }
+
+    /// Returns the bytes that were received, and those that were sent.
+    pub(super) fn all_bytes(&self) -> [u64; 2] {
+        let own = [&self.bytes_in, &self.bytes_out].map(|it| it.load(Ordering::Relaxed));
+        [own[0] + self.traffic.sum(|it| &it.bytes_in), own[1] + self.traffic.sum(|it| &it.bytes_out)]
+    }
+
+    /// Tells the connections that have had no command since `before_ms`.
+    pub(super) fn tell_idle(&self, before_ms: u64) {
+        let rows = Vec::from_iter(lock(&self.rows).values().cloned());
+        rows.iter()
+            .filter(|row| row.detail().active_ms < before_ms)
+            .for_each(|row| row.notices.put(Notice::Idle));
+    }
+
     /// Number of connections.
     pub fn count(&self) -> usize {
         lock(&self.rows).len()
@@ -236,6 +267,8 @@ impl Registry {
             (Some(_), false) => drop(self.blocked.fetch_sub(1, Ordering::Relaxed)),
             _ => {}
         }
+        // The wait does not count as idle time.
+        row.detail().active_ms = super::socket::wall_us() / 1000;
     }
 
     /// Takes a place in a line, or gives it up.
@@ -255,7 +288,7 @@ impl Registry {
 
     /// Ends the blocked command of a connection. Returns false if it has none.
     pub(super) fn unblock(&self, id: u64, why: Interruption) -> bool {
-        let Some(row) = lock(&self.rows).get(&id).cloned() else { return false };
+        let Some(row) = self.row(id) else { return false };
         let Some(unblock) = lock(&row.waits).unblock.take() else { return false };
         self.blocked.fetch_sub(1, Ordering::Relaxed);
         unblock.send(why).is_ok()
@@ -328,6 +361,10 @@ impl Row {
         lock(&self.waits).mailbox = Arc::downgrade(mailbox);
     }
 
+    pub(super) fn set_tracking(&self, redirect: Option<u64>) {
+        lock(&self.waits).redirect = redirect;
+    }
+
     pub(super) fn is_subscriber(&self) -> bool {
         lock(&self.waits).subscriptions != [0; 3]
     }
@@ -341,24 +378,27 @@ impl Row {
     pub fn line(&self, now_ms: u64) -> String {
         let detail = self.detail().clone();
         let seconds = |since: u64| now_ms.saturating_sub(since) / 1000;
-        let Waits { unblock, subscriptions: [sub, psub, ssub], mailbox } = lock(&self.waits).clone();
+        let Waits { unblock, subscriptions: [sub, psub, ssub], mailbox, redirect } =
+            lock(&self.waits).clone();
         let flags = [
             (sub + psub + ssub > 0, 'P'),
             (detail.queued.is_some(), 'x'),
             (unblock.is_some(), 'b'),
+            (redirect.is_some(), 't'),
             (detail.follower, 'r'),
             (detail.no_evict, 'e'),
         ];
         let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).collect();
         let flags = if flags.is_empty() { "N" } else { &flags };
         let multi = detail.queued.map_or(-1, |queued| i64::try_from(queued).unwrap_or(i64::MAX));
+        let redirect = redirect.map_or(-1, u64::cast_signed);
         let mut line = format!("id={} addr={} laddr={} fd={} ", self.id, self.peer, self.local, self.fd);
         let output = detail.unsent_bytes + mailbox.upgrade().map_or(0, |mailbox| mailbox.bytes());
         let total = detail.unread_bytes + output;
         write!(
             line,
             "name={} age={} idle={} flags={flags} db={} sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={} \
-             qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={output} tot-mem={total} events=r cmd={} user={} redir=-1 resp={} \
+             qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={output} tot-mem={total} events=r cmd={} user={} redir={redirect} resp={} \
              lib-name={} lib-ver={}",
             detail.name,
             seconds(self.since_ms),

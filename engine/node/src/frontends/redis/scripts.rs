@@ -77,12 +77,15 @@ impl Session {
             _ => {}
         }
         let slot = match request::keys_of(&args).and_then(|keys| self.slot_of_keys(keys.iter())) {
-            Ok(slot) => slot.unwrap_or(0),
+            Ok(slot) => slot,
             Err(error) => return error.into(),
         };
         let commands = vec![ProgramCommand { namespace: self.namespace, args }];
+        // In Redis Cluster, a script without keys may use those of its node.
+        let (may_move, slot) = (self.cluster && slot.is_none(), slot.unwrap_or(0));
         let call = self.program(commands, Vec::new(), false, slot, Slots::One(slot), node);
-        Action::Call(self.with_caller(call, true)).into()
+        let call = self.with_caller(call, true);
+        if may_move { Step::Job(Job::Keyless(Box::new(call))) } else { Action::Call(call).into() }
     }
 
     /// Makes a program with scripts of a transaction.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use net::resp::{Value, Version};
 
 use super::session::{NOT_AN_INTEGER, Node, Replies, SYNTAX, Session, integer};
-use super::values::{bulk, help, number};
+use super::values::{help, number};
 use super::{acl, cluster, config, diagnostics, info, pubsub};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandSpec};
@@ -32,6 +32,8 @@ impl Session {
             "ping" => ping(args, node),
             "echo" => Value::Bulk(args[1].clone()),
             "time" => time(node),
+            // Each write is on disk before its reply.
+            "lastsave" => number(node.wall_us() / 1_000_000),
             "select" => self.select(&args[1]),
             "auth" => self.auth_command(args, node),
             "hello" => self.hello(args, node),
@@ -179,12 +181,9 @@ impl Session {
             }
             "kill" => self.kill(&args[2..], node),
             "unblock" => self.unblock(&args[2..], node),
-            "getredir" => Value::Integer(-1),
-            "trackinginfo" => Value::Map(vec![
-                (bulk("flags"), Value::Set(vec![bulk("off")])),
-                (bulk("redirect"), Value::Integer(-1)),
-                (bulk("prefixes"), Value::Array(Vec::new())),
-            ]),
+            "tracking" | "caching" | "getredir" | "trackinginfo" => {
+                self.tracking_command(subcommand, args, node)
+            }
             // RingKV keeps no times of access.
             "no-touch" => switch(&args[2]).map_or_else(|| Value::error(SYNTAX), |_| Value::OK),
             "no-evict" => match switch(&args[2]) {
@@ -267,8 +266,14 @@ const CLIENT_HELP: &[&str] = &[
     "    Unblock the specified blocked client.",
     "NO-EVICT (ON|OFF)",
     "    Protect current client connection from eviction.",
-    "GETREDIR | NO-TOUCH (ON|OFF) | TRACKINGINFO",
-    "    Reply like a Redis that tracks no keys.",
+    "NO-TOUCH (ON|OFF)",
+    "    Has no effect.",
+    "TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN] [OPTOUT] [NOLOOP]",
+    "    Send an invalidation when a key changes that this connection has read.",
+    "CACHING (YES|NO)",
+    "    With OPTIN or OPTOUT: say whether the keys of the next command are tracked.",
+    "GETREDIR | TRACKINGINFO",
+    "    Return the options of tracking.",
 ];
 
 /// Returns the error for what needs a higher feature level. A new cluster has the lowest one in its first seconds, and clients try
@@ -325,9 +330,15 @@ fn ping(args: &[Bytes], node: &dyn Node) -> Value {
     match (args, node.registry().vitals.down()) {
         ([_, _, _, ..], _) => Value::error("ERR wrong number of arguments for 'ping' command"),
         (_, Some(why)) => Value::error(format!("CLUSTERDOWN {why}")),
+        _ if is_loading(node) => Value::error("LOADING the nodes of the new cluster have not met yet"),
         ([_, text], None) => Value::Bulk(text.clone()),
         (_, None) => Value::Simple("PONG".into()),
     }
+}
+
+/// True while most commands get `LOADING`. A cluster with a node of the first release keeps that level, but serves strings.
+fn is_loading(node: &dyn Node) -> bool {
+    !node.registry().has_level(node, crate::cluster::level::DIGESTS) && node.facts(false).uptime_s < 10
 }
 
 fn time(node: &dyn Node) -> Value {

@@ -12,7 +12,8 @@ use super::action::Action;
 use super::command_stats::{Command, Stage, Trace};
 use super::info::Facts;
 use super::registry::{Registry, Row};
-use super::step::Step;
+use super::step::{Job, Step};
+use super::tracking::Tracking;
 use super::transaction::Transaction;
 use super::{Port, pubsub, slow_log, substitutes};
 use crate::access::{Caller, Denial, Guard, User, audit};
@@ -99,6 +100,7 @@ pub struct Session {
     pub(super) no_evict: bool,
     /// True after `MONITOR`.
     pub(super) is_monitor: bool,
+    pub(super) tracking: Option<Box<Tracking>>,
     pub(super) replies: Replies,
     pub(super) name: String,
     pub(super) library: (String, String),
@@ -140,6 +142,7 @@ impl Session {
             follower: false,
             no_evict: false,
             is_monitor: false,
+            tracking: None,
             replies: Replies::All,
             name: String::new(),
             library: (String::new(), String::new()),
@@ -222,6 +225,7 @@ impl Session {
         }
         if is_unrestricted
             && self.transaction.is_none()
+            && self.tracking.is_none()
             && let Some(action) = self.simple(&args, node)
         {
             self.trace = self.trace_of(Command::named(self.last_command), args.len(), args);
@@ -267,6 +271,9 @@ impl Session {
             return self.reject(error).into();
         }
         let args = if spec.name == "restore" { restorable(args) } else { args };
+        if let Some(tracking) = &mut self.tracking {
+            tracking.note(spec, &args, self.transaction.is_some());
+        }
         if self.transaction.is_some() {
             match &spec.name[..] {
                 "exec" | "discard" | "multi" | "watch" | "quit" | "reset" => {}
@@ -355,6 +362,10 @@ impl Session {
             }
             "quit" => Action::Close(Value::OK).into(),
             "waitaof" => wait_for_disks(&args).unwrap_or_else(|error| Value::error(error).into()),
+            "client|tracking" => match self.local(spec, &args, node) {
+                Value::Simple(_) if self.tracking.is_some() => Step::Job(Job::AwaitTracking),
+                reply => reply.into(),
+            },
             "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args).into(),
             // Below this level, there are no functions.
             "function|flush" if !node.registry().has_level(node, level::REDIS_TYPES) => Value::OK.into(),
@@ -381,6 +392,7 @@ impl Session {
 
     /// Resets the session, for `RESET`. The connection ends the subscriptions.
     pub(super) fn reset(&mut self, node: &dyn Node) {
+        self.stop_tracking(node);
         let (subject, subscriber) = (self.subject.take(), std::mem::take(&mut self.subscriber));
         *self = Session::on_port(self.port(), self.row.clone(), node);
         self.subscriber = subscriber;

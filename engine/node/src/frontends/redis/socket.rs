@@ -118,7 +118,7 @@ impl RedisServer {
     }
 }
 
-fn wall_us() -> u64 {
+pub(super) fn wall_us() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
@@ -211,8 +211,8 @@ impl Node for RedisServer {
             resident_bytes: host::resident_bytes(),
             received: count(&registry.received),
             commands: registry.all_commands(),
-            bytes_in: count(&registry.bytes_in) + registry.traffic.sum(|it| &it.bytes_in),
-            bytes_out: count(&registry.bytes_out) + registry.traffic.sum(|it| &it.bytes_out),
+            bytes_in: registry.all_bytes()[0],
+            bytes_out: registry.all_bytes()[1],
             errors: registry.errors(),
             led: map.shards.iter().filter(|shard| shard.leader == Some(config.node.id)).count(),
             others: self.gateway.live_nodes(),

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use net::protocol::ReadConsistency;
 use net::resp::Value;
 
-use super::action::{Action, Task};
+use super::action::{Action, Call, Task};
 use super::{pubsub, scripts};
 use crate::blocking;
 use crate::machine::redis::table::CommandSpec;
@@ -73,6 +73,10 @@ pub(crate) enum Job {
     Script(scripts::Task),
     /// `SCAN` for keys of one type, or in a one-shard database for those with a prefix.
     ScanKind(Scan),
+    /// `CLIENT TRACKING ON`, while the node does not follow the changes yet.
+    AwaitTracking,
+    /// A script without keys on the cluster port.
+    Keyless(Box<Call>),
 }
 
 impl Job {
@@ -80,7 +84,8 @@ impl Job {
     pub fn writes(&self) -> bool {
         match self {
             Job::Script(task) => task.writes(),
-            Job::ScanKind(_) => false,
+            Job::Keyless(call) => call.touches.write,
+            Job::ScanKind(_) | Job::AwaitTracking => false,
         }
     }
 }

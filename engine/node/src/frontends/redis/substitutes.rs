@@ -5,19 +5,14 @@ use bytes::Bytes;
 /// The names of commands and subcommands, and the advice for them.
 const ADVICE: &[(&str, &str)] = &[
     (
-        "save bgsave bgrewriteaof lastsave sync psync replconf",
+        "save bgsave bgrewriteaof sync psync replconf",
         "RingKV has every write on disk, and writes no RDB file; for a backup, run `ringkv backup create`",
     ),
     (
         "replicaof slaveof",
-        "RingKV cannot follow a Redis server; import its snapshot with `ringkv load --rdb FILE`",
+        "to copy a Redis server and follow its writes, run `ringkv load redis://HOST --follow`",
     ),
     ("migrate", "to copy keys, use DUMP and RESTORE, or `ringkv dump` and `ringkv load`"),
-    (
-        "client|tracking client|caching",
-        "RingKV has no client-side caching; turn it off: set DisableCache in valkey-go and rueidis, remove \
-         clientSideCache in node-redis, and cache and cache_config in redis-py",
-    ),
     ("shutdown", "to stop a node, send it SIGTERM"),
     (
         "failover cluster|failover sentinel|failover client|pause client|unpause",

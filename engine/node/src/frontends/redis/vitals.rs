@@ -45,6 +45,8 @@ struct State {
     /// The first of the latest observations that all had an obstacle.
     unready_since: Option<Duration>,
     commands_per_s: u64,
+    /// The bytes that were received and sent until the last observation, and their rates before it.
+    traffic: (Duration, [u64; 2], [u64; 2]),
     resident_peak_bytes: u64,
 }
 
@@ -76,6 +78,18 @@ impl Vitals {
     /// True if the node counts as down, but keeps running.
     pub(super) fn is_cut_off(&self) -> bool {
         self.is_down.load(Ordering::Relaxed) && !lock(&self.state).last.is_stopping
+    }
+
+    /// Takes the bytes that were received and sent so far.
+    pub(super) fn observe_traffic(&self, uptime: Duration, bytes: [u64; 2]) {
+        let (at, before, rates) = &mut lock(&self.state).traffic;
+        let passed_ms = u64::try_from(uptime.saturating_sub(*at).as_millis()).unwrap_or(u64::MAX).max(1);
+        *rates = [0, 1].map(|way| bytes[way].saturating_sub(before[way]) * 1000 / passed_ms);
+        (*at, *before) = (uptime, bytes);
+    }
+
+    pub(super) fn bytes_per_s(&self) -> [u64; 2] {
+        lock(&self.state).traffic.2
     }
 
     /// Returns the rate of commands between the last two observations.

@@ -24,6 +24,7 @@ const PATIENCE: u64 = 3 * SECOND;
 pub(super) enum Caller {
     Watcher(usize, Ticket),
     Lister,
+    Follower(usize),
 }
 
 #[derive(Default)]
@@ -113,6 +114,7 @@ impl World {
                 match call.caller {
                     Caller::Watcher(number, ticket) => self.on_watch_result(number, ticket, Ok(answer)),
                     Caller::Lister => self.on_page(answer),
+                    Caller::Follower(number) => self.on_replayed(number, answer),
                 }
             }
             Err(

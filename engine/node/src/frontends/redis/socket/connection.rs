@@ -17,6 +17,7 @@ mod pubsub;
 mod queue;
 mod receive;
 mod short_reads;
+mod tracking;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -106,6 +107,9 @@ struct Connection {
     habit: Habit,
     subscribed: Option<Box<pubsub::Subscribed>>,
     monitor: Option<Box<monitor::Monitor>>,
+    cache: Option<Box<tracking::Cache>>,
+    /// Number of commands that were in progress, and have ended.
+    ended: u64,
     /// The number of the node's cores, and the one that the connection needs.
     cores: u32,
     affinity: moving::Affinity,
@@ -178,6 +182,8 @@ impl Connection {
             habit: Habit::default(),
             subscribed: None,
             monitor: None,
+            cache: None,
+            ended: 0,
             phase: Phase::Open,
         }
     }
@@ -207,7 +213,8 @@ impl Connection {
         }
         let has_collected = self.collect(cx);
         self.watch_client(cx);
-        let has_more = [self.poll_messages(cx), self.poll_monitor(cx)].contains(&true);
+        let has_notices = (self.cache.is_some() || self.session.row.notices.has_any()) && self.poll_notices();
+        let has_more = [self.poll_messages(cx), self.poll_monitor(cx), has_notices].contains(&true);
         let was_full = has_more || self.output_room() == 0;
         let has_sent = self.flush(cx);
         let waited_for_room = is_blocked || was_full || self.lanes.lacks_room();
@@ -247,6 +254,7 @@ impl Connection {
         let started = self.held_bytes + self.session.held_bytes();
         let replies = self.built_bytes.get() + self.lanes.reply_bytes() + self.output.memory_bytes();
         let messages = self.subscribed.as_ref().map_or(0, |it| it.bytes() + self.session.subscriber.bytes());
+        let messages = messages + if self.cache.is_some() { self.tracking_bytes() } else { 0 };
         self.memory.set(received + waiting + started + replies + messages + self.stream.memory_bytes());
         if commands > 0 {
             self.server.registry().traffic.own().commands.fetch_add(u64_of(commands), Ordering::Relaxed);
@@ -319,7 +327,10 @@ impl Connection {
                 self.waiting = Some(decided);
                 break;
             }
-            self.begin(cx, decided, &time);
+            match self.session.tracking {
+                Some(_) => self.begin_tracked(cx, decided, &time),
+                None => self.begin(cx, decided, &time),
+            }
             started += 1;
         }
         self.server.record_reads(&self.session);
@@ -553,6 +564,7 @@ impl Connection {
             }
         }
         self.waits_for_client = !self.under_way.is_empty() && self.output_room() == 0;
+        self.ended += u64_of(before - self.under_way.len());
         self.under_way.len() < before
     }
 

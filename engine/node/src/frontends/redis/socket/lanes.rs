@@ -16,6 +16,7 @@
 mod batches;
 mod mixed;
 mod order;
+mod own_entries;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -37,6 +38,7 @@ use crate::machine::early::MixedBatch;
 use crate::machine::polls::{self, Polls};
 use crate::width::u64_of;
 use order::{Fence, has_command};
+use own_entries::OwnEntries;
 
 /// Limit on the expected replies of one batch of reads.
 const BATCH_REPLY_BYTES_MAX: usize = 1 << 20;
@@ -133,6 +135,7 @@ struct Replies {
     /// Number of further calls that are refused as busy.
     to_shed: usize,
     polls: Polls,
+    own_entries: Option<Box<OwnEntries>>,
 }
 
 impl Replies {
@@ -319,6 +322,11 @@ impl Lanes {
         Some(places.drain(..count).flatten())
     }
 
+    /// Returns the entries of the latest writes. They are recorded while this is set.
+    pub fn own_entries(&mut self) -> &mut Option<Box<OwnEntries>> {
+        &mut self.replies.own_entries
+    }
+
     /// Frees the memory of a long pipeline that has ended.
     pub fn shrink(&mut self) {
         self.replies.places.shrink_to(KEPT_ENTRIES);
@@ -419,6 +427,11 @@ impl Lane {
         let Poll::Ready(result) = Pin::new(&mut sent.call).poll(cx) else { return false };
         let Sent { count, form, waiting, expected_bytes, is_poll, .. } = *sent;
         self.sent = None;
+        if let Some(own) = &mut replies.own_entries
+            && let (None, Ok(answer), Form::Whole | Form::Marked | Form::Mixed) = (&self.tried, &result, form)
+        {
+            own.note(self.queue.range(..count).map(|(_, call)| call), answer);
+        }
         match (self.tried.take(), &result) {
             (Some(_), Ok(answer @ Answer::Executed { replies: Some(_), .. })) => {
                 replies.polls.on_answer(answer, true)

@@ -2,6 +2,7 @@
 
 mod databases;
 mod flush;
+mod invalidations;
 mod keyspace;
 mod prefixed;
 mod readiness;
@@ -105,6 +106,8 @@ pub(super) async fn run_job(
 ) -> Value {
     match job {
         Job::Script(task) => scripts::run(server, cluster, task).await,
+        Job::AwaitTracking => invalidations::await_watch(&server.registry).await,
+        Job::Keyless(call) => scripts::run_keyless(server, *call).await,
         Job::ScanKind(scan) => {
             Tasks { server, cluster, built_bytes }.scan(scan, true).await.unwrap_or_else(|error| error)
         }

@@ -63,7 +63,7 @@ fn monitors_keep_a_limited_queue_and_none_when_they_have_left() {
 fn commands_that_are_not_offered_say_what_to_do() {
     let mut client = Client::plain();
     for (line, advice) in [
-        ("CLIENT TRACKING ON OPTIN", "DisableCache"),
+        ("REPLICAOF old 6379", "--follow"),
         ("client caching yes", "clientSideCache"),
         ("CLUSTER SET-CONFIG-EPOCH 1", "`ringkv admin`"),
         ("MODULE LOAD x", "no modules"),

@@ -48,7 +48,10 @@ pub(crate) async fn resume(server: Rc<RedisServer>, packed: Box<dyn Any + Send>,
 
 async fn run(mut connection: Connection, slot: ConnectionSlot) {
     let (server, memory) = (connection.server.clone(), connection.memory.clone());
+    let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+    connection.session.row.notices.wake_with(Some(waker));
     let ended = memory.run(pin!(connection.serve())).await;
+    connection.session.row.notices.wake_with(None);
     match ended {
         Some(Ok(Some(core))) => {
             let visitor = Visitor::Moving(Box::new(connection.pack()));
@@ -95,9 +98,10 @@ impl Connection {
         ended.unwrap_or(Ok(())).map(|()| None)
     }
 
-    /// Ends the blocking command, `MONITOR` and the subscriptions.
+    /// Ends the blocking command, `MONITOR`, tracking and the subscriptions.
     fn stop_waiting(&mut self) {
         (self.blocking, self.monitor) = (None, None);
+        self.session.stop_tracking(&*self.server);
         if self.subscribed.is_some() {
             self.begin_change(Change::Reset);
         }

@@ -102,7 +102,7 @@ impl Connection {
         self.affinity.note(core, if self.session.space == Space::OneShard { ONE_SHARD_GAIN } else { 1 });
     }
 
-    /// Decides whether the connection leaves. Subscriptions and commands that wait for long would have to move too.
+    /// Decides whether the connection leaves. Subscriptions, tracking and commands that wait for long would have to move too.
     pub(super) fn consider_move(&mut self) {
         self.affinity.is_leaving =
             self.affinity.choice().is_some_and(|core| core != self.server.gateway.core())
@@ -111,6 +111,7 @@ impl Connection {
                 && self.waiting.is_none()
                 && self.blocking.is_none()
                 && self.subscribed.is_none()
+                && self.session.tracking.is_none()
                 && !self.session.is_monitor;
     }
 

@@ -3,22 +3,39 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::cluster::settings::IDLE_TIMEOUT;
 use crate::driver::State;
 use crate::driver::gateway::Gateway;
 use crate::frontends::redis::Registry;
-use crate::frontends::redis::socket::guide_sentinel_clients;
+use crate::frontends::redis::socket::{guide_sentinel_clients, wall_us};
 use crate::frontends::redis::vitals::{self, Observation};
+use crate::frontends::redis::wrong_port::{CROSS_SLOT_REMEDY, CrossSlots};
 
-/// Observes the node for as long as it runs, for `PING` and `INFO`. The first core does that for all.
+/// Observes the node and its clients for as long as it runs. The first core does that for all.
 pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
     if gateway.core() != 0 {
         return;
     }
+    let (for_tracking, shared) = (gateway.clone(), registry.clone());
+    glommio::spawn_local(async move {
+        loop {
+            shared.tracking.demand.rung().await;
+            super::invalidations::follow(for_tracking.clone(), shared.clone()).await;
+        }
+    })
+    .detach();
     let (gateway, registry) = (gateway.clone(), registry.clone());
     glommio::spawn_local(async move {
-        let mut expired = 0;
-        loop {
+        let (mut expired, mut cross_slots) = (0, CrossSlots::default());
+        for round in 0_u64.. {
             glommio::timer::sleep(vitals::INTERVAL).await;
+            if round % 4 == 0 {
+                registry.vitals.observe_traffic(gateway.uptime(), registry.all_bytes());
+                note_cross_slots(&gateway, &registry, &mut cross_slots);
+                if let Some(timeout) = gateway.setting(&IDLE_TIMEOUT) {
+                    registry.tell_idle((wall_us() / 1000).saturating_sub(timeout / 1_000_000));
+                }
+            }
             let before = std::mem::replace(&mut expired, gateway.expired_keys());
             registry.expired.fetch_add(expired.saturating_sub(before), Ordering::Relaxed);
             registry.vitals.observe(Observation {
@@ -32,4 +49,13 @@ pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
         }
     })
     .detach();
+}
+
+fn note_cross_slots(gateway: &Gateway, registry: &Registry, cross_slots: &mut CrossSlots) {
+    let total = registry.errors().iter().find(|(word, _)| word == "CROSSSLOT").map_or(0, |(_, count)| *count);
+    let (errors, logs) = cross_slots.observe(total, gateway.uptime());
+    gateway.node_state().cross_slot_errors.store(errors, Ordering::Relaxed);
+    if logs {
+        tracing::warn!(errors, "Redis commands keep failing with CROSSSLOT; {CROSS_SLOT_REMEDY}");
+    }
 }

@@ -3,14 +3,18 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use net::protocol::Op;
 use net::resp::Value;
+use net::slot::SLOT_COUNT;
 
-use crate::driver::gateway::{Gateway, GatewayError};
+use crate::driver::gateway::{Gateway, GatewayError, Mode};
+use crate::frontends::redis::Call;
 use crate::frontends::redis::scripts::Task;
 use crate::frontends::redis::socket::RedisServer;
-use crate::frontends::redis::socket::answers::failed;
+use crate::frontends::redis::socket::answers::{answered, failed};
 use crate::scripting::library::{self, NO_LIBRARY};
 use crate::scripting::request::NOT_BUSY;
+use crate::scripting::{OUTSIDE, SLOT_MARK};
 
 /// Runs a command, and returns its reply.
 pub(super) async fn run(server: Rc<RedisServer>, cluster: bool, task: Task) -> Value {
@@ -28,6 +32,25 @@ pub(super) async fn run(server: Rc<RedisServer>, cluster: bool, task: Task) -> V
         name => gateway.call_library(name, task.args, writes).await,
     };
     reply.unwrap_or_else(|error| failed(&error, 0, &server))
+}
+
+/// Runs a script that declares no keys. If it uses one, it has no effect, and runs again in the slot of that key.
+pub(super) async fn run_keyless(server: Rc<RedisServer>, call: Call) -> Value {
+    let run = async |slot: u16| {
+        let mut op = call.op.clone();
+        if let Op::Execute { program, .. } = &mut op {
+            program.slot = slot;
+        }
+        let answer =
+            server.gateway.call(Mode::Proxy, call.namespace, server.gateway.shard_of_slot(slot), op).await;
+        answer.map_or_else(|error| failed(&error, slot, &server), |it| answered(call.shape, it).into_value())
+    };
+    let reply = run(call.slot).await;
+    let text = if let Value::Error(text) = &reply { &text[..] } else { "" };
+    match text.strip_prefix(OUTSIDE).and_then(|rest| rest.strip_prefix(SLOT_MARK)?.parse().ok()) {
+        Some(slot @ ..SLOT_COUNT) => run(slot).await,
+        _ => reply,
+    }
 }
 
 /// Changes the libraries, and also succeeds if the change was made before. A cluster client sends the command to every node,

@@ -1,0 +1,226 @@
+//! Client tracking: `CLIENT TRACKING` and `CLIENT CACHING`, and the keys that a session's commands put into its cache.
+//!
+//! ```text
+//!   changes of all shards ─▶ socket/tasks/invalidations ─▶ Table ─▶ Notices of a connection ─▶ socket/connection/tracking
+//! ```
+//!
+//! Invariant: a key is in the table before it is read. So each later change gives an invalidation, or the whole cache gets one.
+
+mod table;
+
+use bytes::Bytes;
+use net::resp::Value;
+
+use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
+use super::values::{bulk, number};
+use crate::cluster::level;
+use crate::machine::redis::table::{self as commands, CommandFlags, CommandSpec};
+pub(super) use table::{Notice, Notices, Table};
+
+/// Limit on the prefixes of a connection, with [`PREFIX_BYTES`] more for each. Each change is compared with all of them.
+const PREFIXES_BYTES_MAX: usize = 64 << 10;
+const PREFIX_BYTES: usize = 128;
+
+/// The options of `CLIENT TRACKING ON`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Options {
+    pub redirect: Option<u64>,
+    pub is_broadcast: bool,
+    pub prefixes: Vec<Bytes>,
+    is_opt_in: bool,
+    is_opt_out: bool,
+    pub skips_own: bool,
+}
+
+/// The state of a session that tracks keys.
+#[derive(Debug, Default)]
+pub(super) struct Tracking {
+    pub options: Options,
+    /// True if `CLIENT CACHING` came just before the next command or transaction.
+    is_exception: bool,
+    pub is_redirect_broken: bool,
+    /// The keys that the command or transaction which starts next puts into the cache, and those that it writes.
+    pub reads: Vec<Bytes>,
+    pub writes: Vec<Bytes>,
+}
+
+impl Options {
+    fn parse(mut rest: &[Bytes], node: &dyn Node) -> Result<Options, String> {
+        let mut options = Options::default();
+        while let Some(option) = rest.split_off_first() {
+            let mut argument = || rest.split_off_first().ok_or(SYNTAX);
+            match &option.to_ascii_lowercase()[..] {
+                b"redirect" if options.redirect.is_some() => {
+                    return Err("ERR A client can only redirect to a single other client".into());
+                }
+                b"redirect" => {
+                    let id = integer(argument()?).ok_or(NOT_AN_INTEGER)?.cast_unsigned();
+                    node.registry().row(id).ok_or("ERR The client ID you want redirect to does not exist")?;
+                    options.redirect = Some(id);
+                }
+                b"prefix" => options.prefixes.push(Bytes::copy_from_slice(argument()?)),
+                b"bcast" => options.is_broadcast = true,
+                b"optin" => options.is_opt_in = true,
+                b"optout" => options.is_opt_out = true,
+                b"noloop" => options.skips_own = true,
+                _ => return Err(SYNTAX.into()),
+            }
+        }
+        Ok(options)
+    }
+
+    /// Checks the options against each other and against the `present` ones, whose prefixes they keep. The errors are those of Redis.
+    fn after(mut self, present: Option<&Options>) -> Result<Options, String> {
+        const SWITCH: &str =
+            "before disabling tracking for this client, and then re-enabling it with a different mode.";
+        let Options { is_broadcast, is_opt_in, is_opt_out, .. } = self;
+        match present {
+            _ if !is_broadcast && !self.prefixes.is_empty() => {
+                return Err("ERR PREFIX option requires BCAST mode to be enabled".into());
+            }
+            Some(old) if old.is_broadcast != is_broadcast => {
+                return Err(format!("ERR You can't switch BCAST mode on/off {SWITCH}"));
+            }
+            _ if is_broadcast && (is_opt_in || is_opt_out) => {
+                return Err("ERR OPTIN and OPTOUT are not compatible with BCAST".into());
+            }
+            _ if is_opt_in && is_opt_out => {
+                return Err("ERR You can't specify both OPTIN mode and OPTOUT mode".into());
+            }
+            Some(old) if (is_opt_in && old.is_opt_out) || (is_opt_out && old.is_opt_in) => {
+                return Err(format!("ERR You can't switch OPTIN/OPTOUT mode {SWITCH}"));
+            }
+            _ => {}
+        }
+        let added =
+            std::mem::replace(&mut self.prefixes, present.map_or(Vec::new(), |it| it.prefixes.clone()));
+        if self.prefixes.iter().chain(&added).map(|it| PREFIX_BYTES + it.len()).sum::<usize>()
+            > PREFIXES_BYTES_MAX
+        {
+            return Err("ERR too many prefixes; use fewer and shorter ones".into());
+        }
+        for prefix in added {
+            if let Some(other) =
+                self.prefixes.iter().find(|it| it.starts_with(&prefix) || prefix.starts_with(it))
+            {
+                let (prefix, other) = (prefix.escape_ascii(), other.escape_ascii());
+                return Err(format!(
+                    "ERR Prefix '{prefix}' overlaps with an existing prefix '{other}'. Prefixes for a single client must not overlap."
+                ));
+            }
+            self.prefixes.push(prefix);
+        }
+        if is_broadcast && self.prefixes.is_empty() {
+            self.prefixes.push(Bytes::new());
+        }
+        Ok(self)
+    }
+}
+
+impl Tracking {
+    /// Takes note of a permitted command, before it runs or is queued.
+    pub fn note(&mut self, spec: &CommandSpec, args: &[Bytes], is_in_transaction: bool) {
+        let Options { is_opt_in, is_opt_out, skips_own, .. } = self.options;
+        let is_cached = if is_opt_in { self.is_exception } else { !(is_opt_out && self.is_exception) };
+        let ends = if is_in_transaction {
+            ["exec", "discard"].contains(&&spec.name[..])
+        } else {
+            spec.name != "multi"
+        };
+        self.is_exception &= !ends || spec.name.starts_with("client|");
+        let keys = commands::keys(spec, args).into_iter().flatten().map(|key| Bytes::copy_from_slice(key));
+        if spec.flags.contains(CommandFlags::WRITE) {
+            self.writes.extend(keys.filter(|_| skips_own));
+        } else if is_cached && (spec.flags.contains(CommandFlags::READONLY) || is_about_scripts(spec)) {
+            self.reads.extend(keys);
+        }
+    }
+
+    /// Returns the memory of its keys and prefixes.
+    pub fn bytes(&self) -> usize {
+        (self.reads.len() + self.writes.len() + self.options.prefixes.len()) * PREFIX_BYTES
+    }
+}
+
+impl Session {
+    /// Answers a subcommand of `CLIENT` about tracking.
+    pub(super) fn tracking_command(&mut self, subcommand: &str, args: &[Bytes], node: &dyn Node) -> Value {
+        let redirect =
+            self.tracking.as_ref().map_or(Value::Integer(-1), |it| number(it.options.redirect.unwrap_or(0)));
+        match subcommand {
+            "tracking" => self.set_tracking(args, node).map_or_else(Value::Error, |()| Value::OK),
+            "caching" => self.set_caching(&args[2]).map_or_else(Value::error, |()| Value::OK),
+            "getredir" => redirect,
+            _ => {
+                let idle = Tracking::default();
+                let Tracking { options, is_exception, is_redirect_broken, .. } =
+                    self.tracking.as_deref().unwrap_or(&idle);
+                let flags = [
+                    (true, if self.tracking.is_some() { "on" } else { "off" }),
+                    (options.is_broadcast, "bcast"),
+                    (options.is_opt_in, "optin"),
+                    (options.is_opt_in && *is_exception, "caching-yes"),
+                    (options.is_opt_out, "optout"),
+                    (options.is_opt_out && *is_exception, "caching-no"),
+                    (options.skips_own, "noloop"),
+                    (*is_redirect_broken, "broken_redirect"),
+                ];
+                Value::Map(vec![
+                    (
+                        bulk("flags"),
+                        Value::Set(flags.iter().filter(|it| it.0).map(|it| bulk(it.1)).collect()),
+                    ),
+                    (bulk("redirect"), redirect),
+                    (
+                        bulk("prefixes"),
+                        Value::Array(options.prefixes.iter().cloned().map(Value::Bulk).collect()),
+                    ),
+                ])
+            }
+        }
+    }
+
+    fn set_tracking(&mut self, args: &[Bytes], node: &dyn Node) -> Result<(), String> {
+        let options = Options::parse(&args[3..], node)?;
+        match &args[2].to_ascii_lowercase()[..] {
+            b"off" => self.stop_tracking(node),
+            b"on" if !node.registry().has_level(node, level::TRACKING) => {
+                return Err(super::server_commands::needs_level("CLIENT TRACKING", node));
+            }
+            b"on" => {
+                let options = options.after(self.tracking.as_ref().map(|it| &it.options))?;
+                node.registry().tracking.enter(&self.row, self.space, &options);
+                self.row.set_tracking(Some(options.redirect.unwrap_or(0)));
+                self.tracking.get_or_insert_default().options = options;
+            }
+            _ => return Err(SYNTAX.into()),
+        }
+        Ok(())
+    }
+
+    pub(super) fn stop_tracking(&mut self, node: &dyn Node) {
+        if self.tracking.take().is_some() {
+            self.row.set_tracking(None);
+            node.registry().tracking.leave(self.row.id);
+        }
+    }
+
+    fn set_caching(&mut self, word: &[u8]) -> Result<(), &'static str> {
+        let tracking = self.tracking.as_mut().ok_or(
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
+        )?;
+        match &word.to_ascii_lowercase()[..] {
+            b"yes" if !tracking.options.is_opt_in => {
+                Err("ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.")
+            }
+            b"no" if !tracking.options.is_opt_out => {
+                Err("ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.")
+            }
+            b"yes" | b"no" => {
+                tracking.is_exception = true;
+                Ok(())
+            }
+            _ => Err(SYNTAX),
+        }
+    }
+}

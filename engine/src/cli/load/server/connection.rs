@@ -1,0 +1,303 @@
+//! A blocking connection to Redis or Valkey, and the masters of a Redis Cluster.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail};
+use bytes::{Buf, Bytes, BytesMut};
+use engine_node::machine::replay::stream::Framing;
+use net::credentials::{Tls, tls};
+use net::resp::{self, Value, Version};
+use serde::{Deserialize, Serialize};
+use tokio_rustls::rustls::{ClientConnection, StreamOwned};
+
+use super::PASSWORD_VARIABLE;
+
+const CONNECT_MAX: Duration = Duration::from_secs(5);
+/// Time after which a read returns, so that a replica can acknowledge its writes.
+const READ_MAX: Duration = Duration::from_millis(250);
+/// The default of `repl-timeout`. A master sends something every ten seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+const READ_BYTES: usize = 256 << 10;
+const LINE_BYTES_MAX: usize = 64 << 10;
+/// The errors of a server that is starting, busy, or has lost its own master.
+const PASSING: [&str; 6] = ["LOADING", "BUSY", "NOMASTERLINK", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"];
+
+/// A failure that a new connection may not have.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Interrupted(pub String);
+
+/// The way to a server. It has no `Debug`, because of the password.
+#[derive(Clone)]
+pub(super) struct Source {
+    pub address: String,
+    pub user: String,
+    pub password: Option<String>,
+    pub tls: Option<Tls>,
+}
+
+/// A server with keys of its own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Master {
+    /// Its ranges of slots; none outside of a Redis Cluster.
+    pub slots: Vec<(u16, u16)>,
+    pub address: String,
+}
+
+/// The fields of `INFO`.
+pub(super) struct Info(pub BTreeMap<String, String>);
+
+trait Duplex: Read + Write + Send {}
+impl<T: Read + Write + Send> Duplex for T {}
+
+pub(super) struct Connection {
+    socket: Box<dyn Duplex>,
+    pub address: String,
+    /// What was received, and not taken yet.
+    pub buffer: BytesMut,
+    space: Vec<u8>,
+    heard_at: Instant,
+}
+
+impl Source {
+    /// Connects to a server, and logs in.
+    pub fn connect(&self, address: &str) -> Result<Connection> {
+        let open = || -> Result<Box<dyn Duplex>> {
+            let mut attempts =
+                address.to_socket_addrs()?.map(|it| TcpStream::connect_timeout(&it, CONNECT_MAX));
+            let first = attempts.next().context("the name has no address")?;
+            let mut socket = first.or_else(|error| attempts.find_map(Result::ok).ok_or(error))?;
+            socket.set_nodelay(true)?;
+            socket.set_write_timeout(Some(SILENCE_MAX))?;
+            socket.set_read_timeout(Some(CONNECT_MAX))?;
+            let session = self.tls.as_ref().map(|own| {
+                let mut session = ClientConnection::new(own.client(), tls::server_name(address)?)?;
+                session.complete_io(&mut socket).context("TLS has failed; check the port and --source-ca")?;
+                anyhow::Ok(session)
+            });
+            socket.set_read_timeout(Some(READ_MAX))?;
+            Ok(match session.transpose()? {
+                Some(session) => Box::new(StreamOwned::new(session, socket)),
+                None => Box::new(socket),
+            })
+        };
+        let socket = open().with_context(|| format!("cannot connect to {address}"))?;
+        let (buffer, space, heard_at) = (BytesMut::new(), vec![0; READ_BYTES], Instant::now());
+        let mut connection = Connection { socket, address: address.to_owned(), buffer, space, heard_at };
+        let greeting = match (&self.user[..], &self.password) {
+            ("", None) => vec!["PING"],
+            ("", Some(password)) => vec!["AUTH", password],
+            (user, password) => vec!["AUTH", user, password.as_deref().unwrap_or_default()],
+        };
+        let hint = |error: anyhow::Error| match error.root_cause().is::<io::Error>() {
+            true => error.context(
+                "the server has not answered; with TLS it needs rediss://, and perhaps --source-cert",
+            ),
+            false => error,
+        };
+        connection.ask(&greeting).map_err(hint)?;
+        Ok(connection)
+    }
+
+    /// Returns the masters, as the first of these servers that answers knows them.
+    pub fn masters(&self, known: &[String]) -> Result<Vec<Master>> {
+        let ask = |address: &String| self.connect(address)?.masters();
+        ask(&self.address).or_else(|error| known.iter().find_map(|it| ask(it).ok()).ok_or(error))
+    }
+}
+
+impl Info {
+    pub fn text(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    pub fn number(&self, name: &str) -> u64 {
+        self.text(name).parse().unwrap_or(0)
+    }
+}
+
+impl Connection {
+    /// Receives more bytes, if any come soon.
+    pub fn fill(&mut self) -> io::Result<()> {
+        let broken = |why: String| io::Error::new(ErrorKind::ConnectionAborted, why);
+        let address = &self.address;
+        match self.socket.read(&mut self.space) {
+            Ok(0) => return Err(broken(format!("{address} has closed the connection"))),
+            Ok(count) => self.buffer.extend_from_slice(&self.space[..count]),
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                let is_silent = self.heard_at.elapsed() > SILENCE_MAX;
+                return if is_silent {
+                    Err(broken(format!("{address} is silent for {SILENCE_MAX:?}")))
+                } else {
+                    Ok(())
+                };
+            }
+            Err(error) => return Err(broken(format!("the connection to {address} has failed: {error}"))),
+        }
+        self.heard_at = Instant::now();
+        Ok(())
+    }
+
+    pub fn send<Arg: AsRef<[u8]>>(&mut self, commands: &[impl AsRef<[Arg]>]) -> io::Result<()> {
+        let mut encoded = BytesMut::new();
+        for command in commands {
+            let args = command.as_ref().iter().map(|arg| Value::Bulk(Bytes::copy_from_slice(arg.as_ref())));
+            resp::encode(&Value::Array(args.collect()), Version::Resp2, &mut encoded);
+        }
+        self.socket.write_all(&encoded).and_then(|()| self.socket.flush())
+    }
+
+    /// Sends commands together, and returns their replies, which may be errors.
+    pub fn ask_all<Arg: AsRef<[u8]>>(&mut self, commands: &[impl AsRef<[Arg]>]) -> Result<Vec<Value>> {
+        self.heard_at = Instant::now();
+        self.send(commands)?;
+        let mut replies = Vec::new();
+        while replies.len() < commands.len() {
+            self.fill()?;
+            let mut bytes = Bytes::copy_from_slice(&self.buffer);
+            let unlike = || format!("{} is no Redis server", self.address);
+            while let Some(reply) = resp::decode_value(&mut bytes).with_context(unlike)? {
+                replies.push(reply);
+            }
+            self.buffer.advance(self.buffer.len() - bytes.len());
+        }
+        Ok(replies)
+    }
+
+    pub fn ask(&mut self, command: &[&str]) -> Result<Value> {
+        match self.ask_all(&[command])?.swap_remove(0) {
+            Value::Error(text) => Err(self.refusal(command[0], &text)),
+            reply => Ok(reply),
+        }
+    }
+
+    fn refusal(&self, name: &str, text: &str) -> anyhow::Error {
+        // A server that lacks a command repeats its arguments, which may be the password.
+        let text = text.split(", with args").next().unwrap_or_default();
+        let (word, said) =
+            (text.split(' ').next().unwrap_or_default(), format!("{} refuses {name}: {text}", self.address));
+        match word {
+            _ if PASSING.contains(&word) => anyhow!(Interrupted(said)),
+            "NOAUTH" | "WRONGPASS" => {
+                anyhow!("{said} Check the user in the URL, and the password in {PASSWORD_VARIABLE}")
+            }
+            "NOPERM" => anyhow!("{said}; docs/move-from-redis.md lists the permissions"),
+            _ if name == "PSYNC" => {
+                anyhow!("{said}; if the server allows no replicas, import a snapshot with --rdb")
+            }
+            _ => anyhow!(said),
+        }
+    }
+
+    pub fn text(&mut self, command: &[&str]) -> Result<String> {
+        let Value::Bulk(text) = self.ask(command)? else {
+            bail!("{} answers {command:?} without a text", self.address)
+        };
+        Ok(String::from_utf8_lossy(&text).into_owned())
+    }
+
+    pub fn info(&mut self, section: &str) -> Result<Info> {
+        let text = self.text(&["INFO", section])?;
+        Ok(Info(
+            text.lines().filter_map(|line| line.split_once(':')).map(|(k, v)| (k.into(), v.into())).collect(),
+        ))
+    }
+
+    pub fn is_cluster(&mut self) -> Result<bool> {
+        Ok(self.info("cluster")?.number("cluster_enabled") == 1)
+    }
+
+    /// Returns the masters in the order of their slots. While slots move, no set of streams has all keys.
+    pub fn masters(&mut self) -> Result<Vec<Master>> {
+        if !self.is_cluster()? {
+            return Ok(vec![Master { slots: Vec::new(), address: self.address.clone() }]);
+        }
+        let mut masters = Vec::new();
+        for line in self.text(&["CLUSTER", "NODES"])?.lines() {
+            if line.contains("->-") || line.contains("-<-") {
+                bail!(Interrupted(format!("{} is moving slots", self.address)));
+            }
+            let fields = Vec::from_iter(line.split(' '));
+            let range = |text: &&str| {
+                let (first, last) = text.split_once('-').unwrap_or((text, text));
+                first.parse().ok().zip(last.parse().ok())
+            };
+            let slots = Vec::from_iter(fields.iter().skip(8).filter_map(range));
+            if !slots.is_empty() {
+                masters.push(Master { slots, address: self.address_in(fields[1]) });
+            }
+        }
+        masters.sort_by_key(|master| master.slots[0]);
+        if masters.is_empty() {
+            bail!("no node of the Redis Cluster has slots");
+        }
+        Ok(masters)
+    }
+
+    /// Returns the address in `ip:port@bus,name`. A node that has met no other does not know its own.
+    fn address_in(&self, field: &str) -> String {
+        let (host, port) = field.split('@').next().and_then(|it| it.rsplit_once(':')).unwrap_or_default();
+        match field.split(',').nth(1).filter(|name| !name.is_empty()).unwrap_or(host) {
+            "" => self.address.clone(),
+            host if host.contains(':') => format!("[{host}]:{port}"),
+            host => format!("{host}:{port}"),
+        }
+    }
+
+    /// Asks for the writes after an offset in the history with this id, or else for a snapshot. Returns the id of the server's
+    /// history, and the offset of its snapshot if it sends one.
+    pub fn synchronize(&mut self, after: Option<(&str, u64)>) -> Result<(String, Option<u64>)> {
+        self.ask(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;
+        let (id, next) = after.map_or(("?", "-1".to_owned()), |(id, offset)| (id, (offset + 1).to_string()));
+        self.send(&[["PSYNC", id, &next]])?;
+        let line = self.line()?;
+        match Vec::from_iter(line.split(' '))[..] {
+            ["+CONTINUE", id] => Ok((id.to_owned(), None)),
+            ["+FULLRESYNC", id, offset] => Ok((id.to_owned(), Some(offset.parse()?))),
+            _ => Err(self.refusal("PSYNC", line.trim_start_matches('-'))),
+        }
+    }
+
+    /// Returns the snapshot that [`Self::synchronize`] has announced.
+    pub fn snapshot(&mut self) -> Result<impl Read> {
+        let line = self.line()?;
+        let framing = Framing::of(line.as_bytes()).ok_or_else(|| self.refusal("a snapshot", &line))?;
+        Ok(Snapshot { connection: self, framing, taken: Bytes::new() })
+    }
+
+    /// Returns the next line. A server sends empty ones while it prepares a snapshot.
+    fn line(&mut self) -> Result<String> {
+        loop {
+            match self.buffer.iter().position(|byte| *byte == b'\n') {
+                Some(0) => self.buffer.advance(1),
+                Some(end) => {
+                    return Ok(String::from_utf8_lossy(&self.buffer.split_to(end + 1)).trim_end().to_owned());
+                }
+                None if self.buffer.len() > LINE_BYTES_MAX => bail!("{} is no Redis server", self.address),
+                None => self.fill()?,
+            }
+        }
+    }
+}
+
+struct Snapshot<'a> {
+    connection: &'a mut Connection,
+    framing: Framing,
+    taken: Bytes,
+}
+
+impl Read for Snapshot<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        while self.taken.is_empty() {
+            match self.framing.take(&mut self.connection.buffer) {
+                Some(bytes) if bytes.is_empty() => self.connection.fill()?,
+                Some(bytes) => self.taken = bytes,
+                None => return Ok(0),
+            }
+        }
+        (&mut self.taken).reader().read(out)
+    }
+}
