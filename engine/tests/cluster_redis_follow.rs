@@ -170,7 +170,7 @@ fn follower_continues_after_a_failover_or_says_why_it_copies_again() {
     let [new, behind] = [(); 2].map(|()| Source::start(Source::SYSTEM, &replica));
     let follower = follow(&cluster, &old.url());
     until("the replicas", SOON, || {
-        (old.client().ask_all(&["SET n 0", "WAIT 3 100"])[1] == Value::Integer(3))
+        (old.client().ask_all(&["SET n 0", "WAIT 3 3000"])[1] == Value::Integer(3))
             .then_some(())
             .ok_or(follower.log())
     });

@@ -27,7 +27,7 @@ mod waits;
 
 use crate::access::Guard;
 use crate::cluster::level::{self, Level};
-use crate::config::{Address, Config, ConfigError, EngineKind, WalIo};
+use crate::config::{Config, ConfigError, EngineKind, WalIo};
 use crate::core::{Core, CoreConfig};
 use crate::data_dir::identity::{DataDir, DataDirError, StoreId};
 use crate::data_dir::map_file::MapFileError;
@@ -322,8 +322,8 @@ fn attend(
             data.begun()?;
             state.serve();
             tracing::info!(node = config.node.id, cores = config.cores(), binary = %config.listen.binary,
-                peer = %config.listen.peer, ports = ?others_of(config), seconds = started.elapsed().as_secs_f64(), "the node is serving");
-            uses_of(config).for_each(|line| tracing::info!("{line}"));
+                peer = %config.listen.peer, ports = ?ports::others_of(config), seconds = started.elapsed().as_secs_f64(), "the node is serving");
+            ports::uses_of(config).for_each(|line| tracing::info!("{line}"));
         }
         if serving == 0 {
             break;
@@ -331,37 +331,6 @@ fn attend(
     }
     tracing::info!(node = config.node.id, "the node has stopped");
     fatal::leave()
-}
-
-/// Returns the listen addresses of the optional protocols.
-fn others_of(config: &Config) -> Vec<&Address> {
-    let listen = &config.listen;
-    [&listen.resp, &listen.resp_cluster, &config.added().resp_one_shard, &listen.http]
-        .into_iter()
-        .flatten()
-        .collect()
-}
-
-/// Says which URL each kind of client needs.
-fn uses_of(config: &Config) -> impl Iterator<Item = String> {
-    let (listen, tls) = (&config.listen, if config.security.credentials.tls.is_some() { "s" } else { "" });
-    let uses = [
-        (
-            &config.added().resp_one_shard,
-            "redis",
-            "Redis applications with transactions, scripts, queues or locks (one-shard port, separate keys)",
-        ),
-        (
-            &listen.resp,
-            "redis",
-            "Redis clients whose commands each use one key or one {hash tag} (plain port)",
-        ),
-        (&listen.resp_cluster, "redis", "Redis Cluster clients (cluster port)"),
-        (&listen.http, "http", "HTTP, metrics and the status page"),
-    ];
-    uses.into_iter().filter_map(move |(address, scheme, clients)| {
-        Some(format!("{scheme}{tls}://{} is for {clients}", address.as_ref()?))
-    })
 }
 
 fn start_failed(what: &'static str, error: &io::Error) -> ServeError {

@@ -33,7 +33,7 @@ const OF_FIELDS: &str = "HPEXPIRE @h ~ FIELDS 1 #|HEXPIRE @h 1000 FIELDS 2 # #|H
 pub struct Source {
     /// Its address.
     pub address: SocketAddr,
-    _process: Process,
+    process: Process,
     _dir: TempDir,
 }
 
@@ -81,7 +81,7 @@ impl Source {
         until("the server to listen", Duration::from_secs(30), || {
             TcpStream::connect(address).map_err(|_| process.log())
         });
-        Source { address, _process: process, _dir: dir }
+        Source { address, process, _dir: dir }
     }
 
     /// Connects to it.
@@ -92,6 +92,14 @@ impl Source {
     /// Returns its URL.
     pub fn url(&self) -> String {
         format!("redis://{}", self.address)
+    }
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("---- {} ----\n{}", self.address, self.process.log());
+        }
     }
 }
 

@@ -2,12 +2,13 @@
 //!
 //! Suppose that nodes 1 and 3 have committed an entry, and node 3 is set back while node 1 is down. Nodes 2 and 3 would
 //! elect a leader without the entry, and no heartbeat would show the loss first. So a node in doubt counts for no quorum,
-//! until one of two things gives it a bound on what it has forgotten:
+//! until one of these gives it a bound on what it has forgotten:
 //!
 //! | evidence | the node may have acknowledged |
 //! |---|---|
 //! | a read index, which a quorum without this node has confirmed | the entries up to that index |
 //! | the pre-votes of all other voters, in the newest term | the entries of the newest of their logs |
+//! | in a group of even size, granted pre-votes of all others but one | the entries of the log that they have granted |
 //!
 //! The second row lets a group continue in which several nodes were set back. From then on, the rules of `lost_entries`
 //! apply.
@@ -33,6 +34,8 @@ pub(super) struct Doubt {
     context: Option<u64>,
     /// The term and the last entry of each node that has asked for its vote.
     logs: BTreeMap<NodeId, (Term, (Term, Index))>,
+    /// The voters that would vote for the log which this node has announced, in which term. So they are not in doubt.
+    grants: BTreeMap<NodeId, Term>,
 }
 
 impl<S: LogStorage> Raft<S> {
@@ -73,6 +76,11 @@ impl<S: LogStorage> Raft<S> {
                 (Term(message.term.0 - 1), (last_term, last_index))
             }
             MessageBody::Vote { last_index, last_term, .. } => (message.term, (last_term, last_index)),
+            MessageBody::PreVoteResponse { granted: true } => {
+                self.doubt.grants.insert(message.from, message.term);
+                self.count_grants();
+                return true;
+            }
             _ => return true,
         };
         self.doubt.logs.insert(message.from, (term, last));
@@ -80,15 +88,33 @@ impl<S: LogStorage> Raft<S> {
         true
     }
 
-    /// Sends the end of the log to the other voters, in place of an election in which this node must not stand. Those
+    /// Sends the end of the newest known log to the other voters, in place of an election in which this node must not stand. Those
     /// that are in doubt need it.
     pub(super) fn announce_log(&mut self) {
         self.reset_election_timer();
         let (from, term) = (self.config.id, self.term.next());
-        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let (last_term, last_index) = self.newest_log();
         for to in self.membership.voters.voters().filter(|to| *to != from) {
             let body = MessageBody::PreVote { last_index, last_term };
             self.output.messages.push(Message { from, to, term, body });
+        }
+    }
+
+    /// Returns the end of the newest log that the node knows of.
+    fn newest_log(&self) -> (Term, Index) {
+        let own = (self.log.last_term(), self.log.last_index());
+        self.doubt.logs.values().map(|(_, last)| *last).fold(own, Ord::max)
+    }
+
+    /// Ends the doubt if a group of even size lacks only one other voter. Any two of its majorities share two voters, so one of
+    /// them remembers what this node has forgotten.
+    fn count_grants(&mut self) {
+        let (own, conf) = (self.config.id, self.membership.voters.voters().count());
+        let grants = |voter: &NodeId| self.doubt.grants.get(voter) == Some(&self.term.next());
+        let granted = self.membership.voters.voters().filter(grants).count();
+        let is_even = conf >= 4 && conf % 2 == 0 && !self.membership.is_joint();
+        if is_even && self.membership.voters.contains(own) && granted >= conf - 2 {
+            self.end_doubt(self.newest_log(), own);
         }
     }
 

@@ -169,6 +169,37 @@ fn with_full_backlog(listener: TcpListener) -> io::Result<TcpListener> {
     }
 }
 
+/// Returns the listen addresses of the optional protocols.
+pub(super) fn others_of(config: &Config) -> Vec<&Address> {
+    let listen = &config.listen;
+    [&listen.resp, &listen.resp_cluster, &config.added().resp_one_shard, &listen.http]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Says which URL each kind of client needs.
+pub(super) fn uses_of(config: &Config) -> impl Iterator<Item = String> {
+    let (listen, tls) = (&config.listen, if config.security.credentials.tls.is_some() { "s" } else { "" });
+    let uses = [
+        (
+            &config.added().resp_one_shard,
+            "redis",
+            "Redis applications with transactions, scripts, queues or locks (one-shard port, separate keys)",
+        ),
+        (
+            &listen.resp,
+            "redis",
+            "Redis clients whose commands each use one key or one {hash tag} (plain port)",
+        ),
+        (&listen.resp_cluster, "redis", "Redis Cluster clients (cluster port)"),
+        (&listen.http, "http", "HTTP, metrics and the status page"),
+    ];
+    uses.into_iter().filter_map(move |(address, scheme, clients)| {
+        Some(format!("{scheme}{tls}://{} is for {clients}", address.as_ref()?))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -134,7 +134,7 @@ impl World {
         }
     }
 
-    /// Call it regularly, and before a node stops.
+    /// Call it before a node stops.
     pub(super) fn end_set_back(&mut self, node: usize) {
         if self.has_caught_up(node) {
             self.setup.losses.old_disks.set_back.remove(&node);

@@ -435,7 +435,6 @@ impl World {
             if self.setup.scale.is_some() {
                 return Ok(());
             }
-            self.end_set_back(place.node);
             self.check_waits(place)?;
             self.check_deposed(place)?;
             self.watch_users(place)?;

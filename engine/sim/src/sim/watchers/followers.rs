@@ -14,7 +14,7 @@ use crate::sim::oracle::{Verdict, violated};
 use crate::sim::world::World;
 
 /// No other client uses these.
-const DATABASES: [(u8, bool); 3] = [(13, false), (14, false), (13, true)];
+const DATABASES: [(u8, bool); 3] = [(100, false), (101, false), (15, true)];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {

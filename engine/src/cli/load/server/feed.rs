@@ -81,11 +81,12 @@ impl Feed {
     }
 
     fn follow(&mut self, place: Place) -> Result<()> {
-        let (mut stream, mut acknowledged) = (Stream::new(place), None::<Instant>);
+        let (mut stream, mut acknowledged) = (Stream::new(place), None::<(Instant, u64)>);
         while !self.blocks.is_disconnected() {
             // A server that has used no disk sends nothing before the first acknowledgement.
-            if acknowledged.is_none_or(|at| at.elapsed() >= ACKNOWLEDGE) {
-                acknowledged = self.acknowledge().map(|()| Some(Instant::now()))?;
+            let applied = self.gauge.applied[self.source].load(Ordering::Relaxed);
+            if acknowledged.is_none_or(|(at, offset)| at.elapsed() >= ACKNOWLEDGE || offset != applied) {
+                acknowledged = self.acknowledge().map(|()| Some((Instant::now(), applied)))?;
             }
             let mut block = Block::default();
             let taken = self.take_writes(&mut stream, &mut block);

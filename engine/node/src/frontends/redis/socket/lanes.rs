@@ -202,6 +202,9 @@ impl Lanes {
         // The map may have changed while the command waited.
         self.epoch = self.server.gateway.epoch();
         call.shard = self.server.gateway.shard_of_slot(call.slot);
+        if let Some(own) = &mut self.replies.own_entries {
+            own.on_call(self.replies.first + u64_of(self.replies.places.len()), &call);
+        }
         let at = self.busy.iter().position(|lane| lane.shard == call.shard).unwrap_or_else(|| {
             self.busy.push(Lane::new(call.shard));
             self.busy.len() - 1
@@ -430,7 +433,7 @@ impl Lane {
         if let Some(own) = &mut replies.own_entries
             && let (None, Ok(answer), Form::Whole | Form::Marked | Form::Mixed) = (&self.tried, &result, form)
         {
-            own.note(self.queue.range(..count).map(|(_, call)| call), answer);
+            own.on_answer(self.queue.range(..count).map(|(number, _)| *number), answer);
         }
         match (self.tried.take(), &result) {
             (Some(_), Ok(answer @ Answer::Executed { replies: Some(_), .. })) => {

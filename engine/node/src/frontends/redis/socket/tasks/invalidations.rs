@@ -92,7 +92,7 @@ async fn pass_changes(
     }
 }
 
-/// Returns the reply to a client's first `CLIENT TRACKING ON`, when its reads will not be invalidated in vain.
+/// Returns the reply to a client's first `CLIENT TRACKING ON`, once the node follows the changes.
 pub(super) async fn await_watch(registry: &Registry) -> Value {
     let begun = Instant::now();
     while !registry.tracking.is_following.load(Ordering::SeqCst) && begun.elapsed() < START_MAX {
