@@ -292,6 +292,9 @@ def connection(r):
     r.shape("client_info", keys=("id", "addr", "name", "db", "cmd"))
     r.shape("client_list")
     r.same("client_no_evict", "ON")
+    r.same("execute_command", "CLIENT", "CACHING", "YES")
+    r.same("execute_command", "CLIENT", "TRACKING", "OFF")
+    r.shape("lastsave")
     r.same("client_kill", "127.0.0.1:1")
     r.same("client_kill_filter", 2**40)
 

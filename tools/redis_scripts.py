@@ -6,7 +6,8 @@ import time
 from redis_reference import Raw
 
 SHORT_MS = 60
-# For the commands of feature level 6, RingKV has its own summaries, and none of the other texts.
+# For the commands of feature level 6, and for these, RingKV has its own summaries, and none of the other texts.
+OWN_PROSE = ("client|caching", "client|tracking", "lastsave")
 PROSE = (b"summary", b"complexity", b"history")
 
 
@@ -227,7 +228,7 @@ def command_info(pair, report):
         return [spec[2:] if spec[0][1] == b"notes" else spec for _, spec in key_specs[1]]
 
     def documented(command, one, other):
-        ignored = {b"subcommands", *(PROSE if is_of_types(command[2].decode()) else ())}
+        ignored = {b"subcommands", *(PROSE if is_of_types(command[2].decode()) or command[2].decode() in OWN_PROSE else ())}
         ignored |= {b"arguments"} if command[2].decode() in EXTENDED else set()
         return fields(one, ignored) == fields(other, ignored)
 

@@ -139,6 +139,9 @@ fn full_disks_refuse_writes_on_every_protocol_and_end_no_process() {
     let redis = refused(&cluster, node.resp, "*3\r\n$3\r\nSET\r\n$4\r\nsome\r\n$5\r\nvalue\r\n", "-OOM ");
     assert!(redis.contains("disk"), "{redis}");
     assert!(say(node.resp, "*2\r\n$3\r\nDEL\r\n$4\r\nnone\r\n").starts_with(":0"));
+    let loaded = say(node.resp, "SCRIPT LOAD \"return redis.call('del', KEYS[1])\"\r\n");
+    let digest = loaded.strip_prefix("$40\r\n").expect(&loaded).trim();
+    assert!(say(node.resp, &format!("EVALSHA {digest} 1 none\r\n")).starts_with(":0"));
     let put = "PUT /v1/kv/some HTTP/1.1\r\nhost: tested\r\ncontent-length: 5\r\n\r\nvalue";
     let http = refused(&cluster, node.http, put, "HTTP/1.1 507 ");
     assert!(http.contains("delete keys"), "{http}");

@@ -183,6 +183,8 @@ fn follower_continues_after_a_failover_or_says_why_it_copies_again() {
     arrives(&cluster, &follower, "n", "2");
     assert!(!follower.log().contains("again"), "{}", follower.log());
 
+    let mut neighbour = Redis::connect(cluster.node(1).resp_one_shard);
+    neighbour.ask_all(&["SELECT 5", "SET own 1"]);
     let long = format!("SET long {}", "x".repeat(100_000));
     new.client().ask_all(&[
         "CONFIG SET repl-backlog-size 16kb",
@@ -196,11 +198,29 @@ fn follower_continues_after_a_failover_or_says_why_it_copies_again() {
     ]);
     arrives(&cluster, &follower, "n", "3");
     has(&follower.log(), &["copying all keys again", "repl-backlog-size"]);
+    assert_eq!(neighbour.ask("GET own"), Value::bulk("1"), "the server has never used this database");
     new.client().ask("SWAPDB 0 1");
     let mut follower = follower;
     assert_eq!(follower.wait_exit(), Some(3));
     has(&follower.log(), &["SWAPDB", "which RingKV lacks"]);
     has(&load(&cluster, 1, &format!("{} --follow", behind.url())), &["another server"]);
+}
+
+#[test]
+fn replica_names_the_selected_database_only_in_its_snapshot() {
+    let (cluster, master) = (start(1), Source::start(Source::SYSTEM, ""));
+    let of_master = format!("--replicaof {} {}", master.address.ip(), master.address.port());
+    let (replica, mut client) = (Source::start(Source::SYSTEM, &of_master), master.client());
+    client.ask("SELECT 3");
+    until("the replica", SOON, || match client.ask("WAIT 1 1000") {
+        Value::Integer(1) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    client.ask_all(&["SET n 1", "WAIT 1 20000"]);
+    let follower = follow(&cluster, &format!("{}/3 --namespace 0", replica.url()));
+    arrives(&cluster, &follower, "n", "1");
+    client.ask("INCR n");
+    arrives(&cluster, &follower, "n", "2");
 }
 
 #[test]

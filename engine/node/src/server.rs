@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use net::map::{ClusterMap, META_SHARD};
+use net::map::{ClusterMap, META_SHARD, NodeInfo};
 use raft::Nanos;
 use thiserror::Error;
 use wal::disk::OpenError;
@@ -27,7 +27,7 @@ mod waits;
 
 use crate::access::Guard;
 use crate::cluster::level::{self, Level};
-use crate::config::{Config, ConfigError, EngineKind, WalIo};
+use crate::config::{Address, Config, ConfigError, EngineKind, WalIo};
 use crate::core::{Core, CoreConfig};
 use crate::data_dir::identity::{DataDir, DataDirError, StoreId};
 use crate::data_dir::map_file::MapFileError;
@@ -353,8 +353,18 @@ type NewsSender = flume::Sender<Result<News, ServeError>>;
 /// Divides the open files that the host allows between the engine and clients.
 fn share_files(config: &Config, map: &ClusterMap) -> Division {
     let (shards, nodes) = (map.shards.len().saturating_sub(1), map.nodes.len());
-    let files =
-        Division::new(config, descriptors::shards_of(config, shards, nodes), nodes, descriptors::limit());
+    // All cores of an older node, or of one with another number of them, may be linked with all of this one.
+    let links_all = |node: &&NodeInfo| {
+        node.id != config.node.id && (node.cores != config.cores() || map.level < level::NEWEST)
+    };
+    let links: u64 = map
+        .nodes
+        .iter()
+        .filter(links_all)
+        .map(|node| u64::from(node.cores.saturating_sub(3) * config.cores()))
+        .sum();
+    let limit = descriptors::limit().saturating_sub(links).max(descriptors::limit() / 2);
+    let files = Division::new(config, descriptors::shards_of(config, shards, nodes), nodes, limit);
     if files.share.is_short {
         tracing::error!(
             "the limit on open files is too low ({files}); raise nofile (LimitNOFILE in the systemd unit)"

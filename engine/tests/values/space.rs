@@ -285,6 +285,9 @@ fn halted_follower_without_room_gives_its_database_up_for_a_copy() {
     // A short disk makes the node free its ballast and its spare segments.
     disk.fill_except(log_bytes + data.bytes() / 6);
     cluster.start_all();
+    // How much that frees depends on the state of its log.
+    cluster.node(1).wait_to_say("cannot apply an entry", 1);
+    disk.fill_except(log_bytes + data.bytes() / 6);
     for line in ["no room for a snapshot beside the data", "installed a snapshot"] {
         wait_for(line, 1.., || cluster.node(1).says(line) as u64);
     }

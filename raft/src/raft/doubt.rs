@@ -8,7 +8,7 @@
 //! |---|---|
 //! | a read index, which a quorum without this node has confirmed | the entries up to that index |
 //! | the pre-votes of all other voters, in the newest term | the entries of the newest of their logs |
-//! | in a group of even size, granted pre-votes of all others but one | the entries of the log that they have granted |
+//! | in a group of even size, granted pre-votes of all others but one | the entries of its own log |
 //!
 //! The second row lets a group continue in which several nodes were set back. From then on, the rules of `lost_entries`
 //! apply.
@@ -88,33 +88,30 @@ impl<S: LogStorage> Raft<S> {
         true
     }
 
-    /// Sends the end of the newest known log to the other voters, in place of an election in which this node must not stand. Those
+    /// Sends the end of the log to the other voters, in place of an election in which this node must not stand. Those
     /// that are in doubt need it.
     pub(super) fn announce_log(&mut self) {
         self.reset_election_timer();
         let (from, term) = (self.config.id, self.term.next());
-        let (last_term, last_index) = self.newest_log();
+        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
         for to in self.membership.voters.voters().filter(|to| *to != from) {
             let body = MessageBody::PreVote { last_index, last_term };
             self.output.messages.push(Message { from, to, term, body });
         }
     }
 
-    /// Returns the end of the newest log that the node knows of.
-    fn newest_log(&self) -> (Term, Index) {
-        let own = (self.log.last_term(), self.log.last_index());
-        self.doubt.logs.values().map(|(_, last)| *last).fold(own, Ord::max)
-    }
-
     /// Ends the doubt if a group of even size lacks only one other voter. Any two of its majorities share two voters, so one of
-    /// them remembers what this node has forgotten.
+    /// them would have refused if this node had forgotten a committed entry. That holds only while the members are the same.
     fn count_grants(&mut self) {
         let (own, conf) = (self.config.id, self.membership.voters.voters().count());
         let grants = |voter: &NodeId| self.doubt.grants.get(voter) == Some(&self.term.next());
         let granted = self.membership.voters.voters().filter(grants).count();
         let is_even = conf >= 4 && conf % 2 == 0 && !self.membership.is_joint();
-        if is_even && self.membership.voters.contains(own) && granted >= conf - 2 {
-            self.end_doubt(self.newest_log(), own);
+        let is_voter = self.membership.voters.contains(own) && !self.log.may_hold_change();
+        if is_even && is_voter && granted >= conf - 2 {
+            // The others also grant a term in which they have elected this node before.
+            self.become_follower(self.term.next(), None);
+            self.end_doubt((self.log.last_term(), self.log.last_index()), own);
         }
     }
 

@@ -60,8 +60,9 @@ impl Comparison {
     }
 
     /// Begins a round, given the number of all requests so far. Returns true if it gives way to them.
-    fn skips_round(&mut self, requests: u64) -> bool {
-        let requests = requests + self.batched;
+    fn skips_round(&mut self, requests: u64, cores: u32) -> bool {
+        // The cores take turns.
+        let requests = (requests + self.batched) / u64::from(cores);
         let is_busy = requests - std::mem::replace(&mut self.requests, requests) >= BUSY_REQUESTS;
         self.skipped = if is_busy && self.skipped < SKIPPED_ROUNDS_MAX { self.skipped + 1 } else { 0 };
         self.skipped > 0
@@ -85,7 +86,7 @@ impl Comparison {
         led.iter().for_each(|shard| compare(shards.replica_mut(*shard), facts.now, counters));
         self.rounds += 1;
         let has_turn = self.rounds % u64::from(facts.config.cores) == u64::from(facts.config.core);
-        if !has_turn || self.skips_round(counters.requests) {
+        if !has_turn || self.skips_round(counters.requests, facts.config.cores) {
             return;
         }
         let after = led.iter().filter(|shard| **shard > self.last);
@@ -145,9 +146,9 @@ mod tests {
     fn a_busy_core_compares_in_every_tenth_round() {
         let mut comparison = Comparison::default();
         let used: Vec<u64> =
-            (1..=25).filter(|round| !comparison.skips_round(round * BUSY_REQUESTS)).collect();
+            (1..=25).filter(|round| !comparison.skips_round(round * BUSY_REQUESTS, 1)).collect();
         assert_eq!(used, [10, 20]);
-        assert!(!comparison.skips_round(26 * BUSY_REQUESTS - 1));
+        assert!(!comparison.skips_round(26 * BUSY_REQUESTS - 1, 1));
     }
 
     #[test]
@@ -160,7 +161,7 @@ mod tests {
         for (requests, is_busy) in [(BUSY_REQUESTS / 3 - 1, false), (BUSY_REQUESTS / 3, true)] {
             let mut comparison = Comparison::default();
             (0..requests).for_each(|_| comparison.note_request(&op));
-            assert_eq!(comparison.skips_round(requests), is_busy);
+            assert_eq!(comparison.skips_round(requests, 1), is_busy);
         }
     }
 }

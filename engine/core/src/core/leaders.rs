@@ -65,7 +65,13 @@ impl Rank {
 
     /// True if a leader of this rank may pass its leadership to a voter of the other.
     fn yields_to(self, other: Rank, reason: Reason) -> bool {
-        if reason == Reason::Preference { other.is_flawless() && other >= self } else { other > self }
+        let is_full = |rank: Rank| rank.host.is_some_and(|host| !host.has_room);
+        match reason {
+            Reason::Preference => other.is_flawless() && other >= self,
+            // A backlog passes, but a full node would lead until its log cannot grow.
+            Reason::Backlog if is_full(other) && !is_full(self) => false,
+            _ => other > self,
+        }
     }
 }
 

@@ -83,7 +83,10 @@ impl Driver {
     /// Handles a change of the core's map.
     pub(super) fn on_map_changed(self: &Rc<Self>, news: MapNews) {
         self.map.follow(news.clone());
-        if news.is_of_nodes() {
+        // A split links the cores of its two shards.
+        let is_split =
+            |it: &Change| matches!(it.what, ChangeKind::BeginSplit { .. } | ChangeKind::EndSplit { .. });
+        if news.is_of_nodes() || matches!(&news, MapNews::Changes(changes) if changes.iter().any(is_split)) {
             self.peers.clone().follow_map();
         }
         if self.mesh.core != 0 {

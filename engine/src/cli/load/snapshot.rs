@@ -67,6 +67,8 @@ pub(super) enum Found {
     KeyEnd,
     /// The time at which the snapshot was taken, in seconds since the Unix epoch.
     Time(u64),
+    /// The database of the writes that follow the snapshot. A replica names it only here.
+    Selected(u64),
 }
 
 impl Snapshot {
@@ -85,7 +87,10 @@ impl Snapshot {
                 Found::Database(number) if findings.databases.len() < NAMED_DATABASES_MAX => {
                     findings.databases.insert(number);
                 }
-                Found::Part(Part::Abandon | Part::Unselected) | Found::Database(_) | Found::KeyEnd => {}
+                Found::Part(Part::Abandon | Part::Unselected)
+                | Found::Database(_)
+                | Found::KeyEnd
+                | Found::Selected(_) => {}
                 Found::Part(_) => findings.needs_commands = true,
                 Found::Problem(problem) => {
                     findings.problems += 1;
@@ -113,7 +118,11 @@ impl Snapshot {
                     bytes += PART_BYTES + bytes_of(&part);
                     parts.push(part);
                 }
-                Found::Part(_) | Found::Problem(_) | Found::Database(_) | Found::Time(_) => {}
+                Found::Part(_)
+                | Found::Problem(_)
+                | Found::Database(_)
+                | Found::Time(_)
+                | Found::Selected(_) => {}
             }
             if bytes < BLOCK_BYTES {
                 return ControlFlow::Continue(());
@@ -241,6 +250,9 @@ impl Converter<'_> {
                     Ok(seconds) => (self.visit)(Found::Time(seconds)),
                     Err(_) => ControlFlow::Continue(()),
                 }
+            }
+            Item::Property { name, value } if name == "repl-stream-db" && self.rules.is_replica => {
+                (self.visit)(Found::Selected(String::from_utf8_lossy(&value).parse().unwrap_or(0)))
             }
             // The other items belong to no key.
             _ if !self.rules.selection.is_everything() && !self.rules.is_replica => ControlFlow::Continue(()),

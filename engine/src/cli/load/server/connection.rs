@@ -251,6 +251,8 @@ impl Connection {
     /// history, and the offset of its snapshot if it sends one.
     pub fn synchronize(&mut self, after: Option<(&str, u64)>) -> Result<(String, Option<u64>)> {
         self.ask(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;
+        // Otherwise Valkey writes an older snapshot, and fails at a field that expires. Redis refuses this option.
+        self.ask_all(&[["REPLCONF", "version", "9.1.0"]])?;
         let (id, next) = after.map_or(("?", "-1".to_owned()), |(id, offset)| (id, (offset + 1).to_string()));
         self.send(&[["PSYNC", id, &next]])?;
         let line = self.line()?;

@@ -45,17 +45,21 @@ pub(super) struct Feed {
 impl Feed {
     /// Passes blocks until nobody takes them, or an error.
     pub fn run(mut self, has_snapshot: bool, place: Place) {
-        let copied = if has_snapshot { self.copy(place) } else { Ok(()) };
-        if let Err(error) = copied.and_then(|()| self.follow(place)) {
+        let copied = if has_snapshot { self.copy(place) } else { Ok(place) };
+        if let Err(error) = copied.and_then(|place| self.follow(place)) {
             let _ = self.blocks.send(Err(error));
         }
     }
 
-    fn copy(&mut self, end: Place) -> Result<()> {
+    /// Returns the place after the snapshot.
+    fn copy(&mut self, mut end: Place) -> Result<Place> {
         let Feed { source, connection, converter, blocks, .. } = self;
         let (mut block, mut bytes, mut pieces, mut failure) = (Block::default(), 0, 0, None);
         let rules = converter.scope.rules(converter.limits);
         let mut take = |found: Found| {
+            if let Found::Selected(database) = found {
+                end.database = database;
+            }
             block.keys += u64::from(matches!(found, Found::Database(_)));
             let (database, commands) = converter.of_found(found)?;
             for command in commands {
@@ -77,7 +81,7 @@ impl Feed {
         let visit = &mut |found| proceed(take(found), &mut failure);
         rules.read(connection.snapshot()?, visit)?;
         failure.map_or(Ok(()), Err)?;
-        self.pass(Block { end: Some(end), ..block })
+        self.pass(Block { end: Some(end), ..block }).map(|()| end)
     }
 
     fn follow(&mut self, place: Place) -> Result<()> {

@@ -5,6 +5,7 @@
 //! - The cluster has all writes up to the note's place, and none beyond its `planned` offset.
 //! - Keys are deleted only with `--replace`, or if a hold that has not lapsed says that they are a copy of this server.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use super::lag::{self, Gauge};
 use super::steps::{Converter, Diverged, Step};
 use super::target::{self, Lanes, Target};
 use super::{Options, Scope};
+use crate::cli::database::Database;
 use crate::cli::dump::now_ms;
 use crate::cli::load::part::Limits;
 use crate::cli::load::{shown, whereabouts, writer};
@@ -49,6 +51,8 @@ struct Note {
     streams: Vec<Progress>,
     /// Set if only a new copy can continue the move, with the reason.
     diverged: Option<String>,
+    /// The databases into which the move may have put keys. It empties no others, because other applications may use them by now.
+    written: BTreeSet<u8>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -134,7 +138,9 @@ pub(super) async fn run(
             String::new()
         };
         let text = format!("ringkv: {error:#}; trying again{advice}");
-        if text != std::mem::replace(&mut said, text.clone()) || begun.elapsed() > 10 * RETRY_PAUSE {
+        let is_new = text != std::mem::replace(&mut said, text.clone()) || begun.elapsed() > 10 * RETRY_PAUSE;
+        // The next session says why a hold was lost.
+        if is_new && error.to_string() != target::LOST_HOLD {
             eprintln!("{text}");
         }
         // The server may be away for longer than a hold lasts.
@@ -174,6 +180,7 @@ impl Follower<'_> {
         let source = self.source.clone();
         let (masters, connections, infos) = executor::blocking(move || connect(&source, &known)).await?;
         let why_copy = self.plan(earlier.as_ref(), &hold, &masters, &infos).await?;
+        let written = earlier.as_ref().map(|note| note.written.clone());
         let after = earlier.filter(|_| why_copy.is_none());
         let streams = after.as_ref().map(|note| note.streams.clone());
         let opened = executor::blocking(move || synchronize(connections, streams)).await?;
@@ -194,7 +201,7 @@ impl Follower<'_> {
             }
             None => {
                 (self.target.epoch, self.target.copy) = (epoch, epoch);
-                self.begin(why_copy, &masters, &opened).await?
+                self.begin(why_copy.zip(written), &masters, &opened).await?
             }
         };
         let ends = infos.iter().map(|info| info.number("master_repl_offset")).collect();
@@ -274,14 +281,15 @@ impl Follower<'_> {
         Ok(places)
     }
 
+    /// Begins a copy. If it is not the first, `again` has the reason, and the databases of the earlier ones.
     async fn begin(
         &mut self,
-        why: Option<String>,
+        again: Option<(String, BTreeSet<u8>)>,
         masters: &[Master],
         opened: &[Opened],
     ) -> Result<Vec<Place>> {
         self.copies += 1;
-        if let Some(why) = why {
+        if let Some((why, _)) = &again {
             if self.copies > COPIES_MAX {
                 bail!(
                     "the cluster has not caught up in {COPIES_MAX} copies, and again {why}; {BUFFER_ADVICE}"
@@ -296,13 +304,23 @@ impl Follower<'_> {
             planned: 0,
         };
         let streams = masters.iter().zip(opened).map(progress).collect();
-        self.note =
-            Some(Note { address: self.source.address.clone(), scope: self.scope(), streams, diverged: None });
+        let replaced =
+            self.scope().databases().into_iter().filter(|_| self.options.replace).map(|it| it.namespace);
+        let written = again.map_or_else(|| replaced.collect(), |(_, written)| written);
+        let (address, scope) = (self.source.address.clone(), self.scope());
+        self.note = Some(Note { address, scope, streams, diverged: None, written });
         self.hold_all().await?;
-        for database in self.scope().databases() {
+        self.flush(scope.databases()).await?;
+        self.note().written.clear();
+        Ok(opened.iter().map(|(.., offset)| Place { offset: offset.unwrap_or(0), database: 0 }).collect())
+    }
+
+    async fn flush(&mut self, mut databases: Vec<Database>) -> Result<()> {
+        databases.retain(|it| self.note().written.contains(&it.namespace));
+        for database in databases {
             self.target.flush(database).await?;
         }
-        Ok(opened.iter().map(|(.., offset)| Place { offset: offset.unwrap_or(0), database: 0 }).collect())
+        Ok(())
     }
 
     fn note(&mut self) -> &mut Note {
@@ -380,7 +398,8 @@ impl Follower<'_> {
     }
 
     async fn apply_round(&mut self, mut round: Vec<Block>, gauge: &Gauge) -> Result<()> {
-        for Block { source, end, .. } in &round {
+        for Block { source, end, steps, .. } in &round {
+            self.note().written.extend(steps.iter().filter_map(Step::database).map(|it| it.namespace));
             let planned = &mut self.note().streams[*source].planned;
             *planned = end.map_or(0, |end| end.offset).max(*planned);
         }
@@ -414,9 +433,7 @@ impl Follower<'_> {
             Step::Library(command) => self.target.change_library(command).await,
             // A flush has no position, so it must never be repeated after a later write.
             Step::Flush(databases, place) => {
-                for database in databases {
-                    self.target.flush(database).await?;
-                }
+                self.flush(databases).await?;
                 self.note().streams[source].place = Some(place);
                 self.save().await
             }

@@ -43,6 +43,16 @@ pub(super) enum Step {
     Library(Command),
 }
 
+impl Step {
+    /// Returns the database into which it may put keys.
+    pub fn database(&self) -> Option<Database> {
+        match self {
+            Step::Write { database, .. } | Step::Copy { to: (database, _), .. } => Some(*database),
+            Step::Flush(..) | Step::Library(_) => None,
+        }
+    }
+}
+
 /// Reason why only a new copy gives the cluster the server's data.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -98,7 +108,7 @@ impl Converter {
         let database = match write {
             Write::None => return Ok(Vec::new()),
             // The cluster may have the functions of other applications.
-            Write::Library(command) if self.is_shared() && command[1].eq_ignore_ascii_case(b"flush") => {
+            Write::Library(command) if command[1].eq_ignore_ascii_case(b"flush") => {
                 return Ok(Vec::new());
             }
             Write::Library(command) => return Ok(vec![Step::Library(command)]),
@@ -143,10 +153,6 @@ impl Converter {
             _ => Vec::new(),
         };
         database.map_or(Ok(Vec::new()), |database| positioned(database, commands, place.offset))
-    }
-
-    fn is_shared(&self) -> bool {
-        self.scope.only.is_some() && !self.is_partial
     }
 
     /// Divides a command that a shard could not take whole.

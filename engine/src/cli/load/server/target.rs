@@ -17,7 +17,7 @@ use net::slot::SLOT_COUNT;
 use net::transport::keys::Lister;
 
 use super::connection::Interrupted;
-use super::steps::{Converter, Step, positioned};
+use super::steps::{Converter, Diverged, Step, positioned};
 use crate::cli::database::{self, Command, Database, ErrorReply, WRITE, command};
 use crate::cli::load::part::size;
 use crate::cli::load::shown;
@@ -26,6 +26,7 @@ use crate::cli::{Client, executor};
 
 /// Time for which a replayed program is repeated. The server keeps the connection of a replica no longer.
 const RETRY_MAX: Duration = Duration::from_secs(60);
+pub(super) const LOST_HOLD: &str = "the cluster no longer takes the writes of this process";
 /// Size of a command's position.
 const POSITION_BYTES: usize = 16;
 
@@ -69,7 +70,7 @@ impl Target {
         program.commands.insert(0, replay);
         match database::execute(&self.client, program, WRITE).await?.and_then(|mut replies| replies.pop()) {
             Some(Value::Error(text)) if text == NOT_HELD => {
-                bail!(Interrupted("the follower has lost its hold".into()))
+                bail!(Interrupted(LOST_HOLD.into()))
             }
             reply => reply.context("the cluster's answer is empty"),
         }
@@ -87,7 +88,10 @@ impl Target {
         let reply = self.send(database, slot, replay.directive(), Vec::new()).await?;
         let (last_slot, found) = Hold::of_reply(&reply).ok_or_else(|| database::unreadable(&reply))?;
         if self.epoch != 0 && !replay.replaces(&found) {
-            bail!(Interrupted("the follower has lost its hold".into()));
+            if found.epoch <= self.epoch {
+                bail!(Diverged("the move has paused for about an hour".into()));
+            }
+            bail!(Interrupted(LOST_HOLD.into()));
         }
         Ok((last_slot, found))
     }
@@ -232,7 +236,7 @@ impl Target {
             |at: usize, word: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
         if is(0, "function") && is(1, "load") && !is(2, "replace") {
             args.insert(2, "REPLACE".into());
-        } else if is(1, "restore") && (!is(3, "flush") || self.converter.scope.only.is_some()) {
+        } else if is(1, "restore") {
             args.splice(3.min(args.len()).., ["REPLACE".into()]);
         }
         let what = format!("cannot copy {} {}", shown(&args[0]), shown(&args[1..].join(&b' ')));

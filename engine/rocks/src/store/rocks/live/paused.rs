@@ -152,9 +152,12 @@ impl Live {
             );
             take_error(error)
         };
-        // A compaction of RocksDB may have taken some of these tables.
-        let is_taken =
-            |detail: &str| ["being compacted", "does not exist"].iter().any(|it| detail.contains(it));
+        // A compaction of RocksDB may have taken some of these tables, or the level for the result.
+        let is_taken = |detail: &str| {
+            ["being compacted", "does not exist", "same output level", "to up level"]
+                .iter()
+                .any(|it| detail.contains(it))
+        };
         merged.or_else(|detail| if is_taken(&detail) { Ok(()) } else { Err(self.table_failure(detail)) })
     }
 }

@@ -12,6 +12,7 @@ use net::resp::{Value, Version, encode};
 use super::pubsub::OUTPUT_BYTES_MAX;
 use super::{Connection, Decided, Phase};
 use crate::driver::BatchTime;
+use crate::frontends::redis::step::Step;
 use crate::frontends::redis::tracking::Notice;
 use crate::frontends::redis::values::{bulk, number, value_bytes};
 use crate::machine::early::hash;
@@ -64,6 +65,10 @@ impl Connection {
         if tracking.options.skips_own {
             self.lanes.own_entries().get_or_insert_default();
         }
+        // It may wait for ever, and invalidations must not.
+        if matches!(decided.step, Step::Block(_)) {
+            writes.clear();
+        }
         let before = self.under_way.len();
         self.begin(cx, decided, time);
         let cache = self.cache.get_or_insert_default();
@@ -80,15 +85,22 @@ impl Connection {
     #[cold]
     pub(super) fn poll_notices(&mut self) -> bool {
         let (mut cache, mut notices) = (self.cache.take().unwrap_or_default(), Vec::new());
-        while let Some(ended) = cache.commands.pop_front_if(|it| it.number <= self.ended) {
+        let (mut keys, mut is_all) = (Vec::new(), false);
+        while let Some(mut ended) = cache.commands.pop_front_if(|it| it.number <= self.ended) {
             cache.has_keys |= !ended.reads.is_empty();
+            // This gap is older than the commands that have begun since, so it does not concern them.
+            if ended.later.first() == Some(&Notice::Blind) {
+                is_all |= std::mem::take(&mut cache.has_keys);
+                ended.later.remove(0);
+            }
             notices.extend(ended.later);
         }
         let is_full = self.output.len() >= OUTPUT_BYTES_MAX;
         if !is_full {
             notices.extend(self.session.row.notices.take());
         }
-        let (mut keys, mut is_all) = (Vec::new(), false);
+        // With `BCAST`, other connections may have filled the cache.
+        let is_broadcast = self.session.tracking.as_ref().is_some_and(|it| it.options.is_broadcast);
         for notice in notices {
             match &notice {
                 Notice::Redirected(keys) => self.send_invalidation(keys.clone(), true),
@@ -112,7 +124,8 @@ impl Connection {
                     keys.push(key.clone());
                 }
                 Notice::Lost | Notice::Blind => {
-                    let is_new = std::mem::take(&mut cache.has_keys) || notice == Notice::Lost;
+                    let is_new =
+                        std::mem::take(&mut cache.has_keys) || notice == Notice::Lost || is_broadcast;
                     cache.commands.iter_mut().for_each(|it| it.later = vec![Notice::Blind]);
                     is_all |= is_new;
                 }
