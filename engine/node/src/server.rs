@@ -8,14 +8,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use net::map::{ClusterMap, META_SHARD, NodeInfo};
+use net::map::{ClusterMap, META_SHARD};
 use raft::Nanos;
 use thiserror::Error;
 use wal::disk::OpenError;
 use wal::{RecoveryMode, WalConfig};
 
 mod credentials;
-pub(crate) mod join;
+pub(crate) mod files;
+mod join;
 mod open;
 mod ports;
 pub mod recover;
@@ -36,13 +37,14 @@ use crate::driver::{
     self, CoreParts, Cores, Listeners, Mesh, NodeState, State, Store, StoreParams, Transfers, executor,
 };
 use crate::frontends::Frontends;
-use crate::host::descriptors::{self, Division};
+use crate::host::descriptors::Division;
 use crate::host::pinning::{self, Pinning};
 use crate::host::signals::Blocked;
 use crate::host::space::{self, Space};
 use crate::host::{self, HostError, fatal, logging, notify};
 use crate::store::{RocksConfig, RocksShared, ValuesConfig};
 use crate::width::{u64_of, usize_of};
+use files::share_files;
 use open::Opened;
 use reload::Reload;
 use waits::Waits;
@@ -349,34 +351,6 @@ enum News {
 
 /// Channel for the status messages of the cores, and for the errors that end them.
 type NewsSender = flume::Sender<Result<News, ServeError>>;
-
-/// Divides the open files that the host allows between the engine and clients.
-fn share_files(config: &Config, map: &ClusterMap) -> Division {
-    let (shards, nodes) = (map.shards.len().saturating_sub(1), map.nodes.len());
-    // All cores of an older node, or of one with another number of them, may be linked with all of this one.
-    let links_all = |node: &&NodeInfo| {
-        node.id != config.node.id && (node.cores != config.cores() || map.level < level::NEWEST)
-    };
-    let links: u64 = map
-        .nodes
-        .iter()
-        .filter(links_all)
-        .map(|node| u64::from(node.cores.saturating_sub(3) * config.cores()))
-        .sum();
-    let limit = descriptors::limit().saturating_sub(links).max(descriptors::limit() / 2);
-    let files = Division::new(config, descriptors::shards_of(config, shards, nodes), nodes, limit);
-    if files.share.is_short {
-        tracing::error!(
-            "the limit on open files is too low ({files}); raise nofile (LimitNOFILE in the systemd unit)"
-        );
-    } else if files.share.is_limited() {
-        tracing::warn!(
-            "the limit on open files reduces the number of client connections or open tables ({files}); to allow more, \
-             raise nofile (LimitNOFILE in the systemd unit)"
-        );
-    }
-    files
-}
 
 /// Keeps earlier releases out of the data directory before the first log segment becomes a value file.
 fn guard_links(shared: &RocksShared, data: Arc<DataDir>) {

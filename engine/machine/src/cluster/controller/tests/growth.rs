@@ -86,6 +86,7 @@ fn dead_node_is_removed_only_if_that_is_set_and_it_is_replaced() {
 #[test]
 fn nodes_of_the_leader_zones_share_the_leaders() {
     let mut world = World::growing(3, 11);
+    world.change(ChangeKind::RaiseLevel { level: crate::cluster::level::ZONE_AND_TIMEOUT });
     for (id, zone) in [(1, "near"), (2, "far"), (3, "near")] {
         world.change(ChangeKind::PutNode(NodeInfo { zone: Some(zone.to_owned()), ..node(id) }));
     }

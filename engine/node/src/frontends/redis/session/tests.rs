@@ -16,6 +16,7 @@ struct Fake {
     leaders_known: bool,
     splits_transactions: bool,
     level: level::Level,
+    uptime_s: u64,
     registry: Registry,
     guard: Arc<Guard>,
 }
@@ -98,7 +99,7 @@ impl Node for Fake {
     }
 
     fn facts(&self, on_cluster_port: bool) -> Facts {
-        Facts { on_cluster_port, others: 3, ..Facts::default() }
+        Facts { on_cluster_port, others: 3, uptime_s: self.uptime_s, ..Facts::default() }
     }
 }
 
@@ -114,6 +115,7 @@ impl Client {
             leaders_known: true,
             splits_transactions: false,
             level: level::Level::default(),
+            uptime_s: 30,
             registry: Registry::default(),
             guard: Arc::default(),
         };
