@@ -149,7 +149,7 @@ fn comparison_finds_each_kind_of_difference_and_no_default_deletes() {
     ];
     Redis::connect(cluster.node(1).resp_one_shard).ask_all(&changes);
     let words = [
-        "9 keys differ",
+        "keys that differ: 9",
         "missing in the cluster",
         "another type",
         "another expiry",

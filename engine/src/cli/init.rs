@@ -159,6 +159,9 @@ pub(super) fn replica_advice(config: &Config) -> &'static str {
         _ if config.cluster.replicas == REPLICAS => {
             "Each shard gets three replicas, which survive the loss of one node. Give --replicas for another number.\n"
         }
+        count if count == 2 || [1, 2].contains(&config.cluster.replicas) => {
+            "Each shard gets fewer than three replicas, so it stops when one of its nodes fails.\n"
+        }
         _ => "",
     }
 }

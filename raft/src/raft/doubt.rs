@@ -20,12 +20,14 @@ use std::collections::BTreeMap;
 use rand_xoshiro::rand_core::Rng;
 
 use super::Raft;
+use crate::entry::EntryKind;
 use crate::message::{Message, MessageBody};
 use crate::storage::LogStorage;
 use crate::types::{Index, NodeId, Term};
 
 /// The newest lost entry of a node in doubt. No log reaches its term, and earlier releases ignore its index.
 pub(super) const UNKNOWN: (Term, Index) = (Term(u64::MAX), Index::ZERO);
+const READ_BYTES: u64 = 1 << 20;
 
 /// The evidence that a node in doubt has collected.
 #[derive(Debug, Default)]
@@ -107,12 +109,25 @@ impl<S: LogStorage> Raft<S> {
         let grants = |voter: &NodeId| self.doubt.grants.get(voter) == Some(&self.term.next());
         let granted = self.membership.voters.voters().filter(grants).count();
         let is_even = conf >= 4 && conf % 2 == 0 && !self.membership.is_joint();
-        let is_voter = self.membership.voters.contains(own) && !self.log.may_hold_change();
-        if is_even && is_voter && granted >= conf - 2 {
+        if is_even && self.membership.voters.contains(own) && granted >= conf - 2 && self.holds_no_change() {
             // The others also grant a term in which they have elected this node before.
             self.become_follower(self.term.next(), None);
             self.end_doubt((self.log.last_term(), self.log.last_index()), own);
         }
+    }
+
+    /// True if the entries that are not applied yet can be read now, and none of them changes the members.
+    fn holds_no_change(&self) -> bool {
+        let mut next = self.log.applied().next();
+        while next <= self.log.last_index() {
+            match self.log.entries(next, READ_BYTES) {
+                Ok(entries) if entries.iter().all(|entry| entry.kind != EntryKind::ConfChange) => {
+                    next = entries.last().map_or(next, |entry| entry.index).next();
+                }
+                _ => return false,
+            }
+        }
+        true
     }
 
     /// Ends the doubt if all other voters have sent the ends of their logs.

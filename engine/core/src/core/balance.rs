@@ -34,7 +34,7 @@ impl Core {
         }
         for shard in self.shards.awake() {
             let replica = self.shards.replica(shard);
-            let Some(preferred) = replica.members.preferred_leader else { continue };
+            let Some(preferred) = self.conditions().preferred(replica) else { continue };
             let is_healthy = replica.is_healthy(preferred, BEHIND_MAX)
                 && self.conditions().may_follow(preferred, replica, Reason::Preference)
                 && !replica.outpaces(preferred)
@@ -64,8 +64,6 @@ fn is_history_awaited(leader: &Replica, peers: &Peers, now: Nanos) -> bool {
 
 /// True if a group hibernates under this node because its preferred leader was unfit, and that is fit again.
 fn hibernates_misplaced(replica: &Replica, conditions: &Conditions<'_>) -> bool {
-    let preferred = replica.members.preferred_leader.filter(|preferred| *preferred != replica.raft.id());
-    !replica.is_awake
-        && replica.raft.is_leader()
-        && preferred.is_some_and(|id| conditions.may_follow(id, replica, Reason::Preference))
+    let may_follow = |id| id != replica.raft.id() && conditions.may_follow(id, replica, Reason::Preference);
+    !replica.is_awake && replica.raft.is_leader() && conditions.preferred(replica).is_some_and(may_follow)
 }

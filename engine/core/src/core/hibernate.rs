@@ -70,8 +70,9 @@ impl Core {
         // First the preferred leader takes over, and pending membership changes are completed. While the
         // preferred leader is unfit, the group hibernates under another one; `super::balance` wakes it.
         let members = &replica.members;
-        let preferred = members
-            .preferred_leader
+        let preferred = self
+            .conditions()
+            .preferred(replica)
             .filter(|it| self.conditions().may_follow(*it, replica, Reason::Preference));
         let own = preferred.is_none_or(|preferred| preferred == replica.raft.id());
         let settled = members.are_settled(placed(&self.map, shard));

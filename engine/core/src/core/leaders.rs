@@ -15,6 +15,7 @@ use super::replica::healing::Fitness;
 use super::replica::members::BEHIND_MAX;
 use super::{Core, usize_of};
 use crate::cluster::replica_id::node_of;
+use crate::cluster::settings::is_far;
 
 /// Number of entries by which the log of a successor may lag without delaying the transfer.
 const NEAR_ENTRIES: u64 = 16;
@@ -107,6 +108,18 @@ impl Conditions<'_> {
         own.yields_to(self.rank(id, leader), reason)
     }
 
+    /// Returns the voter that should lead. While the first choice is unfit, a leader outside the zones for leaders yields to a
+    /// voter within them.
+    pub fn preferred(&self, leader: &Replica) -> Option<NodeId> {
+        let (first, is_far) =
+            (leader.members.preferred_leader, |id: NodeId| is_far(self.facts.map, node_of(id.0)));
+        let is_fit = |id: NodeId| self.may_follow(id, leader, Reason::Preference);
+        if first.is_none_or(is_fit) || !is_far(leader.raft.id()) {
+            return first;
+        }
+        leader.members.conf.voters.iter().copied().find(|id| !is_far(*id) && is_fit(*id)).or(first)
+    }
+
     /// Returns the best of the voters that replicate a leader's log and are `allowed`.
     pub fn best(&self, leader: &Replica, allowed: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let replicates = |id: &NodeId| leader.raft.best_successor_of(|other| other == *id).is_some();
@@ -127,7 +140,7 @@ impl Conditions<'_> {
         self.best(leader, |id| {
             self.may_follow(id, leader, reason)
                 && (reason != Reason::Removal || leader.is_healthy(id, BEHIND_MAX))
-                && (reason != Reason::Preference || leader.members.preferred_leader == Some(id))
+                && (reason != Reason::Preference || self.preferred(leader) == Some(id))
         })
     }
 }

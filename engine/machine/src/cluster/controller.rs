@@ -31,7 +31,7 @@ use net::protocol::{PlannedMove, StuckShard};
 use raft::Nanos;
 use raft::mutation::AddedMutation;
 
-use super::placement::{copies, lead_from, planned, scattered};
+use super::placement::{copies, lead_from_zones, planned, scattered};
 use super::settings::{REMOVE_AFTER, leader_zones};
 use super::topology::{ChangeKind, Place};
 use crate::width::usize_of;
@@ -306,7 +306,7 @@ impl Goal {
     fn new(view: &View<'_>, basis: Basis) -> Goal {
         let start = view.is_new().then(|| scattered(view.map));
         let mut wanted = planned(start.as_ref().unwrap_or(view.map), |node| view.is_available(node));
-        lead_from(&basis.leader_zones, view.map, &mut wanted);
+        lead_from_zones(view.map, &mut wanted);
         let mut goal = Goal { basis, is_first: start.is_some(), orders: Vec::new(), moves: VecDeque::new() };
         let mut urgent = Vec::new();
         for (shard, nodes) in view.map.shards.iter().zip(wanted) {

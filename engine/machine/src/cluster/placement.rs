@@ -131,18 +131,28 @@ pub fn planned(map: &ClusterMap, is_available: impl Fn(&NodeInfo) -> bool) -> Ve
     plan::plan_on_cores(&nodes, &map.nodes.iter().map(|node| (node.id, node.cores)).collect(), &shards)
 }
 
-/// Reorders the result of [`planned`], so that the nodes of these zones come first, and share the leaders evenly.
-pub(super) fn lead_from(zones: &[String], map: &ClusterMap, planned: &mut [Vec<u64>]) {
-    let zone_of = |node: u64| map.node(node).and_then(|node| node.zone.as_ref());
-    let is_far = |node: u64| !zone_of(node).is_some_and(|zone| zones.contains(zone));
-    let mut led = std::collections::BTreeMap::<u64, u64>::new();
-    for (_, nodes) in map.shards.iter().zip(planned).filter(|(shard, _)| !shard.plan.pinned) {
-        let share = |node: u64| {
-            let weight = map.node(node).map_or(1, |node| node.weight.max(1));
-            led.get(&node).map_or(0, |count| (count << 20) / u64::from(weight))
+/// Reorders the result of [`planned`], so that the nodes of the zones for leaders come first, and their cores share the leaders evenly.
+pub(super) fn lead_from_zones(map: &ClusterMap, planned: &mut [Vec<u64>]) {
+    let far = Vec::from_iter(
+        map.nodes.iter().map(|node| node.id).filter(|node| super::settings::is_far(map, *node)),
+    );
+    let mut led = std::collections::BTreeMap::<(u64, Option<u32>), u64>::new();
+    let is_free = |shard: &ShardInfo| !shard.plan.pinned && !far.is_empty();
+    for (shard, nodes) in map.shards.iter().zip(planned).filter(|(shard, _)| is_free(shard)) {
+        let size = |node: u64| map.node(node).map_or((1, 1), |node| (node.cores.max(1), node.weight.max(1)));
+        let places = |node: u64| [(node, Some(core_of(shard.id, size(node).0))), (node, None)];
+        let shares = |node: u64| {
+            let [of_core, of_node] = places(node).map(|place| led.get(&place).map_or(0, |count| count << 20));
+            [of_core * u64::from(size(node).0), of_node].map(|share| share / u64::from(size(node).1))
         };
-        nodes.sort_by_key(|node| if is_far(*node) { (true, 0, 0) } else { (false, share(*node), *node) });
-        nodes.first().into_iter().for_each(|node| *led.entry(*node).or_default() += 1);
+        nodes.sort_by_key(
+            |node| if far.contains(node) { (true, [0; 2], 0) } else { (false, shares(*node), *node) },
+        );
+        nodes
+            .first()
+            .into_iter()
+            .flat_map(|node| places(*node))
+            .for_each(|place| *led.entry(place).or_default() += 1);
     }
 }
 

@@ -9,7 +9,7 @@ use engine_node::access::users;
 use engine_node::config::{Address, Config};
 use net::credentials::Subject;
 
-use super::{Init, replica_advice};
+use super::{Init, replica_advice, sizing};
 use crate::cli::profiles;
 use crate::cli::setup_dir::{self, ADMIN, SetupDir};
 
@@ -37,6 +37,16 @@ impl Init {
             );
             let address: Address = node.binary.parse().map_err(anyhow::Error::msg)?;
             nodes.push((node.id, name, address));
+        }
+        let shares_host = |(.., own): &(u64, String, Address)| {
+            sizing::sharers(own, cluster.nodes.iter().map(|it| &it.binary)) > 1
+        };
+        if self.data_dir.as_ref().is_some_and(|dir| Path::new(dir).is_absolute())
+            && nodes.iter().any(shares_host)
+        {
+            eprintln!(
+                "ringkv: nodes on one machine cannot share a --data-dir; give each its own node.data_dir, or use a relative path"
+            );
         }
         let tls = self.tls
             || self.settings.bind.is_some_and(|ip| !ip.is_loopback())

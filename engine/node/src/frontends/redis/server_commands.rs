@@ -148,7 +148,8 @@ impl Session {
         let text = |text: &'static str| Value::Bulk(Bytes::from_static(text.as_bytes()));
         Value::Map(vec![
             (text("server"), text("redis")),
-            (text("version"), text(REDIS_VERSION)),
+            // redis-py uses its cache only from this version on.
+            (text("version"), text("7.4.0")),
             (text("proto"), Value::Integer(if version == Version::Resp3 { 3 } else { 2 })),
             (text("id"), number(self.row.id)),
             (text("mode"), text(if self.cluster { "cluster" } else { "standalone" })),

@@ -210,7 +210,7 @@ pub(super) fn run(source: &Source, is_cluster: bool, output: Output) -> Result<E
         (findings.port(is_cluster), &findings);
     output.show(&json!({"version": version, "port": port, "findings": findings}), || {
         let mut lines = vec![format!(
-            "{version} with {keys} keys; checked {sampled} of them, and the commands of up to {} hours",
+            "{version} with {keys} keys; checked {sampled} of them, and the commands of the last {} h",
             hours + 1
         )];
         lines.extend(

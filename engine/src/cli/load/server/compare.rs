@@ -255,11 +255,13 @@ pub(super) async fn run(source: &Source, client: Client, scope: Scope, output: O
     bar.finish_and_clear();
     output.show(&json!({"keys": keys, "differences": count, "listed": listed}), || match count {
         0 => format!("the server and the cluster are equal in all {keys} keys"),
-        _ => format!(
-            "{}\n{count} keys differ; the server has {keys}. Keys that are written during a comparison differ too, so stop the \
-             writers first",
-            listed.join("\n")
-        ),
+        _ => {
+            let advice = match count >= keys {
+                true => "Give the same options as for the copy, such as --sharded",
+                false => "Keys that are written during a comparison differ too, so stop the writers first",
+            };
+            format!("{}\nkeys that differ: {count}; the server has {keys}. {advice}", listed.join("\n"))
+        }
     });
     Ok(ExitCode::from(u8::from(count > 0)))
 }
@@ -295,7 +297,7 @@ async fn find_extra(
             let has_database = number == 0 || connection.ask(&["SELECT", &number.to_string()]).is_ok();
             for (question, reply) in questions.iter().zip(connection.ask_all(&questions)?) {
                 if let Value::Error(text) = &reply {
-                    bail!("{} refuses EXISTS: {text}", connection.address);
+                    return Err(connection.refusal("EXISTS", text));
                 }
                 let key = &question[1];
                 // It may have expired meanwhile.

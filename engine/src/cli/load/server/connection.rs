@@ -174,7 +174,7 @@ impl Connection {
         }
     }
 
-    fn refusal(&self, name: &str, text: &str) -> anyhow::Error {
+    pub fn refusal(&self, name: &str, text: &str) -> anyhow::Error {
         // A server that lacks a command repeats its arguments, which may be the password.
         let text = text.split(", with args").next().unwrap_or_default();
         let (word, said) =

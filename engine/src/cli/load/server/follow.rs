@@ -53,6 +53,8 @@ struct Note {
     diverged: Option<String>,
     /// The databases into which the move may have put keys. It empties no others, because other applications may use them by now.
     written: BTreeSet<u8>,
+    /// True if the process that has written this runs with `--finish`.
+    is_finishing: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -163,14 +165,17 @@ impl Follower<'_> {
 
     async fn session(&mut self) -> Result<()> {
         let hold = self.target.look(self.scope().databases()[0]).await?;
+        let stored = serde_json::from_slice::<Note>(&hold.note).ok();
         if self.note.is_some() && hold.epoch > self.target.epoch {
-            if !hold.note.is_empty() {
+            if stored.is_some_and(|note| !note.is_finishing) {
                 bail!(declined("another `ringkv load` has taken the move over".into()));
             }
-            self.output.show(&json!({"state": "finished"}), || "the move was finished".to_owned());
+            self.output.show(&json!({"state": "finished"}), || {
+                "`--finish` has taken over, so this follower ends".to_owned()
+            });
             return Ok(());
         }
-        let stored = serde_json::from_slice::<Note>(&hold.note).ok().filter(|_| hold.left_ms > 0);
+        let stored = stored.filter(|_| hold.left_ms > 0);
         let earlier = match &self.note {
             Some(own) => stored.map(|note| Note { diverged: own.diverged.clone(), ..note }),
             None => stored.filter(|_| !self.options.replace),
@@ -220,11 +225,19 @@ impl Follower<'_> {
         let Some(note) = earlier else {
             let lapsed =
                 if hold.note.is_empty() { "" } else { "; the earlier move was not continued within an hour" };
+            let is_finished = hold.epoch > 0 && hold.note.is_empty();
             if self.options.finish {
+                let done = if is_finished { "; the last one is already finished" } else { "" };
                 bail!(declined(format!(
-                    "no move into these databases is under way{lapsed}; give the same options as with --follow"
+                    "no move into these databases is under way{lapsed}{done}; to finish another, give the same options as with \
+                     --follow, such as --sharded"
                 )));
             }
+            let lapsed = if is_finished {
+                "; an earlier move is finished, so they may be newer than the server's"
+            } else {
+                lapsed
+            };
             for database in
                 self.scope().databases().into_iter().filter(|_| !self.options.replace || self.note.is_some())
             {
@@ -275,7 +288,8 @@ impl Follower<'_> {
             (progress.master, progress.history) = (master.clone(), history.clone());
         }
         let places = note.streams.iter().filter_map(|it| it.place).collect();
-        self.note = Some(Note { address: self.source.address.clone(), ..note });
+        self.note =
+            Some(Note { address: self.source.address.clone(), is_finishing: self.options.finish, ..note });
         self.hold_all().await?;
         eprintln!("ringkv: continuing with the writes of {}", self.source.address);
         Ok(places)
@@ -308,7 +322,7 @@ impl Follower<'_> {
             self.scope().databases().into_iter().filter(|_| self.options.replace).map(|it| it.namespace);
         let written = again.map_or_else(|| replaced.collect(), |(_, written)| written);
         let (address, scope) = (self.source.address.clone(), self.scope());
-        self.note = Some(Note { address, scope, streams, diverged: None, written });
+        self.note = Some(Note { address, scope, streams, diverged: None, written, is_finishing: false });
         self.hold_all().await?;
         self.flush(scope.databases()).await?;
         self.note().written.clear();

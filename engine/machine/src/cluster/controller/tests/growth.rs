@@ -85,7 +85,7 @@ fn dead_node_is_removed_only_if_that_is_set_and_it_is_replaced() {
 
 #[test]
 fn nodes_of_the_leader_zones_share_the_leaders() {
-    let mut world = World::growing(3, 11);
+    let mut world = World::growing(3, 12);
     world.change(ChangeKind::RaiseLevel { level: crate::cluster::level::ZONE_AND_TIMEOUT });
     for (id, zone) in [(1, "near"), (2, "far"), (3, "near")] {
         world.change(ChangeKind::PutNode(NodeInfo { zone: Some(zone.to_owned()), ..node(id) }));
@@ -94,7 +94,7 @@ fn nodes_of_the_leader_zones_share_the_leaders() {
     for (zones, wanted) in [("near", [6, 0, 6]), ("far", [0, 12, 0]), ("off", [4, 4, 4])] {
         world.set("leader-zones", zones);
         world.settle();
-        let shards = &world.topology.map().shards;
+        let shards = &world.topology.map().shards[1..];
         let led = [1, 2, 3].map(|node| shards.iter().filter(|shard| shard.plan.placed[0] == node).count());
         assert_eq!(led, wanted, "{zones}");
     }
