@@ -257,8 +257,8 @@ fn the_checkers_of_short_reads_can_fail() {
         ShortReadIgnoresExpiry, ShortReadIgnoresSplit, ShortReadWithoutLease,
     };
     must_find(ShortReadIgnoresExpiry, 1..=200, "keys expire in time");
-    must_find(ShortReadWithoutLease, 29..=600, "linearizability");
-    must_find(ShortReadIgnoresSplit, 140..=1_000, "linearizability");
+    must_find(ShortReadWithoutLease, 223..=600, "linearizability");
+    must_find(ShortReadIgnoresSplit, 57..=1_000, "linearizability");
 }
 
 #[cfg(feature = "mutations")]
@@ -403,8 +403,8 @@ fn update_that_is_computed_on_a_stale_key_is_found() {
 #[test]
 fn scripts_that_miss_an_expiry_are_found() {
     use raft::mutation::AddedMutation::{PurgePassesForScript, ScriptOutlivesField};
-    must_find(PurgePassesForScript, 170..=1_000, "a script is atomic");
-    must_find(ScriptOutlivesField, 10..=1_000, "a script is atomic");
+    must_find(PurgePassesForScript, 1_269..=3_000, "a script is atomic");
+    must_find(ScriptOutlivesField, 65..=1_000, "a script is atomic");
 }
 
 #[test]

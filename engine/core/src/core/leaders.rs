@@ -113,7 +113,9 @@ impl Conditions<'_> {
     pub fn preferred(&self, leader: &Replica) -> Option<NodeId> {
         let (first, is_far) =
             (leader.members.preferred_leader, |id: NodeId| is_far(self.facts.map, node_of(id.0)));
-        let is_fit = |id: NodeId| self.may_follow(id, leader, Reason::Preference);
+        let is_fit = |id: NodeId| {
+            !self.facts.peers.is_silent(node_of(id.0)) && self.may_follow(id, leader, Reason::Preference)
+        };
         if first.is_none_or(is_fit) || !is_far(leader.raft.id()) {
             return first;
         }

@@ -45,6 +45,10 @@ const ELSEWHERE: &[(&str, &str)] = &[
          between the verification and the split",
     ),
     (
+        "purge-passes-for-script",
+        "found by scripts_that_miss_an_expiry_are_found of engine/tests/sim.rs; it needs over a thousand seeds",
+    ),
+    (
         "script-reads-torn-hash",
         "found by script_runs_again_if_a_purge_removes_rows_that_it_reads of engine/core; here few hashes have rows, \
          and a purge rarely falls between two reads",

@@ -59,11 +59,12 @@ pub fn repair(dir: &Path) {
     let path = dir.join(map_file::NAME);
     repair_file(&path, is_new, |bytes, _| map_file::decode(bytes).is_ok());
     let counts = fs::read(&path).is_ok_and(|bytes| is_new(&bytes));
-    // This file has no checksum. Unlike most edits, a flipped bit keeps its length.
+    // This file has no checksum. Unlike most edits, a flipped bit keeps its length, and a truncation keeps its beginning.
     let is_whole = |bytes: &[u8], twin: Option<&[u8]>| {
         str::from_utf8(bytes)
             .is_ok_and(|text| toml::from_str::<toml::Table>(text).is_ok_and(|it| !it.is_empty()))
-            && twin.is_none_or(|twin| twin.len() != bytes.len() || twin == bytes)
+            && twin
+                .is_none_or(|twin| twin == bytes || (twin.len() != bytes.len() && !twin.starts_with(bytes)))
     };
     repair_file(&dir.join(identity::NAME), |_| counts, is_whole);
 }
@@ -92,5 +93,26 @@ fn repair_file(path: &Path, counts: impl Fn(&[u8]) -> bool, is_whole: impl Fn(&[
     };
     if let Err(error) = repaired {
         tracing::warn!(path = %path.display(), %error, "cannot repair a file or its twin; check the disk");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use net::map::ClusterMap;
+
+    use super::*;
+
+    #[test]
+    fn identity_that_is_cut_anywhere_is_repaired() {
+        let (dir, whole) = (tempfile::tempdir().unwrap(), b"format = 4\nnode = 12\ncores = 4\n");
+        let path = dir.path().join(identity::NAME);
+        map_file::write(dir.path(), &ClusterMap { level: level::INTACT_COPIES, ..ClusterMap::default() })
+            .unwrap();
+        replace(&path, whole).unwrap();
+        for length in 0..whole.len() {
+            fs::write(&path, &whole[..length]).unwrap();
+            repair(dir.path());
+            assert_eq!(fs::read(&path).unwrap(), whole, "{length} bytes");
+        }
     }
 }
