@@ -89,7 +89,7 @@ pub fn small_writes(nodes: u64, cores: u32) -> Result<Rate, Violation> {
 }
 
 /// Returns the time in which the others get all replicas of a lost node, from the moment at which they give it up. Each node has
-/// [`REPLICAS`] of 1 GB, and sends and receives 100 MB/s.
+/// `REPLICAS` of 1 GB, and sends and receives 100 MB/s.
 pub fn repair(nodes: u64) -> Result<Duration, Violation> {
     let mut world =
         World::at_scale(nodes, 1, u32::try_from(nodes * REPLICAS / 3).expect("few shards"), |map| map)?;
