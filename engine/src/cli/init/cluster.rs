@@ -38,16 +38,7 @@ impl Init {
             let address: Address = node.binary.parse().map_err(anyhow::Error::msg)?;
             nodes.push((node.id, name, address));
         }
-        let shares_host = |(.., own): &(u64, String, Address)| {
-            sizing::sharers(own, cluster.nodes.iter().map(|it| &it.binary)) > 1
-        };
-        if self.data_dir.as_ref().is_some_and(|dir| Path::new(dir).is_absolute())
-            && nodes.iter().any(shares_host)
-        {
-            eprintln!(
-                "ringkv: nodes on one machine cannot share a --data-dir; give each its own node.data_dir, or use a relative path"
-            );
-        }
+        self.warn_of_shared_data_dir(&config, &nodes);
         let tls = self.tls
             || self.settings.bind.is_some_and(|ip| !ip.is_loopback())
             || nodes.iter().any(|(.., address)| !address.is_loopback());
@@ -93,6 +84,19 @@ impl Init {
             commands.join("\n")
         );
         Ok(())
+    }
+
+    fn warn_of_shared_data_dir(&self, config: &Config, nodes: &[(u64, String, Address)]) {
+        let shares_host = |(.., own): &(u64, String, Address)| {
+            sizing::sharers(own, config.cluster.nodes.iter().map(|it| &it.binary)) > 1
+        };
+        if self.data_dir.as_ref().is_some_and(|dir| Path::new(dir).is_absolute())
+            && nodes.iter().any(shares_host)
+        {
+            eprintln!(
+                "ringkv: nodes on one machine cannot share a --data-dir; give each its own node.data_dir, or use a relative path"
+            );
+        }
     }
 }
 
