@@ -322,6 +322,36 @@ pub enum AddedMutation {
     ReplayRepeats,
     /// Following Redis: a sweep removes the expired values of a held database.
     SweepIgnoresHold,
+    /// Transactions: a leader proposes a write of a locked key.
+    WriteIgnoresLock,
+    /// Transactions: a read does not wait for a lock.
+    ReadIgnoresLock,
+    /// Transactions: a read of several keys is answered although a prepare has overtaken it.
+    LateViewAnswers,
+    /// Transactions: a finish does not count among the recent writes.
+    ComputeIgnoresFinish,
+    /// Transactions: a failed check is answered without asking the session.
+    RetryFailsAlone,
+    /// Transactions: a finish executes any part of its attempt.
+    LatePrepareCommits,
+    /// Transactions: a sweep removes a locked key.
+    SweepIgnoresLock,
+    /// Transactions: a shard with locks is split.
+    SplitIgnoresLocks,
+    /// Transactions: a flush removes locked keys.
+    FlushIgnoresLocks,
+    /// Transactions: a replica knows no locks after its start, or after a snapshot.
+    StartForgetsLocks,
+    /// Transactions: an old part is dropped without a question to its home.
+    LockEndsByTime,
+    /// Transactions: an attempt can be decided after its home has said that it has no decision.
+    QuestionSetsNoFence,
+    /// Transactions: a coordinator drops the parts if the outcome of its decision is unknown.
+    AbortAfterDecision,
+    /// Transactions: a decision is deleted although a finish has failed.
+    ForgetBeforeFinish,
+    /// Transactions: a part that only reads is not stored.
+    ReadingPartLocksNothing,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -412,6 +442,21 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("short-read-ignores-split", AddedMutation::ShortReadIgnoresSplit),
     ("replay-repeats", AddedMutation::ReplayRepeats),
     ("sweep-ignores-hold", AddedMutation::SweepIgnoresHold),
+    ("write-ignores-lock", AddedMutation::WriteIgnoresLock),
+    ("read-ignores-lock", AddedMutation::ReadIgnoresLock),
+    ("late-view-answers", AddedMutation::LateViewAnswers),
+    ("compute-ignores-finish", AddedMutation::ComputeIgnoresFinish),
+    ("retry-fails-alone", AddedMutation::RetryFailsAlone),
+    ("late-prepare-commits", AddedMutation::LatePrepareCommits),
+    ("sweep-ignores-lock", AddedMutation::SweepIgnoresLock),
+    ("split-ignores-locks", AddedMutation::SplitIgnoresLocks),
+    ("flush-ignores-locks", AddedMutation::FlushIgnoresLocks),
+    ("start-forgets-locks", AddedMutation::StartForgetsLocks),
+    ("lock-ends-by-time", AddedMutation::LockEndsByTime),
+    ("question-sets-no-fence", AddedMutation::QuestionSetsNoFence),
+    ("abort-after-decision", AddedMutation::AbortAfterDecision),
+    ("forget-before-finish", AddedMutation::ForgetBeforeFinish),
+    ("reading-part-locks-nothing", AddedMutation::ReadingPartLocksNothing),
 ];
 
 impl AddedMutation {

@@ -303,6 +303,9 @@ pub const SPLITTING: &str = "the shard is being split; try again";
 pub const DAMAGED: &str = "the data is damaged on this replica";
 /// Refusal for a program with keys in several shards. A split may have separated them after it was sent.
 pub const SEVERAL_SHARDS: &str = "the keys are in different shards, perhaps because of a split";
+/// Why a request was refused that has waited for a lock, or may not wait.
+pub const LOCKED: &str =
+    "a key is locked by a transaction across shards; try again, and see `ringkv status` if this continues";
 
 /// The refusal of a get for a string that Redis commands have made longer than a value may be. Clients treat it
 /// like that for a collection.

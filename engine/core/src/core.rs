@@ -46,6 +46,7 @@ mod history;
 mod inspect;
 mod leaders;
 mod levels;
+mod lock_waits;
 mod log;
 mod lost;
 mod map_sync;
@@ -85,6 +86,8 @@ pub use polls::is_long_poll;
 pub use reach::Reach;
 pub use replica::APPLY_LONG;
 #[doc(hidden)] // Internal.
+pub use replica::LockStatus;
+#[doc(hidden)] // Internal.
 pub use replica::ShortRead;
 pub use replica::busy::{Busy, OVERLOADED, STALLED};
 pub use replica::is_unbounded;
@@ -95,7 +98,7 @@ pub use replica::{
 pub use replica::{is_known, machine_entry};
 pub use scrub::Scrub;
 pub use stages::{BUCKETS, Durations, Stages};
-pub use status::{CoreStatus, Counters, FullStatus, ShardLoad};
+pub use status::{CoreStatus, Counters, FullStatus, ShardLoad, ShardLocks};
 pub use throttle::{Cause, Pressure, compaction_pressure, wait_max};
 
 use crate::cluster::level::Level;
@@ -211,6 +214,7 @@ pub struct Core {
     backups: backup::Backups,
     polls: polls::Polls,
     scripts: scripts::Scripts,
+    lock_waits: lock_waits::LockWaits,
     collection: collection::Collection,
     shutdown: Option<handover::Shutdown>,
     siblings: status::Siblings,
@@ -269,6 +273,7 @@ impl Core {
             backups: backup::Backups::default(),
             polls: polls::Polls::default(),
             scripts: scripts::Scripts::default(),
+            lock_waits: lock_waits::LockWaits::default(),
             collection: collection::Collection::default(),
             shutdown: None,
             siblings: status::Siblings::default(),

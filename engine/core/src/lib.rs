@@ -9,6 +9,7 @@ pub mod blocking;
 pub mod convert;
 pub mod core;
 pub mod data_dir;
+pub mod transaction;
 
 use engine_base::{config, host, store, width};
 use engine_machine::{access, cluster, machine, scripting};

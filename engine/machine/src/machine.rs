@@ -57,6 +57,7 @@ pub mod staged;
 pub mod survey;
 mod sweep;
 mod topology;
+pub mod transaction;
 mod unreadable;
 pub mod whole;
 
@@ -166,6 +167,8 @@ pub struct Machine {
     /// True if a failed entry has left changes in memory, and true while an entry is given up on: see `halting`.
     is_stale: bool,
     gives_up: bool,
+    /// True while a finish that needs damaged data is applied without effect.
+    drops_part: bool,
     /// The shard's slots, if they were recorded, and whether the engine holds that record.
     domain: Option<Domain>,
     domain_stored: bool,
@@ -186,6 +189,7 @@ pub struct Machine {
     has_redis_types: bool,
     /// Number of stored parts of a large script.
     staged_parts: u32,
+    transactions: transaction::Transactions,
     report: Report,
     reports_writes: bool,
     /// The pages that the last run of entries read from the disk.
@@ -248,6 +252,7 @@ impl Machine {
         let topology = topology::load(engine.as_ref())??;
         Ok(Self {
             staged_parts: staged::count_parts(engine.as_ref())?,
+            transactions: transaction::Transactions::load(engine.as_ref())?,
             engine,
             sessions,
             clock,
@@ -258,6 +263,7 @@ impl Machine {
             founders: initial,
             is_stale: false,
             gives_up: false,
+            drops_part: false,
             domain,
             domain_stored: true,
             expiries,
@@ -503,9 +509,10 @@ impl Machine {
         self.domain.map(|domain| domain.slots)
     }
 
-    /// True if `key` lies outside of the shard's slots.
+    /// True if `key` lies outside of the shard's slots, or is locked.
     fn is_outside(&self, key: StoredKey<'_>) -> bool {
         self.slots().is_some_and(|slots| !slots.contains(key.owner_slot()))
+            || self.transactions.locks(key.as_bytes())
     }
 
     /// Does what the header of a command, a bundle or a program asks for.
@@ -544,7 +551,8 @@ impl Machine {
         }
         // This check comes before the session check: a shard must not remember writes to keys that it does
         // not own.
-        if self.domain.is_some() && command.ops().any(|op| self.is_outside(op.key())) {
+        let may_refuse = self.domain.is_some() || self.transactions.has_locks();
+        if may_refuse && command.ops().any(|op| self.is_outside(op.key())) {
             return Ok(Some(Outcome::WrongShard));
         }
         let Some(session) = command.session else {

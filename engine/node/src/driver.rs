@@ -404,6 +404,7 @@ impl Driver {
             AddedEffect::SendRepair { node, core, repair } => self.peers.send_repair(node, core, &repair),
             AddedEffect::FoundEmpty { core, shard } => self.mesh.send_any(core, Message::FoundEmpty(shard)),
             AddedEffect::DiscardData { replica, engine } => self.store.discard(replica, engine),
+            AddedEffect::Resolve(coordinator) => Gateway::new(self.clone()).resolve_transaction(*coordinator),
             AddedEffect::Alarm(delay) => self.inbox.tick_after(Duration::from_nanos(delay.0)),
         });
         self.start_scripts(core);

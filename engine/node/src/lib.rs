@@ -11,7 +11,7 @@ pub mod frontends;
 pub mod server;
 
 pub use engine_base::{config, host, width};
-pub use engine_core::{blocking, convert, core};
+pub use engine_core::{blocking, convert, core, transaction};
 pub use engine_machine::{access, cluster, machine, scripting};
 pub use engine_rocks::store;
 

@@ -1,5 +1,7 @@
 //! Commands that do not depend on the value of a key.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 use resp::Value;
 
@@ -24,6 +26,7 @@ commands! {
     "memory|usage" => memory_usage,
     "memory|help" => help_with_memory,
     "ringkv.batch" | "ringkv.multi" => batch,
+    "ringkv.if" => compare,
     "ringkv.version" | "ringkv.watch" => version,
 }
 
@@ -315,6 +318,30 @@ pub fn memory_help() -> Value {
 /// RINGKV.BATCH and RINGKV.MULTI do nothing themselves. They mark a program: see `machine::pipeline`.
 fn batch(_: &mut Context<'_>) -> Outcome {
     Ok(Value::OK)
+}
+
+/// RINGKV.IF key VERSION|VALUE =|!=|<|> operand: returns 1 if the comparison is true. A missing key has the version 0. Only a string
+/// has a value.
+fn compare(context: &mut Context<'_>) -> Outcome {
+    let [_, key, field, operator, operand] = context.args else { return Err(syntax()) };
+    let wanted: &[Ordering] = match &operator[..] {
+        b"=" => &[Ordering::Equal],
+        b"!=" => &[Ordering::Less, Ordering::Greater],
+        b"<" => &[Ordering::Less],
+        b">" => &[Ordering::Greater],
+        _ => return Err(syntax()),
+    };
+    let found = context.describe(key)?.map(|(_, entry)| entry);
+    let order = if is_word(field, b"version") {
+        Some(found.map_or(0, |entry| entry.version.cast_signed()).cmp(&integer_argument(operand)?))
+    } else if !is_word(field, b"value") {
+        return Err(syntax());
+    } else if found.is_some_and(|entry| matches!(entry.kind(), Kind::String | Kind::Paged)) {
+        context.get(key)?.map(|entry| entry.data.cmp(operand))
+    } else {
+        None
+    };
+    Ok(Value::Integer(order.is_some_and(|order| wanted.contains(&order)).into()))
 }
 
 /// RINGKV.VERSION and RINGKV.WATCH: return the version of a key, which WATCH remembers. For an absent key, the first

@@ -15,7 +15,7 @@
 //! | 5 | the puts of one turn share a log entry; values may be compressed |
 //! | 6 | Redis: sessions for programs, collections, databases in one shard, scripts, messages |
 //! | 7 | Redis: higher limits, which undo a whole transaction; scripts in several entries; more encodings for `RESTORE`; waits of consumer groups; expiry keeps step with programs; early reads; computed updates. Listings, watches and exact expiry. The cluster map contains settings |
-//! | 8 | a majority confirms that it is intact before a shard is split; a write that needs lost data fails alone. Watches get each write of a pipeline, and the expiry of a key that a write finds expired. The due times of fields are rounded. `HSETEX` has `NX` and `XX`. A listing can check the permission to delete its range. Transactions share the batches of a pipeline, and a read may try a write. Long strings have pages. `RINGKV.KEYSPACE` can return only the number of keys. Shards replay the writes of a Redis server, and report all changes for client tracking |
+//! | 8 | a majority confirms that it is intact before a shard is split; a write that needs lost data fails alone. Watches get each write of a pipeline, and the expiry of a key that a write finds expired. The due times of fields are rounded. `HSETEX` has `NX` and `XX`. A listing can check the permission to delete its range. Transactions share the batches of a pipeline, and a read may try a write. Long strings have pages. `RINGKV.KEYSPACE` can return only the number of keys. Shards replay the writes of a Redis server, and report all changes for client tracking. Transactions span shards |
 //!
 //! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
 //! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
@@ -134,6 +134,10 @@ pub const TRACKING: Level = Level(8);
 /// The controller follows the setting `leader-zones`, and nodes follow `idle-timeout`.
 #[doc(hidden)] // Internal.
 pub const ZONE_AND_TIMEOUT: Level = Level(8);
+
+/// A transaction may use keys of several shards.
+#[doc(hidden)] // Internal.
+pub const TRANSACTIONS: Level = Level(8);
 
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.

@@ -137,6 +137,8 @@ pub enum AddedEffect {
     DiscardData { replica: ReplicaId, engine: Engine },
     /// Run a turn after this time, even without an event.
     Alarm(raft::Nanos),
+    /// Run the remaining steps of a transaction across shards. The core asks again while they are needed.
+    Resolve(Box<crate::transaction::Coordinator>),
 }
 
 /// One output of a core.

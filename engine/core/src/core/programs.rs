@@ -23,6 +23,7 @@ use crate::machine::names::{FLUSH, LIST};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::machine::replay::Replay;
+use crate::machine::transaction::Step;
 use crate::machine::{LISTED_SLOTS_MAX, StampedLimits, polls};
 use crate::width::usize_of;
 
@@ -70,11 +71,17 @@ impl Core {
         access: Access,
     ) -> Result<(), Refusal> {
         let may_write = matches!(access, Access::Write(_));
-        if may_write {
+        let is_step = may_write && Step::of(program).is_some();
+        if may_write && !(is_step && Step::releases(&request.op)) {
             self.admit_write()?;
         }
         let is_light = self.check_program(request.shard, program, may_write)?;
         match access {
+            _ if is_step => self.write(
+                origin,
+                request,
+                Change::Program { program, value_bytes_max: self.stamped_limits() },
+            ),
             _ if is_long_poll(&request.op) => self.hold(origin, request, program),
             Access::Read(consistency) if keys::arguments(program, LIST).is_some() => {
                 let query = list_query(program, self.slots(request.shard)?)?;
@@ -238,6 +245,18 @@ impl Checks<'_> {
                 directive::REPLAY => {
                     self.check_level(level::REPLAYS, &text())?;
                     Replay::decode(0, args).is_some() && Space::of(program) != Space::Library
+                }
+                directive::STEP => {
+                    self.check_level(level::TRANSACTIONS, &text())?;
+                    let is_plain = |it: &ProgramCommand| it.args[0] == directive::ONE_SHARD;
+                    position == 1
+                        && program.stamp().is_some()
+                        && directives[2..].iter().all(is_plain)
+                        && Step::of(program).is_some()
+                        && !is_flush(program)
+                }
+                directive::TRANSACTION => {
+                    return Err(invalid(format!("{} needs a write with a session", text())));
                 }
                 _ => args.len() == 1,
             };

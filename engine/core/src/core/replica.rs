@@ -42,6 +42,7 @@ mod garbage;
 pub(crate) mod healing;
 mod intact;
 mod located;
+mod locks;
 mod log;
 mod loss;
 pub(crate) mod members;
@@ -75,6 +76,7 @@ pub use clock::{Clock, signed};
 pub(crate) use cold::Fetch;
 pub use describe::ShardStatus;
 pub use digest::{Digest, DigestTask};
+pub use locks::{LockStatus, Locks};
 pub use log::WalLog;
 pub(crate) use messages::{Messages, Poll};
 pub use output::{ConnectionId, Origin};
@@ -151,6 +153,7 @@ pub struct Replica {
     pub retention: Retention,
     pub snapshots: Snapshots,
     pub splits: Splits,
+    pub locks: Locks,
     pub digests: Digests,
     pub waiters: Waiters,
     pub messages: Messages,

@@ -12,7 +12,7 @@ use raft::Nanos;
 use raft::mutation::{self, Mutation as Fault};
 
 use super::replica::{Admit, Change, Clock, End, Finding, Query, ReadDone, ReadRequest, ReadStart, Scan};
-use super::{Busy, Core, Effect, Origin, usize_of, views};
+use super::{Busy, Core, Effect, Origin, lock_waits, usize_of, views};
 use crate::cluster::backup::wire::Ask;
 use crate::cluster::placement::core_of;
 use crate::convert::SPLITTING;
@@ -53,6 +53,15 @@ impl Core {
         if let Some((at, limit)) = page {
             return self.read_view(origin, &request, at, limit);
         }
+        if self.lock_waits.concerns(&request, &self.shards) {
+            return lock_waits::admit(self, origin, request);
+        }
+        self.on_unlocked(origin, request);
+    }
+
+    /// Handles a request for a shard of this core that waits for no lock.
+    #[inline]
+    pub(super) fn on_unlocked(&mut self, origin: Origin, request: Request) {
         if self.scripts.concerns(&request) {
             return self.add_to_scripts(origin, request);
         }

@@ -238,6 +238,16 @@ impl Scripts {
         self.latches.get(&shard).map_or(0, |latch| latch.held.len())
     }
 
+    /// True if a script of this slot may still run.
+    pub fn may_use(&self, shard: u32, slot: u16) -> bool {
+        let has_slot = |job: &Job| request::slots(&job.program).any(|own| own == slot);
+        self.latches.get(&shard).is_some_and(|latch| {
+            let logged =
+                latch.proposed.iter().map(|it| &it.job).chain(latch.proposal.iter().map(|it| &it.job));
+            latch.queue.iter().chain(&latch.batch).chain(logged).any(has_slot)
+        })
+    }
+
     /// True if the request has scripts, or is a write that must wait for them.
     #[inline]
     pub fn concerns(&mut self, request: &Request) -> bool {

@@ -85,7 +85,9 @@ pub(super) fn tick(facts: Facts<'_>, clocks: &Clocks, shards: &mut Shards) {
         }
         shards.wake(shard, now);
         let is_verified = shards.replica(shard).may_spread(map.level, now);
-        if is_verified && shards.replica_mut(shard).propose_split(split.at, split.into) {
+        // The child would copy a prepared part.
+        let replica = shards.replica_mut(shard);
+        if is_verified && replica.locks.drain(now) && replica.propose_split(split.at, split.into) {
             tracing::info!(shard, at = split.at, into = split.into, "splitting the shard");
             shards.touch(shard);
         }

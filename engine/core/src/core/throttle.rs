@@ -27,6 +27,7 @@ use raft::Nanos;
 use super::condition::adds_data;
 use super::scripts::bytes_of;
 use super::{Busy, Core, OVERLOADED, Origin, STALLED, is_long_poll};
+use crate::machine::transaction::Step;
 use crate::scripting::{self, request};
 pub use gates::Pressure;
 use gates::{Gates, Ticket, Verdict};
@@ -198,7 +199,8 @@ impl Core {
     pub(super) fn slow_down(&mut self, origin: Origin, request: Request) {
         let shard = request.shard;
         // Waiting would not help a write that a full disk refuses.
-        if !request.op.is_write() || is_long_poll(&request.op) || self.admit_data(&request).is_err() {
+        let passes = !request.op.is_write() || is_long_poll(&request.op) || Step::releases(&request.op);
+        if passes || self.admit_data(&request).is_err() {
             return self.on_request(origin, request);
         }
         let pressed = self.throttle.pressures.get(&shard).filter(|_| may_add_data(&request.op));

@@ -6,7 +6,7 @@ use wal::BatchId;
 use super::facts::Facts;
 use super::log::Unflushed;
 use super::replica::Output;
-use super::{Core, Effect, ReplicaId, backup, expiry, lost, snapshots, split, stuck};
+use super::{Core, Effect, ReplicaId, backup, expiry, lock_waits, lost, snapshots, split, stuck};
 use crate::cluster::replica_id;
 
 /// Ticks without use of spare log segments after which most of them are released, unless the disk has ample space.
@@ -54,6 +54,7 @@ impl Core {
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
         self.control.tick(facts, &self.clocks, is_stopping, &mut self.shards, &mut self.effects);
         expiry::tick(&mut self.shards, clock);
+        lock_waits::tick(&mut self.shards, self.now, &mut self.added_effects);
         self.collection.tick(&mut self.shards, clock, self.disks.some_are_full, &mut self.effects);
         self.polls.forget_messages(&mut self.shards, self.now);
         split::tick(facts, &self.clocks, &mut self.shards);
@@ -174,6 +175,9 @@ impl Core {
     #[doc(hidden)] // Internal.
     pub fn settle_all(&mut self) -> (std::vec::Drain<'_, Effect>, std::vec::Drain<'_, super::AddedEffect>) {
         self.counters.turns += 1;
+        if self.lock_waits.is_active() {
+            lock_waits::release_all(self);
+        }
         self.release_writes();
         if self.scripts.are_active() {
             self.settle_scripts();
@@ -234,6 +238,7 @@ impl Core {
             self.fetches.allowance.note_commit(clock.now.since(proposed_at));
         }
         self.backlogs.recount(replica);
+        replica.serve_unlocked(clock, &mut self.outputs);
         // Reads that find an expired value propose an entry.
         let has_more = replica.has_confirmed_reads()
             && (replica.serve_reads(clock, &mut self.outputs) || replica.raft.has_ready());
@@ -275,6 +280,7 @@ impl Core {
         self.fetches.add(replica, &ready.fetches, &mut self.effects);
         replica.reads_confirmed(&ready.read_states);
         replica.reads_dropped(&ready.reads_dropped, self.map.epoch, &mut self.outputs);
+        replica.locks.on_committed(&ready.committed, self.now);
         let (id, is_preview) = (replica.id, replica.awaits_repair());
         self.pass_outputs();
         if is_preview {

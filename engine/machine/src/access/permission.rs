@@ -138,8 +138,14 @@ pub(super) fn check_internal(program: &Program, is_node: bool) -> Checked {
     names.filter(|name| name.len() > "ringkv.".len() && name[6] == b'.').try_for_each(|name| {
         let is = |internal: &&str| name.eq_ignore_ascii_case(internal.as_bytes());
         // Only a leader adds the first one, when it has run a script.
-        let refused =
-            ["ringkv.scripted", "ringkv.early", "ringkv.messages", "ringkv.subscribers", "ringkv.overview"];
+        let refused = [
+            "ringkv.scripted",
+            "ringkv.early",
+            "ringkv.step",
+            "ringkv.messages",
+            "ringkv.subscribers",
+            "ringkv.overview",
+        ];
         refused
             .into_iter()
             .take(if is_node { 1 } else { refused.len() })
@@ -364,6 +370,9 @@ impl User {
                 return Err(Denial::Command(&spec.name));
             }
             match &spec.name[..] {
+                "ringkv.if" => {
+                    return self.check_key("get", command.namespace, &command.args[1], KeyUse::READ);
+                }
                 "ringkv.export" => self.check("dump")?,
                 "ringkv.xrestore" | "ringkv.hrestore" | "ringkv.purge" => self.check("restore")?,
                 _ => {}

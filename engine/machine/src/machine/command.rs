@@ -227,6 +227,15 @@ const FLAG_SINCE: u8 = 4;
 const FLAG_BUNDLE: u8 = 16;
 /// The program says to which slots it was sent. From level 6 on; valid only with [`FLAG_WORK_BOUND`].
 const FLAG_ROUTE: u8 = 32;
+/// The program is a step of a transaction across shards. From level 8 on; valid only with all other flags of a program.
+const FLAG_STEP: u8 = 128;
+const FLAGS_OF_STEP: u8 = FLAG_PROGRAM | FLAG_WORK_BOUND | FLAG_ROUTE | FLAG_SESSION | FLAG_SINCE | FLAG_STEP;
+
+/// True for the payload of a step of a transaction across shards.
+#[inline]
+pub(super) fn is_step(payload: &[u8]) -> bool {
+    payload.starts_with(&[FORMAT, FLAGS_OF_STEP])
+}
 const HEADER_BYTES: usize = 24;
 const SESSION_BYTES: usize = 24;
 const SINCE_BYTES: usize = 8;

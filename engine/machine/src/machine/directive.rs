@@ -2,7 +2,7 @@
 //! table of commands. They exist from feature level 6 on; as commands they need no new field in the protocol.
 
 use bytes::Bytes;
-use net::protocol::{Program, ProgramCommand};
+use net::protocol::{Op, Program, ProgramCommand};
 use net::slot::{SLOT_COUNT, slot_of};
 
 use super::redis::NAMESPACES;
@@ -32,11 +32,17 @@ pub(crate) const TRY: &[u8] = b"RINGKV.TRY";
 /// `RINGKV.REPLAY terms data`: the commands are writes of a Redis server (`replay.rs`). Only unrestricted users may send it, from
 /// level 8 on.
 pub const REPLAY: &[u8] = b"RINGKV.REPLAY";
+/// `RINGKV.TRANSACTION`: the program may have keys of any shards. The node that gets it coordinates its steps, so it never
+/// reaches a shard. It exists from level 8 on.
+pub const TRANSACTION: &[u8] = b"RINGKV.TRANSACTION";
+/// `RINGKV.STEP terms note`: the program is one of these [steps](super::transaction::Step). Only nodes may send it.
+pub const STEP: &[u8] = b"RINGKV.STEP";
 
 /// True if a command with this name is a directive. Case matters, because only programs write these names.
 pub(crate) fn is_directive(name: &[u8]) -> bool {
     name.first() == Some(&b'R')
-        && [SESSION, ONE_SHARD, CALLER, SCRIPTED, LIBRARY, EARLY, COMPUTED, TRY, REPLAY].contains(&name)
+        && [SESSION, ONE_SHARD, CALLER, SCRIPTED, LIBRARY, EARLY, COMPUTED, TRY, REPLAY, TRANSACTION, STEP]
+            .contains(&name)
 }
 
 /// Returns the directives of a program, and its other commands.
@@ -48,6 +54,12 @@ pub fn split(program: &Program) -> (&[ProgramCommand], &[ProgramCommand]) {
 /// Returns the arguments of a program's directive, without its name.
 pub(crate) fn find<'p>(program: &'p Program, name: &[u8]) -> Option<&'p [Bytes]> {
     split(program).0.iter().find(|command| command.args[0] == name).map(|command| &command.args[1..])
+}
+
+/// True if a request has the directive [`TRANSACTION`].
+#[inline]
+pub fn is_transaction(op: &Op) -> bool {
+    matches!(op, Op::Execute { program, .. } if find(program, TRANSACTION).is_some())
 }
 
 /// Returns a directive.

@@ -22,8 +22,10 @@ use foldhash::fast::FixedState;
 use net::protocol::{
     Access, Answer, Mutation, MutationOutcome, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency,
 };
+use raft::mutation::AddedMutation;
 
 use super::directive::{self, EARLY, SCRIPTED, Space};
+use super::transaction::{self, Step};
 use crate::machine::command::StoredKey;
 use crate::machine::names::{BATCH, RECORD};
 use crate::machine::redis::resp2;
@@ -268,7 +270,11 @@ pub fn visit_written(program: &Program, visit: &mut impl FnMut(u64)) -> bool {
         }
         _ => spec_of(command).is_some_and(|spec| visit_command(spec, command, visit)),
     };
-    !is_staged && directive::split(program).1.iter().all(is_known)
+    // Those of a finish too.
+    let is_finish = || Step::of(program).is_some_and(|step| step.kind == transaction::Kind::Finish);
+    !is_staged
+        && (!is_finish() || AddedMutation::ComputeIgnoresFinish.is_active())
+        && directive::split(program).1.iter().all(is_known)
 }
 
 fn visit_command(spec: &CommandSpec, command: &ProgramCommand, visit: &mut impl FnMut(u64)) -> bool {

@@ -50,6 +50,8 @@ const SWEPT_MAX: usize = 128;
 const WRITES_MAX: usize = 8192;
 /// Limit on the bytes of due records that one sweep reads.
 const SWEPT_BYTES_MAX: usize = 1 << 20;
+/// Time after which a sweep looks at a locked key again.
+const LOCKED_MS: u64 = 250;
 const KIND: u8 = b'e';
 const PREFIX_BYTES: usize = 10;
 /// Due times are rounded up to a multiple of about the time to live shifted right by this.
@@ -228,7 +230,7 @@ impl Expiries {
 
     /// Returns the keys to remove at entry `index` and time `clock_ms`: due records, and the expired values
     /// that they refer to. The entry has this many `writes`. Nothing may be pending. The caller must remove all of these keys in its next
-    /// batch. If it `gives_up`, a damaged value stays.
+    /// batch. If it `gives_up`, a damaged value stays. So does one that `is_locked`.
     pub(super) fn sweep(
         &mut self,
         engine: &dyn StorageEngine,
@@ -236,6 +238,7 @@ impl Expiries {
         clock_ms: u64,
         writes: usize,
         gives_up: bool,
+        is_locked: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Vec<Swept>, ApplyError> {
         assert!(self.pending.is_empty(), "a sweep sees what is written only");
         let end = prefix(clock_ms.saturating_add(1));
@@ -263,10 +266,12 @@ impl Expiries {
                     |ms: u64| bits.is_some_and(|it| (ms ^ due_of(due)).unbounded_shr(it.into()) == 0);
                 let field_ms = field_expiry(record.redis_kind(), record.value());
                 let is_due = !record.is_visible(clock_ms) || field_ms.is_some_and(|ms| ms <= clock_ms);
-                if is_due && !gives_up && held.has(engine, &key, clock_ms)? {
+                if is_due && (is_locked(&key) || (!gives_up && held.has(engine, &key, clock_ms)?)) {
                     // This record has no step, so a later expiry of the key needs one of its own.
                     let later = Some(record.expiry_ms()).filter(|ms| *ms > clock_ms);
-                    let times = later.into_iter().chain([clock_ms + POSTPONED_MS]);
+                    let times = later
+                        .into_iter()
+                        .chain([clock_ms + if is_locked(&key) { LOCKED_MS } else { POSTPONED_MS }]);
                     exact.extend(times.map(|ms| (key.clone(), ms, None)));
                 } else if !record.is_visible(clock_ms) {
                     let (version, body, is_repeated) =
@@ -428,7 +433,7 @@ mod tests {
         engine.apply(&WriteSet { shared: &[], applied: Applied { index: 1, term: 1 }, writes }).unwrap();
         let mut expiries = Expiries::load(&engine).unwrap();
         assert_eq!(expiries.next_ms(), 0x100);
-        let swept = expiries.sweep(&engine, 2, 0x100, 1, false).unwrap();
+        let swept = expiries.sweep(&engine, 2, 0x100, 1, false, &|_| false).unwrap();
         assert_eq!(swept.iter().map(|swept| &swept.key[..]).collect::<Vec<_>>(), [key]);
     }
 

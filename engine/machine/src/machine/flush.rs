@@ -65,7 +65,8 @@ impl Machine {
         Flush { space, namespace, slot, slots, replay }: Flush,
     ) -> Result<Outcome, StoreError> {
         let own = self.slots().unwrap_or(slots);
-        if !own.contains(slot) {
+        let is_locked = space == Space::Sharded && self.transactions.has_locks();
+        if !own.contains(slot) || (is_locked && !AddedMutation::FlushIgnoresLocks.is_active()) {
             return Ok(Outcome::WrongShard);
         }
         if let Some(replay) = replay

@@ -15,6 +15,7 @@ use super::command::{
 };
 use super::garbage::stored;
 use super::outcome::BatchOutcomes;
+use super::transaction::{Kind, Step};
 use super::{AppliedBatch, ApplyError, Machine, MachineEntry, MachineOpenError, Place, Report, command};
 use crate::store::{StorageEngine, StoreError};
 
@@ -108,9 +109,12 @@ impl Machine {
         let mut result = self.apply_some(std::slice::from_ref(entry), places);
         let fails = may_fail && result.1.as_ref().is_some_and(ApplyError::halts) && is_answered_late(entry);
         if fails {
-            result = self.apply_some(&[without_effect(entry)], places);
+            // A part that cannot be finished must go, or its keys would stay locked forever.
+            self.drops_part = is_finish(entry);
+            let entry = if self.drops_part { entry.clone() } else { without_effect(entry) };
+            result = self.apply_some(&[MachineEntry { want_outcome: false, ..entry }], places);
         }
-        self.gives_up = false;
+        (self.gives_up, self.drops_part) = (false, false);
         let has_failed = fails && result.1.is_none();
         (result, has_failed)
     }
@@ -124,14 +128,21 @@ impl Machine {
             MachineOpenError::Store(error) => error,
             error => StoreError::Corrupt { path: Default::default(), detail: error.to_string() },
         })?;
+        let drops_part = self.drops_part;
         let Machine {
             report, topology_changes, before_program, reports_writes, sweep_every, gives_up, ..
         } = std::mem::replace(self, fresh);
         (self.report, self.topology_changes, self.before_program) =
             (report, topology_changes, before_program);
         (self.reports_writes, self.sweep_every, self.gives_up) = (reports_writes, sweep_every, gives_up);
+        self.drops_part = drops_part;
         Ok(())
     }
+}
+
+fn is_finish(entry: &MachineEntry) -> bool {
+    let step = decode(&entry.payload).ok().and_then(|command| Step::logged(&command.program?));
+    step.is_some_and(|step| step.kind == Kind::Finish)
 }
 
 fn without_effect(entry: &MachineEntry) -> MachineEntry {

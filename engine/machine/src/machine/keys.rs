@@ -58,7 +58,7 @@ pub struct Keys<S: Source> {
     pub source: S,
     pub(super) terms: Terms,
     pub(super) budget: Budget,
-    /// The slots that the state machine has recorded, and whether the program used a key outside of them.
+    /// The slots that the state machine has recorded, and whether the program used a key outside of them, or a locked one.
     pub(super) recorded_slots: Option<SlotRange>,
     pub(super) went_outside: bool,
     /// True to note the versions of deleted values.
@@ -78,6 +78,8 @@ pub struct Keys<S: Source> {
     /// Number of bodies created, and of random numbers drawn.
     bodies: u32,
     draws: u64,
+    /// The source of entropy: the index of the entry in which the commands first ran.
+    pub(super) seed: u64,
     /// The time, while `terms` have one at which nothing has expired.
     clock_ms: Option<u64>,
 }
@@ -101,6 +103,7 @@ impl<S: Source> Keys<S> {
             expanded: None,
             bodies: 0,
             draws: 0,
+            seed: terms.index,
             clock_ms: None,
         }
     }
@@ -189,6 +192,7 @@ impl<S: Source> Keys<S> {
             return Ok(true);
         }
         self.note_slot(slot);
+        self.went_outside |= self.source.is_locked(key);
         let (found, bytes) = self.find_version(key)?;
         if !self.budget.look_up(bytes) {
             return Ok(true);
@@ -227,6 +231,7 @@ impl<S: Source> Keys<S> {
     fn stored_key(&mut self, namespace: u8, key: &[u8]) -> Result<StoredKeyBuf, Halt<S::Error>> {
         let stored = StoredKeyBuf::in_space(self.terms.space, namespace, key);
         self.check_slot(stored.owner_slot())?;
+        self.went_outside |= self.source.is_locked(stored.as_bytes());
         Ok(stored)
     }
 

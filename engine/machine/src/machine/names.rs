@@ -8,6 +8,8 @@
 pub const BATCH: &str = "RINGKV.BATCH";
 /// The mark of a transaction in such a program.
 pub const MULTI: &str = "RINGKV.MULTI";
+/// A condition of a transaction across shards.
+pub const IF: &str = "RINGKV.IF";
 pub const VERSION: &str = "RINGKV.VERSION";
 pub const WATCH: &str = "RINGKV.WATCH";
 pub const EXPORT: &str = "RINGKV.EXPORT";
@@ -29,7 +31,8 @@ pub const MESSAGES: &str = "RINGKV.MESSAGES";
 pub use net::keys::changes::CHANGES;
 pub use net::keys::list::LIST;
 
-// Requests between nodes. The port of the binary protocol answers them; they reach no shard.
+// Requests to a node. The port of the binary protocol answers them; they reach no shard.
 
 pub const SUBSCRIBERS: &str = "RINGKV.SUBSCRIBERS";
 pub const OVERVIEW: &str = "RINGKV.OVERVIEW";
+pub const CONTENDED: &str = "RINGKV.CONTENDED";

@@ -48,7 +48,7 @@ pub enum Outcome {
     /// The session has forgotten this sequence. The write was not applied now; it is unknown whether it was
     /// applied before.
     SessionExpired,
-    /// A key lies outside of the shard's slots. The command or program was not executed and is not
+    /// A key lies outside of the shard's slots, or is locked. The command or program was not executed and is not
     /// remembered.
     WrongShard,
     /// Replies of a program as concatenated RESP3 values; may be empty if no client waits for them. `None` if a

@@ -80,7 +80,9 @@ pub fn is_poll(op: &Op) -> bool {
                 let spec = table::lookup(&args[0]).and_then(|spec| spec.leaf(args).ok());
                 args[0] != MULTI && spec.is_some_and(|spec| may_change_nothing(spec, args))
             };
-            directive::split(program).1.iter().all(may_be_idle) && directive::find(program, CALLER).is_none()
+            let is_plain =
+                [CALLER, directive::TRANSACTION].iter().all(|it| directive::find(program, it).is_none());
+            directive::split(program).1.iter().all(may_be_idle) && is_plain
         }
         _ => false,
     }

@@ -31,6 +31,7 @@ use super::read::LazyValue;
 use super::redis::Kind;
 use super::replay::Replay;
 use super::session::Admission;
+use super::transaction::Transactions;
 use super::{Machine, MachineEntry, Outcome, ReadError, pipeline};
 use crate::cluster::level;
 use crate::host::command_memory::REPLIES_PART;
@@ -103,6 +104,7 @@ impl Machine {
             None if program.is_computed() => {
                 (self.store_computed(overlay, arena, program)?, Changes::default())
             }
+            None if program.is_step() => self.apply_step(overlay, entry, program)?,
             None => self.run_program(overlay, entry, program, usize::MAX)?,
         };
         if let Outcome::Executed(Some(replies)) = &outcome {
@@ -127,15 +129,7 @@ impl Machine {
     ) -> Result<(Outcome, Changes), ReadError> {
         let mut commands = program.commands_in(&entry.payload).peekable();
         let (space, script, replay) = directives_of(program, &mut commands);
-        let terms = self.terms(entry, program, space);
-        let assembled = program.is_assembled.then(|| Box::new(Fetched::of(entry)));
-        let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay, assembled }, terms);
-        keys.budget.limit_memory(program.memory_bytes_max);
-        keys.recorded_slots = self.slots();
-        keys.records_removals = self.removals.is_recording();
-        keys.reports_each_change = program.level >= level::EACH_CHANGE;
-        keys.compressed_args =
-            program.compressed_args().iter().map(|arg| entry.payload.slice_ref(arg)).collect();
+        let mut keys = self.keys_of(overlay, entry, program, self.terms(entry, program, space));
         if script.is_some() {
             keys.budget.allow_all();
         } else if !program.has_work_bound {
@@ -178,6 +172,29 @@ impl Machine {
         Ok((outcome, keys.finish().1))
     }
 
+    /// Returns the keyspace for the program of an entry.
+    #[inline(always)]
+    pub(super) fn keys_of<'b, 'a>(
+        &'b self,
+        overlay: &'b mut Overlay<'a>,
+        entry: &'b MachineEntry,
+        program: &Program<'_>,
+        terms: Terms,
+    ) -> Keys<Batch<'b, 'a>> {
+        let assembled = program.is_assembled.then(|| Box::new(Fetched::of(entry)));
+        let mut keys = Keys::new(
+            Batch { engine: self.engine.as_ref(), transactions: &self.transactions, overlay, assembled },
+            terms,
+        );
+        keys.budget.limit_memory(program.memory_bytes_max);
+        keys.recorded_slots = self.slots();
+        keys.records_removals = self.removals.is_recording();
+        keys.reports_each_change = program.level >= level::EACH_CHANGE;
+        keys.compressed_args =
+            program.compressed_args().iter().map(|arg| entry.payload.slice_ref(arg)).collect();
+        keys
+    }
+
     /// Removes some of the fields of a hash that have expired at `now_ms`, just before the entry `index`.
     pub(super) fn purge<'a>(
         &mut self,
@@ -190,7 +207,15 @@ impl Machine {
         let (space, ahead_ms, level) = (key.space(), self.clock.ahead_ms, level::WATCH);
         let terms =
             Terms { space, slots: None, index, now_ms, ahead_ms, level, value_bytes_max: PURGED_BYTES_MAX };
-        let mut keys = Keys::new(Batch { engine: self.engine.as_ref(), overlay, assembled: None }, terms);
+        let mut keys = Keys::new(
+            Batch {
+                engine: self.engine.as_ref(),
+                transactions: &self.transactions,
+                overlay,
+                assembled: None,
+            },
+            terms,
+        );
         keys.records_removals = self.removals.is_recording();
         keys.budget.allow_all();
         keys.run(key.namespace(), &[PURGE.into(), Bytes::copy_from_slice(key.user_key())])?;
@@ -454,9 +479,10 @@ fn run_script(
 }
 
 /// The state as of one point in the current batch.
-struct Batch<'b, 'a> {
+pub(super) struct Batch<'b, 'a> {
     engine: &'b dyn StorageEngine,
-    overlay: &'b mut Overlay<'a>,
+    transactions: &'b Transactions,
+    pub overlay: &'b mut Overlay<'a>,
     /// The windows of an assembled program. Those of the overlay cannot borrow its payload, which ends before the batch.
     assembled: Option<Box<Fetched<'b>>>,
 }
@@ -486,6 +512,10 @@ impl Source for Batch<'_, '_> {
 
     fn takes_header(&mut self, key: &[u8], is_renamed: bool) -> Result<bool, ReadError> {
         Ok(!self.overlay.has(key) && self.engine.takes_header(key, is_renamed)?)
+    }
+
+    fn is_locked(&self, key: &[u8]) -> bool {
+        self.transactions.locks(key)
     }
 
     fn decoded(&mut self, key: &[u8]) -> Option<LazyValue> {

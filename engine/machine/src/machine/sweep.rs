@@ -41,7 +41,10 @@ impl Machine {
     /// Returns what is to be removed just before an entry.
     pub(super) fn sweep(&mut self, entry: &MachineEntry) -> Result<Vec<Swept>, ApplyError> {
         let Some(clock_ms) = self.sweep_time_before(entry) else { return Ok(Vec::new()) };
-        self.expiries.sweep(self.engine.as_ref(), entry.index, clock_ms, writes_in(entry), self.gives_up)
+        let is_locked =
+            |key: &[u8]| self.transactions.locks(key) && !AddedMutation::SweepIgnoresLock.is_active();
+        let (engine, writes) = (self.engine.as_ref(), writes_in(entry));
+        self.expiries.sweep(engine, entry.index, clock_ms, writes, self.gives_up, &is_locked)
     }
 
     /// Adds these removals to the batch that begins with `entry`.

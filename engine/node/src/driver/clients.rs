@@ -5,6 +5,7 @@
 //! one client can use, and the delay that it can cause for others; TCP slows the client down. The buffers
 //! of all connections count against the limit of the node (`client_memory`).
 
+mod contended;
 mod long_polls;
 
 use std::cell::{Cell, RefCell};
@@ -55,7 +56,7 @@ const SHRUNK_REQUESTS: usize = 16;
 /// little time that two more readings of the clock would show.
 const TIMED_READS: u32 = 16;
 
-/// Answers or starts a read without a turn of the core, if possible.
+/// Answers or starts a read without a turn of the core, if possible. It also starts a transaction across shards.
 type StartRead<'a> = &'a dyn Fn(&BatchTime, Origin, &Request) -> ReadStart;
 
 /// This core's client connections.
@@ -424,9 +425,15 @@ impl Clients {
         start_read: StartRead<'_>,
     ) {
         let operation = Operation::of(&request.op);
-        let checked = client.caller.borrow_mut().check_op(&request.op, request.shard, request.namespace);
+        let asks_for_keys = contended::is_asked(&request.op);
+        let op = if asks_for_keys { &Op::Status } else { &request.op };
+        let checked = client.caller.borrow_mut().check_op(op, request.shard, request.namespace);
         if let Err(denial) = checked {
             return self.refuse(client, request.id, operation, Refusal::Denied { why: denial.to_string() });
+        }
+        if asks_for_keys {
+            let answer = contended::answer(&self.node.loads.locks(), &mut client.caller.borrow_mut());
+            return self.send(client, &Reply { id: request.id, result: Ok(answer) });
         }
         if let Op::Execute { program, .. } = &request.op
             && let Some(answer) =

@@ -37,6 +37,7 @@ mod call;
 mod forward;
 mod keys;
 mod sessions;
+mod transactions;
 
 use super::meter::Meter;
 use super::{BatchTime, Driver, Mesh, NodeState};
@@ -48,6 +49,7 @@ use crate::config::Config;
 pub(crate) use crate::core::OVERLOADED;
 use crate::core::ShortRead;
 use crate::core::{Busy, ConnectionId, CoreStatus, Event, Origin, Reach, ReadStart};
+use crate::machine::directive::is_transaction;
 use crate::store::StoreStats;
 use crate::width::u64_of;
 pub(crate) use call::Call;
@@ -112,9 +114,10 @@ pub(super) struct Calls {
     /// Bytes of all calls in progress.
     bytes: Cell<usize>,
     /// A client for each [`Purpose`].
-    clients: [RefCell<Option<Rc<Dialing>>>; 4],
+    clients: [RefCell<Option<Rc<Dialing>>>; 5],
     sessions: RefCell<Sessions>,
     refusals: call::Refusals,
+    transactions: transactions::Transactions,
     recent_scripts: RefCell<super::script_calls::Recent>,
 }
 
@@ -366,6 +369,11 @@ impl Gateway {
         self.driver.core.borrow().expired_keys()
     }
 
+    /// Returns the locks of the node's replicas.
+    pub(crate) fn locks(&self) -> Vec<crate::core::ShardLocks> {
+        crate::core::ShardLocks::of_node(&self.driver.core.borrow())
+    }
+
     /// Returns `None` if the cluster has no backup.
     pub(crate) fn backup_status(&self) -> Option<BackupStatus> {
         self.driver.core.borrow().backup_status()
@@ -414,7 +422,11 @@ impl Gateway {
 
     fn start(&self, mut call: Call, time: &BatchTime, namespace: u8, mut op: Op) -> Call {
         let (mode, shard) = (call.mode, call.shard);
-        if self.exceeds_limit(0) {
+        if is_transaction(&op) {
+            call.state = self.start_transaction(shard, op);
+            return call;
+        }
+        if self.exceeds_limit(0) && call.purpose != Purpose::Releasing {
             call.state = State::Ended(Err(GatewayError::Refused(Busy::Memory.refusal())));
             return call;
         }

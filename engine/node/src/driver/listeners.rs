@@ -22,11 +22,14 @@ use net::version::Level;
 
 use super::authenticate::read_hello;
 use super::clients::{greeting, report};
+use super::gateway::Gateway;
 use super::mesh::{ConnectionSlot, Protocol};
 use super::pending_connections::PendingConnections;
 use super::{Driver, Listeners, MeshMessage, Message, handshake};
 use crate::access::{Caller, audit};
 use crate::config::Config;
+use crate::core::ReadStart;
+use crate::machine::directive::is_transaction;
 
 /// Size limit of the first frame: a connection without a hello is not identified, and must not use much
 /// memory.
@@ -115,6 +118,10 @@ pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller
     let driver = driver.clone();
     glommio::spawn_local(async move {
         let start_read = |time: &super::BatchTime, origin, request: &Request| {
+            if is_transaction(&request.op) {
+                Gateway::new(driver.clone()).answer_transaction(origin, request.clone());
+                return ReadStart::Pending;
+            }
             driver.start_read(time, (origin, request.id), request.shard, request.namespace, &request.op)
         };
         driver.clients.serve(handoff, caller, hello, &start_read).await;

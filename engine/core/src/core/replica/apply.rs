@@ -16,6 +16,7 @@ use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
 use crate::machine::command::{bundled_puts, count_of, decode, only_puts};
+use crate::machine::transaction::Open;
 use crate::machine::{
     self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Partial, Place, Recall,
     Report, SplitPlan, Times,
@@ -231,6 +232,7 @@ impl ApplyBatch {
             expiry_excess: machine.expiry_excess(),
             recall: machine.recall(),
             domain: machine.domain(),
+            open: machine.take_open(),
             outcomes: result.outcomes,
             report,
             reports_writes: self.reports_writes,
@@ -258,6 +260,8 @@ pub struct Applied {
     recall: Recall,
     /// The shard's slots as the state machine has recorded them.
     domain: Option<Domain>,
+    /// Its open transactions, if they have changed.
+    open: Option<Box<Open>>,
     outcomes: Vec<(u64, Outcome)>,
     pub(crate) report: Report,
     reports_writes: bool,
@@ -433,6 +437,9 @@ impl Replica {
         if let Some(has_failed) = done.gave_up {
             self.end_giving_up(has_failed, outputs);
         }
+        self.locks.on_applied(done.applied, done.open, clock.now);
+        // Before the next prepare of a hot key.
+        self.serve_unlocked(clock, outputs);
         let freed = self.writes.on_applied(done.applied, done.recall, done.outcomes, outputs);
         if self.slots != slots || done.report.has_flushed {
             // Their keys may be in the child now, or gone.

@@ -228,6 +228,7 @@ impl ReadTask {
             values: Values::One(read),
             expects_repair: false,
             beyond: Default::default(),
+            unlocked: None,
         }
     }
 }

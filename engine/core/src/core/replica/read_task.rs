@@ -15,10 +15,11 @@ use raft::Nanos;
 use super::changes::Selected;
 use super::healing::{Done, Job};
 use super::located::Values;
+use super::locks::Unlocked;
 use super::program::{self, ProgramTask, ReadHalt};
 use super::waiters::{self, WaiterId};
 use super::{Origin, PageStart, ReplicaId, Scan, ShardView};
-use crate::convert::{DAMAGED, LONG_STRING, SPLITTING, wrong_type};
+use crate::convert::{DAMAGED, LOCKED, LONG_STRING, SPLITTING, wrong_type};
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::computed::RECORD_BYTES_MAX;
 use crate::machine::directive::{self, Space};
@@ -181,6 +182,8 @@ pub struct ReadTask {
     pub(super) expects_repair: bool,
     /// The damaged values that a read of many keys passes.
     pub(super) beyond: Beyond,
+    /// Set if a prepare must not overtake the read.
+    pub(super) unlocked: Option<Unlocked>,
 }
 
 impl std::fmt::Debug for ReadTask {
@@ -310,6 +313,9 @@ impl ReadTask {
     pub(super) fn end(&self, result: Result<Answer, Unread>) -> ReadDone {
         let (origin, request) = (self.origin, self.request);
         let result = match result {
+            Ok(_) if self.unlocked.as_ref().is_some_and(|it| it.is_overtaken(&self.query)) => {
+                Err(Refusal::Unavailable { why: LOCKED.to_owned() })
+            }
             Ok(answer) => Ok(answer),
             Err(Unread::Due) => return self.due(),
             Err(Unread::Viewed(view, namespace)) => {

@@ -22,11 +22,13 @@ use raft::{Index, Nanos, ReadError, ReadState};
 
 use super::busy::Busy;
 use super::located::Values;
+use super::locks::reads_all;
 use super::program::{self, ProgramTask, ShortRead};
 use super::read_task::{End, Finding, Query, ReadDone, ReadRequest, ReadTask, failed, is_string};
 use super::{Clock, ConnectionId, Origin, Output, Outputs, Replica};
-use crate::convert::SPLITTING;
+use crate::convert::{LOCKED, SPLITTING};
 use crate::machine::command::StoredKeyBuf;
+use crate::machine::transaction::keys_of;
 use crate::machine::{ReadValue, Replies};
 use crate::store::values::Located;
 use crate::store::{Lookup, ReadTier};
@@ -37,6 +39,8 @@ const SHORT_REPLY_BYTES_MAX: usize = 64 << 10;
 /// the replica tries few short reads.
 const MISS_POINTS: u8 = 8;
 const MISS_POINTS_MAX: u8 = 32;
+/// Limit on the wait for a lock. The client then learns the cause, and asks again.
+const LOCK_WAIT_MAX: Nanos = Nanos::from_millis(1_000);
 
 /// The result of [`Core::start_read`](crate::core::Core::start_read).
 #[derive(Debug)]
@@ -60,6 +64,10 @@ pub(crate) struct Reads {
     next_context: u64,
     /// Reads that wait until their read index is applied, in index order.
     confirmed: VecDeque<(Index, ReadRequest)>,
+    /// Reads that wait for locks, each with the index of the last lock at its arrival, and the end of its wait.
+    locked: Vec<(Index, Nanos, ReadRequest)>,
+    /// [`Locks::releases`](super::Locks::releases) when they were last looked at.
+    releases: u64,
     /// Total size of all waiting reads.
     bytes: u64,
     /// Rises when [`Replica::read_command`] gets no reply from a command, and falls by one with each call.
@@ -114,7 +122,9 @@ impl Replica {
         asker: Option<(Origin, RequestId, Nanos)>,
         outputs: &mut Outputs,
     ) -> ReadStart {
-        if !self.begin_read(clock.now) {
+        if !self.begin_read(clock.now)
+            || (self.locks.has_key(key) && !AddedMutation::ReadIgnoresLock.is_active())
+        {
             return ReadStart::NeedsTurn;
         }
         let (now_ms, seen_ms) = (self.clock.read(clock), self.clock.applied_ms);
@@ -157,6 +167,9 @@ impl Replica {
         let is_unchecked =
             AddedMutation::ShortReadWithoutLease.is_active() && self.raft.applied() == self.raft.committed();
         if !is_tried || !(self.begin_read(clock.now) || is_unchecked) {
+            return None;
+        }
+        if !self.locks.is_empty() && keys_of(read.args).any(|key| self.locks.has_key(key)) {
             return None;
         }
         let (now_ms, applied_index) = (self.clock.read(clock), self.raft.applied().0);
@@ -232,6 +245,7 @@ impl Replica {
         let refusal = self.not_leader(epoch);
         let reads = std::mem::take(&mut self.reads);
         let unconfirmed = reads.unconfirmed.into_values().flatten();
+        let unconfirmed = unconfirmed.chain(reads.locked.into_iter().map(|it| it.2));
         for read in unconfirmed.chain(reads.confirmed.into_iter().map(|(_, read)| read)) {
             outputs.push(refuse(&read, refusal.clone()));
         }
@@ -266,7 +280,38 @@ impl Replica {
         }
     }
 
+    /// Serves the reads whose locks have ended.
+    #[inline]
+    pub fn serve_unlocked(&mut self, clock: Clock, outputs: &mut Outputs) {
+        if self.reads.locked.is_empty()
+            || self.reads.releases == self.locks.releases
+            || self.snapshots.is_installing()
+        {
+            return;
+        }
+        self.reads.releases = self.locks.releases;
+        let is_free =
+            |it: &mut (Index, Nanos, ReadRequest)| self.locks.obstacle(&it.2.query, Some(it.0)).is_none();
+        for (_, _, read) in Vec::from_iter(self.reads.locked.extract_if(.., is_free)) {
+            self.reads.bytes -= read.query.bytes();
+            match reads_all(&read.query) {
+                true => self.serve_now(read, clock, outputs),
+                false => self.serve_or_queue(Index::ZERO, read, clock, outputs),
+            }
+        }
+    }
+
+    /// Serves a read whose index is applied, unless it must wait for a lock: the transaction may have committed already.
     pub(super) fn serve(&mut self, read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
+        let Some(last) = self.locks.obstacle(&read.query, None).filter(|_| !read.stale) else {
+            return self.serve_now(read, clock, outputs);
+        };
+        self.locks.note_wait(self.locks.locked_key(&read.query));
+        self.reads.bytes += read.query.bytes();
+        self.reads.locked.push((last, read.deadline.min(clock.now.saturating_add(LOCK_WAIT_MAX)), read));
+    }
+
+    fn serve_now(&mut self, read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
         if self.slots != read.slots && self.slots.is_some_and(|slots| !read.query.lies_in(slots)) {
             return outputs.push(refuse(&read, Refusal::Unavailable { why: SPLITTING.to_owned() }));
         }
@@ -282,7 +327,10 @@ impl Replica {
             Some(ReadDone(End::Viewed { .. } | End::Found { .. })) => {
                 unreachable!("results of reader threads")
             }
-            None => outputs.push(Output::Read(Box::new(task))),
+            None => {
+                task.unlocked = self.locks.unlocked(&task.query).filter(|_| task.freshness.is_none());
+                outputs.push(Output::Read(Box::new(task)));
+            }
         }
     }
 
@@ -332,6 +380,7 @@ impl Replica {
             values: Values::Unknown,
             expects_repair: self.healing.can_fetch,
             beyond: Default::default(),
+            unlocked: None,
         }
     }
 }
@@ -339,7 +388,7 @@ impl Replica {
 impl Reads {
     /// True if no read is waiting.
     pub fn is_empty(&self) -> bool {
-        self.unconfirmed.is_empty() && self.confirmed.is_empty()
+        self.unconfirmed.is_empty() && self.confirmed.is_empty() && self.locked.is_empty()
     }
 
     /// Lets a read that was served once wait for another entry.
@@ -373,7 +422,10 @@ impl Reads {
         if self.confirmed.iter().any(|(_, read)| read.deadline <= now) {
             self.confirmed.retain(|(_, read)| keep(read, now, outputs));
         }
-        let unconfirmed = self.unconfirmed.values().flatten();
+        for (_, _, read) in self.locked.extract_if(.., |it| it.1 <= now) {
+            outputs.push(refuse(&read, Refusal::Unavailable { why: LOCKED.to_owned() }));
+        }
+        let unconfirmed = self.unconfirmed.values().flatten().chain(self.locked.iter().map(|it| &it.2));
         self.bytes = self
             .confirmed
             .iter()

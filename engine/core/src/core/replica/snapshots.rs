@@ -239,6 +239,7 @@ impl Replica {
         (self.snapshots.last, self.snapshots.bytes_since) = ((index, now), 0);
         self.clock.applied(installed.times);
         self.follow_domain(installed.domain);
+        self.locks.load(self.engine.as_ref(), index, now);
         if is_copy {
             if AddedMutation::CopyResetsLog.is_active() {
                 self.log().reset(index, meta.term);

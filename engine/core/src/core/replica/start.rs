@@ -86,6 +86,7 @@ impl Replica {
             retention: Retention::new(seed.applied, Index(raft.storage().first_index().0 - 1)),
             snapshots: Snapshots::default(),
             splits: Splits::default(),
+            locks: Default::default(),
             digests: Digests::default(),
             waiters: Waiters::default(),
             messages: Messages::after(seed.applied.0),
@@ -104,6 +105,7 @@ impl Replica {
             replica.halt_without_data(now);
             return Ok(replica);
         }
+        replica.locks.load(replica.engine.as_ref(), seed.applied, now);
         // A crash may have kept an entry in the log that no other replica may apply.
         replica.compact_to(machine::given_up(replica.engine.as_ref()).map_or(seed.applied, Index));
         Ok(replica)

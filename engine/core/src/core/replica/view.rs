@@ -109,6 +109,7 @@ impl ShardView {
             query: Query::Page(Box::new((ShardView { beyond, ..self.clone() }, at, limit))),
             values: Values::Unknown,
             expects_repair: self.expects_repair,
+            unlocked: None,
             beyond: Beyond::None,
         }
     }

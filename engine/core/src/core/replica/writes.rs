@@ -20,6 +20,7 @@ use super::{Clock, Origin, Output, Outputs, Replica};
 use crate::cluster::replica_id;
 use crate::convert;
 use crate::machine::command::{self, KeyPlace};
+use crate::machine::transaction::Part;
 use crate::machine::{Outcome, Recall};
 
 /// Time for which a write waits for this node's disk after a leadership transfer. A slow disk may be the reason for the
@@ -192,10 +193,11 @@ impl Replica {
         let may_fail = |mutations: &[Mutation]| {
             mutations.iter().any(|it| matches!(it, Mutation::CompareAndSwap { .. })) && !self.has_others()
         };
+        // A new leader does not know all locks yet, and a locked key refuses the write.
+        let is_weak = |consistency| consistency != WriteConsistency::Strong && self.knows_its_log();
         match write.change {
             Change::Mutations { consistency, mutations, .. }
-                if is_certain
-                    && (is_foreseen || (consistency != WriteConsistency::Strong && !may_fail(mutations))) =>
+                if is_certain && (is_foreseen || (is_weak(consistency) && !may_fail(mutations))) =>
             {
                 if let (Shape::Mixed(_), Some(proposed)) = (shape, self.writes.proposed.back_mut()) {
                     proposed.is_answered_early = true;
@@ -222,7 +224,7 @@ impl Replica {
         let version = self.raft.next_index().0;
         let (payload, checksum) = encode(time_ms, version);
         let bytes = u64::try_from(payload.len()).expect("a command fits the address space");
-        let work = work_of(&payload);
+        let (work, part) = (work_of(&payload), Part::in_entry(&payload));
         let (_, index) = self.raft.propose_with_checksum(payload, checksum).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader(clock.epoch),
             ProposeError::Busy => Busy::Queue.refusal(),
@@ -232,6 +234,9 @@ impl Replica {
         })?;
         assert_eq!(index.0, version, "the leader appends at the index it announced");
         self.note_stamped(index, time_ms);
+        if let Some(part) = part {
+            self.locks.on_proposed(part, clock.now);
+        }
         self.writes.transferred = None;
         self.writes.proposed.push_back(Proposed {
             index,
@@ -339,6 +344,7 @@ impl Replica {
         if has_changed {
             writes.led_term = None;
             self.reads.look_again();
+            self.locks.forget_proposals();
             self.note_leadership();
         }
         freed

@@ -8,9 +8,11 @@ use net::protocol::{Refusal, Request};
 use raft::Term;
 
 use super::Turn;
-use super::latch::Latch;
+use super::latch::{Job, Latch};
+use crate::convert::LOCKED;
 use crate::core::{OVERLOADED, Origin};
-use crate::scripting::{Conditions, Control, PROVISIONAL, Permit, Task};
+use crate::machine::directive::Space;
+use crate::scripting::{Conditions, Control, PROVISIONAL, Permit, Task, request};
 use crate::width::{u64_of, usize_of};
 
 /// What the tasks of all shards share.
@@ -104,6 +106,20 @@ impl Latch {
             self.is_alone || self.batch.iter().all(|job| self.holds(job.program.slot)),
             "a batch is latched"
         );
+        // A new leader learns of locks only now.
+        let locks = &turn.shards.replica(shard).locks;
+        let is_locked = |job: &mut Job| {
+            Space::of(&job.program) == Space::Sharded
+                && request::slots(&job.program).any(|slot| locks.has_slot(slot))
+        };
+        if !locks.is_empty() {
+            for job in Vec::from_iter(self.batch.extract_if(.., is_locked)) {
+                self.answer(&job, Err(Refusal::Unavailable { why: LOCKED.to_owned() }), turn);
+            }
+            if self.batch.is_empty() {
+                return self.end_chain(turn);
+            }
+        }
         let replica = turn.shards.replica_mut(shard);
         if self.batch[0].has_lost_alone()
             && let Some(barrier) = replica.continue_stopped_removal(clock)

@@ -14,7 +14,7 @@ use crate::cluster::level::REMOVALS;
 use crate::width::usize_of;
 
 /// The flag combinations of commands and programs that this or an earlier version writes.
-const KNOWN_FLAGS: [u8; 7] = [
+const KNOWN_FLAGS: [u8; 8] = [
     0,
     FLAG_SESSION,
     FLAG_SESSION | FLAG_SINCE,
@@ -22,6 +22,7 @@ const KNOWN_FLAGS: [u8; 7] = [
     FLAG_PROGRAM | FLAG_WORK_BOUND,
     FLAG_PROGRAM | FLAG_WORK_BOUND | FLAG_ROUTE,
     FLAG_PROGRAM | FLAG_WORK_BOUND | FLAG_ROUTE | FLAG_SESSION | FLAG_SINCE,
+    super::FLAGS_OF_STEP,
 ];
 
 /// Returns the time of a command that removes expired values, or `None` for other payloads.

@@ -22,12 +22,13 @@ use super::decode::{Cursor, DecodeError, u32_at, u64_at};
 use super::encode::length;
 use super::key::{STORED_KEY_PREFIX_BYTES, StoredKey, slot_start_in};
 use super::{
-    FLAG_PROGRAM, FLAG_ROUTE, FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES, KeyPlace,
-    SESSION_BYTES, SINCE_BYTES, Session,
+    FLAG_PROGRAM, FLAG_ROUTE, FLAG_SESSION, FLAG_SINCE, FLAG_STEP, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES,
+    KeyPlace, SESSION_BYTES, SINCE_BYTES, Session,
 };
 use crate::cluster::level::{REDIS_LIMITS, REDIS_TYPES};
 use crate::machine::directive::{self, Space};
 use crate::machine::program::StampedLimits;
+use crate::machine::transaction::Step;
 use crate::width::usize_of;
 
 const ROUTE_BYTES: usize = 6;
@@ -95,6 +96,7 @@ pub(super) struct Extras {
     space: Space,
     session: Option<Session>,
     route: Option<Route>,
+    is_step: bool,
 }
 
 /// A program in a payload; borrows from it.
@@ -172,6 +174,11 @@ impl<'a> Program<'a> {
             && cursor.take_arg().is_ok_and(|(name, _)| name == directive::COMPUTED)
     }
 
+    /// True for a step of a transaction across shards.
+    pub(in crate::machine) fn is_step(&self) -> bool {
+        super::is_step(self.payload)
+    }
+
     /// Returns the arguments that are compressed values, in the order of their addresses.
     #[doc(hidden)] // Internal.
     pub fn compressed_args(&self) -> Vec<&'a [u8]> {
@@ -247,7 +254,13 @@ pub fn encode_request(
 ) -> Bytes {
     let extras = match stamp.level >= REDIS_TYPES {
         true => {
-            Extras { space: Space::of(program), session, route: Some(Route { slots, slot: program.slot }) }
+            let is_step = session.is_some() && Step::of(program).is_some();
+            Extras {
+                space: Space::of(program),
+                session,
+                route: Some(Route { slots, slot: program.slot }),
+                is_step,
+            }
         }
         false => Extras::default(),
     };
@@ -306,7 +319,7 @@ pub(super) fn put_header(
     let Extras { session, route, .. } = extras;
     let flags = session.map_or(0, |_| FLAG_SESSION | FLAG_SINCE) | route.map_or(0, |_| FLAG_ROUTE);
     payload.put_u8(FORMAT);
-    payload.put_u8(FLAG_PROGRAM | FLAG_WORK_BOUND | flags);
+    payload.put_u8(FLAG_PROGRAM | FLAG_WORK_BOUND | flags | if extras.is_step { FLAG_STEP } else { 0 });
     payload.put_u16_le(stamp.level.0);
     payload.put_u32_le(length(commands));
     payload.put_u64_le(stamp.time_ms);
@@ -462,127 +475,4 @@ impl<'a> Cursor<'a> {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::machine::command::{Mutation, decode, encode};
-
-    type OwnedWatched = (u8, u16, Vec<u8>, u64);
-    type OwnedCommand = (u8, Vec<Bytes>);
-
-    fn encoded(value_bytes_max: u32, watched: &[OwnedWatched], commands: &[OwnedCommand]) -> Bytes {
-        let watched = watched.iter().map(|(namespace, slot, key, version)| NewWatched {
-            place: KeyPlace { namespace: *namespace, slot: *slot },
-            key,
-            version: *version,
-        });
-        let commands = commands.iter().map(|(namespace, args)| NewCommand { namespace: *namespace, args });
-        encode_program(10, 20, Level(1), value_bytes_max, watched, commands)
-    }
-
-    fn bytes() -> impl Strategy<Value = Vec<u8>> {
-        proptest::collection::vec(any::<u8>(), 0..40)
-    }
-
-    fn watched() -> impl Strategy<Value = Vec<OwnedWatched>> {
-        proptest::collection::vec((any::<u8>(), 0..16384_u16, bytes(), any::<u64>()), 0..4)
-    }
-
-    fn commands() -> impl Strategy<Value = Vec<OwnedCommand>> {
-        let args = proptest::collection::vec(bytes().prop_map(Bytes::from), 1..5);
-        proptest::collection::vec((any::<u8>(), args), 0..5)
-    }
-
-    proptest! {
-        #[test]
-        fn payloads_round_trip(
-            value_bytes_max: u32,
-            watched in watched(),
-            commands in commands(),
-        ) {
-            let payload = encoded(value_bytes_max, &watched, &commands);
-            let command = decode(&payload).expect("an encoder's payload");
-            prop_assert_eq!((command.time_ms, command.version, command.ops().len()), (10, 20, 0));
-            let program = command.program.expect("a program");
-            prop_assert_eq!(program.value_bytes_max, value_bytes_max);
-            let found: Vec<OwnedWatched> = program
-                .watched()
-                .map(|it| (it.key.namespace(), it.key.slot(), it.key.user_key().to_vec(), it.version))
-                .collect();
-            prop_assert_eq!(found, watched);
-            prop_assert_eq!(program.commands().len(), commands.len());
-            for ((namespace, args), expected) in program.commands().zip(&commands) {
-                prop_assert_eq!(namespace, expected.0);
-                prop_assert_eq!(&args, &expected.1);
-            }
-        }
-
-        #[test]
-        fn a_damaged_program_is_refused_or_decoded_completely(
-            watched in watched(),
-            commands in commands(),
-            at: prop::sample::Index,
-            value: u8,
-        ) {
-            let mut payload = encoded(1, &watched, &commands).to_vec();
-            let at = at.index(payload.len());
-            payload[at] = value;
-            if let Some(program) = decode(&payload).ok().and_then(|command| command.program) {
-                program.watched().for_each(drop);
-                program.commands().for_each(drop);
-            }
-        }
-    }
-
-    fn sample() -> Vec<u8> {
-        let args = ["INCRBY", "key", "5"].map(Bytes::from).to_vec();
-        encoded(100, &[(3, 9, b"key".to_vec(), 7)], &[(3, args)]).to_vec()
-    }
-
-    #[test]
-    fn truncated_and_longer_payloads_are_refused() {
-        let payload = sample();
-        for cut in 0..payload.len() {
-            let error = decode(&payload[..cut]).expect_err("a cut payload");
-            assert!(matches!(error, DecodeError::Truncated { .. }), "cut at {cut}: {error}");
-        }
-        let longer = [&payload[..], &[0]].concat();
-        assert_eq!(decode(&longer).expect_err("a longer payload"), DecodeError::Trailing { bytes: 1 });
-    }
-
-    #[test]
-    fn each_kind_of_damage_has_its_error() {
-        let damaged = |at: usize, bytes: &[u8]| {
-            let mut payload = sample();
-            payload[at..at + bytes.len()].copy_from_slice(bytes);
-            decode(&payload).expect_err("a damaged payload")
-        };
-        let watched_at = HEADER_BYTES + PROGRAM_HEADER_BYTES;
-        let command_at = watched_at + WATCHED_HEADER_BYTES + STORED_KEY_PREFIX_BYTES + 3;
-        let reserved = |at| DecodeError::Reserved { at };
-        assert_eq!(damaged(watched_at + 14, &[1]), reserved(watched_at + 12));
-        assert_eq!(damaged(command_at + 2, &[1]), reserved(command_at + 1));
-        let nameless = DecodeError::Op { op: 0, at: command_at, what: "a command without a name" };
-        assert_eq!(damaged(command_at + 4, &[0]), nameless);
-        let key = damaged(watched_at + WATCHED_HEADER_BYTES, &[0]);
-        assert!(matches!(key, DecodeError::Key { .. }), "{key}");
-        // The command after the watched key is now decoded as a watched key.
-        let crowd = damaged(HEADER_BYTES + 4, &u32::MAX.to_le_bytes());
-        assert!(matches!(crowd, DecodeError::Reserved { .. }), "{crowd}");
-        for count_at in [4, watched_at + 8, command_at + 4, command_at + 8] {
-            let error = damaged(count_at, &u32::MAX.to_le_bytes());
-            assert!(matches!(error, DecodeError::Truncated { .. }), "{error}");
-        }
-    }
-
-    /// Without its route, both halves of a split could execute a program that has no keys.
-    #[test]
-    fn a_program_with_a_session_needs_a_route() {
-        let session = Some(Session { client: 1, sequence: 2, acked_below: 3, since: None });
-        let place = KeyPlace { namespace: 0, slot: 0 };
-        let mut payload = encode(1, 2, session, &[Mutation::Delete { place, key: b"" }]).to_vec();
-        payload[1] |= FLAG_PROGRAM;
-        assert_eq!(decode(&payload).expect_err("both flags"), DecodeError::Flags { found: 3 });
-    }
-}
+mod tests;

@@ -154,7 +154,7 @@ impl Budget {
         self.is_enforced = false;
     }
 
-    pub(super) fn is_worked_out(&self) -> bool {
+    pub(in crate::machine) fn is_worked_out(&self) -> bool {
         self.work_left == 0
     }
 

@@ -168,7 +168,7 @@ impl<S: Source> Collections for Keys<S> {
     fn entropy(&mut self) -> u64 {
         // SplitMix64.
         self.draws += 1;
-        let seed = self.terms.index.rotate_left(32) ^ self.terms.now_ms;
+        let seed = self.seed.rotate_left(32) ^ self.terms.now_ms;
         let mixed = seed.wrapping_add(self.draws.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);

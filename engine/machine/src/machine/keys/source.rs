@@ -42,6 +42,11 @@ pub trait Source {
         Ok(expiry_ms <= now_ms)
     }
 
+    /// True if a transaction has locked a stored key. The program then has no effect.
+    fn is_locked(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Called before a compressed value is expanded to this size.
     fn expands(&mut self, _bytes: usize) -> Result<(), Self::Error> {
         Ok(())

@@ -21,7 +21,7 @@ impl Replies {
 
     /// Returns the replies of a transaction of `count` commands that has no effect, because the one with this name had
     /// this error. Each command gets an error, and the first one says why.
-    pub(super) fn of_discarded(name: &[u8], error: &Value, count: usize) -> Bytes {
+    pub(in crate::machine) fn of_discarded(name: &[u8], error: &Value, count: usize) -> Bytes {
         let mut replies = Replies::default();
         replies.push(&Replies::discarded_at(name, error));
         let short = Value::error("EXECABORT Transaction discarded");

@@ -17,6 +17,7 @@ use super::{Gateway, GatewayError, OVERLOADED, State};
 use crate::convert::DAMAGED;
 use crate::core::{Busy, is_long_poll};
 use crate::driver::{Driver, users};
+use crate::machine::transaction::Step;
 use crate::scripting::has_scripts;
 use crate::width::usize_of;
 
@@ -36,6 +37,8 @@ pub(super) enum Purpose {
     Held,
     /// Scripts, which may run for most of the request timeout. Large ones need some of the patience too.
     Scripted,
+    /// The steps that end locks. The window of the other requests may be full of writes that wait for these locks.
+    Releasing,
 }
 
 impl Purpose {
@@ -43,6 +46,7 @@ impl Purpose {
         match op {
             Op::Execute { .. } if is_long_poll(op) => Purpose::Held,
             Op::Execute { .. } if has_scripts(op) => Purpose::Scripted,
+            Op::Execute { .. } if Step::releases(op) => Purpose::Releasing,
             _ => Purpose::Ordinary,
         }
     }
@@ -50,7 +54,7 @@ impl Purpose {
     fn adjust(self, config: ClientConfig) -> ClientConfig {
         let hold = Duration::from_millis(HOLD_MS_MAX);
         match self {
-            Purpose::Ordinary | Purpose::Patient => config,
+            Purpose::Ordinary | Purpose::Patient | Purpose::Releasing => config,
             Purpose::Scripted => ClientConfig { silence_timeout: config.request_timeout, ..config },
             Purpose::Held => ClientConfig {
                 request_timeout: config.request_timeout + hold,

@@ -91,7 +91,7 @@ pub struct Session {
     pub(super) row: Arc<Row>,
     pub(super) version: Version,
     pub(super) namespace: u8,
-    /// The namespace to return to if the shard does not execute the last transaction.
+    /// Set if the last transaction must run alone: the namespace to return to if it is not executed.
     pub(super) namespace_before_exec: Option<u8>,
     pub(super) caller: Caller,
     /// The owner of the client's certificate.

@@ -1,6 +1,6 @@
 //! `MULTI`, `EXEC`, `DISCARD` and `WATCH`. A transaction is one program on one slot, which checks the
-//! versions of the watched keys. If the configuration allows it, a transaction over several shards becomes one
-//! program for each of them. On the one-shard port, a transaction may use any keys of one database.
+//! versions of the watched keys. On the plain port, one over several slots gets a [coordinator](crate::transaction). If the
+//! configuration asks for it, such a transaction becomes one program for each shard instead, and is not atomic. On the one-shard port, a transaction may use any keys of one database.
 
 use bytes::Bytes;
 use net::protocol::{PROGRAM_ARGS_MAX, ProgramCommand, Watched};
@@ -16,18 +16,14 @@ use super::values::value_bytes;
 use crate::access::User;
 use crate::access::permission::Checked;
 use crate::cluster::level;
-use crate::machine::directive::Space;
+use crate::machine::directive::{self, Space};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::CommandSpec;
 use crate::machine::{Replies, names};
+use crate::transaction::ONE_SLOT_NEEDED;
 use crate::width::usize_of;
 
-const CROSS_SLOT_ADVICE: &str = "CROSSSLOT Keys in the transaction don't hash to the same slot; give them a common {hash \
-                                 tag}, or send the commands without MULTI. To execute such transactions, atomically in \
-                                 each shard only, set resp.split_transactions in the configuration of the node";
-/// Refusal of a transaction that cannot be split.
-const ONE_SLOT_NEEDED: &str = "CROSSSLOT Keys in the transaction don't hash to the same slot; with WATCH, or with a command \
-                               that uses several keys at once, give them a common {hash tag}";
+const SEVERAL_SLOTS: &str = "CROSSSLOT Keys in the transaction don't hash to the same slot";
 const ONE_DATABASE_NEEDED: &str = "ERR a transaction and its watched keys must use one database on this port, because each \
                                    database has its own shard";
 /// Limit on the watched keys of a session.
@@ -187,16 +183,25 @@ impl Session {
         let mut slots = self.owner_slots(&transaction);
         slots.extend(watched.iter().map(|(namespace, key, _)| self.space.owner_slot(*namespace, key)));
         if slots.iter().all(|slot| *slot == slots[0]) {
-            return self.execute(transaction, watched, slots.first().copied(), node);
+            return self.execute(transaction, watched, slots.first().copied().map(Slots::One), node);
         }
         if self.space == Space::OneShard {
             return Value::error(ONE_DATABASE_NEEDED).into();
         }
         let may_split = node.splits_transactions() && !self.cluster && watched.is_empty();
-        may_split.then(|| self.execute_each(transaction, node)).flatten().unwrap_or_else(|| {
-            let why = if node.splits_transactions() { ONE_SLOT_NEEDED } else { CROSS_SLOT_ADVICE };
-            Value::error(format!("{why}. Or use {}", self.one_shard_advice())).into()
-        })
+        let why = match transaction.commands.iter().find(|(spec, args)| needs_one_slot(spec, args)) {
+            _ if self.cluster => "give them a common {hash tag}".to_owned(),
+            Some((spec, _)) if is_about_scripts(spec) => format!("'{}' {ONE_SLOT_NEEDED}", spec.name),
+            Some((spec, _)) => {
+                format!("'{}' needs its keys in one slot; give them a common {{hash tag}}", spec.name)
+            }
+            None if may_split => return self.execute_each(transaction, node),
+            None if node.registry().has_level(node, level::TRANSACTIONS) => {
+                return self.execute(transaction, watched, Some(Slots::Many(SlotSet::new(slots))), node);
+            }
+            None => "start or upgrade all nodes to allow that, or give them a common {hash tag}".to_owned(),
+        };
+        Value::error(format!("{SEVERAL_SLOTS}; {why}. Or use {}", self.one_shard_advice())).into()
     }
 
     /// Returns the slots that own the keys of a transaction.
@@ -212,14 +217,19 @@ impl Session {
         slots
     }
 
-    /// Executes a transaction whose keys, if it has any, belong to `slot`.
+    /// Executes a transaction whose keys, if it has any, belong to these `slots`.
     fn execute(
         &mut self,
         transaction: Transaction,
         watched: Vec<(u8, Bytes, u64)>,
-        mut slot: Option<u16>,
+        slots: Option<Slots>,
         node: &dyn Node,
     ) -> Step {
+        let (mut slot, spans) = match slots {
+            Some(Slots::Many(all)) => (all.iter().last(), Some(all)),
+            Some(Slots::One(slot) | Slots::Key(slot, _)) => (Some(slot), None),
+            None => (None, None),
+        };
         let (mut program, mut amendments) = (Vec::new(), Vec::new());
         let mut parts = Vec::with_capacity(transaction.commands.len());
         let namespace = self.namespace;
@@ -242,7 +252,8 @@ impl Session {
             return error.into();
         }
         let Some(slot) = slot else { return Action::Execute(None, parts).into() };
-        self.namespace_before_exec = (namespace != self.namespace).then_some(namespace);
+        // Such a transaction runs alone, and so does one that has no single lane.
+        self.namespace_before_exec = (namespace != self.namespace || spans.is_some()).then_some(namespace);
         if program.is_empty() {
             // The shard must still check the watched keys. The reply of this additional command is ignored.
             let (namespace, key, _) = &watched[0];
@@ -250,7 +261,11 @@ impl Session {
         }
         let watched = watched.into_iter();
         let watched = watched.map(|(namespace, key, version)| Watched { namespace, key, version }).collect();
-        let call = self.program(program, watched, write, slot, Slots::One(slot), node);
+        if spans.is_some() {
+            program.insert(0, directive::new(directive::TRANSACTION, []));
+        }
+        let (write, slots) = (write || spans.is_some(), spans.map_or(Slots::One(slot), Slots::Many));
+        let call = self.program(program, watched, write, slot, slots, node);
         let call = if has_script { self.scripted(call) } else { call };
         amended(Action::Execute(Some(call), parts), amendments)
     }
@@ -266,16 +281,8 @@ struct ShardProgram {
 }
 
 impl Session {
-    /// Sends each shard its part of a transaction. Returns `None` if a command needs keys of several slots at
-    /// once, or is a script.
-    fn execute_each(&mut self, transaction: Transaction, node: &dyn Node) -> Option<Step> {
-        let spans_slots = |slots: &[u16]| slots.iter().any(|slot| *slot != slots[0]);
-        let needs_one_slot = |(spec, args): &(&CommandSpec, Vec<Bytes>)| {
-            is_about_scripts(spec) || (splittable(&spec.name).is_none() && spans_slots(&slots_of(spec, args)))
-        };
-        if transaction.commands.iter().any(needs_one_slot) {
-            return None;
-        }
+    /// Sends each shard its part of a transaction.
+    fn execute_each(&mut self, transaction: Transaction, node: &dyn Node) -> Step {
         let mut programs: Vec<ShardProgram> = Vec::new();
         let (mut own, namespace) = (OwnReplies::new(node), self.namespace);
         let mut parts = Vec::with_capacity(transaction.commands.len());
@@ -324,14 +331,23 @@ impl Session {
         }
         if let Some(error) = own.exceeded.filter(|_| programs.iter().any(|it| it.write)) {
             self.namespace = namespace;
-            return Some(error.into());
+            return error.into();
         }
         let calls = programs.into_iter().map(|it| {
             let slot = it.slots[0];
             self.program(it.commands, Vec::new(), it.write, slot, Slots::Many(SlotSet::new(it.slots)), node)
         });
-        Some(amended(Action::ExecuteEach(calls.collect(), parts), amendments))
+        amended(Action::ExecuteEach(calls.collect(), parts), amendments)
     }
+}
+
+fn spans_slots(slots: &[u16]) -> bool {
+    slots.iter().any(|slot| *slot != slots[0])
+}
+
+/// True for a script, and for a command that needs keys of several slots at once.
+fn needs_one_slot(spec: &CommandSpec, args: &[Bytes]) -> bool {
+    is_about_scripts(spec) || (splittable(&spec.name).is_none() && spans_slots(&slots_of(spec, args)))
 }
 
 fn amended(action: Action, amendments: Vec<(usize, Amendment)>) -> Step {

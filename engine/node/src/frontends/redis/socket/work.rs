@@ -19,7 +19,7 @@ pub(super) enum Work {
     Calls(Merge),
     Watch(Vec<(u8, Bytes)>),
     Execute(Vec<Option<Value>>),
-    /// A transaction that selects another namespace, and the former one.
+    /// A transaction that may select another namespace, and the former one.
     Selecting(Vec<Option<Value>>, u8),
     /// A transaction over several shards.
     ExecuteEach(Vec<Part>),

@@ -1,0 +1,229 @@
+//! The writes and scripts that wait for the [locks](super::replica::Locks) of a shard, in the order of their arrival.
+//!
+//! Only a prepare takes locks. So a waiting request delays only later prepares of its keys, and later scripts of a waiting
+//! prepare's slots. A script may use any key of its slot: it waits for all locks there, and a prepare waits for it.
+//!
+//! Invariants:
+//! - A request passes only if none of its keys is locked, and it is then proposed before any later prepare of them.
+//! - The queue of a shard is bounded in bytes and in time. The steps that end locks never wait.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use net::protocol::{Op, Refusal, Request};
+use net::slot::slot_of;
+use raft::Nanos;
+use raft::mutation::AddedMutation;
+
+use super::programs::is_flush;
+use super::replica::Locks;
+use super::scripts::{Scripts, bytes_of};
+use super::shards::Shards;
+use super::{AddedEffect, Busy, Core, Origin, wait_max};
+use crate::convert::LOCKED;
+use crate::machine::directive::{self, Space};
+use crate::machine::transaction::{Kind, Step, keys_of};
+use crate::scripting::{has_scripts, request};
+
+/// The waiting requests of a core may take 1/N of the limit on writes in flight.
+const WAITING_PART: u64 = 4;
+/// Time after which a queue is looked at even if no lock has ended.
+const RECHECK_TIME: Nanos = Nanos::from_millis(5);
+
+#[derive(Default)]
+pub(super) struct LockWaits {
+    queues: BTreeMap<u32, Queue>,
+    bytes: u64,
+}
+
+#[derive(Default)]
+struct Queue {
+    waiting: Vec<Waiting>,
+    /// What the waiting requests need; and the slots of the prepares among them.
+    ahead: Needs,
+    prepared_slots: BTreeSet<u16>,
+    /// [`Locks::releases`] at the last look, and its time.
+    seen: (u64, Nanos),
+}
+
+#[derive(Default)]
+struct Needs {
+    keys: BTreeSet<Bytes>,
+    slots: BTreeSet<u16>,
+    is_all: bool,
+}
+
+struct Waiting {
+    origin: Origin,
+    request: Request,
+    /// The kind of a step, and whether it may wait.
+    step: Option<(Kind, bool)>,
+    needs: Needs,
+    bytes: u64,
+    until: Nanos,
+}
+
+impl Needs {
+    fn of(op: &Op) -> Needs {
+        let mut needs = Needs::default();
+        match op {
+            Op::Write { mutations, .. } => needs.keys.extend(mutations.iter().map(|it| it.key().clone())),
+            Op::Execute { program, .. } if has_scripts(op) => {
+                let is_sharded = Space::of(program) == Space::Sharded && !request::is_kill(program);
+                needs.slots.extend(request::slots(program).filter(|_| is_sharded));
+            }
+            Op::Execute { program, .. } if is_flush(program) => {
+                needs.is_all =
+                    Space::of(program) == Space::Sharded && !AddedMutation::FlushIgnoresLocks.is_active();
+            }
+            Op::Execute { program, .. } => {
+                needs
+                    .keys
+                    .extend(directive::split(program).1.iter().flat_map(|it| keys_of(&it.args)).cloned());
+                needs.keys.extend(program.watched.iter().map(|it| it.key.clone()));
+            }
+            _ => {}
+        }
+        needs
+    }
+}
+
+impl Waiting {
+    fn is_prepare(&self) -> bool {
+        matches!(self.step, Some((Kind::Prepare, _)))
+    }
+
+    fn is_blocked(&self, queue: &Queue, locks: &Locks, scripts: &Scripts, now: Nanos) -> bool {
+        let (Needs { keys, slots, is_all }, ahead) = (&self.needs, &queue.ahead);
+        let is_locked = keys.iter().any(|key| locks.has_key(key)) || (*is_all && !locks.is_empty());
+        let is_wanted = |key: &Bytes| {
+            let slot = slot_of(key);
+            ahead.keys.contains(key)
+                || ahead.slots.contains(&slot)
+                || scripts.may_use(self.request.shard, slot)
+        };
+        (is_locked && !(self.step.is_none() && AddedMutation::WriteIgnoresLock.is_active()))
+            || slots.iter().any(|slot| locks.has_slot(*slot) || queue.prepared_slots.contains(slot))
+            || (self.is_prepare() && (!locks.has_room(now) || ahead.is_all || keys.iter().any(is_wanted)))
+    }
+
+    /// The library of clients repeats a request that is unavailable. A coordinator must first drop its other locks.
+    fn refusal(&self) -> Refusal {
+        let why = LOCKED.to_owned();
+        if self.step.is_some() { Refusal::Conflict { why } } else { Refusal::Unavailable { why } }
+    }
+}
+
+impl Queue {
+    fn push(&mut self, waiting: Waiting) {
+        let Needs { keys, slots, is_all } = &waiting.needs;
+        self.ahead.keys.extend(keys.iter().cloned());
+        self.ahead.slots.extend(slots);
+        self.ahead.is_all |= is_all;
+        self.prepared_slots.extend(keys.iter().filter(|_| waiting.is_prepare()).map(|key| slot_of(key)));
+        self.waiting.push(waiting);
+    }
+}
+
+impl LockWaits {
+    /// True if a request must go through [`admit`].
+    #[inline]
+    pub fn concerns(&self, request: &Request, shards: &Shards) -> bool {
+        let meets_locks = || {
+            !self.queues.is_empty()
+                || shards.get(request.shard).is_some_and(|replica| !replica.locks.is_empty())
+        };
+        match &request.op {
+            Op::Write { .. } => meets_locks(),
+            op @ Op::Execute { program, .. } => {
+                (meets_locks() && (op.is_write() || has_scripts(op))) || Step::of(program).is_some()
+            }
+            _ => false,
+        }
+    }
+
+    #[inline]
+    pub fn is_active(&self) -> bool {
+        !self.queues.is_empty()
+    }
+}
+
+/// Passes a request on, or lets it wait.
+#[cold]
+pub(super) fn admit(core: &mut Core, origin: Origin, request: Request) {
+    let (shard, now) = (request.shard, core.now);
+    // It must not overtake requests whose locks have ended in this turn.
+    release(core, shard, false);
+    let Some(replica) = core.shards.get_mut(shard).filter(|replica| replica.raft.is_leader()) else {
+        return core.on_unlocked(origin, request);
+    };
+    let step = if let Op::Execute { program, .. } = &request.op { Step::of(program) } else { None };
+    let (needs, bytes) = (Needs::of(&request.op), bytes_of(&request.op));
+    let until = now.saturating_add(wait_max(core.config.tuning.request_timeout));
+    let waiting = Waiting { origin, request, step: step.map(|it| (it.kind, it.waits)), needs, bytes, until };
+    let (waits, empty) = (&mut core.lock_waits, Queue::default());
+    if !waiting.is_blocked(waits.queues.get(&shard).unwrap_or(&empty), &replica.locks, &core.scripts, now) {
+        return core.on_unlocked(origin, waiting.request);
+    }
+    replica
+        .locks
+        .note_wait(waiting.needs.keys.iter().find(|key| replica.locks.has_key(key)).map(|key| &key[..]));
+    let is_full = waits.bytes >= core.config.inflight_bytes_max / WAITING_PART;
+    if is_full || waiting.step.is_some_and(|(_, waits)| !waits) {
+        core.counters.refused += u64::from(is_full);
+        return core.answer(
+            origin,
+            &waiting.request,
+            Err(if is_full { Busy::Memory.refusal() } else { waiting.refusal() }),
+        );
+    }
+    waits.bytes += bytes;
+    let seen = (replica.locks.releases, now);
+    waits.queues.entry(shard).or_insert_with(|| Queue { seen, ..Queue::default() }).push(waiting);
+}
+
+/// Passes on the requests that need not wait any longer, and refuses those that have waited too long.
+#[cold]
+pub(super) fn release_all(core: &mut Core) {
+    Vec::from_iter(core.lock_waits.queues.keys().copied())
+        .into_iter()
+        .for_each(|shard| release(core, shard, true));
+}
+
+fn release(core: &mut Core, shard: u32, by_time: bool) {
+    let (now, Some(queue)) = (core.now, core.lock_waits.queues.get(&shard)) else { return };
+    let releases = core.shards.get(shard).filter(|it| it.raft.is_leader()).map(|it| it.locks.releases);
+    if releases == Some(queue.seen.0) && !(by_time && now.since(queue.seen.1) >= RECHECK_TIME) {
+        return;
+    }
+    let mut rest = Queue { seen: (releases.unwrap_or(0), now), ..Queue::default() };
+    for waiting in core.lock_waits.queues.remove(&shard).into_iter().flat_map(|queue| queue.waiting) {
+        let locks = core.shards.get(shard).filter(|_| releases.is_some()).map(|replica| &replica.locks);
+        let is_blocked = locks.is_some_and(|locks| waiting.is_blocked(&rest, locks, &core.scripts, now));
+        if is_blocked && now < waiting.until {
+            rest.push(waiting);
+            continue;
+        }
+        core.lock_waits.bytes -= waiting.bytes;
+        if is_blocked {
+            core.counters.refused += 1;
+            core.answer(waiting.origin, &waiting.request, Err(waiting.refusal()));
+        } else {
+            core.on_unlocked(waiting.origin, waiting.request);
+        }
+    }
+    if !rest.waiting.is_empty() {
+        core.lock_waits.queues.insert(shard, rest);
+    }
+}
+
+/// Lets the leaders end the parts and decisions whose coordinators seem dead.
+pub(super) fn tick(shards: &mut Shards, now: Nanos, effects: &mut Vec<AddedEffect>) {
+    for replica in shards.hosted_mut() {
+        replica.locks.tick(now);
+        if let Some(slots) = replica.slots.filter(|_| replica.raft.is_leader() && replica.knows_its_log()) {
+            let due = replica.locks.take_due(|slot| slots.contains(slot), now);
+            effects.extend(due.into_iter().map(|coordinator| AddedEffect::Resolve(Box::new(coordinator))));
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! The commands of a transaction as **pieces** of one slot each, and the way back from their replies.
+//!
+//! Invariant: the pieces do not depend on the cluster map, so a retry understands the replies that an earlier attempt has left.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use net::protocol::{Program, ProgramCommand, Refusal, SessionStamp, Watched};
+use net::resp::{Value, decode_value};
+
+use crate::machine::Replies;
+use crate::machine::directive::{self, Space};
+use crate::machine::names::{BATCH, IF};
+use crate::machine::redis::memory::Memory;
+use crate::machine::redis::table::{self, CommandFlags};
+use crate::machine::transaction::{Kind, Step, keys_of};
+
+/// The end of the refusal of a command that a transaction across shards cannot have.
+pub const ONE_SLOT_NEEDED: &str =
+    "needs all keys of its transaction in one slot; give them a common {hash tag}";
+
+/// The transactions that share the attempts of a coordinator, its **members**. They take effect in their order.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The client's session, if the only member has one.
+    pub(super) stamp: Option<SessionStamp>,
+    pub(super) home: u16,
+    space: Space,
+    watched: Vec<(u16, Watched)>,
+    pieces: Vec<Piece>,
+    /// For each member, its commands with replies: how they are made, and of how many pieces.
+    members: Vec<Vec<(Merge, usize)>>,
+}
+
+#[derive(Debug)]
+struct Piece {
+    /// `None` without keys: it then runs at the home.
+    slot: Option<u16>,
+    member: usize,
+    command: ProgramCommand,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Merge {
+    First,
+    Sum,
+    Elements,
+}
+
+impl Piece {
+    fn has_reply(&self) -> bool {
+        self.command.args[0] != IF
+    }
+
+    fn lies_in(&self, (first, last): (u16, u16)) -> bool {
+        self.slot.is_some_and(|slot| (first..=last).contains(&slot))
+    }
+}
+
+impl Plan {
+    /// Plans a program with the directive `RINGKV.TRANSACTION`. The shards check the rest.
+    pub fn new(program: &Program) -> Result<Plan, Refusal> {
+        let (directives, commands) = directive::split(program);
+        let allowed = [directive::SESSION, directive::TRANSACTION, directive::ONE_SHARD];
+        if let Some(other) = directives.iter().find(|it| !allowed.contains(&&it.args[0][..])) {
+            let name = if other.args[0] == directive::CALLER { b"eval" } else { &other.args[0][..] };
+            return Err(invalid(format!("'{}' {ONE_SLOT_NEEDED}", String::from_utf8_lossy(name))));
+        }
+        let space = Space::of(program);
+        let watched = program.watched.iter().map(|it| (space.owner_slot(it.namespace, &it.key), it.clone()));
+        let mut plan = Plan { stamp: program.stamp(), space, watched: watched.collect(), ..Plan::default() };
+        let mut merges = Vec::new();
+        for command in commands {
+            let before = plan.pieces.len();
+            match plan.add(command)? {
+                Some(merge) => merges.push((merge, plan.pieces.len() - before)),
+                None if merges.is_empty() => {}
+                None => return Err(invalid(format!("{IF} must come before all other commands"))),
+            }
+        }
+        plan.members.push(merges);
+        // A session stays with its shard. Otherwise the last shard is the best home, because it may wait for locks.
+        let last = plan.slots().last().copied().filter(|_| plan.stamp.is_none());
+        plan.home = last.unwrap_or(program.slot);
+        if space != Space::Sharded && plan.slots().iter().any(|slot| *slot != plan.home) {
+            return Err(invalid(
+                "a transaction may use one of the one-shard databases, and must have its slot".to_owned(),
+            ));
+        }
+        Ok(plan)
+    }
+
+    /// Adds the pieces of a command. Returns `None` for a condition.
+    fn add(&mut self, command: &ProgramCommand) -> Result<Option<Merge>, Refusal> {
+        let ProgramCommand { namespace, args } = command;
+        let internal = args.first().and_then(|name| table::lookup(name)).filter(|spec| {
+            ["ringkv.if", "ringkv.version"].contains(&&spec.name[..]) && spec.check_arity(args.len())
+        });
+        let spec = internal.map_or_else(|| table::resolve(args).map_err(invalid), Ok)?;
+        let slots = Vec::from_iter(keys_of(args).map(|key| self.space.owner_slot(*namespace, key)));
+        let mut push = |slot, args| {
+            self.pieces.push(Piece {
+                slot,
+                member: 0,
+                command: ProgramCommand { namespace: *namespace, args },
+            })
+        };
+        if spec.name == "ringkv.if" {
+            if matches!(Memory::new().run(0, args), Value::Error(_)) {
+                return Err(invalid(format!(
+                    "expected '{IF} key VERSION|VALUE =|!=|<|> operand'; a version is a number"
+                )));
+            }
+            push(slots.first().copied(), [&[IF.into()], &args[1..]].concat());
+            return Ok(None);
+        }
+        // Scripts and the patterns of SORT may use keys that they do not name, and so could not lock.
+        let has_patterns = spec.name.starts_with("sort") && args[2..].iter().any(|arg| arg.contains(&b'*'));
+        let is_internal = spec.flags.contains(CommandFlags::INTERNAL) && internal.is_none();
+        if spec.group == "scripting" || has_patterns || is_internal {
+            return Err(invalid(format!("'{}' {ONE_SLOT_NEEDED}", spec.name)));
+        }
+        let (merge, words) = match &spec.name[..] {
+            _ if slots.iter().all(|slot| *slot == slots[0]) => {
+                push(slots.first().copied(), args.clone());
+                return Ok(Some(Merge::First));
+            }
+            // A key lacks its value. One shard reports that, and nothing is stored.
+            "mset" if args.len().is_multiple_of(2) => {
+                push(Some(slots[0]), [&args[..3], &args[1..2]].concat());
+                return Ok(Some(Merge::First));
+            }
+            "del" | "unlink" | "exists" | "touch" => (Merge::Sum, 1),
+            "mget" => (Merge::Elements, 1),
+            "mset" => (Merge::First, 2),
+            name => {
+                return Err(invalid(format!(
+                    "'{name}' needs its keys in one slot; give them a common {{hash tag}}"
+                )));
+            }
+        };
+        for (slot, words) in slots.into_iter().zip(args[1..].chunks(words)) {
+            push(Some(slot), [&args[..1], words].concat());
+        }
+        Ok(Some(merge))
+    }
+
+    /// True if it can share attempts: it has no session and no checks.
+    pub fn may_join(&self) -> bool {
+        self.stamp.is_none()
+            && self.space == Space::Sharded
+            && self.watched.is_empty()
+            && self.pieces.iter().all(Piece::has_reply)
+    }
+
+    /// Appends the members of another plan. Both [may join](Self::may_join).
+    #[must_use]
+    pub fn joined(mut self, other: Plan) -> Plan {
+        let before = self.members.len();
+        self.pieces
+            .extend(other.pieces.into_iter().map(|piece| Piece { member: before + piece.member, ..piece }));
+        self.members.extend(other.members);
+        self.home = self.home.max(other.home);
+        self
+    }
+
+    pub fn members(&self) -> usize {
+        self.members.len()
+    }
+
+    fn slots(&self) -> BTreeSet<u16> {
+        self.pieces.iter().filter_map(|piece| piece.slot).chain(self.watched.iter().map(|it| it.0)).collect()
+    }
+
+    /// Returns the first and the last of its slots in each shard, in order.
+    pub fn parts(&self, shard_of: &dyn Fn(u16) -> u32) -> Vec<(u16, u16)> {
+        let slots = Vec::from_iter(self.slots());
+        slots.chunk_by(|a, b| shard_of(*a) == shard_of(*b)).map(|all| (all[0], all[all.len() - 1])).collect()
+    }
+
+    pub(super) fn piece_count(&self) -> usize {
+        self.pieces.len()
+    }
+
+    /// Returns the positions of the pieces that have a reply.
+    pub(super) fn answered(&self) -> impl Iterator<Item = usize> {
+        (0..self.pieces.len()).filter(|at| self.pieces[*at].has_reply())
+    }
+
+    /// Like [`Self::answered`], for one part.
+    pub(super) fn answered_by(&self, slots: (u16, u16)) -> impl Iterator<Item = usize> {
+        self.answered().filter(move |at| self.pieces[*at].lies_in(slots))
+    }
+
+    /// Returns a step for the shard of `slot`, with the commands and watches of these `slots`. A decision also gets the commands
+    /// without keys.
+    pub(super) fn program(&self, step: &Step, slot: u16, slots: Option<(u16, u16)>) -> Program {
+        let is_decision = step.kind == Kind::Decide;
+        let is_its = |piece: &&Piece| {
+            slots.is_some_and(|slots| piece.lies_in(slots)) || (is_decision && piece.slot.is_none())
+        };
+        let (mut commands, mut last) =
+            (Vec::from_iter([step.directive()].into_iter().chain(self.space.directive())), None);
+        for Piece { member, command, .. } in self.pieces.iter().filter(is_its) {
+            // Watchers get the changes of each member. The mark needs a key of the shard.
+            if let Some(key) = keys_of(&command.args).next().filter(|_| self.members.len() > 1)
+                && last.replace(*member).is_some_and(|last| last != *member)
+            {
+                commands.push(ProgramCommand {
+                    namespace: command.namespace,
+                    args: vec![BATCH.into(), key.clone()],
+                });
+            }
+            commands.push(command.clone());
+        }
+        let watched = self
+            .watched
+            .iter()
+            .filter(|it| slots.is_some_and(|(first, last)| (first..=last).contains(&it.0)));
+        Program { slot, watched: watched.map(|it| it.1.clone()).collect(), commands }
+    }
+
+    /// Returns the replies of each member, given those of the pieces.
+    pub(super) fn replies(&self, of_pieces: &[Option<Bytes>]) -> Vec<Bytes> {
+        let missing = Bytes::from_static(b"-ERR internal error: a shard has not replied to this command\r\n");
+        let mut next =
+            self.answered().map(|at| of_pieces.get(at).and_then(Option::as_ref).unwrap_or(&missing));
+        let of_member = |commands: &Vec<(Merge, usize)>| {
+            let mut all = Vec::new();
+            commands.iter().for_each(|(merge, count)| {
+                merge.append(&Vec::from_iter(next.by_ref().take(*count)), &mut all)
+            });
+            Bytes::from(all)
+        };
+        self.members.iter().map(of_member).collect()
+    }
+
+    /// Returns the replies of the first member after a limit: the `error`, and a short one for each further command.
+    pub(super) fn discarded(&self, error: &Bytes) -> Bytes {
+        let mut others = Replies::default();
+        (1..self.members[0].len())
+            .for_each(|_| others.push(&Value::error("EXECABORT Transaction discarded")));
+        [&error[..], &others.finish()].concat().into()
+    }
+}
+
+impl Merge {
+    fn append(self, replies: &[&Bytes], all: &mut Vec<u8>) {
+        if let Some(error) = replies.iter().find(|reply| reply.starts_with(b"-")) {
+            return all.extend_from_slice(error);
+        }
+        match self {
+            Merge::First => all.extend_from_slice(replies[0]),
+            Merge::Sum => {
+                let number = |reply: &&Bytes| match decode_value(&mut (*reply).clone()) {
+                    Ok(Some(Value::Integer(number))) => number,
+                    _ => 0,
+                };
+                all.extend_from_slice(format!(":{}\r\n", replies.iter().map(number).sum::<i64>()).as_bytes());
+            }
+            Merge::Elements => {
+                all.extend_from_slice(format!("*{}\r\n", replies.len()).as_bytes());
+                replies.iter().for_each(|reply| all.extend_from_slice(&reply[b"*1\r\n".len()..]));
+            }
+        }
+    }
+}
+
+fn invalid(why: String) -> Refusal {
+    Refusal::Invalid { why }
+}

@@ -1,0 +1,273 @@
+//! Runs the [coordinators](Coordinator) of transactions across shards. Each has a task of its own, so it ends its locks even if its
+//! client has left.
+//!
+//! A key is locked for several commits, so a hot one could serve only some hundred attempts per second. The transactions of the same
+//! shards therefore form a **line**: while one attempt is under way, the next ones gather, and then share an attempt.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant, SystemTime};
+
+use flume::Sender;
+use net::credentials::random_bytes;
+use net::protocol::{Access, Answer, Op, Program, Refusal, Reply, Request, WriteConsistency};
+
+use super::{Call, Gateway, GatewayError, Mode, State};
+use crate::cluster::level;
+use crate::core::{Busy, Origin};
+use crate::transaction::{Coordinator, Next, Outcome, Outlook, Plan, StepResult};
+
+/// Limits on the members of one attempt, and on their size.
+const MEMBERS_MAX: usize = 128;
+const JOINED_BYTES_MAX: usize = 128 << 10;
+/// Time after which an attempt no longer keeps its line waiting.
+const LINE_WAIT_MAX: Duration = Duration::from_millis(100);
+/// Pause before another look at the cluster map.
+const MAP_PAUSE: Duration = Duration::from_millis(20);
+/// Limit on the attempts of other coordinators that a core ends at once.
+const RESOLVING_MAX: usize = 256;
+
+/// The transactions of a core.
+#[derive(Default)]
+pub(super) struct Transactions {
+    /// The waiting members of each line that has an attempt under way, by its shards.
+    lines: RefCell<BTreeMap<Vec<u32>, Vec<Member>>>,
+    /// The fingerprints of the coordinators that leaders have started.
+    resolving: RefCell<BTreeSet<u64>>,
+    fence_ms: Cell<u64>,
+}
+
+struct Member {
+    program: Program,
+    plan: Plan,
+    /// The shard from whose log the position in a client's session comes.
+    shard: u32,
+    deadline: Instant,
+    answer: Sender<StepResult>,
+}
+
+impl Gateway {
+    /// Runs a client's request with the directive `RINGKV.TRANSACTION`, and sends its answer later.
+    pub(in crate::driver) fn answer_transaction(self, origin: Origin, request: Request) {
+        glommio::spawn_local(async move {
+            // A new task runs at once, and the connection has not counted the request yet.
+            glommio::executor().yield_now().await;
+            let result =
+                result_of(self.call(Mode::Proxy, request.namespace, request.shard, request.op).await);
+            self.driver.clients.renew_time();
+            self.driver.clients.reply(origin.connection, Reply { id: request.id, result });
+            // The connection may wait for a turn to read on.
+            self.driver.inbox.tick();
+        })
+        .detach();
+    }
+
+    /// Begins such a program, which was sent to this shard.
+    pub(super) fn start_transaction(&self, shard: u32, op: Op) -> State {
+        let (answer, answered) = flume::bounded(1);
+        match self.admit_transaction(shard, op) {
+            Ok((program, plan)) => {
+                let deadline =
+                    Instant::now() + Duration::from_millis(self.config().limits.request_timeout_ms);
+                self.line_up(Member { program, plan, shard, deadline, answer });
+            }
+            Err(refusal) => return State::Ended(Err(GatewayError::Refused(refusal))),
+        }
+        State::Sent(Box::pin(async move {
+            answered.into_recv_async().await.unwrap_or(Err(Refusal::Timeout)).map_err(|refusal| match refusal
+            {
+                refusal if refusal.may_have_executed() => {
+                    GatewayError::Indeterminate { cause: refusal.to_string() }
+                }
+                refusal => GatewayError::Refused(refusal),
+            })
+        }))
+    }
+
+    fn admit_transaction(&self, shard: u32, op: Op) -> Result<(Program, Plan), Refusal> {
+        let Op::Execute { program, consistency: Access::Write(_) } = op else {
+            return Err(Refusal::Invalid {
+                why: "a transaction across shards must be sent as a write".to_owned(),
+            });
+        };
+        if self.level() < level::TRANSACTIONS {
+            let why = format!(
+                "transactions across shards need feature level {}; start or upgrade all nodes",
+                level::TRANSACTIONS
+            );
+            return Err(Refusal::Unavailable { why });
+        }
+        if self.exceeds_limit(0) {
+            return Err(Busy::Memory.refusal());
+        }
+        // A transaction that will be refused must not lock keys first.
+        if program.stamp().is_some() && self.shard_of_slot(program.slot) != shard {
+            return Err(Refusal::WrongShard { epoch: self.epoch() });
+        }
+        if program.stamp().is_some() && !self.is_local(shard) {
+            return Err(Refusal::NotLeader { leader: self.leader_of(shard), epoch: self.epoch() });
+        }
+        let plan = Plan::new(&program)?;
+        Ok((program, plan))
+    }
+
+    fn shards_of(&self, plan: &Plan) -> Vec<u32> {
+        let parts = plan.parts(&|slot| self.shard_of_slot(slot));
+        parts.into_iter().map(|(slot, _)| self.shard_of_slot(slot)).collect()
+    }
+
+    fn line_up(&self, member: Member) {
+        if !member.plan.may_join() {
+            return self.attempt_alone(member);
+        }
+        let (shards, mut lines) =
+            (self.shards_of(&member.plan), self.driver.calls.transactions.lines.borrow_mut());
+        let is_new = !lines.contains_key(&shards);
+        lines.entry(shards.clone()).or_default().push(member);
+        drop(lines);
+        if is_new {
+            glommio::spawn_local(self.clone().serve_line(shards)).detach();
+        }
+    }
+
+    /// Starts the attempts of a line, until it is empty.
+    async fn serve_line(self, shards: Vec<u32>) {
+        loop {
+            let members = {
+                let mut lines = self.driver.calls.transactions.lines.borrow_mut();
+                let Some(waiting) = lines.get_mut(&shards).filter(|waiting| !waiting.is_empty()) else {
+                    return drop(lines.remove(&shards));
+                };
+                let mut bytes = 0;
+                let fits = |member: &&Member| {
+                    bytes += member.program.payload_bytes();
+                    bytes
+                        <= JOINED_BYTES_MAX
+                            .min(crate::width::usize_of(self.config().limits.value_bytes_max) / 4)
+                };
+                let count = waiting.iter().take(MEMBERS_MAX).take_while(fits).count().max(1);
+                Vec::from_iter(waiting.drain(..count))
+            };
+            let (turn, is_over) = flume::bounded::<()>(0);
+            glommio::spawn_local(self.clone().attempt(members, Some(turn))).detach();
+            // Nothing is ever sent: the channel closes when the clients have their answers.
+            let _ = glommio::timer::timeout(LINE_WAIT_MAX, async { Ok(is_over.recv_async().await) }).await;
+        }
+    }
+
+    /// Runs some transactions as one. Drops `turn` at their outcome.
+    async fn attempt(self, mut members: Vec<Member>, turn: Option<Sender<()>>) {
+        let Member { shard, deadline, .. } = members[0];
+        let plan = members
+            .iter_mut()
+            .map(|it| std::mem::take(&mut it.plan))
+            .reduce(Plan::joined)
+            .expect("it has one");
+        // While a shard has no leader, the transaction could only keep keys of the others locked.
+        let shards = self.shards_of(&plan);
+        while let Some(shard) = shards.iter().find(|shard| self.leader_of(**shard).is_none()) {
+            if Instant::now() >= deadline {
+                let why = format!("shard {shard} has no leader, so the transaction had no effect");
+                return members
+                    .iter()
+                    .for_each(|it| drop(it.answer.send(Err(Refusal::Unavailable { why: why.clone() }))));
+            }
+            glommio::timer::sleep(MAP_PAUSE).await;
+        }
+        let (coordinator, mut open) =
+            (Coordinator::new(plan, self.driver.calls.transactions.fence_ms.get()), Some((members, turn)));
+        self.coordinate(coordinator, (shard, deadline), |outcome| {
+            let (members, _turn) = open.take().expect("a transaction has one outcome");
+            match outcome {
+                Outcome::Answers(answers) => {
+                    members.iter().zip(answers).for_each(|(it, answer)| drop(it.answer.send(answer)))
+                }
+                Outcome::Separately => members.into_iter().for_each(|member| {
+                    let plan = Plan::new(&member.program).expect("it was planned before");
+                    self.attempt_alone(Member { plan, ..member });
+                }),
+            }
+        })
+        .await;
+    }
+
+    fn attempt_alone(&self, member: Member) {
+        let attempt: std::pin::Pin<Box<dyn Future<Output = ()>>> =
+            Box::pin(self.clone().attempt(vec![member], None));
+        glommio::spawn_local(attempt).detach();
+    }
+
+    /// Ends an attempt whose coordinator seems dead, unless that is under way.
+    pub(in crate::driver) fn resolve_transaction(self, coordinator: Coordinator) {
+        let (fingerprint, mut resolving) =
+            (coordinator.fingerprint(), self.driver.calls.transactions.resolving.borrow_mut());
+        if resolving.len() >= RESOLVING_MAX || !resolving.insert(fingerprint) {
+            return;
+        }
+        drop(resolving);
+        glommio::spawn_local(async move {
+            // A new task runs at once, and the core is still in its turn.
+            glommio::executor().yield_now().await;
+            self.coordinate(coordinator, (0, Instant::now()), drop).await;
+            self.driver.calls.transactions.resolving.borrow_mut().remove(&fingerprint);
+        })
+        .detach();
+    }
+
+    async fn coordinate(
+        &self,
+        mut coordinator: Coordinator,
+        (shard, deadline): (u32, Instant),
+        mut on_outcome: impl FnMut(Outcome),
+    ) {
+        loop {
+            let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            let next = coordinator.next(&Outlook {
+                shard_of: &|slot| self.shard_of_slot(slot),
+                new_id: &|| u128::from_le_bytes(random_bytes()),
+                wall_ms: u64::try_from(wall.as_millis()).unwrap_or(0),
+                is_late: Instant::now() >= deadline,
+            });
+            coordinator.take_outcome().into_iter().for_each(&mut on_outcome);
+            match next {
+                Next::Send(programs) => {
+                    let mut results = Vec::with_capacity(programs.len());
+                    for call in
+                        Vec::from_iter(programs.into_iter().map(|program| self.send_step(program, shard)))
+                    {
+                        results.push(result_of(call.await));
+                    }
+                    coordinator.on_results(results);
+                }
+                Next::Pause => glommio::timer::sleep(MAP_PAUSE).await,
+                Next::Done => {
+                    return self.driver.calls.transactions.fence_ms.update(|it| it.max(coordinator.fence_ms));
+                }
+            }
+        }
+    }
+
+    /// A step with a client's session goes to the shard that the client has chosen.
+    fn send_step(&self, program: Program, chosen: u32) -> Call {
+        let has_session = program.stamp().is_some();
+        let shard = if has_session { chosen } else { self.shard_of_slot(program.slot) };
+        let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
+        if !has_session {
+            return self.call_directly(Mode::Proxy, 0, shard, op);
+        }
+        // The client repeats it, wherever the leader is then.
+        let mut call = self.open_call(Mode::Proxy, shard, &op);
+        call.state = self.send_here(0, shard, op);
+        call
+    }
+}
+
+fn result_of(result: Result<Answer, GatewayError>) -> StepResult {
+    result.map_err(|error| match error {
+        GatewayError::Refused(refusal) => refusal,
+        GatewayError::Indeterminate { .. } => Refusal::Timeout,
+        error @ (GatewayError::TimedOut { .. } | GatewayError::NotHere { .. }) => {
+            Refusal::Unavailable { why: error.to_string() }
+        }
+    })
+}
