@@ -197,6 +197,96 @@ fn workers_and_subscribers_outlive_a_leader_and_a_split() {
     }
 }
 
+#[test]
+fn pops_across_shards_keep_the_order_of_keys_and_can_be_interrupted() {
+    let cluster = Cluster::start(settings());
+    assert_ne!(shard_of(&cluster.map(), b"a"), shard_of(&cluster.map(), b"b"));
+    let (node, other) = (cluster.node(1), cluster.node(2));
+    let (mut client, mut producer) = (connect(node.resp), connect(other.resp));
+    assert!(ask(&mut connect(node.resp_cluster), "BLPOP a b 0").starts_with("CROSSSLOT"));
+    assert!(ask(&mut client, "BLMOVE a b LEFT LEFT 0").starts_with("CROSSSLOT"));
+    producer.ask_all(&["RPUSH a 1 2 3", "RPUSH b 4", "ZADD z 1.5 x 2 y"]);
+    for (command, expected) in [
+        ("BLPOP c b a 0", "b 4"),
+        ("BRPOP c b a z 0", "a 3"),
+        ("BLMPOP 0 2 b a LEFT COUNT 5", "a 1 2"),
+        ("BLPOP a z 0", "WRONGTYPE"),
+        ("BZPOPMIN a z 0", "z x 1.5"),
+        ("BZMPOP 0 2 b z MAX", "z y 2"),
+        ("BZPOPMAX a b z 0.05", "NullArray"),
+    ] {
+        let reply = ask(&mut client, command);
+        assert!(reply.starts_with(expected), "{command}: {reply}");
+    }
+    for (command, expected) in
+        [("UNBLOCK {}", "NullArray"), ("UNBLOCK {} ERROR", "UNBLOCKED"), ("KILL ID {}", "closed")]
+    {
+        let (mut worker, id) = blocked(node.resp, "BLPOP a b 0");
+        assert_eq!(ask(&mut client, &format!("CLIENT {}", command.replace("{}", &id))), "1");
+        assert!(read(&mut worker).starts_with(expected), "{command}");
+    }
+    drop(blocked(node.resp, "BLPOP a b 0"));
+    wait_for(&mut client, "INFO clients", "blocked_clients:0");
+
+    // Both leaders may wake the first worker, which takes only one element.
+    for _ in 0..5 {
+        let mut workers = [(); 2].map(|()| blocked(node.resp, "BLPOP a b 0").0);
+        producer.ask_all(&["RPUSH a 1", "RPUSH b 2"]);
+        let mut jobs = workers.each_mut().map(read);
+        jobs.sort();
+        assert_eq!(jobs, ["a 1", "b 2"]);
+    }
+    let mut workers = [(); 3].map(|()| blocked(node.resp, "BLMPOP 0 2 a b LEFT COUNT 2").0);
+    producer.ask("RPUSH b 1 2 3 4 5");
+    assert_eq!(workers.each_mut().map(read), ["b 1 2", "b 3 4", "b 5"]);
+
+    let keys = Vec::from_iter((0..1024).map(|number| format!("k{number}"))).join(" ");
+    let (mut worker, _) = blocked(node.resp, &format!("BLPOP {keys} 0"));
+    producer.ask("RPUSH k1023 x");
+    assert_eq!(read(&mut worker), "k1023 x");
+    assert!(ask(&mut client, &format!("BLPOP {keys} a 0")).contains("at most 1024 keys"));
+}
+
+#[test]
+fn pops_across_shards_outlive_a_leader_and_a_split() {
+    let mut cluster = Cluster::start(settings());
+    let nodes = leader_first(&cluster, "a");
+    let (near, far) = (cluster.node(nodes[1]).resp, cluster.node(nodes[2]).resp);
+    let work = |(address, command): (SocketAddr, &'static str)| {
+        let (mut client, _) = blocked(address, command);
+        std::thread::spawn(move || {
+            let mut jobs = vec![read(&mut client)];
+            while jobs.last().is_some_and(|job| job.contains(" job")) {
+                jobs.push(ask(&mut client, command));
+            }
+            jobs
+        })
+    };
+    let workers =
+        [(near, "BLPOP a b d 0"), (near, "BLMPOP 0 3 d b a LEFT"), (far, "BLPOP b d a 0")].map(work);
+    let (mut producer, mut expected) = (connect(near), vec!["b end".to_owned(); 3]);
+    for number in 0..60 {
+        let jobs = ["a", "b", "d"].map(|key| format!("{key} job{number}"));
+        jobs.iter().for_each(|job| producer.send(&[&format!("RPUSH {job}")]));
+        match number {
+            // This separates `a` from `d`.
+            20 => cut_at(&cluster, slot_of(b"a")),
+            39 => lead(&cluster, shard_of(&cluster.map(), b"a"), nodes[0]),
+            40 => cluster.node_mut(nodes[0]).kill(),
+            _ => {}
+        }
+        let replies = [(); 3].map(|()| read(&mut producer));
+        assert!(replies.iter().all(|reply| reply.parse::<u64>().is_ok()), "{number}: {replies:?}");
+        expected.extend(jobs);
+    }
+    wait_for(&mut producer, "EXISTS a b d", "0");
+    producer.ask("RPUSH b end end end");
+    let mut jobs: Vec<String> = workers.into_iter().flat_map(|worker| worker.join().unwrap()).collect();
+    jobs.sort();
+    expected.sort();
+    assert_eq!(jobs, expected);
+}
+
 /// Moves the leadership of a shard to a node.
 fn lead(cluster: &Cluster, shard: u32, node: u64) {
     let topology = Topology::at(cluster.endpoints());

@@ -1,7 +1,9 @@
 //! Commands that wait for an element: BLPOP and its relatives, and XREAD and XREADGROUP with BLOCK.
 //!
 //! No shard blocks. A blocking command is a wait, which is not in the log, and then the ordinary command (`waiter`).
+//! A pop from keys of several slots consists of several such commands, of which one pops (`spread`).
 
+mod spread;
 mod waiter;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -10,14 +12,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use net::resp::Value;
+use net::slot::slot_of;
 
 use crate::machine::directive::Space;
 use crate::machine::redis::integer;
 use crate::machine::redis::memory::Memory;
 use crate::machine::redis::table::CommandSpec;
+pub use spread::{Order, Spread};
 pub use waiter::{Habit, Interruption, Next, Waiter};
 
-/// A blocking command with valid arguments, whose keys are in one slot.
+/// Limit on the keys of a pop across slots, each of which may need a request. A command with more gets an error.
+const SPREAD_KEYS_MAX: usize = 1024;
+
+/// A blocking command with valid arguments.
 #[derive(Debug)]
 pub struct Block {
     pub spec: &'static CommandSpec,
@@ -28,7 +35,10 @@ pub struct Block {
     pub timeout: Option<Duration>,
     space: Space,
     pub namespace: u8,
+    /// The slot of its first key.
     pub slot: u16,
+    /// True if its keys have several slots. It then needs a [`Spread`] instead of a [`Waiter`].
+    pub is_spread: bool,
     /// True if all leaders can tell the consumer groups of a stream apart.
     knows_groups: bool,
 }
@@ -58,7 +68,17 @@ impl Block {
         // A command that waits must not keep the receive buffer, which may hold mostly data of other connections.
         let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
         let timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
-        Ok(Some(Block { spec, args, keys, timeout, space, namespace, slot: 0, knows_groups: true }))
+        Ok(Some(Block {
+            spec,
+            args,
+            keys,
+            timeout,
+            space,
+            namespace,
+            slot: 0,
+            is_spread: false,
+            knows_groups: true,
+        }))
     }
 
     /// Sets the slot, and whether all leaders can tell consumer groups apart.
@@ -66,11 +86,39 @@ impl Block {
         Block { slot, knows_groups, ..self }
     }
 
+    /// True if the command uses only one of its keys in the end, so that they may have several slots.
+    pub fn may_spread(&self) -> bool {
+        !is_move(self.spec) && !self.spec.name.starts_with("xread")
+    }
+
+    /// Marks the command as a pop from keys of several slots.
+    ///
+    /// # Errors
+    /// The reply for too many keys.
+    pub fn spread(self) -> Result<Block, Value> {
+        assert!(self.may_spread() && self.space == Space::Sharded);
+        if self.keys.len() > SPREAD_KEYS_MAX {
+            return Err(Value::Error(format!(
+                "ERR a blocking pop across slots takes at most {SPREAD_KEYS_MAX} keys; give them a common {{hash tag}}"
+            )));
+        }
+        Ok(Block { slot: slot_of(&self.args[self.keys.start]), is_spread: true, ..self })
+    }
+
     /// Returns a number for the keys of a command that may take several elements; `None` for other commands.
     pub fn line(&self) -> Option<u64> {
         let mut hasher = DefaultHasher::new();
         (self.namespace, self.slot, &self.args[self.keys.clone()]).hash(&mut hasher);
         self.spec.name.ends_with("mpop").then(|| hasher.finish())
+    }
+
+    /// Returns the arguments of the same pop from other keys.
+    fn args_with(&self, keys: &[Bytes]) -> Vec<Bytes> {
+        let mut args = [&self.args[..self.keys.start], keys, &self.args[self.keys.end..]].concat();
+        if self.spec.name.ends_with("mpop") {
+            args[2] = keys.len().to_string().into();
+        }
+        args
     }
 
     /// Returns a number that is the same for equal commands.

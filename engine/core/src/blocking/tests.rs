@@ -13,13 +13,27 @@ struct Scene {
     writes: usize,
 }
 
-fn block(line: &str) -> Result<Option<Block>, Value> {
+pub(super) fn block(line: &str) -> Result<Option<Block>, Value> {
     let args: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
     Block::parse(table::resolve(&args).unwrap(), &args, Space::Sharded, 0)
 }
 
-fn bulks(words: &[&'static str]) -> Value {
+pub(super) fn bulks(words: &[&'static str]) -> Value {
     Value::Array(words.iter().map(|word| Value::bulk(*word)).collect())
+}
+
+pub(super) fn execute(shard: &mut Memory, program: &Program) -> Bytes {
+    let mut replies = BytesMut::new();
+    for command in &program.commands {
+        encode(&shard.run(0, &command.args), Version::Resp3, &mut replies);
+    }
+    replies.freeze()
+}
+
+/// True if a leader would end this wait.
+pub(super) fn has_changed(shard: &mut Memory, wait: &Program) -> bool {
+    let mut version = |key: &Bytes| shard.run(0, &["RINGKV.VERSION".into(), key.clone()]);
+    wait.watched.iter().any(|it| version(&it.key) != Value::Integer(it.version.try_into().unwrap()))
 }
 
 impl Scene {
@@ -43,11 +57,7 @@ impl Scene {
     }
 
     fn execute(&mut self, program: &Program) -> Option<Bytes> {
-        let mut replies = BytesMut::new();
-        for command in &program.commands {
-            encode(&self.shard.run(0, &command.args), Version::Resp3, &mut replies);
-        }
-        Some(replies.freeze())
+        Some(execute(&mut self.shard, program))
     }
 
     /// Runs the waiter until it ends, or waits for keys that have not changed.
@@ -55,10 +65,7 @@ impl Scene {
         for _ in 0..10 {
             let replies = match self.waiter.next(100) {
                 Next::Read(program) if !program.watched.is_empty() => {
-                    let mut version =
-                        |key: &Bytes| self.shard.run(0, &["RINGKV.VERSION".into(), key.clone()]);
-                    let number = |version: u64| Value::Integer(version.try_into().unwrap());
-                    if program.watched.iter().all(|it| version(&it.key) == number(it.version)) {
+                    if !has_changed(&mut self.shard, &program) {
                         return None;
                     }
                     None

@@ -78,7 +78,7 @@ enum State {
     Done(Option<Value>),
 }
 
-/// One blocking command. Do what [`Waiter::next`] says, and report the result with [`Waiter::on_replies`] or
+/// One blocking command on keys of one slot. Do what [`Waiter::next`] says, and report the result with [`Waiter::on_replies`] or
 /// [`Waiter::on_failure`]. [`Waiter::interrupt`] may be called at any time.
 #[derive(Debug)]
 pub struct Waiter {
@@ -217,6 +217,22 @@ impl Waiter {
         }
     }
 
+    /// True if the last answer has shown nothing to take.
+    pub(super) fn is_empty(&self) -> bool {
+        matches!(self.state, State::Wait)
+    }
+
+    /// True if the next step is a write or the end.
+    pub(super) fn is_ready(&self) -> bool {
+        !matches!(self.state, State::Look | State::Wait)
+    }
+
+    /// Makes the next step a look. No request may be in flight.
+    pub(super) fn look_again(&mut self) {
+        assert!(!self.is_ready());
+        self.state = State::Look;
+    }
+
     fn keys(&self) -> &[Bytes] {
         &self.block.args[self.block.keys.clone()]
     }
@@ -282,13 +298,7 @@ impl Waiter {
 
     /// Returns the command, for all its keys or for the one at a position.
     fn pop(&self, only: Option<usize>) -> Vec<Bytes> {
-        let Block { spec, args, keys, .. } = &self.block;
-        let Some(only) = only else { return args.clone() };
-        let mut command = [&args[..keys.start], &self.keys()[only..=only], &args[keys.end..]].concat();
-        if spec.name.ends_with("mpop") {
-            command[2] = Bytes::from("1");
-        }
-        command
+        only.map_or_else(|| self.block.args.clone(), |only| self.block.args_with(&self.keys()[only..=only]))
     }
 
     /// Returns `None` if the replies are not those of [`Waiter::look`].

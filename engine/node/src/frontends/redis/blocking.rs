@@ -20,6 +20,9 @@ impl Session {
         let knows_groups = spec.name == "xreadgroup" && node.registry().has_level(node, level::REDIS_LIMITS);
         match self.slot_of_keys(spec.keys_at(&args).into_iter().flatten().map(|at| &args[at])) {
             Ok(slot) => Step::Block(block.at(slot.unwrap_or(0), knows_groups)),
+            Err(_) if !self.is_cluster() && block.may_spread() => {
+                block.spread().map_or_else(Step::from, Step::Block)
+            }
             Err(error) => error.into(),
         }
     }

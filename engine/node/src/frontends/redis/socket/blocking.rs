@@ -1,11 +1,14 @@
 //! Carries out the steps of a blocking command. It has a task of its own, so that a pop in flight ends properly even if
 //! its connection is dropped.
 
+mod spread;
+
 use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_lite::future::or;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency, Refusal, WriteConsistency};
 use net::resp::Value;
@@ -28,10 +31,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const TURN_MAX: Duration = Duration::from_millis(250);
 const TURN_PAUSE: Duration = Duration::from_millis(1);
 
-/// A blocking command, and what it knows of its connection.
+const READ: Access = Access::Read(ReadConsistency::Linearizable);
+const WRITE: Access = Access::Write(WriteConsistency::Strong);
+
+type CallResult = Result<Answer, GatewayError>;
+
+/// What a blocking command knows of its connection.
 pub(super) struct Blocked {
     pub server: Rc<RedisServer>,
-    pub waiter: Waiter,
     pub mode: Mode,
     pub caller: Caller,
     pub row: Arc<Row>,
@@ -40,96 +47,136 @@ pub(super) struct Blocked {
     pub interruptions: (flume::Sender<Interruption>, flume::Receiver<Interruption>),
 }
 
+/// The times of a command, and its entries in the registry.
+struct Stay {
+    deadline: Option<Instant>,
+    hold_ms: u64,
+    place: Option<Place>,
+    is_listed: bool,
+}
+
 impl Blocked {
     /// Returns the waiter at its end, and its reply; `None` if the connection must be closed without one.
-    pub async fn run(mut self) -> (Waiter, Option<Value>) {
-        let deadline = self.waiter.block().timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let hold_ms = HOLD_MS.min(self.server.gateway.config().limits.request_timeout_ms / 2).max(1);
-        let place = self.waiter.block().line().map(|line| (line, Instant::now(), self.row.id));
-        let mut is_listed = false;
+    pub async fn run(mut self, mut waiter: Waiter) -> (Waiter, Option<Value>) {
+        let mut stay = self.begin(waiter.block());
         let reply = loop {
-            self.check(deadline);
-            let next = self.waiter.next(hold_ms);
-            let result = match next {
+            self.check(waiter.block(), &stay).into_iter().for_each(|why| waiter.interrupt(why));
+            let result = match waiter.next(stay.hold_ms) {
                 Next::Reply(reply) => break Some(reply),
                 Next::Leave => break None,
                 Next::Write(program) => {
-                    let result = self.send(program, Access::Write(WriteConsistency::Strong)).await;
-                    self.check(deadline);
+                    let result = self.send(waiter.block(), program, WRITE).await;
+                    self.check(waiter.block(), &stay).into_iter().for_each(|why| waiter.interrupt(why));
                     result
                 }
                 Next::Read(program) => {
-                    let call = self.send(program, Access::Read(ReadConsistency::Linearizable));
-                    if self.waiter.has_blocked() && !std::mem::replace(&mut is_listed, true) {
-                        self.server.registry.set_blocked(&self.row, Some(self.interruptions.0.clone()));
-                        place.into_iter().for_each(|place| self.server.registry.set_in_line(place, true));
+                    let call = self.send(waiter.block(), program, READ);
+                    match self.read(call, &mut stay, waiter.has_blocked()).await {
+                        Ok(result) => result,
+                        Err(why) => {
+                            waiter.interrupt(why);
+                            self.cancel(waiter.block(), waiter.cancellation());
+                            continue;
+                        }
                     }
-                    let Some(result) = self.read(call, deadline).await else { continue };
-                    result
                 }
             };
-            if let (Some(place), Ok(Answer::Executed { replies: None, .. })) = (place, &result) {
-                self.wait_for_turn(place).await;
+            if is_wake_up(&result) {
+                self.wait_for_turn(&stay).await;
             }
-            self.on_result(result).await;
+            pause_after(&result).await;
+            match self.replies_of(result, waiter.block().slot) {
+                Ok(replies) => waiter.on_replies(replies),
+                Err((error, may_pass)) => waiter.on_failure(error, may_pass),
+            }
         };
-        if let Some(error) = self.waiter.restore_error() {
-            tracing::warn!(client_id = self.row.id, slot = self.waiter.block().slot, %error,
+        self.end(&waiter, &stay);
+        (waiter, reply)
+    }
+
+    fn begin(&self, block: &Block) -> Stay {
+        Stay {
+            deadline: block.timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
+            hold_ms: HOLD_MS.min(self.server.gateway.config().limits.request_timeout_ms / 2).max(1),
+            place: block.line().map(|line| (line, Instant::now(), self.row.id)),
+            is_listed: false,
+        }
+    }
+
+    fn end(&self, waiter: &Waiter, stay: &Stay) {
+        if let Some(error) = waiter.restore_error() {
+            tracing::warn!(client_id = self.row.id, slot = waiter.block().slot, %error,
                 "cannot push back the elements that were popped for a client that has left; they may be lost. \
                  To keep jobs safe, use BLMOVE or XREADGROUP");
         }
-        if is_listed {
+        if stay.is_listed {
             self.server.registry.set_blocked(&self.row, None);
-            place.into_iter().for_each(|place| self.server.registry.set_in_line(place, false));
+            stay.place.into_iter().for_each(|place| self.server.registry.set_in_line(place, false));
         }
-        (self.waiter, reply)
     }
 
-    /// Lets the earlier commands of this node pop first. The leader wakes a waiter for each element, and the pops of different
-    /// cores race. With COUNT, a later command could take all elements from an earlier one.
-    async fn wait_for_turn(&self, place: Place) {
+    /// After a wake-up, lets the earlier commands of this node pop first. The leader wakes a waiter for each element, and the
+    /// pops of different cores race. With COUNT, a later command could take all elements from an earlier one.
+    async fn wait_for_turn(&self, stay: &Stay) {
+        let Some(place) = stay.place else { return };
         let begun = Instant::now();
         while !self.server.registry.is_first(place) && begun.elapsed() < TURN_MAX {
             glommio::timer::sleep(TURN_PAUSE).await;
         }
     }
 
-    /// Tells the waiter every reason to stop.
-    fn check(&mut self, deadline: Option<Instant>) {
-        self.interruptions.1.try_iter().for_each(|why| self.waiter.interrupt(why));
-        let Block { spec, args, namespace, .. } = self.waiter.block();
+    /// Returns the strongest reason to stop.
+    fn check(&mut self, block: &Block, stay: &Stay) -> Option<Interruption> {
+        let sent = self.interruptions.1.try_iter().max();
+        let Block { spec, args, namespace, .. } = block;
         let checked = self
             .caller
             .user()
             .map(|user| user.is_unrestricted() || user.check_command(spec, args, *namespace).is_ok());
         let reasons = [
-            (deadline.is_some_and(|deadline| deadline <= Instant::now()), Interruption::Timeout),
+            (stay.deadline.is_some_and(|deadline| deadline <= Instant::now()), Interruption::Timeout),
             (checked == Some(false), Interruption::Denied),
             (self.server.gateway.is_draining(), Interruption::Stopping),
             // The connection may not have noticed yet.
             (checked.is_none() || self.row.is_killed() || is_gone(self.fd), Interruption::Gone),
         ];
-        reasons.into_iter().filter(|(applies, _)| *applies).for_each(|(_, why)| self.waiter.interrupt(why));
+        reasons.into_iter().filter(|(applies, _)| *applies).map(|(_, why)| why).max().max(sent)
     }
 
-    fn send(&mut self, program: Program, consistency: Access) -> Call {
+    fn send(&mut self, block: &Block, program: Program, consistency: Access) -> Call {
         // Only the first request redirects its client. From then on, the node follows the leader for it.
         let mode = std::mem::replace(&mut self.mode, Mode::Proxy);
-        let (gateway, namespace) = (&self.server.gateway, self.waiter.block().namespace);
+        let gateway = &self.server.gateway;
         let (shard, op) = (gateway.shard_of_slot(program.slot), Op::Execute { program, consistency });
         match consistency {
-            Access::Write(_) => gateway.call_patiently(mode, namespace, shard, op),
-            Access::Read(_) => gateway.call(mode, namespace, shard, op),
+            Access::Write(_) => gateway.call_patiently(mode, block.namespace, shard, op),
+            Access::Read(_) => gateway.call(mode, block.namespace, shard, op),
         }
     }
 
-    /// Waits for the result of a read. Returns `None` if the command is interrupted first.
-    async fn read(&mut self, call: Call, deadline: Option<Instant>) -> Option<Result<Answer, GatewayError>> {
+    /// Sends the read that removes a wait from its leader, if there is one.
+    fn cancel(&mut self, block: &Block, cancellation: Option<Program>) {
+        if let Some(program) = cancellation {
+            glommio::spawn_local(self.send(block, program, READ)).detach();
+        }
+    }
+
+    /// Waits for reads, unless the command is interrupted first. Lists the command once it has blocked.
+    async fn read<T>(
+        &self,
+        reads: impl Future<Output = T>,
+        stay: &mut Stay,
+        has_blocked: bool,
+    ) -> Result<T, Interruption> {
+        if has_blocked && !std::mem::replace(&mut stay.is_listed, true) {
+            self.server.registry.set_blocked(&self.row, Some(self.interruptions.0.clone()));
+            stay.place.into_iter().for_each(|place| self.server.registry.set_in_line(place, true));
+        }
         let interrupted =
             async { Err(self.interruptions.1.recv_async().await.unwrap_or(Interruption::Gone)) };
         // A timer is set only for a deadline that is near; each step looks again.
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        let left = left.filter(|left| self.waiter.has_blocked() && left.as_secs() < 3600);
+        let left = stay.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let left = left.filter(|left| has_blocked && left.as_secs() < 3600);
         let timed_out = async {
             match left {
                 Some(left) => glommio::timer::sleep(left).await,
@@ -137,30 +184,27 @@ impl Blocked {
             }
             Err(Interruption::Timeout)
         };
-        let why = match or(async { Ok(call.await) }, or(interrupted, timed_out)).await {
-            Ok(result) => return Some(result),
-            Err(why) => why,
-        };
-        self.waiter.interrupt(why);
-        if let Some(program) = self.waiter.cancellation() {
-            let call = self.send(program, Access::Read(ReadConsistency::Linearizable));
-            glommio::spawn_local(call).detach();
-        }
-        None
+        or(async { Ok(reads.await) }, or(interrupted, timed_out)).await
     }
 
-    async fn on_result(&mut self, result: Result<Answer, GatewayError>) {
+    /// Returns the replies of a program; or the error for the client, and whether it [may pass](may_pass).
+    fn replies_of(&self, result: CallResult, slot: u16) -> Result<Option<Bytes>, (Value, bool)> {
         match result {
-            Ok(Answer::Executed { replies, .. }) => self.waiter.on_replies(replies),
-            Ok(_) => self.waiter.on_failure(unexpected(), false),
-            Err(error) => {
-                let reply = failed(&error, self.waiter.block().slot, &self.server);
-                self.waiter.on_failure(reply, may_pass(&error));
-                if may_pass(&error) {
-                    glommio::timer::sleep(RETRY_PAUSE).await;
-                }
-            }
+            Ok(Answer::Executed { replies, .. }) => Ok(replies),
+            Ok(_) => Err((unexpected(), false)),
+            Err(error) => Err((failed(&error, slot, &self.server), may_pass(&error))),
         }
+    }
+}
+
+fn is_wake_up(result: &CallResult) -> bool {
+    matches!(result, Ok(Answer::Executed { replies: None, .. }))
+}
+
+/// Pauses if a request has failed and will be repeated.
+async fn pause_after(result: &CallResult) {
+    if result.as_ref().is_err_and(may_pass) {
+        glommio::timer::sleep(RETRY_PAUSE).await;
     }
 }
 

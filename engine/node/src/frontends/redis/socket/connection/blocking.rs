@@ -8,7 +8,7 @@ use glommio::task::JoinHandle;
 use net::resp::{Value, Version};
 
 use super::{Connection, Phase, RedisServer, Work, wall_us};
-use crate::blocking::{Block, Interruption, Waiter};
+use crate::blocking::{Block, Interruption, Spread, Waiter};
 use crate::frontends::redis::Touches;
 use crate::frontends::redis::action::Slots;
 use crate::frontends::redis::socket::blocking::Blocked;
@@ -39,15 +39,20 @@ impl Connection {
         let (sender, receiver) = flume::unbounded();
         let blocked = Blocked {
             server: self.server.clone(),
-            waiter: Waiter::new(block, self.habit, wall_us()),
             mode: RedisServer::mode(self.session.is_cluster()),
             caller: self.session.caller.clone(),
             row: self.session.row.clone(),
             fd: self.stream.as_raw_fd(),
             interruptions: (sender.clone(), receiver),
         };
-        self.blocking =
-            Some(Running { task: glommio::spawn_local(blocked.run()).detach(), interruptions: sender });
+        let task = if block.is_spread {
+            let spread = Spread::new(block, wall_us());
+            spread.slots().for_each(|slot| self.written.note(&Touches { write, slots: Slots::One(slot) }));
+            glommio::spawn_local(blocked.run_spread(spread))
+        } else {
+            glommio::spawn_local(blocked.run(Waiter::new(block, self.habit, wall_us())))
+        };
+        self.blocking = Some(Running { task: task.detach(), interruptions: sender });
     }
 
     /// Gives the blocking command its reply when it has ended.
