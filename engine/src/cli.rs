@@ -2,7 +2,7 @@
 //!
 //! Exit codes of all commands: 0 success, 1 the key does not exist, a check failed, or the change was
 //! refused, 2 wrong usage, 3 failure, 4 the outcome of a change is unknown, or it did not complete
-//! in time.
+//! in time. `transaction` also has 5: it has taken effect, but one of its commands has failed.
 
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -51,6 +51,7 @@ mod setup_dir;
 mod sizing;
 mod status;
 mod text;
+mod transaction;
 mod user;
 mod watch;
 
@@ -63,11 +64,12 @@ const UNKNOWN: u8 = 4;
 /// Default of `--timeout`.
 const TIMEOUT_S: u64 = 10;
 /// Commands of other programs, and ours for the same job.
-const MEANT: [(&[&str], &str); 5] = [
+const MEANT: [(&[&str], &str); 6] = [
     (&["import"], "load"),
     (&["export", "save", "snapshot"], "dump"),
     (&["put"], "set"),
     (&["delete", "remove", "rm"], "del"),
+    (&["txn", "multi"], "transaction"),
     (&["keys", "list", "ls"], "scan"),
 ];
 
@@ -110,6 +112,10 @@ enum Command {
     Del(keys::Del),
     /// Add to the number stored at a key and print the sum. A missing key counts as 0.
     Incr(keys::Incr),
+    /// Run Redis commands on any keys as one atomic step, and print their replies. Exit code 1 if a condition is false.
+    ///
+    /// The commands run only if all conditions are true. A command that fails does not undo the others; the exit code is then 5.
+    Transaction(transaction::Transaction),
     /// List keys. With --values, exit code 1 if a value is lost.
     Scan(scan::Scan),
     /// Print the changes of a key, or of all keys with a prefix, until Ctrl-C.
@@ -290,6 +296,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Set(set) => on_executor(set.run()),
         Command::Del(del) => on_executor(del.run()),
         Command::Incr(incr) => on_executor(incr.run()),
+        Command::Transaction(transaction) => on_executor(transaction.run()),
         Command::Scan(scan) => on_executor(scan.run()),
         Command::Watch(watch) => on_executor(watch.run()),
         Command::Lock(lock) => on_executor(lock.run()),

@@ -93,7 +93,7 @@ fn every_route_matches_the_openapi_document() {
     }
     assert_eq!(checked.request(&mut http, "GET", "/openapi.json", &[], b"").json(), document);
     checked_kv(&mut checked, &mut http);
-    checked.all_were_used(&["/v1/scan", "/v1/watch"]);
+    checked.all_were_used(&["/v1/scan", "/v1/transaction", "/v1/watch"]);
 }
 
 /// Requests as load balancers, monitors and proxies send them.

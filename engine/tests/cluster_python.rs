@@ -80,6 +80,11 @@ fn listings_watches_and_locks_work() {
 }
 
 #[test]
+fn transactions_span_shards() {
+    passes_with_cluster(&["test_transactions.Transactions"]);
+}
+
+#[test]
 fn failover_loses_and_repeats_nothing() {
     passes_with_cluster(&["test_failover.Failover", "test_failover.Timeouts"]);
 }

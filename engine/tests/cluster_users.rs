@@ -124,6 +124,7 @@ fn every_http_route_needs_a_login_and_a_permission() {
         let (rest, body) = match path {
             "/get" | "/delete" | "/raft/read" => ("?key=k", ""),
             "/set" => ("", r#"{"key": "k", "value": "v"}"#),
+            "/v1/transaction" => ("", r#"{"then": [["SET", "k", "v"]]}"#),
             "/raft/write" => ("", "key=k&value=v"),
             "/v1/kv/" => ("k", ""),
             "/v1/scan" => ("?values=true", ""),

@@ -1,8 +1,9 @@
-//! Internal: listings and watches of keys. Only the crates of this workspace may use it.
+//! Internal: listings, watches and transactions of keys. Only the crates of this workspace may use it.
 //!
 //! ```text
 //!   list     RINGKV.LIST and its reply      listing    what to ask the shards next, and the merge of their pages
 //!   changes  RINGKV.CHANGES and its reply   watch      the same for a watch; `position` is its text form
+//!   transaction   conditions, and the directive for keys of several shards
 //! ```
 //!
 //! All of it is pure. [`crate::transport::keys`] sends the requests. `docs/protocol.md` has the formats.
@@ -11,6 +12,7 @@ pub mod changes;
 pub mod list;
 pub mod listing;
 mod position;
+pub mod transaction;
 pub mod watch;
 
 use bytes::{Bytes, BytesMut};

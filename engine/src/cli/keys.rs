@@ -17,7 +17,7 @@ use super::database::{self, Database, ErrorReply, Space, WRITE, command, is_wron
 use super::{Client, Data, Output, ReadLevel, Usage, WriteLevel, bytes, text};
 use crate::output::{Stdout, visible};
 
-/// Limit on the value read from standard input. The servers' own limit is lower.
+/// Limit on the bytes read from standard input. The servers' own limit is lower.
 const STDIN_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug, Args)]
@@ -101,7 +101,7 @@ impl Set {
         let (key, output) = (bytes(self.key), self.data.output);
         let value = match self.value {
             Some(value) => bytes(value),
-            None => from_stdin()?,
+            None => from_stdin("the value")?,
         };
         let options = PutOptions { ttl: self.ttl, consistency: self.consistency.into() };
         let database = self.data.database()?;
@@ -119,18 +119,18 @@ impl Set {
     }
 }
 
-fn from_stdin() -> Result<Bytes> {
+pub(super) fn from_stdin(what: &str) -> Result<Bytes> {
     if std::io::stdin().is_terminal() {
-        eprintln!("ringkv: reading the value from standard input; end it with Ctrl-D, or cancel with Ctrl-C");
+        eprintln!("ringkv: reading {what} from standard input; end it with Ctrl-D, or cancel with Ctrl-C");
     }
     let mut value = Vec::new();
     std::io::stdin()
         .lock()
         .take(STDIN_BYTES_MAX + 1)
         .read_to_end(&mut value)
-        .context("cannot read the value from standard input")?;
+        .with_context(|| format!("cannot read {what} from standard input"))?;
     if u64::try_from(value.len()).is_ok_and(|length| length > STDIN_BYTES_MAX) {
-        bail!("the value on standard input is longer than {STDIN_BYTES_MAX} bytes");
+        bail!("standard input is longer than {STDIN_BYTES_MAX} bytes");
     }
     Ok(value.into())
 }

@@ -16,7 +16,7 @@ async fn main() -> Result<(), Error> {
     let visits: i64 = client.execute(Command::new("INCRBY").arg("tour:visits").arg(1)).await?;
     println!("visit number {visits}");
 
-    // The hash tag puts both keys into one shard.
+    // The hash tag puts both keys into one shard, which makes the transaction faster.
     let transfer = Transaction::new()
         .command(Command::new("DECRBY").arg("tour:{ada}:checking").arg(10))
         .command(Command::new("INCRBY").arg("tour:{ada}:savings").arg(10));

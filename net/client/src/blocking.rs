@@ -67,7 +67,7 @@ pub(crate) async fn execute(client: &Client, mut command: Command) -> Result<Rep
     let attempt = versions.fold(Transaction::new().command(command.clone()), Transaction::command);
     let left = || if limit.is_zero() { WAIT_MAX } else { limit.saturating_sub(begun.elapsed()) };
     loop {
-        let replies: Option<Vec<Reply>> = match client.transaction(attempt.clone()).await {
+        let replies: Option<Vec<Reply>> = match client.in_one_shard(attempt.clone()).await {
             Err(Error::TimedOut(_)) if !left().is_zero() => continue,
             replies => replies?,
         };
@@ -87,7 +87,7 @@ pub(crate) async fn execute(client: &Client, mut command: Command) -> Result<Rep
             let max_ms = left().min(WAIT_MAX).as_millis().max(1).to_string();
             let wait = Command::new("RINGKV.WAIT").args(["0", &max_ms, "all"]);
             let sent = Instant::now();
-            match client.transaction::<()>(unchanged.clone().command(wait)).await {
+            match client.in_one_shard::<()>(unchanged.clone().command(wait)).await {
                 Ok(Some(())) => {}
                 Ok(None) => break,
                 // The client's time limit is shorter than a wait. If the shard is down, the next attempt fails too.
@@ -100,7 +100,7 @@ pub(crate) async fn execute(client: &Client, mut command: Command) -> Result<Rep
 }
 
 async fn once(client: &Client, command: Command) -> Result<Reply> {
-    let replies: Option<(Reply,)> = client.transaction(Transaction::new().command(command)).await?;
+    let replies: Option<(Reply,)> = client.in_one_shard(Transaction::new().command(command)).await?;
     Ok(replies.ok_or(net::ClientError::UnexpectedAnswer)?.0)
 }
 

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use net::ClientError;
 use net::keys::{Database, Range};
-use net::resp::decode_value;
+use net::protocol::Op;
 use net::tokio::lock::Claim;
+use net::transport::keys::{execute_op, transact};
 
 use crate::{
     Command, Config, Error, Expected, Freshness, FromReply, IntoBytes, Lock, Mutation, MutationOutcome,
@@ -180,21 +179,29 @@ impl Client {
     }
 
     /// Runs Redis commands as one atomic step, and converts their replies into a tuple, a `Vec` or `()`. Returns `None` if a
-    /// watched key has changed; then no command was executed.
+    /// condition is false or a watched key has changed; then no command was executed.
     ///
-    /// A lost answer is handled as in [`Client::execute`].
+    /// Conditions and keys of several shards need feature level 8, and exclude scripts. A lost answer is handled as in [`Client::execute`].
     pub async fn transaction<T: FromReply>(&self, transaction: Transaction) -> Result<Option<T>> {
-        let (program, access) = transaction.into_program(self.0.namespace());
-        let replies = self.0.execute(program, access).await?;
-        replies.map(|replies| T::from_reply(decode_replies(replies)?)).transpose()
+        if transaction.has_scripts() {
+            return self.in_one_shard(transaction).await;
+        }
+        converted(transact(&self.0, transaction.prepare(self.0.namespace())).await?)
+    }
+
+    /// Like [`Client::transaction`], but keys of several shards are an error.
+    pub(crate) async fn in_one_shard<T: FromReply>(&self, transaction: Transaction) -> Result<Option<T>> {
+        let transaction = transaction.prepare(self.0.namespace());
+        if transaction.has_conditions() {
+            let why =
+                "a transaction with a script cannot have conditions; use `watch`, or compare in the script";
+            return Err(Error::Refused(why.to_owned()));
+        }
+        let op = Op::Execute { program: transaction.program, consistency: transaction.access };
+        converted(execute_op(&self.0, op).await?)
     }
 }
 
-/// Decodes the replies of a program into an array.
-fn decode_replies(mut encoded: Bytes) -> Result<Reply, ClientError> {
-    let mut replies = Vec::new();
-    while !encoded.is_empty() {
-        replies.push(decode_value(&mut encoded).ok().flatten().ok_or(ClientError::UnexpectedAnswer)?);
-    }
-    Ok(Reply::Array(replies))
+fn converted<T: FromReply>(replies: Option<Vec<Reply>>) -> Result<Option<T>> {
+    replies.map(|replies| T::from_reply(Reply::Array(replies))).transpose()
 }

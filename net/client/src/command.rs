@@ -1,6 +1,7 @@
 //! Redis commands and transactions, and their conversion into programs of the binary protocol.
 
 use bytes::Bytes;
+use net::keys::transaction::{self, Operand, condition};
 use net::protocol::{Access, Program, ProgramCommand, ReadConsistency, Watched, WriteConsistency};
 use net::slot::slot_of;
 
@@ -75,12 +76,38 @@ impl Command {
     }
 }
 
-/// Redis commands on keys of one shard that run as one atomic step, for
+/// How a condition of a [`Transaction`] compares the version or the value of a key with its operand.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Comparison {
+    /// They are equal.
+    Equal,
+    /// They differ.
+    NotEqual,
+    /// The version or the value is less than the operand.
+    Less,
+    /// The version or the value is greater than the operand.
+    Greater,
+}
+
+impl Comparison {
+    fn operator(self) -> &'static str {
+        match self {
+            Comparison::Equal => "=",
+            Comparison::NotEqual => "!=",
+            Comparison::Less => "<",
+            Comparison::Greater => ">",
+        }
+    }
+}
+
+/// Redis commands on any keys that run as one atomic step if all conditions hold, for
 /// [`Client::transaction`](crate::Client::transaction).
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Transaction {
     watched: Vec<(Bytes, Option<u64>)>,
+    conditions: Vec<Vec<Bytes>>,
     commands: Vec<Command>,
 }
 
@@ -96,13 +123,36 @@ impl Transaction {
         self
     }
 
+    /// Adds a condition on the [version](crate::Value::version) of a key, which is 0 if the key does not exist.
+    pub fn if_version(mut self, key: impl IntoBytes, comparison: Comparison, version: u64) -> Transaction {
+        self.conditions.push(condition(key.into_bytes(), comparison.operator(), Operand::Version(version)));
+        self
+    }
+
+    /// Adds a condition on the value of a key, in byte order. It is false if the key does not exist or holds no string, also
+    /// with [`Comparison::NotEqual`].
+    pub fn if_value(
+        mut self,
+        key: impl IntoBytes,
+        comparison: Comparison,
+        value: impl IntoBytes,
+    ) -> Transaction {
+        let operand = Operand::Value(value.into_bytes());
+        self.conditions.push(condition(key.into_bytes(), comparison.operator(), operand));
+        self
+    }
+
     /// Appends a command. As in Redis, a command that fails does not undo or stop the others.
     pub fn command(mut self, command: Command) -> Transaction {
         self.commands.push(command);
         self
     }
 
-    pub(crate) fn into_program(self, namespace: u8) -> (Program, Access) {
+    pub(crate) fn has_scripts(&self) -> bool {
+        self.commands.iter().any(|command| command.is_one_of("eval eval_ro"))
+    }
+
+    pub(crate) fn prepare(self, namespace: u8) -> transaction::Transaction {
         let access = match self.commands.iter().all(Command::is_read_only) {
             true => Access::Read(ReadConsistency::Linearizable),
             false => Access::Write(WriteConsistency::Strong),
@@ -113,16 +163,22 @@ impl Transaction {
             first => first.and_then(Command::key),
         };
         let slot = key.map_or(0, |key| slot_of(key));
-        let has_scripts = self.commands.iter().any(|command| command.is_one_of("eval eval_ro"));
-        let caller = has_scripts.then(|| Command::new("RINGKV.CALLER").args(["", "3", "multi"]));
+        let with_keys = self.commands.iter().filter(|command| !command.is_one_of("publish ringkv.wait"));
+        let slots: Vec<u16> = (with_keys.filter_map(Command::key))
+            .chain(self.watched.iter().map(|(key, _)| key))
+            .chain(self.conditions.iter().map(|condition| &condition[1]))
+            .map(|key| slot_of(key))
+            .collect();
+        let caller = self.has_scripts().then(|| Command::new("RINGKV.CALLER").args(["", "3", "multi"]));
         let watched = (self.watched.into_iter())
             .map(|(key, version)| Watched { namespace, key, version: version.unwrap_or(0) })
             .collect();
         let commands = caller
             .into_iter()
+            .chain(self.conditions.into_iter().map(|args| Command { args }))
             .chain(self.commands)
             .map(|Command { args }| ProgramCommand { namespace, args })
             .collect();
-        (Program { slot, watched, commands }, access)
+        transaction::Transaction::new(Program { slot, watched, commands }, access, slots)
     }
 }

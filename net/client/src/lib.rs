@@ -37,7 +37,7 @@ pub use net::resp::Value as Reply;
 pub use net::{PutOptions, Swap, Value};
 
 pub use client::Client;
-pub use command::{Command, Transaction};
+pub use command::{Command, Comparison, Transaction};
 pub use config::Config;
 pub use error::{Error, Result};
 pub use into_bytes::IntoBytes;

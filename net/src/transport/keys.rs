@@ -1,4 +1,4 @@
-//! Internal: sends the requests of listings and watches ([`crate::keys`]) through any client, on any runtime.
+//! Internal: sends the requests of listings, watches and transactions ([`crate::keys`]) through any client, on any runtime.
 
 mod earlier;
 
@@ -14,6 +14,7 @@ use crate::client::ClientError;
 use crate::keys::changes::{Event, Filter};
 use crate::keys::list::{List, Page};
 use crate::keys::listing::{Listing, Place};
+use crate::keys::transaction::Transaction;
 use crate::keys::watch::{Start, Ticket, Watch};
 use crate::keys::{self, Database, Item, Range};
 use crate::protocol::{Access, Answer, ClusterIdentity, Op, ReadConsistency, Refusal, WriteConsistency};
@@ -45,10 +46,15 @@ pub trait Caller {
     fn timeline(&self) -> u64;
 }
 
-/// Fails unless all nodes have listings and watches. The caller's map may be from before the last upgrade.
+/// Fails unless all nodes have listings and watches.
 pub(crate) async fn check_level(caller: &impl Caller, what: &str) -> Result<(), ClientError> {
+    require_level(caller, level::WATCH, what).await
+}
+
+/// Fails unless the cluster has this level. The caller's map may be from before the last upgrade.
+async fn require_level(caller: &impl Caller, needs: Level, what: &str) -> Result<(), ClientError> {
     for _ in 0..LEVEL_PAUSES {
-        if caller.level() < level::WATCH {
+        if caller.level() < needs {
             caller.send(0, Op::ClusterMap).await?;
         }
         if !caller.level().is_lowest() {
@@ -56,7 +62,7 @@ pub(crate) async fn check_level(caller: &impl Caller, what: &str) -> Result<(), 
         }
         caller.pause(LEVEL_PAUSE).await;
     }
-    let (has, needs) = (caller.level(), level::WATCH);
+    let has = caller.level();
     let why =
         format!("{what} needs feature level {needs}, but the cluster has {has}; start or upgrade all nodes");
     if has < needs { Err(ClientError::Refused(Refusal::Invalid { why })) } else { Ok(()) }
@@ -76,6 +82,44 @@ pub(crate) async fn execute(
     match replies.iter().find(|reply| matches!(reply, Value::Error(_))) {
         Some(Value::Error(why)) => Err(ClientError::Refused(Refusal::Conflict { why: why.clone() })),
         _ => Ok(replies),
+    }
+}
+
+/// Runs a transaction, and returns its replies; `None` if a condition or a watch has failed. Only conditions and keys of
+/// several shards need the directive, so other transactions also work in older clusters.
+///
+/// # Errors
+/// [`ClientError`]. A cluster without the directive refuses keys of several shards with a conflict.
+pub async fn transact(
+    caller: &impl Caller,
+    transaction: Transaction,
+) -> Result<Option<Vec<Value>>, ClientError> {
+    if transaction.has_conditions() {
+        require_level(caller, level::TRANSACTIONS, "a condition").await?;
+    } else if caller.level() < level::TRANSACTIONS || !transaction.spans_shards(|| caller.first_slots()) {
+        match execute_op(caller, transaction.plain()).await {
+            // The caller may not know all keys, and its map may be from before a split or an upgrade.
+            Err(ClientError::Refused(Refusal::Conflict { why }))
+                if why.starts_with("the keys are in different shards")
+                    && require_level(caller, level::TRANSACTIONS, "").await.is_ok() => {}
+            done => return done,
+        }
+    }
+    execute_op(caller, transaction.with_directive()).await
+}
+
+/// Runs a program as it is, and returns its replies; `None` if a condition or a watch has failed.
+///
+/// # Errors
+/// [`ClientError`]
+pub async fn execute_op(caller: &impl Caller, op: Op) -> Result<Option<Vec<Value>>, ClientError> {
+    let unexpected = match op.is_write() {
+        true => || ClientError::Indeterminate { cause: ClientError::UnexpectedAnswer.to_string() },
+        false => || ClientError::UnexpectedAnswer,
+    };
+    match caller.send(0, op).await? {
+        Answer::Executed { replies: None, .. } => Ok(None),
+        answer => keys::replies(answer).map(Some).ok_or_else(unexpected),
     }
 }
 

@@ -9,6 +9,7 @@
 //!   login     the Authorization header → user and password
 //!   redirect  redirects clients to the node that leads a shard, if they ask for it
 //!   scan      items as JSON, cursors
+//!   transaction  conditions and commands as JSON → a program; its replies as JSON
 //!   requests  counts and durations by route
 //!   cluster   nodes, shards and leaders as JSON
 //!   metrics   the statistics of a node as Prometheus text
@@ -35,6 +36,7 @@ pub mod route;
 pub mod scan;
 mod selection;
 pub(crate) mod socket;
+pub mod transaction;
 
 pub(crate) use health::obstacle;
 

@@ -25,6 +25,7 @@ from ._pool import Pool
 from ._programs import adapt, checked
 from ._routing import SLOTS
 from ._scan import Cursor
+from ._transaction import SESSION_LEVEL, Transaction, conditions
 from ._watch import Watch
 from ._window import Request
 
@@ -181,14 +182,30 @@ class Client:
         return reply
 
     def transaction(
-        self, *redis_commands: Sequence[Argument], watch: Mapping[Any, int] | None = None, read_only: bool = False
+        self,
+        *redis_commands: Sequence[Argument],
+        watch: Mapping[Any, int] | None = None,
+        read_only: bool = False,
+        if_version: Iterable[tuple[Data, str, int]] = (),
+        if_value: Iterable[tuple[Data, str, Data]] = (),
     ) -> list[Any] | None:
-        """Runs Redis commands on keys with one hash tag as one atomic step. It is retried only as `execute_command` is.
+        """Runs Redis commands on any keys as one atomic step. It is repeated if its reply is lost, and takes effect once.
 
         Returns their replies, with a `CommandError` in place of each command that failed; the others still take effect. Returns
-        None, and changes nothing, unless each key in `watch` has the given version (0: it does not exist).
+        None, and changes nothing, unless `watch` and all conditions hold. Conditions and keys of several hash tags need feature
+        level 8, and exclude scripts. Below level 6, it is retried only as `execute_command` is.
+
+        Args:
+            watch: The version that each of these keys must have; 0 if it must not exist.
+            read_only: Promises that no command writes. That saves a log entry if there is one shard and no condition.
+            if_version: Conditions such as `("stock", ">", 0)`, with `=`, `!=`, `<` or `>`. A missing key has version 0.
+            if_value: The same for values, in byte order. All are false for a key that is missing or holds no string.
         """
-        return self._run(commands.transaction(redis_commands, watch or {}, read_only, one_shard=self._one_shard))
+        transaction = Transaction(redis_commands, watch or {}, conditions(if_version, if_value), read_only, self._one_shard)
+        if not read_only and self._level() < SESSION_LEVEL:
+            # The map may be from before the last upgrade.
+            self.ping()
+        return transaction.run(self._run, lambda: self._pool.known()[1], self._current_level)
 
     def scan_keys(
         self,
@@ -295,16 +312,19 @@ class Client:
     def _level(self) -> int:
         return self._pool.known()[1].level
 
-    def _check_level(self, what: str) -> None:
+    def _current_level(self, needed: int) -> int:
         for _ in range(100):
-            if self._level() < LEVEL:
+            if self._level() < needed:
                 # The map may be from before the last upgrade.
                 self.ping()
             # A new cluster has level 0 until its nodes have met.
             if self._level() > 0:
                 break
             sleep(0.1)
-        if (level := self._level()) < LEVEL:
+        return self._level()
+
+    def _check_level(self, what: str) -> None:
+        if (level := self._current_level(LEVEL)) < LEVEL:
             why = f"{what} needs feature level {LEVEL}, but the cluster has {level}"
             raise InvalidRequestError(f"{why}; start or upgrade all nodes")
 

@@ -83,7 +83,7 @@ def _to_ms(ttl: Duration) -> int:
     return max(round(seconds * 1000), 1)
 
 
-def _check_version(version: int) -> int:
+def check_version(version: int) -> int:
     if not isinstance(version, int) or not 0 <= version < 1 << 64:
         raise ValueError(f"{version!r} is not a version; take it from get_item or put")
     return version
@@ -127,7 +127,7 @@ class Batch:
     def _add_if(self, key: Data, value: bytes | None, version: int | None, equals: Data | None, ttl: Duration | None) -> Batch:
         swap = Mutation(MutationKind.COMPARE_AND_SWAP, to_bytes(key), value)
         if version is not None and equals is None:
-            return self._add(swap._replace(expected=Expectation.VERSION, expected_version=_check_version(version)), ttl)
+            return self._add(swap._replace(expected=Expectation.VERSION, expected_version=check_version(version)), ttl)
         if equals is not None and version is None:
             return self._add(swap._replace(expected=Expectation.VALUE, expected_value=to_bytes(equals)), ttl)
         raise ValueError("give either version or equals; put_if_absent is for a key that must not exist")
@@ -191,26 +191,37 @@ def _keys_of(command: list[bytes]) -> list[bytes]:
     return arguments[:1] if name in _HAS_ONE_KEY else arguments
 
 
-def transaction(
-    commands: Iterable[Sequence[Argument]], watch: Mapping[Any, int], read_only: bool, *, one_shard: bool = False
-) -> Command[list[Any] | None]:
-    program = []
+def program(
+    commands: Iterable[Sequence[Argument]], watch: Mapping[Any, int], read_only: bool, one_shard: bool
+) -> tuple[Command[list[Any] | None], list[bytes]]:
+    """Returns a program for the slot 0, and the keys that are known: the watched ones, and the first of each command."""
+    encoded = []
     for command in commands:
         if isinstance(command, (str, bytes)) or len(command) < (1 if one_shard else 2):
             raise ValueError('a command is a list of its name, its key and further arguments, such as ["INCRBY", "hits", 2]')
-        program.append(to_arguments(command))
-    if not program:
+        encoded.append(to_arguments(command))
+    if not encoded:
         raise ValueError("a transaction needs at least one command")
-    watched = {to_bytes(key): _check_version(version) for key, version in watch.items()}
-    keys = [_keys_of(command) for command in program]
-    slot = 0 if one_shard else _common_slot([*watched, *(of_command[0] for of_command in keys)])
+    watched = {to_bytes(key): check_version(version) for key, version in watch.items()}
+    keys = [_keys_of(command) for command in encoded]
     # The node refuses EVALSHA and FCALL without the directive. Only the Redis ports know stored scripts.
-    has_scripts = any(command[0].upper() in (b"EVAL", b"EVAL_RO") for command in program)
+    has_scripts = any(command[0].upper() in (b"EVAL", b"EVAL_RO") for command in encoded)
     directives = ([b"RINGKV.CALLER", b"", b"3", b"multi"],) if has_scripts else ()
     consistency = ReadConsistency.LINEARIZABLE if read_only else WriteConsistency.STRONG
-    op = Execute(program, watched, slot, not read_only, consistency, directives)
-    size = sum(len(argument) for command in program for argument in command)
-    return Command(Request(op, slot, frozenset(watched).union(*keys), size), lambda answer: answer.replies)
+    op = Execute(encoded, watched, 0, not read_only, consistency, directives)
+    size = sum(len(argument) for command in encoded for argument in command)
+    request = Request(op, 0, frozenset(watched).union(*keys), size)
+    return Command(request, lambda answer: answer.replies), [*watched, *(of_command[0] for of_command in keys if of_command)]
+
+
+def transaction(
+    commands: Iterable[Sequence[Argument]], watch: Mapping[Any, int], read_only: bool, *, one_shard: bool = False
+) -> Command[list[Any] | None]:
+    """Returns a program for one slot, without a session."""
+    command, keys = program(commands, watch, read_only, one_shard)
+    op, slot = command.request.op, 0 if one_shard else _common_slot(keys)
+    assert isinstance(op, Execute)
+    return Command(command.request._replace(op=op._replace(slot=slot), slot=slot), command.convert)
 
 
 def execute_command(

@@ -141,6 +141,8 @@ class Execute(NamedTuple):
     """True if each attempt gets the directive of a session, so that the write may be repeated."""
     is_held: bool = False
     """True for a poll of a watch. The time for which a node holds it does not count towards its timeout."""
+    conditions: tuple[list[bytes], ...] = ()
+    """Commands between the directives and the others that decide whether those run. They have no replies."""
 
 
 class MapQuery(NamedTuple):
@@ -219,7 +221,7 @@ class SimpleString(bytes):
 
 class Executed(NamedTuple):
     replies: list[Any] | None
-    """None if a watched key has changed."""
+    """None if a watched key has changed, or a condition is false."""
 
 
 class Refused(NamedTuple):
@@ -244,7 +246,7 @@ def fits(op: Op, answer: Answer) -> bool:
     if isinstance(op, Write) and isinstance(answer, Written):
         return len(answer.outcomes) == len(op.mutations)
     if isinstance(op, Execute) and isinstance(answer, Executed):
-        return len(answer.replies) == len(op.commands) if answer.replies is not None else bool(op.watched)
+        return len(answer.replies) == len(op.commands) if answer.replies is not None else bool(op.watched or op.conditions)
     return type(answer) is _ANSWER_OF[type(op)]
 
 
@@ -283,7 +285,7 @@ def _encode_op(op: Scan | Count | Write | Execute | MapQuery, namespace: int) ->
         payload = [part for it in op.mutations for part in (it.key, it.value or b"", it.expected_value)]
         return 4, [(U8, op.consistency), session, mutations, since], payload
     if isinstance(op, Execute):
-        program = [*op.directives, *op.commands]
+        program = [*op.directives, *op.conditions, *op.commands]
         arguments = [argument for command in program for argument in command]
         watched = Vector(_WATCHED_KEY, [(version, len(key), namespace) for key, version in op.watched.items()])
         commands = Vector(_COMMAND, [(len(command), namespace) for command in program])

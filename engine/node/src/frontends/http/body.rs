@@ -60,7 +60,7 @@ pub fn set_of_json(body: &[u8]) -> Result<Set, Problem> {
     })
 }
 
-fn one_of(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Bytes, Problem> {
+pub(super) fn one_of(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Bytes, Problem> {
     match (text, encoded) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(encoded)) => STANDARD

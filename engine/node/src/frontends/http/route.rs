@@ -61,12 +61,14 @@ const ENTRIES: &[Entry] = &[
     Entry { path: "/v1/scan", methods: &["GET"], shared: false },
     Entry { path: selection::WATCH, methods: &["GET"], shared: false },
     Entry { path: selection::KEYS, methods: &["DELETE"], shared: false },
+    Entry { path: TRANSACTION, methods: &["POST"], shared: false },
     Entry { path: KV, methods: &["GET", "PUT", "DELETE"], shared: false },
 ];
 
 const CAN_STOP: &str = "/can-stop";
 const HOT_KEYS: &str = "/v1/hot-keys";
 const OVERVIEW: &str = "/v1/overview";
+const TRANSACTION: &str = "/v1/transaction";
 /// The parameter that selects the one-shard databases.
 pub(super) const ONE_SHARD: &str = "one_shard";
 /// Prefix of paths that end with a key.
@@ -190,7 +192,7 @@ pub enum Route {
     GetJson(Read),
     /// `/v1/kv/…`: returns the bytes of a value, unless the client already has this version.
     GetRaw(Read, Known),
-    /// `/set`: writes the key and value in the JSON body.
+    /// `/set`: writes the key and value in the JSON body. Also `/v1/transaction`; their paths tell them apart.
     SetJson,
     /// `/raft/write`: writes the key and value in the form body.
     SetForm,
@@ -325,7 +327,10 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
         CAN_STOP | HOT_KEYS => nothing(Route::Status),
         "/v1/cluster" => Ok(Route::Cluster),
         // An invalid condition is refused before the body is read.
-        "/set" => {
+        TRANSACTION if condition_of(head)? != Condition::None => Err(Problem::invalid(
+            "a transaction has its conditions in `if` of its body; remove If-Match and If-None-Match",
+        )),
+        "/set" | TRANSACTION => {
             condition_of(head).and(Query::parse(head.query.as_bytes(), &[ONE_SHARD])).map(|_| Route::SetJson)
         }
         "/raft/write" => condition_of(head).and_then(|_| nothing(Route::SetForm)),
@@ -504,6 +509,11 @@ pub fn is_hot_keys(path: &str) -> bool {
 /// True if a request's path is that of the overview of all nodes.
 pub(super) fn is_overview(path: &str) -> bool {
     plain(path) == OVERVIEW
+}
+
+/// True if a request's path is that of transactions.
+pub(super) fn is_transaction(path: &str) -> bool {
+    plain(path) == TRANSACTION
 }
 
 /// Returns the paths of all routes, which have separate metrics.

@@ -8,6 +8,7 @@
 //!   handle    a route → calls of the gateway → an answer
 //!   programs  the calls that need Redis commands, such as those for one-shard databases
 //!   pages     the calls for a page of a scan, and for a deletion of many keys
+//!   transaction  the permissions of a transaction, and its call
 //!   events    a watch, as server-sent events
 //!   hot_keys  the busiest keys, as far as the user may see them
 //!   overview  the state of all nodes, for the status page
@@ -49,6 +50,7 @@ mod programs;
 mod record;
 mod redirect;
 mod stream;
+mod transaction;
 
 use super::event_source::EventSource;
 use super::hosts::Hosts;
@@ -182,8 +184,9 @@ async fn answer(
         server.hosts.check(head.host, &routed.route)?;
         Ok((space_of(&head, &routed.route)?, routed))
     });
-    let operation =
-        routed.as_ref().map_or(Operation::Other, |(_, routed)| record::operation_of(&routed.route));
+    let operation = routed
+        .as_ref()
+        .map_or(Operation::Other, |(_, routed)| record::operation_of(&routed.route, head.path));
     let (result, shared) = match routed {
         Ok((_, routed)) if for_probes && !routed.route.is_probe() => {
             (Err(Problem::too_many_connections()), false)

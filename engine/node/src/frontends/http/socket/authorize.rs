@@ -12,7 +12,7 @@ use crate::config::Protection;
 use crate::driver::gateway::Gateway;
 use crate::frontends::http::login;
 use crate::frontends::http::reply::Problem;
-use crate::frontends::http::route::{Head, Route, WriteOptions};
+use crate::frontends::http::route::{Head, Route, WriteOptions, is_transaction};
 use crate::frontends::http::selection::Selection;
 
 /// Logs the client in for one request, and checks what the head of the request asks for. Each request is checked by itself,
@@ -62,6 +62,8 @@ pub(super) fn authorize(
                 Selection::Delete(range) => user.check_deletion(scan.namespace, range),
             })
         }
+        // Its commands decide, which are in the body.
+        Route::SetJson if is_transaction(head.path) => Ok(()),
         _ => caller.check(|user| check_route(user, route)),
     }
     .map_err(denied)?;

@@ -13,7 +13,7 @@ use super::HttpServer;
 use super::authorize::authorize_set;
 use super::programs::Database;
 use super::redirect::RedirectRequest;
-use super::{overview, pages, payload};
+use super::{overview, pages, payload, transaction};
 use crate::access::Caller;
 use crate::driver::gateway::{Gateway, GatewayError, Mode, SLICED_BYTES_MAX};
 use crate::frontends::http::body::{self, Set};
@@ -21,6 +21,7 @@ use crate::frontends::http::metrics::{self, NodeFacts};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
 use crate::frontends::http::route::{
     Condition, Head, Known, Read, Route, Scan, WriteOptions, condition_of, is_can_stop, is_overview,
+    is_transaction,
 };
 use crate::frontends::http::selection::Selection;
 use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, health, obstacle, probes, scan};
@@ -73,6 +74,9 @@ pub(super) async fn handle(
         Route::SetJson => {
             let bytes_max = body::json_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
+            if is_transaction(head.path) {
+                return transaction::answer(gateway, caller, &body, redirect_request).await;
+            }
             set(gateway, caller, body::set_of_json(&body)?, condition_of(head)?, redirect_request).await
         }
         Route::SetForm => {
@@ -136,6 +140,7 @@ fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
         + &metrics::render_client_memory(node.client_memory.bytes(), node.client_memory.closed())
         + &metrics::render_slowed(&node.slowed_writes)
         + &metrics::render_backlog(&gateway.backlog())
+        + &metrics::render_locks(&gateway.locks())
         + &metrics::render_backup(gateway.backup_status())
         + &metrics::render_links(&node.links(), node.peer_accepts.load(std::sync::atomic::Ordering::Relaxed))
         + &metrics::render_values(&node.value_stats())

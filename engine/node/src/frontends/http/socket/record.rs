@@ -2,10 +2,11 @@
 
 use crate::driver::meter::{Operation, Reason};
 use crate::frontends::http::reply::Problem;
-use crate::frontends::http::route::Route;
+use crate::frontends::http::route::{Route, is_transaction};
 
-pub(super) fn operation_of(route: &Route) -> Operation {
+pub(super) fn operation_of(route: &Route, path: &str) -> Operation {
     match route {
+        Route::SetJson if is_transaction(path) => Operation::Write,
         Route::GetJson(_) | Route::GetRaw(..) => Operation::Get,
         Route::SetJson | Route::SetForm | Route::PutRaw(..) => Operation::Set,
         Route::DeleteJson(..) | Route::DeleteRaw(..) => Operation::Delete,

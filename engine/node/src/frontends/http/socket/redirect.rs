@@ -47,8 +47,20 @@ impl<'a> RedirectRequest<'a> {
         key: &[u8],
         consistency: ReadConsistency,
     ) -> Result<(), Problem> {
+        self.target.map_or(Ok(()), |_| {
+            self.redirect_slot(gateway, self.space.owner_slot(namespace, key), consistency)
+        })
+    }
+
+    /// Like [`Self::redirect`], for the shard of a slot.
+    pub fn redirect_slot(
+        self,
+        gateway: &Gateway,
+        slot: u16,
+        consistency: ReadConsistency,
+    ) -> Result<(), Problem> {
         let Some(target) = self.target else { return Ok(()) };
-        let shard = gateway.shard_of_slot(self.space.owner_slot(namespace, key));
+        let shard = gateway.shard_of_slot(slot);
         if gateway.reads(shard, consistency) {
             return Ok(());
         }

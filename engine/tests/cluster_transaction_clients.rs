@@ -1,0 +1,195 @@
+//! Transactions over several shards through the Rust client, HTTP and the command line.
+//!
+//! Of four shards, the key `b` is in the first, and `a` in the last.
+
+use std::io::Write;
+use std::process::Stdio;
+use std::time::Duration;
+
+use ringkv::{Client, Command, Comparison, Error, Transaction};
+use serde_json::{Value, json};
+
+use crate::client::{Checked, Http};
+use crate::cluster_watch::{connect, start};
+use crate::harness::{Cluster, Secured, Settings, exchange};
+
+const SOON: Duration = Duration::from_secs(30);
+
+fn command(line: &str) -> Command {
+    let mut words = line.split(' ');
+    Command::new(words.next().expect("a name")).args(words)
+}
+
+fn transaction(lines: &[&str]) -> Transaction {
+    lines.iter().map(|line| command(line)).fold(Transaction::new(), Transaction::command)
+}
+
+#[test]
+fn rust_client_spans_shards() {
+    let cluster = start(Settings::default());
+    let (runtime, client) = connect(&cluster);
+    runtime.block_on(async {
+        commands_span_shards(&client.with_namespace(200)).await;
+        conditions_decide(&client).await;
+    });
+}
+
+async fn commands_span_shards(client: &Client) {
+    // The client knows only the first key of this command.
+    assert_eq!(client.transaction(transaction(&["MSET a 10 b 0"])).await, Ok(Some(())));
+    let version = client.get("a").await.unwrap().map(|value| value.version);
+    let transfer = transaction(&["DECRBY a 3", "INCRBY b 3"]).watch("a", version);
+    assert_eq!(client.transaction(transfer.clone()).await, Ok(Some((7, 3))));
+    assert_eq!(client.transaction::<()>(transfer).await, Ok(None));
+    assert_eq!(client.transaction(transaction(&["GET b", "MGET a b"])).await, Ok(Some((3, vec![7, 3]))));
+    let renamed = client.transaction::<()>(transaction(&["RENAME a b"])).await;
+    assert!(renamed.as_ref().is_err_and(|error| !error.may_have_executed()), "{renamed:?}");
+    let script = transaction(&["EVAL return(1) 1 a", "DEL b"]);
+    assert!(matches!(client.transaction::<()>(script.clone()).await, Err(Error::SpansShards(_))));
+    let script = script.if_version("a", Comparison::Greater, 0);
+    assert!(matches!(client.transaction::<()>(script).await, Err(Error::Refused(_))));
+}
+
+async fn conditions_decide(client: &Client) {
+    use Comparison::{Equal, Greater, Less, NotEqual};
+    let version = client.put("a", "m").await.unwrap();
+    let (count, mut executed) = (|| transaction(&["INCR b"]), 0);
+    for (guarded, holds) in [
+        (count().if_version("a", Equal, version), true),
+        (count().if_version("a", NotEqual, version), false),
+        (count().if_version("a", Less, version + 1), true),
+        (count().if_version("a", Greater, version), false),
+        (count().if_version("missing", Equal, 0), true),
+        (count().if_value("a", Equal, "m").if_value("a", Less, "n").if_value("a", Greater, "l"), true),
+        (count().if_value("a", Equal, "m").if_value("a", NotEqual, "m"), false),
+        (count().if_value("missing", NotEqual, "m"), false),
+        (count().if_version("b", Greater, 0), true),
+    ] {
+        executed += i32::from(holds);
+        assert_eq!(
+            client.transaction(guarded.clone()).await,
+            Ok(holds.then_some((executed,))),
+            "{guarded:?}"
+        );
+    }
+}
+
+#[test]
+fn older_cluster_keeps_transactions_of_one_shard() {
+    let cluster = start(Settings { nodes: 1, level_max: Some(7), ..Settings::default() });
+    let (runtime, client) = connect(&cluster);
+    let run = |transaction| runtime.block_on(client.transaction::<Vec<i64>>(transaction));
+    assert_eq!(run(transaction(&["INCR a", "INCR {a}2"])), Ok(Some(vec![1, 1])));
+    assert!(matches!(run(transaction(&["INCR a", "INCR b"])), Err(Error::SpansShards(_))));
+    let refused = run(transaction(&["INCR a"]).if_version("a", Comparison::Greater, 0));
+    assert!(matches!(&refused, Err(Error::Refused(why)) if why.contains("feature level 8")), "{refused:?}");
+
+    let mut http = Http::connect(cluster.node(1).http, SOON);
+    let mut post = |body: Value| http.request("POST", "/v1/transaction", &[], body.to_string().as_bytes());
+    assert_eq!(post(json!({"then": [["INCR", "a"]]})).json(), json!({"replies": [2]}));
+    assert_eq!(post(json!({"then": [["INCR", "a"], ["INCR", "b"]]})).status, 409);
+}
+
+#[test]
+fn http_spans_shards() {
+    let cluster = start(Settings::default());
+    let mut http = Http::connect(cluster.node(2).http, SOON);
+    let mut checked = Checked::new(&http.get("/openapi.json").json());
+    let mut post = |query: &str, body: Value| {
+        let target = format!("/v1/transaction{query}");
+        let response = checked.request(&mut http, "POST", &target, &[], body.to_string().as_bytes());
+        (response.status, response.json())
+    };
+    let binary = json!({"base64": "/wA="});
+    let (_, stored) = post("", json!({"then": [["MSET", "a", 10, "b", binary], ["RINGKV.VERSION", "a"]]}));
+    let guarded = json!({
+        "if": [{"key": "a", "version": stored["replies"][1]}, {"key_base64": "Yg==", "operator": ">", "value": "z"}],
+        "then": [["INCRBY", "a", -3], ["INCR", "b"], ["MGET", "b", "missing"]],
+    });
+    let replies = json!([7, {"error": "ERR value is not an integer or out of range"}, [binary, null]]);
+    assert_eq!(post("", guarded.clone()), (200, json!({"replies": replies})));
+    assert_eq!(post("", guarded).0, 412);
+
+    let long = "x".repeat(4000);
+    let (status, problem) = post("", json!({"then": [["DEL", "a"], ["SET", "b", long], ["LCS", "b", "b"]]}));
+    assert!(status == 413 && problem["message"].to_string().contains("had no effect"), "{problem}");
+    let read = json!([["GET", "a"], ["EXISTS", "b"]]);
+    assert_eq!(post("", json!({"then": read})).1, json!({"replies": ["7", 1]}));
+    assert_eq!(post("", json!({"then": read, "namespace": 1})).1, json!({"replies": [null, 0]}));
+    let absent = json!({"if": [{"key": "b", "version": 0}], "then": [["INCR", "a"], ["RENAME", "a", "b"]]});
+    assert_eq!(post("?one_shard=true", absent.clone()), (200, json!({"replies": [1, "OK"]})));
+    assert_eq!(post("?one_shard=true", absent).0, 412);
+
+    let body = br#"{"then": [["INCR", "a"]]}"#;
+    assert_eq!(http.request("POST", "/v1/transaction", &[("if-match", "*")], body).status, 400);
+    let foreign = [("origin", "http://elsewhere.example")];
+    assert_eq!(http.request("POST", "/v1/transaction", &foreign, body).status, 403);
+    let follower = cluster.wait_until_all_shards_have_leaders()[&4] % 3 + 1;
+    let (mut http, redirect) =
+        (Http::connect(cluster.node(follower).http, SOON), [("ringkv-route", "redirect")]);
+    assert_eq!(http.request("POST", "/v1/transaction", &redirect, body).status, 307);
+}
+
+#[test]
+fn http_checks_each_condition_and_command() {
+    let cluster = Secured::start("--tls");
+    cluster.add_user("reader", "+get ~a ~b");
+    cluster.add_user("writer", "+set ~a ~b");
+    let on = |key: &str| json!([{"key": key, "version": 0}]);
+    for (user, body, status) in [
+        ("reader", json!({"if": on("a"), "then": [["GET", "b"]]}), "200"),
+        ("reader", json!({"if": on("c"), "then": [["GET", "b"]]}), "403"),
+        ("reader", json!({"then": [["GET", "a"], ["SET", "b", 1]]}), "403"),
+        ("writer", json!({"if": on("a"), "then": [["SET", "b", 1]]}), "403"),
+        ("writer", json!({"then": [["SET", "a", 1], ["SET", "c", 1]]}), "403"),
+        ("writer", json!({"then": [["SET", "a", 1], ["SET", "b", 1]]}), "200"),
+    ] {
+        let request = format!(
+            "POST /v1/transaction HTTP/1.1\r\nauthorization: Bearer {user}:{user}-password\r\ncontent-length: {}\r\n\r\n{body}",
+            body.to_string().len()
+        );
+        let response = exchange(cluster.nodes[0].http, Some(&cluster.tls()), request);
+        let response = String::from_utf8_lossy(&response);
+        assert_eq!(&response[9..12], status, "{user}: {body}: {response}");
+    }
+}
+
+/// Runs `ringkv transaction` with the arguments between `|`. Returns its exit code, and all its output.
+fn ringkv(cluster: &Cluster, arguments: &str, input: &str) -> (i32, String) {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    command.args(["transaction", "--profile", "none", "--endpoints", &cluster.endpoints().join(",")]);
+    command.args(arguments.split_terminator('|'));
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[test]
+fn command_line_spans_shards() {
+    let cluster = start(Settings::default());
+    let at_limit = format!("DEL a\nSET b {}\nLCS b b", "x".repeat(4000));
+    for (arguments, input, code, begins) in [
+        (r#"--if-version|a|=|0|SET a -5|SET b "x y\xff""#, "", 0, "OK\nOK\n"),
+        ("--if-version|a|=|0|DEL a b", "", 1, "ringkv: a condition is false"),
+        ("--if-value|a|=|-5|--if-value|b|<|x|--output|json|DEL a b", "", 1, "{\"executed\":false}\n"),
+        ("--if-value|a|=|-5|--if-version|b|>|0", "INCR a\n\nGET b\nGET c", 0, "-4\nx y\\xff\n(nil)\n"),
+        ("--output|json|MGET a b", "", 0, r#"{"executed":true,"replies":[["-4",{"hex":"782079ff"}]]}"#),
+        ("INCR a|INCR b", "", 5, "-3\n(error) ERR value is not an integer"),
+        ("", &at_limit, 3, "ringkv: Transaction discarded at a limit"),
+        ("", "*2\r\n$3\r\nGET\r\n$1\r\na\r\n", 0, "-3\n"),
+        ("--one-shard|--if-version|a|=|0|INCR a|RENAME a b", "", 0, "1\nOK\n"),
+        ("--namespace|1|EXISTS a b", "", 0, "0\n"),
+        ("", "", 2, "ringkv: a transaction needs at least one command"),
+        ("", "*2\r\n$3\r\nGET\r\n", 2, "ringkv: "),
+        ("SET|a|1", "", 2, "ringkv: command 1: wrong number of arguments"),
+        ("GET a\nDEL b", "", 2, "ringkv: a command must be one line"),
+        ("SET a \"1", "", 2, "ringkv: cannot read the commands"),
+        ("--if-version|a|==|1|GET a", "", 2, "ringkv: the operator"),
+        ("--if-version|a|=|x|GET a", "", 2, "ringkv: `x` is not a version"),
+    ] {
+        let (exit_code, output) = ringkv(&cluster, arguments, input);
+        assert!(exit_code == code && output.starts_with(begins), "{arguments}: {exit_code}: {output}");
+    }
+}
