@@ -1,7 +1,7 @@
 //! Simulates whole clusters in one thread and on simulated time.
 
 #[doc(hidden)]
-pub use engine_sim::sim::trace;
+pub use engine_sim::sim::{cycles, trace};
 pub use engine_sim::sim::{
     AddedCounts, Counts, Failure, Options, Plan, Report, SECOND, SECONDS, run, run_with_counts,
 };

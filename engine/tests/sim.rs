@@ -147,6 +147,17 @@ fn watchers_and_listers_get_their_keys() {
 }
 
 #[test]
+fn transactions_commit_and_leaders_end_those_of_dead_coordinators() {
+    let mut added = sim::AddedCounts::default();
+    for seed in Feature::Transactions.seeds(1).take(6) {
+        let (report, counts) = sim::run_with_counts(&Options::new(seed));
+        assert!(report.failure.is_none(), "{}", report.failure.map(|it| it.text).unwrap_or_default());
+        added.add(&counts);
+    }
+    assert!(added.transactions > 100 && added.resolvers > 10, "{added:?}");
+}
+
+#[test]
 fn overloaded_clusters_slow_their_clients_down() {
     for seed in Feature::Overload.seeds(1).take(5) {
         let (report, added) = sim::run_with_counts(&Options::new(seed));

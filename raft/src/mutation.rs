@@ -352,6 +352,8 @@ pub enum AddedMutation {
     ForgetBeforeFinish,
     /// Transactions: a part that only reads is not stored.
     ReadingPartLocksNothing,
+    /// Transactions: the parts that are prepared side by side wait for locks.
+    WaitInAnyOrder,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -457,6 +459,7 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("abort-after-decision", AddedMutation::AbortAfterDecision),
     ("forget-before-finish", AddedMutation::ForgetBeforeFinish),
     ("reading-part-locks-nothing", AddedMutation::ReadingPartLocksNothing),
+    ("wait-in-any-order", AddedMutation::WaitInAnyOrder),
 ];
 
 impl AddedMutation {

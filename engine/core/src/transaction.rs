@@ -172,7 +172,8 @@ impl Coordinator {
                 return self.next(outlook);
             }
             State::Prepare => {
-                let step = Step { waits: self.is_ordered, ..step(Kind::Prepare) };
+                let waits = self.is_ordered || AddedMutation::WaitInAnyOrder.is_active();
+                let step = Step { waits, ..step(Kind::Prepare) };
                 let parts = self.unprepared.iter().take(if self.is_ordered { 1 } else { usize::MAX });
                 parts.map(|slots| self.plan.program(&step, slots.0, Some(*slots))).collect()
             }

@@ -16,6 +16,7 @@
 //!   users      an operator who adds and removes users, and the watch of each node over them
 //!   backup     a backup process with its store, restores of its cuts, and the clusters made from them
 //!   watchers   clients that watch and list keys, and their checkers
+//!   transactions  clients and coordinators of transactions across shards; cycles checks their history
 //!   scale      large clusters without faults, whose CPUs, disks and links take measured times
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
@@ -35,6 +36,8 @@ mod confusion;
 mod contents;
 mod convergence;
 mod costs;
+#[doc(hidden)] // Internal.
+pub mod cycles;
 mod describe;
 mod expiring;
 mod features;
@@ -70,6 +73,7 @@ mod store;
 mod streams;
 #[doc(hidden)]
 pub mod trace;
+mod transactions;
 mod users;
 mod watchers;
 mod workload;
@@ -230,6 +234,10 @@ pub struct AddedCounts {
     pub keys_listed: u64,
     /// Runs that have continued on a restored cluster.
     pub runs_continued: u64,
+    /// Transactions on several shards whose clients have seen them commit.
+    pub transactions: u64,
+    /// Coordinators that leaders have started for old parts and decisions.
+    pub resolvers: u64,
 }
 
 impl AddedCounts {
@@ -254,6 +262,8 @@ impl AddedCounts {
         self.watch_resets += other.watch_resets;
         self.keys_listed += other.keys_listed;
         self.runs_continued += other.runs_continued;
+        self.transactions += other.transactions;
+        self.resolvers += other.resolvers;
     }
 }
 

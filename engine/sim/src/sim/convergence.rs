@@ -28,16 +28,22 @@ impl World {
         }
         self.lose_value()?;
         self.grow()?;
-        self.workload.check_history()?;
+        self.check_histories()?;
         self.await_empty_bodies()?;
         self.await_collection()?;
         self.break_links()
+    }
+
+    pub(super) fn check_histories(&mut self) -> Verdict {
+        self.workload.check_history()?;
+        self.transactions.check_history()
     }
 
     pub(super) fn recover(&mut self) -> Verdict {
         let deadline = self.now + BOUND;
         self.workload.resting = true;
         self.queues.is_ending = true;
+        self.transactions.needs_audit = true;
         self.workload.assigned = self.workload.last_operations();
         self.begin_workload();
         self.run_until(self.now + 250 * MS)?;
@@ -96,7 +102,7 @@ impl World {
             return Some("applications still have keys".to_owned());
         }
         let of_shard = (0..self.oracle.shards()).find_map(|shard| self.problem_of_shard(shard));
-        let of_shard = of_shard.or_else(|| self.unrepaired());
+        let of_shard = of_shard.or_else(|| self.unrepaired()).or_else(|| self.open_transaction());
         of_shard.or_else(|| self.misplaced()).or_else(|| self.wrong_probe()).or_else(|| self.doubted_users())
     }
 

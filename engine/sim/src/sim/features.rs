@@ -18,10 +18,12 @@ pub enum Feature {
     Compactions,
     /// The logs pause as if eight cores shared each disk.
     Crowd,
+    /// Transactions across shards.
+    Transactions,
 }
 
 /// The name of each feature, and its share of the seeds in parts per million.
-const ALL: [(Feature, &str, u64); 8] = [
+const ALL: [(Feature, &str, u64); 9] = [
     (Feature::Overload, "overload", 80_000),
     (Feature::Surge, "surge", 80_000),
     (Feature::Growth, "growth", 80_000),
@@ -30,6 +32,7 @@ const ALL: [(Feature, &str, u64); 8] = [
     (Feature::Watchers, "watchers", 120_000),
     (Feature::Compactions, "compactions", 80_000),
     (Feature::Crowd, "crowd", 150_000),
+    (Feature::Transactions, "transactions", 220_000),
 ];
 
 impl Feature {

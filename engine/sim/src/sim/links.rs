@@ -78,7 +78,7 @@ impl World {
         };
         self.run_until_solved(self.now + 30 * SECOND, 500 * MS, "a repaired link is used again", relayed)?;
         self.recover()?;
-        self.workload.check_history()
+        self.check_histories()
     }
 
     /// Cuts one or both directions of a link, and returns them once all replicas have applied further writes.

@@ -44,7 +44,7 @@ const EVENTS: [(&str, &str); 24] = [
 ];
 
 /// The columns. The first [`RARE`] ones last only moments.
-const STATES: [&str; 11] = [
+const STATES: [&str; 12] = [
     "splitting",
     "growing",
     "shrinking",
@@ -56,6 +56,7 @@ const STATES: [&str; 11] = [
     "1-2 voters",
     "overloaded",
     "upgrading",
+    "locks",
 ];
 const RARE: usize = 5;
 
@@ -200,6 +201,7 @@ impl World {
             (1..=2).contains(&voters.len()),
             self.load.is_on(),
             map.level < level::NEWEST,
+            any(&|replica| !replica.locks.is_empty()),
         ];
         Seen { nodes, states: states.iter().rev().fold(0, |all, state| all << 1 | u16::from(*state)) }
     }

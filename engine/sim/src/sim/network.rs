@@ -3,6 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use bytes::BytesMut;
+use net::frame::FrameDecoder;
+use net::peer::{GroupMessage, PeerEncoder, decode_messages};
+
 use super::plan::Network as Plan;
 use super::rng::Rng;
 
@@ -101,4 +105,19 @@ impl Network {
             if self.rng.chance(self.plan.late) { self.rng.below(self.plan.late_max.max(1)) } else { 0 };
         (!self.rng.chance(self.plan.loss)).then_some(delay + late)
     }
+}
+
+/// Encodes and decodes messages, as a connection does.
+pub fn through_the_codec(messages: Vec<GroupMessage>) -> Vec<GroupMessage> {
+    let mut out = BytesMut::new();
+    let mut encoder = PeerEncoder::new(1 << 20, 32 << 20);
+    encoder.messages(&messages, &mut out).expect("messages fit a frame");
+    let mut decoder = FrameDecoder::new(0, u32::MAX);
+    decoder.feed(&out);
+    let mut arrived = Vec::with_capacity(messages.len());
+    while let Some(frame) = decoder.next_frame().expect("a frame of our own") {
+        decode_messages(&frame, &mut arrived).expect("a message of our own");
+    }
+    assert_eq!(arrived, messages, "what was sent is what arrives");
+    arrived
 }

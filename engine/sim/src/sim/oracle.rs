@@ -18,10 +18,13 @@ mod restored;
 mod same_map;
 mod stale_reads;
 mod state_equality;
+mod steps;
 mod unique_versions;
 pub mod value_files;
 mod writes;
 
+use net::keys::ALL_SLOTS;
+use net::map::SlotRange;
 use net::protocol::Program;
 use raft::confchange::changed;
 use raft::testing::checker::{ElectionSafety, LeaderCompleteness, LogMatching, Violation};
@@ -29,6 +32,7 @@ use raft::{ConfState, EntryKind, Index, NodeId, Role, Term};
 use wal::Lsn;
 use wal::disk::sim::SimDisk;
 
+use super::store::SimEngine;
 use crate::cluster::level::{self, Level};
 use crate::cluster::topology::Topology;
 use crate::core::Core;
@@ -41,7 +45,7 @@ use mirror::Mirror;
 pub use acknowledgement::Claim;
 pub use commits::Commits;
 pub use key_changes::{Change, KeyChanges};
-pub use reference::Execution;
+pub use reference::{Execution, stored};
 pub use restored::{KEYS_OF_CUT, Records, records_in};
 pub use stale_reads::StaleRead;
 
@@ -168,6 +172,12 @@ impl Oracle {
     /// Returns the number of shards, including the meta shard.
     pub fn shards(&self) -> u32 {
         u32::try_from(self.shards.len()).expect("few shards")
+    }
+
+    /// Returns the slots and the committed state of each shard from 1 on. One that has not recorded its slots has only its own keys.
+    pub fn states(&self) -> impl Iterator<Item = (SlotRange, &SimEngine)> + Clone {
+        let references = self.shards[1..].iter().map(|shard| &shard.reference);
+        references.map(|it| (it.machine.domain().map_or(ALL_SLOTS, |own| own.slots), &*it.engine))
     }
 
     fn shard(&self, shard: u32) -> &Shard {

@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
-use net::frame::FrameDecoder;
-use net::peer::{GroupBody, GroupMessage, Pace, PeerEncoder, decode_messages};
+use net::peer::{GroupBody, GroupMessage, Pace};
 use raft::{FetchId, Index, Nanos, Term};
 use wal::ReadPlan;
 use wal::disk::sim::SimDone;
 
 use super::costs::{Part, time_of};
 use super::files::{Folder, lock};
-use super::network::Fate;
+use super::network::{Fate, through_the_codec};
 use super::node::Node;
 use super::oracle::{Verdict, violated};
 use super::plan::MS;
@@ -152,6 +150,7 @@ impl World {
             AddedEffect::SendPaces { node, core, paces } => self.send(place, node, core, Frame::Paces(paces)),
             AddedEffect::FoundEmpty { core, shard } => self.mesh(place, core, Input::FoundEmpty(shard)),
             AddedEffect::DiscardData { replica, .. } => self.lane(place, Job::Discard(replica)),
+            AddedEffect::Resolve(coordinator) => self.resolve(place, *coordinator),
             // A node's clock may be slow.
             AddedEffect::Alarm(delay) => self.after(delay.0 + delay.0 / 16, Happening::Alarm(place)),
             AddedEffect::SendRepair { node, core, repair } => {
@@ -219,6 +218,9 @@ impl World {
         }
         if origin.connection == super::backup::CONNECTION {
             return self.send_backup_reply(reply);
+        }
+        if origin.connection == super::transactions::CONNECTION {
+            return self.send_call_reply(place.node, reply);
         }
         if super::watchers::CONNECTIONS.contains(&origin.connection.0) {
             self.send_read_reply(reply);
@@ -580,19 +582,4 @@ fn kind(message: &GroupMessage) -> &'static str {
         Body::MapChanges(_) => "map-changes",
         Body::Condition(_) => "condition",
     }
-}
-
-/// Encodes and decodes messages, as a connection does.
-fn through_the_codec(messages: Vec<GroupMessage>) -> Vec<GroupMessage> {
-    let mut out = BytesMut::new();
-    let mut encoder = PeerEncoder::new(1 << 20, 32 << 20);
-    encoder.messages(&messages, &mut out).expect("messages fit a frame");
-    let mut decoder = FrameDecoder::new(0, u32::MAX);
-    decoder.feed(&out);
-    let mut arrived = Vec::with_capacity(messages.len());
-    while let Some(frame) = decoder.next_frame().expect("a frame of our own") {
-        decode_messages(&frame, &mut arrived).expect("a message of our own");
-    }
-    assert_eq!(arrived, messages, "what was sent is what arrives");
-    arrived
 }

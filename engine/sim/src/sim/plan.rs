@@ -338,7 +338,8 @@ impl Plan {
         let nodes = *rng.pick(&[3, 3, 3, 4, 5]);
         let raft = raft_config(rng);
         let cores = if rng.chance(250_000) { 2 } else { 1 };
-        let shards = u32::try_from(rng.between(1, 3)).expect("small");
+        let shards_min = if super::Feature::Transactions.is_in(seed) { 2 } else { 1 };
+        let shards = u32::try_from(rng.between(1, 3)).expect("small").max(shards_min);
         let replicas = if rng.coin() { 3 } else { 0 };
         let workload = Workload::draw(seed, rng);
         let values = Values::draw(&mut Rng::new(seed, "values"), &workload);

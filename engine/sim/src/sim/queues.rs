@@ -3,10 +3,12 @@
 //! An application has a few keys in one slot, sharded or in a one-shard database. Its *workers* send the commands of
 //! the table: alone, in transactions, in pipelines and in scripts. Its *consumers* block. Pipelines and consumers use the code of
 //! the Redis port. All are clients of `client.rs`, so they have its sessions and retries. At the end the workers delete all keys.
+//! Further applications only have a queue each, for pops across slots (`spread`).
 
 mod jobs;
 mod model;
 mod rows;
+mod spread;
 mod wake_ups;
 
 use std::collections::{BTreeMap, HashMap};
@@ -49,7 +51,7 @@ type Stamp = (u64, u64);
 /// A client of an application.
 struct Member {
     application: usize,
-    /// `None` for a worker.
+    /// `None` for a worker, and for a client of [`spread::Poppers`].
     consumer: Option<Consumer>,
     /// The read in progress; or the write, until it has a stamp.
     job: Option<Job>,
@@ -83,6 +85,7 @@ pub struct Queues {
     /// The replies of the others.
     executed: HashMap<Stamp, Bytes>,
     held: wake_ups::Held,
+    poppers: spread::Poppers,
 }
 
 impl Queues {
@@ -90,7 +93,9 @@ impl Queues {
     pub fn new(plan: &Plan, seed: u64, clients: &mut Vec<Client>) -> Queues {
         let mut rng = Rng::new(seed, "queues");
         let count = if rng.chance(RUNS) { rng.between(1, 2) } else { 0 };
-        let applications = (0..count).map(|number| Application::new(number, plan, &mut rng)).collect();
+        let mut applications =
+            Vec::from_iter((0..count).map(|number| Application::new(number, plan, &mut rng)));
+        applications.extend(spread::draw_applications(count, plan, seed));
         Queues::of(applications, plan, seed, rng, clients)
     }
 
@@ -111,26 +116,29 @@ impl Queues {
         mut rng: Rng,
         clients: &mut Vec<Client>,
     ) -> Queues {
-        let (count, mut rushes) = (u64_of(applications.len()), Rng::new(seed, "rushes"));
+        let (count, mut rushes) =
+            (applications.iter().filter(|it| !it.is_spread).count(), Rng::new(seed, "rushes"));
         let rush_at = rushes.below(plan.length / 2 + 1);
         let mut members = BTreeMap::new();
-        for application in 0..applications.len() {
+        for application in 0..count {
             for position in 0..WORKERS + *rng.pick(&[1, 1, 2]) {
                 let consumer = (position >= WORKERS).then(Consumer::default);
                 members.insert(clients.len(), Member { application, consumer, job: None, pipeline: None });
                 clients.push(Client::new(&mut rng, 1, plan));
             }
         }
+        let poppers = spread::Poppers::new(&applications, plan, seed, clients, &mut members);
         Queues {
             applications,
             members,
-            beat: *rng.pick(&[150 * MS, 300 * MS]) * count,
+            beat: *rng.pick(&[150 * MS, 300 * MS]) * u64_of(count.max(1)),
             rush: if rushes.chance(RUSHES) { rush_at..rush_at + RUSH_LENGTH } else { 0..0 },
             misses: *rng.pick(&[0, 100_000, 250_000]),
             is_ending: false,
             open: HashMap::new(),
             executed: HashMap::new(),
             held: wake_ups::Held::default(),
+            poppers,
             rng,
         }
     }
@@ -157,6 +165,9 @@ impl Queues {
     /// Returns the pause before a client's next request; `None` if it belongs to no application.
     pub fn pause(&mut self, client: usize, now: u64) -> Option<u64> {
         let member = self.members.get(&client)?;
+        if let Some(pause) = self.poppers.pause(client) {
+            return Some(pause);
+        }
         let is_busy = match &member.consumer {
             Some(consumer) => consumer.is_asking || consumer.waiter.is_some(),
             None if member.pipeline.is_some() && !self.is_ending => true,
@@ -175,6 +186,9 @@ impl Queues {
 
     /// Returns the next operation of a client, if it has one now.
     fn next_operation(&mut self, client: usize, now: u64, wall_ms: u64) -> Option<Operation> {
+        if self.poppers.has(client) {
+            return self.next_of_popper(client, now);
+        }
         let beat = self.beat_at(now);
         let Queues { rng, applications, members, is_ending, rush, .. } = self;
         let member = members.get_mut(&client)?;
@@ -190,6 +204,7 @@ impl Queues {
         let read = Access::Read(ReadConsistency::Linearizable);
         let job = match &mut member.consumer {
             None if *is_ending => application.cleaning_job()?,
+            None if application.is_spread => application.pushing_job(rng)?,
             None => match application.job(owns_database, rng) {
                 (job, None) => job,
                 (job, Some(reads)) => {
@@ -252,6 +267,7 @@ impl Queues {
             waiter.on_replies(replies.clone());
             *is_asking = false;
         }
+        self.poppers.on_answer(client, replies.as_ref(), &self.applications)?;
         let (model, read) = (&mut self.applications[member.application].model, member.job.take());
         let script =
             stamp.and_then(|stamp| self.open.get(&stamp)).map(|(_, job)| job).filter(|it| it.has_scripts());

@@ -99,7 +99,8 @@ impl World {
         let hosted = self.nodes[place.node].cores[place.core].hosted.get(&task.replica);
         let Some(hosted) = hosted.filter(|_| task.reads().next().is_some() && !rng.chance(NO_RING)) else {
             task.forget_values();
-            return self.task(place, 20_000, READ, Task::Read(task));
+            let slowest = self.transactions.slow_read(task.origin.connection).unwrap_or(READ);
+            return self.task(place, 20_000, slowest, Task::Read(task));
         };
         let is_slow = !self.healed && rng.chance(self.setup.plan.store.values.slow_reads);
         let slowest = match task.origin.connection {

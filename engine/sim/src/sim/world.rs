@@ -24,6 +24,7 @@ use super::rot::LateAnswer;
 use super::scale::hardware;
 use super::streams::Streams;
 use super::trace::note;
+use super::transactions::{self, Transactions};
 use super::users::Users;
 use super::watchers::{self, Watchers};
 use super::workload::Workload;
@@ -80,6 +81,8 @@ pub enum Happening {
     Backup(backup::Step),
     /// The watchers continue.
     Watchers(watchers::Step),
+    /// The clients or the coordinators of transactions continue.
+    Transactions(transactions::Step),
 }
 
 /// A core of one process of a node.
@@ -106,6 +109,7 @@ pub struct World {
     pub(super) growth: Growth,
     pub(super) backup: Backup,
     pub(super) watchers: Watchers,
+    pub(super) transactions: Transactions,
     pub(super) load: overload::Clients,
     /// The interpreter of all cores, once a script has run.
     pub(super) runner: Option<Runner>,
@@ -154,6 +158,7 @@ impl World {
         let has_stalls = super::stalls::draw(seed, &mut plan);
         let backup = Backup::draw(seed, &mut plan);
         let watchers = Watchers::draw(seed, &mut plan);
+        let transactions = Transactions::draw(seed, &mut plan);
         let map = change(placement::cluster_map(&plan.configuration()));
         let founders: Vec<_> = map.shards.iter().map(|info| placement::founders(&map, info.id)).collect();
         let stream = |name| Rng::new(seed, name);
@@ -174,6 +179,7 @@ impl World {
             runner: None,
             growth,
             backup,
+            transactions,
             oracle: Oracle::new(nodes.len(), &founders, plan.sessions.limits),
             nodes,
             streams,
@@ -223,6 +229,7 @@ impl World {
         self.plan_train();
         self.begin_backup();
         self.begin_watchers();
+        self.begin_transactions();
         self.surge()?;
         self.run_until(self.setup.plan.length)?;
         self.end_run()
@@ -327,6 +334,7 @@ impl World {
             Happening::Load(step) => return self.on_load_step(step),
             Happening::Backup(step) => return self.on_backup_step(step),
             Happening::Watchers(step) => return self.on_watchers_step(step),
+            Happening::Transactions(step) => return self.on_transactions_step(step),
         }
         Ok(())
     }
@@ -388,7 +396,7 @@ impl World {
         }
         self.on_store(self.place(node, 0));
         self.on_collect(self.place(node, 0));
-        Ok(())
+        self.check_locks(node)
     }
 
     /// Returns true if a node knows its role in the cluster, after asking the nodes it can reach.

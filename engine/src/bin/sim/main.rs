@@ -38,7 +38,7 @@ struct Arguments {
     /// The first seed of several.
     #[arg(long, default_value_t = 1)]
     seed_from: u64,
-    /// Leave out the seeds without this feature: overload, surge, growth, stalls, backup, watchers, compactions or crowd.
+    /// Leave out the seeds without this feature: overload, surge, growth, stalls, backup, watchers, compactions, crowd or transactions.
     #[arg(long, value_parser = Feature::named)]
     with: Option<Feature>,
     /// Worlds at a time; all CPUs if not given.

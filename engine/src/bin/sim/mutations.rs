@@ -97,6 +97,26 @@ const OF_WATCHES: &[&str] = &[
     "parent-lists-child-keys",
 ];
 
+/// The same for runs with transactions across shards.
+const OF_TRANSACTIONS: &[&str] = &[
+    "write-ignores-lock",
+    "read-ignores-lock",
+    "late-view-answers",
+    "compute-ignores-finish",
+    "retry-fails-alone",
+    "late-prepare-commits",
+    "sweep-ignores-lock",
+    "split-ignores-locks",
+    "flush-ignores-locks",
+    "start-forgets-locks",
+    "lock-ends-by-time",
+    "question-sets-no-fence",
+    "abort-after-decision",
+    "forget-before-finish",
+    "reading-part-locks-nothing",
+    "wait-in-any-order",
+];
+
 fn names() -> impl Iterator<Item = &'static str> {
     ALL.iter().map(|(name, _)| *name).chain(ALL_ADDED.iter().map(|(name, _)| *name))
 }
@@ -166,7 +186,8 @@ fn line(row: &Row) -> String {
 
 fn look_for(name: &'static str, arguments: &Arguments) -> io::Result<Row> {
     let (from, seeds, seeds_max) = (arguments.seed_from, arguments.seeds.unwrap_or(50), arguments.seeds_max);
-    let with = [(OF_BACKUPS, "backup"), (OF_WATCHES, "watchers")].into_iter().find(|it| it.0.contains(&name));
+    let features = [(OF_BACKUPS, "backup"), (OF_WATCHES, "watchers"), (OF_TRANSACTIONS, "transactions")];
+    let with = features.into_iter().find(|it| it.0.contains(&name));
     let (with, feature) = (with.map(|it| it.1), with.and_then(|it| Feature::named(it.1).ok()));
     // Returns the seed that follows so many of those that count.
     let after = |count: u64| {

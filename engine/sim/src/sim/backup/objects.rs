@@ -23,6 +23,7 @@ use crate::sim::plan::SECOND;
 use crate::sim::rng::Rng;
 use crate::sim::store::SimEngine;
 use crate::sim::trace::note;
+use crate::sim::transactions::check_sum;
 use crate::sim::world::World;
 
 const RESTORES: &str = "a listed cut can be restored";
@@ -208,7 +209,7 @@ impl World {
         let history =
             catalog.histories().find(|logs| logs.iter().any(|it| it.name == log)).unwrap_or_default();
         let audit = logs.last().filter(|last| !objects.is_whole(last)).map(|_| objects.audit(history));
-        let mut detours = 0;
+        let (mut detours, mut states) = (0, Vec::new());
         for (shard, index) in cut.indexes() {
             let own = header.shard(shard).and_then(|it| it.chain.as_ref()).expect("the header is sound");
             let Some(chain) = audit.as_ref().map_or(Some(own.clone()), |it| it.chain(shard, index)) else {
@@ -227,6 +228,10 @@ impl World {
             }
             replayed += index - chain.base.index + chain.base.bytes / BYTES_PER_ENTRY;
             has_parent |= !chain.parents.is_empty();
+            states.push(engine);
+        }
+        if states.len() == cut.shards.len() {
+            check_sum(cut.shards.iter().zip(&states).map(|((_, slots), engine)| (*slots, &**engine)))?;
         }
         self.backup.objects.replayed += replayed;
         self.added_counts.cuts_restored += 1;

@@ -89,6 +89,7 @@ impl World {
         world.workload.clients.truncate(usize_of(world.setup.plan.workload.clients));
         world.queues =
             self.queues.restore(&source.cut, &world.setup.plan, rng.next(), &mut world.workload.clients);
+        world.transactions.inherit(&self.transactions);
         meetings::forget_shards();
         Ok(Some(world))
     }

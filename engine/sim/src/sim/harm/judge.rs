@@ -40,7 +40,7 @@ impl World {
     /// Ends a run whose clients cannot finish their work.
     fn end_early(&mut self) -> Verdict {
         self.abandon_operations();
-        self.workload.check_history()
+        self.check_histories()
     }
 
     /// Returns the verdict on a run that has failed. It need not recover if a value [has no proof](Self::has_unproven_copy), or

@@ -59,29 +59,15 @@ impl Sent {
 
 impl Computed<'_> {
     fn equals(&self, sent: &Program) -> bool {
-        let (keys, engine) = (self.keys(sent), Arc::new(SimEngine::plain()));
+        let keys = self.keys(sent);
         let read = |key: &Bytes| self.before.scan(key, &[&key[..], &[0]].concat(), 1, usize::MAX);
         let records =
             Vec::from_iter(keys.iter().flat_map(|key| read(key).expect("nothing is damaged").items));
-        let writes = Vec::from_iter(records.iter().map(|(key, value)| Write::Put { key, value }));
-        let applied = Applied { index: self.index - 1, term: 1 };
-        engine
-            .apply(&WriteSet { applied, writes: &writes, shared: &[] })
-            .expect("a simulated engine always can");
-
-        let (index, level) = (self.index, self.program.level);
-        let limits = StampedLimits { value_bytes_max: self.program.value_bytes_max, memory_bytes_max: 0 };
-        let value_bytes_max = limits.encode(level);
-        let stamp =
-            Stamp { time_ms: self.clock_ms, version: index, level, compresses: false, value_bytes_max };
-        let payload = command::encode_request(stamp, None, SlotRange { first: 0, last: SLOT_LAST }, sent);
-        let entry = MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true };
-        let mut machine = open_machine(engine.clone(), &ConfState::default(), SessionLimits::STANDARD);
-        // It fails if the program needs rows, which no computed one does.
-        let has_outcome = machine.apply(&[entry]).is_ok_and(|it| it.outcomes[0].1 == *self.outcome);
+        let (engine, outcome) = execute_alone((self.index, self.clock_ms), &self.program, sent, &records);
         let visible =
             |of: &SimEngine, key: &Bytes| stored(of, key).filter(|it| is_visible(it, self.clock_ms));
-        has_outcome && keys.iter().all(|key| visible(&engine, key) == visible(self.after, key))
+        outcome.as_ref() == Some(self.outcome)
+            && keys.iter().all(|key| visible(&engine, key) == visible(self.after, key))
     }
 
     /// Returns the stored keys of the entry and of a program.
@@ -97,4 +83,25 @@ impl Computed<'_> {
         }
         keys
     }
+}
+
+/// Executes a program on a state that has only `records`, at the index and the time of an entry, and with the limits of its
+/// `logged` program. Returns the state afterwards, and no outcome if the program needs rows.
+pub fn execute_alone(
+    (index, time_ms): (u64, u64),
+    logged: &command::Program<'_>,
+    program: &Program,
+    records: &[(Bytes, Bytes)],
+) -> (Arc<SimEngine>, Option<Outcome>) {
+    let writes = Vec::from_iter(records.iter().map(|(key, value)| Write::Put { key, value }));
+    let (engine, applied) = (Arc::new(SimEngine::plain()), Applied { index: index - 1, term: 1 });
+    engine.apply(&WriteSet { applied, writes: &writes, shared: &[] }).expect("a simulated engine always can");
+
+    let limits = StampedLimits { value_bytes_max: logged.value_bytes_max, memory_bytes_max: 0 };
+    let (level, value_bytes_max) = (logged.level, limits.encode(logged.level));
+    let stamp = Stamp { time_ms, version: index, level, compresses: false, value_bytes_max };
+    let payload = command::encode_request(stamp, None, SlotRange { first: 0, last: SLOT_LAST }, program);
+    let entry = MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true };
+    let mut machine = open_machine(engine.clone(), &ConfState::default(), SessionLimits::STANDARD);
+    (engine, machine.apply(&[entry]).ok().map(|it| it.outcomes[0].1.clone()))
 }

@@ -14,6 +14,7 @@ use crate::machine::command::{KEYS_RANGE, STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::directive::{COMPUTED, Space};
 use crate::machine::names::{BATCH, RECORD};
 use crate::machine::redis::{Kind, head};
+use crate::machine::transaction::{self, Open, Step};
 use crate::machine::{Machine, visible};
 use crate::store::values::stand_in::Beyond;
 
@@ -45,6 +46,8 @@ pub struct KeyChanges {
     by_key: BTreeMap<Bytes, Vec<usize>>,
     /// By shard: the stored keys with their records, after its last entry.
     records: BTreeMap<u32, Vec<(Bytes, Bytes)>>,
+    /// By shard: its transactions after that entry.
+    open: BTreeMap<u32, Open>,
     /// The keys that an entry may have changed several times, with its index.
     rewritten: BTreeSet<(u64, Bytes)>,
     /// The keys that it has in several mutations, or that a pipeline names. Each write gives an event.
@@ -73,7 +76,7 @@ impl KeyChanges {
         self.splits.extend(child.map(|child| (child, (shard, index))));
         self.records.extend(child.map(|child| (child, before.clone())));
         self.clock_ms = self.clock_ms.max(machine.clock_ms());
-        self.note_rewritten(entry);
+        self.note_rewritten(entry, shard, machine);
         let removed = before.iter().filter(|(key, _)| find(&after, key).is_none());
         let written = after.iter().filter(|(key, record)| find(&before, key) != Some(record));
         for (stored, _) in removed.chain(written) {
@@ -107,8 +110,15 @@ impl KeyChanges {
     }
 
     /// Takes note of the arguments of a program, and of the keys that a command has twice.
-    fn note_rewritten(&mut self, entry: &Entry) {
-        let writes = Writes::of(&entry.data);
+    fn note_rewritten(&mut self, entry: &Entry, shard: u32, machine: &Machine) {
+        // A finish has the commands of its part.
+        let step = Writes::of(&entry.data).program.and_then(|it| Step::logged(&it));
+        let open = Open::load(machine.engine().as_ref()).expect("nothing is damaged");
+        let before = self.open.insert(shard, open).unwrap_or_default();
+        let part = step
+            .filter(|it| it.kind == transaction::Kind::Finish)
+            .and_then(|it| before.parts.get(&it.attempt.id));
+        let writes = Writes::of(part.map_or(&entry.data, |it| &it.payload));
         let commands = Vec::from_iter(writes.program.into_iter().flat_map(|program| program.commands()));
         let is_pipeline = |(_, args): &(u8, Vec<&[u8]>)| args[0] == BATCH.as_bytes() || args[0] == COMPUTED;
         let has_steps = writes.program.is_some_and(|it| it.level >= level::EACH_CHANGE)

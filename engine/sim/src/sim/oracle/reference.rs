@@ -13,6 +13,7 @@ use super::super::store::SimEngine;
 use super::computed::Computed;
 use super::exactly_once::ExactlyOnce;
 use super::key_changes::has_expired_field;
+use super::steps::Promises;
 use super::unique_versions::{UniqueVersions, Writer};
 use super::writes::{Write, Writes, record_of, stage};
 use super::{Records, Shared, Verdict, violated};
@@ -39,7 +40,7 @@ pub struct Execution {
 
 /// The state machine and its history.
 pub struct Reference {
-    engine: Arc<SimEngine>,
+    pub engine: Arc<SimEngine>,
     pub machine: Machine,
     limits: SessionLimits,
     past: Past,
@@ -63,6 +64,7 @@ struct Past {
     values: HashMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     exactly_once: ExactlyOnce,
     versions: UniqueVersions,
+    promises: Promises,
     /// The payload of the latest script that came in parts.
     staged: Vec<u8>,
 }
@@ -154,6 +156,10 @@ impl Reference {
                 &Computed { index, clock_ms, program, outcome, before, after: &self.engine },
             )?;
         }
+        if let Some(program) = &writes.program {
+            let time = (index, self.machine.clock_ms());
+            self.past.promises.observe(time, program, &applied.outcomes[0].1, &self.engine)?;
+        }
         let answered =
             || writes.all.iter().zip(applied.outcomes.iter().map(|(_, outcome)| outcome)).enumerate();
         for (position, (write, outcome)) in answered() {
@@ -163,20 +169,26 @@ impl Reference {
         for (position, (write, outcome)) in answered() {
             check_swap(index, write, outcome, &before[position])?;
             self.record(index, write, outcome, program_stores || before[position] != after[position])?;
-            let replies = match outcome {
-                Outcome::Executed(replies) => replies.clone(),
-                _ => outcome.mutations().first().map(|_| Bytes::new()),
-            };
-            if let (Some(session), Some(replies)) = (write.session, replies) {
-                let (stamp, outcome) = ((session.client, session.sequence), outcome.clone());
-                let clock_ms = self.machine.clock_ms();
-                let times = writes
-                    .script_times(&self.past.staged)
-                    .unwrap_or((clock_ms, self.machine.times().ahead_ms));
-                shared.executions.push(Execution { stamp, index, clock_ms, times, replies, outcome });
-            }
+            shared.executions.extend(self.execution(index, &writes, write, outcome));
         }
         Ok(())
+    }
+
+    fn execution(
+        &self,
+        index: u64,
+        writes: &Writes<'_>,
+        write: &Write<'_>,
+        outcome: &Outcome,
+    ) -> Option<Execution> {
+        let replies = match outcome {
+            Outcome::Executed(replies) => replies.clone()?,
+            _ => outcome.mutations().first().map(|_| Bytes::new())?,
+        };
+        let (stamp, clock_ms) = (write.session.map(|it| (it.client, it.sequence))?, self.machine.clock_ms());
+        let times =
+            writes.script_times(&self.past.staged).unwrap_or((clock_ms, self.machine.times().ahead_ms));
+        Some(Execution { stamp, index, clock_ms, times, replies, outcome: outcome.clone() })
     }
 
     /// Stores the marker of a lost value, if these writes need that value. Returns true if it has passed the entry instead.

@@ -96,6 +96,8 @@ pub struct Application {
     updates: u64,
     /// True if pipelines may have transactions, and those with scripts several slots.
     pub shares_commits: bool,
+    /// True if it only has `w`, from which pops across slots take.
+    pub is_spread: bool,
     /// Number of pushes to `w`.
     pushes: u64,
 }
@@ -115,8 +117,15 @@ impl Application {
             scripts: *rng.pick(&[200_000, 500_000, 900_000]),
             updates: plan.workload.updates,
             shares_commits: false,
+            is_spread: false,
             pushes: 0,
         }
+    }
+
+    /// Draws an application for pops across slots.
+    pub fn spread(number: u64, namespace: u8, plan: &Plan, rng: &mut Rng) -> Application {
+        let drawn = Application::new(number, plan, rng);
+        Application { model: Model::new(false), space: Space::Sharded, namespace, is_spread: true, ..drawn }
     }
 
     /// Returns its database and its hash tag.
@@ -235,6 +244,13 @@ impl Application {
         }
     }
 
+    /// Sometimes returns a push to `w`, if that is empty.
+    pub fn pushing_job(&mut self, rng: &mut Rng) -> Option<Job> {
+        let pushes = self.model.length(&self.key("w")) == 0 && rng.chance(200_000);
+        let push = pushes.then(|| self.push(*rng.pick(&[1, 1, 3])))?;
+        Some(self.job_of(self.program(vec![push])))
+    }
+
     /// Returns a job that takes the elements of `w`, and finally deletes all keys; `None` if there are none.
     pub fn cleaning_job(&self) -> Option<Job> {
         let delete = |(namespace, key)| ProgramCommand { namespace, args: vec!["DEL".into(), key] };
@@ -285,7 +301,7 @@ impl Application {
         push
     }
 
-    fn key(&self, letter: &str) -> Bytes {
+    pub fn key(&self, letter: &str) -> Bytes {
         format!("{}{letter}", self.tag).into()
     }
 

@@ -79,6 +79,11 @@ impl Model {
         found.map_or(0, |(_, _, entry)| head::length(entry))
     }
 
+    /// True if a key was absent at some moment since then.
+    pub fn has_lacked(&self, key: &[u8], Since(first, _): Since) -> bool {
+        self.states[first..].iter().any(|state| state.entries().all(|(_, name, _)| name[..] != *key))
+    }
+
     /// Executes a job, and compares the replies with those of its entry.
     pub fn execute(&mut self, job: &Job, execution: &Execution) -> Verdict {
         let Execution { index, clock_ms, .. } = *execution;
