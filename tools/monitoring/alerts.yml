@@ -45,6 +45,15 @@ groups:
           summary: Shard {{ $labels.shard }} has no leader.
           runbook: docs/monitoring.md#ringkvshardwithoutleader
 
+      # The age starts anew if the shard's leader restarts.
+      - alert: RingKVKeysLocked
+        expr: max by (job, cluster, shard) (ringkv_transaction_lock_age_seconds) > 10
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: A transaction keeps keys of shard {{ $labels.shard }} locked.
+          runbook: docs/monitoring.md#ringkvkeyslocked
+
       # Counts the changes of the term, not its increase: a new replica jumps from 0 to the current term.
       - alert: RingKVFrequentElections
         expr: max by (job, cluster, shard) (changes(ringkv_shard_term[15m])) > 6

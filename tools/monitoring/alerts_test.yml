@@ -127,6 +127,22 @@ tests:
 
   - interval: 1m
     input_series:
+      - { series: 'ringkv_transaction_lock_age_seconds{instance="a", shard="1"}', values: 0 30 90 }
+      - { series: 'ringkv_transaction_lock_age_seconds{instance="b", shard="1"}', values: 0 0 0 }
+      # Dead coordinators, and a short outage of a home.
+      - { series: 'ringkv_transaction_lock_age_seconds{instance="a", shard="2"}', values: 2 2 2 }
+      - { series: 'ringkv_transaction_lock_age_seconds{instance="a", shard="3"}', values: 0 0 20 }
+    alert_rule_test:
+      - alertname: RingKVKeysLocked
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: critical, shard: "1" }
+            exp_annotations:
+              summary: A transaction keeps keys of shard 1 locked.
+              runbook: docs/monitoring.md#ringkvkeyslocked
+
+  - interval: 1m
+    input_series:
       # The leadership moves.
       - { series: 'ringkv_slowing_writes{instance="a", cause="apply"}', values: 1x5 0x6 }
       - { series: 'ringkv_slowing_writes{instance="b", cause="apply"}', values: 0x5 1x6 }

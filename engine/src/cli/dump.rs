@@ -1,7 +1,7 @@
 //! `ringkv dump`: writes all keys of one or all databases to a file. See [`mod@format`] for its format.
 //!
 //! Each shard is read from one view, so the dump has one state of it, with all namespaces. Different shards are read at
-//! different times.
+//! different times, so the dump may have a part of a transaction across shards.
 
 mod by_key;
 pub mod format;
@@ -104,6 +104,7 @@ impl Dump {
         let mut slot = slots.start;
         while slot < slots.end {
             slot = dumping.shard(&client, slot).await? + 1;
+            dumping.summary.shards += 1;
         }
         dumping.bar.finish_and_clear();
         let Dumping { writer, mut summary, intact, .. } = dumping;
@@ -132,6 +133,7 @@ struct Summary {
     keys: u64,
     scripts: u64,
     libraries: u64,
+    shards: u32,
     /// True as long as every shard came from a view.
     is_consistent: bool,
     /// True as long as every shard could be read in all wanted databases.
@@ -152,8 +154,8 @@ impl Summary {
         (first, all): (Database, bool),
         lost: &[String],
     ) {
-        let Summary { keys, scripts, libraries, is_consistent, has_all_namespaces, left_out, users_left_out } =
-            self;
+        let Summary { keys, scripts, libraries, is_consistent, has_all_namespaces, left_out, .. } = self;
+        let users_left_out = self.users_left_out;
         let left_out = match first.space {
             // Another number shows that the user wants just that database.
             _ if first.namespace != 0 => None,
@@ -166,7 +168,7 @@ impl Summary {
             let report = json!({
                 "keys": keys, "scripts": scripts, "libraries": libraries, "keeps_expiry": header.keeps_expiry,
                 "consistent": is_consistent, "all_namespaces": has_all_namespaces,
-                "left_out": left_out, "users_left_out": users_left_out, "lost": lost,
+                "left_out": left_out, "users_left_out": users_left_out, "lost": lost, "shards": self.shards,
             });
             return eprintln!("{report}");
         }
@@ -195,6 +197,12 @@ impl Summary {
         }
         if users_left_out == Some(true) {
             eprintln!("ringkv: warning: the dump has no users; `ringkv backup` saves them too");
+        }
+        if self.shards > 1 && first.space == Space::Sharded {
+            eprintln!(
+                "ringkv: the shards were read one after another, so the dump may have half of a transaction across \
+                 shards that ran meanwhile; `ringkv backup` keeps transactions whole"
+            );
         }
         if !is_consistent {
             eprintln!(

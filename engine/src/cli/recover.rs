@@ -7,10 +7,10 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use engine_node::cluster::recovery::{Loss, Plan, PlanError, RecoveredShard, Report, list};
+use engine_node::cluster::recovery::{Loss, Plan, PlanError, RecoveredShard, ReplicaReport, Report, list};
 use engine_node::config::{Config, Log};
 use engine_node::host::logging;
-use engine_node::server::recover::{self, RecoverError, Recovery, RemovedKey, Resumed};
+use engine_node::server::recover::{self, OpenPart, RecoverError, Recovery, RemovedKey, Resumed};
 use net::map::META_SHARD;
 use serde_json::json;
 
@@ -117,6 +117,12 @@ impl Recover {
                     "Entry {index} of shard {shard} is skipped: its writes are lost, even if they were acknowledged."
                 );
             }
+            if may_tear(&plan, &self.skip) {
+                println!(
+                    "\nThe shards may be of different ages, so a transaction across shards may remain in some of them \
+                     only. See docs/recovery.md#transactions-across-shards."
+                );
+            }
         }
         recovery.check_others_are_stopped(&plan)?;
         let question = format!("Replace the data of node {node} as described above?");
@@ -125,14 +131,18 @@ impl Recover {
             return Ok(ExitCode::from(1));
         }
         let unrecovered = recovery.unrecovered(&plan);
-        let (kept, removed) = recovery.carry_out_and_list(&plan)?;
+        let (kept, (removed, parts)) = recovery.carry_out_and_report(&plan)?;
         let listed: Vec<_> = removed.iter().map(removed_json).collect();
         let folders =
             Vec::from_iter(unrecovered.iter().map(|(shard, path)| json!({ "shard": shard, "path": path })));
-        let result = json!({ "recovered": node, "kept": kept, "plan": plan, "removed": listed, "unrecovered": folders });
+        let result = json!({ "recovered": node, "kept": kept, "plan": plan, "removed": listed, "unrecovered": folders,
+            "may_tear_transactions": may_tear(&plan, &self.skip), "open_parts": Vec::from_iter(parts.iter().map(part_json)) });
         self.output.show(&result, || {
-            let removed = removed.iter().map(removed_line).chain([next_steps(&plan, node, &kept)]);
-            removed.chain(unrecovered.iter().map(unrecovered_line)).collect()
+            let found = removed.iter().map(removed_line).chain(parts.iter().map(part_line));
+            found
+                .chain([next_steps(&plan, node, &kept)])
+                .chain(unrecovered.iter().map(unrecovered_line))
+                .collect()
         });
         Ok(ExitCode::SUCCESS)
     }
@@ -242,6 +252,32 @@ fn row(plan: &Plan, recovered: &RecoveredShard) -> String {
         Loss::Everything { nodes } => format!("all keys, which {} had", list(nodes)),
     };
     format!("{shard:>5}  {node:>4}  {entry:>12}  {time:<19}  {missing}")
+}
+
+/// True if there are several shards with keys, and one of them may lack writes.
+fn may_tear(plan: &Plan, skip: &[(u32, u64)]) -> bool {
+    let mut shards = plan.shards.iter().filter(|it| it.shard != META_SHARD);
+    let is_rebuilt = |it: &RecoveredShard| it.source.as_ref().is_some_and(ReplicaReport::is_rebuilt);
+    shards.clone().count() > 1
+        && (!skip.is_empty() || shards.any(|it| !matches!(it.loss, Loss::Nothing) || is_rebuilt(it)))
+}
+
+fn part_json(OpenPart { shard, home, keys, is_dropped }: &OpenPart) -> serde_json::Value {
+    let keys = keys.iter().map(|key| {
+        let mut object = serde_json::Map::new();
+        text::insert(&mut object, "key", key);
+        object
+    });
+    json!({ "shard": shard, "home": home, "keys": Vec::from_iter(keys), "dropped": is_dropped })
+}
+
+fn part_line(OpenPart { shard, home, keys, is_dropped }: &OpenPart) -> String {
+    let keys = Vec::from_iter(keys.iter().map(|key| format!("\"{}\"", text::printable(key)))).join(", ");
+    let fate = match is_dropped {
+        true => "it is dropped, because the shard was split since".to_owned(),
+        false => format!("it takes effect only if shard {home} has its commit"),
+    };
+    format!("\nshard {shard} has an open part of a transaction, with the keys {keys}; {fate}")
 }
 
 fn removed_json(removed: &RemovedKey) -> serde_json::Value {

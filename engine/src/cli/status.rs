@@ -1,6 +1,7 @@
 //! `ringkv status` and `ringkv watch-status`: requests the status of every node and combines the results.
 
 mod backup;
+mod locks;
 mod redundancy;
 
 use std::collections::BTreeMap;
@@ -45,7 +46,7 @@ pub struct Status {
 
 impl Status {
     /// Prints the cluster's status. The exit code is 1 if a shard has no leader, or a node does not answer, has not
-    /// caught up, is seconds behind or cannot reach another node.
+    /// caught up, is seconds behind or cannot reach another node, or if keys stay locked.
     pub(super) async fn run(self) -> Result<ExitCode> {
         let Access { cluster, output } = self.common;
         // Each attempt connects anew: the only endpoint may be restarting, and the map may have new shards.
@@ -219,7 +220,8 @@ async fn look_once(client: &Client, patience: Duration) -> Result<Report> {
         }
     });
     let nodes = executor::together(asked).await.into_iter().collect::<Result<_>>()?;
-    let report = Report::new(map.shards.iter().map(|shard| shard.id).collect(), nodes);
+    let mut report = Report::new(map.shards.iter().map(|shard| shard.id).collect(), nodes);
+    report.name_contended(client).await;
     Ok(Report { map, ..report })
 }
 
@@ -229,6 +231,8 @@ struct Report {
     nodes: BTreeMap<u64, (String, Result<Value, String>)>,
     /// Leader and term of each shard, as reported by the leaders themselves.
     leaders: BTreeMap<u32, (u64, u64)>,
+    /// By node: the keys with the most waits, most first within a shard.
+    contended: BTreeMap<u64, Vec<locks::Contended>>,
 }
 
 impl Report {
@@ -244,7 +248,7 @@ impl Report {
                 leaders.insert(number, (id, term));
             }
         }
-        Report { map: ClusterMap::default(), shards, nodes, leaders }
+        Report { map: ClusterMap::default(), shards, nodes, leaders, contended: BTreeMap::new() }
     }
 
     fn show(&self, output: Output) {
@@ -285,7 +289,8 @@ impl Report {
         slowed.collect()
     }
 
-    /// Describes broken links, nodes that are behind, replicas with other data, and replicas that this version cannot continue.
+    /// Describes broken links, nodes that are behind, replicas with other data, replicas that this version cannot continue, and
+    /// locks that stay.
     fn faults(&self) -> Vec<String> {
         let statuses = self.nodes.iter().filter_map(|(id, (_, status))| Some((*id, status.as_ref().ok()?)));
         let mut faults = broken_links(&statuses.collect());
@@ -319,6 +324,7 @@ impl Report {
                 ));
             }
         }
+        faults.extend(self.old_locks());
         faults
     }
 
@@ -363,7 +369,7 @@ impl Report {
             .collect();
         json!({"well": self.is_well(), "faults": self.faults(), "slowed": self.slowed(), "catch_ups": self.catch_ups(),
             "survives_failures": self.survived_failures(), "advice": self.advice(), "backup": self.backup_json(),
-            "nodes": nodes, "shards": shards})
+            "contention": self.contention(), "nodes": nodes, "shards": shards})
     }
 
     /// Returns the number of user shards that each core of a node leads.
@@ -443,6 +449,7 @@ impl Report {
         println!("{}\n{}", self.level(), self.redundancy());
         self.backup_line().iter().chain(&self.advice()).for_each(|line| println!("{line}"));
         self.catch_ups().iter().for_each(|line| println!("{line}"));
+        self.contention().iter().for_each(|line| println!("{line}"));
         self.slowed().iter().chain(&self.faults()).for_each(|line| println!("{line}"));
     }
 }

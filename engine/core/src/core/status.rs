@@ -1,6 +1,7 @@
 //! Status of a core: for its siblings, so that any core can answer for the node, and for operators.
 
 mod lag;
+mod locks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use crate::cluster::placement::core_of;
 use crate::cluster::routes::Link;
 use crate::store::Soundness;
 pub(super) use lag::Lag;
+pub use locks::ShardLocks;
 
 /// Status of one core.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -67,6 +69,7 @@ pub struct FullStatus {
     oversized: Vec<Oversized>,
     catch_ups: Vec<CatchUp>,
     backup_reported: (u64, u64),
+    locks: Vec<ShardLocks>,
 }
 
 impl FullStatus {
@@ -190,6 +193,8 @@ struct NodeStatus<'a> {
     cores: Vec<CoreJson<'a>>,
     load: Vec<ShardLoad>,
     cross_slot_errors: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    transactions: Vec<&'a ShardLocks>,
 }
 
 /// A [`FullStatus`] as one object.
@@ -293,6 +298,7 @@ impl Core {
             oversized: self.sizes.oversized(&self.map, &self.shards),
             catch_ups: self.history.progress.nodes(),
             backup_reported: self.backups.reported,
+            locks: ShardLocks::of_core(self),
         })
     }
 
@@ -374,6 +380,7 @@ impl Core {
             cores: all.values().map(|it| CoreJson::new(it)).collect(),
             load: self.load.0.clone(),
             cross_slot_errors: self.load.1,
+            transactions: all.values().flat_map(|it| &it.locks).filter(|it| it.is_active()).collect(),
         };
         Bytes::from(serde_json::to_vec(&status).expect("plain numbers and names serialize"))
     }

@@ -18,7 +18,7 @@ use super::hot_keys::{HotKey, Sampler, busiest, per_second};
 use super::mesh::data_bytes;
 use super::store_stats::Size;
 use crate::core::ShortRead;
-use crate::core::{Effect, ShardLoad};
+use crate::core::{Effect, ShardLoad, ShardLocks};
 use crate::lock;
 use crate::machine::directive::Space;
 use crate::machine::early;
@@ -44,6 +44,7 @@ pub(crate) struct Loads(Mutex<BTreeMap<u32, Published>>);
 struct Published {
     shards: Vec<ShardLoad>,
     hot_keys: Vec<HotKey>,
+    locks: Vec<ShardLocks>,
 }
 
 impl Loads {
@@ -57,6 +58,11 @@ impl Loads {
     /// Returns the busiest keys of this node, the busiest first.
     pub fn hot_keys(&self) -> Vec<HotKey> {
         busiest(lock(&self.0).values().flat_map(|it| it.hot_keys.clone()).collect())
+    }
+
+    /// Returns the locks of the replicas of this node.
+    pub fn locks(&self) -> Vec<ShardLocks> {
+        lock(&self.0).values().flat_map(|it| it.locks.clone()).collect()
     }
 }
 
@@ -189,7 +195,7 @@ impl Load {
         if self.earlier.len() > RATE_INTERVALS {
             self.earlier.pop_front();
         }
-        Published { shards, hot_keys: self.sampler.tick(now) }
+        Published { shards, hot_keys: self.sampler.tick(now), locks: Vec::new() }
     }
 }
 
@@ -226,8 +232,9 @@ impl Driver {
             glommio::timer::sleep(INTERVAL).await;
             let shards = self.core.borrow().engines().into_iter().map(|(shard, _)| shard);
             let shards = shards.filter(|shard| *shard != META_SHARD);
+            let locks = ShardLocks::of_core(&self.core.borrow());
             let published = self.load.borrow_mut().tick(self.started.elapsed(), shards);
-            lock(&self.mesh.node.loads.0).insert(self.mesh.core, published);
+            lock(&self.mesh.node.loads.0).insert(self.mesh.core, Published { locks, ..published });
         }
     }
 }
@@ -263,7 +270,7 @@ mod tests {
         let program = Program { slot: 0, watched: Vec::new(), commands: lines.map(command).to_vec() };
         let mut load = Load::new(Duration::ZERO);
         load.count(1, 0, &Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) });
-        let Published { shards, hot_keys } = load.tick(INTERVAL, [1].into_iter());
+        let Published { shards, hot_keys, .. } = load.tick(INTERVAL, [1].into_iter());
         assert_eq!((shards[0].reads, shards[0].writes), (1, 5));
         let found: Vec<_> =
             hot_keys.iter().map(|it| (it.namespace, &it.key[..], it.requests_per_s)).collect();

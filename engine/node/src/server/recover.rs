@@ -27,6 +27,7 @@ use wal::StreamId;
 use wal::disk::files::FilesError;
 
 pub(super) mod logs;
+mod parts;
 mod remains;
 mod salvage;
 mod skips;
@@ -50,6 +51,7 @@ use crate::machine::split;
 use crate::store::{Applied, RocksShared};
 use crate::width::usize_of;
 use logs::CoreLog;
+pub use parts::OpenPart;
 use remains::{CoreData, Remains, State};
 pub use salvage::RemovedKey;
 use skips::Skips;
@@ -246,6 +248,9 @@ pub fn delete_former(config: &Config) -> Result<usize, RecoverError> {
     Ok(kept.len())
 }
 
+/// The collections that a recovery has removed, and the parts of transactions that it has found.
+type Findings = (Vec<RemovedKey>, Vec<OpenPart>);
+
 /// A recovery of one node. The data directory stays locked until this is dropped.
 pub struct Recovery {
     config: Config,
@@ -415,6 +420,12 @@ impl Recovery {
 
     /// Like [`Self::carry_out`]. Also returns the collections that were removed, because parts of them are damaged.
     pub fn carry_out_and_list(self, plan: &Plan) -> Result<(String, Vec<RemovedKey>), RecoverError> {
+        self.carry_out_and_report(plan).map(|(kept, (removed, _))| (kept, removed))
+    }
+
+    /// Like [`Self::carry_out_and_list`]. Also returns the open parts of transactions.
+    #[doc(hidden)] // Internal.
+    pub fn carry_out_and_report(self, plan: &Plan) -> Result<(String, Findings), RecoverError> {
         // A node may have started while the operator was reading the plan.
         self.check_others_are_stopped(plan)?;
         let dir = &self.config.node.data_dir;
@@ -422,20 +433,22 @@ impl Recovery {
         if made.is_err() {
             contents::remove(dir, DRAFT).map_err(io_error(dir))?;
         }
-        let removed = made?;
+        let findings = made?;
         let kept = contents::kept_name(&plan.timeline.to_string());
         contents::replace(dir, DRAFT, &kept).map_err(io_error(dir))?;
-        Ok((kept, removed))
+        Ok((kept, findings))
     }
 
     /// Makes the new contents of the data directory, durably.
-    fn make(&self, plan: &Plan) -> Result<Vec<RemovedKey>, RecoverError> {
+    fn make(&self, plan: &Plan) -> Result<Findings, RecoverError> {
         let dir = &self.config.node.data_dir;
         contents::remove(dir, DRAFT).and_then(|()| contents::remove_spares(dir)).map_err(io_error(dir))?;
-        let mut removed = Vec::new();
+        let (mut removed, mut open) = Findings::default();
         for shard in plan.shards.iter().filter(|shard| shard.node == self.report.node) {
             let made = space::wait_for_room("recovering a shard", || self.make_shard(plan, shard));
-            removed.extend(made.map_err(|why| RecoverError::Shard { shard: shard.shard, why })?);
+            let (keys, parts) = made.map_err(|why| RecoverError::Shard { shard: shard.shard, why })?;
+            removed.extend(keys);
+            open.extend(parts);
         }
         for core in (0..self.config.cores()).map(|core| self.data.core(core)) {
             let keep = || unrecovered::keep(&core, &self.damaged, plan);
@@ -450,11 +463,11 @@ impl Recovery {
             map_file::write(&draft, &plan.map)
         };
         space::wait_for_room("writing the cluster map", write).map_err(io_error(&draft))?;
-        Ok(removed)
+        Ok((removed, open))
     }
 
     /// Makes the first replica of a recovered shard.
-    fn make_shard(&self, plan: &Plan, recovered: &RecoveredShard) -> Result<Vec<RemovedKey>, String> {
+    fn make_shard(&self, plan: &Plan, recovered: &RecoveredShard) -> Result<Findings, String> {
         let RecoveredShard { shard, source, .. } = recovered;
         let core = self.data.core(core_of(*shard, self.config.cores()));
         let source = source.as_ref().map(|report| {
@@ -484,6 +497,7 @@ impl Recovery {
             }
             remains::replay(&mut machine, log, stream, report.last.1, supported, skips)?;
         }
+        let parts = parts::settle(&mut machine, *shard, &plan.map)?;
         let voters = vec![NodeId(replica_id::raft_id(self.report.node, FOUNDING))];
         let founders = ConfState { voters, ..ConfState::default() };
         let slots = plan.map.shard(*shard).and_then(|info| info.slots);
@@ -494,7 +508,7 @@ impl Recovery {
         let draft = core.join(DRAFT);
         let synced = files::sync_all(&draft.join(replica_id::folder(*shard, FOUNDING)));
         synced.and_then(|()| files::sync(&draft)).map_err(|error| error.to_string())?;
-        Ok(removed.iter().filter_map(|stored| RemovedKey::of(stored, *shard, slots?)).collect())
+        Ok((removed.iter().filter_map(|stored| RemovedKey::of(stored, *shard, slots?)).collect(), parts))
     }
 }
 

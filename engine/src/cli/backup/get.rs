@@ -1,12 +1,17 @@
 //! `ringkv backup get`: rebuilds only the shards of some keys in a temporary directory, and dumps these keys from there. For the
 //! cluster, it then loads that dump.
+//!
+//! A transaction across shards may have committed at the instant, while a wanted key still awaits its finish. Then the command
+//! also rebuilds the transaction's home, which has the decision, and finishes the part itself.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};
 use std::io::{BufReader, BufWriter};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -16,6 +21,7 @@ use engine_backup::rebuild::Rebuild;
 use engine_backup::seal::random;
 use engine_node::config::Config;
 use engine_node::core::views::{Export, OfflineView};
+use engine_node::machine::transaction::{Open, Part};
 use engine_node::machine::{Machine, ScanPosition};
 use engine_node::server::restore::Target;
 use engine_node::width::usize_of;
@@ -227,31 +233,38 @@ async fn dump(
     dir: &Path,
     sink: &Sink,
 ) -> Result<(u64, Vec<String>)> {
-    let mut config = Config::parse(NODE, Path::new("ringkv.toml"))?;
-    config.node.data_dir = dir.to_owned();
     let slots_of = |shard: u32| source.cut.shards[usize_of(shard - 1)].1;
     let shards = source.cut.indexes().map(|(shard, _)| shard);
     let shards =
         Vec::from_iter(shards.filter(|it| wanted.slot().is_none_or(|slot| slots_of(*it).contains(slot))));
-    let build = async |detours: &Detours| {
-        let (target, ways) = (Target::claim(&config)?, Ways::to(backup, source, &shards, detours).await?);
-        ways.check_room(&config).context("choose another --work-dir")?;
-        anyhow::Ok((ways.follow(&target, &config).await?, target))
-    };
-    let (rebuilds, target) = match build(&Detours::new()).await {
-        Err(error) if is_damage(&error) => {
-            fs::remove_dir_all(dir)?;
-            build(&backup.detours(source, &shards, "").await?).await?
+    let (mut rebuilds, mut target) = rebuild(backup, source, &shards, dir).await?;
+    let mut needed = BTreeSet::from_iter(shards.iter().copied());
+    for rebuild in &rebuilds {
+        for part in wanted.parts(&Open::load(&*rebuild.engine)?) {
+            let all = source.cut.indexes().map(|(shard, _)| shard);
+            needed.extend(all.filter(|shard| slots_of(*shard).contains(part.attempt.home)));
         }
-        built => built?,
-    };
+    }
+    if needed.len() > shards.len() {
+        drop((rebuilds, target));
+        fs::remove_dir_all(dir)?;
+        (rebuilds, target) = rebuild(backup, source, &Vec::from_iter(needed), dir).await?;
+    }
+    let mut committed = Vec::new();
+    for rebuild in &rebuilds {
+        committed.extend(Open::load(&*rebuild.engine)?.decisions.into_values());
+    }
     let header = Header { created_ms: source.cut.wall_ms, keeps_expiry: true };
     let (mut writer, mut keys) = (Writer::new(BufWriter::new(sink.writer()?), header)?, 0);
     let mut intact = Intact::default();
-    for rebuild in rebuilds {
+    for rebuild in rebuilds.into_iter().filter(|it| shards.contains(&it.shard)) {
         let (slots, Rebuild { engine, .. }) = (slots_of(rebuild.shard), rebuild);
-        let view =
-            OfflineView::open(&Machine::open(engine, ConfState::default())?, slots, source.cut.wall_ms)?;
+        let (open, mut machine) = (Open::load(&*engine)?, Machine::open(engine, ConfState::default())?);
+        for part in wanted.parts(&open) {
+            let decision = committed.iter().find(|it| it.attempt.id == part.attempt.id);
+            machine.end_part(part, decision.is_some_and(|it| it.parts.contains(&part.prepared)))?;
+        }
+        let view = OfflineView::open(&machine, slots, source.cut.wall_ms)?;
         let mut next = Some(wanted.start(&view));
         while let Some(at) = next {
             let page;
@@ -269,7 +282,36 @@ async fn dump(
     Ok(fs::remove_dir_all(dir).map(|()| (keys, intact.lost()))?)
 }
 
+/// Brings shards to the cut, in `dir`.
+async fn rebuild(
+    backup: &Opened,
+    source: &Source,
+    shards: &[u32],
+    dir: &Path,
+) -> Result<(Vec<Rebuild>, Target)> {
+    let mut config = Config::parse(NODE, Path::new("ringkv.toml"))?;
+    config.node.data_dir = dir.to_owned();
+    let build = async |detours: &Detours| {
+        let (target, ways) = (Target::claim(&config)?, Ways::to(backup, source, shards, detours).await?);
+        ways.check_room(&config).context("choose another --work-dir")?;
+        anyhow::Ok((ways.follow(&target, &config).await?, target))
+    };
+    match build(&Detours::new()).await {
+        Err(error) if is_damage(&error) => {
+            fs::remove_dir_all(dir)?;
+            build(&backup.detours(source, shards, "").await?).await
+        }
+        built => built,
+    }
+}
+
 impl Wanted {
+    /// Returns the parts of transactions that lock a wanted key.
+    fn parts<'a>(&'a self, open: &'a Open) -> impl Iterator<Item = &'a Arc<Part>> {
+        let parts = open.parts.values().filter(|_| self.database.space == Space::Sharded);
+        parts.filter(|part| part.keys.iter().any(|key| self.has(key)))
+    }
+
     /// Returns the hash slot of all wanted keys, if they have one. A prefix may contain their hash tag.
     fn hash_slot(&self) -> Option<u16> {
         (!self.is_prefix || hash_tag(&self.name).len() < self.name.len()).then(|| slot_of(&self.name))

@@ -24,6 +24,9 @@ const SCRIPT_THREAD_BYTES: u64 = 16 * MIB;
 const TRIAL_THREAD_BYTES: u64 = 12 * MIB;
 /// The published messages that a core keeps.
 const MESSAGES_BYTES: u64 = 16 * MIB;
+/// The prepared parts of transactions of one shard at their limit, in two copies. They count once for each core: parts
+/// end within milliseconds unless a shard is down, and a node with small queues prepares fewer.
+const PARTS_BYTES: u64 = 32 * MIB;
 
 impl Config {
     /// Returns the limit on the memory of one Redis command or transaction. Its reply may take a quarter of that, which
@@ -83,6 +86,9 @@ impl Needs {
         let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(7) / 2);
         let scripts = u64_of(SCRIPTS_RUNNING_MAX) * (config.script_bytes_max() + SCRIPT_THREAD_BYTES);
         let of_a_core = of_a_core.saturating_add(scripts + TRIAL_THREAD_BYTES + MESSAGES_BYTES);
+        // The requests that wait for locks, and the parts that hold them.
+        let locks = limits.inflight_bytes_max / 4 + PARTS_BYTES.min(limits.inflight_bytes_max / 2);
+        let of_a_core = of_a_core.saturating_add(locks);
         let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));
         // Commands count the overhead of their allocations themselves.
         let allocator = caches.saturating_add(queues) / ALLOCATOR_PART;

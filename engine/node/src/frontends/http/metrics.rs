@@ -8,7 +8,7 @@ use super::requests::Requests;
 use crate::cluster::backlog::Backlog;
 use crate::cluster::backup::{BackupStatus, Mode};
 use crate::cluster::routes::Link;
-use crate::core::{Cause, CoreStatus, Durations, ShardLoad, ShardStatus, Stages};
+use crate::core::{Cause, CoreStatus, Durations, ShardLoad, ShardLocks, ShardStatus, Stages};
 use crate::driver::cpu::{Cpu, Loop};
 use crate::driver::meter::Totals;
 use crate::driver::pressure::SlowedWrites;
@@ -256,6 +256,26 @@ pub(super) fn render_backlog(backlog: &Backlog) -> String {
     let causes =
         Cause::ALL.map(Cause::name).map(|cause| (cause, u8::from(backlog.slowed_by.contains(cause))));
     text.labelled("slowing_writes", "gauge", "1 while writes keep having to wait.", "cause", causes);
+    text.0
+}
+
+/// Returns the families of transactions across shards.
+pub(super) fn render_locks(shards: &[ShardLocks]) -> String {
+    let mut text = Text::default();
+    let sum = |count: fn(&ShardLocks) -> u64| shards.iter().map(count).sum::<u64>();
+    let help = "Keys that transactions have locked in the shards that the node leads.";
+    text.single("transaction_locks", "gauge", help, sum(|it| it.status.locks));
+    let help = "Committed transactions that are not finished in all shards, and whose home the node leads.";
+    text.single("transaction_decisions", "gauge", help, sum(|it| it.status.decisions));
+    let ages = shards.iter().map(|it| (it.shard, Duration::from_millis(it.status.oldest_ms).as_secs_f64()));
+    let help = "On the leader: age of the shard's oldest lock, or 0.";
+    text.labelled("transaction_lock_age_seconds", "gauge", help, "shard", ages);
+    let waits = shards.iter().map(|it| (it.shard, it.status.waits));
+    let help = "Requests that have met a lock of a transaction.";
+    text.labelled("transaction_waits_total", "counter", help, "shard", waits);
+    let waits = shards.iter().map(|it| (it.shard, it.key_waits));
+    let help = "Waits for the key that has most, halved every 30 s. `ringkv status` names the key.";
+    text.labelled("transaction_key_waits", "gauge", help, "shard", waits);
     text.0
 }
 

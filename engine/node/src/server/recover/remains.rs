@@ -166,8 +166,7 @@ pub(super) fn replay(
             continue;
         }
         for entry in &mut entries {
-            skips.pass(entry);
-            machine.apply(std::slice::from_ref(entry)).map_err(|error| error.to_string())?;
+            skips.apply(machine, entry).map_err(|error| error.to_string())?;
         }
     }
     skips.finish();

@@ -11,7 +11,8 @@ use raft::EntryKind;
 use crate::host::fatal::LAST_WORDS_MAX;
 use crate::host::logging;
 use crate::machine::command::{SplitEntry, decode};
-use crate::machine::{MachineEntry, puts_in};
+use crate::machine::transaction::{Kind, Step};
+use crate::machine::{ApplyError, Machine, MachineEntry, puts_in};
 
 /// The entries to skip in the log of one shard.
 #[derive(Default)]
@@ -36,8 +37,20 @@ impl Skips {
         self.pending.is_empty() && !self.has_skipped
     }
 
-    /// Empties the next entry of the replay, if it is to be skipped.
-    pub fn pass(&mut self, entry: &mut MachineEntry) {
+    /// Applies the next entry of the replay, or skips it. A skipped finish of a transaction still drops its part: otherwise
+    /// the next leader would finish that part again.
+    pub fn apply(&mut self, machine: &mut Machine, entry: &mut MachineEntry) -> Result<(), ApplyError> {
+        let whole = entry.clone();
+        self.pass(entry);
+        let step = decode(&whole.payload).ok().and_then(|command| Step::logged(&command.program?));
+        if entry.payload.is_empty() && step.is_some_and(|step| step.kind == Kind::Finish) {
+            return machine.apply_dropping(&whole);
+        }
+        machine.apply(std::slice::from_ref(entry)).map(drop)
+    }
+
+    /// Empties an entry, if it is to be skipped.
+    fn pass(&mut self, entry: &mut MachineEntry) {
         let (shard, index) = (self.shard, entry.index);
         // The plan of the recovery relies on the other kinds.
         let is_write = entry.kind == EntryKind::Normal && SplitEntry::decode(&entry.payload).is_none();

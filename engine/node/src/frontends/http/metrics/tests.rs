@@ -39,6 +39,7 @@ fn everything() -> String {
         + &render_slowed(&SlowedWrites::default())
         + &render_backlog(&Backlog::default())
         + &render_backup(None)
+        + &render_locks(&[ShardLocks::default()])
         + &render_links(&[Link { node: 2, reachable: true, relay: None }], 1)
         + &render_values(&ValueFileStats::default())
         + &render_clients(&meters.totals(), &[ShardLoad::default()])
