@@ -17,6 +17,7 @@ use raft::mutation::AddedMutation;
 
 use super::programs::is_flush;
 use super::replica::Locks;
+use super::requests::on_unlocked;
 use super::scripts::{Scripts, bytes_of};
 use super::shards::Shards;
 use super::{AddedEffect, Busy, Core, Origin, wait_max};
@@ -155,7 +156,7 @@ pub(super) fn admit(core: &mut Core, origin: Origin, request: Request) {
     // It must not overtake requests whose locks have ended in this turn.
     release(core, shard, false);
     let Some(replica) = core.shards.get_mut(shard).filter(|replica| replica.raft.is_leader()) else {
-        return core.on_unlocked(origin, request);
+        return on_unlocked(core, origin, request);
     };
     let step = if let Op::Execute { program, .. } = &request.op { Step::of(program) } else { None };
     let (needs, bytes) = (Needs::of(&request.op), bytes_of(&request.op));
@@ -163,7 +164,7 @@ pub(super) fn admit(core: &mut Core, origin: Origin, request: Request) {
     let waiting = Waiting { origin, request, step: step.map(|it| (it.kind, it.waits)), needs, bytes, until };
     let (waits, empty) = (&mut core.lock_waits, Queue::default());
     if !waiting.is_blocked(waits.queues.get(&shard).unwrap_or(&empty), &replica.locks, &core.scripts, now) {
-        return core.on_unlocked(origin, waiting.request);
+        return on_unlocked(core, origin, waiting.request);
     }
     replica
         .locks
@@ -209,7 +210,7 @@ fn release(core: &mut Core, shard: u32, by_time: bool) {
             core.counters.refused += 1;
             core.answer(waiting.origin, &waiting.request, Err(waiting.refusal()));
         } else {
-            core.on_unlocked(waiting.origin, waiting.request);
+            on_unlocked(core, waiting.origin, waiting.request);
         }
     }
     if !rest.waiting.is_empty() {

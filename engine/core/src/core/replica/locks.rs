@@ -14,6 +14,7 @@ use raft::{Entry, EntryKind, Index, Nanos};
 use serde::Serialize;
 
 use super::read_task::{Query, program_keys};
+use crate::machine::command::is_step;
 use crate::machine::transaction::{Attempt, Decision, Open, Part};
 use crate::machine::{early, names};
 use crate::store::StorageEngine;
@@ -135,7 +136,7 @@ impl Locks {
         self.parts.len() < PARTS_MAX && self.bytes < PART_BYTES_MAX && now >= self.drains_until
     }
 
-    /// True if there are no locks. Otherwise keeps new ones out for a while, unless that would be in vain.
+    /// True if there are no locks. Otherwise keeps new ones out for a while, unless an old one is likely to stay.
     pub fn drain(&mut self, now: Nanos) -> bool {
         if !self.is_empty() && self.parts.values().all(|part| now.since(part.since) < RESOLVE_PAUSE) {
             self.drains_until = now.saturating_add(DRAIN_TIME);
@@ -151,8 +152,14 @@ impl Locks {
 
     #[inline]
     pub(crate) fn on_committed(&mut self, entries: &[Entry], now: Nanos) {
-        let normal = entries.iter().filter(|entry| entry.kind == EntryKind::Normal);
-        for part in normal.filter_map(|entry| Part::in_entry(&entry.data)) {
+        for entry in entries.iter().filter(|entry| is_step(&entry.data)) {
+            self.on_step_committed(entry, now);
+        }
+    }
+
+    #[cold]
+    fn on_step_committed(&mut self, entry: &Entry, now: Nanos) {
+        if let Some(part) = Part::in_entry(&entry.data).filter(|_| entry.kind == EntryKind::Normal) {
             let mut trail = self.trail.lock().unwrap_or_else(PoisonError::into_inner);
             trail.hashes.extend(part.keys.iter().map(|key| early::hash(key)));
             trail.count += u64_of(part.keys.len());
@@ -246,6 +253,7 @@ impl Locks {
 
     /// Returns the index of the last lock for which a read must wait. A read of many keys waits only for the locks up to
     /// `until`, which are older than the read.
+    #[cold]
     pub(super) fn obstacle(&self, query: &Query, until: Option<Index>) -> Option<Index> {
         let (first, last) = (*self.parts.first_key_value()?.0, *self.parts.last_key_value()?.0);
         let is_blocked = match query {

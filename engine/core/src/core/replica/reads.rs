@@ -302,8 +302,17 @@ impl Replica {
     }
 
     /// Serves a read whose index is applied, unless it must wait for a lock: the transaction may have committed already.
+    #[inline(always)]
     pub(super) fn serve(&mut self, read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
-        let Some(last) = self.locks.obstacle(&read.query, None).filter(|_| !read.stale) else {
+        match self.locks.is_empty() || read.stale {
+            true => self.serve_now(read, clock, outputs),
+            false => self.serve_or_wait(read, clock, outputs),
+        }
+    }
+
+    #[cold]
+    fn serve_or_wait(&mut self, read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
+        let Some(last) = self.locks.obstacle(&read.query, None) else {
             return self.serve_now(read, clock, outputs);
         };
         self.locks.note_wait(self.locks.locked_key(&read.query));
