@@ -57,6 +57,8 @@ class Call:
     message: bytes
     begun: float
     answer_bytes: int = 0
+    # Only the answer of a transaction is kept.
+    answer: bytes = b""
 
 
 class Connection:
@@ -113,7 +115,10 @@ class Connection:
                 break
             at = start + length
             if kind == DATA:
-                self.calls[stream].answer_bytes += length
+                call = self.calls[stream]
+                call.answer_bytes += length
+                if call.method == b"Txn":
+                    call.answer += data[start:at]
                 self.received_bytes += length
             elif stream == 0:
                 self.on_control(kind, flags, data[start:at])

@@ -102,7 +102,7 @@ fn measure(plan: Plan) -> anyhow::Result<bool> {
     let namespace = report.plan.namespace;
     say(&match report.plan.load {
         Load::Redis(_) => {
-            "the keys stay in Redis database 0, and begin with string:{, hash:{, zset:{, list:{ or edited:{"
+            "the keys stay in Redis database 0, and begin with string:{, hash:{, zset:{, list:{, edited:{ or account:{"
                 .to_owned()
         }
         _ => format!(

@@ -1,11 +1,12 @@
 //! The loads on the Redis ports: their commands, and the meaning of the replies.
 //!
 //! Invariant: all keys of one key number have its digits as their hash tag. So they are in one slot, and a counter is
-//! stored next to its string.
+//! stored next to its string. Only `transfer-slot` gives two numbers one tag.
 
 mod client;
 mod link;
 mod routes;
+mod transfer;
 
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -67,6 +68,12 @@ pub enum RedisLoad {
     Setbit,
     /// APPEND of five bytes to a string.
     Append,
+    /// MULTI, DECRBY and INCRBY of two random accounts, and EXEC. They have different slots, so the cluster port refuses it.
+    Transfer,
+    /// The same between two accounts with one hash tag.
+    TransferSlot,
+    /// The same from a random account to always the same one.
+    TransferHot,
 }
 
 /// The keys of a load.
@@ -80,6 +87,7 @@ enum Data {
     List,
     /// A string that is changed in part.
     Edited,
+    Account,
 }
 
 /// A command for one key number.
@@ -115,6 +123,9 @@ impl RedisLoad {
             Self::Transaction => "transaction",
             Self::Setbit => "setbit",
             Self::Append => "append",
+            Self::Transfer => "transfer",
+            Self::TransferSlot => "transfer-slot",
+            Self::TransferHot => "transfer-hot",
         }
     }
 
@@ -140,6 +151,7 @@ impl RedisLoad {
             Self::Incr | Self::Limiter | Self::Transaction => Data::Counter,
             Self::Queue => Data::List,
             Self::Setbit | Self::Append => Data::Edited,
+            Self::Transfer | Self::TransferSlot | Self::TransferHot => Data::Account,
         }
     }
 
@@ -163,6 +175,7 @@ impl RedisLoad {
             Data::String => vec![word("SET"), key, value()],
             Data::Edited => return fill_in_pieces(number, &key, &values.plain(random)),
             Data::Counter => vec![word("MSET"), key, value(), self.key(number, ":n"), word("1")],
+            Data::Account => return transfer::fill(self, number),
             Data::List => vec![word("LPUSH"), key, value(), value(), value()],
         };
         Request::new(number, words)
@@ -219,6 +232,9 @@ impl RedisLoad {
                 (vec![word("SETBIT"), key(""), offset, word(["0", "1"][part % 2])], None)
             }
             Self::Append => (vec![word("APPEND"), key(""), tail], None),
+            Self::Transfer | Self::TransferSlot | Self::TransferHot => {
+                return transfer::request(self, number, keys, random);
+            }
         };
         let mut request =
             Request { if_missing, value_bytes: self.value_bytes(bytes), ..Request::new(number, words) };
@@ -247,6 +263,7 @@ impl RedisLoad {
             Data::String | Data::Counter => b"string:{",
             Data::List => b"list:{",
             Data::Edited => b"edited:{",
+            Data::Account => b"account:{",
         };
         Value::bulk([prefix, &keys::digits(number), b"}", suffix.as_bytes()].concat())
     }

@@ -142,6 +142,9 @@ fn the_load_generator_loads_each_node_through_the_redis_ports() {
         (plain, "incr"),
         (plain, "limiter --no-load"),
         (plain, "transaction --no-load"),
+        (plain, "transfer"),
+        (plain, "transfer-hot --no-load"),
+        (redirecting, "transfer-slot"),
         (nodes.map(|it| it.resp_one_shard), "hset"),
     ] {
         let output = run(ports, line);

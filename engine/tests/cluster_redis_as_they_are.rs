@@ -232,23 +232,17 @@ fn info_does_not_depend_on_the_number_of_keys() {
 }
 
 #[test]
-fn a_pipeline_in_a_transaction_says_what_to_do_or_is_split() {
+fn a_pipeline_in_a_transaction_has_the_same_replies_whole_or_split() {
     let pipeline = ["MULTI", "SET foo 1", "SET bar 2", "INCR foo", "MGET foo bar", "EXEC"];
     let bulk = |text: &'static str| Value::Bulk(text.into());
-    for (resp, is_split) in [("", false), ("split_transactions = true", true)] {
+    for resp in ["", "split_transactions = true"] {
         let cluster = Cluster::start(Settings { resp, ..Settings::default() });
         for node in cluster.nodes() {
             let mut client = Redis::connect(node.resp);
             client.ask("FLUSHALL");
             let reply = client.ask_all(&pipeline).pop().expect("six replies");
-            if is_split {
-                let read = Value::Array(vec![bulk("2"), bulk("2")]);
-                assert_eq!(reply, Value::Array(vec![Value::OK, Value::OK, Value::Integer(2), read]));
-            } else {
-                let error = text(reply);
-                assert!(error.starts_with("CROSSSLOT ") && error.contains("without MULTI"), "{error}");
-                assert_eq!(client.ask("EXISTS foo bar"), Value::Integer(0), "nothing was executed");
-            }
+            let read = Value::Array(vec![bulk("2"), bulk("2")]);
+            assert_eq!(reply, Value::Array(vec![Value::OK, Value::OK, Value::Integer(2), read]));
         }
     }
 }

@@ -160,7 +160,7 @@ fn wrong_port_shows_in_the_log_and_the_status() {
         &format!("redis://{} is for Redis applications with transactions", node.resp_one_shard),
         1,
     );
-    tracking(node.resp, "").ask_all(&["MULTI", "INCR a", "INCR b", "EXEC"].repeat(3));
+    tracking(node.resp, "").ask_all(&["RENAME a b"; 3]);
     node.wait_to_say("keep failing with CROSSSLOT", 1);
     let status = Command::new(env!("CARGO_BIN_EXE_ringkv"))
         .args(["status", "--endpoints", &cluster.endpoints()[0]])

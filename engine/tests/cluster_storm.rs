@@ -19,6 +19,7 @@
 //!     pipeline      the order of the commands in Redis pipelines
 //!     collections   scripts with a constant sum beside expiring fields; lists, sets and hashes
 //!     drawn         commands from the command table, compared with a keyspace in memory
+//!     transactions  transfers and lists across shards; the sum in restores to random times
 //!     migration     a move from a real Redis, and a client with a cache
 //!     visitor       new connections to every port, also while a node starts
 //!     shared        shared state of the clients: acknowledged data and errors
@@ -28,7 +29,7 @@
 //!
 //! The default run causes each fault once, and then has a few rounds of several faults. The soak and `tools/storm` go on for
 //! a given time. Environment variables: `RINGKV_STORM_SECONDS`,
-//! `RINGKV_STORM_SEED`, `RINGKV_STORM_ONLY` (names of faults, separated by commas), `RINGKV_STORM_SLOWDOWN`
+//! `RINGKV_STORM_SEED`, `RINGKV_STORM_RESTORES` (number of restores to random times), `RINGKV_STORM_ONLY` (names of faults, separated by commas), `RINGKV_STORM_SLOWDOWN`
 //! (factor for the pauses of most clients), `RINGKV_STORM_JSON` (path of the results), and `RINGKV_STORM_BIN` (a copy
 //! of `ringkv`, which no build replaces during a long run).
 
@@ -46,8 +47,8 @@ use std::{fs, thread};
 use engine::sim::history::Nanos;
 use serde_json::{Value, json};
 use storm::{
-    Active, DAMAGE, DRAWN, Fault, Journal, Load, Plan, Shared, Site, Who, check_replicas, has_values,
-    settled_map, verify,
+    Active, DAMAGE, DRAWN, Fault, Journal, Load, Plan, Shared, Site, TRANSACTIONS, Who, check_replicas,
+    has_values, restore_at_random, settled_map, verify,
 };
 
 use crate::harness::{Operator, Process, Settings, Signal, extent, time_limit, until, within};
@@ -68,6 +69,9 @@ const STANDSTILL: Duration = Duration::from_millis(500);
 const DEATHS_MAX: u32 = 10;
 /// Duration of the soak.
 const SOAK_SECONDS: u64 = 180;
+/// A run of this duration restores its backup to [`LONG_RESTORES`] random times, and a shorter one to one.
+const LONG_SECONDS: u64 = 1200;
+const LONG_RESTORES: u64 = 20;
 /// Rounds of several faults in the default run.
 const MIXED_ROUNDS: u32 = 2;
 
@@ -308,6 +312,9 @@ impl Storm {
         {
             wrong(&format!("the model has checked no {kind}"));
         }
+        for kind in TRANSACTIONS.into_iter().filter(|kind| self.shared.successes(kind) == 0) {
+            wrong(&format!("no client has completed a {kind}"));
+        }
         if faults.contains(&Fault::Rot) && says("damaged") == 0 {
             wrong("no node has noticed any damage");
         }
@@ -319,15 +326,16 @@ impl Storm {
     }
 
     /// Checks the data of the cluster, also after a restart, and those of the backup.
-    fn check_data(&mut self, backup: Process) {
+    fn check_data(&mut self, backup: Process, seconds: u64, seed: u64) {
         verify(&self.shared, &self.site.cluster, "at the end");
         self.restart();
         verify(&self.shared, &self.site.cluster, "after a restart of all nodes");
-        self.restore(backup);
+        let restores = if seconds >= LONG_SECONDS { LONG_RESTORES } else { 1 };
+        self.restore(backup, from_environment("RINGKV_STORM_RESTORES", restores), seed);
     }
 
-    /// Checks the objects of the backup, and the data of a node that is restored from it.
-    fn restore(&self, backup: Process) {
+    /// Checks the objects of the backup, and the data of nodes that are restored from it: to its end, and to random times.
+    fn restore(&self, backup: Process, restores: u64, seed: u64) {
         let from = self.journal.now();
         // The commands of the operator panic if they fail, but the findings must still be written.
         let restored = panic::catch_unwind(AssertUnwindSafe(|| {
@@ -341,6 +349,8 @@ impl Storm {
             self.journal.note("the backup is verified, and has supplied one key");
             let (restored, _) = self.operator.restore_beside(&self.site.cluster, "");
             verify(&self.shared, &restored, "in the restored backup");
+            drop(restored);
+            restore_at_random(&self.shared, &self.operator, &self.site.cluster, restores, seed);
         }));
         if restored.is_err() {
             let what = "the backup cannot be restored: see above".to_owned();
@@ -496,7 +506,7 @@ fn nodes_survive_all_faults_at_the_same_time() {
     storm.check_coverage(&faults, is_complete);
     // A cluster whose nodes keep ending would let each check wait for its time limit.
     if storm.deaths < DEATHS_MAX {
-        storm.check_data(backup);
+        storm.check_data(backup, seconds, seed);
     }
     write_findings(&storm, seed, &left_out);
     let repeat = |faults: &BTreeSet<&'static str>| {

@@ -11,7 +11,9 @@ use engine::cluster::level::{NEWEST, REMOVALS};
 use net::protocol::ClusterOp;
 use net::resp::Value;
 
-use crate::harness::{Cluster, Load, LoadConfig, Redis, Settings, Signal, Topology, Wire, read_back, until};
+use crate::harness::{
+    Cluster, Load, LoadConfig, Redis, Settings, Signal, Topology, TransactionLoad, Wire, read_back, until,
+};
 
 const SHARDS: u32 = 4;
 const SOON: Duration = Duration::from_secs(30);
@@ -31,6 +33,7 @@ struct Version {
 struct Upgrade {
     cluster: Cluster,
     load: Load,
+    transactions: TransactionLoad,
     counter: i64,
 }
 
@@ -44,7 +47,8 @@ impl Upgrade {
         cluster.wait_until_all_shards_have_leaders();
         let load = Load::start(cluster.endpoints(), LoadConfig::default());
         load.wait_until_writes_flow(load.now(), SOON);
-        Upgrade { cluster, load, counter: 0 }
+        let ports = Vec::from_iter(cluster.nodes().iter().map(|node| node.resp));
+        Upgrade { cluster, load, transactions: TransactionLoad::start(&ports, 3), counter: 0 }
     }
 
     /// Restarts a node with another version, in an orderly way as an operator would.
@@ -116,8 +120,10 @@ impl Upgrade {
         });
     }
 
-    /// Checks that no acknowledged write is lost and no read was stale.
+    /// Checks that no acknowledged write is lost, no read was stale, and no transaction was torn.
     fn end(self) -> Cluster {
+        self.transactions.wait_for_transfers(50);
+        self.transactions.finish(&self.cluster);
         let result = self.load.finish();
         println!("{} operations", result.history.count(|_| true));
         let lost = read_back(self.cluster.endpoints(), result.written);
@@ -156,6 +162,8 @@ fn a_cluster_is_upgraded_under_load_and_back() {
     for id in [2, 1] {
         upgrade.restart(id, &old);
     }
+    assert!(upgrade.transactions.errors("CROSSSLOT") > 0, "transactions across shards are refused");
+    assert_eq!(upgrade.transactions.transfers(), 0, "an old node could not apply them");
     for id in [3, 1, 2] {
         upgrade.restart(id, &new);
     }

@@ -28,6 +28,8 @@
 //!   groups     members of groups, and changes to them
 //!   topology   the cluster map: nodes, placement of shards, moves
 //!   load       clients that work and record their operations
+//!   failure    what a client knows about an operation without an answer
+//!   transactions  transfers and lists across shards, and their checks; transaction_load runs them
 //!   register   conversion between numbers and values
 //! ```
 //!
@@ -39,6 +41,7 @@ mod backup;
 mod clock;
 mod cluster;
 mod deadline;
+mod failure;
 mod fake_peer;
 mod files;
 mod forge;
@@ -64,6 +67,8 @@ mod source;
 mod status;
 mod strace;
 mod topology;
+mod transaction_load;
+mod transactions;
 mod turn;
 mod walread;
 mod wire;
@@ -72,6 +77,7 @@ pub use backup::{Operator, Said, now_ms, patient_client, until_option};
 pub use clock::{HostClock, TestClock, clocks_missing};
 pub use cluster::Cluster;
 pub use deadline::{until, within};
+pub use failure::{Failure, Outcome, is_closed, redis_failure};
 pub use fake_peer::FakePeer;
 pub use files::{bytes_below, files_below};
 pub use forge::{Forge, refuse_io_uring};
@@ -96,6 +102,8 @@ pub use soak::{extent, is_soak, time_limit};
 pub use source::{RandomWriter, Source, load_command};
 pub use strace::{Call, Strace, Trace};
 pub use topology::{Topology, assert_slots_have_one_owner, cut_at, move_to};
+pub use transaction_load::TransactionLoad;
+pub use transactions::{Lists, Transactor, await_no_locks, insist};
 pub use walread::read_log;
 pub use wire::{Incoming, Wire, key_in, shard_of};
 

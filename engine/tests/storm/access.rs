@@ -15,25 +15,13 @@ use net::slot::slot_of;
 use net::{ClientConfig, ClientError};
 
 use crate::client::{Http, percent_encode};
+use crate::harness::is_closed;
+pub use crate::harness::{Failure, Outcome, redis_failure};
 
 /// Time after which clients without the library give up on a silent node.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Limit on the redirections followed for one command.
 const REDIRECTS_MAX: usize = 5;
-
-/// Reasons why an operation has no answer.
-#[derive(Debug)]
-pub enum Failure {
-    /// The operation did not take effect and never will.
-    Refused(String),
-    /// The operation may have taken effect, or may still do so.
-    Unknown(String),
-    /// The answer is invalid: no correct server sends it.
-    Absurd(String),
-}
-
-/// Result of an operation.
-pub type Outcome<T> = Result<T, Failure>;
 
 /// A client with one protocol.
 pub trait Access: Send {
@@ -194,13 +182,6 @@ impl Redis {
     }
 }
 
-/// True if the node has closed an idle connection.
-fn is_closed(stream: &TcpStream) -> bool {
-    let peeked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
-    stream.set_nonblocking(false).is_err()
-        || !peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-}
-
 /// Encodes a Redis command.
 pub fn encode(words: &[&[u8]]) -> Vec<u8> {
     let mut request = format!("*{}\r\n", words.len()).into_bytes();
@@ -228,15 +209,6 @@ fn no_answer(error: &io::Error) -> String {
 
 fn absurd(command: &str, reply: &Reply) -> Failure {
     Failure::Absurd(format!("{command} is answered with {reply:?}"))
-}
-
-/// Classifies an error of the Redis ports.
-pub fn redis_failure(error: String) -> Failure {
-    let in_doubt = ["INDETERMINATE", "ERR timed out", "ERR internal"];
-    match in_doubt.iter().any(|begin| error.starts_with(begin)) {
-        true => Failure::Unknown(error),
-        false => Failure::Refused(error),
-    }
 }
 
 /// Reads one reply in RESP2.

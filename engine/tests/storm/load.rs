@@ -112,6 +112,7 @@ impl Load {
         load.threads.extend(pipeline::start(cluster, shared, seed));
         load.threads.extend(watch::start(cluster, shared));
         load.threads.extend(super::migration::start(cluster, shared, seed));
+        load.threads.extend(super::transactions::start(cluster, shared, seed));
         load.threads.extend(visitor::start(cluster, shared));
         load
     }

@@ -18,7 +18,7 @@ use super::collections::Collection;
 use super::fault::Fault;
 use super::journal::{DAMAGE, Journal, Who, nanos, without_numbers};
 use super::reshape::SLOTS_MIN;
-use crate::harness::is_soak;
+use crate::harness::{Lists, is_soak};
 
 /// Time after which registers get new names, so that each history is short enough to be checked during the
 /// load.
@@ -87,6 +87,8 @@ pub struct Shared {
     pub owned: Mutex<Vec<(String, Option<Bytes>)>>,
     /// Collections of clients that have ended.
     pub collections: Mutex<Vec<Collection>>,
+    /// History of the transactions on lists.
+    pub lists: Lists,
     /// Counters that clients increment.
     pub counters: Vec<Counter>,
     /// Factor for the pauses of the clients.
@@ -112,6 +114,7 @@ impl Shared {
             kept: Mutex::default(),
             owned: Mutex::default(),
             collections: Mutex::default(),
+            lists: Lists::start(),
             slowdown,
             counters: (0..counters).map(|_| Counter::default()).collect(),
             stop: AtomicBool::new(false),
@@ -302,7 +305,7 @@ fn is_explained(journal: &Journal, period: (Nanos, Nanos), error: &str) -> bool 
         had(&[Fault::Crowd.name()])
             || (had(&[Fault::Garbage.name(), Fault::Log.name()])
                 && had(&[Fault::Freeze.name(), Fault::Suspend.name()]))
-    } else if error.starts_with("ERR") && !has(&["timed out"]) {
+    } else if error.starts_with("ERR") && !has(&["timed out", "locked by a transaction"]) {
         false
     } else {
         // The other errors are delays and lost leaders. Outside of the soak, a busy machine may cause them too.

@@ -17,11 +17,12 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 /// Number of failed reads that end the check. Each may take a client's whole timeout.
 const UNREADABLE_MAX: usize = 3;
 
-/// Checks the values, the counters and the collections. `when` begins each finding.
+/// Checks the transactions, the values, the counters and the collections. `when` begins each finding.
 pub fn verify(shared: &Shared, cluster: &Cluster, when: &str) {
     let journal = &shared.journal;
     let from = journal.now();
     let wrong = |what: String| journal.wrong((from, journal.now()), format!("{when} {what}"), Vec::new());
+    super::transactions::verify(shared, cluster).into_iter().for_each(wrong);
     let kept = shared.kept.lock().expect("the clients have ended").clone();
     let lost =
         read_back(cluster.endpoints(), kept.iter().map(|it| (it.key.clone().into(), it.token)).collect());

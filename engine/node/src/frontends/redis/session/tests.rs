@@ -257,7 +257,7 @@ fn a_transaction_is_as_large_as_a_log_entry_can_be() {
 }
 
 #[test]
-fn a_transaction_over_several_shards_says_what_to_do_or_is_split() {
+fn a_transaction_over_several_shards_is_coordinated_or_split() {
     let mut client = Client::plain();
     let lines = ["SET foo 1", "PING", "SET bar 2", "MGET bar foo", "GET foo"];
     let execute = |client: &mut Client| {
@@ -268,7 +268,10 @@ fn a_transaction_over_several_shards_says_what_to_do_or_is_split() {
         client.say("EXEC")
     };
     let Action::Reply(Value::Error(error)) = execute(&mut client) else { panic!() };
-    assert!(error.starts_with("CROSSSLOT ") && error.contains("resp.split_transactions"), "{error}");
+    assert!(error.starts_with("CROSSSLOT ") && error.contains("upgrade all nodes"), "{error}");
+    client.node.level = level::TRANSACTIONS;
+    let Action::Execute(Some(call), _) = execute(&mut client) else { panic!() };
+    assert!(crate::machine::directive::is_transaction(&call.op));
     client.node.splits_transactions = true;
     let Action::ExecuteEach(calls, parts) = execute(&mut client) else { panic!() };
     let names = |call: &Call| match &call.op {
@@ -283,14 +286,15 @@ fn a_transaction_over_several_shards_says_what_to_do_or_is_split() {
     let single = |call| Part::Next(vec![call], Merge::Single);
     let read = Part::Next(vec![1, 0], Merge::Order(vec![vec![0], vec![1]]));
     assert_eq!(parts, [single(0), Part::Known(Value::Simple("PONG".into())), single(1), read, single(0)]);
-    // Not even a split transaction can rename a key across shards, nor check watched keys in another one.
+    // No transaction can rename a key across shards. One with watched keys is never split.
     client.reply("MULTI");
     client.reply("RENAME foo bar");
     assert!(client.error("EXEC").starts_with("CROSSSLOT "));
     client.session.watch_versions([(0, "foo".into(), 7)]);
     client.reply("MULTI");
     client.reply("SET bar 1");
-    assert!(client.error("EXEC").starts_with("CROSSSLOT "));
+    let Action::Execute(Some(call), _) = client.say("EXEC") else { panic!() };
+    assert!(crate::machine::directive::is_transaction(&call.op));
 }
 
 #[test]
