@@ -7,6 +7,8 @@ const Redis = require('ioredis');
 
 const VALUE_BYTES = 100;
 const JOBS_PER_WORKER = 4;
+// A worker that cannot use the server retries without a pause, and then no timer fires.
+const ERRORS_MAX = 10000;
 const text = { type: 'string' };
 const { values: given } = parseArgs({ strict: false, options: { endpoints: text, clients: text, seconds: text, json: text } });
 
@@ -15,7 +17,10 @@ async function main() {
   const queue = new Queue(`load-${process.pid}`, { connection: connect(), defaultJobOptions: { removeOnComplete: true } });
   const [latencies, examples] = [[], {}];
   let errors = 0;
-  const fail = (error) => { errors += 1; examples.error = error.message; };
+  const fail = (error) => {
+    examples.error = error.message;
+    if (++errors > ERRORS_MAX) { console.error(error.message); process.exit(1); }
+  };
   const add = () => queue.add('job', { value: 'x'.repeat(VALUE_BYTES), added: performance.now() }).catch(fail);
   const workers = Array.from({ length: Number(given.clients) }, () => new Worker(queue.name, async () => {}, { connection: connect() }));
   for (const worker of workers) {

@@ -334,7 +334,9 @@ def main():
     except KeyboardInterrupt:
         failures.append("interrupted; the remaining loads were not measured")
     rows, firsts = medians(rounds), {name: first for first, *others in groups for name in others}
+    versions = {name: system.version() for name, system in systems.items()}
     for row in rows:
+        row["version"] = versions[row["system"]]
         if first := firsts.get(row["system"]):
             row["comparison"] = comparison(rounds, row, systems[first], systems[row["system"]], options.command)
     if options.json:

@@ -1,9 +1,11 @@
 """Measures transfers in RingKV and in etcd; called by tools/transfer-cost."""
 
 import argparse
+import json
 import os
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 from compare_loads import Load, Measured
 from compare_systems import Etcd, RingkvPlain
@@ -66,6 +68,7 @@ def main() -> None:
     for name in "ringkv", "bench", "etcd":
         parser.add_argument(f"--{name}", required=True)
     parser.add_argument("--data", type=os.path.abspath, required=True)
+    parser.add_argument("--json", type=Path)
     # The systems have no limit on their memory.
     parser.set_defaults(keys=None, memory=None)
     options = parser.parse_args()
@@ -75,6 +78,8 @@ def main() -> None:
           flush=True)
     rows = [*measure_ringkv(options), measure_etcd(options)]
     show(rows)
+    if options.json:
+        options.json.write_text(json.dumps({name: [vars(run) for run in runs] for name, runs, _ in rows}, indent=1))
     if any(errors for _, _, errors in rows):
         raise SystemExit("requests have failed")
 

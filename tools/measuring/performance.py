@@ -1,0 +1,175 @@
+"""Runs the measurements of docs/performance.md, and stores their results; called by tools/performance."""
+
+import argparse
+import hashlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import proc
+from large_data_cluster import say
+from machine import Machine
+from report import cpu_model
+
+from measuring import chart, memory
+from measuring.performance_page import REDIS_LOADS, Records, render
+
+ROOT = Path(__file__).resolve().parents[2]
+# The options that make each tool work below a directory, and the file that it then writes there.
+OUTPUTS = {
+    "large-data": ("--out {out}", "large-data.json"),
+    "compare": ("--etcd {etcd} --data {out}/data --html {out}/report.html --json {out}/rows.json", "rows.json"),
+    "transfer-cost": ("--etcd {etcd} --data {out}/data --json {out}/runs.json", "runs.json"),
+    "backup-cost": ("--out {out}", "backup-cost.json"),
+    "watch-cost": ("--etcd {etcd} --out {out}", "events.json"),
+}
+
+
+@dataclass(frozen=True)
+class Measurement:
+    name: str
+    # A tool and its arguments, without those of OUTPUTS.
+    command: str
+    # The sentences above its table.
+    method: str
+
+
+def plan(is_trial: bool) -> Iterator[Measurement]:
+    """The sizes keep the whole run within 35 minutes on two CPUs."""
+    def size(real: int, trial: int = 1) -> int:
+        return trial if is_trial else real
+
+    runs, keys = size(3), size(1_000_000, 10_000)
+    new, read, overwrite, mixed, small = map(size, (10, 6, 15, 24, 4))
+    yield Measurement(
+        "sustained", f"large-data --rows new,memory,low,read,overwrite,mixed --keys {keys} --runs {runs} --seconds "
+        f"new={new},read={read},overwrite={overwrite},mixed={mixed},small={small},warm={size(6)},steady={size(160)}",
+        f"Each figure is the median of {runs} runs.")
+
+    keys, seconds = size(300_000, 5000), size(3)
+    limit = "The memory was not limited." if memory.obstacle() else "Each system has 1.5 GiB in total, page cache included."
+    yield Measurement(
+        "stores", f"compare --large --systems ringkv,rocksdb,etcd --operations ycsb-a,ycsb-b,ycsb-c --sizes 4096 --keys {keys} "
+        f"--memory 1536 --steady {size(30, 0)} --seconds {seconds} --warmup 1 --rounds {runs}",
+        f"New keys are one run that writes {keys:,} keys. The other figures are medians of {runs} runs of {seconds} s. {limit}")
+
+    keys, seconds, job_seconds = size(20_000, 1000), size(1), size(3)
+    for section, option in ("redis-one", " --one-node"), ("redis-three", ""):
+        for load in REDIS_LOADS:
+            systems, length, shape = ("ringkv-one-shard,valkey-always", job_seconds, "") if load == "bullmq" else (
+                "ringkv-plain,valkey-always,kvrocks-sync", seconds, f" --pipeline 1 --keys {keys} --value-size 100")
+            # After its time, tools/compare makes only its minimum of four runs.
+            yield Measurement(
+                f"{section}-{load}", f"compare{option} --systems {systems} --rounds 1 "
+                f"--time-max 1 --warmup 1 --seconds {length} -- redis {load} --clients 50{shape}",
+                f"50 clients without pipelining use {keys:,} keys of 100 bytes. Each figure is the median of 4 runs of "
+                f"{seconds} s, and of {job_seconds} s for BullMQ. Each row has a command like this one:")
+
+    keys, seconds = size(100_000, 1000), size(3)
+    yield Measurement(
+        "transfers", f"transfer-cost --accounts {keys} --clients 100 --runs {runs} --seconds {seconds}",
+        f"100 clients transfer between {keys:,} accounts. Each figure is the median of {runs} runs of {seconds} s.")
+
+    keys, seconds = size(200_000, 5000), size(6, 2)
+    yield Measurement(
+        "backup", f"backup-cost --keys {keys} --runs {size(2)} --seconds {seconds} --overwrites {size(2)}",
+        f"The cluster has {keys:,} keys. Each figure is the median of its runs.")
+
+    seconds = size(2)
+    yield Measurement("watches", f"watch-cost --runs {runs} --seconds {seconds} events",
+                      f"Each figure is the median of {runs} runs of {seconds} s.")
+
+
+def setup_here() -> dict[str, str]:
+    """Returns the description of the machine and of the build. All results of a page have the same."""
+    programs = [Path(os.environ[name]) for name in ("RINGKV_BIN", "RINGKV_BENCH_BIN")]
+    memory_gib = proc.keyed_lines("/proc/meminfo")["MemTotal"] / 2**20
+    kernel = re.split("[-+]", os.uname().release)[0]
+    return {"machine": f"{os.cpu_count()} CPUs ({cpu_model()}), {memory_gib:.0f} GiB of memory and Linux {kernel}",
+            "version": subprocess.check_output([programs[0], "--version"], text=True).split()[1],
+            "digest": hashlib.sha256(b"".join(program.read_bytes() for program in programs)).hexdigest()}
+
+
+def stored(out: Path) -> Records:
+    return {path.stem: json.loads(path.read_text()) for path in sorted(out.glob("*.json"))}
+
+
+def measure(measurement: Measurement, out: Path, etcd: str, setup: dict[str, str]) -> bool:
+    """Runs a tool. Its result replaces the stored one only if the tool succeeds."""
+    tool, *words = measurement.command.split()
+    directory, (options, name) = out / measurement.name, OUTPUTS[tool]
+    directory.mkdir(exist_ok=True)
+    machine, log = Machine(str(out)), directory / "log"
+    before = machine.counters()
+    with log.open("w") as file, subprocess.Popen(
+            [ROOT / "tools" / tool, *(word.format(out=directory, etcd=etcd) for word in options.split()), *words],
+            stdout=file, stderr=file, start_new_session=True) as process:
+        try:
+            process.wait()
+        except KeyboardInterrupt:
+            # The tool must stop its servers. It has its own session, so that it gets this signal only once.
+            process.send_signal(signal.SIGINT)
+            process.wait()
+            raise
+    change = machine.counters() - before
+    say(f"{measurement.name} has {'FAILED after' if process.returncode else 'taken'} {change.seconds:.0f} s; see {log}")
+    for warning in re.findall("(?m)^WARNING: .*", log.read_text()):
+        say(warning)
+    if process.returncode == 0:
+        record = {**vars(measurement), "setup": setup, "date": time.strftime("%Y-%m-%d"), "seconds": change.seconds,
+                  "stolen_percent": change.per_request(1)["stolen_percent"], "result": json.loads((directory / name).read_text())}
+        (out / f"{measurement.name}.json").write_text(json.dumps(record, indent=1))
+    return process.returncode == 0
+
+
+def measure_sections(sections: list[str], measurements: list[Measurement], out: Path, etcd: str) -> list[str]:
+    """Returns the names of the measurements that have failed."""
+    for section in sections:
+        if not any(it.name.startswith(section) for it in measurements):
+            sys.exit(f"performance: there is no section '{section}' (see --help)")
+    setup = setup_here()
+    for name, record in stored(out).items():
+        if not sections:
+            (out / f"{name}.json").unlink()
+        elif record["setup"] != setup:
+            sys.exit(f"performance: the results in {out} are of another build or machine; measure all sections, or remove them")
+    return [it.name for it in measurements if it.name.startswith(tuple(sections) or "") and not measure(it, out, etcd, setup)]
+
+
+def main() -> None:
+    # Messages begin with this name.
+    sys.argv[0] = "performance"
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    parser = argparse.ArgumentParser("tools/performance")
+    parser.add_argument("--out", type=Path, required=True)
+    parser.add_argument("--etcd", required=True)
+    parser.add_argument("--trial", action="store_true")
+    parser.add_argument("--render", action="store_true")
+    parser.add_argument("sections", nargs="*")
+    options = parser.parse_intermixed_args()
+    try:
+        failed = [] if options.render else measure_sections(options.sections, [*plan(options.trial)], options.out, options.etcd)
+    except KeyboardInterrupt:
+        sys.exit("performance: interrupted; the finished measurements are stored, and --render writes them to the page")
+    if not (records := stored(options.out)):
+        sys.exit(f"performance: there are no results in {options.out}, so the page is unchanged")
+    source = ROOT / "docs/performance.md"
+    page = options.out / source.name if options.trial else source
+    page.write_text(render(source.read_text("utf-8"), records), "utf-8")
+    if "stores" in records:
+        (page.parent / "images").mkdir(exist_ok=True)
+        (page.parent / "images/throughput.svg").write_text(chart.draw(records["stores"]["result"]), "utf-8")
+    say(f"the page is {page}")
+    if failed:
+        sys.exit(f"performance: FAILED; repeat with: tools/performance{' --trial' * options.trial} {' '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
