@@ -45,7 +45,8 @@ async fn commands_span_shards(client: &Client) {
     let renamed = client.transaction::<()>(transaction(&["RENAME a b"])).await;
     assert!(renamed.as_ref().is_err_and(|error| !error.may_have_executed()), "{renamed:?}");
     let script = transaction(&["EVAL return(1) 1 a", "DEL b"]);
-    assert!(matches!(client.transaction::<()>(script.clone()).await, Err(Error::SpansShards(_))));
+    let refused = client.transaction::<()>(script.clone()).await;
+    assert!(matches!(refused, Err(Error::SpansShards(_))), "{refused:?}");
     let script = script.if_version("a", Comparison::Greater, 0);
     assert!(matches!(client.transaction::<()>(script).await, Err(Error::Refused(_))));
 }
@@ -97,11 +98,15 @@ fn http_spans_shards() {
     let mut checked = Checked::new(&http.get("/openapi.json").json());
     let mut post = |query: &str, body: Value| {
         let target = format!("/v1/transaction{query}");
+        // A status of 413 ends the connection.
+        let mut http = Http::connect(cluster.node(2).http, SOON);
         let response = checked.request(&mut http, "POST", &target, &[], body.to_string().as_bytes());
         (response.status, response.json())
     };
     let binary = json!({"base64": "/wA="});
-    let (_, stored) = post("", json!({"then": [["MSET", "a", 10, "b", binary], ["RINGKV.VERSION", "a"]]}));
+    assert_eq!(post("", json!({"then": [["MSET", "a", 10, "b", 1], ["RINGKV.VERSION", "a"]]})).0, 400);
+    assert_eq!(post("", json!({"then": [["MSET", "a", 10, "b", binary]]})).0, 200);
+    let (_, stored) = post("", json!({"then": [["GET", "b"], ["RINGKV.VERSION", "a"]]}));
     let guarded = json!({
         "if": [{"key": "a", "version": stored["replies"][1]}, {"key_base64": "Yg==", "operator": ">", "value": "z"}],
         "then": [["INCRBY", "a", -3], ["INCR", "b"], ["MGET", "b", "missing"]],

@@ -28,7 +28,7 @@ pub use self::plan::{ONE_SLOT_NEEDED, Plan};
 use crate::convert::{LOCKED, SEVERAL_SHARDS};
 use crate::machine::Replies;
 use crate::machine::redis::resp2;
-use crate::machine::transaction::{Attempt, Decision, Kind, Part, Prepared, Step};
+use crate::machine::transaction::{Attempt, Decision, Kind, Part, Prepared, REPLY_BYTES_MAX, Step};
 
 /// The time that the shards give a first attempt, and more for each shard of it. It exceeds the wait for a lock.
 const PATIENCE_MS: u16 = 1_500;
@@ -173,8 +173,12 @@ impl Coordinator {
             }
             State::Prepare => {
                 let waits = self.is_ordered || AddedMutation::WaitInAnyOrder.is_active();
-                let step = Step { waits, ..step(Kind::Prepare) };
-                let parts = self.unprepared.iter().take(if self.is_ordered { 1 } else { usize::MAX });
+                let count = if self.is_ordered { 1 } else { self.unprepared.len() };
+                let held: usize = self.replies.iter().flatten().map(Bytes::len).sum();
+                let share =
+                    u32::try_from(REPLY_BYTES_MAX.saturating_sub(held) / count).expect("the limit is small");
+                let step = Step { waits, note: share.to_le_bytes().to_vec().into(), ..step(Kind::Prepare) };
+                let parts = self.unprepared.iter().take(count);
                 parts.map(|slots| self.plan.program(&step, slots.0, Some(*slots))).collect()
             }
             State::Decide(kind) => vec![self.decision(kind)],
@@ -236,12 +240,16 @@ impl Coordinator {
     }
 
     fn on_prepared(&mut self, results: Vec<StepResult>) {
-        let (mut has_failed, mut refusal) = (false, None);
+        let (mut has_failed, mut refusal, is_shared) = (false, None, results.len() > 1);
         for (result, slots) in results.into_iter().zip(Vec::from_iter(self.unprepared.iter().copied())) {
             self.unprepared.remove(0);
             match result {
                 Ok(Answer::Executed { replies: Some(error), .. }) if Replies::are_discarded(&error) => {
-                    (has_failed, self.exceeded) = (true, error);
+                    // In an ordered attempt, a part may have the share of the replies that the others leave.
+                    match is_shared {
+                        true => _ = refusal.get_or_insert(Refusal::Conflict { why: LOCKED.to_owned() }),
+                        false => (has_failed, self.exceeded) = (true, error),
+                    }
                 }
                 Ok(Answer::Executed { replies: Some(mut replies), .. }) => {
                     self.touched.push(slots.0);

@@ -198,7 +198,15 @@ impl Summary {
         if users_left_out == Some(true) {
             eprintln!("ringkv: warning: the dump has no users; `ringkv backup` saves them too");
         }
-        if self.shards > 1 && first.space == Space::Sharded {
+        Summary::warn_of_gaps(
+            self.shards > 1 && first.space == Space::Sharded,
+            is_consistent,
+            has_all_namespaces,
+        );
+    }
+
+    fn warn_of_gaps(spans_shards: bool, is_consistent: bool, has_all_namespaces: bool) {
+        if spans_shards {
             eprintln!(
                 "ringkv: the shards were read one after another, so the dump may have half of a transaction across \
                  shards that ran meanwhile; `ringkv backup` keeps transactions whole"

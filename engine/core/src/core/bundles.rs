@@ -269,13 +269,12 @@ impl Core {
         let bytes = puts.iter().map(WaitingPut::bytes).sum::<u64>();
         (self.bundles.puts, self.bundles.bytes) =
             (self.bundles.puts - puts.len(), self.bundles.bytes - bytes);
-        // A split may have begun meanwhile.
-        puts.retain(|put| match self.check_slot(shard, put.place.slot) {
-            Err(refusal) if !AddedMutation::BundlePastSplit.is_active() => {
-                self.refuse_puts(std::slice::from_ref(put), &refusal);
-                false
-            }
-            _ => true,
+        // A split may have begun meanwhile, or a new leader may have learned of a lock.
+        puts.retain(|put| {
+            let moved = self.check_slot(shard, put.place.slot).err();
+            let moved = moved.filter(|_| !AddedMutation::BundlePastSplit.is_active());
+            let refusal = moved.or_else(|| self.shards.replica(shard).locks.check(put.put.key()).err());
+            refusal.inspect(|refusal| self.refuse_puts(std::slice::from_ref(put), refusal)).is_none()
         });
         let (bytes_max, clock, mut rest) = (self.bundle_bytes_max(), self.clock(), &puts[..]);
         while !rest.is_empty() {

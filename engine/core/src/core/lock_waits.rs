@@ -158,7 +158,17 @@ pub(super) fn admit(core: &mut Core, origin: Origin, request: Request) {
     let Some(replica) = core.shards.get_mut(shard).filter(|replica| replica.raft.is_leader()) else {
         return on_unlocked(core, origin, request);
     };
-    let step = if let Op::Execute { program, .. } = &request.op { Step::of(program) } else { None };
+    let (step, is_retry) = match &request.op {
+        Op::Execute { program, .. } => (Step::of(program), program.stamp().is_some_and(|it| it.retry)),
+        _ => (None, false),
+    };
+    // A retry must not wait for its own locks. Its session has the answer.
+    if step
+        .as_ref()
+        .is_some_and(|it| it.kind == Kind::Prepare && is_retry && replica.locks.has_attempt(it.attempt.id))
+    {
+        return on_unlocked(core, origin, request);
+    }
     let (needs, bytes) = (Needs::of(&request.op), bytes_of(&request.op));
     let until = now.saturating_add(wait_max(core.config.tuning.request_timeout));
     let waiting = Waiting { origin, request, step: step.map(|it| (it.kind, it.waits)), needs, bytes, until };

@@ -19,6 +19,7 @@ mod instructions;
 mod leaders;
 #[cfg(feature = "mutations")]
 mod levels;
+mod locks;
 mod maps;
 mod members;
 mod operators;

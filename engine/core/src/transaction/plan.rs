@@ -10,10 +10,10 @@ use net::resp::{Value, decode_value};
 
 use crate::machine::Replies;
 use crate::machine::directive::{self, Space};
-use crate::machine::names::{BATCH, IF};
+use crate::machine::names::{BATCH, IF, VERSION};
 use crate::machine::redis::memory::Memory;
 use crate::machine::redis::table::{self, CommandFlags};
-use crate::machine::transaction::{Kind, Step, keys_of};
+use crate::machine::transaction::{Kind, Step, has_patterns, keys_of};
 
 /// The end of the refusal of a command that a transaction across shards cannot have.
 pub const ONE_SLOT_NEEDED: &str =
@@ -82,7 +82,13 @@ impl Plan {
         // A session stays with its shard. Otherwise the last shard is the best home, because it may wait for locks.
         let last = plan.slots().last().copied().filter(|_| plan.stamp.is_none());
         plan.home = last.unwrap_or(program.slot);
-        if space != Space::Sharded && plan.slots().iter().any(|slot| *slot != plan.home) {
+        let has_parts = plan.slots().iter().any(|slot| *slot != plan.home);
+        if has_parts && plan.asks_for_new_version() {
+            return Err(invalid(format!(
+                "in a transaction over several slots, {VERSION} must come before the commands that write its key"
+            )));
+        }
+        if has_parts && space != Space::Sharded {
             return Err(invalid(
                 "a transaction may use one of the one-shard databases, and must have its slot".to_owned(),
             ));
@@ -115,9 +121,8 @@ impl Plan {
             return Ok(None);
         }
         // Scripts and the patterns of SORT may use keys that they do not name, and so could not lock.
-        let has_patterns = spec.name.starts_with("sort") && args[2..].iter().any(|arg| arg.contains(&b'*'));
         let is_internal = spec.flags.contains(CommandFlags::INTERNAL) && internal.is_none();
-        if spec.group == "scripting" || has_patterns || is_internal {
+        if spec.group == "scripting" || has_patterns(args) || is_internal {
             return Err(invalid(format!("'{}' {ONE_SLOT_NEEDED}", spec.name)));
         }
         let (merge, words) = match &spec.name[..] {
@@ -145,12 +150,24 @@ impl Plan {
         Ok(Some(merge))
     }
 
-    /// True if it can share attempts: it has no session and no checks.
+    /// True if `RINGKV.VERSION` follows a write of its key. A part gets its versions only at its finish, after its replies.
+    fn asks_for_new_version(&self) -> bool {
+        let mut written = BTreeSet::new();
+        self.pieces.iter().map(|piece| &piece.command.args).any(|args| {
+            let spec = table::lookup(&args[0]).and_then(|spec| spec.leaf(args).ok());
+            written.extend(
+                keys_of(args).filter(|_| spec.is_some_and(|it| it.flags.contains(CommandFlags::WRITE))),
+            );
+            is_version(args) && written.contains(&args[1])
+        })
+    }
+
+    /// True if it can share attempts: it has no session and no checks, and asks for no version.
     pub fn may_join(&self) -> bool {
         self.stamp.is_none()
             && self.space == Space::Sharded
             && self.watched.is_empty()
-            && self.pieces.iter().all(Piece::has_reply)
+            && self.pieces.iter().all(|piece| piece.has_reply() && !is_version(&piece.command.args))
     }
 
     /// Appends the members of another plan. Both [may join](Self::may_join).
@@ -260,10 +277,15 @@ impl Merge {
             }
             Merge::Elements => {
                 all.extend_from_slice(format!("*{}\r\n", replies.len()).as_bytes());
-                replies.iter().for_each(|reply| all.extend_from_slice(&reply[b"*1\r\n".len()..]));
+                // A client that uses a stamp twice gets the replies of other commands.
+                replies.iter().for_each(|it| all.extend_from_slice(it.strip_prefix(b"*1\r\n").unwrap_or(it)));
             }
         }
     }
+}
+
+fn is_version(args: &[Bytes]) -> bool {
+    args[0].eq_ignore_ascii_case(VERSION.as_bytes())
 }
 
 fn invalid(why: String) -> Refusal {

@@ -182,9 +182,14 @@ fn failed_check_in_any_shard_leaves_no_effect() {
 
 #[test]
 fn commands_that_cannot_be_split_are_refused() {
-    for lines in
-        ["RENAME a b", "EVAL x 1 a", "SORT a BY w*", "GET a; RINGKV.IF a VALUE = 1", "RINGKV.IF a SIZE = 1"]
-    {
+    for lines in [
+        "RENAME a b",
+        "EVAL x 1 a",
+        "SORT a BY w*",
+        "GET a; RINGKV.IF a VALUE = 1",
+        "RINGKV.IF a SIZE = 1",
+        "MSET a 1 b 1; RINGKV.VERSION b",
+    ] {
         assert!(matches!(Plan::new(&program(lines)), Err(Refusal::Invalid { .. })), "{lines}");
     }
 }
@@ -260,6 +265,49 @@ fn retry_gets_the_first_answer_although_its_condition_fails() {
     (0..2).for_each(|_| assert_eq!(shards.run(coordinator(program("INCR c; INCR a"), stamp)), ":2 :2"));
     assert_eq!(shards.transact("MGET a b c"), "*3 $1 2 $1 1 $1 2");
     assert!(shards.is_clean());
+}
+
+#[test]
+fn stamp_that_is_used_twice_gets_the_first_replies() {
+    let mut shards = Shards::new();
+    let stamp = Some(shards.stamp());
+    assert_eq!(shards.run(coordinator(program("GET a; GET b"), stamp)), "_ _");
+    assert_eq!(shards.run(coordinator(program("MGET a b"), stamp)), "*2 _ _");
+    assert!(shards.is_clean());
+}
+
+#[test]
+fn prepare_is_refused_for_a_locked_key_that_it_only_names() {
+    let mut shards = Shards::new();
+    let mut first = coordinator(program("SET {b}to 1; SET a 1"), None);
+    shards.round(&mut first);
+    let second = shards.next(&mut coordinator(program("LMOVE {b}empty {b}to LEFT LEFT; SET a 2"), None));
+    assert_eq!(text(&shards.apply(second[0].clone())), "refused");
+    assert_eq!(shards.run(first), "+OK +OK");
+}
+
+#[test]
+fn replies_of_all_parts_share_one_limit() {
+    let mut shards = Shards::new();
+    let keys = Vec::from_iter((0..16).map(|at| format!("{{{}}}{at}", ["b", "c", "d", "a"][at % 4])));
+    keys.iter().for_each(|key| _ = shards.say(&format!("SETRANGE {key} 100000 x")));
+    let mut reading = coordinator(program(&format!("MGET {}", keys.join(" "))), None);
+    let share = |program: &Program| u32::from_le_bytes(step_of(program).note[..].try_into().unwrap());
+    let mut prepares = shards.next(&mut reading);
+    assert_eq!(Vec::from_iter(prepares.iter().map(share)), [(128 << 20) / 3; 3]);
+    let starve = |program: &mut Program| {
+        program.commands[0] = Step { note: vec![1, 0, 0, 0].into(), ..step_of(program) }.directive();
+    };
+    starve(&mut prepares[1]);
+    reading.on_results(prepares.into_iter().map(|it| shards.apply(it)).collect());
+    // The others are dropped, and the next attempt gives each part all that is left.
+    let [_, first] = [(); 2].map(|()| shards.round(&mut reading));
+    let mut second = shards.next(&mut reading);
+    assert!(share(&first[0]) == 128 << 20 && share(&second[0]) < (128 << 20) - 400_000);
+    starve(&mut second[0]);
+    reading.on_results(vec![shards.apply(second.remove(0))]);
+    let answer = shards.run(reading);
+    assert!(answer.starts_with("-EXECABORT") && answer.contains("128 MiB") && shards.is_clean(), "{answer}");
 }
 
 #[test]

@@ -269,10 +269,8 @@ impl Expiries {
                 if is_due && (is_locked(&key) || (!gives_up && held.has(engine, &key, clock_ms)?)) {
                     // This record has no step, so a later expiry of the key needs one of its own.
                     let later = Some(record.expiry_ms()).filter(|ms| *ms > clock_ms);
-                    let times = later
-                        .into_iter()
-                        .chain([clock_ms + if is_locked(&key) { LOCKED_MS } else { POSTPONED_MS }]);
-                    exact.extend(times.map(|ms| (key.clone(), ms, None)));
+                    let again = clock_ms + if is_locked(&key) { LOCKED_MS } else { POSTPONED_MS };
+                    exact.extend(later.into_iter().chain([again]).map(|ms| (key.clone(), ms, None)));
                 } else if !record.is_visible(clock_ms) {
                     let (version, body, is_repeated) =
                         (record.version(), record.body_id(), !expired.insert(key.clone()));

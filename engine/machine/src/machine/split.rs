@@ -103,7 +103,7 @@ impl Machine {
     ) -> Result<Outcome, ApplyError> {
         let domain = match (split, self.domain) {
             (SplitEntry::Trim, Some(own)) => {
-                self.transactions.trim(own.slots, overlay);
+                self.transactions.trim(own.slots, overlay, arena);
                 trim(self.engine.as_ref(), own.slots, overlay, arena)?;
                 Some(Domain { is_trimmed: true, ..own })
             }

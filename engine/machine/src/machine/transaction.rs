@@ -16,13 +16,17 @@ use raft::mutation::AddedMutation;
 
 pub(super) use self::open::Transactions;
 pub use self::open::{Decision, Open, Part};
-pub use self::step::{Attempt, Kind, Prepared, Step, keys_of};
+pub use self::step::{Attempt, Kind, Prepared, Step, has_patterns, keys_of};
 use super::command::{Program, decode};
 use super::keys::{Changes, Halt, Keys, Terms};
 use super::names::{BATCH, IF};
 use super::overlay::Overlay;
 use super::program::{Batch, directives_of};
 use super::{Machine, MachineEntry, Outcome, ReadError, Replies};
+use crate::width::usize_of;
+
+/// Limit on the replies of all prepares of an attempt, which its coordinator holds.
+pub const REPLY_BYTES_MAX: usize = 128 << 20;
 
 /// The result of a part's commands.
 #[expect(clippy::large_enum_variant, reason = "it is only returned, and the large variant is the usual one")]
@@ -47,7 +51,7 @@ impl Machine {
         let Some(step) = Step::logged(program) else { return answer(None) };
         let id = step.attempt.id;
         match step.kind {
-            Kind::Prepare => self.prepare(overlay, entry, program, step.attempt),
+            Kind::Prepare => self.prepare(overlay, entry, program, &step),
             Kind::Decide | Kind::Fail => self.decide(overlay, entry, program, &step),
             Kind::Ask => {
                 let decided = self.transactions.decision(id).map(|it| Prepared::encode(&it.parts));
@@ -82,15 +86,26 @@ impl Machine {
         overlay: &mut Overlay<'_>,
         entry: &MachineEntry,
         program: &Program<'_>,
-        attempt: Attempt,
+        step: &Step,
     ) -> Result<(Outcome, Changes), ReadError> {
+        // A command need not use all keys that it names, and so locks.
+        if Part::in_entry(&entry.payload).is_none_or(|part| self.transactions.excludes(&part)) {
+            return Ok((Outcome::WrongShard, Changes::default()));
+        }
+        let bytes_max = step.note.first_chunk().map_or(usize::MAX, |it| usize_of(u32::from_le_bytes(*it)));
         let outcome = match self.run_part(overlay, entry, program, None)? {
             Ran::Refused => Outcome::WrongShard,
             Ran::Failed(replies) => Outcome::Executed(replies),
-            Ran::Replies(..) if self.transactions.has_part(attempt.id) => Outcome::WrongShard,
+            Ran::Replies(replies, _) if replies.len() > bytes_max => {
+                let why = format!(
+                    "the replies of a transaction across shards may have {} MiB; split it",
+                    REPLY_BYTES_MAX >> 20
+                );
+                Outcome::Executed(Some(Replies::of_discarded(b"exec", &Value::Error(why), 1)))
+            }
             Ran::Replies(replies, changes) => {
                 if !(changes.keys.is_empty() && AddedMutation::ReadingPartLocksNothing.is_active()) {
-                    self.transactions.add_part(attempt.id, entry, self.clock, overlay);
+                    self.transactions.add_part(step.attempt.id, entry, self.clock, overlay);
                 }
                 let index = Value::Integer(entry.index.cast_signed());
                 Outcome::Executed(Some(joined([index], &replies)))

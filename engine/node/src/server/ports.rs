@@ -185,12 +185,12 @@ pub(super) fn uses_of(config: &Config) -> impl Iterator<Item = String> {
         (
             &config.added().resp_one_shard,
             "redis",
-            "Redis applications with transactions, scripts, queues or locks (one-shard port, separate keys)",
+            "Redis applications with scripts, queues or locks (one-shard port, separate keys)",
         ),
         (
             &listen.resp,
             "redis",
-            "Redis clients whose commands each use one key or one {hash tag} (plain port)",
+            "Redis clients whose scripts each use one key or one {hash tag} (plain port)",
         ),
         (&listen.resp_cluster, "redis", "Redis Cluster clients (cluster port)"),
         (&listen.http, "http", "HTTP, metrics and the status page"),

@@ -8,14 +8,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use net::protocol::{Program, Refusal};
 use net::slot::slot_of;
 use raft::mutation::AddedMutation;
 use raft::{Entry, EntryKind, Index, Nanos};
 use serde::Serialize;
 
+use super::Scan;
 use super::read_task::{Query, program_keys};
+use crate::convert::LOCKED;
 use crate::machine::command::is_step;
-use crate::machine::transaction::{Attempt, Decision, Open, Part};
+use crate::machine::transaction::{Attempt, Decision, Open, Part, has_patterns};
 use crate::machine::{early, names};
 use crate::store::StorageEngine;
 use crate::transaction::Coordinator;
@@ -29,8 +32,8 @@ const RESOLVE_PAUSE: Nanos = Nanos::from_millis(1_000);
 const RESOLVED_MAX: usize = 64;
 /// Time for which prepares wait after a split has found locks.
 const DRAIN_TIME: Nanos = Nanos::from_millis(500);
-/// Number of keys that a [`Trail`] remembers.
-const TRAIL_KEYS: usize = 4096;
+/// Number of marks that a [`Trail`] remembers.
+const TRAIL_MARKS: usize = 8192;
 /// The waits of this many keys are counted, by their first bytes. The counts halve at this interval.
 const CONTENDED_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 128;
@@ -70,7 +73,7 @@ enum Stage {
     Stored,
 }
 
-/// The hashes of the last keys whose prepares were committed, and the number of all.
+/// The marks of the last keys whose prepares were committed, and the number of all. Each key has two: its hash and its slot.
 #[derive(Debug, Default)]
 struct Trail {
     hashes: VecDeque<u64>,
@@ -127,6 +130,19 @@ impl Locks {
         !self.is_empty() && self.keys.contains_key(key)
     }
 
+    /// Refuses a write of a locked key just before its proposal. It might be acknowledged at its commit, and then have no effect.
+    #[inline]
+    pub fn check(&self, key: &[u8]) -> Result<(), Refusal> {
+        match self.has_key(key) && !AddedMutation::WriteIgnoresLock.is_active() {
+            true => Err(Refusal::Unavailable { why: LOCKED.to_owned() }),
+            false => Ok(()),
+        }
+    }
+
+    pub fn has_attempt(&self, id: u128) -> bool {
+        self.parts.values().any(|part| part.item.attempt.id == id)
+    }
+
     pub fn has_slot(&self, slot: u16) -> bool {
         self.slots.contains_key(&slot)
     }
@@ -161,12 +177,15 @@ impl Locks {
     fn on_step_committed(&mut self, entry: &Entry, now: Nanos) {
         if let Some(part) = Part::in_entry(&entry.data).filter(|_| entry.kind == EntryKind::Normal) {
             let mut trail = self.trail.lock().unwrap_or_else(PoisonError::into_inner);
-            trail.hashes.extend(part.keys.iter().map(|key| early::hash(key)));
-            trail.count += u64_of(part.keys.len());
-            let excess = trail.hashes.len().saturating_sub(TRAIL_KEYS);
+            trail.hashes.extend(part.keys.iter().flat_map(|key| [early::hash(key), slot_of(key).into()]));
+            trail.count += 2 * u64_of(part.keys.len());
+            let excess = trail.hashes.len().saturating_sub(TRAIL_MARKS);
             trail.hashes.drain(..excess);
             drop(trail);
-            self.add(Arc::new(part), Stage::Committed, now);
+            // After a repair, Raft hands out entries that the state already has.
+            if self.parts.get(&Index(part.prepared.index)).is_none_or(|known| known.stage != Stage::Stored) {
+                self.add(Arc::new(part), Stage::Committed, now);
+            }
         }
     }
 
@@ -259,6 +278,9 @@ impl Locks {
         let is_blocked = match query {
             _ if AddedMutation::ReadIgnoresLock.is_active() => false,
             _ if reads_all(query) => return Some(until.unwrap_or(last)).filter(|until| first <= *until),
+            Query::Program { program, .. } if patterned_slots(program).any(|slot| self.has_slot(slot)) => {
+                true
+            }
             _ => self.locked_key(query).is_some(),
         };
         is_blocked.then_some(last)
@@ -279,8 +301,10 @@ impl Locks {
     /// Returns what a read needs to notice a prepare that overtakes it. One key is as old or as new as some moment of its read.
     pub(super) fn unlocked(&self, query: &Query) -> Option<Unlocked> {
         let Query::Program { program, .. } = query else { return None };
-        program_keys(program).nth(1).filter(|_| !AddedMutation::LateViewAnswers.is_active())?;
-        Some(Unlocked(self.trail.clone(), self.trail.lock().unwrap_or_else(PoisonError::into_inner).count))
+        let has_several = program_keys(program).nth(1).is_some() || patterned_slots(program).next().is_some();
+        (has_several && !AddedMutation::LateViewAnswers.is_active()).then(|| {
+            Unlocked(self.trail.clone(), self.trail.lock().unwrap_or_else(PoisonError::into_inner).count)
+        })
     }
 
     /// Counts a request that waits, perhaps for a key. A new key replaces the one with the fewest waits, so frequent ones stay.
@@ -319,27 +343,31 @@ impl Locks {
 }
 
 impl Unlocked {
-    /// True if a key of the query may have been locked since. The view may then have its old value beside the later write of a
+    /// True if a key of the program may have been locked since. The view may then have its old value beside the later write of a
     /// client that has seen the transaction commit.
-    pub fn is_overtaken(&self, query: &Query) -> bool {
-        let (trail, Query::Program { program, .. }) =
-            (self.0.lock().unwrap_or_else(PoisonError::into_inner), query)
-        else {
-            return false;
-        };
+    pub fn is_overtaken(&self, program: &Program) -> bool {
+        let trail = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(seen) = u64_of(trail.hashes.len()).checked_sub(trail.count - self.1) else { return true };
         let mut later = Vec::from_iter(trail.hashes.range(crate::width::usize_of(seen)..).copied());
         drop(trail);
         later.sort_unstable();
-        !later.is_empty()
-            && program_keys(program).any(|(_, key)| later.binary_search(&early::hash(key)).is_ok())
+        let keys = program_keys(program).map(|(_, key)| early::hash(key));
+        let mut marks = keys.chain(patterned_slots(program).map(u64::from));
+        !later.is_empty() && marks.any(|mark| later.binary_search(&mark).is_ok())
     }
+}
+
+/// Returns the slots in which a program may read keys that it does not name.
+fn patterned_slots(program: &Program) -> impl Iterator<Item = u16> {
+    program.commands.iter().filter(|it| has_patterns(&it.args)).map(|it| slot_of(&it.args[1]))
 }
 
 /// True for the reads that list or count keys.
 pub(super) fn reads_all(query: &Query) -> bool {
     match query {
-        Query::Scan { .. } | Query::Count { .. } => true,
+        // The cut of a backup has the parts themselves.
+        Query::Scan { scan, .. } => !matches!(**scan, Scan::Slots { .. }),
+        Query::Count { .. } => true,
         Query::Program { program, .. } => program
             .commands
             .last()

@@ -313,9 +313,6 @@ impl ReadTask {
     pub(super) fn end(&self, result: Result<Answer, Unread>) -> ReadDone {
         let (origin, request) = (self.origin, self.request);
         let result = match result {
-            Ok(_) if self.unlocked.as_ref().is_some_and(|it| it.is_overtaken(&self.query)) => {
-                Err(Refusal::Unavailable { why: LOCKED.to_owned() })
-            }
             Ok(answer) => Ok(answer),
             Err(Unread::Due) => return self.due(),
             Err(Unread::Viewed(view, namespace)) => {
@@ -471,6 +468,23 @@ impl ReadTask {
         located: Option<&Look<'_>>,
     ) -> Result<Result<Answer, Unread>, Vec<Vec<u8>>> {
         let Query::Program { program, value_bytes_max, .. } = &self.query else { unreachable!("a program") };
+        match &self.unlocked {
+            // Only prepares from before the view count, so a long read cannot starve.
+            Some(_) if located.is_none() => {
+                let mut done = None;
+                let viewed = self
+                    .engine
+                    .read_consistently(&mut |look| done = Some(self.execute((tier, is_brief), Some(look))));
+                return match viewed {
+                    Ok(()) => done.expect("an engine calls back once"),
+                    Err(error) => Ok(Err(failed(&error.into(), self.expects_repair).into())),
+                };
+            }
+            Some(unlocked) if unlocked.is_overtaken(program) => {
+                return Ok(Err(Refusal::Unavailable { why: LOCKED.to_owned() }.into()));
+            }
+            _ => {}
+        }
         let task = ProgramTask {
             engine: self.engine.as_ref(),
             tier,

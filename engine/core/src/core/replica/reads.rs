@@ -28,7 +28,7 @@ use super::read_task::{End, Finding, Query, ReadDone, ReadRequest, ReadTask, fai
 use super::{Clock, ConnectionId, Origin, Output, Outputs, Replica};
 use crate::convert::{LOCKED, SPLITTING};
 use crate::machine::command::StoredKeyBuf;
-use crate::machine::transaction::keys_of;
+use crate::machine::transaction::{has_patterns, keys_of};
 use crate::machine::{ReadValue, Replies};
 use crate::store::values::Located;
 use crate::store::{Lookup, ReadTier};
@@ -169,7 +169,9 @@ impl Replica {
         if !is_tried || !(self.begin_read(clock.now) || is_unchecked) {
             return None;
         }
-        if !self.locks.is_empty() && keys_of(read.args).any(|key| self.locks.has_key(key)) {
+        if !self.locks.is_empty()
+            && (has_patterns(read.args) || keys_of(read.args).any(|key| self.locks.has_key(key)))
+        {
             return None;
         }
         let (now_ms, applied_index) = (self.clock.read(clock), self.raft.applied().0);

@@ -169,6 +169,10 @@ impl Replica {
         }
         let (session, outcomes) = (write.change.session(), write.change.outcomes());
         self.check_position(session)?;
+        // A new leader may have learned of a lock while the write waited for a script.
+        if let Change::Mutations { mutations, .. } = write.change {
+            mutations.iter().try_for_each(|it| self.locks.check(it.key()))?;
+        }
         self.note_leadership();
         // The result of a retry is known only to the state machine, which may have executed an earlier attempt, or may have
         // forgotten whether it did.

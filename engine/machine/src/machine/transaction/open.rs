@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bumpalo::Bump;
 use bytes::Bytes;
 use net::map::SlotRange;
 
@@ -20,7 +21,7 @@ use crate::machine::command::{META_TAG, StoredKey, decode, is_step};
 use crate::machine::overlay::Overlay;
 use crate::machine::{Machine, MachineEntry};
 use crate::store::young::Key;
-use crate::store::{StorageEngine, StoreError};
+use crate::store::{StorageEngine, StoreError, Write};
 
 const KIND: u8 = b'x';
 const PART: u8 = b'p';
@@ -146,8 +147,10 @@ impl Transactions {
         !self.locked.is_empty()
     }
 
-    pub(super) fn has_part(&self, id: u128) -> bool {
-        self.open.parts.contains_key(&id)
+    /// True if a stored part has the same attempt, or one of the keys.
+    pub(super) fn excludes(&self, part: &Part) -> bool {
+        self.open.parts.contains_key(&part.attempt.id)
+            || part.keys.iter().any(|key| self.locked.contains(key))
     }
 
     pub(super) fn decision(&self, id: u128) -> Option<&Decision> {
@@ -192,10 +195,11 @@ impl Transactions {
     }
 
     /// Removes the decisions that the other half of a split has taken over.
-    pub fn trim(&mut self, own: SlotRange, overlay: &mut Overlay<'_>) {
-        let others = self.open.decisions.iter().filter(|(_, it)| !own.contains(it.attempt.home));
-        for id in Vec::from_iter(others.map(|(id, _)| *id)) {
-            self.remove_decision(id, overlay);
+    pub fn trim<'a>(&mut self, own: SlotRange, overlay: &mut Overlay<'a>, arena: &'a Bump) {
+        for (id, _) in self.open.decisions.extract_if(.., |_, it| !own.contains(it.attempt.home)) {
+            // A held record cannot share a batch with the removal of a range.
+            overlay.push(Write::Delete { key: arena.alloc_slice_copy(&key_of(DECISION, id)) });
+            self.is_reported = false;
         }
     }
 }

@@ -7,6 +7,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use net::protocol::{self, Op, ProgramCommand};
+use net::slot::SLOT_COUNT;
 
 use crate::machine::command::Program;
 use crate::machine::directive::{self, STEP};
@@ -65,7 +66,8 @@ pub struct Step {
     pub waits: bool,
     pub attempt: Attempt,
     pub parts: Vec<Prepared>,
-    /// What the session of a decision must remember besides the home's replies.
+    /// What the session of a decision must remember besides the home's replies. A prepare may have a limit on the bytes of its
+    /// replies here, as a `u32`.
     pub note: Bytes,
 }
 
@@ -111,7 +113,14 @@ impl Step {
         let (kind, waits) = (*KINDS.get(usize::from(head.get_u8()))?, head.get_u8() != 0);
         let (id, began_ms) = (head.get_u128_le(), head.get_u64_le());
         let attempt = Attempt { id, began_ms, home: head.get_u16_le(), patience_ms: head.get_u16_le() };
-        Some(Step { kind, waits, attempt, parts: Prepared::decode(parts)?, note })
+        // No shard could end the locks of another home.
+        (attempt.home < SLOT_COUNT).then_some(Step {
+            kind,
+            waits,
+            attempt,
+            parts: Prepared::decode(parts)?,
+            note,
+        })
     }
 
     /// Returns the step of a request; `None` if it has none, or a malformed one.
@@ -142,6 +151,13 @@ impl Step {
 
 fn is_named(command: &ProgramCommand, name: &[u8]) -> bool {
     command.args.first().is_some_and(|own| own == name)
+}
+
+/// True for a `SORT` with patterns. It may use any key of its slot.
+pub fn has_patterns(args: &[Bytes]) -> bool {
+    let [name, _, options @ ..] = args else { return false };
+    [&b"sort"[..], b"sort_ro"].iter().any(|sort| name.eq_ignore_ascii_case(sort))
+        && options.iter().any(|option| option.contains(&b'*'))
 }
 
 /// Returns the keys that a command names. It need not have been checked.

@@ -216,8 +216,7 @@ async fn answer(
         }
         Err(problem) => (Err(problem), false),
     };
-    let failed = result.as_ref().err().and_then(record::reason_of);
-    let reply = result.unwrap_or_else(&refuse);
+    let (failed, reply) = (result.as_ref().err().and_then(record::reason_of), result.unwrap_or_else(&refuse));
     // If the body was not read to its end, no further request can be read behind it. A node that is shutting
     // down closes the connections, so that its clients go elsewhere.
     let is_stopping = gateway.node_state().get() == State::Stopping;

@@ -57,8 +57,13 @@ impl Run {
             let step = transaction::Step::of(program).expect("a coordinator sends steps");
             let highest = if self.highest.0 == step.attempt.id { self.highest.1 } else { 0 };
             let keys = program.commands.iter().flat_map(|it| transaction::keys_of(&it.args));
-            if step.waits && keys.chain(program.watched.iter().map(|it| &it.key)).any(|key| slot_of(key) < highest) {
-                return violated("no cycle of waits can form", format!("{program:?} waits below slot {highest}"));
+            if step.waits
+                && keys.chain(program.watched.iter().map(|it| &it.key)).any(|key| slot_of(key) < highest)
+            {
+                return violated(
+                    "no cycle of waits can form",
+                    format!("{program:?} waits below slot {highest}"),
+                );
             }
             if step.kind == Kind::Prepare {
                 self.highest = (step.attempt.id, highest.max(program.slot));

@@ -25,7 +25,7 @@ const SAMPLED: usize = 10_000;
 const OF_OPERATORS: &str = "acl bgrewriteaof bgsave client cluster commandlog config debug failover latency memory migrate module \
                             psync replconf replicaof restore-asking save shutdown slaveof slowlog sync";
 /// The commands on several keys that the plain port divides among the shards.
-const DIVIDED: [&str; 6] = ["del", "exists", "mget", "mset", "touch", "unlink"];
+const DIVIDED: &str = "del exists mget mset touch unlink blpop brpop blmpop bzpopmin bzpopmax bzmpop";
 /// The size of the server's buffer for a replica above which few copies fail.
 const BUFFER_BYTES_ADVISED: u64 = 1 << 30;
 const BACKLOG_BYTES_ADVISED: u64 = 64 << 20;
@@ -63,12 +63,12 @@ impl Findings {
                 Some(spec) => {
                     let has_several =
                         spec.last_key != spec.first_key || spec.flags.contains(CommandFlags::MOVABLEKEYS);
-                    if name == "exec"
-                        || (has_several
-                            && !DIVIDED.contains(&name)
-                            && !spec.flags.contains(CommandFlags::PUBSUB))
-                    {
+                    let is_divided = DIVIDED.split(' ').any(|it| it == name);
+                    if has_several && !is_divided && !spec.flags.contains(CommandFlags::PUBSUB) {
                         self.spanning.insert(name.to_uppercase());
+                    }
+                    if name == "exec" {
+                        self.advice.insert("transactions on a few busy keys, as those of job queues, are fastest on the one-shard port".into());
                     }
                 }
             }
