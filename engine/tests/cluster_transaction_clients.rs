@@ -46,7 +46,7 @@ async fn commands_span_shards(client: &Client) {
     assert!(renamed.as_ref().is_err_and(|error| !error.may_have_executed()), "{renamed:?}");
     let script = transaction(&["EVAL return(1) 1 a", "DEL b"]);
     let refused = client.transaction::<()>(script.clone()).await;
-    assert!(matches!(refused, Err(Error::SpansShards(_))), "{refused:?}");
+    assert!(matches!(&refused, Err(Error::Command(why)) if why.contains("had no effect")), "{refused:?}");
     let script = script.if_version("a", Comparison::Greater, 0);
     assert!(matches!(client.transaction::<()>(script).await, Err(Error::Refused(_))));
 }

@@ -110,11 +110,14 @@ fn backup_get_and_recover_handle_open_parts() {
         (attempt, vec![send(&client, &Step::new(Kind::Prepare, attempt, Vec::new()), key)])
     };
     operator.run(0, "dump all.dump").has("half of a transaction");
+    let backup = operator.start_backup("");
+    operator.wait_for_present();
     let (attempt, parts) = prepare(1, &committed);
     prepare(2, &undecided);
     send(&client, &Step::new(Kind::Decide, attempt, parts.clone()), &home);
     assert_eq!(cluster.node(1).metric("ringkv_transaction_decisions").expect("a metric"), 1);
-    operator.run(0, "backup create URL --key key");
+    operator.wait_for_present();
+    drop(backup);
     for (key, file) in [(&committed, "committed.dump"), (&undecided, "undecided.dump")] {
         operator.run(0, &format!("backup get URL --key key --dump {file} {}", text(key)));
     }

@@ -24,7 +24,7 @@ use net::protocol::{Answer, Program, Refusal};
 use net::resp::{Value, decode_value};
 use raft::mutation::AddedMutation;
 
-pub use self::plan::{ONE_SLOT_NEEDED, Plan};
+pub use self::plan::{ONE_SLOT_NEEDED, Plan, RecentSlots};
 use crate::convert::{LOCKED, SEVERAL_SHARDS};
 use crate::machine::Replies;
 use crate::machine::redis::resp2;
@@ -55,6 +55,8 @@ pub enum Next {
     Send(Vec<Program>),
     /// Wait a little for a newer cluster map.
     Pause,
+    /// The decision of this attempt is no longer needed. That can wait for others of its home: see [`forgetting`].
+    Forget(Attempt),
     Done,
 }
 
@@ -160,8 +162,6 @@ impl Coordinator {
 
     pub fn next(&mut self, outlook: &Outlook<'_>) -> Next {
         let step = |kind| Step::new(kind, self.attempt, Vec::new());
-        let alone =
-            |step: &Step, slot| Program { slot, watched: Vec::new(), commands: vec![step.directive()] };
         Next::Send(match self.state {
             State::Pause => {
                 self.state = State::Begin;
@@ -192,7 +192,10 @@ impl Coordinator {
                 let step = Step::new(Kind::Finish, self.attempt, parts);
                 self.touched.iter().map(|slot| alone(&step, *slot)).collect()
             }
-            State::Forget => vec![alone(&step(Kind::Forget), self.attempt.home)],
+            State::Forget => {
+                self.state = State::Done;
+                return Next::Forget(self.attempt);
+            }
             State::Done => return Next::Done,
         })
     }
@@ -289,7 +292,7 @@ impl Coordinator {
             Step { waits: self.decision_waits, ..Step::new(kind, self.attempt, self.parts.clone()) };
         let mut program = if kind == Kind::Fail {
             step.note = self.exceeded.clone();
-            Program { slot: self.plan.home, watched: Vec::new(), commands: vec![step.directive()] }
+            alone(&step, self.plan.home)
         } else {
             step.note = self.plan.stamp.map(|_| note_of(&self.replies)).unwrap_or_default();
             self.plan.program(&step, self.plan.home, self.own)
@@ -393,6 +396,17 @@ impl Coordinator {
             freshness: None,
         })
     }
+}
+
+fn alone(step: &Step, slot: u16) -> Program {
+    Program { slot, watched: Vec::new(), commands: vec![step.directive()] }
+}
+
+/// Returns the step that deletes the decisions of some attempts of one shard. Its result does not matter: a leader ends the
+/// decisions that stay.
+pub fn forgetting(first: Attempt, others: &[Attempt]) -> Program {
+    let note = others.iter().flat_map(|it| it.id.to_le_bytes()).collect();
+    alone(&Step { note, ..Step::new(Kind::Forget, first, Vec::new()) }, first.home)
 }
 
 /// Returns the refusal of a transaction whose prepare was refused. It had no effect, and what the refusal says about leaders and

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the pieces do not depend on the cluster map, so a retry understands the replies that an earlier attempt has left.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use net::protocol::{Program, ProgramCommand, Refusal, SessionStamp, Watched};
@@ -18,6 +18,25 @@ use crate::machine::transaction::{Kind, Step, has_patterns, keys_of};
 /// The end of the refusal of a command that a transaction across shards cannot have.
 pub const ONE_SLOT_NEEDED: &str =
     "needs all keys of its transaction in one slot; give them a common {hash tag}";
+
+/// A slot is hot if it is this often among so many recent ones.
+const HOT_USES: usize = 4;
+const RECENT_SLOTS: usize = 128;
+
+/// The slots of a core's last transactions.
+#[derive(Debug, Default)]
+pub struct RecentSlots(VecDeque<u16>);
+
+impl RecentSlots {
+    pub fn note(&mut self, plan: &Plan) {
+        self.0.extend(plan.slots());
+        self.0.drain(..self.0.len().saturating_sub(RECENT_SLOTS));
+    }
+
+    pub fn is_hot(&self, slot: u16) -> bool {
+        self.0.iter().filter(|it| **it == slot).count() >= HOT_USES
+    }
+}
 
 /// The transactions that share the attempts of a coordinator, its **members**. They take effect in their order.
 #[derive(Debug, Default)]
@@ -179,6 +198,13 @@ impl Plan {
         self.members.extend(other.members);
         self.home = self.home.max(other.home);
         self
+    }
+
+    /// Moves the home to the last hot slot, unless a session fixes it. A first attempt does not lock the keys of its home.
+    pub fn prefer_home(&mut self, is_hot: impl FnMut(&u16) -> bool) {
+        if self.stamp.is_none() {
+            self.home = self.slots().into_iter().rfind(is_hot).unwrap_or(self.home);
+        }
     }
 
     pub fn members(&self) -> usize {

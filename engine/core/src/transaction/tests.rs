@@ -90,6 +90,7 @@ impl Shards {
         match coordinator.next(&outlook) {
             Next::Send(programs) => programs,
             Next::Pause => self.next(coordinator),
+            Next::Forget(attempt) => vec![forgetting(attempt, &[])],
             Next::Done => Vec::new(),
         }
     }
@@ -308,6 +309,23 @@ fn replies_of_all_parts_share_one_limit() {
     reading.on_results(vec![shards.apply(second.remove(0))]);
     let answer = shards.run(reading);
     assert!(answer.starts_with("-EXECABORT") && answer.contains("128 MiB") && shards.is_clean(), "{answer}");
+}
+
+#[test]
+fn hot_slot_becomes_the_home_and_decisions_are_forgotten_together() {
+    let (mut shards, mut recent, mut attempts) = (Shards::new(), RecentSlots::default(), Vec::new());
+    for other in ["a", "c", "d", "a", "c"] {
+        let mut plan = Plan::new(&program(&format!("INCR b; INCR {other}"))).unwrap();
+        recent.note(&plan);
+        plan.prefer_home(|slot| recent.is_hot(*slot));
+        let mut coordinator = Coordinator::new(plan, 0);
+        let [_, decision, _] = [(); 3].map(|()| shards.round(&mut coordinator));
+        attempts.push(step_of(&decision[0]).attempt);
+    }
+    assert_eq!(Vec::from_iter(attempts.iter().map(|it| shard_of(it.home))), [3, 1, 2, 0, 0]);
+    assert_eq!(shards.open(0).decisions.len(), 2);
+    shards.apply(forgetting(attempts[3], &attempts[4..])).unwrap();
+    assert!(shards.open(0).decisions.is_empty());
 }
 
 #[test]

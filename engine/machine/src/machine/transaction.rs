@@ -74,7 +74,8 @@ impl Machine {
                 Ok((Outcome::Executed(Some(Bytes::new())), changes))
             }
             Kind::Forget => {
-                self.transactions.remove_decision(id, overlay);
+                let others = step.note.as_chunks().0.iter().copied().map(u128::from_le_bytes);
+                others.chain([id]).for_each(|id| self.transactions.remove_decision(id, overlay));
                 answer(Some(Bytes::new()))
             }
         }

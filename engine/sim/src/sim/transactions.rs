@@ -23,7 +23,7 @@ use super::{Feature, cycles};
 use crate::cluster::level;
 use crate::core::ConnectionId;
 use crate::core::replica::Replica;
-use crate::machine::transaction::Open;
+use crate::machine::transaction::{Attempt, Open};
 pub use jobs::check_sum;
 
 /// The connection of all requests.
@@ -56,6 +56,8 @@ pub struct Transactions {
     last_id: u64,
     /// By node: the highest fence that its coordinators have seen.
     fences: BTreeMap<usize, u64>,
+    /// The attempts whose decisions the next step deletes too.
+    finished: Vec<Attempt>,
     lists: jobs::Lists,
     history: Vec<cycles::Transaction>,
     /// True until an audit commits.
@@ -76,6 +78,7 @@ impl Transactions {
             runs: BTreeMap::new(),
             last_id: 0,
             fences: BTreeMap::new(),
+            finished: Vec::new(),
             lists: jobs::Lists::starting_at(0),
             history: Vec::new(),
             needs_audit: false,

@@ -52,7 +52,7 @@ pub enum Kind {
     Ask,
     /// Executes the shard's part if it is among `parts`, and unlocks its keys in any case.
     Finish,
-    /// Deletes the decision.
+    /// Deletes the decision, and those whose ids are in the note.
     Forget,
 }
 

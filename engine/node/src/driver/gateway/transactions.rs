@@ -5,6 +5,7 @@
 //! shards therefore form a **line**: while one attempt is under way, the next ones gather, and then share an attempt.
 
 use std::cell::{Cell, RefCell};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -15,7 +16,8 @@ use net::protocol::{Access, Answer, Op, Program, Refusal, Reply, Request, WriteC
 use super::{Call, Gateway, GatewayError, Mode, State};
 use crate::cluster::level;
 use crate::core::{Busy, Origin};
-use crate::transaction::{Coordinator, Next, Outcome, Outlook, Plan, StepResult};
+use crate::machine::transaction::Attempt;
+use crate::transaction::{Coordinator, Next, Outcome, Outlook, Plan, RecentSlots, StepResult, forgetting};
 
 /// Limits on the members of one attempt, and on their size.
 const MEMBERS_MAX: usize = 128;
@@ -24,6 +26,8 @@ const JOINED_BYTES_MAX: usize = 128 << 10;
 const LINE_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Pause before another look at the cluster map.
 const MAP_PAUSE: Duration = Duration::from_millis(20);
+/// Time for which the decisions of a shard gather, so that one entry deletes them.
+const FORGET_PAUSE: Duration = Duration::from_millis(50);
 /// Limit on the attempts of other coordinators that a core ends at once.
 const RESOLVING_MAX: usize = 256;
 
@@ -34,6 +38,9 @@ pub(super) struct Transactions {
     lines: RefCell<BTreeMap<Vec<u32>, Vec<Member>>>,
     /// The fingerprints of the coordinators that leaders have started.
     resolving: RefCell<BTreeSet<u64>>,
+    /// The finished attempts, by the shards of their homes.
+    finished: RefCell<BTreeMap<u32, Vec<Attempt>>>,
+    recent: RefCell<RecentSlots>,
     fence_ms: Cell<u64>,
 }
 
@@ -117,6 +124,7 @@ impl Gateway {
     }
 
     fn line_up(&self, member: Member) {
+        self.driver.calls.transactions.recent.borrow_mut().note(&member.plan);
         if !member.plan.may_join() {
             return self.attempt_alone(member);
         }
@@ -158,11 +166,12 @@ impl Gateway {
     /// Runs some transactions as one. Drops `turn` at their outcome.
     async fn attempt(self, mut members: Vec<Member>, turn: Option<Sender<()>>) {
         let Member { shard, deadline, .. } = members[0];
-        let plan = members
+        let mut plan = members
             .iter_mut()
             .map(|it| std::mem::take(&mut it.plan))
             .reduce(Plan::joined)
             .expect("it has one");
+        plan.prefer_home(|slot| self.driver.calls.transactions.recent.borrow().is_hot(*slot));
         // While a shard has no leader, the transaction could only keep keys of the others locked.
         let shards = self.shards_of(&plan);
         while let Some(shard) = shards.iter().find(|shard| self.leader_of(**shard).is_none()) {
@@ -240,11 +249,24 @@ impl Gateway {
                     coordinator.on_results(results);
                 }
                 Next::Pause => glommio::timer::sleep(MAP_PAUSE).await,
+                Next::Forget(attempt) => self.forget(attempt).await,
                 Next::Done => {
                     return self.driver.calls.transactions.fence_ms.update(|it| it.max(coordinator.fence_ms));
                 }
             }
         }
+    }
+
+    /// The first attempt of a shard waits for the others, and sends their step.
+    async fn forget(&self, attempt: Attempt) {
+        let (shard, finished) = (self.shard_of_slot(attempt.home), &self.driver.calls.transactions.finished);
+        match finished.borrow_mut().entry(shard) {
+            Entry::Occupied(others) => return others.into_mut().push(attempt),
+            Entry::Vacant(first) => _ = first.insert(Vec::new()),
+        }
+        glommio::timer::sleep(FORGET_PAUSE).await;
+        let others = finished.borrow_mut().remove(&shard).unwrap_or_default();
+        let _ = self.send_step(forgetting(attempt, &others), shard).await;
     }
 
     /// A step with a client's session goes to the shard that the client has chosen.

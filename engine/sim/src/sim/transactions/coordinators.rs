@@ -14,7 +14,7 @@ use crate::sim::oracle::{Verdict, violated};
 use crate::sim::plan::{MS, SECOND};
 use crate::sim::trace::note;
 use crate::sim::world::{Happening, Place, World};
-use crate::transaction::{Coordinator, Next, Outcome, Outlook, Plan, StepResult};
+use crate::transaction::{Coordinator, Next, Outcome, Outlook, Plan, StepResult, forgetting};
 use crate::width::u64_of;
 
 /// Time after which a client gets its answer instead of another attempt.
@@ -81,7 +81,8 @@ impl World {
     /// Lets a node run some transactions as one.
     pub(super) fn begin_run(&mut self, members: Vec<(Program, Member)>, node: usize) -> Verdict {
         let plans = members.iter().map(|(program, _)| Plan::new(program).expect("jobs are valid"));
-        let plan = plans.reduce(Plan::joined).expect("it has a member");
+        let mut plan = plans.reduce(Plan::joined).expect("it has a member");
+        plan.prefer_home(|_| self.transactions.rng.chance(200_000));
         let coordinator = Coordinator::new(plan, self.transactions.fences.get(&node).copied().unwrap_or(0));
         let run = Run::new(self.place(node, 0), coordinator, self.now + REQUEST_TIMEOUT);
         let id = self.transactions.new_id();
@@ -137,6 +138,16 @@ impl World {
             Next::Pause => {
                 self.transactions.runs.insert(id, run);
                 self.after(20 * MS, Happening::Transactions(Step::Continue(id)));
+            }
+            // As after a split, some of the others may be in another shard.
+            Next::Forget(attempt) if self.healed || self.transactions.rng.coin() => {
+                let others = std::mem::take(&mut self.transactions.finished);
+                self.send_steps(id, run, vec![forgetting(attempt, &others)]);
+            }
+            Next::Forget(attempt) => {
+                self.transactions.finished.push(attempt);
+                self.transactions.runs.insert(id, run);
+                self.coordinate(id)?;
             }
             Next::Done => {
                 assert!(run.members.is_empty(), "every transaction has an outcome");
