@@ -10,7 +10,7 @@
 //! remaining steps with a coordinator of its own.
 //!
 //! Invariants:
-//! - An attempt waits for a lock only while it holds none in a shard of higher slots, so no cycle of waits can form.
+//! - An attempt waits long for a lock only while it holds none in a shard of higher slots, so no cycle of waits can last.
 //! - After a decision was sent, only the home's log says that the attempt has aborted.
 //! - Another attempt begins only if the last one has certainly not committed.
 //! - With a client's session, every answer comes from the home's log. A retry sees its own writes, so its checks prove nothing.
@@ -20,7 +20,7 @@ mod plan;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::{Buf, BufMut, Bytes};
-use net::protocol::{Answer, Program, Refusal};
+use net::protocol::{Answer, Oversize, Program, Refusal};
 use net::resp::{Value, decode_value};
 use raft::mutation::AddedMutation;
 
@@ -172,8 +172,8 @@ impl Coordinator {
                 return self.next(outlook);
             }
             State::Prepare => {
-                let waits = self.is_ordered || AddedMutation::WaitInAnyOrder.is_active();
                 let count = if self.is_ordered { 1 } else { self.unprepared.len() };
+                let waits = count == 1 || AddedMutation::WaitInAnyOrder.is_active();
                 let held: usize = self.replies.iter().flatten().map(Bytes::len).sum();
                 let share =
                     u32::try_from(REPLY_BYTES_MAX.saturating_sub(held) / count).expect("the limit is small");
@@ -313,6 +313,16 @@ impl Coordinator {
                 self.state =
                     if AddedMutation::AbortAfterDecision.is_active() { State::Finish } else { State::Ask };
                 return self.refuse(refusal);
+            }
+            // The note has the replies of the other shards.
+            Err(Refusal::TooLarge { what: Oversize::Request, .. })
+                if self.plan.stamp.is_some() && self.exceeded.is_empty() && !self.parts.is_empty() =>
+            {
+                let mut error = Replies::default();
+                let why = "its commands and replies exceed limits.value_bytes_max; split it";
+                error.push(&Replies::discarded("exec", why));
+                (self.state, self.exceeded) = (State::Decide(Kind::Fail), error.finish());
+                return;
             }
             Err(refusal) => return self.abort(refusal),
         };

@@ -55,7 +55,7 @@ impl Status {
         let wait = Duration::from_secs(self.wait);
         let Some(node) = self.can_stop else {
             let report =
-                repeat(wait, async || look(&connect().await?, patience).await, Report::is_well).await?;
+                repeat(wait, async || look(&connect().await?, patience).await, Report::is_settled).await?;
             report.show(output);
             return Ok(report.exit_code());
         };

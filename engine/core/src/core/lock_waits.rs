@@ -28,6 +28,9 @@ use crate::scripting::{has_scripts, request};
 
 /// The waiting requests of a core may take 1/N of the limit on writes in flight.
 const WAITING_PART: u64 = 4;
+/// The wait of a decision that is out of order. If it gave up at once, its next attempt would lock the key too, and a hot key
+/// would never become free.
+const BRIEF_WAIT: Nanos = Nanos::from_millis(100);
 /// Time after which a queue is looked at even if no lock has ended.
 const RECHECK_TIME: Nanos = Nanos::from_millis(5);
 
@@ -57,8 +60,7 @@ struct Needs {
 struct Waiting {
     origin: Origin,
     request: Request,
-    /// The kind of a step, and whether it may wait.
-    step: Option<(Kind, bool)>,
+    step: Option<Kind>,
     needs: Needs,
     bytes: u64,
     until: Nanos,
@@ -91,7 +93,7 @@ impl Needs {
 
 impl Waiting {
     fn is_prepare(&self) -> bool {
-        matches!(self.step, Some((Kind::Prepare, _)))
+        self.step == Some(Kind::Prepare)
     }
 
     fn is_blocked(&self, queue: &Queue, locks: &Locks, scripts: &Scripts, now: Nanos) -> bool {
@@ -170,8 +172,10 @@ pub(super) fn admit(core: &mut Core, origin: Origin, request: Request) {
         return on_unlocked(core, origin, request);
     }
     let (needs, bytes) = (Needs::of(&request.op), bytes_of(&request.op));
-    let until = now.saturating_add(wait_max(core.config.tuning.request_timeout));
-    let waiting = Waiting { origin, request, step: step.map(|it| (it.kind, it.waits)), needs, bytes, until };
+    let is_brief = step.as_ref().is_some_and(|it| !it.waits);
+    let until =
+        now.saturating_add(if is_brief { BRIEF_WAIT } else { wait_max(core.config.tuning.request_timeout) });
+    let waiting = Waiting { origin, request, step: step.map(|it| it.kind), needs, bytes, until };
     let (waits, empty) = (&mut core.lock_waits, Queue::default());
     if !waiting.is_blocked(waits.queues.get(&shard).unwrap_or(&empty), &replica.locks, &core.scripts, now) {
         return on_unlocked(core, origin, waiting.request);
@@ -180,7 +184,7 @@ pub(super) fn admit(core: &mut Core, origin: Origin, request: Request) {
         .locks
         .note_wait(waiting.needs.keys.iter().find(|key| replica.locks.has_key(key)).map(|key| &key[..]));
     let is_full = waits.bytes >= core.config.inflight_bytes_max / WAITING_PART;
-    if is_full || waiting.step.is_some_and(|(_, waits)| !waits) {
+    if is_full || (is_brief && waiting.is_prepare()) {
         core.counters.refused += u64::from(is_full);
         return core.answer(
             origin,

@@ -329,6 +329,17 @@ fn hot_slot_becomes_the_home_and_decisions_are_forgotten_together() {
 }
 
 #[test]
+fn replies_that_a_session_cannot_keep_discard_the_transaction() {
+    let mut shards = Shards::new();
+    let mut transaction = coordinator(program("INCR a; INCR b"), Some(shards.stamp()));
+    shards.round(&mut transaction);
+    transaction.on_results(vec![Err(Refusal::TooLarge { what: Oversize::Request, limit: 1 })]);
+    let answer = shards.run(transaction);
+    assert!(answer.starts_with("-EXECABORT") && answer.contains("limits.value_bytes_max"), "{answer}");
+    assert_eq!(shards.transact("MGET a b"), "*2 _ _");
+}
+
+#[test]
 fn steps_wait_for_locks_only_in_the_order_of_slots() {
     let mut shards = Shards::new();
     let mut transaction = coordinator(program("INCR c; INCR a; INCR d; INCR b"), Some(shards.stamp()));

@@ -11,6 +11,8 @@ use serde_json::Value;
 
 use super::{Report, cores, field, replicas, replicas_of};
 
+const AWAIT_REPLICAS: &str = "wait until the replicas";
+
 impl Report {
     /// Returns the number of further nodes that may fail, whichever they are, while every shard keeps a majority of voters
     /// that are running, have caught up, and reach each other without a relay, which may be among the nodes that fail.
@@ -37,6 +39,11 @@ impl Report {
         let statuses = self.nodes.keys().filter_map(|id| Some((*id, self.status(*id)?)));
         let broken = find_broken(&statuses.collect());
         broken.into_iter().flat_map(|(id, link)| [(id, link.node), (link.node, id)]).collect()
+    }
+
+    /// True if nothing is wrong, and no replica is on its way that the cluster needs to survive a failure.
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_well() && !self.advice().iter().any(|it| it.starts_with(AWAIT_REPLICAS))
     }
 
     /// Describes the result of [`Self::survived_failures`].
@@ -128,7 +135,7 @@ impl Report {
                 Some(status) if replicas_of(status).any(|it| it["damaged"] == true) => {
                     format!("wait until the damaged data of node {node} is repaired")
                 }
-                Some(_) => format!("wait until the replicas of node {node} have caught up"),
+                Some(_) => format!("{AWAIT_REPLICAS} of node {node} have caught up"),
                 None if !self.has_leaders() => format!("start node {node}"),
                 None if wanted().any(|copies| copies > running) => {
                     format!("start node {node}; or add a node, because none is spare, and run `ringkv admin leave {node}`")
@@ -266,6 +273,7 @@ mod tests {
         status["oversized"] =
             json!([{"shard": 4, "middle_slot": 9, "split_at": null}, {"shard": 5, "split_at": 7}]);
         assert_eq!(report.redundancy(), "the cluster survives no node failure now");
+        assert!(!report.is_settled());
         let [wait, slot] = &report.advice()[..] else { panic!("{:?}", report.advice()) };
         assert!(
             wait.contains("node 2") && slot.starts_with("shard 4 ") && slot.contains("slot 9 "),

@@ -62,7 +62,7 @@ const KINDS: [Kind; 6] = [Kind::Prepare, Kind::Decide, Kind::Fail, Kind::Ask, Ki
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub kind: Kind,
-    /// False if a locked key refuses the step at once.
+    /// False if a locked key refuses a prepare at once, and a decision after a brief wait.
     pub waits: bool,
     pub attempt: Attempt,
     pub parts: Vec<Prepared>,
