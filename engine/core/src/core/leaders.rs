@@ -51,9 +51,11 @@ struct Rank {
 /// The part of a rank that does not concern the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Host {
+    /// False if its log cannot grow: it is slow, and has no room. Such a leader could not even send the snapshot for which a
+    /// removal waits.
+    can_write: bool,
     /// False if the voter is about to be removed.
     stays: bool,
-    /// A log that cannot grow is slow and has no room, so a log that is only slow ranks higher.
     has_fast_log: bool,
     has_room: bool,
     has_right_clock: bool,
@@ -61,7 +63,7 @@ struct Host {
 
 impl Rank {
     fn is_flawless(self) -> bool {
-        self.host == Some(Host { stays: true, has_fast_log: true, has_room: true, has_right_clock: true })
+        self.host.is_some_and(|it| it.stays && it.has_fast_log && it.has_room && it.has_right_clock)
     }
 
     /// True if a leader of this rank may pass its leadership to a voter of the other.
@@ -81,6 +83,7 @@ impl Conditions<'_> {
         let (facts, is_own) = (self.facts, id == group.raft.id());
         let Condition { log_is_slow, disk_is_full } = self.of(id, group.id.shard);
         let host = Host {
+            can_write: !(log_is_slow && disk_is_full),
             stays: !group.members.is_surplus(id, placed(facts.map, group.id.shard)),
             has_fast_log: !log_is_slow,
             has_room: !disk_is_full,
@@ -176,7 +179,7 @@ mod tests {
         let rank = |data, position, host| Rank { keeps_running: true, data, position, host };
         let host = |bits: u8| {
             let [stays, has_fast_log, has_room, has_right_clock] = [8, 4, 2, 1].map(|bit| bits & bit != 0);
-            Some(Host { stays, has_fast_log, has_room, has_right_clock })
+            Some(Host { can_write: has_fast_log || has_room, stays, has_fast_log, has_room, has_right_clock })
         };
         let damaged =
             [(Fitness::Halted, 0), (Fitness::Halted, 7), (Fitness::Disputed, 0), (Fitness::Damaged, 0)];
