@@ -358,6 +358,35 @@ fn the_checkers_of_watches_can_fail() {
     }
 }
 
+/// Each search begins at a seed that has found its bug.
+#[cfg(feature = "mutations")]
+#[test]
+fn the_checkers_of_transactions_can_fail() {
+    use raft::mutation::AddedMutation;
+    let (order, sum) = ("strict serializability", "the accounts have a constant sum");
+    let promise = "a finish has the effect that its prepare has promised";
+    for (mutation, first, property) in [
+        (AddedMutation::WriteIgnoresLock, 3, "answers are those of the state machine"),
+        (AddedMutation::ReadIgnoresLock, 4, order),
+        (AddedMutation::LateViewAnswers, 8, order),
+        (AddedMutation::ComputeIgnoresFinish, 823, "a computed entry equals its program"),
+        (AddedMutation::RetryFailsAlone, 3, order),
+        (AddedMutation::LatePrepareCommits, 40, promise),
+        (AddedMutation::SweepIgnoresLock, 4, promise),
+        (AddedMutation::SplitIgnoresLocks, 4, "a repaired cluster recovers"),
+        (AddedMutation::FlushIgnoresLocks, 8, promise),
+        (AddedMutation::StartForgetsLocks, 3, "a replica knows its locks"),
+        (AddedMutation::LockEndsByTime, 3, sum),
+        (AddedMutation::QuestionSetsNoFence, 4, order),
+        (AddedMutation::AbortAfterDecision, 10, sum),
+        (AddedMutation::ForgetBeforeFinish, 17, order),
+        (AddedMutation::ReadingPartLocksNothing, 3, promise),
+        (AddedMutation::WaitInAnyOrder, 3, "no cycle of waits can form"),
+    ] {
+        must_find(mutation, Feature::Transactions.seeds(first).take(400), property);
+    }
+}
+
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.
 #[cfg(feature = "mutations")]
 #[test]

@@ -103,7 +103,7 @@ impl Transactions {
 
     /// Sometimes returns the longest time for which a read of these clients waits for a reader thread.
     pub fn slow_read(&mut self, connection: ConnectionId) -> Option<u64> {
-        (connection == CONNECTION && self.rng.chance(300_000)).then_some(SECOND / 2)
+        (connection == CONNECTION && self.rng.chance(600_000)).then_some(SECOND / 2)
     }
 
     pub fn check_history(&self) -> Verdict {

@@ -24,6 +24,9 @@ const DELAY_MAX: u64 = 4 * SECOND;
 /// Chance that a prepare is sent once more with a new stamp, as if its session had expired.
 const COPIES: u64 = 50_000;
 
+/// Chance that a finish is sent a little later.
+const LAGS: u64 = 150_000;
+
 /// The client of a transaction.
 pub(super) enum Member {
     Job(Job),
@@ -197,8 +200,10 @@ impl World {
             }
             let mut call = Call::new(if dies { Owner::Nobody } else { Owner::Step(id, position) }, op);
             call.chosen = chosen;
+            // A client goes on while the parts of its last transaction are still locked.
+            let lags = kind == Kind::Finish && !self.healed && self.transactions.rng.chance(LAGS);
             if is_early || !dies {
-                self.call(call, if freezes && !is_early { delay } else { 0 });
+                self.call(call, if freezes && !is_early { delay } else { u64::from(lags) * delay / 10 });
             }
         }
         if !dies {

@@ -257,7 +257,7 @@ impl World {
             kind => {
                 commands = if kind == 2 { vec![rng.pick(&neighbours).clone()] } else { neighbours };
                 // Only a reader thread runs this command.
-                commands.extend((kind > 4).then(|| line(0, &format!("GETRANGE {{t{list}}} 0 0"))));
+                commands.extend((kind > 3).then(|| line(0, &format!("GETRANGE {{t{list}}} 0 0"))));
                 Op::Execute { program: program_of(&commands), consistency: Access::Read(consistency) }
             }
         };
@@ -325,6 +325,10 @@ impl World {
             Vec::from_iter(job.commands.iter().flat_map(|it| keys_of(&it.args)).map(|key| slot_of(key)));
         let shards = Vec::from_iter(slots.iter().map(|slot| shard_of(self.newest_map(), *slot)));
         self.added_counts.transactions += u64::from(shards.iter().any(|shard| *shard != shards[0]));
+        // Only a write that follows a transaction shows that a read has missed a part of it.
+        if shards.len() > 1 && !self.workload.resting && self.transactions.rng.chance(300_000) {
+            self.begin_single();
+        }
         if job.commands[0] == audit() {
             self.transactions.needs_audit = false;
             if numbers_in::<i64>(&replies[0]).iter().sum::<i64>() != 0 {
