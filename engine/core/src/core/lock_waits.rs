@@ -17,7 +17,6 @@ use raft::mutation::AddedMutation;
 
 use super::programs::is_flush;
 use super::replica::Locks;
-use super::requests::on_unlocked;
 use super::scripts::{Scripts, bytes_of};
 use super::shards::Shards;
 use super::{AddedEffect, Busy, Core, Origin, wait_max};
@@ -38,6 +37,8 @@ const RECHECK_TIME: Nanos = Nanos::from_millis(5);
 pub(super) struct LockWaits {
     queues: BTreeMap<u32, Queue>,
     bytes: u64,
+    /// True from [`on_unlocked`] until its request has been past [`Self::concerns`].
+    is_passing: bool,
 }
 
 #[derive(Default)]
@@ -131,24 +132,33 @@ impl Queue {
 impl LockWaits {
     /// True if a request must go through [`admit`].
     #[inline]
-    pub fn concerns(&self, request: &Request, shards: &Shards) -> bool {
+    pub fn concerns(&mut self, request: &Request, shards: &Shards) -> bool {
         let meets_locks = || {
             !self.queues.is_empty()
                 || shards.get(request.shard).is_some_and(|replica| !replica.locks.is_empty())
         };
-        match &request.op {
+        let is_concerned = match &request.op {
             Op::Write { .. } => meets_locks(),
             op @ Op::Execute { program, .. } => {
                 (meets_locks() && (op.is_write() || has_scripts(op))) || Step::of(program).is_some()
             }
             _ => false,
-        }
+        };
+        !std::mem::take(&mut self.is_passing) && is_concerned
     }
 
     #[inline]
     pub fn is_active(&self) -> bool {
         !self.queues.is_empty()
     }
+}
+
+/// Handles a request again, which waits for no lock now.
+fn on_unlocked(core: &mut Core, origin: Origin, request: Request) {
+    core.counters.requests -= 1;
+    core.lock_waits.is_passing = true;
+    core.on_request(origin, request);
+    core.lock_waits.is_passing = false;
 }
 
 /// Passes a request on, or lets it wait.

@@ -19,25 +19,6 @@ use crate::convert::SPLITTING;
 use crate::machine::command::compress;
 use crate::width::u64_of;
 
-/// Handles a request for a shard of this core that waits for no lock.
-#[inline(always)]
-pub(super) fn on_unlocked(core: &mut Core, origin: Origin, request: Request) {
-    if core.scripts.concerns(&request) {
-        return core.add_to_scripts(origin, request);
-    }
-    let done = match core.admit_data(&request) {
-        Ok(()) if core.may_bundle(&request) => match core.check_write(&request) {
-            Ok(slots) => return core.add_put(origin, request, slots[0]),
-            Err(refusal) => Err(refusal),
-        },
-        admitted => admitted.and_then(|()| core.execute(origin, &request)),
-    };
-    if let Err(refusal) = done {
-        core.counters.refused += 1;
-        core.answer(origin, &request, Err(refusal));
-    }
-}
-
 impl Core {
     /// Handles a client request.
     pub(super) fn on_request(&mut self, origin: Origin, mut request: Request) {
@@ -75,7 +56,20 @@ impl Core {
         if self.lock_waits.concerns(&request, &self.shards) {
             return lock_waits::admit(self, origin, request);
         }
-        on_unlocked(self, origin, request);
+        if self.scripts.concerns(&request) {
+            return self.add_to_scripts(origin, request);
+        }
+        let done = match self.admit_data(&request) {
+            Ok(()) if self.may_bundle(&request) => match self.check_write(&request) {
+                Ok(slots) => return self.add_put(origin, request, slots[0]),
+                Err(refusal) => Err(refusal),
+            },
+            admitted => admitted.and_then(|()| self.execute(origin, &request)),
+        };
+        if let Err(refusal) = done {
+            self.counters.refused += 1;
+            self.answer(origin, &request, Err(refusal));
+        }
     }
 
     /// Answers a `get` between two turns, if this core has the shard's lease and the value is in memory. It has no effects.

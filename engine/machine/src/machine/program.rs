@@ -129,7 +129,8 @@ impl Machine {
     ) -> Result<(Outcome, Changes), ReadError> {
         let mut commands = program.commands_in(&entry.payload).peekable();
         let (space, script, replay) = directives_of(program, &mut commands);
-        let mut keys = self.keys_of(overlay, entry, program, self.terms(entry, program, space));
+        let mut keys = Keys::new(self.batch_of(overlay, entry, program), self.terms(entry, program, space));
+        self.set_up(&mut keys, entry, program);
         if script.is_some() {
             keys.budget.allow_all();
         } else if !program.has_work_bound {
@@ -172,27 +173,27 @@ impl Machine {
         Ok((outcome, keys.finish().1))
     }
 
-    /// Returns the keyspace for the program of an entry.
-    #[inline(always)]
-    pub(super) fn keys_of<'b, 'a>(
+    /// Returns the state that the program of an entry sees.
+    #[inline]
+    pub(super) fn batch_of<'b, 'a>(
         &'b self,
         overlay: &'b mut Overlay<'a>,
         entry: &'b MachineEntry,
         program: &Program<'_>,
-        terms: Terms,
-    ) -> Keys<Batch<'b, 'a>> {
+    ) -> Batch<'b, 'a> {
         let assembled = program.is_assembled.then(|| Box::new(Fetched::of(entry)));
-        let mut keys = Keys::new(
-            Batch { engine: self.engine.as_ref(), transactions: &self.transactions, overlay, assembled },
-            terms,
-        );
+        Batch { engine: self.engine.as_ref(), transactions: &self.transactions, overlay, assembled }
+    }
+
+    /// Gives a new keyspace the limits and the arguments of a program. Returning one would copy it.
+    #[inline]
+    pub(super) fn set_up(&self, keys: &mut Keys<Batch<'_, '_>>, entry: &MachineEntry, program: &Program<'_>) {
         keys.budget.limit_memory(program.memory_bytes_max);
         keys.recorded_slots = self.slots();
         keys.records_removals = self.removals.is_recording();
         keys.reports_each_change = program.level >= level::EACH_CHANGE;
         keys.compressed_args =
             program.compressed_args().iter().map(|arg| entry.payload.slice_ref(arg)).collect();
-        keys
     }
 
     /// Removes some of the fields of a hash that have expired at `now_ms`, just before the entry `index`.

@@ -171,7 +171,8 @@ impl Machine {
     ) -> Result<Ran, ReadError> {
         let mut commands = program.commands_in(&entry.payload).peekable();
         let terms = self.terms(entry, program, directives_of(program, &mut commands).0);
-        let mut keys = self.keys_of(overlay, entry, program, terms);
+        let mut keys = Keys::new(self.batch_of(overlay, entry, program), terms);
+        self.set_up(&mut keys, entry, program);
         if let Some(part) = prepared {
             keys.terms = Terms { now_ms: part.clock.ms, ahead_ms: part.clock.ahead_ms, ..terms };
             keys.seed = part.prepared.index;

@@ -265,7 +265,7 @@ impl Replica {
             }
             let (_, read) = self.reads.confirmed.pop_front().expect("just seen");
             self.reads.bytes -= read.query.bytes();
-            self.serve(read, clock, outputs);
+            self.serve(read, None, clock, outputs);
         }
         false
     }
@@ -278,51 +278,53 @@ impl Replica {
             self.reads.bytes += read.query.bytes();
             self.reads.confirm(index, read);
         } else {
-            self.serve(read, clock, outputs);
+            self.serve(read, None, clock, outputs);
         }
     }
 
     /// Serves the reads whose locks have ended.
     #[inline]
     pub fn serve_unlocked(&mut self, clock: Clock, outputs: &mut Outputs) {
-        if self.reads.locked.is_empty()
-            || self.reads.releases == self.locks.releases
-            || self.snapshots.is_installing()
+        if !self.reads.locked.is_empty()
+            && self.reads.releases != self.locks.releases
+            && !self.snapshots.is_installing()
         {
-            return;
+            self.serve_released(clock, outputs);
         }
+    }
+
+    #[cold]
+    fn serve_released(&mut self, clock: Clock, outputs: &mut Outputs) {
         self.reads.releases = self.locks.releases;
         let is_free =
             |it: &mut (Index, Nanos, ReadRequest)| self.locks.obstacle(&it.2.query, Some(it.0)).is_none();
-        for (_, _, read) in Vec::from_iter(self.reads.locked.extract_if(.., is_free)) {
+        for (last, _, read) in Vec::from_iter(self.reads.locked.extract_if(.., is_free)) {
             self.reads.bytes -= read.query.bytes();
             match reads_all(&read.query) {
-                true => self.serve_now(read, clock, outputs),
+                true => self.serve(read, Some(last), clock, outputs),
                 false => self.serve_or_queue(Index::ZERO, read, clock, outputs),
             }
         }
     }
 
     /// Serves a read whose index is applied, unless it must wait for a lock: the transaction may have committed already.
-    #[inline(always)]
-    pub(super) fn serve(&mut self, read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
-        match self.locks.is_empty() || read.stale {
-            true => self.serve_now(read, clock, outputs),
-            false => self.serve_or_wait(read, clock, outputs),
+    /// `until` is the last lock at the beginning of an earlier wait.
+    pub(super) fn serve(
+        &mut self,
+        read: ReadRequest,
+        until: Option<Index>,
+        clock: Clock,
+        outputs: &mut Outputs,
+    ) {
+        if !self.locks.is_empty()
+            && !read.stale
+            && let Some(last) = self.locks.obstacle(&read.query, until)
+        {
+            self.locks.note_wait(self.locks.locked_key(&read.query));
+            self.reads.bytes += read.query.bytes();
+            let end = read.deadline.min(clock.now.saturating_add(LOCK_WAIT_MAX));
+            return self.reads.locked.push((last, end, read));
         }
-    }
-
-    #[cold]
-    fn serve_or_wait(&mut self, read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
-        let Some(last) = self.locks.obstacle(&read.query, None) else {
-            return self.serve_now(read, clock, outputs);
-        };
-        self.locks.note_wait(self.locks.locked_key(&read.query));
-        self.reads.bytes += read.query.bytes();
-        self.reads.locked.push((last, read.deadline.min(clock.now.saturating_add(LOCK_WAIT_MAX)), read));
-    }
-
-    fn serve_now(&mut self, read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
         if self.slots != read.slots && self.slots.is_some_and(|slots| !read.query.lies_in(slots)) {
             return outputs.push(refuse(&read, Refusal::Unavailable { why: SPLITTING.to_owned() }));
         }

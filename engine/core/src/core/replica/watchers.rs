@@ -245,7 +245,7 @@ impl Replica {
                     let query = Query::Changes(Box::new(found));
                     let read =
                         ReadRequest { origin, request, query, slots, stale: false, deadline, as_of_ms: None };
-                    self.serve(read, clock, outputs);
+                    self.serve(read, None, clock, outputs);
                 }
             }
         }

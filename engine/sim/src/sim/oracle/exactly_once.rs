@@ -15,12 +15,20 @@ pub struct ExactlyOnce {
     executed: HashMap<(u64, u64), (u64, Outcome)>,
     /// By client: the highest `acked_below` in the log so far.
     acked_below: HashMap<u64, u64>,
+    /// The same of the writes that were refused for their keys. A program meets a lock only after its session has seen it.
+    refused_below: HashMap<u64, u64>,
 }
 
 impl ExactlyOnce {
     /// True if an entry that was observed has executed this write.
     pub fn has_executed(&self, session: &Session) -> bool {
         self.executed.contains_key(&(session.client, session.sequence))
+    }
+
+    /// Takes note of a write that had no effect. Its client has still given up its earlier ones.
+    pub fn observe_refused(&mut self, session: &Session) {
+        let below = self.refused_below.entry(session.client).or_default();
+        *below = (*below).max(session.acked_below);
     }
 
     /// Checks the write of `session` in the entry `index`. `outcome` is the answer of the state machine;
@@ -39,7 +47,9 @@ impl ExactlyOnce {
         let (name, forgotten) = ((session.client, session.sequence), session.sequence < *acked);
         if *outcome == Outcome::SessionExpired {
             let is_old = session.since.is_some_and(|since| since < horizon);
-            if (forgotten || is_old) && !changed {
+            let is_given_up =
+                self.refused_below.get(&session.client).is_some_and(|it| session.sequence < *it);
+            if (forgotten || is_old || is_given_up) && !changed {
                 return Ok(());
             }
             let detail = format!("entry {index}, {session:?}, is refused as forgotten (changed: {changed})");

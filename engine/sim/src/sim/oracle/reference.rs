@@ -246,6 +246,7 @@ impl Reference {
     fn record(&mut self, index: u64, write: &Write<'_>, outcome: &Outcome, changed: bool) -> Verdict {
         // The write had no effect, as if it had never been in the log.
         if *outcome == Outcome::WrongShard && !changed {
+            write.session.iter().for_each(|session| self.past.exactly_once.observe_refused(session));
             return Ok(());
         }
         if let Some(session) = &write.session {
