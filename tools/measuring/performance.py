@@ -22,6 +22,8 @@ from measuring import chart, memory
 from measuring.performance_page import REDIS_LOADS, Records, render
 
 ROOT = Path(__file__).resolve().parents[2]
+# The text of the page, with a marked region for each table.
+TEMPLATE = Path(__file__).with_name("performance.md.in")
 # The options that make each tool work below a directory, and the file that it then writes there.
 OUTPUTS = {
     "large-data": ("--out {out}", "large-data.json"),
@@ -160,9 +162,8 @@ def main() -> None:
         sys.exit("performance: interrupted; the finished measurements are stored, and --render writes them to the page")
     if not (records := stored(options.out)):
         sys.exit(f"performance: there are no results in {options.out}, so the page is unchanged")
-    source = ROOT / "docs/performance.md"
-    page = options.out / source.name if options.trial else source
-    page.write_text(render(source.read_text("utf-8"), records), "utf-8")
+    page = (options.out if options.trial else ROOT / "docs") / "performance.md"
+    page.write_text(render(TEMPLATE.read_text("utf-8"), records), "utf-8")
     if "stores" in records:
         (page.parent / "images").mkdir(exist_ok=True)
         (page.parent / "images/throughput.svg").write_text(chart.draw(records["stores"]["result"]), "utf-8")

@@ -1,4 +1,4 @@
-"""Writes the results of tools/performance into the marked regions of docs/performance.md."""
+"""Writes the results of tools/performance into the marked regions of the page's text."""
 
 import re
 import textwrap

@@ -14,7 +14,7 @@ from measuring import performance
 from measuring.performance import Measurement
 from measuring.performance_page import REGION, TABLES, render
 
-PAGE = (performance.ROOT / "docs/performance.md").read_text()
+PAGE = performance.TEMPLATE.read_text()
 SETUP = {"machine": "2 CPUs", "version": "1.0", "digest": "a"}
 # Stands in for tools/transfer-cost. It writes a result even if it fails, as the real one does.
 TOOL = """#!/bin/sh

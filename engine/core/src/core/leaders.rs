@@ -183,8 +183,10 @@ mod tests {
         };
         let damaged =
             [(Fitness::Halted, 0), (Fitness::Halted, 7), (Fitness::Disputed, 0), (Fitness::Damaged, 0)];
+        // First those whose logs cannot grow.
+        let rising = [0, 1, 8, 9, 2, 3, 4, 5, 6, 7, 10, 11, 12, 13, 14, 15];
         let working =
-            [Fitness::Repairing, Fitness::Fit].map(|data| (0..16).map(move |bits| rank(data, 0, host(bits))));
+            [Fitness::Repairing, Fitness::Fit].map(|data| rising.map(|bits| rank(data, 0, host(bits))));
         damaged
             .map(|(data, position)| rank(data, position, None))
             .into_iter()

@@ -86,9 +86,9 @@ impl Needs {
         let of_a_core = peers.saturating_add(limits.inflight_bytes_max.saturating_mul(7) / 2);
         let scripts = u64_of(SCRIPTS_RUNNING_MAX) * (config.script_bytes_max() + SCRIPT_THREAD_BYTES);
         let of_a_core = of_a_core.saturating_add(scripts + TRIAL_THREAD_BYTES + MESSAGES_BYTES);
-        // The requests that wait for locks, and the parts that hold them.
-        let locks = limits.inflight_bytes_max / 4 + PARTS_BYTES.min(limits.inflight_bytes_max / 2);
-        let of_a_core = of_a_core.saturating_add(locks);
+        // The requests that wait for locks count with their clients. So do the few parts of a node with the least queues.
+        let parts = limits.inflight_bytes_max.saturating_sub(limits.value_bytes_max.saturating_mul(2));
+        let of_a_core = of_a_core.saturating_add(parts.min(PARTS_BYTES));
         let queues = cores.saturating_mul(of_a_core).saturating_add(client_bytes(config));
         // Commands count the overhead of their allocations themselves.
         let allocator = caches.saturating_add(queues) / ALLOCATOR_PART;
