@@ -50,7 +50,7 @@ pub struct Outlook<'a> {
 /// What the owner of a [`Coordinator`] must do next.
 #[derive(Debug, PartialEq)]
 pub enum Next {
-    /// Send these writes side by side, and pass all results to [`Coordinator::on_results`]. One that has a session keeps it, and is
+    /// Send these writes side by side, and pass all results to [`Coordinator::on_results`]. A write with a session keeps it, and is
     /// sent once. The others get sessions.
     Send(Vec<Program>),
     /// Wait a little for a newer cluster map.

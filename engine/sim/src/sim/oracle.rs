@@ -174,7 +174,7 @@ impl Oracle {
         u32::try_from(self.shards.len()).expect("few shards")
     }
 
-    /// Returns the slots and the committed state of each shard from 1 on. One that has not recorded its slots has only its own keys.
+    /// Returns the slots and the committed state of each shard from 1 on. A shard without recorded slots has only its own keys.
     pub fn states(&self) -> impl Iterator<Item = (SlotRange, &SimEngine)> + Clone {
         let references = self.shards[1..].iter().map(|shard| &shard.reference);
         references.map(|it| (it.machine.domain().map_or(ALL_SLOTS, |own| own.slots), &*it.engine))

@@ -252,7 +252,7 @@ impl Session {
             return error.into();
         }
         let Some(slot) = slot else { return Action::Execute(None, parts).into() };
-        // Such a transaction runs alone, and so does one that has no single lane.
+        // A transaction runs alone on its connection if it changes the database, or spans several slots.
         self.namespace_before_exec = (namespace != self.namespace || spans.is_some()).then_some(namespace);
         if program.is_empty() {
             // The shard must still check the watched keys. The reply of this additional command is ignored.
