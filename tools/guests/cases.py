@@ -118,11 +118,12 @@ class Run:
         others = {(f"{name}-{core}", "0-1") for name in ("core", "apply", "keep", "read") for core in (0, 1)}
         if places != {("core-0", "2"), ("core-1", "3")} | others:
             raise Failure(f"the threads are on the CPUs {sorted(places)}")
-        # Each executor registers 32 MiB.
+        # Each executor registers 32 MiB in one piece. The other threads run on the far node, so their memory belongs there.
         maps = self.guest.run("grep -v file= /proc/$node1/numa_maps")
         far, near = (sum(map(int, re.findall(rf" N{node}=(\d+)", maps))) // 256 for node in (0, 1))
-        if near < 64 or far >= 32:
-            raise Failure(f"{near} MiB are on the executors' NUMA node, and {far} MiB on the other")
+        buffers = [sum(int(pages) // 8192 for pages in re.findall(rf" N{node}=(\d+)", maps)) for node in (0, 1)]
+        if buffers != [0, 2]:
+            raise Failure(f"{buffers[1]} of the executors' two buffers are on their NUMA node, and {buffers[0]} on the other")
         return f"{near} MiB near the executors, {far} MiB far"
 
     def restart_and_kill(self) -> str:
