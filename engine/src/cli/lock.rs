@@ -29,7 +29,7 @@ pub struct Lock {
     #[arg(long, default_value_t = 10, value_parser = seconds(2..=86_400))]
     ttl: u64,
     /// Give up with exit code 1 after so many seconds; 0 to try only once. Default: wait without a limit, also while the
-    /// cluster is away.
+    /// cluster is unreachable.
     #[arg(long, value_parser = seconds(0..=u64::from(u32::MAX)))]
     wait: Option<u64>,
     #[command(flatten)]

@@ -94,7 +94,7 @@ impl Report {
         let mut remedies = Vec::from_iter(self.shards.iter().filter(|shard| self.is_lost(**shard)).map(|shard| {
             format!(
                 "shard {shard} has lost all its replicas; the logs of its nodes say why; correct that and restart them, or \
-                 run `ringkv recover`; see docs/recovery.md#damaged-data"
+                 run `ringkv recover`; see docs/recovery.md#damage-that-stays"
             )
         }));
         if !remedies.is_empty() {
