@@ -19,7 +19,7 @@ from machine import Machine
 from report import cpu_model
 
 from measuring import chart, memory
-from measuring.performance_page import REDIS_LOADS, Records, render
+from measuring.performance_page import PORTS, REDIS_LOADS, Records, render
 
 ROOT = Path(__file__).resolve().parents[2]
 # The text of the page, with a marked region for each table.
@@ -30,6 +30,8 @@ OUTPUTS = {
     "compare": ("--etcd {etcd} --data {out}/data --html {out}/report.html --json {out}/rows.json", "rows.json"),
     "transfer-cost": ("--etcd {etcd} --data {out}/data --json {out}/runs.json", "runs.json"),
     "backup-cost": ("--out {out}", "backup-cost.json"),
+    "recovery": ("--out {out}", "recovery.json"),
+    "security-cost": ("--json {out}/rows.json", "rows.json"),
     "watch-cost": ("--etcd {etcd} --out {out}", "events.json"),
 }
 
@@ -43,48 +45,78 @@ class Measurement:
     method: str
 
 
+def redis_plan(keys: int, seconds: int, job_seconds: int) -> Iterator[Measurement]:
+    for section, option in ("redis-one", " --one-node"), ("redis-three", ""):
+        for row in REDIS_LOADS:
+            load = row.removeprefix("pipelined-")
+            systems, length, shape = ("ringkv-one-shard,valkey-always", job_seconds, "") if load == "bullmq" else (
+                "ringkv-plain,valkey-always,kvrocks-sync", seconds,
+                f" --pipeline {1 if load == row else 16} --keys {keys} --value-size 100")
+            # After its time, tools/compare makes only its minimum of four runs.
+            yield Measurement(
+                f"{section}-{row}", f"compare{option} --systems {systems} --rounds 1 "
+                f"--time-max 1 --warmup 1 --seconds {length} -- redis {load} --clients 50{shape}",
+                f"50 clients use {keys:,} keys of 100 bytes, without pipelining unless the row says so. Each figure is the\n"
+                f"median of 4 runs of {seconds} s, and of {job_seconds} s for BullMQ. Each row has a command like this one:")
+
+
 def plan(is_trial: bool) -> Iterator[Measurement]:
-    """The sizes keep the whole run within 35 minutes on two CPUs."""
+    """The sizes keep the whole run within 90 minutes on two slow CPUs."""
     def size(real: int, trial: int = 1) -> int:
         return trial if is_trial else real
 
     runs, keys = size(3), size(1_000_000, 10_000)
-    new, read, overwrite, mixed, small = map(size, (10, 6, 15, 24, 4))
+    new, read, overwrite, mixed, small = map(size, (15, 8, 20, 100, 6))
     yield Measurement(
-        "sustained", f"large-data --rows new,memory,low,read,overwrite,mixed --keys {keys} --runs {runs} --seconds "
-        f"new={new},read={read},overwrite={overwrite},mixed={mixed},small={small},warm={size(6)},steady={size(160)}",
+        "sustained", f"large-data --rows new,memory,low,read,overwrite,mixed,restart --keys {keys} --runs {runs} --seconds "
+        f"new={new},read={read},overwrite={overwrite},mixed={mixed},small={small},restart={small},warm={size(10)},steady={size(240)}",
         f"Each figure is the median of {runs} runs.")
 
-    keys, seconds = size(300_000, 5000), size(3)
+    yield Measurement(
+        "beyond-memory", f"large-data --rows read-256,read-256-capped,read-capped --keys {keys} --key-size 768 --runs {runs} "
+        f"--seconds read={read},warm={size(10)}", f"Each figure is the median of {runs} runs of {read} s.")
+
+    keys, seconds = size(300_000, 5000), size(4)
     limit = "The memory was not limited." if memory.obstacle() else "Each system has 1.5 GiB in total, page cache included."
     yield Measurement(
         "stores", f"compare --large --systems ringkv,rocksdb,etcd --operations ycsb-a,ycsb-b,ycsb-c --sizes 4096 --keys {keys} "
-        f"--memory 1536 --steady {size(30, 0)} --seconds {seconds} --warmup 1 --rounds {runs}",
-        f"New keys are one run that writes {keys:,} keys. The other figures are medians of {runs} runs of {seconds} s. {limit}")
+        f"--memory 1536 --steady {size(60, 0)} --seconds {seconds} --warmup 1 --rounds {runs}",
+        f"New keys are one run that writes {keys:,} keys. The other figures are medians of {runs} runs of {seconds} s.\n{limit}")
 
-    keys, seconds, job_seconds = size(20_000, 1000), size(1), size(3)
-    for section, option in ("redis-one", " --one-node"), ("redis-three", ""):
-        for load in REDIS_LOADS:
-            systems, length, shape = ("ringkv-one-shard,valkey-always", job_seconds, "") if load == "bullmq" else (
-                "ringkv-plain,valkey-always,kvrocks-sync", seconds, f" --pipeline 1 --keys {keys} --value-size 100")
-            # After its time, tools/compare makes only its minimum of four runs.
-            yield Measurement(
-                f"{section}-{load}", f"compare{option} --systems {systems} --rounds 1 "
-                f"--time-max 1 --warmup 1 --seconds {length} -- redis {load} --clients 50{shape}",
-                f"50 clients without pipelining use {keys:,} keys of 100 bytes. Each figure is the median of 4 runs of "
-                f"{seconds} s, and of {job_seconds} s for BullMQ. Each row has a command like this one:")
+    yield from redis_plan(size(20_000, 1000), size(1), size(3))
+
+    large = f"compare --large --server-memory 2560 --loads 18x28 --rounds {runs} --steady 0 --warmup 1"
+    keys, seconds = size(100_000, 1000), size(3)
+    yield Measurement(
+        "ports", f"{large} --systems {','.join(PORTS)} --operations read,write,mixed --sizes 256 --keys {keys} --seconds {seconds}",
+        f"18 clients keep 28 requests in flight each, on {keys:,} keys of 256 bytes, which fit into memory.\n"
+        f"Each figure is the median of {runs} runs of {seconds} s.")
+
+    keys, seconds = size(900_000, 1000), size(20)
+    yield Measurement(
+        "cold-updates", f"{large} --systems ringkv-redis,kvrocks-sync --operations incr,hset --keys {keys} --seconds {seconds}",
+        f"18 clients keep 28 requests in flight each, on {keys:,} keys of 1,000 bytes.\n"
+        f"Each figure is the median of {runs} runs of {seconds} s.")
 
     keys, seconds = size(100_000, 1000), size(3)
     yield Measurement(
         "transfers", f"transfer-cost --accounts {keys} --clients 100 --runs {runs} --seconds {seconds}",
         f"100 clients transfer between {keys:,} accounts. Each figure is the median of {runs} runs of {seconds} s.")
 
-    keys, seconds = size(200_000, 5000), size(6, 2)
+    keys, seconds = size(200_000, 5000), size(10, 2)
     yield Measurement(
         "backup", f"backup-cost --keys {keys} --runs {size(2)} --seconds {seconds} --overwrites {size(2)}",
         f"The cluster has {keys:,} keys. Each figure is the median of its runs.")
 
+    # With fewer keys, the values would still be in the log, where `damage` flips no bits.
+    keys, seconds = 300_000, size(20, 2)
+    yield Measurement(
+        "recovery", f"recovery --keys {keys} --seconds {size(5, 2)} --down {seconds} damage empty away long rebuild",
+        f"Each node has {keys:,} keys. The short outage lasts {seconds} s, and the long one {5 * seconds} s. Each row is one run.")
+
     seconds = size(2)
+    yield Measurement("security", f"security-cost --rounds {size(5, 2)} --seconds {seconds}",
+                      f"Each rate is the median of {size(5, 2)} runs. The two clusters take turns.")
     yield Measurement("watches", f"watch-cost --runs {runs} --seconds {seconds} events",
                       f"Each figure is the median of {runs} runs of {seconds} s.")
 

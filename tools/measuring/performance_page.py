@@ -15,7 +15,10 @@ Records = dict[str, dict[str, Any]]
 REGION = re.compile(r"(<!-- begin ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 REDIS_LOADS = {"get": "GET", "mget": "MGET of ten keys", "hgetall": "HGETALL of ten fields",
                "zrevrange": "ZREVRANGE of ten members", "incr": "INCR", "hset": "HSET", "queue": "LPUSH and RPOP",
-               "limiter": "a rate limiter's script", "bullmq": "jobs of BullMQ"}
+               "limiter": "a rate limiter's script", "bullmq": "jobs of BullMQ",
+               "pipelined-get": "GET, in pipelines of 16", "pipelined-limiter": "the limiter's script, in pipelines of 16"}
+PORTS = {"ringkv": "binary protocol", "ringkv-redis": "cluster port", "ringkv-plain": "plain port",
+         "ringkv-one-shard": "one-shard port"}
 PRODUCTS = {"rocksdb": "RocksDB", "etcd": "etcd", "valkey-always": "Valkey", "kvrocks-sync": "Kvrocks"}
 
 
@@ -30,6 +33,10 @@ def cells(figures: dict[str, float], **units: str) -> list[str]:
 
 def rate(row: dict[str, Any]) -> str:
     return f"{row['qps']:,.0f} ({shown(row['p99_us'] / 1000)} ms)"
+
+
+def interval(ratio: dict[str, float]) -> str:
+    return f"{ratio['mean']:.2f} ({ratio['low']:.2f} to {ratio['high']:.2f})"
 
 
 def sustained(result: Any) -> str:
@@ -48,22 +55,38 @@ def sustained(result: Any) -> str:
          *cells(found[row]["ringkv"], p99_ms="ms", cpu_us="µs", idle_percent="%", written_kb="KB", read_kb="KB")]
         for row, (title, length) in rows.items())) + (
         f"\n\nBefore the mixed load and the overwrites, the data was overwritten {steady['per_s'] * steady['seconds'] / keys:.1f}"
-        f" times.\nA node's directory then takes {space:.1f} times the live data, with its log and spare files.")
+        f" times.\nA node's directory then takes {space:.1f} times the live data, with its log and spare files."
+        f"\nAfter `kill -9` of all three nodes under load, they serve again in {found['restart']['ringkv']['serving_s']:.1f} s.")
+
+
+def beyond_memory(result: Any) -> str:
+    keys, key_bytes = result["options"]["keys"], result["options"]["key_size"]
+    titles = {"read-256": f"{4 * keys:,} values of 256 bytes, with the default memory",
+              "read-256-capped": "the same, with little memory",
+              "read-capped": f"{keys:,} values of 4 KiB under keys of {key_bytes} bytes, with little memory"}
+    found = {row: builds["ringkv"] for row, builds in result["medians"].items()}
+    return table(["reads", "table files ÷ memory", "requests/s", "P99", "CPU time", "read"], (
+        [title, *(cells(found[row], tables_to_memory_ratio="", per_s="", p99_ms="ms", cpu_us="µs", read_kb="KB")
+                  if row in found else ["not measured", *[""] * 4])] for row, title in titles.items()))
+
+
+def rates(result: Any, names: dict[str, str], *more_rows: list[str]) -> str:
+    """Returns a table of the rows of tools/compare, with a column for each system."""
+    systems, loads = (list(dict.fromkeys(row[key] for row in result)) for key in ("system", "workload"))
+    found = {(row["system"], row["workload"]): row for row in result}
+    return table(["requests/s (P99)", *(names.get(system, system) for system in systems)],
+                 [*([chart.LOADS[load], *(rate(found[system, load]) for system in systems)] for load in loads), *more_rows])
 
 
 def stores(result: Any) -> str:
-    systems, loads = (list(dict.fromkeys(row[key] for row in result)) for key in ("system", "workload"))
-    found = {(row["system"], row["workload"]): row for row in result}
-    rows = [[chart.LOADS[load], *(rate(found[system, load]) for system in systems)] for load in loads]
-    rows.append(["overwrites of all data before YCSB", *(f"{found[system, loads[-1]]['overwritten']:.1f}" for system in systems)])
+    overwritten = {row["system"]: f"{row['overwritten']:.1f} times" for row in result if row["workload"] != "load"}
     return ("![Requests per second of RingKV, one RocksDB and etcd, for new keys and for YCSB](images/throughput.svg)\n\n"
-            + table(["requests/s (P99)", *(chart.NAMES.get(system, system) for system in systems)], rows))
+            + rates(result, chart.NAMES, ["data overwritten before YCSB", *overwritten.values()]))
 
 
 def redis(results: dict[str, Any]) -> str:
     def ratio(row: dict[str, Any]) -> str:
-        found = row["comparison"]["ratios"].get("qps")
-        return f"{found['mean']:.2f} ({found['low']:.2f} to {found['high']:.2f})" if found else ""
+        return interval(found) if (found := row["comparison"]["ratios"].get("qps")) else ""
 
     def figures(rows: Any) -> list[str]:
         found = {row["system"].partition("-")[0]: row for row in rows}
@@ -96,6 +119,23 @@ def backup(result: Any) -> str:
               rows(commands, command_resident_mb="MB", command_read_mb="MB"))])
 
 
+def recovery(result: Any) -> str:
+    titles = {"away": "a short outage, at half load", "long": "a long outage, at half load",
+              "empty": "an empty disk, without load", "rebuild": "an empty disk, at full load",
+              "damage": "300 flipped bits across all nodes"}
+    return table(["what happened", "recovered after", "snapshots", "requests/s meanwhile", "P99"], (
+        [title, "".join(cells(result[part], seconds_to_caught_up="s", seconds_to_repaired="s")), str(result[part]["snapshots"]),
+         *cells(result[part], requests_per_s_meanwhile="", p99_ms="ms")] for part, title in titles.items()))
+
+
+def security(result: Any) -> str:
+    titles = {"write-4KiB-16x32": "writes", "read-4KiB-16x32": "reads from memory",
+              "SET-3B-50x1": "SET of 3 bytes, by 50 clients of redis-benchmark"}
+    return table(["requests/s", "without", "with TLS and users", "ratio"], (
+        [title, *(shown(result[row][side]["qps"]) for side in ("off", "on")), interval(result[row]["on"])]
+        for row, title in titles.items()))
+
+
 def watches(result: Any) -> str:
     (slow, latency), *floods = result["medians"].items()
     rows = [(f"P99 from write to event, at {slow}", latency, "p99_ms", "ms")]
@@ -108,8 +148,10 @@ def watches(result: Any) -> str:
 
 
 TABLES: dict[str, Callable[[Any], str]] = {
-    "sustained": sustained, "stores": stores, "redis-one": redis, "redis-three": redis, "transfers": transfers,
-    "backup": backup, "watches": watches}
+    "sustained": sustained, "beyond-memory": beyond_memory, "stores": stores, "redis-one": redis, "redis-three": redis,
+    "ports": lambda result: rates([row for row in result if row["workload"] != "load"], PORTS),
+    "cold-updates": lambda result: rates(result, chart.NAMES),
+    "transfers": transfers, "backup": backup, "recovery": recovery, "security": security, "watches": watches}
 
 
 def machine(records: Records) -> str:

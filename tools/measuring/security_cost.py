@@ -2,9 +2,11 @@
 
 import argparse
 import functools
+import json
 import signal
 import statistics
 import sys
+from pathlib import Path
 from typing import Any
 
 from compare_loads import GRACE_SECONDS, Load, run
@@ -35,7 +37,7 @@ def measure(sides: dict[str, Any], row: str, seconds: int, name: str) -> Run:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    for name in ("data", "ringkv", "bench", "baseline", "rounds", "seconds"):
+    for name in ("data", "ringkv", "bench", "baseline", "json", "rounds", "seconds"):
         parser.add_argument(f"--{name}", type=int if name in ("rounds", "seconds") else str)
     options = parser.parse_args(namespace=argparse.Namespace(memory=None))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -43,6 +45,7 @@ def main() -> None:
     if old := options.baseline:
         programs = {"ringkv": f"{old}/ringkv", "bench": f"{old}/ringkv-bench"}
         sides["baseline"] = Ringkv(argparse.Namespace(**vars(options) | programs), "baseline")
+    results: dict[str, dict[str, Run]] = {}
     with started(list(sides.values())):
         with (secured := sides["on"]).turn():
             password = run(secured.command("user", "add", "bench", "--can", "read,write", "--keys", "[a-z]*"), 0).strip()
@@ -52,8 +55,12 @@ def main() -> None:
             _, *pairs = alternate(sides, functools.partial(measure, sides, row, options.seconds), Goal(1 + options.rounds))
             for name, runs in zip(sides, zip(*pairs, strict=True), strict=True):
                 if found := ratio(runs, (pair[0] for pair in pairs), "qps"):
-                    print(f"{row:18} {name:9} {statistics.median(one['qps'] for one in runs):9,.0f}/s  {found.mean:.2f} of off"
+                    qps = statistics.median(one["qps"] for one in runs)
+                    results.setdefault(row, {})[name] = {"qps": qps, **found.as_json()}
+                    print(f"{row:18} {name:9} {qps:9,.0f}/s  {found.mean:.2f} of off"
                           f"  (from {found.low:.2f} to {found.high:.2f})  {found.verdict * (name != 'off')}".rstrip(), flush=True)
+    if options.json:
+        Path(options.json).write_text(json.dumps(results, indent=1))
 
 
 if __name__ == "__main__":
