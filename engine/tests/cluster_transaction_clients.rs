@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Checked, Http};
 use crate::cluster_watch::{connect, start};
-use crate::harness::{Cluster, Secured, Settings, exchange};
+use crate::harness::{Cluster, MIB, Secured, Settings, exchange, until};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -89,6 +89,30 @@ fn older_cluster_keeps_transactions_of_one_shard() {
     let mut post = |body: Value| http.request("POST", "/v1/transaction", &[], body.to_string().as_bytes());
     assert_eq!(post(json!({"then": [["INCR", "a"]]})).json(), json!({"replies": [2]}));
     assert_eq!(post(json!({"then": [["INCR", "a"], ["INCR", "b"]]})).status, 409);
+}
+
+#[test]
+fn http_delivers_the_replies_of_a_write_at_the_memory_limit() {
+    let cluster = start(Settings { nodes: 1, cores: 1, inflight_bytes_max: 4 * MIB, ..Settings::default() });
+    let open = || Http::connect(cluster.node(1).http, SOON);
+    let value = vec![b'v'; 1 << 20];
+    assert_eq!(open().request("PUT", "/v1/kv/long", &[], &value).status, 200);
+    // Bodies that lack their last byte keep their memory.
+    let mut unfinished = Vec::new();
+    until("the memory for bodies to be used up", SOON, || {
+        let mut http = open();
+        http.send(
+            format!("PUT /v1/kv/k HTTP/1.1\r\nhost: localhost\r\ncontent-length: {MIB}\r\n\r\n").as_bytes(),
+        );
+        http.send(&value[1..]);
+        unfinished.push(http);
+        let status = open().get("/v1/kv/long").status;
+        if status == 503 { Ok(()) } else { Err(format!("a long read has status {status}")) }
+    });
+    let body = json!({"then": [["GETDEL", "long"]]}).to_string();
+    let response = open().request("POST", "/v1/transaction", &[], body.as_bytes());
+    assert_eq!(response.status, 200);
+    assert_eq!(response.json()["replies"][0].as_str().map(str::len), Some(value.len()));
 }
 
 #[test]

@@ -221,7 +221,9 @@ async fn answer(
     // down closes the connections, so that its clients go elsewhere.
     let is_stopping = gateway.node_state().get() == State::Stopping;
     let is_over = !is_whole || is_stopping || for_probes || matches!(reply.status, 408 | 413);
-    let held = Held::all(&server.held_bytes, reply.body.len(), handle::held_max(gateway));
+    // Status 503 says that nothing was executed, so it must not replace the reply to a write.
+    let held_max = if parts.method.is_safe() { handle::held_max(gateway) } else { usize::MAX };
+    let held = Held::all(&server.held_bytes, reply.body.len(), held_max);
     let (reply, held, failed) = match held {
         Some(held) => (reply, held, failed),
         None => (refuse(Problem::busy()), Held::nothing(&server.held_bytes), Some(Reason::Busy)),
