@@ -14,8 +14,10 @@ use crate::{KeyPage, Message};
 /// Limit on the keys that are asked for at once.
 const PAGE_KEYS_MAX: usize = 1024;
 
-/// RANDOMKEY chooses among this many of the first keys.
+/// RANDOMKEY chooses among this many consecutive keys.
 const RANDOM_KEYS_MAX: usize = 128;
+/// Every number below this is a cursor, and the keys are spread over them by their hashes.
+const CURSOR_END: u64 = 1 << 53;
 
 pub(crate) fn run(context: &mut Context<'_>) -> Option<Outcome> {
     let command = match context.spec.name.as_str() {
@@ -49,13 +51,13 @@ fn page(context: &mut Context<'_>, cursor: u64, count: usize) -> Result<KeyPage,
     })
 }
 
-/// Passes the keys of the database to `each`, until it returns false.
+/// Passes the keys of the database from a cursor on to `each`, until it returns false.
 fn each_key(
     context: &mut Context<'_>,
+    mut cursor: u64,
     count: usize,
     mut each: impl FnMut(&mut Context<'_>, Bytes) -> Result<bool, Halt>,
 ) -> Result<(), Halt> {
-    let mut cursor = 0;
     loop {
         let KeyPage { keys, next } = page(context, cursor, count)?;
         for (key, _) in keys {
@@ -73,7 +75,7 @@ fn each_key(
 fn keys(context: &mut Context<'_>) -> Outcome {
     let scan = Scan { count: PAGE_KEYS_MAX, pattern: context.args.get(1), kind: None, omits_values: false };
     let (mut found, mut budget) = (Vec::new(), Budget::default());
-    each_key(context, scan.count, |context, key| {
+    each_key(context, 0, scan.count, |context, key| {
         if scan.matches(context, &key)? {
             found.push(Value::Bulk(budget.keep(context, key, 2 * VALUE)?));
         }
@@ -99,7 +101,7 @@ fn scan(context: &mut Context<'_>) -> Outcome {
 
 fn dbsize(context: &mut Context<'_>) -> Outcome {
     let mut keys = 0;
-    each_key(context, PAGE_KEYS_MAX, |_, _| {
+    each_key(context, 0, PAGE_KEYS_MAX, |_, _| {
         keys += 1;
         Ok(true)
     })?;
@@ -108,10 +110,20 @@ fn dbsize(context: &mut Context<'_>) -> Outcome {
 
 fn randomkey(context: &mut Context<'_>) -> Outcome {
     let mut keys = Vec::new();
-    each_key(context, RANDOM_KEYS_MAX, |_, key| {
-        keys.push(key);
-        Ok(keys.len() < RANDOM_KEYS_MAX)
-    })?;
+    let start = match context.keyspace.level() >= level::ANY_RANDOM_KEY {
+        true => Some(context.collections()?.entropy() % CURSOR_END),
+        false => None,
+    };
+    // After the last key, the search continues with the first.
+    for cursor in start.into_iter().chain([0]) {
+        if keys.len() < RANDOM_KEYS_MAX {
+            each_key(context, cursor, RANDOM_KEYS_MAX, |_, key| {
+                let is_new = !keys.contains(&key);
+                keys.extend(is_new.then_some(key));
+                Ok(is_new && keys.len() < RANDOM_KEYS_MAX)
+            })?;
+        }
+    }
     let ranks = crate::elements::random_ranks(context, keys.len() as u64, 1)?;
     Ok(ranks.first().map_or(Value::Null, |&rank| Value::Bulk(keys.swap_remove(rank as usize))))
 }
@@ -122,7 +134,7 @@ fn flushdb(context: &mut Context<'_>) -> Outcome {
         [mode] if is_word(mode, b"sync") || is_word(mode, b"async") => {}
         _ => return Err(syntax()),
     }
-    each_key(context, PAGE_KEYS_MAX, |context, key| context.delete(&key).map(|()| true))?;
+    each_key(context, 0, PAGE_KEYS_MAX, |context, key| context.delete(&key).map(|()| true))?;
     Ok(Value::OK)
 }
 

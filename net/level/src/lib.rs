@@ -139,6 +139,14 @@ pub const ZONE_AND_TIMEOUT: Level = Level(8);
 #[doc(hidden)] // Internal.
 pub const TRANSACTIONS: Level = Level(8);
 
+/// A session remembers that a watch for the absence of a key has failed.
+#[doc(hidden)] // Internal.
+pub const FAILED_WATCHES: Level = Level(8);
+
+/// `RANDOMKEY` in a one-shard database can return any key, not only one of the first.
+#[doc(hidden)] // Internal.
+pub const ANY_RANDOM_KEY: Level = Level(8);
+
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.
 pub const FUTURE: Level = Level(NEWEST.0 + 1);

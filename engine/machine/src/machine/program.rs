@@ -4,7 +4,7 @@
 //! - The changes and replies of a program are a function of the log: of the program's bytes, the state before
 //!   it, the machine's clock, and the limits that the leader stamped.
 //! - If a watched key has changed, or a split has given a key away, the program has no effect, and its session does not
-//!   remember it.
+//!   remember it. From level 8 on, it remembers a failed watch for absence: see [`Fate`].
 //! - A program is bounded: see `keys::budget`. From level 6 on, a command whose reply does not fit is undone, so that no
 //!   popped element is lost. From level 7 on, a transaction that meets a limit has no effect at all.
 
@@ -35,6 +35,7 @@ use super::transaction::Transactions;
 use super::{Machine, MachineEntry, Outcome, ReadError, pipeline};
 use crate::cluster::level;
 use crate::host::command_memory::REPLIES_PART;
+use crate::scripting::NEVER;
 use crate::store::young::headers::NewHeader;
 use crate::store::{KeyVisitor, REDIS_TYPES_KEY, ROW_TAG, StorageEngine, StoreError, Write};
 use crate::width::usize_of;
@@ -60,6 +61,33 @@ pub fn scripted((time_ms, ahead_ms, replies): Script) -> ProgramCommand {
         directive::SCRIPTED,
         [[time_ms.to_le_bytes(), ahead_ms.to_le_bytes()].concat().into(), replies],
     )
+}
+
+/// What it means for later copies of a program that its watches have failed.
+#[derive(PartialEq, Eq)]
+enum Fate {
+    /// They fail too, because a version never returns. Steps of transactions have their own protection.
+    Settled,
+    /// They must be stopped. The client learns that nothing was executed, but a watched key may become absent again.
+    Remember,
+    /// The leader runs the script again, with the same stamp.
+    RunsAgain,
+}
+
+impl Fate {
+    #[cold]
+    fn of(entry: &MachineEntry, program: &Program<'_>) -> Fate {
+        let watches = |version| program.watched().any(|it| it.version == version);
+        let is_script =
+            directives_of(program, &mut program.commands_in(&entry.payload).peekable()).1.is_some();
+        if is_script && !watches(NEVER) {
+            Fate::RunsAgain
+        } else if program.level >= level::FAILED_WATCHES && !program.is_step() && watches(0) {
+            Fate::Remember
+        } else {
+            Fate::Settled
+        }
+    }
 }
 
 impl Machine {
@@ -96,6 +124,12 @@ impl Machine {
                 Admission::Duplicate(Outcome::RepliesDropped) if entry.want_outcome => {
                     return Ok(self.sessions.recall_replies(self.engine.as_ref(), stamp)?);
                 }
+                // The remembered answer would make the leader repeat the script without end.
+                Admission::Duplicate(Outcome::Executed(None))
+                    if Fate::of(entry, program) == Fate::RunsAgain =>
+                {
+                    return Ok(Outcome::SessionExpired);
+                }
                 Admission::Duplicate(remembered) => return Ok(remembered),
             }
         }
@@ -115,6 +149,10 @@ impl Machine {
                 let room = if has_long { 2 * (program.memory_bytes_max / REPLIES_PART) } else { 0 };
                 self.sessions.remember_replies(stamp, replies, room);
             }
+        } else if let (Outcome::Executed(None), Some(stamp)) = (&outcome, session)
+            && Fate::of(entry, program) == Fate::Remember
+        {
+            self.sessions.remember(stamp, &outcome);
         }
         Ok(outcome)
     }

@@ -15,7 +15,7 @@ use super::host::{Cut, Host, logged_bytes};
 use super::request::{self, Caller, LACKS_TEXT, NO_FUNCTION, NO_SCRIPT, Naming};
 use super::texts::Texts;
 use super::view::{Reads, View, not_short};
-use super::{Conditions, Control, Done, Executed, PROVISIONAL, Ran, Task, library};
+use super::{Conditions, Control, Done, Executed, NEVER, Ran, Task, library};
 use crate::access::User;
 use crate::cluster::level;
 use crate::host::command_memory::large_script_bytes;
@@ -37,8 +37,6 @@ const TASK_BYTES_MAX: usize = 8 << 20;
 const TRIAL_TIME: Duration = Duration::from_millis(50);
 const TRIAL_BYTES: usize = 4 << 20;
 const TRIAL_LOOKUPS: usize = 2_000;
-/// A version that no value has.
-const NEVER: u64 = PROVISIONAL - 1;
 
 /// Returns the number of subscribers of a channel, or of a sharded channel.
 pub type Receivers = dyn Fn(&[u8], bool) -> i64;

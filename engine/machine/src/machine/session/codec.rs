@@ -5,7 +5,8 @@
 //!                                                                                 numbers are LEB128 varints
 //! outcome  = sequence - floor | mutation count | version | mutation*
 //! mutation = kind u8 | current version (only with KIND_NOT_SWAPPED)
-//! program  = sequence - floor | 1 | 0 | KIND_REPLIES, length and replies, or KIND_STORED_REPLIES      an outcome
+//! program  = sequence - floor | 1 | 0 | KIND_REPLIES, length and replies, or KIND_STORED_REPLIES,     an outcome
+//!                                       or KIND_FAILED_WATCH
 //! stored   = sequence - floor | index | length                                    see `replies`
 //! ```
 //!
@@ -31,6 +32,7 @@ const KIND_NOT_SWAPPED_ABSENT: u8 = 6;
 const KIND_NOT_APPLIED: u8 = 7;
 const KIND_REPLIES: u8 = 8;
 const KIND_STORED_REPLIES: u8 = 9;
+const KIND_FAILED_WATCH: u8 = 10;
 /// Maximum length of a 64-bit varint.
 const VARINT_BYTES_MAX: usize = 10;
 
@@ -52,6 +54,7 @@ pub(super) fn encode(session: &ClientSession, out: &mut Vec<u8>) {
                 put_varint(out, u64_of(replies.len()));
                 out.extend_from_slice(replies);
             }
+            Outcome::Executed(None) => out.extend_from_slice(&[1, 0, KIND_FAILED_WATCH]),
             Outcome::RepliesDropped => out.extend_from_slice(&[1, 0, KIND_STORED_REPLIES]),
             _ => {
                 put_varint(out, u64_of(mutations.len()));
@@ -173,7 +176,7 @@ impl Reader<'_> {
     fn outcome(&mut self) -> Result<Outcome, SessionCorrupt> {
         let mutations = self.varint()?;
         let version = self.varint()?;
-        if let (1, 0, Some(&(KIND_REPLIES | KIND_STORED_REPLIES))) =
+        if let (1, 0, Some(&(KIND_REPLIES | KIND_STORED_REPLIES | KIND_FAILED_WATCH))) =
             (mutations, version, self.record.get(self.at))
         {
             return self.replies();
@@ -190,8 +193,10 @@ impl Reader<'_> {
     }
 
     fn replies(&mut self) -> Result<Outcome, SessionCorrupt> {
-        if self.byte()? == KIND_STORED_REPLIES {
-            return Ok(Outcome::RepliesDropped);
+        match self.byte()? {
+            KIND_STORED_REPLIES => return Ok(Outcome::RepliesDropped),
+            KIND_FAILED_WATCH => return Ok(Outcome::Executed(None)),
+            _ => {}
         }
         let length = usize_of(self.varint()?);
         let replies = self.record[self.at..].get(..length).ok_or_else(|| self.corrupt("it is truncated"))?;

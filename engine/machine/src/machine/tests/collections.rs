@@ -396,3 +396,19 @@ fn hsetex_has_conditions_on_its_key_from_level_8_on() {
     assert_eq!(reply(level::REDIS_LIMITS), [Value::error("ERR syntax error")]);
     assert_eq!(reply(level::HSETEX_KEY_CONDITIONS), [Value::Integer(1)]);
 }
+
+#[test]
+fn randomkey_reaches_beyond_the_first_keys_from_level_8_on() {
+    let mut machine = machine();
+    let pairs: String = (0..1000).map(|number| format!(" k{number} v")).collect();
+    one_shard(&format!("MSET{pairs}")).apply(&mut machine);
+    let mut distinct = |level| {
+        let request = Request { level, ..one_shard("RANDOMKEY") };
+        (0..500)
+            .map(|_| format!("{:?}", request.replies(&mut machine)))
+            .collect::<std::collections::BTreeSet<_>>()
+            .len()
+    };
+    assert!(distinct(level::REDIS_LIMITS) <= 128);
+    assert!(distinct(level::ANY_RANDOM_KEY) > 300);
+}

@@ -52,6 +52,31 @@ fn a_failed_watch_is_not_remembered() {
 }
 
 #[test]
+fn a_late_copy_of_a_failed_watch_for_absence_has_no_effect() {
+    let watching = |is_script: bool, versions: &[u64]| {
+        let mut request = in_session(7, 1, 1, sharded("SET k late"));
+        request.program.commands.splice(..0, is_script.then(|| scripted((1, 0, "+OK\r\n".into()))));
+        let watched = |&version: &u64| Watched { namespace: 0, key: "k".into(), version };
+        request.program.watched = versions.iter().map(watched).collect();
+        Request { level: level::FAILED_WATCHES, ..request }
+    };
+    let after = |first: Request, late: Request| {
+        let mut machine = machine();
+        sharded("SET k 1").apply(&mut machine);
+        assert_eq!(first.apply(&mut machine), Outcome::Executed(None));
+        sharded("DEL k").apply(&mut machine);
+        let mut machine = reopen(&machine);
+        (late.apply(&mut machine), sharded("EXISTS k").replies(&mut machine) == [Value::Integer(1)])
+    };
+    assert_eq!(after(watching(false, &[0]), watching(false, &[0])), (Outcome::Executed(None), false));
+    let refused = watching(true, &[0, crate::scripting::NEVER]);
+    assert_eq!(after(refused, watching(true, &[0])), (Outcome::SessionExpired, false));
+    assert!(after(watching(true, &[0]), watching(true, &[0])).1, "the leader runs a script again");
+    let released = || Request { level: level::REDIS_LIMITS, ..watching(false, &[0]) };
+    assert!(after(released(), released()).1, "an entry of a released level keeps its meaning");
+}
+
+#[test]
 fn the_oldest_replies_go_when_a_shard_has_too_many() {
     let mut machine = machine();
     sharded("SETRANGE k 1000000 x").apply(&mut machine);
