@@ -22,7 +22,7 @@ impl Config {
         Config(ClientConfig::new(notation::endpoint_list(&[endpoints.to_owned()])))
     }
 
-    /// Reads the addresses and credentials from the directory of a profile, as `ringkv user add` writes it.
+    /// Reads the addresses and credentials from the directory of a profile, as `ringkv cert user` writes it.
     ///
     /// # Errors
     /// [`Error::Config`]

@@ -21,7 +21,7 @@ pub struct Cluster {
     /// never replace them.
     #[serde(default = "default_replace_after_s", deserialize_with = "units::s")]
     pub replace_after_s: u64,
-    /// Maximum number of shards that move to other nodes at the same time.
+    /// Maximum number of moving shards that one node sends at the same time, and that one node receives.
     #[serde(default = "default_moves_max")]
     pub moves_max: usize,
     /// Highest feature level that this node uses; `None`: the highest that this version supports. The cluster keeps a

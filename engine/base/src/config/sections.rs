@@ -80,7 +80,7 @@ pub struct Resp {
     /// Allows the command DEBUG, which is meant for tests.
     pub debug_commands: bool,
     /// Executes transactions over keys of several shards, which are atomic in each shard only. Otherwise, they
-    /// are refused.
+    /// are atomic as a whole, or refused below feature level 8.
     pub split_transactions: bool,
 }
 

@@ -392,8 +392,10 @@ impl Core {
         }
         // A batch is one log entry, and must fit wherever a value of the largest size does.
         let batch_max = self.config.value_bytes_max + self.config.key_bytes_max;
-        if total > batch_max || compared > self.config.value_bytes_max {
-            return Err(Refusal::TooLarge { what: Oversize::Request, limit: batch_max });
+        for (bytes, limit) in [(total, batch_max), (compared, self.config.value_bytes_max)] {
+            if bytes > limit {
+                return Err(Refusal::TooLarge { what: Oversize::Request, limit });
+            }
         }
         Ok(slots)
     }

@@ -18,9 +18,10 @@ const LOGGED_PER_S_MAX: u32 = 1000;
 /// Errors that say that a command was not executed.
 const REJECTIONS: [&str; 5] = ["MOVED", "CROSSSLOT", "CLUSTERDOWN", "TRYAGAIN", "OOM"];
 /// The reasons of errors, by the beginning of their text. All other errors are those of invalid commands.
-const REASONS: [(&str, Reason); 10] = [
+const REASONS: [(&str, Reason); 11] = [
     ("MOVED", Reason::Redirected),
     ("TRYAGAIN", Reason::Busy),
+    ("BUSY ", Reason::Busy),
     ("CLUSTERDOWN no answer in time", Reason::Timeout),
     ("CLUSTERDOWN", Reason::Unavailable),
     ("INDETERMINATE", Reason::Timeout),
