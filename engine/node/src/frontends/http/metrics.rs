@@ -184,12 +184,12 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
     }),
     (
         "value_live_bytes",
-        "Bytes of value files that keys refer to, as last counted, plus those stored since. Uncounted files are all live, and held.",
+        "Bytes of value files that keys referred to at the collector's last count, plus the values stored since. After a start, a replica's files are included in full until their first count.",
         |values| values.live_bytes,
     ),
     (
         "value_held_bytes",
-        "Bytes of value files that cannot be freed, because the log, a damaged replica or, on a full disk, a snapshot needs them.",
+        "Bytes of value files that cannot be freed, because the log, a damaged replica or, on a full disk, a snapshot needs them, or because the collector has not counted them since the start.",
         |values| values.held_bytes,
     ),
     ("block_cache_bytes", "Bytes of keys, small values, indexes and filters in the cache.", |values| {
