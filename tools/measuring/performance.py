@@ -76,11 +76,12 @@ def plan(is_trial: bool) -> Iterator[Measurement]:
         "beyond-memory", f"large-data --rows read-256,read-256-capped,read-capped --keys {keys} --key-size 768 --runs {runs} "
         f"--seconds read={read},warm={size(10)}", f"Each figure is the median of {runs} runs of {read} s.")
 
-    keys, seconds = size(300_000, 5000), size(4)
-    limit = "The memory was not limited." if memory.obstacle() else "Each system has 1.5 GiB in total, page cache included."
+    # Besides its caches, a node of RingKV needs about 250 MB under this load, so less memory would not suffice.
+    keys, seconds = size(400_000, 5000), size(4)
+    limit = "The memory was not limited." if memory.obstacle() else "Each system has 2 GiB in total, page cache included."
     yield Measurement(
         "stores", f"compare --large --systems ringkv,rocksdb,etcd --operations ycsb-a,ycsb-b,ycsb-c --sizes 4096 --keys {keys} "
-        f"--memory 1536 --steady {size(60, 0)} --seconds {seconds} --warmup 1 --rounds {runs}",
+        f"--memory 2048 --steady {size(60, 0)} --seconds {seconds} --warmup 1 --rounds {runs}",
         f"New keys are one run that writes {keys:,} keys. The other figures are medians of {runs} runs of {seconds} s.\n{limit}")
 
     yield from redis_plan(size(20_000, 1000), size(1), size(3))
