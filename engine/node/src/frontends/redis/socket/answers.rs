@@ -236,7 +236,10 @@ pub(super) fn executed(parts: Vec<Option<Value>>, program: Option<Answered>) -> 
 
 /// Combines several replies into one.
 pub(super) fn merged(merge: &Merge, values: Vec<Value>) -> Value {
-    if let Some(error) = values.iter().find(|value| matches!(value, Value::Error(_))) {
+    // Another error would invite a retry, which the part with the unknown outcome could overtake.
+    let is_unknown = |value: &&Value| matches!(value, Value::Error(text) if text.starts_with(INDETERMINATE));
+    let mut errors = values.iter().filter(|value| matches!(value, Value::Error(_)));
+    if let Some(error) = errors.clone().find(is_unknown).or_else(|| errors.next()) {
         return error.clone();
     }
     match merge {
@@ -317,6 +320,13 @@ pub(super) fn refused(refusal: &Refusal, longest: &Longest) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_outcome_of_a_part_hides_behind_no_other_error() {
+        let [busy, unknown] = ["TRYAGAIN busy", "INDETERMINATE no answer"].map(Value::error);
+        assert_eq!(merged(&Merge::Ok, vec![busy.clone(), Value::OK, unknown.clone()]), unknown);
+        assert_eq!(merged(&Merge::Ok, vec![Value::OK, busy.clone()]), busy);
+    }
 
     #[test]
     fn detached_reply_frees_the_buffer_of_its_value() {
