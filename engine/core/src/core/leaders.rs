@@ -119,7 +119,8 @@ impl Conditions<'_> {
         let is_fit = |id: NodeId| {
             !self.facts.peers.is_silent(node_of(id.0)) && self.may_follow(id, leader, Reason::Preference)
         };
-        if first.is_none_or(is_fit) || !is_far(leader.raft.id()) {
+        // A pinned shard may prefer a leader outside the zones. If that yielded, it would get the shard back again and again.
+        if first.is_none_or(|id| id == leader.raft.id() || is_fit(id)) || !is_far(leader.raft.id()) {
             return first;
         }
         leader.members.conf.voters.iter().copied().find(|id| !is_far(*id) && is_fit(*id)).or(first)

@@ -42,6 +42,8 @@ pub struct Settings {
     pub caches_entries: bool,
     pub hibernate: bool,
     pub slow_write: Nanos,
+    /// True if node N is in the zone `zN`.
+    pub has_zones: bool,
 }
 
 impl Default for Settings {
@@ -55,6 +57,7 @@ impl Default for Settings {
             caches_entries: true,
             hibernate: false,
             slow_write: Nanos(0),
+            has_zones: false,
         }
     }
 }
@@ -126,7 +129,8 @@ pub struct Cluster {
 fn config(settings: &Settings) -> Config {
     let nodes: String = (1..=settings.nodes)
         .map(|id| {
-            format!("[[cluster.nodes]]\nid = {id}\nbinary = \"127.0.0.1:{id}\"\npeer = \"127.0.0.1:1{id}\"\n")
+            let zone = if settings.has_zones { format!("zone = \"z{id}\"\n") } else { String::new() };
+            format!("[[cluster.nodes]]\nid = {id}\nbinary = \"127.0.0.1:{id}\"\npeer = \"127.0.0.1:1{id}\"\n{zone}")
         })
         .collect();
     let text = format!(

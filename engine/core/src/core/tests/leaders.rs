@@ -4,6 +4,8 @@ use net::protocol::{AdminOp, ClusterOp};
 
 use super::operators::operate;
 use super::*;
+use crate::cluster::level;
+use crate::cluster::settings::Assignment;
 
 fn elections(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| node.core.counters.leader_changes).sum()
@@ -59,4 +61,16 @@ fn operator_who_names_no_node_gets_the_best_voter() {
         cluster.do_at_leader("k", Op::Admin(AdminOp::TransferLeader { node: None })).unwrap();
         assert_eq!(cluster.leader_of("k"), others[0]);
     }
+}
+
+#[test]
+fn pinned_leader_outside_the_leader_zones_keeps_its_shard() {
+    let mut cluster = Cluster::with(Settings { has_zones: true, ..Settings::default() });
+    cluster.raise_level(level::ZONE_AND_TIMEOUT);
+    operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes: vec![3, 1, 2], dry_run: false }).unwrap();
+    operate(&mut cluster, &Assignment::new("leader-zones", "z1").op()).unwrap();
+    cluster.pass(60_000);
+    let before = elections(&cluster);
+    cluster.pass(30_000);
+    assert_eq!((cluster.leader(1), cluster.leader(2), elections(&cluster)), (Some(3), Some(1), before));
 }
