@@ -92,6 +92,7 @@ pub(crate) use look_ahead::{WINDOW_KEYS_MAX, keys_read_by};
 pub use membership::ConfStateCorrupt;
 pub use outcome::{MutationOutcome, Outcome};
 pub use payload::{Bare, is_known};
+pub(crate) use program::NEVER;
 pub use program::{Replies, StampedLimits, scripted};
 pub use read::{LazyValue, header_of, visible};
 pub use read::{

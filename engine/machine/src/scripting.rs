@@ -55,8 +55,7 @@ use crate::store::{Need, StorageEngine};
 
 /// The bit of the versions that values have in an overlay, until the index of their entry is known.
 pub const PROVISIONAL: u64 = 1 << 61;
-/// A version that no value has. The entry of a script watches it if a watch of the client has failed.
-pub(crate) const NEVER: u64 = PROVISIONAL - 1;
+const _: () = assert!(machine::NEVER == PROVISIONAL - 1);
 
 /// Programs of one shard that a script thread is to run.
 pub struct Task {

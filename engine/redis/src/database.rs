@@ -108,21 +108,22 @@ fn dbsize(context: &mut Context<'_>) -> Outcome {
     Ok(length(keys))
 }
 
-fn randomkey(context: &mut Context<'_>) -> Outcome {
+fn candidates(context: &mut Context<'_>, cursor: u64) -> Result<Vec<Bytes>, Halt> {
     let mut keys = Vec::new();
-    let start = match context.keyspace.level() >= level::ANY_RANDOM_KEY {
-        true => Some(context.collections()?.entropy() % CURSOR_END),
-        false => None,
-    };
-    // After the last key, the search continues with the first.
-    for cursor in start.into_iter().chain([0]) {
-        if keys.len() < RANDOM_KEYS_MAX {
-            each_key(context, cursor, RANDOM_KEYS_MAX, |_, key| {
-                let is_new = !keys.contains(&key);
-                keys.extend(is_new.then_some(key));
-                Ok(is_new && keys.len() < RANDOM_KEYS_MAX)
-            })?;
-        }
+    each_key(context, cursor, RANDOM_KEYS_MAX, |_, key| {
+        keys.push(key);
+        Ok(keys.len() < RANDOM_KEYS_MAX)
+    })?;
+    Ok(keys)
+}
+
+fn randomkey(context: &mut Context<'_>) -> Outcome {
+    let mut keys = candidates(context, 0)?;
+    if keys.len() == RANDOM_KEYS_MAX && context.keyspace.level() >= level::ANY_RANDOM_KEY {
+        let cursor = context.collections()?.entropy() % CURSOR_END;
+        // After the last key, the search continues with the first.
+        keys.splice(..0, candidates(context, cursor)?);
+        keys.truncate(RANDOM_KEYS_MAX);
     }
     let ranks = crate::elements::random_ranks(context, keys.len() as u64, 1)?;
     Ok(ranks.first().map_or(Value::Null, |&rank| Value::Bulk(keys.swap_remove(rank as usize))))

@@ -35,7 +35,6 @@ use super::transaction::Transactions;
 use super::{Machine, MachineEntry, Outcome, ReadError, pipeline};
 use crate::cluster::level;
 use crate::host::command_memory::REPLIES_PART;
-use crate::scripting::NEVER;
 use crate::store::young::headers::NewHeader;
 use crate::store::{KeyVisitor, REDIS_TYPES_KEY, ROW_TAG, StorageEngine, StoreError, Write};
 use crate::width::usize_of;
@@ -51,6 +50,9 @@ const BATCH_MARGIN_BYTES: usize = 512;
 
 /// The highest limit on values that a node can have.
 const PURGED_BYTES_MAX: usize = 64 << 20;
+
+/// A version that no value has. The entry of a script watches it if a watch of the client has failed.
+pub(crate) const NEVER: u64 = (1 << 61) - 1;
 
 /// The time at which a script ran, the offset of the wall clock then, and its replies.
 type Script = (u64, i64, Bytes);

@@ -15,7 +15,7 @@ use super::host::{Cut, Host, logged_bytes};
 use super::request::{self, Caller, LACKS_TEXT, NO_FUNCTION, NO_SCRIPT, Naming};
 use super::texts::Texts;
 use super::view::{Reads, View, not_short};
-use super::{Conditions, Control, Done, Executed, NEVER, Ran, Task, library};
+use super::{Conditions, Control, Done, Executed, Ran, Task, library};
 use crate::access::User;
 use crate::cluster::level;
 use crate::host::command_memory::large_script_bytes;
@@ -248,7 +248,7 @@ impl Runner {
         let mut watched = run.program.watched.clone();
         if replies.is_none() {
             // If this goes through the log, the watches must fail there too.
-            watched.push(Watched { version: NEVER, ..watched[0].clone() });
+            watched.push(Watched { version: crate::machine::NEVER, ..watched[0].clone() });
         } else if !AddedMutation::ScriptWithoutWatch.is_active() {
             watched.extend(view.reads.watches());
         }

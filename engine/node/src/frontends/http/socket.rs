@@ -221,9 +221,7 @@ async fn answer(
     // down closes the connections, so that its clients go elsewhere.
     let is_stopping = gateway.node_state().get() == State::Stopping;
     let is_over = !is_whole || is_stopping || for_probes || matches!(reply.status, 408 | 413);
-    // Status 503 says that nothing was executed, so it must not replace the reply to a write.
-    let held_max = if parts.method.is_safe() { handle::held_max(gateway) } else { usize::MAX };
-    let held = Held::all(&server.held_bytes, reply.body.len(), held_max);
+    let held = Held::all(&server.held_bytes, reply.body.len(), reply_held_max(gateway, &parts));
     let (reply, held, failed) = match held {
         Some(held) => (reply, held, failed),
         None => (refuse(Problem::busy()), Held::nothing(&server.held_bytes), Some(Reason::Busy)),
@@ -240,6 +238,12 @@ async fn answer(
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response
+}
+
+/// Returns the limit on the bodies of a core beyond which status 503 replaces a reply. That status says that nothing was
+/// executed, so the reply to a write has no such limit.
+fn reply_held_max(gateway: &Gateway, parts: &Parts) -> usize {
+    if parts.method.is_safe() { handle::held_max(gateway) } else { usize::MAX }
 }
 
 /// Returns the function that makes the reply if a request is refused. Call this before the request is authorized.

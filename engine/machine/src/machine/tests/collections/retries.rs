@@ -69,7 +69,7 @@ fn a_late_copy_of_a_failed_watch_for_absence_has_no_effect() {
         (late.apply(&mut machine), sharded("EXISTS k").replies(&mut machine) == [Value::Integer(1)])
     };
     assert_eq!(after(watching(false, &[0]), watching(false, &[0])), (Outcome::Executed(None), false));
-    let refused = watching(true, &[0, crate::scripting::NEVER]);
+    let refused = watching(true, &[0, crate::machine::NEVER]);
     assert_eq!(after(refused, watching(true, &[0])), (Outcome::SessionExpired, false));
     assert!(after(watching(true, &[0]), watching(true, &[0])).1, "the leader runs a script again");
     let released = || Request { level: level::REDIS_LIMITS, ..watching(false, &[0]) };
