@@ -258,7 +258,9 @@ fn run_all(templates: &str, seed: u64, check: impl Fn(&Ran) -> bool) {
         let args = arguments(template, &payload, &mut random);
         let lowest = table::lookup(&args[0]).expect("a command").level.max(level::REDIS_TYPES);
         let [earlier, newest] = [lowest, level::NEWEST].map(|level| disk.run(level, &args));
-        assert!(earlier.reply == newest.reply, "{template}: the levels have different replies");
+        // From `ANY_RANDOM_KEY` on, RANDOMKEY looks beyond the first keys.
+        let is_same = earlier.reply == newest.reply;
+        assert_eq!(is_same, template != "RANDOMKEY", "{template}: whether the levels have the same reply");
         for ran in [earlier, newest] {
             let Ran { allocated_bytes, counted_bytes, .. } = ran;
             if allocated_bytes > counted_bytes + UNCOUNTED_BYTES || !check(&ran) {
