@@ -89,7 +89,8 @@ def plan(is_trial: bool) -> Iterator[Measurement]:
     large = f"compare --large --server-memory 2560 --loads 18x28 --rounds {runs} --steady 0 --warmup 1"
     keys, seconds = size(100_000, 1000), size(3)
     yield Measurement(
-        "ports", f"{large} --systems {','.join(PORTS)} --operations read,write,mixed --sizes 256 --keys {keys} --seconds {seconds}",
+        "ports", f"{large} --systems {','.join(PORTS)} --operations read,write,mixed --sizes 256 --keys {keys} "
+        f"--seconds {seconds}",
         f"18 clients keep 28 requests in flight each, on {keys:,} keys of 256 bytes, which fit into memory.\n"
         f"Each figure is the median of {runs} runs of {seconds} s.")
 
@@ -113,7 +114,8 @@ def plan(is_trial: bool) -> Iterator[Measurement]:
     keys, seconds = 300_000, size(20, 2)
     yield Measurement(
         "recovery", f"recovery --keys {keys} --seconds {size(5, 2)} --down {seconds} damage empty away long rebuild",
-        f"Each node has {keys:,} keys. The short outage lasts {seconds} s, and the long one {5 * seconds} s. Each row is one run.")
+        f"Each node has {keys:,} keys. The short outage lasts {seconds} s, and the long one {5 * seconds} s. "
+        "Each row is one run.")
 
     seconds = size(2)
     yield Measurement("security", f"security-cost --rounds {size(5, 2)} --seconds {seconds}",
