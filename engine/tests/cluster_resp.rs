@@ -167,6 +167,11 @@ fn many_keys_are_walked(clients: &mut [Redis]) {
     assert_eq!(clients[0].ask("DEL walk:1 walk:2 none"), Value::Integer(2));
     assert_eq!(clients[0].ask("FLUSHDB"), Value::OK);
     assert_eq!(clients[1].ask("DBSIZE"), Value::Integer(0));
+    let tagged: Vec<String> = (100..400).map(|number| format!("{{tag}}{number} v")).collect();
+    assert_eq!(clients[0].ask(&format!("MSET {}", tagged.join(" "))), Value::OK);
+    let drawn = keys_of(&Value::Array(clients[0].ask_all(&["RANDOMKEY"; 300])));
+    assert!(drawn.len() > 60, "RANDOMKEY reaches beyond the first keys of a slot: {drawn:?}");
+    assert_eq!(clients[0].ask("FLUSHDB"), Value::OK);
 }
 
 fn transactions_are_one_step(clients: &mut [Redis]) {

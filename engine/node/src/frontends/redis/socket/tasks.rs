@@ -20,7 +20,7 @@ use net::keys::list::Page;
 use net::map::{META_SHARD, SlotRange};
 use net::protocol::{Answer, ClusterOp, Op, ReadConsistency, Refusal};
 use net::resp::Value;
-use net::slot::SLOT_COUNT;
+use net::slot::{SLOT_COUNT, slot_of};
 
 use super::RedisServer;
 use super::answers::{failed, unexpected};
@@ -40,6 +40,8 @@ pub(crate) use readiness::follow_readiness;
 
 /// Number of keys per page.
 const PAGE_KEYS: u32 = 1000;
+/// Number of keys that `RANDOMKEY` reads from a random slot on.
+const RANDOM_KEYS: u32 = 16;
 /// Approximate number of keys that one request counts. The requests for all shards of a core wait for the same threads.
 const COUNTED_KEYS_MAX: u64 = 100_000;
 /// Size limit of the reply to `KEYS`.
@@ -72,7 +74,7 @@ pub(super) async fn run(
         Task::Size { namespace, consistency } if is_one_shard => {
             tasks.database_size(namespace, consistency).await.map(number)
         }
-        Task::Flush { namespace } if is_one_shard => tasks.flush_databases(namespace).await,
+        Task::Flush { namespace } if is_one_shard => Ok(tasks.flush_databases(namespace).await),
         Task::Keyspace { text } if is_one_shard => tasks.keyspace(Space::OneShard, text).await,
         Task::Keys { namespace, pattern, consistency } => {
             tasks.keys(namespace, Walk::Sharded(Cursor::of_prefix(Bytes::new())), &pattern, consistency).await
@@ -85,7 +87,7 @@ pub(super) async fn run(
         Task::Size { namespace, consistency } => tasks.size(namespace, consistency).await.map(number),
         Task::RandomKey { namespace, consistency } => tasks.random_key(namespace, consistency).await,
         Task::KeysInSlot { slot, count, consistency } => tasks.keys_in_slot(slot, count, consistency).await,
-        Task::Flush { namespace } => tasks.flush(namespace).await,
+        Task::Flush { namespace } => Ok(tasks.flush(namespace).await),
         Task::Keyspace { text } => tasks.keyspace(Space::Sharded, text).await,
         Task::Users(ops) => tasks.change_users(ops, user).await,
         Task::Wait { .. } => unreachable!("the connection knows what it has written"),
@@ -337,8 +339,8 @@ impl Tasks {
         sum
     }
 
-    /// Returns one of the first keys from a random slot on. The search continues to the last slot, and then
-    /// from the first slot up to the random one.
+    /// Returns one of the first keys from a random slot on, or any key of the last slot among them. The search continues to the
+    /// last slot, and then from the first slot up to the random one.
     async fn random_key(&self, namespace: u8, consistency: ReadConsistency) -> Result<Value, Value> {
         let shards = self.shards();
         if shards.is_empty() {
@@ -352,13 +354,29 @@ impl Tasks {
         let earlier = begun.checked_sub(1).map(|last| (0, last));
         for slots in std::iter::once((begun, SLOT_COUNT - 1)).chain(earlier) {
             let mut walk = Walk::Sharded(Cursor::of_slots(slots));
-            while let Some(mut keys) = self.next_keys(namespace, &mut walk, 16, consistency).await? {
-                if !keys.is_empty() {
+            while let Some(mut keys) = self.next_keys(namespace, &mut walk, RANDOM_KEYS, consistency).await? {
+                if let Some(last) = keys.last() {
+                    // The page may end within a slot, whose later keys would never be chosen.
+                    let slot = slot_of(last);
+                    keys.extend(self.random_page(namespace, slot, consistency).await?);
                     return Ok(Value::Bulk(keys.swap_remove(usize_of(random >> 48) % keys.len())));
                 }
             }
         }
         Ok(Value::Null)
+    }
+
+    /// Returns some keys of a slot, from a random hash on.
+    async fn random_page(
+        &self,
+        namespace: u8,
+        slot: u16,
+        consistency: ReadConsistency,
+    ) -> Result<Vec<Bytes>, Value> {
+        let cursor = HashPosition { slot, ..HashPosition::of_key(&random_bytes::<8>()) }.cursor();
+        let scan =
+            Scan { namespace, is_one_shard: false, cursor, pattern: None, count: 1, kind: None, consistency };
+        Ok(self.scan_by_hash(&scan).await?.1)
     }
 
     /// Returns the first keys of a slot.

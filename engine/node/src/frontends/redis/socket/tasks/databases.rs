@@ -8,7 +8,7 @@ use net::client::cursor::DatabaseCursor;
 use net::protocol::{Access, Answer, Op, Program, ProgramCommand, ReadConsistency};
 use net::resp::{Value, decode_value};
 
-use super::flush::Pages;
+use super::flush::{Pages, reply_of_all};
 use super::keyspace::rows_of;
 use super::{Tasks, Walk, unexpected};
 use crate::cluster::level;
@@ -86,7 +86,7 @@ impl Tasks {
         Some(all)
     }
 
-    pub(super) async fn flush_databases(&self, only: Option<u8>) -> Result<Value, Value> {
+    pub(super) async fn flush_databases(&self, only: Option<u8>) -> Value {
         let pages = Rc::new(Pages::default());
         let flush = |database: u8| {
             let (tasks, pages, walk) =
@@ -96,10 +96,7 @@ impl Tasks {
             )
         };
         let chosen = (0..NAMESPACES).filter(|database| only.is_none_or(|only| only == *database));
-        for flushed in chosen.map(flush).collect::<Vec<_>>() {
-            flushed.await?;
-        }
-        Ok(Value::OK)
+        reply_of_all(chosen.map(flush).collect()).await
     }
 }
 

@@ -20,7 +20,9 @@ use super::databases::{command, reply_of};
 use super::{PAGE_KEYS, Tasks, Walk, unexpected};
 use crate::cluster::level;
 use crate::convert::SEVERAL_SHARDS;
+use crate::frontends::redis::Merge;
 use crate::frontends::redis::data::ARGUMENT_BYTES;
+use crate::frontends::redis::socket::answers::merged;
 use crate::machine::directive::Space;
 use crate::machine::names::FLUSH;
 
@@ -58,9 +60,18 @@ impl Pages {
     }
 }
 
+/// Waits for all parts of a flush, also after an error. A part that was abandoned could still delete keys that the client writes next.
+pub(super) async fn reply_of_all(parts: Vec<impl Future<Output = Result<(), Value>>>) -> Value {
+    let mut errors = Vec::new();
+    for part in parts {
+        errors.extend(part.await.err());
+    }
+    merged(&Merge::Ok, errors)
+}
+
 impl Tasks {
     /// Deletes the keys of one namespace, or of all.
-    pub(super) async fn flush(&self, namespace: Option<u8>) -> Result<Value, Value> {
+    pub(super) async fn flush(&self, namespace: Option<u8>) -> Value {
         let (mut under_way, pages) = (Vec::new(), Rc::new(Pages::default()));
         for (shard, slots) in self.shards() {
             // The node finishes the slots that it has begun, also if another one leads them by then.
@@ -79,10 +90,7 @@ impl Tasks {
                 Ok::<(), Value>(())
             }));
         }
-        for task in under_way {
-            task.await?;
-        }
-        Ok(Value::OK)
+        reply_of_all(under_way).await
     }
 
     /// Deletes the keys of a walk. `id` is its shard or its one-shard database.
@@ -175,7 +183,19 @@ impl Tasks {
 
 #[cfg(test)]
 mod tests {
+    use std::future::ready;
+
+    use futures_lite::future::block_on;
+
     use super::*;
+
+    #[test]
+    fn flush_reports_an_unknown_outcome_after_another_error() {
+        let [busy, unknown] = ["TRYAGAIN busy", "INDETERMINATE no answer"].map(Value::error);
+        let parts = [Err(busy), Ok(()), Err(unknown.clone())].map(ready);
+        assert_eq!(block_on(reply_of_all(parts.into())), unknown);
+        assert_eq!(block_on(reply_of_all(vec![ready(Ok(()))])), Value::OK);
+    }
 
     #[test]
     fn a_late_page_shrinks_and_keeps_the_other_shards_waiting() {
