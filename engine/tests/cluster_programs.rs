@@ -122,6 +122,8 @@ async fn what_is_wrong_is_refused(client: &Client) {
     assert!(refused(WRITE, &[&["SET", "k"]]).await.contains("wrong number of arguments"));
     assert!(refused(WRITE, &[&["PING", "k"]]).await.contains("not a command on keys"));
     assert!(refused(READ, &[&["KEYS", "*"]]).await.contains("no keys"));
+    let unguarded: &[&[&str]] = &[&["RINGKV.IF", "k", "VERSION", "=", "0"], &["SET", "k", "v"]];
+    assert!(refused(WRITE, unguarded).await.contains("only in a transaction"));
 }
 
 async fn keys_are_counted(client: &Client) {

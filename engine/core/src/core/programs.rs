@@ -19,7 +19,7 @@ use crate::host::command_memory;
 use crate::machine::command::request_bytes;
 use crate::machine::directive::{self, Space};
 use crate::machine::early::{self, Reduced};
-use crate::machine::names::{FLUSH, LIST};
+use crate::machine::names::{FLUSH, IF, LIST};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::machine::replay::Replay;
@@ -178,6 +178,11 @@ impl Core {
         let mut args = program.watched.len();
         for command in commands {
             let spec = checks.check_command(command, space, may_write || is_trial)?;
+            if spec.name == "ringkv.if" && Step::of(program).is_none() {
+                return Err(invalid(format!(
+                    "{IF} guards other commands only in a transaction; add the directive RINGKV.TRANSACTION"
+                )));
+            }
             are_light &= is_light(spec);
             args += command.args.len();
             let keys = table::keys(spec, &command.args).map_err(|error| invalid(error.to_string()))?;
