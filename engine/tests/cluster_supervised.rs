@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
@@ -258,7 +259,9 @@ fn a_second_sigterm_does_not_interrupt_the_shutdown() {
     cluster.node_mut(1).kill();
     let node = cluster.node(1);
     fs::write(node.config_path(), text.replace("[node]\n", "[node]\ndrain_ms = 8000\n")).expect("writable");
-    cluster.node_mut(1).start();
+    let socket = node.config_path().with_file_name("notify");
+    let supervisor = UnixDatagram::bind(&socket).expect("a free address");
+    cluster.node_mut(1).start_with(|command| _ = command.env("NOTIFY_SOCKET", &socket));
     let node = cluster.node(1);
     wait_for(node.http, "/ready", 200, "true");
     signal(node, libc::SIGTERM);
@@ -269,6 +272,12 @@ fn a_second_sigterm_does_not_interrupt_the_shutdown() {
     signal(node, libc::SIGINT);
     assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(0));
     assert_eq!(cluster.node(1).says("stopped before all data was flushed"), 0);
+    supervisor.set_nonblocking(true).expect("a socket");
+    for expected in ["READY=1", "STOPPING=1\nEXTEND_TIMEOUT_USEC=23000000"] {
+        let mut state = [0; 64];
+        let length = supervisor.recv(&mut state).expect("the node has reported its state");
+        assert_eq!(String::from_utf8_lossy(&state[..length]), expected);
+    }
     // The documented way to end a node immediately.
     cluster.node_mut(1).start();
     wait_for(cluster.node(1).http, "/get?key=key", 200, "while it stops");

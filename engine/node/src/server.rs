@@ -298,9 +298,11 @@ fn watch_signals(
             fatal::leave();
         }
         state.stop();
-        notify::notify(notify::STOPPING);
+        let limit = drain + STOP_MAX;
+        // A long drain may exceed the stop timeout of the service, after which systemd would kill the node.
+        notify::notify(&format!("{}\nEXTEND_TIMEOUT_USEC={}", notify::STOPPING, limit.as_micros()));
         cores.stop();
-        drain + STOP_MAX
+        limit
     };
     signals::watch(signals, stop, move || reload.run()).map_err(|error| start_failed("a thread", &error))
 }
