@@ -2,6 +2,8 @@
 //! versions of the watched keys. On the plain port, one over several slots gets a [coordinator](crate::transaction). If the
 //! configuration asks for it, such a transaction becomes one program for each shard instead, and is not atomic. On the one-shard port, a transaction may use any keys of one database.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use net::protocol::{PROGRAM_ARGS_MAX, ProgramCommand, Watched};
 use net::resp::Value;
@@ -111,7 +113,9 @@ impl Session {
         // A key that is already watched keeps its version, so that changes since then are detected.
         let known =
             |key: &Bytes| self.watched.iter().any(|(other, held, _)| *other == namespace && held == key);
-        let keys: Vec<Bytes> = args[1..].iter().filter(|key| !known(key)).map(|key| detached(key)).collect();
+        let mut named = BTreeSet::new();
+        let new = args[1..].iter().filter(|key| !known(key) && named.insert(*key));
+        let keys: Vec<Bytes> = new.map(|key| detached(key)).collect();
         if self.watched.len() + keys.len() > WATCHED_MAX {
             return Action::Reply(Value::error(format!("ERR more than {WATCHED_MAX} keys watched")));
         }

@@ -370,7 +370,7 @@ fn restore_takes_what_a_newer_server_has_dumped() {
 #[test]
 fn watched_keys_are_part_of_the_transaction() {
     let mut client = Client::plain();
-    let Action::Watch(calls, keys) = client.say("WATCH foo foo{foo}") else { panic!() };
+    let Action::Watch(calls, keys) = client.say("WATCH foo foo{foo} foo") else { panic!() };
     assert_eq!((calls.len(), keys.len()), (2, 2));
     client.session.watch_versions(keys.into_iter().map(|(namespace, key)| (namespace, key, 7)));
     assert_eq!(client.say("WATCH foo"), Action::Reply(Value::OK), "it keeps the version it had");
