@@ -44,7 +44,7 @@ pub enum Error {
     /// The request was refused for another reason, such as an unknown command or a key of another type. It had no effect.
     #[error("{0}")]
     Refused(String),
-    /// A Redis command replied with this error. The other commands of its transaction were executed.
+    /// A Redis command replied with this error. The other commands of its transaction were executed, unless the error begins with `EXECABORT`.
     #[error("{0}")]
     Command(String),
     /// The request was answered, but the reply does not have the requested type.

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `start` = [`opening`] | the shard, with any consistency | no items; `next` is the first [`Position`] |
 //! | `start` = a [`Position`] | the node that it names | a page. `version` of an item is its expiry time by the wall clock, or 0 |
-//! | `start` = an [`Export`] | the same node | a page with keys of all kinds and spaces; see `docs/protocol.md` |
+//! | `start` = an [`Export`] | the same node | a page with keys of all kinds and spaces; see `docs/internals/protocol.md` |
 //! | `start` = the rows of a [`Position`] | the same node | a page of stored rows, for a backup |
 //! | any with `limit` = 0 | the same node | none; the view is closed |
 //!

@@ -1,4 +1,4 @@
-//! The names of RingKV's own commands, which only programs contain. `docs/protocol.md` has their arguments and replies.
+//! The names of RingKV's own commands, which only programs contain. `docs/internals/commands.md` has their arguments and replies.
 //!
 //! Those that say how a program runs are in [`directive`](super::directive).
 
