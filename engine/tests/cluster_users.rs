@@ -348,3 +348,14 @@ fn users_survive_crashes_a_lost_disk_and_a_recovery() {
     cluster.start_node(1, &[]);
     is_protected(&cluster, 1);
 }
+
+#[test]
+fn admin_stops_waiting_if_its_user_may_not_see_the_progress() {
+    let cluster = Secured::start("");
+    cluster.add_user("mover", "+manage");
+    let login = "RINGKV_PROFILE=shop/admin RINGKV_USER=mover RINGKV_PASSWORD=mover-password";
+    for change in ["rebalance", "snapshot 1"] {
+        let said = cluster.try_run(&format!("{login} ringkv admin {change} --wait")).unwrap_err();
+        assert!(said.contains("cannot wait for the change"), "{change}: {said}");
+    }
+}

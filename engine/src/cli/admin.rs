@@ -257,6 +257,8 @@ async fn on_shard(shard: Shard, action: Action, change: Change) -> Result<ExitCo
 enum GivenUp {
     /// The cluster has not answered for this time; contains the last error.
     Unanswered(Duration, String),
+    /// The user may not see the progress; contains the refusal.
+    Denied(String),
     /// The change cannot be completed any more; contains the reason.
     Void(String),
     /// The change was not complete within this time.
@@ -289,6 +291,14 @@ impl Patience {
         let silent = self.answered.elapsed() >= self.limit;
         if silent { Err(GivenUp::Unanswered(self.limit, last)) } else { Ok(()) }
     }
+
+    /// Like [`Patience::check`], but fails at once if the user lacks a permission.
+    fn check_error(&self, error: &ClientError) -> Result<(), GivenUp> {
+        match error {
+            ClientError::Refused(Refusal::Denied { why }) => Err(GivenUp::Denied(why.clone())),
+            other => self.check(other.to_string()),
+        }
+    }
 }
 
 /// Reports why a command stopped waiting. `check` is the command that shows the state of the change.
@@ -297,6 +307,13 @@ fn given_up(why: GivenUp, check: &str) -> ExitCode {
         GivenUp::Void(why) => {
             eprintln!("ringkv: {why}");
             ExitCode::from(REFUSED)
+        }
+        GivenUp::Denied(why) => {
+            eprintln!(
+                "ringkv: cannot wait for the change ({why}); it continues without this command: check with `ringkv admin \
+                 {check}` as a user with the permission `metrics`"
+            );
+            ExitCode::from(UNKNOWN)
         }
         GivenUp::Late(limit) => {
             eprintln!(

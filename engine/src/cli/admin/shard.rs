@@ -104,7 +104,7 @@ async fn wait(
                     told = distance;
                 }
             }
-            Err(error) => patience.check(error.to_string())?,
+            Err(error) => patience.check_error(&error)?,
         }
         if asked.elapsed() >= ASK_AGAIN {
             // A change of the replicas is refused as long as the cluster map contains it.

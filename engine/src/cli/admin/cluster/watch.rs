@@ -102,7 +102,7 @@ pub async fn until(
     let mut changed = Instant::now();
     loop {
         executor::pause(LOOK_EVERY).await;
-        let missed = match look(client).await {
+        match look(client).await {
             // A leader that does not know of the change yet returns an older map.
             Ok(account) if account.epoch >= begun.epoch => {
                 patience.note_answer();
@@ -128,14 +128,13 @@ pub async fn until(
                     tell(&bar, &line, &distance, &all);
                     (told, changed) = (distance, Instant::now());
                 }
-                continue;
             }
-            Ok(account) => {
-                format!("the cluster answered with map epoch {}, expected {}", account.epoch, begun.epoch)
-            }
-            Err(error) => error.to_string(),
-        };
-        patience.check(missed)?;
+            Ok(account) => patience.check(format!(
+                "the cluster answered with map epoch {}, expected {}",
+                account.epoch, begun.epoch
+            ))?,
+            Err(error) => patience.check_error(&error)?,
+        }
     }
 }
 
