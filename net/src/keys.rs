@@ -24,6 +24,9 @@ use crate::slot::{SLOT_COUNT, hash_tag, slot_of};
 
 /// All slots.
 pub const ALL_SLOTS: SlotRange = SlotRange { first: 0, last: SLOT_COUNT - 1 };
+/// The start of the conflict that refuses keys of several shards.
+#[doc(hidden)] // Internal.
+pub const SEVERAL_SHARDS: &str = "the keys are in different shards";
 
 /// A key in a listing or an event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -161,7 +161,7 @@ impl Client {
         Ok(Lock(Claim::new(self.0.clone(), self.database(), key.into_bytes(), ttl)?.acquire().await?))
     }
 
-    /// Like [`Client::lock`], but returns `None` if another client holds the lock. After an error, the lock may stay taken for `ttl`.
+    /// Like [`Client::lock`], but returns `None` if the lock is taken. After an error, the lock may stay taken for `ttl`.
     pub async fn try_lock(&self, key: impl IntoBytes, ttl: Duration) -> Result<Option<Lock>> {
         Ok(Claim::new(self.0.clone(), self.database(), key.into_bytes(), ttl)?.try_acquire().await?.map(Lock))
     }

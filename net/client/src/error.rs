@@ -44,7 +44,7 @@ pub enum Error {
     /// The request was refused for another reason, such as an unknown command or a key of another type. It had no effect.
     #[error("{0}")]
     Refused(String),
-    /// A Redis command replied with this error. The other commands of its transaction were executed, unless the error begins with `EXECABORT`.
+    /// A Redis command replied with this error. The other commands of its transaction may have been executed.
     #[error("{0}")]
     Command(String),
     /// The request was answered, but the reply does not have the requested type.
@@ -85,16 +85,10 @@ fn of_refusal(refusal: Refusal) -> Error {
         Refusal::Denied { .. } => Error::Denied(refusal.to_string()),
         Refusal::DiskFull { .. } => Error::DiskFull(refusal.to_string()),
         Refusal::TooLarge { .. } => Error::TooLarge(refusal.to_string()),
-        Refusal::Conflict { why } if is_wrong_type(&why) => Error::Refused(why),
-        // Apart from keys in several shards, only administrative requests have other conflicts.
-        Refusal::Conflict { why } => Error::SpansShards(why),
+        Refusal::Conflict { why } if why.starts_with(net::keys::SEVERAL_SHARDS) => Error::SpansShards(why),
+        Refusal::Conflict { why } => Error::Refused(why),
         _ => Error::Refused(refusal.to_string()),
     }
-}
-
-/// True if a conflict with this text is about a key that holds a Redis collection instead of a string.
-fn is_wrong_type(why: &str) -> bool {
-    why.starts_with("WRONGTYPE")
 }
 
 impl From<ConnectError> for Error {
@@ -123,6 +117,12 @@ impl From<FileError> for Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lost_value_is_no_matter_of_hash_tags() {
+        let why = "the value of the key is lost".to_owned();
+        assert_eq!(of_refusal(Refusal::Conflict { why: why.clone() }), Error::Refused(why));
+    }
 
     #[test]
     fn only_an_unknown_outcome_may_have_executed() {

@@ -100,7 +100,7 @@ pub async fn transact(
         match execute_op(caller, transaction.plain()).await {
             // The caller may not know all keys, and its map may be from before a split or an upgrade.
             Err(ClientError::Refused(Refusal::Conflict { why }))
-                if why.starts_with("the keys are in different shards")
+                if why.starts_with(keys::SEVERAL_SHARDS)
                     && require_level(caller, level::TRANSACTIONS, "").await.is_ok() => {}
             done => return done,
         }
