@@ -373,6 +373,7 @@ fn slow_subscriber_and_user_without_permission_are_cut_off() {
     }
     assert!(sent >= 64 && read(&mut fast).starts_with("message"), "closed after {sent} messages");
     assert_eq!(cluster.node(1).metric("ringkv_client_memory_closed_total").unwrap(), 1);
+    assert!(ask(&mut admin, "INFO stats").contains("evicted_clients:1"));
     let named = format!("client={}", slow.stream.local_addr().unwrap());
     until("the warning", SOON, || (cluster.node(1).says(&named) == 1).then_some(()).ok_or_else(String::new));
 

@@ -124,7 +124,7 @@ fn render(sections: &[Bytes], port: Port, node: &dyn Node) -> String {
         ("Clients", &|| clients(facts, registry)),
         ("Memory", &|| memory(facts, vitals, node.cached_scripts())),
         ("Persistence", &|| persistence(facts)),
-        ("Stats", &|| stats(facts, registry)),
+        ("Stats", &|| stats(facts, registry, node.evicted_clients())),
         ("Replication", &|| replication(facts, vitals, replicas(node))),
         ("CPU", &|| cpu(facts)),
         ("Modules", &String::new),
@@ -214,7 +214,7 @@ fn persistence(facts: &Facts) -> String {
     )
 }
 
-fn stats(facts: &Facts, registry: &Registry) -> String {
+fn stats(facts: &Facts, registry: &Registry, evicted: u64) -> String {
     let (_, [channels, patterns, shard_channels]) = registry.messages().local_counts();
     let [_, tracked, prefixes] = registry.tracking.counts();
     let [input, output] =
@@ -226,7 +226,7 @@ fn stats(facts: &Facts, registry: &Registry) -> String {
          total_net_input_bytes:{}\r\ntotal_net_output_bytes:{}\r\nrejected_connections:{rejected}\r\n\
          expired_keys:{expired}\r\nevicted_keys:0\r\nkeyspace_hits:{hits}\r\nkeyspace_misses:{misses}\r\npubsub_channels:{}\r\n\
          pubsub_patterns:{}\r\npubsubshard_channels:{}\r\nlatest_fork_usec:0\r\ntotal_forks:0\r\ntotal_error_replies:{}\r\n\
-         instantaneous_input_kbps:{input}\r\ninstantaneous_output_kbps:{output}\r\nevicted_clients:0\r\nsync_full:0\r\n\
+         instantaneous_input_kbps:{input}\r\ninstantaneous_output_kbps:{output}\r\nevicted_clients:{evicted}\r\nsync_full:0\r\n\
          sync_partial_ok:0\r\nsync_partial_err:0\r\ntracking_total_keys:{tracked}\r\ntracking_total_items:{tracked}\r\n\
          tracking_total_prefixes:{prefixes}\r\n",
         facts.received,

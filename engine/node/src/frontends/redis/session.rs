@@ -63,6 +63,11 @@ pub trait Node {
     fn cached_scripts(&self) -> usize {
         0
     }
+    /// Number of connections that the node has closed because they held too much memory.
+    #[doc(hidden)] // Internal.
+    fn evicted_clients(&self) -> u64 {
+        0
+    }
 }
 
 /// The replies that the client wants to receive.

@@ -184,6 +184,10 @@ impl Node for RedisServer {
         self.gateway.cached_scripts()
     }
 
+    fn evicted_clients(&self) -> u64 {
+        self.gateway.node_state().client_memory.closed()
+    }
+
     fn shut_down(&self, fd: i32) {
         shut_down(fd);
     }
