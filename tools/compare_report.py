@@ -25,7 +25,7 @@ ENTRY_BYTES = 100
 BUSY_SHARE_MAX = 0.05
 COMPARED = {"qps": "requests/s", "server_cpu_us": "servers' CPU µs", "p99_us": "P99 µs", "disk_bytes": "disk bytes"}
 # The loads without writes, by their name or by their arguments of ringkv-bench.
-READS = re.compile(r"(^| )(read|get|ycsb.c)( |$)")
+READS = re.compile(r"(^| )(read|get|mget|hgetall|zrevrange|ycsb.c)( |$)")
 
 HEAD = ["clients", "pipeline", "system", "req/s", "ratio", "P50 ms", "P99 ms", "errors", "disk bytes", "syncs", "CPU µs",
         "client µs", "of disk", "of CPUs", "stolen"]
