@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Checked, Http};
 use crate::cluster_watch::{connect, start};
-use crate::harness::{Cluster, MIB, Secured, Settings, exchange, until};
+use crate::harness::{Cluster, MIB, Redis, Secured, Settings, exchange, until};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -221,4 +221,18 @@ fn command_line_spans_shards() {
         let (exit_code, output) = ringkv(&cluster, arguments, input);
         assert!(exit_code == code && output.starts_with(begins), "{arguments}: {exit_code}: {output}");
     }
+}
+
+#[test]
+fn publish_counts_the_subscribers() {
+    let cluster = start(Settings { nodes: 1, ..Settings::default() });
+    let (runtime, client) = connect(&cluster);
+    let mut subscriber = Redis::connect(cluster.node(1).resp);
+    subscriber.ask("SUBSCRIBE news");
+    let run = |transaction| runtime.block_on(client.transaction::<Vec<i64>>(transaction));
+    let lines = ["PUBLISH other x", "INCRBY a 5", "publish news x", "SPUBLISH news x", "INCRBY a 2"];
+    assert_eq!(run(transaction(&lines)), Ok(Some(vec![0, 5, 1, 0, 7])));
+    let guarded =
+        transaction(&["INCRBY b 4", "PUBLISH news x", "INCR a"]).if_version("a", Comparison::Greater, 0);
+    assert_eq!(run(guarded), Ok(Some(vec![4, 1, 8])));
 }

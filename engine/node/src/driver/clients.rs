@@ -7,8 +7,10 @@
 
 mod contended;
 mod long_polls;
+mod publications;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,6 +29,7 @@ use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Han
 use net::types::{Limits, RequestId};
 
 use self::long_polls::LongPolls;
+use self::publications::Publications;
 use super::client_memory::{Account, Budget, SCARCE_BYTES_MAX};
 use super::inbox::Inbox;
 use super::mesh::Mesh;
@@ -94,6 +97,8 @@ struct Client {
     arrivals: RefCell<HashMap<RequestId, (Operation, Instant, usize)>>,
     /// The long polls in progress, which do not count as unanswered.
     held: RefCell<LongPolls>,
+    /// The unanswered programs whose messages have subscribers.
+    publications: RefCell<BTreeMap<RequestId, Publications>>,
     memory: Rc<Account>,
 }
 
@@ -224,6 +229,11 @@ impl Clients {
             client.forwarded_bytes.update(|all| all - bytes);
             self.meter.record(Protocol::Binary, operation, micros(self.now() - arrived), failed);
         }
+        if let Some(publications) = client.publications.borrow_mut().remove(&reply.id)
+            && let Ok(Answer::Executed { replies: Some(replies), .. }) = &mut reply.result
+        {
+            *replies = publications.amend(replies.clone());
+        }
         client.hide_users(&mut reply);
         self.send(client, &reply);
     }
@@ -278,8 +288,17 @@ impl Clients {
             return;
         }
         let (caller, arrivals, held) = (RefCell::new(caller), RefCell::default(), RefCell::default());
-        let (unanswered, forwarded_bytes) = Default::default();
-        let client = Rc::new(Client { sender, caller, unanswered, forwarded_bytes, arrivals, held, memory });
+        let (unanswered, forwarded_bytes, publications) = Default::default();
+        let client = Rc::new(Client {
+            sender,
+            caller,
+            unanswered,
+            forwarded_bytes,
+            arrivals,
+            held,
+            publications,
+            memory,
+        });
         self.open.borrow_mut().insert(id, client.clone());
         if !self.is_shrinking.replace(true) {
             glommio::spawn_local(self.clone().shrink_buffers()).detach();
@@ -456,6 +475,15 @@ impl Clients {
         let epoch = || Poll::is_held(&request.op).then(|| self.guard.epoch());
         if is_long_poll(&request.op) && client.held.borrow_mut().add(request.id, forwarded, epoch()) {
             return self.inbox.push(Event::Request { origin, request });
+        }
+        // A node that forwards a program counts the subscribers itself.
+        if let Op::Execute { program, .. } = &request.op
+            && !client.caller.borrow().is_node()
+            && let Some(counts) = Publications::of(program, |channel, is_sharded| {
+                self.node.messages.receivers(channel, is_sharded)
+            })
+        {
+            client.publications.borrow_mut().insert(request.id, counts);
         }
         client.unanswered.set(client.unanswered.get() + 1);
         let forwarded = forwarded.unwrap_or(0);
