@@ -67,7 +67,7 @@ pub enum Backup {
     },
     /// Name an instant between the start and the end of this command, which waits for the running backup.
     Mark(NewMark),
-    /// Show the times and marks that can be restored. It reads only the names of the objects, and does not notice a lost base; `verify` does.
+    /// Show the times and marks that can be restored. It does not read the data, and so does not notice a lost base; `verify` does.
     List(Place),
     /// Get a key, a prefix or a database back as it was at a time, into the running cluster or into a dump.
     Get(get::Get),

@@ -29,7 +29,7 @@ pub fn expiries(tls: &Tls) -> Vec<Expiry> {
         let text = match is_valid {
             // A part of the current second has passed.
             true => format!("{what} expires in {} days", (left_s - 1) / DAY_S),
-            false if left_s == 0 => format!("{what} has expired, so new connections fail"),
+            false if left_s == 0 => format!("{what} has expired, so new connections can fail"),
             false => format!("{what} is not valid yet, or the clock of this machine is wrong"),
         };
         let is_due = left_s < warning_s.min(valid.end.saturating_sub(valid.start) / 3);

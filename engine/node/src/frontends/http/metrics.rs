@@ -122,7 +122,7 @@ const SHARD_GAUGES: &[Metric<ShardStatus>] = &[
     ("shard_damaged", "1 if data of this replica is damaged on disk.", |shard| u64::from(shard.damaged)),
     (
         "shard_halted",
-        "1 if the replica has stopped at an entry that needs damaged data or a newer version, or that ends the process.",
+        "1 if the replica applies no entries: its database is unusable, or an entry needs damaged data or a newer version, or ends the process.",
         |shard| u64::from(shard.halted),
     ),
     ("shard_term", "Current Raft term.", |shard| shard.term),
@@ -340,7 +340,7 @@ pub fn render(
     text.single("resident_bytes", "gauge", "Resident memory of the process.", facts.resident_bytes);
     let help = "Free bytes on the file systems of the data and the logs.";
     text.labelled("disk_free_bytes", "gauge", help, "of", [("data", facts.disk.0), ("log", facts.disk.1)]);
-    let help = "Free bytes below which writes that add data are refused.";
+    let help = "Space that the node keeps in reserve. Writes that add data are refused if the free bytes and the ballast file together are less.";
     text.single("disk_reserve_bytes", "gauge", help, facts.disk.2);
     text.single("uptime_seconds", "gauge", "Seconds since the process started.", facts.uptime_seconds);
     render_access(&mut text, facts);

@@ -86,7 +86,7 @@ impl Progress {
     fn obstacle(&self, info: &Info) -> Option<&'static str> {
         let is_inherited = info.text("master_replid2") == self.history;
         match self.place {
-            None => Some("the last copy was interrupted"),
+            None => Some("the last copy has not finished"),
             _ if info.text("master_replid") == self.history => None,
             _ if is_inherited && self.planned < info.number("second_repl_offset") => None,
             _ if is_inherited => Some("the new master lacks writes that the cluster has from the old one"),
