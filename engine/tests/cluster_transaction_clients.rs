@@ -129,6 +129,7 @@ fn http_spans_shards() {
     };
     let binary = json!({"base64": "/wA="});
     assert_eq!(post("", json!({"then": [["MSET", "a", 10, "b", 1], ["RINGKV.VERSION", "a"]]})).0, 400);
+    assert_eq!(post("", json!({"then": [["SPUBLISH", "news", "x"]]})).0, 400);
     assert_eq!(post("", json!({"then": [["MSET", "a", 10, "b", binary]]})).0, 200);
     let (_, stored) = post("", json!({"then": [["GET", "b"], ["RINGKV.VERSION", "a"]]}));
     let guarded = json!({
@@ -235,4 +236,18 @@ fn publish_counts_the_subscribers() {
     let guarded =
         transaction(&["INCRBY b 4", "PUBLISH news x", "INCR a"]).if_version("a", Comparison::Greater, 0);
     assert_eq!(run(guarded), Ok(Some(vec![4, 1, 8])));
+}
+
+#[test]
+fn counting_subscribers_changes_no_other_reply_of_a_forwarded_pipeline() {
+    let cluster = start(Settings { nodes: 3, ..Settings::default() });
+    let mut subscriber = Redis::connect(cluster.node(1).resp);
+    subscriber.ask("SUBSCRIBE news");
+    for node in 1..=3 {
+        let mut client = Redis::connect(cluster.node(node).resp);
+        client.ask("SET {a}lock held");
+        let take = "SETNX {a}lock mine";
+        let replies = client.ask_all(&["MULTI", "INCR {a}n", "PUBLISH news x", "EXEC", take, take, take]);
+        assert_eq!(replies[4..], vec![net::resp::Value::Integer(0); 3], "node {node}: {replies:?}");
+    }
 }

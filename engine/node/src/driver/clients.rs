@@ -476,13 +476,9 @@ impl Clients {
         if is_long_poll(&request.op) && client.held.borrow_mut().add(request.id, forwarded, epoch()) {
             return self.inbox.push(Event::Request { origin, request });
         }
-        // A node that forwards a program counts the subscribers itself.
-        if let Op::Execute { program, .. } = &request.op
-            && !client.caller.borrow().is_node()
-            && let Some(counts) = Publications::of(program, |channel, is_sharded| {
-                self.node.messages.receivers(channel, is_sharded)
-            })
-        {
+        if let Some(counts) = Publications::of(&request.op, |channel, is_sharded| {
+            self.node.messages.receivers(channel, is_sharded)
+        }) {
             client.publications.borrow_mut().insert(request.id, counts);
         }
         client.unanswered.set(client.unanswered.get() + 1);

@@ -133,7 +133,7 @@ pub fn new(
         let spec = spec_of(args).map_err(|why| wrong(&why))?;
         let before = slots.len();
         slots.extend(table::keys(spec, args).map_err(|error| wrong(&error.to_string()))?.map(slot_of));
-        if slots.len() == before {
+        if slots.len() == before || spec.name == "spublish" {
             return Err(wrong(&format!("'{}' has no keys; send it with a Redis client", spec.name)));
         }
         if !spec.flags.contains(CommandFlags::READONLY) {
