@@ -339,7 +339,7 @@ impl Tasks {
         sum
     }
 
-    /// Returns one of the first keys from a random slot on, or any key of the last slot among them. The search continues to the
+    /// Returns one of the first keys from a random slot on, or of a larger page of their last slot. The search continues to the
     /// last slot, and then from the first slot up to the random one.
     async fn random_key(&self, namespace: u8, consistency: ReadConsistency) -> Result<Value, Value> {
         let shards = self.shards();
@@ -356,27 +356,19 @@ impl Tasks {
             let mut walk = Walk::Sharded(Cursor::of_slots(slots));
             while let Some(mut keys) = self.next_keys(namespace, &mut walk, RANDOM_KEYS, consistency).await? {
                 if let Some(last) = keys.last() {
-                    // The page may end within a slot, whose later keys would never be chosen.
+                    // The page may end within a slot. A walk over the whole slot could take seconds.
                     let slot = slot_of(last);
-                    keys.extend(self.random_page(namespace, slot, consistency).await?);
+                    let mut walk = Walk::Sharded(Cursor::of_slots((slot, slot)));
+                    keys.extend(
+                        self.next_keys(namespace, &mut walk, PAGE_KEYS, consistency)
+                            .await?
+                            .unwrap_or_default(),
+                    );
                     return Ok(Value::Bulk(keys.swap_remove(usize_of(random >> 48) % keys.len())));
                 }
             }
         }
         Ok(Value::Null)
-    }
-
-    /// Returns some keys of a slot, from a random hash on.
-    async fn random_page(
-        &self,
-        namespace: u8,
-        slot: u16,
-        consistency: ReadConsistency,
-    ) -> Result<Vec<Bytes>, Value> {
-        let cursor = HashPosition { slot, ..HashPosition::of_key(&random_bytes::<8>()) }.cursor();
-        let scan =
-            Scan { namespace, is_one_shard: false, cursor, pattern: None, count: 1, kind: None, consistency };
-        Ok(self.scan_by_hash(&scan).await?.1)
     }
 
     /// Returns the first keys of a slot.
