@@ -415,7 +415,8 @@ fn whereabouts(space: Space, node: Option<NodeInfo>) -> String {
     });
     format!(
         "the keys are in the one-shard databases: connect Redis clients to listen.resp_one_shard, by default {}\n\
-         `ringkv get` and `ringkv scan` need --one-shard for them; `ringkv dump --all` saves all databases and the libraries",
+         `ringkv get` and `ringkv scan` need --one-shard for them, and --namespace N for a database other than 0\n\
+         `ringkv dump --all` saves all databases and the libraries",
         usual.as_deref().unwrap_or("port 62791")
     )
 }

@@ -138,7 +138,7 @@ impl Report {
                 Some(_) => format!("{AWAIT_REPLICAS} of node {node} have caught up"),
                 None if !self.has_leaders() => format!("start node {node}"),
                 None if wanted().any(|copies| copies > running) => {
-                    format!("start node {node}; or add a node, because none is spare, and run `ringkv admin leave {node}`")
+                    format!("start node {node}, with an empty data directory if its disk is lost; or add a node, because none is spare, and run `ringkv admin leave {node}`")
                 }
                 None => format!("start node {node}, or move its replicas with `ringkv admin leave {node}`"),
             });
@@ -251,7 +251,11 @@ mod tests {
             (report(3, 1, 1, &[]), 0, "replicas; run `ringkv admin replicas 3`"),
             (report(3, 3, 1, &[]), 0, "wait until the replicas of node 2"),
             (report(3, 3, 3, &[]), 1, ""),
-            (report(3, 3, 3, &[3]), 0, "start node 3; or add a node"),
+            (
+                report(3, 3, 3, &[3]),
+                0,
+                "start node 3, with an empty data directory if its disk is lost; or add a node",
+            ),
             (report(4, 3, 3, &[3]), 0, "start node 3, or move its replicas"),
             (report(3, 3, 3, &[1, 2]), 0, "start node 1"),
             (report(4, 3, 3, &[4]), 1, "node 4 is down and has no replicas"),

@@ -189,7 +189,7 @@ const VALUE_GAUGES: &[Metric<ValueFileStats>] = &[
     ),
     (
         "value_held_bytes",
-        "Bytes of value files that cannot be freed, because the log, a damaged replica or, on a full disk, a snapshot needs them, or because the collector has not counted them since the start.",
+        "Bytes of value files that cannot be freed, because the log, a damaged replica or, on a nearly full disk, a snapshot, dump or backup needs them, or because the collector has not counted them since the start.",
         |values| values.held_bytes,
     ),
     ("block_cache_bytes", "Bytes of keys, small values, indexes and filters in the cache.", |values| {
@@ -340,7 +340,7 @@ pub fn render(
     text.single("resident_bytes", "gauge", "Resident memory of the process.", facts.resident_bytes);
     let help = "Free bytes on the file systems of the data and the logs.";
     text.labelled("disk_free_bytes", "gauge", help, "of", [("data", facts.disk.0), ("log", facts.disk.1)]);
-    let help = "Space that the node keeps in reserve. Writes that add data are refused if the free bytes and the ballast file together are less.";
+    let help = "Space that the node keeps in reserve. The node counts as full if its free bytes and its ballast file together are less.";
     text.single("disk_reserve_bytes", "gauge", help, facts.disk.2);
     text.single("uptime_seconds", "gauge", "Seconds since the process started.", facts.uptime_seconds);
     render_access(&mut text, facts);

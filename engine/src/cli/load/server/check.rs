@@ -181,7 +181,7 @@ impl Findings {
 }
 
 pub(super) fn run(source: &Source, is_cluster: bool, output: Output) -> Result<ExitCode> {
-    let (mut findings, mut version, mut hours) = (Findings::default(), String::new(), u64::MAX);
+    let (mut findings, mut version, mut uptime_s) = (Findings::default(), String::new(), u64::MAX);
     for master in source.masters(&[])? {
         let mut connection = source.connect(&master.address)?;
         let info = connection.info("all")?;
@@ -189,7 +189,7 @@ pub(super) fn run(source: &Source, is_cluster: bool, output: Output) -> Result<E
             "" => format!("Redis {}", info.text("redis_version")),
             valkey => format!("Valkey {valkey}"),
         };
-        hours = hours.min(info.number("uptime_in_seconds") / 3600);
+        uptime_s = uptime_s.min(info.number("uptime_in_seconds"));
         findings.note_statistics(&info);
         findings.note_settings(&mut connection);
         for (number, line) in info
@@ -210,8 +210,8 @@ pub(super) fn run(source: &Source, is_cluster: bool, output: Output) -> Result<E
         (findings.port(is_cluster), &findings);
     output.show(&json!({"version": version, "port": port, "findings": findings}), || {
         let mut lines = vec![format!(
-            "{version} with {keys} keys; checked {sampled} of them, and the commands of the last {} h",
-            hours + 1
+            "{version} with {keys} keys; checked {sampled} of them, and the commands of the last {:.1} h",
+            std::time::Duration::from_secs(uptime_s).as_secs_f64() / 3600.0
         )];
         lines.extend(
             obstacles

@@ -243,8 +243,8 @@ impl Follower<'_> {
             {
                 if let Some(key) = self.target.any_key(database).await? {
                     bail!(declined(format!(
-                        "nothing was written, because {database} has keys, such as {}{lapsed}; to delete them, add --replace, or copy \
-                         one database into an empty one, as in redis://HOST/0 --namespace 5",
+                        "nothing was written, because {database} has keys, such as {}{lapsed}; copy one database at a time \
+                         into an empty one, as in redis://HOST/0 --namespace 5, or add --replace, which empties all target databases",
                         shown(&key)
                     )));
                 }
