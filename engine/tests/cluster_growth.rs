@@ -161,3 +161,17 @@ fn dead_node_is_removed_and_large_shard_is_split() {
     assert_eq!(until("the map", SOON, map).shards.len(), 3, "the halves are below the limit");
     assert_nothing_lost(&cluster, load);
 }
+
+#[test]
+fn last_node_keeps_its_data_and_its_join_option() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    ringkv(&cluster, "set key value", 0);
+    let (founder, last) = (cluster.endpoints(), cluster.join_node());
+    until("the node to join", SOON, || ready(cluster.node(last).http));
+    ringkv(&cluster, "admin leave 1 --wait", 0);
+    cluster.node_mut(1).kill();
+    cluster.node_mut(last).kill();
+    cluster.node_mut(last).start_joining(&founder);
+    until("the last node to be ready", SOON, || ready(cluster.node(last).http));
+    assert_eq!(ringkv(&cluster, "get key", 0).trim(), "value");
+}

@@ -100,7 +100,7 @@ pub enum ServeError {
     },
     /// The node founded a cluster alone, so it cannot join another.
     #[error(
-        "the data directory {path} belongs to a cluster that this node created alone, so it cannot join another cluster; use an empty node.data_dir, and --join at the first start"
+        "the data directory {path} belongs to a cluster that this node created alone, so it cannot join another cluster; to keep using its data, start without --join; to join, use an empty node.data_dir"
     )]
     Alone {
         /// The directory.

@@ -52,7 +52,7 @@ fn find_map(
         Some(map) if is_in => {
             if is_new {
                 settle_joined(config, data, &map)?;
-            } else if !join.is_empty() && map.nodes.len() == 1 {
+            } else if !join.is_empty() && map.nodes.len() == 1 && !data.has_joined() {
                 return Err(alone());
             } else if !join.is_empty() {
                 tracing::info!(node, "this node is already in the cluster; --join is no longer needed");
