@@ -122,7 +122,7 @@ const SHARD_GAUGES: &[Metric<ShardStatus>] = &[
     ("shard_damaged", "1 if data of this replica is damaged on disk.", |shard| u64::from(shard.damaged)),
     (
         "shard_halted",
-        "1 if the replica applies no entries: its database is unusable, or an entry needs damaged data or a newer version, or ends the process.",
+        "1 if the replica applies no entries: its storage engine is unusable, or an entry needs damaged data or a newer version of RingKV, or crashes the node.",
         |shard| u64::from(shard.halted),
     ),
     ("shard_term", "Current Raft term.", |shard| shard.term),
