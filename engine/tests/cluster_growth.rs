@@ -174,4 +174,5 @@ fn last_node_keeps_its_data_and_its_join_option() {
     cluster.node_mut(last).start_joining(&founder);
     until("the last node to be ready", SOON, || ready(cluster.node(last).http));
     assert_eq!(ringkv(&cluster, "get key", 0).trim(), "value");
+    assert_eq!(cluster.node(last).wait_to_say("ignoring --join", 1), 1);
 }

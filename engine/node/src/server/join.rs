@@ -52,8 +52,15 @@ fn find_map(
         Some(map) if is_in => {
             if is_new {
                 settle_joined(config, data, &map)?;
-            } else if !join.is_empty() && map.nodes.len() == 1 && !data.has_joined() {
-                return Err(alone());
+            } else if !join.is_empty() && map.nodes.len() == 1 {
+                if !data.has_joined() {
+                    return Err(alone());
+                }
+                tracing::warn!(
+                    node,
+                    "ignoring --join: this node is the only one of its cluster, and serves that cluster's data; to join \
+                     another cluster, use an empty node.data_dir"
+                );
             } else if !join.is_empty() {
                 tracing::info!(node, "this node is already in the cluster; --join is no longer needed");
             }
