@@ -338,7 +338,7 @@ fn ping(args: &[Bytes], node: &dyn Node) -> Value {
 }
 
 /// True while most commands get `LOADING`. A cluster with a node of the first release keeps that level, but serves strings.
-pub(super) fn is_loading(node: &dyn Node) -> bool {
+fn is_loading(node: &dyn Node) -> bool {
     !node.registry().has_level(node, crate::cluster::level::DIGESTS) && node.facts(false).uptime_s < 10
 }
 

@@ -12,7 +12,6 @@ use net::slot::slot_of;
 use super::action::{Action, Merge, Part, SlotSet, Slots};
 use super::command_stats::Stage;
 use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, keyless_slot, pieces, slots_of, splittable};
-use super::server_commands::{is_loading, needs_level};
 use super::session::{Node, Session, integer, is_about_scripts, is_subscription};
 use super::step::{Amendment, Finish, Step};
 use super::values::value_bytes;
@@ -203,9 +202,6 @@ impl Session {
             None if may_split => return self.execute_each(transaction, node),
             None if node.registry().has_level(node, level::TRANSACTIONS) => {
                 return self.execute(transaction, watched, Some(Slots::Many(SlotSet::new(slots))), node);
-            }
-            None if is_loading(node) => {
-                return Value::error(needs_level("a transaction over several slots", node)).into();
             }
             None => "start or upgrade all nodes to allow that, or give them a common {hash tag}".to_owned(),
         };

@@ -67,16 +67,6 @@ fn ping_waits_for_the_first_feature_level_of_a_new_cluster() {
 }
 
 #[test]
-fn transaction_over_several_slots_waits_for_the_level_of_a_new_cluster() {
-    let mut client = Client::plain();
-    client.node.uptime_s = 1;
-    for line in ["MULTI", "INCR foo", "INCR bar"] {
-        client.reply(line);
-    }
-    assert!(client.error("EXEC").starts_with("LOADING "));
-}
-
-#[test]
 fn commands_that_are_not_offered_say_what_to_do() {
     let mut client = Client::plain();
     for (line, advice) in [
