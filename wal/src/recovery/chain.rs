@@ -143,7 +143,8 @@ impl Chain {
                     seed: header.seed(),
                     nonce: header.nonce,
                     first: head.first,
-                    void_from: head.first.and_then(|first| void_from(first.generation)),
+                    // A survey reads on behind a damaged first batch. Later generations have higher ids than the segment.
+                    void_from: void_from(head.first.map_or(head.file.id, |first| first.generation)),
                     gap_before: None,
                 })
             })
