@@ -189,6 +189,9 @@ impl Recovery {
             Pass::Strict => None,
             Pass::Survey { flushed } => Some(flushed),
         };
+        if survey.is_some() {
+            self.chain.end_at(self.scan.generations());
+        }
         self.scan = Scan::new(replay, self.chain.oldest_lsn, survey);
         self.scan.note_flushed(self.chain.flushed_lsn);
         self.scan.set_resolved(self.resolved.clone());

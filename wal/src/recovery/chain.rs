@@ -169,6 +169,14 @@ impl Chain {
         chain
     }
 
+    /// Ends each segment where a later generation began. Only its later batches name a generation whose first batch is damaged.
+    pub(super) fn end_at(&mut self, generations: &BTreeMap<SegmentId, Lsn>) {
+        for link in &mut self.links {
+            let later = generations.iter().filter(|(generation, _)| **generation > link.id);
+            link.void_from = later.map(|(_, start)| *start).chain(link.void_from).min();
+        }
+    }
+
     /// Returns the hole of a file that is damaged as a whole.
     pub(super) fn defect(&self) -> Option<Hole> {
         self.defect.clone()

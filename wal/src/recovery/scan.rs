@@ -4,7 +4,7 @@
 //! sequence). After the first batch that does not, blocks are only probed for the flushed position that they
 //! record.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::chain::{Defect, Link};
 use super::replay::Replay;
@@ -111,6 +111,8 @@ pub(super) struct Scan {
     definite: Option<Hole>,
     flushed_lsn: Lsn,
     oldest_lsn: Lsn,
+    /// The start of each generation of which a batch was seen.
+    generations: BTreeMap<SegmentId, Lsn>,
     /// True if a valid batch was seen that is not part of the log.
     saw_dropped: bool,
     /// The nonce of the current segment, until a batch is found in it.
@@ -134,6 +136,10 @@ impl Scan {
 
     pub(super) fn oldest_lsn(&self) -> Lsn {
         self.oldest_lsn
+    }
+
+    pub(super) fn generations(&self) -> &BTreeMap<SegmentId, Lsn> {
+        &self.generations
     }
 
     /// True if `link` is a spare: it does not start with a batch, and the previous segment of its process contains none.
@@ -329,6 +335,7 @@ impl Scan {
 
     fn note(&mut self, header: &BatchHeader) {
         self.unused = None;
+        self.generations.insert(header.generation, header.generation_start);
         self.flushed_lsn = self.flushed_lsn.max(header.flushed_lsn);
         self.oldest_lsn = self.oldest_lsn.max(header.oldest_lsn);
     }
