@@ -20,6 +20,7 @@
 //! behind the cut, even complete batches that had landed out of order, are void by rule 1 from the moment the
 //! new generation's first batch is on disk, and are unacknowledged by rule 2 until then.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use crate::config::{RecoveryMode, WalConfig};
@@ -100,6 +101,8 @@ pub struct Recovery {
     phase: Phase,
     /// True while the scan has yet to confirm that the segments before the chain were purged.
     assumes_purge: bool,
+    /// The highest `oldest_lsn` in any batch, and the first segment with such a batch.
+    front: (Lsn, Reverse<SegmentId>),
     /// The damage that made a survey necessary.
     damage: Option<Hole>,
     /// The losses that were dealt with according to the log, once a survey has found them.
@@ -123,6 +126,7 @@ impl Recovery {
             scan: Scan::new(Replay::new(config.cache_bytes_max, false, false), Lsn(0), None),
             phase,
             assumes_purge: false,
+            front: (Lsn(0), Reverse(SegmentId(0))),
             damage: None,
             resolved: Vec::new(),
             requested: None,
@@ -156,6 +160,7 @@ impl Recovery {
         match self.phase {
             Phase::Heads => {
                 let head = Head::read(&self.config, self.files[self.heads.len()], bytes)?;
+                self.front = self.front.max((head.oldest_lsn(), Reverse(request.segment)));
                 self.heads.push(head);
                 if self.heads.len() == self.files.len() {
                     let present_from = Chain::build(&self.heads, Lsn(0)).present_from;
@@ -166,6 +171,7 @@ impl Recovery {
             Phase::Body { pass, at, offset } => {
                 let link = self.chain.links[at];
                 self.scan.feed(&link, bytes);
+                self.front = self.front.max((self.scan.oldest_lsn(), Reverse(link.id)));
                 let end = offset + to_u64(bytes.len());
                 let file_ended = bytes.len() < request.len_bytes || end >= link.bytes;
                 if !file_ended && self.scan.wants_more(&link) {
@@ -285,7 +291,7 @@ impl Recovery {
             .filter(|file| replay.ledger.get(file.id).is_none())
             .map(|file| FreeSegment { id: file.id, bytes: file.bytes })
             // Files that hold damage are needed to report it again.
-            .partition(|file| file.id < first_id || quarantine.reported);
+            .partition(|file| file.id < first_id || Reverse(file.id) == self.front.1 || quarantine.reported);
         let tail = torn_tail.filter(|_| damage.is_empty());
         Ok(Recovered {
             torn_tail: tail.map(|hole| TornTail {

@@ -72,7 +72,7 @@ pub struct Wal {
     /// A purge that was decided and is not recorded on disk yet.
     pub(crate) purge: Option<PendingPurge>,
     pub(crate) oldest_lsn: Lsn,
-    /// Segments purged before this process started; freed once its first batch is durable.
+    /// Segments that recovery still needs; they are freed once the first batch of this process is durable.
     pub(crate) held: Vec<FreeSegment>,
     pub(crate) first_batch: BatchId,
     /// Damage that recovery found and that is not dealt with yet.

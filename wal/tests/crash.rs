@@ -253,3 +253,29 @@ fn recovery_reads_only_the_first_spare_segment_to_its_end() {
     assert_eq!((files.len(), scanned), (9, 2));
     assert_eq!(recovery.finish(0).unwrap().end_lsn(), node.wal.end_lsn());
 }
+
+#[test]
+fn a_purge_is_not_forgotten_if_only_a_batch_that_was_cut_records_it() {
+    let mut node = Node::new(tiny(5 * BLOCK), 1);
+    for index in 1..4 {
+        node.give(1, append(1, index, 5000));
+        node.settle();
+    }
+    for command in [state(1), Command::Compact { index: 2, term: 1 }] {
+        node.give(1, command);
+        node.settle();
+    }
+    // A batch without records begins the third segment, and is the only one that records the purge.
+    node.wal.seal();
+    node.settle();
+    assert!(node.disk.files().all(|(segment, _)| segment != SegmentId(1)), "the first segment was purged");
+    // The next generation begins at the same position, so its torn first batch makes that batch void.
+    node.restart();
+    node.settle();
+    node.give(1, append(1, 4, 5000));
+    node.start();
+    node.disk.crash_with(|_, _| Landing::Prefix(512));
+    node.restart();
+    node.settle();
+    node.restart();
+}

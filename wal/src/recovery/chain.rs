@@ -45,6 +45,10 @@ impl Head {
         Ok(Self { file, header, first })
     }
 
+    pub(super) fn oldest_lsn(&self) -> Lsn {
+        self.first.map_or(Lsn(0), |first| first.oldest_lsn)
+    }
+
     /// Returns the defect of a file that is damaged as a whole. A crash never causes one, because files are
     /// complete before they get their name.
     fn defect(&self) -> Option<&'static str> {

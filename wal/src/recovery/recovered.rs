@@ -59,8 +59,8 @@ pub(crate) struct RecoveredState {
     pub(crate) cache: Cache,
     /// Files that hold no part of the log: spares, and segments that were cut.
     pub(crate) free: VecDeque<FreeSegment>,
-    /// Purged segments older than the log. The batch that recorded the purge may have been cut (it landed
-    /// before its predecessor did), so they stay until a batch of the new generation has recorded it again.
+    /// Purged segments older than the log, and the segment that records their purge, if it was cut. They stay until a batch of
+    /// the new generation has recorded the purge again. Otherwise the next recovery would take the purged segments for lost ones.
     pub(crate) held: Vec<FreeSegment>,
     /// The files with blocks that cannot be read, or with damage of a rescued stream.
     pub(crate) unreadable: BTreeSet<SegmentId>,
