@@ -33,7 +33,11 @@ fn writes_slow_down_until_compactions_have_caught_up() {
         (_, 1) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    assert!((40..80).contains(&tables(node)), "{} tables", tables(node));
+    // The node refreshes this metric only every few seconds.
+    until("40 to 79 tables", SOON, || match tables(node) {
+        40..80 => Ok(()),
+        other => Err(format!("{other} tables")),
+    });
     drop(held);
     until("the compactions", SOON, || match (tables(node), node.metric(SLOWING).unwrap()) {
         (..40, 0) => Ok(()),
@@ -52,8 +56,7 @@ fn only_node_with_late_compactions_merges_its_flushes_and_slows_nobody() {
         write(&mut client);
         let now = tables(node);
         most = most.max(now);
-        if now < most / 2 { Ok(()) } else { Err(format!("{now} tables")) }
+        if most > 40 && now < most / 2 { Ok(()) } else { Err(format!("{now} tables, and at most {most}")) }
     });
-    assert!(most > 40, "{most} tables");
     assert!(cluster.nodes().iter().all(|node| node.metric(SLOWING).unwrap() == 0));
 }
