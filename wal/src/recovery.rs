@@ -5,6 +5,7 @@
 //!
 //! 1. *Generations.* The first batch of each segment names its generation and the position at which that
 //!    began. A generation is void from where the next one began, and must be readable up to there.
+//!    If it is not, a whole generation may be lost. The earlier one then ends at its first hole that a crash may have made.
 //! 2. *The tail.* In the last generation, the log ends at the first batch that cannot be read. But if any
 //!    batch, wherever it lies, says that more was flushed, then acknowledged records are lost.
 //!    They also count as lost if the log ends inside a rewrite, or the disk cannot read a block in which it may continue.
@@ -21,7 +22,7 @@
 //! new generation's first batch is on disk, and are unacknowledged by rule 2 until then.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::{RecoveryMode, WalConfig};
 use crate::error::RecoveryError;
@@ -43,7 +44,7 @@ pub use recovered::{Damage, Recovered, TornTail};
 use chain::{Chain, Head};
 use recovered::RecoveredState;
 use replay::Replay;
-use scan::{Hole, Scan};
+use scan::{Hole, Loss, Scan};
 
 /// A segment file as found in the folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +108,8 @@ pub struct Recovery {
     damage: Option<Hole>,
     /// The losses that were dealt with according to the log, once a survey has found them.
     resolved: Vec<(Lsn, Lsn)>,
+    /// For the generations that follow a loss, the position at which the earlier ones end.
+    cuts: BTreeMap<SegmentId, Lsn>,
     requested: Option<ReadRequest>,
     /// The blocks that the disk has lost, by segment and offset. The caller passes zeros for them.
     pub(crate) unreadable: BTreeSet<(SegmentId, u64)>,
@@ -129,6 +132,7 @@ impl Recovery {
             front: (Lsn(0), Reverse(SegmentId(0))),
             damage: None,
             resolved: Vec::new(),
+            cuts: BTreeMap::new(),
             requested: None,
             unreadable: BTreeSet::new(),
         })
@@ -197,6 +201,7 @@ impl Recovery {
         };
         if survey.is_some() {
             self.chain.end_at(self.scan.generations());
+            self.chain.end_at(&self.cuts);
         }
         self.scan = Scan::new(replay, self.chain.oldest_lsn, survey);
         self.scan.note_flushed(self.chain.flushed_lsn);
@@ -232,6 +237,10 @@ impl Recovery {
             // Only now is it known which losses were dealt with: survey again with that knowledge.
             if self.resolved.is_empty() && !self.scan.resolved().is_empty() {
                 self.resolved = self.scan.resolved().to_vec();
+                self.start(pass, self.chain.oldest_lsn);
+            } else if let Some((generation, lsn)) = self.scan.cut()
+                && self.cuts.insert(generation, lsn) != Some(lsn)
+            {
                 self.start(pass, self.chain.oldest_lsn);
             }
             return;
@@ -274,11 +283,7 @@ impl Recovery {
         }
         let quarantine = Quarantine {
             lost: lost.into_iter().map(|(stream, (_, next_sequence))| (stream, next_sequence)).collect(),
-            holes: losses
-                .iter()
-                .map(|loss| (loss.hole.lsn, loss.to))
-                .filter(|(from, to)| from < to)
-                .collect(),
+            holes: losses.iter().map(Loss::range).filter(|(from, to)| from < to).collect(),
             reported: !damage.is_empty(),
             tails: std::mem::take(&mut replay.tails).finish(&mut replay.ledger),
             rescued: Vec::new(),

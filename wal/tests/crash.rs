@@ -279,3 +279,43 @@ fn a_purge_is_not_forgotten_if_only_a_batch_that_was_cut_records_it() {
     node.settle();
     node.restart();
 }
+
+#[test]
+fn a_torn_batch_stays_void_if_only_an_empty_batch_names_the_next_generation() {
+    let mut node = Node::new(tiny(6 * BLOCK), 1);
+    node.give(1, append(1, 1, 100));
+    node.settle();
+    node.give(2, append(2, 1, 100));
+    node.give(3, append(3, 1, 3000));
+    node.start();
+    node.disk.crash_with(|_, _| Landing::Sectors(!0b100));
+    node.restart();
+    node.give(1, append(1, 2, 5000));
+    node.settle();
+    node.wal.seal();
+    node.settle();
+    let is_written =
+        |(_, bytes): &(SegmentId, &[u8])| bytes[wal::BLOCK_BYTES..].iter().any(|byte| *byte != 0);
+    let (last, _) = node.disk.files().filter(is_written).last().unwrap();
+    node.disk.flip_bit(last, BLOCK + 20, 0);
+    node.config.recovery_mode = wal::RecoveryMode::Quarantine;
+    node.wal = Wal::new(node.config.clone(), node.recover().unwrap());
+    assert!(node.wal.lost().eq([StreamId(1)]));
+    node.wal.remove(StreamId(1));
+    let resolved = node.wal.resolve_damage();
+    while node.wal.flushed_lsn() < resolved {
+        node.start();
+        node.complete_one();
+    }
+    // Each process recycles its free files, and crashes before it has recorded a purge.
+    for _ in 0..3 {
+        node.disk.crash_with(|_, _| Landing::Lost);
+        let recovered = node.recover().unwrap();
+        assert_eq!((Vec::from_iter(recovered.streams()), &recovered.damage), (vec![], &vec![]));
+        node.wal = Wal::new(node.config.clone(), recovered);
+        while let Some(task) = node.wal.poll_segment_task() {
+            node.disk.run_segment_task(task, node.now_ns);
+            node.complete_one();
+        }
+    }
+}

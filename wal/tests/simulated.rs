@@ -6,7 +6,8 @@ use crate::model::{Command, Streams, payload};
 use crate::node::{Node, tiny};
 use checksum::Checksum;
 use proptest::prelude::*;
-use wal::{Entry, RecoveryMode, StreamId, StreamState, Wal};
+use proptest::sample::Index;
+use wal::{BLOCK_BYTES, Entry, RecoveryMode, SegmentId, StreamId, StreamState, Wal, WalConfig};
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -25,8 +26,17 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
+    prop::collection::vec(step(), 1..160)
+}
+
+/// Returns a short history with many crashes and empty batches.
+fn rough_steps() -> impl Strategy<Value = Vec<Step>> {
+    prop::collection::vec(prop_oneof![8 => step(), 1 => Just(Step::Crash), 1 => Just(Step::Seal)], 1..40)
+}
+
+fn step() -> impl Strategy<Value = Step> {
     let stream = || 1..5_u64;
-    let step = prop_oneof![
+    prop_oneof![
         12 => (stream(), 1..4_u64, 0..6000_usize, any::<bool>(), prop_oneof![4 => Just(0_u64), 1 => 1..4_u64])
             .prop_map(|(stream, count, len, new_term, back)| Step::Append { stream, count, len, new_term, back }),
         1 => (stream(), 0..5_u64).prop_map(|(stream, back)| Step::Truncate { stream, back }),
@@ -41,12 +51,11 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         8 => Just(Step::Start),
         8 => (1..6_usize).prop_map(|count| Step::Complete { count }),
         1 => Just(Step::Crash),
-    ];
-    prop::collection::vec(step, 1..160)
+    ]
 }
 
-fn stream_of(step: &Step) -> Option<u64> {
-    match *step {
+fn stream_of(step: &mut Step) -> Option<&mut u64> {
+    match step {
         Step::Append { stream, .. }
         | Step::Truncate { stream, .. }
         | Step::State { stream, .. }
@@ -126,6 +135,86 @@ fn run(node: &mut Node, step: &Step) {
     }
 }
 
+/// Returns bits to flip: the file, the place in it, and the bit.
+fn flips() -> impl Strategy<Value = Vec<(Index, Index, u8)>> {
+    prop::collection::vec((any::<Index>(), any::<Index>(), 0..8_u8), 1..4)
+}
+
+/// Runs the steps, and records on the disk that all is flushed.
+fn write(node: &mut Node, steps: Vec<Step>, removed: &mut BTreeSet<u64>) {
+    for mut step in steps {
+        // Ids are never reused: after damage, records of the old stream could be mistaken for those of
+        // the new one.
+        if stream_of(&mut step).is_some_and(|stream| removed.contains(stream)) {
+            continue;
+        }
+        run(node, &step);
+        if let Step::Remove { stream } | Step::Successor { stream } = step {
+            removed.insert(stream);
+        }
+    }
+    node.settle();
+    node.wal.seal();
+    node.settle();
+}
+
+/// Returns the flipped bits. `offset` chooses a byte, given the length of the file.
+fn flip(
+    node: &mut Node,
+    flips: Vec<(Index, Index, u8)>,
+    offset: fn(&Index, usize) -> usize,
+) -> BTreeSet<(SegmentId, usize, u8)> {
+    let mut flipped = BTreeSet::new();
+    for (file, at, bit) in flips {
+        let files: Vec<_> = node.disk.files().map(|(segment, bytes)| (segment, bytes.len())).collect();
+        let (segment, len) = files[file.index(files.len())];
+        node.disk.flip_bit(segment, u64::try_from(offset(&at, len)).unwrap(), bit);
+        flipped.insert((segment, offset(&at, len), bit));
+    }
+    flipped
+}
+
+/// Opens a damaged log, gives up the lost streams, and crashes a few times. The bits of `progress` say how far each process gets.
+/// If earlier damage `has_healed`, streams that it had hidden may return. Their user removes them, as a node does.
+fn resolve(node: &mut Node, progress: u64, has_healed: bool) {
+    let lenient = WalConfig { recovery_mode: RecoveryMode::Quarantine, ..node.config.clone() };
+    let recovered = node.disk.recover(&lenient).expect("quarantine opens a damaged log");
+    let damage = recovered.damage.clone();
+    assert_eq!(damage.is_empty(), node.disk.clone().recover(&node.config).is_ok());
+    node.model.cut(recovered.end_lsn());
+    node.wal = Wal::new(lenient, recovered);
+    let named: BTreeSet<StreamId> = damage.iter().flat_map(|damage| damage.streams.clone()).collect();
+    let hides = damage.iter().any(|damage| damage.may_hide_streams);
+    let (served, gone): (Streams, Streams) =
+        node.model.now.clone().into_iter().partition(|(stream, _)| node.wal.contains(*stream));
+    assert!(gone.keys().all(|stream| hides || named.contains(stream)), "{damage:?}");
+    assert!(node.wal.lost().eq(named.iter().copied()));
+    for stream in Vec::from_iter(node.wal.streams().filter(|it| has_healed && !served.contains_key(it))) {
+        node.give(stream.0, Command::Remove);
+    }
+    node.assert_holds(&served);
+    for stream in named.iter().chain(gone.keys()) {
+        node.give(stream.0, Command::Remove);
+    }
+    let resolved = node.wal.resolve_damage();
+    while node.wal.flushed_lsn() < resolved {
+        node.start();
+        assert!(node.complete_one());
+    }
+    // Each process recycles files, which the next one must not need.
+    for completions in progress.to_le_bytes().into_iter().take(4) {
+        for _ in 0..completions % 8 {
+            node.start();
+            node.complete_one();
+        }
+        node.start();
+        node.disk.crash();
+        node.restart();
+    }
+    node.settle();
+    node.restart();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 100_000, ..ProptestConfig::default() })]
 
@@ -170,50 +259,29 @@ proptest! {
         steps in steps(),
         seed in any::<u64>(),
         segment_blocks in 5..12_u64,
-        flips in prop::collection::vec((any::<prop::sample::Index>(), any::<prop::sample::Index>(), 0..8_u8), 1..4),
+        flips in flips(),
     ) {
         let mut node = Node::new(tiny(segment_blocks * wal::BLOCK), seed);
-        let mut removed = BTreeSet::new();
-        for step in &steps {
-            // Ids are never reused: after damage, records of the old stream could be mistaken for those of
-            // the new one.
-            if stream_of(step).is_some_and(|stream| removed.contains(&stream)) {
-                continue;
-            }
-            run(&mut node, step);
-            if let Step::Remove { stream } | Step::Successor { stream } = step {
-                removed.insert(*stream);
-            }
+        write(&mut node, steps, &mut BTreeSet::new());
+        flip(&mut node, flips, Index::index);
+        resolve(&mut node, seed, false);
+    }
+
+    #[test]
+    fn damaged_headers_are_survived_again_and_again_between_crashes(
+        rounds in prop::collection::vec((rough_steps(), flips(), any::<u64>()), 1..4),
+        seed in any::<u64>(),
+        segment_blocks in 5..12_u64,
+    ) {
+        let (mut node, mut removed) = (Node::new(tiny(segment_blocks * wal::BLOCK), seed), BTreeSet::new());
+        let mut earlier = BTreeSet::new();
+        for (round, (mut steps, flips, progress)) in (1..).zip(rounds) {
+            let unused = |stream: &&mut u64| !node.wal.contains(StreamId(**stream));
+            steps.iter_mut().filter_map(stream_of).filter(unused).for_each(|stream| *stream += 10 * (round - 1));
+            write(&mut node, steps, &mut removed);
+            let flipped = flip(&mut node, flips, |at, len| at.index(len) / BLOCK_BYTES * BLOCK_BYTES + at.index(len) % 200);
+            resolve(&mut node, progress, !flipped.is_disjoint(&earlier));
+            earlier.extend(flipped);
         }
-        node.settle();
-        node.wal.seal();
-        node.settle();
-        for (file, at, bit) in flips {
-            let files: Vec<_> = node.disk.files().map(|(segment, bytes)| (segment, bytes.len())).collect();
-            let (segment, len) = files[file.index(files.len())];
-            node.disk.flip_bit(segment, u64::try_from(at.index(len)).unwrap(), bit);
-        }
-        let strict = node.config.clone();
-        node.config.recovery_mode = RecoveryMode::Quarantine;
-        let recovered = node.recover().expect("quarantine opens a damaged log");
-        let damage = recovered.damage.clone();
-        prop_assert_eq!(damage.is_empty(), node.disk.clone().recover(&strict).is_ok());
-        node.model.cut(recovered.end_lsn());
-        node.wal = Wal::new(node.config.clone(), recovered);
-        let named: Vec<StreamId> = damage.iter().flat_map(|damage| damage.streams.clone()).collect();
-        let hides = damage.iter().any(|damage| damage.may_hide_streams);
-        let (served, gone): (Streams, Streams) =
-            std::mem::take(&mut node.model.now).into_iter().partition(|(stream, _)| node.wal.contains(*stream));
-        prop_assert!(gone.keys().all(|stream| hides || named.contains(stream)), "{damage:?}");
-        prop_assert!(node.wal.lost().eq(named.into_iter().collect::<BTreeSet<_>>()));
-        node.assert_holds(&served);
-        for stream in node.wal.lost().collect::<Vec<_>>() {
-            node.wal.remove(stream);
-        }
-        node.wal.resolve_damage();
-        node.settle();
-        let recovered = node.disk.recover(&strict).expect("resolved damage is not reported");
-        node.wal = Wal::new(strict, recovered);
-        node.assert_holds(&served);
     }
 }

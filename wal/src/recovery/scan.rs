@@ -59,18 +59,27 @@ pub(super) struct Loss {
 }
 
 impl Loss {
+    /// Returns the range that a `resolved` record names. Other streams still need the intact records of a salvaged batch, so its
+    /// range ends one byte early: it must not cover a later loss of the whole batch.
+    pub(super) fn range(&self) -> (Lsn, Lsn) {
+        (self.hole.lsn, Lsn(self.to.0.saturating_sub(u64::from(self.attributed))))
+    }
+
     /// True if the `resolved` ranges, which the log lists as dealt with, cover the whole loss.
     pub(super) fn is_resolved(&self, resolved: &[(Lsn, Lsn)]) -> bool {
-        let mut resolved = resolved.to_vec();
-        resolved.sort_unstable();
-        let mut at = self.hole.lsn;
-        for (from, to) in resolved {
-            if from <= at {
-                at = at.max(to);
-            }
-        }
-        at >= self.to
+        covers(resolved, self.range())
     }
+}
+
+fn covers(ranges: &[(Lsn, Lsn)], (mut at, end): (Lsn, Lsn)) -> bool {
+    let mut ranges = ranges.to_vec();
+    ranges.sort_unstable();
+    for (from, to) in ranges {
+        if from <= at {
+            at = at.max(to);
+        }
+    }
+    at >= end
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -123,6 +132,10 @@ pub(super) struct Scan {
     resolved: Vec<(Lsn, Lsn)>,
     /// The losses that the survey found.
     losses: Vec<Loss>,
+    /// The holes that the survey went past, unless a batch behind them says that they were flushed. A crash may have made them.
+    unconfirmed: Vec<Lsn>,
+    /// A generation, and an unconfirmed hole at which the earlier ones must end (rule 1).
+    cut: Option<(SegmentId, Lsn)>,
 }
 
 impl Scan {
@@ -140,6 +153,10 @@ impl Scan {
 
     pub(super) fn generations(&self) -> &BTreeMap<SegmentId, Lsn> {
         &self.generations
+    }
+
+    pub(super) fn cut(&self) -> Option<(SegmentId, Lsn)> {
+        self.cut
     }
 
     /// True if `link` is a spare: it does not start with a batch, and the previous segment of its process contains none.
@@ -433,6 +450,7 @@ impl Scan {
         let number = self.losses.len();
         let hole = Hole { segment: link.id, offset, lsn: header.first_lsn, why };
         self.lose(Loss { hole, to: header.end_lsn(), attributed: true });
+        self.unconfirmed.push(header.first_lsn);
         self.replay.enter(link, header.first_lsn);
         for (at, view) in salvaged.records {
             let lsn = Lsn(header.first_lsn.0 + to_u64(at - BATCH_HEADER_BYTES));
@@ -468,8 +486,16 @@ impl Scan {
     }
 
     fn go_on_after(&mut self, header: &BatchHeader) {
+        self.unconfirmed.retain(|lsn| *lsn >= header.flushed_lsn);
         let (lsn, sequence) = (header.end_lsn(), BatchId(header.sequence.0 + 1));
         self.next = Some(Next { lsn, sequence, generation: header.generation });
+    }
+
+    /// Returns the hole at which the log ends, given that its records before the `start` of a later generation are lost. If that
+    /// loss is resolved, the log ends where it did then.
+    fn cut_before(&self, start: Lsn) -> Option<Lsn> {
+        let is_resolved = |from: Lsn| covers(&self.resolved, (from, start));
+        self.unconfirmed.iter().copied().find(|hole| is_resolved(*hole) || !is_resolved(self.end_lsn()))
     }
 
     /// Checks one block past a hole.
@@ -479,16 +505,27 @@ impl Scan {
         };
         self.note(&header);
         let next_lsn = self.end_lsn();
-        let ahead = header.first_lsn >= next_lsn && link.void_from.is_none_or(|void| header.first_lsn < void);
+        let is_void = link.void_from.is_some_and(|void| header.first_lsn >= void);
+        if self.mode == Mode::Seek && is_void && self.next.is_some() {
+            // Perhaps no other batch says where its generation began, so the segment stays as long as the earlier ones.
+            self.replay.enter(link, next_lsn);
+        }
+        let ahead = header.first_lsn >= next_lsn && !is_void;
         // The damaged batch itself, found again, does not end the hole.
         let is_hole = self.hole.as_ref().is_some_and(|hole| {
             hole.segment == link.id
                 && self.at <= hole.offset
                 && hole.offset < self.at + u64::from(header.len_bytes)
-                && self.next.is_some_and(|next| next.sequence == header.sequence)
+                && self
+                    .next
+                    .is_some_and(|next| (next.lsn, next.sequence) == (header.first_lsn, header.sequence))
         });
         if self.mode == Mode::Seek && ahead && !is_hole {
             let hole = self.hole.take().expect("what is sought is the end of a hole");
+            if header.generation_start > next_lsn && self.cut.is_none() {
+                self.cut = self.cut_before(header.generation_start).map(|lsn| (header.generation, lsn));
+            }
+            self.unconfirmed.push(next_lsn.max(header.generation_start));
             if header.first_lsn > next_lsn {
                 let hole = Hole { lsn: next_lsn, ..hole };
                 self.lose(Loss { hole, to: header.first_lsn, attributed: false });
