@@ -126,6 +126,7 @@ impl Core {
     pub(super) fn add_to_scripts(&mut self, origin: Origin, request: Request) {
         let check = |program: &Program| {
             let replica = self.shards.get(request.shard).ok_or_else(|| self.not_here(request.shard))?;
+            check_stamp(program)?;
             check_leader(replica, program, self.clock())?;
             check_slots(self, request.shard, program)?;
             self.check_program_size(program.payload_bytes())?;
@@ -343,6 +344,17 @@ fn should_gather(latches: &BTreeMap<u32, Latch>, shards: &Shards, now: Nanos) ->
         latch.proposed.iter().rev().take_while(is_awaited).count()
     };
     latches.values().map(|latch| latch.queue.len()).sum::<usize>() < latches.values().map(in_flight).sum()
+}
+
+/// Refuses a session that would be ignored, because a retry would then run the scripts again.
+fn check_stamp(program: &Program) -> Result<(), Refusal> {
+    let sessions = directive::split(program).0.iter().filter(|it| it.args[0] == directive::SESSION);
+    if sessions.count() != usize::from(program.stamp().is_some()) {
+        return Err(invalid(
+            "the directive RINGKV.SESSION is malformed, repeated or not the first".to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Checks that a replica can run the scripts of a program, and log their writes.

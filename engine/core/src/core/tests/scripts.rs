@@ -389,6 +389,17 @@ fn killed_script_has_no_effect_even_if_it_has_ended() {
 }
 
 #[test]
+fn script_with_a_misplaced_session_is_refused_before_it_runs() {
+    let mut scene = Scene::new();
+    let (mut program, since) = (eval(COUNT), Some(scene.log_end()));
+    program.set_stamp(SessionStamp { client: 9, sequence: 1, acked_below: 1, since, retry: false });
+    program.commands.swap(0, 2);
+    let id = scene.ask(program);
+    assert_eq!(scene.run_all(), 0);
+    assert!(matches!(scene.answer(id), Some(Err(Refusal::Invalid { .. }))));
+}
+
+#[test]
 fn script_without_a_position_is_refused_before_it_runs() {
     let mut scene = Scene::new();
     let mut program = eval(COUNT);
