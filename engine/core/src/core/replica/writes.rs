@@ -83,7 +83,14 @@ pub fn is_unbounded(program: &Program) -> bool {
         (name.len() > 7 && name[name.len() - 5..].eq_ignore_ascii_case(b"store"))
             || ["sort", "copy", "bitop", "pfmerge"].iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
     };
-    program.commands.iter().any(|command| command.args.first().is_some_and(is_named))
+    let stores_places = |name: &Bytes, args: &[Bytes]| {
+        let begins = |word: &Bytes, with: &[u8]| {
+            word.get(..with.len()).is_some_and(|it| it.eq_ignore_ascii_case(with))
+        };
+        begins(name, b"georadius") && args.iter().any(|arg| begins(arg, b"store"))
+    };
+    let mut commands = program.commands.iter().filter_map(|command| command.args.split_first());
+    commands.any(|(name, args)| is_named(name) || stores_places(name, args))
 }
 
 /// A write that waits for its entry.

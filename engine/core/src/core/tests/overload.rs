@@ -89,11 +89,13 @@ fn replica_whose_clients_have_waited_long_gets_a_larger_slice() {
 #[test]
 fn commands_of_unknown_duration_enter_the_log_a_few_at_a_time() {
     let (mut cluster, leader, _) = cluster();
-    stop_applying(&mut cluster, &[leader]);
-    ask(&mut cluster, leader, &["SUnionStore a b"], 99);
-    assert_eq!(unapplied(&mut cluster, leader), 4);
-    resume_applying(&mut cluster, &[leader]);
-    cluster.pass(50);
+    for line in ["SUnionStore a b", "GEORADIUS a 0 0 1 km StoreDist b"] {
+        stop_applying(&mut cluster, &[leader]);
+        ask(&mut cluster, leader, &[line], 99);
+        assert_eq!(unapplied(&mut cluster, leader), 4, "{line}");
+        resume_applying(&mut cluster, &[leader]);
+        cluster.pass(50);
+    }
     stop_applying(&mut cluster, &[leader]);
     ask(&mut cluster, leader, &["RESTORE a 0 value"], 99);
     assert_eq!(unapplied(&mut cluster, leader), 99);
