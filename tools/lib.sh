@@ -112,7 +112,7 @@ build_release() {
 
 # Builds the two binaries for a first run. The tests use most of its compiled dependencies too.
 build_quickly() {
-    say "building (the first time takes 7 to 14 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
+    say "building (the first time takes 7 to 18 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
     (cd "$ringkv_root" && cargo build "${quick_profile[@]}" --bin ringkv --bin ringkv-bench)
 }
 

@@ -126,7 +126,7 @@ fn a_new_node_joins_serves_and_restarts() {
     let others = vec![cluster.node(2).binary.to_string()];
     cluster.node_mut(joined).start_joining(&others);
     until("the node to say that it is in", SOON, || {
-        let said = cluster.node(joined).says("--join is no longer needed");
+        let said = cluster.node(joined).says("so it ignores --join");
         if said == 1 { Ok(()) } else { Err(format!("said {said} times")) }
     });
     serves_everything(&cluster, joined, 3);

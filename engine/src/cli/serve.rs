@@ -105,7 +105,7 @@ impl Serve {
 /// Ends the process at once after an error: other cores may still be running.
 fn end(result: Result<(), ServeError>) -> ExitCode {
     if let Err(error) = result {
-        fatal::fail_with(&format!("ringkv: {:#}\n", anyhow::Error::from(error)), FAILURE);
+        fatal::fail_with(&format!("ringkv: {}\n", crate::with_causes(&error.into())), FAILURE);
     }
     ExitCode::SUCCESS
 }

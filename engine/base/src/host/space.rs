@@ -354,7 +354,7 @@ impl Watch {
         let data_dir = self.data.display();
         match (was_full, self.gauge.is_full) {
             (false, true) => tracing::error!(%data_dir, free_mib, reserve_mib,
-                "the disk is nearly full; a shard refuses writes that add data when the disks of a majority of its \
+                "the disk is nearly full; a shard refuses writes that add data when the disks of at least half of its \
                  nodes are; delete keys, free disk space, or add nodes"),
             (true, false) => {
                 tracing::info!(%data_dir, free_mib, "the disk has free space again; all writes are accepted")

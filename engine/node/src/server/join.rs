@@ -62,7 +62,7 @@ fn find_map(
                      another cluster, use an empty node.data_dir"
                 );
             } else if !join.is_empty() {
-                tracing::info!(node, "this node is already in the cluster; --join is no longer needed");
+                tracing::info!(node, "this node is already in the cluster, so it ignores --join");
             }
             Ok(map)
         }

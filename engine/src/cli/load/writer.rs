@@ -272,7 +272,7 @@ impl Writer {
             let program =
                 Program { watched: Vec::from_iter(absence), ..database.program(slot, commands.clone()) };
             let replies = database::execute(&client, program, WRITE).await;
-            let replies = replies.map_err(|error| Unwritten::key(database, &commands[0][1], error))?;
+            let replies = replies.map_err(|error| Unwritten::batch(database, &commands, error))?;
             let Some((position, error)) = replies.as_deref().and_then(database::first_error) else {
                 return Ok(replies.is_none());
             };
@@ -430,6 +430,15 @@ fn temporary_name(key: &Key, limits: Limits) -> Bytes {
 impl Unwritten {
     pub fn key(database: Database, name: &[u8], error: anyhow::Error) -> Unwritten {
         Unwritten { what: format!("the key {} of {database}", shown(name)), error }
+    }
+
+    /// The refusal of a batch does not say which of its keys is the reason.
+    fn batch(database: Database, commands: &[Command], error: anyhow::Error) -> Unwritten {
+        let mut unwritten = Unwritten::key(database, &commands[0][1], error);
+        if commands.iter().any(|command| command[1] != commands[0][1]) {
+            unwritten.what.insert_str(0, "a batch of keys that begins with ");
+        }
+        unwritten
     }
 
     /// Returns an error that names the key, what must change before the key can be written, and `then`.

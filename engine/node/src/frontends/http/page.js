@@ -123,7 +123,7 @@ function alerts(view, sample) {
   const found = [];
   for (const node of nodes.values()) {
     if (node.error) { found.push(["bad", `Node ${node.id} does not answer (${node.error})`]); continue; }
-    if (node.status.cores.some(core => core.disk_is_full)) found.push(["bad", `Disk of node ${node.id} is nearly full. A shard refuses writes that add data when the disks of a majority of its nodes are nearly full. Delete keys, free disk space, or add nodes`]);
+    if (node.status.cores.some(core => core.disk_is_full)) found.push(["bad", `Disk of node ${node.id} is nearly full. A shard refuses writes that add data when the disks of at least half of its nodes are nearly full. Delete keys, free disk space, or add nodes`]);
     const slow = node.status.cores.filter(core => core.log_is_slow).map(core => core.core);
     if (slow.length) found.push(["bad", `Slow disk on node ${node.id}: writes to the log of core ${list(slow)} take longer than raft.slow_write_ms`]);
     else if (isSlow(node.now.stages.wal) && node.now.stages.wal.p99 > 2 * node.now.delay.p99) found.push(["warn", `Slow disk on node ${node.id}: 1 % of the log writes take ${time(node.now.stages.wal.p99)} or more`]);

@@ -8,13 +8,14 @@ use std::cell::Cell;
 use crate::machine::Replies;
 
 /// The beginnings of the errors.
-const LIMITS: [&str; 18] = [
+const LIMITS: [&str; 19] = [
     Replies::DISCARDED,
     "ERR a command or transaction may ",
     "ERR the replies are longer than ",
     "ERR string exceeds maximum allowed size",
     "ERR Insufficient memory, transient memory for LCS",
     "ERR cannot restore the key: a string or an element exceeds",
+    "ERR cannot restore the key: the value exceeds the fixed limit",
     // Requests.
     "ERR a key may have at most ",
     "ERR a value may have at most ",
