@@ -74,7 +74,7 @@ pub enum Change {
     Resolved {
         /// Start of the lost range.
         from: Lsn,
-        /// End of the lost range.
+        /// End of the lost range. It is one byte early if other streams keep intact records in the range.
         to: Lsn,
     },
 }

@@ -108,8 +108,8 @@ pub struct Recovery {
     damage: Option<Hole>,
     /// The losses that were dealt with according to the log, once a survey has found them.
     resolved: Vec<(Lsn, Lsn)>,
-    /// For the generations that follow a loss, the position at which the earlier ones end.
-    cuts: BTreeMap<SegmentId, Lsn>,
+    /// The holes at which generations end, once a survey has found them.
+    cuts: BTreeMap<SegmentId, Hole>,
     requested: Option<ReadRequest>,
     /// The blocks that the disk has lost, by segment and offset. The caller passes zeros for them.
     pub(crate) unreadable: BTreeSet<(SegmentId, u64)>,
@@ -201,7 +201,7 @@ impl Recovery {
         };
         if survey.is_some() {
             self.chain.end_at(self.scan.generations());
-            self.chain.end_at(&self.cuts);
+            self.chain.end_at(&self.cuts.iter().map(|(generation, hole)| (*generation, hole.lsn)).collect());
         }
         self.scan = Scan::new(replay, self.chain.oldest_lsn, survey);
         self.scan.note_flushed(self.chain.flushed_lsn);
@@ -238,9 +238,8 @@ impl Recovery {
             if self.resolved.is_empty() && !self.scan.resolved().is_empty() {
                 self.resolved = self.scan.resolved().to_vec();
                 self.start(pass, self.chain.oldest_lsn);
-            } else if let Some((generation, lsn)) = self.scan.cut()
-                && self.cuts.insert(generation, lsn) != Some(lsn)
-            {
+            } else if self.cuts.is_empty() && !self.scan.cuts.is_empty() {
+                self.cuts = std::mem::take(&mut self.scan.cuts);
                 self.start(pass, self.chain.oldest_lsn);
             }
             return;
@@ -269,7 +268,13 @@ impl Recovery {
         let next_batch = self.scan.next_batch().unwrap_or(BatchId(1));
         let mut end_lsn = self.scan.end_lsn();
         let flushed_lsn = self.scan.flushed_lsn();
-        let losses = self.scan.take_losses();
+        let mut losses = self.scan.take_losses();
+        for loss in &mut losses {
+            // The last survey has not seen the damage at a cut.
+            if let Some(cut) = self.cuts.values().find(|cut| cut.lsn == loss.hole.lsn) {
+                loss.hole = cut.clone();
+            }
+        }
         let mut replay = self.scan.into_replay();
         let pieces = std::mem::take(&mut replay.pieces);
         let lost = replay.settle();

@@ -67,19 +67,16 @@ impl Loss {
 
     /// True if the `resolved` ranges, which the log lists as dealt with, cover the whole loss.
     pub(super) fn is_resolved(&self, resolved: &[(Lsn, Lsn)]) -> bool {
-        covers(resolved, self.range())
-    }
-}
-
-fn covers(ranges: &[(Lsn, Lsn)], (mut at, end): (Lsn, Lsn)) -> bool {
-    let mut ranges = ranges.to_vec();
-    ranges.sort_unstable();
-    for (from, to) in ranges {
-        if from <= at {
-            at = at.max(to);
+        let mut resolved = resolved.to_vec();
+        resolved.sort_unstable();
+        let (mut at, end) = self.range();
+        for (from, to) in resolved {
+            if from <= at {
+                at = at.max(to);
+            }
         }
+        at >= end
     }
-    at >= end
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -132,10 +129,12 @@ pub(super) struct Scan {
     resolved: Vec<(Lsn, Lsn)>,
     /// The losses that the survey found.
     losses: Vec<Loss>,
-    /// The holes that the survey went past, unless a batch behind them says that they were flushed. A crash may have made them.
-    unconfirmed: Vec<Lsn>,
-    /// A generation, and an unconfirmed hole at which the earlier ones must end (rule 1).
-    cut: Option<(SegmentId, Lsn)>,
+    /// The holes that the survey went past, also those without records.
+    passed: Vec<Hole>,
+    /// The highest flushed position in the applied batches. A crash may have made any hole from there on.
+    confirmed_lsn: Lsn,
+    /// For the generations that follow a loss, the hole at which the earlier ones must end (rule 1).
+    pub(super) cuts: BTreeMap<SegmentId, Hole>,
 }
 
 impl Scan {
@@ -153,10 +152,6 @@ impl Scan {
 
     pub(super) fn generations(&self) -> &BTreeMap<SegmentId, Lsn> {
         &self.generations
-    }
-
-    pub(super) fn cut(&self) -> Option<(SegmentId, Lsn)> {
-        self.cut
     }
 
     /// True if `link` is a spare: it does not start with a batch, and the previous segment of its process contains none.
@@ -449,8 +444,8 @@ impl Scan {
         let Some(salvaged) = salvage(link, header, self.at, batch) else { return false };
         let number = self.losses.len();
         let hole = Hole { segment: link.id, offset, lsn: header.first_lsn, why };
+        self.passed.push(hole.clone());
         self.lose(Loss { hole, to: header.end_lsn(), attributed: true });
-        self.unconfirmed.push(header.first_lsn);
         self.replay.enter(link, header.first_lsn);
         for (at, view) in salvaged.records {
             let lsn = Lsn(header.first_lsn.0 + to_u64(at - BATCH_HEADER_BYTES));
@@ -486,16 +481,20 @@ impl Scan {
     }
 
     fn go_on_after(&mut self, header: &BatchHeader) {
-        self.unconfirmed.retain(|lsn| *lsn >= header.flushed_lsn);
+        self.confirmed_lsn = self.confirmed_lsn.max(header.flushed_lsn);
         let (lsn, sequence) = (header.end_lsn(), BatchId(header.sequence.0 + 1));
         self.next = Some(Next { lsn, sequence, generation: header.generation });
     }
 
     /// Returns the hole at which the log ends, given that its records before the `start` of a later generation are lost. If that
     /// loss is resolved, the log ends where it did then.
-    fn cut_before(&self, start: Lsn) -> Option<Lsn> {
-        let is_resolved = |from: Lsn| covers(&self.resolved, (from, start));
-        self.unconfirmed.iter().copied().find(|hole| is_resolved(*hole) || !is_resolved(self.end_lsn()))
+    fn cut_before(&self, start: Lsn) -> Option<Hole> {
+        let is_resolved = |lsn: Lsn| self.resolved.iter().any(|(from, to)| *from <= lsn && start <= *to);
+        let is_end = |hole: &&Hole| match is_resolved(self.end_lsn()) {
+            true => is_resolved(hole.lsn),
+            false => hole.lsn >= self.confirmed_lsn,
+        };
+        self.passed.iter().find(is_end).cloned()
     }
 
     /// Checks one block past a hole.
@@ -522,10 +521,14 @@ impl Scan {
         });
         if self.mode == Mode::Seek && ahead && !is_hole {
             let hole = self.hole.take().expect("what is sought is the end of a hole");
-            if header.generation_start > next_lsn && self.cut.is_none() {
-                self.cut = self.cut_before(header.generation_start).map(|lsn| (header.generation, lsn));
+            if header.generation_start > next_lsn {
+                self.cuts
+                    .extend(self.cut_before(header.generation_start).map(|hole| (header.generation, hole)));
             }
-            self.unconfirmed.push(next_lsn.max(header.generation_start));
+            // No crash can have cut a generation before its first batch.
+            if (link.id, self.at) != (header.generation, BLOCK) {
+                self.passed.push(Hole { lsn: next_lsn.max(header.generation_start), ..hole.clone() });
+            }
             if header.first_lsn > next_lsn {
                 let hole = Hole { lsn: next_lsn, ..hole };
                 self.lose(Loss { hole, to: header.first_lsn, attributed: false });
