@@ -348,8 +348,8 @@ impl Replica {
         let index = self.raft.applied();
         self.drop_applied_log();
         if has_failed {
-            let why = "the write needs data that is damaged on the only replica; overwrite the key, which the node's log \
-                names, with a put or SET";
+            let why = "the write had no effect: it needs data that is damaged on the only replica; overwrite the key, \
+                which the node's log names, with a put or SET";
             self.writes.refuse(index, Refusal::Internal { why: why.to_owned() }, outputs);
         }
     }
