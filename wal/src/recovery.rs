@@ -5,7 +5,8 @@
 //!
 //! 1. *Generations.* The first batch of each segment names its generation and the position at which that
 //!    began. A generation is void from where the next one began, and must be readable up to there.
-//!    If it is not, a whole generation may be lost. The earlier one then ends at its first hole that a crash may have made.
+//!    If the records before a generation's start are lost, they may include a whole generation. The last readable
+//!    generation then ends at its first hole that a crash may have made, because the batches behind that hole may be void.
 //! 2. *The tail.* In the last generation, the log ends at the first batch that cannot be read. But if any
 //!    batch, wherever it lies, says that more was flushed, then acknowledged records are lost.
 //!    They also count as lost if the log ends inside a rewrite, or the disk cannot read a block in which it may continue.
@@ -270,7 +271,7 @@ impl Recovery {
         let flushed_lsn = self.scan.flushed_lsn();
         let mut losses = self.scan.take_losses();
         for loss in &mut losses {
-            // The last survey has not seen the damage at a cut.
+            // The last survey stopped before the damage at a cut, so an earlier survey says where that damage lies.
             if let Some(cut) = self.cuts.values().find(|cut| cut.lsn == loss.hole.lsn) {
                 loss.hole = cut.clone();
             }
@@ -300,7 +301,7 @@ impl Recovery {
         let (held, free): (Vec<_>, Vec<_>) = (self.files.iter())
             .filter(|file| replay.ledger.get(file.id).is_none())
             .map(|file| FreeSegment { id: file.id, bytes: file.bytes })
-            // Files that hold damage are needed to report it again.
+            // See `RecoveredState::held`. Files that hold damage are needed to report it again.
             .partition(|file| file.id < first_id || Reverse(file.id) == self.front.1 || quarantine.reported);
         let tail = torn_tail.filter(|_| damage.is_empty());
         Ok(Recovered {

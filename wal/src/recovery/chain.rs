@@ -147,7 +147,7 @@ impl Chain {
                     seed: header.seed(),
                     nonce: header.nonce,
                     first: head.first,
-                    // A survey reads on behind a damaged first batch. Later generations have higher ids than the segment.
+                    // A survey reads past a damaged first batch. Later generations have higher ids than the segment.
                     void_from: void_from(head.first.map_or(head.file.id, |first| first.generation)),
                     gap_before: None,
                 })
@@ -173,7 +173,7 @@ impl Chain {
         chain
     }
 
-    /// Ends each segment where a later generation began. Only its later batches name a generation whose first batch is damaged.
+    /// Ends each segment where a later generation began. If a generation's first batch is damaged, only a scan finds its start.
     pub(super) fn end_at(&mut self, generations: &BTreeMap<SegmentId, Lsn>) {
         for link in &mut self.links {
             let later = generations.iter().filter(|(generation, _)| **generation > link.id);

@@ -525,7 +525,7 @@ impl Scan {
                 self.cuts
                     .extend(self.cut_before(header.generation_start).map(|hole| (header.generation, hole)));
             }
-            // No crash can have cut a generation before its first batch.
+            // If this is the generation's first batch, the generation itself has no hole yet.
             if (link.id, self.at) != (header.generation, BLOCK) {
                 self.passed.push(Hole { lsn: next_lsn.max(header.generation_start), ..hole.clone() });
             }
