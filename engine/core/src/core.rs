@@ -421,6 +421,12 @@ impl Core {
         (self.log.pacing.busy(), self.fetches.allowance.is_slow(self.log.pacing.recent()))
     }
 
+    /// Returns the log.
+    #[doc(hidden)] // Internal.
+    pub fn log(&self) -> std::cell::Ref<'_, Wal> {
+        self.log.wal.borrow()
+    }
+
     /// Returns the cluster map with the members of the groups, but without their leaders.
     pub fn known_map(&self) -> &ClusterMap {
         &self.map

@@ -1,9 +1,5 @@
 //! Read access to a core for the simulator's checkers.
 
-use std::cell::Ref;
-
-use wal::Wal;
-
 use super::replica::Replica;
 use super::{Core, Counters};
 
@@ -30,12 +26,6 @@ impl Core {
     #[doc(hidden)] // Internal.
     pub fn counters(&self) -> &Counters {
         &self.counters
-    }
-
-    /// Returns the log.
-    #[doc(hidden)] // Internal.
-    pub fn log(&self) -> Ref<'_, Wal> {
-        self.log.wal.borrow()
     }
 
     /// Panics if an invariant that spans several parts does not hold. Call it between two turns.
