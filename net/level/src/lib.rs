@@ -16,6 +16,7 @@
 //! | 6 | Redis: sessions for programs, collections, databases in one shard, scripts, messages |
 //! | 7 | Redis: higher limits, which undo a whole transaction; scripts in several entries; more encodings for `RESTORE`; waits of consumer groups; expiry keeps step with programs; early reads; computed updates. Listings, watches and exact expiry. The cluster map contains settings |
 //! | 8 | a majority confirms that it is intact before a shard is split; a write that needs lost data fails alone. Watches get each write of a pipeline, and the expiry of a key that a write finds expired. The due times of fields are rounded. `HSETEX` has `NX` and `XX`. A listing can check the permission to delete its range. Transactions share the batches of a pipeline, and a read may try a write. Long strings have pages. `RINGKV.KEYSPACE` can return only the number of keys. Shards replay the writes of a Redis server, and report all changes for client tracking. Transactions span shards |
+//! | 9 | the number of replicas rises as nodes join |
 //!
 //! To change the meaning of anything that replicas execute, raise [`NEWEST`], add a constant and a line to the table,
 //! and execute entries of lower levels as before: the log still contains them, and leaders still write them until all
@@ -53,7 +54,7 @@ impl fmt::Display for Level {
 }
 
 /// The highest level of this version.
-pub const NEWEST: Level = Level(8);
+pub const NEWEST: Level = Level(9);
 
 /// Replicas compare digests of their state.
 pub const DIGESTS: Level = Level(1);
@@ -146,6 +147,26 @@ pub const FAILED_WATCHES: Level = Level(8);
 /// `RANDOMKEY` in a one-shard database can return any key, not only one of the first.
 #[doc(hidden)] // Internal.
 pub const ANY_RANDOM_KEY: Level = Level(8);
+
+/// The controller raises the number of replicas as nodes join.
+#[doc(hidden)] // Internal.
+pub const GROWING_REPLICAS: Level = Level(9);
+
+/// A database that follows a Redis server refuses the writes of other clients.
+#[doc(hidden)] // Internal.
+pub const EXCLUSIVE_MOVES: Level = Level(9);
+
+/// New users have no channels, and nodes confirm each change of the users.
+#[doc(hidden)] // Internal.
+pub const STRICT_USERS: Level = Level(9);
+
+/// Views of all shards open at one instant, and a load can raise the versions of a shard.
+#[doc(hidden)] // Internal.
+pub const WHOLE_DUMPS: Level = Level(9);
+
+/// Commands and transactions keep their guarantees at every size that is accepted.
+#[doc(hidden)] // Internal.
+pub const LARGE_REQUESTS: Level = Level(9);
 
 /// The level of a future version: it exists only in tests, for which `INCR` adds 2 since then. Nodes support it if
 /// `cluster.level_max` names it, and the feature `mutations` is compiled in.
