@@ -48,7 +48,7 @@ pub mod polls;
 mod program;
 mod read;
 mod removals;
-mod repair;
+pub mod repair;
 pub mod replay;
 mod report;
 mod session;
