@@ -370,7 +370,7 @@ fn a_dump_goes_through_pipes_and_replaces_no_device() {
     assert_eq!(fs::symlink_metadata("/dev/stdout").expect("it exists").file_type(), before);
     assert!(!fs::metadata("/dev/null").expect("it exists").is_file());
     shell(
-        "ringkv load b --namespace 5; ringkv load /dev/stdin --namespace 6 < c; ringkv init /dev/stdout | grep -q node",
+        "ringkv load b --namespace 5 --merge; ringkv load /dev/stdin --namespace 6 --merge < c; ringkv init /dev/stdout | grep -q node",
     );
     for namespace in ["4", "5", "6"] {
         assert_eq!(ringkv(&cluster, &["scan", "--namespace", namespace]).text().lines().count(), 3);

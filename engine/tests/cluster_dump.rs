@@ -1,4 +1,4 @@
-//! A dump holds one consistent state of each shard. `dump` and `load` say what a dump cannot keep.
+//! A dump is of one instant, and versions keep rising after its load.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Buf;
+use engine_node::cluster::level::WHOLE_DUMPS;
 use net::resp::Value;
 use net::slot::slot_of;
 use serde_json::json;
 
-use crate::harness::{Cluster, MIB, Redis, Settings, cut_at, until};
+use crate::harness::{Cluster, MIB, Redis, Settings, TransactionLoad, cut_at, until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -55,6 +56,27 @@ pub fn parse(dump: &[u8]) -> Dumped {
             let key = String::from_utf8(block.split_to(key).to_vec()).expect("a text");
             let twice = dumped.insert((namespace, key), (block.split_to(value).to_vec(), expiry_ms));
             assert!(twice.is_none(), "a key is dumped twice");
+        }
+    }
+}
+
+/// Returns the sum of the accounts of transfers in a dump with keys of any kind.
+pub fn sum_in_dump(dump: &[u8]) -> i64 {
+    let (mut rest, mut sum) = (&dump[24..], 0);
+    loop {
+        let (kind, length, _crc) = (rest.get_u8(), rest.get_u32_le(), rest.get_u32_le());
+        if kind == 2 {
+            return sum;
+        }
+        let mut block = rest.copy_to_bytes(length as usize);
+        while !block.is_empty() {
+            // A piece begins with its space, kind and ends. The namespace and the expiry time follow.
+            block.advance(if kind == 3 { 12 } else { 9 });
+            let (key, value) = (block.get_u32_le() as usize, block.get_u32_le() as usize);
+            let (key, value) = (block.split_to(key), block.split_to(value));
+            if key.starts_with(b"account-") {
+                sum += String::from_utf8_lossy(&value).parse::<i64>().expect("a balance");
+            }
         }
     }
 }
@@ -150,6 +172,38 @@ fn a_dump_under_writes_has_one_state_of_each_shard() {
     }
 }
 
+pub fn await_whole_dumps(cluster: &Cluster) {
+    until("the feature level to rise", LIMIT, || {
+        (cluster.map().level >= WHOLE_DUMPS).then_some(()).ok_or_else(|| "it is lower".to_owned())
+    });
+}
+
+#[test]
+fn dumps_during_transfers_have_the_sum() {
+    // The core has more shards than room for single views.
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 10, cores: 1, ..Settings::steady() });
+    await_whole_dumps(&cluster);
+    let load = TransactionLoad::start(&[cluster.node(1).resp], 4);
+    for _ in 0..10 {
+        load.wait_for_transfers(5);
+        let dumped = succeeded(run(&cluster, &["dump"]));
+        assert_eq!(sum_in_dump(&dumped), 0);
+    }
+    load.finish(&cluster);
+}
+
+#[test]
+fn reader_dumps_several_shards() {
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    await_whole_dumps(&cluster);
+    fill(&cluster, |number| format!("key{number}"), 10, 1);
+    assert_eq!(Redis::connect(cluster.node(1).resp).ask("ACL SETUSER app on >secret ~* +@read"), Value::OK);
+    let mut as_app = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    as_app.envs([("RINGKV_USER", "app"), ("RINGKV_PASSWORD", "secret")]);
+    as_app.args(["dump", "--endpoints", &cluster.endpoints().join(",")]);
+    assert_eq!(parse(&succeeded(as_app.output().expect("it ends"))).len(), 10);
+}
+
 /// Starts a command that prints more than a pipe holds, and returns when it is under way, with its first byte.
 pub fn blocked(cluster: &Cluster, arguments: &[&str]) -> (Child, u8) {
     let (mut child, mut first) = (start(cluster, arguments), [0]);
@@ -183,7 +237,7 @@ fn signal(child: &Child, number: libc::c_int) {
 }
 
 #[test]
-fn a_restart_repeats_the_shard_in_a_file_and_fails_a_pipe() {
+fn a_restart_repeats_a_dump_to_a_file_and_fails_a_pipe() {
     let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
     fill(&cluster, |number| format!("key{number}"), 8_000, 8_000);
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");

@@ -171,7 +171,7 @@ fn all_types_and_scripts_survive_a_dump_and_an_interrupted_load() {
         run(&mut databases[1], [format!("SCRIPT LOAD {SCRIPT}"), format!("FUNCTION LOAD {LIBRARY}")]);
     let Value::Bulk(sha) = &loaded[0] else { panic!("{loaded:?}") };
     let expected = databases.each_mut().map(contents);
-    let said = ringkv(&source, 0, &["dump", text(&all), "--all"]);
+    let said = ringkv(&source, 0, &["dump", text(&all)]);
     ["30 keys dumped", ", 1 script dumped, 1 library dumped"].iter().for_each(|words| has(&said, words));
     has(&ringkv(&source, 0, &["dump", text(&one), "--one-shard", "--namespace", "9"]), "13 keys dumped");
     drop(source);
@@ -234,7 +234,7 @@ fn load_selects_a_database_a_prefix_or_keys() {
         assert_eq!(found, expected, "{options}");
     }
     assert_eq!(databases[0].ask("FUNCTION LIST"), Value::Array(Vec::new()));
-    has(&load(0, "--from-namespace 3 --from-one-shard"), "no key is selected");
+    has(&load(1, "--from-namespace 3 --from-one-shard"), "no key is selected");
 
     let last = fs::metadata(&path).expect("a dump").len() - 1;
     flip(&path, last);
@@ -464,33 +464,75 @@ fn http_and_the_command_line_know_collections_and_one_shard_databases() {
 }
 
 #[test]
-fn dump_and_load_say_what_they_leave_out_or_merge() {
+fn load_merges_databases_only_with_consent() {
     let (folder, cluster) = (folder(), start(1, 1 << 20));
     let [snapshot, dump] = ["dump.rdb", "dump"].map(|name| folder.path().join(name));
     let [snapshot, dump] = [text(&snapshot), text(&dump)];
     let [mut sharded, mut one_shard] =
         [cluster.node(1).resp, cluster.node(1).resp_one_shard].map(|address| connect(address, 0));
-    let default_dump = || ringkv(&cluster, 0, &["dump", dump, "--force"]);
-    run(&mut sharded, ["SET s 1".to_owned(), format!("FUNCTION LOAD {LIBRARY}")]);
-    has(&default_dump(), "such as the stored scripts");
-    run(&mut sharded, ["FUNCTION FLUSH"]);
-    assert!(!default_dump().contains("warning"));
 
     // The databases 0 and 9 each have a key `k`.
     fs::write(snapshot, b"REDIS0004\0\x01k\x01a\xfe\x09\0\x01k\x01b\xff").expect("a folder");
     has(&ringkv(&cluster, 1, &["load", "--rdb", snapshot, "--namespace", "0"]), "merge the databases 0, 9");
     assert_eq!(one_shard.ask("DBSIZE"), Value::Integer(0));
-    has(&ringkv(&cluster, 0, &["load", "--rdb", snapshot, "--namespace", "0", "--merge"]), "dump --all");
-    has(&default_dump(), "such as one-shard database 0; `ringkv dump --all`");
-    let one_shard_dump = ["dump", dump, "--force", "--one-shard", "--all"];
-    has(&ringkv(&cluster, 0, &one_shard_dump[..4]), "leaves out all other databases");
-    has(&ringkv(&cluster, 0, &one_shard_dump), "leaves out all sharded databases");
+    ringkv(&cluster, 0, &["load", "--rdb", snapshot, "--namespace", "0", "--merge"]);
 
-    ringkv(&cluster, 0, &["dump", dump, "--force", "--all"]);
+    run(&mut sharded, ["SET k dumped"]);
+    has(&ringkv(&cluster, 0, &["dump", dump]), "2 keys dumped");
+    run(&mut sharded, ["SET k later"]);
     has(&ringkv(&cluster, 2, &["load", dump, "--namespace", "20"]), "there is no one-shard database 20");
     assert_eq!(ringkv(&cluster, 0, &["scan", "--namespace", "20"]), "");
-    let said = ringkv(&cluster, 0, &["load", dump, "--sharded"]);
-    assert_eq!(said.matches("namespace 0 and one-shard database 0 of the dump both").count(), 1, "{said}");
+    for option in ["--sharded", "--one-shard"] {
+        has(&ringkv(&cluster, 1, &["load", dump, option]), "would both go into");
+    }
+    assert_eq!([sharded.ask("GET k"), one_shard.ask("GET k")], ["later", "b"].map(Value::bulk));
+    has(&ringkv(&cluster, 0, &["load", dump, "--sharded", "--merge"]), "2 keys loaded");
+}
+
+#[test]
+fn dump_has_all_databases_unless_one_is_named() {
+    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let (dump, node) = (folder.path().join("dump"), cluster.node(1));
+    run(&mut connect(node.resp_one_shard, 0), (0..1000).map(|number| format!("SET key{number} v")));
+    run(&mut connect(node.resp_one_shard, 9), ["MSET a 1 b 2"]);
+    run(&mut connect(node.resp, 3), ["SET a 1"]);
+    for (options, keys) in [
+        ("", 1003),
+        ("--all", 1003),
+        ("--shard-by-shard", 1003),
+        ("--one-shard", 1002),
+        ("--one-shard --namespace 9", 2),
+        ("--namespace 3", 1),
+        ("--namespace 0", 0),
+    ] {
+        let line =
+            Vec::from_iter(["dump", text(&dump), "--force"].into_iter().chain(options.split_whitespace()));
+        let said = ringkv(&cluster, 0, &line);
+        assert!(said.starts_with(&format!("{keys} keys dumped")), "{options}: {said}");
+    }
+}
+
+#[test]
+fn load_replaces_another_library_only_if_it_puts_everything_back() {
+    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let (dump, mut redis) = (folder.path().join("dump"), connect(cluster.node(1).resp, 0));
+    run(&mut redis, [format!("FUNCTION LOAD {LIBRARY}")]);
+    ringkv(&cluster, 0, &["dump", text(&dump)]);
+    has(&ringkv(&cluster, 0, &["load", text(&dump), "--namespace", "5"]), "1 library loaded");
+    for (options, code, answer) in [
+        ("--keep-existing", 0, 43),
+        ("--namespace 5", 1, 43),
+        ("--namespace 5 --replace-libraries", 0, 42),
+        ("", 0, 42),
+    ] {
+        run(&mut redis, [format!("FUNCTION LOAD REPLACE {}", LIBRARY.replace("42", "43"))]);
+        ringkv(
+            &cluster,
+            code,
+            &Vec::from_iter(["load", text(&dump)].into_iter().chain(options.split_whitespace())),
+        );
+        assert_eq!(redis.ask("FCALL answer 0"), Value::Integer(answer), "{options}");
+    }
 }
 
 #[test]

@@ -13,6 +13,7 @@ use net::resp::Value;
 use net::slot::slot_of;
 
 use crate::client::Http;
+use crate::cluster_dump;
 use crate::harness::{
     Cluster, Operator, Redis, Said, Settings, await_no_locks, key_in, now_ms, patient_client, shard_of, until,
 };
@@ -100,6 +101,24 @@ fn status_and_metrics_show_a_lock_whose_home_is_down() {
 }
 
 #[test]
+fn dump_finishes_committed_parts_and_drops_the_others() {
+    let (cluster, operator, client) = start(Settings { nodes: 1, shards: 2, ..Settings::steady() });
+    cluster_dump::await_whole_dumps(&cluster);
+    let home = key_in(&cluster.map(), 1, "home");
+    let keys = ["committed", "undecided"].map(|name| key_in(&cluster.map(), 2, name));
+    let [(attempt, parts), _] = [(1, &keys[0]), (2, &keys[1])].map(|(id, key)| {
+        client.put(key.clone(), "old").expect("a write");
+        let attempt = Attempt { id, began_ms: now_ms(), home: slot_of(&home), patience_ms: u16::MAX };
+        (attempt, vec![send(&client, &Step::new(Kind::Prepare, attempt, Vec::new()), key)])
+    });
+    send(&client, &Step::new(Kind::Decide, attempt, parts), &home);
+    operator.run(0, "dump all.dump");
+    let dumped = cluster_dump::parse(&std::fs::read(operator.path("all.dump")).expect("a dump"));
+    assert_eq!(keys.map(|key| dumped[&(0, text(&key).to_owned())].0.clone()), [b"new", b"old"]);
+    assert_eq!(cluster.node(1).metric("ringkv_transaction_locks").expect("a metric"), 2);
+}
+
+#[test]
 fn backup_get_and_recover_handle_open_parts() {
     let (mut cluster, operator, client) = start(Settings { nodes: 1, shards: 2, ..Settings::steady() });
     let home = key_in(&cluster.map(), 1, "home");
@@ -109,7 +128,6 @@ fn backup_get_and_recover_handle_open_parts() {
         let attempt = Attempt { id, began_ms: now_ms(), home: slot_of(&home), patience_ms: u16::MAX };
         (attempt, vec![send(&client, &Step::new(Kind::Prepare, attempt, Vec::new()), key)])
     };
-    operator.run(0, "dump all.dump").has("half of a transaction");
     let backup = operator.start_backup("");
     operator.wait_for_present();
     let (attempt, parts) = prepare(1, &committed);

@@ -1,20 +1,23 @@
-//! `ringkv dump`: writes all keys of one or all databases to a file. See [`mod@format`] for its format.
+//! `ringkv dump`: writes all data, or the keys of one database, to a file. See [`mod@format`] for its format.
 //!
-//! Each shard is read from one view, so the dump has one state of it, with all namespaces. Different shards are read at
-//! different times, so the dump may have a part of a transaction across shards.
+//! Each shard is read from one view, and all views are of one instant (`cut`). If one of them ends early, the dump begins again.
+//!
+//! Invariant: a dump gets its end block only after all its views were read completely.
 
 mod by_key;
+mod cut;
 pub mod format;
 pub mod intact;
 mod view;
 
+use std::collections::VecDeque;
 use std::fs::Permissions;
 use std::io::{BufWriter, Write};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -22,6 +25,7 @@ use engine_node::access::users;
 use engine_node::config::Protection;
 use engine_node::core::views::Export;
 use engine_node::machine::redis::Kind;
+use engine_node::width::u64_of;
 use indicatif::ProgressBar;
 use net::client::cursor::Cursor;
 use net::protocol::{ClusterOp, NAMESPACES, ReadConsistency, Refusal, ScanItem};
@@ -32,13 +36,15 @@ use serde_json::json;
 use super::database::{Database, Space};
 use super::files::Sink;
 use super::progress::{Unit, bar};
-use super::{Client, Data, Output, ReadLevel, scan, text};
+use super::{Client, Cluster, Output, ReadLevel, scan, text};
 use format::{Header, Origin, Record, SCRIPTS, Writer};
 use intact::Intact;
-use view::View;
+use view::{View, has_ended};
 
-/// Number of times that a shard is begun, if its views end early.
+/// Number of times that a dump is begun, if its views end early.
 const ATTEMPTS_MAX: u32 = 5;
+/// Time between two requests to a view that waits for its turn. A node may end it after five idle seconds.
+const KEEP_OPEN_PAUSE: Duration = Duration::from_secs(2);
 /// The mode of a dump and of the progress of its load: only the owner may read them.
 pub(super) const FILE_MODE: u32 = 0o600;
 
@@ -47,9 +53,15 @@ pub struct Dump {
     /// The file to write, with mode 600. Standard output if it is not given, or `-`.
     #[arg(value_parser = super::path())]
     file: Option<PathBuf>,
-    /// Dump all namespaces, all one-shard databases, and the stored scripts and functions. With --one-shard: only the
-    /// last two. No dump has the users; `ringkv backup` saves them too.
-    #[arg(long, conflicts_with = "namespace")]
+    /// Dump only this namespace, from 0 to 255. Default: all namespaces, all one-shard databases, and the stored scripts and
+    /// functions.
+    #[arg(long)]
+    namespace: Option<u8>,
+    /// Dump only the one-shard databases, scripts and functions. With --namespace: only that one-shard database.
+    #[arg(long)]
+    one_shard: bool,
+    /// Dump all databases, which is the default.
+    #[arg(long, hide = true, conflicts_with = "namespace")]
     all: bool,
     /// Replace an existing file.
     #[arg(long)]
@@ -57,23 +69,29 @@ pub struct Dump {
     /// Do not dump expiry times: after a load the keys do not expire.
     #[arg(long)]
     without_expiry: bool,
-    /// Which replica answers, and how fresh the result is.
+    /// Read each shard at another moment, for the nodes of earlier releases. Use it only while no client writes.
+    #[arg(long)]
+    shard_by_shard: bool,
+    /// Which replica answers, and how fresh the result is. `stale` needs no majority, and so has no common instant.
     #[arg(long, value_enum, default_value = "linearizable")]
     consistency: ReadLevel,
     #[command(flatten)]
-    data: Data,
+    cluster: Cluster,
+    /// The output format.
+    #[arg(long, value_enum, default_value = "text")]
+    output: Output,
 }
 
 impl Dump {
     pub(super) async fn run(self) -> Result<ExitCode> {
-        let Dump { file, all, force, without_expiry, consistency, data } = self;
-        let first = data.database()?;
-        let databases = first..=if all { Database { space: Space::Library, namespace: 0 } } else { first };
-        let slots = match first.space {
-            Space::OneShard if !all => first.slot_of(&[])..first.slot_of(&[]) + 1,
-            _ => 0..SLOT_COUNT,
-        };
-        let (output, consistency) = (data.output, ReadConsistency::from(consistency));
+        let Dump { file, namespace, one_shard, force, without_expiry, cluster, output, .. } = self;
+        let space = if one_shard { Space::OneShard } else { Space::Sharded };
+        let first = Database { space, namespace: namespace.unwrap_or(0) }.checked()?;
+        let last = if namespace.is_some() { first } else { Database { space: Space::Library, namespace: 0 } };
+        let only_slot = space.fixed_slot(first.namespace).filter(|_| first == last);
+        let slots = only_slot.map_or(0..SLOT_COUNT, |slot| slot..slot + 1);
+        let consistency = ReadConsistency::from(self.consistency);
+        let takes_cut = only_slot.is_none() && !self.shard_by_shard && consistency != ReadConsistency::Stale;
         let sink = Sink::open(file.as_deref(), force)?;
         if sink.is_terminal() {
             bail!(
@@ -89,12 +107,13 @@ impl Dump {
                 path.display()
             );
         }
-        let client = data.connect().await?;
+        let client = cluster.connect().await?;
         let header = Header { created_ms: now_ms(), keeps_expiry: !without_expiry };
         let mut dumping = Dumping {
             writer: Writer::new(BufWriter::new(sink.writer()?), header)?,
             sink: &sink,
-            databases,
+            databases: first..=last,
+            takes_cut,
             keeps_expiry: header.keeps_expiry,
             consistency,
             summary: Summary { is_consistent: true, has_all_namespaces: true, ..Summary::default() },
@@ -103,20 +122,28 @@ impl Dump {
         };
         let mut slot = slots.start;
         while slot < slots.end {
-            slot = dumping.shard(&client, slot).await? + 1;
-            dumping.summary.shards += 1;
+            slot = dumping.shards(&client, slot).await? + 1;
         }
         dumping.bar.finish_and_clear();
         let Dumping { writer, mut summary, intact, .. } = dumping;
         let nodes = client.cluster_map().nodes.into_iter().map(|node| node.binary_addr).collect();
-        drop(writer.finish(&Origin { identity: client.cluster_identity(), nodes })?);
+        let lost = intact.lost();
+        drop(writer.finish(&Origin {
+            identity: client.cluster_identity(),
+            nodes,
+            lost: u64_of(lost.len()),
+        })?);
         let destination = sink.finish()?;
-        if all {
+        let part = match namespace {
+            Some(_) => Some(first.to_string()),
+            None => one_shard.then(|| "the one-shard databases".to_owned()),
+        };
+        if part.is_none() {
             summary.users_left_out = Some(may_have_users(&client).await);
         }
-        let lost = intact.lost();
-        summary.print(output, header, &destination, (first, all), &lost);
-        Ok(if lost.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        summary.is_consistent &= takes_cut || summary.shards == 1;
+        summary.print(output, header, &destination, part, &lost);
+        Ok(ExitCode::from(u8::from(!lost.is_empty() || !summary.has_all_namespaces)))
     }
 }
 
@@ -134,88 +161,46 @@ struct Summary {
     scripts: u64,
     libraries: u64,
     shards: u32,
-    /// True as long as every shard came from a view.
+    /// True if the dump is of one instant.
     is_consistent: bool,
     /// True as long as every shard could be read in all wanted databases.
     has_all_namespaces: bool,
-    /// One of the databases that are not empty, and not in the dump.
-    left_out: Option<Database>,
-    /// True if the cluster may have users of its own. Only a dump with `--all` asks.
+    /// True if the cluster may have users of its own. Only a dump of all databases asks.
     users_left_out: Option<bool>,
 }
 
 impl Summary {
-    /// Prints the result of a dump of the database `first`, and with `all` of those behind it.
-    fn print(
-        self,
-        output: Output,
-        header: Header,
-        destination: &str,
-        (first, all): (Database, bool),
-        lost: &[String],
-    ) {
-        let Summary { keys, scripts, libraries, is_consistent, has_all_namespaces, left_out, .. } = self;
-        let users_left_out = self.users_left_out;
-        let left_out = match first.space {
-            // Another number shows that the user wants just that database.
-            _ if first.namespace != 0 => None,
-            // Such a dump does not see the sharded databases, and may read only one shard.
-            Space::OneShard if all => Some("all sharded databases".to_owned()),
-            Space::OneShard => Some("all other databases and the stored scripts".to_owned()),
-            _ => left_out.filter(|_| !all).map(|database| database.to_string()),
-        };
+    /// Prints the result. `part` names the databases that the options have selected.
+    fn print(self, output: Output, header: Header, destination: &str, part: Option<String>, lost: &[String]) {
+        let Summary { keys, scripts, libraries, shards, is_consistent, has_all_namespaces, users_left_out } =
+            self;
         if output == Output::Json {
             let report = json!({
                 "keys": keys, "scripts": scripts, "libraries": libraries, "keeps_expiry": header.keeps_expiry,
                 "consistent": is_consistent, "all_namespaces": has_all_namespaces,
-                "left_out": left_out, "users_left_out": users_left_out, "lost": lost, "shards": self.shards,
+                "left_out": part.map(|part| format!("all but {part}")), "users_left_out": users_left_out, "lost": lost,
+                "shards": shards,
             });
             return eprintln!("{report}");
         }
-        let rest = match all {
-            false => format!(" (only {first})"),
-            true => text::further_counts(&[
-                (scripts, "script dumped", "scripts dumped"),
-                (libraries, "library dumped", "libraries dumped"),
-            ]),
-        };
-        eprintln!("{keys} keys dumped to {destination}{rest}");
+        let part = part.map(|part| format!(" (only {part})")).unwrap_or_default();
+        let rest = text::further_counts(&[
+            (scripts, "script dumped", "scripts dumped"),
+            (libraries, "library dumped", "libraries dumped"),
+        ]);
+        eprintln!("{keys} keys dumped to {destination}{part}{rest}");
         for key in lost {
             eprintln!(
                 "ringkv: the dump lacks {key}, because no replica can read its value; overwrite or delete the key"
             );
         }
-        if let Some(left_out) = left_out {
-            let warning = match first.space {
-                Space::OneShard => "with --one-shard, this dump leaves out",
-                _ => "the cluster has data that this dump leaves out, such as",
-            };
-            eprintln!(
-                "ringkv: warning: {warning} {left_out}; `ringkv dump --all` dumps all databases, scripts and libraries of \
-                 functions"
-            );
-        }
         if users_left_out == Some(true) {
-            eprintln!("ringkv: warning: the dump has no users; `ringkv backup` saves them too");
-        }
-        Summary::warn_of_gaps(
-            self.shards > 1 && first.space == Space::Sharded,
-            is_consistent,
-            has_all_namespaces,
-        );
-    }
-
-    fn warn_of_gaps(spans_shards: bool, is_consistent: bool, has_all_namespaces: bool) {
-        if spans_shards {
-            eprintln!(
-                "ringkv: the shards were read one after another, so the dump may have half of a transaction across \
-                 shards that ran meanwhile; `ringkv backup` keeps transactions whole"
-            );
+            eprintln!("ringkv: the dump has no users; `ringkv backup` saves them too");
         }
         if !is_consistent {
             eprintln!(
-                "ringkv: some nodes cannot keep one state of a shard for a dump, so it may have only a part of a \
-                 transaction; upgrade the nodes, or dump while no client writes"
+                "ringkv: the keys were read at different moments, so the dump may have a part of a transaction that ran \
+                 meanwhile"
             );
         }
         if !has_all_namespaces {
@@ -231,6 +216,8 @@ struct Dumping<'a> {
     writer: Writer<BufWriter<Box<dyn Write>>>,
     sink: &'a Sink,
     databases: RangeInclusive<Database>,
+    /// True if all shards are read at one instant.
+    takes_cut: bool,
     keeps_expiry: bool,
     consistency: ReadConsistency,
     summary: Summary,
@@ -239,8 +226,8 @@ struct Dumping<'a> {
 }
 
 impl Dumping<'_> {
-    /// Dumps the slots from `first` to the end of its shard, and returns the last of them.
-    async fn shard(&mut self, client: &Client, first: u16) -> Result<u16> {
+    /// Dumps the slots from `first` to the end of its shard, or all slots with a cut. Returns the last of them.
+    async fn shards(&mut self, client: &Client, first: u16) -> Result<u16> {
         let (mark, summary) = (self.writer.mark()?, self.summary);
         let mut attempts = 0;
         loop {
@@ -251,49 +238,49 @@ impl Dumping<'_> {
                 result => return result,
             };
             if let Err(cause) = self.writer.return_to(mark, |length| self.sink.cut(length)) {
-                let advice = "run the dump again; a dump to a file does that by itself for the one shard";
+                let advice = "run the dump again; a dump to a file does that by itself";
                 return Err(error.context(format!("the dump cannot continue, because {cause}; {advice}")));
             }
         }
     }
 
     async fn attempt(&mut self, client: &Client, first: u16) -> Result<u16> {
-        let opened = View::open(client, first, &self.databases, self.consistency).await;
-        let opened = opened.map_err(|error| match error.downcast_ref() {
-            // The shard was split, and the client has the new map by now.
-            Some(ClientError::Refused(Refusal::Conflict { .. })) => error.context(Ended(first)),
-            // Other dumps may use all views of the node.
-            Some(failure) if failure.is_busy() => error.context(Ended(first)),
-            _ => error,
-        });
-        let Some(mut view) = opened? else { return self.by_key(client, first).await };
-        let written = loop {
-            match view.page().await {
-                Ok(None) => break Ok(view.last_slot()),
-                Ok(Some(page)) => {
-                    match self.intact.take(page).context(Ended(first)).and_then(|it| self.push(it)) {
-                        Ok(()) => {}
-                        Err(error) => break Err(error),
-                    }
-                }
-                Err(
-                    error @ (ClientError::TimedOut { .. } | ClientError::Refused(Refusal::Conflict { .. })),
-                ) => {
-                    return Err(anyhow::Error::from(error).context(Ended(first)));
-                }
-                Err(error) => break Err(error.into()),
-            }
-        };
-        if written.is_ok() && self.summary.left_out.is_none() {
-            self.summary.left_out = view.further_database().await;
+        let mut views = VecDeque::new();
+        if self.takes_cut {
+            views.extend(cut::open_views(client, &self.databases, self.consistency).await?);
+        } else {
+            let opened = View::open(client, first, &self.databases, self.consistency, None).await;
+            let Some(view) = opened.map_err(ended)? else { return self.by_key(client, first).await };
+            views.push_back(view);
         }
-        view.close().await;
-        written
+        let last = views.back().context("the cluster has no shards")?.last_slot();
+        let read = self.read(&mut views).await;
+        View::close_all(views).await;
+        read.map(|()| last)
     }
 
-    /// Like [`Self::shard`], without a view.
+    /// Writes the keys of the views, and closes each one that is done.
+    async fn read(&mut self, views: &mut VecDeque<View>) -> Result<()> {
+        let mut kept_open = Instant::now();
+        while let Some(view) = views.front_mut() {
+            match view.page().await.map_err(|error| ended(error.into()))? {
+                Some(page) => self.intact.take(page).context(Ended).and_then(|records| self.push(records))?,
+                None => {
+                    self.summary.shards += 1;
+                    View::close_all(views.pop_front()).await;
+                }
+            }
+            if kept_open.elapsed() >= KEEP_OPEN_PAUSE {
+                views.iter().skip(1).for_each(View::keep_open);
+                kept_open = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::shards`], without a view.
     async fn by_key(&mut self, client: &Client, first: u16) -> Result<u16> {
-        self.summary.is_consistent = false;
+        (self.summary.is_consistent, self.summary.shards) = (false, self.summary.shards + 1);
         let last = scan::shard_of(client, first)?.1.last;
         // Such nodes have only sharded databases.
         let databases = self.databases.clone();
@@ -359,8 +346,12 @@ impl Dumping<'_> {
 
 /// Marks the error of a view that ended before it was read. Another view of the shard may succeed.
 #[derive(Debug, thiserror::Error)]
-#[error("the shard with slot {0} could not be read to its end")]
-struct Ended(u16);
+#[error("a shard could not be read to its end")]
+struct Ended;
+
+fn ended(error: anyhow::Error) -> anyhow::Error {
+    if has_ended(&error) { error.context(Ended) } else { error }
+}
 
 pub(super) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

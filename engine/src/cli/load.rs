@@ -23,6 +23,8 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
+use engine_node::cluster::backup::wire::{Ask, Told};
+use engine_node::cluster::level;
 use net::NodeInfo;
 use net::client::Target;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
@@ -31,9 +33,10 @@ use serde_json::json;
 
 use super::database::{Database, Space, command};
 use super::dump::format::{FormatError, Origin, Reader};
+use super::dump::now_ms;
 use super::files::Place;
 use super::progress::{Unit, bar};
-use super::{Client, Cluster, Output, Usage, WriteLevel, settings, text};
+use super::{Client, Cluster, Declined, Output, Usage, WriteLevel, settings, text};
 use dumped::Targets;
 use notes::{Destination, Notes, Progress};
 use part::{Block, Limits, Redirection};
@@ -43,6 +46,8 @@ use writer::{Done, Writer};
 
 /// Length to which a key is cut in an error.
 const SHOWN_KEY_BYTES: usize = 200;
+/// Limit on the lead of this machine's clock over the cluster's.
+const CLOCK_LEAD_MS_MAX: u64 = 60_000;
 
 #[derive(Debug, Args)]
 pub struct Load {
@@ -73,14 +78,17 @@ pub struct Load {
     /// Load all keys into this namespace instead of their original namespaces.
     #[arg(long)]
     namespace: Option<u8>,
-    /// Let --namespace merge several databases of a snapshot. Of keys with the same name, only one remains.
-    #[arg(long, requires_all = ["rdb", "namespace"])]
+    /// Let --namespace, --sharded or --one-shard merge several databases of a file. Of keys with the same name, only one remains.
+    #[arg(long)]
     merge: bool,
     #[command(flatten)]
     selection: Selection,
-    /// Do not overwrite keys that exist.
+    /// Do not overwrite keys and function libraries that exist.
     #[arg(long)]
     keep_existing: bool,
+    /// Replace function libraries of the same name, also with --rdb, or when the keys go into other databases.
+    #[arg(long, conflicts_with = "keep_existing")]
+    replace_libraries: bool,
     /// When the write of a string without an expiry time to a sharded database counts as done. All other writes, and
     /// all with --keep-existing, are strong.
     #[arg(long, value_enum, default_value = "strong")]
@@ -150,7 +158,7 @@ impl Load {
     }
 
     fn targets(&self) -> Targets {
-        Targets::new(self.selection.clone(), self.redirection())
+        Targets::new(self.selection.clone(), self.redirection(), self.merge)
     }
 
     fn snapshot(&self, file: File, limits: Limits) -> Snapshot {
@@ -199,6 +207,7 @@ impl Load {
             merge: false,
             selection: Selection::of(database),
             keep_existing,
+            replace_libraries: false,
             consistency: WriteLevel::Strong,
             server: server::Options::default(),
             cluster,
@@ -216,7 +225,12 @@ impl Load {
         }
         let client = self.cluster.clone().connect().await?;
         let limits = Limits::of(&client)?;
-        let writer = Writer::new(client.clone(), self.consistency, limits, self.keep_existing);
+        check_clock(&client).await?;
+        let mut writer = Writer::new(client.clone(), self.consistency, limits, self.keep_existing);
+        // All databases share the libraries. Only a load that puts everything back where it was is meant to change them.
+        let puts_back =
+            !(self.rdb || self.keep_existing || self.sharded || self.one_shard) && self.namespace.is_none();
+        writer.replaces_libraries = puts_back || self.replace_libraries;
         let mut loading = Loading { writer, notes: Notes::none(), length: input.length };
         if !self.rdb {
             return self.load_dump(loading, &input, &client).await;
@@ -235,7 +249,7 @@ impl Load {
                 dumped::check(&mut input.dump()?, &mut self.targets(), input.length).context(unusable)?;
             contents.check_databases()?;
             contents.print(self.output, 0);
-            return Ok(ExitCode::SUCCESS);
+            return Ok(ExitCode::from(u8::from(lacks_keys(contents.origin.as_ref()))));
         }
         let snapshot = self.snapshot(input.file, Limits::usual());
         let findings =
@@ -259,9 +273,12 @@ impl Load {
             let check = move || (dumped::check(&mut reader, &mut targets, length), reader, targets);
             let checked;
             (checked, reader, targets) = tokio::task::spawn_blocking(check).await?;
-            let advice = "`cat FILE | ringkv load` loads the keys before the fault";
+            let advice = match &checked {
+                Err(error) if error.is::<Declined>() => "",
+                _ => " (`cat FILE | ringkv load` loads the keys before the fault)",
+            };
             let contents = checked
-                .with_context(|| format!("cannot load {}; nothing was written ({advice})", input.name))?;
+                .with_context(|| format!("cannot load {}; nothing was written{advice}", input.name))?;
             contents.check_databases()?;
             reader.go_on(start, seek)?;
         }
@@ -275,7 +292,8 @@ impl Load {
                  what `ringkv backup` has saved"
             );
         }
-        Ok(self.report(loading.writer.done, 0))
+        let code = self.report(loading.writer.done, 0);
+        Ok(if lacks_keys(reader.origin()) { ExitCode::from(1) } else { code })
     }
 
     /// True if the options do not allow the import of a snapshot with these findings. Prints why.
@@ -341,30 +359,58 @@ impl Load {
 
     /// Prints the result.
     fn report(&self, done: Done, unsupported: u64) -> ExitCode {
-        let Done { loaded, expired, kept, unselected, scripts, libraries } = done;
-        if unselected > 0 && loaded + expired + kept == 0 && !self.resume {
-            eprintln!(
-                "ringkv: warning: no key is selected; --dry-run without a selection lists the databases"
-            );
+        let Done { loaded, expired, kept, unselected, scripts, libraries, kept_libraries } = done;
+        let selects_nothing = !self.selection.is_everything() && loaded + expired + kept == 0 && !self.resume;
+        if selects_nothing {
+            eprintln!("ringkv: no key is selected; --dry-run without a selection lists the databases");
         }
+        let code = ExitCode::from(u8::from(selects_nothing));
         if self.output == Output::Json {
             let report = json!({
                 "loaded": loaded, "expired": expired, "scripts": scripts, "libraries": libraries,
-                "unsupported": unsupported, "kept": kept, "unselected": unselected,
+                "unsupported": unsupported, "kept": kept, "unselected": unselected, "kept_libraries": kept_libraries,
             });
             println!("{report}");
-            return ExitCode::SUCCESS;
+            return code;
         }
         let others = text::further_counts(&[
             (kept, "existing key kept", "existing keys kept"),
             (unselected, "key not selected", "keys not selected"),
             (scripts, "script loaded", "scripts loaded"),
             (libraries, "library loaded", "libraries loaded"),
+            (kept_libraries, "existing library kept", "existing libraries kept"),
             (unsupported, "part left out", "parts left out"),
         ]);
         println!("{loaded} keys loaded, {expired} expired keys skipped{others}");
-        ExitCode::SUCCESS
+        code
     }
+}
+
+/// True if the dump was not whole when it was written. Says so.
+fn lacks_keys(origin: Option<&Origin>) -> bool {
+    let lost = origin.map_or(0, |origin| origin.lost);
+    if lost > 0 {
+        eprintln!(
+            "ringkv: the dump lacks {lost} keys, whose values were lost when it was written; it has all others"
+        );
+    }
+    lost > 0
+}
+
+/// Fails if this machine's clock would make a load skip keys that have not expired. Not every node tells every user the time.
+async fn check_clock(client: &Client) -> Result<()> {
+    let (own_ms, ask) = (now_ms(), Ask::Hold { ms: 0 });
+    let op = if client.cluster_map().level >= level::WHOLE_DUMPS { ask.reader_op(1) } else { ask.op(1) };
+    if let Ok(Some(Told::Held { wall_ms, .. })) = client.call(Target::Shard(1), op).await.map(Told::of)
+        && own_ms > wall_ms.saturating_add(CLOCK_LEAD_MS_MAX)
+    {
+        bail!(
+            "nothing was written, because the clock of this machine is {} s ahead of the cluster's, so keys would seem to have \
+             expired; set the clock that is wrong",
+            (own_ms - wall_ms) / 1000
+        );
+    }
+    Ok(())
 }
 
 /// True if new versions of the cluster are known to be above all that the dump's cluster had given out.
@@ -402,8 +448,7 @@ fn whereabouts(space: Space, node: Option<NodeInfo>) -> String {
     if space == Space::Sharded {
         let example = node.and_then(|node| node.resp_addr).map(|address| format!(", such as {address},"));
         return format!(
-            "the keys are in the sharded databases: connect Redis clients to listen.resp{} or to listen.resp_cluster\n\
-             `ringkv dump --all` saves all databases and the libraries",
+            "the keys are in the sharded databases: connect Redis clients to listen.resp{} or to listen.resp_cluster",
             example.unwrap_or_default()
         );
     }
@@ -415,8 +460,7 @@ fn whereabouts(space: Space, node: Option<NodeInfo>) -> String {
     });
     format!(
         "the keys are in the one-shard databases: connect Redis clients to listen.resp_one_shard, by default {}\n\
-         `ringkv get` and `ringkv scan` need --one-shard for them, and --namespace N for a database other than 0\n\
-         `ringkv dump --all` saves all databases and the libraries",
+         `ringkv get` and `ringkv scan` need --one-shard for them, and --namespace N for a database other than 0",
         usual.as_deref().unwrap_or("port 62791")
     )
 }

@@ -1,6 +1,7 @@
 //! Transactions across shards: transfers with a constant sum, lists with a strictly serializable history, and the sum in
-//! restores of the backup to random times.
+//! dumps and in restores of the backup to random times.
 
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::load::spawn;
 use super::random::Random;
 use super::shared::Shared;
+use crate::cluster_dump::sum_in_dump;
 use crate::harness::{Cluster, Failure, Operator, Outcome, Transactor, await_no_locks, insist, until_option};
 
 /// The kinds of operations, as the results name them.
@@ -15,6 +17,8 @@ pub const TRANSACTIONS: [&str; 3] = [TRANSFER, SUM, LISTS];
 const TRANSFER: &str = "transaction: transfer";
 const SUM: &str = "transaction: sum";
 const LISTS: &str = "transaction: lists";
+const DUMPED: &str = "transaction: dumped sum";
+const DUMP_PAUSE: Duration = Duration::from_secs(10);
 
 /// An operation. Returns false if it was not executed because of a watch.
 type Operation = fn(&Shared, &mut Transactor) -> Outcome<bool>;
@@ -28,7 +32,44 @@ pub fn start(cluster: &Cluster, shared: &Arc<Shared>, seed: u64) -> Vec<JoinHand
         let (shared, client) = (Arc::clone(shared), Transactor::of(cluster, seed.wrapping_add(number)));
         spawn(&format!("{by} {number}"), move || run(&shared, client, by, operation))
     };
-    [transfer, transfer, transfer, sum, lists, lists, lists].into_iter().zip(0..).map(start).collect()
+    let (own, endpoints) = (Arc::clone(shared), cluster.endpoints().join(","));
+    let dumps = spawn(DUMPED, move || dump(&own, &endpoints));
+    [transfer, transfer, transfer, sum, lists, lists, lists]
+        .into_iter()
+        .zip(0..)
+        .map(start)
+        .chain([dumps])
+        .collect()
+}
+
+/// Takes dumps. A fault may fail one, but then it leaves no file.
+fn dump(shared: &Shared, endpoints: &str) {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let path = folder.path().join("dump");
+    while shared.is_running() {
+        let (from, mut command) = (shared.journal.now(), Command::new(env!("CARGO_BIN_EXE_ringkv")));
+        command.env_clear().args(["dump", "--namespace", "0", "--profile", "none", "--endpoints", endpoints]);
+        let mut child = command.arg(&path).stderr(Stdio::null()).spawn().expect("the binary starts");
+        while shared.is_running() && child.try_wait().expect("a child").is_none() {
+            shared.pause(Duration::from_millis(100));
+        }
+        let status = child.kill().and_then(|()| child.wait()).expect("a child");
+        // Lost values give exit code 1, and a file without them.
+        match std::fs::read(&path).map(|dump| sum_in_dump(&dump)) {
+            Ok(0) => shared.succeeded(DUMPED),
+            Err(_) if !status.success() => {}
+            _ if status.code() == Some(1) => {}
+            other => {
+                return shared.failed(
+                    DUMPED,
+                    from,
+                    &Failure::Absurd(format!("the sum in a dump is {other:?}")),
+                );
+            }
+        }
+        let _ = std::fs::remove_file(&path);
+        shared.pause(DUMP_PAUSE);
+    }
 }
 
 fn run(shared: &Shared, mut client: Transactor, by: &'static str, operation: Operation) {

@@ -1,4 +1,4 @@
-//! Answers the requests of a backup process (`cluster::backup::wire`), apart from those for views.
+//! Answers the requests of a backup process or a dump (`cluster::backup::wire`), apart from those for views.
 //!
 //! Invariants:
 //! - only applied entries leave a node;
@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use net::map::ClusterMap;
-use net::protocol::{ReadConsistency, Refusal, Reply, Request};
+use net::protocol::{Op, ReadConsistency, Refusal, Reply, Request};
 use net::types::RequestId;
 use raft::mutation::AddedMutation;
 use raft::{Entry, Fetch, FetchId, Index, LogReadError, LogStorage};
@@ -38,6 +38,10 @@ impl Core {
     /// Handles a request for a shard with a replica on this core.
     pub(super) fn on_backup(&mut self, origin: Origin, request: &Request, ask: Ask) -> Result<(), Refusal> {
         let (shard, epoch, wall_ms) = (request.shard, self.map.epoch, self.clocks.wall_ms());
+        // A scan without values needs too few permissions.
+        if matches!(request.op, Op::Scan { keys_only: true, .. }) {
+            return Err(Refusal::Invalid { why: "this scan position needs a scan with values".to_owned() });
+        }
         let replica = self.shards.replica_mut(shard);
         match ask {
             Ask::Log { after, stored, owner, restorable_ms } => {

@@ -95,7 +95,7 @@ pub use start::ReplicaSeed;
 pub(crate) use view::ShardView;
 pub use view::offline::OfflineView;
 pub(crate) use view::position::PageStart;
-pub use view::position::{Export, Position, opening};
+pub use view::position::{Export, Position, opening, opening_at_cut};
 pub use waiters::Waiter;
 pub(crate) use waiters::Wants;
 pub(crate) use watchers::Watcher;

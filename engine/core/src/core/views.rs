@@ -3,25 +3,28 @@
 //! | scan request | sent to | answer |
 //! |---|---|---|
 //! | `start` = [`opening`] | the shard, with any consistency | no items; `next` is the first [`Position`] |
+//! | `start` = the opening at a cut | the same | the same, but the view may have open parts of transactions |
 //! | `start` = a [`Position`] | the node that it names | a page. `version` of an item is its expiry time by the wall clock, or 0 |
 //! | `start` = an [`Export`] | the same node | a page with keys of all kinds and spaces; see `docs/internals/protocol.md` |
 //! | `start` = the rows of a [`Position`] | the same node | a page of stored rows, for a backup |
+//! | `start` = a [`Position`] with prepares | the same node | no items; the view finishes these parts, and `next` has the prepares of its decisions |
 //! | any with `limit` = 0 | the same node | none; the view is closed |
 //!
 //! After the last key of a namespace, `next` is the start of the next namespace that has keys. A view belongs to the core, not
 //! to the replica, so it outlives changes of the leader and splits. It ends with the process, or with the replica's
 //! files. Requests for a view that has ended are refused as [`Refusal::Conflict`].
 //!
-//! Invariant: views are bounded in number, in the memory that they keep from being freed, and in idle time.
+//! Invariant: views are bounded in number, in the memory that they keep from being freed, and in idle time. The views of a
+//! cut, at most one for each shard, count as one: together they hold the recent writes of one instant.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use net::protocol::{Answer, Op, Refusal, Request};
 use raft::Nanos;
 
-#[doc(hidden)] // Internal.
-pub use super::replica::OfflineView;
 pub use super::replica::{Export, Position, opening};
+#[doc(hidden)] // Internal.
+pub use super::replica::{OfflineView, opening_at_cut};
 
 use super::replica::{PageStart, Replica, ShardView};
 use super::{Busy, Core, Effect, Origin};
@@ -53,6 +56,10 @@ impl Views {
 
     /// Returns the id of the new view; `None` if views that are in use leave no room for it.
     fn insert(&mut self, view: ShardView, now: Nanos, wall_ms: u64) -> Option<u64> {
+        // The client has repeated its request.
+        self.open.retain(|_, (old, _)| {
+            old.cut.is_none() || (old.cut, old.replica.shard) != (view.cut, view.replica.shard)
+        });
         while !self.has_room_for(&view) {
             let (id, (_, used)) = self.open.iter().min_by_key(|(_, (_, used))| *used)?;
             if now.since(*used) < IDLE_CONTENDED_MAX {
@@ -63,14 +70,21 @@ impl Views {
         // The time makes ids differ from those before a restart, which clients may still use.
         self.last_id = (self.last_id + 1).max(wall_ms << 16);
         self.open.insert(self.last_id, (view, now));
-        assert!(self.open.len() <= VIEWS_MAX, "views are bounded in number");
+        assert!(self.count() <= VIEWS_MAX, "views are bounded in number");
         Some(self.last_id)
     }
 
     fn has_room_for(&self, new: &ShardView) -> bool {
         let held: u64 = self.open.values().map(|(view, _)| view.held_bytes()).sum();
-        self.open.len() < VIEWS_MIN
-            || (self.open.len() < VIEWS_MAX && held + new.held_bytes() <= HELD_BYTES_MAX)
+        let joins_its_cut = new.cut.is_some() && self.open.values().any(|(view, _)| view.cut == new.cut);
+        joins_its_cut
+            || self.count() < VIEWS_MIN
+            || (self.count() < VIEWS_MAX && held + new.held_bytes() <= HELD_BYTES_MAX)
+    }
+
+    /// Returns the number of cuts and single views.
+    fn count(&self) -> usize {
+        BTreeSet::from_iter(self.open.iter().map(|(id, (view, _))| view.cut.ok_or(*id))).len()
     }
 }
 

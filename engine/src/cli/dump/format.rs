@@ -73,6 +73,9 @@ pub struct Origin {
     pub identity: Option<ClusterIdentity>,
     /// The client addresses of its nodes, by which people recognize it.
     pub nodes: Vec<String>,
+    /// The number of keys that the dump lacks, because their values were lost.
+    #[serde(default)]
+    pub lost: u64,
 }
 
 /// A key with its value, or with a piece of it.

@@ -1,24 +1,29 @@
 //! Reads one state of a shard through a view that one of its nodes holds. [`engine_node::core::views`] describes the requests.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use engine_node::cluster::level;
 use engine_node::core::views::{self, Export, Position};
-use engine_node::machine::redis::Kind;
+use engine_node::machine::ScanPosition;
+use engine_node::machine::transaction::Prepared;
 use net::ClientError;
 use net::client::Target;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal, ScanItem};
 
 use super::format::{LIBRARIES, Record, SCRIPTS};
 use super::intact::Found;
-use crate::cli::Client;
 use crate::cli::database::{Database, Space};
 use crate::cli::scan::{PAGE_ITEMS, shard_of};
+use crate::cli::{Client, executor};
 
-/// The library has fewer strings than this. Its hashes exist only with scripts or functions.
-const LIBRARY_ITEMS: u32 = 8;
+/// Limit on the wait for a node to close a view. It may have stopped.
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The items of a page, and the start of the next one.
+type Page = (Vec<ScanItem>, Option<Bytes>);
 
 /// An open view.
 pub(super) struct View {
@@ -33,17 +38,20 @@ pub(super) struct View {
 }
 
 impl View {
-    /// Opens a view from slot `first` to the end of its shard. Returns `None` if the node that answers has no views.
+    /// Opens a view from slot `first` to the end of its shard, perhaps as a part of a cut. Returns `None` if the node that
+    /// answers has no views.
     pub async fn open(
         client: &Client,
         first: u16,
         databases: &RangeInclusive<Database>,
         consistency: ReadConsistency,
+        cut: Option<u64>,
     ) -> Result<Option<View>> {
         let Database { space, namespace } = *databases.start();
         let client = client.with_namespace(namespace);
         let (shard, _) = shard_of(&client, first)?;
-        let opened = match client.scan(shard, views::opening(first), None, 0, consistency).await {
+        let start = cut.map_or_else(|| views::opening(first), |cut| views::opening_at_cut(first, cut));
+        let opened = match client.scan(shard, start, None, 0, consistency).await {
             Err(ClientError::Refused(Refusal::Invalid { .. })) => return Ok(None),
             opened => opened?,
         };
@@ -52,7 +60,7 @@ impl View {
         let map = client.cluster_map();
         let node = map.node(first.node).context("the node that answered has left the cluster")?;
         let holder = Target::Endpoint(node.binary_addr.as_str().into());
-        let (first, has_types) = (Export::start(first), map.level >= level::REDIS_TYPES);
+        let (first, has_types) = (Export::start(first), cut.is_some() || map.level >= level::REDIS_TYPES);
         let next = match space {
             Space::Sharded => Some(first.clone()),
             _ => has_types.then(|| first.at_start_of(space as u8, namespace)),
@@ -88,33 +96,62 @@ impl View {
         items.into_iter().map(record).collect::<Option<_>>().ok_or(ClientError::UnexpectedAnswer).map(Some)
     }
 
-    /// Returns the first database behind those that were read in which the shard has anything. Call it after the last page.
-    pub async fn further_database(&self) -> Option<Database> {
-        let at = self.next.as_ref()?;
-        let database = Database { space: Space::numbered(at.space)?, namespace: at.position.namespace };
-        if database.space == Space::Library {
-            let (items, _) = self.ask(at, LIBRARY_ITEMS).await.ok()?;
-            items.iter().find(|item| item.value.data.first() == Some(&(Kind::Hash as u8)))?;
+    /// Finishes the view's parts among `committed`. Returns the prepares that its shard has decided to commit.
+    pub fn finish(
+        &self,
+        committed: &[Prepared],
+    ) -> impl Future<Output = Result<Vec<Prepared>, ClientError>> + use<> {
+        let at = &self.first.position;
+        let own =
+            committed.iter().copied().filter(|part| (at.start.slot..=at.last_slot).contains(&part.slot));
+        let answer = self.request(at.finishing(&Vec::from_iter(own)), at.namespace, 1);
+        async move {
+            answer.await?.1.and_then(|next| Prepared::decode(&next)).ok_or(ClientError::UnexpectedAnswer)
         }
-        Some(database)
     }
 
-    /// Lets the node free what the view holds. If that fails, the node does so after some idle minutes.
-    pub async fn close(self) {
-        let _ = self.ask(&self.first, 0).await;
+    /// Keeps the node from ending a view that waits for its turn. If that fails, its first page does too.
+    pub fn keep_open(&self) {
+        let start = ScanPosition { slot: self.last_slot(), key: Bytes::from_static(&[u8::MAX; 8]) };
+        tokio::task::spawn_local(self.ask(&Export::start(Position { start, ..self.first.position }), 1));
     }
 
-    async fn ask(&self, at: &Export, limit: u32) -> Result<(Vec<ScanItem>, Option<Bytes>), ClientError> {
-        let op = Op::Scan {
-            start: if self.has_types { at.wire() } else { at.position.wire() },
-            end: None,
+    /// Lets the nodes free what views hold. If that fails, they do so after some idle minutes.
+    pub async fn close_all(views: impl IntoIterator<Item = View>) {
+        let closed = executor::together(views.into_iter().map(|view| view.ask(&view.first, 0)));
+        executor::within(CLOSE_WAIT_MAX, closed).await;
+    }
+
+    fn ask(&self, at: &Export, limit: u32) -> impl Future<Output = Result<Page, ClientError>> + use<> {
+        self.request(
+            if self.has_types { at.wire() } else { at.position.wire() },
+            at.position.namespace,
             limit,
-            consistency: ReadConsistency::Stale,
-            keys_only: false,
-        };
-        match self.client.with_namespace(at.position.namespace).call(self.holder.clone(), op).await? {
-            Answer::Scan { items, next, .. } => Ok((items, next)),
-            _ => Err(ClientError::UnexpectedAnswer),
+        )
+    }
+
+    fn request(
+        &self,
+        start: Bytes,
+        namespace: u8,
+        limit: u32,
+    ) -> impl Future<Output = Result<Page, ClientError>> + use<> {
+        let op = Op::Scan { start, end: None, limit, consistency: ReadConsistency::Stale, keys_only: false };
+        let (client, holder) = (self.client.with_namespace(namespace), self.holder.clone());
+        async move {
+            match client.call(holder, op).await? {
+                Answer::Scan { items, next, .. } => Ok((items, next)),
+                _ => Err(ClientError::UnexpectedAnswer),
+            }
         }
     }
+}
+
+/// True if a view could not be opened or read, but another one may: its shard was split, its node has stopped, or other dumps
+/// use all views of that node.
+pub(super) fn has_ended(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ClientError>().is_some_and(|error| {
+        error.is_busy()
+            || matches!(error, ClientError::TimedOut { .. } | ClientError::Refused(Refusal::Conflict { .. }))
+    })
 }

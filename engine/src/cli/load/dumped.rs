@@ -10,6 +10,7 @@ use engine_node::machine::redis::Kind;
 use super::contents::Contents;
 use super::part::{Block, Key, Part, Redirection};
 use super::selection::Selection;
+use crate::cli::Declined;
 use crate::cli::database::{Database, Space};
 use crate::cli::dump::format::{LIBRARIES, Reader, Record, SCRIPTS, commands, texts};
 use crate::cli::progress::{Unit, bar};
@@ -19,28 +20,33 @@ use crate::cli::progress::{Unit, bar};
 pub(super) struct Targets {
     selection: Selection,
     redirection: Redirection,
-    /// The target of each database that the dump had so far.
-    known: BTreeMap<Database, Database>,
+    may_merge: bool,
+    /// The first database of the dump that went into each target.
+    sources: BTreeMap<Database, Database>,
 }
 
 impl Targets {
-    pub fn new(selection: Selection, redirection: Redirection) -> Targets {
-        Targets { selection, redirection, known: BTreeMap::new() }
+    pub fn new(selection: Selection, redirection: Redirection, may_merge: bool) -> Targets {
+        Targets { selection, redirection, may_merge, sources: BTreeMap::new() }
     }
 
-    /// Returns the target of a database. Warns once if another database has the same.
-    fn of(&mut self, original: Database) -> Database {
-        let target = self.redirection.of(original);
-        if self.known.insert(original, target).is_none()
-            && let Some((other, _)) =
-                self.known.iter().find(|(from, to)| **from != original && **to == target)
+    /// Returns the key that a record writes, if it is selected. Fails if that merges two databases without consent.
+    fn key_of(&mut self, record: &Record) -> Result<Option<Key>> {
+        let Record { database: source, expiry_ms, ref key, .. } = *record;
+        if source.space == Space::Library
+            || !self.selection.has(Some(source.space), source.namespace.into(), key)
         {
-            eprintln!(
-                "ringkv: warning: {other} and {original} of the dump both go into {target}; of keys with the same name, \
-                 only one remains"
-            );
+            return Ok(None);
         }
-        target
+        let database = self.redirection.of(source);
+        let other = *self.sources.entry(database).or_insert(source);
+        if other != source && !self.may_merge {
+            bail!(Declined(format!(
+                "{other} and {source} of the dump would both go into {database}, and of keys with the same name only one \
+                 would remain; select one database with --from-namespace, or add --merge"
+            )));
+        }
+        Ok(Some(Key { database, name: key.clone(), expiry_ms }))
     }
 }
 
@@ -95,27 +101,26 @@ impl<'a, R: Read> Blocks<'a, R> {
                 bail!(damaged());
             }
             self.begun_at = self.begun_at.or(Some(start)).filter(|_| record.ends & Export::LAST == 0);
-            add(record, self.targets, &mut parts).with_context(damaged)?;
+            let key = self.targets.key_of(&record)?;
+            add(record, key, self.targets.selection.is_everything(), &mut parts).with_context(damaged)?;
         }
         let end = self.reader.position();
         Ok(Some(Block { parts, read_bytes: end.0, resume_at: self.begun_at.unwrap_or(end) }))
     }
 }
 
-/// Appends the parts of a record. Returns `None` if it is malformed.
-fn add(record: Record, targets: &mut Targets, parts: &mut Vec<Part>) -> Option<()> {
-    let Record { database, kind, ends, expiry_ms, key, value } = record;
+/// Appends the parts of a record, whose `key` is `None` if it is not selected. Returns `None` if it is malformed.
+fn add(record: Record, key: Option<Key>, wants_scripts: bool, parts: &mut Vec<Part>) -> Option<()> {
+    let Record { database, kind, ends, key: name, value, .. } = record;
     if database.space == Space::Library {
         let part = match kind {
-            Kind::Hash if key == SCRIPTS => Part::Script,
-            Kind::Hash if key == LIBRARIES => Part::Library,
+            Kind::Hash if name == SCRIPTS => Part::Script,
+            Kind::Hash if name == LIBRARIES => Part::Library,
             _ => return None,
         };
-        parts.extend(texts(value)?.filter(|_| targets.selection.is_everything()).map(part));
+        parts.extend(texts(value)?.filter(|_| wants_scripts).map(part));
         return Some(());
     }
-    let is_selected = targets.selection.has(Some(database.space), database.namespace.into(), &key);
-    let key = is_selected.then(|| Key { database: targets.of(database), name: key, expiry_ms });
     if kind == Kind::String {
         parts.push(key.map_or(Part::Unselected, |key| Part::String(key, value)));
         return (ends == Export::FIRST | Export::LAST).then_some(());

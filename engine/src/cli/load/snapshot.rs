@@ -289,7 +289,8 @@ impl Converter<'_> {
         let key = Key { database, name, expiry_ms };
         if expiry_ms != 0 && expiry_ms <= now_ms() && !is_replica {
             // The key is only counted, so it does not matter whether it could be imported.
-            return self.pass(Part::String(key, Bytes::new()));
+            // Its time is in the past also for a clock that is set back before the write.
+            return self.pass(Part::String(Key { expiry_ms: 1, ..key }, Bytes::new()));
         }
         if own.or(redirection.namespace).is_none() {
             // A damaged file may name any number of databases.

@@ -26,7 +26,7 @@ use super::part::{Key, Limits, Part, size, split};
 use super::shown;
 use crate::cli::database::{self, Command, Database, Space, WRITE, command};
 use crate::cli::dump::now_ms;
-use crate::cli::{Client, WriteLevel, executor};
+use crate::cli::{Client, Declined, WriteLevel, executor};
 
 /// Size of a transaction. A larger one would delay the other requests of its shard for long.
 const PROGRAM_BYTES: usize = 256 << 10;
@@ -47,6 +47,7 @@ pub(super) struct Done {
     pub unselected: u64,
     pub scripts: u64,
     pub libraries: u64,
+    pub kept_libraries: u64,
 }
 
 /// Something that could not be written.
@@ -64,6 +65,8 @@ pub(super) struct Writer {
     level: WriteLevel,
     limits: Limits,
     keeps_existing: bool,
+    /// True if a library may replace one with the same name and other code.
+    pub replaces_libraries: bool,
     /// True once the cluster is known to have collections and one-shard databases.
     has_types: bool,
     /// The collection that has begun, unless it has expired.
@@ -101,6 +104,7 @@ impl Writer {
             level,
             limits,
             keeps_existing,
+            replaces_libraries: false,
             has_types: false,
             open: None,
             batches,
@@ -196,10 +200,7 @@ impl Writer {
                 self.done.scripts += 1;
                 self.store("a script", command("SCRIPT", ["LOAD".into(), text])).await?;
             }
-            Part::Library(code) => {
-                self.done.libraries += 1;
-                self.store("a library", command("FUNCTION", ["LOAD".into(), "REPLACE".into(), code])).await?;
-            }
+            Part::Library(code) => self.load_library(code).await?,
         }
         Ok(())
     }
@@ -236,6 +237,35 @@ impl Writer {
             database::first_error(&replies.unwrap_or_default()).map_or(Ok(()), |(_, error)| Err(error.into()))
         };
         stored.await.map_err(|error| Unwritten { what, error })
+    }
+
+    async fn load_library(&mut self, code: Bytes) -> Written {
+        let mut load = command("FUNCTION", ["LOAD".into()]);
+        load.extend(self.replaces_libraries.then(|| "REPLACE".into()).into_iter().chain([code.clone()]));
+        match self.store("a library", load).await {
+            Err(Unwritten { what, error }) if error.to_string().starts_with("ERR Library '") => {
+                let dump = library::program(command("FUNCTION", ["DUMP".into()]));
+                let stored = database::execute(&self.client, dump, WRITE).await;
+                match stored.as_ref().map(Option::as_deref) {
+                    Ok(Some([Value::Bulk(all)])) if library::is_loaded("function|load", &code, all) => {}
+                    _ if self.keeps_existing => {
+                        self.done.kept_libraries += 1;
+                        return Ok(());
+                    }
+                    _ => {
+                        let why =
+                            "the cluster has another library with this name; --replace-libraries replaces it";
+                        return Err(Unwritten {
+                            what,
+                            error: stored.err().unwrap_or_else(|| anyhow!(Declined(why.to_owned()))),
+                        });
+                    }
+                }
+            }
+            stored => stored?,
+        }
+        self.done.libraries += 1;
+        Ok(())
     }
 
     fn program_bytes(&self) -> usize {

@@ -365,8 +365,8 @@ fn patterned_slots(program: &Program) -> impl Iterator<Item = u16> {
 /// True for the reads that list or count keys.
 pub(super) fn reads_all(query: &Query) -> bool {
     match query {
-        // The cut of a backup has the parts themselves.
-        Query::Scan { scan, .. } => !matches!(**scan, Scan::Slots { .. }),
+        // The cut of a backup or a dump has the parts themselves.
+        Query::Scan { scan, .. } => !matches!(**scan, Scan::Slots { .. } | Scan::OpenView(_, Some(_))),
         Query::Count { .. } => true,
         Query::Program { program, .. } => program
             .commands

@@ -7,7 +7,7 @@ use net::protocol::{self, Answer, Refusal};
 use net::types::Value;
 
 use super::read_task::{ReadTask, Unread, failed, is_string};
-use super::view::position::opened_slot;
+use super::view::position::opened;
 use crate::cluster::backup::wire::Told;
 use crate::machine::command::{LOST_VALUE, Record, StoredKeyBuf, slot_range_end};
 use crate::machine::directive::Space;
@@ -30,8 +30,8 @@ pub enum Scan {
     ByHash { from: HashPosition, kind: Option<Option<Kind>> },
     /// A page of `RINGKV.LIST`, which comes as a program.
     List(Space, List),
-    /// Opens a view, from this slot on.
-    OpenView(u16),
+    /// Opens a view, from this slot on, perhaps as one of those of a cut.
+    OpenView(u16, Option<u64>),
     /// Confirms the cut of a backup, which has arrived at this time.
     Slots { wall_ms: u64 },
 }
@@ -39,8 +39,8 @@ pub enum Scan {
 impl Scan {
     pub fn decode(start: &[u8], end: Option<&[u8]>, keys_only: bool) -> Result<Scan, Refusal> {
         // Pages have values, so the request must need the permission to read them.
-        if let Some(first) = opened_slot(start).filter(|_| !keys_only) {
-            return Ok(Scan::OpenView(first));
+        if let Some((first, cut)) = opened(start).filter(|_| !keys_only) {
+            return Ok(Scan::OpenView(first, cut));
         }
         if let Some(from) = HashPosition::of_wire(start) {
             let kind = end.map(|name| Kind::ALL.into_iter().find(|kind| name == kind.name().as_bytes()));
@@ -83,8 +83,8 @@ impl ReadTask {
                 };
             }
             Scan::Slots { wall_ms } => return Ok(Told::Confirmed { slots, wall_ms: *wall_ms }.answer()),
-            Scan::OpenView(first) => {
-                let view = self.open_view(*first, slots)?;
+            Scan::OpenView(first, cut) => {
+                let view = self.open_view(*first, slots, *cut)?;
                 self.still_own()?;
                 return Err(Unread::Viewed(Box::new(view), namespace));
             }
@@ -224,7 +224,7 @@ mod tests {
         };
         let kinds = [None, Some(&b"string"[..]), Some(b"strings")].map(kind_of);
         assert_eq!(kinds, [None, Some(Some(Kind::String)), Some(None)]);
-        assert!(matches!(Scan::decode(&opening(7), None, false), Ok(Scan::OpenView(7))));
+        assert!(matches!(Scan::decode(&opening(7), None, false), Ok(Scan::OpenView(7, None))));
         // Without the permission to read values, the marker is a slot that no shard has.
         let Ok(Scan::Keys { start, .. }) = Scan::decode(&opening(7), None, true) else { panic!("a view") };
         assert_eq!(start.map(|it| it.slot), Some(net::slot::SLOT_COUNT));

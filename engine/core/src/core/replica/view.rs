@@ -2,6 +2,7 @@
 
 pub(super) mod offline;
 pub(super) mod position;
+mod settled;
 
 use std::sync::Arc;
 
@@ -11,22 +12,26 @@ use net::protocol::{self, Answer, Refusal};
 use net::types::{RequestId, Value};
 use raft::Nanos;
 
+use self::settled::Settled;
 use super::located::Values;
 use super::read_task::{Query, ReadTask, failed, is_string};
 use super::scan::{SCAN_BYTES_MAX, SCAN_ITEMS_MAX, met_collection};
 use super::{Origin, PageStart, Position, ReplicaId};
 use crate::cluster::backup::wire::Told;
 use crate::machine::command::{DATA_RANGE, StoredKey, StoredKeyBuf, slot_range_end, slot_range_start};
+use crate::machine::transaction::Prepared;
 use crate::machine::{self, ReadError, ScanPosition};
 use crate::store::values::findings;
 use crate::store::values::stand_in::Beyond;
-use crate::store::{ScanPage, StateView, StorageEngine, StoreError};
+use crate::store::{ScanPage, StorageEngine, StoreError};
 use crate::width::usize_of;
 
 /// One state of some slots of a shard.
 #[derive(Clone)]
 pub struct ShardView {
-    state: Arc<dyn StateView>,
+    state: Arc<Settled>,
+    /// The id that the views of one cut share.
+    pub(crate) cut: Option<u64>,
     pub(crate) replica: ReplicaId,
     pub(super) engine: Arc<dyn StorageEngine>,
     pub(super) slots: SlotRange,
@@ -46,7 +51,12 @@ impl std::fmt::Debug for ShardView {
 
 impl ReadTask {
     /// Opens a view of the replica's slots from `first` on.
-    pub(super) fn open_view(&self, first: u16, slots: SlotRange) -> Result<ShardView, Refusal> {
+    pub(super) fn open_view(
+        &self,
+        first: u16,
+        slots: SlotRange,
+        cut: Option<u64>,
+    ) -> Result<ShardView, Refusal> {
         if !slots.contains(first) {
             return Err(Refusal::Conflict { why: format!("slot {first} is not in this shard") });
         }
@@ -54,7 +64,8 @@ impl ReadTask {
         let state =
             state.ok_or_else(|| Refusal::Invalid { why: "the storage engine has no views".to_owned() })?;
         Ok(ShardView {
-            state,
+            state: Settled::of(state),
+            cut,
             replica: self.replica,
             engine: self.engine.clone(),
             slots: SlotRange { first, last: slots.last },
@@ -122,6 +133,7 @@ impl ShardView {
             PageStart::Strings(at) => self.items(at, limit),
             PageStart::Export(at) => self.export(at, limit),
             PageStart::Rows(at) => self.rows(&at.start.key, limit),
+            PageStart::Finish(at) => self.finish(&at.start.key),
         };
         page.map_err(|error| match error {
             ReadError::Store(StoreError::Destroyed { .. }) => {
@@ -194,6 +206,19 @@ impl ShardView {
         };
         let page = self.scan(from, &[u8::MAX], limit, SCAN_BYTES_MAX)?;
         Ok(Ok(Told::Rows { rows: page.items, index, more: page.more }.answer()))
+    }
+
+    /// Finishes the parts in a list of prepares. The answer's `next` lists those that the shard has decided to commit.
+    fn finish(&self, committed: &[u8]) -> Result<Result<Answer, Refusal>, ReadError> {
+        let Some(committed) = Prepared::decode(committed) else {
+            return Ok(Err(Refusal::Invalid { why: "the list of prepares is malformed".to_owned() }));
+        };
+        let answer = |decided: Vec<Prepared>| Answer::Scan {
+            items: Vec::new(),
+            next: Some(Prepared::encode(&decided)),
+            freshness: None,
+        };
+        Ok(self.state.finish(&committed)?.map(answer))
     }
 
     /// Returns the next namespace with any stored key, so that a client need not ask for each empty one.

@@ -5,7 +5,7 @@
 //! next   = kind u8 | three numbers u64
 //! ```
 //!
-//! No slot begins with that byte, so a version without backups refuses them as invalid.
+//! No slot begins with that byte, so a version without backups refuses them as invalid. A dump begins its requests with 0x42.
 
 use bytes::{Buf, BufMut, Bytes};
 use net::map::SlotRange;
@@ -15,6 +15,8 @@ use raft::{Checksum, Entry, EntryKind, Index, Term};
 
 /// The first byte of the `start` of all these requests.
 pub const MARKER: u8 = 0x41;
+/// The same for a hold or a confirmation that needs only the permissions of a scan with values. From level 9 on.
+const READER_MARKER: u8 = 0x42;
 /// Limit on a hold, which delays all writes of a shard.
 pub const HOLD_MS_MAX: u64 = 400;
 /// The `after` of a request for no entries.
@@ -58,6 +60,15 @@ pub enum Told {
 
 impl Ask {
     pub fn op(self, shard: u32) -> Op {
+        self.marked(MARKER, shard)
+    }
+
+    /// Like [`Self::op`], for a user who may dump keys, but not make backups.
+    pub fn reader_op(self, shard: u32) -> Op {
+        self.marked(READER_MARKER, shard)
+    }
+
+    fn marked(self, marker: u8, shard: u32) -> Op {
         let (kind, numbers) = match self {
             Ask::Hold { ms } => (1, [ms, 0, 0, 0]),
             Ask::Confirm { index } => (2, [index, 0, 0, 0]),
@@ -65,7 +76,7 @@ impl Ask {
                 (if stored.is_some() { 3 } else { 4 }, [after, stored.unwrap_or(0), owner, restorable_ms])
             }
         };
-        let mut start = vec![MARKER, kind];
+        let mut start = vec![marker, kind];
         start.put_u32(shard);
         numbers.into_iter().for_each(|number| start.put_u64(number));
         // Clients send linearizable reads to the leader.
@@ -75,12 +86,12 @@ impl Ask {
 
     /// Decodes the `start` of a scan, and returns the shard with the request; `None` for any other scan.
     pub fn of_wire(start: &[u8]) -> Option<(u32, Ask)> {
-        let mut rest = start.strip_prefix(&[MARKER])?;
+        let (&marker, mut rest) = start.split_first().filter(|it| [MARKER, READER_MARKER].contains(it.0))?;
         let (kind, shard) = (rest.try_get_u8().ok()?, rest.try_get_u32().ok()?);
         let ask = match (kind, numbers::<4>(rest)?) {
             (1, [ms, ..]) => Ask::Hold { ms },
             (2, [index, ..]) => Ask::Confirm { index },
-            (3 | 4, [after, stored, owner, restorable_ms]) => {
+            (3 | 4, [after, stored, owner, restorable_ms]) if marker == MARKER => {
                 Ask::Log { after, stored: (kind == 3).then_some(stored), owner, restorable_ms }
             }
             _ => return None,
@@ -166,6 +177,17 @@ mod tests {
             let Op::Scan { start, .. } = ask.op(9) else { panic!("a scan") };
             assert_eq!(Ask::of_wire(&start), Some((9, ask)));
             assert!((0..start.len()).all(|length| Ask::of_wire(&start[..length]).is_none()));
+        }
+    }
+
+    #[test]
+    fn reader_may_take_a_cut_but_not_read_the_log() {
+        let log = Ask::Log { after: 1, stored: None, owner: 3, restorable_ms: 4 };
+        for (ask, is_allowed) in
+            [(Ask::Hold { ms: 1 }, true), (Ask::Confirm { index: 7 }, true), (log, false)]
+        {
+            let Op::Scan { start, .. } = ask.reader_op(9) else { panic!("a scan") };
+            assert_eq!(Ask::of_wire(&start), is_allowed.then_some((9, ask)));
         }
     }
 

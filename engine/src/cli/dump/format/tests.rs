@@ -5,7 +5,11 @@ use std::io::{Cursor, Seek, SeekFrom};
 const HEADER: Header = Header { created_ms: 1_700_000_000_000, keeps_expiry: true };
 
 fn origin() -> Origin {
-    Origin { identity: Some(ClusterIdentity::new(0, 0, [u64::MAX])), nodes: vec!["host:7051".to_owned()] }
+    Origin {
+        identity: Some(ClusterIdentity::new(0, 0, [u64::MAX])),
+        nodes: vec!["host:7051".to_owned()],
+        lost: 1,
+    }
 }
 
 fn written(records: &[Record]) -> Vec<u8> {

@@ -6,6 +6,7 @@ use net::map::SlotRange;
 use net::protocol::{Answer, Refusal};
 
 use super::position::Export;
+use super::settled::Settled;
 use super::{PageStart, ReplicaId, ShardView, failed};
 use crate::machine::Machine;
 
@@ -16,9 +17,11 @@ impl OfflineView {
     pub fn open(machine: &Machine, slots: SlotRange, wall_ms: u64) -> Result<OfflineView, Refusal> {
         let (engine, times) = (Arc::clone(machine.engine()), machine.times());
         let state = engine.view().map_err(|error| failed(&error.into(), false))?;
+        let state =
+            state.ok_or_else(|| Refusal::Invalid { why: "the storage engine has no views".to_owned() })?;
         Ok(OfflineView(ShardView {
-            state: state
-                .ok_or_else(|| Refusal::Invalid { why: "the storage engine has no views".to_owned() })?,
+            state: Settled::of(state),
+            cut: None,
             replica: ReplicaId { shard: 0, incarnation: 0 },
             engine,
             slots,

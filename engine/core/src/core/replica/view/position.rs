@@ -4,6 +4,8 @@
 //! open   = 0x4000 u16 | first slot u16
 //! page   = 0x4001 u16 | node u64 | shard u32 | view u64 | last slot u16 | namespace u8 | slot u16 | key
 //! export = 0x4002 u16 | space u8 | length of the cursor u32 | cursor | page
+//! cut    = 0x4003 u16 | first slot u16 | id of the cut u64
+//! finish = 0x4004 u16 | page, whose key is a list of prepares
 //! rows   = 0x4100 u16 | page, whose key is a stored key
 //! ```
 //!
@@ -15,11 +17,14 @@ use net::slot::SLOT_COUNT;
 use crate::cluster::backup::wire::MARKER;
 use crate::machine::ScanPosition;
 use crate::machine::directive::Space;
+use crate::machine::transaction::Prepared;
 use crate::width::usize_of;
 
 const OPEN: [u8; 2] = [0x40, 0x00];
 const PAGE: [u8; 2] = [0x40, 0x01];
 const EXPORT: [u8; 2] = [0x40, 0x02];
+const CUT: [u8; 2] = [0x40, 0x03];
+const FINISH: [u8; 2] = [0x40, 0x04];
 const ROWS: [u8; 2] = [MARKER, 0x00];
 
 /// Returns the position that opens a view of a shard, from slot `first` to the end of the shard.
@@ -27,9 +32,22 @@ pub fn opening(first: u16) -> Bytes {
     [OPEN, first.to_be_bytes()].concat().into()
 }
 
-/// Returns the first slot of the view that this position opens; `None` for any other position.
-pub(crate) fn opened_slot(wire: &[u8]) -> Option<u16> {
-    Some(u16::from_be_bytes(wire.strip_prefix(&OPEN)?.try_into().ok()?))
+/// Like [`opening`], for one of the views of a cut. It does not wait for open transactions. It needs feature level 9.
+#[doc(hidden)] // Internal.
+pub fn opening_at_cut(first: u16, cut: u64) -> Bytes {
+    [&CUT[..], &first.to_be_bytes(), &cut.to_be_bytes()].concat().into()
+}
+
+/// Returns the first slot of the view that this position opens, and its cut; `None` for any other position.
+pub(crate) fn opened(wire: &[u8]) -> Option<(u16, Option<u64>)> {
+    let (marker, rest) = wire.split_first_chunk::<2>()?;
+    let (first, rest) = rest.split_first_chunk::<2>()?;
+    let cut = match *marker {
+        OPEN if rest.is_empty() => None,
+        CUT => Some(u64::from_be_bytes(rest.try_into().ok()?)),
+        _ => return None,
+    };
+    Some((u16::from_be_bytes(*first), cut))
 }
 
 /// The start of a page in an open view.
@@ -68,6 +86,13 @@ impl Position {
     pub fn rows_from(&self, key: Bytes) -> Bytes {
         let start = ScanPosition { slot: self.start.slot, key };
         [&ROWS[..], &Position { start, ..*self }.wire()].concat().into()
+    }
+
+    /// Encodes the request to finish these parts in the view. It needs feature level 9.
+    #[doc(hidden)] // Internal.
+    pub fn finishing(&self, committed: &[Prepared]) -> Bytes {
+        let start = ScanPosition { slot: self.start.slot, key: Prepared::encode(committed) };
+        [&FINISH[..], &Position { start, ..*self }.wire()].concat().into()
     }
 
     /// Decodes a position. Returns `None` for the positions of other scans.
@@ -144,6 +169,7 @@ pub enum PageStart {
     Strings(Position),
     Export(Export),
     Rows(Position),
+    Finish(Position),
 }
 
 impl PageStart {
@@ -152,11 +178,13 @@ impl PageStart {
             .map(PageStart::Strings)
             .or_else(|| Export::of_wire(wire).map(PageStart::Export))
             .or_else(|| Position::of_wire(wire.strip_prefix(&ROWS)?).map(PageStart::Rows))
+            .or_else(|| Position::of_wire(wire.strip_prefix(&FINISH)?).map(PageStart::Finish))
     }
 
     pub fn position(&self) -> &Position {
         let (PageStart::Strings(position)
         | PageStart::Rows(position)
+        | PageStart::Finish(position)
         | PageStart::Export(Export { position, .. })) = self;
         position
     }
@@ -164,6 +192,7 @@ impl PageStart {
     pub fn position_mut(&mut self) -> &mut Position {
         let (PageStart::Strings(position)
         | PageStart::Rows(position)
+        | PageStart::Finish(position)
         | PageStart::Export(Export { position, .. })) = self;
         position
     }
