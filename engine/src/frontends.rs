@@ -84,13 +84,13 @@ pub mod http {
 /// The Redis protocol without sockets.
 pub mod redis {
     pub use engine_node::frontends::redis::{
-        Action, Call, Facts, Merge, Node, Part, Registry, Row, Session, Shape, Task, Touches, moved,
+        Action, Call, Facts, Merge, Node, Registry, Row, Session, Shape, Task, Touches, moved,
     };
 
     /// The actions that a command requires from the driver.
     pub mod action {
         pub use engine_node::frontends::redis::action::{
-            Action, Call, Merge, Part, Shape, SlotSet, Slots, Task, Touches,
+            Action, Call, Merge, Shape, SlotSet, Slots, Task, Touches,
         };
     }
 

@@ -12,7 +12,7 @@ use net::resp::{Value, Version, encode};
 
 use crate::client::Http;
 use crate::cluster_overload::raise_open_files;
-use crate::harness::{Cluster, MIB, Node, Redis, Settings, Signal, Wire, until};
+use crate::harness::{Cluster, MIB, Node, Redis, Settings, Signal, Wire, cut_at, until};
 
 const SOON: Duration = Duration::from_secs(60);
 const VALUE_BYTES: usize = 1 << 20;
@@ -301,7 +301,9 @@ fn cpu_ns(node: &Node) -> u64 {
 /// The total is the same for all sizes, because it decides how many segments the log must create.
 fn cost_of_mset(mib: usize) -> [u64; 2] {
     const KEYS: usize = 40 << 10;
-    let settings = Settings { cores: 1, engine: "memory", inflight_bytes_max: 64 * MIB, ..single() };
+    // The part of each shard must fit into one entry.
+    let settings =
+        Settings { cores: 1, shards: 64, engine: "memory", inflight_bytes_max: 64 * MIB, ..single() };
     let cluster = Cluster::start(settings);
     let node = cluster.node(1);
     let request = |first: usize| {
@@ -357,4 +359,112 @@ fn commands_that_wait_for_a_leader_keep_no_receive_buffers() {
     assert!(grown < 32, "2,000 short commands take {grown} MiB");
     let read = waiting[0].set_nonblocking(true).and_then(|()| waiting[0].read(&mut [0]));
     assert!(read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "the commands did not wait");
+}
+
+#[test]
+fn tracking_client_keeps_no_keys_of_refused_commands() {
+    let cluster = start_with_limit(Settings { cores: 1, ..single() }, 16 * MIB);
+    let node = cluster.node(1);
+    let (mut client, get) = (Redis::connect(node.resp), format!("GET {}", "k".repeat(60_000)));
+    until("tracking", SOON, || match client.ask_all(&["CLIENT TRACKING ON", "PING"]).remove(0) {
+        Value::Error(text) => Err(text),
+        _ => Ok(()),
+    });
+    assert_eq!(client.ask("MULTI"), Value::OK);
+    let before = node.resident_peak_bytes();
+    let refused = (0..2_000).filter(|_| matches!(client.ask(&get), Value::Error(_))).count();
+    let grown = (node.resident_peak_bytes() - before) / MIB;
+    assert!(refused > 1_900 && grown < 16, "{refused} refusals take {grown} MiB");
+}
+
+/// Returns the number of clients whose command has found nothing, and waits.
+fn blocked_clients(client: &mut Redis) -> usize {
+    let Value::Bulk(info) = client.ask("INFO clients") else { panic!("no text") };
+    let info = String::from_utf8_lossy(&info);
+    let count = info.lines().find_map(|line| line.strip_prefix("blocked_clients:")?.parse().ok());
+    count.expect("a number")
+}
+
+fn pop_from(queues: usize) -> String {
+    (0..queues).fold("BRPOP".to_owned(), |line, number| format!("{line} queue:{number}")) + " 0"
+}
+
+#[test]
+fn idle_workers_of_many_queues_wait_within_the_limit_or_are_refused() {
+    const WORKERS: usize = 200;
+    let cluster = start_with_limit(Settings { shards: 4, cores: 1, ..single() }, 32 * MIB);
+    let node = cluster.node(1);
+    let (mut other, pop) = (Redis::connect(node.resp), pop_from(1_024));
+    until("blocking commands", SOON, || match other.ask("BRPOP a b 0.001") {
+        Value::Error(text) => Err(text),
+        _ => Ok(()),
+    });
+    let before = node.resident_peak_bytes();
+    let mut workers = Vec::from_iter((0..WORKERS).map(|_| Redis::connect(node.resp)));
+    for worker in &mut workers {
+        worker.send(&[&pop]);
+        worker.stream.set_nonblocking(true).expect("a socket");
+    }
+    until("each worker to wait or be refused", SOON, || {
+        workers.retain_mut(|worker| {
+            let is_refused = worker.stream.peek(&mut [0]).is_ok();
+            assert!(
+                !is_refused
+                    || matches!(worker.read(), Some(Value::Error(it)) if it.contains("client_bytes_max"))
+            );
+            !is_refused
+        });
+        let blocked = blocked_clients(&mut other);
+        if blocked == workers.len() { Ok(()) } else { Err(format!("{blocked} of {}", workers.len())) }
+    });
+    let grown = (node.resident_peak_bytes() - before) / MIB;
+    assert!((10..WORKERS).contains(&workers.len()) && grown < 48, "{} take {grown} MiB", workers.len());
+    // Workers of few queues still have room, and those that wait are served.
+    assert!(!matches!(other.ask("BRPOP a b c d 0.01"), Value::Error(_)));
+    assert_eq!(
+        other.ask(&format!("LPUSH queue:1023{}", " job".repeat(workers.len()))),
+        Value::Integer(workers.len() as i64)
+    );
+    for worker in &mut workers {
+        worker.stream.set_nonblocking(false).expect("a socket");
+        assert_eq!(worker.read(), Some(Value::Array(vec![bulk(b"queue:1023"), bulk(b"job")])));
+    }
+    until("the memory to be free", SOON, || match metric(node, "ringkv_client_bytes") {
+        ..MIB => Ok(()),
+        bytes => Err(format!("{bytes} bytes")),
+    });
+}
+
+#[test]
+fn workers_of_many_queues_wait_through_a_split() {
+    let cluster = Cluster::start(Settings { shards: 1, ..Settings::steady() });
+    let mut other = Redis::connect(cluster.node(1).resp);
+    let start = |node: &Node| {
+        let mut worker = Redis::connect(node.resp);
+        until("blocking commands", SOON, || match worker.ask("BRPOP a b 0.001") {
+            Value::Error(text) => Err(text),
+            _ => Ok(()),
+        });
+        worker.send(&[&pop_from(100)]);
+        let mut observer = Redis::connect(node.resp);
+        until("the wait", SOON, || {
+            if blocked_clients(&mut observer) == 1 { Ok(()) } else { Err(String::new()) }
+        });
+        worker
+    };
+    let mut workers = Vec::from_iter(cluster.nodes().iter().map(start));
+    cut_at(&cluster, 8_192);
+    let queues = [true, false, true].map(|is_high| {
+        let names = (0..100).map(|number| format!("queue:{number}"));
+        names
+            .rev()
+            .find(|name| (net::slot::slot_of(name.as_bytes()) > 8_191) == is_high)
+            .expect("each half has one")
+    });
+    queues
+        .iter()
+        .for_each(|queue| assert!(matches!(other.ask(&format!("LPUSH {queue} job")), Value::Integer(_))));
+    for worker in &mut workers {
+        assert!(matches!(worker.read(), Some(Value::Array(popped)) if popped[1] == bulk(b"job")));
+    }
 }

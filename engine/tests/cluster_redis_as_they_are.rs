@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, MIB, Redis, Settings, until};
+use crate::harness::{Cluster, MIB, Redis, Settings, key_in, until};
 
 /// Settings like those of the shipped configuration.
 fn as_shipped() -> Settings {
@@ -145,7 +145,10 @@ fn large_commands_are_executed_or_the_limit_is_named() {
     let cluster = Cluster::start(as_shipped());
     cluster.wait_for_preferred_leaders();
     let (plain, value) = (cluster.node(1).resp, vec![b'v'; 4 << 20]);
-    let keys: Vec<String> = (0..8).map(|number| format!("long{number}")).collect();
+    // Two such values fit into the one step of a shard.
+    let (map, shards) = (cluster.map(), 1..=cluster.settings.shards);
+    let keys = shards.flat_map(|shard| ["long", "wide"].map(|prefix| key_in(&map, shard, prefix)));
+    let keys: Vec<String> = keys.map(|key| String::from_utf8_lossy(&key).into_owned()).collect();
     let mset = |keys: &[String]| {
         let pairs = keys.iter().flat_map(|key| [key.as_bytes(), &value[..]]);
         ask_long(plain, &std::iter::once(&b"MSET"[..]).chain(pairs).collect::<Vec<_>>())
@@ -232,18 +235,16 @@ fn info_does_not_depend_on_the_number_of_keys() {
 }
 
 #[test]
-fn a_pipeline_in_a_transaction_has_the_same_replies_whole_or_split() {
+fn a_pipeline_in_a_transaction_has_the_same_replies_through_every_node() {
     let pipeline = ["MULTI", "SET foo 1", "SET bar 2", "INCR foo", "MGET foo bar", "EXEC"];
     let bulk = |text: &'static str| Value::Bulk(text.into());
-    for resp in ["", "split_transactions = true"] {
-        let cluster = Cluster::start(Settings { resp, ..Settings::default() });
-        for node in cluster.nodes() {
-            let mut client = Redis::connect(node.resp);
-            client.ask("FLUSHALL");
-            let reply = client.ask_all(&pipeline).pop().expect("six replies");
-            let read = Value::Array(vec![bulk("2"), bulk("2")]);
-            assert_eq!(reply, Value::Array(vec![Value::OK, Value::OK, Value::Integer(2), read]));
-        }
+    let cluster = Cluster::start(Settings::default());
+    for node in cluster.nodes() {
+        let mut client = Redis::connect(node.resp);
+        client.ask("FLUSHALL");
+        let reply = client.ask_all(&pipeline).pop().expect("six replies");
+        let read = Value::Array(vec![bulk("2"), bulk("2")]);
+        assert_eq!(reply, Value::Array(vec![Value::OK, Value::OK, Value::Integer(2), read]));
     }
 }
 

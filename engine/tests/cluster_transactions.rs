@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use net::resp::Value;
 
 use crate::harness::{
-    Cluster, Redis, Settings, TransactionLoad, Transactor, await_no_locks, cut_at, extent, insist, key_in,
-    shard_of, time_limit, until,
+    Cluster, Lists, MIB, Redis, Settings, TransactionLoad, Transactor, await_no_locks, cut_at, extent,
+    insist, key_in, shard_of, time_limit, until,
 };
 
 const SOON: Duration = Duration::from_secs(60);
@@ -49,15 +49,20 @@ fn transactions_are_strictly_serializable_through_a_kill_and_a_split() {
 }
 
 #[test]
-fn checker_finds_a_cycle_if_transactions_are_split() {
-    let cluster = start(Settings { resp: "split_transactions = true", ..Settings::steady() });
-    let load = TransactionLoad::start(&ports(&cluster), CLIENTS);
+fn checker_finds_an_anomaly_if_clients_omit_multi() {
+    let (cluster, lists) = (start(Settings::steady()), Lists::start());
+    let ports = ports(&cluster);
+    let run = |seed| {
+        let mut client = Transactor::new(ports.clone(), seed);
+        client.omits_multi = true;
+        (0..TRANSFERS).for_each(|_| drop(lists.use_some(&mut client)));
+    };
     let anomaly = until("an anomaly", SOON, || {
-        load.wait_for_transfers(TRANSFERS);
-        load.lists().check().map_or_else(Ok, |count| Err(format!("{count} transactions have none")))
+        std::thread::scope(|scope| (0..CLIENTS).for_each(|seed| drop(scope.spawn(move || run(seed)))));
+        lists.check().map_or_else(Ok, |count| Err(format!("{count} transactions have none")))
     });
     println!("{anomaly}");
-    assert!(anomaly.starts_with("cycle: "), "{anomaly}");
+    assert!(anomaly.starts_with("cycle: ") || anomaly.starts_with("internal inconsistency"), "{anomaly}");
 }
 
 #[test]
@@ -114,4 +119,88 @@ fn transaction_at_a_limit_changes_no_shard_and_names_the_limit() {
     let ones = Value::Array(vec![Value::Integer(1); counters.len()]);
     assert_eq!(transact(&mut client, &[]).pop(), Some(ones));
     assert_eq!(await_no_locks(&cluster), Ok(()));
+}
+
+/// Returns a command with an argument for each of `count` numbers.
+fn numbered(start: &str, count: usize, each: impl Fn(usize) -> String) -> String {
+    (0..count).fold(start.to_owned(), |line, number| line + " " + &each(number))
+}
+
+fn exec(client: &mut Redis, commands: &[&str]) -> Value {
+    client.ask_all(&[&["MULTI"], commands, &["EXEC"]].concat()).pop().expect("the reply of EXEC")
+}
+
+fn error(reply: Value) -> String {
+    if let Value::Error(text) = reply { text } else { panic!("no error: {reply:?}") }
+}
+
+/// Returns a client that waits for as long as a node may.
+fn patient(port: SocketAddr) -> Redis {
+    let client = Redis::connect(port);
+    client.stream.set_read_timeout(Some(2 * SOON)).expect("a socket");
+    client
+}
+
+#[test]
+fn transaction_across_shards_waits_for_a_long_command() {
+    const TIMEOUT_MS: u64 = 1_000;
+    const UNION: &str = "ZUNIONSTORE {b}union 3 {b}set {b}set {b}set";
+    let cluster = start(Settings { nodes: 1, request_timeout_ms: TIMEOUT_MS, ..Settings::steady() });
+    let (mut client, mut members) = (patient(cluster.node(1).resp), 0);
+    // The set grows until the command outlasts the timeout on this machine.
+    loop {
+        for _ in 0..=members / 2_000 {
+            let add = numbered("SADD {b}set", 1_000, |number| format!("m{}", members + number));
+            until("more members", SOON, || match client.ask(&add) {
+                Value::Integer(_) => Ok(()),
+                other => Err(format!("{other:?}")),
+            });
+            members += 1_000;
+        }
+        let begun = Instant::now();
+        assert_eq!(client.ask(UNION), Value::Integer(members as i64));
+        if begun.elapsed() > Duration::from_millis(2 * TIMEOUT_MS) {
+            break;
+        }
+    }
+    // The shard of `b` is the first one, so it prepares its part.
+    let expected = [members as i64, 1, 1].map(Value::Integer);
+    assert_eq!(exec(&mut client, &[UNION, "INCR c", "INCR a"]), Value::Array(expected.into()));
+    assert_eq!(client.ask("EXISTS {b}union a c"), Value::Integer(3));
+    assert_eq!(await_no_locks(&cluster), Ok(()));
+}
+
+#[test]
+fn limit_on_arguments_is_the_same_through_every_node() {
+    let settings =
+        Settings { shards: 1, value_bytes_max: 2 * MIB, request_timeout_ms: 60_000, ..Settings::steady() };
+    let cluster = start(Settings { segment_bytes: 16 * MIB, ..settings });
+    let delete = numbered("DEL", 70_000, |number| format!("k{number}"));
+    let add = numbered("SADD set", 140_000, |number| number.to_string());
+    for port in ports(&cluster) {
+        let mut client = patient(port);
+        assert_eq!(client.ask("MSET k0 1 k69999 1"), Value::OK);
+        assert_eq!(exec(&mut client, &[&delete]), Value::Array(vec![Value::Integer(2)]));
+        assert!(error(client.ask(&add)).contains("at most 131072 arguments"));
+        assert_eq!(client.ask("EXISTS set"), Value::Integer(0));
+    }
+}
+
+#[test]
+fn large_mset_is_atomic_in_its_shard_or_has_no_effect() {
+    const KEYS: usize = 20_000;
+    let cluster = start(Settings { nodes: 1, shards: 1, request_timeout_ms: 60_000, ..Settings::steady() });
+    let (mut writer, mut reader) = (patient(cluster.node(1).resp), patient(cluster.node(1).resp));
+    for prefix in ["{one-slot}", "many-slots-"] {
+        writer.send(&[&numbered("MSET", KEYS, |number| format!("{prefix}{number} 1"))]);
+        let look = format!("EXISTS {prefix}0 {prefix}{}", KEYS - 1);
+        let seen = until("a key", SOON, || match reader.ask(&look) {
+            Value::Integer(0) => Err("none".to_owned()),
+            seen => Ok(seen),
+        });
+        assert_eq!((seen, writer.read()), (Value::Integer(2), Some(Value::OK)));
+    }
+    let value = "v".repeat(400 << 10);
+    assert!(error(writer.ask(&format!("MSET a {value} b {value} c {value}"))).contains("value_bytes_max"));
+    assert_eq!(writer.ask("EXISTS a b c"), Value::Integer(0));
 }

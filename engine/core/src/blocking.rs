@@ -21,8 +21,18 @@ use crate::machine::redis::table::CommandSpec;
 pub use spread::{Order, Spread};
 pub use waiter::{Habit, Interruption, Next, Waiter};
 
+/// Limit on the keys of a command. A look takes up to seven arguments for each, and must fit into a program.
+const KEYS_MAX: usize = 16 << 10;
+const _: () = assert!(7 * KEYS_MAX < net::protocol::PROGRAM_ARGS_MAX as usize);
 /// Limit on the keys of a pop across slots, each of which may need a request. A command with more gets an error.
 const SPREAD_KEYS_MAX: usize = 1024;
+/// A wait for more keys is large. Leaders keep room for the others, and hold it longer, because each renewal checks all keys.
+pub const FEW_KEYS_MAX: usize = 8;
+const HOLD_MS_MAX: u64 = 30_000;
+/// Memory of a waiter with its request, and of each key in its commands, in addition to the copies of the arguments.
+const WAITER_BYTES: usize = 3 << 10;
+const KEY_BYTES: usize = 768;
+const ARGUMENT_COPIES: usize = 3;
 
 /// A blocking command with valid arguments.
 #[derive(Debug)]
@@ -65,6 +75,9 @@ impl Block {
             let timeout = seconds(&args[if spec.name.ends_with("mpop") { 1 } else { args.len() - 1 }])?;
             (if is_move(spec) { 1..2 } else { all }, timeout)
         };
+        if keys.len() > KEYS_MAX {
+            return Err(Value::Error(format!("ERR a blocking command takes at most {KEYS_MAX} keys")));
+        }
         // A command that waits must not keep the receive buffer, which may hold mostly data of other connections.
         let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
         let timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
@@ -105,10 +118,25 @@ impl Block {
         Ok(Block { slot: slot_of(&self.args[self.keys.start]), is_spread: true, ..self })
     }
 
+    pub fn keys(&self) -> &[Bytes] {
+        &self.args[self.keys.clone()]
+    }
+
+    /// Returns the memory that the command takes on its client's node, if it has so many waiters.
+    pub fn bytes(&self, waiters: usize) -> usize {
+        let args: usize = self.args.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();
+        waiters * WAITER_BYTES + self.keys.len() * KEY_BYTES + ARGUMENT_COPIES * args
+    }
+
+    /// Returns the time for which a leader should hold its waits, given that for a command with few keys.
+    pub fn hold_ms(&self, usual_ms: u64) -> u64 {
+        (usual_ms * crate::width::u64_of(self.keys.len() / FEW_KEYS_MAX)).min(HOLD_MS_MAX).max(usual_ms)
+    }
+
     /// Returns a number for the keys of a command that may take several elements; `None` for other commands.
     pub fn line(&self) -> Option<u64> {
         let mut hasher = DefaultHasher::new();
-        (self.namespace, self.slot, &self.args[self.keys.clone()]).hash(&mut hasher);
+        (self.namespace, self.slot, self.keys()).hash(&mut hasher);
         self.spec.name.ends_with("mpop").then(|| hasher.finish())
     }
 

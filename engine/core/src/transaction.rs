@@ -27,12 +27,12 @@ use raft::mutation::AddedMutation;
 pub use self::plan::{ONE_SLOT_NEEDED, Plan, RecentSlots};
 use crate::convert::{LOCKED, SEVERAL_SHARDS};
 use crate::machine::Replies;
-use crate::machine::redis::resp2;
 use crate::machine::transaction::{Attempt, Decision, Kind, Part, Prepared, REPLY_BYTES_MAX, Step};
 
 /// The time that the shards give a first attempt, and more for each shard of it. It exceeds the wait for a lock.
 const PATIENCE_MS: u16 = 1_500;
 const PATIENCE_PER_SHARD_MS: u16 = 100;
+const NOT_IN_TIME: &str = "a shard has not prepared the transaction in time, so it had no effect";
 
 /// The result of a step. [`Refusal::may_have_executed`] must be true if any copy of the step may take effect.
 pub type StepResult = Result<Answer, Refusal>;
@@ -108,6 +108,8 @@ pub struct Coordinator {
     /// The highest fence that a home has named, and the number of attempts that were behind one.
     pub fence_ms: u64,
     fenced: u32,
+    /// The wall clock at the start of the last attempt.
+    attempted_ms: Option<u64>,
     outcome: Option<Outcome>,
 }
 
@@ -130,6 +132,7 @@ impl Coordinator {
             exceeded: Bytes::new(),
             fence_ms,
             fenced: 0,
+            attempted_ms: None,
             outcome: None,
         }
     }
@@ -156,8 +159,14 @@ impl Coordinator {
         hasher.finish()
     }
 
+    pub fn is_long(&self) -> bool {
+        self.plan.is_long
+    }
+
     pub fn take_outcome(&mut self) -> Option<Outcome> {
-        self.outcome.take()
+        // A finish runs a long command again. The client's next request for its keys would time out behind it.
+        let is_held = self.plan.is_long && self.is_committed && self.state == State::Finish;
+        self.outcome.take_if(|_| !is_held)
     }
 
     pub fn next(&mut self, outlook: &Outlook<'_>) -> Next {
@@ -219,13 +228,19 @@ impl Coordinator {
     fn begin(&mut self, outlook: &Outlook<'_>) {
         if outlook.is_late {
             self.state = State::Done;
-            return self.refuse(Refusal::Unavailable { why: LOCKED.to_owned() });
+            let why = if self.fenced > 0 { NOT_IN_TIME } else { LOCKED };
+            return self.refuse(Refusal::Unavailable { why: why.to_owned() });
         }
         let (mut parts, home) = (self.plan.parts(outlook.shard_of), self.plan.home);
         let at_home = parts.iter().position(|part| (outlook.shard_of)(part.0) == (outlook.shard_of)(home));
         let shards = u16::try_from(parts.len()).unwrap_or(u16::MAX);
         let patience_ms = PATIENCE_MS.saturating_add(PATIENCE_PER_SHARD_MS.saturating_mul(shards));
-        let patience_ms = patience_ms.saturating_mul(1 << self.fenced.min(3));
+        let mut patience_ms = patience_ms.saturating_mul(1 << self.fenced.min(3));
+        // Most commands that may be long are short, so only a real delay makes the locks of a dead coordinator last longer.
+        if let Some(before_ms) = self.attempted_ms.replace(outlook.wall_ms).filter(|_| self.plan.is_long) {
+            let took_ms = u16::try_from(outlook.wall_ms.saturating_sub(before_ms)).unwrap_or(u16::MAX);
+            patience_ms = patience_ms.saturating_add(took_ms.saturating_mul(2)).max(self.attempt.patience_ms);
+        }
         self.attempt = Attempt {
             id: (outlook.new_id)(),
             began_ms: outlook.wall_ms.max(self.fence_ms),
@@ -261,10 +276,11 @@ impl Coordinator {
                         continue;
                     };
                     self.parts.push(Prepared { slot: slots.0, index: index.cast_unsigned() });
-                    let pieces = self.plan.answered_by(slots);
-                    pieces
-                        .zip(each_reply(replies))
-                        .for_each(|(piece, reply)| self.replies[piece] = Some(reply));
+                    self.plan.share(
+                        &Vec::from_iter(self.plan.answered_by(slots)),
+                        replies,
+                        &mut self.replies,
+                    );
                 }
                 Ok(_) => has_failed = true,
                 Err(failed) => {
@@ -342,10 +358,7 @@ impl Coordinator {
         let mut all =
             if self.plan.stamp.is_some() { replies_in(note) } else { std::mem::take(&mut self.replies) };
         let open = self.plan.answered().filter(|piece| all.get(*piece) == Some(&None));
-        Vec::from_iter(open)
-            .into_iter()
-            .zip(each_reply(replies))
-            .for_each(|(piece, reply)| all[piece] = Some(reply));
+        self.plan.share(&Vec::from_iter(open), replies, &mut all);
         let answers = self.plan.replies(&all).into_iter().map(|replies| self.answer(index, Some(replies)));
         self.outcome = Some(Outcome::Answers(answers.collect()));
     }
@@ -423,20 +436,17 @@ pub fn forgetting(first: Attempt, others: &[Attempt]) -> Program {
 /// sessions is not true of the home.
 fn of_other_shard(refusal: Refusal) -> Refusal {
     match refusal {
-        Refusal::NotLeader { .. }
-        | Refusal::WrongShard { .. }
-        | Refusal::SessionExpired
-        | Refusal::PositionRequired { .. }
-        | Refusal::Timeout
-        | Refusal::Internal { .. } => Refusal::Unavailable {
-            why: format!("a shard has not prepared the transaction, so it had no effect: {refusal}"),
-        },
+        // Their texts call the outcome unknown, which is true only of the prepare.
+        Refusal::Timeout | Refusal::SessionExpired | Refusal::PositionRequired { .. } => {
+            Refusal::Unavailable { why: NOT_IN_TIME.to_owned() }
+        }
+        Refusal::NotLeader { .. } | Refusal::WrongShard { .. } | Refusal::Internal { .. } => {
+            Refusal::Unavailable {
+                why: format!("a shard has not prepared the transaction, so it had no effect: {refusal}"),
+            }
+        }
         other => other,
     }
-}
-
-fn each_reply(mut replies: Bytes) -> impl Iterator<Item = Bytes> {
-    std::iter::from_fn(move || Some(replies.split_to(resp2::encoded_bytes(&replies)?)))
 }
 
 /// Encodes the replies so far: each with its length, which is 0 if there is none.

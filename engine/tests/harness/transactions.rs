@@ -38,6 +38,8 @@ pub struct Transactor {
     /// True between `WATCH` and `EXEC`. A new connection would not have the watch.
     is_watching: bool,
     random: SplitMix64,
+    /// True if it uses the lists without `MULTI`, so that their checker must fail.
+    pub omits_multi: bool,
 }
 
 impl Transactor {
@@ -50,6 +52,7 @@ impl Transactor {
             stream: None,
             is_watching: false,
             random: SplitMix64::seed_from_u64(seed),
+            omits_multi: false,
         }
     }
 
@@ -260,8 +263,11 @@ impl Lists {
         let commands = Vec::from_iter(commands);
         history.push(Transaction { begun: self.now(), ending: Ending::Unknown, accesses: accesses.clone() });
         drop(history);
-        let outcome =
-            if commands.len() == 1 { client.ask(&commands).map(Some) } else { client.multi(&commands) };
+        let outcome = if commands.len() == 1 || client.omits_multi {
+            client.ask(&commands).map(Some)
+        } else {
+            client.multi(&commands)
+        };
         let ending = match &outcome {
             Ok(Some(_)) => Ending::Committed(self.now()),
             Ok(None) | Err(Failure::Refused(_)) => Ending::Failed,

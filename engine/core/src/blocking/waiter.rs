@@ -14,13 +14,21 @@
 //! - A pop is never abandoned: its result counts, whatever has interrupted the command meanwhile.
 
 use std::hash::{DefaultHasher, Hasher};
+use std::time::Duration;
 
 use bytes::Bytes;
 use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{Value, decode_value};
+use net::slot::slot_of;
 
-use super::{Block, is_move};
+use super::{Block, FEW_KEYS_MAX, is_move};
 use crate::machine::names;
+
+/// The pause after a failure, and how often it doubles with further ones.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const DOUBLINGS_MAX: u32 = 5;
+/// A command with many keys ends when its leader has refused so many waits in a row. Its looks would cost too much for ever.
+const REFUSED_WAITS_MAX: u32 = 3;
 
 /// What the owner of a [`Waiter`] must do next.
 #[derive(Clone, Debug, PartialEq)]
@@ -78,7 +86,7 @@ enum State {
     Done(Option<Value>),
 }
 
-/// One blocking command on keys of one slot. Do what [`Waiter::next`] says, and report the result with [`Waiter::on_replies`] or
+/// One blocking command on keys of one shard. Do what [`Waiter::next`] says, and report the result with [`Waiter::on_replies`] or
 /// [`Waiter::on_failure`]. [`Waiter::interrupt`] may be called at any time.
 #[derive(Debug)]
 pub struct Waiter {
@@ -91,6 +99,11 @@ pub struct Waiter {
     versions: Vec<u64>,
     interruption: Option<Interruption>,
     restore_error: Option<String>,
+    /// True if each pop must name one key, because the keys have several slots, or other keys of the command lie between them.
+    picks_key: bool,
+    /// The failures since the last wait or write that had a result, and the waits among them.
+    failures: u32,
+    refused_waits: u32,
 }
 
 impl Waiter {
@@ -121,7 +134,16 @@ impl Waiter {
             versions: Vec::new(),
             interruption: None,
             restore_error: None,
+            picks_key: false,
+            failures: 0,
+            refused_waits: 0,
         }
+    }
+
+    /// Begins a part of a [`Spread`](super::Spread) with a look.
+    pub(super) fn of_part(block: Block, since_us: u64, picks_key: bool, has_blocked: bool) -> Waiter {
+        let versions = vec![0; if has_blocked { block.keys.len() } else { 0 }];
+        Waiter { picks_key, versions, ..Waiter::new(block, Habit::default(), since_us) }
     }
 
     pub fn block(&self) -> &Block {
@@ -131,6 +153,11 @@ impl Waiter {
     /// True once the command has found nothing to take.
     pub fn has_blocked(&self) -> bool {
         !self.versions.is_empty()
+    }
+
+    /// Returns the pause that must follow if the next request fails.
+    pub fn pause(&self) -> Duration {
+        PAUSE_MIN * 2_u32.pow(self.failures.min(DOUBLINGS_MAX))
     }
 
     /// Returns the error of a failed push back, after which the popped elements may be lost.
@@ -170,9 +197,10 @@ impl Waiter {
                 // If a group finds nothing, the versions spare another look. An empty list needs none: it is absent.
                 let versions = self.of_each_key(&[names::VERSION]).filter(|_| self.kind == Kind::ReadGroup);
                 let source = self.of_each_key(&["TYPE"]).filter(|_| is_move(self.block.spec));
-                Next::Write(self.program(std::iter::once(self.pop(*only)).chain(versions).chain(source)))
+                let commands = std::iter::once(self.pop(*only)).chain(versions).chain(source);
+                self.write(&self.keys()[only.unwrap_or(0)], commands)
             }
-            State::Restore(push) => Next::Write(self.program([push.clone()])),
+            State::Restore(push) => self.write(&push[1], [push.clone()]),
             State::Done(reply) => reply.clone().map_or(Next::Leave, Next::Reply),
         }
     }
@@ -191,10 +219,15 @@ impl Waiter {
         let has_changed = replies.is_none();
         let mut rest = replies.unwrap_or_default();
         let replies: Vec<Value> = std::iter::from_fn(|| decode_value(&mut rest).ok().flatten()).collect();
+        if !matches!(self.state, State::Look) {
+            (self.failures, self.refused_waits) = (0, 0);
+        }
         self.state = match (&self.state, self.kind) {
             (State::Wait, _) if !has_changed => State::Wait,
             // A key that did not exist does now.
-            (State::Wait, Kind::Pop(_)) if self.versions.iter().all(|it| *it == 0) => State::Pop(None),
+            (State::Wait, Kind::Pop(_)) if !self.picks_key && self.versions.iter().all(|it| *it == 0) => {
+                State::Pop(None)
+            }
             (State::Wait, _) => State::Look,
             (State::Look, _) => self.on_look(replies).unwrap_or_else(unexpected),
             (&State::Pop(only), _) => self.on_pop(only, replies).unwrap_or_else(unexpected),
@@ -207,12 +240,16 @@ impl Waiter {
     }
 
     /// Handles a program that has no result. `may_pass` is true if it was not executed, and a later one may succeed; the
-    /// owner should pause before the next step.
+    /// owner should [pause](Self::pause) first.
     pub fn on_failure(&mut self, error: Value, may_pass: bool) {
+        self.failures = self.failures.saturating_add(1);
+        self.refused_waits += u32::from(self.is_empty() && self.keys().len() > FEW_KEYS_MAX);
         match self.state {
             State::Restore(_) if may_pass => {}
             State::Restore(_) => (self.state, self.restore_error) = (State::Done(None), error_text(&error)),
-            _ if may_pass && self.has_blocked() => self.state = State::Look,
+            _ if may_pass && self.has_blocked() && self.refused_waits < REFUSED_WAITS_MAX => {
+                self.state = State::Look
+            }
             _ => self.state = State::Done(Some(error)),
         }
     }
@@ -227,14 +264,25 @@ impl Waiter {
         !matches!(self.state, State::Look | State::Wait)
     }
 
+    /// Returns the position of the key from which the next step pops, if it names only one.
+    pub(super) fn picked(&self) -> Option<usize> {
+        if let State::Pop(only) = self.state { only } else { None }
+    }
+
     /// Makes the next step a look. No request may be in flight.
     pub(super) fn look_again(&mut self) {
-        assert!(!self.is_ready());
+        assert!(!self.is_ready() || self.picked().is_some());
         self.state = State::Look;
     }
 
     fn keys(&self) -> &[Bytes] {
-        &self.block.args[self.block.keys.clone()]
+        self.block.keys()
+    }
+
+    /// Returns a write for one key. It goes to the slot of that key, so that no split can refuse it.
+    fn write(&self, key: &[u8], commands: impl IntoIterator<Item = Vec<Bytes>>) -> Next {
+        let slot = if self.picks_key { slot_of(key) } else { self.block.slot };
+        Next::Write(Program { slot, ..self.program(commands) })
     }
 
     fn group(&self) -> Option<&Bytes> {
@@ -310,7 +358,10 @@ impl Waiter {
                 let is = |reply: &Value, name: &str| matches!(reply, Value::Simple(text) if text == name);
                 // A key of another type is an error at the start. Later it is ignored, as in Redis.
                 match self.has_blocked() {
-                    false => replies.iter().any(|it| !is(it, "none")).then_some(State::Pop(None)),
+                    false => {
+                        let first = replies.iter().position(|it| !is(it, "none"));
+                        first.map(|at| State::Pop(self.picks_key.then_some(at)))
+                    }
                     true => replies.iter().position(|it| is(it, wanted)).map(|at| State::Pop(Some(at))),
                 }
             }

@@ -24,6 +24,7 @@ use super::replica::{
 };
 use super::shards::Shards;
 use super::{Busy, Core, Origin};
+use crate::blocking::FEW_KEYS_MAX;
 use crate::cluster::replica_id::node_of;
 use crate::convert::SPLITTING;
 use crate::machine::History;
@@ -38,6 +39,8 @@ use crate::width::{u64_of, usize_of};
 const HOLD_MS_MAX: u64 = 60_000;
 /// That of a watcher is longer, because thousands of them poll every shard.
 const WATCH_HOLD_MS_MAX: u64 = 300_000;
+/// Waits for many keys leave this part of the memory for held requests to the others.
+const SMALL_WAITS_PART: u64 = 16;
 /// Time between two checks of the time limits.
 const LOOK_PAUSE: Nanos = Nanos::from_millis(10);
 /// Limits on the messages that a core keeps. Those of the latest batch stay, whatever their size.
@@ -103,8 +106,9 @@ impl Core {
             return Err(Refusal::Unavailable { why: "this node is shutting down".to_owned() });
         }
         let holders = self.polls.shards.iter().filter_map(|shard| self.shards.get(*shard));
-        let room_bytes =
-            self.config.inflight_bytes_max.saturating_sub(holders.map(Replica::held_bytes).sum());
+        let limit = self.config.inflight_bytes_max;
+        let kept_bytes = if program.watched.len() > FEW_KEYS_MAX { limit / SMALL_WAITS_PART } else { 0 };
+        let room_bytes = (limit - kept_bytes).saturating_sub(holders.map(Replica::held_bytes).sum());
         let clock = self.clock();
         let replica = self.shards.replica_mut(request.shard);
         let room = (room_bytes, self.polls.room_to_spare(self.config.inflight_bytes_max / CHANGES_PART));

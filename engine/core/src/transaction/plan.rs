@@ -1,24 +1,30 @@
 //! The commands of a transaction as **pieces** of one slot each, and the way back from their replies.
 //!
-//! Invariant: the pieces do not depend on the cluster map, so a retry understands the replies that an earlier attempt has left.
+//! Invariants:
+//! - The pieces do not depend on the cluster map, so a retry understands the replies that an earlier attempt has left.
+//! - A step has the pieces of one command as one command again, so it is no larger than the transaction.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use net::protocol::{Program, ProgramCommand, Refusal, SessionStamp, Watched};
+use net::protocol::{Oversize, PROGRAM_ARGS_MAX, Program, ProgramCommand, Refusal, SessionStamp, Watched};
 use net::resp::{Value, decode_value};
 
 use crate::machine::Replies;
 use crate::machine::directive::{self, Space};
 use crate::machine::names::{BATCH, IF, VERSION};
 use crate::machine::redis::memory::Memory;
+use crate::machine::redis::resp2::encoded_bytes;
 use crate::machine::redis::table::{self, CommandFlags};
 use crate::machine::transaction::{Kind, Step, has_patterns, keys_of};
+use crate::width::usize_of;
 
 /// The end of the refusal of a command that a transaction across shards cannot have.
 pub const ONE_SLOT_NEEDED: &str =
     "needs all keys of its transaction in one slot; give them a common {hash tag}";
 
+/// Limit on the arguments of the commands. A step has up to four more in its directives.
+const ARGS_MAX: u32 = PROGRAM_ARGS_MAX - 4;
 /// A slot is hot if it is this often among so many recent ones.
 const HOT_USES: usize = 4;
 const RECENT_SLOTS: usize = 128;
@@ -49,6 +55,11 @@ pub struct Plan {
     pieces: Vec<Piece>,
     /// For each member, its commands with replies: how they are made, and of how many pieces.
     members: Vec<Vec<(Merge, usize)>>,
+    /// True if a command may run for longer than a request usually waits.
+    pub is_long: bool,
+    /// True below [`LARGE_REQUESTS`](crate::cluster::level::LARGE_REQUESTS), where the coordinator of a client's retry may need a
+    /// reply for each piece of the decision.
+    pub has_old_coordinators: bool,
 }
 
 #[derive(Debug)]
@@ -56,6 +67,8 @@ struct Piece {
     /// `None` without keys: it then runs at the home.
     slot: Option<u16>,
     member: usize,
+    /// The position of the first piece of its command, among those of its member.
+    origin: usize,
     command: ProgramCommand,
 }
 
@@ -71,6 +84,10 @@ impl Piece {
         self.command.args[0] != IF
     }
 
+    fn continues(&self, other: &Piece) -> bool {
+        (self.member, self.origin) == (other.member, other.origin)
+    }
+
     fn lies_in(&self, (first, last): (u16, u16)) -> bool {
         self.slot.is_some_and(|slot| (first..=last).contains(&slot))
     }
@@ -84,6 +101,9 @@ impl Plan {
         if let Some(other) = directives.iter().find(|it| !allowed.contains(&&it.args[0][..])) {
             let name = if other.args[0] == directive::CALLER { b"eval" } else { &other.args[0][..] };
             return Err(invalid(format!("'{}' {ONE_SLOT_NEEDED}", String::from_utf8_lossy(name))));
+        }
+        if commands.iter().map(|it| it.args.len()).sum::<usize>() > usize_of(ARGS_MAX) {
+            return Err(Refusal::TooLarge { what: Oversize::Batch, limit: ARGS_MAX.into() });
         }
         let space = Space::of(program);
         let watched = program.watched.iter().map(|it| (space.owner_slot(it.namespace, &it.key), it.clone()));
@@ -123,10 +143,12 @@ impl Plan {
         });
         let spec = internal.map_or_else(|| table::resolve(args).map_err(invalid), Ok)?;
         let slots = Vec::from_iter(keys_of(args).map(|key| self.space.owner_slot(*namespace, key)));
+        let origin = self.pieces.len();
         let mut push = |slot, args| {
             self.pieces.push(Piece {
                 slot,
                 member: 0,
+                origin,
                 command: ProgramCommand { namespace: *namespace, args },
             })
         };
@@ -181,9 +203,10 @@ impl Plan {
         })
     }
 
-    /// True if it can share attempts: it has no session and no checks, and asks for no version.
+    /// True if it can share attempts: it is not long, has no session and no checks, and asks for no version.
     pub fn may_join(&self) -> bool {
         self.stamp.is_none()
+            && !self.is_long
             && self.space == Space::Sharded
             && self.watched.is_empty()
             && self.pieces.iter().all(|piece| piece.has_reply() && !is_version(&piece.command.args))
@@ -244,7 +267,17 @@ impl Plan {
         };
         let (mut commands, mut last) =
             (Vec::from_iter([step.directive()].into_iter().chain(self.space.directive())), None);
-        for Piece { member, command, .. } in self.pieces.iter().filter(is_its) {
+        let (may_join, mut previous) =
+            (!(is_decision && self.stamp.is_some() && self.has_old_coordinators), None);
+        for piece @ Piece { member, command, .. } in self.pieces.iter().filter(is_its) {
+            if may_join && previous.replace(piece).is_some_and(|previous| piece.continues(previous)) {
+                commands
+                    .last_mut()
+                    .expect("it has the previous piece")
+                    .args
+                    .extend_from_slice(&command.args[1..]);
+                continue;
+            }
             // Watchers get the changes of each member. The mark needs a key of the shard.
             if let Some(key) = keys_of(&command.args).next().filter(|_| self.members.len() > 1)
                 && last.replace(*member).is_some_and(|last| last != *member)
@@ -261,6 +294,25 @@ impl Plan {
             .iter()
             .filter(|it| slots.is_some_and(|(first, last)| (first..=last).contains(&it.0)));
         Program { slot, watched: watched.map(|it| it.1.clone()).collect(), commands }
+    }
+
+    /// Gives each of the `pieces` of a step its share of the step's `replies`.
+    pub(super) fn share(&self, pieces: &[usize], replies: Bytes, of_pieces: &mut [Option<Bytes>]) {
+        let replies = Vec::from_iter(each_reply(replies));
+        // The decision in a client's session may come from an old coordinator.
+        let are_joined = replies.len() < pieces.len();
+        let commands =
+            pieces.chunk_by(|one, next| are_joined && self.pieces[*next].continues(&self.pieces[*one]));
+        for (pieces, reply) in commands.zip(replies) {
+            let head = (pieces.len() > 1).then(|| format!("*{}\r\n", pieces.len()));
+            let shares = match head.filter(|head| reply.starts_with(head.as_bytes())) {
+                Some(head) => Vec::from_iter(each_reply(reply.slice(head.len()..))),
+                None => vec![reply],
+            };
+            // A sum, an `OK` or an error counts once.
+            let shares = shares.into_iter().chain(std::iter::repeat(Bytes::from_static(b":0\r\n")));
+            pieces.iter().zip(shares).for_each(|(piece, share)| of_pieces[*piece] = Some(share));
+        }
     }
 
     /// Returns the replies of each member, given those of the pieces.
@@ -303,11 +355,15 @@ impl Merge {
             }
             Merge::Elements => {
                 all.extend_from_slice(format!("*{}\r\n", replies.len()).as_bytes());
-                // A client that uses a stamp twice gets the replies of other commands.
+                // A piece that has shared its command has only its element.
                 replies.iter().for_each(|it| all.extend_from_slice(it.strip_prefix(b"*1\r\n").unwrap_or(it)));
             }
         }
     }
+}
+
+fn each_reply(mut replies: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || Some(replies.split_to(encoded_bytes(&replies)?)))
 }
 
 fn is_version(args: &[Bytes]) -> bool {

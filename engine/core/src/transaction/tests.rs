@@ -85,8 +85,12 @@ impl Shards {
     }
 
     fn next(&self, coordinator: &mut Coordinator) -> Vec<Program> {
-        let outlook =
-            Outlook { shard_of: &shard_of, new_id: &|| self.draw().into(), wall_ms: 1_000, is_late: false };
+        let outlook = Outlook {
+            shard_of: &shard_of,
+            new_id: &|| self.draw().into(),
+            wall_ms: self.now_ms,
+            is_late: false,
+        };
         match coordinator.next(&outlook) {
             Next::Send(programs) => programs,
             Next::Pause => self.next(coordinator),
@@ -233,6 +237,46 @@ fn slow_coordinator_begins_again_behind_the_fence() {
     shards.say("INCR b");
     assert_eq!(shards.run(transaction), ":1 :2");
     assert_eq!(shards.transact("MGET a b"), "*2 $1 1 $1 2");
+}
+
+#[test]
+fn long_transaction_gets_the_time_that_it_has_needed_and_answers_after_its_finish() {
+    let (mut shards, mut transaction) = (Shards::new(), coordinator(program("INCR a; INCR b"), None));
+    transaction.plan.is_long = true;
+    assert!(step_of(&shards.round(&mut transaction)[0]).attempt.patience_ms < 2_000);
+    shards.now_ms += 20_000;
+    shards.resolve();
+    let steps = [(); 5].map(|()| step_of(&shards.round(&mut transaction)[0]));
+    assert_eq!((steps[3].kind, steps[4].kind), (Kind::Prepare, Kind::Decide));
+    assert!(steps[3].attempt.patience_ms > 40_000);
+    assert_eq!(transaction.take_outcome(), None);
+    assert_eq!(shards.run(transaction), ":1 :1");
+}
+
+#[test]
+fn prepare_without_an_answer_leaves_no_doubt() {
+    let mut transaction = coordinator(program("INCR a; INCR b"), None);
+    Shards::new().next(&mut transaction);
+    transaction.on_results(vec![Err(Refusal::Timeout)]);
+    let refusal = Refusal::Unavailable { why: NOT_IN_TIME.to_owned() };
+    assert_eq!(transaction.take_outcome(), Some(Outcome::Answers(vec![Err(refusal)])));
+}
+
+#[test]
+fn steps_have_one_command_for_its_keys_and_retries_understand_either_form() {
+    let lines =
+        "MSET {a}1 1 {b}1 2 {a}2 3 {b}2 4; MGET {b}2 {a}2 {b}3 {a}1 {b}1; DEL {a}1 {b}1 {a}2 {b}2 {b}3";
+    for (is_first_old, decided) in [(false, 3), (true, 6)] {
+        let mut shards = Shards::new();
+        let stamp = Some(shards.stamp());
+        let mut first = coordinator(program(lines), stamp);
+        first.plan.has_old_coordinators = is_first_old;
+        let counts = [(); 2].map(|()| directive::split(&shards.round(&mut first)[0]).1.len());
+        assert_eq!(counts, [3, decided]);
+        for transaction in [first, coordinator(program(lines), stamp)] {
+            assert_eq!(shards.run(transaction), "+OK *5 $1 4 $1 3 _ $1 1 $1 2 :4");
+        }
+    }
 }
 
 #[test]

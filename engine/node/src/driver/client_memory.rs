@@ -7,6 +7,8 @@
 //! |---|---|
 //! | above three quarters of the limit | memory is *scarce*: connections that hold some take no further requests |
 //! | above the limit | the connections that hold most are closed; the others pause until that memory is free |
+//!
+//! A command that takes far more memory than its request, or outlives its connection, needs a [`Reservation`] before it starts.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -50,8 +52,9 @@ pub fn set_purge(purge: fn()) {
 /// The accounts of a node.
 #[derive(Debug, Default)]
 pub(crate) struct ClientMemory {
-    /// The sum of all accounts, including those of connections that are being closed.
+    /// The sum of all reservations and accounts, including those of connections that are being closed.
     bytes: AtomicUsize,
+    reserved_bytes: AtomicUsize,
     closed: AtomicU64,
     /// Bytes of the connections that were closed because of the limit since the last purge.
     unpurged_bytes: AtomicUsize,
@@ -100,7 +103,8 @@ impl ClientMemory {
         let mut accounts = lock(&self.accounts);
         let open = accounts.open.values().filter(|it| !it.is_closed.load(Ordering::Relaxed));
         let mut holders: Vec<_> = open.map(|it| (it.bytes.load(Ordering::Relaxed), it.clone())).collect();
-        let mut total: usize = holders.iter().map(|(bytes, _)| bytes).sum();
+        let mut total = self.reserved_bytes.load(Ordering::Relaxed);
+        total += holders.iter().map(|(bytes, _)| bytes).sum::<usize>();
         if total <= bytes_max {
             return;
         }
@@ -158,6 +162,23 @@ impl Budget {
         u32::try_from(self.bytes_max).unwrap_or(u32::MAX)
     }
 
+    /// Reserves memory for a command; `None` if all reservations would exceed the share of its kind.
+    pub fn reserve(&self, kind: Reserving, bytes: usize) -> Option<Reservation> {
+        // However low the limit is, a command can run alone.
+        let (memory, bytes) = (&self.memory, bytes.min(self.bytes_max / 4));
+        let eighths = match kind {
+            Reserving::Wait if bytes > SCARCE_BYTES_MAX => 4,
+            Reserving::Wait => 5,
+            Reserving::Transaction => 6,
+        };
+        let add = |reserved: usize| Some(reserved + bytes).filter(|sum| *sum <= self.bytes_max / 8 * eighths);
+        memory.reserved_bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
+        if memory.bytes.fetch_add(bytes, Ordering::AcqRel) + bytes > self.bytes_max {
+            memory.shed(self.bytes_max, Instant::now());
+        }
+        Some(Reservation { memory: memory.clone(), bytes })
+    }
+
     /// Opens the account of a connection. `protocol` and `address` identify it in the log.
     pub fn open(&self, protocol: &'static str, address: String) -> Account {
         let holder = Arc::new(Holder {
@@ -175,6 +196,27 @@ impl Budget {
         let number = accounts.next;
         accounts.open.insert(number, holder.clone());
         Account { budget: self.clone(), number, holder, bytes: Cell::new(0) }
+    }
+}
+
+/// The commands that reserve memory. Waits may last for ever, so they leave room for transactions, and large ones for small ones.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Reserving {
+    Wait,
+    Transaction,
+}
+
+/// The memory of one command. It counts until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    memory: Arc<ClientMemory>,
+    bytes: usize,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.memory.reserved_bytes.fetch_sub(self.bytes, Ordering::AcqRel);
+        self.memory.bytes.fetch_sub(self.bytes, Ordering::AcqRel);
     }
 }
 
@@ -322,6 +364,20 @@ mod tests {
         anonymous.change(10 * MIB, now);
         known.change(90 * MIB, now);
         assert_eq!([&known, &anonymous, &logging_in].map(Account::is_closed), [false, true, false]);
+    }
+
+    #[test]
+    fn reservations_leave_room_for_other_kinds_and_displace_connections() {
+        let (budget, [account]) = accounts();
+        account.set(30 * MIB);
+        let fill = |kind, bytes| Vec::from_iter(std::iter::from_fn(|| budget.reserve(kind, bytes)));
+        let all = [fill(Reserving::Wait, MIB), fill(Reserving::Wait, MIB / 16)];
+        assert_eq!((all[0].len(), all[1].len(), account.is_closed()), (50, 200, false));
+        let transactions = fill(Reserving::Transaction, MIB);
+        assert_eq!((transactions.len(), account.is_closed()), (12, true));
+        drop((all, transactions, account));
+        assert_eq!(budget.memory.bytes(), 0);
+        assert!(budget.reserve(Reserving::Wait, 1000 * MIB).is_some());
     }
 
     #[test]

@@ -50,13 +50,14 @@ pub(crate) use crate::core::OVERLOADED;
 use crate::core::ShortRead;
 use crate::core::{Busy, ConnectionId, CoreStatus, Event, Origin, Reach, ReadStart};
 use crate::machine::directive::is_transaction;
+use crate::machine::transaction::Step;
 use crate::store::StoreStats;
 use crate::width::u64_of;
 pub(crate) use call::Call;
 use call::State;
 pub(super) use forward::client_config;
-pub(crate) use forward::error_of;
 use forward::{Dialing, Purpose};
+pub(crate) use forward::{POPS, error_of, needs_patience};
 use sessions::Sessions;
 
 /// Connection id of a core's own calls; those of clients are counted from 1.
@@ -422,11 +423,15 @@ impl Gateway {
 
     fn start(&self, mut call: Call, time: &BatchTime, namespace: u8, mut op: Op) -> Call {
         let (mode, shard) = (call.mode, call.shard);
+        if let Err(refusal) = forward::check_counts(&op) {
+            call.state = State::Ended(Err(GatewayError::Refused(refusal)));
+            return call;
+        }
         if is_transaction(&op) {
             call.state = self.start_transaction(shard, op);
             return call;
         }
-        if self.exceeds_limit(0) && call.purpose != Purpose::Releasing {
+        if self.exceeds_limit(0) && !Step::releases(&op) {
             call.state = State::Ended(Err(GatewayError::Refused(Busy::Memory.refusal())));
             return call;
         }
@@ -495,7 +500,7 @@ impl Gateway {
     /// Returns a call that counts against the limit, but has not started.
     fn open_call(&self, mode: Mode, shard: u32, op: &Op) -> Call {
         let (gateway, purpose, is_write) = (self.clone(), Purpose::of(op), op.is_write());
-        // A held call belongs to a connection that does nothing else, and must not crowd others out or delay a stop.
+        // A held call counts as memory of its client. It must not crowd other calls out, or delay a stop.
         let bytes = if purpose == Purpose::Held { 0 } else { CALL_BYTES + bytes_of(op) };
         self.driver.calls.bytes.update(|held| held + bytes);
         Call {

@@ -39,7 +39,7 @@ mod values;
 pub mod vitals;
 mod wrong_port;
 
-pub use action::{Action, Call, Merge, Part, Shape, Task, Touches};
+pub use action::{Action, Call, Merge, Shape, Task, Touches};
 pub use cluster::moved;
 pub use info::Facts;
 pub use registry::{Registry, Row};

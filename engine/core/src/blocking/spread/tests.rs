@@ -19,7 +19,11 @@ struct Scene {
 
 impl Scene {
     fn new(before: &[&str], line: &str) -> Scene {
-        let spread = Spread::new(block(line).unwrap().unwrap().spread().unwrap(), 7);
+        Scene::with_shards(before, line, &u32::from)
+    }
+
+    fn with_shards(before: &[&str], line: &str, shard_of: &dyn Fn(u16) -> u32) -> Scene {
+        let spread = Spread::new(block(line).unwrap().unwrap().spread().unwrap(), 7, shard_of);
         let (reads, cancelled) = Default::default();
         let mut scene = Scene { keys: Memory::new(), spread, reads, silent: None, cancelled, writes: 0 };
         scene.others(before);
@@ -70,6 +74,8 @@ impl Scene {
     fn write(&mut self, order: Option<Order>) {
         let Some(Order::Write(part, program)) = order else { panic!("no write: {order:?}") };
         assert_eq!(self.spread.next(100), []);
+        let mut keys = crate::machine::transaction::keys_of(&program.commands[0].args);
+        assert!(keys.all(|key| slot_of(key) == program.slot), "{program:?}");
         self.writes += 1;
         self.spread.on_replies(part, Some(execute(&mut self.keys, &program)));
     }
@@ -90,6 +96,11 @@ impl Scene {
     }
 }
 
+/// Puts `a` and `c` into one shard, and `b` into another.
+fn b_apart(slot: u16) -> u32 {
+    u32::from(slot == slot_of(b"b"))
+}
+
 fn reply(words: &[&'static str]) -> Option<Order> {
     Some(Order::End(Some(bulks(words))))
 }
@@ -108,8 +119,9 @@ fn pop_across_slots_equals_the_command_on_one_keyspace() {
         ("BZPOPMAX c b {a}x a 0", "ZADD K 1 x 2 y"),
         ("BZMPOP 0 5 a a b c {a}x MAX COUNT 5", "ZADD K 1 x 2 y"),
     ];
-    for ((line, fill), states) in commands.iter().flat_map(|it| (1..81).map(move |states| (it, states))) {
-        let mut scene = Scene::new(&[], line);
+    let maps: [fn(u16) -> u32; 3] = [u32::from, b_apart, |_| 0];
+    for ((line, fill), case) in commands.iter().flat_map(|it| (3..3 * 81).map(move |case| (it, case))) {
+        let (mut scene, states) = (Scene::with_shards(&[], line, &maps[case % 3]), case / 3);
         for (key, digit) in [("a", 1), ("b", 3), ("c", 9), ("{a}x", 27)] {
             scene.others(&[&["DEL K", fill, "SET K 1"][states / digit % 3].replace('K', key)]);
         }
@@ -128,6 +140,66 @@ fn spread_waits_once_for_each_key_without_a_write() {
     assert_eq!(scene.run(), None);
     scene.others(&["RPUSH b x"]);
     assert_eq!(scene.run(), reply(&["b", "x"]));
+}
+
+#[test]
+fn keys_of_one_shard_share_a_wait_and_keep_their_order() {
+    for (pushed, first) in [(&["c"][..], "c"), (&["c", "b"], "b"), (&["c", "b", "a"], "a")] {
+        let mut scene = Scene::with_shards(&[], "BLPOP a b c 0", &b_apart);
+        assert_eq!(scene.run(), None);
+        assert_eq!(Vec::from_iter(scene.reads.values().map(|wait| wait.watched.len())), [2, 1]);
+        pushed.iter().for_each(|key| scene.others(&[&format!("RPUSH {key} x")]));
+        assert_eq!((scene.run(), scene.writes), (reply(&[first, "x"]), 1));
+    }
+}
+
+#[test]
+fn shard_that_is_down_delays_only_the_later_keys_of_another_part() {
+    let mut scene = Scene::with_shards(&[], "BLPOP a b c 0", &b_apart);
+    assert_eq!(scene.run(), None);
+    scene.silent = Some(1);
+    scene.others(&["RPUSH c x"]);
+    assert_eq!(scene.run(), None);
+    scene.fail(1);
+    assert_eq!(scene.run(), None);
+    scene.others(&["RPUSH a y"]);
+    scene.fail(1);
+    assert_eq!(scene.run(), reply(&["a", "y"]));
+}
+
+#[test]
+fn split_divides_a_part_once_the_map_has_it() {
+    let mut scene = Scene::with_shards(&[], "BLPOP a b c 0", &|_| 0);
+    let maps: [(fn(u16) -> u32, usize); 2] = [(|_| 0, 1), (b_apart, 2)];
+    assert_eq!(scene.run(), None);
+    for (shard_of, parts) in maps {
+        scene.reads.clear();
+        scene.spread.on_split(0, Value::error("TRYAGAIN"), &shard_of);
+        assert_eq!((scene.run(), scene.reads.len()), (None, parts));
+    }
+    scene.others(&["SET a 1", "RPUSH c x", "RPUSH b y"]);
+    assert_eq!(scene.run(), reply(&["b", "y"]));
+}
+
+#[test]
+fn refused_waits_pause_ever_longer_and_end_a_command_with_many_keys() {
+    let mut scene = Scene::blocked("BLPOP a b 0");
+    let refuse = |_| {
+        let pause = scene.spread.pause(0).as_millis();
+        scene.fail(0);
+        assert_eq!(scene.run(), None);
+        pause
+    };
+    assert_eq!([(); 7].map(refuse), [50, 100, 200, 400, 800, 1600, 1600]);
+    scene.reads.remove(&0);
+    scene.spread.on_replies(0, Some("+TIMEOUT\r\n".into()));
+    assert_eq!(scene.spread.pause(0).as_millis(), 50);
+    let mut scene = Scene::with_shards(&[], "BLPOP a b c d e f g h i 0", &|_| 0);
+    for _ in 0..3 {
+        assert_eq!(scene.run(), None);
+        scene.fail(0);
+    }
+    assert!(is_error(scene.run(), "CLUSTERDOWN"));
 }
 
 #[test]

@@ -8,23 +8,72 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use net::protocol::{Answer, Op, Refusal, SessionStamp};
+use net::protocol::{Access, Answer, Op, Oversize, PROGRAM_ARGS_MAX, Refusal, SessionStamp};
 use net::slot::slot_of;
 use net::transport::client::Target;
 use net::{Client, ClientConfig, ClientError, ConnectError};
 
 use super::{Gateway, GatewayError, OVERLOADED, State};
 use crate::convert::DAMAGED;
-use crate::core::{Busy, is_long_poll};
+use crate::core::{Busy, is_long_poll, is_unbounded};
 use crate::driver::{Driver, users};
+use crate::machine::names::WAIT;
+use crate::machine::redis::integer;
 use crate::machine::transaction::Step;
 use crate::scripting::has_scripts;
 use crate::width::usize_of;
 
 /// Time for which a patient write is repeated if it may have been executed.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Longest time for which a shard may be asked to hold a request.
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+/// Longest time for which another node may be asked to hold a wait. A longer silence counts as its failure.
 const HOLD_MS_MAX: u64 = 5_000;
+/// Commands whose reply may be the only copy of what they remove.
+pub(crate) const POPS: [&str; 14] = [
+    "lpop",
+    "rpop",
+    "spop",
+    "zpopmin",
+    "zpopmax",
+    "lmpop",
+    "zmpop",
+    "blpop",
+    "brpop",
+    "blmpop",
+    "bzpopmin",
+    "bzpopmax",
+    "bzmpop",
+    "xreadgroup",
+];
+
+/// True for a write that must be repeated past the request timeout: a pop, or a command that may run or wait for that long.
+pub(crate) fn needs_patience(op: &Op) -> bool {
+    let Op::Execute { program, consistency: Access::Write(_) } = op else { return false };
+    let mut names = program.commands.iter().filter_map(|command| command.args.first());
+    names.any(|name| POPS.iter().any(|pop| name.eq_ignore_ascii_case(pop.as_bytes())))
+        || is_unbounded(program)
+}
+
+/// Refuses what another node would refuse to decode, so that a request has the same limits through every node.
+pub(super) fn check_counts(op: &Op) -> Result<(), Refusal> {
+    let Op::Execute { program, .. } = op else { return Ok(()) };
+    let commands = program.commands.iter().skip(program.stamp().is_some().into());
+    if commands.map(|it| it.args.len()).sum::<usize>().max(program.watched.len()) > usize_of(PROGRAM_ARGS_MAX)
+    {
+        return Err(Refusal::TooLarge { what: Oversize::Batch, limit: PROGRAM_ARGS_MAX.into() });
+    }
+    Ok(())
+}
+
+/// Limits the time of a wait to [`HOLD_MS_MAX`].
+fn shorten_wait(op: &mut Op) {
+    if let Op::Execute { program, .. } = op
+        && let Some([name, _, hold_ms, _]) = program.commands.last_mut().map(|it| &mut it.args[..])
+        && *name == WAIT
+        && integer(hold_ms).is_some_and(|ms| ms.unsigned_abs() > HOLD_MS_MAX)
+    {
+        *hold_ms = HOLD_MS_MAX.to_string().into();
+    }
+}
 
 /// The kinds of requests. Each has a client of its own, with other timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +136,9 @@ impl Gateway {
         mut op: Op,
         is_admitted: bool,
     ) -> State {
+        if purpose == Purpose::Held {
+            shorten_wait(&mut op);
+        }
         let gateway = self.clone();
         let mut sent: Pin<Box<dyn Future<Output = _>>> = Box::pin(async move {
             let retry = op.stamp().filter(|stamp| stamp.retry);

@@ -6,7 +6,7 @@ use net::protocol::position::slot_of_position;
 use net::protocol::{Answer, ClusterIdentity, Op, Refusal};
 use net::transport::keys::Caller;
 
-use super::{Gateway, GatewayError, Mode};
+use super::{Gateway, GatewayError, Mode, needs_patience};
 use crate::cluster::level::Level;
 
 impl Gateway {
@@ -25,7 +25,10 @@ impl Caller for Gateway {
             Op::Scan { start, .. } => slot_of_position(start),
             _ => 0,
         };
-        let call = self.call(Mode::Proxy, namespace, self.shard_of_slot(slot), op);
+        let call = match needs_patience(&op) {
+            true => self.call_patiently(Mode::Proxy, namespace, self.shard_of_slot(slot), op),
+            false => self.call(Mode::Proxy, namespace, self.shard_of_slot(slot), op),
+        };
         Box::pin(async move {
             call.await.map_err(|error| match error {
                 GatewayError::Refused(refusal) => ClientError::Refused(refusal),

@@ -7,16 +7,19 @@
 use std::cell::{Cell, RefCell};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
 use flume::Sender;
 use net::credentials::random_bytes;
 use net::protocol::{Access, Answer, Op, Program, Refusal, Reply, Request, WriteConsistency};
 
-use super::{Call, Gateway, GatewayError, Mode, State};
+use super::forward::PATIENCE;
+use super::{Call, Gateway, GatewayError, Mode, State, needs_patience};
 use crate::cluster::level;
-use crate::core::{Busy, Origin};
-use crate::machine::transaction::Attempt;
+use crate::core::{Busy, Origin, is_unbounded};
+use crate::driver::client_memory::{Budget, Reservation, Reserving};
+use crate::machine::transaction::{Attempt, Kind, Step};
 use crate::transaction::{Coordinator, Next, Outcome, Outlook, Plan, RecentSlots, StepResult, forgetting};
 
 /// Limits on the members of one attempt, and on their size.
@@ -24,8 +27,12 @@ const MEMBERS_MAX: usize = 128;
 const JOINED_BYTES_MAX: usize = 128 << 10;
 /// Time after which an attempt no longer keeps its line waiting.
 const LINE_WAIT_MAX: Duration = Duration::from_millis(100);
-/// Pause before another look at the cluster map.
+/// The first pause before another look at the cluster map, and the longest one.
 const MAP_PAUSE: Duration = Duration::from_millis(20);
+const MAP_PAUSE_MAX: Duration = Duration::from_millis(160);
+/// Memory of a coordinator, and of each argument in its plan and its steps.
+const COORDINATOR_BYTES: usize = 4 << 10;
+const ARGUMENT_BYTES: usize = 256;
 /// Time for which the decisions of a shard gather, so that one entry deletes them.
 const FORGET_PAUSE: Duration = Duration::from_millis(50);
 /// Limit on the attempts of other coordinators that a core ends at once.
@@ -47,10 +54,19 @@ pub(super) struct Transactions {
 struct Member {
     program: Program,
     plan: Plan,
+    terms: Terms,
+    answer: Sender<StepResult>,
+    memory: Rc<Reservation>,
+}
+
+/// What the steps of a coordinator inherit from its members.
+#[derive(Clone, Copy)]
+struct Terms {
     /// The shard from whose log the position in a client's session comes.
     shard: u32,
     deadline: Instant,
-    answer: Sender<StepResult>,
+    /// True if the answer of the decision must not be lost.
+    is_patient: bool,
 }
 
 impl Gateway {
@@ -71,12 +87,18 @@ impl Gateway {
 
     /// Begins such a program, which was sent to this shard.
     pub(super) fn start_transaction(&self, shard: u32, op: Op) -> State {
-        let (answer, answered) = flume::bounded(1);
+        let ((answer, answered), is_patient) = (flume::bounded(1), needs_patience(&op));
         match self.admit_transaction(shard, op) {
-            Ok((program, plan)) => {
+            Ok((program, plan, memory)) => {
                 let deadline =
                     Instant::now() + Duration::from_millis(self.config().limits.request_timeout_ms);
-                self.line_up(Member { program, plan, shard, deadline, answer });
+                self.line_up(Member {
+                    program,
+                    plan,
+                    terms: Terms { shard, deadline, is_patient },
+                    answer,
+                    memory: Rc::new(memory),
+                });
             }
             Err(refusal) => return State::Ended(Err(GatewayError::Refused(refusal))),
         }
@@ -91,7 +113,7 @@ impl Gateway {
         }))
     }
 
-    fn admit_transaction(&self, shard: u32, op: Op) -> Result<(Program, Plan), Refusal> {
+    fn admit_transaction(&self, shard: u32, op: Op) -> Result<(Program, Plan, Reservation), Refusal> {
         let Op::Execute { program, consistency: Access::Write(_) } = op else {
             return Err(Refusal::Invalid {
                 why: "a transaction across shards must be sent as a write".to_owned(),
@@ -114,8 +136,13 @@ impl Gateway {
         if program.stamp().is_some() && !self.is_local(shard) {
             return Err(Refusal::NotLeader { leader: self.leader_of(shard), epoch: self.epoch() });
         }
-        let plan = Plan::new(&program)?;
-        Ok((program, plan))
+        let bytes = COORDINATOR_BYTES + program.pieces().map(|it| ARGUMENT_BYTES + it.len()).sum::<usize>();
+        let memory = Budget::new(self.node_state(), self.config()).reserve(Reserving::Transaction, bytes);
+        let memory = memory.ok_or(Busy::Memory.refusal())?;
+        let mut plan = Plan::new(&program)?;
+        (plan.is_long, plan.has_old_coordinators) =
+            (is_unbounded(&program), self.level() < level::LARGE_REQUESTS);
+        Ok((program, plan, memory))
     }
 
     fn shards_of(&self, plan: &Plan) -> Vec<u32> {
@@ -165,7 +192,9 @@ impl Gateway {
 
     /// Runs some transactions as one. Drops `turn` at their outcome.
     async fn attempt(self, mut members: Vec<Member>, turn: Option<Sender<()>>) {
-        let Member { shard, deadline, .. } = members[0];
+        let terms = Terms { is_patient: members.iter().any(|it| it.terms.is_patient), ..members[0].terms };
+        // The plan outlives the members.
+        let _memory = Vec::from_iter(members.iter().map(|it| it.memory.clone()));
         let mut plan = members
             .iter_mut()
             .map(|it| std::mem::take(&mut it.plan))
@@ -173,19 +202,19 @@ impl Gateway {
             .expect("it has one");
         plan.prefer_home(|slot| self.driver.calls.transactions.recent.borrow().is_hot(*slot));
         // While a shard has no leader, the transaction could only keep keys of the others locked.
-        let shards = self.shards_of(&plan);
+        let (shards, mut pause) = (self.shards_of(&plan), MAP_PAUSE);
         while let Some(shard) = shards.iter().find(|shard| self.leader_of(**shard).is_none()) {
-            if Instant::now() >= deadline {
+            if Instant::now() >= terms.deadline {
                 let why = format!("shard {shard} has no leader, so the transaction had no effect");
                 return members
                     .iter()
                     .for_each(|it| drop(it.answer.send(Err(Refusal::Unavailable { why: why.clone() }))));
             }
-            glommio::timer::sleep(MAP_PAUSE).await;
+            wait_for_map(&mut pause).await;
         }
         let (coordinator, mut open) =
             (Coordinator::new(plan, self.driver.calls.transactions.fence_ms.get()), Some((members, turn)));
-        self.coordinate(coordinator, (shard, deadline), |outcome| {
+        self.coordinate(coordinator, terms, |outcome| {
             let (members, _turn) = open.take().expect("a transaction has one outcome");
             match outcome {
                 Outcome::Answers(answers) => {
@@ -217,7 +246,8 @@ impl Gateway {
         glommio::spawn_local(async move {
             // A new task runs at once, and the core is still in its turn.
             glommio::executor().yield_now().await;
-            self.coordinate(coordinator, (0, Instant::now()), drop).await;
+            let terms = Terms { shard: 0, deadline: Instant::now(), is_patient: false };
+            self.coordinate(coordinator, terms, drop).await;
             self.driver.calls.transactions.resolving.borrow_mut().remove(&fingerprint);
         })
         .detach();
@@ -226,9 +256,10 @@ impl Gateway {
     async fn coordinate(
         &self,
         mut coordinator: Coordinator,
-        (shard, deadline): (u32, Instant),
+        terms: Terms,
         mut on_outcome: impl FnMut(Outcome),
     ) {
+        let (mut deadline, mut pause, is_long) = (terms.deadline, MAP_PAUSE, coordinator.is_long());
         loop {
             let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             let next = coordinator.next(&Outlook {
@@ -240,15 +271,22 @@ impl Gateway {
             coordinator.take_outcome().into_iter().for_each(&mut on_outcome);
             match next {
                 Next::Send(programs) => {
-                    let mut results = Vec::with_capacity(programs.len());
-                    for call in
-                        Vec::from_iter(programs.into_iter().map(|program| self.send_step(program, shard)))
-                    {
+                    let (begun, mut results) = (Instant::now(), Vec::with_capacity(programs.len()));
+                    let send = |program: Program| {
+                        let is_decision = || Step::of(&program).is_some_and(|step| step.kind == Kind::Decide);
+                        let is_patient = is_long || (terms.is_patient && is_decision());
+                        self.send_step(program, terms.shard, is_patient)
+                    };
+                    for call in Vec::from_iter(programs.into_iter().map(send)) {
                         results.push(result_of(call.await));
+                    }
+                    // The request timeout limits the waits for locks and leaders, not the work of long commands.
+                    if is_long && results.iter().any(Result::is_ok) {
+                        deadline = (deadline + begun.elapsed()).min(terms.deadline + PATIENCE);
                     }
                     coordinator.on_results(results);
                 }
-                Next::Pause => glommio::timer::sleep(MAP_PAUSE).await,
+                Next::Pause => wait_for_map(&mut pause).await,
                 Next::Forget(attempt) => self.forget(attempt).await,
                 Next::Done => {
                     return self.driver.calls.transactions.fence_ms.update(|it| it.max(coordinator.fence_ms));
@@ -266,22 +304,29 @@ impl Gateway {
         }
         glommio::timer::sleep(FORGET_PAUSE).await;
         let others = finished.borrow_mut().remove(&shard).unwrap_or_default();
-        let _ = self.send_step(forgetting(attempt, &others), shard).await;
+        let _ = self.send_step(forgetting(attempt, &others), shard, false).await;
     }
 
     /// A step with a client's session goes to the shard that the client has chosen.
-    fn send_step(&self, program: Program, chosen: u32) -> Call {
+    fn send_step(&self, program: Program, chosen: u32, is_patient: bool) -> Call {
         let has_session = program.stamp().is_some();
         let shard = if has_session { chosen } else { self.shard_of_slot(program.slot) };
         let op = Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) };
-        if !has_session {
-            return self.call_directly(Mode::Proxy, 0, shard, op);
+        match (has_session, is_patient) {
+            (false, false) => return self.call_directly(Mode::Proxy, 0, shard, op),
+            (false, true) => return self.call_patiently(Mode::Proxy, 0, shard, op),
+            (true, _) => {}
         }
         // The client repeats it, wherever the leader is then.
         let mut call = self.open_call(Mode::Proxy, shard, &op);
         call.state = self.send_here(0, shard, op);
         call
     }
+}
+
+async fn wait_for_map(pause: &mut Duration) {
+    glommio::timer::sleep(*pause).await;
+    *pause = MAP_PAUSE_MAX.min(*pause * 2);
 }
 
 fn result_of(result: Result<Answer, GatewayError>) -> StepResult {

@@ -22,8 +22,6 @@ pub enum Action {
     /// Send a transaction to one shard. The parts are its commands in order: a part with a value is already
     /// answered, the others take the next reply of the shard. The call is `None` if all parts are answered.
     Execute(Option<Call>, Vec<Option<Value>>),
-    /// Send the parts of a transaction to several shards, and combine their replies.
-    ExecuteEach(Vec<Call>, Vec<Part>),
     /// Run an operation with several steps. No earlier or later command of the connection may run at the same
     /// time.
     Task(Task),
@@ -86,20 +84,9 @@ pub enum Shape {
     Program,
 }
 
-/// The reply to one command of a transaction over several shards.
-#[derive(Debug, PartialEq)]
-pub enum Part {
-    /// It is known.
-    Known(Value),
-    /// The next reply of each of these calls, combined.
-    Next(Vec<usize>, Merge),
-}
-
 /// Method of combining the replies of several shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Merge {
-    /// There is only one.
-    Single,
     /// Add the numbers.
     Sum,
     /// Reply `OK`; all shards did.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use net::map::SlotRange;
-use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, WriteConsistency};
+use net::protocol::{Access, Mutation, Op, PROGRAM_ARGS_MAX, Program, ProgramCommand, WriteConsistency};
 use net::resp::{Value, Version};
 use net::slot::{SLOT_COUNT, slot_of};
 
@@ -16,12 +16,13 @@ use crate::machine::HashPosition;
 use crate::machine::directive::Space;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::machine::redis::{Kind, glob};
+use crate::width::usize_of;
 
 pub(super) const CROSS_SLOT: &str = "CROSSSLOT Keys in request don't hash to the same slot";
 /// Bytes that an argument takes in a log entry in addition to its own.
 pub(super) const ARGUMENT_BYTES: usize = 8;
-/// Limit on the keys of one program; a command with more keys is split.
-const PIECE_KEYS_MAX: usize = 16 << 10;
+/// Bytes that the limit on a single command counts for each argument, in addition to its own.
+const LENGTH_BYTES: usize = 4;
 /// Limit for the fast path; the command itself checks longer times to live.
 const SIMPLE_TTL_MS_MAX: i64 = 1 << 50;
 
@@ -119,7 +120,7 @@ impl Session {
     pub(super) fn data(&mut self, spec: &CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
         if let Some(kind) = self.way_to_split(spec) {
             let slots = slots_of(spec, &args);
-            if slots.len() > PIECE_KEYS_MAX || slots.iter().any(|slot| *slot != slots[0]) {
+            if slots.iter().any(|slot| *slot != slots[0]) {
                 return self.split(spec, kind, &args, &slots, node).into();
             }
         }
@@ -395,7 +396,7 @@ pub(super) fn splittable(name: &str) -> Option<Split> {
     }
 }
 
-/// A part of a command whose keys are in one shard.
+/// The part of a command for one shard.
 pub(super) struct Piece {
     pub shard: u32,
     pub args: Vec<Bytes>,
@@ -404,11 +405,10 @@ pub(super) struct Piece {
     bytes: usize,
 }
 
-/// Splits a command by shard. A piece is one log entry, so a shard gets several of them if its keys and values
-/// are too many or too long for that. `slots` are those of the keys.
+/// Splits a command into one piece for each shard, which executes it atomically. `slots` are those of the keys.
 ///
 /// # Errors
-/// The error for the client if a key has no value, or a too long one. It concerns the whole command, not one of its parts.
+/// The error for the client if a shard would refuse its piece. It is found here, so that no other shard executes its own.
 pub(super) fn pieces(
     kind: Split,
     args: &[Bytes],
@@ -419,29 +419,33 @@ pub(super) fn pieces(
         return Err(Value::error("ERR wrong number of arguments for 'mset' command"));
     }
     let step = if kind == Split::Stores { 2 } else { 1 };
-    let bytes_max = node.value_bytes_max();
-    if kind == Split::Stores && args.iter().skip(2).step_by(2).any(|value| value.len() > bytes_max) {
-        let text = format!("ERR a value may have at most {bytes_max} bytes (limits.value_bytes_max)");
-        return Err(Value::Error(text));
-    }
+    let (key_bytes_max, value_bytes_max) = (node.key_bytes_max(), node.value_bytes_max());
+    let bytes_max = key_bytes_max + value_bytes_max;
     let mut pieces: Vec<Piece> = Vec::new();
-    for (position, slot) in slots.iter().enumerate() {
+    for (position, (slot, added)) in slots.iter().zip(args[1..].chunks(step)).enumerate() {
         let shard = node.shard_of_slot(*slot);
-        let added = &args[1 + position * step..][..step];
-        let bytes: usize = added.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
-        let fits = |piece: &&mut Piece| piece.keys.len() < PIECE_KEYS_MAX && piece.bytes + bytes <= bytes_max;
-        let open = pieces.iter_mut().rev().find(|piece| piece.shard == shard).filter(fits);
-        let piece = match open {
-            Some(piece) => piece,
-            None => {
-                let args = vec![args[0].clone()];
-                pieces.push(Piece { shard, args, keys: Vec::new(), bytes: 0 });
-                pieces.last_mut().expect("just added")
-            }
-        };
+        let at = pieces.iter().position(|piece| piece.shard == shard).unwrap_or_else(|| {
+            let (args, bytes) = (vec![args[0].clone()], LENGTH_BYTES + args[0].len());
+            pieces.push(Piece { shard, args, keys: Vec::new(), bytes });
+            pieces.len() - 1
+        });
+        let piece = &mut pieces[at];
         piece.args.extend_from_slice(added);
         piece.keys.push(position);
-        piece.bytes += bytes;
+        piece.bytes += added.iter().map(|arg| LENGTH_BYTES + arg.len()).sum::<usize>();
+        let error = if added[0].len() > key_bytes_max {
+            format!("ERR a key may have at most {key_bytes_max} bytes (limits.key_bytes_max)")
+        } else if added.get(1).is_some_and(|value| value.len() > value_bytes_max) {
+            format!("ERR a value may have at most {value_bytes_max} bytes (limits.value_bytes_max)")
+        } else if piece.bytes > bytes_max || piece.args.len() > usize_of(PROGRAM_ARGS_MAX) {
+            format!(
+                "ERR a command or transaction may have at most {PROGRAM_ARGS_MAX} arguments and {bytes_max} bytes for \
+                 one shard (limits.value_bytes_max and key_bytes_max); divide it"
+            )
+        } else {
+            continue;
+        };
+        return Err(Value::Error(error));
     }
     Ok(pieces)
 }

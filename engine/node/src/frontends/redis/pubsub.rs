@@ -6,7 +6,7 @@ use bytes::Bytes;
 use net::resp::{Value, Version};
 
 use super::Step;
-use super::session::{Node, Session};
+use super::session::{Node, Session, is_subscription};
 use super::values::{help, number};
 use crate::driver::messages::{CHANNEL_BYTES_MAX, Hub, Letter, PATTERN_BYTES_MAX, Topic};
 use crate::machine::redis::glob;
@@ -15,6 +15,8 @@ use crate::scripting::Subscriptions;
 
 /// Memory of a subscription in the session and in the node's tables, in addition to its name.
 const SUBSCRIPTION_BYTES: usize = 512;
+const TOO_MANY: &str =
+    "ERR the subscriptions of a connection may take half of limits.client_bytes_max; use patterns";
 /// Limit on the steps of matching one pattern against all channels, and what each byte of a channel adds to it.
 const MATCH_STEPS_MAX: usize = 1 << 20;
 const MATCH_STEPS_PER_BYTE: usize = 4;
@@ -124,6 +126,14 @@ impl Session {
         args: &[Bytes],
         node: &dyn Node,
     ) -> Option<Step> {
+        if is_subscription(spec) {
+            // The connection could count this memory only after the node has spent it.
+            let held = if spec.name.ends_with("unsubscribe") { 0 } else { self.subscriber.bytes };
+            let added: usize = args[1..].iter().map(|name| SUBSCRIPTION_BYTES + name.len()).sum();
+            if held + added > node.client_bytes_max() / 2 {
+                return Some(Value::error(TOO_MANY).into());
+            }
+        }
         // A subscription must not keep the receive buffer.
         let names = || args[1..].iter().map(|name| Bytes::copy_from_slice(name)).collect();
         let subscribe = |topic| {

@@ -51,8 +51,10 @@ pub trait Node {
     fn allows_debug(&self) -> bool;
     /// Limit on the size of a value. The keys and values of a program may take as much together.
     fn value_bytes_max(&self) -> usize;
-    /// True if a transaction on the plain port may use keys of several shards.
-    fn splits_transactions(&self) -> bool;
+    /// Limit on the size of a key.
+    fn key_bytes_max(&self) -> usize;
+    /// Limit on the memory of all connections.
+    fn client_bytes_max(&self) -> usize;
     /// The Redis connections of the node.
     fn registry(&self) -> &Registry;
     /// Statistics of the node, for a client on the Redis Cluster port or on the plain port.
@@ -362,7 +364,7 @@ impl Session {
             "discard" => self.discard().into(),
             "watch" => self.watch(&args, node).into(),
             "unwatch" => {
-                self.watched.clear();
+                self.watched = Vec::new();
                 Value::OK.into()
             }
             "quit" => Action::Close(Value::OK).into(),
@@ -389,9 +391,7 @@ impl Session {
 
     /// Refuses a command before its arguments are processed. An open transaction fails.
     pub(super) fn reject(&mut self, error: String) -> Action {
-        if let Some(transaction) = &mut self.transaction {
-            transaction.abort();
-        }
+        self.abort_transaction();
         Action::Reply(Value::Error(error))
     }
 

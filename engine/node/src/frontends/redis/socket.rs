@@ -172,8 +172,12 @@ impl Node for RedisServer {
         self.longest.value_bytes
     }
 
-    fn splits_transactions(&self) -> bool {
-        self.gateway.config().resp.split_transactions
+    fn key_bytes_max(&self) -> usize {
+        self.longest.key_bytes
+    }
+
+    fn client_bytes_max(&self) -> usize {
+        usize_of(self.gateway.config().added().client_bytes_max)
     }
 
     fn registry(&self) -> &Registry {

@@ -40,8 +40,10 @@ pub(super) struct Tracking {
     is_exception: bool,
     pub is_redirect_broken: bool,
     /// The keys that the command or transaction which starts next puts into the cache, and those that it writes.
-    pub reads: Vec<Bytes>,
-    pub writes: Vec<Bytes>,
+    reads: Vec<Bytes>,
+    writes: Vec<Bytes>,
+    /// The memory of both.
+    key_bytes: usize,
 }
 
 impl Options {
@@ -128,17 +130,27 @@ impl Tracking {
             spec.name != "multi"
         };
         self.is_exception &= !ends || spec.name.starts_with("client|");
-        let keys = commands::keys(spec, args).into_iter().flatten().map(|key| Bytes::copy_from_slice(key));
-        if spec.flags.contains(CommandFlags::WRITE) {
-            self.writes.extend(keys.filter(|_| skips_own));
-        } else if is_cached && (spec.flags.contains(CommandFlags::READONLY) || is_about_scripts(spec)) {
-            self.reads.extend(keys);
+        let is_read = spec.flags.contains(CommandFlags::READONLY) || is_about_scripts(spec);
+        let noted = match spec.flags.contains(CommandFlags::WRITE) {
+            true if skips_own => &mut self.writes,
+            false if is_cached && is_read => &mut self.reads,
+            _ => return,
+        };
+        for key in commands::keys(spec, args).into_iter().flatten() {
+            self.key_bytes += PREFIX_BYTES + key.len();
+            noted.push(Bytes::copy_from_slice(key));
         }
+    }
+
+    /// Takes the keys that were noted: those to cache, and those that are written.
+    pub fn take_keys(&mut self) -> [Vec<Bytes>; 2] {
+        self.key_bytes = 0;
+        [&mut self.reads, &mut self.writes].map(std::mem::take)
     }
 
     /// Returns the memory of its keys and prefixes.
     pub fn bytes(&self) -> usize {
-        (self.reads.len() + self.writes.len() + self.options.prefixes.len()) * PREFIX_BYTES
+        self.key_bytes + self.options.prefixes.iter().map(|it| PREFIX_BYTES + it.len()).sum::<usize>()
     }
 }
 

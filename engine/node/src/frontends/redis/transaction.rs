@@ -1,6 +1,6 @@
 //! `MULTI`, `EXEC`, `DISCARD` and `WATCH`. A transaction is one program on one slot, which checks the
-//! versions of the watched keys. On the plain port, one over several slots gets a [coordinator](crate::transaction). If the
-//! configuration asks for it, such a transaction becomes one program for each shard instead, and is not atomic. On the one-shard port, a transaction may use any keys of one database.
+//! versions of the watched keys. On the plain port, one over several slots gets a [coordinator](crate::transaction).
+//! On the one-shard port, a transaction may use any keys of one database.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +9,9 @@ use net::protocol::{PROGRAM_ARGS_MAX, ProgramCommand, Watched};
 use net::resp::Value;
 use net::slot::slot_of;
 
-use super::action::{Action, Merge, Part, SlotSet, Slots};
+use super::action::{Action, SlotSet, Slots};
 use super::command_stats::Stage;
-use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, keyless_slot, pieces, slots_of, splittable};
+use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, keyless_slot, slots_of, splittable};
 use super::session::{Node, Session, integer, is_about_scripts, is_subscription};
 use super::step::{Amendment, Finish, Step};
 use super::values::value_bytes;
@@ -62,16 +62,17 @@ impl Transaction {
         }
         Ok(())
     }
-
-    /// Marks the transaction as failed, because a command was refused. `EXEC` will execute nothing.
-    pub fn abort(&mut self) {
-        self.is_aborted = true;
-        // `held_bytes` no longer counts them, so their capacity must go too.
-        self.commands = Vec::new();
-    }
 }
 
 impl Session {
+    /// Marks an open transaction as failed, because a command was refused. `EXEC` will execute nothing.
+    pub(super) fn abort_transaction(&mut self) {
+        let Some(transaction) = &mut self.transaction else { return };
+        // `held_bytes` no longer counts the commands, so their capacity must go too.
+        (transaction.is_aborted, transaction.commands) = (true, Vec::new());
+        self.tracking.iter_mut().for_each(|tracking| drop(tracking.take_keys()));
+    }
+
     pub(super) fn multi(&mut self) -> Action {
         if self.transaction.is_some() {
             return Action::Reply(Value::error("ERR MULTI calls can not be nested"));
@@ -92,7 +93,7 @@ impl Session {
         if self.transaction.take().is_none() {
             return Action::Reply(Value::error("ERR DISCARD without MULTI"));
         }
-        self.watched.clear();
+        self.watched = Vec::new();
         Action::Reply(Value::OK)
     }
 
@@ -115,7 +116,7 @@ impl Session {
             |key: &Bytes| self.watched.iter().any(|(other, held, _)| *other == namespace && held == key);
         let mut named = BTreeSet::new();
         let new = args[1..].iter().filter(|key| !known(key) && named.insert(*key));
-        let keys: Vec<Bytes> = new.map(|key| detached(key)).collect();
+        let keys: Vec<Bytes> = new.take(WATCHED_MAX + 1).map(|key| detached(key)).collect();
         if self.watched.len() + keys.len() > WATCHED_MAX {
             return Action::Reply(Value::error(format!("ERR more than {WATCHED_MAX} keys watched")));
         }
@@ -161,12 +162,14 @@ impl Session {
                  in total; split it"
             ));
         }
-        if !transaction.is_aborted {
-            transaction.commands.push((spec, args.iter().map(|arg| detached(arg)).collect()));
+        let selected = transaction.selected;
+        match transaction.is_aborted {
+            true => self.abort_transaction(),
+            false => transaction.commands.push((spec, args.iter().map(|arg| detached(arg)).collect())),
         }
         self.trace.stage = Stage::Queued;
         if node.registry().monitors.is_used() {
-            self.trace.namespace = transaction.selected.unwrap_or(self.namespace);
+            self.trace.namespace = selected.unwrap_or(self.namespace);
             self.trace.arg_count = args.len();
             self.trace.args = args;
         }
@@ -192,14 +195,12 @@ impl Session {
         if self.space == Space::OneShard {
             return Value::error(ONE_DATABASE_NEEDED).into();
         }
-        let may_split = node.splits_transactions() && !self.cluster && watched.is_empty();
         let why = match transaction.commands.iter().find(|(spec, args)| needs_one_slot(spec, args)) {
             _ if self.cluster => "give them a common {hash tag}".to_owned(),
             Some((spec, _)) if is_about_scripts(spec) => format!("'{}' {ONE_SLOT_NEEDED}", spec.name),
             Some((spec, _)) => {
                 format!("'{}' needs its keys in one slot; give them a common {{hash tag}}", spec.name)
             }
-            None if may_split => return self.execute_each(transaction, node),
             None if node.registry().has_level(node, level::TRANSACTIONS) => {
                 return self.execute(transaction, watched, Some(Slots::Many(SlotSet::new(slots))), node);
             }
@@ -272,76 +273,6 @@ impl Session {
         let call = self.program(program, watched, write, slot, slots, node);
         let call = if has_script { self.scripted(call) } else { call };
         amended(Action::Execute(Some(call), parts), amendments)
-    }
-}
-
-/// The commands of a transaction for one shard.
-#[derive(Default)]
-struct ShardProgram {
-    shard: u32,
-    slots: Vec<u16>,
-    write: bool,
-    commands: Vec<ProgramCommand>,
-}
-
-impl Session {
-    /// Sends each shard its part of a transaction.
-    fn execute_each(&mut self, transaction: Transaction, node: &dyn Node) -> Step {
-        let mut programs: Vec<ShardProgram> = Vec::new();
-        let (mut own, namespace) = (OwnReplies::new(node), self.namespace);
-        let mut parts = Vec::with_capacity(transaction.commands.len());
-        let mut amendments = Vec::new();
-        for (spec, args) in transaction.commands {
-            if !self.is_for_shard(spec) {
-                parts.push(Part::Known(own.build(spec, || self.local(spec, &args, node))));
-                continue;
-            }
-            amendments.extend(self.amendment(spec, &args, node).map(|it| (parts.len(), it)));
-            let mut slots = slots_of(spec, &args);
-            if slots.is_empty() {
-                // The last program waits for the others, so a message follows the writes before it.
-                slots.push(programs.last().map_or_else(|| keyless_slot(spec, &args), |last| last.slots[0]));
-            }
-            let kind = splittable(&spec.name).filter(|_| spans_slots(&slots));
-            let (pieces, merge) = if let Some(kind) = kind {
-                let pieces = match pieces(kind, &args, &slots, node) {
-                    Ok(pieces) => pieces,
-                    Err(error) => {
-                        parts.push(Part::Known(error));
-                        continue;
-                    }
-                };
-                let merge = kind.merge(&pieces);
-                let slots_of = |keys: &[usize]| keys.iter().map(|key| slots[*key]).collect();
-                let pieces = pieces.into_iter().map(|it| (it.shard, slots_of(&it.keys), it.args));
-                (pieces.collect(), merge)
-            } else {
-                (vec![(node.shard_of_slot(slots[0]), slots, args)], Merge::Single)
-            };
-            let mut calls = Vec::with_capacity(pieces.len());
-            for (shard, slots, args) in pieces {
-                let known = programs.iter().position(|program| program.shard == shard);
-                let call = known.unwrap_or_else(|| {
-                    programs.push(ShardProgram { shard, ..ShardProgram::default() });
-                    programs.len() - 1
-                });
-                let program = &mut programs[call];
-                program.slots.extend(slots);
-                program.write |= is_write(spec);
-                program.commands.push(ProgramCommand { namespace: self.namespace, args });
-                calls.push(call);
-            }
-            parts.push(Part::Next(calls, merge));
-        }
-        if let Some(error) = own.exceeded.filter(|_| programs.iter().any(|it| it.write)) {
-            self.namespace = namespace;
-            return error.into();
-        }
-        let calls = programs.into_iter().map(|it| {
-            let slot = it.slots[0];
-            self.program(it.commands, Vec::new(), it.write, slot, Slots::Many(SlotSet::new(it.slots)), node)
-        });
-        amended(Action::ExecuteEach(calls.collect(), parts), amendments)
     }
 }
 

@@ -148,7 +148,8 @@ impl Popper {
         let spec = table::lookup(&args[0]).expect("a command of Redis");
         let namespace = applications[self.lists[0].0].place().0.namespace;
         let block = Block::parse(spec, &args, Space::Sharded, namespace).ok().flatten().expect("it blocks");
-        self.spread = Some(Spread::new(block.spread().expect("few keys"), now / 1_000));
+        // Each list is a part, as if its slot had a shard of its own.
+        self.spread = Some(Spread::new(block.spread().expect("few keys"), now / 1_000, &u32::from));
     }
 
     /// Takes the orders of the command. Returns its reply if it ends with one.

@@ -38,7 +38,7 @@ const QUIET_MAX: Duration = Duration::from_secs(5);
 const PIECE_BYTES: usize = 16 << 10;
 /// Room for a usual event.
 const EVENT_BYTES: usize = 512;
-/// Memory of the poll for one shard, on this node.
+/// Memory of the poll for one shard, on this node, in addition to its key.
 const POLL_BYTES: usize = 1 << 10;
 
 /// The pieces of a body that has no end. Dropping it ends the watch.
@@ -95,7 +95,7 @@ impl Source {
     }
 
     async fn send_events(&mut self, sender: &flume::Sender<Bytes>) -> Result<(), Problem> {
-        let polls_bytes = POLL_BYTES * self.watcher.watch.shards();
+        let polls_bytes = (POLL_BYTES + self.filter.key.len()) * self.watcher.watch.shards();
         let mut last_sent = Instant::now();
         while !self.gateway.is_draining() {
             let mut piece = self.next_piece();

@@ -8,13 +8,12 @@ use net::protocol::{Access, Mutation, Op};
 use net::slot::slot_of;
 
 use super::*;
-use crate::frontends::redis::{Call, Merge, Part, Shape, Task};
+use crate::frontends::redis::{Call, Merge, Shape, Task};
 
 /// Node 1 of a cluster of two; it leads the lower half of the slots.
 struct Fake {
     password: Option<&'static str>,
     leaders_known: bool,
-    splits_transactions: bool,
     level: level::Level,
     uptime_s: u64,
     registry: Registry,
@@ -90,8 +89,12 @@ impl Node for Fake {
         8 << 20
     }
 
-    fn splits_transactions(&self) -> bool {
-        self.splits_transactions
+    fn key_bytes_max(&self) -> usize {
+        64 << 10
+    }
+
+    fn client_bytes_max(&self) -> usize {
+        32 << 20
     }
 
     fn registry(&self) -> &Registry {
@@ -113,7 +116,6 @@ impl Client {
         let node = Fake {
             password,
             leaders_known: true,
-            splits_transactions: false,
             level: level::Level::default(),
             uptime_s: 30,
             registry: Registry::default(),
@@ -257,7 +259,7 @@ fn a_transaction_is_as_large_as_a_log_entry_can_be() {
 }
 
 #[test]
-fn a_transaction_over_several_shards_is_coordinated_or_split() {
+fn a_transaction_over_several_shards_is_coordinated() {
     let mut client = Client::plain();
     let lines = ["SET foo 1", "PING", "SET bar 2", "MGET bar foo", "GET foo"];
     let execute = |client: &mut Client| {
@@ -272,21 +274,7 @@ fn a_transaction_over_several_shards_is_coordinated_or_split() {
     client.node.level = level::TRANSACTIONS;
     let Action::Execute(Some(call), _) = execute(&mut client) else { panic!() };
     assert!(crate::machine::directive::is_transaction(&call.op));
-    client.node.splits_transactions = true;
-    let Action::ExecuteEach(calls, parts) = execute(&mut client) else { panic!() };
-    let names = |call: &Call| match &call.op {
-        Op::Execute { program, .. } => {
-            program.commands.iter().map(|it| it.args.join(&b' ')).collect::<Vec<_>>()
-        }
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(calls.iter().map(|call| call.shard).collect::<Vec<_>>(), [2, 1]);
-    assert_eq!(names(&calls[0]), [&b"SET foo 1"[..], b"MGET foo", b"GET foo"]);
-    assert_eq!(names(&calls[1]), [&b"SET bar 2"[..], b"MGET bar"]);
-    let single = |call| Part::Next(vec![call], Merge::Single);
-    let read = Part::Next(vec![1, 0], Merge::Order(vec![vec![0], vec![1]]));
-    assert_eq!(parts, [single(0), Part::Known(Value::Simple("PONG".into())), single(1), read, single(0)]);
-    // No transaction can rename a key across shards. One with watched keys is never split.
+    // No transaction can rename a key across shards.
     client.reply("MULTI");
     client.reply("RENAME foo bar");
     assert!(client.error("EXEC").starts_with("CROSSSLOT "));
@@ -298,20 +286,6 @@ fn a_transaction_over_several_shards_is_coordinated_or_split() {
 }
 
 #[test]
-fn an_odd_number_of_keys_and_values_is_an_error_of_its_command() {
-    let error = Value::error("ERR wrong number of arguments for 'mset' command");
-    let mut client = Client::plain();
-    client.node.splits_transactions = true;
-    assert_eq!(client.reply("MSET foo 1 bar"), error);
-    client.reply("MULTI");
-    client.reply("MSET foo 1 bar");
-    client.reply("GET foo");
-    let Action::ExecuteEach(calls, parts) = client.say("EXEC") else { panic!() };
-    assert_eq!(calls.len(), 1);
-    assert_eq!(parts, [Part::Known(error), Part::Next(vec![0], Merge::Single)]);
-}
-
-#[test]
 fn every_command_is_accepted_or_refused_with_any_number_of_arguments() {
     let commands = table::all().iter().flat_map(|spec| std::iter::once(spec).chain(&spec.subcommands));
     for name in commands.map(|spec| spec.name.replace('|', " ")) {
@@ -320,10 +294,9 @@ fn every_command_is_accepted_or_refused_with_any_number_of_arguments() {
                 let rest = ["foo", "bar", "1", "bar", "2", "foo"];
                 let line = [&[&name[..]], &rest[..count]].concat().join(" ");
                 let mut client = Client::new(cluster, None);
-                client.node.splits_transactions = true;
                 client.say(&line);
                 let mut client = Client::new(cluster, None);
-                client.node.splits_transactions = true;
+                client.node.level = level::TRANSACTIONS;
                 for line in ["MULTI", "GET foo", &line, "EXEC"] {
                     client.say(line);
                 }
@@ -333,19 +306,48 @@ fn every_command_is_accepted_or_refused_with_any_number_of_arguments() {
 }
 
 #[test]
-fn long_values_for_one_shard_go_in_several_pieces() {
+fn each_shard_gets_one_piece_or_the_command_is_refused() {
     let mut client = Client::plain();
-    let value = "x".repeat(3 << 20);
-    let keys = ["foo", "bar", "fop", "foq", "for"];
-    let line = keys.iter().fold("MSET".to_owned(), |line, key| format!("{line} {key} {value}"));
-    let Action::Calls(calls, Merge::Ok) = client.say(&line) else { panic!() };
-    let sizes = calls.iter().map(|call| match &call.op {
-        Op::Execute { program, .. } => program.payload_bytes(),
-        other => panic!("{other:?}"),
-    });
-    let sizes: Vec<usize> = sizes.collect();
-    assert!(sizes.len() > 2 && sizes.iter().all(|size| *size <= 8 << 20), "{sizes:?}");
-    assert!(sizes.iter().sum::<usize>() > keys.len() * value.len());
+    let pairs = |count: usize| String::from_iter((0..count).map(|number| format!(" {{foo}}{number} 1")));
+    assert!(matches!(client.say(&format!("MSET{}", pairs(20_000))), Action::Call(_)));
+    let Action::Calls(calls, Merge::Ok) = client.say(&format!("MSET bar 1{}", pairs(65_535))) else {
+        panic!()
+    };
+    assert_eq!(calls.len(), 2);
+    assert!(client.error(&format!("MSET bar 1{}", pairs(65_536))).contains("131072 arguments"));
+    let long = "x".repeat(3 << 20);
+    let line = format!("MSET bar {long} foo {long} {{foo}}1 {long}");
+    assert!(matches!(client.say(&line), Action::Calls(calls, _) if calls.len() == 2));
+    assert!(client.error(&format!("{line} {{foo}}2 {long}")).contains("8454144 bytes"));
+    assert!(client.error(&format!("DEL bar foo {long}")).contains("limits.key_bytes_max"));
+}
+
+#[test]
+fn tracking_counts_its_keys_and_keeps_none_of_a_failed_transaction() {
+    let (mut client, long) = (Client::plain(), "k".repeat(60_000));
+    client.node.level = level::TRACKING;
+    let bytes = |client: &Client| client.session.tracking.as_ref().expect("it is on").bytes();
+    client.say("CLIENT TRACKING ON");
+    client.say("MULTI");
+    client.say(&format!("GET {long}"));
+    assert!(bytes(&client) > long.len());
+    client.error("NOSUCH");
+    for _ in 0..200 {
+        assert_eq!(bytes(&client), 0);
+        client.say(&format!("GET {long}"));
+    }
+    client.say("RESET");
+    client.say(&format!("CLIENT TRACKING ON BCAST PREFIX {long}"));
+    assert!(bytes(&client) > long.len());
+}
+
+#[test]
+fn subscriptions_that_cannot_fit_are_refused_before_they_take_memory() {
+    let mut client = Client::plain();
+    client.node.level = level::REDIS_TYPES;
+    for command in ["SUBSCRIBE", "PSUBSCRIBE", "UNSUBSCRIBE"] {
+        assert!(client.error(&format!("{command}{}", " a".repeat(40_000))).contains("client_bytes_max"));
+    }
 }
 
 #[test]

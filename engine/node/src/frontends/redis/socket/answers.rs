@@ -205,7 +205,7 @@ pub(super) fn of_transaction(reply: Answered) -> Answered {
 }
 
 /// Returns the replies of the commands of a program. One that cannot be decoded ends them, as an `Answered::Value`.
-pub(super) fn split(mut written: Bytes) -> VecDeque<Answered> {
+fn split(mut written: Bytes) -> VecDeque<Answered> {
     let mut replies = VecDeque::new();
     while !written.is_empty() {
         let Some(bytes) = resp2::encoded_bytes(&written) else {
@@ -243,7 +243,6 @@ pub(super) fn merged(merge: &Merge, values: Vec<Value>) -> Value {
         return error.clone();
     }
     match merge {
-        Merge::Single => values.into_iter().next().unwrap_or_else(unexpected),
         Merge::Ok => Value::OK,
         Merge::Sum => {
             Value::Integer(values.iter().map(|it| if let Value::Integer(it) = it { *it } else { 0 }).sum())
@@ -308,7 +307,9 @@ pub(super) fn refused(refusal: &Refusal, longest: &Longest) -> String {
         },
         Refusal::Denied { why } => format!("NOPERM {why}"),
         Refusal::Conflict { why } if why == SEVERAL_SHARDS => format!("TRYAGAIN {why}"),
-        Refusal::Conflict { why } if why.starts_with("WRONGTYPE") => why.clone(),
+        Refusal::Conflict { why } if why.starts_with("WRONGTYPE") || why.starts_with("READONLY") => {
+            why.clone()
+        }
         Refusal::Invalid { why } | Refusal::Conflict { why } => format!("ERR {why}"),
         Refusal::SessionExpired
         | Refusal::Timeout

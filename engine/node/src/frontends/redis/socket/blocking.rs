@@ -4,6 +4,7 @@
 mod spread;
 
 use std::os::fd::RawFd;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,15 +19,16 @@ use super::answers::{failed, unexpected};
 use super::wait::is_gone;
 use crate::access::Caller;
 use crate::blocking::{Block, Interruption, Next, Waiter};
+use crate::convert::SEVERAL_SHARDS;
+use crate::driver::client_memory::Reservation;
+use crate::driver::executor::within;
 use crate::driver::gateway::{Call, GatewayError, Mode};
 use crate::frontends::redis::Row;
 use crate::frontends::redis::registry::Place;
 
-/// Time for which a leader holds a wait. A leader that has failed in silence is noticed after it, and so is a change of
-/// the user.
+/// Time for which a leader holds a wait for few keys. A leader that has failed in silence is noticed after it, and so is a
+/// change of the user.
 const HOLD_MS: u64 = 2_000;
-/// Pause after a request that has failed.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Time for which a woken command lets earlier ones go first, and the pause between two looks.
 const TURN_MAX: Duration = Duration::from_millis(250);
 const TURN_PAUSE: Duration = Duration::from_millis(1);
@@ -45,6 +47,7 @@ pub(super) struct Blocked {
     /// Valid until the connection has sent [`Interruption::Gone`].
     pub fd: RawFd,
     pub interruptions: (flume::Sender<Interruption>, flume::Receiver<Interruption>),
+    pub _memory: Option<Reservation>,
 }
 
 /// The times of a command, and its entries in the registry.
@@ -65,13 +68,13 @@ impl Blocked {
                 Next::Reply(reply) => break Some(reply),
                 Next::Leave => break None,
                 Next::Write(program) => {
-                    let result = self.send(waiter.block(), program, WRITE).await;
+                    let result = paced(self.send(waiter.block(), program, WRITE), waiter.pause()).await;
                     self.check(waiter.block(), &stay).into_iter().for_each(|why| waiter.interrupt(why));
                     result
                 }
                 Next::Read(program) => {
-                    let call = self.send(waiter.block(), program, READ);
-                    match self.read(call, &mut stay, waiter.has_blocked()).await {
+                    let call = paced(self.send(waiter.block(), program, READ), waiter.pause());
+                    match self.read(call, waiter.block(), &mut stay, waiter.has_blocked()).await {
                         Ok(result) => result,
                         Err(why) => {
                             waiter.interrupt(why);
@@ -84,7 +87,6 @@ impl Blocked {
             if is_wake_up(&result) {
                 self.wait_for_turn(&stay).await;
             }
-            pause_after(&result).await;
             match self.replies_of(result, waiter.block().slot) {
                 Ok(replies) => waiter.on_replies(replies),
                 Err((error, may_pass)) => waiter.on_failure(error, may_pass),
@@ -97,7 +99,8 @@ impl Blocked {
     fn begin(&self, block: &Block) -> Stay {
         Stay {
             deadline: block.timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
-            hold_ms: HOLD_MS.min(self.server.gateway.config().limits.request_timeout_ms / 2).max(1),
+            hold_ms: block
+                .hold_ms(HOLD_MS.min(self.server.gateway.config().limits.request_timeout_ms / 2).max(1)),
             place: block.line().map(|line| (line, Instant::now(), self.row.id)),
             is_listed: false,
         }
@@ -163,8 +166,9 @@ impl Blocked {
 
     /// Waits for reads, unless the command is interrupted first. Lists the command once it has blocked.
     async fn read<T>(
-        &self,
+        &mut self,
         reads: impl Future<Output = T>,
+        block: &Block,
         stay: &mut Stay,
         has_blocked: bool,
     ) -> Result<T, Interruption> {
@@ -172,8 +176,8 @@ impl Blocked {
             self.server.registry.set_blocked(&self.row, Some(self.interruptions.0.clone()));
             stay.place.into_iter().for_each(|place| self.server.registry.set_in_line(place, true));
         }
-        let interrupted =
-            async { Err(self.interruptions.1.recv_async().await.unwrap_or(Interruption::Gone)) };
+        let interruptions = self.interruptions.1.clone();
+        let interrupted = async { Err(interruptions.recv_async().await.unwrap_or(Interruption::Gone)) };
         // A timer is set only for a deadline that is near; each step looks again.
         let left = stay.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let left = left.filter(|left| has_blocked && left.as_secs() < 3600);
@@ -184,7 +188,19 @@ impl Blocked {
             }
             Err(Interruption::Timeout)
         };
-        or(async { Ok(reads.await) }, or(interrupted, timed_out)).await
+        let mut ended = pin!(or(async { Ok(reads.await) }, or(interrupted, timed_out)));
+        if !has_blocked || stay.hold_ms <= HOLD_MS {
+            return ended.await;
+        }
+        // A longer hold must not delay the checks.
+        loop {
+            if let Some(ended) = within(Duration::from_millis(HOLD_MS), ended.as_mut()).await {
+                return ended;
+            }
+            if let Some(why) = self.check(block, stay) {
+                return Err(why);
+            }
+        }
     }
 
     /// Returns the replies of a program; or the error for the client, and whether it [may pass](may_pass).
@@ -201,11 +217,18 @@ fn is_wake_up(result: &CallResult) -> bool {
     matches!(result, Ok(Answer::Executed { replies: None, .. }))
 }
 
-/// Pauses if a request has failed and will be repeated.
-async fn pause_after(result: &CallResult) {
-    if result.as_ref().is_err_and(may_pass) {
-        glommio::timer::sleep(RETRY_PAUSE).await;
+/// Returns the result of a call; after a pause if it has failed, and will be repeated.
+async fn paced(call: Call, pause: Duration) -> CallResult {
+    let result = call.await;
+    if result.as_ref().is_err_and(may_pass) || is_split(&result) {
+        glommio::timer::sleep(pause).await;
     }
+    result
+}
+
+/// True if the keys of a request no longer share a shard.
+fn is_split(result: &CallResult) -> bool {
+    matches!(result, Err(GatewayError::Refused(Refusal::Conflict { why })) if why == SEVERAL_SHARDS)
 }
 
 /// True if a request was not executed, and a later one may succeed.

@@ -54,6 +54,8 @@ const UNDER_WAY_BYTES_MAX: usize = 4 << 20;
 /// Memory of a command in progress, and of each argument, in addition to the bytes of the arguments.
 const COMMAND_BYTES: usize = 256;
 const ARGUMENT_BYTES: usize = 48;
+/// Memory of each further call of a command.
+const CALL_BYTES: usize = 512;
 /// Number of commands that one wake-up may start before other tasks run.
 const STARTED_MAX: usize = 128;
 /// Number of reads from the socket in one wake-up.
@@ -254,7 +256,8 @@ impl Connection {
         let started = self.held_bytes + self.session.held_bytes();
         let replies = self.built_bytes.get() + self.lanes.reply_bytes() + self.output.memory_bytes();
         let messages = self.subscribed.as_ref().map_or(0, |it| it.bytes() + self.session.subscriber.bytes());
-        let messages = messages + if self.cache.is_some() { self.tracking_bytes() } else { 0 };
+        let is_tracking = self.cache.is_some() || self.session.row.notices.has_any();
+        let messages = messages + if is_tracking { self.tracking_bytes() } else { 0 };
         self.memory.set(received + waiting + started + replies + messages + self.stream.memory_bytes());
         if commands > 0 {
             self.server.registry().traffic.own().commands.fetch_add(u64_of(commands), Ordering::Relaxed);
@@ -392,9 +395,7 @@ impl Connection {
                 self.under_way.is_empty()
             }
             Action::Reply(_) | Action::Close(_) | Action::Cut | Action::Execute(None, _) => true,
-            Action::Call(_) | Action::Calls(..) | Action::Execute(Some(_), _) | Action::ExecuteEach(..) => {
-                self.lanes.admits()
-            }
+            Action::Call(_) | Action::Calls(..) | Action::Execute(Some(_), _) => self.lanes.admits(),
             Action::Watch(..) | Action::Task(_) => self.under_way.is_empty(),
         }
     }
@@ -442,15 +443,14 @@ impl Connection {
             // These two get their replies in `collect`.
             Step::Block(block) => {
                 self.alone = true;
-                self.begin_blocking(block);
-                (Work::Reply(Value::Null), 0)
+                (Work::Reply(self.begin_blocking(block).unwrap_or(Value::Null)), 0)
             }
             Step::PubSub(change) => {
                 self.alone = true;
                 (Work::Reply(self.begin_change(change).unwrap_or(Value::Null)), 0)
             }
         };
-        let bytes = COMMAND_BYTES + bytes + work.bytes();
+        let bytes = COMMAND_BYTES + bytes + work.bytes() + calls.saturating_sub(1) * CALL_BYTES;
         self.held_bytes += bytes;
         if self.session.is_ending {
             self.phase = Phase::Closing;
@@ -487,7 +487,6 @@ impl Connection {
                 }
                 None => (Work::Execute(parts), self.push(call)),
             },
-            Action::ExecuteEach(calls, parts) => (Work::ExecuteEach(parts), self.push(calls)),
             Action::Task(task) => {
                 self.alone = true;
                 (Work::Task(self.task(task)), 0)

@@ -30,9 +30,9 @@ use super::RedisServer;
 use super::answers::{Answered, answered, each, failed, of_transaction, refused, unexpected};
 use crate::cluster::level;
 use crate::convert::LONG_STRING;
-use crate::core::{ReadStart, is_unbounded};
+use crate::core::ReadStart;
 use crate::driver::BatchTime;
-use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED};
+use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED, POPS, needs_patience};
 use crate::frontends::redis::{Call, batch, scripts};
 use crate::machine::early::MixedBatch;
 use crate::machine::polls::{self, Polls};
@@ -44,23 +44,6 @@ use own_entries::OwnEntries;
 const BATCH_REPLY_BYTES_MAX: usize = 1 << 20;
 /// Expected length of a reply before the connection has read anything.
 const UNKNOWN_REPLY_BYTES: usize = 128 << 10;
-/// Commands whose reply may be the only copy of what they remove. Their request is repeated until it has an answer.
-const POPS: [&str; 14] = [
-    "lpop",
-    "rpop",
-    "spop",
-    "zpopmin",
-    "zpopmax",
-    "lmpop",
-    "zmpop",
-    "blpop",
-    "brpop",
-    "blmpop",
-    "bzpopmin",
-    "bzpopmax",
-    "bzmpop",
-    "xreadgroup",
-];
 /// Limit on the calls that are refused because of one request: about as many as the buffers of a socket hold.
 const SHED_MAX: usize = 64 << 10;
 /// Number of entries for which an empty queue keeps its memory.
@@ -416,9 +399,7 @@ impl Lane {
     /// Starts a request for the first calls.
     fn call(&self, server: &RedisServer, time: &BatchTime, mode: Mode, op: Op) -> gateway::Call {
         let (_, first) = &self.queue[0];
-        // A long command may wait for the memory of others beyond the request timeout.
-        let is_long = || matches!(&op, Op::Execute { program, .. } if is_unbounded(program));
-        match op.is_write() && (has_command(&op, &POPS) || is_long()) {
+        match needs_patience(&op) {
             true => server.gateway.call_patiently(mode, first.namespace, first.shard, op),
             false => server.gateway.call_in_batch(time, mode, first.namespace, first.shard, op),
         }

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use crate::machine::Replies;
 
 /// The beginnings of the errors.
-const LIMITS: [&str; 19] = [
+const LIMITS: [&str; 21] = [
     Replies::DISCARDED,
     "ERR a command or transaction may ",
     "ERR the replies are longer than ",
@@ -21,6 +21,8 @@ const LIMITS: [&str; 19] = [
     "ERR a value may have at most ",
     "ERR the keys and values of a command or transaction may ",
     "ERR the transaction is too large",
+    "ERR a blocking ",
+    "TRYAGAIN the blocking commands ",
     // Scripts.
     "ERR Script exceeded its ",
     "ERR the script had no effect: ",

@@ -1,6 +1,5 @@
 //! Commands in progress on a Redis connection, and their replies.
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -8,9 +7,9 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use net::resp::Value;
 
-use super::answers::{Answered, executed, finished, merged, split, unexpected};
+use super::answers::{Answered, executed, finished, merged, unexpected};
 use crate::frontends::redis::values::value_bytes;
-use crate::frontends::redis::{Finish, Merge, Part, Session};
+use crate::frontends::redis::{Finish, Merge, Session};
 
 /// The way in which a command gets its reply from those of its calls.
 pub(super) enum Work {
@@ -21,8 +20,6 @@ pub(super) enum Work {
     Execute(Vec<Option<Value>>),
     /// A transaction that may select another namespace, and the former one.
     Selecting(Vec<Option<Value>>, u8),
-    /// A transaction over several shards.
-    ExecuteEach(Vec<Part>),
     /// A task or a job.
     Task(Pin<Box<dyn Future<Output = Value>>>),
     Finished(Box<Work>, Finish),
@@ -34,16 +31,13 @@ impl Work {
         Work::Finished(Box::new(self), finish)
     }
 
-    /// Returns the size of the replies that the session has built itself.
+    /// Returns the size of the replies that the session has built itself, and of its copies of keys.
     pub fn bytes(&self) -> usize {
         match self {
             Work::Reply(value) => value_bytes(value),
             Work::Execute(parts) | Work::Selecting(parts, _) => parts.iter().flatten().map(value_bytes).sum(),
-            Work::ExecuteEach(parts) => parts
-                .iter()
-                .map(|part| if let Part::Known(value) = part { value_bytes(value) } else { 0 })
-                .sum(),
-            Work::Call | Work::Calls(_) | Work::Watch(_) | Work::Task(_) => 0,
+            Work::Watch(keys) => keys.iter().map(|(_, key)| key.len()).sum(),
+            Work::Call | Work::Calls(_) | Work::Task(_) => 0,
             Work::Finished(work, _) => work.bytes(),
         }
     }
@@ -71,7 +65,6 @@ impl Work {
                 }
                 return Poll::Ready(executed(std::mem::take(parts), program));
             }
-            Work::ExecuteEach(parts) => return Poll::Ready(executed_each(replies, std::mem::take(parts))),
             Work::Task(task) => return task.as_mut().poll(cx).map(Answered::Value),
             Work::Finished(work, finish) => {
                 return work.poll(cx, replies, session).map(|reply| finished(finish, reply));
@@ -79,28 +72,6 @@ impl Work {
         };
         Poll::Ready(Answered::Value(value))
     }
-}
-
-/// Returns the reply of a transaction over several shards. If a shard did not execute its part, each of its
-/// commands has the error.
-fn executed_each(programs: impl Iterator<Item = Answered>, parts: Vec<Part>) -> Answered {
-    let replies_of = |program| match program {
-        Answered::Written(written) => Ok(split(written)),
-        error => Err(error.into_value()),
-    };
-    let mut programs: Vec<Result<VecDeque<Answered>, Value>> = programs.map(replies_of).collect();
-    let mut take = |program: &usize| match &mut programs[*program] {
-        Ok(replies) => replies.pop_front().unwrap_or_else(|| Answered::Value(unexpected())),
-        Err(error) => Answered::Value(error.clone()),
-    };
-    let reply = |part| match part {
-        Part::Known(value) => Answered::Value(value),
-        Part::Next(from, Merge::Single) if from.len() == 1 => take(&from[0]),
-        Part::Next(from, merge) => {
-            Answered::Value(merged(&merge, from.iter().map(&mut take).map(Answered::into_value).collect()))
-        }
-    };
-    Answered::Each(parts.into_iter().map(reply).collect())
 }
 
 /// Handles the versions of the watched keys.

@@ -25,6 +25,10 @@ const PARTS: usize = 32;
 const KEY_BYTES: usize = 128;
 /// Limit on the notices of a connection. Beyond it, its whole cache is invalidated instead.
 const NOTICES_BYTES_MAX: usize = 1 << 20;
+/// A connection that cannot take its notices is woken whenever they have grown by this much, so that it counts them.
+const NOTICES_STEP_BYTES: usize = 16 << 10;
+/// A part remembers only so much of the key that it has dropped, which is no longer counted.
+const DROPPED_BYTES_MAX: usize = 256;
 
 /// Something that a connection must look at.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +43,17 @@ pub(crate) enum Notice {
     Redirected(Option<Vec<Bytes>>),
     /// The connection has had no command for `idle-timeout`.
     Idle,
+}
+
+impl Notice {
+    /// Returns its memory.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Notice::Changed(key, _) => KEY_BYTES + key.len(),
+            Notice::Redirected(Some(keys)) => keys.iter().map(|key| KEY_BYTES + key.len()).sum(),
+            _ => KEY_BYTES,
+        }
+    }
 }
 
 /// The notices for a connection.
@@ -65,11 +80,8 @@ impl Notices {
 
     pub fn put(&self, notice: Notice) {
         let (notices, bytes, waker) = &mut *lock(&self.state);
-        *bytes += match &notice {
-            Notice::Changed(key, _) => KEY_BYTES + key.len(),
-            Notice::Redirected(Some(keys)) => keys.iter().map(|key| KEY_BYTES + key.len()).sum(),
-            _ => KEY_BYTES,
-        };
+        let steps = *bytes / NOTICES_STEP_BYTES;
+        *bytes += notice.bytes();
         notices.push(notice);
         if *bytes > NOTICES_BYTES_MAX {
             let is_redirected = notices.iter().any(|it| matches!(it, Notice::Redirected(_)));
@@ -77,7 +89,7 @@ impl Notices {
                 [Notice::Lost].into_iter().chain(is_redirected.then_some(Notice::Redirected(None))).collect();
             *bytes = 0;
         }
-        if !self.has_any.swap(true, Ordering::AcqRel) {
+        if !self.has_any.swap(true, Ordering::AcqRel) || *bytes / NOTICES_STEP_BYTES != steps {
             waker.iter().for_each(Waker::wake_by_ref);
         }
     }
@@ -157,7 +169,8 @@ impl Table {
             let next = part.keys.range((Bound::Excluded(&part.dropped), Bound::Unbounded)).next();
             let cached = next.or(part.keys.first()).expect("keys have these bytes").clone();
             part.remove(&cached);
-            part.dropped = cached.clone();
+            let (space, key, id) = &cached;
+            part.dropped = (*space, Bytes::copy_from_slice(&key[..key.len().min(DROPPED_BYTES_MAX)]), *id);
             dropped.push(cached);
         }
         drop(part);
@@ -210,6 +223,13 @@ impl Table {
 mod tests {
     use super::*;
     use crate::frontends::redis::Registry;
+
+    #[test]
+    fn table_keeps_nothing_of_a_key_that_is_too_long_for_it() {
+        let (table, key) = (Table::default(), Bytes::from(vec![b'k'; 1 << 20]));
+        table.add(1, Space::Sharded, key.clone(), 1 << 20);
+        assert!(key.is_unique());
+    }
 
     #[test]
     fn full_table_invalidates_what_it_drops_and_many_notices_become_one() {

@@ -7,30 +7,31 @@ use futures_lite::FutureExt;
 use futures_lite::future::BoxedLocal;
 use net::resp::Value;
 
-use super::{Blocked, CallResult, READ, WRITE, is_wake_up, pause_after};
+use super::{Blocked, CallResult, READ, WRITE, is_split, is_wake_up, paced};
 use crate::blocking::{Order, Spread, Waiter};
-use crate::driver::gateway::Call;
 
 impl Blocked {
     /// Like [`Blocked::run`]. Returns the part that has ended the command.
     pub async fn run_spread(mut self, mut spread: Spread) -> (Waiter, Option<Value>) {
         let mut stay = self.begin(spread.block());
-        let slots = Vec::from_iter(spread.slots());
-        let mut reads = Vec::from_iter(slots.iter().map(|_| None));
+        let mut reads = Vec::new();
         let reply = 'command: loop {
+            reads.resize_with(spread.parts(), || None);
             self.check(spread.block(), &stay).into_iter().for_each(|why| spread.interrupt(why));
             let mut results = Vec::new();
             for order in spread.next(stay.hold_ms) {
                 match order {
                     Order::Read(part, program) => {
-                        reads[part] = Some(paced(self.send(spread.block(), program, READ)).boxed_local());
+                        let call = self.send(spread.block(), program, READ);
+                        reads[part] = Some(paced(call, spread.pause(part)).boxed_local());
                     }
                     Order::Cancel(part, cancellation) => {
                         reads[part] = None;
                         self.cancel(spread.block(), cancellation);
                     }
                     Order::Write(part, program) => {
-                        results.push((part, paced(self.send(spread.block(), program, WRITE)).await));
+                        let call = self.send(spread.block(), program, WRITE);
+                        results.push((part, paced(call, spread.pause(part)).await));
                         self.check(spread.block(), &stay).into_iter().for_each(|why| spread.interrupt(why));
                     }
                     Order::End(reply) => break 'command reply,
@@ -38,7 +39,7 @@ impl Blocked {
             }
             if results.is_empty() {
                 let ended = poll_fn(|cx| poll_reads(&mut reads, cx));
-                match self.read(ended, &mut stay, spread.has_blocked()).await {
+                match self.read(ended, spread.block(), &mut stay, spread.has_blocked()).await {
                     Ok(ended) => results = ended,
                     Err(why) => spread.interrupt(why),
                 }
@@ -47,8 +48,12 @@ impl Blocked {
                 self.wait_for_turn(&stay).await;
             }
             for (part, result) in results {
-                match self.replies_of(result, slots[part]) {
+                let is_split = is_split(&result);
+                match self.replies_of(result, spread.block().slot) {
                     Ok(replies) => spread.on_replies(part, replies),
+                    Err((error, _)) if is_split => {
+                        spread.on_split(part, error, &|slot| self.server.gateway.shard_of_slot(slot));
+                    }
                     Err((error, may_pass)) => spread.on_failure(part, error, may_pass),
                 }
             }
@@ -57,13 +62,6 @@ impl Blocked {
         self.end(&waiter, &stay);
         (waiter, reply)
     }
-}
-
-/// Returns the result of a call. The pause after a failure delays only its own part.
-async fn paced(call: Call) -> CallResult {
-    let result = call.await;
-    pause_after(&result).await;
-    result
 }
 
 /// Takes the results of the reads that have ended, each with its part.

@@ -1,14 +1,17 @@
 //! A connection while its blocking command runs. It starts no other command, but must notice when its client leaves.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use glommio::task::JoinHandle;
 use net::resp::{Value, Version};
+use net::slot::slot_of;
 
 use super::{Connection, Phase, RedisServer, Work, wall_us};
 use crate::blocking::{Block, Interruption, Spread, Waiter};
+use crate::driver::client_memory::Reserving;
 use crate::frontends::redis::Touches;
 use crate::frontends::redis::action::Slots;
 use crate::frontends::redis::socket::blocking::Blocked;
@@ -18,6 +21,10 @@ use crate::machine::redis::table::CommandFlags;
 /// Limit on the data that are read behind a blocking command. Beyond it, the end of the connection is noticed only at the
 /// command's next step.
 const AHEAD_BYTES_MAX: usize = 1 << 20;
+/// A command with at most this memory needs no reservation: it is part of the fixed cost of its connection.
+const UNRESERVED_BYTES_MAX: usize = 8 << 10;
+const NO_MEMORY: &str = "TRYAGAIN the blocking commands of this node use all their memory; let fewer clients wait, or for \
+                         fewer keys, or raise limits.client_bytes_max";
 
 /// The task of a blocking command. Dropping this tells it that the client is gone.
 pub(super) struct Running {
@@ -32,10 +39,25 @@ impl Drop for Running {
 }
 
 impl Connection {
-    pub(super) fn begin_blocking(&mut self, block: Block) {
+    /// Begins a blocking command. Returns its reply if it is refused.
+    pub(super) fn begin_blocking(&mut self, block: Block) -> Option<Value> {
+        let server = self.server.clone();
+        let shard_of = |slot: u16| server.gateway.shard_of_slot(slot);
+        let slots = match block.is_spread {
+            true => Vec::from_iter(block.keys().iter().map(|key| slot_of(key))),
+            false => vec![block.slot],
+        };
+        let bytes = block.bytes(BTreeSet::from_iter(slots.iter().copied().map(shard_of)).len());
+        let memory = match bytes > UNRESERVED_BYTES_MAX {
+            true => match server.budget.reserve(Reserving::Wait, bytes) {
+                None => return Some(Value::error(NO_MEMORY)),
+                reserved => reserved,
+            },
+            false => None,
+        };
         let write = block.spec.flags.contains(CommandFlags::WRITE);
-        self.written.note(&Touches { write, slots: Slots::One(block.slot) });
-        self.note_shard(self.server.gateway.shard_of_slot(block.slot));
+        slots.into_iter().for_each(|slot| self.written.note(&Touches { write, slots: Slots::One(slot) }));
+        self.note_shard(shard_of(block.slot));
         let (sender, receiver) = flume::unbounded();
         let blocked = Blocked {
             server: self.server.clone(),
@@ -44,15 +66,15 @@ impl Connection {
             row: self.session.row.clone(),
             fd: self.stream.as_raw_fd(),
             interruptions: (sender.clone(), receiver),
+            _memory: memory,
         };
         let task = if block.is_spread {
-            let spread = Spread::new(block, wall_us());
-            spread.slots().for_each(|slot| self.written.note(&Touches { write, slots: Slots::One(slot) }));
-            glommio::spawn_local(blocked.run_spread(spread))
+            glommio::spawn_local(blocked.run_spread(Spread::new(block, wall_us(), &shard_of)))
         } else {
             glommio::spawn_local(blocked.run(Waiter::new(block, self.habit, wall_us())))
         };
         self.blocking = Some(Running { task: task.detach(), interruptions: sender });
+        None
     }
 
     /// Gives the blocking command its reply when it has ended.

@@ -55,7 +55,7 @@ impl Connection {
         let Some(tracking) = session.tracking.as_mut().filter(|_| session.transaction.is_none()) else {
             return self.begin(cx, decided, time);
         };
-        let keys = [&mut tracking.reads, &mut tracking.writes].map(std::mem::take);
+        let keys = tracking.take_keys();
         let [mut reads, mut writes] =
             keys.each_ref().map(|keys| Vec::from_iter(keys.iter().map(|key| hash(key))));
         let bytes_max = server.gateway.config().tracking_bytes_max();
@@ -144,7 +144,8 @@ impl Connection {
 
     /// Returns the memory for tracking.
     pub(super) fn tracking_bytes(&self) -> usize {
-        let commands = self.cache.iter().flat_map(|it| &it.commands).map(|it| it.later.len() * 128);
+        let commands =
+            self.cache.iter().flat_map(|it| &it.commands).flat_map(|it| &it.later).map(Notice::bytes);
         commands.sum::<usize>()
             + self.session.tracking.as_ref().map_or(0, |it| it.bytes())
             + self.session.row.notices.bytes()
