@@ -1,7 +1,6 @@
 //! A broken node, a process that impersonates one, and garbage on every port: no node ends, no invalid state
 //! is kept, and well-behaved clients are served.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -263,13 +262,8 @@ fn silent_redis_clients_close_no_port() {
 
 #[test]
 fn the_first_request_before_the_password_is_bounded_too() {
-    let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 1, ..Settings::default() });
-    let path = cluster.node(1).config_path();
-    let config = fs::read_to_string(&path).expect("the configuration is there");
-    fs::write(&path, config.replace("[resp]\n", "[resp]\npassword = \"secret\"\n"))
-        .expect("it can be written");
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    let settings = Settings { nodes: 1, shards: 1, resp: "password = \"secret\"", ..Settings::default() };
+    let cluster = crate::cluster_security::start_with_password(settings);
     let mut foreign = TcpStream::connect(cluster.node(1).resp).expect("the node takes connections");
     foreign.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout can be set");
     foreign.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$900000\r\n").expect("the node reads");

@@ -6,8 +6,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use net::Login;
+use net::protocol::{ClientHello, PROTOCOL_VERSIONS};
+use net::resp::Value;
+
 use crate::client::{Http, Response};
-use crate::harness::{Cluster, Redis, Settings, Signal, Wire, until};
+use crate::harness::{Cluster, Incoming, Node, Redis, Settings, Signal, Wire, until};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -123,6 +127,76 @@ fn ports_that_other_machines_can_use_need_a_permission() {
     refused(&mut cluster);
 }
 
+/// Starts a cluster whose nodes have `resp.password`. The harness cannot ask such nodes for their status.
+pub(crate) fn start_with_password(settings: Settings) -> Cluster {
+    let mut cluster = Cluster::prepare(settings);
+    cluster.start_all();
+    cluster.nodes().iter().for_each(wait_until_ready);
+    cluster
+}
+
+fn wait_until_ready(node: &Node) {
+    until("the node to be ready", 3 * SOON, || {
+        let answer = Http::try_connect(node.http, SOON).and_then(|mut http| http.try_get("/ready"));
+        answer.as_ref().ok().filter(|it| it.status == 200).map(drop).ok_or_else(|| format!("{answer:?}"))
+    });
+}
+
+fn default_login(password: &str) -> Login {
+    Login { user: "default".to_owned(), password: password.to_owned() }
+}
+
+#[test]
+fn password_protects_all_client_ports_and_nodes_still_forward() {
+    let settings =
+        Settings { shards: 3, engine: "memory", resp: "password = \"secret\"", ..Settings::default() };
+    let mut cluster = Cluster::prepare(settings);
+    // Each node has a password of its own.
+    let path = cluster.node(2).config_path();
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"secret\"", "\"other\"")).unwrap();
+    cluster.start_all();
+    cluster.nodes().iter().for_each(wait_until_ready);
+    let endpoint = cluster.node(1).binary.to_string();
+    let ringkv = |password: &str, line: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+        command.args(line.split(' ')).args(["--profile", "none", "--endpoints", &endpoint]);
+        command.env("RINGKV_PASSWORD", password).output().unwrap()
+    };
+    for (node, password) in cluster.nodes().iter().zip(["secret", "other", "secret"]) {
+        let mut redis = Redis::connect(node.resp);
+        assert_eq!(redis.ask(&format!("AUTH {password}")), Value::OK);
+        // The keys are in all shards, so the node forwards some of them.
+        until("the writes", SOON, || match redis.ask("MSET a 1 b 2 c 3") {
+            reply if reply == Value::OK => Ok(()),
+            reply => Err(format!("{reply:?}")),
+        });
+        let mut http = Http::connect(node.http, SOON);
+        for target in ["/v1/kv/a", "/v1/scan", "/status", "/metrics"] {
+            assert_eq!(http.get(target).status, 401, "{target}");
+            let right = format!("default:{password}");
+            for (login, status) in [("default:wrong", 401), ("nobody:x", 401), (right.as_str(), 200)] {
+                let bearer = format!("Bearer {login}");
+                let header = [("authorization", bearer.as_str())];
+                assert_eq!(http.request("GET", target, &header, b"").status, status, "{target} as {login}");
+            }
+        }
+        assert_eq!(http.get("/health").status, 200);
+        let refused = Wire::connect(node.binary, None).err().expect("no login was given").to_string();
+        assert!(refused.contains("requires a login"), "{refused}");
+    }
+    assert!(!ringkv("wrong", "user list").status.success());
+
+    let endpoints = vec![endpoint.clone()];
+    let joined = cluster.add_node();
+    let path = cluster.node(2).config_path();
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"other\"", "\"secret\"")).unwrap();
+    cluster.node_mut(2).kill();
+    cluster.node_mut(2).start();
+    cluster.node_mut(joined).start_joining(&endpoints);
+    cluster.nodes().iter().for_each(wait_until_ready);
+    assert_eq!(String::from_utf8_lossy(&ringkv("secret", "get b").stdout).trim(), "2");
+}
+
 /// Opens connections that send nothing.
 fn silent(port: SocketAddr, count: usize) -> Vec<TcpStream> {
     (0..count).map(|_| TcpStream::connect(port).expect("the kernel accepts connections")).collect()
@@ -132,7 +206,7 @@ fn silent(port: SocketAddr, count: usize) -> Vec<TcpStream> {
 fn clients_that_do_not_identify_themselves_use_up_no_connections() {
     let resp = "password = \"secret\"";
     let settings = Settings { nodes: 1, shards: 1, connections_max: 64, resp, ..Settings::default() };
-    let cluster = Cluster::start(settings);
+    let cluster = start_with_password(settings);
     let node = cluster.node(1);
     // Without the password, a connection ends after 30 seconds, also if it sends commands.
     let begun = Instant::now();
@@ -151,13 +225,18 @@ fn clients_that_do_not_identify_themselves_use_up_no_connections() {
     assert!(answer.starts_with("-NOAUTH") && begun.elapsed() > Duration::from_secs(25), "{answer}");
 
     let waiting = silent(node.binary, 200);
-    let heard = Wire::connect(node.binary, None);
-    assert!(heard.is_ok(), "{:?}", heard.err());
-    drop((waiting, heard));
+    let (mut wire, login) =
+        (Wire::dial(node.binary).expect("the port is open"), Some(default_login("secret")));
+    wire.send_hello(&ClientHello { versions: PROTOCOL_VERSIONS, wants_core: None, login })
+        .expect("the node reads");
+    let heard = wire.receive(SOON);
+    assert!(matches!(heard, Ok(Incoming::Hello(_))), "{heard:?}");
+    drop((waiting, wire));
 
     let waiting = silent(node.http, 64);
     until("an HTTP client to be served", SOON, || {
-        let answer = Http::connect(node.http, SOON).try_get("/status").map_err(|error| error.to_string())?;
+        let answer =
+            Http::connect(node.http, SOON).try_get("/openapi.json").map_err(|error| error.to_string())?;
         if answer.status == 200 { Ok(()) } else { Err(format!("{answer:?}")) }
     });
     drop(waiting);

@@ -19,6 +19,9 @@ use net::{Login, RequestId};
 
 use crate::harness::{Redis, Secured, exchange, frames_of, replies_of, until};
 
+#[path = "users/leaks.rs"]
+mod leaks;
+
 const SOON: Duration = Duration::from_secs(30);
 
 /// Starts a cluster with TLS, and with users that lack all commands, all keys, or the first database. The user `allowed` has
@@ -86,10 +89,11 @@ fn every_redis_command_needs_a_login_and_a_permission() {
         let line = words.join(" ") + "\r\n";
         let is_public = ["auth", "hello", "quit", "reset"].contains(&words[0]);
         let flushes = spec.name.starts_with("flush");
-        let on_database = ["select", "keys", "scan", "dbsize", "randomkey"].contains(&words[0])
-            || spec.name.ends_with("inslot");
+        let lists = ["keys", "scan", "randomkey", "cluster|getkeysinslot"].contains(&spec.name.as_str());
+        let on_database = ["select", "dbsize"].contains(&words[0]) || spec.name.ends_with("inslot");
         let uses_key = (spec.has_keys() && !spec.flags.contains(CommandFlags::PUBSUB))
             || flushes
+            || lists
             || words[0] == "swapdb";
         // None of the users has a channel.
         let on_channel = ["publish", "spublish", "subscribe", "psubscribe", "ssubscribe"].contains(&words[0]);
@@ -327,7 +331,8 @@ fn users_survive_crashes_a_lost_disk_and_a_recovery() {
             std::net::TcpStream::connect(port).map_err(|error| error.to_string())?;
             let replies =
                 replies_of(exchange(port, None, "PING\r\nAUTH app app-password\r\nMSET a 1 b 2 c 3\r\n"));
-            assert!(replies.first().is_none_or(|reply| is_error(reply, "NOAUTH")), "{replies:?}");
+            let is_refusal = |reply: &Value| is_error(reply, "NOAUTH") || is_error(reply, "LOADING");
+            assert!(replies.first().is_none_or(is_refusal), "{replies:?}");
             (replies.last() == Some(&Value::OK)).then_some(()).ok_or(format!("{replies:?}"))
         });
     };

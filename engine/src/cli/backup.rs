@@ -127,6 +127,9 @@ pub struct NewMark {
 
 impl Backup {
     pub(super) async fn run(self) -> Result<ExitCode> {
+        // The folder of a backup may exist already, and be open to all. The library that writes its objects takes no mode.
+        // SAFETY: umask(2) accesses no memory.
+        unsafe { libc::umask(0o077) };
         match self {
             Backup::Key { file } => {
                 ensure!(

@@ -11,10 +11,8 @@ pub mod intact;
 mod view;
 
 use std::collections::VecDeque;
-use std::fs::Permissions;
 use std::io::{BufWriter, Write};
 use std::ops::RangeInclusive;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -45,7 +43,7 @@ use view::{View, has_ended};
 const ATTEMPTS_MAX: u32 = 5;
 /// Time between two requests to a view that waits for its turn. A node may end it after five idle seconds.
 const KEEP_OPEN_PAUSE: Duration = Duration::from_secs(2);
-/// The mode of a dump and of the progress of its load: only the owner may read them.
+/// The mode of the progress of a load: like the dump itself, only the owner may read it.
 pub(super) const FILE_MODE: u32 = 0o600;
 
 #[derive(Debug, Args)]
@@ -96,15 +94,6 @@ impl Dump {
         if sink.is_terminal() {
             bail!(
                 "a dump is binary and is not written to a terminal; give a file name, or redirect the output"
-            );
-        }
-        if let Sink::Replaced { path, file, .. } | Sink::Overwritten { path, file } = &sink
-            && let Err(error) = file.set_permissions(Permissions::from_mode(FILE_MODE))
-        {
-            // The file belongs to another user, or its file system has no modes.
-            eprintln!(
-                "ringkv: warning: cannot give {} mode 600 ({error}); check who may read it",
-                path.display()
             );
         }
         let client = cluster.connect().await?;

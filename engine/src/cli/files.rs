@@ -2,9 +2,10 @@
 //! descriptor that is already open, and the folder of a regular file may be read-only. Only a regular file is
 //! ever replaced.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, IsTerminal, Seek, SeekFrom, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -101,6 +102,7 @@ impl Partial {
                 Ok(()) | Err(TryLockError::Error(_)) => {}
             }
             file.set_len(0)?;
+            make_private(&file, target);
             return Ok((Partial { path, is_complete: false }, file));
         }
         Err(io::Error::new(ErrorKind::AlreadyExists, "too many processes write this file"))
@@ -129,6 +131,25 @@ impl Drop for Partial {
             // It no longer exists if it was renamed.
             let _ = fs::remove_file(&self.path);
         }
+    }
+}
+
+/// Closes a regular file that existed before, such as one that a shell has created for `>`, to all other accounts.
+fn make_private(file: &File, shown: &Path) {
+    let is_open = file.metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o077 != 0);
+    if is_open && let Err(error) = file.set_permissions(Permissions::from_mode(0o600)) {
+        // The file belongs to another user, or its file system has no modes.
+        eprintln!(
+            "ringkv: warning: cannot give {} mode 600 ({error}); check who may read it",
+            shown.display()
+        );
+    }
+}
+
+/// Like [`make_private`], for the standard output.
+pub(super) fn make_output_private() {
+    if let Ok(descriptor) = io::stdout().as_fd().try_clone_to_owned() {
+        make_private(&descriptor.into(), Path::new("standard output"));
     }
 }
 
@@ -164,9 +185,13 @@ impl Sink {
         let path = path.unwrap_or(Path::new("-"));
         let denied = || format!("cannot write {}", path.display());
         let target = match Place::of_output(path) {
-            Place::Standard => return Ok(Sink::Standard),
+            Place::Standard => {
+                make_output_private();
+                return Ok(Sink::Standard);
+            }
             Place::Stream => {
                 let file = OpenOptions::new().append(true).open(path).with_context(denied)?;
+                make_private(&file, path);
                 return Ok(Sink::Direct { path: path.to_owned(), file });
             }
             Place::File(target) => target,
@@ -196,6 +221,7 @@ impl Sink {
 
     fn overwrite(path: PathBuf) -> io::Result<Sink> {
         let file = OpenOptions::new().write(true).open(&path)?;
+        make_private(&file, &path);
         Ok(Sink::Overwritten { path, file })
     }
 
@@ -289,7 +315,7 @@ fn replace(partial: &Path, path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::os::unix::fs::symlink;
 
     use super::*;
 
@@ -339,6 +365,8 @@ mod tests {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         let _sink = Sink::open(Some(&path), true).unwrap();
         assert_eq!(fs::metadata(with_suffix(&path, ".partial")).unwrap().mode() & 0o777, 0o600);
+        let _in_place = Sink::overwrite(path.clone()).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
     }
 
     #[test]

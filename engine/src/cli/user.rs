@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use engine_node::access::User;
 use engine_node::access::rules::password_rule;
+use engine_node::core::users::revocations::unconfirmed_in;
 use net::ClientError;
 use net::credentials::{random_bytes, read_secret};
 use net::protocol::{ClusterOp, Refusal};
@@ -49,7 +50,7 @@ pub enum UserCommand {
         #[arg(required = true)]
         rules: Vec<String>,
     },
-    /// Replace the password of a user, and print the new one. Open connections continue.
+    /// Replace the password of a user, and print the new one. Connections that have used a removed password end.
     Passwd {
         #[command(flatten)]
         user: Named,
@@ -62,7 +63,7 @@ pub enum UserCommand {
         #[command(flatten)]
         password: Password,
     },
-    /// Remove a user. Its open connections are refused from their next request on.
+    /// Remove a user, and end its connections. This fails unless every node confirms it.
     Remove(Named),
     /// List the users and their permissions.
     List(Access),
@@ -100,6 +101,9 @@ pub enum Ability {
 impl UserCommand {
     pub(super) async fn run(self) -> Result<ExitCode> {
         let Err(error) = self.execute().await else { return Ok(ExitCode::SUCCESS) };
+        if let Some(why) = unconfirmed_in(&format!("{error:#}")) {
+            bail!("{why}");
+        }
         let Some(ClientError::Refused(Refusal::Invalid { why } | Refusal::Conflict { why })) =
             error.downcast_ref()
         else {
@@ -173,8 +177,13 @@ impl Named {
             let hint = if generated.is_some() { "; the password is shown only once" } else { "" };
             eprintln!("{} user {}{hint}", if exists { "changed" } else { "added" }, self.name);
         }
-        // After an unknown outcome, this may be the only valid password.
-        if let (Some(password), Ok(_) | Err(ClientError::Indeterminate { .. })) = (generated, &result) {
+        // After an unknown outcome, or without the confirmation of all nodes, this may be the only valid password.
+        let may_be_set = matches!(
+            result,
+            Ok(_) | Err(ClientError::Indeterminate { .. } | ClientError::Refused(Refusal::Internal { .. }))
+        );
+        if let Some(password) = generated.filter(|_| may_be_set) {
+            super::files::make_output_private();
             println!("{password}");
         }
         Ok(result.map(drop)?)
@@ -204,6 +213,9 @@ fn rules_of(can: &[Ability], keys: &[String], namespaces: &[u8]) -> Vec<String> 
     };
     if let Some(sign) = sign {
         rules.extend(keys.iter().map(|pattern| format!("{sign}{pattern}")));
+    }
+    if can.contains(&Ability::Admin) && keys == ["*"] && namespaces.is_empty() {
+        rules.push("allchannels".to_owned());
     }
     if !namespaces.is_empty() {
         rules.push(format!("db={}", namespaces.iter().map(u8::to_string).collect::<Vec<_>>().join(",")));
@@ -257,6 +269,15 @@ mod tests {
         for rules in ["~a* &news:* &b db=1 -@all +get", "~* resetchannels +@all", "-@all"] {
             assert_eq!(permissions(&User::parse(&format!("on >secret {rules}")).unwrap()), rules);
         }
+    }
+
+    #[test]
+    fn the_ability_admin_has_channels_only_with_all_keys() {
+        let user = |keys: &str| {
+            let rules = rules_of(&[Ability::Admin], &[keys.to_owned()], &[]).join(" ");
+            User::parse(&format!("resetchannels {rules}")).unwrap()
+        };
+        assert!(user("*").is_unrestricted() && !user("app:*").has_channel(b"news", false));
     }
 
     #[test]

@@ -5,11 +5,13 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use engine::data_dir::map_file;
+use net::Login;
 use net::map::META_SHARD;
-use net::protocol::{ClusterOp, Op, Refusal};
+use net::protocol::{ClientHello, ClusterOp, Op, PROTOCOL_VERSIONS, Refusal};
 use net::resp::Value;
 
-use crate::harness::{Cluster, Node, Redis, Relay, Settings, Signal, Topology, Wire, until};
+use crate::client::Http;
+use crate::harness::{Cluster, Incoming, Node, Redis, Relay, Settings, Signal, Topology, Wire, until};
 
 const SOON: Duration = Duration::from_secs(60);
 const LOGIN: &str = "AUTH former secret";
@@ -140,6 +142,24 @@ fn succeed(cluster: &Cluster, node: u64, command: &str) -> Value {
     })
 }
 
+/// Removes the user `former` while these nodes do not answer.
+fn remove_without(cluster: &Cluster, node: u64, absent: &str) {
+    until("the removal to name the absent nodes", SOON, || {
+        match Redis::connect(cluster.node(node).resp).ask("ACL DELUSER former") {
+            Value::Error(why) if why.contains(&format!("not confirmed by node {absent}.")) => Ok(()),
+            Value::Error(why) => Err(why),
+            reply => panic!("the removal has succeeded: {reply:?}"),
+        }
+    });
+}
+
+/// Returns the reply to a login of the user `former`.
+fn try_login(node: &Node) -> Option<Value> {
+    let mut client = connect(node);
+    client.send(&[LOGIN]);
+    client.read()
+}
+
 /// Reads the replies to [`COMMANDS`], and checks that they had no effect.
 fn assert_refused(cluster: &Cluster, mut former: Redis) {
     let replies: Vec<Value> = COMMANDS.iter().map_while(|_| former.read()).collect();
@@ -152,18 +172,18 @@ fn assert_refused(cluster: &Cluster, mut former: Redis) {
 fn a_removed_user_does_not_get_in_through_a_node_that_starts() {
     let (mut cluster, node) = start(2);
     cluster.node_mut(node).kill();
-    assert_eq!(succeed(&cluster, 1, "ACL DELUSER former"), Value::Integer(1));
+    remove_without(&cluster, 1, "2");
     // The kernel closes the listeners of a process with io_uring some time after its end.
     let port = cluster.node(node).resp;
     until("the port to be closed", SOON, || TcpStream::connect(port).err().ok_or_else(String::new));
-    // The node checks the commands before the new map can reach it.
+    // The login arrives before the new map can reach it.
     cluster.node(1).signal(Signal::Stop);
     cluster.node_mut(node).start();
     let mut former = connect(cluster.node(node));
-    former.send(&[LOGIN, COMMANDS[0], COMMANDS[1]]);
-    assert_eq!(former.read(), Some(Value::OK), "the node has the saved users");
+    former.send(&[LOGIN]);
     cluster.node(1).signal(Signal::Continue);
-    assert_refused(&cluster, former);
+    assert!(matches!(former.read(), Some(Value::Error(_))), "the node has used its saved users");
+    assert_eq!(succeed(&cluster, 1, "ACL DELUSER former"), Value::Integer(0));
     assert_eq!(succeed(&cluster, node, "SET other v"), Value::OK);
 }
 
@@ -189,7 +209,7 @@ fn a_leader_that_is_cut_off_does_not_answer_from_its_old_users() {
     relay.cut();
     let successor = wait_for_leader(&cluster, &[1, 2]);
     succeed(&cluster, successor, "ACL SETUSER added on >secret");
-    succeed(&cluster, successor, "ACL DELUSER former");
+    remove_without(&cluster, successor, "3");
     assert_eq!(leads(old), Ok(true), "two nodes believe that they lead");
 
     operator.send(&["ACL DELUSER added"]);
@@ -215,7 +235,7 @@ fn a_removed_user_changes_no_users_through_a_leader_that_was_cut_off() {
     let mut former = log_in(cluster.node(3));
     relay.cut();
     let successor = wait_for_leader(&cluster, &[1, 2]);
-    succeed(&cluster, successor, "ACL DELUSER former");
+    remove_without(&cluster, successor, "3");
     // From then on it forwards requests, and it still reaches the client ports of the others.
     until("node 3 to step down", SOON, || match leads(cluster.node(3))? {
         true => Err("it leads".to_owned()),
@@ -235,7 +255,7 @@ fn a_removed_user_does_not_get_in_through_a_replaced_node_that_restarts() {
     // A node takes a whole map at once only if two others have it.
     let outdated = [2, 3];
     outdated.iter().for_each(|id| cluster.node_mut(*id).kill());
-    assert_eq!(succeed(&cluster, 1, "ACL DELUSER former"), Value::Integer(1));
+    remove_without(&cluster, 1, "2, 3");
     cluster.node_mut(1).kill();
     cluster.node_mut(node).kill();
     cluster.node_mut(node).wipe();
@@ -243,7 +263,7 @@ fn a_removed_user_does_not_get_in_through_a_replaced_node_that_restarts() {
     outdated.iter().for_each(|id| cluster.node_mut(*id).start());
     cluster.node_mut(node).start();
     wait_until_former_is_saved(cluster.node(node));
-    assert_ne!(connect(cluster.node(node)).ask(LOGIN), Value::OK, "before the restart");
+    assert_ne!(try_login(cluster.node(node)), Some(Value::OK), "before the restart");
     cluster.node_mut(node).kill();
     assert_ne!(start_again(cluster.node_mut(node)).ask(LOGIN), Value::OK, "after the restart");
 
@@ -251,14 +271,54 @@ fn a_removed_user_does_not_get_in_through_a_replaced_node_that_restarts() {
     assert_eq!(succeed(&cluster, node, "SET other v"), Value::OK);
     assert_ne!(connect(cluster.node(node)).ask(LOGIN), Value::OK, "with the current users");
 
-    // Once it has saved current users, it starts with them like any other node, also without a leader.
+    // Once it has saved current users, it shows its state to them like any other node, also without a leader.
     let mark = cluster.node(node).data_dir().join("USERS_UNKNOWN");
     until("the node to trust its saved map", SOON, || match mark.exists() {
         true => Err(format!("{} exists", mark.display())),
         false => Ok(()),
     });
     cluster.kill_all();
-    let mut client = start_again(cluster.node_mut(node));
-    assert_eq!(client.ask("ACL WHOAMI"), Value::Bulk("default".into()));
-    assert_ne!(client.ask(LOGIN), Value::OK, "with the saved users");
+    start_again(cluster.node_mut(node));
+    cluster.node(node).status().expect("the user `default` may ask for the state");
+}
+
+#[test]
+fn a_removed_user_does_not_get_in_through_nodes_that_run_without_the_meta_shard() {
+    let (mut cluster, _) = start(3);
+    let topology = Topology::at(cluster.endpoints());
+    topology.place(1, &[1, 2, 3].into(), SOON);
+    [2, 3].into_iter().for_each(|id| cluster.node_mut(id).kill());
+    let endpoint = cluster.node(1).binary.to_string();
+    let ringkv = |line: &str| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ringkv"));
+        command.args(line.split(' ')).args(["--profile", "none", "--endpoints", &endpoint]).output().unwrap()
+    };
+    assert!(ringkv("user add other --can read").status.success(), "a new user takes nothing away");
+    // A repetition has no effect, and must not succeed either.
+    for line in ["user set former off", "user set former off", "user remove former", "user remove former"] {
+        let output = ringkv(line);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains("not confirmed by node 2, 3"), "{line}: {said}");
+    }
+    cluster.node_mut(1).kill();
+    [2, 3].into_iter().for_each(|id| drop(start_again(cluster.node_mut(id))));
+
+    // Each attempt waits for the request timeout. Together they outlast the wait for a leader of the meta shard.
+    let node = cluster.node(2);
+    let status = Http::connect(node.http, SOON)
+        .request("GET", "/v1/kv/k", &[("authorization", "Bearer former:secret")], b"")
+        .status;
+    assert_eq!(status, 503);
+    assert!(matches!(try_login(node), Some(Value::Error(why)) if why.starts_with("LOADING")));
+    let (mut wire, login) =
+        (Wire::dial(node.binary).unwrap(), Login { user: "former".into(), password: "secret".into() });
+    wire.send_hello(&ClientHello { versions: PROTOCOL_VERSIONS, wants_core: None, login: Some(login) })
+        .unwrap();
+    assert!(
+        matches!(wire.receive(SOON), Ok(Incoming::Error(report)) if report.message.contains("accepts no login"))
+    );
+
+    cluster.node_mut(1).start();
+    assert_eq!(succeed(&cluster, 2, "ACL DELUSER former"), Value::Integer(0));
+    assert_ne!(try_login(cluster.node(2)), Some(Value::OK));
 }

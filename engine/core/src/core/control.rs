@@ -15,6 +15,7 @@ mod summary;
 use super::clocks::Clocks;
 use super::facts::Facts;
 use super::shards::Shards;
+use super::users::revocations::Revocations;
 use super::{Busy, Core, Effect, Origin, healing};
 use crate::access::users;
 use crate::cluster::controller::{self, Controller, View};
@@ -41,6 +42,7 @@ pub(super) struct Control {
     under_way: Option<Proposed>,
     /// The answers that wait until this core knows that it still leads, oldest first.
     unconfirmed: Vec<confirm::Unconfirmed>,
+    pub revocations: Revocations,
 }
 
 /// A change that was proposed.
@@ -48,6 +50,8 @@ struct Proposed {
     index: Index,
     epoch: u64,
     waiter: Option<Asker>,
+    /// True if the request changes a user.
+    is_of_user: bool,
 }
 
 /// A request to answer.
@@ -112,6 +116,7 @@ impl Control {
         shards: &mut Shards,
         effects: &mut Vec<Effect>,
     ) {
+        self.revocations.tick(facts, effects);
         if !self.leads_the_map(facts, shards, effects) {
             return self.reset(facts, shards, effects);
         }
@@ -189,6 +194,10 @@ impl Control {
             // Only one change is in progress at a time, so another leader has changed the map.
             Err(Busy::Map.refusal())
         };
+        // A change without an effect may repeat a narrowing that is not confirmed yet.
+        if result.is_ok() && proposed.is_of_user && !self.revocations.has_widened(proposed.epoch) {
+            return self.revocations.hold(origin, Reply { id, result }, facts);
+        }
         Some(Effect::Reply { origin, reply: Reply { id, result } })
     }
 
@@ -201,9 +210,10 @@ impl Control {
     ) -> bool {
         assert!(self.under_way.is_none(), "only one change of the map is in progress at a time");
         let epoch = self.topology.as_ref().map_or(facts.map.epoch, |topology| topology.map().epoch + 1);
+        let is_of_user = matches!(&what, ChangeKind::SetUser { name, .. } if crate::cluster::settings::name_of(name).is_none());
         let payload = Change { epoch, what }.encode();
         let Ok((_, index)) = shards.replica_mut(META_SHARD).raft.propose(payload) else { return false };
-        self.under_way = Some(Proposed { index, epoch, waiter });
+        self.under_way = Some(Proposed { index, epoch, waiter, is_of_user });
         shards.activate(META_SHARD, facts.now);
         true
     }
@@ -275,6 +285,14 @@ impl Control {
         match self.decide(asker, op, facts, shards).transpose() {
             None => Ok(()),
             Some(Err(busy @ Refusal::Busy { .. })) => Err(busy),
+            // The user is gone from the map, but perhaps not from all nodes. When it is, the client asks again.
+            Some(Err(Refusal::Conflict { .. }))
+                if matches!(op, ClusterOp::RemoveUser { .. }) && !self.revocations.is_confirmed(facts) =>
+            {
+                let reply = Reply { id: asker.1, result: Err(Busy::Map.refusal()) };
+                effects.extend(self.revocations.hold(asker.0, reply, facts));
+                Ok(())
+            }
             Some(result) => {
                 let reply =
                     Reply { id: asker.1, result: result.map(|account| Answer::Cluster(Box::new(account))) };

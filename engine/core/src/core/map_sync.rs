@@ -22,7 +22,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use net::map::{ClusterMap, META_SHARD, ReplicaInfo, decode_map, encode_map};
+use net::map::{ClusterMap, META_SHARD, ReplicaInfo, UserInfo, decode_map, encode_map};
 use net::peer::{GroupBody, MapChange, ShardReport};
 use raft::Nanos;
 use raft::mutation::{self, Mutation};
@@ -32,6 +32,7 @@ use super::facts::Facts;
 use super::peers::Peers;
 use super::replica::Replica;
 use super::{Core, Effect};
+use crate::access::users;
 use crate::cluster::level::Level;
 use crate::cluster::moves::Moves;
 use crate::cluster::placement;
@@ -251,12 +252,12 @@ impl Core {
         }
         // Reports may have arrived for shards that this core did not know before.
         self.shards.numbers().for_each(|shard| self.follow_group(shard));
-        self.publish_map(MapNews::Whole(map.clone()));
+        self.publish_map(MapNews::Whole(map.clone()), former.epoch, &former.users);
     }
 
     /// Applies those changes that this core's map lacks, up to the first that does not apply.
     pub(super) fn take(&mut self, changes: &[Change]) -> Result<(), ChangeError> {
-        let former = self.map.epoch;
+        let (former, users) = (self.map.epoch, self.map.users.clone());
         let mut taken = Vec::new();
         let mut result = Ok(());
         for change in changes.iter().filter(|change| change.epoch > former) {
@@ -279,7 +280,7 @@ impl Core {
         }
         if !taken.is_empty() {
             tracing::info!(from = former, to = self.map.epoch, "the cluster map changed");
-            self.publish_map(MapNews::Changes(taken.into()));
+            self.publish_map(MapNews::Changes(taken.into()), former, &users);
         }
         result
     }
@@ -306,8 +307,17 @@ impl Core {
         }
     }
 
-    /// Publishes this core's newer map.
-    fn publish_map(&mut self, news: MapNews) {
+    /// Publishes this core's newer map. The former one had the epoch `former` and these users.
+    fn publish_map(&mut self, news: MapNews, former: u64, before: &BTreeMap<String, UserInfo>) {
+        let (epoch, after) = (self.map.epoch, &*self.map.users);
+        let narrows = (before != after).then(|| users::narrows(before, after, self.config.protection));
+        // A whole map does not show what has happened since the former one.
+        let is_whole = matches!(news, MapNews::Whole(_));
+        self.control.revocations.on_map(former, epoch, is_whole.then_some(true).or(narrows));
+        if narrows.is_some() {
+            // The leader of the meta shard waits for this. The message leaves after the node has loaded the users.
+            self.peers.send_epoch_to_all(epoch);
+        }
         self.siblings.need_status = true;
         self.map_sync.ask_at = Nanos::ZERO;
         self.map_sync.moves.follow(&self.map);

@@ -197,6 +197,7 @@ impl Core {
                 self.suspect(node, META_SHARD, &format_args!("the implausible cluster map epoch {epoch}"));
             }
             GroupBody::MapEpoch { epoch, takes_changes } => {
+                self.control.revocations.on_report(node, epoch);
                 self.map_sync.on_epoch(node, epoch, takes_changes, &self.map, &mut self.peers, self.now);
             }
             GroupBody::MapChanges(changes) => self.on_map_changes(node, &changes),

@@ -6,10 +6,16 @@
 //! answers stale reads of its own replicas and questions about its state. All other requests wait, except the
 //! retries of writes that it has accepted before.
 //!
+//! If the meta shard has no leader, the users count as current again after some seconds, so that the other shards serve. But a
+//! starting node accepts no login before its first confirmation: it only executes what other nodes have checked. A running node
+//! that misses a removal makes that removal fail (`revocations`).
+//!
 //! ```text
 //!   start ─▶ unconfirmed ── confirmed, and no user has lost anything ──────────▶ current ─▶ no contact: unconfirmed
 //!                        └─ confirmed, with changes ─▶ waiting requests refused ─▶ current
 //! ```
+
+pub mod revocations;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,6 +54,8 @@ pub struct UserWatch {
     /// The users when they were last current.
     trusted: Arc<Users>,
     phase: Phase,
+    /// The epoch in the first answer of the meta shard's leader.
+    first_answer: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -73,12 +81,26 @@ pub struct Next {
 
 impl UserWatch {
     pub fn new(protection: Protection, map: &ClusterMap) -> UserWatch {
-        UserWatch { protection, trusted: map.users.clone(), phase: Phase::Current }
+        UserWatch { protection, trusted: map.users.clone(), phase: Phase::Current, first_answer: None }
     }
 
     /// Checks the users. `receives_maps` is true if a change of them would reach this node; `now_ms` is the time since the
     /// start of the process.
     pub fn step(&mut self, guard: &Guard, map: &ClusterMap, receives_maps: bool, now_ms: u64) -> Next {
+        let next = self.check(guard, map, receives_maps, now_ms);
+        if guard.is_confirmed() || !matches!(self.phase, Phase::Current) {
+            return next;
+        }
+        let is_answered = self.first_answer.is_some_and(|epoch| map.epoch >= epoch);
+        if is_answered || is_open(self.protection, map) || AddedMutation::TrustUnconfirmedUsers.is_active() {
+            guard.follow(map);
+            guard.confirm();
+            return next;
+        }
+        Next { ask_ms: self.first_answer.is_none().then_some(ASK_MS_MAX), pause_ms: LOOK_MS }
+    }
+
+    fn check(&mut self, guard: &Guard, map: &ClusterMap, receives_maps: bool, now_ms: u64) -> Next {
         let needs_no_check = is_open(self.protection, map) && has_only_settings(&self.trusted);
         let mut until_ms = now_ms + CURRENT_MS;
         match self.phase {
@@ -87,7 +109,7 @@ impl UserWatch {
             Phase::Current => {
                 guard.set_current_until(0);
                 self.phase = Phase::Confirming { in_contact_since_ms: now_ms, leader_epoch: None };
-                return self.step(guard, map, receives_maps, now_ms);
+                return self.check(guard, map, receives_maps, now_ms);
             }
             Phase::Confirming { .. } if !receives_maps => {
                 self.phase = Phase::Confirming { in_contact_since_ms: now_ms, leader_epoch: None };
@@ -120,6 +142,7 @@ impl UserWatch {
 
     /// Takes the epoch with which the leader has answered the question of the last step.
     pub fn on_answer(&mut self, epoch: u64) {
+        self.first_answer.get_or_insert(epoch);
         if let Phase::Confirming { leader_epoch, .. } = &mut self.phase {
             *leader_epoch = Some(epoch);
         }
@@ -180,6 +203,10 @@ pub fn unconfirmed() -> Refusal {
                only stale reads work";
     Refusal::Unavailable { why: why.to_owned() }
 }
+
+/// The reason why a node refuses a login before its users are confirmed.
+pub const STARTING: &str = "the node is starting, and accepts no login until a majority of the replicas of shard 0 has \
+                            confirmed its users";
 
 #[cfg(test)]
 mod tests;

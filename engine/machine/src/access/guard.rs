@@ -3,7 +3,7 @@
 //! A connection keeps its user. A request costs one atomic load to see whether the users have changed.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use net::credentials::Subject;
@@ -12,8 +12,9 @@ use net::protocol::{ClusterOp, Op};
 
 use super::audit::{self, Audit, Source};
 use super::permission::{Checked, Denial, check_internal};
-use super::rules::{User, password_rule};
+use super::rules::{Presented, User, password_rule};
 use super::users::{self, DEFAULT};
+use crate::cluster::level;
 use crate::config::Protection;
 
 /// The users of a node, for all its cores. There are none before the first call of [`Guard::follow`].
@@ -28,6 +29,10 @@ pub struct Guard {
     /// Rises when the node finds that it has used outdated users, and again when the requests that it checked against
     /// them are over. So it is odd in between.
     outdated: AtomicU64,
+    /// True once this process knows that its users are no older than those of the cluster at its start.
+    is_confirmed: AtomicBool,
+    /// True while the cluster may have nodes that do not say in their hello that they are nodes.
+    has_unmarked_nodes: AtomicBool,
     /// The node's audit log.
     pub audit: Audit,
 }
@@ -52,6 +57,8 @@ pub struct Caller {
     port: &'static str,
     address: String,
     account: Option<Arc<Account>>,
+    /// The password on which the login depends; `None` if it depends on none, as with a certificate.
+    password: Option<Presented>,
     /// The epoch of the users when `account` was last refreshed.
     epoch: u64,
 }
@@ -72,7 +79,18 @@ impl Guard {
             let accounts = users::all(map, self.protection).into_iter().map(account).collect();
             *self.table() = Table { stored: Some(map.users.clone()), accounts };
         }
+        self.has_unmarked_nodes.store(map.level < level::TRANSACTIONS, Ordering::Relaxed);
         self.epoch.store(map.epoch, Ordering::Release);
+    }
+
+    /// True if the node accepts logins. The users of its saved map may include some that were removed since.
+    pub fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::Acquire)
+    }
+
+    /// Lets the node accept logins, for the rest of its run.
+    pub fn confirm(&self) {
+        self.is_confirmed.store(true, Ordering::Release);
     }
 
     /// Returns the epoch of the map that the users come from; 0 while the node knows no users.
@@ -135,7 +153,7 @@ impl Guard {
 impl Caller {
     /// Creates a client that has not logged in. `port` names the protocol, and `address` is that of the client.
     pub fn new(guard: &Arc<Guard>, port: &'static str, address: String) -> Caller {
-        Caller { guard: guard.clone(), port, address, account: None, epoch: 0 }
+        Caller { guard: guard.clone(), port, address, account: None, password: None, epoch: 0 }
     }
 
     /// Logs in without a password: as the owner of a verified certificate if that is a node or an enabled user, or else
@@ -147,6 +165,7 @@ impl Caller {
             Some(Subject::User(name)) => self.guard.account(name.as_bytes()).filter(|it| it.user.is_enabled),
             None => None,
         };
+        self.password = certified.is_none().then(Presented::default);
         self.account = certified.or_else(|| self.guard.anonymous());
     }
 
@@ -166,13 +185,19 @@ impl Caller {
         if let Some(required) = instead_of_none.filter(|_| name == DEFAULT.as_bytes() && user.no_password) {
             user.apply(&password_rule(required.as_bytes())).expect("a valid rule");
         }
-        if !user.accepts(password) {
+        let password = Presented::of(password);
+        if !user.admits(&password) {
             // An unknown name may be a password in the wrong place.
             self.note_failed_login(account.as_ref().map_or(audit::UNKNOWN, |account| &account.name));
             return false;
         }
-        (self.account, self.epoch) = (account, epoch);
+        (self.account, self.password, self.epoch) = (account, Some(password), epoch);
         true
+    }
+
+    /// Keeps the client logged in if its password is removed. A client that changes users may replace its own password.
+    pub fn outlast_password(&mut self) {
+        self.password = None;
     }
 
     /// Forgets the user.
@@ -202,22 +227,42 @@ impl Caller {
         self.account.as_ref().is_some_and(|account| account.created.is_none())
     }
 
+    /// True for a node, and for the users that cannot be removed. Only they may ask for the state of a node whose users
+    /// are not confirmed.
+    pub fn is_built_in(&self) -> bool {
+        self.account.as_ref().is_some_and(|account| account.created.is_none_or(|epoch| epoch == 0))
+    }
+
+    /// True if no change of the users can restrict the client. Without credentials for nodes, that includes `default`.
+    pub fn is_beyond_changes(&self) -> bool {
+        self.is_node() || (self.guard.protection == Protection::None && self.is_built_in())
+    }
+
     /// Returns the users of the node.
     pub fn guard(&self) -> &Guard {
         &self.guard
     }
 
-    /// Returns the current rules of the user. The client is logged out if the user was removed or disabled.
+    /// Returns the current rules of the user. The client is logged out if the user was removed or disabled, or no longer has
+    /// the password of the login.
     pub fn user(&mut self) -> Option<&User> {
         let epoch = self.guard.epoch();
         if self.epoch != epoch {
             self.epoch = epoch;
             if let Some(former) = self.account.take_if(|account| account.created.is_some()) {
                 let current = self.guard.account(former.name.as_bytes());
-                self.account = current.filter(|it| it.created == former.created && it.user.is_enabled);
+                let admits =
+                    |user: &User| self.password.as_ref().map_or(user.is_enabled, |it| user.admits(it));
+                self.account = current.filter(|it| it.created == former.created && admits(&it.user));
             }
         }
         self.account.as_ref().map(|account| &account.user)
+    }
+
+    /// Returns the user if reports about the node may show it the names of the keys that it [may know](User::may_know).
+    pub fn scanning_user(&mut self) -> Option<&User> {
+        let is_confirmed = self.guard.is_confirmed();
+        self.user().filter(|user| is_confirmed && user.check("scan").is_ok())
     }
 
     /// Checks a request, and records a denial for `ACL LOG`.
@@ -233,9 +278,10 @@ impl Caller {
     pub fn check_op(&mut self, op: &Op, shard: u32, database: u8) -> Checked {
         let mut checked = self.check(|user| user.check_op(op, database));
         if let (Ok(()), Op::Execute { program, .. }) = (&checked, op) {
-            // Nodes that do not authenticate each other forward requests as `default`, which may do everything.
-            let may_be_node =
-                self.guard.protection == Protection::None && self.user().is_some_and(User::is_unrestricted);
+            // Without credentials, the nodes of old releases forward requests as `default`, which may do everything.
+            let may_be_node = self.guard.protection == Protection::None
+                && self.guard.has_unmarked_nodes.load(Ordering::Relaxed)
+                && self.user().is_some_and(User::is_unrestricted);
             checked = check_internal(program, self.is_node() || may_be_node);
         }
         let joins = matches!(op, Op::Cluster(ClusterOp::Join { .. }));

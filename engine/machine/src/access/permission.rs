@@ -77,17 +77,24 @@ impl Denial {
     /// For a channel. This enum is public and cannot grow, so it is the denial of a name that no command has.
     #[doc(hidden)] // Internal.
     pub const CHANNEL: Denial = Denial::Command("(channel)");
+    /// For client tracking with `BCAST`, by a user that lacks a database.
+    const BROADCAST: Denial = Denial::Command("client|tracking bcast");
 }
 
 impl fmt::Display for Denial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lacks = "this user has no permissions to";
         match self {
-            Denial::Login => f.write_str("the user was removed or disabled, or has not logged in"),
+            Denial::Login => f.write_str("the user or its password was removed, the user was disabled, or it has not logged in"),
             _ if *self == Denial::CHANNEL => write!(f, "{lacks} access one of the channels used as arguments"),
+            _ if *self == Denial::BROADCAST => f.write_str("BCAST needs access to all databases, which this user lacks"),
             Denial::Command(name) => write!(f, "{lacks} run the '{name}' command"),
             Denial::Key(_) => write!(f, "{lacks} access one of the keys used as arguments"),
-            Denial::AllKeys => write!(f, "{lacks} access all keys, which this request needs"),
+            Denial::AllKeys => write!(
+                f,
+                "{lacks} access all keys that this request covers; to list keys, give a prefix or a MATCH pattern within the \
+                 user's keys"
+            ),
             Denial::Database(number) => write!(f, "{lacks} access database {number}"),
             Denial::Join => f.write_str(
                 "adding a node needs a node certificate or the cluster secret; `ringkv init --out DIR` writes the files of a new \
@@ -132,26 +139,40 @@ pub fn overview_seconds(program: &Program) -> Option<u32> {
     str::from_utf8((name == OVERVIEW).then_some(seconds)?).ok()?.parse().ok()
 }
 
+/// The commands that only a leader writes, into its own log.
+const OF_LEADERS: [&str; 3] = ["ringkv.scripted", "ringkv.computed", "ringkv.record"];
+/// The commands that only nodes send. Those of the client libraries and of the tools have permissions instead.
+const OF_NODES: [&str; 12] = [
+    "ringkv.batch",
+    "ringkv.early",
+    "ringkv.group",
+    "ringkv.keyspace",
+    "ringkv.lastid",
+    "ringkv.messages",
+    "ringkv.multi",
+    "ringkv.overview",
+    "ringkv.step",
+    "ringkv.subscribers",
+    "ringkv.try",
+    "ringkv.watch",
+];
+
 /// Checks the commands of a program that are not for clients, whatever their user may do.
 pub(super) fn check_internal(program: &Program, is_node: bool) -> Checked {
+    let of_nodes: &[&'static str] = if is_node { &[] } else { &OF_NODES };
     let names = program.commands.iter().filter_map(|command| command.args.first());
     names.filter(|name| name.len() > "ringkv.".len() && name[6] == b'.').try_for_each(|name| {
-        let is = |internal: &&str| name.eq_ignore_ascii_case(internal.as_bytes());
-        // Only a leader adds the first one, when it has run a script.
-        let refused = [
-            "ringkv.scripted",
-            "ringkv.early",
-            "ringkv.step",
-            "ringkv.messages",
-            "ringkv.subscribers",
-            "ringkv.overview",
-        ];
+        let mut refused = OF_LEADERS.iter().chain(of_nodes).copied();
         refused
-            .into_iter()
-            .take(if is_node { 1 } else { refused.len() })
-            .find(is)
+            .find(|it| name.eq_ignore_ascii_case(it.as_bytes()))
             .map_or(Ok(()), |it| Err(Denial::Command(it)))
     })
+}
+
+/// Returns the pattern of the keys that `SCAN` lists.
+fn scan_pattern(args: &[Bytes]) -> &[u8] {
+    let options = args[2..].as_chunks::<2>().0;
+    options.iter().rfind(|[name, _]| name.eq_ignore_ascii_case(b"match")).map_or(&b"*"[..], |[_, it]| &it[..])
 }
 
 /// True if SORT reads keys that a pattern of BY or GET names.
@@ -179,10 +200,14 @@ impl User {
             name if spec.flags.contains(CommandFlags::PUBSUB) => {
                 return self.denied_channel(name, args).map_or(Ok(()), |_| Err(Denial::CHANNEL));
             }
-            // A broadcast names the changed keys of all databases, like a scan of each.
+            // A broadcast names the changed keys of all databases. The connection leaves out those that the user may not read.
             "client|tracking" if args.iter().any(|arg| arg.eq_ignore_ascii_case(b"bcast")) => {
-                self.check_scan(u8::MAX, b"", false)?;
+                self.check("scan")?;
+                self.check_all_databases().or(Err(Denial::BROADCAST))?;
             }
+            "scan" => self.check_listing(scan_pattern(args))?,
+            "keys" => self.check_listing(&args[1])?,
+            "randomkey" => self.check_listing(b"*")?,
             "move" => check_number(&args[2])?,
             "swapdb" => {
                 self.check_prefix(b"", KeyUse::BOTH)?;
@@ -193,9 +218,12 @@ impl User {
             "flushdb" => self.check_prefix(b"", KeyUse::WRITE)?,
             "flushall" => {
                 self.check_prefix(b"", KeyUse::WRITE)?;
-                (0..NAMESPACES).try_for_each(|database| self.check_database(database))?;
+                self.check_all_databases()?;
             }
             "cluster|getkeysinslot" | "cluster|countkeysinslot" => {
+                if spec.name == "cluster|getkeysinslot" {
+                    self.check_listing(b"*")?;
+                }
                 return self.check_database(0).and_then(|()| self.check_database(database));
             }
             _ => {}
@@ -243,6 +271,8 @@ impl User {
                 self.check("function|dump").and_then(|()| self.check_scan(database, b"", true))
             }
             Op::Scan { start, .. } if start.starts_with(&[backup::wire::MARKER]) => self.check_backup(),
+            // A load raises the versions of the shard (`Ask::Raise`).
+            Op::Scan { start, .. } if start.starts_with(&[0x42, 5]) => self.check("set"),
             Op::Scan { keys_only, .. } => self.check_scan(database, b"", !keys_only),
             Op::Count { .. } => self.check("dbsize").and_then(|()| self.check_database(database)),
             Op::Write { mutations, .. } => {
@@ -281,12 +311,25 @@ impl User {
         self.check_pattern(key, || needed)
     }
 
-    /// Checks a scan of the keys with a prefix. As in Redis, patterns do not hide the names of keys.
+    /// True if a notification or a report may show the user the name of a key. `None` stands for any database.
+    pub fn may_know(&self, database: Option<u8>, key: &[u8]) -> bool {
+        let reads = |(pattern, usage): &(String, KeyUse)| {
+            usage.read && (pattern == "*" || glob::matches(pattern.as_bytes(), key, false))
+        };
+        database.map_or(self.has_all_databases(), |it| self.has_database(it)) && self.keys.iter().any(reads)
+    }
+
+    /// Checks a scan of the keys with a prefix. It is refused instead of filtered, because its position names a key too.
     pub fn check_scan(&self, database: u8, prefix: &[u8], with_values: bool) -> Checked {
         self.check("scan")?;
         if with_values {
             self.check("get")?;
             self.check_prefix(prefix, KeyUse::READ)?;
+        } else if self.check_prefix(prefix, KeyUse::READ).is_err() {
+            // A deletion by prefix lists its keys first.
+            self.check("del")
+                .and_then(|()| self.check_prefix(prefix, KeyUse::WRITE))
+                .or(Err(Denial::AllKeys))?;
         }
         self.check_database(database)
     }
@@ -310,8 +353,22 @@ impl User {
     /// A backup shows all keys, functions and users. `+@all` includes its permission, and must not open these.
     fn check_backup(&self) -> Checked {
         [BACKUP, "acl|list", "function|dump"].into_iter().try_for_each(|name| self.check(name))?;
-        // Only a user with all databases has the last one.
-        self.check_scan(u8::MAX, b"", true)
+        self.check_all_databases().and_then(|()| self.check_scan(0, b"", true))
+    }
+
+    /// Checks that the user may read every key that matches a glob pattern.
+    fn check_listing(&self, pattern: &[u8]) -> Checked {
+        match self.keys.iter().any(|(own, usage)| usage.read && own.as_bytes() == pattern) {
+            true => Ok(()),
+            false => self.check_prefix(glob::literal_prefix(pattern), KeyUse::READ),
+        }
+    }
+
+    /// True if the user may run every command that `other` may run.
+    pub(super) fn has_commands_of(&self, other: &User) -> bool {
+        let specs = table::all().iter().flat_map(|spec| std::iter::once(spec).chain(&spec.subcommands));
+        let mut names = specs.map(|spec| spec.name.as_str()).chain([METRICS, MANAGE, BACKUP]);
+        names.all(|name| self.check(name).is_ok() || other.check(name).is_err())
     }
 
     fn check_mutation(&self, mutation: &Mutation, database: u8) -> Checked {
@@ -391,6 +448,10 @@ impl User {
 
     fn check_database(&self, database: u8) -> Checked {
         self.has_database(database).then_some(()).ok_or(Denial::Database(database))
+    }
+
+    fn check_all_databases(&self) -> Checked {
+        (0..NAMESPACES).try_for_each(|database| self.check_database(database))
     }
 
     /// `needed` is called only for patterns that do not allow everything, because it may be slow.

@@ -14,6 +14,20 @@ use subtle::ConstantTimeEq;
 
 type Hash = [u8; 32];
 
+/// The hashes of a password with which a client has logged in. The default stands for no password.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Presented([Hash; 2]);
+
+impl Presented {
+    pub(super) fn of(password: &[u8]) -> Presented {
+        // Clients of earlier releases take the byte order mark of a password file as part of the password, both when they
+        // set it and when they log in.
+        let mark = "\u{feff}".as_bytes();
+        let plain = password.strip_prefix(mark).unwrap_or(password);
+        Presented([hash_of(plain), hash_of(&[mark, plain].concat())])
+    }
+}
+
 const ALL_DATABASES: u16 = u16::MAX >> (16 - NAMESPACES);
 const SYNTAX: &str = "Syntax error";
 
@@ -56,8 +70,8 @@ pub struct User {
     pub(super) commands: Vec<(String, bool)>,
     /// Glob patterns of keys.
     pub(super) keys: Vec<(String, KeyUse)>,
-    /// Glob patterns of channels. `None` if no rule names channels, as with all users of earlier releases: then a user that
-    /// may do everything else has all channels, and any other user has none.
+    /// Glob patterns of channels. `None` if no rule names channels, as with the built-in users and those of earlier
+    /// releases: then a user that may do everything else has all channels, and any other user has none.
     pub(super) channels: Option<Vec<String>>,
     /// One bit per database.
     databases: u16,
@@ -130,11 +144,10 @@ impl User {
 
     /// True if a client can log in with this password. The comparison takes constant time.
     pub fn accepts(&self, password: &[u8]) -> bool {
-        // Clients of earlier releases take the byte order mark of a password file as part of the password, both when they
-        // set it and when they log in.
-        let mark = "\u{feff}".as_bytes();
-        let plain = password.strip_prefix(mark).unwrap_or(password);
-        let given = [hash_of(plain), hash_of(&[mark, plain].concat())];
+        self.admits(&Presented::of(password))
+    }
+
+    pub(super) fn admits(&self, Presented(given): &Presented) -> bool {
         let pairs = self.passwords.iter().flat_map(|hash| given.iter().map(move |given| hash.ct_eq(given)));
         let is_known = pairs.fold(false, |found, is_equal| found | bool::from(is_equal));
         self.is_enabled && (self.no_password || is_known)
@@ -144,6 +157,30 @@ impl User {
     /// the users that have all databases.
     pub fn has_database(&self, database: u8) -> bool {
         self.databases == ALL_DATABASES || (database < NAMESPACES && self.databases & (1 << database) != 0)
+    }
+
+    /// True if the user may use every database.
+    pub fn has_all_databases(&self) -> bool {
+        self.databases == ALL_DATABASES
+    }
+
+    /// True if every login and every request that `former` allows is still allowed. Patterns count only if they are kept
+    /// as they are, or replaced by `*`.
+    pub(super) fn includes(&self, former: &User) -> bool {
+        let has_passwords =
+            !former.no_password && former.passwords.iter().all(|it| self.passwords.contains(it));
+        let has_keys = |(pattern, needed): &(String, KeyUse)| {
+            self.keys.iter().any(|(own, usage)| (own == "*" || own == pattern) && usage.covers(*needed))
+        };
+        let has_channel = |pattern: &String| self.has_channel(pattern.as_bytes(), true);
+        self.is_enabled
+            && (self.no_password || has_passwords)
+            && former.databases & !self.databases == 0
+            && former.keys.iter().all(has_keys)
+            && (self.has_all_channels() || !former.has_all_channels())
+            && former.channels.iter().flatten().all(has_channel)
+            && (self.is_unrestricted() || !former.is_unrestricted())
+            && self.has_commands_of(former)
     }
 
     /// True if the user may do everything.

@@ -93,6 +93,10 @@ pub fn set(
     if keeps_channels && user.channels.is_none() && !user.is_unrestricted() {
         user.apply("allchannels").expect("a valid rule");
     }
+    // No other user gets channels without a rule, whatever else it may do.
+    if !keeps_channels && user.channels.is_none() && map.level >= level::STRICT_USERS {
+        user.apply("resetchannels").expect("a valid rule");
+    }
     if name == DEFAULT {
         check_default(&user, protection).map_err(invalid)?;
     }
@@ -115,6 +119,23 @@ pub fn remove(map: &ClusterMap, protection: Protection, name: &str) -> Result<Ch
     Ok(ChangeKind::SetUser { name: name.to_owned(), user: None })
 }
 
+/// True if the users `after` may refuse a login or a request that the users `before` allow.
+pub fn narrows(
+    before: &BTreeMap<String, UserInfo>,
+    after: &BTreeMap<String, UserInfo>,
+    protection: Protection,
+) -> bool {
+    let names = [DEFAULT, ADMIN].into_iter().chain(before.keys().map(String::as_str));
+    names.filter(|name| before.get(*name) != after.get(*name)).any(|name| {
+        let Some(former) = find_in(before, protection, name) else { return false };
+        let Some(present) = find_in(after, protection, name).filter(|it| it.created == former.created) else {
+            return true;
+        };
+        let former = parse(&former, name, protection);
+        former.is_enabled && !parse(&present, name, protection).includes(&former)
+    })
+}
+
 /// Returns a stored user as it applies to a node. A user whose rules cannot be read is disabled.
 fn parse(info: &UserInfo, name: &str, protection: Protection) -> User {
     let mut user = User::parse(&info.rules).unwrap_or_default();
@@ -124,8 +145,12 @@ fn parse(info: &UserInfo, name: &str, protection: Protection) -> User {
 }
 
 fn find(map: &ClusterMap, protection: Protection, name: &str) -> Option<UserInfo> {
+    find_in(&map.users, protection, name)
+}
+
+fn find_in(users: &BTreeMap<String, UserInfo>, protection: Protection, name: &str) -> Option<UserInfo> {
     let initial = || Some(UserInfo { created: 0, rules: built_in(name, protection)?.to_owned() });
-    map.users.get(name).filter(|_| settings::name_of(name).is_none()).cloned().or_else(initial)
+    users.get(name).filter(|_| settings::name_of(name).is_none()).cloned().or_else(initial)
 }
 
 /// Returns the rules of a built-in user that was never changed.

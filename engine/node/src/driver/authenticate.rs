@@ -8,10 +8,75 @@ use net::protocol::{ErrorCode, ErrorReport};
 use net::transport::{Connection, ReadError};
 
 use super::clients::report;
+use crate::access::users::DEFAULT;
 use crate::access::{Caller, audit};
+use crate::cluster::level::{self, Level};
+use crate::config::{Config, Protection};
+use crate::core::users::STARTING;
 
 /// Time limit for the handshakes and the hello of a new connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The start of the password in [`forwarding_credentials`].
+const NODE_PASSWORD: &str = "data directory ";
+
+/// Returns the credentials with which a node joins a cluster, or asks other nodes for their maps.
+pub(super) fn credentials(config: &Config) -> Credentials {
+    with_password(config, config.resp.password.reveal().map(str::to_owned))
+}
+
+/// Returns the credentials with which a node forwards requests. Without a certificate or secret, it logs in with the random
+/// identity of its data directory, which clients do not learn before they log in. `resp.password` would not do, because each
+/// node has its own.
+pub(super) fn forwarding_credentials(config: &Config, store: u64) -> Credentials {
+    with_password(config, Some(format!("{NODE_PASSWORD}{store}")))
+}
+
+/// A node without `resp.password` accepts any password for `default`, as do all nodes of earlier releases.
+fn with_password(config: &Config, password: Option<String>) -> Credentials {
+    let password = password.filter(|_| config.security.protection() == Protection::None);
+    let login = password.map(|password| Login { user: DEFAULT.to_owned(), password });
+    Credentials { login, ..config.security.credentials.clone() }
+}
+
+/// What the binary port needs to know to log a client in.
+pub(super) struct Port<'a> {
+    pub config: &'a Config,
+    pub level: Level,
+    /// True for the identity of the data directory of a node of this cluster.
+    pub knows_store: &'a dyn Fn(u64) -> bool,
+}
+
+impl Port<'_> {
+    /// Logs a client or a node in. `is_marked` is true if the hello says that it is from a node.
+    pub fn log_in(
+        &self,
+        proof: Proof,
+        login: Option<Login>,
+        is_marked: bool,
+        caller: &mut Caller,
+    ) -> Result<(), ErrorReport> {
+        let password = self.config.resp.password.reveal();
+        if is_marked && self.config.security.protection() == Protection::None {
+            let store =
+                login.as_ref().and_then(|it| it.password.strip_prefix(NODE_PASSWORD)?.parse::<u64>().ok());
+            // Without a password the port is open to all, and need not wait for a connection between the peer ports.
+            if store.is_some_and(|store| password.is_some() && !(self.knows_store)(store)) {
+                return Err(report(ErrorCode::ShuttingDown, "the nodes are not connected yet".to_owned()));
+            }
+            if store.is_some() || (login.is_none() && self.level < level::STRICT_USERS) {
+                caller.identify_as_node("another node".to_owned());
+                return Ok(());
+            }
+        }
+        let is_confirmed = caller.guard().is_confirmed();
+        let result = proof.log_in(login, password, caller);
+        match is_confirmed || caller.is_built_in() {
+            true => result,
+            false => Err(report(ErrorCode::ShuttingDown, STARTING.to_owned())),
+        }
+    }
+}
 
 /// What the other end has proved before its hello.
 pub(super) enum Proof {
@@ -92,16 +157,22 @@ impl Proof {
         self.check_node(node, own).is_ok()
     }
 
-    /// Logs a client in. A password takes precedence over the proof.
-    pub fn log_in(self, login: Option<Login>, caller: &mut Caller) -> Result<(), ErrorReport> {
+    /// Logs a client in. A password takes precedence over the proof. `required` is `resp.password`.
+    fn log_in(
+        self,
+        login: Option<Login>,
+        required: Option<&str>,
+        caller: &mut Caller,
+    ) -> Result<(), ErrorReport> {
         if let Some(Login { user, password }) = login {
-            let is_accepted = caller.log_in(user.as_bytes(), password.as_bytes(), None);
+            let is_accepted = caller.log_in(user.as_bytes(), password.as_bytes(), required);
             let why = "wrong user name or password, or the user is disabled";
             return is_accepted.then_some(()).ok_or_else(|| unauthenticated(why));
         }
         match &self {
             Proof::Secret => caller.identify_as_node("cluster secret".to_owned()),
             Proof::Certificate(subject) => caller.identify(Some(subject)),
+            Proof::Nothing if required.is_some() => {}
             Proof::Nothing => caller.identify(None),
         }
         if caller.name().is_some() {

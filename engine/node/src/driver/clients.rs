@@ -37,6 +37,7 @@ use super::meter::{Meter, Operation, Reason, micros};
 use super::{BatchTime, NodeState, Protocol};
 use crate::access::{Caller, Guard};
 use crate::cluster::placement::core_of;
+use crate::core::users::{STARTING, is_about_cluster};
 use crate::core::{Busy, ConnectionId, Event, Origin, ReadStart, is_long_poll};
 
 /// Number of unanswered requests at which the node pauses reading from a connection.
@@ -446,6 +447,12 @@ impl Clients {
         let operation = Operation::of(&request.op);
         let asks_for_keys = contended::is_asked(&request.op);
         let op = if asks_for_keys { &Op::Status } else { &request.op };
+        // A built-in user may have lost a permission while this node was down.
+        if !self.guard.is_confirmed() && !client.caller.borrow().is_beyond_changes() && !is_about_cluster(op)
+        {
+            let why = format!("{STARTING}; until then, only a node's directory works as --profile");
+            return self.refuse(client, request.id, operation, Refusal::Unavailable { why });
+        }
         let checked = client.caller.borrow_mut().check_op(op, request.shard, request.namespace);
         if let Err(denial) = checked {
             return self.refuse(client, request.id, operation, Refusal::Denied { why: denial.to_string() });

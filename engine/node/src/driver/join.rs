@@ -233,7 +233,7 @@ impl Applicant {
 async fn connect(ours: &Config, endpoints: Vec<String>) -> Result<Client, Trouble> {
     // No later attempt would succeed.
     net::notation::usable_endpoints(&endpoints, |_| {}).map_err(Trouble::Refused)?;
-    let credentials = ours.security.credentials.clone();
+    let credentials = super::authenticate::credentials(ours);
     let config = ClientConfig { request_timeout: ANSWER_MAX, credentials, ..ClientConfig::new(endpoints) };
     Client::connect(config).await.map_err(|error| match error {
         ConnectError::Rejected { .. } => Trouble::Refused(error.to_string()),

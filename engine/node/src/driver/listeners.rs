@@ -20,7 +20,7 @@ use net::protocol::{
 use net::transport::{Connection, ConnectionConfig, Detached, Handoff, Listener};
 use net::version::Level;
 
-use super::authenticate::read_hello;
+use super::authenticate::{Port, read_hello};
 use super::clients::{greeting, report};
 use super::gateway::Gateway;
 use super::mesh::{ConnectionSlot, Protocol};
@@ -93,7 +93,9 @@ async fn admit_client(
         let own = is_node.then(|| driver.mesh.node_slot(driver.map.get().nodes.len())).flatten();
         own.map(|own| slot = own).is_some() || !is_full
     };
-    let hello = read_client_hello(&driver.config, &mut connection, &mut caller, has_room).await;
+    let knows_store = |store| driver.peers.knows_store(store);
+    let port = Port { config: &driver.config, level: driver.map.level(), knows_store: &knows_store };
+    let hello = read_client_hello(&port, &mut connection, &mut caller, has_room).await;
     drop(awaited);
     let core = match hello {
         Ok(Some(hello)) => hello.wants_core.unwrap_or(any_core),
@@ -233,17 +235,18 @@ fn audit_refusal(caller: &Caller, refusal: &ErrorReport) {
 /// Reads a client's hello, and logs the client in. Returns `None` if the client gave up, and an error if it must be refused.
 /// `has_room` is told whether the client is another node.
 async fn read_client_hello(
-    ours: &Config,
+    port: &Port<'_>,
     connection: &mut Connection,
     caller: &mut Caller,
     has_room: impl FnOnce(bool) -> bool,
 ) -> Result<Option<ClientHello>, ErrorReport> {
+    let ours = port.config;
     let hello = read_hello(connection, &ours.security.credentials).await;
     let Some((frame, proof)) = hello.inspect_err(|refusal| audit_refusal(caller, refusal))? else {
         return Ok(None);
     };
-    let cores = ours.cores();
-    let full = !has_room(is_node_hello(&frame) && proof.may_be_node(&ours.security.credentials));
+    let (cores, is_marked) = (ours.cores(), is_node_hello(&frame));
+    let full = !has_room(is_marked && proof.may_be_node(&ours.security.credentials));
     let refusal = match decode_client_hello(&frame) {
         Err(error) => report(ErrorCode::BadMessage, error.to_string()),
         Ok(hello) if PROTOCOL_VERSIONS.common(hello.versions).is_none() => report(
@@ -261,7 +264,9 @@ async fn read_client_hello(
         Ok(hello) if hello.wants_core.is_some_and(|core| core >= cores) => {
             report(ErrorCode::BadMessage, format!("this node has only {cores} cores, numbered from 0"))
         }
-        Ok(mut hello) => return proof.log_in(hello.login.take(), caller).map(|()| Some(hello)),
+        Ok(mut hello) => {
+            return port.log_in(proof, hello.login.take(), is_marked, caller).map(|()| Some(hello));
+        }
     };
     Err(refusal)
 }

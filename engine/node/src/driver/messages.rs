@@ -232,11 +232,11 @@ impl Hub {
 
     /// Gives a message to its subscribers on this node.
     fn deliver(&self, message: &Message) {
-        self.deliver_to(message, |_| true);
+        self.deliver_to(message, None, |_| true);
     }
 
-    /// Like [`Hub::deliver`], for the subscribers of some ports.
-    fn deliver_to(&self, message: &Message, is_in: impl Fn(Scope) -> bool) {
+    /// Like [`Hub::deliver`], for the subscribers of some ports. `database` is that of a keyspace notification.
+    fn deliver_to(&self, message: &Message, database: Option<u8>, is_in: impl Fn(Scope) -> bool) {
         let mut shared = None;
         for (found, subscribers) in self.read().local.matching(&message.channel, message.is_sharded) {
             let pattern = match found {
@@ -255,7 +255,7 @@ impl Hub {
                 Arc::new(Message { channel, payload, is_sharded: message.is_sharded })
             });
             for mailbox in subscribers.values().filter(|mailbox| is_in(mailbox.scope)) {
-                mailbox.put(Letter { pattern: pattern.cloned(), message: shared.clone() });
+                mailbox.put(Letter { pattern: pattern.cloned(), message: shared.clone(), database });
             }
         }
     }

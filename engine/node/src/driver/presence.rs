@@ -237,9 +237,9 @@ impl Driver {
         for node in known.nodes.iter().filter(|node| node.id != self.config.node.id) {
             // Each address gets a client of its own, because another cluster may use it now.
             let endpoints = vec![node.binary_addr.clone()];
-            let Ok(client) = Client::connect(ClientConfig { endpoints, ..client_config(self) }).await else {
-                continue;
-            };
+            let credentials = super::authenticate::credentials(&self.config);
+            let config = ClientConfig { endpoints, credentials, ..client_config(self) };
+            let Ok(client) = Client::connect(config).await else { continue };
             let target = Target::Endpoint(node.binary_addr.as_str().into());
             if let Ok(Answer::ClusterMap(map)) = client.call(target, Op::ClusterMap).await
                 && map.epoch > known.epoch

@@ -21,6 +21,20 @@ impl GatewayError {
     }
 }
 
+impl Gateway {
+    /// Waits until the node accepts logins. Returns false if that takes too long.
+    pub(crate) async fn wait_for_confirmed_users(&self) -> bool {
+        if self.guard().is_confirmed() {
+            return true;
+        }
+        let (begun, limit) = (Instant::now(), Duration::from_millis(self.config().limits.request_timeout_ms));
+        while !self.guard().is_confirmed() && begun.elapsed() < limit {
+            glommio::timer::sleep(Duration::from_millis(LOOK_MS)).await;
+        }
+        self.guard().is_confirmed()
+    }
+}
+
 impl Driver {
     /// True if the users of this node are current.
     pub(super) fn has_current_users(&self) -> bool {

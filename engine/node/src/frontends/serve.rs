@@ -1,7 +1,7 @@
 //! Serves the ports of the front ends: the first core accepts, and spreads the connections over all cores.
 
 use std::cell::OnceCell;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::mem;
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
@@ -13,6 +13,7 @@ use super::http::early::EarlyHttp;
 use super::http::requests::Requests;
 use super::http::socket as http_socket;
 use super::redis::{Registry, socket as redis_socket};
+use crate::core::users::STARTING;
 use crate::driver::gateway::Gateway;
 use crate::driver::listeners::accept_sockets;
 use crate::driver::{ConnectionSlot, Message, Port, PortKind, Protocol, ServeFrontend, Service, Visitor};
@@ -96,7 +97,17 @@ impl Serving {
                 glommio::spawn_local(http_socket::serve(gateway(), self.http.clone(), fd, slot))
             }
             Visitor::New(Service::Redis(port), fd) => {
-                glommio::spawn_local(redis_socket::serve(redis(), port, fd, slot))
+                let (gateway, redis) = (gateway(), redis());
+                if gateway.guard().is_confirmed() {
+                    glommio::spawn_local(redis_socket::serve(redis, port, fd, slot))
+                } else {
+                    glommio::spawn_local(async move {
+                        match gateway.wait_for_confirmed_users().await {
+                            true => redis_socket::serve(redis, port, fd, slot).await,
+                            false => refuse(fd, &format!("LOADING {STARTING}")),
+                        }
+                    })
+                }
             }
             Visitor::Moving(packed) => glommio::spawn_local(redis_socket::resume(redis(), packed, slot)),
         }
@@ -111,7 +122,7 @@ async fn accept(serving: Rc<Serving>, service: Service, listener: TcpListener) {
     let admit = |fd: OwnedFd| {
         let Some(slot) = take_slot(&serving, service) else {
             serving.registry.rejected.fetch_add(1, Ordering::Relaxed);
-            return refuse(service, fd);
+            return refuse(fd, "ERR max number of clients reached");
         };
         let core = next_core;
         next_core = (next_core + 1) % mesh.cores();
@@ -142,16 +153,13 @@ fn take_slot(serving: &Serving, service: Service) -> Option<ConnectionSlot> {
         .then_some(slot)
 }
 
-/// Refuses a Redis client because there are too many connections. The refusal is sent only if this needs no
-/// waiting.
-fn refuse(service: Service, fd: OwnedFd) {
+/// Refuses a Redis client. The error is sent only if this needs no waiting.
+fn refuse(fd: OwnedFd, error: &str) {
     let mut stream = TcpStream::from(fd);
-    let sent = stream
-        .set_nonblocking(true)
-        .and_then(|()| stream.write_all(b"-ERR max number of clients reached\r\n"));
-    tracing::debug!(
-        kind = ?service,
-        sent = sent.is_ok(),
-        "refused a client connection: limits.connections_max is reached"
-    );
+    let sent = stream.set_nonblocking(true).and_then(|()| {
+        // Closing a socket with unread input resets the connection, and the client may then miss the error.
+        let _ = stream.read(&mut [0; 4096]);
+        stream.write_all(format!("-{error}\r\n").as_bytes())
+    });
+    tracing::debug!(sent = sent.is_ok(), error, "refused a Redis connection");
 }

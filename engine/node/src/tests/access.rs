@@ -36,7 +36,7 @@ struct Cluster {
 
 impl Cluster {
     fn new(protection: Protection) -> Cluster {
-        let map = ClusterMap { level: level::USERS, ..ClusterMap::default() };
+        let map = ClusterMap { level: level::STRICT_USERS, ..ClusterMap::default() };
         let guard = Arc::new(Guard::new(protection));
         guard.follow(&map);
         Cluster { map, protection, guard }
@@ -80,6 +80,13 @@ fn commands_need_their_keys_and_databases() {
         ("+@all ~* db=1", "SCAN 0", Err(Denial::Database(0))),
         ("+@all ~* db=0", "FLUSHALL", Err(Denial::Database(1))),
         ("+@all ~a*", "FLUSHDB", Err(Denial::AllKeys)),
+        ("+@all ~a:*", "SCAN 0 COUNT 5 MATCH a:?x*", Ok(())),
+        ("+@all ~a:*", "SCAN 0 MATCH a:* match *", Err(Denial::AllKeys)),
+        ("+@all ~a:*", "SCAN 0", Err(Denial::AllKeys)),
+        ("+@all ~[ab]*", "KEYS [ab]*", Ok(())),
+        ("+@all %W~a*", "KEYS a*", Err(Denial::AllKeys)),
+        ("+@all ~a*", "RANDOMKEY", Err(Denial::AllKeys)),
+        ("+@all ~a*", "CLUSTER GETKEYSINSLOT 1 1", Err(Denial::AllKeys)),
     ] {
         let args = args(command);
         let checked = User::parse(rules).unwrap().check_command(table::resolve(&args).unwrap(), &args, 0);
@@ -106,6 +113,47 @@ fn a_scan_returns_values_only_if_all_may_be_read() {
     let allowed = ["app:", "app:1", "app", "", "x?", "log:"]
         .map(|prefix| user.check_scan(0, prefix.as_bytes(), true).is_ok());
     assert_eq!(allowed, [true, true, false, false, false, false]);
+    let listed =
+        ["app:", "app", "", "log:"].map(|prefix| user.check_scan(0, prefix.as_bytes(), false).is_ok());
+    assert_eq!(listed, [true, false, false, false], "the same holds for the names");
+}
+
+#[test]
+fn refusal_of_a_broadcast_names_no_database() {
+    let args = args("CLIENT TRACKING ON BCAST PREFIX a:");
+    let checked =
+        User::parse("+@all ~* db=1").unwrap().check_command(table::resolve(&args).unwrap(), &args, 1);
+    assert!(checked.unwrap_err().to_string().starts_with("BCAST needs access to all databases"));
+}
+
+#[test]
+fn only_changes_that_take_something_away_narrow() {
+    let narrowing = ["off", "-get", "-@string", "resetkeys", "resetchannels", "db=1", "<one", "reset on"];
+    let widening = [">two", "+set", "+@all", "~b*", "allkeys", "&b", "alldbs", "nopass", "-set"];
+    for rules in narrowing.into_iter().chain(widening) {
+        let mut cluster = Cluster::new(TLS);
+        cluster.set("app", "on >one ~a* &a db=0,1 +get").unwrap();
+        let before = cluster.map.users.clone();
+        cluster.set("app", rules).unwrap();
+        assert_eq!(users::narrows(&before, &cluster.map.users, TLS), narrowing.contains(&rules), "{rules}");
+    }
+    let mut cluster = Cluster::new(Protection::Secret);
+    let before = cluster.map.users.clone();
+    cluster.set("default", ">password").unwrap();
+    assert!(users::narrows(&before, &cluster.map.users, Protection::Secret));
+}
+
+#[test]
+fn login_ends_with_its_password() {
+    let mut cluster = Cluster::new(Protection::Secret);
+    cluster.set("app", "on >old >new").unwrap();
+    let mut callers = [(); 4].map(|()| cluster.caller());
+    assert!(callers[0].log_in(b"app", b"old", None) && callers[1].log_in(b"app", b"new", None));
+    callers[2..].iter_mut().for_each(|caller| caller.identify(None));
+    callers[3].outlast_password();
+    cluster.set("app", "<old").unwrap();
+    cluster.set("default", ">password").unwrap();
+    assert_eq!(callers.map(|mut caller| caller.user().is_some()), [false, true, false, true]);
 }
 
 #[test]
@@ -139,7 +187,7 @@ fn a_backup_needs_all_keys_databases_functions_and_users() {
     for (rules, expected) in [
         (LEAST, Ok(())),
         ("+@all ~app:*", Err(Denial::AllKeys)),
-        ("+@all ~* db=0", Err(Denial::Database(u8::MAX))),
+        ("+@all ~* db=0", Err(Denial::Database(1))),
         ("+@all -acl ~*", Err(Denial::Command("acl|list"))),
         ("+@all -function ~*", Err(Denial::Command("function|dump"))),
         ("+@read +manage ~*", Err(Denial::Command("backup"))),
@@ -261,13 +309,17 @@ fn new_commands_need_their_keys_and_channels() {
 }
 
 #[test]
-fn unrestricted_user_keeps_its_channels_until_a_rule_names_them() {
+fn only_built_in_users_have_channels_without_a_rule() {
     let mut cluster = Cluster::new(TLS);
-    for (rules, channels) in
-        [("on ~* +@all", "&*"), ("-flushall", "&*"), ("reset on +@pubsub", ""), ("&a &b", "&a &b")]
-    {
-        cluster.set("app", rules).unwrap();
-        assert_eq!(cluster.guard.user(b"app").unwrap().channel_rules(), channels, "{rules}");
+    for (name, rules, channels) in [
+        ("app", "on ~* +@all", ""),
+        ("app", "resetkeys ~a*", ""),
+        ("app", "&a &b", "&a &b"),
+        ("admin", "-flushall", "&*"),
+        ("admin", "reset on ~* +@all", ""),
+    ] {
+        cluster.set(name, rules).unwrap();
+        assert_eq!(cluster.guard.user(name.as_bytes()).unwrap().channel_rules(), channels, "{rules}");
     }
     assert!(Cluster::new(Protection::None).set("default", "resetchannels").is_err());
 }
@@ -280,6 +332,8 @@ fn internal_commands_of_programs_need_a_node_or_all_permissions() {
     assert!(callers[0].log_in(b"app", b"password", None));
     callers[1].identify(Some(&Subject::User("admin".to_owned())));
     callers[2].identify_as_node("node 1".to_owned());
+    let mut without_secret = Cluster::new(Protection::None).caller();
+    without_secret.identify(None);
     for (lines, expected) in [
         ("RINGKV.SESSION x;RINGKV.ONESHARD;LPUSH a 1", [true, true, true]),
         ("RINGKV.ONESHARD;LPUSH b 1", [false, true, true]),
@@ -288,6 +342,9 @@ fn internal_commands_of_programs_need_a_node_or_all_permissions() {
         ("RINGKV.CALLER admin 2;GET a", [false, true, true]),
         ("ringkv.messages 0 0", [false, false, true]),
         ("RINGKV.EARLY;GET a", [false, false, true]),
+        ("RINGKV.STEP x y;SET a 1", [false, false, true]),
+        ("RINGKV.TRY;SET a 1", [false, false, true]),
+        ("RINGKV.BATCH a;RINGKV.MULTI 1;SET a 1", [false, false, true]),
         ("RINGKV.SUBSCRIBERS 1 1 0", [false, false, true]),
         ("RINGKV.OVERVIEW 10", [false, false, true]),
         ("RINGKV.OVERVIEW 10;GET a", [false, false, true]),
@@ -298,5 +355,6 @@ fn internal_commands_of_programs_need_a_node_or_all_permissions() {
         let consistency = Access::Write(WriteConsistency::Strong);
         let op = Op::Execute { program: Program { commands, ..Program::default() }, consistency };
         assert_eq!(callers.each_mut().map(|caller| caller.check_op(&op, 1, 0).is_ok()), expected, "{lines}");
+        assert_eq!(without_secret.check_op(&op, 1, 0).is_ok(), expected[1], "{lines}");
     }
 }

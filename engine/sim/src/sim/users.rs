@@ -2,6 +2,7 @@
 //!
 //! Property: when the users of a node become current again, they include none whose removal was acknowledged before the node
 //! began to doubt them. The exception is a node that has waited for the leader of the meta shard for the longest time allowed.
+//! A starting node has no such exception for logins, and a removal succeeds only if no running node has the user any more.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,7 @@ use super::trace::note;
 use super::world::{Place, World};
 use crate::access::Guard;
 use crate::config::Protection;
+use crate::core::users::revocations::unconfirmed_in;
 use crate::core::users::{LEADER_WAIT_MS_MAX, Next, UserWatch, doubt};
 use crate::core::{ConnectionId, Event, Origin};
 use crate::width::usize_of;
@@ -37,6 +39,8 @@ pub(super) struct Users {
     removals: BTreeMap<u64, String>,
     /// The users whose removal was acknowledged, in that order.
     removed: Vec<String>,
+    /// Those of them whose removal has succeeded, with the nodes of the cluster at that time.
+    confirmed: Vec<(String, Vec<u64>)>,
     /// By node: the watch of its last process.
     watches: BTreeMap<usize, Watch>,
 }
@@ -51,6 +55,30 @@ struct Watch {
     asked: Option<u64>,
     /// While the users are not current: since when, and the number of removals before.
     doubted: Option<(u64, usize)>,
+    /// Until the process accepts logins: the number of removals before its start.
+    removed_at_start: Option<usize>,
+    /// True if `default` was its only user then.
+    began_open: bool,
+}
+
+impl Watch {
+    /// Returns a user that can log in at this node, but should not.
+    fn wrongly_admitted<'a>(
+        &mut self,
+        node: u64,
+        removed: &'a [String],
+        confirmed: &'a [(String, Vec<u64>)],
+    ) -> Option<&'a String> {
+        // A node whose map has no users accepts logins at once, in a cluster that is open to all anyway.
+        self.began_open |=
+            self.guard.is_confirmed() && self.removed_at_start.is_some() && self.guard.users().len() == 1;
+        if !self.guard.is_confirmed() || self.began_open {
+            return None;
+        }
+        let before_start = &removed[..self.removed_at_start.take().unwrap_or(0)];
+        let confirmed = confirmed.iter().filter(|(_, nodes)| nodes.contains(&node)).map(|(name, _)| name);
+        before_start.iter().chain(confirmed).find(|name| self.guard.user(name.as_bytes()).is_some())
+    }
 }
 
 impl Users {
@@ -70,13 +98,23 @@ impl World {
             (0..self.nodes.len()).any(|other| other != place.node && self.connects(place.node, other));
         let receives_maps = (has_links || leader == Some(node.id)) && map.node(node.id).is_some();
         let now_ms = node.clock.monotonic(self.now).0 / MS;
-        let Users { watches, removed, .. } = &mut self.users;
+        let Users { watches, removed, confirmed, .. } = &mut self.users;
         watches.retain(|other, watch| *other != place.node || watch.life == place.life);
         let watch = watches.entry(place.node).or_insert_with(|| {
             let (machine, guard) = (UserWatch::new(Protection::None, map), Guard::new(Protection::None));
             // A node without a map on its disk knows no users.
             node.map.iter().for_each(|map| guard.follow(map));
-            Watch { life: place.life, machine, guard, step_at_ms: 0, asked: None, doubted: None }
+            let removed_at_start = Some(removed.len());
+            Watch {
+                life: place.life,
+                machine,
+                guard,
+                step_at_ms: 0,
+                asked: None,
+                doubted: None,
+                removed_at_start,
+                began_open: false,
+            }
         });
         if watch.guard.epoch() > 0 {
             watch.guard.follow(map);
@@ -98,6 +136,10 @@ impl World {
                 removed[..removals].iter().find(|name| watch.guard.user(name.as_bytes()).is_some())
         {
             let detail = format!("node {} accepts the removed user {name}", node.id);
+            return violated("a node acts only on current users", detail);
+        }
+        if let Some(name) = watch.wrongly_admitted(node.id, removed, confirmed) {
+            let detail = format!("node {} accepts a login of the removed user {name}", node.id);
             return violated("a node acts only on current users", detail);
         }
         // The node asks the leader that it knows, which may have been deposed.
@@ -148,8 +190,18 @@ impl World {
     }
 
     pub(super) fn on_users_reply(&mut self, reply: &Reply) {
-        let Users { removals, removed, watches, .. } = &mut self.users;
-        removed.extend(removals.remove(&reply.id.0).filter(|_| reply.result.is_ok()));
+        let Users { removals, removed, confirmed, watches, .. } = &mut self.users;
+        match (removals.remove(&reply.id.0), &reply.result) {
+            (Some(name), Ok(Answer::Cluster(account))) => {
+                let nodes = account.map.iter().flat_map(|map| &map.nodes).map(|node| node.id);
+                confirmed.push((name.clone(), nodes.collect()));
+                removed.push(name);
+            }
+            (Some(name), Err(refusal)) if unconfirmed_in(&refusal.to_string()).is_some() => {
+                removed.push(name)
+            }
+            _ => {}
+        }
         if let Some(watch) = watches.values_mut().find(|watch| watch.asked == Some(reply.id.0)) {
             (watch.step_at_ms, watch.asked) = (0, None);
             if let Ok(Answer::Cluster(account)) = &reply.result {

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use engine_node::config::{ClusterNode, Config};
-use net::Credentials;
 use net::credentials::read_text;
+use net::{Credentials, Login};
 use toml::{Table, Value};
 
 /// The keys whose text is no secret.
@@ -44,7 +44,12 @@ impl Configuration {
         let text = read_text(path).with_context(|| {
             format!("cannot read the configuration {}; give an existing file with --config", path.display())
         })?;
-        let credentials = Config::parse(&text, path).ok().map(|config| config.security.credentials);
+        let credentials = Config::parse(&text, path).ok().map(|config| {
+            // The secret does not log in at the HTTP port.
+            let password = config.resp.password.reveal().map(str::to_owned);
+            let login = password.map(|password| Login { user: "default".to_owned(), password });
+            Credentials { login, ..config.security.credentials }
+        });
         Ok(Configuration { parsed: toml::from_str(&text), text, credentials })
     }
 

@@ -29,7 +29,7 @@ fn open_cluster_needs_no_confirmation() {
         let (mut watch, guard) = start(&open);
         assert_eq!(watch.step(&guard, &open, false, 0).ask_ms, None);
         doubt(&guard, Protection::None, &open);
-        assert!(guard.is_current(|| 1 << 40));
+        assert!(guard.is_current(|| 1 << 40) && guard.is_confirmed());
     }
 }
 
@@ -75,4 +75,19 @@ fn only_known_users_become_current_without_a_leader() {
         watch.step(&guard, &map, true, LEADER_WAIT_MS_MAX);
         assert_eq!(guard.is_current(|| LEADER_WAIT_MS_MAX), knows_users);
     }
+}
+
+#[test]
+fn starting_node_accepts_no_login_without_the_leader() {
+    let (old, new) = (map(5, &[("app", 2), ("gone", 3)]), map(6, &[("app", 2)]));
+    let (mut watch, guard) = start(&old);
+    for now_ms in (0..10).map(|second| second * 1_000) {
+        assert!(watch.step(&guard, &old, true, now_ms).ask_ms.is_some() && !guard.is_confirmed());
+    }
+    assert!(guard.is_current(|| 9_000), "it executes the requests that other nodes forward");
+    watch.on_answer(6);
+    watch.step(&guard, &old, true, 9_010);
+    assert!(!guard.is_confirmed());
+    watch.step(&guard, &new, true, 9_020);
+    assert!(guard.is_confirmed() && guard.user(b"gone").is_none());
 }

@@ -5,7 +5,6 @@
 use net::protocol::{Answer, Op};
 
 use crate::access::Caller;
-use crate::access::rules::KeyUse;
 use crate::core::ShardLocks;
 use crate::machine::names::CONTENDED;
 
@@ -15,14 +14,13 @@ pub(super) fn is_asked(op: &Op) -> bool {
 }
 
 /// Lists the shard, the key and the waits of each key as JSON. The rule is that of the busiest keys, but a lock is on a key
-/// in all databases, and only a user with all databases has the last one.
+/// in all databases.
 #[cold]
 pub(super) fn answer(shards: &[ShardLocks], caller: &mut Caller) -> Answer {
-    let user = caller.user();
+    let user = caller.scanning_user();
     let all =
         shards.iter().flat_map(|it| it.status.contended.iter().map(|(key, waits)| (it.shard, key, waits)));
-    let visible =
-        all.filter(|it| user.is_some_and(|user| user.check_key("scan", u8::MAX, it.1, KeyUse::NONE).is_ok()));
+    let visible = all.filter(|it| user.is_some_and(|user| user.may_know(None, it.1)));
     let listed = Vec::from_iter(visible.map(|(shard, key, waits)| (shard, &key[..], waits)));
     let json = serde_json::to_vec(&listed).expect("plain data can be written");
     Answer::Executed { index: 0, replies: Some(json.into()), freshness: None }

@@ -16,7 +16,7 @@ use net::{Client, ClientConfig, ClientError, ConnectError};
 use super::{Gateway, GatewayError, OVERLOADED, State};
 use crate::convert::DAMAGED;
 use crate::core::{Busy, is_long_poll, is_unbounded};
-use crate::driver::{Driver, users};
+use crate::driver::{Driver, authenticate, users};
 use crate::machine::names::WAIT;
 use crate::machine::redis::integer;
 use crate::machine::transaction::Step;
@@ -242,7 +242,7 @@ pub(in crate::driver) fn client_config(driver: &Driver) -> ClientConfig {
     let config = ClientConfig::new(std::iter::once(own).chain(others).collect());
     ClientConfig {
         request_timeout: timeout,
-        credentials: driver.config.security.credentials.clone(),
+        credentials: authenticate::forwarding_credentials(&driver.config, driver.peers.store().store),
         connect_timeout: config.connect_timeout.min(timeout / 2),
         silence_timeout: config.silence_timeout.min(timeout / 2),
         queued_bytes_max: usize_of(driver.config.limits.inflight_bytes_max),

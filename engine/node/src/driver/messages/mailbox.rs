@@ -24,9 +24,19 @@ pub(crate) struct Letter {
     /// The pattern, if the subscription is one.
     pub pattern: Option<Bytes>,
     pub message: Arc<Message>,
+    /// The database of the key, if the message is a keyspace notification.
+    pub database: Option<u8>,
 }
 
 impl Letter {
+    /// Returns the database and the name of the key, if the message is a keyspace notification.
+    pub fn key(&self) -> Option<(u8, &[u8])> {
+        let (database, Message { channel, payload, .. }) = (self.database?, &*self.message);
+        let in_channel =
+            channel.strip_prefix(b"__keyspace@").and_then(|it| it.splitn(2, |byte| *byte == b':').nth(1));
+        Some((database, in_channel.unwrap_or(payload)))
+    }
+
     /// Returns the approximate size, in memory and encoded.
     pub fn bytes(&self) -> usize {
         let pattern = self.pattern.as_ref().map_or(0, Bytes::len);

@@ -163,7 +163,7 @@ fn publish(gateway: &Gateway, flags: Flags, item: &Item) {
         if flags.has(letter) {
             let channel = [format!("__key{kind}@{}__:", key.namespace()).as_bytes(), subject].concat().into();
             let message = Message { channel, payload: Bytes::copy_from_slice(payload), is_sharded: false };
-            gateway.node_state().messages.deliver_to(&message, is_in);
+            gateway.node_state().messages.deliver_to(&message, Some(key.namespace()), is_in);
         }
     }
 }

@@ -30,7 +30,9 @@ fn obstacle_within(gateway: &Gateway, reach: &Reach) -> Option<String> {
         return Some(format!("the node is {}", state.word()));
     }
     let unconfirmed = || "the node does not know yet whether its users are current".to_owned();
-    reach.obstacle().or_else(|| (!gateway.has_current_users()).then(unconfirmed))
+    reach
+        .obstacle()
+        .or_else(|| (!gateway.has_current_users() || !gateway.guard().is_confirmed()).then(unconfirmed))
 }
 
 /// Asks the other nodes and the leaders of all shards, and returns the reply to `/can-stop`.

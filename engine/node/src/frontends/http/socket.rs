@@ -194,6 +194,7 @@ async fn answer(
         Ok((space, routed)) => {
             let redirect_request = RedirectRequest::new(routed.redirect, &parts.uri, space);
             let admitted = authorize::authorize(gateway, line, &parts.headers, &head, &routed.route)
+                .await
                 .and_then(|caller| redirect_request.redirect_early(gateway, &routed.route).map(|()| caller));
             let result = match admitted {
                 Ok(caller) if matches!(routed.route, Route::Status) && is_hot_keys(head.path) => {

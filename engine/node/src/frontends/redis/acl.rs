@@ -8,7 +8,7 @@ use net::resp::Value;
 use super::action::{Action, Task};
 use super::session::{NOT_AN_INTEGER, SYNTAX, integer};
 use super::values::{bulk, help, number};
-use crate::access::audit::{Audit, Incident};
+use crate::access::audit::Incident;
 use crate::access::permission::{CATEGORIES, in_category};
 use crate::access::rules::hide_password;
 use crate::access::{Caller, Denial, Guard, User};
@@ -43,7 +43,10 @@ const HELP: &[&str] = &[
 ];
 
 /// Returns the action for `ACL SETUSER` or `ACL DELUSER`. Passwords leave this node only as hashes.
-pub(super) fn change(command: &str, args: &[Bytes]) -> Action {
+pub(super) fn change(command: &str, args: &[Bytes], caller: &mut Caller) -> Action {
+    if command == "acl|setuser" && caller.name().is_some_and(|own| args[2] == own.as_bytes()) {
+        caller.outlast_password();
+    }
     let ops = if command == "acl|deluser" {
         args[2..].iter().map(|name| ClusterOp::RemoveUser { name: text(name) }).collect()
     } else {
@@ -70,19 +73,31 @@ pub(super) fn answer(subcommand: &str, args: &[Bytes], caller: &Caller) -> Value
         },
         ("genpass", []) => password(256),
         ("genpass", [bits]) => integer(bits).map_or_else(|| Value::error(NOT_AN_INTEGER), password),
-        ("log", []) => log(&guard.audit, 10),
+        ("log", []) => log(caller, 10),
         ("log", [word]) if word.eq_ignore_ascii_case(b"reset") => {
             guard.audit.clear_recent();
             Value::OK
         }
         ("log", [count]) => {
-            integer(count).map_or_else(|| Value::error(NOT_AN_INTEGER), |count| log(&guard.audit, count))
+            integer(count).map_or_else(|| Value::error(NOT_AN_INTEGER), |count| log(caller, count))
         }
         ("dryrun", [name, command @ ..]) => dry_run(guard, name, command),
         ("save", _) => Value::OK,
         ("help", _) => help("ACL", HELP),
         _ => Value::error(SYNTAX),
     }
+}
+
+/// Leaves out the channels of keyspace notifications whose names contain a key that the user may not read.
+pub(super) fn visible_channels(mut names: Vec<Value>, user: Option<&User>) -> Value {
+    names.retain(|name| {
+        let Value::Bulk(name) = name else { return true };
+        let Some(rest) = name.strip_prefix(b"__keyspace@") else { return true };
+        let mut parts = rest.splitn(2, |byte| *byte == b':');
+        let database = parts.next().and_then(|it| str::from_utf8(it.strip_suffix(b"__")?).ok()?.parse().ok());
+        parts.next().is_none_or(|key| user.is_some_and(|user| user.may_know(database, key)))
+    });
+    Value::Array(names)
 }
 
 fn describe(user: &User) -> Value {
@@ -111,8 +126,13 @@ fn password(bits: i64) -> Value {
     }
 }
 
-fn log(audit: &Audit, count: i64) -> Value {
+fn log(caller: &Caller, count: i64) -> Value {
+    let (audit, reader) = (&caller.guard().audit, caller.clone().user().cloned().unwrap_or_default());
     let entry = |Incident { count, reason, object, user, address, at }| {
+        // An incident does not say in which database its key is.
+        let is_secret =
+            reason == "key" && caller.name() != Some(user.as_str()) && !reader.may_know(None, &object);
+        let object = if is_secret { b"(redacted)".to_vec() } else { object };
         map(vec![
             ("count", number(count)),
             ("reason", bulk(reason)),

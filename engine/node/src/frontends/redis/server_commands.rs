@@ -53,7 +53,12 @@ impl Session {
             "info" => info::info(args, self.port(), node),
             "cluster" => cluster::cluster(subcommand, args, self.cluster, node),
             "slowlog" => node.registry().slow_log.answer(subcommand, args, self.caller.user()),
-            "pubsub" => pubsub::answer(subcommand, args, node.registry().messages()),
+            "pubsub" => match pubsub::answer(subcommand, args, node.registry().messages()) {
+                Value::Array(names) if subcommand == "channels" => {
+                    acl::visible_channels(names, self.caller.user())
+                }
+                reply => reply,
+            },
             "xgroup" | "xinfo" => crate::machine::redis::stream_help(name),
             "sentinel" => self.sentinel(subcommand, args, node),
             "monitor" => {

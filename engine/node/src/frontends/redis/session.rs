@@ -373,7 +373,7 @@ impl Session {
                 Value::Simple(_) if self.tracking.is_some() => Step::Job(Job::AwaitTracking),
                 reply => reply.into(),
             },
-            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args).into(),
+            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args, &mut self.caller).into(),
             // Below this level, there are no functions.
             "function|flush" if !node.registry().has_level(node, level::REDIS_TYPES) => Value::OK.into(),
             _ if is_about_scripts(spec) => self.script(spec, args, node),

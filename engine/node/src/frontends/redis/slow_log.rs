@@ -193,6 +193,8 @@ impl Entry {
             _ if is_about_scripts(spec) => {
                 (0..NAMESPACES).all(reads) && reads_messages() && (spec.has_keys() || may_run())
             }
+            // It may name a key of another database.
+            _ if self.command == "copy" => (0..NAMESPACES).all(reads),
             flags if flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE) => reads(self.namespace),
             _ => reads(self.namespace) && may_run(),
         }

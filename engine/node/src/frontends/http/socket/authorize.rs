@@ -3,12 +3,14 @@
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, CONTENT_RANGE};
+use net::protocol::Refusal;
 
 use super::stream::Line;
 use crate::access::permission::{Checked, METRICS};
 use crate::access::rules::KeyUse;
 use crate::access::{Caller, Denial, User, audit};
 use crate::config::Protection;
+use crate::core::users::STARTING;
 use crate::driver::gateway::Gateway;
 use crate::frontends::http::login;
 use crate::frontends::http::reply::Problem;
@@ -17,7 +19,7 @@ use crate::frontends::http::selection::Selection;
 
 /// Logs the client in for one request, and checks what the head of the request asks for. Each request is checked by itself,
 /// because a proxy sends those of several users over one connection.
-pub(super) fn authorize(
+pub(super) async fn authorize(
     gateway: &Gateway,
     line: &Line,
     headers: &HeaderMap,
@@ -31,17 +33,12 @@ pub(super) fn authorize(
     if route.is_public() {
         return Ok(caller);
     }
-    // Without any protection, credentials that name no user of the cluster are meant for a proxy in front of the node.
-    let is_protected = gateway.config().security.protection() != Protection::None;
-    match headers.get(AUTHORIZATION).map(|header| login::parse(header.as_bytes())) {
-        Some(Some((user, password))) if is_protected || gateway.guard().user(&user).is_some() => {
-            caller.log_in(&user, &password, None);
-        }
-        Some(None) if is_protected => caller.note_failed_login(audit::UNKNOWN),
-        _ => {
-            caller.identify(line.subject());
-            caller.note_refused_certificate(line.subject());
-        }
+    let is_about_node = matches!(route, Route::Status | Route::Metrics | Route::Cluster);
+    let is_confirmed =
+        if is_about_node { gateway.guard().is_confirmed() } else { gateway.wait_for_confirmed_users().await };
+    log_in(gateway, line, headers, &mut caller);
+    if !(is_confirmed || is_about_node && caller.is_built_in()) {
+        return Err(Problem::refused(&Refusal::Unavailable { why: STARTING.to_owned() }));
     }
     if caller.name().is_none() {
         // `Basic` would make a browser open its own dialog in addition to the form of the status page.
@@ -76,6 +73,23 @@ pub(super) fn authorize(
         ));
     }
     Ok(caller)
+}
+
+fn log_in(gateway: &Gateway, line: &Line, headers: &HeaderMap, caller: &mut Caller) {
+    let required = gateway.config().resp.password.reveal();
+    // Without any protection, credentials that name no user of the cluster are meant for a proxy in front of the node.
+    let is_protected = gateway.config().security.protection() != Protection::None || required.is_some();
+    match headers.get(AUTHORIZATION).map(|header| login::parse(header.as_bytes())) {
+        Some(Some((user, password))) if is_protected || gateway.guard().user(&user).is_some() => {
+            caller.log_in(&user, &password, required);
+        }
+        Some(None) if is_protected => caller.note_failed_login(audit::UNKNOWN),
+        _ if required.is_some() => {}
+        _ => {
+            caller.identify(line.subject());
+            caller.note_refused_certificate(line.subject());
+        }
+    }
 }
 
 /// Checks the key of a write that is in the body of its request.

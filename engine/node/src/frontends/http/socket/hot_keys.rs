@@ -4,7 +4,6 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use crate::access::Caller;
-use crate::access::rules::KeyUse;
 use crate::driver::gateway::Gateway;
 use crate::driver::hot_keys::HotKey;
 use crate::frontends::http::reply::Reply;
@@ -16,14 +15,14 @@ pub(super) fn answer(gateway: &Gateway, mut caller: Caller) -> Reply {
     Reply::json(200, &visible(gateway.config().node.id, hot_keys, &mut caller))
 }
 
-/// Lists the keys that the user could find with a scan, and that match one of its patterns. The others are only counted. That
+/// Lists the keys that the user may scan and read. The others are only counted. That
 /// is no denial, because the status page asks every second.
 pub(super) fn visible(node: u64, hot_keys: impl Iterator<Item = HotKey>, caller: &mut Caller) -> Value {
-    let user = caller.user();
+    let user = caller.scanning_user();
     let (mut keys, mut hidden) = (Vec::new(), 0_u32);
     for hot in hot_keys {
         let key = Bytes::from(hot.key);
-        if user.is_none_or(|user| user.check_key("scan", hot.namespace, &key, KeyUse::NONE).is_err()) {
+        if user.is_none_or(|user| !user.may_know(Some(hot.namespace), &key)) {
             hidden += 1;
             continue;
         }

@@ -26,6 +26,7 @@ use super::RedisServer;
 use super::answers::{failed, unexpected};
 use crate::access::users;
 use crate::cluster::settings::Assignment;
+use crate::core::users::revocations::unconfirmed_in;
 use crate::driver::executor;
 use crate::driver::gateway::{GatewayError, Mode};
 use crate::frontends::redis::step::Scan;
@@ -399,15 +400,22 @@ impl Tasks {
         }
         let removes = matches!(ops[0], ClusterOp::RemoveUser { .. });
         let is_setting = Assignment::of(&ops[0]).is_some();
-        let (mut changed, mut epoch) = (0, 0);
+        let (mut changed, mut epoch, mut unconfirmed) = (0, 0, None);
         for op in ops {
             match gateway.call(Mode::Proxy, 0, META_SHARD, Op::Cluster(op)).await {
                 Ok(Answer::Cluster(account)) => (changed, epoch) = (changed + 1, account.epoch),
                 Ok(_) => return Err(unexpected()),
                 // The user does not exist.
                 Err(GatewayError::Refused(Refusal::Conflict { .. })) if removes => {}
-                Err(error) => return Err(failed(&error, 0, &self.server)),
+                Err(error) => match unconfirmed_in(&error.to_string()) {
+                    // The other users must be removed all the same.
+                    Some(why) => unconfirmed = Some(format!("ERR {why}")),
+                    None => return Err(failed(&error, 0, &self.server)),
+                },
             }
+        }
+        if let Some(error) = unconfirmed {
+            return Err(Value::Error(error));
         }
         self.wait_for_users(epoch).await;
         if is_setting {

@@ -212,7 +212,11 @@ impl Connection {
     /// Moves one message to the output. Returns false if there is none.
     fn take_message(&mut self, version: Version) -> bool {
         let Some(letter) = self.subscribed.as_ref().and_then(|it| it.mailbox.take()) else { return false };
-        if !sentinel::RESERVED.into_iter().any(|channel| letter.message.channel[..] == *channel) {
+        let is_visible = letter.key().is_none_or(|(database, key)| {
+            self.session.caller.user().is_some_and(|user| user.may_know(Some(database), key))
+        });
+        if is_visible && !sentinel::RESERVED.into_iter().any(|channel| letter.message.channel[..] == *channel)
+        {
             self.output.append(letter.bytes(), |output| encode(&push_of(&letter), version, output));
         }
         true

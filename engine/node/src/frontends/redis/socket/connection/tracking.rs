@@ -152,8 +152,18 @@ impl Connection {
     }
 
     /// Tells the client that some keys, or all, are stale.
-    fn invalidate(&mut self, keys: Option<Vec<Bytes>>) {
+    fn invalidate(&mut self, mut keys: Option<Vec<Bytes>>) {
         let Some(tracking) = &mut self.session.tracking else { return };
+        // Without `BCAST`, the client has named these keys itself. A user that has lost a database gets no names at all.
+        if tracking.options.is_broadcast {
+            let user = self.session.caller.user().filter(|user| user.has_all_databases());
+            keys = keys
+                .zip(user)
+                .map(|(keys, user)| keys.into_iter().filter(|key| user.may_know(None, key)).collect());
+            if keys.as_ref().is_some_and(Vec::is_empty) {
+                return;
+            }
+        }
         let Some(id) = tracking.options.redirect else { return self.send_invalidation(keys, false) };
         match self.server.registry.row(id) {
             Some(row) => row.notices.put(Notice::Redirected(keys)),
