@@ -154,12 +154,24 @@ fn metrics(address: SocketAddr) -> String {
     text
 }
 
-/// Pauses the host of a leader while the others continue, and its clock does not count the pause. Its peers
+#[test]
+fn leader_whose_host_slept_does_not_answer_from_its_old_lease() {
+    // A suspended host stops the monotonic clock; a paused virtual machine may stop the boot clock as well.
+    let sleeps: [&[HostClock]; 2] = [&[HostClock::Monotonic], &[HostClock::Monotonic, HostClock::Boot]];
+    assert_no_stale_reads("lease_reads = true", sleeps.into_iter().cycle().take(extent(2, 4)));
+}
+
+/// The configuration has the line that `ringkv init` of earlier releases wrote.
+#[test]
+fn leader_whose_clocks_all_stopped_gives_no_stale_read() {
+    assert_no_stale_reads("lease = true", [&[HostClock::Wall, HostClock::Monotonic, HostClock::Boot][..]]);
+}
+
+/// Pauses the host of a leader while the others continue, and the clocks of each round do not count the pause. Its peers
 /// close their connections in the meantime, so afterwards no node reports immediately that there is another
 /// leader.
-#[test]
-fn a_leader_whose_host_slept_does_not_answer_from_its_old_lease() {
-    let mut cluster = Cluster::prepare(Settings::default());
+fn assert_no_stale_reads<'a>(raft: &'static str, sleeps: impl IntoIterator<Item = &'a [HostClock]>) {
+    let mut cluster = Cluster::prepare(Settings { raft, ..Settings::default() });
     let real = cluster.node(3).peer;
     let relay = Relay::before(real);
     for id in 1..=3 {
@@ -170,9 +182,7 @@ fn a_leader_whose_host_slept_does_not_answer_from_its_old_lease() {
         fs::write(path, format!("{before}{}{after}", relay.address)).expect("the test folder is writable");
     }
     let mut clocks = start_nodes(&mut cluster);
-    // A suspended host stops the monotonic clock; a paused virtual machine may stop the boot clock as well.
-    let sleeps: [&[HostClock]; 2] = [&[HostClock::Monotonic], &[HostClock::Monotonic, HostClock::Boot]];
-    for (round, stopped) in sleeps.into_iter().cycle().take(extent(2, 4)).enumerate() {
+    for (round, stopped) in sleeps.into_iter().enumerate() {
         let leaders = cluster.wait_for_preferred_leaders();
         let shard =
             *leaders.iter().find(|(shard, leader)| **shard > 0 && **leader == 3).expect("it leads one").0;
@@ -191,11 +201,13 @@ fn a_leader_whose_host_slept_does_not_answer_from_its_old_lease() {
         cluster.node(3).signal(Signal::Stop);
         relay.cut();
         write(others, key.clone(), after.clone());
-        let first = wire.send(shard, get()).expect("the kernel takes it");
+        let sent = Vec::from_iter((0..32).map(|_| wire.send(shard, get()).expect("the kernel takes it")));
         let clock = clocks.get_mut(&3).expect("it was started");
-        stopped.iter().for_each(|which| clock.shift(*which, begun.elapsed(), false));
+        let pause = begun.elapsed();
+        stopped.iter().for_each(|which| clock.shift(*which, pause, false));
         cluster.node(3).signal(Signal::Continue);
-        let mut answers = vec![wire.reply_to(first, SOON).expect("the connection lives")];
+        let mut answers =
+            Vec::from_iter(sent.into_iter().map(|id| wire.reply_to(id, SOON).expect("the connection lives")));
         let woken = Instant::now();
         while woken.elapsed() < Duration::from_millis(600) && answers.len() < 1_000 {
             answers.push(wire.call(shard, get()));

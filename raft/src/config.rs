@@ -24,7 +24,8 @@ pub struct Config {
     /// ignores candidates (thesis §6.2, §4.2.3).
     pub check_quorum: bool,
     /// The leader answers reads by its lease (thesis §6.4.1). Needs `check_quorum` and clocks within
-    /// `clock_drift_max_ppm` of each other.
+    /// `clock_drift_max_ppm` of each other: a leader whose clock has stood still answers with stale data. Without a
+    /// lease, a quorum confirms each batch of reads.
     pub lease: bool,
     /// Limit on the difference in rate between two members' clocks, in parts per million. It shortens every
     /// lease.
@@ -62,7 +63,7 @@ impl Config {
             tick: Nanos::from_millis(50),
             pre_vote: true,
             check_quorum: true,
-            lease: true,
+            lease: false,
             clock_drift_max_ppm: 50_000,
             append_bytes_max: 1 << 20,
             inflight_messages_max: 128,
@@ -171,7 +172,7 @@ mod tests {
             Config { heartbeat_ticks: 0, ..base.clone() },
             Config { heartbeat_ticks: 6, ..base.clone() },
             Config { election_ticks: u32::MAX, ..base.clone() },
-            Config { check_quorum: false, ..base.clone() },
+            Config { lease: true, check_quorum: false, ..base.clone() },
             Config { clock_drift_max_ppm: 1_000_000, ..base.clone() },
             Config { append_bytes_max: 0, ..base.clone() },
             Config { inflight_messages_max: 0, ..base.clone() },
@@ -193,7 +194,7 @@ mod tests {
 
     #[test]
     fn only_a_node_with_leases_holds_its_vote_over_a_restart() {
-        let config = Config::new(NodeId(1));
+        let config = Config { lease: true, ..Config::new(NodeId(1)) };
         assert_eq!(config.vote_hold(), config.election_timeout());
         assert_eq!(Config { lease: false, ..config }.vote_hold(), Nanos(0));
     }

@@ -166,8 +166,8 @@ impl<S: LogStorage> RawNode<S> {
         self.raft.read_index(context, now)
     }
 
-    /// Returns the index that a linearizable read must see, if this leader's lease is valid at `now`. Unlike
-    /// [`RawNode::read_index`], it never causes a `Ready`.
+    /// Returns the index that a linearizable read must see, if this leader is the only voter, or its lease is valid
+    /// at `now`. Unlike [`RawNode::read_index`], it never causes a `Ready`.
     pub fn lease_index(&mut self, now: Nanos) -> Option<Index> {
         self.raft.lease_index(now)
     }

@@ -44,6 +44,9 @@ pub const NODE_ID_MAX: u64 = (1 << 20) - 1;
 /// Number of cores that one thread for flushes, and one for the collector, serve.
 const CORES_PER_STORE_THREAD: u32 = 2;
 
+const LEASE_REMARK: &str = "raft.lease has no effect and can be removed: a majority confirms reads. Leases need \
+                            raft.lease_reads = true, and are safe only on machines that are never paused";
+
 /// The whole configuration of one node.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(from = "file::Config")]
@@ -126,7 +129,8 @@ impl Config {
         config.node.data_dir = dir;
         let has_data = data_dir::has_data(&config.node.data_dir);
         let variables = variables::check(&config, has_data, |name| std::env::var_os(name).is_some())?;
-        config.origin.remarks.extend(remark.into_iter().chain(variables));
+        let lease = (config.raft.lease && !config.raft.lease_reads).then(|| LEASE_REMARK.to_owned());
+        config.origin.remarks.extend(remark.into_iter().chain(variables).chain(lease));
         Ok(config)
     }
 

@@ -545,7 +545,7 @@ impl CoreSetup {
                 tick: Nanos::from_millis(raft.tick_ms),
                 election_ticks: ticks(raft.election_timeout_ms),
                 heartbeat_ticks: ticks(raft.heartbeat_ms),
-                lease: raft.lease,
+                lease: raft.lease_reads,
                 clock_drift_max_ppm: raft.clock_drift_ppm,
                 append_bytes_max: raft.append_bytes_max,
                 inflight_messages_max: raft.inflight_messages_max,

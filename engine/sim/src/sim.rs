@@ -274,6 +274,11 @@ pub fn run(options: &Options) -> Report {
 
 /// Like [`run`], and also returns the numbers that are not in the report.
 pub fn run_with_counts(options: &Options) -> (Report, AddedCounts) {
+    run_changed(options, |_| {})
+}
+
+/// Like [`run_with_counts`], with what `change` makes of the seed's plan.
+pub fn run_changed(options: &Options, change: impl FnOnce(&mut Plan)) -> (Report, AddedCounts) {
     trace::begin(options.seed, options.rerun.clone(), options.trace);
     // The log lines of the nodes say why they decide as they do.
     let lines = || tracing_subscriber::fmt().without_time().with_ansi(false).with_writer(std::io::stderr);
@@ -281,7 +286,8 @@ pub fn run_with_counts(options: &Options) -> (Report, AddedCounts) {
     meetings::begin();
     #[cfg(feature = "mutations")]
     mutate_log();
-    let plan = Plan::new(options.seed, options.seconds.saturating_mul(SECOND));
+    let mut plan = Plan::new(options.seed, options.seconds.saturating_mul(SECOND));
+    change(&mut plan);
     let mut world = world::World::new(options.seed, plan);
     let verdict = judge(&mut world);
     let (mut simulated_ns, mut operations, mut counts, mut added) = world.account();

@@ -25,6 +25,8 @@ const HANG_UP_PACE: Duration = Duration::from_millis(500);
 
 /// Time after which a sleeping host has lost its connections.
 const GIVEN_UP: Duration = Duration::from_millis(500);
+/// Time after a pause of a host until its wall clock is set right. No clock shows the pause before.
+const UNNOTICED: Duration = Duration::from_millis(600);
 
 /// Kinds of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +41,7 @@ pub enum Fault {
     Clock,
     /// The process of a node is stopped.
     Freeze,
-    /// The host of a node sleeps: its process and its monotonic clock stop, and the other nodes close their
+    /// The host of a node is paused: its process and all its clocks stop, and the other nodes close their
     /// connections.
     Suspend,
     /// A node receives SIGHUP repeatedly.
@@ -358,8 +360,13 @@ impl Active {
             }
             Fault::Freeze => site.signal(node, Signal::Continue),
             Fault::Suspend => {
-                site.equipment(node).clock().shift(HostClock::Monotonic, self.since.elapsed(), false);
+                let pause = self.since.elapsed();
+                for clock in [HostClock::Wall, HostClock::Monotonic, HostClock::Boot] {
+                    site.equipment(node).clock().shift(clock, pause, false);
+                }
                 site.signal(node, Signal::Continue);
+                std::thread::sleep(UNNOTICED);
+                site.equipment(node).clock().shift(HostClock::Wall, pause, true);
             }
             _ => {}
         }

@@ -34,7 +34,8 @@ impl<S: LogStorage> Raft<S> {
 
     pub(crate) fn lease_index(&mut self, now: Nanos) -> Option<Index> {
         self.timers.observe(now);
-        self.committed_in_term().filter(|_| !self.dormant && self.has_lease())
+        // No other node can be elected without the vote of a sole voter, whatever its clock shows.
+        self.committed_in_term().filter(|_| !self.dormant && (self.has_lease() || self.is_alone()))
     }
 
     // On the leader

@@ -332,7 +332,8 @@ fn group(words: &Words<'_>) -> Cluster {
     let count = words.require(0);
     let spares = words.words.iter().find_map(|word| word.strip_prefix("spares="));
     let spares: u64 = spares.map_or(0, |spares| spares.parse().expect("a number of spares"));
-    let mut configs: Vec<Config> = (1..=count + spares).map(|id| Config::new(NodeId(id))).collect();
+    let mut configs: Vec<Config> =
+        (1..=count + spares).map(|id| Config { lease: true, ..Config::new(NodeId(id)) }).collect();
     let mut learners = Vec::new();
     let mut fresh_is_empty = false;
     let mut logs: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();

@@ -16,6 +16,9 @@ const IDLE_PAUSE_MS: u64 = 1000;
 const FAILED_PAUSE_MS: u64 = 250;
 /// Time without an answer that counts as an interruption.
 const SILENCE_MS: u64 = 5000;
+/// Limit on the wait for a silent replica that alone may have the next entry. No later instant becomes restorable meanwhile,
+/// so a node that is gone must not stop the backup for good.
+const SEARCH_MS_MAX: u64 = 600_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Tail {
@@ -35,6 +38,10 @@ pub(super) struct Tail {
     /// While the leader lacks the next entry: the nodes that may have it, and whether one has had entries.
     others: Vec<u64>,
     has_progressed: bool,
+    /// True if one of them has not said whether it has the entry.
+    is_undecided: bool,
+    /// The time at which the leader first said that it lacks the entry.
+    missing_since: Option<u64>,
     /// False until the anchor is compared, and the term of the last entry since then.
     is_sure: bool,
     term: Option<Term>,
@@ -46,7 +53,7 @@ pub(super) enum Found {
     Entries(Vec<Entry>),
     /// The shard is followed from this entry on.
     Position(u64),
-    /// No replica has the next entry.
+    /// Each replica has said that it lacks the next entry, or was silent for too long.
     Gap,
     /// The leader has another entry in the place of the anchor.
     OtherHistory,
@@ -114,7 +121,7 @@ impl Tail {
         match told {
             _ if self.doubt(known).is_some() => self.due_at += BUSY_PAUSE_MS,
             Some((Some(entries), committed)) if !entries.is_empty() => {
-                (self.has_progressed, self.is_sure) = (true, true);
+                (self.has_progressed, self.is_sure, self.missing_since) = (true, true, None);
                 self.term = entries.last().map(|entry| entry.term);
                 if entries.last().is_some_and(|last| last.index.0 >= committed) {
                     self.due_at += BUSY_PAUSE_MS;
@@ -124,22 +131,42 @@ impl Tail {
             }
             _ if !is_of_leader => {
                 self.others.pop();
+                // A failed call is no answer, and neither is that of a replica that has not applied the entry yet.
+                self.is_undecided |= !matches!(told, Some((None, _)));
                 if self.others.is_empty() && !self.has_progressed {
-                    return Found::Gap;
+                    return self.end_search(now);
                 }
             }
             Some((_, committed)) if last.is_none() => {
                 self.stored = committed;
                 return Found::Position(committed);
             }
-            Some((None, _)) if replicas.is_empty() => return Found::Gap,
             // A replica that has got a snapshot lacks the entries before it.
-            Some((None, _)) => (self.others, self.has_progressed) = (replicas, false),
+            Some((None, _)) => {
+                self.missing_since.get_or_insert(now);
+                // The map may not list the replicas of a new shard yet.
+                (self.is_undecided, self.has_progressed) = (replicas.is_empty(), false);
+                self.others = replicas;
+                if self.others.is_empty() {
+                    return self.end_search(now);
+                }
+            }
             Some((Some(_), committed)) if Some(committed) > last => self.due_at += FAILED_PAUSE_MS,
             Some((Some(_), _)) => self.due_at += IDLE_PAUSE_MS,
             None => self.due_at += FAILED_PAUSE_MS,
         }
         Found::Entries(Vec::new())
+    }
+
+    /// Ends a round in which no replica has sent the next entry. Another round begins at the leader, which keeps the later
+    /// entries and reports a newer map.
+    fn end_search(&mut self, now: u64) -> Found {
+        if self.is_undecided && self.missing_since.is_some_and(|since| now < since + SEARCH_MS_MAX) {
+            self.due_at += IDLE_PAUSE_MS;
+            return Found::Entries(Vec::new());
+        }
+        self.missing_since = None;
+        Found::Gap
     }
 
     /// Handles the answer to the request for the anchor.
@@ -151,5 +178,53 @@ impl Tail {
             Some(_) => (self.is_sure, self.term) = (true, None),
         }
         Found::Entries(Vec::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::{Checksum, EntryKind, Index};
+
+    use super::*;
+
+    fn told(entries: Option<Vec<Entry>>) -> Option<Told> {
+        Some(Told::Log { entries, committed: 9, epoch: 1 })
+    }
+
+    /// Asks the leader and all replicas, of which only node 3 may have the entry after 5. Returns the first result.
+    fn search(tail: &mut Tail, replicas: &[u64], of_third: Option<Told>, now: u64) -> Option<Found> {
+        let known = Shard { last: Some(5), ..Shard::default() };
+        (0..=replicas.len()).find_map(|_| {
+            let (route, ..) = tail.ask(1, &known, true, now);
+            let answer = if route == Route::Node(3) { of_third.clone() } else { told(None) };
+            let found = tail.on_reply(answer, &known, replicas.to_vec(), now);
+            Some(found).filter(|found| !matches!(found, Found::Entries(entries) if entries.is_empty()))
+        })
+    }
+
+    #[test]
+    fn silent_replica_is_awaited() {
+        let mut tail = Tail::after(Some(5));
+        for now in (0..60_000).step_by(10_000) {
+            assert!(search(&mut tail, &[1, 2, 3], None, now).is_none());
+            assert!(search(&mut tail, &[3, 1, 2], told(Some(Vec::new())), now).is_none());
+            assert!(search(&mut tail, &[], None, now).is_none());
+            assert!(tail.due_at > now);
+        }
+        let (data, checksum) = (bytes::Bytes::new(), Checksum::UNKNOWN);
+        let entry = Entry { term: Term(1), index: Index(6), kind: EntryKind::Noop, data, checksum };
+        let found = search(&mut tail, &[1, 2, 3], told(Some(vec![entry])), 60_000);
+        assert!(matches!(found, Some(Found::Entries(_))));
+    }
+
+    #[test]
+    fn search_ends_when_the_silent_replica_answers_or_is_gone() {
+        for (replicas, of_third, now) in
+            [(&[1, 2, 3], told(None), 1), (&[1, 2, 4], None, 1), (&[1, 2, 3], None, SEARCH_MS_MAX)]
+        {
+            let mut tail = Tail::after(Some(5));
+            assert!(search(&mut tail, &[1, 2, 3], None, 0).is_none());
+            assert!(matches!(search(&mut tail, replicas, of_third, now), Some(Found::Gap)));
+        }
     }
 }

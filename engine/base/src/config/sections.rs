@@ -115,8 +115,9 @@ pub struct RaftSection {
     /// Time between heartbeats.
     #[serde(deserialize_with = "units::ms")]
     pub heartbeat_ms: u64,
-    /// Leaders answer linearizable reads with a lease, which assumes bounded clock drift, instead of
-    /// contacting a quorum.
+    /// Leaders answer linearizable reads with a lease instead of asking a majority. That needs clocks that never stop.
+    pub lease_reads: bool,
+    /// Has no effect. `ringkv init` of earlier releases wrote `lease = true` into every file, so it is nobody's choice.
     pub lease: bool,
     /// Maximum difference of the clock rates of two nodes for which leases are safe, in parts per million.
     pub clock_drift_ppm: u32,
@@ -150,7 +151,8 @@ impl Default for RaftSection {
             tick_ms: 50,
             election_timeout_ms: 500,
             heartbeat_ms: 100,
-            lease: true,
+            lease_reads: false,
+            lease: false,
             clock_drift_ppm: 50_000,
             append_bytes_max: MIB,
             inflight_messages_max: 256,
@@ -175,7 +177,7 @@ impl RaftSection {
         require(
             self.clock_drift_ppm <= 500_000,
             "raft.clock_drift_ppm",
-            "leases are useless above 500000; set raft.lease = false",
+            "leases are useless above 500000; lower it, and set raft.lease_reads = false",
         )?;
         require(
             (4 * KIB..=self.inflight_bytes_max).contains(&self.append_bytes_max),

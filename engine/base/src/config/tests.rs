@@ -70,8 +70,8 @@ fn the_example_names_every_key() {
         // The credentials are not a key, but the contents of the files.
         let section = section.split_once("credentials: ").map_or(section.as_str(), |(keys, _)| keys);
         let fields = section.split(['{', ',', '}']).filter_map(|part| part.split_once(": "));
-        for (key, _) in fields {
-            let key = key.trim();
+        // Only files of earlier releases have `lease`.
+        for key in fields.map(|(key, _)| key.trim()).filter(|key| *key != "lease") {
             assert!(
                 EXAMPLE.lines().any(|line| line.trim_start_matches("# ").starts_with(&format!("{key} = "))),
                 "{key} is not in ringkv.toml"
@@ -265,6 +265,19 @@ fn loading_reads_the_password_file_and_reports_variables() {
     {
         assert!(load(wrong).unwrap_err().to_string().contains("resp.password_file"), "{wrong}");
     }
+}
+
+#[test]
+fn leases_need_a_key_that_no_earlier_release_wrote() {
+    let dir = tempfile::tempdir().unwrap();
+    let load = |raft: &str| {
+        let text = SMALLEST.replace("\"d\"", "\"/no/such\"");
+        std::fs::write(dir.path().join("node.toml"), format!("{text}[raft]\n{raft}\n")).unwrap();
+        let config = Config::load(&dir.path().join("node.toml")).unwrap();
+        (config.raft.lease_reads, config.remarks().len())
+    };
+    assert_eq!(["", "lease = false", "lease = true"].map(load), [(false, 0), (false, 0), (false, 1)]);
+    assert_eq!(load("lease = true\nlease_reads = true"), (true, 0));
 }
 
 #[test]

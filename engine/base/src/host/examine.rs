@@ -80,9 +80,14 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     findings.push(cores(config, usable_cpus(), config.node.data_dir.join("core-0").exists()));
     findings.extend(pinning::describe(config).map(|found| Finding::good("pinning", found)));
     findings.extend(kernel::settings());
-    findings.extend(config.remarks().iter().map(|remark| match remark.starts_with("node.data_dir") {
-        true => Finding::advice("data_dir", remark, "write an absolute path"),
-        false => Finding::advice("configuration", remark, "if it is meant as a variable, write its value"),
+    findings.extend(config.remarks().iter().map(|remark| match remark {
+        _ if remark.starts_with("node.data_dir") => {
+            Finding::advice("data_dir", remark, "write an absolute path")
+        }
+        _ if remark.starts_with("raft.lease") => {
+            Finding::advice("configuration", remark, "remove raft.lease")
+        }
+        _ => Finding::advice("configuration", remark, "if it is meant as a variable, write its value"),
     }));
     findings.extend(disk(config));
     findings.extend(ports(config));

@@ -34,6 +34,8 @@ const ENTRY_BYTES: u64 = 512;
 /// shard with this much log is compacted after fewer entries. With a minimum of 1, each compaction entry would cause another.
 const LONG_LOG_BYTES: u64 = 1 << 20;
 const LONG_LOG_ENTRIES_MIN: u64 = 8;
+/// The same for entries that the followers keep as history for a backup.
+const KEPT_ENTRIES_MIN: u64 = 2;
 /// A shard is nearly idle if its log is smaller than the limit on the core's log divided by this.
 const IDLE_PART: u64 = 1024;
 /// While the collector slows writes down, a log of this many segments is long: it keeps files that could be freed.
@@ -195,7 +197,9 @@ pub(super) fn propose(replica: &mut Replica, entries_min: u64, policy: Policy<'_
         policy.needed_after(replica, peer).unwrap_or(peer.match_index.max(replica.retention.compacted))
     };
     let index = replica.raft.peers().map(position).chain(policy.needed_by_backup(replica)).min();
-    replica.propose_compaction(index, entries_min)
+    // The followers keep a segment for each entry that has left their logs, until they hear that the backup has stored it.
+    let is_kept = policy.is_backed_up(replica) && replica.retention.compacted > replica.retention.agreed;
+    replica.propose_compaction(index, if is_kept { entries_min.min(KEPT_ENTRIES_MIN) } else { entries_min })
 }
 
 /// Queries the durable position of a state machine, if it may have changed. If `flush` is set, the state

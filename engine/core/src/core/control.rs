@@ -40,8 +40,6 @@ pub(super) struct Control {
     due: bool,
     /// The change that was proposed and is not applied yet.
     under_way: Option<Proposed>,
-    /// The answers that wait until this core knows that it still leads, oldest first.
-    unconfirmed: Vec<confirm::Unconfirmed>,
     pub revocations: Revocations,
 }
 
@@ -121,7 +119,6 @@ impl Control {
             return self.reset(facts, shards, effects);
         }
         effects.extend(self.settle_change(facts, shards));
-        self.confirm_answers(facts, shards, effects);
         // A new cluster begins at level 0, and its first writes should have all features.
         let is_new = facts.map.level.is_lowest() && facts.next_level().is_some();
         let due = self.due || is_new || clocks.every(LOOK_TICKS);
@@ -176,7 +173,6 @@ impl Control {
         }
         self.controller = Controller::default();
         self.led = None;
-        self.refuse_unconfirmed(facts.map.epoch, effects);
         // Another leader may still apply the change.
         if let Some((origin, id)) = self.under_way.take().and_then(|proposed| proposed.waiter) {
             effects.push(Effect::Reply { origin, reply: Reply { id, result: Err(Refusal::Timeout) } });
@@ -296,7 +292,7 @@ impl Control {
             Some(result) => {
                 let reply =
                     Reply { id: asker.1, result: result.map(|account| Answer::Cluster(Box::new(account))) };
-                self.answer_when_confirmed(asker.0, reply, facts.now, shards, effects)
+                confirm::answer(asker.0, reply, facts, shards, effects)
             }
         }
     }

@@ -9,7 +9,7 @@
 //! - on any request but a stale read, and on any message;
 //! - when the core of its leader falls silent, so that its members must elect another one.
 //!
-//! A hibernating group has no lease, so its next read needs an answer from a quorum.
+//! A hibernating group has no lease, even if the node uses leases.
 
 use raft::Nanos;
 

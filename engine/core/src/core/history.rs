@@ -4,7 +4,8 @@
 //! - A leader keeps what a member lacks until that is more than the shard's data: a snapshot is cheaper then. From the start
 //!   of a snapshot's transfer until its receiver has caught up, it keeps everything.
 //! - A backup counts as a member that is catching up.
-//! - A follower keeps what its leader has not proposed to drop, because it may become the leader.
+//! - A follower keeps what its leader has not proposed to drop, because it may become the leader. It cannot know how far a
+//!   backup has come, so with a backup it keeps even a single such entry.
 //! - Beyond the budget of disk space, the oldest entries are dropped even if a member needs them. Writes slow down before that
 //!   would waste a snapshot (`transfers`).
 
@@ -74,6 +75,7 @@ impl Policy<'_> {
             let needed_after = match replica.raft.is_leader() {
                 _ if bytes_max == 0 => None,
                 true => self.needed_by_peers(replica),
+                false if self.is_backed_up(replica) => Some(replica.retention.agreed),
                 false => replica.withheld_after(self.config.compaction_entries_min(), &absent, self.now),
             };
             replica.keep_history(needed_after);
@@ -90,6 +92,10 @@ impl Policy<'_> {
                 );
             }
         }
+    }
+
+    pub fn is_backed_up(self, replica: &Replica) -> bool {
+        self.history.has_backup && replica.id.shard != META_SHARD
     }
 
     fn needed_by_peers(self, leader: &mut Replica) -> Option<Index> {
@@ -111,8 +117,7 @@ impl Policy<'_> {
 
     /// Returns the entry after which a leader keeps its log for a backup; `None` if that needs a new base instead.
     pub fn needed_by_backup(self, leader: &Replica) -> Option<Index> {
-        let stored =
-            (self.history.has_backup && leader.id.shard != META_SHARD).then(|| leader.backup_stored())?;
+        let stored = self.is_backed_up(leader).then(|| leader.backup_stored())?;
         let is_gone = stored.next() < leader.log().first_index();
         (!is_gone && !self.is_too_much(leader, stored, RETURNED_FACTOR)).then_some(stored)
     }

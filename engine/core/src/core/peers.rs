@@ -221,10 +221,11 @@ impl Peers {
         self.processes.get(&node).copied()
     }
 
-    /// Returns the shortest time for which replicas of other nodes keep their votes, as far as the nodes reported
-    /// it.
-    pub fn shortest_vote_hold(&self) -> Nanos {
-        self.processes.values().map(|process| process.vote_hold).min().unwrap_or(Nanos(u64::MAX))
+    /// Returns the limit on this node's leases: zero if it uses none, and otherwise the shortest time for which replicas
+    /// of other nodes keep their votes, as far as the nodes reported it.
+    pub fn lease_limit(&self, own: &raft::Config) -> Nanos {
+        let shortest = self.processes.values().map(|process| process.vote_hold).min();
+        if own.lease { shortest.unwrap_or(Nanos(u64::MAX)) } else { Nanos::ZERO }
     }
 
     fn heard(&mut self, node: u64, core: u32, now: Nanos) {
@@ -462,16 +463,16 @@ impl Core {
                  disabled; use the same [raft] settings on all nodes"
             );
         }
-        let shortest = self.peers.shortest_vote_hold();
+        let limit = self.peers.lease_limit(&self.config.raft);
         for replica in self.shards.hosted_mut() {
-            replica.raft.limit_lease(shortest);
+            replica.raft.limit_lease(limit);
         }
     }
 
     /// Returns the time for which replicas of this core vote for no other candidate after they have heard
     /// from a leader. Leases of other leaders rely on it.
     pub fn vote_hold(&self) -> Nanos {
-        self.config.raft.vote_hold()
+        self.config.raft.election_timeout()
     }
 
     /// Handles a node that cannot be reached, or did not get all that was sent: the leaders of all groups

@@ -40,8 +40,10 @@ impl Core {
         self.shards.grow_to(usize_of(shard) + 1);
         let random = self.creation.random();
         let CoreConfig { node, raft, .. } = &self.config;
-        let mut replica = Replica::start(id, seed, *node, raft, &self.log.wal, random, self.now)?;
-        replica.raft.limit_lease(self.peers.shortest_vote_hold());
+        // A replica holds its vote as if all leaders had leases, so nodes may differ in whether they use them.
+        let holding = raft::Config { lease: true, ..raft.clone() };
+        let mut replica = Replica::start(id, seed, *node, &holding, &self.log.wal, random, self.now)?;
+        replica.raft.limit_lease(self.peers.lease_limit(raft));
         if self.startup.doubts_logs() {
             replica.raft.doubt_log();
         }

@@ -27,8 +27,8 @@ impl ShortRead<'_> {
 }
 
 impl Core {
-    /// Returns the reply to a command and its size, if this core has the shard's lease, and all that the command reads is in
-    /// memory. It has no effects. After `None`, send the command as a program, which also reports any error.
+    /// Returns the reply to a command and its size, if this core has the shard's only voter or its lease, and all that the
+    /// command reads is in memory. It has no effects. After `None`, send the command as a program, which also reports any error.
     ///
     /// `time` is as for [`Self::read_now`].
     #[doc(hidden)] // Internal.

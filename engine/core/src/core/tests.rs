@@ -259,7 +259,7 @@ fn reads_that_wait_are_bounded_in_bytes_and_each_is_answered() {
 
 #[test]
 fn a_leader_whose_peer_promises_no_votes_reads_by_quorum_alone() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::with(Settings { lease: true, ..Settings::default() });
     assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
     let leader = cluster.leader_of("k");
     let promises = |cluster: &mut Cluster, millis| {
@@ -292,7 +292,7 @@ fn a_leader_whose_peer_promises_no_votes_reads_by_quorum_alone() {
 
 #[test]
 fn a_read_is_answered_between_turns_only_with_a_lease() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::with(Settings { lease: true, ..Settings::default() });
     cluster.do_at_leader("k", put("k", "v")).unwrap();
     let leader = cluster.leader_of("k");
     let read = |cluster: &mut Cluster, node, later_ms, set_ms| {

@@ -278,7 +278,7 @@ impl Core {
         }
         let replica = self.shards.replica_mut(shard);
         self.fetches.add(replica, &ready.fetches, &mut self.effects);
-        replica.reads_confirmed(&ready.read_states);
+        replica.reads_confirmed(&ready.read_states, &mut self.outputs);
         replica.reads_dropped(&ready.reads_dropped, self.map.epoch, &mut self.outputs);
         replica.locks.on_committed(&ready.committed, self.now);
         let (id, is_preview) = (replica.id, replica.awaits_repair());

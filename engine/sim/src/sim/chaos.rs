@@ -383,7 +383,13 @@ impl World {
             (0..self.nodes.len()).filter(|other| *other != node && !self.network.is_cut(node, *other));
         let ways: Vec<_> = others.flat_map(|other| [(node, other), (other, node)]).collect();
         note!(self.now, self.nodes[node].id, 0, "freeze", ms = length / MS);
-        self.nodes[node].clock.pause(self.now, length);
+        let added = self.nodes[node].clock.pause(self.now, length);
+        if self.setup.plan.time.hides_freezes {
+            let by_ms = -i64::try_from(added / MS).expect("a few seconds");
+            self.nodes[node].clock.shift(by_ms);
+            let unnoticed = self.streams.freezes.between(0, 5_000 * MS);
+            self.after(length + unnoticed, Happening::Chaos(Chaos::SetRight(vec![node], by_ms)));
+        }
         self.workload.expiring.frozen += length;
         for slot in &mut self.nodes[node].cores {
             slot.paused_until = slot.paused_until.max(self.now + length);

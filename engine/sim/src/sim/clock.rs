@@ -42,11 +42,13 @@ impl Clock {
     }
 
     /// Pauses the host for `length` from now on. Nothing runs on it, and the boot clock stops. The wall clock
-    /// is corrected when the host continues. Pauses may overlap.
-    pub fn pause(&mut self, now: u64, length: u64) {
+    /// is corrected when the host continues. Pauses may overlap. Returns the time that this one adds.
+    pub fn pause(&mut self, now: u64, length: u64) -> u64 {
         let until = self.paused_until.max(now + length);
-        self.paused += until - self.paused_until.max(now);
+        let added = until - self.paused_until.max(now);
+        self.paused += added;
         self.paused_until = until;
+        added
     }
 
     /// Returns the boot clock's time for the process.

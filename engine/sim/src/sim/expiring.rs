@@ -66,7 +66,9 @@ impl Expiring {
             named: 0,
             frozen: 0,
             lost: Vec::new(),
-            is_skewed: plan.time.skew_ms > 100 || plan.time.jump > 0,
+            is_skewed: plan.time.skew_ms > 100
+                || plan.time.jump > 0
+                || (plan.time.freeze > 0 && plan.time.hides_freezes),
             written: BTreeMap::new(),
             overdue: None,
         }

@@ -188,6 +188,9 @@ pub struct Time {
     /// Interval between pauses of a whole host. During a pause the boot clock stops, and the host loses its
     /// connections.
     pub freeze: u64,
+    /// True if the wall clock stops too, and is set right only later. Nothing then shows the pause to the node, so leases
+    /// would be unsafe.
+    pub hides_freezes: bool,
     /// Interval between periods in which the wall clocks of one node, or of all nodes, are wrong by hours or
     /// days.
     pub misset: u64,
@@ -360,6 +363,7 @@ impl Plan {
                 pause: on(rng, 500_000, SECOND / 2, 10 * SECOND),
                 pause_length: rng.between(200 * MS, 4 * SECOND),
                 freeze: on(&mut Rng::new(seed, "freezes"), 400_000, SECOND, 10 * SECOND),
+                hides_freezes: !raft.lease,
                 misset: on(&mut Rng::new(seed, "missets"), 400_000, 2 * SECOND, 15 * SECOND),
             },
             store: Store::draw(rng, values),
@@ -419,7 +423,7 @@ fn on(rng: &mut Rng, chance: u64, low: u64, high: u64) -> u64 {
 fn raft_config(rng: &mut Rng) -> raft::Config {
     raft::Config {
         tick: Nanos(50 * MS),
-        lease: rng.chance(750_000),
+        lease: rng.chance(400_000),
         append_bytes_max: *rng.pick(&[256, 4 << 10, 1 << 20]),
         inflight_messages_max: *rng.pick(&[1, 4, 128]),
         inflight_bytes_max: *rng.pick(&[1 << 10, 64 << 10, 16 << 20]),

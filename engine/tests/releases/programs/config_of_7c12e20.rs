@@ -61,6 +61,7 @@ fn read_tuning(raft: &RaftSection, wal: &WalSection, snapshot: &Snapshot, log: &
         tick_ms: _,
         election_timeout_ms: _,
         heartbeat_ms: _,
+        lease_reads: _,
         lease: _,
         clock_drift_ppm: _,
         append_bytes_max: _,

@@ -6,7 +6,7 @@
 //! Invariant: only the confirmation gives safety. The hold makes it likely, and may end at any time.
 
 use net::protocol::Refusal;
-use raft::{Index, Nanos, Term};
+use raft::{Index, LogStorage, Nanos, Term};
 
 use super::Replica;
 use crate::cluster::backup::wire::HOLD_MS_MAX;
@@ -46,10 +46,12 @@ impl Replica {
         self.raft.hold_commit(false);
     }
 
-    /// Returns the last entry that the backup has stored. A new leader assumes that it needs all that the last one has kept.
+    /// Returns the last entry that the backup has stored. A new leader assumes that it needs all that the last one has kept,
+    /// as far as it has that: the first of these entries may have left its log before the backup began.
     pub(crate) fn backup_stored(&self) -> Index {
         let known = self.backup.stored.filter(|(term, _)| *term == self.raft.term());
-        known.map_or(self.retention.agreed, |(_, index)| index)
+        let dropped = Index(self.log().first_index().0.saturating_sub(1));
+        known.map_or(self.retention.agreed.max(dropped), |(_, index)| index)
     }
 
     pub(crate) fn set_backup_stored(&mut self, index: Index) {

@@ -1,5 +1,5 @@
-//! Reads: linearizable by lease or ReadIndex on the leader, by ReadIndex on a follower, or stale and answered
-//! at once.
+//! Reads: linearizable by ReadIndex, or stale and answered at once. A leader needs no other node for the index if it is
+//! the only voter, or has a lease.
 //!
 //! A read waits up to three times: for its read index (a quorum confirms the leader), for that index to be
 //! applied, and for the disk if the value is not in memory.
@@ -11,6 +11,8 @@
 //!   was served, and its keys stay until they are trimmed.
 //! - No read is served while a snapshot is being installed, because the snapshot may be trimmed.
 //! - Trim or snapshot may overtake a read on its way to a reader thread: see [`ReadTask::run`].
+
+mod answers;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -32,6 +34,7 @@ use crate::machine::transaction::{has_patterns, keys_of};
 use crate::machine::{ReadValue, Replies};
 use crate::store::values::Located;
 use crate::store::{Lookup, ReadTier};
+use answers::Answers;
 
 /// Limit on the reply to a [`ShortRead`]. A program counts the memory of a longer one.
 const SHORT_REPLY_BYTES_MAX: usize = 64 << 10;
@@ -53,6 +56,12 @@ pub enum ReadStart {
     NeedsTurn,
 }
 
+/// The read index, or the context under which Raft will report it.
+enum Confirmation {
+    Known(Index),
+    Awaited(u64),
+}
+
 /// The waiting reads.
 #[derive(Default)]
 pub(crate) struct Reads {
@@ -62,6 +71,7 @@ pub(crate) struct Reads {
     /// The context that collects the reads of this turn, if there is one.
     open_context: Option<u64>,
     next_context: u64,
+    answers: Answers,
     /// Reads that wait until their read index is applied, in index order.
     confirmed: VecDeque<(Index, ReadRequest)>,
     /// Reads that wait for locks, each with the index of the last lock at its arrival, and the end of its wait.
@@ -75,7 +85,7 @@ pub(crate) struct Reads {
 }
 
 impl Replica {
-    /// Starts a read. It is answered at once if the consistency and the lease allow it.
+    /// Starts a read. It is answered at once if it needs no other node.
     pub fn read(
         &mut self,
         read: ReadRequest,
@@ -93,24 +103,33 @@ impl Replica {
             ReadConsistency::Linearizable if !self.raft.is_leader() => return Err(self.not_leader(epoch)),
             ReadConsistency::Linearizable | ReadConsistency::Follower => {}
         }
+        match self.ask_quorum(now, epoch)? {
+            Confirmation::Known(index) => self.serve_or_queue(index, read, clock, outputs),
+            Confirmation::Awaited(context) => {
+                self.reads.bytes += read.query.bytes();
+                self.reads.unconfirmed.entry(context).or_default().push(read);
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks Raft for the read index, once for all requests of a turn.
+    #[inline]
+    fn ask_quorum(&mut self, now: Nanos, epoch: u64) -> Result<Confirmation, Refusal> {
         if let Some(context) = self.reads.open_context {
-            self.reads.bytes += read.query.bytes();
-            self.reads.unconfirmed.entry(context).or_default().push(read);
-            return Ok(());
+            return Ok(Confirmation::Awaited(context));
         }
         let context = self.reads.next_context;
         match self.raft.read_index(context, now) {
-            Ok(raft::ReadStart::At(index)) => self.serve_or_queue(index, read, clock, outputs),
+            Ok(raft::ReadStart::At(index)) => Ok(Confirmation::Known(index)),
             Ok(raft::ReadStart::Pending) => {
                 self.reads.next_context += 1;
                 self.reads.open_context = Some(context);
-                self.reads.bytes += read.query.bytes();
-                self.reads.unconfirmed.insert(context, vec![read]);
+                Ok(Confirmation::Awaited(context))
             }
-            Err(ReadError::NoLeader) => return Err(self.not_leader(epoch)),
-            Err(ReadError::Busy) => return Err(Busy::Queue.refusal()),
+            Err(ReadError::NoLeader) => Err(self.not_leader(epoch)),
+            Err(ReadError::Busy) => Err(Busy::Queue.refusal()),
         }
-        Ok(())
     }
 
     /// Reads a key of this shard linearizably, if that needs no other node and no entry. If the value is not in memory
@@ -224,8 +243,9 @@ impl Replica {
     }
 
     /// Handles the read indexes that Raft has confirmed.
-    pub fn reads_confirmed(&mut self, states: &[ReadState]) {
+    pub fn reads_confirmed(&mut self, states: &[ReadState], outputs: &mut Outputs) {
         for state in states {
+            self.reads.answers.send(state.context, outputs);
             for read in self.reads.unconfirmed.remove(&state.context).unwrap_or_default() {
                 self.reads.confirm(state.index, read);
             }
@@ -235,6 +255,8 @@ impl Replica {
     /// Refuses the reads of contexts that Raft has lost, because the leader changed before it confirmed them.
     pub fn reads_dropped(&mut self, contexts: &[u64], epoch: u64, outputs: &mut Outputs) {
         for context in contexts {
+            let refusal = self.not_leader(epoch);
+            self.reads.answers.refuse(|answer| answer.context == *context, &refusal, outputs);
             for read in self.reads.unconfirmed.remove(context).unwrap_or_default() {
                 self.reads.bytes -= read.query.bytes();
                 outputs.push(refuse(&read, self.not_leader(epoch)));
@@ -245,7 +267,8 @@ impl Replica {
     /// Refuses all waiting reads, because the replica is being destroyed.
     pub(super) fn refuse_reads(&mut self, epoch: u64, outputs: &mut Outputs) {
         let refusal = self.not_leader(epoch);
-        let reads = std::mem::take(&mut self.reads);
+        let mut reads = std::mem::take(&mut self.reads);
+        reads.answers.refuse(|_| true, &refusal, outputs);
         let unconfirmed = reads.unconfirmed.into_values().flatten();
         let unconfirmed = unconfirmed.chain(reads.locked.into_iter().map(|it| it.2));
         for read in unconfirmed.chain(reads.confirmed.into_iter().map(|(_, read)| read)) {
@@ -401,7 +424,10 @@ impl Replica {
 impl Reads {
     /// True if no read is waiting.
     pub fn is_empty(&self) -> bool {
-        self.unconfirmed.is_empty() && self.confirmed.is_empty() && self.locked.is_empty()
+        self.unconfirmed.is_empty()
+            && self.answers.is_empty()
+            && self.confirmed.is_empty()
+            && self.locked.is_empty()
     }
 
     /// Lets a read that was served once wait for another entry.
@@ -428,6 +454,7 @@ impl Reads {
 
     /// Answers the reads that have reached their time limit.
     pub fn expire(&mut self, now: Nanos, outputs: &mut Outputs) {
+        self.answers.expire(now, outputs);
         for reads in self.unconfirmed.values_mut() {
             reads.retain(|read| keep(read, now, outputs));
         }

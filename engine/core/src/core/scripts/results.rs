@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use net::protocol::{Access, Answer, Op, Refusal, Request, WriteConsistency};
+use net::protocol::{Access, Answer, Op, Refusal, Reply, Request, WriteConsistency};
 use raft::Nanos;
 use raft::mutation::AddedMutation;
 use script::Stop;
@@ -13,6 +13,7 @@ use super::latch::{Job, Large, Latch, Proposed, Version};
 use super::staging::{Staging, discard_parts};
 use crate::cluster::level;
 use crate::core::Effect;
+use crate::core::replica::Clock;
 use crate::machine::{ReadError, may_sweep_before};
 use crate::scripting::{Done, Executed, PROVISIONAL, Ran, too_large};
 use crate::store::StoreError;
@@ -150,16 +151,15 @@ impl Latch {
         };
         // Only the session knows whether an earlier attempt has written.
         let is_read = executed.writes.is_empty() && !job.stamp.is_some_and(|stamp| stamp.retry);
-        // A stop says nothing about the state, so it needs no proof of the leadership. An entry could be refused, and the
-        // sender would then repeat the script.
-        if is_read
-            && now_ms < executed.valid_until_ms
-            && (is_stopped
-                || replica.raft.committed() > job.log_end
-                || replica.raft.lease_index(clock.now).is_some())
-        {
+        if is_read && now_ms < executed.valid_until_ms {
             let (index, replies) = (replica.raft.applied().0, executed.replies);
-            self.answer(&job, Ok(Answer::Executed { index, replies, freshness: None }), turn);
+            let result = Ok(Answer::Executed { index, replies, freshness: None });
+            // A stop says nothing about the state, so it needs no proof of the leadership. The proof could fail, and the
+            // sender would then repeat the script.
+            match is_stopped || replica.raft.committed() > job.log_end {
+                true => self.answer(&job, result, turn),
+                false => self.answer_when_confirmed(&job, result, turn),
+            }
             return None;
         }
         if executed.entry_bytes() <= turn.entry_bytes_max {
@@ -173,6 +173,16 @@ impl Latch {
             return Some(job.after_lost_run(false));
         }
         self.propose_large(job, version, executed, turn)
+    }
+
+    fn answer_when_confirmed(&mut self, job: &Job, result: Result<Answer, Refusal>, turn: &mut Turn<'_>) {
+        let (shard, Clock { now, epoch, .. }) = (self.replica.shard, turn.clock);
+        let (replica, reply) = (turn.shards.replica_mut(shard), Reply { id: job.id, result });
+        match replica.confirm_answer((job.origin, reply), turn.deadline, now, epoch) {
+            Some(reply) => self.answer(job, reply.result, turn),
+            None => self.bytes -= job.bytes,
+        }
+        turn.shards.note_activity(shard, now);
     }
 
     fn propose_large(

@@ -102,6 +102,10 @@ impl Latch {
         {
             return;
         }
+        // The results of the last batches still take memory.
+        if turn.shards.replica(shard).unconfirmed_answer_bytes() >= turn.config.reads_bytes_max {
+            return;
+        }
         assert!(
             self.is_alone || self.batch.iter().all(|job| self.holds(job.program.slot)),
             "a batch is latched"

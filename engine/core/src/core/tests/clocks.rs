@@ -16,12 +16,23 @@ fn read(cluster: &mut Cluster, key: &str) -> Option<String> {
 }
 
 #[test]
-fn a_leader_whose_clock_stopped_does_not_use_its_lease() {
-    let mut cluster = Cluster::new();
+fn a_leader_whose_boot_clock_stopped_does_not_use_its_lease() {
+    assert!(!answers_after_pause(true, false));
+}
+
+#[test]
+fn a_leader_whose_clocks_all_stopped_answers_only_with_a_lease() {
+    assert!(!answers_after_pause(false, true));
+    assert!(answers_after_pause(true, true));
+}
+
+/// True if a leader answers a read after a pause, in which its successor has overwritten the key.
+fn answers_after_pause(lease: bool, stops_wall_clock: bool) -> bool {
+    let mut cluster = Cluster::with(Settings { lease, ..Settings::default() });
     cluster.pass(20_000);
     assert!(cluster.do_at_leader("k", put("k", "before")).is_ok());
     let old = cluster.leader_of("k");
-    assert_eq!(read(&mut cluster, "k").as_deref(), Some("before"), "by lease");
+    assert_eq!(read(&mut cluster, "k").as_deref(), Some("before"));
     cluster.cut = vec![old];
     cluster.node(old).asleep = true;
     let slept = cluster.now;
@@ -30,10 +41,12 @@ fn a_leader_whose_clock_stopped_does_not_use_its_lease() {
     let missed_ms = cluster.now.since(slept).0 / 1_000_000;
     // The node wakes, and has not heard from any other node yet.
     (cluster.node(old).asleep, cluster.node(old).missed_ms) = (false, missed_ms);
+    if stops_wall_clock {
+        cluster.node(old).ahead_ms -= i64::try_from(missed_ms).unwrap();
+    }
     let id = cluster.ask(old, get("k", ReadConsistency::Linearizable), "k");
     cluster.settle();
-    let answer = cluster.answer(old, id);
-    assert!(!matches!(answer, Some(Ok(_))), "a stale read: {answer:?}");
+    matches!(cluster.answer(old, id), Some(Ok(_)))
 }
 
 #[test]

@@ -41,6 +41,7 @@ pub struct Settings {
     pub wal_retain_bytes: u64,
     pub caches_entries: bool,
     pub hibernate: bool,
+    pub lease: bool,
     pub slow_write: Nanos,
     /// True if node N is in the zone `zN`.
     pub has_zones: bool,
@@ -56,6 +57,7 @@ impl Default for Settings {
             wal_retain_bytes: 1 << 30,
             caches_entries: true,
             hibernate: false,
+            lease: false,
             slow_write: Nanos(0),
             has_zones: false,
         }
@@ -159,6 +161,7 @@ pub fn core_config(id: u64, settings: &Settings) -> CoreConfig {
             tick: TICK,
             election_ticks: ticks(shipped.election_timeout_ms),
             heartbeat_ticks: ticks(shipped.heartbeat_ms),
+            lease: settings.lease,
             ..raft::Config::new(raft::NodeId(id))
         },
         key_bytes_max: 1024,

@@ -182,7 +182,7 @@ fn a_retried_pop_gets_its_first_reply_from_the_next_leader() {
 
 #[test]
 fn long_collections_are_read_by_threads_and_short_ranges_by_the_executor() {
-    let mut cluster = cluster();
+    let mut cluster = cluster_with(Settings { replicas: 1, ..Settings::default() });
     push_many(&mut cluster, Space::OneShard, "q", 6);
     let leader = cluster.leader(SHARD).unwrap();
     for (line, needs_thread) in [("LRANGE q 3000 3001", false), ("LRANGE q 0 -1", true)] {
@@ -204,7 +204,7 @@ fn long_collections_are_read_by_threads_and_short_ranges_by_the_executor() {
 
 #[test]
 fn requests_for_strings_fail_at_a_collection() {
-    let mut cluster = cluster();
+    let mut cluster = cluster_with(Settings { replicas: 1, ..Settings::default() });
     send(&mut cluster, program(Space::Sharded, &["HSET k f v", "SET {k}s v"]), WRITE).unwrap();
     let consistency = ReadConsistency::Linearizable;
     assert!(is_wrong_type(&cluster.do_at_leader("k", get("k", consistency))));

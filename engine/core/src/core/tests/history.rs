@@ -4,8 +4,12 @@ use net::protocol::{AdminOp, Op, ReadConsistency};
 use raft::LogStorage;
 
 use super::cluster::{Cluster, SHARDS, Settings, shard_of};
+use super::operators::operate;
 use super::{get, put, value};
 use crate::cluster::backlog::CatchUp;
+use crate::cluster::backup::wire::{Ask, Told};
+use crate::cluster::backup::{Mode, Registration};
+use crate::cluster::level;
 use crate::core::{Arrival, Event, Input, ReceivedSnapshot};
 use crate::width::usize_of;
 
@@ -280,4 +284,50 @@ fn follower_that_applies_nothing_keeps_logging_up_to_a_limit() {
     let held = node.held_batches.take().unwrap();
     node.perform(crate::core::Effect::Apply(held));
     bring_back(&mut cluster, slow);
+}
+
+/// Registers a backup that has stored all entries of a key's shard. Returns its request for further ones.
+fn follow(cluster: &mut Cluster, key: &str) -> impl Fn(u64) -> Ask + use<> {
+    cluster.raise_level(level::REDIS_LIMITS);
+    let process = Registration::new(Mode::Continuous, 1, 1);
+    let owner = operate(cluster, &Registration::op(Some(process))).unwrap().epoch;
+    cluster.pass(500);
+    let ask = move |after| Ask::Log { after, stored: Some(after), owner, restorable_ms: 0 };
+    let stored = committed(cluster, key);
+    cluster.do_at_shard(shard_of(key), ask(stored).op(shard_of(key))).unwrap();
+    ask
+}
+
+fn committed(cluster: &mut Cluster, key: &str) -> u64 {
+    let leader = cluster.leader_of(key);
+    cluster.node(leader).core.shards.replica(shard_of(key)).raft.committed().0
+}
+
+#[test]
+fn new_leader_of_a_quiet_shard_has_the_entries_of_the_backup() {
+    let quiet = (0..100).map(|it| it.to_string()).find(|key| shard_of(key) != shard_of(KEY)).unwrap();
+    let shard = shard_of(&quiet);
+    // In the second case, entries have left the log before there is a backup.
+    for mib_before in [0, 6] {
+        let mut cluster = started(100 * MIB);
+        write(&mut cluster, mib_before);
+        let (ask, stored) = (follow(&mut cluster, &quiet), committed(&mut cluster, &quiet));
+        for _ in 0..6 {
+            cluster.do_at_leader(&quiet, put(&quiet, "v")).unwrap();
+            write(&mut cluster, 1);
+        }
+        let old = cluster.leader_of(&quiet);
+        lose(&mut cluster, old);
+        cluster.pass(6_000);
+        let told = Told::of(cluster.do_at_shard(shard, ask(stored).op(shard)).unwrap());
+        assert!(matches!(told, Some(Told::Log { entries: Some(entries), .. }) if !entries.is_empty()));
+
+        cluster.cut.clear();
+        cluster.pass(5_000);
+        let stored = committed(&mut cluster, &quiet);
+        cluster.do_at_shard(shard, ask(stored).op(shard)).unwrap();
+        cluster.pass(1_000);
+        let has_history = |node: &super::cluster::Node| node.core.shards.replica(shard).log().has_history();
+        assert!(!cluster.nodes.iter().any(has_history), "the followers hear what the backup has stored");
+    }
 }

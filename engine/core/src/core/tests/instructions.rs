@@ -73,7 +73,8 @@ fn counted_by_callgrind(work: &mut dyn FnMut()) {
 
 /// Executes requests on three cores, with Raft, the index of the log, and the state machines.
 fn requests(per_turn: usize, op: fn(&str) -> Op) {
-    let mut cluster = Cluster::at_level(level::NEWEST);
+    let mut cluster = Cluster::with(Settings { lease: true, ..Settings::default() });
+    cluster.raise_level(level::NEWEST);
     let leader = cluster.leader_of("k");
     let ops: Vec<Op> = (0..REQUESTS).map(|number| op(&format!("{{k}}{number}"))).collect();
     // The table of commands is built at its first use.

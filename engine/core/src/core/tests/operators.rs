@@ -85,7 +85,7 @@ fn a_leader_that_was_paused_does_not_take_the_others_for_silent() {
     cluster.now = cluster.now.saturating_add(Nanos::from_millis(3_600_000));
     let asked = cluster.ask_shard(leader, Op::Cluster(ClusterOp::Map { epoch: None }), META_SHARD);
     cluster.settle();
-    // The answer is made at once, and waits for a new lease.
+    // The answer is made at once, and waits for a majority.
     cluster.pass(300);
     match cluster.answer(leader, asked).expect("answered") {
         Ok(Answer::Cluster(account)) => assert_eq!(account.silent_ms, [].into()),
@@ -155,22 +155,20 @@ fn a_leader_that_is_cut_off_answers_no_cluster_operation_from_its_own_map() {
 }
 
 #[test]
-fn a_leader_without_leases_confirms_its_answers_by_an_entry() {
+fn cluster_operation_is_confirmed_without_an_entry_or_a_tick() {
     let mut cluster = Cluster::new();
     cluster.pass(20_000);
     let leader = cluster.leader(META_SHARD).unwrap();
-    // This node promises to hold no votes back, so the leader uses no lease.
-    let (node, level) = (leader % 3 + 1, crate::cluster::level::Level(0));
-    cluster.node(leader).events.push_back(Event::PeerLinked {
-        node,
-        vote_hold: Nanos::ZERO,
-        store: 0,
-        level,
-    });
-    cluster.settle();
+    let log_end =
+        |cluster: &mut Cluster| cluster.node(leader).core.shards.replica(META_SHARD).raft.last_index();
+    let before = log_end(&mut cluster);
+    assert!(matches!(cluster.do_at_shard(META_SHARD, Op::Cluster(ClusterOp::Users)), Ok(Answer::Cluster(_))));
+    cluster.cut.push(leader);
     let asked = cluster.ask_shard(leader, Op::Cluster(ClusterOp::Users), META_SHARD);
-    cluster.settle();
+    cluster.pass(100);
     assert_eq!(cluster.answer(leader, asked), None);
-    cluster.pass(500);
+    cluster.cut.clear();
+    cluster.pass(200);
     assert!(matches!(cluster.answer(leader, asked), Some(Ok(Answer::Cluster(_)))));
+    assert_eq!(log_end(&mut cluster), before);
 }

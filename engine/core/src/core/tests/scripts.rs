@@ -2,6 +2,7 @@
 
 mod expiry;
 mod large;
+mod reads;
 
 use std::time::Duration;
 
@@ -410,11 +411,11 @@ fn script_without_a_position_is_refused_before_it_runs() {
 }
 
 #[test]
-fn stopped_script_needs_neither_a_lease_nor_an_entry() {
+fn stopped_script_needs_neither_a_majority_nor_an_entry() {
     let mut scene = Scene::new();
     let (id, log_end) = (scene.ask(eval(ENDLESS)), scene.log_end());
     let done = scene.run().expect("a task");
-    scene.cluster.node(scene.leader).core.shards.replica_mut(SHARD).raft.renew_lease();
+    scene.cluster.cut.push(scene.leader);
     scene.finish(done);
     assert!(is_error(&scene.replies(id)[0], "time"));
     assert_eq!(scene.log_end(), log_end);

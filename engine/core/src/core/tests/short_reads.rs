@@ -2,12 +2,16 @@
 
 use net::resp::Value;
 
-use super::collections::{DATABASE, SHARD, cluster, run};
+use super::collections::{DATABASE, SHARD, cluster_with, run};
 use super::programs::WRITE;
 use super::*;
 use crate::core::ShortRead;
 use crate::machine::directive::Space;
 use crate::machine::redis::table;
+
+fn cluster() -> Cluster {
+    cluster_with(Settings { lease: true, ..Settings::default() })
+}
 
 /// Tries a command on a node, some time after its last turn.
 fn read(cluster: &mut Cluster, (node, shard): (u64, u32), later_ms: u64, line: &str) -> Option<Value> {
@@ -33,6 +37,16 @@ fn short_read_needs_the_lease_of_its_shard() {
     assert_eq!(read(&mut cluster, (leader, SHARD), 5_000, "GET a"), None, "the process stood still");
     let other = cluster.leader(SHARD - 1).unwrap();
     assert_eq!(read(&mut cluster, (other, SHARD - 1), 0, "GET a"), None, "another shard has the key");
+}
+
+#[test]
+fn only_a_sole_voter_answers_short_reads_without_a_lease() {
+    for (replicas, expected) in [(1, Some(Value::bulk("1"))), (3, None)] {
+        let mut cluster = cluster_with(Settings { replicas, ..Settings::default() });
+        run(&mut cluster, WRITE, "SET a 1");
+        let place = (cluster.leader(SHARD).unwrap(), SHARD);
+        assert_eq!(read(&mut cluster, place, 0, "GET a"), expected);
+    }
 }
 
 #[test]

@@ -199,7 +199,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        let mut cluster = collections::cluster();
+        let mut cluster = collections::cluster_with(Settings { lease: true, ..Settings::default() });
         for key in ["{k}a", "{k}b", "{k}hot", "{k}cold", "{k}far"] {
             cluster.do_at_leader("k", put(key, &key[3..])).unwrap();
         }
@@ -448,7 +448,7 @@ fn trial_reads_the_disk_but_no_long_collection() {
     assert_eq!(replies(answer(task.try_run())), [Value::bulk("co")]);
     assert!(it.ask(execute("k", READ, &[&["RINGKV.KEYSPACE", "k", "k", "10"]])).try_run().is_none());
 
-    let mut cluster = collections::cluster();
+    let mut cluster = collections::cluster_with(Settings { lease: true, ..Settings::default() });
     let elements = format!(" {}", "e".repeat(500)).repeat(50);
     for _ in 0..40 {
         collections::run(&mut cluster, programs::WRITE, &format!("RPUSH list{elements}"));
