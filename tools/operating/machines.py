@@ -1,5 +1,6 @@
 """Steps that add, remove, restart and damage nodes. Each begins with a healthy cluster."""
 
+import itertools
 import shutil
 import signal
 import subprocess
@@ -43,7 +44,7 @@ def leave(operator: Operator, node: Node | None = None) -> None:
     site = operator.site
     node = node or operator.any_member()
     if operator.rng.random() < 0.3:
-        site.must(site.ask("admin", "leave", node.id))
+        site.must(site.ask("admin", "leave", node.id, *site.option("--no-wait", "admin", "leave")))
         # The node may have left already.
         site.ask("admin", "leave", node.id, "--cancel")
     if f"{node.host}:" in site.must(site.ask("admin", "map")):
@@ -190,13 +191,20 @@ def fill_and_free(operator: Operator, node: Node, filler: Path) -> None:
 
 
 def recover(operator: Operator) -> None:
-    """Recovers from one node, or from all. The nodes that were given up return with their disks before they are emptied."""
+    """Recovers from a minority. The nodes that were given up return with their disks before they are emptied."""
     grow(operator, 3)
     site, clients = operator.site, operator.clients
     operator.wait_for_moves()
-    voters = site.voters()
-    complete = [node for node in site.members if all(node.id in nodes for nodes in voters.values())]
-    kept = [operator.rng.choice(complete)] if complete and operator.rng.random() < 0.7 else site.members
+    groups = site.voters().values()
+
+    def needs_recovery(nodes: tuple[Node, ...]) -> bool:
+        left = [(len(group & {node.id for node in nodes}), len(group)) for group in groups]
+        return all(count > 0 for count, _ in left) and any(2 * count <= of for count, of in left)
+
+    choices = [nodes for count in (1, 2, 3) for nodes in itertools.combinations(site.members, count) if needs_recovery(nodes)]
+    if not choices:
+        raise Broken(UNHEALTHY, f"some shards have a single copy: {site.voters()}")
+    kept = operator.rng.choice(choices)
     operator.say(f"from the data of {[node.id for node in kept]}")
     before = clients.snapshot()
     wait_until_applied(operator)
@@ -206,8 +214,7 @@ def recover(operator: Operator) -> None:
     for node, report in zip(kept, reports, strict=False):
         report.unlink(missing_ok=True)
         site.must(site.command("recover", "--config", node.config, "--report", report))
-    if len(kept) == 1:
-        clients.give_up_writes_since(before)
+    clients.give_up_writes_since(before)
     if site.command("recover", "--config", kept[0].config, *reports).returncode == 0:
         raise Broken(DESTROYED, "`recover` replaces the data without --yes")
     for node in kept:
@@ -216,12 +223,11 @@ def recover(operator: Operator) -> None:
     for node in kept:
         node.start()
     lost = [node for node in site.members if node not in kept]
-    if lost:
-        becomes_true(lambda: operator.serves_all_keys(kept[0]), site.patience)
-        for node in lost:
-            node.start()
-        becomes_true(lambda: not any(node.runs for node in lost), 5)
-        clients.check()
+    becomes_true(lambda: operator.serves_all_keys(kept[0]), site.patience)
+    for node in lost:
+        node.start()
+    becomes_true(lambda: not any(node.runs for node in lost), 5)
+    clients.check()
     for node in lost:
         node.stop()
         node.empty()

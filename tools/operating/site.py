@@ -142,6 +142,10 @@ class Site:
             raise Broken(FAILED, f"`{' '.join(done.args[1:])}` exits with {done.returncode}: {done.stdout[-600:]}{done.stderr}")
         return done.stdout
 
+    def option(self, name: str, *command: str) -> list[str]:
+        """Returns the name of an option or a subcommand, or nothing if an earlier release lacks it."""
+        return [name] if re.search(rf"(?m)^ +{name}\b", self.command(*command, "--help").stdout) else []
+
     def show(self, *words: object) -> Any:
         return json.loads(self.must(self.ask(*words, "--output", "json")))
 
@@ -165,8 +169,7 @@ class Site:
 
     def found(self, count: int, in_one_directory: bool = False) -> None:
         nodes = self.set_up(list(range(1, count + 1)), in_one_directory)
-        # The check also runs earlier releases, which need no permission.
-        if not in_one_directory and re.search(r"^ +found ", self.command("--help").stdout, re.MULTILINE):
+        if not in_one_directory and self.option("found"):
             self.must(self.command("found", "--config", nodes[0].config))
         for node in nodes:
             node.start()
