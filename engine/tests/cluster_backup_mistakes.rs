@@ -147,6 +147,19 @@ fn retention_is_stored_and_only_consent_shortens_it() {
     assert!(keep_ms() == Some(0) && operator.intervals()[0].0 > first_ms);
 }
 
+#[test]
+fn backup_without_the_last_writes_is_stopped_only_with_consent() {
+    let (_cluster, operator) = single_node();
+    let backup = operator.start_backup("");
+    operator.wait_for_present();
+    backup.kill();
+    operator.run(0, "set last write");
+    operator.run(1, "backup stop").has("has not stored the last writes").has("use --yes");
+    operator.run(0, "status").has("continuous backup");
+    operator.run(0, "backup stop --yes");
+    operator.run(1, "backup mark URL after").has("no continuous backup");
+}
+
 fn copy(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
     assert!(

@@ -3,7 +3,7 @@
 #   kubectl create secret generic ringkv-backup-key --from-file=key=backup.key      (from `ringkv backup key backup.key`)
 #   kubectl create secret generic ringkv-backup --from-env-file=backup.env
 # backup.env sets BACKUP_URL=s3://BUCKET/PREFIX, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL.
-# To end the backup, delete this deployment before `ringkv backup stop`: Kubernetes would start the process again.
+# To end the backup, delete this deployment before `ringkv backup stop --yes`: Kubernetes would start the process again.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -23,6 +23,7 @@ use net::protocol::Refusal;
 use net::tokio::Client;
 use serde_json::json;
 
+use super::recover::confirmed;
 use super::{Cluster, Declined, Output, UNKNOWN, executor};
 use location::{KeyFile, Location, unless_bad};
 use retention::Retention;
@@ -94,7 +95,13 @@ pub enum Backup {
     },
     /// End the backup of a cluster, after its last writes: its process exits, the nodes keep no entries for it, and its alert ends. The stored
     /// objects stay.
-    Stop(Cluster),
+    Stop {
+        /// End it even if it lacks the last writes, as when its process does not run.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -155,7 +162,7 @@ impl Backup {
             Backup::Verify { place, key, journal } => return verify::run(&place, &key, journal).await,
             Backup::Get(get) => return get.run().await,
             Backup::Prune { place, keep, dry_run } => prune(&place, &keep, dry_run).await?,
-            Backup::Stop(cluster) => stop(&cluster.connect().await?).await?,
+            Backup::Stop { yes, cluster } => stop(&cluster.connect().await?, yes).await?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -271,13 +278,16 @@ async fn reported_ms(client: &Client, map: &ClusterMap) -> Result<u64> {
 }
 
 /// Lets a running backup store the last writes first: an operator may be about to move the cluster with it.
-async fn stop(client: &Client) -> Result<()> {
+async fn stop(client: &Client, yes: bool) -> Result<()> {
     let map = client.fetch_cluster_map().await?;
     if let Some((running, _)) = Registration::of(&map).filter(|(it, _)| it.mode == Mode::Continuous)
         && !matches!(executor::within(STOP_WAIT, reach_present(client, &map, running)).await, Some(Ok(_)))
     {
-        eprintln!(
-            "ringkv: warning: cannot confirm that the backup has the last writes; see `ringkv backup list`"
+        let question =
+            "The backup process has not stored the last writes, and cannot get them after this command.";
+        ensure!(
+            yes || confirmed(question)?,
+            Declined("the backup is not stopped; check that `ringkv backup run` is running".to_owned())
         );
     }
     client.cluster(Registration::op(None)).await?;

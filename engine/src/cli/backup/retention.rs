@@ -15,16 +15,13 @@ use super::time;
 use crate::cli::Usage;
 use crate::cli::recover::confirmed;
 
-/// A first retention below this may be a mistake: `3m` is three minutes.
-const USUAL_MS_MIN: u64 = 3_600_000;
-
 #[derive(Debug, Args)]
 pub struct Retention {
     /// How far before the newest instant all others stay restorable, such as 14d or 12h. The backup stores this. Default: the
     /// stored time; without one, nothing is deleted.
     #[arg(long, value_name = "TIME", value_parser = keep)]
     pub(super) keep: Option<u64>,
-    /// Shorten the stored time without a question.
+    /// Shorten the restorable time without a question.
     #[arg(long, requires = "keep")]
     yes: bool,
 }
@@ -39,7 +36,7 @@ impl Retention {
             intervals.first().zip(intervals.last()).map_or(0, |(first, last)| last.end() - first.start());
         let (is_shorter, before) = match stored {
             Some(stored) => (ms < stored.ms, format!("keeps {}", length(stored.ms))),
-            None => (ms < USUAL_MS_MIN.min(span_ms), format!("has {}", length(span_ms))),
+            None => (ms < span_ms, format!("has {}", length(span_ms))),
         };
         let question =
             format!("{location} {before} of instants, and --keep shortens that to {}.", length(ms));
