@@ -13,22 +13,25 @@ use super::{
 };
 
 /// Declares a section with the fields of its public struct, and some of [`AddedKeys`]. The defaults are theirs.
+/// A removed key is only checked.
 macro_rules! section {
     (
         $name:ident { $($(#[$how:meta])* $key:ident: $type:ty,)* }
         added { $($(#[$added_how:meta])* $added:ident: $added_type:ty,)* }
+        $(removed { $(#[$removed_how:meta] $removed:ident,)* })?
     ) => {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields, default)]
         struct $name {
             $($(#[$how])* $key: $type,)*
             $($(#[$added_how])* $added: $added_type,)*
+            $($(#[$removed_how] $removed: (),)*)?
         }
 
         impl Default for $name {
             fn default() -> Self {
                 let (public, added) = (super::$name::default(), AddedKeys::default());
-                Self { $($key: public.$key,)* $($added: added.$added,)* }
+                Self { $($key: public.$key,)* $($added: added.$added,)* $($($removed: (),)*)? }
             }
         }
 
@@ -36,6 +39,7 @@ macro_rules! section {
             /// Moves the added keys into `added`, and returns the others.
             fn split(self, added: &mut AddedKeys) -> super::$name {
                 $(added.$added = self.$added;)*
+                $($(let () = self.$removed;)*)?
                 super::$name { $($key: self.$key,)* }
             }
         }
@@ -109,12 +113,22 @@ section! {
     Resp {
         password: Password,
         debug_commands: bool,
-        split_transactions: bool,
     }
     added {
         password_file: Option<PathBuf>,
         sentinel_name: String,
     }
+    removed {
+        #[serde(deserialize_with = "without_splitting")]
+        split_transactions,
+    }
+}
+
+/// Accepts the `false` that the shipped files of earlier releases have.
+fn without_splitting<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
+    const WHY: &str =
+        "resp.split_transactions no longer exists, because every transaction is atomic; remove this key";
+    if bool::deserialize(deserializer)? { Err(serde::de::Error::custom(WHY)) } else { Ok(()) }
 }
 
 /// This section has required keys, and so no defaults of its own.

@@ -79,9 +79,6 @@ pub struct Resp {
     pub password: Password,
     /// Allows the command DEBUG, which is meant for tests.
     pub debug_commands: bool,
-    /// Executes transactions over keys of several shards, which are atomic in each shard only. Otherwise, they
-    /// are atomic as a whole, or refused below feature level 8.
-    pub split_transactions: bool,
 }
 
 /// A password. It is never shown.

@@ -81,6 +81,13 @@ fn the_example_names_every_key() {
 }
 
 #[test]
+fn transactions_cannot_be_split() {
+    let with = |value: bool| format!("{SMALLEST}\n[resp]\nsplit_transactions = {value}\n");
+    assert!(parse(&with(false)).is_ok());
+    assert!(refusal(&with(true)).contains("every transaction is atomic; remove this key"));
+}
+
+#[test]
 fn an_unknown_key_is_named_with_its_place() {
     let text = format!("{SMALLEST}\n[wal]\nsegment_byte = 1\n");
     let error = refusal(&text);

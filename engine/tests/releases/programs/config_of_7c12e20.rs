@@ -48,7 +48,7 @@ fn read_access(security: &Security, resp: &Resp) {
         secret_file: _,
         credentials: _,
     } = security;
-    let Resp { password, debug_commands: _, split_transactions: _ } = resp;
+    let Resp { password, debug_commands: _ } = resp;
     assert!(ca_file.is_none() && password.reveal().is_none());
     match Protection::default() {
         Protection::None => {}
