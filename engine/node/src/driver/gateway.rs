@@ -277,6 +277,11 @@ impl Gateway {
         self.driver.has_current_users()
     }
 
+    /// True if this node has left the cluster, and can serve no client.
+    pub(crate) fn turns_clients_away(&self) -> bool {
+        self.driver.turns_clients_away()
+    }
+
     /// Returns the epoch of the cluster map that this node uses.
     pub fn epoch(&self) -> u64 {
         self.driver.map.epoch()

@@ -11,6 +11,8 @@ use super::{Driver, executor};
 use crate::core::users::{LOOK_MS, Next, UserWatch, doubt};
 pub(super) use crate::core::users::{is_about_cluster, needs_current_users, unconfirmed};
 
+const HAS_LEFT: &str = "this node has left the cluster; use another node";
+
 impl GatewayError {
     /// True if the request was not executed, and another one for the same shard would probably wait and fail too.
     pub(crate) fn follows_a_wait(&self) -> bool {
@@ -49,6 +51,13 @@ impl Driver {
         }
     }
 
+    /// True if this node has left the cluster, so that nobody will confirm its users again. The others may have closed their
+    /// connections before it got the map without itself.
+    pub(super) fn turns_clients_away(&self) -> bool {
+        let own = self.map.node(self.config.node.id);
+        own.is_none_or(|own| own.leaving && !self.peers.has_links()) && !self.has_current_users()
+    }
+
     fn uptime_ms(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).expect("a process ends within centuries")
     }
@@ -64,6 +73,9 @@ impl Driver {
             (guard.validity(), Duration::from_millis(self.config.limits.request_timeout_ms));
         while validity.is_some() && begun.elapsed() < limit {
             glommio::timer::sleep(Duration::from_millis(LOOK_MS)).await;
+            if self.turns_clients_away() {
+                return Err(Refusal::Unavailable { why: HAS_LEFT.to_owned() });
+            }
             let is_current = self.has_current_users();
             if guard.validity() != validity {
                 break;

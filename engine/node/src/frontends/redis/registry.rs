@@ -214,6 +214,11 @@ impl Registry {
         lock(&self.rows).values().filter(|row| row.local_port() == port).for_each(|row| act(row.fd));
     }
 
+    /// Like [`Self::each_at`], for all ports.
+    pub(super) fn each(&self, act: impl Fn(i32)) {
+        lock(&self.rows).values().for_each(|row| act(row.fd));
+    }
+
     pub(super) fn row(&self, id: u64) -> Option<Arc<Row>> {
         lock(&self.rows).get(&id).cloned()
     }

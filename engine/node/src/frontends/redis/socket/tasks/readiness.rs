@@ -46,6 +46,11 @@ pub(crate) fn follow_readiness(gateway: &Gateway, registry: &Arc<Registry>) {
                 resident_bytes: crate::host::resident_bytes(),
             });
             guide_sentinel_clients(&gateway, &registry);
+            if gateway.turns_clients_away() {
+                // Each connection finds the end of its input, and still answers the commands that it has started.
+                // SAFETY: shutdown(2) accesses no memory. The registry lists a connection only while its descriptor is open.
+                registry.each(|fd| _ = unsafe { libc::shutdown(fd, libc::SHUT_RD) });
+            }
         }
     })
     .detach();
