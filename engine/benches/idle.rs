@@ -90,6 +90,7 @@ impl Node {
                 slow_write: Nanos(0),
                 replace_after: Nanos(0),
                 moves_max: 2,
+                replicas: 0,
                 compare_interval: Nanos::ZERO,
             },
             wal_retain_bytes: 1 << 30,

@@ -101,6 +101,7 @@ fn core(map: ClusterMap) -> Core {
             slow_write: Nanos::ZERO,
             replace_after: Nanos::ZERO,
             moves_max: 2,
+            replicas: 0,
             compare_interval: Nanos::ZERO,
         },
         wal_retain_bytes: 1 << 30,
@@ -187,6 +188,7 @@ impl Cluster {
             silent: &silent,
             replace_after: Nanos::ZERO,
             moves_max: 2,
+            replicas: 0,
             led_for: Nanos::ZERO,
             now: Nanos::ZERO,
         };

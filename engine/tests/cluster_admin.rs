@@ -84,7 +84,15 @@ fn an_operator_moves_a_replica_and_a_leader_and_looks_after_the_log() {
     let founding = |member: &&Value| member["generation"] == "initial";
     assert_eq!(with["members"].as_array().expect("a list").iter().filter(founding).count(), 3, "{with}");
 
-    done(&cluster, &format!("admin move 1 {follower},{newcomer} --wait"));
+    for options in ["", "--dry-run", "--no-wait"] {
+        refused(
+            &cluster,
+            &format!("admin move 1 2 {options}"),
+            1,
+            "has 4, and would keep 1; to confirm it, add --yes",
+        );
+    }
+    done(&cluster, &format!("admin move 1 {follower},{newcomer} --yes"));
     let without = described(&cluster);
     assert_eq!(voters(&without), [follower, newcomer].into(), "{without}");
 
@@ -193,7 +201,7 @@ fn an_operator_moves_a_shard_cuts_it_in_two_and_lets_a_node_go() {
     done(&cluster, "admin rebalance --wait");
     assert!(!done(&cluster, "admin map").contains("pinned"));
 
-    let cut = done(&cluster, "admin split 1 --wait");
+    let cut = done(&cluster, "admin split 1");
     assert!(cut.contains("shard 1 is split at slot 4096; the slots from there on become shard 3"), "{cut}");
     assert!(cut.ends_with("shard 1 was split into shards 1 and 3\n"), "{cut}");
     let table = done(&cluster, "admin map");
@@ -202,7 +210,7 @@ fn an_operator_moves_a_shard_cuts_it_in_two_and_lets_a_node_go() {
     let leave = done(&cluster, "admin leave 4 --dry-run");
     assert!(leave.contains("node 4 would move its replicas to other nodes"), "{leave}");
     assert!(done(&cluster, "admin map").contains(": 4 nodes, 3 shards"), "nothing was done");
-    let left = done(&cluster, "admin leave 4 --wait");
+    let left = done(&cluster, "admin leave 4");
     assert!(left.ends_with("node 4 has left the cluster; its process can be stopped\n"), "{left}");
     assert!(done(&cluster, "admin map").contains(": 3 nodes, 3 shards"));
     assert!(done(&cluster, "admin map --epoch 2").contains(": 4 nodes, 2 shards"));

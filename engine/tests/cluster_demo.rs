@@ -119,6 +119,15 @@ fn demo_serves_its_printed_commands() {
     let mut demo = Running::start(&home, &format!("demo --port-offset {offset}"));
     let nodes = demo.nodes();
     assert!(nodes.len() == 3 && nodes.iter().all(is_running), "{}", demo.said());
+    let name = format!("demo-{}", 7051 + offset);
+    let guess = home.try_run("ringkv set user:1 Ada").expect_err("either cluster may be meant");
+    assert!(guess.contains(&format!("several profiles ({name}, local)")), "{guess}");
+    assert_eq!(home.run(&format!("ringkv set user:1 Ada --profile {name}")), "OK");
+    // A cluster at the default address needs no profile.
+    home.run("mv .config/ringkv/local hidden");
+    let guess = home.try_run("ringkv set user:1 Ada").expect_err("either cluster may be meant");
+    assert!(guess.contains(&format!("several profiles ({name}, none)")), "{guess}");
+    home.run("mv hidden .config/ringkv/local");
     let said = demo.said().replace("--seconds 5", "--seconds 1 --warmup 0 --rate 200");
     let commands: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("    ")).collect();
     let [set, get, redis, curl, status, bench, kill] = commands[..] else { panic!("{said}") };
@@ -280,7 +289,7 @@ fn status_and_profile_follow_a_lost_node() {
         [listed(&cluster, "shop/admin"), listed(&cluster, ".config/ringkv/shop")],
         ["1,2,3,4", "1,2,3"]
     );
-    cluster.run("ringkv admin leave 3; ringkv admin leave 3 --cancel");
+    cluster.run("ringkv admin leave 3 --no-wait; ringkv admin leave 3 --cancel");
     assert_eq!([listed(&cluster, "shop/admin"), listed(&cluster, ".config/ringkv/shop")], ["1,2,3,4", "1,2"]);
     let progress = cluster.run("ringkv admin rebalance --wait; ringkv admin rebalance --wait 2>&1");
     assert!(progress.contains("waiting for the cluster") && !progress.contains("0 of 0"), "{progress}");

@@ -5,10 +5,11 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use engine::cluster::level::NEWEST;
 use serde_json::Value;
 
 use crate::client::Http;
-use crate::harness::{Cluster, Load, LoadConfig, Settings, Topology, read_back, until, with_client};
+use crate::harness::{Cluster, Load, LoadConfig, Settings, Topology, Wire, read_back, until, with_client};
 
 const SOON: Duration = Duration::from_secs(90);
 
@@ -63,19 +64,36 @@ fn while_ready(cluster: &Cluster, change: impl FnOnce()) {
     assert_eq!(failed, [""; 0]);
 }
 
-/// Sets the number of replicas, and checks the result.
-fn set_replicas(cluster: &Cluster, count: usize, options: &str) -> String {
-    let mut text = String::new();
-    while_ready(cluster, || text = ringkv(cluster, &format!("admin replicas {count} {options}"), 0));
-    let status = status(cluster);
-    for shard in status["shards"].as_array().expect("a list") {
-        assert_eq!(shard["members"].as_array().expect("a list").len(), count, "{shard}");
+/// Returns the number of replicas of each shard, as soon as `ringkv status` is content.
+fn members(cluster: &Cluster) -> Vec<usize> {
+    let shards = status(cluster)["shards"].take();
+    shards
+        .as_array()
+        .expect("a list")
+        .iter()
+        .map(|it| it["members"].as_array().expect("a list").len())
+        .collect()
+}
+
+/// Adds nodes, and waits until each node has them in its map.
+fn join(cluster: &mut Cluster, count: usize) {
+    (0..count).for_each(|_| _ = cluster.join_node());
+    for node in cluster.nodes() {
+        until("the nodes to join", SOON, || {
+            let (_, hello) = Wire::connect(node.binary, None).map_err(|error| format!("{error:?}"))?;
+            (hello.map.nodes.len() == cluster.nodes().len()).then_some(()).ok_or(format!("{:?}", hello.map))
+        });
     }
+}
+
+/// Sets the number of replicas, and checks the result.
+fn set_replicas(cluster: &Cluster, count: usize, options: &str) {
+    while_ready(cluster, || drop(ringkv(cluster, &format!("admin replicas {count} {options}"), 0)));
+    assert_eq!(members(cluster), [count; 4]);
     until("all replicas to count", SOON, || match self::status(cluster)["survives_failures"] == count / 2 {
         true => Ok(()),
         false => Err("the cluster survives another number of failures".to_owned()),
     });
-    text
 }
 
 fn assert_nothing_lost(cluster: &Cluster, load: Load) {
@@ -98,29 +116,19 @@ fn one_replica_becomes_three_five_and_three_under_load() {
     let mut cluster = Cluster::start(Settings { nodes: 1, shards: 3, ..Settings::steady() });
     let load = start_load(&cluster);
     let text = ringkv(&cluster, "status --wait 60", 0);
-    assert!(
-        text.contains("survives no node failure") && text.contains("`ringkv admin replicas 3`"),
-        "{text}"
-    );
+    assert!(text.contains("survives no node failure") && text.contains("add two nodes"), "{text}");
     assert!(ringkv(&cluster, "admin replicas 3", 1).contains("only 1 answer"));
 
-    let joined = [cluster.join_node(), cluster.join_node()];
-    while_ready(&cluster, || {
-        assert!(ringkv(&cluster, "admin replicas 3 --dry-run", 0).contains("4 shards would"))
-    });
-    assert_eq!(cluster.node(joined[0]).wait_to_say("admin replicas 3", 1), 1);
-    assert_eq!(status(&cluster)["survives_failures"], 0);
-    let text = set_replicas(&cluster, 3, "--wait");
-    assert!(text.contains(&format!("`--join {}`", cluster.endpoints()[1..].join(","))), "{text}");
+    join(&mut cluster, 2);
+    assert_eq!(members(&cluster), [3; 4]);
 
-    cluster.join_node();
-    cluster.join_node();
+    join(&mut cluster, 2);
     set_replicas(&cluster, 5, "--wait");
     assert!(ringkv(&cluster, "admin replicas 3", 1).contains("--yes"));
     set_replicas(&cluster, 3, "--wait --yes");
     assert_eq!(load.failed(), [""; 0]);
 
-    // The founder loses its disk, and follows the advice.
+    // The founder loses its disk.
     let others = cluster.endpoints().split_off(1);
     cluster.node_mut(1).kill();
     cluster.node_mut(1).wipe();
@@ -168,11 +176,50 @@ fn last_node_keeps_its_data_and_its_join_option() {
     ringkv(&cluster, "set key value", 0);
     let (founder, last) = (cluster.endpoints(), cluster.join_node());
     until("the node to join", SOON, || ready(cluster.node(last).http));
-    ringkv(&cluster, "admin leave 1 --wait", 0);
+    assert_eq!(members(&cluster), [2; 2]);
+    assert!(ringkv(&cluster, "admin leave 1", 1).contains("add --yes"));
+    ringkv(&cluster, "admin leave 1 --yes", 0);
+    assert!(ringkv(&cluster, &format!("admin leave {last} --yes"), 1).contains("add another node first"));
     cluster.node_mut(1).kill();
     cluster.node_mut(last).kill();
     cluster.node_mut(last).start_joining(&founder);
     until("the last node to be ready", SOON, || ready(cluster.node(last).http));
     assert_eq!(ringkv(&cluster, "get key", 0).trim(), "value");
     assert_eq!(cluster.node(last).wait_to_say("ignoring --join", 1), 1);
+}
+
+#[test]
+fn grown_cluster_survives_the_loss_of_a_disk() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 6, ..Settings::default() });
+    with_client(cluster.endpoints(), async |client| {
+        for number in 0..600 {
+            client.put(format!("key-{number}"), "value").await.expect("the cluster takes writes");
+        }
+    });
+    join(&mut cluster, 2);
+    ringkv(&cluster, "status --wait 90", 0);
+    cluster.node_mut(3).kill();
+    cluster.node_mut(3).wipe();
+    with_client(cluster.endpoints()[..2].to_vec(), async |client| {
+        for number in 0..600 {
+            let found = client.get(format!("key-{number}")).await.expect("two of three replicas serve");
+            assert!(found.is_some(), "key {number}");
+        }
+    });
+}
+
+#[test]
+fn chosen_number_of_replicas_stays_when_nodes_join() {
+    for replicas in [0, 1] {
+        let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, replicas, ..Settings::default() });
+        ringkv(&cluster, "set key value", 0);
+        until("the newest level", SOON, || {
+            (cluster.map().level >= NEWEST).then_some(()).ok_or("a lower one".to_owned())
+        });
+        if replicas == 0 {
+            ringkv(&cluster, "admin replicas 1", 0);
+        }
+        join(&mut cluster, 1);
+        assert!(cluster.map().shards.iter().all(|shard| shard.plan.copies == 1), "{:?}", cluster.map());
+    }
 }

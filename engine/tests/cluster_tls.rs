@@ -192,7 +192,7 @@ fn long_values_and_snapshots_pass_through_tls() {
     );
     cluster.start_node(3, &[]);
     until("the log to be compacted", SOON, || {
-        cluster.try_run("ringkv admin compact 1")?;
+        cluster.try_run("ringkv admin compact 1 --no-wait")?;
         let shard = client.describe_shard(1).map_err(|error| error.to_string())?;
         // Only the leader is sure to compact its log, so it must be the preferred one, which stays.
         (shard.node == 2 && shard.first_index > 1).then_some(()).ok_or(format!("{shard:?}"))
@@ -363,4 +363,28 @@ fn connections_without_a_login_keep_no_user_out() {
             )
         });
     }
+}
+
+#[test]
+fn node_that_has_left_stalls_no_client() {
+    let mut cluster = Secured::prepare();
+    // A request that waits for its timeout would outlast the test.
+    cluster.run(
+        "ringkv init --out shop --cluster shop --shards 1 --no-sizing --tls --replicas 2 \
+           --node 1=10.0.0.1 --node 2=10.0.0.2 --node 3=10.0.0.3
+         sed -i 's/^request_timeout_ms = [0-9]*/request_timeout_ms = 600000/' shop/node-1/ringkv.toml
+         grep -q 'request_timeout_ms = 600000' shop/node-1/ringkv.toml",
+    );
+    cluster.start_all();
+    let ends = cluster.run(
+        "tls='--cacert shop/admin/ca.pem --cert shop/admin/cert.pem --key shop/admin/key.pem'
+         timeout 100 redis-cli --tls $tls -h 10.0.0.1 -p 63791 -r -1 -i 0.02 incr n > counts 2>&1 & writer=$!
+         timeout 100 redis-cli --tls $tls -h 10.0.0.1 -p 63791 subscribe news > /dev/null 2>&1 & subscriber=$!
+         ringkv admin leave 1 >&2
+         for client in $writer $subscriber; do wait $client || echo $?; done
+         curl -s -m 30 $tls -o /dev/null -w '%{http_code}' -d v -X PUT https://10.0.0.1:8081/v1/kv/k",
+    );
+    assert_eq!(ends, "1\n1\n503", "both Redis connections are closed");
+    // Each write has got an answer, or was not read.
+    assert_eq!(cluster.run("ringkv get n"), cluster.run("grep -E '^[0-9]+$' counts | tail -1"));
 }

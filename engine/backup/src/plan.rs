@@ -11,7 +11,7 @@ use std::sync::Arc;
 use engine_base::config::Config;
 use engine_machine::cluster::recovery::first_index;
 use engine_machine::cluster::timeline::Timeline;
-use engine_machine::cluster::{backup, placement, settings};
+use engine_machine::cluster::{backup, placement, replicas, settings};
 use net::map::ClusterMap;
 use serde::{Deserialize, Serialize};
 
@@ -76,6 +76,9 @@ impl Plan {
         entries.remove(backup::ENTRY);
         plan.map.users = Arc::new(entries);
         (plan.map.epoch, plan.map.level) = (header.epoch.saturating_add(1), header.level);
+        // The number of replicas belongs to the new nodes, like the placement.
+        let chosen = Some(config.cluster.replicas).filter(|count| *count > 0);
+        replicas::choose(&mut plan.map, chosen);
         for (shard, (_, slots)) in plan.map.shards[1..].iter_mut().zip(&source.cut.shards) {
             shard.slots = Some(*slots);
         }

@@ -173,6 +173,8 @@ pub struct Tuning {
     pub replace_after: Nanos,
     /// Number of shards that the controller moves at the same time.
     pub moves_max: usize,
+    /// `cluster.replicas`: the number of replicas that the operator has configured; 0: none.
+    pub replicas: u32,
     /// Time between the beginnings of two comparisons of a shard's replicas; zero: never.
     pub compare_interval: Nanos,
 }

@@ -8,6 +8,7 @@
 //!   placement    where shards belong: slots, nodes, cores, preferred leaders
 //!   recovery     how the cluster continues after a majority of its disks was lost
 //!   replica_id   the names of a replica, by node, shard and generation
+//!   replicas     how the number of replicas follows the number of nodes
 //!   settings     what operators set for the whole cluster
 //!   backup       the backup process of the cluster, and its requests
 //!   backlog      how far the replicas of a node are behind
@@ -28,6 +29,7 @@ pub mod notifications;
 pub mod placement;
 pub mod recovery;
 pub mod replica_id;
+pub mod replicas;
 pub mod routes;
 pub mod settings;
 pub mod stop_check;

@@ -296,6 +296,7 @@ pub fn tuning(config: &Config) -> Tuning {
         slow_write: Nanos::from_millis(config.raft.slow_write_ms),
         replace_after: seconds(config.cluster.replace_after_s),
         moves_max: config.cluster.moves_max,
+        replicas: config.cluster.replicas,
         compare_interval: seconds(config.storage.compare_interval_s),
     }
 }

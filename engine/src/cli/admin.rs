@@ -4,7 +4,7 @@
 //! All commands have the same form: first what the command is about (a shard, a node), as arguments without a
 //! name, then options. Every change has the options of [`Change`].
 //!
-//! A change is sent once. With `--wait`, the command then looks at the cluster repeatedly until that shows the
+//! A change is sent once. The command then looks at the cluster repeatedly until that shows the
 //! result. So a change is reported as complete only if the cluster confirms it.
 
 mod aliases;
@@ -31,7 +31,7 @@ use shard::Action;
 const REFUSED: u8 = 1;
 /// Time between two looks at a change in progress.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Time for which `--wait` waits at least while the cluster does not answer: elections and restarts must not
+/// Time for which a command waits at least while the cluster does not answer: elections and restarts must not
 /// end it.
 const PATIENCE_MIN: Duration = Duration::from_secs(60);
 
@@ -66,6 +66,8 @@ pub enum Admin {
         change: Change,
     },
     /// Move all replicas of a node to other nodes, then remove it from the cluster.
+    ///
+    /// Once this command has succeeded, the node's process can be stopped, and its data deleted.
     Leave {
         /// The node.
         node: u64,
@@ -74,12 +76,16 @@ pub enum Admin {
         cancel: bool,
         #[arg(long, hide = true)]
         stay: bool,
+        /// Confirm that replicas are deleted, if too few nodes remain for them. They return when nodes join.
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         change: Change,
     },
     /// Set the number of replicas of all shards. Three survive the failure of one node, and five that of two.
     ///
-    /// The shards serve meanwhile. A shard that `move` has pinned to another number of nodes loses its pin.
+    /// Without this command, the number rises to three as nodes join. The shards serve meanwhile. A shard that `move`
+    /// has pinned to another number of nodes loses its pin.
     Replicas {
         /// The number of replicas. The cluster needs at least as many nodes.
         #[arg(value_parser = clap::value_parser!(u32).range(1..))]
@@ -112,6 +118,9 @@ pub enum Admin {
         /// The nodes, the preferred leader first, such as 2,3,4.
         #[arg(value_delimiter = ',', num_args = 1, required = true, value_parser = |id: &str| id.trim().parse::<u64>())]
         nodes: Vec<u64>,
+        /// Confirm that replicas are deleted, if these are fewer nodes than the shard has replicas.
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         change: Change,
     },
@@ -159,7 +168,7 @@ pub enum Admin {
     },
     /// Verify the stored data of all replicas now, and repair what is damaged.
     ///
-    /// The exit code is 1 if a node does not answer, or, with --wait, if damage is left.
+    /// The exit code is 1 if a node does not answer, or if damage is left.
     Scrub {
         #[command(flatten)]
         change: Change,
@@ -169,7 +178,13 @@ pub enum Admin {
     AddReplica(Replica),
     /// Move a shard to its present nodes except one, and pin it there. `move` replaces this command.
     #[command(hide = true)]
-    RemoveReplica(Replica),
+    RemoveReplica {
+        #[command(flatten)]
+        replica: Replica,
+        /// Confirm that the replica is deleted.
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 /// Options of all commands that change something.
@@ -179,14 +194,25 @@ pub struct Change {
     /// Only show what the change would do.
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
-    /// Wait until the change is complete, and show its progress. Gives up if the cluster does not answer for a minute,
-    /// or for --timeout if that is longer.
+    /// Wait until the change is complete, and show its progress. This is the default; after `join`, `set` and `leave
+    /// --cancel`, it waits for the moves that follow. Gives up if the cluster does not answer for a minute, or for --timeout if
+    /// that is longer.
     #[arg(long)]
     wait: bool,
+    /// Return as soon as the change has begun. Exit code 0 then does not mean that it is complete.
+    #[arg(long, conflicts_with_all = ["wait", "watch"])]
+    no_wait: bool,
     #[arg(long, hide = true, conflicts_with = "dry_run")]
     watch: bool,
     #[command(flatten)]
     access: Access,
+}
+
+impl Change {
+    /// Lets a change that takes time wait for its end, so that exit code 0 means that it is complete.
+    fn lasting(self) -> Change {
+        Change { wait: !self.no_wait && !self.dry_run, ..self }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -212,10 +238,10 @@ pub async fn run(admin: Admin) -> Result<ExitCode> {
             return on_shard(shard, Action::TransferLeader(node), change).await;
         }
         Admin::AddReplica(replica) => return replica.run("add-replica", Action::AddReplica).await,
-        Admin::RemoveReplica(replica) => return replica.run("remove-replica", Action::RemoveReplica).await,
+        Admin::RemoveReplica { replica, yes } => return replica.remove(yes).await,
         Admin::Snapshot { shard, change } => return on_shard(shard, Action::Snapshot, change).await,
         Admin::Compact { shard, change } => return on_shard(shard, Action::Compact, change).await,
-        Admin::Scrub { change } => return scrub::run(change).await,
+        Admin::Scrub { change } => return scrub::run(change.lasting()).await,
         Admin::Join { config, change } => {
             let node = cluster::node_of(&config)?;
             if change.dry_run {
@@ -223,33 +249,36 @@ pub async fn run(admin: Admin) -> Result<ExitCode> {
             }
             (ClusterOp::Join { node }, change)
         }
-        Admin::Leave { node, cancel, stay, change } => {
+        Admin::Leave { node, cancel, stay, yes, change } => {
             if stay {
                 hint("--stay", "--cancel");
             }
-            (ClusterOp::Leave { node, stay: cancel || stay, dry_run: change.dry_run }, change)
+            let (stay, dry_run) = (cancel || stay, change.dry_run);
+            let change = if stay { change } else { change.lasting() };
+            return cluster::run(ClusterOp::Leave { node, stay, dry_run }, yes, change).await;
         }
-        Admin::Move { shard, nodes, change } => {
-            (ClusterOp::Move { shard, nodes, dry_run: change.dry_run }, change)
+        Admin::Move { shard, nodes, yes, change } => {
+            let op = ClusterOp::Move { shard, nodes, dry_run: change.dry_run };
+            return cluster::run(op, yes, change.lasting()).await;
         }
         Admin::Replicas { count, yes, change } => {
             let replicas = Assignment::new(REPLICAS, count);
-            (Assignment { dry_run: change.dry_run, may_reduce: yes, ..replicas }.op(), change)
+            (Assignment { dry_run: change.dry_run, may_reduce: yes, ..replicas }.op(), change.lasting())
         }
         Admin::Set { name, value, change } => {
             (Assignment { name, value, dry_run: change.dry_run, may_reduce: false }.op(), change)
         }
-        Admin::Rebalance { change } => (ClusterOp::Rebalance { dry_run: change.dry_run }, change),
+        Admin::Rebalance { change } => (ClusterOp::Rebalance { dry_run: change.dry_run }, change.lasting()),
         Admin::Split { shard, at, change } => {
-            (ClusterOp::Split { shard, at, dry_run: change.dry_run }, change)
+            (ClusterOp::Split { shard, at, dry_run: change.dry_run }, change.lasting())
         }
     };
-    cluster::run(op, change).await
+    cluster::run(op, false, change).await
 }
 
 async fn on_shard(shard: Shard, action: Action, change: Change) -> Result<ExitCode> {
     let (shard, has_deadline) = shard.resolve();
-    shard::run(shard, action, change, has_deadline).await
+    shard::run(shard, action, if has_deadline { change } else { change.lasting() }, has_deadline).await
 }
 
 /// Reasons for which a command stops waiting.

@@ -19,6 +19,7 @@ use engine_node::host::{self, examine, files};
 use toml_edit::DocumentMut;
 
 use super::node_dir::NodeDir;
+use super::profiles::DemoProfile;
 use super::settings::{self, Node, PORT, Settings, set};
 use directory::Directory;
 use nodes::Nodes;
@@ -75,16 +76,19 @@ impl Demo {
         let mut configs = configure(directory.path(), &listed)?;
         configs.iter_mut().for_each(check_one_shard_port);
         say(&format!("Starting {} node(s) in {} ...", configs.len(), directory.path().display()));
+        let has_other_cluster = guide::has_other_cluster();
+        let profile = DemoProfile::install(PORT + self.port_offset, &configs)
+            .inspect_err(|error| say(&format!("The demo has no profile: {error:#}.")));
         let mut nodes = Nodes::start(configs)?;
         if nodes.wait_until_ready(&signals)? {
-            say(&guide::text(&nodes.running(), self.data.is_some()));
+            say(&guide::text(&nodes.running(), self.data.is_some(), has_other_cluster));
             nodes.supervise(&signals)?;
         }
         if self.data.is_some() {
             say("Stopping the nodes ...");
             nodes.stop(&signals);
         }
-        drop(nodes);
+        drop((nodes, profile));
         // The next command may want these ports. If another process has taken one already, that is no error.
         let _ = wait_for_ports(&listed);
         let path = directory.path().display().to_string();
@@ -126,7 +130,8 @@ fn node_dir(dir: &Path, id: u64) -> Result<NodeDir> {
 /// Writes the configurations, and returns those of the nodes that have not left the cluster.
 fn configure(dir: &Path, listed: &[Node]) -> Result<Vec<Config>> {
     let has_direct_io = examine::has_direct_io(dir);
-    let replicas = REPLICAS_MAX.min(listed.len().try_into()?);
+    // A smaller demo chooses no number, so its replicas rise if nodes join.
+    let replicas = (listed.len() >= usize::from(REPLICAS_MAX)).then_some(REPLICAS_MAX.into());
     let mut configs = Vec::new();
     for node in listed {
         let own = node_dir(dir, node.id)?;
@@ -135,7 +140,7 @@ fn configure(dir: &Path, listed: &[Node]) -> Result<Vec<Config>> {
             id: Some(node.id),
             cluster: Some("demo".to_owned()),
             shards: Some(SHARDS),
-            replicas: Some(replicas.into()),
+            replicas,
             ..Settings::default()
         };
         let mut document = match own.read()? {

@@ -1,10 +1,11 @@
-//! Keeps the addresses in profiles up to date when nodes are added and removed.
+//! Keeps the addresses in profiles up to date when nodes are added and removed, and gives a running demo a profile.
 
-use std::fs;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use engine_node::config::Config;
 use engine_node::host::files;
 use net::Profile;
 use net::credentials::{existing_path, read_text};
@@ -13,6 +14,39 @@ use net::notation::endpoint_list;
 use toml_edit::{DocumentMut, Value};
 
 use super::Cluster;
+
+/// The installed profile of a running demo. With it, a command refuses to guess between the demo and a real cluster.
+pub struct DemoProfile {
+    dir: PathBuf,
+    _lock: File,
+}
+
+impl DemoProfile {
+    /// Installs the profile of the demo whose node 1 has this port.
+    pub fn install(port: u16, nodes: &[Config]) -> Result<DemoProfile> {
+        let dir = Profile::home().context("there is no home directory")?.join(format!("demo-{port}"));
+        let (path, lock) = (dir.join(Profile::FILE), dir.join(Profile::DEMO_LOCK));
+        ensure!(lock.exists() || !dir.exists(), "{} belongs to another cluster", dir.display());
+        let write = || -> Result<File> {
+            DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+            let lock = File::create(&lock)?;
+            // A demo in another network namespace may have the same port.
+            lock.lock_shared()?;
+            let endpoints: Value = nodes.iter().map(|node| node.listen.binary.to_string()).collect();
+            files::replace(&path, format!("endpoints = {endpoints}\n").as_bytes())?;
+            Ok(lock)
+        };
+        let lock = write().with_context(|| format!("cannot write {}", path.display()))?;
+        Ok(DemoProfile { dir, _lock: lock })
+    }
+}
+
+impl Drop for DemoProfile {
+    fn drop(&mut self) {
+        // Without the lock, a profile that stays counts for nothing.
+        let _ = fs::remove_file(self.dir.join(Profile::FILE)).and_then(|()| fs::remove_dir_all(&self.dir));
+    }
+}
 
 /// Replaces a leaving node by the remaining ones in the profile that the command uses, if that lists the node.
 pub fn forget(cluster: &Cluster, map: &ClusterMap, node: u64) {
@@ -63,10 +97,9 @@ fn endpoints(dir: &Path) -> Vec<String> {
 fn in_use(cluster: &Cluster) -> Option<PathBuf> {
     let has_profile = |dir: &PathBuf| dir.join(Profile::FILE).exists();
     let Some(name) = &cluster.profile else {
-        let installed = fs::read_dir(Profile::home()?).ok()?.flatten().map(|entry| entry.path());
         let given = endpoint_list(&cluster.endpoints);
         let is_meant = |dir: &PathBuf| given.is_empty() || endpoints(dir).iter().any(|it| given.contains(it));
-        return installed.filter(has_profile).find(is_meant);
+        return Profile::installed().into_iter().find(is_meant);
     };
     if name == Path::new("none") {
         return None;

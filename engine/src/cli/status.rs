@@ -46,7 +46,7 @@ pub struct Status {
 
 impl Status {
     /// Prints the cluster's status. The exit code is 1 if a shard has no leader, or a node does not answer, has not
-    /// caught up, is seconds behind or cannot reach another node, or if keys stay locked.
+    /// caught up, is seconds behind or cannot reach another node, if a shard lacks replicas, or if keys stay locked.
     pub(super) async fn run(self) -> Result<ExitCode> {
         let Access { cluster, output } = self.common;
         // Each attempt connects anew: the only endpoint may be restarting, and the map may have new shards.
@@ -289,8 +289,8 @@ impl Report {
         slowed.collect()
     }
 
-    /// Describes broken links, nodes that are behind, replicas with other data, replicas that this version cannot continue, and
-    /// locks that stay.
+    /// Describes broken links, nodes that are behind, replicas with other data, replicas that this version cannot continue,
+    /// missing replicas, and locks that stay.
     fn faults(&self) -> Vec<String> {
         let statuses = self.nodes.iter().filter_map(|(id, (_, status))| Some((*id, status.as_ref().ok()?)));
         let mut faults = broken_links(&statuses.collect());
@@ -324,6 +324,7 @@ impl Report {
                 ));
             }
         }
+        faults.extend(self.missing_replicas());
         faults.extend(self.old_locks());
         faults
     }

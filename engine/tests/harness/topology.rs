@@ -124,9 +124,9 @@ fn holders(shard: &ShardInfo) -> BTreeSet<u64> {
     shard.plan.placed.iter().copied().collect()
 }
 
-/// Returns the operation that moves a shard to these nodes.
+/// Returns the operation that moves a shard to these nodes, even if they are fewer than before.
 pub fn move_to(shard: u32, nodes: &BTreeSet<u64>) -> ClusterOp {
-    ClusterOp::Move { shard, nodes: nodes.iter().copied().collect(), dry_run: false }
+    ClusterOp::Move { shard, nodes: nodes.iter().copied().collect(), dry_run: false }.confirmed()
 }
 
 /// Checks that every slot belongs to exactly one shard, and that no shard has two replicas on a node.

@@ -48,8 +48,8 @@ fn replicas_are_added_and_removed_one_by_one() {
     fails(&cluster, &format!("admin add-replica {}", on(first)), 1, "already has a replica");
     fails(&cluster, &format!("admin add-replica {}", on(9)), 1, "no node 9");
     fails(&cluster, "admin add-replica --shard 7 --node 1", 3, "no shard 7");
-    fails(&cluster, &format!("admin remove-replica {}", on(second)), 1, "has no replica");
-    fails(&cluster, &format!("admin remove-replica {}", on(first)), 1, "the only replica");
+    fails(&cluster, &format!("admin remove-replica {} --yes", on(second)), 1, "has no replica");
+    fails(&cluster, &format!("admin remove-replica {} --yes", on(first)), 1, "the only replica");
 
     // The second change does not undo the first, which has only begun.
     let begun =
@@ -59,7 +59,9 @@ fn replicas_are_added_and_removed_one_by_one() {
     assert_eq!(added, format!("shard 1: node {third} has a replica that votes\n"));
     Groups::at(cluster.endpoints()).wait_for_voters(1, &[1, 2, 3].into(), SOON);
 
-    let removed = earlier(&cluster, &format!("admin remove-replica {} --wait", on(first)), "admin move");
+    fails(&cluster, &format!("admin remove-replica {}", on(first)), 1, "add --yes");
+    let removed =
+        earlier(&cluster, &format!("admin remove-replica {} --wait --yes", on(first)), "admin move");
     assert_eq!(removed, format!("shard 1: node {first} has no replica any more\n"));
     assert_eq!(nodes_of(&cluster, 1), [second, third].into());
     assert_eq!(done(&cluster, "get key").out, "value\n");
@@ -79,7 +81,7 @@ fn the_replica_of_a_failed_node_is_replaced_by_adding_and_removing() {
         if silent.keys().eq([&failed]) { Ok(()) } else { Err(format!("{silent:?}")) }
     });
     done(&cluster, &format!("admin add-replica --shard 1 --node {spare} --wait"));
-    done(&cluster, &format!("admin remove-replica --shard 1 --node {failed} --wait"));
+    done(&cluster, &format!("admin remove-replica --shard 1 --node {failed} --wait --yes"));
     nodes.insert(spare);
     assert_eq!(nodes_of(&cluster, 1), nodes);
     assert_eq!(done(&cluster, "get key").out, "value\n");
@@ -114,9 +116,10 @@ fn the_timeout_of_the_earlier_form_ends_the_wait() {
     // No majority of the remaining nodes can confirm this change of the voters.
     let leaders = cluster.wait_for_preferred_leaders();
     let third = 6 - leaders[&0] - leaders[&1];
-    done(&cluster, &format!("admin move 1 {},{third} --wait", leaders[&1]));
+    done(&cluster, &format!("admin move 1 {},{third} --wait --yes", leaders[&1]));
     cluster.node_mut(third).kill();
-    let ran = ringkv(&cluster, &format!("admin remove-replica --shard 1 --node {third} --wait --timeout 5"));
+    let ran =
+        ringkv(&cluster, &format!("admin remove-replica --shard 1 --node {third} --wait --yes --timeout 5"));
     assert!(ran.code == Some(4) && ran.error.contains("not complete after 5 s"), "{ran:?}");
 }
 
@@ -132,7 +135,7 @@ fn changes_of_the_cluster_are_watched() {
 
     let is_leaving =
         || json(&done(&cluster, "admin map --output json").out)["map"]["nodes"][2]["leaving"] == true;
-    done(&cluster, "admin leave 3");
+    done(&cluster, "admin leave 3 --no-wait");
     assert!(is_leaving());
     assert!(earlier(&cluster, "admin leave 3 --stay --watch", "--cancel").ends_with(settled));
     assert!(!is_leaving());

@@ -37,7 +37,7 @@ fn three_of_four_replicas_are_repaired_before_the_fourth_is_deleted() {
     let (mut cluster, data) = stopped_after(settings(4), |_, _| ());
     (1..=3).for_each(|node| flip(cluster.node(node), &data, 0..5));
     restart(&mut cluster);
-    succeeds(&cluster, "admin move 1 1,2,3 --wait");
+    succeeds(&cluster, "admin move 1 1,2,3 --yes");
     data.check();
 }
 

@@ -1,7 +1,7 @@
 //! Profiles: directories with the addresses of a cluster and the credentials for it.
 
 use std::env;
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -9,6 +9,9 @@ use serde::Deserialize;
 use super::{Credentials, FileError, Login, Secret, Tls, TlsFiles, existing_path, read_secret, read_text};
 use crate::client::ClientConfig;
 use crate::notation::endpoint_list;
+
+/// The address that the command line uses without a profile.
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:7051";
 
 /// The addresses of a cluster and the credentials for it.
 #[derive(Clone, Debug, Default)]
@@ -49,6 +52,9 @@ struct Settings {
 impl Profile {
     /// The name of the file in a profile's directory.
     pub const FILE: &str = "profile.toml";
+    /// The file that `ringkv demo` keeps locked in its profile. A demo that is killed leaves the profile, but not the lock.
+    #[doc(hidden)] // Internal.
+    pub const DEMO_LOCK: &str = "demo.lock";
 
     /// Reads the profile in a directory.
     ///
@@ -63,7 +69,7 @@ impl Profile {
     /// `name` is an installed profile, a directory, or `none`. Without it, this takes the installed profile that lists
     /// one of `endpoints`; without endpoints, the only installed profile. If there is none, the result has no
     /// credentials. `endpoints` and the variables `RINGKV_USER`, `RINGKV_PASSWORD` and `RINGKV_CA_FILE` take precedence
-    /// over the profile.
+    /// over the profile. A running `ringkv demo` has an installed profile too.
     ///
     /// # Errors
     /// [`ProfileError`]
@@ -101,6 +107,20 @@ impl Profile {
         let config = variable("XDG_CONFIG_HOME").map(PathBuf::from);
         Some(config.or_else(|| Some(env::home_dir()?.join(".config")))?.join("ringkv"))
     }
+
+    /// Returns the directories of the installed profiles, without those of demos that have ended.
+    #[doc(hidden)] // Internal.
+    #[must_use]
+    pub fn installed() -> Vec<PathBuf> {
+        let entries =
+            Profile::home().and_then(|home| fs::read_dir(home).ok()).into_iter().flatten().flatten();
+        let has_ended =
+            |dir: &Path| File::open(dir.join(Profile::DEMO_LOCK)).is_ok_and(|it| it.try_lock().is_ok());
+        entries
+            .map(|entry| entry.path())
+            .filter(|dir| dir.join(Profile::FILE).exists() && !has_ended(dir))
+            .collect()
+    }
 }
 
 impl From<Profile> for ClientConfig {
@@ -128,16 +148,19 @@ impl Settings {
     }
 
     fn installed_for(endpoints: &[String]) -> Result<Settings, ProfileError> {
-        let entries =
-            Profile::home().and_then(|home| fs::read_dir(home).ok()).into_iter().flatten().flatten();
-        let (mut names, mut found) = (Vec::new(), Settings::default());
+        let (mut names, mut found, mut is_demo) = (Vec::new(), Settings::default(), false);
         let wanted = endpoint_list(endpoints);
-        for entry in entries.filter(|entry| entry.path().join(Profile::FILE).exists()) {
-            let settings = Settings::read(&entry.path())?;
+        for dir in Profile::installed() {
+            let settings = Settings::read(&dir)?;
             if endpoints.is_empty() || wanted.iter().any(|endpoint| settings.endpoints.contains(endpoint)) {
-                names.push(entry.file_name().to_string_lossy().into_owned());
-                found = settings;
+                names.push(dir.file_name().unwrap_or_default().to_string_lossy().into_owned());
+                (found, is_demo) = (settings, dir.join(Profile::DEMO_LOCK).exists());
             }
+        }
+        // Without the demo, the command would go to the default address, where a real cluster needs no profile.
+        let is_only_demo = is_demo && names.len() == 1 && endpoints.is_empty();
+        if is_only_demo && !found.endpoints.iter().any(|endpoint| endpoint == DEFAULT_ENDPOINT) {
+            names.push("none".to_owned());
         }
         names.sort();
         if names.len() > 1 { Err(ProfileError::Ambiguous(names)) } else { Ok(found) }

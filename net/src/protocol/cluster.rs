@@ -30,7 +30,7 @@ pub enum ClusterOp {
         /// Only returns what would happen.
         dry_run: bool,
     },
-    /// Places a shard on these nodes and keeps it there.
+    /// Places a shard on these nodes and keeps it there. Fewer nodes than it has replicas need [`ClusterOp::confirmed`].
     Move {
         /// The shard.
         shard: u32,
@@ -78,13 +78,46 @@ impl ClusterOp {
         match self {
             ClusterOp::Map { .. } | ClusterOp::Users => false,
             ClusterOp::Join { .. } | ClusterOp::RemoveUser { .. } => true,
-            ClusterOp::SetUser { .. } => {
-                !matches!(AddedOp::of(self), Some(AddedOp::Set { dry_run: true, .. }))
-            }
+            ClusterOp::SetUser { .. } => match AddedOp::of(self) {
+                Some(
+                    AddedOp::Set { dry_run, .. }
+                    | AddedOp::ConfirmedMove { dry_run, .. }
+                    | AddedOp::ConfirmedLeave { dry_run, .. },
+                ) => !dry_run,
+                Some(AddedOp::Scrub {}) | None => true,
+            },
             ClusterOp::Leave { dry_run, .. }
             | ClusterOp::Move { dry_run, .. }
             | ClusterOp::Rebalance { dry_run }
             | ClusterOp::Split { dry_run, .. } => !dry_run,
+        }
+    }
+
+    /// Lets a `Move` or a `Leave` lower the number of replicas, which the cluster refuses otherwise. Returns any other
+    /// operation as it is. Releases below feature level 9 refuse the result as invalid.
+    #[must_use]
+    pub fn confirmed(self) -> ClusterOp {
+        match self {
+            ClusterOp::Move { shard, nodes, dry_run } => {
+                AddedOp::ConfirmedMove { shard, nodes, dry_run }.op()
+            }
+            ClusterOp::Leave { node, stay: false, dry_run } => AddedOp::ConfirmedLeave { node, dry_run }.op(),
+            other => other,
+        }
+    }
+
+    /// Returns the operation from which [`ClusterOp::confirmed`] has made this one, if any.
+    #[doc(hidden)] // Internal.
+    #[must_use]
+    pub fn unconfirmed(&self) -> Option<ClusterOp> {
+        match AddedOp::of(self)? {
+            AddedOp::ConfirmedMove { shard, nodes, dry_run } => {
+                Some(ClusterOp::Move { shard, nodes, dry_run })
+            }
+            AddedOp::ConfirmedLeave { node, dry_run } => {
+                Some(ClusterOp::Leave { node, stay: false, dry_run })
+            }
+            AddedOp::Set { .. } | AddedOp::Scrub {} => None,
         }
     }
 }
@@ -111,6 +144,10 @@ pub enum AddedOp {
     },
     /// Lets all replicas of the request's shard verify their data. It goes to the leader of that shard.
     Scrub {},
+    /// A [`ClusterOp::Move`] that may lower the number of replicas.
+    ConfirmedMove { shard: u32, nodes: Vec<u64>, dry_run: bool },
+    /// A [`ClusterOp::Leave`] that may lower the number of replicas.
+    ConfirmedLeave { node: u64, dry_run: bool },
 }
 
 impl AddedOp {

@@ -19,6 +19,8 @@ use super::users::revocations::Revocations;
 use super::{Busy, Core, Effect, Origin, healing};
 use crate::access::users;
 use crate::cluster::controller::{self, Controller, View};
+use crate::cluster::level::GROWING_REPLICAS;
+use crate::cluster::replicas;
 use crate::cluster::settings::{Assignment, REMOVE_AFTER};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, sound};
 use summary::summary;
@@ -120,7 +122,7 @@ impl Control {
         }
         effects.extend(self.settle_change(facts, shards));
         // A new cluster begins at level 0, and its first writes should have all features.
-        let is_new = facts.map.level.is_lowest() && facts.next_level().is_some();
+        let is_new = facts.map.level.is_lowest() && facts.next_level(None).is_some();
         let due = self.due || is_new || clocks.every(LOOK_TICKS);
         if !due || self.under_way.is_some() || is_stopping {
             return;
@@ -129,9 +131,9 @@ impl Control {
         let what = match &self.topology {
             // The first leader founds the cluster with the map from its configuration.
             None => Some(ChangeKind::Found(Box::new(facts.map.clone()))),
-            Some(_) => {
-                facts.next_level().or_else(|| self.controller.next(&self.view(facts, &facts.silent_nodes())))
-            }
+            Some(topology) => facts
+                .next_level(Some(topology))
+                .or_else(|| self.controller.next(&self.view(facts, &facts.silent_nodes()))),
         };
         if let Some(what) = what {
             tracing::info!(change = summary(&what), "the controller is changing the cluster map");
@@ -316,7 +318,8 @@ impl Control {
             let users = users::all(facts.map, facts.config.protection);
             return Ok(Some(ClusterAccount { epoch, users, ..ClusterAccount::default() }));
         }
-        let what = facts.wanted(op)?;
+        let plain = op.unconfirmed();
+        let what = facts.wanted(plain.as_ref().unwrap_or(op), plain.is_some())?;
         if facts.has_no_effect(&what) {
             return Ok(Some(self.account(facts, shards)));
         }
@@ -326,6 +329,11 @@ impl Control {
         sound::check(&changed).map_err(|why| Refusal::Invalid {
             why: format!("the change would make the cluster map invalid: {why}"),
         })?;
+        // An assignment carries its own confirmation.
+        let is_confirmed = plain.is_some() || Assignment::of(op).is_some();
+        if let Some(loss) = replicas::reduction(facts.map, &changed).filter(|_| !is_confirmed) {
+            return conflict(format!("{loss}; to confirm it, add --yes"));
+        }
         if !op.is_change() {
             return Ok(Some(self.dry_run(changed, facts)));
         }
@@ -376,7 +384,7 @@ impl Facts<'_> {
     }
 
     /// Returns the change that an operation requires.
-    fn wanted(&self, op: &ClusterOp) -> Result<ChangeKind, Refusal> {
+    fn wanted(&self, op: &ClusterOp, is_confirmed: bool) -> Result<ChangeKind, Refusal> {
         match op {
             ClusterOp::Map { .. } | ClusterOp::Users => unreachable!("answered before"),
             ClusterOp::Join { node } => {
@@ -388,7 +396,9 @@ impl Facts<'_> {
                 Ok(ChangeKind::PutNode(NodeInfo { leaving, store, ..node.clone() }))
             }
             ClusterOp::Leave { node, stay, .. } => {
-                if !stay {
+                let others_stay = self.map.nodes.iter().any(|other| other.id != *node && !other.leaving);
+                let may_shrink = is_confirmed && others_stay && self.map.level >= GROWING_REPLICAS;
+                if !stay && !may_shrink {
                     controller::may_leave(self.map, *node).or_else(conflict)?;
                 }
                 Ok(ChangeKind::SetLeaving { node: *node, leaving: !stay })

@@ -10,8 +10,9 @@ use raft::mutation::{self, Mutation};
 
 use super::Core;
 use super::facts::Facts;
-use crate::cluster::level::Level;
-use crate::cluster::topology::ChangeKind;
+use crate::cluster::level::{GROWING_REPLICAS, Level};
+use crate::cluster::replicas;
+use crate::cluster::topology::{ChangeKind, Topology};
 
 impl Facts<'_> {
     /// Returns the highest feature level of each node in the map, as the nodes reported it. The list lacks nodes that
@@ -28,7 +29,7 @@ impl Facts<'_> {
     }
 
     /// Returns the change that raises the feature level, if all nodes of the cluster support a higher one.
-    pub(super) fn next_level(&self) -> Option<ChangeKind> {
+    pub(super) fn next_level(&self, topology: Option<&Topology>) -> Option<ChangeKind> {
         let levels = self.levels();
         let knows_all = levels.len() == self.map.nodes.len() || mutation::active(Mutation::RaiseLevelEarly);
         let lowest = match mutation::active(Mutation::RaiseLevelEarly) {
@@ -36,7 +37,9 @@ impl Facts<'_> {
             false => levels.values().min(),
         };
         let level = lowest.copied().filter(|level| knows_all && *level > self.map.level)?;
-        Some(ChangeKind::RaiseLevel { level })
+        let begins_growth = self.map.level < GROWING_REPLICAS && level >= GROWING_REPLICAS;
+        let chosen = |topology| replicas::chosen_earlier(topology, self.config.tuning.replicas);
+        Some(ChangeKind::RaiseLevel { level, replicas: topology.filter(|_| begins_growth).and_then(chosen) })
     }
 }
 

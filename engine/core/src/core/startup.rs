@@ -236,7 +236,7 @@ impl Startup {
             let raised = self.raised_epoch;
             *node != facts.config.node && raised.is_some_and(|epoch| map_sync.epoch_of(*node) < epoch)
         };
-        if !is_new && facts.next_level().is_none() && !levels.keys().any(is_unknown_to) {
+        if !is_new && facts.next_level(None).is_none() && !levels.keys().any(is_unknown_to) {
             return None;
         }
         let since = *self.level_awaited_since.get_or_insert(facts.now);

@@ -192,6 +192,10 @@ pub fn action_of_op(op: &Op, shard: u32) -> Option<String> {
             ClusterOp::SetUser { name, rules, .. } => match AddedOp::of(op) {
                 Some(AddedOp::Set { name, value, .. }) => line_of("set", [name, value]),
                 Some(AddedOp::Scrub {}) => format!("scrub shard {shard}"),
+                Some(AddedOp::ConfirmedMove { shard, nodes, .. }) => {
+                    line_of(&format!("move shard {shard} to nodes"), nodes.iter().map(u64::to_string))
+                }
+                Some(AddedOp::ConfirmedLeave { node, .. }) => format!("remove node {node}"),
                 None => set_user(name, rules),
             },
             ClusterOp::RemoveUser { name } => line_of("remove user", [name]),

@@ -14,8 +14,8 @@
 //! Invariants:
 //! - a move begins only if each of its nodes sends, or receives, fewer than `moves_max` shards, not counting stuck ones. Only the
 //!   empty shards of a new cluster move faster. No shard moves to a node where another shard is stuck;
-//! - only an operator who lists the nodes of a shard, or sets the number of replicas, can reduce that number. In the second
-//!   case, a shard shrinks only while all nodes that keep it answer, and the meta shard shrinks last;
+//! - only an operator can reduce the number of a shard's replicas ([`super::replicas`]). Unless the operator lists its nodes,
+//!   a shard shrinks only while all nodes that keep it answer, and the meta shard shrinks last;
 //! - a shard whose group sends no reports or has no majority gets no new placement: it could not move;
 //! - a node is removed from the map only if no shard is placed on it, every group has reported, and no group
 //!   has a member there.
@@ -31,6 +31,7 @@ use net::protocol::{PlannedMove, StuckShard};
 use raft::Nanos;
 use raft::mutation::AddedMutation;
 
+use super::level::GROWING_REPLICAS;
 use super::placement::{copies, lead_from_zones, planned, scattered};
 use super::settings::{REMOVE_AFTER, leader_zones};
 use super::topology::{ChangeKind, Place};
@@ -371,8 +372,12 @@ pub fn may_leave(map: &ClusterMap, node: u64) -> Result<(), String> {
     if staying >= needed {
         return Ok(());
     }
+    let or = match staying > 0 && map.level >= GROWING_REPLICAS {
+        true => format!(", or add --yes to keep only {staying} of them until a node joins"),
+        false => String::new(),
+    };
     Err(format!(
-        "only {staying} nodes would remain, but shards have {needed} replicas; add another node first"
+        "only {staying} nodes would remain, but shards have {needed} replicas; add another node first{or}"
     ))
 }
 

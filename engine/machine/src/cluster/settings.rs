@@ -19,6 +19,7 @@ use super::backup;
 use super::level::{self, Level};
 use super::notifications::Flags;
 use super::placement::copies;
+use super::replicas;
 use super::topology::{ChangeError, ChangeKind};
 use crate::width::usize_of;
 
@@ -247,7 +248,9 @@ impl Assignment {
         };
         let wanted = usize_of(count);
         if map.shards.iter().all(|shard| shard.plan.copies == count && copies(&shard.plan) == wanted) {
-            return Ok(None);
+            // The choice keeps the number from rising when nodes join.
+            let is_new = map.level >= level::GROWING_REPLICAS && replicas::chosen(map) != Some(count);
+            return Ok(is_new.then(|| entry(REPLICAS, Some(&count.to_string()))));
         }
         if answering < wanted {
             let why = format!(
@@ -297,6 +300,7 @@ pub(super) fn set_replicas(map: &mut ClusterMap, entry: Option<&UserInfo>) -> Re
             plan.pinned &= plan.placed.len() == usize_of(count);
         }
     }
+    replicas::choose(map, Some(count));
     Ok(())
 }
 

@@ -21,7 +21,7 @@ use serde_json::Value;
 use thiserror::Error;
 
 use super::level::{self, Level};
-use super::{placement, settings, tag};
+use super::{placement, replicas, settings, tag};
 use crate::width::usize_of;
 
 mod recent;
@@ -99,6 +99,9 @@ pub enum ChangeKind {
     RaiseLevel {
         /// The new level.
         level: Level,
+        /// Only when the cluster reaches level 9: see [`replicas::chosen_earlier`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        replicas: Option<u32>,
     },
     /// Create, replace or remove a user. A name that begins with a colon is that of a setting of the cluster.
     SetUser {
@@ -162,7 +165,7 @@ impl Change {
     /// The lowest feature level of nodes that can apply the change.
     pub fn level(&self) -> Level {
         match &self.what {
-            ChangeKind::RaiseLevel { level } => *level,
+            ChangeKind::RaiseLevel { level, .. } => *level,
             ChangeKind::Found(map) => map.level,
             ChangeKind::SetUser { name, .. } if settings::name_of(name).is_some() => settings::LEVEL,
             ChangeKind::SetUser { .. } => level::USERS,
@@ -177,18 +180,30 @@ impl Change {
         }
         match &self.what {
             ChangeKind::Found(_) => return nonsense("the cluster already exists"),
-            ChangeKind::PutNode(node) => put_node(map, node)?,
-            ChangeKind::SetLeaving { node, leaving } => node_mut(map, *node)?.leaving = *leaving,
+            ChangeKind::PutNode(node) => {
+                put_node(map, node)?;
+                replicas::grow(map);
+            }
+            ChangeKind::SetLeaving { node, leaving } => {
+                node_mut(map, *node)?.leaving = *leaving;
+                if *leaving { replicas::shrink(map) } else { replicas::grow(map) }
+            }
             ChangeKind::RemoveNode { node } => remove_node(map, *node)?,
             ChangeKind::Place(places) => place(map, places, self.epoch)?,
             ChangeKind::Unpin => map.shards.iter_mut().for_each(|shard| shard.plan.pinned = false),
             ChangeKind::BeginSplit { shard, split } => begin_split(map, *shard, *split, self.epoch)?,
             ChangeKind::EndSplit { shard, .. } => end_split(map, *shard, self.epoch)?,
-            ChangeKind::RaiseLevel { level } if *level <= map.level => {
+            ChangeKind::RaiseLevel { level, .. } if *level <= map.level => {
                 return nonsense("the cluster has this feature level already");
             }
-            ChangeKind::RaiseLevel { level } => map.level = *level,
-            ChangeKind::SetUser { name, user } if settings::name_of(name) == Some(settings::REPLICAS) => {
+            ChangeKind::RaiseLevel { level, replicas: chosen } => {
+                map.level = *level;
+                if chosen.is_some() {
+                    replicas::choose(map, *chosen);
+                }
+                replicas::grow(map);
+            }
+            ChangeKind::SetUser { name, user } if name == replicas::ENTRY => {
                 settings::set_replicas(map, user.as_ref())?;
             }
             ChangeKind::SetUser { name, user } => {
@@ -387,6 +402,11 @@ impl Topology {
     /// The map before the remembered changes.
     pub fn base(&self) -> &ClusterMap {
         &self.base
+    }
+
+    /// The remembered changes, oldest first.
+    pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.changes.iter()
     }
 
     /// Returns the map as of an epoch; `None` for a future epoch or one whose changes were dropped.

@@ -164,7 +164,7 @@ mod tests {
     fn entries_of_newer_versions_are_recognized() {
         let program = |level| encode_program(1, 2, level, 9, [].into_iter(), [].into_iter());
         let change = |what| Change { epoch: 2, what }.encode();
-        let raise = |level| change(ChangeKind::RaiseLevel { level: Level(level) });
+        let raise = |level| change(ChangeKind::RaiseLevel { level: Level(level), replicas: None });
         let slots = SlotRange { first: 0, last: 9 };
         let known = [
             Bytes::new(),

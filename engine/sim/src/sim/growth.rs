@@ -14,7 +14,8 @@ use super::oracle::{Verdict, violated};
 use super::plan::{MS, Plan, SECOND};
 use super::rng::Rng;
 use super::world::{Place, World, index_of};
-use crate::cluster::placement::voter_nodes;
+use crate::cluster::level::GROWING_REPLICAS;
+use crate::cluster::placement::{copies, voter_nodes};
 use crate::cluster::replica_id::node_of;
 use crate::cluster::settings::{Assignment, REMOVE_AFTER, REPLICAS, SPLIT_BYTES, SPLIT_INTERVAL, Setting};
 use crate::machine::command::{COMPARED_RANGE, StoredKeyBuf};
@@ -145,10 +146,7 @@ impl World {
             return Ok(());
         }
         self.set(&SPLIT_BYTES, "off")?;
-        while let Some(node) = self.newest_map().nodes.iter().find(|node| node.leaving).map(|node| node.id) {
-            let stays = |world: &World| world.newest_map().node(node).is_none_or(|node| !node.leaving);
-            self.demand(&ClusterOp::Leave { node, stay: true, dry_run: false }, stays)?;
-        }
+        self.cancel_leaves()?;
         self.rush();
         self.set_replicas(1)?;
         self.await_replicas(1, |_| Ok(()))?;
@@ -158,6 +156,7 @@ impl World {
                 |shard: &ShardInfo| shard.plan.placed.len() == 3 && world.voters(shard.id).len() == 2;
             world.forbid("a single voter gets two more at once", is_pair)
         })?;
+        self.follow_nodes()?;
         let nodes = self.running_members().len();
         if nodes > 3 {
             self.set_replicas(nodes)?;
@@ -167,6 +166,30 @@ impl World {
         }
         self.split_large_shards()?;
         self.recover()
+    }
+
+    fn cancel_leaves(&mut self) -> Verdict {
+        while let Some(node) = self.newest_map().nodes.iter().find(|node| node.leaving).map(|node| node.id) {
+            let stays = |world: &World| world.newest_map().node(node).is_none_or(|node| !node.leaving);
+            self.demand(&ClusterOp::Leave { node, stay: true, dry_run: false }, stays)?;
+        }
+        Ok(())
+    }
+
+    /// Lets all nodes but one leave, and takes them back before they are removed. The replicas must return by themselves.
+    fn follow_nodes(&mut self) -> Verdict {
+        if self.newest_map().level < GROWING_REPLICAS {
+            return Ok(());
+        }
+        for node in Vec::from_iter(self.newest_map().nodes.iter().skip(1).map(|node| node.id)) {
+            let leaves = |world: &World| world.newest_map().node(node).is_none_or(|node| node.leaving);
+            self.demand(&ClusterOp::Leave { node, stay: false, dry_run: false }.confirmed(), leaves)?;
+        }
+        self.forbid("one node has one replica", |shard| copies(&shard.plan) != 1)?;
+        let pause = self.streams.growth.below(6 * SECOND);
+        self.run_until(self.now + pause)?;
+        self.cancel_leaves()?;
+        self.await_replicas(self.newest_map().nodes.len().min(3), |_| Ok(()))
     }
 
     fn shrink_beside_silent_node(&mut self) -> Verdict {
@@ -260,7 +283,7 @@ impl World {
     fn set_replicas(&mut self, count: usize) -> Verdict {
         self.demand(&Assignment::new(REPLICAS, count).op(), |world| {
             let mut shards = world.newest_map().shards.iter().skip(1);
-            shards.all(|shard| crate::cluster::placement::copies(&shard.plan) == count)
+            shards.all(|shard| copies(&shard.plan) == count)
         })
     }
 

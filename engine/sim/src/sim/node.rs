@@ -218,6 +218,7 @@ impl Setup {
                 slow_write: Nanos::from_millis(500),
                 replace_after: Nanos(plan.members.replace_after),
                 moves_max: plan.members.moves_max,
+                replicas: plan.replicas,
                 compare_interval: Nanos::from_millis(3_000),
             },
             wal_retain_bytes: plan.wal_retain_bytes,

@@ -140,11 +140,12 @@ impl World {
     }
 
     /// Sends an operator request to the leader of the meta shard.
-    pub(super) fn operate(&mut self, op: ClusterOp) {
+    pub(super) fn operate(&mut self, mut op: ClusterOp) {
         let Some(node) = self.leader_of(META_SHARD).filter(|node| self.nodes[*node].up) else { return };
         note!(self.now, self.nodes[node].id, 0, "operator");
         if let ClusterOp::Move { shard, nodes, .. } = &op {
             self.wanted.insert(*shard, nodes.clone());
+            op = op.confirmed();
         }
         let op = Op::Cluster(op);
         let request = Request { id: RequestId(u64::MAX), shard: META_SHARD, epoch: 1, namespace: 0, op };

@@ -7,9 +7,11 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::builder::ArgPredicate;
 use clap::{Arg, Args};
+use net::ClientError;
+use net::protocol::Refusal;
 
-use super::Change;
 use super::shard::{self, Action};
+use super::{Change, refused};
 use crate::cli::Client;
 
 /// Seconds for which the earlier forms wait for one answer, however long `--timeout` is.
@@ -48,6 +50,15 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Runs `remove-replica`, which always lowers the number of replicas.
+    pub async fn remove(self, is_confirmed: bool) -> Result<ExitCode> {
+        if !is_confirmed && !self.change.dry_run {
+            let why = "this deletes a replica; to confirm it, add --yes".to_owned();
+            return refused(self.shard_option, &ClientError::Refused(Refusal::Conflict { why }), "map");
+        }
+        self.run("remove-replica", Action::RemoveReplica).await
+    }
+
     /// Runs the command with this name.
     pub async fn run(self, name: &str, action: fn(u64) -> Action) -> Result<ExitCode> {
         let Replica { shard_option: shard, node, change } = self;

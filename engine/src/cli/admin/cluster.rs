@@ -12,6 +12,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use engine_node::cluster::level::GROWING_REPLICAS;
 use engine_node::cluster::placement;
 use engine_node::cluster::settings::{Assignment, LEVEL, check_level};
 use engine_node::config::Config;
@@ -20,7 +21,7 @@ use net::map::{META_SHARD, NodeInfo};
 use net::protocol::{ClusterAccount, ClusterOp, Refusal};
 
 use super::super::Output;
-use super::{Access, Change, Patience, aliases, given_up, refused};
+use super::{Access, Change, GivenUp, Patience, aliases, given_up, refused};
 use crate::cli::Client;
 use watch::Goal;
 
@@ -70,18 +71,15 @@ pub async fn would_join(node: &NodeInfo, Access { cluster, output }: Access) -> 
     }
 }
 
-/// Carries out a change.
-pub async fn run(op: ClusterOp, change: Change) -> Result<ExitCode> {
+/// Carries out a change. If it `is_confirmed`, a move or a leave may lower the number of replicas.
+pub async fn run(op: ClusterOp, is_confirmed: bool, change: Change) -> Result<ExitCode> {
     let (output, patience) = (change.access.output, Patience::of(&change));
     let client = aliases::connect(&change, change.watch).await?;
     let before = client.cluster_map();
-    let account = match submit(&client, &op).await {
+    let account = match submit(&client, &op, is_confirmed).await {
         Ok(account) => account,
         Err(error) => return refused(META_SHARD, &error, CHECK),
     };
-    if let Some(warning) = account::lost_replicas(&op, &before) {
-        eprintln!("ringkv: warning: {warning}");
-    }
     for note in account.map.iter().flat_map(|after| settings::notes(&op, &before, after)) {
         eprintln!("ringkv: warning: {note}");
     }
@@ -95,6 +93,9 @@ pub async fn run(op: ClusterOp, change: Change) -> Result<ExitCode> {
     let goal = Goal::of(&op, &account);
     match watch::until(&client, &goal, account, patience).await {
         Ok(account) => {
+            if let Some(why) = account.map.as_ref().and_then(|map| watch::unmet(&op, map)) {
+                return Ok(given_up(GivenUp::Void(why), CHECK));
+            }
             output.show(&account::change_json(&account, true), || goal.done());
             Ok(ExitCode::SUCCESS)
         }
@@ -103,7 +104,18 @@ pub async fn run(op: ClusterOp, change: Change) -> Result<ExitCode> {
 }
 
 /// Sends a change. A leader of an earlier release would remove replicas in a `rebalance`, so that is tried first.
-async fn submit(client: &Client, op: &ClusterOp) -> Result<ClusterAccount, ClientError> {
+async fn submit(client: &Client, op: &ClusterOp, is_confirmed: bool) -> Result<ClusterAccount, ClientError> {
+    // A leader of an earlier release neither knows the confirmation, nor asks for it.
+    let map = client.cluster_map();
+    let may_be_earlier = map.level < GROWING_REPLICAS;
+    if is_confirmed {
+        match client.cluster(op.clone().confirmed()).await {
+            Err(ClientError::Refused(Refusal::Invalid { .. })) if may_be_earlier => {}
+            result => return result,
+        }
+    } else if let Some(why) = account::lost_replicas(op, &map).filter(|_| may_be_earlier) {
+        return Err(ClientError::Refused(Refusal::Conflict { why }));
+    }
     if *op == (ClusterOp::Rebalance { dry_run: false }) {
         let tried = client.cluster(ClusterOp::Rebalance { dry_run: true }).await?;
         if let Some(shrinks) = tried.waiting.iter().find(|it| it.to.len() < it.from.len()) {

@@ -6,18 +6,22 @@ use std::path::PathBuf;
 use engine_node::config::{Address, Config, WalIo};
 use net::Profile;
 
+use super::REPLICAS_MAX;
 use super::nodes::RESTART_PAUSE;
 use crate::cli::settings::PORT;
 
 /// Describes the running nodes, given with their process ids.
-pub fn text(nodes: &[(&Config, u32)], keeps_data: bool) -> String {
+pub fn text(nodes: &[(&Config, u32)], keeps_data: bool, has_other_cluster: bool) -> String {
     let (Some((first, _)), Some((last, pid))) = (nodes.first(), nodes.last()) else { return String::new() };
     let shown = |address: &Option<Address>| address.as_ref().map(Address::to_string).unwrap_or_default();
     let row = |[node, binary, resp, resp_cluster, http, process]: [String; 6]| {
         format!("{node:>4}  {binary:<16} {resp:<17} {resp_cluster:<17} {http:<16} {process}")
     };
     let mut lines = vec![
-        format!("RingKV is running, with {} replica(s) of each shard.\n", first.cluster.replicas),
+        format!(
+            "RingKV is running, with {} replica(s) of each shard.\n",
+            nodes.len().min(REPLICAS_MAX.into())
+        ),
         row(["node", "ringkv", "Redis", "Redis Cluster", "HTTP", "process"].map(str::to_owned)),
     ];
     for (Config { node, listen, .. }, pid) in nodes {
@@ -41,7 +45,7 @@ pub fn text(nodes: &[(&Config, u32)], keeps_data: bool) -> String {
             urls.join(" ")
         ));
     }
-    let (options, http) = (options(&first.listen.binary), shown(&first.listen.http));
+    let (options, http) = (options(&first.listen.binary, has_other_cluster), shown(&first.listen.http));
     let (ringkv, bench) = (program("ringkv"), program("ringkv-bench"));
     lines.extend([
         "\nTry these in another terminal:\n".to_owned(),
@@ -71,12 +75,15 @@ pub fn text(nodes: &[(&Config, u32)], keeps_data: bool) -> String {
     lines.join("\n")
 }
 
-/// Returns the options with which client commands reach the demo. Without them, a profile or a variable would send the
-/// commands to another cluster.
-fn options(endpoint: &Address) -> String {
-    let has_variable = ["RINGKV_ENDPOINTS", "RINGKV_PROFILE"].iter().any(|name| env::var_os(name).is_some());
-    let has_profile = !Profile::find(None, Vec::new()).is_ok_and(|profile| profile.endpoints.is_empty());
-    match (has_variable || has_profile, endpoint.port()) {
+/// True if a profile or a variable names another cluster. Call it before the demo has a profile of its own.
+pub fn has_other_cluster() -> bool {
+    ["RINGKV_ENDPOINTS", "RINGKV_PROFILE"].iter().any(|name| env::var_os(name).is_some())
+        || !Profile::installed().is_empty()
+}
+
+/// Returns the options with which client commands reach the demo.
+fn options(endpoint: &Address, has_other_cluster: bool) -> String {
+    match (has_other_cluster, endpoint.port()) {
         (true, _) => format!(" --endpoints {endpoint} --profile none"),
         (false, PORT) => String::new(),
         (false, _) => format!(" --endpoints {endpoint}"),

@@ -5,8 +5,11 @@ use std::collections::BTreeSet;
 use engine_node::cluster::backlog::Backlog;
 use engine_node::cluster::controller::splits::has_room;
 use engine_node::cluster::placement::{copies, is_placed};
+use engine_node::cluster::replicas::staying;
 use engine_node::cluster::routes::find_broken;
 use engine_node::frontends::redis::CROSS_SLOT_REMEDY;
+use engine_node::width::usize_of;
+use net::map::ShardInfo;
 use serde_json::Value;
 
 use super::{Report, cores, field, replicas, replicas_of};
@@ -44,6 +47,22 @@ impl Report {
     /// True if nothing is wrong, and no replica is on its way that the cluster needs to survive a failure.
     pub(super) fn is_settled(&self) -> bool {
         self.is_well() && !self.advice().iter().any(|it| it.starts_with(AWAIT_REPLICAS))
+    }
+
+    /// Describes the shards with fewer voters than they should have, although the cluster has enough nodes.
+    pub(super) fn missing_replicas(&self) -> Option<String> {
+        let nodes = usize_of(staying(&self.map));
+        let lacks = |shard: &&ShardInfo| {
+            self.leaders.contains_key(&shard.id)
+                && self.voters(shard.id).len() < copies(&shard.plan).min(nodes)
+        };
+        let shards = Vec::from_iter(self.map.shards.iter().filter(lacks).map(|shard| shard.id.to_string()));
+        (!shards.is_empty()).then(|| {
+            format!(
+                "these shards have fewer replicas than they should: {}; `ringkv admin map` shows the progress of the copies",
+                shards.join(", ")
+            )
+        })
     }
 
     /// Describes the result of [`Self::survived_failures`].
@@ -97,17 +116,22 @@ impl Report {
                  run `ringkv recover`; see docs/recovery.md#damage-that-stays"
             )
         }));
+        remedies.extend(self.shards.iter().filter(|shard| self.has_lost_majority(**shard)).map(|shard| {
+            format!(
+                "shard {shard} has no majority, because nodes have started without its data; if that stays, check that their \
+                 disks are mounted, and otherwise see docs/recovery.md#a-majority-of-the-disks-is-lost"
+            )
+        }));
         if !remedies.is_empty() {
             return remedies;
         }
-        let staying = self.map.nodes.iter().filter(|node| !node.leaving);
-        let running = staying.filter(|node| self.status(node.id).is_some()).count();
+        let running = self.map.nodes.iter().filter(|it| !it.leaving && self.status(it.id).is_some()).count();
         let wanted = || self.map.shards.iter().map(|shard| copies(&shard.plan));
         if wanted().any(|copies| copies < 3) {
-            let first = match 3usize.saturating_sub(running) {
+            let first = match 3u32.saturating_sub(staying(&self.map)) {
                 0 => "",
-                1 => "add a node (docs/operations.md#add-a-node), and ",
-                _ => "add two nodes (docs/operations.md#add-a-node), and ",
+                1 => "add a node (docs/operations.md#add-a-node); if you have chosen their number, also ",
+                _ => "add two nodes (docs/operations.md#add-a-node); if you have chosen their number, also ",
             };
             let count = self.map.shards.iter().map(|shard| shard.plan.copies).fold(3, u32::max);
             remedies.push(format!(
@@ -170,6 +194,17 @@ impl Report {
         self.has_all_nodes()
             && !own.is_empty()
             && own.iter().all(|it| it["voter"] == false && it["last_index"] == 0)
+    }
+
+    /// True if all nodes answer, but a shard has no leader, and at least half of its replicas are empty. One of two is enough.
+    fn has_lost_majority(&self, shard: u32) -> bool {
+        let all = self.nodes.values().flat_map(|(_, status)| replicas(status));
+        let (empty, others): (Vec<_>, Vec<_>) = all
+            .filter(|it| field(it, "shard") == u64::from(shard))
+            .partition(|it| it["voter"] == false && it["last_index"] == 0);
+        self.has_all_nodes()
+            && !self.leaders.contains_key(&shard)
+            && (1..=empty.len()).contains(&others.len())
     }
 
     /// True if all voters of a shard have damaged values. The statuses do not say whether they are the same.
@@ -270,6 +305,21 @@ mod tests {
     }
 
     #[test]
+    fn shard_that_lacks_voters_is_a_fault() {
+        for (nodes, copies, voters, is_well) in [
+            (1, 1, 1, true),
+            (3, 1, 1, true),
+            (2, 2, 1, false),
+            (3, 3, 2, false),
+            (5, 5, 3, false),
+            (4, 3, 3, true),
+        ] {
+            let report = report(nodes, copies, voters, &[]);
+            assert_eq!([report.is_well(), report.is_settled()], [is_well; 2], "{}", report.json());
+        }
+    }
+
+    #[test]
     fn node_that_catches_up_does_not_count_and_a_large_slot_is_named() {
         let mut report = report(3, 3, 3, &[]);
         let status = report.nodes.get_mut(&2).unwrap().1.as_mut().unwrap();
@@ -342,6 +392,7 @@ mod tests {
             }
             let advice = report.advice().join("\n");
             assert_eq!(advice.contains("shard 0 has lost all its replicas"), is_lost, "{advice}");
+            assert_eq!(advice.contains("shard 0 has no majority"), voters == 1, "{advice}");
         }
     }
 

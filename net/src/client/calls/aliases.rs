@@ -27,7 +27,9 @@ pub(crate) fn remove_replica(
     if nodes.is_empty() {
         return conflict(format!("node {node} has the only replica of shard {shard}"));
     }
-    Ok(ClusterOp::Move { shard, nodes, dry_run: false })
+    let op = ClusterOp::Move { shard, nodes, dry_run: false };
+    let needs_consent = account.map.as_ref().is_some_and(|map| map.level >= feature_level::GROWING_REPLICAS);
+    Ok(if needs_consent { op.confirmed() } else { op })
 }
 
 /// Returns the nodes where the shard belongs. Its present members would not do: they lack the changes that have

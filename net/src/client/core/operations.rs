@@ -142,6 +142,7 @@ impl Operation {
                 matches!(consistency, Access::Read(_)) || program.stamp().is_some()
             }
             Op::Cluster(op) if !op.is_change() || AddedOp::of(op) == Some(AddedOp::Scrub {}) => true,
+            Op::Cluster(op) if op.unconfirmed().is_some() => true,
             // A retry could undo what another administrator has done in between.
             Op::Cluster(ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. }) => false,
             _ => true,

@@ -29,7 +29,7 @@ pub(super) fn summary(change: &ChangeKind) -> String {
             format!("begin to split shard {shard} at slot {} into shard {}", split.at, split.into)
         }
         ChangeKind::EndSplit { shard, .. } => format!("complete the split of shard {shard}"),
-        ChangeKind::RaiseLevel { level } => format!("raise the feature level to {level}"),
+        ChangeKind::RaiseLevel { level, .. } => format!("raise the feature level to {level}"),
         ChangeKind::SetUser { name, user } => match (settings::name_of(name), user) {
             (Some(setting), Some(value)) => format!("set {setting} to {}", value.rules),
             (Some(setting), None) => format!("set {setting} to its default"),

@@ -175,6 +175,7 @@ pub fn core_config(id: u64, settings: &Settings) -> CoreConfig {
             slow_write: settings.slow_write,
             replace_after: Nanos::ZERO,
             moves_max: 2,
+            replicas: settings.replicas,
             compare_interval: Nanos::ZERO,
         },
         wal_retain_bytes: settings.wal_retain_bytes,

@@ -129,3 +129,17 @@ fn shard_does_not_shrink_onto_a_log_that_is_damaged_after_its_verification() {
     cluster.node(kept).perform(crate::core::Effect::Apply(held));
     cluster.pass_until("the shard shrinks", 20_000, |cluster| voters(cluster) == [3, 1, 3, 3, 3]);
 }
+
+#[test]
+fn only_a_confirmed_change_lowers_the_number_of_replicas() {
+    let mut cluster = Cluster::at_level(crate::cluster::level::GROWING_REPLICAS);
+    let leave = |node| ClusterOp::Leave { node, stay: false, dry_run: false };
+    for op in [ClusterOp::Move { shard: 1, nodes: vec![2], dry_run: false }, leave(3)] {
+        let answer = cluster.do_at_shard(0, Op::Cluster(op));
+        assert!(matches!(&answer, Err(Refusal::Conflict { why }) if why.contains("--yes")), "{answer:?}");
+    }
+    operate(&mut cluster, &leave(3).confirmed()).unwrap();
+    cluster.pass_until("the shards shrink", 60_000, |cluster| voters(cluster) == [2; 5]);
+    operate(&mut cluster, &ClusterOp::Leave { node: 3, stay: true, dry_run: false }).unwrap();
+    cluster.pass_until("the replicas return", 60_000, |cluster| voters(cluster) == [3; 5]);
+}

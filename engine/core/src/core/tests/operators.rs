@@ -10,8 +10,9 @@ use super::cluster::{Cluster, shard_of};
 use super::{get, put, value};
 use crate::core::{Event, MapNews, usize_of};
 
-/// Repeats a request to the leader of the meta shard until that is not busy.
+/// Repeats a request to the leader of the meta shard until that is not busy. A move may lower the number of replicas.
 pub fn operate(cluster: &mut Cluster, op: &ClusterOp) -> Result<ClusterAccount, Refusal> {
+    let op = if matches!(op, ClusterOp::Move { .. }) { op.clone().confirmed() } else { op.clone() };
     for _ in 0..50 {
         let leader = cluster.leader(META_SHARD).expect("the meta shard has a leader");
         let asked = cluster.ask_shard(leader, Op::Cluster(op.clone()), META_SHARD);

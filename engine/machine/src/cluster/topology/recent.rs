@@ -16,7 +16,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::{Change, ChangeError, ChangeKind};
 use crate::cluster::level::Level;
-use crate::cluster::settings;
+use crate::cluster::replicas;
 use crate::width::u64_of;
 
 /// Limit on the total size of the remembered changes.
@@ -84,21 +84,30 @@ pub struct Touched {
 impl Touched {
     /// Returns the parts that a change will affect if it is applied to `map`.
     fn by(what: &ChangeKind, map: &ClusterMap) -> Touched {
-        let node = |node: u64| Touched { nodes: vec![node], ..Touched::default() };
         let shards = |mut shards: Vec<u32>| {
             shards.sort_unstable();
             shards.dedup();
             Touched { shards, ..Touched::default() }
         };
+        let counts = |may_change: bool| Touched {
+            shards: if may_change { map.shards.iter().map(|shard| shard.id).collect() } else { Vec::new() },
+            user: Some(replicas::ENTRY.to_owned()),
+            ..Touched::default()
+        };
         match what {
+            ChangeKind::Found(_) => Touched::default(),
             // The digest always covers the level.
-            ChangeKind::Found(_) | ChangeKind::RaiseLevel { .. } => Touched::default(),
-            ChangeKind::SetUser { name, .. } if settings::name_of(name) == Some(settings::REPLICAS) => {
-                shards(map.shards.iter().map(|shard| shard.id).collect())
-            }
+            ChangeKind::RaiseLevel { .. } => counts(replicas::may_grow(map)),
+            ChangeKind::SetUser { name, .. } if name == replicas::ENTRY => counts(true),
             ChangeKind::SetUser { name, .. } => Touched { user: Some(name.clone()), ..Touched::default() },
-            ChangeKind::PutNode(info) => node(info.id),
-            ChangeKind::SetLeaving { node: id, .. } | ChangeKind::RemoveNode { node: id } => node(*id),
+            ChangeKind::PutNode(NodeInfo { id, .. })
+            | ChangeKind::SetLeaving { node: id, leaving: false } => {
+                Touched { nodes: vec![*id], ..counts(replicas::may_grow(map)) }
+            }
+            ChangeKind::SetLeaving { node, .. } => {
+                Touched { nodes: vec![*node], ..counts(replicas::may_shrink(map)) }
+            }
+            ChangeKind::RemoveNode { node } => Touched { nodes: vec![*node], ..Touched::default() },
             ChangeKind::Place(places) => shards(places.iter().map(|place| place.shard).collect()),
             ChangeKind::Unpin => {
                 let pinned = map.shards.iter().filter(|shard| shard.plan.pinned);

@@ -60,6 +60,6 @@ pub fn whats() -> impl Strategy<Value = ChangeKind> {
         3 => (1..6u32, 0..16384u16, 3..7u32)
             .prop_map(|(shard, at, into)| ChangeKind::BeginSplit { shard, split: Split { at, into } }),
         3 => (1..6u32).prop_map(|shard| ChangeKind::EndSplit { shard, nodes: Vec::new() }),
-        1 => (0..3u16).prop_map(|level| ChangeKind::RaiseLevel { level: Level(level) }),
+        1 => (0..3u16).prop_map(|level| ChangeKind::RaiseLevel { level: Level(level), replicas: None }),
     ]
 }

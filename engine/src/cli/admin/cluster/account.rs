@@ -229,13 +229,10 @@ pub fn change_text(op: &ClusterOp, account: &ClusterAccount, dry_run: bool) -> S
 /// Describes the loss of replicas, if the operation lists fewer nodes for a shard than it had in the map `before`.
 pub fn lost_replicas(op: &ClusterOp, before: &ClusterMap) -> Option<String> {
     let ClusterOp::Move { shard, nodes: to, .. } = op else { return None };
-    let from = &before.shard(*shard)?.plan.placed;
-    (to.len() < from.len()).then(|| {
+    let (from, to) = (before.shard(*shard)?.plan.placed.len(), to.len());
+    (to < from).then(|| {
         format!(
-            "this lowers the replicas of shard {shard} from {} to {}; to keep them, run `ringkv admin move {shard} {}`",
-            from.len(),
-            to.len(),
-            nodes(from.clone())
+            "this deletes replicas: shard {shard} has {from}, and would keep {to}; to confirm it, add --yes"
         )
     })
 }
@@ -398,12 +395,10 @@ node 2 would move its replicas to other nodes and would leave; 2 shards would mo
     }
 
     #[test]
-    fn a_move_to_fewer_nodes_says_how_to_undo_it() {
+    fn move_to_fewer_nodes_loses_replicas() {
         let map = account().map.unwrap();
         let warning = |nodes| lost_replicas(&ClusterOp::Move { shard: 1, nodes, dry_run: false }, &map);
-        assert!(
-            warning(vec![2]).unwrap().ends_with("from 3 to 1; to keep them, run `ringkv admin move 1 4,3,1`")
-        );
+        assert!(warning(vec![2]).unwrap().ends_with("has 3, and would keep 1; to confirm it, add --yes"));
         assert_eq!(warning(vec![1, 2, 3]), None);
     }
 

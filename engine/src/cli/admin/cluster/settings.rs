@@ -49,21 +49,8 @@ pub fn notes(op: &ClusterOp, before: &ClusterMap, after: &ClusterMap) -> Vec<Str
             unpinned.join(", ")
         ));
     }
-    let count = replicas(after);
-    if count < 3 {
+    if replicas(after) < 3 {
         notes.push("with fewer than three replicas, the cluster survives no node failure".to_owned());
-    }
-    if let Some([founder]) = after.shard(META_SHARD).map(|meta| &meta.plan.founders[..])
-        && count > 1
-        && after.node(*founder).is_some()
-    {
-        let others = after.nodes.iter().filter(|node| node.id != *founder && !node.leaving);
-        let others: Vec<&str> = others.take(3).map(|node| &*node.binary_addr).collect();
-        notes.push(format!(
-            "node {founder} created this cluster alone, and would create an empty one after the loss of its disk; make sure \
-             that its `ringkv serve` command has `--join {}`",
-            others.join(",")
-        ));
     }
     notes
 }
@@ -74,20 +61,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_name_lost_pins_and_the_join_of_a_sole_founder() {
+    fn notes_name_lost_pins() {
         let before = account().map.unwrap();
         let mut after = before.clone();
         after.shards.iter_mut().for_each(|shard| shard.plan.copies = 3);
         let op = Assignment::new(REPLICAS, 3).op();
         assert_eq!(notes(&op, &before, &after), [""; 0]);
-        after.shards[0].plan.founders = vec![1];
         after.shards[1].plan.pinned = false;
-        let [pins, join] = &notes(&op, &before, &after)[..] else { panic!("two notes") };
+        let [pins] = &notes(&op, &before, &after)[..] else { panic!("one note") };
         assert!(pins.ends_with("number of nodes: 1"), "{pins}");
-        assert!(
-            join.starts_with("node 1 ") && join.ends_with("`--join 127.0.0.1:7053,127.0.0.1:7054`"),
-            "{join}"
-        );
         assert_eq!(notes(&Assignment::new("remove-after", "1h").op(), &before, &after), [""; 0]);
     }
 }

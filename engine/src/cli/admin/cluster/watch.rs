@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use engine_node::cluster::settings::{Assignment, REPLICAS};
+use net::map::ClusterMap;
 use net::protocol::{ClusterAccount, ClusterOp};
 
 use super::super::super::progress::{Unit, bar};
@@ -86,6 +88,22 @@ impl Goal {
         let stays = account.map.as_ref()?.node(node).is_some_and(|node| !node.leaving);
         stays.then(|| format!("node {node} is not leaving any more: its `leave` was cancelled"))
     }
+}
+
+/// Describes what a map without moves lacks of the change: another operator or a lost node may have interfered.
+pub fn unmet(op: &ClusterOp, map: &ClusterMap) -> Option<String> {
+    let shard = if let ClusterOp::Move { shard, nodes, .. } = op {
+        let is_there =
+            |placed: &[u64]| placed.len() == nodes.len() && placed.iter().all(|it| nodes.contains(it));
+        map.shard(*shard).filter(|it| !is_there(&it.plan.placed))?
+    } else {
+        let count = Assignment::of(op).filter(|it| it.name == REPLICAS)?.value;
+        map.shards.iter().find(|it| it.plan.placed.len().to_string() != count)?
+    };
+    Some(format!(
+        "the moves have ended, but shard {} is on the nodes {:?}, because the cluster has changed meanwhile; see `ringkv admin map`",
+        shard.id, shard.plan.placed
+    ))
 }
 
 /// Watches until the goal is reached in two consecutive maps, because there may be no move in progress
@@ -193,6 +211,16 @@ mod tests {
         now.waiting.clear();
         assert!(goal.is_reached(&now));
         assert!(!goal.is_reached(&ClusterAccount { map: None, ..now }), "nothing is known");
+    }
+
+    #[test]
+    fn change_that_was_undone_is_unmet() {
+        let map = account().map.unwrap();
+        let to = |nodes| unmet(&ClusterOp::Move { shard: 1, nodes, dry_run: false }, &map);
+        assert_eq!(to(vec![1, 3, 4]), None);
+        assert!(to(vec![1, 2, 3]).unwrap().contains("shard 1 is on the nodes [4, 3, 1]"));
+        assert!(unmet(&Assignment::new(REPLICAS, 5).op(), &map).is_some());
+        assert_eq!(unmet(&Assignment::new("split-bytes", "1GiB").op(), &map), None);
     }
 
     #[test]

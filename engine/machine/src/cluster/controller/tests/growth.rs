@@ -11,7 +11,7 @@ impl World {
     /// Creates a settled cluster with settings, in which no node counts as dead.
     fn growing(nodes: u64, shards: u32) -> World {
         let mut world = World { replace_after: Nanos::ZERO, led_for: FOR_EVER, ..World::new(nodes, shards) };
-        world.change(ChangeKind::RaiseLevel { level: LEVEL });
+        world.change(ChangeKind::RaiseLevel { level: LEVEL, replicas: None });
         world.settle();
         world
     }
@@ -86,7 +86,7 @@ fn dead_node_is_removed_only_if_that_is_set_and_it_is_replaced() {
 #[test]
 fn nodes_of_the_leader_zones_share_the_leaders() {
     let mut world = World::growing(3, 12);
-    world.change(ChangeKind::RaiseLevel { level: crate::cluster::level::ZONE_AND_TIMEOUT });
+    world.change(ChangeKind::RaiseLevel { level: crate::cluster::level::ZONE_AND_TIMEOUT, replicas: None });
     for (id, zone) in [(1, "near"), (2, "far"), (3, "near")] {
         world.change(ChangeKind::PutNode(NodeInfo { zone: Some(zone.to_owned()), ..node(id) }));
     }
