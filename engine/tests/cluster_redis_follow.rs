@@ -1,5 +1,8 @@
 //! `ringkv load redis://…` with real servers: the check, the copy, their later writes, the comparison, and the end of the move.
 
+#[path = "redis_follow/safety.rs"]
+mod safety;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
@@ -105,7 +108,13 @@ fn copies_of_other_versions_stay_equal() {
 
 #[test]
 fn copy_of_a_redis_cluster_stays_equal() {
-    let sources = [(); 3].map(|()| Source::start(Source::SYSTEM, "--cluster-enabled yes --cluster-port #"));
+    stays_equal(&redis_cluster(Source::SYSTEM, ""), "");
+}
+
+/// Starts three masters, and gives them all slots.
+fn redis_cluster(program: &str, options: &str) -> [Source; 3] {
+    let sources = [(); 3]
+        .map(|()| Source::start(program, &format!("--cluster-enabled yes --cluster-port # {options}")));
     let Value::Array(bus) = sources[0].client().ask("CONFIG GET cluster-port") else { panic!("a setting") };
     let (Value::Bulk(bus), first) = (&bus[1], sources[0].address) else { panic!("a port") };
     for (source, slots) in sources.iter().zip(["0 5000", "5001 11000", "11001 16383"]) {
@@ -121,7 +130,7 @@ fn copy_of_a_redis_cluster_stays_equal() {
             info => Err(info),
         });
     }
-    stays_equal(&sources, "");
+    sources
 }
 
 #[test]
@@ -169,13 +178,17 @@ fn follower_continues_after_a_failover_or_says_why_it_copies_again() {
     let replica = format!("--replicaof {} {}", old.address.ip(), old.address.port());
     let [new, behind] = [(); 2].map(|()| Source::start(Source::SYSTEM, &replica));
     let follower = follow(&cluster, &old.url());
+    follower.wait_to_say("is complete");
     until("the replicas", SOON, || {
-        (old.client().ask_all(&["SET n 0", "WAIT 3 3000"])[1] == Value::Integer(3))
+        (old.client().ask_all(&["SET n 0", "WAIT 2 3000"])[1] == Value::Integer(2))
             .then_some(())
             .ok_or(follower.log())
     });
+    arrives(&cluster, &follower, "n", "0");
+    let counted = old.client().ask_all(&["SET n 0", "WAIT 3 1500"]).pop();
+    assert!(matches!(counted, Some(Value::Integer(..3))), "the follower is no copy that can take over");
     behind.client().ask("REPLICAOF NO ONE");
-    old.client().ask_all(&["SELECT 2", "SET gone 1", "FLUSHDB", "SELECT 0", "INCR n", "WAIT 2 20000"]);
+    old.client().ask_all(&["SELECT 2", "SET gone 1", "FLUSHDB", "SELECT 0", "INCR n", "WAIT 1 20000"]);
     arrives(&cluster, &follower, "n", "1");
     drop((follower, old));
     new.client().ask_all(&["REPLICAOF NO ONE", "INCR n"]);
@@ -183,8 +196,9 @@ fn follower_continues_after_a_failover_or_says_why_it_copies_again() {
     arrives(&cluster, &follower, "n", "2");
     assert!(!follower.log().contains("again"), "{}", follower.log());
 
-    let mut neighbour = Redis::connect(cluster.node(1).resp_one_shard);
-    neighbour.ask_all(&["SELECT 5", "SET own 1"]);
+    safety::is_refused(
+        &Redis::connect(cluster.node(1).resp_one_shard).ask_all(&["SELECT 5", "SET own 1"])[1],
+    );
     let long = format!("SET long {}", "x".repeat(100_000));
     new.client().ask_all(&[
         "CONFIG SET repl-backlog-size 16kb",
@@ -198,7 +212,6 @@ fn follower_continues_after_a_failover_or_says_why_it_copies_again() {
     ]);
     arrives(&cluster, &follower, "n", "3");
     has(&follower.log(), &["copying all keys again", "repl-backlog-size"]);
-    assert_eq!(neighbour.ask("GET own"), Value::bulk("1"), "the server has never used this database");
     new.client().ask("SWAPDB 0 1");
     let mut follower = follower;
     assert_eq!(follower.wait_exit(), Some(3));

@@ -1,5 +1,5 @@
 //! A move from a real Redis that takes random commands all the time, and a client with a cache. At the end, the copy must equal
-//! the server. No cached value may stay after a write.
+//! the server, and it takes no other write before. No cached value may stay after a write.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,6 +9,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use net::ClientConfig;
+use net::blocking::Client;
 use net::resp::{Value, decode_value};
 
 use super::access::{Access, Library};
@@ -26,8 +28,10 @@ pub fn start(cluster: &Cluster, shared: &Arc<Shared>, seed: u64) -> [JoinHandle<
     let (library, for_cache, shared) =
         (Library::connect(&endpoints, true), Arc::clone(shared), Arc::clone(shared));
     let source = [Source::start(Source::SYSTEM, "")];
+    source[0].client().ask("SET copied 1");
+    let intruder = Client::connect(ClientConfig::new(endpoints.clone())).expect("an endpoint answers");
     [
-        spawn("follower", move || follow(&shared, &endpoints, &source, seed)),
+        spawn("follower", move || follow(&shared, &endpoints, &source, &intruder.with_namespace(12), seed)),
         spawn("cache", move || cache(&for_cache, library, &ports)),
     ]
 }
@@ -38,7 +42,7 @@ fn wrong(shared: &Shared, what: String) {
 }
 
 /// Starts the follower again whenever it ends, as at a full disk, and kills it every few seconds.
-fn follow(shared: &Shared, endpoints: &[String], source: &[Source; 1], seed: u64) {
+fn follow(shared: &Shared, endpoints: &[String], source: &[Source; 1], intruder: &Client, seed: u64) {
     let command = |task: &str| {
         load_command(endpoints, &format!("{}/0 --sharded --namespace 12 {task}", source[0].url()))
     };
@@ -49,6 +53,10 @@ fn follow(shared: &Shared, endpoints: &[String], source: &[Source; 1], seed: u64
         for _ in (0..100).take_while(|_| shared.is_running()) {
             writer.write(3);
             shared.pause(Duration::from_millis(50));
+        }
+        // The key does not exist, so an attempt with an unknown outcome does no harm after the move.
+        if intruder.get("copied").is_ok_and(|it| it.is_some()) && intruder.delete("absent").is_ok() {
+            wrong(shared, "the target of a move has taken the write of another client".to_owned());
         }
         follower.kill().and_then(|()| follower.wait()).expect("it is a child");
         end = Instant::now() + SETTLING_MAX;

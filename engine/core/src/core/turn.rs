@@ -262,6 +262,7 @@ impl Core {
     fn take_ready(&mut self, shard: u32, mut ready: Ready) {
         let replica = self.shards.replica_mut(shard);
         replica.clock.note_stamps(ready.truncate_from, &ready.entries);
+        replica.note_holds(&ready.entries);
         if !ready.entries.is_empty() {
             replica.active_at = self.now;
         }

@@ -2,7 +2,8 @@
 //! server says so.
 //!
 //! The server may extend a key's life just before its end, and that write arrives late. So a follower **holds** each database in
-//! each shard: sweeps then leave its expired values in place, and replayed commands see them. Other clients do not.
+//! each shard: sweeps then leave its expired values in place, and replayed commands see them. Other clients do not. From
+//! level 9 on, a hold also [closes](closed) its database to their writes.
 //!
 //! ```text
 //! hold     = meta tag | 'k' | space | namespace                          =  epoch u64 | copy u64 | until_ms u64 | note
@@ -15,6 +16,7 @@
 //! - A program has an effect only under a hold of its epoch and copy that has not lapsed. So the requests of an earlier process
 //!   have none, and no value was swept between two commands of a copy.
 
+pub mod closed;
 pub mod stream;
 
 use bytes::{Buf, Bytes};
@@ -27,6 +29,7 @@ use super::command::{META_TAG, StoredKey};
 use super::directive::{REPLAY, Space};
 use super::garbage::stored;
 use super::keys::{Keys, Source};
+use crate::cluster::level;
 use crate::store::young::Key;
 use crate::store::{StorageEngine, StoreError};
 
@@ -111,6 +114,9 @@ impl Replay {
             if self.replaces(&hold) {
                 let until_ms = now_ms + u64::from(self.hold_ms);
                 keys.put_meta(Key::from_slice(&key), record([self.epoch, self.copy, until_ms], &self.data));
+                if keys.terms.level >= level::EXCLUSIVE_MOVES {
+                    closed::set(keys, self.namespace, self.hold_ms > 0)?;
+                }
             }
             let found = record([hold.epoch, hold.copy, hold.left_ms], &hold.note);
             return Ok(Value::Array(vec![Value::Integer(last_slot.into()), Value::Bulk(found)]));

@@ -5,6 +5,8 @@
 //!   connection   one connection to a server       steps    what its snapshot and its writes become
 //!   feed         the thread that reads a master    target   the holds and the programs in the cluster
 //!   follow       what is copied, and how far       lag      the report of the progress
+//!   masters      their state and their offsets     note     the record of a move, and its end
+//!   libraries    which functions are copies
 //! ```
 
 mod check;
@@ -13,6 +15,9 @@ mod connection;
 mod feed;
 mod follow;
 mod lag;
+mod libraries;
+mod masters;
+mod note;
 mod steps;
 mod target;
 
@@ -30,8 +35,8 @@ use super::part::{Limits, Redirection};
 use super::selection::Selection;
 use super::snapshot::Rules;
 use crate::cli::database::{Database, Space};
-use crate::cli::{Usage, executor, path};
-use connection::Source;
+use crate::cli::{Declined, Usage, executor, path};
+use connection::{SILENCE_MAX, Source};
 
 const SCHEMES: [&str; 4] = ["redis", "rediss", "valkey", "valkeys"];
 const PASSWORD_VARIABLE: &str = "RINGKV_SOURCE_PASSWORD";
@@ -49,14 +54,18 @@ pub(super) struct Options {
     /// After the copy, apply the server's writes until --finish. The same command continues after an interruption.
     #[arg(long, group = "task")]
     follow: bool,
-    /// Only compare all keys, values and expiry times of the server with those of the cluster. Exit code 1 if they differ.
+    /// Only compare all keys, values, expiry times and libraries of the server with those of the cluster. Exit code 1 if they differ.
     #[arg(long, group = "task")]
     compare: bool,
-    /// Apply the server's last writes, and end the move. Run this before clients write to the cluster.
+    /// Apply the server's last writes, and end the move. Until then, the target databases refuse the writes of other clients.
     #[arg(long, group = "task")]
     finish: bool,
-    /// Delete the keys that the databases have in the cluster, and begin a new copy.
-    #[arg(long, conflicts_with_all = ["check", "compare", "finish"])]
+    /// Give up the move into the database --namespace, by default 0. Its databases keep their keys, and take writes again. This
+    /// needs no server and no URL.
+    #[arg(long, group = "task")]
+    abandon: bool,
+    /// Delete the keys that the databases have in the cluster, and begin a new copy. Also replace libraries of the same name.
+    #[arg(long, conflicts_with_all = ["check", "compare", "finish", "abandon"])]
     replace: bool,
     /// The file with the server's password, instead of the variable RINGKV_SOURCE_PASSWORD.
     #[arg(long, value_name = "FILE", value_parser = path())]
@@ -73,20 +82,28 @@ pub(super) struct Options {
 }
 
 /// Which databases of the server go where.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 struct Scope {
     is_sharded: bool,
     /// The only database that is copied, and its number in the cluster.
     only: Option<(u8, u8)>,
+    /// True if the user has not chosen that database, so that the keys of another one must not be left out.
+    #[serde(skip)]
+    refuses_others: bool,
 }
 
 fn usage(text: impl Into<String>) -> anyhow::Error {
     anyhow!(Usage(text.into()))
 }
 
+fn declined(why: String) -> anyhow::Error {
+    anyhow!(Declined(why))
+}
+
 impl Options {
     /// Returns the URL that is given in place of a file. No error repeats it, because it may have a password.
     pub fn url(&self, file: Option<&Path>) -> Result<Option<Url>> {
+        let file = file.or(self.abandon.then_some(Path::new("redis://unused")));
         let text = file.and_then(Path::to_str).unwrap_or_default().trim();
         let scheme = text.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
         if !scheme.is_some_and(|scheme| SCHEMES.contains(&&scheme[..])) {
@@ -128,13 +145,19 @@ impl Options {
         } else {
             None
         };
-        Ok(Source { address: format!("{host}:{}", url.port().unwrap_or(6379)), user, password, tls })
+        let address = format!("{host}:{}", url.port().unwrap_or(6379));
+        Ok(Source { address, user, password, tls, silence_max: SILENCE_MAX })
     }
 }
 
 impl Scope {
     fn space(self) -> Space {
         if self.is_sharded { Space::Sharded } else { Space::OneShard }
+    }
+
+    /// True if both copy the same databases to the same places.
+    fn matches(self, other: Scope) -> bool {
+        (self.is_sharded, self.only) == (other.is_sharded, other.only)
     }
 
     /// Returns the databases of the cluster that the move owns.
@@ -146,6 +169,7 @@ impl Scope {
     /// Returns the database of the cluster for one of the server; `None` if that is not copied.
     fn database(self, number: u64) -> Result<Option<Database>> {
         let namespace = match self.only {
+            Some(_) if self.refuses_others && number != 0 => bail!(declined(several_databases(number))),
             Some((from, to)) => (u64::from(from) == number).then_some(to),
             None if number < u64::from(NAMESPACES) => u8::try_from(number).ok(),
             None => bail!("the server uses database {number}, but RingKV has only the databases 0 to 15"),
@@ -154,10 +178,19 @@ impl Scope {
     }
 
     fn rules(self, limits: Limits) -> Rules {
-        let selection = self.only.map(|(from, _)| Selection::of(Database::sharded(from))).unwrap_or_default();
+        let chosen = self.only.filter(|_| !self.refuses_others);
+        let selection = chosen.map(|(from, _)| Selection::of(Database::sharded(from))).unwrap_or_default();
         let redirection = Redirection { space: Some(self.space()), namespace: self.only.map(|(_, to)| to) };
         Rules { selection, redirection, limits, is_replica: true }
     }
+}
+
+/// Says what to do about a further database of a Valkey cluster.
+fn several_databases(number: u64) -> String {
+    format!(
+        "the server uses database {number}, but a move from a cluster takes one database; run one move for each, with URLs such as \
+         redis://HOST/0 and redis://HOST/{number}"
+    )
 }
 
 /// Does what the options say with the server of a URL.
@@ -171,12 +204,26 @@ pub(super) async fn run(load: &Load, url: &Url) -> Result<ExitCode> {
     let named =
         Some(url.path().trim_matches('/')).filter(|path| !path.is_empty()).map(str::parse::<u8>).transpose();
     let from = from.or(named.map_err(|_| usage("the path of the URL must be the number of a database"))?);
+    if load.server.abandon {
+        let namespace = load.namespace.or(from).unwrap_or(0);
+        // The move of a Redis Cluster is sharded without that option.
+        let spaces = [(false, !load.sharded && namespace < NAMESPACES), (true, !load.one_shard)];
+        let scope = |is_sharded| Scope { is_sharded, only: Some((0, namespace)), refuses_others: false };
+        scope(!load.one_shard).databases()[0].checked()?;
+        let scopes = Vec::from_iter(spaces.into_iter().filter(|it| it.1).map(|it| scope(it.0)));
+        return note::abandon(load.cluster.clone().connect().await?, &scopes, load.output).await;
+    }
     let source = load.server.source(url)?;
     let asked = source.clone();
-    let is_cluster = executor::blocking(move || asked.connect(&asked.address)?.is_cluster()).await?;
+    let is_cluster = executor::blocking(move || {
+        let mut connection = asked.connect(&asked.address)?;
+        connection.refuse_sentinel().and_then(|()| connection.is_cluster())
+    })
+    .await?;
+    let refuses_others = is_cluster && from.is_none();
     if load.server.check {
         let output = load.output;
-        return executor::blocking(move || check::run(&source, is_cluster, output)).await;
+        return executor::blocking(move || check::run(&source, is_cluster, refuses_others, output)).await;
     }
     let only = match (from.or(is_cluster.then_some(0)), load.namespace) {
         (None, Some(_)) => {
@@ -184,7 +231,7 @@ pub(super) async fn run(load: &Load, url: &Url) -> Result<ExitCode> {
         }
         (from, to) => from.map(|from| (from, to.unwrap_or(from))),
     };
-    let scope = Scope { is_sharded: load.sharded || (is_cluster && !load.one_shard), only };
+    let scope = Scope { is_sharded: load.sharded || (is_cluster && !load.one_shard), only, refuses_others };
     scope.databases()[0].checked()?;
     let client = load.cluster.clone().connect().await?;
     match load.server.compare {

@@ -16,6 +16,7 @@ use super::{Clock, Outputs, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
 use crate::machine::command::{bundled_puts, count_of, decode, only_puts};
+use crate::machine::replay::closed::{self, Databases};
 use crate::machine::transaction::Open;
 use crate::machine::{
     self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Partial, Place, Recall,
@@ -222,6 +223,7 @@ impl ApplyBatch {
         let index = if halted.is_some() { Index::ZERO } else { Index(result.applied.index) };
         let digest =
             self.digest.as_ref().map(|first| DigestTask::new(machine.engine().as_ref(), index, first));
+        let has_hold = self.entries.iter().any(|entry| closed::hold_in(&entry.payload).is_some());
         let mut report = machine.take_report();
         report.messages.iter_mut().for_each(|(_, message)| messages::detach(message));
         Ok(Applied {
@@ -233,6 +235,7 @@ impl ApplyBatch {
             recall: machine.recall(),
             domain: machine.domain(),
             open: machine.take_open(),
+            closed: has_hold.then(|| closed::load(machine.engine().as_ref()).ok()).flatten(),
             outcomes: result.outcomes,
             report,
             reports_writes: self.reports_writes,
@@ -262,6 +265,8 @@ pub struct Applied {
     domain: Option<Domain>,
     /// Its open transactions, if they have changed.
     open: Option<Box<Open>>,
+    /// Its closed databases, if they may have changed.
+    closed: Option<Databases>,
     outcomes: Vec<(u64, Outcome)>,
     pub(crate) report: Report,
     reports_writes: bool,
@@ -438,6 +443,7 @@ impl Replica {
             self.end_giving_up(has_failed, outputs);
         }
         self.locks.on_applied(done.applied, done.open, clock.now);
+        self.writes.moves.on_applied(done.applied, done.closed);
         // Before the next prepare of a hot key.
         self.serve_unlocked(clock, outputs);
         let freed = self.writes.on_applied(done.applied, done.recall, done.outcomes, outputs);

@@ -91,6 +91,7 @@ impl Replica {
             bytes <= bytes_max
                 && (!is_repeated || AddedMutation::BundleSameKey.is_active())
                 && (!is_retry || AddedMutation::BundleRetry.is_active())
+                && self.writes.moves.takes_puts(put.place.namespace)
                 && self.check_position(put.session).is_ok()
                 && self.is_remembered(put.session, index, before + 1)
         };

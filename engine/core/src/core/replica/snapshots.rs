@@ -240,6 +240,7 @@ impl Replica {
         self.clock.applied(installed.times);
         self.follow_domain(installed.domain);
         self.locks.load(self.engine.as_ref(), index, now);
+        self.writes.moves.load(self.engine.as_ref(), index);
         if is_copy {
             if AddedMutation::CopyResetsLog.is_active() {
                 self.log().reset(index, meta.term);

@@ -106,6 +106,7 @@ impl Replica {
             return Ok(replica);
         }
         replica.locks.load(replica.engine.as_ref(), seed.applied, now);
+        replica.writes.moves.load(replica.engine.as_ref(), seed.applied);
         // A crash may have kept an entry in the log that no other replica may apply.
         replica.compact_to(machine::given_up(replica.engine.as_ref()).map_or(seed.applied, Index));
         Ok(replica)

@@ -4,6 +4,8 @@
 //! The consistency of a write determines what its answer waits for. `strong`: committed, and applied if the
 //! answer depends on the state; `leader`: flushed here; `eventual`: nothing.
 
+mod moves;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
@@ -20,6 +22,7 @@ use super::{Clock, Origin, Output, Outputs, Replica};
 use crate::cluster::replica_id;
 use crate::convert;
 use crate::machine::command::{self, KeyPlace};
+use crate::machine::replay::closed::hold_in;
 use crate::machine::transaction::Part;
 use crate::machine::{Outcome, Recall};
 
@@ -165,6 +168,7 @@ pub(super) struct Writes {
     /// The writes that the state machine will certainly not refuse as forgotten, as of the last entry applied
     /// here; `None` until one is.
     recall: Option<Recall>,
+    pub moves: moves::Moves,
 }
 
 impl Replica {
@@ -181,6 +185,7 @@ impl Replica {
             mutations.iter().try_for_each(|it| self.locks.check(it.key()))?;
         }
         self.note_leadership();
+        self.writes.moves.check(&write.change)?;
         // The result of a retry is known only to the state machine, which may have executed an earlier attempt, or may have
         // forgotten whether it did.
         let is_certain = !session.is_some_and(|session| session.retry)
@@ -235,7 +240,7 @@ impl Replica {
         let version = self.raft.next_index().0;
         let (payload, checksum) = encode(time_ms, version);
         let bytes = u64::try_from(payload.len()).expect("a command fits the address space");
-        let (work, part) = (work_of(&payload), Part::in_entry(&payload));
+        let (work, part, hold) = (work_of(&payload), Part::in_entry(&payload), hold_in(&payload));
         let (_, index) = self.raft.propose_with_checksum(payload, checksum).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader(clock.epoch),
             ProposeError::Busy => Busy::Queue.refusal(),
@@ -245,6 +250,7 @@ impl Replica {
         })?;
         assert_eq!(index.0, version, "the leader appends at the index it announced");
         self.note_stamped(index, time_ms);
+        self.writes.moves.on_entry(index, hold);
         if let Some(part) = part {
             self.locks.on_proposed(part, clock.now);
         }
@@ -320,6 +326,7 @@ impl Replica {
         let leads = self.raft.is_leader().then(|| self.raft.term());
         if leads.is_some() && self.writes.led_term != leads {
             self.writes.log_at_election = self.raft.last_index();
+            self.writes.moves.on_elected(self.raft.last_index());
             self.writes.led_term = leads;
             self.begin_pacing();
         }

@@ -10,6 +10,7 @@ use raft::{Index, Nanos};
 
 use super::{BUSY, Turn};
 use crate::machine::command::{DISCARD_PARTS, Parts};
+use crate::machine::replay::closed::{Databases, written_by};
 use crate::width::u64_of;
 
 const PART_BYTES_MAX: usize = 1 << 20;
@@ -20,6 +21,7 @@ const PARTS_IN_FLIGHT_MAX: usize = 4;
 pub(super) struct Staging {
     parts: Peekable<Parts>,
     in_flight: VecDeque<Index>,
+    written: Databases,
     /// The script is refused if no further entry can be proposed until then. Its own deadline does not count, or it would
     /// never succeed on a slow disk.
     pub stalls_at: Nanos,
@@ -32,9 +34,10 @@ impl Staging {
         let whole =
             std::mem::replace(program, Program { slot: 0, watched: Vec::new(), commands: Vec::new() });
         let part_bytes = PART_BYTES_MAX.min(turn.entry_bytes_max - DISCARD_PARTS.len());
+        let written = written_by(&whole);
         let parts;
         (parts, *program) = Parts::of(whole, turn.clock.level, limits, part_bytes);
-        Staging { parts: parts.peekable(), in_flight: VecDeque::new(), stalls_at: turn.deadline }
+        Staging { parts: parts.peekable(), in_flight: VecDeque::new(), written, stalls_at: turn.deadline }
     }
 
     pub fn has_parts(&mut self) -> bool {
@@ -42,6 +45,7 @@ impl Staging {
     }
 
     pub fn propose_next(&mut self, shard: u32, turn: &mut Turn<'_>) -> Result<(), Refusal> {
+        turn.shards.replica_mut(shard).admit_part(&self.written)?;
         let applied = turn.shards.replica(shard).raft.applied();
         self.in_flight.retain(|index| *index > applied);
         let part = self.parts.peek().filter(|_| self.in_flight.len() < PARTS_IN_FLIGHT_MAX).ok_or(BUSY)?;

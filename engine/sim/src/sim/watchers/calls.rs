@@ -130,6 +130,11 @@ impl World {
                 Ok(())
             }
             Err(refusal) => {
+                if let (Caller::Follower(number), Refusal::Conflict { .. }) = (&call.caller, &refusal)
+                    && self.on_closed(*number)
+                {
+                    return Ok(());
+                }
                 let detail = format!("{:?} was refused: {refusal}", call.op);
                 violated("valid requests are not refused permanently", detail)
             }

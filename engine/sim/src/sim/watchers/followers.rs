@@ -1,5 +1,5 @@
 //! Followers of a Redis server. Each replays the increments of one counter whose time to live has long ended, and sends earlier
-//! ones again. It must read exactly their number.
+//! ones again. It must read exactly their number, although another client tries to delete the counter.
 
 use bytes::Bytes;
 use net::keys::{self, Database};
@@ -9,9 +9,11 @@ use net::slot::slot_of;
 
 use super::calls::Caller;
 use crate::cluster::level;
-use crate::machine::replay::{Position, Replay};
+use crate::machine::directive::Space;
+use crate::machine::replay::{Position, Replay, closed};
 use crate::sim::oracle::{Verdict, violated};
 use crate::sim::world::World;
+use crate::store::StorageEngine;
 
 /// No other client uses these.
 const DATABASES: [(u8, bool); 3] = [(100, false), (101, false), (15, true)];
@@ -31,6 +33,8 @@ pub(super) struct Follower {
     /// The number of increments that it has sent, and whether a request is in progress.
     count: u64,
     is_waiting: bool,
+    /// True if that request is the write of another client.
+    intrudes: bool,
 }
 
 pub(super) type Followers = [Follower; DATABASES.len()];
@@ -52,6 +56,21 @@ impl World {
             }
             let (database, key) =
                 (Database { namespace, is_one_shard }, Bytes::from(format!("followed{number}")));
+            let (slot, access) = (database.owner(slot_of(&key)), Access::Write(WriteConsistency::Strong));
+            follower.is_waiting = true;
+            // A hold closes its database only from level 9 on.
+            let space = if is_one_shard { Space::OneShard } else { Space::Sharded };
+            let is_closed = |engine: &dyn StorageEngine| {
+                closed::load(engine).is_ok_and(|all| all.contains(&(space, namespace)))
+            };
+            follower.intrudes = follower.phase == Phase::Holding
+                && rng.chance(200_000)
+                && self.oracle.states().any(|(slots, engine)| slots.contains(slot) && is_closed(engine));
+            if follower.intrudes {
+                let op = database.op(slot, vec![vec!["DEL".into(), key]], access);
+                self.send_read(Caller::Follower(number), database, op);
+                continue;
+            }
             let hold_ms = if follower.phase == Phase::New { u32::MAX } else { 0 };
             let replay = Replay { namespace, epoch: 1, copy: 1, hold_ms, ..Replay::default() };
             let mut commands: Vec<(Position, Vec<Bytes>)> = Vec::new();
@@ -63,14 +82,19 @@ impl World {
                 }
                 commands.push((Position::default(), vec!["GET".into(), key.clone()]));
             }
-            follower.is_waiting = true;
             let (positions, commands): (Vec<_>, Vec<_>) = commands.into_iter().unzip();
-            let access = Access::Write(WriteConsistency::Strong);
-            let mut op = database.op(database.owner(slot_of(&key)), commands, access);
+            let mut op = database.op(slot, commands, access);
             let Op::Execute { program, .. } = &mut op else { unreachable!("it has commands") };
             program.commands.insert(0, replay.at(positions.into_iter()));
             self.send_read(Caller::Follower(number), database, op);
         }
+    }
+
+    /// Takes a permanent refusal. Returns false unless it was expected.
+    pub(super) fn on_closed(&mut self, number: usize) -> bool {
+        let follower = &mut self.watchers.followers[number];
+        follower.is_waiting = false;
+        follower.intrudes
     }
 
     pub(super) fn on_replayed(&mut self, number: usize, answer: Answer) -> Verdict {
@@ -78,6 +102,9 @@ impl World {
         follower.is_waiting = false;
         let (reply, count) = (keys::replies(answer).and_then(|mut all| all.pop()), follower.count);
         follower.phase = match follower.phase {
+            _ if follower.intrudes => {
+                return violated("the target of a move refuses other writers", format!("{reply:?}"));
+            }
             Phase::Holding if reply != Some(Value::Array(vec![Value::bulk(count.to_string())])) => {
                 return violated(
                     "a replayed write takes effect once, and stays",

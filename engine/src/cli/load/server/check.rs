@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use bytes::Bytes;
 use engine_node::machine::redis::Kind;
 use engine_node::machine::redis::table::{self, CommandFlags};
@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::compare::bulks;
 use super::connection::{Connection, Info, Source};
+use super::{declined, several_databases};
 use crate::cli::Output;
 use crate::cli::database::command;
 use crate::cli::load::part::Limits;
@@ -180,11 +181,27 @@ impl Findings {
     }
 }
 
-pub(super) fn run(source: &Source, is_cluster: bool, output: Output) -> Result<ExitCode> {
+pub(super) fn run(
+    source: &Source,
+    is_cluster: bool,
+    refuses_others: bool,
+    output: Output,
+) -> Result<ExitCode> {
     let (mut findings, mut version, mut uptime_s) = (Findings::default(), String::new(), u64::MAX);
     for master in source.masters(&[])? {
         let mut connection = source.connect(&master.address)?;
         let info = connection.info("all")?;
+        if let Some(other) = info.master() {
+            bail!(declined(format!(
+                "{} is a replica, so its statistics lack most commands of the application; check its master {other} instead",
+                master.address
+            )));
+        }
+        if let Err(error) = connection.ask(&["REPLCONF", "capa", "eof"]) {
+            findings
+                .obstacles
+                .insert(format!("{error}; if it allows no replicas, import a snapshot with --rdb"));
+        }
         version = match info.text("valkey_version") {
             "" => format!("Redis {}", info.text("redis_version")),
             valkey => format!("Valkey {valkey}"),
@@ -192,14 +209,12 @@ pub(super) fn run(source: &Source, is_cluster: bool, output: Output) -> Result<E
         uptime_s = uptime_s.min(info.number("uptime_in_seconds"));
         findings.note_statistics(&info);
         findings.note_settings(&mut connection);
-        for (number, line) in info
-            .0
-            .iter()
-            .filter_map(|(name, line)| Some((name.strip_prefix("db")?.parse::<u64>().ok()?, line)))
-        {
+        for (number, line) in info.databases() {
             findings.keys += field(line, "keys");
             findings.sample(&mut connection, &number.to_string())?;
-            if number >= u64::from(NAMESPACES) {
+            if refuses_others && number != 0 {
+                findings.obstacles.insert(several_databases(number));
+            } else if number >= u64::from(NAMESPACES) {
                 findings
                     .obstacles
                     .insert(format!("database {number} has keys, but RingKV has only the databases 0 to 15"));

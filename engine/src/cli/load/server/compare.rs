@@ -2,6 +2,7 @@
 //!
 //! A value is reduced to the sum of the hashes of its elements, so neither its size nor the order in which it is stored matters.
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
@@ -11,9 +12,10 @@ use bytes::Bytes;
 use engine_node::machine::names::{EXPORT, XRESTORE};
 use engine_node::machine::redis::rdb::{self, HRESTORE, Item};
 use engine_node::machine::redis::{Kind, integer, paged};
+use net::ClientError;
 use net::keys::Range;
 use net::keys::list::List;
-use net::protocol::{Access, ReadConsistency};
+use net::protocol::{Access, ReadConsistency, Refusal};
 use net::resp::Value;
 use net::slot::slot_of;
 use net::transport::keys::Lister;
@@ -21,6 +23,10 @@ use serde_json::json;
 
 use super::Scope;
 use super::connection::{Connection, Master, Source};
+use super::libraries::{self, Digests};
+use super::masters::Masters;
+use super::note::Note;
+use super::target::Target;
 use crate::cli::database::{Command, Database, command, is_wrong_type, unreadable};
 use crate::cli::dump::now_ms;
 use crate::cli::load::part::split;
@@ -182,15 +188,16 @@ pub(super) fn bulks(value: &Value) -> Vec<Bytes> {
         .collect()
 }
 
-/// Reads a snapshot of a master, and passes its keys on in batches.
+/// Reads a snapshot of a master, and passes its keys on in batches. Returns its libraries.
 fn summarize(
     mut connection: Connection,
     scope: Scope,
-    batches: &flume::Sender<Result<Vec<Expected>>>,
-) -> Result<()> {
+    batches: &flume::Sender<Vec<Expected>>,
+) -> Result<Digests> {
     let is_relative = connection.info("server")?.text("redis_version").starts_with("6.");
     connection.synchronize(None)?;
     let (mut batch, mut open, mut failure) = (Vec::new(), None, None);
+    let mut digests = Vec::new();
     rdb::read_snapshot(connection.snapshot()?, paged::LENGTH_MAX, |item| {
         match item {
             Item::Key { database, key, kind, expiry_ms } => {
@@ -204,20 +211,23 @@ fn summarize(
             Item::Piece(piece) => open
                 .iter_mut()
                 .for_each(|it: &mut Expected| it.summary.add_elements(piece.clone().command(Bytes::new()))),
+            Item::Function(code) => digests.push(libraries::digest_of(&code)),
             _ => batch.extend(open.take()),
         }
         let is_over = failure.is_some()
-            || (batch.len() == BATCH_KEYS && batches.send(Ok(std::mem::take(&mut batch))).is_err());
+            || (batch.len() == BATCH_KEYS && batches.send(std::mem::take(&mut batch)).is_err());
         if is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    let _ = batches.send(failure.map_or(Ok(batch), Err));
-    Ok(())
+    let _ = batches.send(failure.map_or(Ok(batch), Err)?);
+    digests.into_iter().collect()
 }
 
 #[derive(Default)]
 struct Differences {
     count: u64,
     listed: Vec<String>,
+    /// The libraries that differ.
+    libraries: BTreeSet<String>,
 }
 
 impl Differences {
@@ -230,15 +240,15 @@ impl Differences {
 }
 
 pub(super) async fn run(source: &Source, client: Client, scope: Scope, output: Output) -> Result<ExitCode> {
-    let (masters, mut differences, bar) =
-        (source.masters(&[])?, Differences::default(), bar("compared", None, Unit::Keys));
+    let mut masters = Masters::connect(source, &[], scope)?;
+    masters.ends(source)?;
+    let (masters, mut libraries) = (masters.all, Vec::new());
+    let (mut differences, bar) = (Differences::default(), bar("compared", None, Unit::Keys));
     for master in &masters {
         let (connection, (sender, batches)) = (source.connect(&master.address)?, flume::bounded(1));
-        std::thread::spawn(move || {
-            summarize(connection, scope, &sender).or_else(|error| sender.send(Err(error)).map_err(drop))
-        });
+        let reader = std::thread::spawn(move || summarize(connection, scope, &sender));
         while let Ok(batch) = batches.recv_async().await {
-            let compared = batch?.into_iter().map(|expected| {
+            let compared = batch.into_iter().map(|expected| {
                 let client = client.clone();
                 async move { (expected.difference(&client).await, expected) }
             });
@@ -247,14 +257,19 @@ pub(super) async fn run(source: &Source, client: Client, scope: Scope, output: O
                 bar.inc(1);
             }
         }
+        libraries.extend(reader.join().expect("a panic ends the process")?);
     }
+    differences.libraries = compare_libraries(&Target::new(client.clone(), scope)?, &libraries).await?;
     for (number, database) in (scope.only.map_or(0, |(from, _)| from)..).zip(scope.databases()) {
         find_extra(source, &masters, &client, (number, database), &mut differences).await?;
     }
-    let (keys, Differences { count, listed }) = (bar.position(), differences);
+    let (keys, Differences { count, mut listed, libraries }) = (bar.position(), differences);
+    let all = count + libraries.len() as u64;
+    listed.extend(libraries);
     bar.finish_and_clear();
-    output.show(&json!({"keys": keys, "differences": count, "listed": listed}), || match count {
-        0 => format!("the server and the cluster are equal in all {keys} keys"),
+    output.show(&json!({"keys": keys, "differences": all, "listed": listed}), || match count {
+        0 if all == 0 => format!("the server and the cluster are equal in all {keys} keys"),
+        0 => listed.join("\n"),
         _ => {
             let advice = match count >= keys {
                 true => "Give the same options as for the copy, such as --sharded",
@@ -263,7 +278,32 @@ pub(super) async fn run(source: &Source, client: Client, scope: Scope, output: O
             format!("{}\nkeys that differ: {count}; the server has {keys}. {advice}", listed.join("\n"))
         }
     });
-    Ok(ExitCode::from(u8::from(count > 0)))
+    Ok(ExitCode::from(u8::from(all > 0)))
+}
+
+/// Describes the server's libraries that differ in the cluster, and the copied ones that the server no longer has.
+async fn compare_libraries(target: &Target, expected: &[(String, String)]) -> Result<BTreeSet<String>> {
+    let copied = match Note::find(target, target.converter.scope.databases()[0]).await {
+        // A user who may only read can still compare a server without libraries.
+        Err(error) if matches!(error.downcast_ref(), Some(ClientError::Refused(Refusal::Denied { .. }))) => {
+            None
+        }
+        found => found?,
+    };
+    let copied = copied.map(|(note, _)| note.libraries).unwrap_or_default();
+    if expected.is_empty() && copied.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let stored = libraries::stored(&target.client).await?;
+    let differing = expected.iter().filter_map(|(name, digest)| match stored.get(name) {
+        None => Some((name, "is missing in the cluster")),
+        Some(found) => (found != digest).then_some((name, "has another code in the cluster")),
+    });
+    let extra = copied.iter().filter(|(name, it)| {
+        !it.is_shared && stored.contains_key(*name) && expected.iter().all(|(own, _)| own != *name)
+    });
+    let all = differing.chain(extra.map(|(name, _)| (name, "is missing on the server")));
+    Ok(all.map(|(name, how)| format!("the library {} {how}", shown(name.as_bytes()))).collect())
 }
 
 /// Asks the server's database with this number for each key of the cluster's.

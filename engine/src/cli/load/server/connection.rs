@@ -13,13 +13,13 @@ use net::resp::{self, Value, Version};
 use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::{ClientConnection, StreamOwned};
 
-use super::PASSWORD_VARIABLE;
+use super::{PASSWORD_VARIABLE, declined};
 
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// Time after which a read returns, so that a replica can acknowledge its writes.
 const READ_MAX: Duration = Duration::from_millis(250);
 /// The default of `repl-timeout`. A master sends something every ten seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
 const READ_BYTES: usize = 256 << 10;
 const LINE_BYTES_MAX: usize = 64 << 10;
 /// The errors of a server that is starting, busy, or has lost its own master.
@@ -37,6 +37,8 @@ pub(super) struct Source {
     pub user: String,
     pub password: Option<String>,
     pub tls: Option<Tls>,
+    /// Time without an answer after which a connection counts as broken.
+    pub silence_max: Duration,
 }
 
 /// A server with keys of its own.
@@ -48,6 +50,7 @@ pub(super) struct Master {
 }
 
 /// The fields of `INFO`.
+#[derive(Clone)]
 pub(super) struct Info(pub BTreeMap<String, String>);
 
 trait Duplex: Read + Write + Send {}
@@ -60,6 +63,7 @@ pub(super) struct Connection {
     pub buffer: BytesMut,
     space: Vec<u8>,
     heard_at: Instant,
+    silence_max: Duration,
 }
 
 impl Source {
@@ -86,7 +90,8 @@ impl Source {
         };
         let socket = open().with_context(|| format!("cannot connect to {address}"))?;
         let (buffer, space, heard_at) = (BytesMut::new(), vec![0; READ_BYTES], Instant::now());
-        let mut connection = Connection { socket, address: address.to_owned(), buffer, space, heard_at };
+        let (address, silence_max) = (address.to_owned(), self.silence_max);
+        let mut connection = Connection { socket, address, buffer, space, heard_at, silence_max };
         let greeting = match (&self.user[..], &self.password) {
             ("", None) => vec!["PING"],
             ("", Some(password)) => vec!["AUTH", password],
@@ -117,6 +122,18 @@ impl Info {
     pub fn number(&self, name: &str) -> u64 {
         self.text(name).parse().unwrap_or(0)
     }
+
+    /// Returns the number and the statistics of each database that has keys.
+    pub fn databases(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.0.iter().filter_map(|(name, line)| Some((name.strip_prefix("db")?.parse().ok()?, &line[..])))
+    }
+
+    /// Returns the address of the master, if the server is a replica.
+    pub fn master(&self) -> Option<String> {
+        let (host, port) = (self.text("master_host"), self.text("master_port"));
+        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        matches!(self.text("role"), "slave" | "replica").then_some(address)
+    }
 }
 
 impl Connection {
@@ -128,9 +145,9 @@ impl Connection {
             Ok(0) => return Err(broken(format!("{address} has closed the connection"))),
             Ok(count) => self.buffer.extend_from_slice(&self.space[..count]),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                let is_silent = self.heard_at.elapsed() > SILENCE_MAX;
+                let is_silent = self.heard_at.elapsed() > self.silence_max;
                 return if is_silent {
-                    Err(broken(format!("{address} is silent for {SILENCE_MAX:?}")))
+                    Err(broken(format!("{address} is silent for {:?}", self.silence_max)))
                 } else {
                     Ok(())
                 };
@@ -204,6 +221,22 @@ impl Connection {
         Ok(Info(
             text.lines().filter_map(|line| line.split_once(':')).map(|(k, v)| (k.into(), v.into())).collect(),
         ))
+    }
+
+    /// Fails for a Sentinel, which has no keys, and names its masters.
+    pub fn refuse_sentinel(&mut self) -> Result<()> {
+        let server = self.info("server")?;
+        if !["redis_mode", "server_mode"].iter().any(|name| server.text(name) == "sentinel") {
+            return Ok(());
+        }
+        let info = self.info("sentinel")?;
+        let fields = info.0.values().flat_map(|line| line.split(','));
+        let masters = Vec::from_iter(fields.filter_map(|field| field.strip_prefix("address=")));
+        bail!(declined(format!(
+            "{} is a Sentinel; give the URL of the master instead (it knows: {})",
+            self.address,
+            masters.join(", ")
+        )))
     }
 
     pub fn is_cluster(&mut self) -> Result<bool> {

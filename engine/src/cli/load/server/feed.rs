@@ -1,8 +1,6 @@
 //! The thread that reads one master: its snapshot, if it sends one, and then its writes. It reads no further while its blocks wait,
 //! so the server's buffer takes the rest.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -10,7 +8,6 @@ use engine_node::machine::replay::stream::{Place, Stream, Write};
 use flume::{SendTimeoutError, Sender};
 
 use super::connection::Connection;
-use super::lag::Gauge;
 use super::steps::{Converter, Step, proceed, step};
 use crate::cli::load::part::size;
 use crate::cli::load::snapshot::Found;
@@ -39,7 +36,6 @@ pub(super) struct Feed {
     pub connection: Connection,
     pub converter: Converter,
     pub blocks: Sender<Result<Block>>,
-    pub gauge: Arc<Gauge>,
 }
 
 impl Feed {
@@ -85,12 +81,11 @@ impl Feed {
     }
 
     fn follow(&mut self, place: Place) -> Result<()> {
-        let (mut stream, mut acknowledged) = (Stream::new(place), None::<(Instant, u64)>);
+        let (mut stream, mut acknowledged) = (Stream::new(place), None::<Instant>);
         while !self.blocks.is_disconnected() {
             // A server that has used no disk sends nothing before the first acknowledgement.
-            let applied = self.gauge.applied[self.source].load(Ordering::Relaxed);
-            if acknowledged.is_none_or(|(at, offset)| at.elapsed() >= ACKNOWLEDGE || offset != applied) {
-                acknowledged = self.acknowledge().map(|()| Some((Instant::now(), applied)))?;
+            if acknowledged.is_none_or(|at| at.elapsed() >= ACKNOWLEDGE) {
+                acknowledged = self.acknowledge().map(|()| Some(Instant::now()))?;
             }
             let mut block = Block::default();
             let taken = self.take_writes(&mut stream, &mut block);
@@ -127,8 +122,9 @@ impl Feed {
         }
     }
 
+    /// Shows that this replica lives, but confirms no write. Otherwise `WAIT` would count it, and `FAILOVER` could choose it as
+    /// the next master.
     fn acknowledge(&mut self) -> Result<()> {
-        let applied = self.gauge.applied[self.source].load(Ordering::Relaxed);
-        Ok(self.connection.send(&[["REPLCONF", "ACK", &applied.to_string()]])?)
+        Ok(self.connection.send(&[["REPLCONF", "ACK", "0"]])?)
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - The cluster has all writes up to the note's place, and none beyond its `planned` offset.
-//! - Keys are deleted only with `--replace`, or if a hold that has not lapsed says that they are a copy of this server.
+//! - From before the first copied key until the end of the move, its databases take no other writes.
+//! - Keys are deleted only with `--replace`, or if the note says that they are a copy of writes that the server still has.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,28 +13,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use engine_node::cluster::level;
 use engine_node::machine::redis::rdb::SnapshotError;
 use engine_node::machine::replay::Hold;
 use engine_node::machine::replay::stream::Place;
 use flume::Receiver;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::connection::{Connection, Info, Interrupted, Master, Source};
+use super::connection::{Interrupted, Master, Source};
 use super::feed::{Block, Feed};
 use super::lag::{self, Gauge};
-use super::steps::{Converter, Diverged, Step};
+use super::libraries::{self, Change, Libraries};
+use super::masters::{Masters, Opened, synchronize};
+use super::note::{ABANDONED, End, Note, Progress, epoch_after};
+use super::steps::{Diverged, Step};
 use super::target::{self, Lanes, Target};
-use super::{Options, Scope};
-use crate::cli::database::Database;
-use crate::cli::dump::now_ms;
-use crate::cli::load::part::Limits;
+use super::{Options, Scope, declined};
+use crate::cli::database::{Command, Database};
 use crate::cli::load::{shown, whereabouts, writer};
-use crate::cli::{Client, Declined, Output, executor};
+use crate::cli::{Client, Output, executor};
 
-/// Time for which a move can be continued without a follower. Expired keys keep their space for so long.
+/// Time for which a move can be continued without a follower and without a new copy. Expired keys keep their space for so long.
 const HOLD: Duration = Duration::from_secs(3600);
 const RENEW: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -42,57 +43,15 @@ const COPIES_MAX: u32 = 5;
 const BUFFER_ADVICE: &str = "if the server's log says that it has closed a replica for its output buffer, raise that limit, as in \
                              `CONFIG SET client-output-buffer-limit \"replica 4gb 0 0\"`";
 
-/// What the cluster has of the server.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Note {
-    /// The address in the URL.
-    address: String,
-    scope: Scope,
-    streams: Vec<Progress>,
-    /// Set if only a new copy can continue the move, with the reason.
-    diverged: Option<String>,
-    /// The databases into which the move may have put keys. It empties no others, because other applications may use them by now.
-    written: BTreeSet<u8>,
-    /// True if the process that has written this runs with `--finish`.
-    is_finishing: bool,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Progress {
-    master: Master,
-    /// The id of the server's history.
-    history: String,
-    /// `None` until the snapshot is complete.
-    place: Option<Place>,
-    planned: u64,
-}
-
-/// A master that has begun to send, its history, and the offset of its snapshot.
-type Opened = (Connection, String, Option<u64>);
-
 struct Follower<'a> {
     source: Source,
     options: &'a Options,
     output: Output,
     target: Target,
-    /// `None` until this process has begun or continued a move.
+    /// `None` unless this process has begun or continued a move, and still has it.
     note: Option<Note>,
     /// The copies since the cluster has last caught up.
     copies: u32,
-}
-
-impl Progress {
-    /// Returns why a server with this `INFO replication` cannot continue the stream, if that is known before it is asked.
-    fn obstacle(&self, info: &Info) -> Option<&'static str> {
-        let is_inherited = info.text("master_replid2") == self.history;
-        match self.place {
-            None => Some("the last copy has not finished"),
-            _ if info.text("master_replid") == self.history => None,
-            _ if is_inherited && self.planned < info.number("second_repl_offset") => None,
-            _ if is_inherited => Some("the new master lacks writes that the cluster has from the old one"),
-            _ => Some("the server was restarted or replaced"),
-        }
-    }
 }
 
 fn is_passing(error: &anyhow::Error) -> bool {
@@ -104,10 +63,6 @@ fn is_passing(error: &anyhow::Error) -> bool {
     })
 }
 
-fn declined(why: String) -> anyhow::Error {
-    anyhow!(Declined(why))
-}
-
 pub(super) async fn run(
     source: Source,
     client: Client,
@@ -116,8 +71,7 @@ pub(super) async fn run(
     output: Output,
 ) -> Result<ExitCode> {
     writer::require(&client, level::REPLAYS, "the writes of a running server").await?;
-    let converter = Converter { scope, limits: Limits::of(&client)?, is_partial: false, open: None };
-    let target = Target { client, epoch: 0, copy: 0, converter };
+    let target = Target::new(client, scope)?;
     let (mut follower, mut said) =
         (Follower { source, options, output, target, note: None, copies: 0 }, String::new());
     loop {
@@ -132,6 +86,10 @@ pub(super) async fn run(
             continue;
         }
         if !is_passing(&error) || options.finish {
+            let way_out = follower.note().way_out();
+            eprintln!(
+                "ringkv: the move is not finished, so its databases refuse writes; `{way_out}` gives it up"
+            );
             return Err(error);
         }
         let advice = if follower.copies > 0 && error.to_string().contains("connection") {
@@ -164,33 +122,47 @@ impl Follower<'_> {
     }
 
     async fn session(&mut self) -> Result<()> {
-        let hold = self.target.look(self.scope().databases()[0]).await?;
-        let stored = serde_json::from_slice::<Note>(&hold.note).ok();
+        let (scope, first) = (self.scope(), self.scope().databases()[0]);
+        let mut hold = self.target.look(first).await?;
         if self.note.is_some() && hold.epoch > self.target.epoch {
-            if stored.is_some_and(|note| !note.is_finishing) {
-                bail!(declined("another `ringkv load` has taken the move over".into()));
-            }
-            self.output.show(&json!({"state": "finished"}), || {
-                "`--finish` has taken over, so this follower ends".to_owned()
-            });
-            return Ok(());
+            return self.give_way(&hold);
         }
-        let stored = stored.filter(|_| hold.left_ms > 0);
+        if let Some(note) = Note::of(&hold)
+            && let Some(end) = note.ending
+        {
+            self.target.epoch = epoch_after(&hold);
+            note.end(&self.target, end).await?;
+            let is_wanted = self.note.take().is_some() || self.options.finish;
+            if end == End::Finished && is_wanted && note.scope.matches(scope) {
+                self.report_finish();
+                return Ok(());
+            }
+            hold = self.target.look(first).await?;
+        }
+        let (stored, epoch) = (Note::of(&hold), epoch_after(&hold));
+        let libraries = stored.as_ref().map(|note| note.libraries.clone()).unwrap_or_default();
         let earlier = match &self.note {
             Some(own) => stored.map(|note| Note { diverged: own.diverged.clone(), ..note }),
             None => stored.filter(|_| !self.options.replace),
         };
         let known =
             Vec::from_iter(earlier.iter().flat_map(|it| &it.streams).map(|it| it.master.address.clone()));
-        let source = self.source.clone();
-        let (masters, connections, infos) = executor::blocking(move || connect(&source, &known)).await?;
-        let why_copy = self.plan(earlier.as_ref(), &hold, &masters, &infos).await?;
+        let (masters, ends) = self.survey(known).await?;
+        let why_copy = match &earlier {
+            Some(note) => self.plan(note, &hold, &masters)?,
+            None => self.check_start(&hold).await.map(|()| None)?,
+        };
         let written = earlier.as_ref().map(|note| note.written.clone());
         let after = earlier.filter(|_| why_copy.is_none());
         let streams = after.as_ref().map(|note| note.streams.clone());
+        let Masters { all: masters, connections, .. } = masters;
         let opened = executor::blocking(move || synchronize(connections, streams)).await?;
         self.target.converter.is_partial = masters.len() > 1;
-        let epoch = (hold.epoch + 1).max(now_ms() * 1000 + u64::from(std::process::id() % 1000));
+        // The server may have taken seconds, in which the move may have ended, and its databases have got other writes.
+        if self.target.look(first).await?.epoch != hold.epoch {
+            drop(opened);
+            return Box::pin(self.session()).await;
+        }
         let places = match after {
             Some(note) if opened.iter().all(|(.., snapshot)| snapshot.is_none()) => {
                 (self.target.epoch, self.target.copy) = (epoch, hold.copy);
@@ -206,81 +178,97 @@ impl Follower<'_> {
             }
             None => {
                 (self.target.epoch, self.target.copy) = (epoch, epoch);
-                self.begin(why_copy.zip(written), &masters, &opened).await?
+                self.begin(why_copy.zip(written), libraries, &masters, &opened).await?
             }
         };
-        let ends = infos.iter().map(|info| info.number("master_repl_offset")).collect();
         let (blocks, gauge) = self.start_feeds(masters, opened, &places);
         self.apply(&blocks, &gauge, ends).await
     }
 
-    /// Decides whether the move continues. Returns why it needs another copy, or fails if that must not delete what is there.
-    async fn plan(
-        &self,
-        earlier: Option<&Note>,
-        hold: &Hold,
-        masters: &[Master],
-        infos: &[Info],
-    ) -> Result<Option<String>> {
-        let Some(note) = earlier else {
-            let lapsed =
-                if hold.note.is_empty() { "" } else { "; the earlier move was not continued within an hour" };
-            let is_finished = hold.epoch > 0 && hold.note.is_empty();
-            if self.options.finish {
-                let done = if is_finished { "; the last one is already finished" } else { "" };
-                bail!(declined(format!(
-                    "no move into these databases is under way{lapsed}{done}; to finish another, give the same options as with \
-                     --follow, such as --sharded"
-                )));
-            }
-            let lapsed = if is_finished {
-                "; an earlier move is finished, so they may be newer than the server's"
-            } else {
-                lapsed
-            };
-            for database in
-                self.scope().databases().into_iter().filter(|_| !self.options.replace || self.note.is_some())
-            {
-                if let Some(key) = self.target.any_key(database).await? {
-                    bail!(declined(format!(
-                        "nothing was written, because {database} has keys, such as {}{lapsed}; copy one database at a time \
-                         into an empty one, as in redis://HOST/0 --namespace 5, or add --replace, which empties all target databases",
-                        shown(&key)
-                    )));
-                }
-                if self.target.look(database).await?.left_ms > 0 {
-                    bail!(declined(format!(
-                        "another move into {database} is under way; end it with --finish, or add --replace"
-                    )));
-                }
-            }
-            return Ok(None);
-        };
-        let has = |info: &Info, it: &Progress| {
-            ["master_replid", "master_replid2"].iter().any(|id| info.text(id) == it.history)
-        };
-        let is_related = infos.iter().any(|info| note.streams.iter().any(|it| has(info, it)));
-        if note.scope != self.scope() || !(is_related || note.address == self.source.address) {
+    /// Ends this process, because a later one has replaced its hold.
+    fn give_way(&mut self, hold: &Hold) -> Result<()> {
+        self.note = None;
+        let stored = Note::of(hold);
+        if hold.note == ABANDONED || stored.as_ref().is_some_and(|it| it.ending == Some(End::Abandoned)) {
+            bail!(declined("the move was abandoned".into()));
+        }
+        if !self.options.follow || stored.is_some_and(|it| !it.is_finishing && it.ending.is_none()) {
+            bail!(declined("another `ringkv load` has taken the move over".into()));
+        }
+        let text = || "`--finish` has taken over, so this follower ends".to_owned();
+        self.output.show(&json!({"state": "finished"}), text);
+        Ok(())
+    }
+
+    /// Connects to the masters. Without `--follow`, also returns the offsets that the cluster must reach.
+    async fn survey(&self, known: Vec<String>) -> Result<(Masters, Vec<u64>)> {
+        let (source, scope, follows) = (self.source.clone(), self.scope(), self.options.follow);
+        executor::blocking(move || {
+            let mut masters = Masters::connect(&source, &known, scope)?;
+            let ends = if follows { Vec::new() } else { masters.ends(&source)? };
+            Ok((masters, ends))
+        })
+        .await
+    }
+
+    /// Fails unless a new move may begin.
+    async fn check_start(&self, hold: &Hold) -> Result<()> {
+        let is_finished = hold.epoch > 0 && hold.note.is_empty();
+        if self.options.finish {
+            let done = if is_finished { "; the last one is already finished" } else { "" };
             bail!(declined(format!(
-                "a move from {} with other options or from another server is under way; repeat its command, or add --replace to \
-                 delete what it has copied",
-                note.address
+                "no move into these databases is under way{done}; to finish another, give the same options as with --follow, \
+                 such as --sharded"
             )));
         }
-        let has_moved =
-            !masters.iter().map(|it| &it.slots).eq(note.streams.iter().map(|it| &it.master.slots));
-        let obstacle = note.streams.iter().zip(infos).find_map(|(progress, info)| progress.obstacle(info));
-        let why = note
-            .diverged
-            .as_deref()
-            .or(has_moved.then_some("slots of the Redis Cluster have moved"))
-            .or(obstacle);
-        if let Some(why) = why.filter(|_| self.options.finish) {
+        writer::require(&self.target.client, level::EXCLUSIVE_MOVES, "moves from a running server").await?;
+        let (databases, replaces) = (self.scope().databases(), self.options.replace && self.note.is_none());
+        // A move of all databases has its note in the first.
+        for namespace in BTreeSet::from_iter(databases.iter().map(|it| it.namespace).chain([0])) {
+            if let Some(note) = Note::of(&self.target.look(Database { namespace, ..databases[0] }).await?)
+                && note.scope.databases().iter().any(|it| databases.contains(it))
+                && !(replaces && note.scope.databases() == databases)
+            {
+                bail!(note.is_in_the_way());
+            }
+        }
+        let remark = if is_finished {
+            "; an earlier move is finished, so they may be newer than the server's"
+        } else {
+            ""
+        };
+        match replaces {
+            true => Ok(()),
+            false => self.keys_in_the_way(remark).await?.map_or(Ok(()), Err),
+        }
+    }
+
+    /// Returns the error for a target database that has keys, if there is one.
+    async fn keys_in_the_way(&self, remark: &str) -> Result<Option<anyhow::Error>> {
+        for database in self.scope().databases() {
+            if let Some(key) = self.target.any_key(database).await? {
+                return Ok(Some(declined(format!(
+                    "nothing was written, because {database} has keys, such as {}{remark}; copy one database at a time into an \
+                     empty one, as in redis://HOST/0 --namespace 5, or add --replace, which empties all target databases",
+                    shown(&key)
+                ))));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Decides whether a move continues. Returns why it needs another copy, or fails if that must not delete what is there.
+    fn plan(&self, note: &Note, hold: &Hold, masters: &Masters) -> Result<Option<String>> {
+        if !note.scope.matches(self.scope()) {
+            bail!(note.is_in_the_way());
+        }
+        let why = note.why_copy(hold, &self.source.address, masters)?;
+        if let Some(why) = why.as_ref().filter(|_| self.options.finish) {
             bail!(declined(format!(
                 "the move cannot be finished, because {why}; run it with --follow until it has caught up"
             )));
         }
-        Ok(why.map(str::to_owned))
+        Ok(why)
     }
 
     async fn resume(&mut self, mut note: Note, masters: &[Master], opened: &[Opened]) -> Result<Vec<Place>> {
@@ -299,6 +287,7 @@ impl Follower<'_> {
     async fn begin(
         &mut self,
         again: Option<(String, BTreeSet<u8>)>,
+        mut libraries: Libraries,
         masters: &[Master],
         opened: &[Opened],
     ) -> Result<Vec<Place>> {
@@ -322,11 +311,42 @@ impl Follower<'_> {
             self.scope().databases().into_iter().filter(|_| self.options.replace).map(|it| it.namespace);
         let written = again.map_or_else(|| replaced.collect(), |(_, written)| written);
         let (address, scope) = (self.source.address.clone(), self.scope());
-        self.note = Some(Note { address, scope, streams, diverged: None, written, is_finishing: false });
+        libraries.values_mut().for_each(|it| it.sources.clear());
+        self.note = Some(Note {
+            address,
+            scope,
+            streams,
+            diverged: None,
+            written,
+            is_finishing: false,
+            is_exclusive: true,
+            libraries,
+            ending: None,
+        });
         self.hold_all().await?;
         self.flush(scope.databases()).await?;
         self.note().written.clear();
+        // A client may have written after the first look, and before the holds.
+        if let Some(error) = self.keys_in_the_way("").await? {
+            self.undo().await?;
+            return Err(error);
+        }
         Ok(opened.iter().map(|(.., offset)| Place { offset: offset.unwrap_or(0), database: 0 }).collect())
+    }
+
+    /// Removes what an incomplete copy has written, and gives the move up.
+    async fn undo(&mut self) -> Result<()> {
+        self.flush(self.scope().databases()).await?;
+        self.note().libraries.values_mut().for_each(|it| it.sources.clear());
+        self.prune_libraries().await?;
+        self.note().clone().end(&self.target, End::Abandoned).await?;
+        self.note = None;
+        Ok(())
+    }
+
+    async fn prune_libraries(&mut self) -> Result<()> {
+        let client = self.target.client.clone();
+        libraries::prune(&client, &mut self.note().libraries).await
     }
 
     async fn flush(&mut self, mut databases: Vec<Database>) -> Result<()> {
@@ -368,7 +388,7 @@ impl Follower<'_> {
         let gauge = Arc::new(Gauge { applied, is_copying: is_copying.into(), ..Gauge::default() });
         for (source, ((connection, ..), place)) in opened.into_iter().zip(places.to_vec()).enumerate() {
             let converter = self.target.converter.clone();
-            let feed = Feed { source, connection, converter, blocks: blocks.clone(), gauge: gauge.clone() };
+            let feed = Feed { source, connection, converter, blocks: blocks.clone() };
             std::thread::spawn(move || feed.run(is_copying, place));
         }
         let (source, shared, output) = (self.source.clone(), gauge.clone(), self.output);
@@ -376,20 +396,33 @@ impl Follower<'_> {
         (receiver, gauge)
     }
 
-    /// Applies the blocks. Without `--follow`, it ends the move when the cluster has the writes up to these offsets.
-    async fn apply(&mut self, blocks: &Receiver<Result<Block>>, gauge: &Gauge, ends: Vec<u64>) -> Result<()> {
-        let (mut renewed, mut copied_at) = (Instant::now(), None);
+    /// Applies the blocks. Without `--follow`, it ends the move when the cluster has the writes up to these offsets, and
+    /// then those that the server has taken meanwhile.
+    async fn apply(
+        &mut self,
+        blocks: &Receiver<Result<Block>>,
+        gauge: &Gauge,
+        mut ends: Vec<u64>,
+    ) -> Result<()> {
+        let (mut renewed, mut copied_at, mut are_last) = (Instant::now(), None, false);
         loop {
             let places = Vec::from_iter(self.note().streams.iter().map(|it| it.place));
             if places.iter().all(Option::is_some) {
                 if gauge.is_copying.swap(false, Relaxed) {
+                    self.prune_libraries().await?;
                     self.save().await?;
                     eprintln!("ringkv: the copy of {} keys is complete", gauge.keys.load(Relaxed));
                 }
                 if !self.options.follow
                     && places.iter().flatten().zip(&ends).all(|(at, end)| at.offset >= *end)
                 {
-                    return self.finish().await;
+                    if are_last {
+                        self.note().clone().end(&self.target, End::Finished).await?;
+                        self.report_finish();
+                        return Ok(());
+                    }
+                    (ends, are_last) = (self.last_ends().await?, true);
+                    continue;
                 }
                 if copied_at.get_or_insert_with(Instant::now).elapsed() > RETRY_PAUSE && blocks.is_empty() {
                     self.copies = 0;
@@ -409,6 +442,19 @@ impl Follower<'_> {
                 None => self.save().await?,
             }
         }
+    }
+
+    /// Returns the present offsets of the streams.
+    async fn last_ends(&mut self) -> Result<Vec<u64>> {
+        let streams = self.note().streams.clone();
+        let (masters, ends) =
+            self.survey(streams.iter().map(|it| it.master.address.clone()).collect()).await?;
+        let now =
+            masters.all.iter().zip(&masters.infos).map(|(it, info)| (&it.slots, info.text("master_replid")));
+        if !now.eq(streams.iter().map(|it| (&it.master.slots, &it.history[..]))) {
+            bail!(Interrupted("the server has failed over, or its slots have moved".into()));
+        }
+        Ok(ends)
     }
 
     async fn apply_round(&mut self, mut round: Vec<Block>, gauge: &Gauge) -> Result<()> {
@@ -444,7 +490,7 @@ impl Follower<'_> {
             Step::Copy { from, to, removes, offset } => {
                 self.target.copy(source, from, to, removes, offset).await
             }
-            Step::Library(command) => self.target.change_library(command).await,
+            Step::Library(command) => self.change_libraries(source, command).await,
             // A flush has no position, so it must never be repeated after a later write.
             Step::Flush(databases, place) => {
                 self.flush(databases).await?;
@@ -455,10 +501,35 @@ impl Follower<'_> {
         }
     }
 
-    async fn finish(&mut self) -> Result<()> {
-        for database in self.scope().databases() {
-            self.target.hold(database, Duration::ZERO, bytes::Bytes::new()).await?;
+    async fn change_libraries(&mut self, source: usize, command: Command) -> Result<()> {
+        let (change, target) = (Change::of(command)?, self.target.clone());
+        if change.remove(&mut self.note().libraries, source) {
+            self.prune_libraries().await?;
         }
+        if !change.loads.is_empty() {
+            let stored = libraries::stored(&target.client).await?;
+            // The consent is for the libraries that the cluster has at the start, not for those of later days.
+            let may_replace = self.options.replace && !self.note().is_complete();
+            if !may_replace && let Some(name) = change.conflict(&target, self.note(), &stored).await? {
+                if !self.note().is_complete() {
+                    self.undo().await?;
+                }
+                bail!(declined(format!(
+                    "the cluster has a library {} with other code than the server's; if nothing needs it, remove it with FUNCTION \
+                     DELETE and run this command again, or add --replace, which replaces it and empties all target databases",
+                    shown(name.as_bytes())
+                )));
+            }
+            change.add(&mut self.note().libraries, source, &stored);
+            self.save().await?;
+        }
+        match change.command {
+            Some(command) => libraries::run(&target.client, command).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    fn report_finish(&self) {
         let ports =
             whereabouts(self.scope().space(), self.target.client.cluster_map().nodes.first().cloned());
         let text = || {
@@ -468,35 +539,5 @@ impl Follower<'_> {
             )
         };
         self.output.show(&json!({"state": "finished"}), text);
-        Ok(())
     }
-}
-
-/// Connects to all masters, and asks each for `INFO replication`.
-fn connect(source: &Source, known: &[String]) -> Result<(Vec<Master>, Vec<Connection>, Vec<Info>)> {
-    let masters = source.masters(known)?;
-    let open = |master: &Master| {
-        let mut connection = source.connect(&master.address)?;
-        connection.masters()?;
-        connection.info("replication").map(|info| (connection, info))
-    };
-    let (connections, infos) = masters.iter().map(open).collect::<Result<_>>()?;
-    Ok((masters, connections, infos))
-}
-
-fn synchronize(connections: Vec<Connection>, streams: Option<Vec<Progress>>) -> Result<Vec<Opened>> {
-    std::thread::scope(|scope| {
-        // A server may wait some seconds for further replicas before it answers.
-        let asked = connections.into_iter().enumerate().map(|(number, mut connection)| {
-            let after =
-                streams.as_ref().and_then(|all| Some((&all[number].history[..], all[number].place?.offset)));
-            scope.spawn(move || {
-                connection.synchronize(after).map(|(history, offset)| (connection, history, offset))
-            })
-        });
-        Vec::from_iter(asked)
-            .into_iter()
-            .map(|thread| thread.join().expect("a panic ends the process"))
-            .collect()
-    })
 }

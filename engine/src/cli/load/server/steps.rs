@@ -80,6 +80,7 @@ impl Converter {
         let part = match found {
             Found::Part(part) => part,
             Found::Problem(problem) => bail!("cannot copy {problem}"),
+            Found::Database(number) => return self.scope.database(number).map(|_| (None, Vec::new())),
             _ => return Ok((None, Vec::new())),
         };
         let (key, commands) = match (part, self.open.take()) {
@@ -107,10 +108,6 @@ impl Converter {
     pub fn of_write(&self, write: Write, place: Place) -> Result<Vec<Step>> {
         let database = match write {
             Write::None => return Ok(Vec::new()),
-            // The cluster may have the functions of other applications.
-            Write::Library(command) if command[1].eq_ignore_ascii_case(b"flush") => {
-                return Ok(Vec::new());
-            }
             Write::Library(command) => return Ok(vec![Step::Library(command)]),
             Write::Migration => bail!(Diverged("slots of the Redis Cluster have moved".into())),
             Write::Flush { .. } if self.is_partial => {

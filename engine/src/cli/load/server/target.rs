@@ -7,7 +7,6 @@ use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use engine_node::machine::names::FLUSH;
 use engine_node::machine::replay::{Hold, NOT_HELD, Position, Replay};
-use engine_node::scripting::library::{self, NO_LIBRARY};
 use net::ClientError;
 use net::keys::Range;
 use net::keys::list::List;
@@ -16,10 +15,11 @@ use net::resp::Value;
 use net::slot::SLOT_COUNT;
 use net::transport::keys::Lister;
 
+use super::Scope;
 use super::connection::Interrupted;
 use super::steps::{Converter, Diverged, Step, positioned};
 use crate::cli::database::{self, Command, Database, ErrorReply, WRITE, command};
-use crate::cli::load::part::size;
+use crate::cli::load::part::{Limits, size};
 use crate::cli::load::shown;
 use crate::cli::load::writer::Unwritten;
 use crate::cli::{Client, executor};
@@ -27,6 +27,7 @@ use crate::cli::{Client, executor};
 /// Time for which a replayed program is repeated. The server keeps the connection of a replica no longer.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 pub(super) const LOST_HOLD: &str = "the cluster no longer takes the writes of this process";
+pub(super) const LAPSED: &str = "the move has paused for about an hour";
 /// Size of a command's position.
 const POSITION_BYTES: usize = 16;
 
@@ -55,6 +56,12 @@ pub(super) fn is_passing(error: &ClientError) -> bool {
 }
 
 impl Target {
+    /// Returns a target that holds nothing yet.
+    pub fn new(client: Client, scope: Scope) -> Result<Target> {
+        let converter = Converter { scope, limits: Limits::of(&client)?, is_partial: false, open: None };
+        Ok(Target { client, epoch: 0, copy: 0, converter })
+    }
+
     fn replay(&self, database: Database) -> Replay {
         Replay { namespace: database.namespace, epoch: self.epoch, copy: self.copy, ..Replay::default() }
     }
@@ -89,7 +96,7 @@ impl Target {
         let (last_slot, found) = Hold::of_reply(&reply).ok_or_else(|| database::unreadable(&reply))?;
         if self.epoch != 0 && !replay.replaces(&found) {
             if found.epoch <= self.epoch {
-                bail!(Diverged("the move has paused for about an hour".into()));
+                bail!(Diverged(LAPSED.into()));
             }
             bail!(Interrupted(LOST_HOLD.into()));
         }
@@ -228,24 +235,6 @@ impl Target {
             self.write(lanes).await?;
         }
         Ok(())
-    }
-
-    /// Runs a command on the stored scripts or functions, so that a repetition has no further effect.
-    pub async fn change_library(&self, mut args: Command) -> Result<()> {
-        let is =
-            |at: usize, word: &str| args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
-        if is(0, "function") && is(1, "load") && !is(2, "replace") {
-            args.insert(2, "REPLACE".into());
-        } else if is(1, "restore") {
-            args.splice(3.min(args.len()).., ["REPLACE".into()]);
-        }
-        let what = format!("cannot copy {} {}", shown(&args[0]), shown(&args[1..].join(&b' ')));
-        let replies =
-            database::execute(&self.client, library::program(args), WRITE).await?.unwrap_or_default();
-        let error = database::first_error(&replies)
-            .map(|(_, error)| error)
-            .filter(|it| !it.0.starts_with(NO_LIBRARY));
-        error.map_or(Ok(()), |error| Err(anyhow!(error).context(what)))
     }
 }
 
