@@ -7,7 +7,7 @@ import os
 import ssl
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from itertools import islice
 from time import monotonic, sleep
 from typing import Any, TypeVar, Union
 
@@ -17,7 +17,7 @@ from ._changes import Subject
 from ._commands import Argument, Batch, Command, Data, Duration
 from ._connection import split_address
 from ._driver import Settings
-from ._errors import Error, InvalidRequestError, OutcomeUnknownError, PermissionDeniedError, PipelineError
+from ._errors import Error, InvalidRequestError, OutcomeUnknownError, PipelineError
 from ._listing import DELETION_LEVEL, LEVEL, Database, Event, Listing
 from ._lock import Claim, Lock
 from ._messages import Count, Execute, Item, MapQuery, Op, ReadConsistency, Scan, WriteConsistency
@@ -354,26 +354,18 @@ class Client:
 
     def _items(self, listing: Listing) -> Iterator[Item]:
         if self._level() >= LEVEL:
-            found = self._list(listing._replace(has_values=True))
-            try:
-                first = list(islice(found, 1))
-            except PermissionDeniedError:
-                # The user may not read all keys with the prefix, but perhaps those that exist.
-                if not listing.prefix and not self._one_shard:
-                    raise
-            else:
-                lost = []
-                for it in chain(first, found):
-                    if it.collection == "lost":
-                        lost.append(it.key)
-                        continue
-                    if it.value is None:
-                        raise InvalidRequestError(f"WRONGTYPE the key {it.key!r} holds a Redis {it.collection}; use scan_keys")
-                    yield Item(it.key, it.value, it.version)
-                if lost:
-                    raise InvalidRequestError(f"the values of the keys {lost!r} are lost; overwrite or delete the keys")
-                return
-        elif not listing.prefix and not self._one_shard:
+            lost = []
+            for it in self._list(listing._replace(has_values=True)):
+                if it.collection == "lost":
+                    lost.append(it.key)
+                    continue
+                if it.value is None:
+                    raise InvalidRequestError(f"WRONGTYPE the key {it.key!r} holds a Redis {it.collection}; use scan_keys")
+                yield Item(it.key, it.value, it.version)
+            if lost:
+                raise InvalidRequestError(f"the values of the keys {lost!r} are lost; overwrite or delete the keys")
+            return
+        if not listing.prefix and not self._one_shard:
             yield from self._unfiltered(listing, keys_only=False)
             return
         keys = self._keys(listing)
