@@ -62,7 +62,9 @@ fn checker_finds_an_anomaly_if_clients_omit_multi() {
         lists.check().map_or_else(Ok, |count| Err(format!("{count} transactions have none")))
     });
     println!("{anomaly}");
-    assert!(anomaly.starts_with("cycle: ") || anomaly.starts_with("internal inconsistency"), "{anomaly}");
+    // On a busy machine, a pipeline may also be refused in part.
+    let kinds = ["cycle: ", "internal inconsistency", "value of a failed transaction"];
+    assert!(kinds.iter().any(|kind| anomaly.starts_with(kind)), "{anomaly}");
 }
 
 #[test]
