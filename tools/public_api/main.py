@@ -10,6 +10,8 @@ from listing import list_api
 
 RECORD = "api.txt.xz"
 ADDED = "api-added.txt"
+# The manual shows only the client libraries. All other crates may change freely.
+PROMISED = re.compile(r"(ringkv|net)\b")
 
 
 def text_of(lines: set[str]) -> str:
@@ -35,7 +37,7 @@ def problems(current: set[str], released: set[str], listed: set[str]) -> list[st
 
 def main() -> None:
     documents, releases, *option = sys.argv[1:]
-    current = list_api([json.loads(path.read_text()) for path in Path(documents).glob("*.json")])
+    current = set(filter(PROMISED.match, list_api([json.loads(path.read_text()) for path in Path(documents).glob("*.json")])))
     added = Path(releases, ADDED)
     if option[:1] == ["--record"]:
         Path(option[1], RECORD).write_bytes(lzma.compress(text_of(current).encode()))
@@ -43,7 +45,7 @@ def main() -> None:
         return
     records = Path(releases).glob(f"*/{RECORD}")
     released = {line for path in records for line in lzma.decompress(path.read_bytes()).decode().splitlines()}
-    current, released = without_repeats(current), without_repeats(released)
+    current, released = without_repeats(current), without_repeats(set(filter(PROMISED.match, released)))
     if not released:
         sys.exit(f"api: no release in {releases} has a record of its API")
     if option:
