@@ -15,7 +15,7 @@ use net::resp::Value;
 use net::slot::slot_of;
 use serde_json::json;
 
-use crate::harness::{Cluster, MIB, Redis, Settings, TransactionLoad, cut_at, until};
+use crate::harness::{Cluster, MIB, Redis, Settings, TransactionLoad, cut_at, patient_client, until};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -281,29 +281,48 @@ fn load_names_the_key_and_the_limit_that_it_exceeds() {
 }
 
 #[test]
-fn load_warns_unless_versions_keep_rising() {
+fn versions_rise_across_loads_into_other_clusters() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     let path = folder.path().join("dump");
     let path = Path::to_str(&path).expect("UTF-8");
-    let settings = || Settings { nodes: 1, shards: 1, ..Settings::default() };
-    {
-        let own = Cluster::start(settings());
-        fill(&own, |_| "lock".to_owned(), 1, 1);
-        succeeded(run(&own, &["dump", path]));
-        assert_eq!(remarks(&own, &["load", path]), "");
+    let keys = Vec::from_iter((0..8).map(|number| format!("key{number}")));
+    let put_all = |cluster: &Cluster| {
+        let client = patient_client(cluster);
+        Vec::from_iter(keys.iter().map(|key| client.put(key.clone(), "v").expect("a write")))
+    };
+    let old = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut new = old.prepare_beside(Settings { nodes: 3, shards: 2, ..Settings::default() });
+    new.start_all();
+    new.wait_until_all_shards_have_leaders();
+    (0..5).for_each(|_| _ = put_all(&old));
+    succeeded(run(&old, &["dump", path]));
+    assert_eq!(remarks(&old, &["load", path]), "");
+    let highest = put_all(&old).into_iter().max().expect("there are keys");
+    assert!(highest < 1 << 20, "a cluster's own dump needs no raise");
+
+    assert_eq!(remarks(&new, &["load", path]), "");
+    let client = patient_client(&new);
+    assert!(
+        keys.iter().all(|key| client.get(key.clone()).expect("a read").expect("a value").version > highest)
+    );
+    let mut versions = put_all(&new);
+    cut_at(&new, 4000);
+    new.kill_all();
+    new.start_all();
+    new.wait_until_all_shards_have_leaders();
+    let (client, mut redis) = (patient_client(&new), Redis::connect(new.node(1).resp));
+    for ((key, before), version) in keys.iter().zip(&mut versions).zip(put_all(&new)) {
+        let stored = || client.get(key.clone()).expect("a read").expect("a value").version;
+        assert!(version > *before && version == stored());
+        assert_eq!(redis.ask(&format!("APPEND {key} v")), Value::Integer(2));
+        *before = stored();
+        assert!(*before > version);
     }
-    let other = Cluster::start(settings());
-    let said = remarks(&other, &["load", path]);
-    for words in ["fencing tokens", "`ringkv restore --empty`", "`ringkv backup`"] {
-        assert_eq!(said.matches(words).count(), 1, "{said}");
-    }
-    // All versions are above the time of a dump from the start of 1970.
-    let mut dump = fs::read(path).expect("a dump");
-    dump[12..20].fill(0);
-    let crc = crc32c::crc32c(&dump[..20]);
-    dump[20..24].copy_from_slice(&crc.to_le_bytes());
-    fs::write(path, dump).expect("a folder");
-    assert_eq!(remarks(&other, &["load", path]), "");
+
+    // The other way round, versions must exceed raised ones.
+    succeeded(run(&new, &["dump", path, "--force"]));
+    succeeded(run(&old, &["load", path, "--prefix", "key"]));
+    assert!(put_all(&old).iter().min() > versions.iter().max());
 }
 
 #[test]

@@ -64,6 +64,8 @@ pub const HEAD_KIND: u8 = 3;
 /// The state machine writes this key with its first program of feature level 6. Earlier releases would take what
 /// follows for damage, so an engine that has the key must make them refuse its files.
 pub const REDIS_TYPES_KEY: [u8; 2] = [META_TAG, b'6'];
+/// The difference between the version that an entry writes and its index, as u64, little-endian; absent for 0.
+pub const VERSION_LEAD_KEY: [u8; 2] = [META_TAG, b'v'];
 
 /// Length of the header of a user's value. It ends with the value's version.
 pub const HEADER_BYTES: usize = 20;
@@ -97,7 +99,12 @@ pub fn emptied(start: &[u8]) -> Bytes {
     }
 }
 
-/// Returns the index of the entry that wrote a value, if the key is a user's and `start` includes the header.
+/// Decodes the record under [`VERSION_LEAD_KEY`].
+pub fn version_lead(record: Option<Bytes>) -> u64 {
+    record.and_then(|record| record.first_chunk().copied()).map_or(0, u64::from_le_bytes)
+}
+
+/// Returns the version of a value, if the key is a user's and `start` includes the header.
 pub fn version_of(key: &[u8], start: &[u8]) -> Option<u64> {
     let header = start.get(..HEADER_BYTES).filter(|_| is_users(key))?;
     header.last_chunk().copied().map(u64::from_le_bytes)

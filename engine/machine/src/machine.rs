@@ -59,6 +59,7 @@ mod sweep;
 mod topology;
 pub mod transaction;
 mod unreadable;
+mod versions;
 pub mod whole;
 
 use std::sync::Arc;
@@ -69,9 +70,8 @@ use net::map::SlotRange;
 use raft::mutation::{self, AddedMutation, Mutation};
 use raft::{ConfState, EntryKind};
 
-use crate::cluster::level::{self, Level};
 use crate::cluster::topology::{Change, Topology};
-use crate::store::{Applied, StorageEngine, StoreError, Write, WriteSet};
+use crate::store::{Applied, StorageEngine, StoreError, VERSION_LEAD_KEY, Write, WriteSet};
 use command::{SplitEntry, StoredKey, decode};
 
 pub use census::Census;
@@ -296,8 +296,8 @@ impl Machine {
 
     /// The machine's clock, and the next time at which an expired value may be removed.
     pub fn times(&self) -> Times {
-        let Clock { ms, ahead_ms } = self.clock;
-        Times { clock_ms: ms, ahead_ms, due_ms: self.expiries.next_ms() }
+        let Clock { ms, ahead_ms, version_lead } = self.clock;
+        Times { clock_ms: ms, ahead_ms, version_lead, due_ms: self.expiries.next_ms() }
     }
 
     /// Returns by how many values the removal of expired ones has fallen behind the writes.
@@ -417,7 +417,7 @@ impl Machine {
                 read_ahead += self.look_ahead(&mut overlay.fetched, &mut misses);
             }
             self.sessions.pass(self.applied.index, entry.index);
-            self.report.changes.index = entry.index;
+            self.report.changes.index = self.version_at(entry.index);
             if let Some(bundle) = bundle::bundle_in(entry)? {
                 self.apply_bundle(&mut overlay, entry, bundle, &mut sources, outcomes)?;
             } else {
@@ -448,7 +448,7 @@ impl Machine {
     /// write.
     fn write(&mut self, mut overlay: Overlay<'_>, mut sources: Sources<'_>) -> Result<(), StoreError> {
         let mut scratch = std::mem::take(&mut self.scratch);
-        let clock = self.clock.encode();
+        let (clock, lead) = (self.clock.encode(), self.clock.version_lead.to_le_bytes());
         let records = self.sessions.drain_touched(&mut scratch);
         let horizon = self.sessions.drain_horizon();
         let topology = std::mem::take(&mut self.topology_records);
@@ -475,6 +475,9 @@ impl Machine {
         writes.extend(self.expiries.pending());
         if !self.clock_stored {
             writes.push(self.clock.write(&clock));
+            writes.extend(
+                (self.clock.version_lead > 0).then_some(Write::Put { key: &VERSION_LEAD_KEY, value: &lead }),
+            );
         }
         if !self.conf_state_stored {
             members = membership::encode(&self.conf_state);
@@ -516,27 +519,6 @@ impl Machine {
             || self.transactions.locks(key.as_bytes())
     }
 
-    /// Does what the header of a command, a bundle or a program asks for.
-    fn begin_command(
-        &mut self,
-        overlay: &mut Overlay<'_>,
-        index: u64,
-        version: u64,
-        time_ms: u64,
-        level: Level,
-    ) -> Result<(), ApplyError> {
-        if version != index {
-            return Err(ApplyError::Version { index, version });
-        }
-        self.clock_stored &= self.clock.ms >= time_ms;
-        self.clock.ms = self.clock.ms.max(time_ms);
-        self.expiries.level = level;
-        if level >= level::REMOVALS {
-            self.removals.start(overlay);
-        }
-        Ok(())
-    }
-
     fn apply_command<'a>(
         &mut self,
         overlay: &mut Overlay<'a>,
@@ -553,7 +535,8 @@ impl Machine {
         // This check comes before the session check: a shard must not remember writes to keys that it does
         // not own.
         let may_refuse = self.domain.is_some() || self.transactions.has_locks();
-        if may_refuse && command.ops().any(|op| self.is_outside(op.key())) {
+        let is_outdated = command.version < self.version_at(index) && command.ops().len() > 0;
+        if is_outdated || (may_refuse && command.ops().any(|op| self.is_outside(op.key()))) {
             return Ok(Some(Outcome::WrongShard));
         }
         let Some(session) = command.session else {

@@ -11,6 +11,7 @@ mod part;
 mod selection;
 mod server;
 mod snapshot;
+mod versions;
 mod writer;
 
 use std::fs::File;
@@ -23,17 +24,12 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
-use engine_node::cluster::backup::wire::{Ask, Told};
 use engine_node::cluster::level;
 use net::NodeInfo;
-use net::client::Target;
-use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
-use net::slot::slot_of;
 use serde_json::json;
 
-use super::database::{Database, Space, command};
+use super::database::{Database, Space};
 use super::dump::format::{FormatError, Origin, Reader};
-use super::dump::now_ms;
 use super::files::Place;
 use super::progress::{Unit, bar};
 use super::{Client, Cluster, Declined, Output, Usage, WriteLevel, settings, text};
@@ -46,8 +42,6 @@ use writer::{Done, Writer};
 
 /// Length to which a key is cut in an error.
 const SHOWN_KEY_BYTES: usize = 200;
-/// Limit on the lead of this machine's clock over the cluster's.
-const CLOCK_LEAD_MS_MAX: u64 = 60_000;
 
 #[derive(Debug, Args)]
 pub struct Load {
@@ -100,6 +94,8 @@ pub struct Load {
     /// The output format.
     #[arg(long, value_enum, default_value = "text")]
     output: Output,
+    #[arg(skip)]
+    is_from_backup: bool,
 }
 
 /// The open file or pipe.
@@ -212,6 +208,7 @@ impl Load {
             server: server::Options::default(),
             cluster,
             output,
+            is_from_backup: true,
         };
         // Without a path, it saves no progress.
         load.load(Input { path: None, ..load.input()? }).await
@@ -225,7 +222,7 @@ impl Load {
         }
         let client = self.cluster.clone().connect().await?;
         let limits = Limits::of(&client)?;
-        check_clock(&client).await?;
+        let now_ms = versions::checked_time(&client).await?;
         let mut writer = Writer::new(client.clone(), self.consistency, limits, self.keep_existing);
         // All databases share the libraries. Only a load that puts everything back where it was is meant to change them.
         let puts_back =
@@ -233,7 +230,7 @@ impl Load {
         writer.replaces_libraries = puts_back || self.replace_libraries;
         let mut loading = Loading { writer, notes: Notes::none(), length: input.length };
         if !self.rdb {
-            return self.load_dump(loading, &input, &client).await;
+            return self.load_dump(loading, &input, &client, now_ms).await;
         }
         let modified = input.file.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
         loading.notes = self.notes(&input, modified.as_millis().try_into()?, &client);
@@ -259,7 +256,13 @@ impl Load {
     }
 
     /// Checks a dump if it can be read twice, and loads it.
-    async fn load_dump(&self, mut loading: Loading, input: &Input, client: &Client) -> Result<ExitCode> {
+    async fn load_dump(
+        &self,
+        mut loading: Loading,
+        input: &Input,
+        client: &Client,
+        now_ms: u64,
+    ) -> Result<ExitCode> {
         let (mut reader, mut targets, length) = (input.dump()?, self.targets(), input.length);
         let (created_ms, start) = (reader.header().created_ms, reader.position());
         let seek = |file: &mut BufReader<File>, to: u64| file.seek(SeekFrom::Start(to)).map(drop);
@@ -282,16 +285,18 @@ impl Load {
             contents.check_databases()?;
             reader.go_on(start, seek)?;
         }
+        // The origin of a pipe is not known yet.
+        let dumped = reader.origin().and_then(|origin| origin.identity.as_ref());
+        let is_own = dumped.zip(client.cluster_identity()).is_some_and(|(dumped, own)| dumped.is_same(&own));
+        // A backup does not name its cluster, and older nodes cannot raise their versions.
+        let is_own = is_own || (self.is_from_backup && client.cluster_map().level < level::WHOLE_DUMPS);
+        if !is_own {
+            versions::raise(client, created_ms, now_ms)
+                .await
+                .context("cannot raise the cluster's versions, so no key was loaded")?;
+        }
         let mut blocks = dumped::Blocks::new(&mut reader, &mut targets, self.resume);
         loading.all(async || blocks.next_block()).await?;
-        // Selected keys go into a cluster that is in use, and whose versions keep rising.
-        if self.selection.is_everything() && !has_higher_versions(client, created_ms, reader.origin()).await {
-            eprintln!(
-                "ringkv: warning: versions, and so fencing tokens, start again: they may be lower here than in the dump's \
-                 cluster. To avoid that, run `ringkv restore --empty` before the first start of a new cluster, or restore \
-                 what `ringkv backup` has saved"
-            );
-        }
         let code = self.report(loading.writer.done, 0);
         Ok(if lacks_keys(reader.origin()) { ExitCode::from(1) } else { code })
     }
@@ -395,36 +400,6 @@ fn lacks_keys(origin: Option<&Origin>) -> bool {
         );
     }
     lost > 0
-}
-
-/// Fails if this machine's clock would make a load skip keys that have not expired. Not every node tells every user the time.
-async fn check_clock(client: &Client) -> Result<()> {
-    let (own_ms, ask) = (now_ms(), Ask::Hold { ms: 0 });
-    let op = if client.cluster_map().level >= level::WHOLE_DUMPS { ask.reader_op(1) } else { ask.op(1) };
-    if let Ok(Some(Told::Held { wall_ms, .. })) = client.call(Target::Shard(1), op).await.map(Told::of)
-        && own_ms > wall_ms.saturating_add(CLOCK_LEAD_MS_MAX)
-    {
-        bail!(
-            "nothing was written, because the clock of this machine is {} s ahead of the cluster's, so keys would seem to have \
-             expired; set the clock that is wrong",
-            (own_ms - wall_ms) / 1000
-        );
-    }
-    Ok(())
-}
-
-/// True if new versions of the cluster are known to be above all that the dump's cluster had given out.
-async fn has_higher_versions(client: &Client, created_ms: u64, origin: Option<&Origin>) -> bool {
-    let dumped = origin.and_then(|origin| origin.identity.as_ref());
-    if dumped.zip(client.cluster_identity()).is_some_and(|(dumped, own)| dumped.is_same(&own)) {
-        return true;
-    }
-    // No version exceeds the Unix time in microseconds. A restore raises all shards to that time, so any key will do.
-    let key = "ringkv-load";
-    let program = Program::single(slot_of(key.as_bytes()), 0, command("EXISTS", [key.into()]));
-    let op = Op::Execute { program, consistency: Access::Read(ReadConsistency::Linearizable) };
-    let answer = client.call(Target::Key, op).await;
-    matches!(answer, Ok(Answer::Executed { index, .. }) if index > created_ms.saturating_mul(1000))
 }
 
 /// True for the directory in which Redis 7 and later keep the parts of an append-only file.

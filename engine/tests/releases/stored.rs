@@ -259,7 +259,11 @@ fn dumps_are_loaded() {
         for name in ["all", "single"] {
             done(&cluster, &format!("load {name}.dump"));
             let Listing { keys, replies, .. } = listing(&dir.join(format!("{name}.json")));
-            check_keys(&client, &keys);
+            let versions = check_keys(&client, &keys);
+            assert!(
+                versions.iter().min() > keys.iter().map(|key| &key.version).max(),
+                "versions have fallen"
+            );
             check_replies(&cluster, &replies);
             Redis::connect(cluster.node(1).resp).ask("FLUSHALL");
         }

@@ -1,4 +1,4 @@
-//! Answers the requests of a backup process or a dump (`cluster::backup::wire`), apart from those for views.
+//! Answers the requests of a backup process, a dump or a load (`cluster::backup::wire`), apart from those for views.
 //!
 //! Invariants:
 //! - only applied entries leave a node;
@@ -12,10 +12,12 @@ use net::types::RequestId;
 use raft::mutation::AddedMutation;
 use raft::{Entry, Fetch, FetchId, Index, LogReadError, LogStorage};
 
-use super::replica::{Query, Replica, Scan};
+use super::replica::{Clock, Query, Replica, Scan};
 use super::{Busy, Core, Effect, Origin, ReplicaId};
 use crate::cluster::backup::Registration;
 use crate::cluster::backup::wire::{Ask, Told};
+use crate::cluster::level;
+use crate::cluster::recovery::first_index;
 
 /// The incarnation in these reads of the log. No replica has it.
 pub(super) const READER: u64 = u64::MAX;
@@ -24,6 +26,8 @@ const ANSWER_BYTES_MAX: u64 = 1 << 20;
 const ANSWER_ENTRIES_MAX: u64 = 1024;
 /// Limit on the reads in flight. The writes of the log share the disk.
 const READS_MAX: usize = 4;
+/// Limit on how far versions are raised beyond the present time. Later clusters must be able to exceed them.
+const RAISED_AHEAD_MS_MAX: u64 = 2 * 86_400_000;
 const BUSY: Refusal = Busy::Queue.refusal();
 
 #[derive(Default)]
@@ -59,6 +63,14 @@ impl Core {
                 self.effects.push(self.backups.read((origin, request.id), replica, Index(after), epoch)?);
             }
             _ if !replica.raft.is_leader() => return Err(replica.not_leader(epoch)),
+            Ask::Raise { ms } => {
+                let told = Told::Confirmed { slots: self.slots(shard)?, wall_ms };
+                let clock = self.clock();
+                let raised = raise(self.shards.replica_mut(shard), ms, clock);
+                self.shards.note_activity(shard, self.now);
+                raised?;
+                self.answer(origin, request, Ok(told.answer()));
+            }
             Ask::Hold { ms } => {
                 replica.hold_commit(ms, self.now);
                 let told = Told::Held { index: replica.raft.committed().0, wall_ms };
@@ -142,6 +154,23 @@ fn reply(
         Err(_) => Err(BUSY),
     };
     Effect::Reply { origin, reply: Reply { id, result } }
+}
+
+/// Succeeds once the applied versions of a leader are above those that any cluster had at the time `ms`.
+fn raise(replica: &mut Replica, ms: u64, clock: Clock) -> Result<(), Refusal> {
+    if ms > clock.wall_ms.saturating_add(RAISED_AHEAD_MS_MAX) {
+        return Err(Refusal::Invalid {
+            why: "the time is days ahead of the cluster's; set the clock that is wrong".to_owned(),
+        });
+    }
+    let version = first_index(ms.saturating_mul(1000));
+    if replica.raft.applied().0 + replica.clock.version_lead >= version {
+        return Ok(());
+    }
+    if clock.level >= level::WHOLE_DUMPS {
+        replica.raise_versions(version, clock);
+    }
+    Err(Refusal::Unavailable { why: "the versions of the shard are being raised".to_owned() })
 }
 
 /// Refuses a process that was stopped or replaced.

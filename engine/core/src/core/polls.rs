@@ -209,7 +209,7 @@ impl Polls {
         while let Some((_, connection)) = self.beats.pop_front_if(|(at, _)| *at <= clock.now) {
             self.watching.remove(&connection);
             let mut beat =
-                |replica: &mut Replica| replica.watchers.beat(connection, replica.raft.applied().0, outputs);
+                |replica: &mut Replica| replica.watchers.beat(connection, replica.reached(), outputs);
             if self.shards.iter().any(|shard| shards.get_mut(*shard).is_some_and(&mut beat)) {
                 self.expect_beat(connection, clock.now);
             }
@@ -222,7 +222,7 @@ impl Polls {
             let applied = replica.raft.applied().0;
             replica.waiters.on_time(clock.now, applied, outputs);
             replica.messages.answer(applied, clock.now, outputs);
-            replica.watchers.on_time(clock.now, applied, outputs);
+            replica.watchers.on_time(clock.now, replica.reached(), outputs);
             replica.held_bytes() > 0
         });
     }
@@ -369,7 +369,7 @@ fn check_watch(replica: &Replica, slot: u16, space: Space, after: Option<Mark>) 
         _ if space == Space::Library => return Err(malformed()),
         _ if replica.slots.is_none_or(|slots| slots.first != slot) => SPLITTING,
         // This leader may be deposed.
-        Some(mark) if mark.index > replica.raft.last_index().0 => {
+        Some(mark) if mark.index > replica.clock.version_at(replica.raft.last_index().0) => {
             "the position lies beyond the log of the shard"
         }
         _ => return Ok(()),

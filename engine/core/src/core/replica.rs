@@ -230,7 +230,7 @@ impl Replica {
                 false => self.not_leader(epoch),
             };
             self.messages.refuse_polls(&refusal, outputs);
-            self.watchers.release(self.raft.applied().0, &refusal, outputs);
+            self.watchers.release(self.reached(), &refusal, outputs);
         }
     }
 

@@ -31,8 +31,8 @@ impl Machine {
         sources: &mut Sources<'_>,
         outcomes: &mut BatchOutcomes,
     ) -> Result<(), ApplyError> {
-        let index = entry.index;
-        self.begin_command(overlay, index, bundle.version, bundle.time_ms, bundle.level)?;
+        let (index, version) = (entry.index, bundle.version);
+        self.begin_command(overlay, index, version, bundle.time_ms, bundle.level)?;
         overlay.begin_command();
         self.report.changes.bytes.reserve(bundle.puts().len() * CHANGE_BYTES);
         overlay.reserve(bundle.puts().len());
@@ -45,13 +45,13 @@ impl Machine {
             if AddedMutation::BundleWrongChecksum.is_active() {
                 std::mem::swap(&mut put.checksum, &mut before);
             }
-            let outcome = self.admit_put(index, &put).unwrap_or_else(|| {
+            let outcome = self.admit_put(index, version, &put).unwrap_or_else(|| {
                 self.report.changes.add_put(put.key.as_bytes(), put.record);
                 let (key, value) = (put.key.as_bytes(), put.record.as_bytes());
                 self.expiries.note(key, put.record.expiry_ms(), self.clock.ms);
                 sources.add_bundled(&entry.payload, place, overlay.writes().len(), value, put.checksum);
                 overlay.push(Write::Put { key, value });
-                written(index)
+                written(version)
             });
             if entry.want_outcome {
                 outcomes.push(index, outcome);
@@ -61,8 +61,8 @@ impl Machine {
     }
 
     /// Returns the outcome of a put that must not be executed. The outcome of any other put is known, and is remembered.
-    fn admit_put(&mut self, index: u64, put: &BundledPut<'_>) -> Option<Outcome> {
-        if self.is_outside(put.key) {
+    fn admit_put(&mut self, index: u64, version: u64, put: &BundledPut<'_>) -> Option<Outcome> {
+        if version < self.version_at(index) || self.is_outside(put.key) {
             return Some(Outcome::WrongShard);
         }
         let session = put.session?;
@@ -70,7 +70,7 @@ impl Machine {
             Admission::Expired => Some(Outcome::SessionExpired),
             Admission::Duplicate(remembered) => Some(remembered),
             Admission::Fresh => {
-                self.sessions.remember(session, &written(index));
+                self.sessions.remember(session, &written(version));
                 None
             }
         }

@@ -55,7 +55,7 @@ impl Effect {
 pub struct KeyChange<'a> {
     /// All its bytes.
     pub encoded: &'a [u8],
-    /// The index of its entry.
+    /// The version of its entry.
     pub index: u64,
 }
 
@@ -90,7 +90,7 @@ const FIRST_BYTES: usize = 256;
 #[derive(Debug, Default)]
 pub struct ChangeList {
     pub bytes: Vec<u8>,
-    /// The entry that is being applied; afterwards, the last one.
+    /// The version of the entry that is being applied; afterwards, of the last one.
     pub index: u64,
 }
 

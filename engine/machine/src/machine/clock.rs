@@ -13,7 +13,9 @@ use super::MachineOpenError;
 use super::command::META_TAG;
 use super::expiry::Expiries;
 use super::garbage::stored;
-use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError, Write};
+use crate::store::{
+    Look, Lookup, ReadTier, StorageEngine, StoreError, VERSION_LEAD_KEY, Write, version_lead,
+};
 
 /// Key of the record.
 pub(super) const KEY: [u8; 2] = [META_TAG, b'c'];
@@ -27,6 +29,8 @@ pub struct Times {
     pub ahead_ms: i64,
     /// Next time at which an expired value may be removed; `u64::MAX` for never.
     pub due_ms: u64,
+    /// Difference between the version that an entry writes and its index.
+    pub version_lead: u64,
 }
 
 impl Times {
@@ -38,7 +42,7 @@ impl Times {
     pub fn on_record(engine: &dyn StorageEngine) -> Result<Self, MachineOpenError> {
         let clock = Clock::load(engine)?;
         let due_ms = Expiries::load(engine)?.next_ms();
-        Ok(Self { clock_ms: clock.ms, ahead_ms: clock.ahead_ms, due_ms })
+        Ok(Self { clock_ms: clock.ms, ahead_ms: clock.ahead_ms, due_ms, version_lead: clock.version_lead })
     }
 }
 
@@ -56,13 +60,18 @@ pub fn clock_in(look: &Look<'_>, tier: ReadTier) -> Result<Option<u64>, StoreErr
 pub(super) struct Clock {
     pub(super) ms: u64,
     pub(super) ahead_ms: i64,
+    /// It has a record of its own: see `versions`.
+    pub(super) version_lead: u64,
 }
 
 impl Clock {
     /// Reads the clock record of `engine`.
     pub(super) fn load(engine: &dyn StorageEngine) -> Result<Self, MachineOpenError> {
-        let Some(record) = stored(engine, &KEY)? else { return Ok(Self::default()) };
-        Self::decode(&record).ok_or(MachineOpenError::Clock { bytes: record.len() })
+        let clock = match stored(engine, &KEY)? {
+            Some(record) => Self::decode(&record).ok_or(MachineOpenError::Clock { bytes: record.len() })?,
+            None => Self::default(),
+        };
+        Ok(Self { version_lead: version_lead(stored(engine, &VERSION_LEAD_KEY)?), ..clock })
     }
 
     pub(super) fn decode(record: &[u8]) -> Option<Self> {
@@ -71,7 +80,7 @@ impl Clock {
             [] => 0,
             ahead_ms => i64::from_le_bytes(ahead_ms.try_into().ok()?),
         };
-        Some(Self { ms: u64::from_le_bytes(*ms), ahead_ms })
+        Some(Self { ms: u64::from_le_bytes(*ms), ahead_ms, version_lead: 0 })
     }
 
     /// Encodes the record.
@@ -95,7 +104,8 @@ mod tests {
 
     #[test]
     fn records_with_and_without_an_offset_are_read_back() {
-        for clock in [Clock { ms: 7, ahead_ms: 0 }, Clock { ms: u64::MAX, ahead_ms: -86_400_000 }] {
+        for (ms, ahead_ms) in [(7, 0), (u64::MAX, -86_400_000)] {
+            let clock = Clock { ms, ahead_ms, version_lead: 0 };
             let record = clock.encode();
             let Write::Put { value, .. } = clock.write(&record) else { panic!("a record is put") };
             assert_eq!(

@@ -206,6 +206,7 @@ impl Machine {
         &mut self,
         overlay: &mut Overlay<'a>,
         arena: &'a Bump,
+        index: u64,
         program: &command::Program<'_>,
     ) -> Result<Outcome, ReadError> {
         let (mut replies, mut events, mut records) = (None, &[][..], Vec::new());
@@ -217,6 +218,12 @@ impl Machine {
                 [_, key, header, data] => {
                     let record = arena.alloc_slice_fill_copy(header.len() + data.len(), 0);
                     record[..header.len()].copy_from_slice(header);
+                    // The leader has used the index as the version.
+                    if let Some(version) =
+                        record[..header.len()].last_chunk_mut().filter(|_| self.clock.version_lead > 0)
+                    {
+                        *version = self.version_at(index).to_le_bytes();
+                    }
                     record[header.len()..].copy_from_slice(data);
                     records.push((StoredKey::parse(arena.alloc_slice_copy(key))?, Record::parse(record)?));
                 }

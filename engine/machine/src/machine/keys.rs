@@ -80,6 +80,8 @@ pub struct Keys<S: Source> {
     draws: u64,
     /// The source of entropy: the index of the entry in which the commands first ran.
     pub(super) seed: u64,
+    /// The version of the values that it writes.
+    pub(super) version: u64,
     /// The time, while `terms` have one at which nothing has expired.
     clock_ms: Option<u64>,
 }
@@ -104,6 +106,7 @@ impl<S: Source> Keys<S> {
             bodies: 0,
             draws: 0,
             seed: terms.index,
+            version: terms.index,
             clock_ms: None,
         }
     }
@@ -451,7 +454,7 @@ impl<S: Source> Keyspace for Keys<S> {
             // Commands such as SUNIONSTORE replace a collection without reading it.
             self.load(stored.as_bytes(), false).map_err(Halt::Failed)?;
         }
-        let value = LazyValue { body, flags, expiry_ms, version: self.terms.index };
+        let value = LazyValue { body, flags, expiry_ms, version: self.version };
         self.change(stored.as_bytes(), Change { value: Some(value), ..Change::default() });
         self.count_put(is_string, bytes)
     }
@@ -467,7 +470,7 @@ impl<S: Source> Keyspace for Keys<S> {
         let unread_bytes = self.unread_bytes(stored.as_bytes());
         let is_string = old.kind() == redis::Kind::String;
         let bytes = key.len() + unread_bytes.unwrap_or(old.body.original_bytes());
-        let value = Some(LazyValue { expiry_ms: value.expiry_ms, version: self.terms.index, ..old });
+        let value = Some(LazyValue { expiry_ms: value.expiry_ms, version: self.version, ..old });
         self.change(stored.as_bytes(), Change { value, removed: None, origin, unread_bytes });
         self.count_put(is_string, bytes)
     }
@@ -501,7 +504,7 @@ impl<S: Source> Keyspace for Keys<S> {
             None => Box::new(Key::from_slice(old.as_bytes())),
         });
         let (body, Entry { flags, expiry_ms, .. }) = (stand_in.unwrap_or(Body::Plain(Bytes::new())), value);
-        let value = Some(LazyValue { body, flags, expiry_ms, version: self.terms.index });
+        let value = Some(LazyValue { body, flags, expiry_ms, version: self.version });
         let change = Change { value, removed: None, unread_bytes: origin.as_ref().map(|_| bytes), origin };
         self.change(new.as_bytes(), change);
         self.count_put(true, to.1.len() + bytes)
@@ -514,7 +517,7 @@ impl<S: Source> Keyspace for Keys<S> {
         if self.records_removals {
             // A command deletes a key without a visible value if it writes a value that has already expired.
             let version = self.find_version(stored.as_bytes()).map_err(Halt::Failed)?.0;
-            removed = Some(version.unwrap_or(self.terms.index));
+            removed = Some(version.unwrap_or(self.version));
         }
         self.change(stored.as_bytes(), Change { removed, ..Change::default() });
         self.count_memory()

@@ -34,7 +34,7 @@ impl Machine {
             let outcome = match op {
                 Op::Put { key, record } => {
                     self.put(overlay, key, record);
-                    MutationOutcome::Put { version: index }
+                    MutationOutcome::Put { version: self.version_at(index) }
                 }
                 Op::Delete { key } => self.delete(overlay, arena, index, key, wanted)?,
                 Op::CompareAndSwap { key, expected, new } => {
@@ -84,7 +84,8 @@ impl Machine {
         }
         let existed = match self.current(overlay, key, false) {
             Err(StoreError::Corrupt { .. }) if self.gives_up => {
-                self.removals.note(self.engine.as_ref(), overlay, arena, key.as_bytes(), index)?;
+                let version = self.version_at(index);
+                self.removals.note(self.engine.as_ref(), overlay, arena, key.as_bytes(), version)?;
                 overlay.push(write);
                 true
             }
@@ -161,7 +162,7 @@ impl Machine {
                 overlay.push(Write::Delete { key: key.as_bytes() });
             }
         }
-        Ok(MutationOutcome::Swapped { version: index })
+        Ok(MutationOutcome::Swapped { version: self.version_at(index) })
     }
 
     /// Returns the value of `key`, expired or not, as of this point in the batch. Unless it `is_whole`, only its header counts.

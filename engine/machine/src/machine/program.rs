@@ -138,7 +138,7 @@ impl Machine {
         let (outcome, changes) = match Flush::of(entry, program) {
             Some(flush) => (self.flush(overlay, arena, entry.index, flush)?, Changes::default()),
             None if program.is_computed() => {
-                (self.store_computed(overlay, arena, program)?, Changes::default())
+                (self.store_computed(overlay, arena, entry.index, program)?, Changes::default())
             }
             None if program.is_step() => self.apply_step(overlay, entry, program)?,
             None => self.run_program(overlay, entry, program, usize::MAX)?,
@@ -229,7 +229,7 @@ impl Machine {
     #[inline]
     pub(super) fn set_up(&self, keys: &mut Keys<Batch<'_, '_>>, entry: &MachineEntry, program: &Program<'_>) {
         keys.budget.limit_memory(program.memory_bytes_max);
-        keys.recorded_slots = self.slots();
+        (keys.recorded_slots, keys.version) = (self.slots(), self.version_at(entry.index));
         keys.records_removals = self.removals.is_recording();
         keys.reports_each_change = program.level >= level::EACH_CHANGE;
         keys.compressed_args =
@@ -258,6 +258,7 @@ impl Machine {
             terms,
         );
         keys.records_removals = self.removals.is_recording();
+        keys.version = self.version_at(index);
         keys.budget.allow_all();
         keys.run(key.namespace(), &[PURGE.into(), Bytes::copy_from_slice(key.user_key())])?;
         let changes = keys.finish().1;
@@ -315,7 +316,7 @@ impl Machine {
                 overlay.hold_head(key, value);
                 continue;
             }
-            let (header, data) = value.body.record(value.flags, value.expiry_ms, index);
+            let (header, data) = value.body.record(value.flags, value.expiry_ms, self.version_at(index));
             let mut record = bumpalo::collections::Vec::with_capacity_in(header.len() + data.len(), arena);
             record.extend_from_slice_copy(&header);
             record.extend_from_slice_copy(data);

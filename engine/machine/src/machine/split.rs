@@ -38,7 +38,10 @@ use super::{ApplyError, Machine, Outcome, membership};
 use crate::cluster::placement::voter_nodes;
 use crate::cluster::replica_id::{FOUNDING, raft_id};
 use crate::store::values::findings;
-use crate::store::{Applied, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, Write, WriteSet};
+use crate::store::{
+    Applied, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, VERSION_LEAD_KEY, Write, WriteSet,
+    version_lead,
+};
 
 /// The slot record of a shard that was split or that is the child of a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,7 +144,7 @@ pub fn read_in_memory(engine: &dyn StorageEngine) -> Option<Option<Domain>> {
 /// Turns a copy of the parent's state from before the split into the child's state, at the position of the
 /// split entry. Durable when it returns.
 pub fn found(engine: &dyn StorageEngine, plan: &SplitPlan, applied: Applied) -> Result<(), StoreError> {
-    refound(engine, &plan.founders, Some(plan.given), applied)
+    begin_group(engine, &plan.founders, Some(plan.given), applied, None)
 }
 
 /// Makes the state in `engine` that of a new group with the members `founders` and these slots, at the position
@@ -152,9 +155,24 @@ pub fn refound(
     slots: Option<SlotRange>,
     applied: Applied,
 ) -> Result<(), StoreError> {
+    // The new log begins at about the present time, and versions must not get ahead of that. A lost record does no harm.
+    let lead = version_lead(stored(engine, &VERSION_LEAD_KEY).unwrap_or(None));
+    let rest = (engine.applied()?.index + lead).saturating_sub(applied.index).to_le_bytes();
+    let write = (lead > 0).then_some(Write::Put { key: &VERSION_LEAD_KEY, value: &rest });
+    begin_group(engine, founders, slots, applied, write)
+}
+
+fn begin_group(
+    engine: &dyn StorageEngine,
+    founders: &ConfState,
+    slots: Option<SlotRange>,
+    applied: Applied,
+    further: Option<Write<'_>>,
+) -> Result<(), StoreError> {
     let members = membership::encode(founders);
     let slots = slots.map(|slots| encode(Domain { slots, is_trimmed: false }));
     let mut writes = vec![Write::Put { key: &membership::KEY, value: &members }];
+    writes.extend(further);
     writes.extend(slots.iter().map(|slots| Write::Put { key: &KEY, value: slots }));
     if mutation::active(Mutation::SplitForgetsSessions) {
         writes.push(Write::DeleteRange { start: &SESSION_RANGE.0, end: &SESSION_RANGE.1 });

@@ -57,7 +57,7 @@ impl Machine {
     ) -> Result<(), ApplyError> {
         overlay.begin_command();
         let index = entry.index;
-        self.report.changes.index = index;
+        self.report.changes.index = self.version_at(index);
         for Swept { key, due } in swept {
             // A child reports its keys: it begins with the state before this sweep, and they stay here until the trim.
             let kept = self.split_by(entry).map(|split| split.kept).or(self.slots());

@@ -17,6 +17,7 @@ use super::command::{
     Expected, KeyPlace, META_TAG, Mutation, NewValue, Record, Session, StoredKeyBuf, encode, encode_removal,
 };
 use super::*;
+use crate::cluster::level::{self, Level};
 use crate::store::{Lookup, MemEngine, ReadTier};
 
 const PLACE: KeyPlace = KeyPlace { namespace: 0, slot: 42 };
@@ -226,17 +227,21 @@ fn a_removal_entry_removes_due_values() {
         matches!(machine.engine().get(key.as_bytes(), ReadTier::All), Ok(Lookup::Found(_)))
     };
     run(&mut machine, 100, None, &[put_until("a", "1", 200), put_until("b", "1", 900), put("c", "1")]);
-    assert_eq!(machine.times(), Times { clock_ms: 100, ahead_ms: 0, due_ms: 200 });
+    assert_eq!(machine.times(), Times { clock_ms: 100, ahead_ms: 0, due_ms: 200, version_lead: 0 });
     machine.apply(&[removal(2, 199)]).expect("apply");
     assert!(stored(&machine, "a"), "not before it is due");
     machine.apply(&[removal(3, 200)]).expect("apply");
     assert!(!stored(&machine, "a") && stored(&machine, "b") && stored(&machine, "c"));
-    assert_eq!(machine.times(), Times { clock_ms: 200, ahead_ms: 0, due_ms: 960 }, "rounded up");
+    assert_eq!(
+        machine.times(),
+        Times { clock_ms: 200, ahead_ms: 0, due_ms: 960, version_lead: 0 },
+        "rounded up"
+    );
     // The removal entry is in one batch with the write to remove, and the next leader's clock is behind.
     let late = entry(4, 950, None, &[put_until("d", "1", 970)]);
     machine.apply(&[late, removal(5, 990), removal(6, 100)]).expect("apply");
     assert!(!stored(&machine, "d") && !stored(&machine, "b") && stored(&machine, "c"));
-    assert_eq!(machine.times(), Times { clock_ms: 990, ahead_ms: 0, due_ms: u64::MAX });
+    assert_eq!(machine.times(), Times { clock_ms: 990, ahead_ms: 0, due_ms: u64::MAX, version_lead: 0 });
 }
 
 #[test]

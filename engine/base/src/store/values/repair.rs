@@ -9,7 +9,7 @@
 //! other replica      first ├───────────┤ stored         ▲ overwritten by a young value
 //! ```
 //!
-//! A range begins at the value's version. Rows of collections have none; their range begins at the last flush that pointed
+//! A range begins at the entry that wrote the value. Rows of collections have none; their range begins at the last flush that pointed
 //! into their file. It ends at the applied entry, or at the stored one if a young value hides the key. So a replica still has
 //! the value that another one needs to apply the entry that has replaced it.
 //!
@@ -32,7 +32,7 @@ use super::output::{self, Output};
 use super::pointer::Pointer;
 use super::{Extent, ValueStore, lost};
 use crate::store::young::headers::{Header, with_header};
-use crate::store::{HEADER_BYTES, Lookup, StoreError, is_users, version_of};
+use crate::store::{HEADER_BYTES, Lookup, StoreError, VERSION_LEAD_KEY, is_users, version_lead, version_of};
 
 /// Limit on the keys and values of one message, unless it has only one.
 const BYTES_MAX: usize = 1 << 20;
@@ -77,7 +77,7 @@ impl State {
         let applied = applied.unwrap_or(index);
         let held = |value: Bytes| {
             let pointer = Pointer::parse(key, &value);
-            let first = version_of(key, pointer.map_or(&value[..], |pointer| pointer.head))
+            let first = written_at(store, key, pointer.map_or(&value[..], |pointer| pointer.head))
                 .or_else(|| {
                     pointer
                         .and_then(|it| if is_users(key) { Some(OPEN) } else { ledger.since(it.extent.file) })
@@ -88,6 +88,17 @@ impl State {
         let (stored, header) = (store.stored_value(key)?.map(held), header.map(|header| (header, index)));
         Ok(State { stored, young: young.map(|young| (young, applied)), header })
     }
+}
+
+/// Returns the index of the entry that wrote a value. It is too low for a value from before the last raise of the versions: then
+/// only the header and the checksum tell the values apart.
+fn written_at(store: &impl ValueStore, key: &[u8], start: &[u8]) -> Option<u64> {
+    let version = version_of(key, start)?;
+    let lead = match store.young_value(&VERSION_LEAD_KEY).0 {
+        Some(Lookup::Found(record)) => Some(record),
+        _ => store.stored_value(&VERSION_LEAD_KEY).ok().flatten(),
+    };
+    Some(version.saturating_sub(version_lead(lead)))
 }
 
 /// Returns an entry that is in both ranges.
@@ -174,7 +185,8 @@ pub fn find(store: &impl ValueStore, wanted: &Held) -> Result<Option<Held>, Stor
         _ => None,
     };
     if let Some((value, last)) = young {
-        let held = Held { key: key.clone(), first: version_of(key, &value).unwrap_or(last), last, value };
+        let held =
+            Held { key: key.clone(), first: written_at(store, key, &value).unwrap_or(last), last, value };
         if fits(&held) {
             return Ok(Some(held));
         }
@@ -182,11 +194,11 @@ pub fn find(store: &impl ValueStore, wanted: &Held) -> Result<Option<Held>, Stor
     let Some(stored) = stored else { return Ok(None) };
     let Some(pointer) = Pointer::parse(key, &stored.value) else { return Ok(Some(stored).filter(fits)) };
     let Some(value) = read(store, key, pointer)? else { return Ok(None) };
-    let first = version_of(key, &value).unwrap_or(stored.first);
+    let first = written_at(store, key, &value).unwrap_or(stored.first);
     let held = Held { first, value, ..stored };
     let Some((header, index)) = header else { return Ok(Some(held).filter(fits)) };
     let value = with_header(&held.value, &header);
-    let newer = Held { first: version_of(key, &value).unwrap_or(held.last), value, ..held.clone() };
+    let newer = Held { first: written_at(store, key, &value).unwrap_or(held.last), value, ..held.clone() };
     Ok([newer, Held { last: index, ..held }].into_iter().find(fits))
 }
 

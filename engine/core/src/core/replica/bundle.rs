@@ -105,16 +105,17 @@ impl Replica {
         outputs: &mut Outputs,
     ) -> Result<u64, Refusal> {
         let outcomes = puts.iter().filter(|put| put.session.is_some()).count();
-        let (index, bytes) = self.propose_stamped(clock, outcomes, |time_ms, version| {
+        let version = self.clock.version_at(self.raft.next_index().0);
+        let (index, bytes) = self.propose_stamped(clock, outcomes, |time_ms, index| {
             let new = puts.iter().map(|put| {
                 let (key, value, ttl_ms) = put.parts();
                 let expiry_ms = ttl_ms.map_or(0, |ttl| time_ms.saturating_add(ttl).max(1));
-                NewPut { session: session_in(put.session, version), place: put.place, key, value, expiry_ms }
+                NewPut { session: session_in(put.session, index), place: put.place, key, value, expiry_ms }
             });
             encode_bundle(time_ms, version, clock.level, clock.compresses, &new.collect::<Vec<_>>())
         })?;
         for &WaitingPut { origin, request, consistency, deadline, .. } in puts {
-            let waiter = Waiter { index, origin, request, shape: Shape::Puts(1), deadline };
+            let waiter = Waiter { index, version, origin, request, shape: Shape::Puts(1), deadline };
             self.writes.answer_early(consistency, waiter, outputs);
         }
         Ok(bytes)

@@ -102,7 +102,8 @@ impl ChangeLog {
             if after.index < self.complete_after { self.spared.after(wanted, after.index)? } else { &[] };
         let next = after.max(Mark::through(applied));
         let has_values = wanted.filter.has_values && !wanted.filter.has_notifications;
-        let mut found = Selected { changes: Vec::new(), after, next, split: None, bytes_max, has_values };
+        let mut found =
+            Selected { changes: Vec::new(), after, next, split: None, bytes_max, has_values, lead: 0 };
         let chunks = self.chunks.range(self.chunks.partition_point(|(last, _)| *last <= after.index)..);
         let chunks = std::iter::once(spared).chain(chunks.map(|(_, chunk)| &chunk[..]));
         let mut changes = chunks.flat_map(changes_in).skip_while(|it| it.index <= after.index);
@@ -210,9 +211,15 @@ pub struct Selected {
     split: Option<u16>,
     bytes_max: usize,
     has_values: bool,
+    lead: u64,
 }
 
 impl Selected {
+    /// Adds the lead of the shard's versions over its indexes. A notification has it after its code, unless it is 0.
+    pub(super) fn with_lead(self, lead: u64) -> Selected {
+        Selected { lead, ..self }
+    }
+
     /// Finds the changes that are replaced. `rest` are those of the last entry that the answer has no room for.
     fn note_replaced<'a>(&mut self, rest: impl Iterator<Item = KeyChange<'a>>) {
         let mut later = BTreeSet::from_iter(rest.map(|change| (change.index, change.key())));
@@ -289,7 +296,9 @@ impl ReadTask {
             let mut item = Item::new(key.slice(STORED_KEY_PREFIX_BYTES..), *index);
             let event = match (*effect, notification) {
                 (_, Some(code)) => {
-                    (item.key, item.value) = (key.clone(), Some(vec![*code].into()));
+                    let mut value = vec![*code];
+                    value.extend(selected.lead.to_le_bytes().into_iter().filter(|_| selected.lead > 0));
+                    (item.key, item.value) = (key.clone(), Some(value.into()));
                     Event::Put(item)
                 }
                 (Effect::Put(Kind::String), _) if *is_replaced => Event::Superseded(item),

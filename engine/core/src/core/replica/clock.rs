@@ -62,6 +62,10 @@ pub struct ShardClock {
     pub applied_ms: u64,
     /// Difference by which the shard's time is ahead of the wall clocks, according to the log.
     pub ahead_ms: i64,
+    /// Difference between the versions and the indexes of entries, as of the last entry applied.
+    pub version_lead: u64,
+    /// The highest such difference that a load has asked this replica for.
+    raised_lead: u64,
     /// Time of the next possible removal of expired values, as of the last entry applied.
     due_ms: u64,
     /// Number of values by which that removal has fallen behind the writes, likewise.
@@ -99,6 +103,12 @@ impl ShardClock {
     pub fn applied(&mut self, times: Times) {
         self.latest_ms = self.latest_ms.max(times.clock_ms);
         (self.applied_ms, self.ahead_ms, self.due_ms) = (times.clock_ms, times.ahead_ms, times.due_ms);
+        self.version_lead = times.version_lead;
+    }
+
+    /// Returns the version that this replica gives an entry that it proposes.
+    pub fn version_at(&self, index: u64) -> u64 {
+        index + self.version_lead.max(self.raised_lead)
     }
 
     /// Returns the shard's time.
@@ -285,15 +295,22 @@ impl Replica {
         (self.clock.due_ms <= self.clock.stopped_ms?).then(|| self.propose_stamp(clock))?
     }
 
+    /// Proposes an entry with at least this version. A refusal needs no answer: the caller asks again.
+    pub(crate) fn raise_versions(&mut self, version: u64, clock: Clock) {
+        self.clock.raised_lead = self.clock.raised_lead.max(version.saturating_sub(self.raft.next_index().0));
+        self.propose_stamp(clock);
+    }
+
     fn propose_stamp(&mut self, clock: Clock) -> Option<Index> {
         if !self.raft.is_leader() {
             return None;
         }
         self.note_leadership();
-        let (time_ms, version) = (self.stamp(clock)?, self.raft.next_index().0);
+        let (time_ms, next) = (self.stamp(clock)?, self.raft.next_index().0);
         // A refusal needs no answer: the caller asks again.
-        let (_, index) = self.raft.propose(command::encode_removal(time_ms, version)).ok()?;
-        assert_eq!(index.0, version, "the leader appends at the index it announced");
+        let (_, index) =
+            self.raft.propose(command::encode_removal(time_ms, self.clock.version_at(next))).ok()?;
+        assert_eq!(index.0, next, "the leader appends at the index it announced");
         self.note_stamped(index, time_ms);
         Some(index)
     }
@@ -331,7 +348,7 @@ mod tests {
     }
 
     fn times(clock_ms: u64, ahead_ms: i64) -> Times {
-        Times { clock_ms, ahead_ms, due_ms: u64::MAX }
+        Times { clock_ms, ahead_ms, due_ms: u64::MAX, version_lead: 0 }
     }
 
     #[test]

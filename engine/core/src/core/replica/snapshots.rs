@@ -234,7 +234,7 @@ impl Replica {
         self.digests.note_copied(self.raft.id().0);
         self.loss.need(None);
         self.messages.forget_through(index.0);
-        self.changes.skip_through(index.0);
+        self.changes.skip_through(index.0 + installed.times.version_lead);
         self.watchers.look_again();
         (self.snapshots.last, self.snapshots.bytes_since) = ((index, now), 0);
         self.clock.applied(installed.times);

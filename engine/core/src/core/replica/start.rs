@@ -65,7 +65,7 @@ impl Replica {
             Err(error) if has_data => {
                 panic!("shard {}: the clock's record cannot be read: {error}", id.shard)
             }
-            Err(_) => Times { clock_ms: 0, ahead_ms: 0, due_ms: u64::MAX },
+            Err(_) => Times { clock_ms: 0, ahead_ms: 0, due_ms: u64::MAX, version_lead: 0 },
         };
         let mut replica = Replica {
             id,
@@ -90,7 +90,7 @@ impl Replica {
             digests: Digests::default(),
             waiters: Waiters::default(),
             messages: Messages::after(seed.applied.0),
-            changes: super::changes::ChangeLog::after(seed.applied.0),
+            changes: super::changes::ChangeLog::after(seed.applied.0 + times.version_lead),
             watchers: Default::default(),
             garbage: Garbage::default(),
             backup: Default::default(),

@@ -32,6 +32,13 @@ const TURN_CHANGES_MAX: usize = 32 << 10;
 /// The core and the number of a poll's connection, and a number that grows.
 type Id = (u32, u64, u64);
 
+/// The last applied entry. Marks count in versions, because clients compare the two.
+#[derive(Clone, Copy, Debug)]
+pub struct Reached {
+    index: u64,
+    version: u64,
+}
+
 /// A poll of a watcher.
 #[derive(Debug)]
 pub struct Watcher {
@@ -55,13 +62,13 @@ impl Watcher {
         (filter.is_prefix && !filter.has_notifications).then(|| filter.key.len().min(INDEXED_BYTES_MAX))
     }
 
-    fn reply(&self, applied: u64, changes: Changes) -> Output {
-        Output::reply(self.origin, self.request, Ok(answer(applied, changes)))
+    fn reply(&self, applied: Reached, changes: Changes) -> Output {
+        Output::reply(self.origin, self.request, Ok(answer(applied.index, changes)))
     }
 
     /// Returns the answer to a held poll.
-    fn reply_idle(&self, applied: u64) -> Output {
-        let next = self.after.max(Mark::through(applied));
+    fn reply_idle(&self, applied: Reached) -> Output {
+        let next = self.after.max(Mark::through(applied.version));
         self.reply(applied, Changes::Found { events: Vec::new(), next, split: None })
     }
 }
@@ -177,7 +184,7 @@ impl Watchers {
     }
 
     /// Answers some of the held polls whose time is over.
-    pub fn on_time(&mut self, now: Nanos, applied: u64, outputs: &mut Outputs) {
+    pub fn on_time(&mut self, now: Nanos, applied: Reached, outputs: &mut Outputs) {
         for _ in 0..TURN_POLLS_MAX {
             let Some(&(_, id)) = self.deadlines.first().filter(|(deadline, _)| *deadline <= now) else {
                 return;
@@ -187,7 +194,7 @@ impl Watchers {
     }
 
     /// Answers the oldest held poll of a connection. Returns false if it has no poll at all.
-    pub fn beat(&mut self, (core, connection): (u32, u64), applied: u64, outputs: &mut Outputs) -> bool {
+    pub fn beat(&mut self, (core, connection): (u32, u64), applied: Reached, outputs: &mut Outputs) -> bool {
         let Some((&id, _)) = self.held.range((core, connection, 0)..=(core, connection, u64::MAX)).next()
         else {
             return self
@@ -200,7 +207,7 @@ impl Watchers {
     }
 
     /// Ends all polls. The held ones get the newest mark: the next leader may have nothing older.
-    pub fn release(&mut self, applied: u64, refusal: &Refusal, outputs: &mut Outputs) {
+    pub fn release(&mut self, applied: Reached, refusal: &Refusal, outputs: &mut Outputs) {
         let Watchers { ready, held, .. } = std::mem::take(self);
         held.values().for_each(|watcher| outputs.push(watcher.reply_idle(applied)));
         ready.iter().for_each(|it| outputs.push(Output::reply(it.origin, it.request, Err(refusal.clone()))));
@@ -208,13 +215,18 @@ impl Watchers {
 }
 
 impl Replica {
+    pub(crate) fn reached(&self) -> Reached {
+        let index = self.raft.applied().0;
+        Reached { index, version: index + self.clock.version_lead }
+    }
+
     /// Answers a watcher that begins at this leader, with the mark after all acknowledged writes.
     pub fn present_mark(&self) -> Result<net::protocol::Answer, Refusal> {
         let why = match self.slots {
             _ if !self.knows_its_log() => "the shard's leader is new; try again",
             Some(slots) if !self.expects_split() => {
-                let (next, split) = (Mark::through(self.raft.committed().0), Some(slots.last + 1));
-                let split = split.filter(|slot| *slot < SLOT_COUNT);
+                let next = Mark::through(self.raft.committed().0 + self.clock.version_lead);
+                let split = Some(slots.last + 1).filter(|slot| *slot < SLOT_COUNT);
                 return Ok(answer(self.raft.applied().0, Changes::Found { events: Vec::new(), next, split }));
             }
             _ => SPLITTING,
@@ -224,17 +236,22 @@ impl Replica {
 
     /// Answers or holds the ready polls. Returns true if some must wait for the next turn.
     pub fn serve_watchers(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
-        let (applied, mut steps) = (self.raft.applied().0, TURN_CHANGES_MAX);
+        let (applied, mut steps) = (self.reached(), TURN_CHANGES_MAX);
         for _ in 0..TURN_POLLS_MAX {
             let has_room = steps > 0 && !outputs.are_full();
             let Some(mut watcher) = self.watchers.ready.pop_front_if(|_| has_room) else { break };
             self.watchers.bytes -= watcher.bytes();
             let bytes_max = watcher.bytes_max.clamp(1, ANSWER_BYTES_MAX);
-            match self.changes.select(&watcher.wanted, (watcher.after, applied), bytes_max, &mut steps) {
+            match self.changes.select(
+                &watcher.wanted,
+                (watcher.after, applied.version),
+                bytes_max,
+                &mut steps,
+            ) {
                 None => outputs.push(watcher.reply(applied, Changes::Gap)),
                 Some(found) if found.is_empty() && clock.now < watcher.deadline => {
                     watcher.after = found.next;
-                    if found.next.index < applied {
+                    if found.next.index < applied.version {
                         self.watchers.add(watcher)
                     } else {
                         self.watchers.hold(watcher)
@@ -242,7 +259,7 @@ impl Replica {
                 }
                 Some(found) => {
                     let (Watcher { origin, request, deadline, .. }, slots) = (watcher, self.slots);
-                    let query = Query::Changes(Box::new(found));
+                    let query = Query::Changes(Box::new(found.with_lead(self.clock.version_lead)));
                     let read =
                         ReadRequest { origin, request, query, slots, stale: false, deadline, as_of_ms: None };
                     self.serve(read, None, clock, outputs);

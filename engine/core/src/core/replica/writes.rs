@@ -100,6 +100,8 @@ pub fn is_unbounded(program: &Program) -> bool {
 #[derive(Debug)]
 pub(super) struct Waiter {
     pub index: Index,
+    /// The version of its puts.
+    pub version: u64,
     pub origin: Origin,
     pub request: RequestId,
     pub shape: Shape,
@@ -190,9 +192,9 @@ impl Replica {
         // forgotten whether it did.
         let is_certain = !session.is_some_and(|session| session.retry)
             && self.is_remembered(session, self.raft.next_index(), outcomes);
-        let slots = self.slots;
-        let (index, bytes) = self.propose_stamped(write.clock, outcomes, |time_ms, version| {
-            let payload = encode(&write.change, slots, time_ms, version, write.clock);
+        let (slots, version) = (self.slots, self.clock.version_at(self.raft.next_index().0));
+        let (index, bytes) = self.propose_stamped(write.clock, outcomes, |time_ms, index| {
+            let payload = encode(&write.change, slots, time_ms, (index, version), write.clock);
             let checksum = Checksum::of(&payload);
             (payload, checksum)
         })?;
@@ -201,8 +203,14 @@ impl Replica {
             self.writes.unbounded += 1;
         }
         let shape = Shape::of(&write.change);
-        let waiter =
-            Waiter { index, origin: write.origin, request: write.request, shape, deadline: write.deadline };
+        let waiter = Waiter {
+            index,
+            version,
+            origin: write.origin,
+            request: write.request,
+            shape,
+            deadline: write.deadline,
+        };
         let is_foreseen = matches!(shape, Shape::Puts(_))
             && (self.knows_its_log() || mutation::active(Fault::AckPastSplit));
         // A single replica may have to give up on a comparison with a damaged value.
@@ -501,16 +509,23 @@ fn answer_up_to(index: Index, queue: &mut VecDeque<Waiter>, outputs: &mut Output
 }
 
 /// Encodes a write for the log of a shard with the slots `own`. A single mutation costs one allocation and one copy of the value.
-fn encode(change: &Change<'_>, own: Option<SlotRange>, time_ms: u64, version: u64, clock: Clock) -> Bytes {
+fn encode(
+    change: &Change<'_>,
+    own: Option<SlotRange>,
+    time_ms: u64,
+    (index, version): (u64, u64),
+    clock: Clock,
+) -> Bytes {
     let Clock { level, compresses, .. } = clock;
     let (namespace, session, mutations, slots) = match change {
         Change::Mutations { namespace, session, mutations, slots, .. } => {
-            (*namespace, session_in(*session, version), *mutations, *slots)
+            (*namespace, session_in(*session, index), *mutations, *slots)
         }
         Change::Program { program, value_bytes_max: bytes_max } => {
-            let stamp = command::Stamp { time_ms, version, level, compresses, value_bytes_max: *bytes_max };
+            let stamp =
+                command::Stamp { time_ms, version: index, level, compresses, value_bytes_max: *bytes_max };
             let slots = own.expect("a program was checked against the shard's slots");
-            return command::encode_request(stamp, session_in(change.session(), version), slots, program);
+            return command::encode_request(stamp, session_in(change.session(), index), slots, program);
         }
     };
     let one = |mutation, slot| convert::mutation(mutation, KeyPlace { namespace, slot }, time_ms);
@@ -534,7 +549,7 @@ pub(super) fn session_in(stamp: Option<SessionStamp>, version: u64) -> Option<co
 fn accepted(waiter: Waiter) -> Output {
     let index = waiter.index.0;
     let outcomes = match waiter.shape {
-        Shape::Puts(count) => vec![MutationOutcome::Put { version: index }; count],
+        Shape::Puts(count) => vec![MutationOutcome::Put { version: waiter.version }; count],
         Shape::Mixed(count) => vec![MutationOutcome::Accepted; count],
         Shape::Program => unreachable!("a program is answered when it is applied"),
     };

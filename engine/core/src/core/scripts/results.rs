@@ -223,7 +223,7 @@ impl Latch {
                     self.is_spoiled = true;
                     return Some(job);
                 }
-                watched.version = index.0;
+                watched.version = turn.shards.replica(self.replica.shard).clock.version_at(index.0);
             }
         }
         let (adds_data, is_large) = (executed.adds_data, executed.entry_bytes() > turn.entry_bytes_max);

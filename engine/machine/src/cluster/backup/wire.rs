@@ -15,7 +15,7 @@ use raft::{Checksum, Entry, EntryKind, Index, Term};
 
 /// The first byte of the `start` of all these requests.
 pub const MARKER: u8 = 0x41;
-/// The same for a hold or a confirmation that needs only the permissions of a scan with values. From level 9 on.
+/// The same for the requests of dumps and loads, which need fewer permissions. From level 9 on.
 const READER_MARKER: u8 = 0x42;
 /// Limit on a hold, which delays all writes of a shard.
 pub const HOLD_MS_MAX: u64 = 400;
@@ -31,6 +31,8 @@ pub enum Ask {
     Confirm { index: u64 },
     /// Returns committed entries. The leader keeps those after `stored`; without it, any replica answers.
     Log { after: u64, stored: Option<u64>, owner: u64, restorable_ms: u64 },
+    /// Raises the versions above those that any cluster had at this time. It is refused until they are, and then confirmed.
+    Raise { ms: u64 },
 }
 
 /// The answer to an [`Ask`], or to the request for a page of rows. Times are the median of the nodes' wall clocks.
@@ -63,7 +65,7 @@ impl Ask {
         self.marked(MARKER, shard)
     }
 
-    /// Like [`Self::op`], for a user who may dump keys, but not make backups.
+    /// Like [`Self::op`], for a user who may dump or load keys, but not make backups.
     pub fn reader_op(self, shard: u32) -> Op {
         self.marked(READER_MARKER, shard)
     }
@@ -72,6 +74,7 @@ impl Ask {
         let (kind, numbers) = match self {
             Ask::Hold { ms } => (1, [ms, 0, 0, 0]),
             Ask::Confirm { index } => (2, [index, 0, 0, 0]),
+            Ask::Raise { ms } => (5, [ms, 0, 0, 0]),
             Ask::Log { after, stored, owner, restorable_ms } => {
                 (if stored.is_some() { 3 } else { 4 }, [after, stored.unwrap_or(0), owner, restorable_ms])
             }
@@ -94,6 +97,7 @@ impl Ask {
             (3 | 4, [after, stored, owner, restorable_ms]) if marker == MARKER => {
                 Ask::Log { after, stored: (kind == 3).then_some(stored), owner, restorable_ms }
             }
+            (5, [ms, ..]) => Ask::Raise { ms },
             _ => return None,
         };
         Some((shard, ask))
@@ -173,7 +177,9 @@ mod tests {
     #[test]
     fn requests_are_read_back_and_cut_ones_are_refused() {
         let log = |stored| Ask::Log { after: 1, stored, owner: 3, restorable_ms: 4 };
-        for ask in [Ask::Hold { ms: 100 }, Ask::Confirm { index: 7 }, log(Some(2)), log(None)] {
+        for ask in
+            [Ask::Hold { ms: 100 }, Ask::Confirm { index: 7 }, log(Some(2)), log(None), Ask::Raise { ms: 5 }]
+        {
             let Op::Scan { start, .. } = ask.op(9) else { panic!("a scan") };
             assert_eq!(Ask::of_wire(&start), Some((9, ask)));
             assert!((0..start.len()).all(|length| Ask::of_wire(&start[..length]).is_none()));

@@ -249,7 +249,7 @@ fn times_of_day_are_converted_where_the_clock_is_ahead() {
     let integer = Value::Integer;
     let wanted = vec![Value::OK, integer(50), integer(1049), integer(1), integer(70), Value::OK];
     assert_eq!(replies, [Some(wanted)]);
-    assert_eq!(machine.times(), Times { clock_ms: 1, ahead_ms: 1000, due_ms: 1024 });
+    assert_eq!(machine.times(), Times { clock_ms: 1, ahead_ms: 1000, due_ms: 1024, version_lead: 0 });
     // A reopened machine has the same clock offset.
     let again = Machine::open(machine.engine().clone(), founders()).expect("a machine");
     assert_eq!(again.times(), machine.times());

@@ -78,7 +78,10 @@ async fn pass_changes(
         while let Some(event) = watcher.watch.next_event() {
             let Event::Put(item) = event else { return };
             if let Ok(key) = StoredKey::parse(&item.key) {
-                table.on_change(key.space(), key.user_key(), item.version);
+                // The code of the notification may be followed by the lead of the version over the index.
+                let lead =
+                    item.value.as_ref().and_then(|it| it.last_chunk()).copied().map_or(0, u64::from_le_bytes);
+                table.on_change(key.space(), key.user_key(), item.version.saturating_sub(lead));
             }
             glommio::executor().yield_if_needed().await;
         }
