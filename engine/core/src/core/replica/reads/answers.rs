@@ -6,8 +6,7 @@
 use net::protocol::{Answer, Refusal, Reply};
 use raft::Nanos;
 
-use super::Confirmation;
-use crate::core::replica::{Origin, Output, Outputs, Replica};
+use super::{Confirmation, Origin, Output, Outputs, Replica};
 use crate::width::u64_of;
 
 /// Size of an answer in addition to its replies.
