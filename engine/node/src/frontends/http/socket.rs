@@ -193,10 +193,9 @@ async fn answer(
         }
         Ok((space, routed)) => {
             let redirect_request = RedirectRequest::new(routed.redirect, &parts.uri, space);
-            let admitted = authorize::authorize(gateway, line, &parts.headers, &head, &routed.route)
-                .await
-                .and_then(|caller| redirect_request.redirect_early(gateway, &routed.route).map(|()| caller));
-            let result = match admitted {
+            let caller = authorize::authorize(gateway, line, &parts.headers, &head, &routed.route).await;
+            let stays = |caller| redirect_request.redirect_early(gateway, &routed.route).map(|()| caller);
+            let result = match caller.and_then(stays) {
                 Ok(caller) if matches!(routed.route, Route::Status) && is_hot_keys(head.path) => {
                     Ok(hot_keys::answer(gateway, caller))
                 }
