@@ -306,7 +306,7 @@ fn versions_rise_across_loads_into_other_clusters() {
         keys.iter().all(|key| client.get(key.clone()).expect("a read").expect("a value").version > highest)
     );
     let mut versions = put_all(&new);
-    cut_at(&new, 4000);
+    cut_at(&new, 6000);
     new.kill_all();
     new.start_all();
     new.wait_until_all_shards_have_leaders();
