@@ -154,6 +154,8 @@ class Cluster:
         self.run("admin", command, *name, str(shard), *more, waits, "--timeout", str(WAIT_S))
 
     def start(self) -> None:
+        if not (self.root / "log-1").exists() and self.attempt("found", "--help").returncode == 0:
+            subprocess.run([self.ringkv, "found", "--config", "ringkv.toml"], cwd=self.root / "node-1", check=True)
         for node in NODES:
             with (self.root / f"log-{node}").open("ab") as log:
                 words: list[str | Path] = [self.ringkv, "serve", "--config", "ringkv.toml"]

@@ -34,6 +34,7 @@ mod doctor;
 mod dump;
 mod executor;
 mod files;
+mod found;
 mod init;
 mod keys;
 mod load;
@@ -52,6 +53,7 @@ mod sizing;
 mod status;
 mod text;
 mod transaction;
+mod used_dirs;
 mod user;
 mod watch;
 
@@ -104,6 +106,11 @@ enum Command {
     Demo(demo::Demo),
     /// Run a node: a single one with `--data DIR`, or any node with `--config FILE`.
     Serve(serve::Serve),
+    /// Let a node found a new cluster. Run this once, for any one of its nodes, before or after you start them.
+    ///
+    /// Nodes with empty data directories wait until a member of their cluster finds them, or until one of them has this
+    /// permission. The founding uses it up. Exit code 1 if the node has data.
+    Found(found::Found),
     /// Print the value of a key. Exit code 1 if the key does not exist.
     Get(keys::Get),
     /// Set a key.
@@ -292,6 +299,7 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
         Command::Demo(demo) => demo.run(),
         Command::Serve(serve) => serve.run(),
+        Command::Found(found) => found.run(),
         Command::Get(get) => on_executor(get.run()),
         Command::Set(set) => on_executor(set.run()),
         Command::Del(del) => on_executor(del.run()),

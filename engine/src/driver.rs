@@ -18,12 +18,7 @@ pub mod executor {
     pub use engine_node::driver::executor::{pause, run_client, start_core, together, within};
 }
 
-/// The first start of a node.
-pub mod founding {
-    pub use engine_node::driver::founding::run;
-}
-
 /// Joining an existing cluster.
 pub mod join {
-    pub use engine_node::driver::join::{Running, run, running};
+    pub use engine_node::driver::join::{Running, running};
 }

@@ -210,11 +210,11 @@ fn init_sizes_a_node_for_another_machine() {
 }
 
 #[test]
-fn init_password_warns_of_the_readable_file() {
+fn init_password_writes_a_private_file() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     let (code, error) =
-        bash(folder.path(), "umask 022; ringkv init --password x && test $(stat -c %a ringkv.toml) = 644");
-    assert!(code == Some(0) && error.contains("everyone can read the file"), "{error}");
+        bash(folder.path(), "umask 022; ringkv init --password x && test $(stat -c %a ringkv.toml) = 600");
+    assert!(code == Some(0) && error.contains("can see the argument"), "{error}");
 }
 
 #[test]

@@ -4,6 +4,8 @@
 mod addresses;
 #[path = "identity/copies.rs"]
 mod copies;
+#[path = "identity/founding.rs"]
+mod founding;
 #[path = "identity/restarts.rs"]
 mod restarts;
 #[path = "identity/runs.rs"]

@@ -87,6 +87,7 @@ fn a_map_of_another_cluster_at_an_old_address_is_ignored() {
     let path = cluster.node(foreign).config_path();
     let config = fs::read_to_string(&path).expect("it was written");
     fs::write(&path, config.replace("\"tested\"", "\"another\"")).expect("the test folder is writable");
+    cluster.node_mut(foreign).founds = true;
     cluster.node_mut(foreign).start();
     // The other cluster's map is newer.
     let topology = Topology::at(vec![address.binary.to_string()]);

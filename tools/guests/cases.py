@@ -101,6 +101,7 @@ class Run:
         self.mount()
         if self.case.has_numa:
             return self.pinning()
+        self.guest.run("ringkv found --config /tmp/1.toml")
         self.start("first start", NODES)
         return self.main_job() if self.case.is_main_job else self.restart_and_kill()
 
@@ -109,6 +110,7 @@ class Run:
         self.step = "start with node.pin"
         self.guest.run("ringkv init /tmp/pin.toml --node 1=127.0.0.1 --cores 2 --shards 2 --no-sizing --data-dir /data/pin")
         self.guest.run("sed -i 's/^pin = false/pin = true/' /tmp/pin.toml")
+        self.guest.run("ringkv found --config /tmp/pin.toml")
         self.guest.run("taskset f ringkv serve --config /tmp/pin.toml >/tmp/1.log 2>&1 & node1=$!")
         self.guest.run(f"ringkv status --wait {WAIT_S} && ringkv set key value")
         self.step = "places of threads and memory"

@@ -19,7 +19,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 ringkv \
     && useradd --uid 10001 --gid 10001 --home-dir /var/lib/ringkv --shell /usr/sbin/nologin ringkv \
-    && install -d -m 750 -o ringkv -g ringkv /var/lib/ringkv
+    && install -d -m 700 -o ringkv -g ringkv /var/lib/ringkv
 COPY --from=build /staged/ /usr/local/
 USER 10001:10001
 VOLUME /var/lib/ringkv

@@ -1,4 +1,5 @@
 # Three nodes on one machine, without a login; see docs/install.md.
+#   docker compose -f tools/packaging/compose.yaml run --build --rm ringkv-1 found --data /var/lib/ringkv    # only once
 #   docker compose -f tools/packaging/compose.yaml up --build --wait
 name: ringkv
 

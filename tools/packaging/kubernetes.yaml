@@ -1,5 +1,6 @@
 # Three nodes without a login, which only pods with the label ringkv-client=true may reach; see docs/install.md.
 # Before you apply this file, set `image`, and copy seccomp.json to /var/lib/kubelet/seccomp/ringkv.json on every machine.
+# Then found the cluster, once: kubectl exec ringkv-0 -- ringkv found --data /var/lib/ringkv
 
 # Gives each node its name.
 apiVersion: v1

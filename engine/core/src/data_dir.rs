@@ -3,6 +3,8 @@
 //! ```text
 //!   IDENTITY             identity       whose data it is; claimed by one process at a time
 //!                        founding       whether a new directory takes part in founding its cluster
+//!                        standing       whether its cluster has continued without it
+//!   MAY_FOUND            permission     the permission to found a cluster, until it is used
 //!   cluster.map          map_file       the newest cluster map that the node knows
 //!   replaced-…           contents       former contents, kept when they were replaced as a whole
 //!   RESTORING            identity       a restore has not finished
@@ -11,6 +13,8 @@
 //!   USERS_UNKNOWN        users_mark     the saved map may have outdated users
 //!   core-0/              replica_dirs   the folders of a core's replicas, and those that were set aside
 //!     wal/OWNER          log_owner      whether the log is the one that this core wrote
+//!     wal/STAMP          stamp          whether its files are a copy
+//!     shard-3/OWNER      replica_owner  whether the replica is this node's
 //!     shard-3/MEMBERS    roster         the members of a replica's group, in case its database cannot be opened
 //!     shard-3/snapshots  snapshot       snapshots taken here, and being received
 //!     draft-shard-7/     split_copy     a replica that is being made from that of the shard it is split from
@@ -26,10 +30,14 @@ pub mod lineage;
 pub mod listing;
 pub mod log_owner;
 pub mod map_file;
+pub mod permission;
+pub mod replica_owner;
 pub mod roster;
 pub mod runs;
 pub mod snapshot;
 pub mod split_copy;
+pub mod stamp;
+pub mod standing;
 pub mod start_plan;
 pub mod undone;
 pub mod users_mark;

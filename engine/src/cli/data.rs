@@ -43,9 +43,14 @@ pub enum Data {
     /// Make a copy of a data directory part of a separate cluster, such as a test system.
     ///
     /// Give the configurations of all copies the same new cluster.id, and their new addresses. Then run this on each
-    /// copy, and start them all. It deletes nothing, and continues after an interruption. Never run it on an original:
-    /// the directory cannot return to its cluster.
-    Fork(Common),
+    /// copy, and start them all. It deletes nothing, and continues after an interruption.
+    Fork {
+        /// Fork a directory that looks like an original, as the snapshot of a disk does. It cannot return to its cluster.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        common: Common,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -82,9 +87,9 @@ impl Data {
                 let losses = offline::accept_loss(&Config::load(&common.config)?)?;
                 common.output.show(&json!({ "accepted": losses }), || accepted(&losses));
             }
-            Data::Fork(common) => {
+            Data::Fork { yes, common } => {
                 let config = Config::load(&common.config)?;
-                let result = identity::fork(&config)?;
+                let result = identity::fork(&config, yes)?;
                 common.output.show(&json!({ "forked": result }), || forked(&config, &result));
             }
         }

@@ -4,6 +4,7 @@ mod cluster;
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -56,9 +57,8 @@ impl Init {
         }
         if self.password.is_some() {
             eprintln!(
-                "ringkv: warning: other users of this machine can see the argument of --password, and everyone can read \
-                 the file until you restrict it with chmod; set `password` under [resp] in the file instead, or add users \
-                 with `ringkv user add`"
+                "ringkv: warning: other users of this machine can see the argument of --password; add users with \
+                 `ringkv user add` instead"
             );
         }
         let id = self.settings.id.unwrap_or(1);
@@ -74,7 +74,8 @@ impl Init {
         }
         let path = self.file.display();
         let is_new = matches!(place, Place::File(_));
-        let mut file = match OpenOptions::new().append(true).create_new(is_new).open(&self.file) {
+        let mode = if self.password.is_some() { 0o600 } else { 0o666 };
+        let mut file = match OpenOptions::new().append(true).create_new(is_new).mode(mode).open(&self.file) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 bail!("{path} exists and was not changed; choose another file name")
             }
@@ -82,7 +83,8 @@ impl Init {
         };
         file.write_all(text.as_bytes()).with_context(|| format!("cannot write {path}"))?;
         print!(
-            "wrote {path}; check its settings, run `ringkv doctor --config {path}`, then `ringkv serve --config {path}`\n{report}{}{}",
+            "wrote {path}; check its settings, run `ringkv doctor --config {path}`, then `ringkv serve --config {path}`\n\
+             To found a new cluster, also run `ringkv found --config {path}` once, for one of its nodes.\n{report}{}{}",
             self.other_nodes(&base),
             replica_advice(&base)
         );
@@ -150,16 +152,17 @@ impl Init {
     }
 }
 
-/// Points out that a new cluster of one node gets no more replicas by itself, and what three replicas mean for a larger one.
+/// Points out which failures the number of replicas survives.
 pub(super) fn replica_advice(config: &Config) -> &'static str {
     match config.cluster.nodes.len() {
-        1 => {
-            "A cluster that one node creates keeps one replica of each shard. After two more nodes have joined, run `ringkv admin replicas 3`.\n"
+        1 | 2 if config.cluster.replicas == 0 => {
+            "Each shard gets a replica on every node, up to three as nodes join. Only three survive the loss of a node.\n"
         }
+        1 => "",
         _ if config.cluster.replicas == REPLICAS => {
             "Each shard gets three replicas, which survive the loss of one node. Give --replicas for another number.\n"
         }
-        count if count == 2 || [1, 2].contains(&config.cluster.replicas) => {
+        _ if [1, 2].contains(&config.cluster.replicas) => {
             "Each shard gets fewer than three replicas, so it stops when one of its nodes fails.\n"
         }
         _ => "",
@@ -269,8 +272,8 @@ mod tests {
     }
 
     #[test]
-    fn advice_names_the_single_replica() {
+    fn advice_names_the_growth() {
         assert_eq!(replica_advice(&config(&[])), "");
-        assert!(replica_advice(&config(&["--node", "1=127.0.0.1"])).contains("one replica"));
+        assert!(replica_advice(&config(&["--node", "1=127.0.0.1"])).contains("as nodes join"));
     }
 }

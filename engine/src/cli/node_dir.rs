@@ -39,6 +39,20 @@ impl NodeDir {
         self.0.join("ringkv.toml")
     }
 
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Returns the data directory of the next start.
+    pub fn data_dir(&self) -> Result<PathBuf> {
+        Ok(match self.read()? {
+            Some(earlier) if !earlier.text.contains(&data_note(&earlier.config.node.data_dir)) => {
+                Config::load(&self.config())?.node.data_dir
+            }
+            _ => self.data()?.into(),
+        })
+    }
+
     /// Returns the configuration of an earlier start, if there was one.
     pub fn read(&self) -> Result<Option<Earlier>> {
         // A node in `data/` would be empty, and would create a new cluster.

@@ -7,12 +7,14 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use engine_node::config::Config;
 use engine_node::data_dir::identity::DataDirError;
+use engine_node::data_dir::permission;
 use engine_node::host::{self, fatal};
 use engine_node::server::ServeError;
 
 use super::node_dir::{Earlier, NodeDir};
 use super::settings::{self, Node, PORT, Settings};
 use super::sizing::{self, Machine, Request};
+use super::used_dirs::UsedDir;
 use super::{FAILURE, init};
 
 #[derive(Debug, Args)]
@@ -24,10 +26,10 @@ pub struct Serve {
     #[arg(long, required_unless_present = "data", conflicts_with_all = ["data", "Settings"])]
     config: Option<PathBuf>,
     /// Keep the configuration and the data in this directory. The first start writes DIR/ringkv.toml, by default for a
-    /// single node on 127.0.0.1. Later starts write the given options into it and keep all else, but need --open again.
+    /// single node on 127.0.0.1, which then founds its cluster. Later starts write the given options into it and keep all else, but need --open again.
     #[arg(long, value_name = "DIR", value_parser = super::path())]
     data: Option<PathBuf>,
-    /// Join a running cluster instead of creating one: client addresses (host:port) of some of its nodes. Ignored
+    /// Join a running cluster: client addresses (host:port) of some of its nodes. Ignored
     /// unless the data directory is new or its cluster map is lost.
     #[arg(long, value_name = "ADDR", value_delimiter = ',')]
     join: Vec<String>,
@@ -43,8 +45,18 @@ impl Serve {
         };
         let dir = NodeDir::new(dir)?;
         let earlier = dir.read()?;
+        let used = UsedDir::of(dir.path());
+        let is_first = earlier.is_none() && !used.was_used();
         self.configure(&dir, earlier.as_ref())?;
-        let result = engine_node::server::serve(Config::load(&dir.config())?, self.join);
+        let config = Config::load(&dir.config())?;
+        let data_dir = config.node.data_dir.clone();
+        // A list of nodes would stay in the command, and let them found again whenever all their disks are missing.
+        let founds = is_first && self.join.is_empty() && config.cluster.nodes.len() == 1;
+        if founds && !permission::has_data(&data_dir)? {
+            permission::give(&data_dir, permission::LISTEN)?;
+        }
+        used.note();
+        let result = engine_node::server::serve(config, self.join);
         // Options that the node refuses must not stay in force at the next start.
         if let Err(
             ServeError::Open { .. }
@@ -55,6 +67,12 @@ impl Serve {
         {
             // The error of the node is the one to report.
             let _ = dir.restore(earlier.as_ref());
+            if is_first {
+                used.forget();
+            }
+            if founds {
+                let _ = permission::remove(&data_dir);
+            }
         }
         Ok(end(result))
     }
@@ -96,7 +114,14 @@ impl Serve {
         sizing.fill(&mut document);
         let config = dir.write(&document)?;
         let advice = if self.join.is_empty() { init::replica_advice(&config) } else { "" };
-        let text = format!("wrote {}\n{}{advice}", dir.config().display(), sizing.report);
+        let found = match self.join.is_empty() && settings.nodes.len() > 1 {
+            true => format!(
+                "Only if the cluster has never run, run `ringkv found --data {}` once, for one node.\n",
+                dir.path().display()
+            ),
+            false => String::new(),
+        };
+        let text = format!("wrote {}\n{}{found}{advice}", dir.config().display(), sizing.report);
         eprintln!("ringkv: {}", text.trim_end());
         Ok(())
     }

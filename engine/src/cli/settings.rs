@@ -139,6 +139,7 @@ impl Settings {
             set(document, "node", "id", whole(id)?);
         }
         if self.id.is_some() || self.bind.is_some() || !self.nodes.is_empty() {
+            forget_closed_ports(document);
             for (name, address) in own_addresses(document)? {
                 let host = self.bind.map_or_else(|| address.host().to_owned(), |ip| ip.to_string());
                 set(document, "listen", name, at(&host, address.port()));
@@ -194,6 +195,17 @@ impl Settings {
             }
         }
         Ok(())
+    }
+}
+
+/// Removes the ports that `[listen]` lacks from this node's entry, so that they stay closed, and no client is sent there.
+fn forget_closed_ports(document: &mut DocumentMut) {
+    let closed = PORTS.map(|(name, _)| document["listen"].get(name).is_none().then_some(name));
+    let id = document["node"]["id"].as_integer();
+    let tables =
+        document["cluster"]["nodes"].as_array_of_tables_mut().into_iter().flat_map(|it| it.iter_mut());
+    for own in tables.filter(|table| table.get("id").and_then(Item::as_integer) == id) {
+        closed.iter().flatten().for_each(|name| drop(own.remove(name)));
     }
 }
 
@@ -290,6 +302,16 @@ mod tests {
         let help = Settings::augment_args(clap::Command::new("init")).render_long_help().to_string();
         assert!(help.split_whitespace().any(|word| word == "7795)."), "{help}");
         assert!(node("1=10.0.0.1:7795").is_ok() && node("1=10.0.0.1:7796").is_err());
+    }
+
+    #[test]
+    fn removed_listener_stays_closed() {
+        let mut document = shipped();
+        document["listen"].as_table_mut().unwrap().remove("http");
+        Settings { nodes: vec![Node::local(1, 7000)], ..Settings::default() }.fill(&mut document).unwrap();
+        let config = Config::parse(&document.to_string(), "test".as_ref()).unwrap();
+        assert!(config.listen.http.is_none() && config.listen.resp.is_some());
+        assert!(document["cluster"]["nodes"][0].get("http").is_none());
     }
 
     #[test]

@@ -114,8 +114,9 @@ impl Cluster {
         cluster
     }
 
-    /// Starts all nodes.
+    /// Starts all nodes. If none has a data directory, they found a cluster.
     pub fn start_all(&mut self) {
+        self.nodes[0].founds |= !self.nodes.iter().any(|node| node.data_dir().exists());
         self.nodes.iter_mut().for_each(Node::start);
     }
 

@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use engine::config::Config;
+use engine_node::data_dir::permission::{self, PermissionError};
+
 use super::deadline::until;
 use super::settings::Addresses;
 use super::status::NodeStatus;
@@ -52,6 +55,8 @@ pub struct Node {
     dir: PathBuf,
     /// Binary of its next start.
     pub program: PathBuf,
+    /// True if its next start gets the permission to found a cluster. At first, node 1 has it.
+    pub founds: bool,
     child: Option<Child>,
 }
 
@@ -60,7 +65,19 @@ impl Node {
     pub fn new(id: u64, addresses: Addresses, dir: PathBuf) -> Node {
         let Addresses { binary, peer, resp, resp_cluster, http, resp_one_shard } = addresses;
         let program = BINARY.into();
-        Node { id, binary, peer, resp, resp_cluster, http, resp_one_shard, dir, program, child: None }
+        Node {
+            id,
+            binary,
+            peer,
+            resp,
+            resp_cluster,
+            http,
+            resp_one_shard,
+            dir,
+            program,
+            founds: id == 1,
+            child: None,
+        }
     }
 
     /// Returns its addresses.
@@ -167,6 +184,13 @@ impl Node {
         assert!(self.child.is_none(), "node {} runs already", self.id);
         let mut command = serve_command(&self.program, &self.config_path(), &self.log_path());
         prepare(&mut command);
+        // This waits for the start, because a test may mount a disk first, or correct the configuration.
+        if self.founds
+            && let Ok(config) = Config::load(&self.config_path())
+        {
+            let given = permission::give(&config.node.data_dir, Duration::ZERO);
+            self.founds = !matches!(given, Ok(()) | Err(PermissionError::HasData(_)));
+        }
         self.child = Some(command.spawn().expect("the server's binary starts"));
     }
 

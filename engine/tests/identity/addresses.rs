@@ -40,8 +40,11 @@ pub(super) fn ask(redis: &mut Redis, command: &str) -> Value {
 }
 
 /// Node 1 founds a cluster alone, and nodes 2 and 3 join it. All three hold every shard, and node 1 leads.
-fn grow_from_one_node() -> Cluster {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+pub(super) fn grow_from_one_node() -> Cluster {
+    grow(Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() }))
+}
+
+pub(super) fn grow(mut cluster: Cluster) -> Cluster {
     let topology = Topology::at(cluster.endpoints());
     for _ in 0..2 {
         let node = cluster.join_node();
@@ -82,6 +85,10 @@ fn a_node_that_founds_a_new_cluster_gets_no_requests_of_the_old_one() {
             leads.then_some(())
         },
     );
+    // A cluster of the same name would be claimed, and stop.
+    let path = cluster.node(1).config_path();
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"tested\"", "\"another\"")).unwrap();
+    cluster.node_mut(1).founds = true;
     cluster.node_mut(1).start();
     let foreign = client_of(&cluster, 1);
     assert!(!has(&foreign, "k"), "node 1 has founded a new cluster");
@@ -126,6 +133,9 @@ fn clients_follow_a_recovery_and_never_write_to_the_former_data() {
     assert!(!has(&former, "lost") && !has(&former, "after"));
     cluster.node_mut(3).start();
     assert!(has(&late, "after") && has(&early, "before") && !has(&early, "elsewhere"));
+    for node in 1..=2 {
+        assert_eq!(cluster.node_mut(node).wait_exit(SOON).code(), Some(3), "it is superseded");
+    }
 }
 
 #[test]

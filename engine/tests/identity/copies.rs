@@ -20,12 +20,12 @@ fn settings() -> Settings {
     Settings { shards: 2, ..Settings::default() }
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs").success());
 }
 
 /// Replaces a directory with an earlier copy of it.
-fn set_back(dir: &Path, old: &Path) {
+pub(super) fn set_back(dir: &Path, old: &Path) {
     fs::remove_dir_all(dir).unwrap();
     copy(old, dir);
 }
@@ -111,7 +111,9 @@ fn a_running_cluster_refuses_clones() {
 #[test]
 fn clones_that_start_first_leave_the_originals_alone() {
     let (mut cluster, mut clones) = cloned();
-    // Their map keeps the address of the original node 3.
+    // Snapshots of disks look like their originals, so two of them are a majority. Their map keeps the address of the original
+    // node 3.
+    ALL.iter().for_each(|id| fs::remove_file(clones.node(*id).wal_dir(0).join("STAMP")).unwrap());
     [1, 2].iter().for_each(|id| clones.node_mut(*id).start());
     put(&client_of(&clones, 1), "clone");
     // Until then, a clone that meets an original ends.

@@ -7,9 +7,9 @@
 //! leaders of the shards add them as new members.
 //!
 //! Invariants:
-//! - a node becomes a founder only if every other node has answered that it is not settled either, or if a
-//!   settled node lists exactly this directory as a founder's; if any settled node lists another directory
-//!   for it, the node is a replacement;
+//! - a node becomes a founder only if it has the [permission](super::permission) and every other node has answered
+//!   that it is not settled either, or if a settled node lists exactly this directory as a founder's; if any settled
+//!   node lists another directory for it, the node is a replacement;
 //! - a settled node never decides again;
 //! - of settled nodes with different timelines, only those with the newest one count: the others hold data
 //!   from before the cluster was recovered.
@@ -22,9 +22,9 @@ use crate::cluster::timeline::Timeline;
 /// Next step of an unsettled node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Ask again: some nodes have not answered.
+    /// Ask again: some nodes have not answered, or no node has the permission.
     Wait {
-        /// These nodes, in ascending order.
+        /// The nodes that have not answered, in ascending order.
         missing: Vec<u64>,
     },
     /// Start with the replicas of the first placement.
@@ -54,12 +54,13 @@ pub fn members<'a>(
 }
 
 /// Returns the next step of node `node` with the directory `store`. `others` are the other nodes of the
-/// configuration; `answers` holds the answers received so far.
+/// configuration; `answers` holds the answers received so far; `may_found` is true if this node has the permission.
 pub fn decide(
     node: u64,
     store: StoreId,
     others: &BTreeSet<u64>,
     answers: &BTreeMap<u64, DirStatus>,
+    may_found: bool,
 ) -> Decision {
     let (timeline, members) = members(others.iter().filter_map(|other| Some((*other, answers.get(other)?))));
     let settled: Vec<&DirStatus> = members.into_values().collect();
@@ -72,7 +73,7 @@ pub fn decide(
         return Decision::Founder { founders: fellow.founders.clone() };
     }
     let missing: Vec<u64> = others.iter().copied().filter(|other| !answers.contains_key(other)).collect();
-    if !missing.is_empty() {
+    if !missing.is_empty() || !may_found {
         return Decision::Wait { missing };
     }
     let mut founders: BTreeMap<u64, StoreId> =
@@ -109,13 +110,23 @@ mod tests {
     }
 
     fn decided(answers: impl IntoIterator<Item = (u64, DirStatus)>) -> Decision {
-        decide(1, MINE, &others(), &answers.into_iter().collect())
+        decide(1, MINE, &others(), &answers.into_iter().collect(), true)
     }
 
     #[test]
     fn a_node_alone_founds_at_once() {
-        let alone = decide(1, MINE, &BTreeSet::new(), &BTreeMap::new());
+        let alone = decide(1, MINE, &BTreeSet::new(), &BTreeMap::new(), true);
         assert_eq!(alone, Decision::Founder { founders: [(1, MINE)].into() });
+    }
+
+    #[test]
+    fn node_without_the_permission_only_follows() {
+        let waits = Decision::Wait { missing: Vec::new() };
+        assert_eq!(decide(1, MINE, &BTreeSet::new(), &BTreeMap::new(), false), waits);
+        let mut answers = BTreeMap::from([(2, unsettled(20)), (3, unsettled(30))]);
+        assert_eq!(decide(1, MINE, &others(), &answers, false), waits);
+        answers.insert(2, settled(20, founders(10)));
+        assert_eq!(decide(1, MINE, &others(), &answers, false), Decision::Founder { founders: founders(10) });
     }
 
     #[test]

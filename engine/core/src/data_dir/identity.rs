@@ -17,11 +17,14 @@ use thiserror::Error;
 
 mod compare;
 mod fork;
+mod history;
+mod privacy;
 mod scrub;
 
 pub use fork::{Forked, fork};
 
 use super::map_file::{self, MapFileError};
+use super::standing::Superseded;
 use super::{contents, log_owner};
 use crate::cluster::timeline::Timeline;
 use crate::config::{Config, EngineKind};
@@ -141,6 +144,10 @@ struct Identity {
     /// The cluster of which this directory was a copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     forked_from: Option<String>,
+    /// The wall clock when the directory founded or joined its cluster.
+    settled_ms: Option<u64>,
+    /// Why the directory must not serve.
+    superseded: Option<Superseded>,
 }
 
 /// A data directory claimed by this process. The claim ends when this value is dropped or the process ends.
@@ -217,6 +224,7 @@ impl DataDir {
         if !is_known {
             data.change(|_| {})?;
         }
+        privacy::close(&data.path, config.cores());
         Ok(data)
     }
 
@@ -354,7 +362,7 @@ impl DataDir {
     pub fn settle(&self, stage: Stage, founders: &BTreeMap<u64, StoreId>) -> Result<(), DataDirError> {
         assert!(self.stage() == Stage::New && stage != Stage::New, "a directory settles once");
         self.change(|identity| {
-            identity.stage = Some(stage);
+            (identity.stage, identity.settled_ms) = (Some(stage), history::now_ms());
             identity.founders = founders.iter().map(|(node, store)| (node.to_string(), *store)).collect();
         })
     }
@@ -368,7 +376,7 @@ impl DataDir {
         assert!(self.stage() == Stage::New, "a directory settles once");
         self.change(|identity| {
             identity.stage = Some(if lost { Stage::Replacing } else { Stage::Running });
-            identity.joined = true;
+            (identity.joined, identity.settled_ms) = (true, history::now_ms());
         })
     }
 
@@ -463,6 +471,8 @@ impl Identity {
             logs: Some(BTreeSet::new()),
             access_checked: true,
             forked_from: None,
+            settled_ms: None,
+            superseded: None,
         }
     }
 }
@@ -529,7 +539,7 @@ fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirErr
     move |source| DataDirError::Io { action, path, source }
 }
 
-/// Locks an existing data directory for this process.
+/// Locks an existing data directory for this process, and closes it to other accounts.
 pub fn lock(dir: &Path) -> Result<File, DataDirError> {
     let path = dir.join("LOCK");
     let lock = File::create(&path).map_err(io("create", &path))?;
@@ -537,6 +547,7 @@ pub fn lock(dir: &Path) -> Result<File, DataDirError> {
         TryLockError::WouldBlock => DataDirError::InUse(dir.to_owned()),
         TryLockError::Error(error) => io("lock", &path)(error),
     })?;
+    privacy::close(dir, 0);
     Ok(lock)
 }
 

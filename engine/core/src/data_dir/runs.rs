@@ -7,6 +7,7 @@
 //! |---|---|
 //! | two runs answer with one store id | the one at the new address is a copy |
 //! | a log has a lower number than the record gave it | that log is an old copy |
+//! | the [stamp](super::stamp) of a log is a copy | that log may be old, by any number of writes |
 //! | another node has met a later run than this directory knows | this directory is an old copy |
 //!
 //! ```text
@@ -28,7 +29,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::identity::DataDir;
-use super::log_owner;
+use super::{log_owner, stamp};
 use crate::cluster::moves::is_at;
 use crate::config::Config;
 use crate::host::files;
@@ -36,6 +37,7 @@ use crate::host::files;
 /// The two copies of the record. The first is written first, so it is never the older one.
 const NAMES: [&str; 2] = ["RUNS.twin", "RUNS"];
 const MARK: &str = "RUN";
+const STAMP: &str = "STAMP";
 
 /// Content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -205,21 +207,40 @@ pub fn mark_logs(data: &DataDir, cores: u32, number: u64) -> BTreeMap<u32, (u64,
         let wal = data.wal(*core);
         let is_own =
             log_owner::read(&wal).ok().flatten().is_some_and(|it| (it.store, it.core) == (store, *core));
-        is_own && write_checked(&wal.join(MARK), &(store.0, number)).is_ok()
+        // A new stamp also exposes an older copy that is written over this directory.
+        is_own
+            && stamp::write(&wal.join(STAMP), &()).is_ok()
+            && write_checked(&wal.join(MARK), &(store.0, number)).is_ok()
     };
     (0..cores).filter(mark).map(|core| (core, (store.0, number))).collect()
 }
 
+/// Gives a log its first stamp. Blocks.
+pub fn stamp_log(wal: &Path) -> io::Result<()> {
+    let path = wal.join(STAMP);
+    if stamp::read::<()>(&path).is_some() { Ok(()) } else { stamp::write(&path, &()) }
+}
+
+/// True if the files of a log are a copy of those that the node has written.
+pub fn is_copied(wal: &Path) -> bool {
+    stamp::read::<()>(&wal.join(STAMP)).is_some_and(|((), is_original)| !is_original)
+}
+
 /// Reads a file; `None` if it is missing or damaged.
-fn read_checked<T: DeserializeOwned>(path: &Path) -> Option<T> {
+pub(super) fn read_checked<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let bytes = fs::read(path).ok()?;
     let (crc, text) = bytes.split_first_chunk::<4>()?;
     serde_json::from_slice(text).ok().filter(|_| u32::from_le_bytes(*crc) == crc32c::crc32c(text))
 }
 
 fn write_checked(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    files::replace(path, &checked(value)?)
+}
+
+/// Returns the contents of a file for [`read_checked`].
+pub(super) fn checked(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let text = serde_json::to_vec(value)?;
-    files::replace(path, &[&crc32c::crc32c(&text).to_le_bytes()[..], &text].concat())
+    Ok([&crc32c::crc32c(&text).to_le_bytes()[..], &text].concat())
 }
 
 /// True if `run` cannot be `seen` or its successor on the same directory.

@@ -23,6 +23,11 @@ pub fn contains(dir: &Path, timeline: Timeline) -> io::Result<bool> {
     Ok(read(dir)?.timelines.contains(&timeline))
 }
 
+/// Returns the timelines of all recoveries that were undone.
+pub fn all(dir: &Path) -> io::Result<BTreeSet<Timeline>> {
+    Ok(read(dir)?.timelines)
+}
+
 /// Records durably that the recovery that began this timeline is being undone.
 pub fn add(dir: &Path, timeline: Timeline) -> io::Result<()> {
     let mut undone = read(dir)?;

@@ -25,6 +25,7 @@ use thiserror::Error;
 use super::snapshot::{SnapshotStore, TakeError};
 use super::split_copy::{self, SplitCopyError};
 use crate::cluster::replica_id;
+use crate::data_dir::replica_owner;
 use crate::data_dir::roster::Roster;
 use crate::host::files;
 use crate::machine::{Machine, MachineOpenError, SplitPlan, split};
@@ -81,7 +82,13 @@ impl ReplicaDirs {
     ) -> Result<Machine, ReplicaDirError> {
         // The drafts of a recovery have no log.
         let log = Some(self.core.join("wal")).filter(|log| log.is_dir());
-        self.open_with(&self.replica(shard, generation), log.as_deref(), founders)
+        let dir = self.replica(shard, generation);
+        let Some(log) = log else { return self.open_with(&dir, None, founders) };
+        replica_owner::check(&dir, &log, shard).map_err(ReplicaDirError::Refused)?;
+        let machine = self.open_with(&dir, Some(&log), founders)?;
+        // A node must be able to start on a full disk.
+        let _ = replica_owner::note(&dir, &log, shard);
+        Ok(machine)
     }
 
     /// Like [`Self::open`], for a storage engine that may not hold a whole state yet. The core must have a log directory.

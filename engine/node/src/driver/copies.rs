@@ -23,12 +23,13 @@ use net::protocol::{Answer as Reply, ClusterOp, ErrorCode, Op};
 
 use super::gateway::{Gateway, Mode};
 use super::handshake::{self, Answer, CONNECT_TIMEOUT, HandshakeError};
-use super::{Driver, Listeners, NodeState, executor, founding};
+use super::presence::roll_call::{Caller, Reception};
+use super::{Driver, Listeners, NodeState, executor};
 use crate::cluster::backup::Registration;
 use crate::cluster::moves::Moves;
 use crate::config::Config;
 use crate::data_dir::identity::{DataDir, draw_store};
-use crate::data_dir::runs::{Record, Runs, mark_logs};
+use crate::data_dir::runs::{Record, Runs, is_copied, mark_logs};
 use crate::host::fatal;
 use crate::{convert, lock};
 
@@ -40,7 +41,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Time between two rises of the run's number. A copy of a running node is known to be old only after one of them.
 const COUNT_PAUSE: Duration = Duration::from_secs(30);
 /// The exit code of a refused start.
-const FAILURE: u8 = 3;
+pub(super) const FAILURE: u8 = 3;
 
 /// What a node logs after it has found that it was set back.
 pub(super) const CATCHING_UP: &str = "The replicas of this node do not vote until they have heard a leader or all other \
@@ -174,11 +175,8 @@ impl Search {
             let runs = lock(&self.runs);
             (runs.introduce(own), runs.record.former.clone())
         };
-        for listener in listeners {
-            let answer =
-                founding::answer(self.config.clone(), self.store.clone(), Some(run.clone()), listener);
-            glommio::spawn_local(answer).detach();
-        }
+        Reception { run: Some(run), ..Reception::new(self.config.clone(), self.store.clone()) }
+            .open(listeners);
         let nodes = Moves::new(&former, &self.config).apply(map).nodes;
         loop {
             let findings = self.run(&former, &nodes).await;
@@ -221,6 +219,9 @@ pub(crate) fn begin_run(
     if let Some(core) = record.old_log(data) {
         tracing::error!(core, "the log of this core is an old copy. {CATCHING_UP}");
         record.is_set_back = true;
+    } else if (0..config.cores()).any(|core| is_copied(&data.wal(core))) {
+        tracing::warn!("the files of this node were copied, so they may lack its last writes. {CATCHING_UP}");
+        record.is_set_back = true;
     }
     let store = convert::store_info(&data.dir_status());
     *lock(&state.runs) = Runs::begin(record, store.store, draw_store()?.0, config.this_node().peer.clone());
@@ -238,6 +239,21 @@ pub(crate) fn begin_run(
     Ok(())
 }
 
+/// Calls the other nodes before this one serves. Fails if the data directory is superseded.
+pub(crate) fn hold_roll_call(
+    config: &Arc<Config>,
+    data: &DataDir,
+    map: &ClusterMap,
+    listeners: &Listeners,
+    state: &NodeState,
+) -> io::Result<()> {
+    listeners.progress.set("asking the other nodes whether the cluster has continued without this one");
+    let map = Arc::new(Moves::new(&lock(&state.runs).record.former, config).apply(map.clone()));
+    let (store, runs) = (convert::store_info(&data.dir_status()), state.runs.clone());
+    Caller { config: config.clone(), store, history: data.history(), map, runs }
+        .at_start(data, &listeners.peer)
+}
+
 /// Saves the record if it has changed. Blocks.
 fn save(config: &Config, runs: &Mutex<Runs>) -> io::Result<()> {
     let Some(record) = lock(runs).unsaved() else { return Ok(()) };
@@ -250,6 +266,7 @@ impl Driver {
     /// Starts the tasks of the first core.
     pub(super) fn watch_for_copies(self: &Rc<Self>) {
         glommio::spawn_local(self.clone().keep_runs()).detach();
+        glommio::spawn_local(self.clone().call_missing_nodes()).detach();
         glommio::spawn_local(self.clone().watch_former_addresses()).detach();
         glommio::spawn_local(self.clone().end_foreign_backup()).detach();
     }

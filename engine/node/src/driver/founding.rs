@@ -1,7 +1,7 @@
-//! The first start of a node: it asks the other nodes for their identities, and answers the same question,
-//! until it is decided whether this node founds the cluster ([`crate::data_dir::founding`]). This runs on an executor
-//! of its own, with the peer port. Other connections to that port are refused, and try again later. If the wait
-//! takes long, clients of the binary port are told why.
+//! The first start of a node: it asks the other nodes for their identities, and answers the same question, until it is
+//! decided whether this node founds the cluster ([`crate::data_dir::founding`]), or until a member of a cluster claims it.
+//! This runs on an executor of its own, with the peer port. Other connections to that port are refused, and try again
+//! later. If the wait takes long, clients of the binary port are told why.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,24 +11,34 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use net::peer::{Purpose, Run, StoreInfo};
 use net::protocol::ErrorCode;
 use net::transport::Connection;
-use net::version::Level;
 
 use super::authenticate::read_hello;
 use super::clients::report;
-use super::pending_connections::{PendingConnections, Refusals};
+use super::pending_connections::PendingConnections;
+use super::presence::roll_call::Reception;
 use super::{Listeners, Progress, executor, handshake, listeners};
 use crate::config::Config;
 use crate::convert;
 use crate::data_dir::founding::{Decision, decide};
 use crate::data_dir::identity::DirStatus;
+use crate::data_dir::permission;
 
 /// Pause before a node is asked again.
 const ASK_PAUSE: Duration = Duration::from_millis(50);
-/// Time between two log messages that name the missing nodes.
+/// Pause between two looks at the answers.
+const LOOK_PAUSE: Duration = Duration::from_millis(20);
+/// Time until the first log message about the wait. The later ones are rarer.
 const LOG_PAUSE: Duration = Duration::from_secs(3);
+
+/// The end of the wait.
+pub(crate) enum Outcome {
+    /// The nodes of the configuration have decided; never [`Decision::Wait`].
+    Decided(Decision),
+    /// A cluster whose other members have these binary addresses expects this node.
+    Claimed(Vec<String>),
+}
 
 /// The information collected so far.
 struct Inquiry {
@@ -39,23 +49,8 @@ struct Inquiry {
     silence: RefCell<BTreeMap<u64, String>>,
 }
 
-/// Asks the other nodes until it is decided whether this node is a founder or a replacement. Never returns
-/// [`Decision::Wait`].
-pub fn run(
-    config: Arc<Config>,
-    dir_status: DirStatus,
-    listeners: Vec<TcpListener>,
-    progress: Progress,
-) -> io::Result<Decision> {
-    run_on(config, dir_status, Listeners { binary: Vec::new(), peer: listeners, progress })
-}
-
-/// Like [`run`], and tells the clients of the binary port what the node waits for.
-pub(crate) fn run_on(
-    config: Arc<Config>,
-    dir_status: DirStatus,
-    listeners: Listeners,
-) -> io::Result<Decision> {
+/// Waits until the node knows its cluster.
+pub(crate) fn run(config: Arc<Config>, dir_status: DirStatus, listeners: Listeners) -> io::Result<Outcome> {
     executor::run_client(move || async move {
         let inquiry =
             Rc::new(Inquiry { config, dir_status, answers: RefCell::default(), silence: RefCell::default() });
@@ -64,43 +59,75 @@ pub(crate) fn run_on(
 }
 
 impl Inquiry {
-    async fn work(self: Rc<Self>, listeners: Listeners) -> Decision {
+    async fn work(self: Rc<Self>, listeners: Listeners) -> Outcome {
         let Listeners { mut binary, peer, progress } = listeners;
         let others: BTreeSet<u64> = self.others().map(|(node, _)| node).collect();
         // All these tasks end with the executor.
-        for listener in peer {
-            let store = convert::store_info(&self.dir_status);
-            glommio::spawn_local(answer(self.config.clone(), store, None, listener)).detach();
-        }
+        let reception = Reception::new(self.config.clone(), convert::store_info(&self.dir_status)).open(peer);
         for (node, address) in self.others() {
             glommio::spawn_local(self.clone().ask(node, address.to_owned())).detach();
         }
-        let mut logged_at = Instant::now();
+        let (begun, mut log_at) = (Instant::now(), LOG_PAUSE);
         loop {
-            let node = self.config.node.id;
-            let decision = decide(node, self.dir_status.store, &others, &self.answers.borrow());
-            let Decision::Wait { missing } = &decision else { return decision };
-            progress.set(format!(
-                "first start: waiting for the nodes {missing:?} to report whether the cluster already exists"
-            ));
-            if logged_at.elapsed() >= LOG_PAUSE {
-                logged_at = Instant::now();
+            let (node, store) = (self.config.node.id, self.dir_status.store);
+            let mut answers = self.answers.borrow().clone();
+            let claims = reception.claims().into_iter();
+            answers.extend(claims.map(|(store, card)| (card.node, convert::dir_status(store))));
+            let (listen, endpoints) = (permission::read(&self.config.node.data_dir), reception.endpoints());
+            let may_found = endpoints.is_empty() && listen.is_some_and(|listen| begun.elapsed() >= listen);
+            let missing = match decide(node, store, &others, &answers, may_found) {
+                Decision::Wait { missing } => missing,
+                decision => return Outcome::Decided(decision),
+            };
+            // The answer of a listed node is enough even while the cluster has no leader, so each gets its turn first.
+            if !endpoints.is_empty() && missing.iter().all(|node| self.silence.borrow().contains_key(node)) {
+                return Outcome::Claimed(endpoints);
+            }
+            progress.set(match missing.is_empty() {
+                true => "the data directory is empty: waiting for a member of the cluster, or for `ringkv found` if the \
+                         cluster has never run"
+                    .to_owned(),
+                false => format!(
+                    "first start: waiting for the nodes {missing:?} to report whether the cluster already exists"
+                ),
+            });
+            if begun.elapsed() >= log_at {
+                log_at += log_at.min(10 * LOG_PAUSE);
                 // Until now, clients have waited in the kernel's queue: most starts are quick, and then serve them.
                 for listener in std::mem::take(&mut binary) {
                     glommio::spawn_local(self.clone().refuse_clients(listener, progress.clone())).detach();
                 }
-                let silence = self.silence.borrow();
-                let why: Vec<String> = (missing.iter())
-                    .map(|node| {
-                        format!("{node}: {}", silence.get(node).map_or("no answer yet", String::as_str))
-                    })
-                    .collect();
-                tracing::info!(nodes = ?missing, why = why.join("; "),
-                    "first start with this data directory: waiting for these nodes to report whether the cluster \
-                     already exists; check that they are running");
+                self.log_wait(&missing, listen.is_some());
             }
-            glommio::timer::sleep(ASK_PAUSE).await;
+            glommio::timer::sleep(LOOK_PAUSE).await;
         }
+    }
+
+    /// Says what the node waits for. It cannot know whether its cluster has run, so the advice covers both cases.
+    fn log_wait(&self, missing: &[u64], is_permitted: bool) {
+        let found = match is_permitted {
+            true => String::new(),
+            false => format!(
+                ", and run `ringkv found --config {}` once, for one node",
+                self.config.origin.path.display()
+            ),
+        };
+        let advice = format!(
+            "If the cluster has run before, check that the disk of {} is mounted, and start the members that have \
+             their data: they find this node. Only if the cluster has never run, start all its nodes{found}",
+            self.config.node.data_dir.display()
+        );
+        if missing.is_empty() {
+            return tracing::warn!(
+                "the data directory is empty: waiting for a member of the cluster. {advice}"
+            );
+        }
+        let silence = self.silence.borrow();
+        let why =
+            |node: &u64| format!("{node}: {}", silence.get(node).map_or("no answer yet", String::as_str));
+        tracing::warn!(nodes = ?missing, why = missing.iter().map(why).collect::<Vec<_>>().join("; "),
+            "the data directory is empty: waiting for these nodes to report whether the cluster already exists, or for \
+             any of its members. {advice}");
     }
 
     fn others(&self) -> impl Iterator<Item = (u64, &str)> {
@@ -146,38 +173,4 @@ impl Inquiry {
         };
         listeners::accept_each(listener, &self.config, listeners::CLIENT_HELLO_BYTES_MAX, refuse).await;
     }
-}
-
-/// Tells other nodes the identity of this one, which has not started yet. Never returns.
-pub(super) async fn answer(config: Arc<Config>, store: StoreInfo, run: Option<Run>, listener: TcpListener) {
-    let refusals = Rc::new(Refusals::default());
-    let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
-    let hear = |connection: Connection| {
-        let answer = answer_one(config.clone(), (store.clone(), run.clone()), refusals.clone(), connection);
-        let pending = pending.clone();
-        glommio::spawn_local(async move { pending.hear(answer).await }).detach();
-    };
-    listeners::accept_each(listener, &config, listeners::PEER_HELLO_BYTES_MAX, hear).await;
-}
-
-async fn answer_one(
-    config: Arc<Config>,
-    (store, run): (StoreInfo, Option<Run>),
-    refusals: Rc<Refusals>,
-    mut connection: Connection,
-) {
-    let cores_of = |node| config.cluster.node(node).map(|node| node.cores);
-    let hello = match listeners::read_peer_hello(&config, Level(0), &store, cores_of, &mut connection).await {
-        Ok(Some((hello, ..))) => hello,
-        Ok(None) => return,
-        Err(refusal) => {
-            refusals.log(&refusal);
-            return listeners::refuse(connection, &refusal).await;
-        }
-    };
-    if hello.purpose != Purpose::Identity {
-        let why = "this node has not started yet".to_owned();
-        return listeners::refuse(connection, &report(ErrorCode::BadMessage, why)).await;
-    }
-    handshake::answer_identity(connection, &config, store, run).await;
 }

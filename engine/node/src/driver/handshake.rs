@@ -162,12 +162,16 @@ pub(super) fn conflict(one: (u64, &StoreInfo), other: (u64, &StoreInfo)) -> Opti
     both.then(|| timeline::conflict(of(one), of(other)).or_else(|| founded_apart(one, other))).flatten()
 }
 
-/// Returns a reason if both nodes have founded a cluster, but not the same one.
+/// Returns a reason if the nodes come from different foundings.
 fn founded_apart(one: (u64, &StoreInfo), other: (u64, &StoreInfo)) -> Option<String> {
-    let lists =
-        |info: &StoreInfo, of: &StoreInfo| info.founders.iter().any(|founder| founder.store == of.store);
+    let has = |info: &StoreInfo, store: u64| info.founders.iter().any(|founder| founder.store == store);
+    let lists = |info: &StoreInfo, of: &StoreInfo| has(info, of.store);
     let are_founders = lists(one.1, one.1) && lists(other.1, other.1);
-    (are_founders && !lists(one.1, other.1) && !lists(other.1, one.1)).then(|| {
+    // Nodes that joined later have learned the founders of their cluster.
+    let share_none = !one.1.founders.is_empty()
+        && !other.1.founders.is_empty()
+        && !one.1.founders.iter().any(|founder| has(other.1, founder.store));
+    (share_none || (are_founders && !lists(one.1, other.1) && !lists(other.1, one.1))).then(|| {
         format!(
             "nodes {} and {} belong to different clusters with the same cluster.id; check the addresses in \
              [[cluster.nodes]]",
@@ -180,10 +184,21 @@ fn founded_apart(one: (u64, &StoreInfo), other: (u64, &StoreInfo)) -> Option<Str
 pub(super) async fn ask_identity(
     ours: &Config,
     own: u64,
-    (store, run): (StoreInfo, Option<&Run>),
+    identity: (StoreInfo, Option<&Run>),
     node: u64,
     address: &str,
 ) -> Result<Answer, HandshakeError> {
+    Ok(dial_identity(ours, own, identity, node, address).await?.2)
+}
+
+/// Like [`ask_identity`], and keeps the connection.
+pub(super) async fn dial_identity(
+    ours: &Config,
+    own: u64,
+    (store, run): (StoreInfo, Option<&Run>),
+    node: u64,
+    address: &str,
+) -> Result<Greeted, HandshakeError> {
     let hello = PeerHello {
         versions: PEER_VERSIONS,
         node: own,
@@ -195,23 +210,16 @@ pub(super) async fn ask_identity(
         vote_hold_ms: 0,
         level: level::supported(ours),
     };
-    let (_, _, reply) = dial(ours, (&hello, run), node, address, ConnectionConfig::default()).await?;
-    Ok(reply)
+    dial(ours, (&hello, run), node, address, ConnectionConfig::default()).await
 }
 
-/// Sends the identity of this node, and closes the connection.
-pub(super) async fn answer_identity(
-    connection: Connection,
-    config: &Config,
-    store: StoreInfo,
-    run: Option<Run>,
-) {
+/// Queues the identity of this node.
+pub(super) fn send_identity(sender: &FrameSender, config: &Config, store: StoreInfo, run: Option<Run>) {
     let (node, level) = (config.node.id, level::supported(config));
     let reply = PeerHelloReply { version: PEER_VERSION, node, core: 0, store, vote_hold_ms: 0, level };
-    send_last(connection, |buffer| {
-        PeerEncoder::new(0, HELLO_BYTES_MAX).with_run(run).hello_reply(&reply, buffer)
-    })
-    .await;
+    // The other node asks again.
+    let _ =
+        send(sender, |buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).with_run(run).hello_reply(&reply, buffer));
 }
 
 /// Queues the frame that `encode` writes.
@@ -248,5 +256,6 @@ mod tests {
         assert_eq!(conflict((1, &own), (2, &info(21, [10, 20]))), None, "it replaces a lost directory");
         let why = conflict((1, &own), (2, &info(21, [11, 21]))).expect("another cluster");
         assert!(why.contains("different clusters"), "{why}");
+        assert!(conflict((1, &own), (3, &info(30, [11, 21]))).is_some(), "it has joined that cluster");
     }
 }

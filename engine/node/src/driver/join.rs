@@ -2,6 +2,7 @@
 //! runs on an executor of its own, before all other parts of the node.
 
 use std::io;
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use net::protocol::{ClusterOp, ErrorCode, Refusal};
 use net::{Client, ClientConfig, ClientError, ConnectError};
 
 use super::handshake::{self, HandshakeError};
+use super::presence::roll_call::Reception;
 use super::{copies, executor};
 use crate::cluster::timeline::{self, Timeline};
 use crate::config::Config;
@@ -43,16 +45,29 @@ struct Applicant {
     endpoints: Vec<String>,
 }
 
-/// Asks the nodes with these client addresses until the returned map contains this node, `own`. Also returns
-/// the timeline of the cluster. `held` is the timeline of this node's data; `None` if its data directory is
-/// new. Returns `Err` with the reason if the cluster refuses the node.
-pub fn run(
+/// How a node finds the cluster to join.
+pub(crate) enum Through {
+    /// The operator has given these client addresses.
+    Given(Vec<String>),
+    /// A member has claimed the node, and named these. That lets the node replace a member, but adds no new one.
+    Claim(Vec<String>),
+}
+
+/// Asks the cluster until the returned map contains this node, `own`. Also returns the timeline of the cluster. `held` is
+/// the timeline of this node's data; `None` if its data directory is new. A new one also hears the members that call at
+/// `listeners`. Returns `Err` with the reason if the cluster refuses the node.
+pub(crate) fn run(
     config: Arc<Config>,
     own: NodeInfo,
     held: Option<Timeline>,
-    endpoints: Vec<String>,
+    through: Through,
+    listeners: Vec<TcpListener>,
 ) -> io::Result<Result<(ClusterMap, Timeline), String>> {
-    executor::run_client(move || Applicant { config, own, held, endpoints }.work())
+    let (endpoints, claimed) = match through {
+        Through::Given(endpoints) => (endpoints, Vec::new()),
+        Through::Claim(endpoints) => (Vec::new(), endpoints),
+    };
+    executor::run_client(move || Applicant { config, own, held, endpoints }.work(claimed, listeners))
 }
 
 /// Checks through a peer port that a map from a client port belongs to this node's cluster.
@@ -99,29 +114,60 @@ fn state_of(node: &NodeInfo, answer: Result<PeerHelloReply, HandshakeError>) -> 
 }
 
 impl Applicant {
-    async fn work(self) -> Result<(ClusterMap, Timeline), String> {
-        tracing::info!(node = self.own.id, through = ?self.endpoints, "joining the cluster");
+    async fn work(
+        self,
+        mut claimed: Vec<String>,
+        mut listeners: Vec<TcpListener>,
+    ) -> Result<(ClusterMap, Timeline), String> {
+        listeners.retain(|_| self.held.is_none());
+        let store = StoreInfo { store: self.own.store, ..StoreInfo::default() };
+        let reception =
+            Reception { is_joining: true, ..Reception::new(self.config.clone(), store) }.open(listeners);
+        let through = [self.endpoints.clone(), claimed.clone()].concat();
+        tracing::info!(node = self.own.id, ?through, "joining the cluster");
         let mut logged_at: Option<(Instant, String)> = None;
         loop {
-            let why = match self.attempt().await {
+            claimed = Some(reception.endpoints()).filter(|newer| !newer.is_empty()).unwrap_or(claimed);
+            let why = match self.attempt(&claimed).await {
                 Ok(joined) => return Ok(joined),
                 Err(Trouble::Refused(why)) => return Err(why),
                 Err(Trouble::Retry(why)) => why,
             };
             if logged_at.as_ref().is_none_or(|(at, before)| at.elapsed() >= LOG_PAUSE || *before != why) {
-                tracing::warn!(node = self.own.id, through = ?self.endpoints, why,
-                    "cannot join the cluster yet, trying again");
+                tracing::warn!(
+                    node = self.own.id,
+                    ?through,
+                    why,
+                    "cannot join the cluster yet, trying again"
+                );
                 logged_at = Some((Instant::now(), why));
             }
             glommio::timer::sleep(PAUSE).await;
         }
     }
 
-    async fn attempt(&self) -> Result<(ClusterMap, Timeline), Trouble> {
-        let map = connect(&self.config, self.endpoints.clone()).await?.cluster_map();
+    /// Returns a client of the cluster at these addresses, and its timeline.
+    async fn reach(&self, endpoints: &[String]) -> Result<(Client, Timeline), Trouble> {
+        let map = connect(&self.config, endpoints.to_vec()).await?.cluster_map();
         let (timeline, members) = self.check_cluster(&map).await?;
         // The endpoints may be those of nodes that have come back with data from before a recovery.
-        let client = connect(&self.config, members).await?;
+        Ok((connect(&self.config, members).await?, timeline))
+    }
+
+    /// `claimed` are the addresses that a member has named. The nodes at the given ones may have left by now.
+    async fn attempt(&self, claimed: &[String]) -> Result<(ClusterMap, Timeline), Trouble> {
+        let is_given = !self.endpoints.is_empty();
+        let (client, timeline) = match self.reach(if is_given { &self.endpoints } else { claimed }).await {
+            Err(Trouble::Retry(_)) if is_given && !claimed.is_empty() => self.reach(claimed).await?,
+            reached => reached?,
+        };
+        if !is_given {
+            // The node that has called may not know that this one was removed.
+            let current = client.cluster(ClusterOp::Map { epoch: None }).await.map_err(trouble)?.map;
+            if current.is_some_and(|map| map.node(self.own.id).is_none()) {
+                return Err(Trouble::Refused("it was removed; only --join adds it again".to_owned()));
+            }
+        }
         let map = client.cluster_map();
         self.check_id_is_free(&map).await?;
         let account = client.cluster(ClusterOp::Join { node: self.own.clone() }).await.map_err(trouble)?;
@@ -199,7 +245,7 @@ impl Applicant {
                  stop the other process",
                 self.own.id, other.peer_addr
             ))),
-            // This process answers nothing before it has joined.
+            // This process answers only members before it has joined.
             Ok(_) => Err(Trouble::Refused(copies::refusal(
                 &self.config,
                 &copies::found_at(other.id, &other.peer_addr),
@@ -252,7 +298,6 @@ fn trouble(error: ClientError) -> Trouble {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
     use std::path::Path;
 
     use net::protocol::ErrorReport;

@@ -158,8 +158,7 @@ async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut con
     };
     if hello.purpose == Purpose::Identity && target.is_none() {
         run.inspect(|run| driver.peers.on_question(&hello, run));
-        let (store, run) = (driver.peers.store(), driver.peers.introduce(hello.node));
-        return handshake::answer_identity(connection, &driver.config, store, Some(run)).await;
+        return pending.hear(driver.answer_call(connection, hello)).await.unwrap_or_default();
     }
     if hello.purpose == Purpose::Messages
         && let Err(refusal) = driver.peers.admit(hello.node, hello.store.store, run).await

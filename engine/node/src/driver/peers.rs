@@ -40,6 +40,7 @@ use super::inbox::Inbox;
 use super::listeners::{refuse, unsupported};
 use super::mesh::Mesh;
 use super::pending_connections::{Attempts, Refusals};
+use super::presence::roll_call::RollCall;
 use crate::cluster::level::{self, Level};
 use crate::cluster::placement::are_linked;
 use crate::cluster::routes::Routes;
@@ -118,6 +119,7 @@ pub(super) struct Peers {
     /// The runs of the node, and whether this core has been told that the node was set back.
     runs: Arc<Mutex<Runs>>,
     knows_set_back: Cell<bool>,
+    pub roll_call: RollCall,
 }
 
 impl Peers {
@@ -147,6 +149,7 @@ impl Peers {
             ways: RefCell::default(),
             runs: mesh.node.runs.clone(),
             knows_set_back: Cell::new(false),
+            roll_call: RollCall::default(),
         }
     }
 

@@ -2,6 +2,8 @@
 //! other cores, corrects this node's own entry in the map, and looks for a newer map if no other node
 //! connects to this one.
 
+pub(super) mod roll_call;
+
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -211,47 +213,51 @@ impl Driver {
 
     /// Asks the client ports of other nodes for a newer map while no other node is connected to this one.
     /// Nodes that have removed this one no longer connect to it, and nodes with new addresses cannot be
-    /// found.
+    /// found. It also asks a node whose card has shown such a map.
     pub(super) async fn look_for_newer_map(self: Rc<Self>) {
-        let mut linked = Instant::now();
+        let (mut linked, mut current) = (Instant::now(), Instant::now());
+        let mut shown: Option<(u64, String)> = None;
         loop {
             glommio::timer::sleep(PAUSE).await;
             let map = self.map.get();
             let alone = map.nodes.iter().all(|node| node.id == self.config.node.id);
+            shown = self.peers.roll_call.newer.take().or(shown).filter(|(epoch, _)| *epoch > map.epoch);
             if alone || self.peers.has_links() {
                 linked = Instant::now();
-            } else if linked.elapsed() >= CUT_OFF {
-                linked = Instant::now();
-                if let Some(newer) = self.ask_other_nodes(&map).await {
-                    tracing::info!(
-                        epoch = newer.epoch,
-                        "received a newer cluster map from the client port of another node"
-                    );
-                    self.inbox.push(Event::Map(MapNews::Whole(Arc::new(newer))));
-                }
+            }
+            if shown.is_none() {
+                current = Instant::now();
+            }
+            if linked.min(current).elapsed() < CUT_OFF {
+                continue;
+            }
+            (linked, current) = (Instant::now(), Instant::now());
+            if let Some(newer) = self.ask_other_nodes(&map, shown.take().map(|(_, address)| address)).await {
+                tracing::info!(
+                    epoch = newer.epoch,
+                    "received a newer cluster map from the client port of another node"
+                );
+                self.inbox.push(Event::Map(MapNews::Whole(Arc::new(newer))));
             }
         }
     }
 
-    async fn ask_other_nodes(&self, known: &ClusterMap) -> Option<ClusterMap> {
-        for node in known.nodes.iter().filter(|node| node.id != self.config.node.id) {
+    async fn ask_other_nodes(&self, known: &ClusterMap, first: Option<String>) -> Option<ClusterMap> {
+        let others = known.nodes.iter().filter(|node| node.id != self.config.node.id);
+        for address in first.into_iter().chain(others.map(|node| node.binary_addr.clone())) {
             // Each address gets a client of its own, because another cluster may use it now.
-            let endpoints = vec![node.binary_addr.clone()];
+            let endpoints = vec![address.clone()];
             let credentials = super::authenticate::credentials(&self.config);
             let config = ClientConfig { endpoints, credentials, ..client_config(self) };
             let Ok(client) = Client::connect(config).await else { continue };
-            let target = Target::Endpoint(node.binary_addr.as_str().into());
+            let target = Target::Endpoint(address.as_str().into());
             if let Ok(Answer::ClusterMap(map)) = client.call(target, Op::ClusterMap).await
                 && map.epoch > known.epoch
             {
                 match self.check_source(&client, &map).await {
                     Ok(()) => return Some(map),
                     Err(why) => {
-                        tracing::warn!(
-                            at = node.binary_addr,
-                            why,
-                            "ignoring a newer cluster map from a client port"
-                        );
+                        tracing::warn!(at = address, why, "ignoring a newer cluster map from a client port");
                     }
                 }
             }

@@ -13,6 +13,9 @@ use crate::cluster::timeline::Timeline;
 use crate::config::Config;
 use crate::data_dir::founding::Decision;
 use crate::data_dir::identity::{DataDir, Stage};
+use crate::data_dir::permission;
+use crate::driver::founding::Outcome;
+use crate::driver::join::Through;
 use crate::driver::{self, Listeners, NodeState};
 
 /// Decides the role of a new data directory, and returns the map that the node starts with. `join` are the
@@ -24,9 +27,17 @@ pub(super) fn enter(
     state: &NodeState,
     join: Vec<String>,
 ) -> Result<ClusterMap, ServeError> {
+    let (dir, was_new) = (&config.node.data_dir, data.stage() == Stage::New);
     let map = find_map(config, data, listeners, join)?;
+    // The node with the permission calls the other founders. It is busy by now, and would let their calls wait.
+    let follows = was_new && data.stage() == Stage::Founding && permission::read(dir).is_none();
+    permission::remove(dir).map_err(|error| start_failed("the node", &error))?;
     driver::copies::begin_run(config, data, &map, listeners, state)
         .map_err(|error| start_failed("the node", &error))?;
+    if !follows {
+        driver::copies::hold_roll_call(config, data, &map, listeners, state)
+            .map_err(|error| start_failed("the node", &error))?;
+    }
     Ok(map)
 }
 
@@ -67,14 +78,10 @@ fn find_map(
             Ok(map)
         }
         Some(_) if join.is_empty() => Err(ServeError::Left { node }),
-        None if join.is_empty() => {
-            if is_new {
-                found(config, data, listeners)?;
-            }
-            Ok(placement::cluster_map(config))
-        }
+        None if join.is_empty() && is_new => find_cluster(config, data, listeners),
+        None if join.is_empty() => Ok(placement::cluster_map(config)),
         None if !is_new && !is_lost && config.cluster.nodes.len() == 1 => Err(alone()),
-        _ => join_cluster(config, data, listeners, join),
+        _ => join_cluster(config, data, listeners, Through::Given(join)),
     }
 }
 
@@ -82,13 +89,14 @@ fn join_cluster(
     config: &Arc<Config>,
     data: &DataDir,
     listeners: &Listeners,
-    join: Vec<String>,
+    through: Through,
 ) -> Result<ClusterMap, ServeError> {
     let own = placement::own_entry(config, data.dir_status().store.0);
     let node = own.id;
+    let (Through::Given(join) | Through::Claim(join)) = &through;
     listeners.progress.set(format!("joining the cluster through {}", join.join(", ")));
     let held = (data.stage() != Stage::New).then(|| data.dir_status().timeline);
-    let (map, timeline) = driver::join::run(config.clone(), own, held, join)
+    let (map, timeline) = driver::join::run(config.clone(), own, held, through, copy(&listeners.peer)?)
         .map_err(|error| start_failed("an executor", &error))?
         .map_err(|why| ServeError::NotAdded { node, why })?;
     if data.stage() == Stage::New {
@@ -100,12 +108,6 @@ fn join_cluster(
         settle_joined(config, data, &map)?;
     }
     tracing::info!(node, epoch = map.epoch, nodes = map.nodes.len(), "the cluster has added this node");
-    if map.shards.iter().any(|shard| placement::copies(&shard.plan) == 1) {
-        tracing::warn!(
-            "shards of this cluster have one replica, so the loss of any disk loses data; when it has three nodes, run \
-             `ringkv admin replicas 3`"
-        );
-    }
     Ok(map)
 }
 
@@ -122,21 +124,32 @@ fn settle_joined(config: &Config, data: &DataDir, map: &ClusterMap) -> Result<()
     Ok(())
 }
 
-/// Determines the node's role in the configured cluster before the first start of a data directory.
-fn found(config: &Arc<Config>, data: &DataDir, listeners: &Listeners) -> Result<(), ServeError> {
-    let replicas = config.cluster.replicas;
-    if replicas > 1 && config.cluster.nodes.len() == 1 {
-        return Err(ServeError::TooFewNodes { replicas });
-    }
-    let copy = |all: &[TcpListener]| {
-        let copies = all.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>();
-        copies.map_err(|error| start_failed("a listener", &error))
-    };
+fn copy(listeners: &[TcpListener]) -> Result<Vec<TcpListener>, ServeError> {
+    let copies = listeners.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>();
+    copies.map_err(|error| start_failed("a listener", &error))
+}
+
+/// Waits until a new data directory founds a cluster, or has found its own. Returns the map to start with.
+fn find_cluster(
+    config: &Arc<Config>,
+    data: &DataDir,
+    listeners: &Listeners,
+) -> Result<ClusterMap, ServeError> {
     let (binary, peer) = (copy(&listeners.binary)?, copy(&listeners.peer)?);
-    let listeners = Listeners { binary, peer, progress: listeners.progress.clone() };
-    let decision = driver::founding::run_on(config.clone(), data.dir_status(), listeners)
-        .map_err(|error| start_failed("an executor", &error))?;
+    let copies = Listeners { binary, peer, progress: listeners.progress.clone() };
+    let outcome = driver::founding::run(config.clone(), data.dir_status(), copies);
+    let decision = match outcome.map_err(|error| start_failed("an executor", &error))? {
+        Outcome::Decided(decision) => decision,
+        Outcome::Claimed(endpoints) => {
+            // The cluster exists, even if it is down at the next start.
+            permission::remove(&config.node.data_dir).map_err(|error| start_failed("the node", &error))?;
+            return join_cluster(config, data, listeners, Through::Claim(endpoints));
+        }
+    };
     let (stage, founders, timeline) = match decision {
+        Decision::Founder { founders } if founders.len() == 1 && config.cluster.replicas > 1 => {
+            return Err(ServeError::TooFewNodes { replicas: config.cluster.replicas });
+        }
         Decision::Founder { founders } => {
             tracing::info!(node = config.node.id, nodes = ?founders.keys(), "creating the cluster with these nodes");
             (Stage::Founding, founders, Timeline::FIRST)
@@ -151,5 +164,5 @@ fn found(config: &Arc<Config>, data: &DataDir, listeners: &Listeners) -> Result<
     };
     data.enter_timeline(timeline)?;
     data.settle(stage, &founders)?;
-    Ok(())
+    Ok(placement::cluster_map(config))
 }

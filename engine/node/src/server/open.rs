@@ -24,6 +24,7 @@ use crate::data_dir::log_owner::{self, Owner, Verdict};
 use crate::data_dir::replay_file::ReplayFile;
 use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs, aside};
 use crate::data_dir::roster::Roster;
+use crate::data_dir::runs;
 use crate::data_dir::snapshot::SnapshotStore;
 use crate::data_dir::start_plan::{Found, Held, Plan, Whole};
 use crate::driver::Hosted;
@@ -127,6 +128,7 @@ impl CoreSetup {
         // Before the first vote or acknowledgement: from now on, the node refuses to start without this log.
         self.own_log(false).map_err(begin)?;
         self.data.note_log(core)?;
+        let _ = runs::stamp_log(&log); // If the disk is full, the running node writes it.
         let Replicas { seeds, hosted, absent } = opened;
         let lost = self.replica_dirs.asides().map_err(begin)?.into_iter().map(|(_, held)| held.0).collect();
         let opened = Opened { disk, wal, seeds, hosted, lost, refilling, absent };

@@ -415,7 +415,9 @@ impl World {
         }
         let founders = 1..=self.setup.plan.nodes;
         let others = founders.filter(|other| *other != own.id).collect();
-        let decision = founding::decide(own.id, own.directory.store, &others, &answers.collect());
+        // The first start uses the permission up.
+        let decision =
+            founding::decide(own.id, own.directory.store, &others, &answers.collect(), self.now == 0);
         let directory = &mut self.nodes[node].directory;
         (directory.stage, directory.founders) = match decision {
             Decision::Wait { .. } => return false,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use engine_node::config::{ClusterNode, Config};
-use engine_node::data_dir::map_file;
+use engine_node::data_dir::{map_file, permission};
 use engine_node::host::signals::Blocked;
 use serde_json::Value;
 
@@ -44,6 +44,11 @@ enum State {
 
 impl Nodes {
     pub fn start(configs: Vec<Config>) -> Result<Nodes> {
+        let has_data = |config: &Config| permission::has_data(&config.node.data_dir).unwrap_or(true);
+        if let Some(first) = configs.first().filter(|_| !configs.iter().any(has_data)) {
+            // The demo has checked that no other node runs at its ports.
+            permission::give(&first.node.data_dir, Duration::ZERO)?;
+        }
         let mut nodes = Nodes(Vec::new());
         for config in configs {
             nodes.0.push(Node { state: State::Running(spawn(&config)?), config });

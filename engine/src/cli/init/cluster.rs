@@ -76,7 +76,9 @@ impl Init {
             }
             String::new()
         } else {
-            write_admin(&setup, &cluster.id, &endpoints)? + replica_advice(&config)
+            found_step(&setup, first)
+                + &write_admin(&setup, &cluster.id, &endpoints)?
+                + replica_advice(&config)
         };
         let report = sizing.map(|sizing| sizing.report).unwrap_or_default();
         print!(
@@ -98,6 +100,14 @@ impl Init {
             );
         }
     }
+}
+
+fn found_step(setup: &SetupDir, node: u64) -> String {
+    let config = setup.0.join(format!("node-{node}")).join(CONFIG);
+    format!(
+        "Found the cluster once, on the machine of node {node}: ringkv found --config {}\n",
+        config.display()
+    )
 }
 
 /// Writes the administrator's profile. Returns what to tell the operator.

@@ -14,7 +14,8 @@ use super::{DataDir, DataDirError, Identity, NAME, Stage, StoreId, damaged, io, 
 use crate::cluster::backup::Registration;
 use crate::config::Config;
 use crate::data_dir::log_owner::{self, Owner};
-use crate::data_dir::runs::Record;
+use crate::data_dir::replica_owner;
+use crate::data_dir::runs::{Record, is_copied};
 
 /// The result of [`fork`].
 #[derive(Debug, Serialize)]
@@ -27,8 +28,9 @@ pub struct Forked {
     pub nodes: Vec<u64>,
 }
 
-/// Moves the configured directory into the cluster that the configuration names.
-pub fn fork(config: &Config) -> Result<Forked, DataDirError> {
+/// Moves the configured directory into the cluster that the configuration names. Without `has_consent`, its files must be
+/// recognizable as a copy.
+pub fn fork(config: &Config, has_consent: bool) -> Result<Forked, DataDirError> {
     let (dir, file) = (&config.node.data_dir, config.node.data_dir.join(NAME));
     let refusal = |why: String| io("fork", dir)(std::io::Error::other(why));
     let text = fs::read_to_string(&file).map_err(io("read", &file))?;
@@ -48,6 +50,14 @@ pub fn fork(config: &Config) -> Result<Forked, DataDirError> {
             .map(|from| Forked { from, changed: false, nodes })
             .ok_or_else(|| refusal(why));
     }
+    if !has_consent && found.superseded.is_none() && !(0..found.cores).all(|core| is_copied(&data.wal(core)))
+    {
+        return Err(refusal(format!(
+            "it may be the original, and could never return to the cluster `{}`; check node.data_dir. If it is a copy, such \
+             as the snapshot of a disk, add --yes",
+            found.cluster
+        )));
+    }
     let mut record = Record {
         number: Record::read(dir).number,
         // The copies may be from different times, so the first elections must compare all logs.
@@ -61,7 +71,8 @@ pub fn fork(config: &Config) -> Result<Forked, DataDirError> {
     record.write(dir).map_err(io("write to", dir))?;
     let timeline = found.timeline.fork(&config.cluster.id);
     let store = StoreId(data.store.0 ^ timeline.0 ^ found.timeline.0);
-    for wal in (0..found.cores).map(|core| data.wal(core)) {
+    for (core, wal) in (0..found.cores).map(|core| (data.core(core), data.wal(core))) {
+        replica_owner::forget_all(&core).map_err(io("write to", &core))?;
         let owner = log_owner::read(&wal).map_err(io("read", &wal))?;
         if let Some(owner) = owner.filter(|owner| owner.store == data.store) {
             log_owner::write(&wal, &Owner { store, ..owner }).map_err(io("write to", &wal))?;
@@ -72,6 +83,7 @@ pub fn fork(config: &Config) -> Result<Forked, DataDirError> {
         (identity.cluster, identity.forked_from) = (config.cluster.id.clone(), Some(found.cluster.clone()));
         (identity.store, identity.timeline) = (Some(store), timeline);
         (identity.founders, identity.former_ids) = (BTreeMap::new(), Vec::new());
+        identity.superseded = None;
     })?;
     Ok(Forked { from: found.cluster, changed: true, nodes })
 }

@@ -1,0 +1,51 @@
+//! The part of an identity that [`crate::data_dir::standing`] needs and decides.
+
+use std::time::SystemTime;
+
+use super::{DataDir, DataDirError, StoreId, io};
+use crate::data_dir::standing::{History, Superseded};
+use crate::data_dir::undone;
+
+impl DataDir {
+    /// Returns what the directory knows about its past. Blocks.
+    pub fn history(&self) -> History {
+        let undone = undone::all(&self.path).unwrap_or_default();
+        let identity = self.identity();
+        let settled_ms = identity.settled_ms.unwrap_or(0);
+        History { former_ids: identity.former_ids.clone(), undone, settled_ms }
+    }
+
+    /// Records durably the ids of the cluster before its recovery, for a node that has entered it afterwards.
+    pub fn note_former_ids(&self, ids: &[StoreId]) -> Result<(), DataDirError> {
+        self.change(|identity| identity.former_ids = ids.to_vec())
+    }
+
+    /// Returns why the directory must not serve. A recovery that was undone supersedes nothing.
+    pub fn superseded(&self) -> Option<Superseded> {
+        let superseded = self.identity().superseded;
+        superseded.filter(|it| match it {
+            Superseded::Recovered { timeline, .. } => !self.history().undone.contains(timeline),
+            _ => true,
+        })
+    }
+
+    /// Records durably that the directory must not serve.
+    pub fn supersede(&self, superseded: Superseded) -> Result<(), DataDirError> {
+        self.change(|identity| identity.superseded = Some(superseded))
+    }
+
+    /// Records durably that the recovery which has superseded the directory was undone, if `theirs` says so.
+    pub fn follow_undo(&self, theirs: &History) -> Result<(), DataDirError> {
+        match self.superseded() {
+            Some(Superseded::Recovered { timeline, .. }) if theirs.undone.contains(&timeline) => {
+                undone::add(&self.path, timeline).map_err(io("write to", &self.path))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the wall clock in milliseconds.
+pub(super) fn now_ms() -> Option<u64> {
+    SystemTime::UNIX_EPOCH.elapsed().ok()?.as_millis().try_into().ok()
+}

@@ -1,0 +1,346 @@
+//! The **roll call**: a node calls all members of its cluster before it serves, and later those that it misses. The two ask for
+//! each other's identity, and then exchange cards. So a node with an empty disk learns of its cluster, and a superseded
+//! node stops ([`crate::data_dir::standing`]).
+//!
+//! ```text
+//!   hello with Purpose::Identity ──▶
+//!                                ◀── reply      a node of an earlier release closes the connection here
+//!   card, as JSON                ──▶
+//!                                ◀── card       unless its data directory is new
+//! ```
+//!
+//! Invariant: a node gets a card only if it has the id that the caller's map expects at that address.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::TcpListener;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use net::frame::{FrameKind, FrameWriter};
+use net::map::{ClusterMap, NodeInfo};
+use net::peer::{PeerHello, Run, StoreInfo};
+use net::protocol::ErrorCode;
+use net::transport::{Connection, FrameReader, FrameSender};
+use net::types::RequestId;
+
+use crate::config::Config;
+use crate::data_dir::identity::DataDir;
+use crate::data_dir::permission::LISTEN;
+use crate::data_dir::runs::Runs;
+use crate::data_dir::standing::{self, Card, Evidence, History, Superseded, Verdict};
+use crate::driver::Driver;
+use crate::driver::clients::report;
+use crate::driver::copies::FAILURE;
+use crate::driver::executor::{self, within};
+use crate::driver::handshake::{self, CONNECT_TIMEOUT};
+use crate::driver::listeners::{self, PEER_HELLO_BYTES_MAX};
+use crate::driver::pending_connections::{PendingConnections, Refusals};
+use crate::host::fatal;
+use crate::{convert, lock};
+
+/// Pause between two calls of a missing node. A call that times out, and this pause, must fit into [`LISTEN`].
+const PAUSE: Duration = Duration::from_millis(250);
+const _: () = assert!(CONNECT_TIMEOUT.as_millis() + PAUSE.as_millis() < LISTEN.as_millis());
+/// Number of nodes whose cards a starting node keeps.
+const CARDS_MAX: usize = 64;
+
+/// The identity and the card of another node.
+pub type Met = (StoreInfo, Card);
+
+/// What a node with data tells others.
+#[derive(Clone)]
+pub struct Caller {
+    pub config: Arc<Config>,
+    pub store: StoreInfo,
+    pub history: History,
+    pub map: Arc<ClusterMap>,
+    pub runs: Arc<Mutex<Runs>>,
+}
+
+impl Caller {
+    fn card_for(&self, node: u64) -> Card {
+        let (own, status) = (self.config.node.id, convert::dir_status(self.store.clone()));
+        let card = Card::new(own, &status, self.history.clone(), &self.map, node);
+        Card { seen: lock(&self.runs).introduce(node).seen, ..card }
+    }
+
+    fn others(&self) -> Vec<NodeInfo> {
+        self.map.nodes.iter().filter(|node| node.id != self.config.node.id).cloned().collect()
+    }
+
+    async fn call(&self, node: &NodeInfo, card: &Card) -> Option<Met> {
+        let (config, own) = (&self.config, (self.store.clone(), None));
+        let greeted = handshake::dial_identity(config, config.node.id, own, node.id, &node.peer_addr).await;
+        let (mut reader, sender, (reply, _)) = greeted.ok()?;
+        send_card(&sender, card);
+        let theirs = read_card(&mut reader, node.id).await;
+        sender.close();
+        Some((reply.store, theirs?))
+    }
+
+    fn judge(&self, theirs: &Card, evidence: Evidence) -> Verdict {
+        let evidence = Evidence {
+            is_lone_founder: matches!(&self.store.founders[..], [only] if only.store == self.store.store),
+            is_outdated: lock(&self.runs).is_outdated_by(&Run { seen: theirs.seen, ..Run::default() }),
+            ..evidence
+        };
+        standing::judge(&self.card_for(self.config.node.id), theirs, evidence)
+    }
+
+    /// Calls all other nodes, and answers their calls meanwhile, for at least `listen`. Without `listeners`, it expects
+    /// no node, because an empty one would follow it.
+    async fn call_all(self, listeners: Vec<TcpListener>, listen: Duration) -> Vec<Card> {
+        let (begun, is_silent) = (Instant::now(), listeners.is_empty());
+        let run = lock(&self.runs).introduce(self.config.node.id);
+        let reception = Reception::new(self.config.clone(), self.store.clone());
+        let reception = Reception { run: Some(run), caller: Some(self.clone()), ..reception }.open(listeners);
+        let call = |node: NodeInfo| {
+            let (caller, reception, mut card) = (self.clone(), reception.clone(), self.card_for(node.id));
+            card.members.retain(|_, _| !is_silent);
+            async move {
+                let met = within(CONNECT_TIMEOUT, caller.call(&node, &card)).await.flatten();
+                met.into_iter().for_each(|met| reception.keep(met));
+            }
+        };
+        executor::together(self.others().into_iter().map(call)).await;
+        executor::pause(listen.saturating_sub(begun.elapsed())).await;
+        reception.cards.take().into_values().map(|(_, card)| card).collect()
+    }
+
+    /// Holds the roll call of a start. Fails if the data directory is superseded.
+    pub fn at_start(&self, data: &DataDir, listeners: &[TcpListener]) -> io::Result<()> {
+        let is_marked = data.superseded().is_some();
+        let evidence = Evidence { is_copy: lock(&self.runs).was_set_back(), ..Evidence::default() };
+        // A copy from the time when the node was alone knows no node that it could call.
+        let listen = if evidence.is_copy && self.others().is_empty() { LISTEN } else { Duration::ZERO };
+        let mut cards = Vec::new();
+        if !self.others().is_empty() || !listen.is_zero() {
+            let listeners = listeners.iter().filter(|_| !is_marked).map(TcpListener::try_clone);
+            let (caller, listeners) = (self.clone(), listeners.collect::<io::Result<Vec<_>>>()?);
+            cards = executor::run_client(move || caller.call_all(listeners, listen))?;
+        }
+        for card in &cards {
+            // If the disk is full, the next start learns it again.
+            match self.judge(card, evidence) {
+                Verdict::Superseded(superseded) => {
+                    return Err(io::Error::other(supersede(&self.config, data, superseded)));
+                }
+                Verdict::Foreign => {}
+                Verdict::Member | Verdict::Behind => {
+                    let _ = data.follow_undo(&card.history);
+                    if data.former_ids().is_empty() && !card.history.former_ids.is_empty() {
+                        let _ = data.note_former_ids(&card.history.former_ids);
+                    }
+                }
+            }
+        }
+        data.superseded().map_or(Ok(()), |it| Err(io::Error::other(it.explain(&self.config.node.data_dir))))
+    }
+}
+
+/// Records that the data directory is superseded, and returns the message for the operator.
+fn supersede(config: &Config, data: &DataDir, superseded: Superseded) -> String {
+    if let Err(error) = data.supersede(superseded) {
+        tracing::error!(%error, "cannot record that the data directory is superseded; never start the node with it");
+    }
+    superseded.explain(&config.node.data_dir)
+}
+
+fn send_card(sender: &FrameSender, card: &Card) {
+    let text = serde_json::to_vec(card).expect("a card has only numbers and text");
+    // The other node then gets no card.
+    let _ = handshake::send(sender, |out| {
+        let (kind, limit) = (FrameKind::PeerHello, PEER_HELLO_BYTES_MAX);
+        let mut frame = FrameWriter::begin(out, kind, RequestId(0), &[], text.len(), limit)?;
+        frame.put(&text);
+        frame.finish();
+        Ok(())
+    });
+}
+
+async fn read_card(reader: &mut FrameReader, node: u64) -> Option<Card> {
+    let frame = within(CONNECT_TIMEOUT, reader.read_frame()).await?.ok()??;
+    serde_json::from_slice::<Card>(&frame.payload).ok().filter(|card| card.node == node)
+}
+
+/// Sends the identity of this node. If a card follows, answers it with this node's own, and returns it.
+async fn answer(
+    connection: Connection,
+    config: &Config,
+    (store, run): (StoreInfo, Option<Run>),
+    hello: PeerHello,
+    own: impl FnOnce() -> Option<Card>,
+) -> Option<Met> {
+    let (mut reader, sender) = connection.split();
+    handshake::send_identity(&sender, config, store, run);
+    let card = read_card(&mut reader, hello.node).await.filter(|_| hello.store.settled);
+    if let Some(own) = card.as_ref().and_then(|_| own()) {
+        send_card(&sender, &own);
+    }
+    within(CONNECT_TIMEOUT, sender.flushed()).await;
+    sender.close();
+    Some((hello.store, card?))
+}
+
+/// Answers on the peer port of a node that has not started yet.
+pub struct Reception {
+    pub config: Arc<Config>,
+    pub store: StoreInfo,
+    pub run: Option<Run>,
+    /// `None` while the node has no card.
+    pub caller: Option<Caller>,
+    /// True if only the members of a cluster get an answer. New nodes would count this one as a founder.
+    pub is_joining: bool,
+    /// The last card of each node.
+    pub cards: RefCell<BTreeMap<u64, Met>>,
+    pub refusals: Refusals,
+}
+
+impl Reception {
+    pub fn new(config: Arc<Config>, store: StoreInfo) -> Reception {
+        let (cards, refusals) = Default::default();
+        Reception { config, store, run: None, caller: None, is_joining: false, cards, refusals }
+    }
+
+    /// Answers until the executor ends.
+    pub fn open(self, listeners: Vec<TcpListener>) -> Rc<Reception> {
+        let reception = Rc::new(self);
+        for listener in listeners {
+            glommio::spawn_local(reception.clone().accept(listener)).detach();
+        }
+        reception
+    }
+
+    /// Returns the nodes whose cluster expects this node at this address.
+    pub fn claims(&self) -> Vec<Met> {
+        let cards = self.cards.borrow();
+        cards.values().filter(|(_, card)| card.members.contains_key(&self.config.node.id)).cloned().collect()
+    }
+
+    /// Returns the binary addresses of the other members of that cluster; none if no node has claimed this one.
+    pub fn endpoints(&self) -> Vec<String> {
+        let newest = self.claims().into_iter().max_by_key(|(_, card)| (card.timeline, card.epoch));
+        let members = newest.into_iter().flat_map(|(_, card)| card.members);
+        members.filter(|(node, _)| *node != self.config.node.id).map(|(_, address)| address).collect()
+    }
+
+    fn keep(&self, met: Met) {
+        let mut cards = self.cards.borrow_mut();
+        if cards.len() < CARDS_MAX {
+            cards.insert(met.1.node, met);
+        }
+    }
+
+    async fn accept(self: Rc<Self>, listener: TcpListener) {
+        let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
+        let hear = |connection: Connection| {
+            let (reception, pending) = (self.clone(), pending.clone());
+            glommio::spawn_local(async move { pending.hear(reception.hear(connection)).await }).detach();
+        };
+        listeners::accept_each(listener, &self.config, PEER_HELLO_BYTES_MAX, hear).await;
+    }
+
+    async fn hear(&self, mut connection: Connection) {
+        let (level, cores_of) = (net::version::Level(0), |_| Some(u32::MAX));
+        let read = listeners::read_peer_hello(&self.config, level, &self.store, cores_of, &mut connection);
+        let hello = match read.await {
+            Ok(Some((hello, None, _))) if hello.purpose == net::peer::Purpose::Identity => hello,
+            Ok(Some(_)) => {
+                let why = "this node has not started yet".to_owned();
+                return listeners::refuse(connection, &report(ErrorCode::BadMessage, why)).await;
+            }
+            Ok(None) => return,
+            Err(refusal) => {
+                self.refusals.log(&refusal);
+                return listeners::refuse(connection, &refusal).await;
+            }
+        };
+        if self.is_joining && !hello.store.settled {
+            return;
+        }
+        let (node, own) = (hello.node, (self.store.clone(), self.run.clone()));
+        let card = || self.caller.as_ref().map(|caller| caller.card_for(node));
+        answer(connection, &self.config, own, hello, card).await.into_iter().for_each(|met| self.keep(met));
+    }
+}
+
+/// The state of the roll call on the first core.
+#[derive(Default)]
+pub struct RollCall {
+    history: OnceCell<History>,
+    /// The nodes that are being called.
+    calling: RefCell<BTreeSet<u64>>,
+    /// The epoch of a map that no connection brings, and the binary address of a node that has it.
+    pub newer: Cell<Option<(u64, String)>>,
+}
+
+impl Driver {
+    fn caller(&self) -> Caller {
+        Caller {
+            config: self.config.clone(),
+            store: self.peers.store(),
+            history: self.peers.roll_call.history.get_or_init(|| self.data.history()).clone(),
+            map: self.map.get(),
+            runs: self.mesh.node.runs.clone(),
+        }
+    }
+
+    /// Calls the members that this node misses, whatever their ids.
+    pub(in crate::driver) async fn call_missing_nodes(self: Rc<Self>) {
+        let own = self.config.node.id;
+        loop {
+            executor::pause(PAUSE).await;
+            let map = self.map.get();
+            // A node that was removed has no claim on any other.
+            let others = map.nodes.iter().filter(|node| node.id != own && map.node(own).is_some());
+            for node in others.filter(|node| !self.peers.is_alive(node.id)) {
+                if self.peers.roll_call.calling.borrow_mut().insert(node.id) {
+                    glommio::spawn_local(self.clone().call(node.clone())).detach();
+                }
+            }
+        }
+    }
+
+    async fn call(self: Rc<Self>, node: NodeInfo) {
+        let caller = self.caller();
+        if let Some(met) = caller.call(&node, &caller.card_for(node.id)).await {
+            self.on_card(&met);
+        }
+        self.peers.roll_call.calling.borrow_mut().remove(&node.id);
+    }
+
+    /// Answers a node that asks for the identity of this one.
+    pub(in crate::driver) async fn answer_call(&self, connection: Connection, hello: PeerHello) {
+        let node = hello.node;
+        let own = (self.peers.store(), Some(self.peers.introduce(node)));
+        let card = || Some(self.caller().card_for(node));
+        answer(connection, &self.config, own, hello, card).await.iter().for_each(|met| self.on_card(met));
+    }
+
+    /// Ends the process if the card shows that the data directory is superseded.
+    fn on_card(&self, (store, card): &Met) {
+        let has_caught_up = self.core.borrow().catching_up().is_none();
+        let is_linked = self.peers.is_linked(card.node);
+        match self.caller().judge(card, Evidence { has_caught_up, is_linked, ..Evidence::default() }) {
+            Verdict::Member => {}
+            Verdict::Behind => {
+                let address = card.members.get(&card.node).cloned();
+                self.peers.roll_call.newer.set(address.map(|address| (card.epoch, address)));
+            }
+            Verdict::Foreign => {
+                let own = (self.config.node.id, &self.peers.store());
+                if let Some(why) = handshake::conflict(own, (card.node, store)) {
+                    self.peers.refusals.log(&report(ErrorCode::WrongCluster, why));
+                }
+            }
+            // The write blocks this core, which must not serve any more.
+            Verdict::Superseded(superseded) => {
+                let why = supersede(&self.config, &self.data, superseded);
+                fatal::fail_with(&format!("ringkv: {why}\n"), FAILURE);
+            }
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Tells the first `ringkv serve --data DIR` from one whose directory was emptied, or whose disk is not mounted.
+//!
+//! Nothing in DIR can show that. So the account's state directory has a file for each DIR that it has used, with the mount
+//! point under which DIR lay. An account without a writable home has no such evidence.
+
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use engine_node::host::files;
+
+/// The record of one directory.
+pub struct UsedDir {
+    dir: PathBuf,
+    file: Option<PathBuf>,
+}
+
+impl UsedDir {
+    /// `dir` must be absolute.
+    pub fn of(dir: &Path) -> UsedDir {
+        let dir: PathBuf = dir.components().collect();
+        let variable = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|it| it.is_absolute());
+        let state = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+        let name = format!("ringkv/used-{:08x}", crc32c::crc32c(dir.as_os_str().as_bytes()));
+        UsedDir { file: state.map(|state| state.join(name)), dir }
+    }
+
+    /// True if a node has run in the directory, unless the directory itself was deleted since then, from a disk that is
+    /// still mounted. That is how a user begins anew.
+    pub fn was_used(&self) -> bool {
+        let recorded = self.file.as_ref().and_then(|file| fs::read(file).ok());
+        recorded.is_some_and(|recorded| self.dir.exists() || recorded != self.mount_point())
+    }
+
+    /// Records that a node runs in the directory, if the account can.
+    pub fn note(&self) {
+        let mount_point = self.mount_point();
+        if let Some(file) = self.file.as_ref().filter(|it| fs::read(it).ok().as_ref() != Some(&mount_point)) {
+            let folder = file.parent().expect("it lies in the state directory");
+            let _ = files::ensure_dir(folder).and_then(|()| files::replace(file, &mount_point));
+        }
+    }
+
+    /// Undoes [`UsedDir::note`].
+    pub fn forget(&self) {
+        let _ = self.file.as_deref().map(files::remove_file);
+    }
+
+    /// Returns the mount point of the file system that has the directory, or would get it.
+    fn mount_point(&self) -> Vec<u8> {
+        let existing = self.dir.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
+        let device = |path: &Path| fs::metadata(path).map(|about| about.dev()).ok();
+        let top = existing.ancestors().take_while(|path| device(path) == device(&existing)).last();
+        top.map(|top| top.as_os_str().as_bytes().to_vec()).unwrap_or_default()
+    }
+}

@@ -1,0 +1,244 @@
+//! Empty, superseded and foreign data directories: none of them serves as a second cluster.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+use std::time::Duration;
+
+use engine_node::data_dir::permission;
+use net::protocol::ClusterOp;
+
+use super::addresses::{client_of, grow, grow_from_one_node, has, put};
+use super::copies::{copy, set_back};
+use crate::harness::{Cluster, Node, Process, Said, Secured, Settings, Signal, Topology, until};
+
+const SOON: Duration = Duration::from_secs(60);
+const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
+const WAITS: &str = "the data directory is empty: waiting";
+
+fn small(nodes: u64) -> Settings {
+    Settings { nodes, shards: 1, ..Settings::default() }
+}
+
+fn run(node: &Node, line: &str, code: i32) -> Said {
+    let mut command = Command::new(RINGKV);
+    command.args(line.split(' ')).arg("--config").arg(node.config_path());
+    Said::of(command, code)
+}
+
+/// Starts a node, and checks that it ends before it serves.
+#[track_caller]
+fn is_refused(node: &mut Node, why: &str) {
+    let before = node.log_bytes();
+    node.start();
+    assert_eq!(node.wait_exit(SOON).code(), Some(3));
+    let log = node.log_from(before);
+    assert!(log.contains(why) && !log.contains("the node is serving"), "{log}");
+}
+
+/// Gives a node an empty disk, and starts it without `--join`.
+fn start_empty(node: &mut Node) {
+    if node.is_started() {
+        node.kill();
+    }
+    node.wipe();
+    node.start();
+}
+
+#[test]
+fn founding_takes_one_permission_and_uses_it_up() {
+    let mut cluster = Cluster::prepare(small(3));
+    cluster.node_mut(1).founds = false;
+    (1..=3).for_each(|id| cluster.node_mut(id).start());
+    for node in cluster.nodes() {
+        node.wait_to_say("ringkv found --config", 1);
+        assert!(node.status().is_err());
+    }
+    run(cluster.node(2), "found", 0);
+    put(&client_of(&cluster, 1), "k");
+    cluster.wait_until_all_caught_up(SOON);
+    run(cluster.node(2), "found", 1).has("has the data of a node");
+    assert_eq!(permission::read(&cluster.node(2).data_dir()), None);
+    assert_eq!(fs::metadata(cluster.node(2).data_dir()).unwrap().permissions().mode() & 0o777, 0o700);
+
+    // No disk is mounted.
+    cluster.kill_all();
+    let said = [1, 2, 3].map(|id| cluster.node(id).says(WAITS));
+    (1..=3).for_each(|id| start_empty(cluster.node_mut(id)));
+    for (node, said) in cluster.nodes().iter().zip(said) {
+        node.wait_to_say(WAITS, said + 1);
+        assert_eq!(node.says("the node is serving"), 1);
+    }
+}
+
+#[test]
+fn empty_node_is_found_by_any_member() {
+    let mut cluster = grow_from_one_node();
+    put(&client_of(&cluster, 2), "k");
+    // Its configuration lists no other node, and it has the lowest id.
+    start_empty(cluster.node_mut(1));
+    assert!(has(&client_of(&cluster, 1), "k"));
+    cluster.wait_until_all_caught_up(SOON);
+
+    // No node runs at the address that it is told to join.
+    cluster.node_mut(3).kill();
+    cluster.node_mut(3).wipe();
+    let own = cluster.node(3).binary.to_string();
+    cluster.node_mut(3).start_joining(&[own]);
+    assert!(has(&client_of(&cluster, 3), "k"));
+}
+
+#[test]
+fn empty_node_finds_the_successors_of_the_listed_nodes() {
+    let mut cluster = Cluster::start(Settings { replicas: 3, ..small(3) });
+    put(&client_of(&cluster, 2), "k");
+    let topology = Topology::at(vec![cluster.node(2).binary.to_string()]);
+    for node in [1, 3] {
+        let joined = cluster.join_node();
+        drop(client_of(&cluster, joined));
+        until("the node to leave", SOON, || {
+            let _ = topology.ask(ClusterOp::Leave { node, stay: false, dry_run: false });
+            let map = topology.account()?.map.ok_or("no map")?;
+            map.node(node).map_or(Ok(()), |_| Err("it is a member".to_owned()))
+        });
+        cluster.node_mut(node).kill();
+    }
+    [1, 3, 2].iter().for_each(|id| start_empty(cluster.node_mut(*id)));
+    assert!(has(&client_of(&cluster, 2), "k"));
+    assert!([1, 3].iter().all(|id| cluster.node(*id).says("creating the cluster") == 1));
+}
+
+#[test]
+fn second_founder_stops_when_its_cluster_returns() {
+    let mut cluster = grow_from_one_node();
+    put(&client_of(&cluster, 2), "k");
+    cluster.wait_until_all_caught_up(SOON);
+    cluster.kill_all();
+    cluster.node_mut(1).founds = true;
+    start_empty(cluster.node_mut(1));
+    put(&client_of(&cluster, 1), "elsewhere");
+    [2, 3].iter().for_each(|id| cluster.node_mut(*id).start());
+    assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(3));
+    is_refused(cluster.node_mut(1), "it holds a second cluster");
+
+    // A founder that listens does not get so far.
+    cluster.node_mut(1).wipe();
+    assert!(has(&client_of(&cluster, 2), "k"));
+    run(cluster.node(1), "found", 0);
+    cluster.node_mut(1).start();
+    assert!(has(&client_of(&cluster, 1), "k"));
+}
+
+#[test]
+fn nodes_from_before_a_recovery_stop_until_it_is_undone() {
+    let mut cluster = Cluster::start(small(3));
+    put(&client_of(&cluster, 1), "before");
+    cluster.wait_until_all_caught_up(SOON);
+    cluster.kill_all();
+    run(cluster.node(3), "recover --yes", 0);
+    cluster.node_mut(3).start();
+    put(&client_of(&cluster, 3), "after");
+    for id in [1, 2] {
+        cluster.node_mut(id).start();
+        assert_eq!(cluster.node_mut(id).wait_exit(SOON).code(), Some(3));
+    }
+    cluster.node_mut(3).kill();
+    [1, 2].iter().for_each(|id| is_refused(cluster.node_mut(*id), "from before the cluster was recovered"));
+
+    run(cluster.node(3), "recover --undo", 0);
+    cluster.node_mut(3).start();
+    cluster.node(3).wait_to_say("the node is serving", 3);
+    until("the nodes to return", SOON, || {
+        for id in [1, 2] {
+            let node = cluster.node_mut(id);
+            if node.is_started() && !node.is_running() {
+                node.kill();
+            }
+            if !node.is_started() {
+                node.start();
+            }
+        }
+        (cluster.statuses().len() == 3).then_some(()).ok_or_else(String::new)
+    });
+    assert!(has(&client_of(&cluster, 1), "before") && !has(&client_of(&cluster, 1), "after"));
+}
+
+#[test]
+fn copy_from_the_time_alone_stops() {
+    let mut cluster = Cluster::start(small(1));
+    let (data, old) = (cluster.node(1).data_dir(), cluster.node(1).data_dir().with_extension("old"));
+    cluster.node_mut(1).kill();
+    copy(&data, &old);
+    // A single node continues on a copy.
+    set_back(&data, &old);
+    cluster.node_mut(1).start();
+    put(&client_of(&cluster, 1), "alone");
+    let mut cluster = grow(cluster);
+    cluster.node_mut(1).kill();
+    set_back(&data, &old);
+    is_refused(cluster.node_mut(1), "from a time when this node served alone");
+    start_empty(cluster.node_mut(1));
+    assert!(has(&client_of(&cluster, 1), "alone"));
+}
+
+#[test]
+fn copy_that_is_seconds_old_starts_in_doubt() {
+    let mut cluster = Cluster::start(small(3));
+    let (data, old) = (cluster.node(2).data_dir(), cluster.node(2).data_dir().with_extension("old"));
+    cluster.node_mut(3).kill();
+    cluster.node(2).signal(Signal::Stop);
+    copy(&data, &old);
+    cluster.node(2).signal(Signal::Continue);
+    put(&client_of(&cluster, 1), "only on 1 and 2");
+    cluster.kill_all();
+    set_back(&data, &old);
+    [2, 3].iter().for_each(|id| cluster.node_mut(*id).start());
+    until("node 3 to stand for election", SOON, || {
+        let statuses = cluster.statuses();
+        let why = statuses.get(&2).and_then(|it| it.cores[0].catching_up.clone()).unwrap_or_default();
+        let stands = statuses.get(&3).is_some_and(|it| it.shards().all(|it| it.role != "follower"));
+        (stands && why.contains("old copy")).then_some(()).ok_or(why)
+    });
+    cluster.node_mut(1).start();
+    assert!(has(&client_of(&cluster, 3), "only on 1 and 2"));
+}
+
+#[test]
+fn shard_directory_of_another_node_is_refused() {
+    let mut cluster = Cluster::start(small(2));
+    cluster.kill_all();
+    let [one, two] = [1, 2].map(|id| cluster.node(id).data_dir().join("core-0/shard-1"));
+    set_back(&two, &one);
+    is_refused(cluster.node_mut(2), "directories or mounts were swapped");
+}
+
+#[test]
+fn original_is_forked_only_with_consent() {
+    let mut cluster = Cluster::start(small(1));
+    put(&client_of(&cluster, 1), "k");
+    cluster.kill_all();
+    let path = cluster.node(1).config_path();
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"tested\"", "\"staging\"")).unwrap();
+    run(cluster.node(1), "data fork", 3).has("--yes");
+    run(cluster.node(1), "data fork --yes", 0);
+    cluster.node_mut(1).start();
+    assert!(has(&client_of(&cluster, 1), "k"));
+}
+
+#[test]
+fn serve_data_founds_only_at_its_first_start() {
+    let home = Secured::prepare();
+    let serve = |words: &str| {
+        let mut command = Command::new(RINGKV);
+        command.args(["serve", "--shards=1", "--cores=1", "--no-pin", "--data"]).arg(home.path("store"));
+        command.arg(format!("--node=1={}1", home.network)).env_clear().env("HOME", home.path(""));
+        Process::start(command).wait_to_say(words);
+    };
+    serve("the node is serving");
+    for emptied in ["store/data", "store/*"] {
+        home.run(&format!("rm -r {emptied}"));
+        serve(WAITS);
+    }
+    home.run("rm -r store");
+    serve("the node is serving");
+}
