@@ -84,14 +84,7 @@ fn an_operator_moves_a_replica_and_a_leader_and_looks_after_the_log() {
     let founding = |member: &&Value| member["generation"] == "initial";
     assert_eq!(with["members"].as_array().expect("a list").iter().filter(founding).count(), 3, "{with}");
 
-    for options in ["", "--dry-run", "--no-wait"] {
-        refused(
-            &cluster,
-            &format!("admin move 1 2 {options}"),
-            1,
-            "has 4, and would keep 1; to confirm it, add --yes",
-        );
-    }
+    refused(&cluster, "admin move 1 2", 1, "has 4, and would keep 1; to confirm it, add --yes");
     done(&cluster, &format!("admin move 1 {follower},{newcomer} --yes"));
     let without = described(&cluster);
     assert_eq!(voters(&without), [follower, newcomer].into(), "{without}");

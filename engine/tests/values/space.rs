@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use net::ClientError;
 use net::protocol::{Mutation, Refusal, WriteConsistency};
@@ -292,6 +292,48 @@ fn halted_follower_without_room_gives_its_database_up_for_a_copy() {
         wait_for(line, 1.., || cluster.node(1).says(line) as u64);
     }
     is_healed(&mut cluster, &data);
+}
+
+#[test]
+fn follower_with_a_damaged_table_and_without_room_gives_its_database_up_for_a_copy() {
+    const VALUES: u64 = 35_000;
+    const BYTES: usize = 400;
+    let settings = Settings { storage: "replay_bytes = 1048576\nhistory_percent = 0", ..settings(3) };
+    let log_bytes = settings.retained_segments * settings.segment_bytes;
+    let Some((mut cluster, data, disk)) = start_on_disk(settings, "data", 256 * MIB) else { return };
+    // Such values stay in the tables, so a rebuild of those needs even more room than a copy.
+    let small = |number: u64| (format!("{{small}}{number}"), noise(number, BYTES));
+    for first in (0..VALUES).step_by(500) {
+        let puts = (first..first + 500).map(small).map(|(key, value)| Mutation::Put {
+            key: key.into(),
+            value,
+            ttl_ms: None,
+        });
+        data.client.batch(puts.collect(), WriteConsistency::Strong).expect("the cluster takes writes");
+    }
+    cluster.wait_until_all_caught_up(SOON);
+    stop(&mut cluster, 1);
+    let tables = files(cluster.node(1), "sst").into_iter();
+    let (path, about) = tables.max_by_key(|(_, about)| about.len()).expect("the shard has a table");
+    let file = File::options().write(true).open(path).expect("a table");
+    file.write_all_at(b"damage", about.len() / 2).and_then(|()| file.sync_all()).expect("written");
+    // An open file would keep its space.
+    drop(file);
+    // The node would release its ballast, and find room for the copy.
+    std::fs::remove_file(cluster.node(1).data_dir().join("ballast")).expect("the disk had room for it");
+    // A short disk makes the node free its spare segments.
+    disk.fill_except(log_bytes + 4 * MIB);
+    resume(&mut cluster, 1);
+    disk.fill_except(log_bytes + 4 * MIB);
+    data.client.scrub(1).expect("the scrub begins");
+    for line in ["no room for a snapshot beside the data", "installed a snapshot"] {
+        wait_for(line, 1.., || cluster.node(1).says(line) as u64);
+    }
+    is_healed(&mut cluster, &data);
+    stop(&mut cluster, 2);
+    for (key, value) in (0..VALUES).step_by(97).map(small) {
+        assert_eq!(data.client.get(key).expect("a majority runs").map(|it| it.data), Some(value));
+    }
 }
 
 #[test]

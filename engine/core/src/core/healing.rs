@@ -191,8 +191,9 @@ impl Healer {
             (self.paused, replica.healing.report_at) = (self.paused.or(Some(replica.id)), now);
         }
         replica.healing.is_paused = is_paused;
-        if replica.continue_rebuild(parts.clock, parts.outputs) || is_paused || replica.gap_ahead().is_some()
-        {
+        replica.follow_room();
+        let waits = is_paused || replica.gap_ahead().is_some() || replica.is_to_discard(now);
+        if replica.continue_rebuild(parts.clock, parts.outputs) || waits {
             *parts.queued_bytes -= replica.apply.park();
         } else if replica.apply.is_parked()
             && !replica.snapshots.is_receiving()
@@ -201,11 +202,9 @@ impl Healer {
             replica.healing.retry_at = now.saturating_add(PAUSE);
             *parts.queued_bytes += replica.apply.unpark(now);
         }
-        replica.follow_room();
         if replica.may_discard(now) {
-            parts
-                .added
-                .push(AddedEffect::DiscardData { replica: id, engine: Engine(replica.discard_data()) });
+            let engine = Engine(replica.discard_data(now));
+            parts.added.push(AddedEffect::DiscardData { replica: id, engine });
             (replica.healing.refusals, replica.healing.copy_at) = (0, now.saturating_add(PAUSE));
         }
         report(replica, source, parts);

@@ -106,13 +106,17 @@ impl Replica {
         (self.healing.is_active, self.healing.needs_copy) = (true, true);
     }
 
-    /// Continues without the database of this halted replica. Returns its engine, which the driver must delete.
-    pub(crate) fn discard_data(&mut self) -> Arc<dyn StorageEngine> {
+    /// Continues without the database of this parked replica. Returns its engine, which the driver must delete.
+    pub(crate) fn discard_data(&mut self, now: Nanos) -> Arc<dyn StorageEngine> {
         tracing::warn!(
             shard = self.id.shard,
-            "the disk has no room for a snapshot beside the data of this halted replica, so they are deleted; the leader has verified its copy"
+            "the disk has no room for a snapshot beside the data of this damaged replica, so they are deleted; the leader has verified its copy"
         );
-        self.drop_engine()
+        let engine = self.drop_engine();
+        if self.apply.halt.is_none() {
+            self.halt_without_data(now);
+        }
+        engine
     }
 
     pub(super) fn drop_engine(&mut self) -> Arc<dyn StorageEngine> {

@@ -25,7 +25,7 @@ const REPORT_STAYS: Nanos = Nanos::from_millis(3_000);
 /// A replica rebuilds its tables if its leader has been unfit for this time, in which an intact member would have taken over.
 const REBUILD_AFTER: Nanos = Nanos::from_millis(3_000);
 /// After so many refused copies a follower expects none: a disk may have no room for a snapshot.
-const REFUSALS_MAX: u32 = 3;
+pub(super) const REFUSALS_MAX: u32 = 3;
 /// Pause between two steps of a rebuild, and after a failed rebuild.
 const REBUILD_PAUSES: (Nanos, Nanos) = (Nanos::from_millis(1_000), Nanos::from_millis(15_000));
 /// Limit on the part of a key that the log shows.
@@ -71,7 +71,7 @@ pub struct Healing {
     pub asking_child: Option<u64>,
     /// While the replica rebuilds its tables: the time of the next step, and true if it applies nothing for that.
     rebuild_at: Option<Nanos>,
-    is_rebuild_ready: bool,
+    pub(super) is_rebuild_ready: bool,
     /// The first and the last time at which values were missing in the present repair.
     lacks_values: Option<(Nanos, Nanos)>,
     /// The unfit members, each with the time of its report.
@@ -227,6 +227,8 @@ impl Replica {
         if self.halted_for(now).is_some_and(|time| time >= BRIEF_HALT) {
             return Some(Unfit::Halted { position: self.data_position(), replayed: self.loss.replayed.0 });
         }
+        // The leader must know that a replica which seeks room still has data: see `can_spare`.
+        let is_paused = is_paused && !self.seeks_room();
         // A follower does not say that it rebuilds, or its leader would rebuild too.
         if self.apply.meets_unknown_entry() || is_paused || (is_rebuild_ready && self.raft.is_leader()) {
             return Some(Unfit::Halted { position: 0, replayed: 0 });

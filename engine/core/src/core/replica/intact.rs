@@ -9,8 +9,9 @@
 //! member                           └─▶ flush, scrub, repair ─▶ Intact ──────┘
 //! ```
 //!
-//! A halted follower whose disk has no room for a copy beside its database asks too. It **discards** that database when its leader
-//! has verified all data since, and hears all voters. It keeps its log and its vote (`super::absent`).
+//! A follower that is halted or has damaged tables asks too, if its disk has no room for a copy beside its database. It **discards**
+//! that database when its leader has verified all data since, and hears all voters. It keeps its log and its vote
+//! (`super::absent`).
 //!
 //! Invariant: a voter is removed from a node only while a member that stays is intact. A shard is split only
 //! while a majority is, because the child can repair nothing from the replicas of its parent. Nodes below feature level 8 may not
@@ -19,7 +20,7 @@
 use net::peer::repair::{Body, Unfit};
 use raft::{Index, Nanos, NodeId, Term};
 
-use super::healing::{Fitness, Job};
+use super::healing::{Fitness, Job, REFUSALS_MAX};
 use super::{Clock, Outputs, Replica};
 use crate::cluster::level::{self, Level};
 use crate::cluster::replica_id::node_of;
@@ -36,6 +37,8 @@ const JOB_PAUSE: Nanos = Nanos::from_millis(5_000);
 const LOG_PAUSE: Nanos = Nanos::from_millis(10_000);
 /// Number of copies that must find no room. After the first, the node collects its garbage.
 const NO_ROOM_MIN: u32 = 2;
+/// The same for a replica that still applies entries. It first tries to rebuild its tables, which deletes nothing.
+const NO_ROOM_FOR_TABLES_MIN: u32 = REFUSALS_MAX + 1;
 
 /// How far a replica is with verifying its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +58,7 @@ pub struct Copies {
     own: Verification,
     /// The entry after which the last scrub was to begin.
     scrubbed_after: u64,
-    /// Number of copies that have found no room during the present halt, and the commit index at the first.
+    /// Number of copies that have found no room since the replica needs one, and the commit index at the first.
     no_room: Option<(u32, Index)>,
     has_discarded: bool,
     /// True if a leader has found that this replica's data differ from those of the majority.
@@ -160,19 +163,26 @@ impl Replica {
     /// Notes that the disk is short of so many bytes for a snapshot. The size of a database that cannot be opened is unknown.
     pub(crate) fn note_no_room(&mut self, short_bytes: u64, data_bytes: u64) {
         let would_fit = short_bytes <= data_bytes || self.apply.lacks_data;
-        if self.apply.halt.is_some() && would_fit && !self.copies.has_discarded {
+        if self.needs_other_data() && would_fit && !self.copies.has_discarded {
             self.copies.no_room.get_or_insert((0, self.raft.committed())).0 += 1;
         }
     }
 
     /// True if this replica asks its leader whether it may discard its database.
     pub fn seeks_room(&self) -> bool {
-        self.copies.no_room.is_some_and(|(count, _)| count >= NO_ROOM_MIN)
+        let least = if self.apply.halt.is_some() { NO_ROOM_MIN } else { NO_ROOM_FOR_TABLES_MIN };
+        self.copies.no_room.is_some_and(|(count, _)| count >= least)
+    }
+
+    fn needs_other_data(&self) -> bool {
+        self.apply.halt.is_some() || self.healing.needs_copy
     }
 
     /// Ends that search if the replica no longer needs a copy.
     pub(crate) fn follow_room(&mut self) {
-        self.copies.no_room.take_if(|_| self.apply.halt.is_none() || self.raft.is_leader());
+        if !self.needs_other_data() || self.raft.is_leader() {
+            self.copies.no_room = None;
+        }
     }
 
     /// Begins the next round of that search. Returns the request for the leader.
@@ -182,14 +192,17 @@ impl Replica {
         Some(Body::Verify { placement: self.copies.placement?, after: after.0 })
     }
 
+    /// True if the leader's answer allows to discard the database, and no rebuild is about to repair it.
+    pub(crate) fn is_to_discard(&self, now: Nanos) -> bool {
+        self.seeks_room()
+            && (self.apply.halt.is_some() || !self.healing.is_rebuild_ready)
+            && self.raft.leader().is_some_and(|leader| self.is_intact(leader, now))
+    }
+
     /// Ends that search if the answer allows it, and nothing uses the database. Returns true if it did.
     pub(crate) fn may_discard(&mut self, now: Nanos) -> bool {
         let is_idle = self.apply.is_parked() && self.apply.is_drained() && !self.snapshots.is_receiving();
-        let may_discard = self.seeks_room()
-            && self.apply.halt.is_some()
-            && is_idle
-            && self.snapshots.arrivals.is_empty()
-            && self.raft.leader().is_some_and(|leader| self.is_intact(leader, now));
+        let may_discard = self.is_to_discard(now) && is_idle && self.snapshots.arrivals.is_empty();
         self.copies.has_discarded |= may_discard;
         self.copies.no_room.take_if(|_| may_discard).is_some()
     }
