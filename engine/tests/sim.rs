@@ -123,6 +123,28 @@ fn faults_do_happen() {
 }
 
 #[test]
+fn stopped_clocks_cause_stale_reads_only_with_leases() {
+    let run = |seed, lease| {
+        let change = |plan: &mut sim::Plan| {
+            (plan.raft.lease, plan.time.freeze, plan.time.hides_freezes) = (lease, 2 * sim::SECOND, true);
+            // Some clients must write through the next leader, while others still read from the paused one.
+            (plan.workload.clients, plan.workload.keys, plan.workload.patience) = (6, 2, sim::SECOND / 4);
+            (plan.crashes.interval, plan.network.partition, plan.network.loss) = (0, 0, 0);
+            (plan.workload.bursts, plan.workload.lull, plan.workload.think) = (0, 0, sim::SECOND / 20);
+        };
+        engine_sim::sim::run_changed(&Options { seconds: 10, ..Options::new(seed) }, change).0.failure
+    };
+    let is_stale = |seed: &u64| run(*seed, true).is_some_and(|it| it.violation.property == "linearizability");
+    let heavy = [Feature::Overload, Feature::Surge, Feature::Growth, Feature::Backup, Feature::Transactions];
+    let is_light = |seed: &u64| {
+        !heavy.iter().any(|it| it.is_in(*seed))
+            && sim::Plan::new(*seed, sim::SECOND).workload.value_bytes <= 200
+    };
+    let seed = (1..=500).filter(is_light).find(is_stale).expect("a leader trusts its lease after a pause");
+    assert_eq!(run(seed, false).map(|it| it.text), None);
+}
+
+#[test]
 fn backups_are_restored() {
     let mut added = sim::AddedCounts::default();
     for seed in Feature::Backup.seeds(1).take(24) {
