@@ -186,7 +186,7 @@ fn init_names_what_the_node_waits_for() {
     );
     let alone = said(&["init", "one.toml", "--node", "1=127.0.0.1", "--cores", "1"]);
     assert!(
-        alone.contains("one replica") && !alone.contains("others") && !alone.contains("cannot be changed"),
+        alone.contains("as nodes join") && !alone.contains("others") && !alone.contains("cannot be changed"),
         "{alone}"
     );
 }

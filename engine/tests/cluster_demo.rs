@@ -223,7 +223,7 @@ fn serve_data_keeps_keys_and_edits() {
     let home = Secured::prepare();
     let own = format!("--node 1={}", home.run("echo 10.0.0.1"));
     let mut node = Running::start(&home, &format!("serve --data store {own} --shards 2 --cores 1 --no-pin"));
-    assert!(node.wait_for("the node is serving").contains("one replica"));
+    assert!(node.wait_for("the node is serving").contains("as nodes join"));
     node.wait_for("node.pin is false");
     home.run("ringkv set key value --endpoints 10.0.0.1:7051");
     node.stop(libc::SIGTERM);

@@ -45,7 +45,7 @@ pub struct Settings {
     /// The number of shards when the cluster is created. Default: 16, or with several cores at least 3 for each.
     #[arg(long)]
     pub shards: Option<u32>,
-    /// The number of replicas of each shard when the cluster is created; 0: one on every node. Default: 3 for `init` with three
+    /// The number of replicas of each shard; 0: one on every first node, and up to 3 as nodes join. Default: 3 for `init` with three
     /// or more nodes, otherwise 0.
     #[arg(long)]
     pub replicas: Option<u32>,
