@@ -160,7 +160,9 @@ impl Report {
                     format!("wait until the damaged data of node {node} is repaired")
                 }
                 Some(_) => format!("{AWAIT_REPLICAS} of node {node} have caught up"),
-                None if !self.has_leaders() => format!("start node {node}"),
+                None if !self.has_leaders() => {
+                    format!("start node {node}; if half of a shard's disks are lost, see docs/recovery.md#a-majority-of-the-disks-is-lost")
+                }
                 None if wanted().any(|copies| copies > running) => {
                     format!("start node {node}, with an empty data directory if its disk is lost; or add a node, because none is spare, and run `ringkv admin leave {node}`")
                 }
