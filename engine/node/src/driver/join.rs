@@ -138,7 +138,8 @@ impl Applicant {
                     node = self.own.id,
                     ?through,
                     why,
-                    "cannot join the cluster yet, trying again"
+                    "cannot join the cluster yet, trying again; check that its nodes run. If half of their disks are lost \
+                     for good, see docs/recovery.md"
                 );
                 logged_at = Some((Instant::now(), why));
             }
