@@ -5,6 +5,6 @@ pub use engine_node::server::{ServeError, serve};
 /// Recovers a cluster that has lost a majority of its disks.
 pub mod recover {
     pub use engine_node::server::recover::{
-        RecoverError, Recovery, RemovedKey, Resumed, delete_former, resume, undo,
+        Findings, LostKey, RecoverError, Recovery, Resumed, delete_former, resume, undo,
     };
 }

@@ -567,6 +567,8 @@ fn fatal_entry_halts_only_its_shard_and_can_be_skipped() {
     cluster.kill_all();
     is_refused(&cluster, &["--yes", "--skip", "9:1"], 3, "shard 9: it has no entry 1");
     is_refused(&cluster, &["--yes", "--skip", "1:1000000"], 3, "it has no entry 1000000");
+    is_refused(&cluster, &["--yes", "--skip", "2:1"], 1, "entry 1 of shard 2 was not skipped");
+    assert_eq!(recover(&cluster, 1, &["--undo"]).0, Some(0));
     assert_eq!(recover(&cluster, 1, &["--yes", "--skip", &format!("1:{index}")]).0, Some(0));
     cluster.node_mut(1).start();
     replace_two(&mut cluster);

@@ -359,7 +359,7 @@ fn a_long_field_with_the_longest_value_and_a_longer_bitmap_are_imported_and_load
 }
 
 #[test]
-fn a_recovery_keeps_all_spaces_and_removes_an_incomplete_collection() {
+fn a_recovery_keeps_all_spaces_and_marks_an_incomplete_collection() {
     let mut cluster = start(1, 1 << 20);
     let (address, config) = (cluster.node(1).resp_one_shard, cluster.node(1).config_path());
     let recover = ["recover", "--yes", "--config", text(&config)];
@@ -378,7 +378,7 @@ fn a_recovery_keeps_all_spaces_and_removes_an_incomplete_collection() {
     // After a recovery, the logs do not have the data any more.
     cluster.kill_all();
     fs::write(cluster.node(1).data_dir().join("IDENTITY"), "damaged").expect("a file");
-    assert!(!ringkv(&cluster, 0, &recover).contains("removed"));
+    assert!(!ringkv(&cluster, 0, &recover).contains("is lost"));
     cluster.start_all();
     cluster.wait_until_all_shards_have_leaders();
     ringkv(&cluster, 0, &[&recover[..], &["--delete-former"]].concat());
@@ -392,9 +392,11 @@ fn a_recovery_keeps_all_spaces_and_removes_an_incomplete_collection() {
     let (bytes, table) = largest.expect("there are tables");
     flip(&table, bytes / 2);
 
-    has(&ringkv(&cluster, 0, &recover), "removed the collection \"queue\" of one-shard database 9");
+    has(&ringkv(&cluster, 0, &recover), "the value of \"queue\" in one-shard database 9 is lost");
     cluster.start_all();
     cluster.wait_until_all_shards_have_leaders();
+    assert!(format!("{:?}", connect(address, 9).ask("RPUSH queue next")).contains("is lost"));
+    assert_eq!(connect(address, 9).ask("DEL queue"), Value::Integer(1));
     for (database, expected) in [0, 5, 9].into_iter().zip(&expected) {
         assert_contents(&mut connect(address, database), expected);
     }

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use engine_base::config::Config;
-use engine_machine::cluster::recovery::first_index;
+use engine_machine::cluster::recovery::{first_index, first_index_without_clock};
 use engine_machine::cluster::timeline::Timeline;
 use engine_machine::cluster::{backup, placement, replicas, settings};
 use net::map::ClusterMap;
@@ -69,8 +69,11 @@ impl Plan {
         let mut plan = Plan::empty(&config, now_us, random);
         let last = header.cuts.last().unwrap_or(&source.cut);
         let highest = last.indexes().map(|(_, index)| index).max().unwrap_or(0);
-        let since_us = now_us.saturating_sub(last.wall_ms.saturating_mul(1000));
-        plan.start = plan.start.max(highest.saturating_add(since_us).saturating_add(1));
+        let written_us = last.wall_ms.saturating_mul(1000);
+        plan.start = match now_us.checked_sub(written_us) {
+            Some(since_us) => plan.start.max(highest.saturating_add(since_us).saturating_add(1)),
+            None => first_index_without_clock(highest, written_us),
+        };
         let mut entries =
             if keeps_users { (*header.users).clone() } else { settings::without_users(&header.users) };
         entries.remove(backup::ENTRY);

@@ -63,6 +63,7 @@ mod snapshots;
 mod stop;
 mod storage_threads;
 mod store_stats;
+pub(crate) mod supplements;
 mod transfers;
 mod users;
 mod value_reads;

@@ -234,6 +234,7 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     state.set_connections_max(config.limits.connections_max);
     watch_signals(signals, &config, &state, cores)?;
     notify::notify(notify::READY);
+    recover::supplements::exchange(&config, &data, &listeners)?;
     let map = Arc::new(join::enter(&config, &data, &listeners, &state, join)?);
     check_level(&config, map.level)?;
     if credentials::knows_users(&config, &data, &map)? {
@@ -248,6 +249,7 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
         shared.watch_space(&space);
         state.set_stores(shared.clone());
     }
+    recover::supplements::merge(&config, &data, shared.as_ref())?;
     let transfers = Transfers::new(&config.snapshot, disk_reserve(&config));
     transfers.set_rates(&config);
     let pinning = Pinning::claim(&config);

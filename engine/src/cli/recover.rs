@@ -10,7 +10,7 @@ use clap::Args;
 use engine_node::cluster::recovery::{Loss, Plan, PlanError, RecoveredShard, ReplicaReport, Report, list};
 use engine_node::config::{Config, Log};
 use engine_node::host::logging;
-use engine_node::server::recover::{self, OpenPart, RecoverError, Recovery, RemovedKey, Resumed};
+use engine_node::server::recover::{self, Findings, LostKey, OpenPart, RecoverError, Recovery, Resumed};
 use net::map::META_SHARD;
 use serde_json::json;
 
@@ -77,7 +77,7 @@ impl Recover {
         if let Some(path) = &self.report {
             // Only the owner may read the report: its cluster map contains password hashes.
             engine_node::host::files::create(path)
-                .and_then(|file| Ok(serde_json::to_writer_pretty(file, recovery.report())?))
+                .and_then(|mut file| file.write_all(&serde_json::to_vec(recovery.report())?))
                 .with_context(|| format!("cannot write {}", path.display()))?;
             let node = recovery.report().node;
             self.output.show(&json!({ "report": path }), || {
@@ -131,20 +131,26 @@ impl Recover {
             return Ok(ExitCode::from(1));
         }
         let unrecovered = recovery.unrecovered(&plan);
-        let (kept, (removed, parts)) = recovery.carry_out_and_report(&plan)?;
-        let listed: Vec<_> = removed.iter().map(removed_json).collect();
+        let (kept, Findings { lost, open_parts: parts, unskipped }) = recovery.carry_out(&plan)?;
+        let listed: Vec<_> = lost.iter().map(lost_json).collect();
         let folders =
             Vec::from_iter(unrecovered.iter().map(|(shard, path)| json!({ "shard": shard, "path": path })));
-        let result = json!({ "recovered": node, "kept": kept, "plan": plan, "removed": listed, "unrecovered": folders,
+        let result = json!({ "recovered": node, "kept": kept, "plan": plan, "lost": listed, "unrecovered": folders,
             "may_tear_transactions": may_tear(&plan, &self.skip), "open_parts": Vec::from_iter(parts.iter().map(part_json)) });
         self.output.show(&result, || {
-            let found = removed.iter().map(removed_line).chain(parts.iter().map(part_line));
+            let found = lost.iter().map(|lost| lost_line(&plan, lost)).chain(parts.iter().map(part_line));
             found
                 .chain([next_steps(&plan, node, &kept)])
                 .chain(unrecovered.iter().map(unrecovered_line))
                 .collect()
         });
-        Ok(ExitCode::SUCCESS)
+        for (shard, index) in &unskipped {
+            eprintln!(
+                "ringkv: node {node} is recovered, but entry {index} of shard {shard} was not skipped: it was applied \
+                 already, or is no write"
+            );
+        }
+        Ok(ExitCode::from(u8::from(!unskipped.is_empty())))
     }
 
     fn delete_former(&self, config: &Config) -> Result<ExitCode> {
@@ -216,7 +222,11 @@ fn describe(plan: &Plan, problems: &[(u64, String)]) -> String {
     for shard in &plan.shards {
         text += &format!("\n{}", row(plan, shard));
     }
+    if plan.shards.iter().filter_map(|it| it.source.as_ref()).any(|source| !source.wanted.is_empty()) {
+        text += "\n\nKeys that later writes have computed from damaged parts are lost with these.";
+    }
     for shard in &plan.shards {
+        text += &remarks(shard);
         let Some((node, intact)) = &shard.intact else { continue };
         text += &format!(
             "\n\nThe data of shard {} on node {node} is intact, but ends at entry {} ({}). To use it instead, run this \
@@ -224,6 +234,34 @@ fn describe(plan: &Plan, problems: &[(u64, String)]) -> String {
             shard.shard,
             intact.last.1,
             text::utc(intact.written_ms)
+        );
+    }
+    text
+}
+
+/// Says where the damaged keys of a shard come from, and which transactions it lacks.
+fn remarks(RecoveredShard { shard, node, donors, torn_transactions, .. }: &RecoveredShard) -> String {
+    let nodes = |is_rebuilt: bool| {
+        let some = donors.iter().filter(|(_, replica)| replica.is_rebuilt() || !is_rebuilt);
+        BTreeSet::from_iter(some.map(|(node, _)| *node))
+    };
+    let mut text = String::new();
+    if !donors.is_empty() {
+        text += &format!(
+            "\n\nShard {shard} takes the keys of its damaged parts from the data of {}, if they are intact and current there. \
+             Node {node} serves only after it has got them, so start all recovered nodes.",
+            list(&nodes(false))
+        );
+    }
+    if !nodes(true).is_empty() {
+        text += &format!(
+            " The database on {} was rebuilt, so a key that only it supplies may be older, or may have been deleted.",
+            list(&nodes(true))
+        );
+    }
+    if *torn_transactions > 0 {
+        text += &format!(
+            "\n\nShard {shard} lacks its writes of transactions that other shards may have executed: {torn_transactions}."
         );
     }
     text
@@ -280,27 +318,32 @@ fn part_line(OpenPart { shard, home, keys, is_dropped }: &OpenPart) -> String {
     format!("\nshard {shard} has an open part of a transaction, with the keys {keys}; {fate}")
 }
 
-fn removed_json(removed: &RemovedKey) -> serde_json::Value {
+fn lost_json(lost: &LostKey) -> serde_json::Value {
     let mut object = serde_json::Map::new();
-    text::insert(&mut object, "key", &removed.key);
-    object.insert("shard".to_owned(), removed.shard.into());
-    object.insert("space".to_owned(), removed.space.into());
-    object.insert("namespace".to_owned(), removed.namespace.into());
+    text::insert(&mut object, "key", &lost.key);
+    object.insert("shard".to_owned(), lost.shard.into());
+    object.insert("space".to_owned(), lost.space.into());
+    object.insert("namespace".to_owned(), lost.namespace.into());
     object.into()
 }
 
-fn removed_line(RemovedKey { space, namespace, key, .. }: &RemovedKey) -> String {
+fn lost_line(plan: &Plan, LostKey { shard, space, namespace, key }: &LostKey) -> String {
     let key = text::printable(key);
-    match *space {
+    let (what, then) = match *space {
         "library" if key == "scripts" => {
-            "\nremoved the stored scripts, because parts of them are lost".to_owned()
+            ("the stored scripts are lost".to_owned(), "clients must load them again")
         }
         "library" => {
-            "\nparts of the stored functions are lost; run FUNCTION FLUSH, and load them again".to_owned()
+            ("parts of the stored functions are lost".to_owned(), "run FUNCTION FLUSH, and load them again")
         }
-        _ => format!(
-            "\nremoved the collection \"{key}\" of {space} database {namespace}, because parts of it are lost"
+        _ => (
+            format!("the value of \"{key}\" in {space} database {namespace} is lost"),
+            "commands that need it fail until you overwrite or delete the key",
         ),
+    };
+    match plan.shards.iter().any(|it| it.shard == *shard && !it.donors.is_empty()) {
+        true => format!("\n{what} in this copy; when the node starts, its log says if no other copy helps"),
+        false => format!("\n{what}; {then}"),
     }
 }
 

@@ -54,6 +54,8 @@ pub struct ShardStatus {
     pub flushed: u64,
     /// Last entry applied.
     pub applied: u64,
+    /// First entry still in the log.
+    pub first_index: u64,
 }
 
 impl NodeStatus {

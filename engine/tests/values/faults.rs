@@ -1,5 +1,8 @@
 //! System calls that fail, and damaged tables that no snapshot can replace.
 
+#[path = "recovery.rs"]
+mod recovery;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -200,11 +203,9 @@ fn recovery_uses_what_is_left_of_databases_that_cannot_open_and_keeps_their_file
     restart(&mut cluster);
     let (map, lost) = (map.expect("it was read"), other_replies(&mut leader(&cluster)));
     let lost = Vec::from_iter(lost.iter().filter(|(key, _)| shard_of(&map, key.as_bytes()) == 1));
-    assert!(
-        lost.len() < 300 && lost.iter().all(|(_, reply)| *reply == Value::Null),
-        "{} are lost",
-        lost.len()
-    );
+    // A key whose name another table has gets a lost value.
+    let is_gone = |reply: &Value| *reply == Value::Null || format!("{reply:?}").contains("the key is lost");
+    assert!(lost.len() < 300 && lost.iter().all(|(_, reply)| is_gone(reply)), "{lost:?}");
     assert!(said.contains("the damaged files of shard 2 may have keys"), "{said}");
 
     // They outlast another recovery, and the deletion of the former data.

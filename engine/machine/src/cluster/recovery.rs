@@ -11,7 +11,9 @@
 //! - of the replicas of a shard, the one with the highest last term, then the highest last index is used. That
 //!   is Raft's rule for elections: if a majority of the voters is left, it has every acknowledged write. Of equal ones,
 //!   an intact one is used. So is an intact one that ends earlier, if it could win an election or an operator prefers it;
-//! - a rebuilt replica is used only if no other has the keys: its log position says nothing about its data;
+//! - a rebuilt replica is used only for the writes that no other has. If it lacks a table, it is used only if no other has the keys:
+//!   its log position then says nothing about its data;
+//! - all other replicas of a damaged source are its **donors**: they supply the keys that it cannot read;
 //! - all log positions and epochs of the recovered cluster are above those that any node can have used before.
 //!   Clients keep versions of values and epochs of maps, and must not mistake new ones for old ones.
 
@@ -26,10 +28,15 @@ use super::placement::{core_of, place_founders};
 use super::replica_id::{node_of, raft_id};
 use super::timeline::Timeline;
 
+mod commits;
+mod hex;
 mod splits;
 
+pub use self::commits::Commits;
+pub use self::hex::Hex;
+
 /// Version of the reports.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 /// Distance between the highest known log position and the first one of the recovered cluster, if the clock is wrong. No log
 /// grows that much while a node is away.
@@ -46,6 +53,12 @@ const EPOCH_GAP: u64 = 1 << 20;
 /// the clock, because each recovery by an earlier release has added `INDEX_GAP`.
 pub fn first_index(now_us: u64) -> u64 {
     now_us.saturating_add(16 * INDEX_GAP)
+}
+
+/// Returns the index at which logs begin if the clock is behind data with the position `highest`, and a write at `written_us`. Such
+/// a clock cannot tell how far the lost replicas have got, so the logs begin far above both.
+pub fn first_index_without_clock(highest: u64, written_us: u64) -> u64 {
+    highest.max(first_index(written_us)).saturating_add(INDEX_GAP)
 }
 
 /// Facts about the data of one node.
@@ -65,6 +78,9 @@ pub struct Report {
     pub map: ClusterMap,
     /// Its replicas.
     pub replicas: Vec<ReplicaReport>,
+    /// What they know about transactions across shards.
+    #[serde(default)]
+    pub commits: Commits,
     /// Damage and other problems, for the operator.
     pub problems: Vec<String>,
 }
@@ -94,6 +110,15 @@ pub struct ReplicaReport {
     /// Number of parts of its data that cannot be read. A recovery leaves them out. It is 2³² − 1 if the database
     /// was rebuilt from its tables: then any key may be missing or older.
     pub damaged_parts: u64,
+    /// True if it was rebuilt, but has its position, and no table is known to be missing.
+    #[serde(default)]
+    pub has_all_tables: bool,
+    /// The ranges of stored keys that it lacks after its last entry, because of that damage.
+    #[serde(default)]
+    pub wanted: Vec<(Hex, Hex)>,
+    /// If it is damaged: each term of its log, with the first known index of that term.
+    #[serde(default)]
+    pub terms: Vec<(u64, u64)>,
 }
 
 impl ReplicaReport {
@@ -105,6 +130,17 @@ impl ReplicaReport {
     #[doc(hidden)] // Internal.
     pub fn is_rebuilt(&self) -> bool {
         self.damaged_parts == Self::REBUILT
+    }
+
+    fn is_last_resort(&self) -> bool {
+        self.is_rebuilt() && !self.has_all_tables
+    }
+
+    /// True if the log of this damaged replica has, or has had, the entry with this term and index.
+    pub fn agrees_with(&self, (term, index): (u64, u64)) -> bool {
+        let own = self.terms.iter().rev().find(|(_, first)| *first <= index);
+        // A log that has an entry of a leader also has that leader's earlier entries.
+        index <= self.last.1 && own.or(self.terms.first()).is_some_and(|(own, _)| *own == term)
     }
 }
 
@@ -125,6 +161,11 @@ pub struct Plan {
     pub survivors: BTreeSet<u64>,
     /// All shards, in order.
     pub shards: Vec<RecoveredShard>,
+    /// What the reports know about transactions across shards.
+    #[serde(skip)]
+    pub commits: Commits,
+    /// Time of the latest write in the reports, in milliseconds since 1970.
+    pub written_ms: u64,
 }
 
 /// The way in which a shard continues.
@@ -141,6 +182,10 @@ pub struct RecoveredShard {
     pub loss: Loss,
     /// If parts of the source are damaged: the best replica without damage, and its node. It ends earlier.
     pub intact: Option<(u64, ReplicaReport)>,
+    /// The replicas that supply the keys which the source lacks, each with its node. The most reliable one comes first.
+    pub donors: Vec<(u64, ReplicaReport)>,
+    /// The number of transactions across shards that other shards may have executed, and that this one lacks.
+    pub torn_transactions: usize,
 }
 
 /// Writes of a shard that may be missing.
@@ -251,12 +296,17 @@ impl Plan {
             let node = source.map(|(node, _)| node).or_else(vacant).expect("there is a report");
             *homes.get_mut(&node).expect("a survivor") += 1;
             refound(info, node, map.epoch, &map.nodes);
-            let source = source.filter(|_| info.id != META_SHARD).map(|(_, replica)| replica.clone());
-            RecoveredShard { shard: info.id, node, source, loss, intact }
+            let source = source.filter(|_| info.id != META_SHARD);
+            let donors = source.map(|source| donors(reports, info, source)).unwrap_or_default();
+            let source = source.map(|(_, replica)| replica.clone());
+            RecoveredShard { shard: info.id, node, source, loss, intact, donors, torn_transactions: 0 }
         };
         let mut infos = map.shards.clone();
-        let shards: Vec<RecoveredShard> = infos.iter_mut().map(&mut recover).collect();
-        let map = ClusterMap { shards: infos, ..map };
+        let mut shards: Vec<RecoveredShard> = infos.iter_mut().map(&mut recover).collect();
+        let (map, commits) = (ClusterMap { shards: infos, ..map }, Commits::of(reports));
+        for shard in &mut shards {
+            shard.torn_transactions = commits.count_torn(&map, shard);
+        }
         // With a problem, a node may not start although its replicas are complete.
         let has_problems = reports.iter().any(|report| !report.problems.is_empty());
         if !has_problems && shards.iter().all(|shard| shard.loss == Loss::Nothing) {
@@ -272,15 +322,20 @@ impl Plan {
             start: (term + 1, index + INDEX_GAP),
             survivors,
             shards,
+            commits,
+            written_ms: all().map(|replica| replica.written_ms).max().unwrap_or(0),
         })
     }
 
-    /// Lets the logs begin at the [`first_index`] of this time, unless the clock is wrong. Call it once.
+    /// Lets the logs begin at the [`first_index`] of this time, unless the data have a later write or a later position. Call it once.
     #[doc(hidden)] // Internal.
     pub fn follow_clock(&mut self, now_us: u64) {
         let (highest, first) = (self.start.1 - INDEX_GAP, first_index(now_us));
-        if now_us >= SET_CLOCK_US && first > highest {
+        let written_us = self.written_ms.saturating_mul(1000);
+        if now_us >= SET_CLOCK_US.max(written_us) && first > highest {
             self.start.1 = first.max(highest + INDEX_GAP_MIN);
+        } else if written_us >= SET_CLOCK_US {
+            self.start.1 = first_index_without_clock(highest, written_us);
         }
     }
 
@@ -325,7 +380,7 @@ fn current_map(newest: &ClusterMap, reports: &[Report]) -> ClusterMap {
     let replicas = reports.iter().flat_map(|report| &report.replicas).filter(|replica| replica.last.1 > 0);
     // The most advanced replica of each shard comes last, so its slots count. A rebuilt one may have older slots.
     let mut known: Vec<_> =
-        replicas.filter_map(|it| Some(((!it.is_rebuilt(), it.last), it.shard, it.slots?))).collect();
+        replicas.filter_map(|it| Some(((!it.is_last_resort(), it.last), it.shard, it.slots?))).collect();
     known.sort_unstable_by_key(|(rank, _, slots)| (*rank, Reverse(slots.last)));
     splits::follow(&mut map, &known.into_iter().map(|(_, shard, slots)| (shard, slots)).collect());
     place_founders(&mut map);
@@ -335,7 +390,7 @@ fn current_map(newest: &ClusterMap, reports: &[Report]) -> ClusterMap {
 /// Returns the most advanced replica of a shard, or the most advanced intact one if `prefer_intact` is set and there is
 /// one. Of equal ones, returns that with the least damage, on the node with the fewest shards so far.
 /// If there is none, returns a replica of the shard that it was split from, or of an earlier one, that still has the
-/// keys. Rebuilt replicas come after all of these.
+/// keys. Rebuilt replicas that lack a table come after all of these.
 fn source<'a>(
     reports: &'a [Report],
     info: &ShardInfo,
@@ -359,16 +414,32 @@ fn source<'a>(
         let same = candidates.into_iter().filter(is_same);
         same.min_by_key(|candidate| (candidate.1.damaged_parts, rank(candidate)))
     };
-    let has_keys = |(_, replica): &Candidate<'a>| {
-        let (Some(held), Some(wanted)) = (replica.held_slots, info.slots) else { return false };
-        // A replica that still waits for its first snapshot has no keys.
-        replica.last.1 > 0 && held.first <= wanted.first && held.last >= wanted.last
-    };
-    [false, true].into_iter().find_map(|is_rebuilt| {
-        let usable = || all().filter(move |(_, replica)| replica.is_rebuilt() == is_rebuilt);
+    let has_keys = |(_, replica): &Candidate<'a>| has_keys(replica, info);
+    [false, true].into_iter().find_map(|is_last_resort| {
+        let usable = || all().filter(move |(_, replica)| replica.is_last_resort() == is_last_resort);
         let own = usable().filter(|(_, replica)| replica.shard == info.id && replica.last.1 > 0);
         best(own.collect()).or_else(|| best(usable().filter(has_keys).collect()))
     })
+}
+
+/// True if a replica has the keys of all slots of a shard. One that still waits for its first snapshot has none.
+fn has_keys(replica: &ReplicaReport, info: &ShardInfo) -> bool {
+    let (Some(held), Some(wanted)) = (replica.held_slots, info.slots) else { return false };
+    replica.last.1 > 0 && held.first <= wanted.first && held.last >= wanted.last
+}
+
+/// Returns the other replicas with the same log as a source that lacks keys.
+fn donors(reports: &[Report], info: &ShardInfo, (node, source): Candidate<'_>) -> Vec<(u64, ReplicaReport)> {
+    let all = reports.iter().flat_map(|report| report.replicas.iter().map(|replica| (report.node, replica)));
+    let helps = |(other, replica): &Candidate<'_>| {
+        let is_source = (*other, replica.generation) == (node, source.generation);
+        !source.wanted.is_empty() && replica.shard == source.shard && !is_source && has_keys(replica, info)
+    };
+    let mut donors = Vec::from_iter(all.filter(helps).map(|(node, replica)| (node, replica.clone())));
+    donors.sort_by_key(|(node, it)| (it.is_rebuilt(), Reverse(it.last), *node, it.generation));
+    // A replica that was set aside may have the generation of its successor.
+    donors.dedup_by_key(|(node, it)| (*node, it.generation));
+    donors
 }
 
 /// Returns the voter of a shard with this Raft id, if its report has the true end of its log.

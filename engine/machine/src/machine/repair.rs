@@ -1,5 +1,10 @@
 //! The machine's side of a recovery from a damaged engine: opening it, and the records that make its salvaged copy
-//! consistent again.
+//! consistent again. `salvage` then applies the log, and `supplement` fills the remaining `gaps` from other copies.
+
+mod access;
+mod gaps;
+mod salvage;
+pub mod supplement;
 
 use std::sync::Arc;
 
@@ -15,6 +20,9 @@ use super::redis::BodyId;
 use super::session::SessionTable;
 use super::{Machine, MachineOpenError, ReadError, SessionLimits};
 use crate::store::{ROW_TAG, StorageEngine, StoreError};
+
+pub use gaps::{Gaps, Origin};
+pub use salvage::Salvage;
 
 /// Limit on the bytes of one page of values.
 const PAGE_BYTES: usize = 1 << 20;
@@ -45,15 +53,8 @@ impl Machine {
         Self::open_with(engine, initial, sessions, expiries)
     }
 
-    /// True if all sessions of the engine can be read. May block.
-    #[doc(hidden)] // Internal.
-    pub fn has_all_sessions(&self) -> bool {
-        SessionTable::load(self.engine.as_ref(), SessionLimits::STANDARD).is_ok()
-    }
-
     /// Returns the records with which this state refuses the writes that a lost session may have executed.
-    #[doc(hidden)] // Internal.
-    pub fn into_session_repairs(mut self) -> Vec<Repair> {
+    fn into_session_repairs(mut self) -> Vec<Repair> {
         self.sessions.note_loss(self.applied.index);
         let mut scratch = Vec::new();
         let (records, horizon) = (self.sessions.drain_touched(&mut scratch), self.sessions.drain_horizon());

@@ -14,6 +14,8 @@
 //! are made next to the old ones, mostly of hard links, and then replace them ([`crate::data_dir::contents`]). The old
 //! contents stay until an operator deletes them, and can be put back. They keep their names of the value files, so the
 //! recovered node overwrites none of these.
+//!
+//! If that replica is damaged, the other copies supply the keys that it lacks, when their nodes start (`supplements`).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,23 +23,23 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use net::map::{ClusterMap, META_SHARD};
-use raft::{ConfState, NodeId};
 use thiserror::Error;
-use wal::StreamId;
 use wal::disk::files::FilesError;
 
 pub(super) mod logs;
+mod make;
 mod parts;
 mod remains;
+mod replay;
 mod salvage;
 mod skips;
+pub(super) mod supplements;
 mod unrecovered;
 
 use super::{ServeError, check_level, open_shared};
 use crate::cluster::level;
 use crate::cluster::placement::{self, core_of};
-use crate::cluster::recovery::{FORMAT, Plan, PlanError, RecoveredShard, Report, list};
-use crate::cluster::replica_id::{self, FOUNDING};
+use crate::cluster::recovery::{Commits, FORMAT, Plan, PlanError, Report, list};
 use crate::config::Config;
 use crate::data_dir::contents::{self, DRAFT};
 use crate::data_dir::identity::{self, DataDir, DataDirError, Stage, StoreId};
@@ -47,14 +49,12 @@ use crate::data_dir::offline::wal_config;
 use crate::data_dir::{lineage, runs, undone};
 use crate::driver::join::{self, Running};
 use crate::host::{files, space};
-use crate::machine::split;
-use crate::store::{Applied, RocksShared};
+use crate::store::RocksShared;
 use crate::width::usize_of;
 use logs::CoreLog;
 pub use parts::OpenPart;
-use remains::{CoreData, Remains, State};
-pub use salvage::RemovedKey;
-use skips::Skips;
+use remains::{CoreData, Remains};
+pub use salvage::LostKey;
 use unrecovered::Damaged;
 
 /// Reasons why a recovery stops. Unless the variant says otherwise, the data directory is unchanged.
@@ -248,8 +248,16 @@ pub fn delete_former(config: &Config) -> Result<usize, RecoverError> {
     Ok(kept.len())
 }
 
-/// The collections that a recovery has removed, and the parts of transactions that it has found.
-type Findings = (Vec<RemovedKey>, Vec<OpenPart>);
+/// What a recovery has found in the shards of this node.
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// The keys whose values are lost, unless a donor supplies them.
+    pub lost: Vec<LostKey>,
+    /// The parts of transactions whose outcome is not known yet.
+    pub open_parts: Vec<OpenPart>,
+    /// The shard and the index of each entry that should have been skipped, but was applied.
+    pub unskipped: Vec<(u32, u64)>,
+}
 
 /// A recovery of one node. The data directory stays locked until this is dropped.
 pub struct Recovery {
@@ -309,9 +317,9 @@ impl Recovery {
         if map.node(config.node.id).is_none() {
             map.nodes.push(placement::own_entry(&config, 0));
         }
-        let (mut remains, mut damaged) = (Vec::new(), Vec::new());
+        let (mut remains, mut damaged, mut commits) = (Vec::new(), Vec::new(), Commits::default());
         for core in 0..config.cores() {
-            remains.extend(core_data(core).examine(&map, &mut problems, &mut damaged)?);
+            remains.extend(core_data(core).examine(&map, &mut problems, (&mut damaged, &mut commits))?);
         }
         let report = Report {
             format: FORMAT,
@@ -321,6 +329,7 @@ impl Recovery {
             timeline: data.dir_status().timeline,
             map,
             replicas: remains.iter().map(|remains| remains.report.clone()).collect(),
+            commits,
             problems,
         };
         Ok(Recovery {
@@ -414,18 +423,7 @@ impl Recovery {
     }
 
     /// Carries out this node's part of the plan. Returns the name of the set that holds the former contents.
-    pub fn carry_out(self, plan: &Plan) -> Result<String, RecoverError> {
-        self.carry_out_and_list(plan).map(|(kept, _)| kept)
-    }
-
-    /// Like [`Self::carry_out`]. Also returns the collections that were removed, because parts of them are damaged.
-    pub fn carry_out_and_list(self, plan: &Plan) -> Result<(String, Vec<RemovedKey>), RecoverError> {
-        self.carry_out_and_report(plan).map(|(kept, (removed, _))| (kept, removed))
-    }
-
-    /// Like [`Self::carry_out_and_list`]. Also returns the open parts of transactions.
-    #[doc(hidden)] // Internal.
-    pub fn carry_out_and_report(self, plan: &Plan) -> Result<(String, Findings), RecoverError> {
+    pub fn carry_out(self, plan: &Plan) -> Result<(String, Findings), RecoverError> {
         // A node may have started while the operator was reading the plan.
         self.check_others_are_stopped(plan)?;
         let dir = &self.config.node.data_dir;
@@ -443,12 +441,17 @@ impl Recovery {
     fn make(&self, plan: &Plan) -> Result<Findings, RecoverError> {
         let dir = &self.config.node.data_dir;
         contents::remove(dir, DRAFT).and_then(|()| contents::remove_spares(dir)).map_err(io_error(dir))?;
-        let (mut removed, mut open) = Findings::default();
-        for shard in plan.shards.iter().filter(|shard| shard.node == self.report.node) {
-            let made = space::wait_for_room("recovering a shard", || self.make_shard(plan, shard));
-            let (keys, parts) = made.map_err(|why| RecoverError::Shard { shard: shard.shard, why })?;
-            removed.extend(keys);
-            open.extend(parts);
+        let mut findings = Findings::default();
+        for shard in &plan.shards {
+            let failed = |why| RecoverError::Shard { shard: shard.shard, why };
+            space::wait_for_room("writing a supplement", || self.supply(shard)).map_err(failed)?;
+            if shard.node == self.report.node {
+                let made = space::wait_for_room("recovering a shard", || self.make_shard(plan, shard));
+                let Findings { lost, open_parts, unskipped } = made.map_err(failed)?;
+                findings.lost.extend(lost);
+                findings.open_parts.extend(open_parts);
+                findings.unskipped.extend(unskipped);
+            }
         }
         for core in (0..self.config.cores()).map(|core| self.data.core(core)) {
             let keep = || unrecovered::keep(&core, &self.damaged, plan);
@@ -463,52 +466,7 @@ impl Recovery {
             map_file::write(&draft, &plan.map)
         };
         space::wait_for_room("writing the cluster map", write).map_err(io_error(&draft))?;
-        Ok((removed, open))
-    }
-
-    /// Makes the first replica of a recovered shard.
-    fn make_shard(&self, plan: &Plan, recovered: &RecoveredShard) -> Result<Findings, String> {
-        let RecoveredShard { shard, source, .. } = recovered;
-        let core = self.data.core(core_of(*shard, self.config.cores()));
-        let source = source.as_ref().map(|report| {
-            self.remains.iter().find(|remains| remains.report == *report).expect("the plan is of this report")
-        });
-        let store = source.and_then(|remains| remains.store.as_deref());
-        let founded = |remains: &Remains| placement::founders(&self.report.map, remains.report.shard);
-        let members = source.map(founded).unwrap_or_default();
-        let (held, shared) = ((*shard, FOUNDING), self.shared.as_ref());
-        let open = |store: Option<&Path>, state: State| {
-            let opened = remains::open_copy(store, &core, shared, held, &members, state);
-            opened.map(|(machine, _)| machine).map_err(|error| error.to_string())
-        };
-        let state = source.map_or(State::Intact, |remains| remains.state);
-        let (mut machine, mut removed) = (open(store, state)?, Vec::new());
-        if state != State::Intact {
-            let readable = core.join(DRAFT).join("readable");
-            (machine, removed) =
-                salvage::without_damage(machine, &readable, shared, &|store| open(store, State::Intact))?;
-        }
-        if let Some(Remains { core, report, .. }) = source {
-            let stream = StreamId(replica_id::stream_id(report.shard, report.generation));
-            let log = self.logs.get(usize_of(*core)).and_then(Option::as_ref);
-            let (supported, skips) = (level::supported(&self.config), Skips::of(report.shard, &self.skips));
-            if !self.skips.is_empty() {
-                tracing::warn!(shard = report.shard, "applying the log");
-            }
-            remains::replay(&mut machine, log, stream, report.last.1, supported, skips)?;
-        }
-        let parts = parts::settle(&mut machine, *shard, &plan.map)?;
-        let voters = vec![NodeId(replica_id::raft_id(self.report.node, FOUNDING))];
-        let founders = ConfState { voters, ..ConfState::default() };
-        let slots = plan.map.shard(*shard).and_then(|info| info.slots);
-        let (term, index) = plan.start;
-        let refounded = split::refound(machine.engine().as_ref(), &founders, slots, Applied { index, term });
-        refounded.map_err(|error| error.to_string())?;
-        drop(machine);
-        let draft = core.join(DRAFT);
-        let synced = files::sync_all(&draft.join(replica_id::folder(*shard, FOUNDING)));
-        synced.and_then(|()| files::sync(&draft)).map_err(|error| error.to_string())?;
-        Ok((removed.iter().filter_map(|stored| RemovedKey::of(stored, *shard, slots?)).collect(), parts))
+        Ok(findings)
     }
 }
 

@@ -59,6 +59,7 @@ use bytes::Bytes;
 
 pub use config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
 pub use library::RocksLibrary;
+pub use salvage::Losses;
 pub use shared::RocksShared;
 
 use super::values::repair::{self, Held, Rebuild, Span, Wanted};
@@ -465,7 +466,7 @@ impl StorageEngine for RocksEngine {
         let live = self.live()?;
         live.store_young()?;
         match copy {
-            Some(copy) => salvage::copy(&live, copy, &self.shared),
+            Some(copy) => salvage::copy(&live, copy, &self.shared).map(|losses| losses.parts),
             None => salvage::count(&live, &self.shared),
         }
     }

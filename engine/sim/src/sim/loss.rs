@@ -96,7 +96,7 @@ impl World {
         let voters = self.conf_state(shard).unwrap_or_default().voters;
         let is_single = voters.len() == 1;
         let is_lost = |result: &Result<Answer, Refusal>| match result {
-            Err(Refusal::Conflict { why }) => why == LOST_VALUE,
+            Err(Refusal::Conflict { why }) => why == LOST_VALUE || (is_single && why.contains("damaged")),
             Err(Refusal::Internal { why }) => is_single && why.contains("damaged"),
             _ => false,
         };

@@ -352,7 +352,7 @@ impl Replica {
         if has_failed {
             let why = "the write had no effect: it needs data that is damaged on the only replica; overwrite the key, \
                 which the node's log names, with a put or SET";
-            self.writes.refuse(index, Refusal::Internal { why: why.to_owned() }, outputs);
+            self.writes.refuse(index, Refusal::Conflict { why: why.to_owned() }, outputs);
         }
     }
 

@@ -46,7 +46,7 @@ fn gives_up(cluster: &mut Cluster, consistency: WriteConsistency) {
     let id = cluster.ask(leader, swap(consistency), "k");
     cluster.pass(5_000);
     let answer = cluster.answer(leader, id);
-    assert!(matches!(answer, Some(Err(Refusal::Internal { .. }))), "{answer:?}");
+    assert!(matches!(answer, Some(Err(Refusal::Conflict { .. }))), "{answer:?}");
     assert_eq!(value(cluster.do_at_leader("k", get("{k}other", ReadConsistency::Linearizable))), None);
     cluster.do_at_leader("k", put("k", "new")).unwrap();
     assert_eq!(value(cluster.do_at_leader("k", get("k", ReadConsistency::Linearizable))).unwrap(), "new");

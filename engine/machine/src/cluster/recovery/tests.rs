@@ -14,12 +14,15 @@ fn replica(map: &ClusterMap, shard: u32, last: (u64, u64)) -> ReplicaReport {
         generation: 0,
         last,
         last_write: last,
-        written_ms: last.1,
+        written_ms: 1,
         voters: [NODES.to_vec(), Vec::new()],
         slots: map.shard(shard).and_then(|info| info.slots),
         held_slots: map.shard(shard).and_then(|info| info.slots),
         is_intact: true,
         damaged_parts: 0,
+        has_all_tables: false,
+        wanted: Vec::new(),
+        terms: Vec::new(),
     }
 }
 
@@ -33,6 +36,7 @@ fn report(node: u64, map: &ClusterMap, last: (u64, u64)) -> Report {
         timeline: Timeline::FIRST,
         map: map.clone(),
         replicas: map.shards.iter().map(|info| replica(map, info.id, last)).collect(),
+        commits: Commits::default(),
         problems: Vec::new(),
     }
 }
@@ -60,6 +64,48 @@ fn recovery_begins_between_earlier_and_later_restores() {
     }
     let ahead = first_index(now_us);
     assert_eq!([start(ahead, now_us), start(ahead, now_us + 1)], [ahead + INDEX_GAP, ahead + INDEX_GAP_MIN]);
+}
+
+#[test]
+fn versions_rise_if_the_clock_is_behind_the_last_write() {
+    let (founded_us, hour_us) = (1_800_000_000_000_000, 3_600_000_000);
+    let mut left = report(3, &founding(), (4, first_index(founded_us) + 70));
+    left.replicas[1].written_ms = (founded_us + 10 * hour_us) / 1000;
+    for now_us in [0, founded_us - hour_us, founded_us + 1_000_000] {
+        let mut plan = plan_of(std::slice::from_ref(&left)).expect("a plan");
+        plan.follow_clock(now_us);
+        assert!(plan.start.1 > first_index(founded_us + 100 * hour_us), "{now_us}");
+    }
+}
+
+#[test]
+fn other_copies_are_the_donors_of_a_damaged_source() {
+    let map = founding();
+    let mut all = [report(1, &map, (4, 70)), report(2, &map, (4, 70)), report(3, &map, (3, 60))];
+    let source = &mut all[0].replicas[1];
+    (source.damaged_parts, source.wanted) = (1, vec![(Hex(vec![1]), Hex(vec![2]))]);
+    source.terms = vec![(2, 40), (4, 55)];
+    all[1].replicas[1].damaged_parts = ReplicaReport::REBUILT;
+    let plan = plan_of(&all).expect("a plan");
+    let donors = Vec::from_iter(plan.shards[1].donors.iter().map(|(node, _)| *node));
+    assert_eq!((plan.shards[1].node, donors, plan.shards[2].donors.len()), (1, vec![3, 2], 0));
+    let entries = [(2, 30), (1, 20), (2, 54), (3, 54), (3, 60), (4, 70), (4, 71)];
+    let agreed = entries.map(|entry| all[0].replicas[1].agrees_with(entry));
+    assert_eq!(agreed, [true, false, true, false, false, true, false]);
+}
+
+#[test]
+fn transactions_that_a_shard_lacks_are_counted() {
+    let map = founding();
+    let (mut left, slot) = (report(1, &map, (4, 70)), map.shards[2].slots.expect("a user shard").first);
+    left.commits.committed =
+        [(1, 70), (2, 71)].map(|(id, index)| (Commits::key(id), vec![(slot, index)])).into();
+    left.commits.decided =
+        [(2, 71), (3, 75)].map(|(id, index)| (Commits::key(id), vec![(slot, index)])).into();
+    let plan = plan_of(&[left]).expect("a plan");
+    assert_eq!([1, 2].map(|shard| plan.shards[shard].torn_transactions), [0, 2]);
+    assert!(plan.commits.names(1, (slot, 70)) && !plan.commits.names(1, (slot, 69)));
+    assert!(!plan.commits.names(3, (slot, 75)), "its checks may have failed");
 }
 
 #[test]
@@ -205,6 +251,16 @@ fn rebuilt_replica_is_the_last_resort() {
     }
     let plan = plan_of(&all[..1]).expect("a plan");
     assert_eq!(plan.shards[1].source.as_ref(), Some(&all[0].replicas[1]));
+}
+
+#[test]
+fn rebuilt_replica_with_all_tables_is_used_for_its_later_writes() {
+    for (last, prefer_intact, node) in [((4, 90), false, 1), ((4, 90), true, 2), ((4, 70), false, 2)] {
+        let mut all = [report(1, &founding(), last), report(2, &founding(), (4, 70))];
+        (all[0].replicas[1].damaged_parts, all[0].replicas[1].has_all_tables) =
+            (ReplicaReport::REBUILT, true);
+        assert_eq!(Plan::of(&all, prefer_intact).expect("a plan").shards[1].node, node);
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod events;
 mod flush;
 mod limits;
 mod retries;
+mod salvage;
 
 mod look_ahead;
 

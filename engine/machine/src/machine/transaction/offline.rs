@@ -12,6 +12,12 @@ impl Machine {
     /// Applies an additional entry that executes a part or drops it.
     #[doc(hidden)] // Internal.
     pub fn end_part(&mut self, part: &Part, is_committed: bool) -> Result<(), ApplyError> {
+        self.apply(&[self.ending(part, is_committed)]).map(drop)
+    }
+
+    /// Returns that entry.
+    #[doc(hidden)] // Internal.
+    pub fn ending(&self, part: &Part, is_committed: bool) -> MachineEntry {
         let prepare =
             decode(&part.payload).ok().and_then(|it| it.program).expect("a part was decoded before");
         let step =
@@ -27,8 +33,7 @@ impl Machine {
         let session = Session { client: !index, sequence: 1, acked_below: 1, since: Some(index) };
         let slots = self.slots().unwrap_or(SlotRange { first: slot, last: slot });
         let payload = encode_request(stamp, Some(session), slots, &program);
-        self.apply(&[MachineEntry { index, term, kind: EntryKind::Normal, payload, want_outcome: false }])
-            .map(drop)
+        MachineEntry { index, term, kind: EntryKind::Normal, payload, want_outcome: false }
     }
 
     /// Like [`Machine::apply`], but a finish drops its part without executing it.

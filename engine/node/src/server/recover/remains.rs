@@ -9,26 +9,27 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use net::map::{ClusterMap, META_SHARD, SlotRange};
 use raft::confchange::changed;
 use raft::{ConfState, Entry, EntryKind};
 use wal::StreamId;
 
 use super::logs::CoreLog;
+use super::replay::{known, replay};
+use super::salvage::WorkingCopy;
 use super::skips::Skips;
 use super::unrecovered::Damaged;
-use super::{RecoverError, ServeError, io_error};
+use super::{RecoverError, ServeError, io_error, parts};
 use crate::cluster::level::Level;
-use crate::cluster::recovery::ReplicaReport;
+use crate::cluster::recovery::{Commits, ReplicaReport};
 use crate::cluster::{placement, replica_id};
 use crate::convert;
-use crate::core;
 use crate::data_dir::contents::DRAFT;
 use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs, engine_error};
 use crate::host::{files, space};
 use crate::machine::command::{ClockOffset, SplitEntry, time_of};
-use crate::machine::{Domain, Machine, MachineEntry, SplitPlan};
+use crate::machine::repair::{Gaps, Origin};
+use crate::machine::{Domain, Machine, SplitPlan};
 use crate::store::values::FileId;
 use crate::store::{RocksEngine, RocksShared, StoreError};
 
@@ -41,6 +42,8 @@ pub(super) struct Remains {
     pub store: Option<PathBuf>,
     /// The way in which a copy of `store` must be opened.
     pub state: State,
+    /// The last entry in `store`.
+    pub stored: u64,
     /// The facts for the plan.
     pub report: ReplicaReport,
 }
@@ -89,6 +92,16 @@ impl Place {
     }
 }
 
+/// Replaces `folder` with a replica's directory that has a copy of the storage engine in `store`, if any.
+pub(super) fn copy_store(store: Option<&Path>, folder: &Path) -> std::io::Result<()> {
+    files::remove(folder)?;
+    files::ensure_dir(folder)?;
+    // Tables and blob files never change once they are written. Nor do the values in a value file that has two names.
+    let is_final =
+        |name: &str| name.ends_with(".sst") || name.ends_with(".blob") || FileId::of_name(name).is_some();
+    store.map_or(Ok(()), |store| files::copy_all(store, &folder.join("store"), is_final))
+}
+
 /// Copies the storage engine in `store`, if any, and opens the copy as the replica `(shard, generation)` of the
 /// core's draft directory. Waits if the disk is full. Also returns the number of parts that a repair has lost.
 pub(super) fn open_copy(
@@ -101,16 +114,8 @@ pub(super) fn open_copy(
 ) -> Result<(Machine, u64), ReplicaDirError> {
     let drafts = ReplicaDirs::new(core.join(DRAFT), shared.cloned());
     let folder = drafts.replica(shard, generation);
-    let copy = || {
-        files::remove(&folder)?;
-        files::ensure_dir(&folder)?;
-        // Tables and blob files never change once they are written. Nor do the values in a value file that has two names.
-        let is_final =
-            |name: &str| name.ends_with(".sst") || name.ends_with(".blob") || FileId::of_name(name).is_some();
-        store.map_or(Ok(()), |store| files::copy_all(store, &folder.join("store"), is_final))
-    };
     space::wait_for_room("copying a state machine", || -> Result<_, ReplicaDirError> {
-        copy().map_err(|error| {
+        copy_store(store, &folder).map_err(|error| {
             let why = format!("cannot copy it to {}: {error}", folder.display());
             if files::is_damage(&error) {
                 ReplicaDirError::Damaged(why)
@@ -120,7 +125,9 @@ pub(super) fn open_copy(
         })?;
         let lost_parts = match shared.filter(|_| state == State::NeedsRepair) {
             // The manifest counts as a part.
-            Some(shared) => RocksEngine::repair(&folder.join("store"), shared).map_err(engine_error)? + 1,
+            Some(shared) => {
+                RocksEngine::repair(&folder.join("store"), shared).map_err(engine_error)?.parts + 1
+            }
             None => 0,
         };
         let machine = match state {
@@ -138,71 +145,6 @@ fn count_damage((machine, lost_parts): (Machine, u64)) -> Result<(Machine, u64),
         Err(error @ StoreError::Corrupt { .. }) => Err(ReplicaDirError::Damaged(error.to_string())),
         Err(error) => Err(ReplicaDirError::Refused(error.to_string())),
     }
-}
-
-/// Applies the entries of a replica's log that its state machine lacks, up to `last`. The caller then replaces the
-/// members and the slots with those of the recovered map.
-pub(super) fn replay(
-    machine: &mut Machine,
-    log: Option<&CoreLog>,
-    stream: StreamId,
-    last: u64,
-    supported: Level,
-    mut skips: Skips,
-) -> Result<(), String> {
-    loop {
-        let next = machine.applied().index + 1;
-        let entries = log.map(|log| known(log.read(stream, next), stream, supported)).transpose();
-        let mut entries = entries.map_err(|error| error.to_string())?.unwrap_or_default();
-        entries.retain(|entry| entry.index.0 <= last);
-        if entries.is_empty() {
-            break;
-        }
-        let mut members = machine.conf_state().clone();
-        let mut entries: Vec<MachineEntry> =
-            entries.into_iter().map(|entry| machine_entry(entry, &mut members)).collect();
-        if skips.is_empty() {
-            machine.apply(&entries).map_err(|error| error.to_string())?;
-            continue;
-        }
-        for entry in &mut entries {
-            skips.apply(machine, entry).map_err(|error| error.to_string())?;
-        }
-    }
-    skips.finish();
-    let applied = machine.applied().index;
-    if applied == last { Ok(()) } else { Err(format!("its log cannot be read after entry {applied}")) }
-}
-
-/// Converts entries of a log.
-///
-/// # Errors
-/// If this version does not know one of them. A newer version has written it, and applying it would damage the data.
-fn known(entries: Vec<wal::Entry>, stream: StreamId, supported: Level) -> Result<Vec<Entry>, RecoverError> {
-    let check = |entry: Entry| match core::is_known(&entry, supported) {
-        true => Ok(entry),
-        false => {
-            Err(RecoverError::NewerEntry { shard: replica_id::of_stream(stream.0).0, index: entry.index.0 })
-        }
-    };
-    entries.into_iter().map(convert::raft_entry).map(check).collect()
-}
-
-/// Converts an entry for the state machine, and follows its `members`. A split keeps its effect, which depends on the
-/// members, so that the writes which it refused stay refused: their clients have sent them again as new ones. A trim has no
-/// effect, because the child may be recovered from these keys. Nor has a change of the members that does not fit.
-fn machine_entry(entry: Entry, members: &mut ConfState) -> MachineEntry {
-    let mut entry = core::machine_entry(entry, false);
-    let has_effect = match entry.kind {
-        EntryKind::Normal => SplitEntry::decode(&entry.payload) != Some(SplitEntry::Trim),
-        EntryKind::ConfChange => changed(members, &entry.payload).map(|next| *members = next).is_ok(),
-        // It discards the parts of a large script.
-        EntryKind::Noop => true,
-    };
-    if !has_effect {
-        (entry.kind, entry.payload) = (EntryKind::Normal, Bytes::new());
-    }
-    entry
 }
 
 /// The data of one core. Methods fail if the host prevents them, or if a newer version has written the data: this says
@@ -239,10 +181,10 @@ impl CoreData<'_> {
         &self,
         map: &ClusterMap,
         problems: &mut Vec<String>,
-        damaged: &mut Vec<Damaged>,
+        (damaged, commits): (&mut Vec<Damaged>, &mut Commits),
     ) -> Result<Vec<Remains>, RecoverError> {
         let places = self.places().map_err(io_error(&self.folder))?;
-        let remains = places.iter().map(|place| self.examine_one(place, map, problems));
+        let remains = places.iter().map(|place| self.examine_one(place, map, problems, commits));
         let remains = remains.collect::<Result<Vec<_>, _>>();
         self.remove_copies()?;
         let remains = remains?;
@@ -267,15 +209,16 @@ impl CoreData<'_> {
 
     fn map_in(&self, place: &Place) -> Result<Option<ClusterMap>, RecoverError> {
         let opened = self.open(place, &ConfState::default(), &mut Vec::new())?;
-        let Some(Opened { mut machine, .. }) = opened else { return Ok(None) };
+        let Some(Opened { machine, .. }) = opened else { return Ok(None) };
         let mut end = End::of(&machine, None);
         end.follow(self.log, place.stream(), self.supported)?;
-        if replay(&mut machine, self.log, place.stream(), end.last.1, self.supported, Skips::default())
+        let mut copy = WorkingCopy { machine, salvage: None };
+        if replay(&mut copy, self.log, place.stream(), end.last.1, self.supported, &mut Skips::default())
             .is_err()
         {
             return Ok(None);
         }
-        Ok(machine.topology().map(|topology| ClusterMap::clone(topology.map())))
+        Ok(copy.machine.topology().map(|topology| ClusterMap::clone(topology.map())))
     }
 
     fn remove_copies(&self) -> Result<(), RecoverError> {
@@ -384,10 +327,12 @@ impl CoreData<'_> {
         place: &Place,
         map: &ClusterMap,
         problems: &mut Vec<String>,
+        commits: &mut Commits,
     ) -> Result<Option<Remains>, RecoverError> {
         let Place { shard, generation, .. } = *place;
         let stream = place.stream();
-        let opened = self.open(place, &placement::founders(map, shard), problems)?;
+        let founders = placement::founders(map, shard);
+        let opened = self.open(place, &founders, problems)?;
         let Some(Opened { store, state, machine, damaged_parts }) = opened else { return Ok(None) };
         // A replica without a record of its slots has applied no split, however many the map has.
         let held_slots =
@@ -404,7 +349,10 @@ impl CoreData<'_> {
             format!("the replica of shard {shard} has lost entries that it had acknowledged, up to {index}")
         }));
         let is_intact = is_intact && lost.is_none() && !self.is_set_back;
-        let report = ReplicaReport {
+        parts::note_stored(commits, &machine);
+        let (applied, terms) = (machine.applied(), self.read_log(stream, end.last, commits));
+        drop(machine);
+        let mut report = ReplicaReport {
             shard,
             generation,
             last: end.last,
@@ -416,8 +364,55 @@ impl CoreData<'_> {
             held_slots,
             is_intact,
             damaged_parts: if state == State::NeedsRepair { ReplicaReport::REBUILT } else { damaged_parts },
+            has_all_tables: false,
+            wanted: Vec::new(),
+            terms: Vec::new(),
         };
-        Ok(Some(Remains { core: self.core, store, state, report }))
+        if state != State::Intact && shard != META_SHARD {
+            let found = self.gaps_after_replay((store.as_deref(), state), &report, &founders);
+            let failed = |why| problems.push(format!("no other copy can supplement shard {shard}: {why}"));
+            let gaps = found.map_err(failed).unwrap_or_default();
+            // A rebuild that has lost the position gives it the term 0.
+            report.has_all_tables = gaps.origin == Origin::Rebuilt && applied.term != 0;
+            (report.wanted, report.terms) = (gaps.wanted(), terms);
+        }
+        Ok(Some(Remains { core: self.core, store, state, stored: applied.index, report }))
+    }
+
+    /// Returns what a damaged replica lacks at the end of its log. Only the replay shows which keys depend on the damaged ones.
+    fn gaps_after_replay(
+        &self,
+        store: (Option<&Path>, State),
+        report: &ReplicaReport,
+        founders: &ConfState,
+    ) -> Result<Gaps, String> {
+        let stream = StreamId(replica_id::stream_id(report.shard, report.generation));
+        space::wait_for_room("examining a damaged shard", || {
+            let held = (report.shard, report.generation);
+            let mut copy = WorkingCopy::open(store, &self.folder, self.shared, held, founders)?;
+            replay(&mut copy, self.log, stream, report.last.1, self.supported, &mut Skips::default())?;
+            copy.end_log()?;
+            Ok(copy.salvage.map(|it| it.gaps().clone()).unwrap_or_default())
+        })
+    }
+
+    /// Reads a stream up to its `last` entry, and adds the commits in it. Returns each term with its first index.
+    fn read_log(&self, stream: StreamId, last: (u64, u64), commits: &mut Commits) -> Vec<(u64, u64)> {
+        let (mut terms, mut next) = (Vec::new(), self.log.map_or(1, |log| log.first_index(stream)));
+        while let Some(read) = self.log.map(|log| log.read(stream, next)).filter(|it| !it.is_empty()) {
+            for entry in read.into_iter().map(convert::raft_entry) {
+                next = entry.index.0 + 1;
+                // An installed snapshot may be newer than the log.
+                if entry.index.0 <= last.1 {
+                    terms.push((entry.term.0, entry.index.0));
+                    terms.dedup_by_key(|(term, _)| *term);
+                    parts::note_entry(commits, &entry);
+                }
+            }
+        }
+        terms.push(last);
+        terms.dedup_by_key(|(term, _)| *term);
+        terms
     }
 }
 
@@ -494,62 +489,5 @@ impl End {
 
     fn written_ms(&self) -> u64 {
         self.clock_ms.saturating_add_signed(self.ahead_ms.saturating_neg())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::machine::command::encode_program;
-    use raft::Checksum;
-
-    #[test]
-    fn a_replay_narrows_the_slots_at_a_split_and_trims_nothing() {
-        let mut members = ConfState { voters: vec![raft::NodeId(1)], ..ConfState::default() };
-        let engine = std::sync::Arc::new(crate::store::MemEngine::new());
-        let mut machine = Machine::open(engine, members.clone()).expect("a machine");
-        let split = SplitEntry::Split { at: 100, into: 7, slots: SlotRange { first: 0, last: 199 } };
-        for (index, split) in [(1, split), (2, SplitEntry::Trim)] {
-            let (kind, payload) = (EntryKind::Normal.into(), split.encode());
-            let entry = wal::Entry { term: 1, index, kind, payload, checksum: Checksum::UNKNOWN };
-            machine.apply(&[machine_entry(convert::raft_entry(entry), &mut members)]).expect("applied");
-        }
-        let slots = SlotRange { first: 0, last: 99 };
-        assert_eq!(machine.domain(), Some(Domain { slots, is_trimmed: false }));
-    }
-
-    #[test]
-    fn a_replay_discards_the_parts_that_the_replicas_have_discarded() {
-        let mut members = ConfState { voters: vec![raft::NodeId(1)], ..ConfState::default() };
-        let engine = std::sync::Arc::new(crate::store::MemEngine::new());
-        let mut machine = Machine::open(engine, members.clone()).expect("a machine");
-        let part = Bytes::from([crate::machine::command::DISCARD_PARTS, &b"part"[..]].concat());
-        let entries = [(1, EntryKind::Normal, part, 1), (2, EntryKind::Noop, Bytes::new(), 0)];
-        for (index, kind, payload, parts) in entries {
-            let (kind, checksum) = (kind.into(), Checksum::UNKNOWN);
-            let entry = wal::Entry { term: 1, index, kind, payload, checksum };
-            machine.apply(&[machine_entry(convert::raft_entry(entry), &mut members)]).expect("applied");
-            let stored = crate::machine::staged::count_parts(machine.engine().as_ref());
-            assert_eq!(stored.expect("readable"), parts);
-        }
-    }
-
-    #[test]
-    fn entries_of_newer_versions_are_refused() {
-        let entry = |index, level| {
-            let payload = encode_program(1, 2, Level(level), 9, [].into_iter(), [].into_iter());
-            wal::Entry {
-                term: 1,
-                index,
-                kind: EntryKind::Normal.into(),
-                payload,
-                checksum: Checksum::UNKNOWN,
-            }
-        };
-        let stream = StreamId(replica_id::stream_id(3, 0));
-        let read = |entries| known(entries, stream, Level(1));
-        assert_eq!(read(vec![entry(7, 0), entry(8, 1)]).expect("both are known").len(), 2);
-        let error = read(vec![entry(7, 0), entry(8, 2)]).expect_err("level 2 is newer");
-        assert!(matches!(error, RecoverError::NewerEntry { shard: 3, index: 8 }), "{error}");
     }
 }

@@ -1,23 +1,27 @@
-//! Leaves out the damaged parts of a state machine.
-//!
-//! A collection that has lost a row is removed as a whole. Elsewhere a missing row is corruption, which would stop the
-//! replay of the log, and later each replica that meets it.
+//! Copies of replicas that continue without their damaged parts.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use bytes::Bytes;
 use net::map::SlotRange;
+use raft::ConfState;
 
+use super::remains::{State, copy_store, open_copy};
+use crate::data_dir::contents::DRAFT;
 use crate::host::files;
 use crate::machine::command::StoredKey;
 use crate::machine::directive::Space;
-use crate::machine::{Machine, Repair, verify_collections};
-use crate::store::{RocksEngine, RocksShared};
+use crate::machine::repair::{Gaps, Origin, Salvage};
+use crate::machine::{ApplyError, Machine, MachineEntry, Repair};
+use crate::store::rocks::Losses;
+use crate::store::{RocksEngine, RocksShared, StorageEngine};
 
-/// A collection that a recovery has removed, because parts of it could not be read.
+/// The directory in a core's draft that has the damaged database of the last copy.
+pub(super) const ORIGINAL: &str = "original";
+
+/// A key whose value a recovery could not read or compute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RemovedKey {
+pub struct LostKey {
     /// The shard.
     pub shard: u32,
     /// `sharded`, `one-shard`, or `library` for the stored scripts and functions.
@@ -25,63 +29,107 @@ pub struct RemovedKey {
     /// The number of the database.
     pub namespace: u8,
     /// The key.
-    pub key: Bytes,
+    pub key: Vec<u8>,
 }
 
-impl RemovedKey {
-    /// Returns `None` for a key outside of the shard's slots: a replica keeps those for a while after a split.
-    pub(super) fn of(stored: &Bytes, shard: u32, slots: SlotRange) -> Option<RemovedKey> {
-        let key = StoredKey::parse(stored).ok().filter(|key| slots.contains(key.owner_slot()))?;
-        let space = match key.space() {
-            Space::Sharded => "sharded",
-            Space::OneShard => "one-shard",
-            Space::Library => "library",
+impl LostKey {
+    /// Lists the lost keys within a shard's slots. A replica keeps others for a while after a split.
+    pub(super) fn all(gaps: &Gaps, shard: u32, slots: Option<SlotRange>) -> Vec<LostKey> {
+        let keys = gaps.lost_keys().filter_map(|stored| StoredKey::parse(stored).ok());
+        let own = keys.filter(|key| slots.is_some_and(|slots| slots.contains(key.owner_slot())));
+        let lost = |key: StoredKey<'_>| {
+            let space = match key.space() {
+                Space::Sharded => "sharded",
+                Space::OneShard => "one-shard",
+                Space::Library => "library",
+            };
+            LostKey { shard, space, namespace: key.namespace(), key: key.user_key().to_vec() }
         };
-        Some(RemovedKey { shard, space, namespace: key.namespace(), key: stored.slice_ref(key.user_key()) })
+        own.map(lost).collect()
     }
 }
 
-/// Returns a machine with all that is intact of `damaged`, and the stored keys of the collections that are not.
-/// `readable` is a folder for temporary use. `open` opens a copy of a store, in place of the one that it opened before.
-pub(super) fn without_damage(
-    damaged: Machine,
-    readable: &Path,
-    shared: Option<&RocksShared>,
-    open: &dyn Fn(Option<&Path>) -> Result<Machine, String>,
-) -> Result<(Machine, Vec<Bytes>), String> {
-    let database = RocksEngine::first_database(readable);
-    files::remove(readable).and_then(|()| files::ensure_dir(readable)).map_err(|error| error.to_string())?;
-    damaged.engine().salvage(Some(&database)).map_err(|error| error.to_string())?;
-    let has_all_sessions = damaged.has_all_sessions();
-    drop(damaged);
-    let shared = shared.ok_or("only RocksDB has damaged parts")?;
-    // A write to the open machine would advance its position, at which the log must continue.
-    let write = |repairs: &[Repair]| RocksEngine::change_copy(&database, shared, repairs);
-    let machine = open(Some(readable))?;
-    let incomplete = verify_collections(machine.engine().as_ref()).map_err(|error| error.to_string())?;
-    machine.repair_cleanup(&write).map_err(|error| error.to_string())?;
-    let mut repairs: Vec<Repair> = incomplete.iter().map(|key| (key.clone(), None)).collect();
-    if has_all_sessions {
-        drop(machine);
-    } else {
-        repairs.extend(machine.into_session_repairs());
+/// A copy of a replica's state machine, to which a recovery applies entries.
+pub(super) struct WorkingCopy {
+    pub machine: Machine,
+    /// What it lacks, if the replica is damaged.
+    pub salvage: Option<Salvage>,
+}
+
+impl WorkingCopy {
+    /// Copies all that can be read of `store` to the replica `held` of the core's draft directory. Only one damaged copy of a core
+    /// may be open at a time.
+    pub fn open(
+        (store, state): (Option<&Path>, State),
+        core: &Path,
+        shared: Option<&RocksShared>,
+        held: (u32, u64),
+        members: &ConfState,
+    ) -> Result<WorkingCopy, String> {
+        let open = |store: Option<&Path>| {
+            let opened = open_copy(store, core, shared, held, members, State::Intact);
+            opened.map(|(machine, _)| machine).map_err(|error| error.to_string())
+        };
+        let Some(store) = store.filter(|_| state != State::Intact) else {
+            return Ok(WorkingCopy { machine: open(store)?, salvage: None });
+        };
+        let shared = shared.ok_or("only RocksDB has damaged parts")?;
+        let (original, readable) = (core.join(DRAFT).join(ORIGINAL), core.join(DRAFT).join("readable"));
+        let database = RocksEngine::first_database(&readable);
+        let copied = copy_store(Some(store), &original).and_then(|()| files::remove(&readable));
+        copied.and_then(|()| files::ensure_dir(&readable)).map_err(|error| error.to_string())?;
+        let original = original.join("store");
+        let rebuilt = (state == State::NeedsRepair).then(|| RocksEngine::repair(&original, shared));
+        let rebuilt = rebuilt.transpose().map_err(|error| error.to_string())?;
+        let original = RocksEngine::open(&original, shared).map_err(|error| error.to_string())?;
+        let losses = original.copy_readable(&database).map_err(|error| error.to_string())?;
+        let stored = original.applied().map_err(|error| error.to_string())?.index;
+        let mut salvage = Salvage::new(gaps_of(losses, rebuilt, stored), Arc::new(original));
+        // A write to the open machine would advance its position, at which the log must continue.
+        let write = |repairs: &[Repair]| RocksEngine::change_copy(&database, shared, repairs);
+        salvage.prepare(open(Some(&readable))?, &write).map_err(|error| error.to_string())?;
+        let machine = open(Some(&readable))?;
+        files::remove(&readable).map_err(|error| error.to_string())?;
+        Ok(WorkingCopy { machine, salvage: Some(salvage) })
     }
-    write(&repairs).map_err(|error| error.to_string())?;
-    let machine = open(Some(readable))?;
-    files::remove(readable).map_err(|error| error.to_string())?;
-    Ok((machine, incomplete))
+
+    /// Applies the next entry.
+    pub fn apply(&mut self, entry: &MachineEntry) -> Result<(), ApplyError> {
+        match &mut self.salvage {
+            Some(salvage) => salvage.apply(&mut self.machine, entry),
+            None => self.machine.apply(std::slice::from_ref(entry)).map(drop),
+        }
+    }
+
+    /// Notes that no further entry follows.
+    pub fn end_log(&mut self) -> Result<(), String> {
+        let Some(salvage) = &mut self.salvage else { return Ok(()) };
+        salvage.end_log(&self.machine).map_err(|error| error.to_string())
+    }
+}
+
+/// Returns the gaps of a copy with these `losses`, of a database at the position `stored` that may have been `rebuilt` before.
+fn gaps_of(losses: Losses, rebuilt: Option<Losses>, stored: u64) -> Gaps {
+    let origin = match &rebuilt {
+        None => Origin::Damaged,
+        Some(rebuilt) if rebuilt.lacks_table => Origin::Outdated,
+        Some(_) => Origin::Rebuilt,
+    };
+    let rebuilt = rebuilt.unwrap_or_default();
+    let mut gaps = Gaps::new(origin, stored, [losses.ranges, rebuilt.ranges].concat());
+    for (key, since, start) in losses.keys.iter().chain(&rebuilt.keys) {
+        gaps.lose(key, *since, start);
+    }
+    gaps
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use raft::EntryKind;
 
-    use raft::{ConfState, EntryKind};
-
-    use super::super::remains::{State, open_copy};
     use super::*;
     use crate::machine::command::{KeyPlace, Mutation, NewValue, Session, encode};
-    use crate::machine::{MachineEntry, MutationOutcome, Outcome};
+    use crate::machine::{MutationOutcome, Outcome};
     use crate::store::RocksConfig;
 
     /// Returns an entry with the first write of a client.
@@ -119,14 +167,9 @@ mod tests {
         drop(machine);
         damage(&store);
 
-        let open = |store: Option<&Path>, state: State| {
-            let opened = open_copy(store, folder.path(), Some(&shared), (1, 0), &members, state);
-            opened.map(|(machine, _)| machine).map_err(|error| error.to_string())
-        };
-        let damaged = open(Some(store.as_path()), State::Damaged).expect("it can be opened");
-        let readable = folder.path().join("readable");
-        let salvaged = without_damage(damaged, &readable, Some(&shared), &|store| open(store, State::Intact));
-        let (mut machine, _) = salvaged.expect("salvaged");
+        let copy =
+            WorkingCopy::open((Some(&store), State::Damaged), folder.path(), Some(&shared), (1, 0), &members);
+        let mut machine = copy.expect("salvaged").machine;
         let retries: Vec<MachineEntry> =
             (1..=CLIENTS).map(|client| put(CLIENTS + client, client, 0)).collect();
         let outcomes = machine.apply(&retries).expect("applied").outcomes;

@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raft::EntryKind;
 
+use super::salvage::WorkingCopy;
 use crate::host::fatal::LAST_WORDS_MAX;
 use crate::host::logging;
 use crate::machine::command::{SplitEntry, decode};
 use crate::machine::transaction::{Kind, Step};
-use crate::machine::{ApplyError, Machine, MachineEntry, puts_in};
+use crate::machine::{ApplyError, MachineEntry, puts_in};
 
 /// The entries to skip in the log of one shard.
 #[derive(Default)]
@@ -39,14 +40,14 @@ impl Skips {
 
     /// Applies the next entry of the replay, or skips it. A skipped finish of a transaction still drops its part: otherwise
     /// the next leader would finish that part again.
-    pub fn apply(&mut self, machine: &mut Machine, entry: &mut MachineEntry) -> Result<(), ApplyError> {
+    pub fn apply(&mut self, copy: &mut WorkingCopy, entry: &mut MachineEntry) -> Result<(), ApplyError> {
         let whole = entry.clone();
         self.pass(entry);
         let step = decode(&whole.payload).ok().and_then(|command| Step::logged(&command.program?));
         if entry.payload.is_empty() && step.is_some_and(|step| step.kind == Kind::Finish) {
-            return machine.apply_dropping(&whole);
+            return copy.machine.apply_dropping(&whole);
         }
-        machine.apply(std::slice::from_ref(entry)).map(drop)
+        copy.apply(entry)
     }
 
     /// Empties an entry, if it is to be skipped.
@@ -69,15 +70,9 @@ impl Skips {
         }
     }
 
-    /// Names the entries that were not skipped. That is no error, because other nodes may be recovered already.
-    pub fn finish(&self) {
-        for &index in &self.pending {
-            tracing::warn!(
-                shard = self.shard,
-                index,
-                "the entry is not skipped: it was applied already, or is no write"
-            );
-        }
+    /// Returns the shard and the index of each entry that was not skipped, because it was applied already or is no write.
+    pub fn missed(&self) -> Vec<(u32, u64)> {
+        self.pending.iter().map(|index| (self.shard, *index)).collect()
     }
 }
 

@@ -26,12 +26,11 @@ use super::folder::Folder;
 use super::live::{Live, open_error, own_records_of_unknown_format, write_options};
 use super::shared::RocksShared;
 use super::value_files::Reader;
-use super::{RocksEngine, damage, keys};
+use super::{RocksEngine, damage, inventory, keys};
 use crate::host::files;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::{Extent, FileId, ValueStore};
-use crate::store::{Applied, IDENTITY_KEY, OpenError, StoreError, open_io};
-use crate::width::u64_of;
+use crate::store::{Applied, IDENTITY_KEY, OpenError, StoreError, open_io, version_of};
 
 /// A key that is greater than all others: no key begins with this byte.
 pub(super) const AFTER_ALL_KEYS: [u8; 1] = [u8::MAX];
@@ -59,7 +58,37 @@ pub(super) struct Part {
     pub is_walked: bool,
 }
 
+/// What a copy lacks of a damaged database. Each loss has an entry after which its keys were not written.
+#[derive(Clone, Debug, Default)]
+pub struct Losses {
+    /// The number of damaged parts.
+    pub parts: u64,
+    /// The ranges in which keys may be missing.
+    pub ranges: Vec<(Range<Vec<u8>>, u64)>,
+    /// The keys that are known to be missing, each with what is left of the start of its value.
+    pub keys: Vec<(Vec<u8>, u64, Vec<u8>)>,
+    /// True if a whole table is missing. Any key may then be missing too, or have an older value.
+    pub lacks_table: bool,
+}
+
+impl Losses {
+    fn add_parts(&mut self, live: &Live, parts: Vec<Part>) {
+        for Part { start, end, tables, failed, .. } in parts {
+            let since = tables.iter().map(|table| live.written_by(*table)).max().unwrap_or(u64::MAX);
+            self.parts += 1;
+            self.ranges.push((start..end, since));
+            self.keys.extend(failed.into_iter().map(|key| (key, since, Vec::new())));
+        }
+    }
+}
+
 impl RocksEngine {
+    /// Writes all records that can be read to a new database at `folder`. May block for long.
+    #[doc(hidden)] // Internal.
+    pub fn copy_readable(&self, folder: &Path) -> Result<Losses, StoreError> {
+        copy(&*self.live()?, folder, &self.shared)
+    }
+
     /// Writes records, or deletes those without a value, in the copy that `salvage` has written to `folder`. Its position
     /// stays the same.
     #[doc(hidden)] // Internal.
@@ -82,12 +111,12 @@ impl RocksEngine {
     }
 
     /// Replaces the database in `root`, which cannot be opened, with the newest record of each key that can be read. Returns
-    /// the number of parts that are left out, such as values in blob files. Use it on a copy.
+    /// what is left out, apart from damaged values in value files. Use it on a copy.
     ///
     /// If the manifest or the end of a table is damaged, only whole tables are used. Only the manifest knew which of them
     /// count. So if one is missing or obsolete, keys may get older values. If the position is lost, its term is 0.
     #[doc(hidden)] // Internal.
-    pub fn repair(root: &Path, shared: &RocksShared) -> Result<u64, OpenError> {
+    pub fn repair(root: &Path, shared: &RocksShared) -> Result<Losses, OpenError> {
         let corrupt = |detail: String| OpenError::Corrupt { path: root.to_owned(), detail };
         let failed = |detail: String| match damage::is_in_tables(&detail) {
             true => corrupt(detail),
@@ -107,21 +136,31 @@ impl RocksEngine {
             })?;
             live.stop_background_work();
             // RocksDB may have guessed the order of the tables. A lookup depends on it, but an iteration does not.
-            write_copy(&live, &new, shared, |keep| read_stored(&live, keep))
-                .map_err(|it| failed(it.to_string()))
+            let parts = write_copy(&live, &new, shared, |keep| read_stored(&live, keep));
+            let mut losses = Losses::default();
+            losses.add_parts(&live, parts.map_err(|it| failed(it.to_string()))?);
+            Ok::<_, OpenError>(losses)
         };
+        let tables =
+            || files::names(&old).map(|all| BTreeSet::from_iter(all.iter().filter_map(|it| table_in(it))));
         // RocksDB's repair drops each table that has a damaged block.
-        let parts = match Live::check_manifest(&old, shared).map(drop).and_then(|()| copy()) {
-            Err(OpenError::Corrupt { .. }) => {
+        let losses = match Live::check_manifest(&old, shared).map(drop).and_then(|()| copy()) {
+            Err(OpenError::Corrupt { detail, .. }) => {
+                // A manifest that was cut off may list tables that a compaction has replaced.
+                let misses_table = detail.contains("No such file")
+                    && table_in(&detail).is_some()
+                    && inventory::has_whole_manifest(&old);
                 files::remove(&new).and_then(|()| Live::forget_flushed(&old)).map_err(open_io(&old))?;
+                let before = tables().map_err(open_io(&old))?;
                 let repaired = shared.options().and_then(|options| DB::repair(&options, &old));
                 repaired.map_err(|error| failed(error.into_string()))?;
-                copy()?
+                let lacks_table = misses_table || !before.is_subset(&tables().map_err(open_io(&old))?);
+                Losses { lacks_table, ..copy()? }
             }
-            parts => parts?,
+            losses => losses?,
         };
         folder.promote(&new, next)?;
-        Ok(u64_of(parts.len()))
+        Ok(losses)
     }
 }
 
@@ -152,7 +191,7 @@ fn replace_own_records(
 
 /// Reads everything, and returns the number of damaged parts.
 pub(super) fn count(live: &Live, shared: &RocksShared) -> Result<u64, StoreError> {
-    match read(live, shared, &mut |_, _| Ok(()))? {
+    match read(live, shared, &mut |_, _| Ok(()))?.parts {
         // Damage that costs no key, as in a filter, may still fail a start.
         0 => match live.scrub_tables() {
             Err(StoreError::Corrupt { .. }) => Ok(1),
@@ -162,28 +201,38 @@ pub(super) fn count(live: &Live, shared: &RocksShared) -> Result<u64, StoreError
     }
 }
 
-/// Passes all records that can be read to `keep`, in key order, and pointers as they are stored. Returns the number of
-/// damaged parts.
-pub(super) fn read(live: &Live, shared: &RocksShared, keep: &mut Keep<'_>) -> Result<u64, StoreError> {
+/// Passes all records that can be read to `keep`, in key order, and pointers as they are stored.
+fn read(live: &Live, shared: &RocksShared, keep: &mut Keep<'_>) -> Result<Losses, StoreError> {
+    let mut losses = Losses::default();
     if !live.has_pointers() {
-        return read_stored(live, keep).map(|parts| u64_of(parts.len()));
+        losses.add_parts(live, read_stored(live, keep)?);
+        return Ok(losses);
     }
     let (_lease, reader) = (live.leases().take(), Reader::new(live.database().path(), shared));
-    let (mut waiting, mut bytes, mut damaged) = (Vec::new(), 0, 0);
-    let damaged_parts = read_stored(live, &mut |key, stored| {
+    let (mut waiting, mut bytes, mut damaged) = (Vec::new(), 0, Vec::new());
+    let parts = read_stored(live, &mut |key, stored| {
         waiting.push((key.to_vec(), stored.to_vec()));
         bytes += size_of::<Record>() + key.len() + stored.len();
         if bytes >= WAITING_BYTES_MAX {
-            damaged += keep_intact(&reader, &std::mem::take(&mut waiting), keep)?;
+            damaged.extend(keep_intact(&reader, &std::mem::take(&mut waiting), keep)?);
             bytes = 0;
         }
         Ok(())
     })?;
-    Ok(u64_of(damaged_parts.len()) + damaged + keep_intact(&reader, &waiting, keep)?)
+    damaged.extend(keep_intact(&reader, &waiting, keep)?);
+    losses.add_parts(live, parts);
+    for (key, stored) in damaged {
+        let start = Pointer::parse(&key, &stored).map_or(&[][..], |pointer| pointer.head);
+        // A version is never below the index of its entry.
+        let since = version_of(&key, start).unwrap_or(u64::MAX).min(live.stored_index());
+        losses.parts += 1;
+        losses.keys.push((key, since, start.to_vec()));
+    }
+    Ok(losses)
 }
 
-/// Passes records to `keep`, except those that point to a damaged value. Returns the number of these.
-fn keep_intact(reader: &Reader, records: &[Record], keep: &mut Keep<'_>) -> Result<u64, StoreError> {
+/// Passes records to `keep`, except those that point to a damaged value. Returns these.
+fn keep_intact(reader: &Reader, records: &[Record], keep: &mut Keep<'_>) -> Result<Vec<Record>, StoreError> {
     let pointers = records.iter().enumerate();
     let pointers = pointers.filter_map(|(at, (key, stored))| Some((at, Pointer::parse(key, stored)?.extent)));
     let (positions, extents): (Vec<usize>, Vec<Extent>) = pointers.unzip();
@@ -191,7 +240,7 @@ fn keep_intact(reader: &Reader, records: &[Record], keep: &mut Keep<'_>) -> Resu
     let damaged: BTreeSet<usize> = damaged.into_iter().map(|pointer| positions[pointer]).collect();
     let mut intact = records.iter().enumerate().filter(|(at, _)| !damaged.contains(at));
     intact.try_for_each(|(_, (key, stored))| keep(key, stored))?;
-    Ok(u64_of(damaged.len()))
+    Ok(damaged.into_iter().map(|at| records[at].clone()).collect())
 }
 
 /// Like [`read`], but does not read value files, and returns the damaged parts.
@@ -217,8 +266,7 @@ pub(super) fn read_stored(live: &Live, keep: &mut Keep<'_>) -> Result<Vec<Part>,
 }
 
 /// Writes all records that can be read to a new database at `folder`, which gets its own names for their value files.
-/// Returns the number of damaged parts.
-pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<u64, StoreError> {
+pub(super) fn copy(live: &Live, folder: &Path, shared: &RocksShared) -> Result<Losses, StoreError> {
     write_copy(live, folder, shared, |keep| read(live, shared, keep))
 }
 

@@ -216,7 +216,8 @@ mod tests {
         let error = RocksEngine::open(&root, &shared).map(drop).expect_err("it is behind");
         assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
         assert_eq!(names(), before);
-        assert_eq!(RocksEngine::repair(&root, &shared).unwrap(), 0);
+        let losses = RocksEngine::repair(&root, &shared).unwrap();
+        assert_eq!((losses.parts, losses.lacks_table), (0, false));
         assert!(contents(&RocksEngine::open(&root, &shared).unwrap()) == expected);
     }
 

@@ -298,7 +298,7 @@ fn repair_loses_only_the_block_with_the_records_of_the_engine() {
     // The cache of the others has the block.
     let shared = shared(64 << 10);
     assert!(matches!(RocksEngine::open(folder.path(), &shared).map(drop), Err(OpenError::Corrupt { .. })));
-    assert!(RocksEngine::repair(folder.path(), &shared).unwrap() > 0);
+    assert!(RocksEngine::repair(folder.path(), &shared).unwrap().parts > 0);
     let engine = RocksEngine::open(folder.path(), &shared).unwrap();
     let left = contents(&engine);
     assert!((2700..3000).contains(&left.len()), "{} keys are left", left.len());

@@ -1,0 +1,145 @@
+//! The keys that the writes in an entry depend on, and those that they may change. Both may list too many, but never too few.
+
+use bytes::Bytes;
+
+use crate::machine::History;
+use crate::machine::command::{Op, Program, Session, StoredKeyBuf, decode, decode_bundle, namespace_range};
+use crate::machine::directive::Space;
+use crate::machine::names::{FLUSH, IF, RECORD};
+use crate::machine::program::directives_of;
+use crate::machine::redis::table::{self, CommandFlags};
+use crate::machine::transaction::{Step, has_patterns};
+
+/// The stored keys of one command.
+#[derive(Default)]
+pub(super) struct Access {
+    /// The keys whose values, or whose existence, determine its effect.
+    pub reads: Vec<Vec<u8>>,
+    /// True if it also reads keys that it does not name.
+    pub reads_any: bool,
+    pub writes: Vec<Vec<u8>>,
+    /// True if it removes its keys, whatever they have.
+    pub deletes: bool,
+    /// True if it stores its arguments, whatever other keys have.
+    pub is_put: bool,
+}
+
+/// A write with one outcome: a put of a bundle, a list of mutations, or a program.
+#[derive(Default)]
+pub(super) struct Request {
+    pub session: Option<Session>,
+    /// The keys that decide whether it has any effect.
+    pub checks: Vec<Vec<u8>>,
+    /// True if the records of removed values decide that too.
+    pub checks_removals: bool,
+    pub commands: Vec<Access>,
+    /// The first two bytes of the stored keys of the database that it flushes.
+    pub flush: Option<[u8; 2]>,
+    pub step: Option<Step>,
+}
+
+impl Access {
+    fn put(key: &[u8]) -> Access {
+        Access { writes: vec![key.to_vec()], is_put: true, ..Access::default() }
+    }
+
+    /// Returns `None` for a command that changes nothing.
+    fn of(space: Space, namespace: u8, args: &[Bytes]) -> Option<Access> {
+        let spec = table::lookup(args.first()?)?.leaf(args).ok()?;
+        let positions = spec.keys_at(args).ok().filter(|_| spec.flags.contains(CommandFlags::WRITE))?;
+        let stored = |namespace, at: usize| stored_key(space, namespace, &args[at]);
+        let option =
+            |word: &str| args.iter().skip(3).position(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
+        let database = |at: usize| str::from_utf8(args.get(at)?).ok()?.parse::<u8>().ok();
+        let name = spec.name.as_str();
+        let is_conditional = match name {
+            "set" => ["nx", "xx", "keepttl"].into_iter().any(|word| option(word).is_some()),
+            "copy" | "restore" => option("replace").is_none(),
+            _ => false,
+        };
+        let deletes = matches!(name, "del" | "unlink");
+        let is_put = matches!(name, "set" | "setex" | "psetex" | "mset");
+        let mut access = Access { reads_any: has_patterns(args), deletes, is_put, ..Access::default() };
+        for at in positions {
+            let flags = table::key_flags(spec, at, args);
+            let other = option("db").filter(|_| name == "copy" && at == 2).and_then(|db| database(db + 4));
+            let key = stored(other.unwrap_or(namespace), at);
+            let replaces = flags.contains(&"OW") && !flags.contains(&"insert") && !is_conditional;
+            if !replaces && !deletes {
+                access.reads.push(key.clone());
+            }
+            if !flags.contains(&"RO") {
+                access.writes.push(key);
+            }
+        }
+        if let Some(other) = database(2).filter(|_| name == "move") {
+            access.reads.push(stored(other, 1));
+            access.writes.push(stored(other, 1));
+        }
+        // Redis declares the keys of XREADGROUP as read-only.
+        if access.writes.is_empty() && !access.reads_any {
+            access.writes.clone_from(&access.reads);
+        }
+        Some(access)
+    }
+}
+
+impl Request {
+    /// Returns the requests in the payload of a normal entry, in the order of their outcomes.
+    pub fn all_in(payload: &Bytes) -> Vec<Request> {
+        if let Some(Ok(bundle)) = decode_bundle(payload) {
+            let request = |session, key: &[u8]| Request {
+                session,
+                commands: vec![Access::put(key)],
+                ..Request::default()
+            };
+            return bundle.puts().map(|put| request(put.session, put.key.as_bytes())).collect();
+        }
+        let Ok(command) = decode(payload) else { return Vec::new() };
+        let mut request = Request { session: command.session, ..Request::default() };
+        for op in command.ops() {
+            let key = op.key().as_bytes();
+            request.checks.extend(matches!(op, Op::CompareAndSwap { .. }).then(|| key.to_vec()));
+            let deletes = matches!(op, Op::Delete { .. } | Op::CompareAndSwap { new: None, .. });
+            request.commands.push(Access { deletes, is_put: !deletes, ..Access::put(key) });
+        }
+        if let Some(program) = &command.program {
+            request.add_program(program, payload);
+        }
+        vec![request]
+    }
+
+    fn add_program(&mut self, program: &Program<'_>, payload: &Bytes) {
+        for watched in program.watched() {
+            self.checks.push(watched.key.as_bytes().to_vec());
+            self.checks_removals |= History::is_mark(watched.version);
+        }
+        self.step = Step::logged(program);
+        let mut commands = program.commands_in(payload).peekable();
+        let (space, _, replay) = directives_of(program, &mut commands);
+        for (namespace, args) in commands {
+            match &args[..] {
+                [name, key, ..] if name == RECORD => self.commands.push(Access::put(key)),
+                [name, key, ..] if name == IF => self.checks.push(stored_key(space, namespace, key)),
+                [name] if name == FLUSH => {
+                    let ([tag, ..], _) = namespace_range(space, namespace);
+                    self.flush = Some([tag, namespace]);
+                }
+                _ => self.commands.extend(Access::of(space, namespace, &args)),
+            }
+        }
+        // One error undoes all writes that such a program takes from a Redis server.
+        if replay.is_some() {
+            self.checks.extend(self.commands.iter().flat_map(|command| command.reads.iter().cloned()));
+        }
+    }
+
+    /// Returns all keys that it may change.
+    pub fn writes(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.commands.iter().flat_map(|command| &command.writes)
+    }
+}
+
+fn stored_key(space: Space, namespace: u8, key: &[u8]) -> Vec<u8> {
+    StoredKeyBuf::in_space(space, namespace, key).as_bytes().to_vec()
+}

@@ -1,0 +1,177 @@
+//! `ringkv recover` with damaged copies: it takes each key from any intact copy, and computes nothing from a lost one.
+
+use std::fs;
+
+use net::resp::Value;
+
+use super::super::damage::{flip, leader, restart, settings, stopped_after};
+use super::super::data::{Data, SOON, files, key, stop, wait_for};
+use super::{compact, flip_small, flip_tables, other_replies, recover, set_small, small};
+use crate::harness::{Cluster, Node, Redis, Settings, key_in, until};
+
+fn find(bytes: &[u8], text: &[u8]) -> Option<usize> {
+    bytes.windows(text.len()).position(|it| it == text)
+}
+
+fn is_lost(reply: &Value) -> bool {
+    matches!(reply, Value::Error(text) if text.contains("the value of the key is lost"))
+}
+
+/// Returns a stopped cluster whose small and large values have left the logs.
+fn stopped_with_tables() -> (Cluster, Data) {
+    stopped_after(settings(3), |cluster, data| {
+        set_small(cluster);
+        until("all logs to be compacted", SOON, || {
+            // A follower drops entries only after a flush.
+            data.put(0..70);
+            compact(data, 1);
+            let first = |node: &Node| node.status().ok()?.shard(1).map(|it| it.first_index);
+            cluster.nodes().iter().all(|node| first(node) > Some(1)).then_some(()).ok_or_else(String::new)
+        });
+    })
+}
+
+/// Empties node 3, and recovers and starts the other two. Returns the plan.
+fn recover_two(cluster: &mut Cluster, data: &mut Data) -> String {
+    cluster.node_mut(3).wipe();
+    let reports =
+        [1, 2].map(|node| cluster.node(node).data_dir().with_extension("json").display().to_string());
+    for (node, path) in [1, 2].into_iter().zip(&reports) {
+        recover(cluster.node(node), &["--report", path]);
+    }
+    let [said, _] = [1, 2].map(|node| recover(cluster.node(node), &[&reports[0], &reports[1]]));
+    [1, 2].into_iter().for_each(|node| cluster.node_mut(node).start());
+    cluster.wait_until_all_shards_have_leaders();
+    data.reconnect(cluster);
+    said
+}
+
+/// Connects to the node that leads the shard, whether or not it is the preferred one.
+fn serving(cluster: &Cluster) -> Redis {
+    until("a node to answer", SOON, || {
+        let all = [1, 2].into_iter().filter(|node| cluster.node(*node).status().is_ok());
+        let mut all = all.map(|node| Redis::connect(cluster.node(node).resp));
+        all.find_map(|mut redis| (redis.ask("GET absent") == Value::Null).then_some(redis))
+            .ok_or_else(String::new)
+    })
+}
+
+#[test]
+fn replayed_write_of_a_damaged_key_leaves_a_lost_value() {
+    let (mut cluster, _) = stopped_after(settings(1), |cluster, data| {
+        set_small(cluster);
+        assert_eq!(leader(cluster).ask("SET counter 100"), Value::OK);
+        compact(data, 1);
+    });
+    restart(&mut cluster);
+    let replies = leader(&cluster).ask_all(&["INCR counter", "INCR fresh"]);
+    assert_eq!(replies, [101, 1].map(Value::Integer));
+    cluster.kill_all();
+    flip_tables(cluster.node(1), 1, |table| find(table, b"counter"));
+    let said = recover(cluster.node(1), &[]);
+    assert!(said.contains("the value of \"counter\" in sharded database 0 is lost"), "{said}");
+    restart(&mut cluster);
+    let mut redis = leader(&cluster);
+    for command in ["GET counter", "INCR counter"] {
+        let reply = redis.ask(command);
+        assert!(is_lost(&reply), "{command}: {reply:?}");
+    }
+    assert_eq!([redis.ask("SETNX counter 1"), redis.ask("INCR fresh")], [0, 2].map(Value::Integer));
+    assert_eq!([redis.ask("SET counter 101"), redis.ask("INCR counter")], [Value::OK, Value::Integer(102)]);
+}
+
+#[test]
+fn copies_with_different_damaged_values_supplement_each_other() {
+    let (mut cluster, mut data) = stopped_with_tables();
+    flip(cluster.node(1), &data, [0, 2]);
+    flip(cluster.node(2), &data, [1, 2]);
+    let said = recover_two(&mut cluster, &mut data);
+    assert!(said.contains("Shard 1 takes the keys of its damaged parts from the data of node"), "{said}");
+    let lost = data.client.get(key(2)).expect_err("no copy has it");
+    assert!(lost.to_string().contains("is lost"), "{lost}");
+    data.put([2]);
+    data.check();
+    until("the supplements to be deleted", SOON, || {
+        let all = [1, 2].map(|node| crate::harness::files_below(&cluster.node(node).data_dir())).concat();
+        let is_left = |path: &str| path.contains("/supplement-") || path.contains("/awaiting-");
+        all.iter().map(|it| it.0.display().to_string()).find(|path| is_left(path)).map_or(Ok(()), Err)
+    });
+}
+
+#[test]
+fn rebuilt_database_supplements_a_damaged_one() {
+    let (mut cluster, mut data) = stopped_with_tables();
+    flip(cluster.node(1), &data, [0]);
+    flip_small(cluster.node(1), 777);
+    let (table, _) = files(cluster.node(2), "sst")
+        .into_iter()
+        .find(|(path, _)| {
+            path.iter().any(|part| part == "shard-1") && path.iter().any(|part| part == "store")
+        })
+        .expect("a table");
+    let current = fs::read_to_string(table.with_file_name("CURRENT")).expect("a database");
+    let manifest =
+        fs::File::options().write(true).open(table.with_file_name(current.trim())).expect("a file");
+    manifest.set_len(manifest.metadata().expect("a file").len() / 2).expect("truncated");
+    let said = recover_two(&mut cluster, &mut data);
+    assert!(said.contains("The database on node 2 was rebuilt"), "{said}");
+    data.check();
+    assert_eq!(other_replies(&mut serving(&cluster)), []);
+}
+
+#[test]
+fn lagging_copy_supplies_only_the_values_that_have_not_changed() {
+    let (mut cluster, mut data) = stopped_with_tables();
+    [1, 3].into_iter().for_each(|node| cluster.node_mut(node).start());
+    cluster.wait_until_all_shards_have_leaders();
+    data.put([1]);
+    let last = data.client.describe_shard(1).expect("the shard is led").last_index;
+    wait_for("node 1 to apply the write", last.., || {
+        cluster.node(1).status().ok().and_then(|it| it.shard(1).map(|it| it.applied)).unwrap_or(0)
+    });
+    [1, 3].into_iter().for_each(|node| stop(&mut cluster, node));
+    flip(cluster.node(1), &data, [0, 1]);
+    flip_small(cluster.node(1), 777);
+    recover_two(&mut cluster, &mut data);
+    let lost = data.client.get(key(1)).expect_err("node 2 has an older value");
+    assert!(lost.to_string().contains("is lost"), "{lost}");
+    data.expected.remove(&key(1));
+    data.check();
+    // A compaction may have rewritten the table after node 2 had stopped.
+    let (name, value) = small(777);
+    let reply = serving(&cluster).ask(&format!("GET {name}"));
+    assert!(reply == Value::Bulk(value.into()) || is_lost(&reply), "{reply:?}");
+}
+
+#[test]
+fn shard_that_has_lost_the_finish_of_a_transaction_executes_its_part() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 2, cores: 2, ..Settings::default() });
+    let map = cluster.map();
+    let [one, other] = [1, 2].map(|shard| String::from_utf8_lossy(&key_in(&map, shard, "k")).into_owned());
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    until("the cluster to have transactions", SOON, || {
+        let replies = redis.ask_all(&["MULTI", &format!("INCR {one}"), &format!("INCR {other}"), "EXEC"]);
+        matches!(replies[3], Value::Array(_)).then_some(()).ok_or_else(|| format!("{replies:?}"))
+    });
+    // The terms of a step follow its name, and begin with its kind and a 1.
+    let step = |cluster: &Cluster, kind: u8| {
+        files(cluster.node(1), "wal").into_iter().find_map(|(path, _)| {
+            let bytes = fs::read(&path).ok()?;
+            let is_step = |it: &[u8]| it.starts_with(b"RINGKV.STEP") && it.ends_with(&[kind, 1]);
+            Some((bytes.windows(17).position(is_step)?, path, bytes))
+        })
+    };
+    until("the home to delete its decision", SOON, || step(&cluster, 5).map(drop).ok_or_else(String::new));
+    [&one, &other].iter().for_each(|key| assert_eq!(redis.ask(&format!("SET {{{key}}}later 1")), Value::OK));
+    cluster.kill_all();
+    let (at, path, mut bytes) = step(&cluster, 4).expect("the finish");
+    bytes[at] ^= 4;
+    fs::write(path, bytes).expect("written");
+    recover(cluster.node(1), &[]);
+    restart(&mut cluster);
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    assert_eq!(
+        [one, other].map(|key| redis.ask(&format!("GET {key}"))),
+        ["1"; 2].map(|it| Value::Bulk(it.into()))
+    );
+}
