@@ -43,6 +43,7 @@ mod cluster_monitoring;
 mod cluster_moves;
 mod cluster_names;
 mod cluster_observe;
+mod cluster_operator;
 mod cluster_overload;
 mod cluster_package;
 mod cluster_programs;
