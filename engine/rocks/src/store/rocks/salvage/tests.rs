@@ -72,7 +72,7 @@ fn readable(engine: &RocksEngine) -> (Records, u64) {
         Ok(())
     });
     found.retain(|key, _| key[0] == 1);
-    (found, damaged.expect("a damaged part is no error"))
+    (found, damaged.expect("a damaged part is no error").parts)
 }
 
 #[test]
