@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import shutil
 import time
 from collections.abc import Callable
 from functools import partial
@@ -80,9 +81,9 @@ class Operator:
             if "data accept-loss" in words:
                 self.say(f"advice: accept the loss on node {node.id}")
                 site.command("data", "accept-loss", "--config", node.config)
-            elif re.search(r"(?i)\bempty (data )?directory|\bempty (the|its|this) (data )?directory", words):
-                self.say(f"advice: empty the directory of node {node.id}")
-                node.empty()
+            elif "Move it away" in words:
+                self.say(f"advice: move the directory of node {node.id} away")
+                shutil.rmtree(node.data)
             wanted.add(node.id)
         for node in (site.nodes[number] for number in sorted(wanted) if number in site.nodes):
             if not node.runs:
