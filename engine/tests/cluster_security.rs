@@ -186,13 +186,17 @@ fn password_protects_all_client_ports_and_nodes_still_forward() {
     }
     assert!(!ringkv("wrong", "user list").status.success());
 
-    let endpoints = vec![endpoint.clone()];
     let joined = cluster.add_node();
     let path = cluster.node(2).config_path();
     fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"other\"", "\"secret\"")).unwrap();
     cluster.node_mut(2).kill();
     cluster.node_mut(2).start();
-    cluster.node_mut(joined).start_joining(&endpoints);
+    // The new node has another password of its own, and gets that of the cluster from its environment.
+    let path = cluster.node(joined).config_path();
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"secret\"", "\"own\"")).unwrap();
+    cluster.node_mut(joined).start_with(|command| {
+        command.args(["--join", endpoint.as_str()]).env("RINGKV_PASSWORD", "secret");
+    });
     cluster.nodes().iter().for_each(wait_until_ready);
     assert_eq!(String::from_utf8_lossy(&ringkv("secret", "get b").stdout).trim(), "2");
 }

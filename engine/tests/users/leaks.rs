@@ -100,9 +100,13 @@ fn removed_password_ends_its_connections_except_that_of_the_change() {
     let (cluster, mut admin) = start();
     let (mut thief, mut owner) =
         (log_in(&cluster, &mut admin, "+@all ~*"), Redis::connect(cluster.node(1).resp));
+    assert_eq!(thief.ask("ACL SETUSER app on"), Value::OK);
+    assert!(is_error(&thief.ask("ACL SETUSER app >mine +nothing"), "ERR"));
     let replies = owner.ask_all(&["AUTH app secret", "ACL SETUSER app resetpass >new"]);
     assert_eq!((replies, owner.ask("SET k v")), (vec![Value::OK, Value::OK], Value::OK));
     assert!(is_error(&thief.ask("GET k"), "NOAUTH"));
+    assert_eq!(admin.ask("ACL SETUSER app resetpass >third"), Value::OK);
+    assert!(is_error(&owner.ask("GET k"), "NOAUTH"));
 }
 
 #[test]

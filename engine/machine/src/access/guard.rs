@@ -59,6 +59,8 @@ pub struct Caller {
     account: Option<Arc<Account>>,
     /// The password on which the login depends; `None` if it depends on none, as with a certificate.
     password: Option<Presented>,
+    /// A password that the client has given to its own user. It replaces `password` if that is removed.
+    new_password: Option<Presented>,
     /// The epoch of the users when `account` was last refreshed.
     epoch: u64,
 }
@@ -153,7 +155,15 @@ impl Guard {
 impl Caller {
     /// Creates a client that has not logged in. `port` names the protocol, and `address` is that of the client.
     pub fn new(guard: &Arc<Guard>, port: &'static str, address: String) -> Caller {
-        Caller { guard: guard.clone(), port, address, account: None, password: None, epoch: 0 }
+        Caller {
+            guard: guard.clone(),
+            port,
+            address,
+            account: None,
+            password: None,
+            new_password: None,
+            epoch: 0,
+        }
     }
 
     /// Logs in without a password: as the owner of a verified certificate if that is a node or an enabled user, or else
@@ -165,7 +175,7 @@ impl Caller {
             Some(Subject::User(name)) => self.guard.account(name.as_bytes()).filter(|it| it.user.is_enabled),
             None => None,
         };
-        self.password = certified.is_none().then(Presented::default);
+        (self.password, self.new_password) = (certified.is_none().then(Presented::default), None);
         self.account = certified.or_else(|| self.guard.anonymous());
     }
 
@@ -192,12 +202,14 @@ impl Caller {
             return false;
         }
         (self.account, self.password, self.epoch) = (account, Some(password), epoch);
+        self.new_password = None;
         true
     }
 
-    /// Keeps the client logged in if its password is removed. A client that changes users may replace its own password.
-    pub fn outlast_password(&mut self) {
-        self.password = None;
+    /// Notes a password that the client asks to give to its own user. If the password of its login is removed, the client
+    /// stays logged in as long as the user accepts this one. That grants nothing, because the client could log in with it.
+    pub fn note_new_password(&mut self, password: &[u8]) {
+        self.new_password = Some(Presented::of(password));
     }
 
     /// Forgets the user.
@@ -251,6 +263,11 @@ impl Caller {
             self.epoch = epoch;
             if let Some(former) = self.account.take_if(|account| account.created.is_some()) {
                 let current = self.guard.account(former.name.as_bytes());
+                if let (Some(account), Some(password)) = (&current, &mut self.password)
+                    && !account.user.admits(password)
+                {
+                    *password = self.new_password.take().unwrap_or(*password);
+                }
                 let admits =
                     |user: &User| self.password.as_ref().map_or(user.is_enabled, |it| user.admits(it));
                 self.account = current.filter(|it| it.created == former.created && admits(&it.user));

@@ -20,9 +20,13 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The start of the password in [`forwarding_credentials`].
 const NODE_PASSWORD: &str = "data directory ";
 
-/// Returns the credentials with which a node joins a cluster, or asks other nodes for their maps.
+/// Returns the credentials with which a node joins a cluster, or asks other nodes for their maps. The password of the other
+/// nodes is in `RINGKV_PASSWORD`, unless that belongs to another user than `default`, or else is this node's own.
 pub(super) fn credentials(config: &Config) -> Credentials {
-    with_password(config, config.resp.password.reveal().map(str::to_owned))
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let is_of_default = variable("RINGKV_USER").is_none_or(|user| user == DEFAULT);
+    let given = variable("RINGKV_PASSWORD").filter(|_| is_of_default);
+    with_password(config, given.or_else(|| config.resp.password.reveal().map(str::to_owned)))
 }
 
 /// Returns the credentials with which a node forwards requests. Without a certificate or secret, it logs in with the random

@@ -150,10 +150,14 @@ fn login_ends_with_its_password() {
     let mut callers = [(); 4].map(|()| cluster.caller());
     assert!(callers[0].log_in(b"app", b"old", None) && callers[1].log_in(b"app", b"new", None));
     callers[2..].iter_mut().for_each(|caller| caller.identify(None));
-    callers[3].outlast_password();
+    // The change of the first client has failed.
+    callers[0].note_new_password(b"never set");
+    callers[3].note_new_password(b"password");
     cluster.set("app", "<old").unwrap();
     cluster.set("default", ">password").unwrap();
-    assert_eq!(callers.map(|mut caller| caller.user().is_some()), [false, true, false, true]);
+    assert_eq!(callers.each_mut().map(|caller| caller.user().is_some()), [false, true, false, true]);
+    cluster.set("default", "resetpass >other").unwrap();
+    assert!(callers[3].user().is_none(), "the login depends on the new password");
 }
 
 #[test]

@@ -44,8 +44,11 @@ const HELP: &[&str] = &[
 
 /// Returns the action for `ACL SETUSER` or `ACL DELUSER`. Passwords leave this node only as hashes.
 pub(super) fn change(command: &str, args: &[Bytes], caller: &mut Caller) -> Action {
-    if command == "acl|setuser" && caller.name().is_some_and(|own| args[2] == own.as_bytes()) {
-        caller.outlast_password();
+    if command == "acl|setuser"
+        && caller.name().is_some_and(|own| args[2] == own.as_bytes())
+        && let Some(password) = args[3..].iter().rev().find_map(|rule| rule.strip_prefix(b">"))
+    {
+        caller.note_new_password(password);
     }
     let ops = if command == "acl|deluser" {
         args[2..].iter().map(|name| ClusterOp::RemoveUser { name: text(name) }).collect()
