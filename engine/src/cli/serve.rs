@@ -46,7 +46,7 @@ impl Serve {
         let dir = NodeDir::new(dir)?;
         let earlier = dir.read()?;
         let used = UsedDir::of(dir.path());
-        let is_first = earlier.is_none() && !used.was_used();
+        let is_first = earlier.is_none() && !used.may_be_used();
         self.configure(&dir, earlier.as_ref())?;
         let config = Config::load(&dir.config())?;
         let data_dir = config.node.data_dir.clone();

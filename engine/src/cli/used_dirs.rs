@@ -27,8 +27,12 @@ impl UsedDir {
     }
 
     /// True if a node has run in the directory, unless the directory itself was deleted since then, from a disk that is
-    /// still mounted. That is how a user begins anew.
-    pub fn was_used(&self) -> bool {
+    /// still mounted. That is how a user begins anew. Also true if the record would be lost together with the data, as on
+    /// the volume of a container.
+    pub fn may_be_used(&self) -> bool {
+        if self.file.as_ref().is_some_and(|file| file.starts_with(&self.dir)) {
+            return true;
+        }
         let recorded = self.file.as_ref().and_then(|file| fs::read(file).ok());
         recorded.is_some_and(|recorded| self.dir.exists() || recorded != self.mount_point())
     }

@@ -164,6 +164,28 @@ fn nodes_from_before_a_recovery_stop_until_it_is_undone() {
 }
 
 #[test]
+fn recovery_of_a_copy_stops_no_original() {
+    let mut cluster = Cluster::start(small(3));
+    put(&client_of(&cluster, 1), "k");
+    cluster.wait_until_all_caught_up(SOON);
+    cluster.kill_all();
+    // The copy has an address of its own, and knows the originals of the other two nodes.
+    let mut drill = cluster.prepare_beside(small(3));
+    [1, 2].iter().for_each(|id| drill.node_mut(*id).set_addresses(cluster.node(*id).addresses()));
+    drill.configure(3, &[1, 2, 3]);
+    copy(&cluster.node(3).data_dir(), &drill.node(3).data_dir());
+    run(drill.node(3), "recover --yes", 0);
+    drill.node_mut(3).start();
+    drill.node(3).wait_to_say("the node is serving", 1);
+    for id in [1, 2] {
+        cluster.node_mut(id).start();
+        cluster.node(id).wait_to_say("before the cluster was recovered", 1);
+    }
+    put(&client_of(&cluster, 1), "original");
+    assert!([1, 2].iter().all(|id| cluster.node(*id).says("is superseded") == 0));
+}
+
+#[test]
 fn copy_from_the_time_alone_stops() {
     let mut cluster = Cluster::start(small(1));
     let (data, old) = (cluster.node(1).data_dir(), cluster.node(1).data_dir().with_extension("old"));
@@ -177,6 +199,11 @@ fn copy_from_the_time_alone_stops() {
     cluster.node_mut(1).kill();
     set_back(&data, &old);
     is_refused(cluster.node_mut(1), "from a time when this node served alone");
+    // Without its stamp, a copy looks like the snapshot of a disk. Under load, the call may come after the start.
+    set_back(&data, &old);
+    fs::remove_file(cluster.node(1).wal_dir(0).join("STAMP")).unwrap();
+    cluster.node_mut(1).start();
+    assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(3));
     start_empty(cluster.node_mut(1));
     assert!(has(&client_of(&cluster, 1), "alone"));
 }
@@ -228,12 +255,16 @@ fn original_is_forked_only_with_consent() {
 #[test]
 fn serve_data_founds_only_at_its_first_start() {
     let home = Secured::prepare();
-    let serve = |words: &str| {
+    let serve_with = |account: &str, words: &str| {
         let mut command = Command::new(RINGKV);
         command.args(["serve", "--shards=1", "--cores=1", "--no-pin", "--data"]).arg(home.path("store"));
-        command.arg(format!("--node=1={}1", home.network)).env_clear().env("HOME", home.path(""));
+        command.arg(format!("--node=1={}1", home.network)).env_clear().env("HOME", home.path(account));
         Process::start(command).wait_to_say(words);
     };
+    let serve = |words: &str| serve_with("", words);
+    // As in the container image, the record would lie on the volume.
+    serve_with("store", WAITS);
+    home.run("rm -r store");
     serve("the node is serving");
     for emptied in ["store/data", "store/*"] {
         home.run(&format!("rm -r {emptied}"));

@@ -91,8 +91,8 @@ pub struct Evidence {
     pub is_outdated: bool,
     /// True if the node has applied its logs. Until then, its saved map may lack the last changes.
     pub has_caught_up: bool,
-    /// True if a process with the other node's id runs in this node's cluster.
-    pub is_linked: bool,
+    /// True if the other node has answered a call of this one, so it runs at its address in this node's map.
+    pub was_called: bool,
 }
 
 /// The result of [`judge`].
@@ -128,8 +128,8 @@ pub fn judge(own: &Card, theirs: &Card, evidence: Evidence) -> Verdict {
         return Verdict::Foreign;
     }
     if theirs.continues(own) {
-        // If the original of that node still runs, the recovery was made from a copy.
-        let counts = !own.history.undone.contains(&timeline) && !evidence.is_linked;
+        // At another address, the recovery may be an exercise on a copy.
+        let counts = !own.history.undone.contains(&timeline) && evidence.was_called;
         return match counts {
             true => Verdict::Superseded(Superseded::Recovered { witness, timeline }),
             false => Verdict::Foreign,

@@ -5,7 +5,7 @@ const NONE: Evidence = Evidence {
     is_copy: false,
     is_outdated: false,
     has_caught_up: false,
-    is_linked: false,
+    was_called: true,
 };
 
 fn card(node: u64, ids: &[u64], epoch: u64, members: &[u64]) -> Card {
@@ -25,7 +25,7 @@ fn only_a_recovery_of_this_cluster_supersedes_it() {
     assert_eq!(judge(&own, &recovered, NONE), superseded);
     assert_eq!(judge(&recovered, &own, NONE), Verdict::Foreign);
     assert_eq!(judge(&own, &Card { ids: [99].into(), ..recovered.clone() }, NONE), Verdict::Foreign);
-    assert_eq!(judge(&own, &recovered, Evidence { is_linked: true, ..NONE }), Verdict::Foreign);
+    assert_eq!(judge(&own, &recovered, Evidence { was_called: false, ..NONE }), Verdict::Foreign);
     let history = History { undone: [timeline].into(), ..History::default() };
     assert_eq!(judge(&Card { history, ..own }, &recovered, NONE), Verdict::Foreign);
 

@@ -27,7 +27,7 @@ use net::transport::{Connection, FrameReader, FrameSender};
 use net::types::RequestId;
 
 use crate::config::Config;
-use crate::data_dir::identity::DataDir;
+use crate::data_dir::identity::{DataDir, Stage};
 use crate::data_dir::permission::LISTEN;
 use crate::data_dir::runs::Runs;
 use crate::data_dir::standing::{self, Card, Evidence, History, Superseded, Verdict};
@@ -44,6 +44,9 @@ use crate::{convert, lock};
 /// Pause between two calls of a missing node. A call that times out, and this pause, must fit into [`LISTEN`].
 const PAUSE: Duration = Duration::from_millis(250);
 const _: () = assert!(CONNECT_TIMEOUT.as_millis() + PAUSE.as_millis() < LISTEN.as_millis());
+/// Time for which a node that is alone in its map listens at a restart. Its closed port has refused the earlier calls at
+/// once, so none of them is still waiting.
+const RESTART_LISTEN: Duration = PAUSE.saturating_mul(2);
 /// Number of nodes whose cards a starting node keeps.
 const CARDS_MAX: usize = 64;
 
@@ -91,23 +94,21 @@ impl Caller {
     }
 
     /// Calls all other nodes, and answers their calls meanwhile, for at least `listen`. Without `listeners`, it expects
-    /// no node, because an empty one would follow it.
-    async fn call_all(self, listeners: Vec<TcpListener>, listen: Duration) -> Vec<Card> {
+    /// no node, because an empty one would follow it. Each card comes with [`Evidence::was_called`].
+    async fn call_all(self, listeners: Vec<TcpListener>, listen: Duration) -> Vec<(Card, bool)> {
         let (begun, is_silent) = (Instant::now(), listeners.is_empty());
         let run = lock(&self.runs).introduce(self.config.node.id);
         let reception = Reception::new(self.config.clone(), self.store.clone());
         let reception = Reception { run: Some(run), caller: Some(self.clone()), ..reception }.open(listeners);
         let call = |node: NodeInfo| {
-            let (caller, reception, mut card) = (self.clone(), reception.clone(), self.card_for(node.id));
+            let (caller, mut card) = (self.clone(), self.card_for(node.id));
             card.members.retain(|_, _| !is_silent);
-            async move {
-                let met = within(CONNECT_TIMEOUT, caller.call(&node, &card)).await.flatten();
-                met.into_iter().for_each(|met| reception.keep(met));
-            }
+            async move { within(CONNECT_TIMEOUT, caller.call(&node, &card)).await.flatten() }
         };
-        executor::together(self.others().into_iter().map(call)).await;
+        let answers = executor::together(self.others().into_iter().map(call)).await;
         executor::pause(listen.saturating_sub(begun.elapsed())).await;
-        reception.cards.take().into_values().map(|(_, card)| card).collect()
+        let heard = reception.cards.take().into_values().map(|(_, card)| (card, false));
+        answers.into_iter().flatten().map(|(_, card)| (card, true)).chain(heard).collect()
     }
 
     /// Holds the roll call of a start. Fails if the data directory is superseded.
@@ -115,16 +116,21 @@ impl Caller {
         let is_marked = data.superseded().is_some();
         let evidence = Evidence { is_copy: lock(&self.runs).was_set_back(), ..Evidence::default() };
         // A copy from the time when the node was alone knows no node that it could call.
-        let listen = if evidence.is_copy && self.others().is_empty() { LISTEN } else { Duration::ZERO };
+        let listen = match self.others().is_empty() && data.stage() == Stage::Running {
+            true if evidence.is_copy => LISTEN,
+            // The snapshot of a disk looks like the original.
+            true => RESTART_LISTEN,
+            false => Duration::ZERO,
+        };
         let mut cards = Vec::new();
         if !self.others().is_empty() || !listen.is_zero() {
             let listeners = listeners.iter().filter(|_| !is_marked).map(TcpListener::try_clone);
             let (caller, listeners) = (self.clone(), listeners.collect::<io::Result<Vec<_>>>()?);
             cards = executor::run_client(move || caller.call_all(listeners, listen))?;
         }
-        for card in &cards {
+        for (card, was_called) in cards {
             // If the disk is full, the next start learns it again.
-            match self.judge(card, evidence) {
+            match self.judge(&card, Evidence { was_called, ..evidence }) {
                 Verdict::Superseded(superseded) => {
                     return Err(io::Error::other(supersede(&self.config, data, superseded)));
                 }
@@ -307,7 +313,7 @@ impl Driver {
     async fn call(self: Rc<Self>, node: NodeInfo) {
         let caller = self.caller();
         if let Some(met) = caller.call(&node, &caller.card_for(node.id)).await {
-            self.on_card(&met);
+            self.on_card(&met, true);
         }
         self.peers.roll_call.calling.borrow_mut().remove(&node.id);
     }
@@ -317,14 +323,16 @@ impl Driver {
         let node = hello.node;
         let own = (self.peers.store(), Some(self.peers.introduce(node)));
         let card = || Some(self.caller().card_for(node));
-        answer(connection, &self.config, own, hello, card).await.iter().for_each(|met| self.on_card(met));
+        answer(connection, &self.config, own, hello, card)
+            .await
+            .iter()
+            .for_each(|met| self.on_card(met, false));
     }
 
     /// Ends the process if the card shows that the data directory is superseded.
-    fn on_card(&self, (store, card): &Met) {
+    fn on_card(&self, (store, card): &Met, was_called: bool) {
         let has_caught_up = self.core.borrow().catching_up().is_none();
-        let is_linked = self.peers.is_linked(card.node);
-        match self.caller().judge(card, Evidence { has_caught_up, is_linked, ..Evidence::default() }) {
+        match self.caller().judge(card, Evidence { has_caught_up, was_called, ..Evidence::default() }) {
             Verdict::Member => {}
             Verdict::Behind => {
                 let address = card.members.get(&card.node).cloned();
