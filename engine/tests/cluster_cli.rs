@@ -275,7 +275,7 @@ fn an_interrupted_load_is_resumed() {
     let dump = folder.path().join("dump").to_str().expect("UTF-8").to_owned();
     let cluster = Cluster::start(Settings { shards: 3, ..Settings::default() });
     fill(&cluster);
-    assert_eq!(ringkv(&cluster, &["dump", &dump]).code, Some(0));
+    assert_eq!(ringkv(&cluster, &["dump", &dump, "--namespace", "0"]).code, Some(0));
     let whole = fs::read(&dump).expect("a dump");
     // A load that fails because of a damaged byte in the last block, and its continuation with the repaired
     // file.
