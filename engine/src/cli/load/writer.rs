@@ -37,6 +37,8 @@ const KEPT_NAME_BYTES: usize = 200;
 const TEMPORARY_MARK: &str = ":ringkv-load:";
 /// Time that a new cluster may take to reach its feature level.
 const LEVEL_WAIT: Duration = Duration::from_secs(10);
+/// Time after which no node runs a replaced function any more. It exceeds the lease in `driver/script_calls.rs`.
+const FUNCTIONS_WAIT: Duration = Duration::from_millis(100);
 
 /// The numbers for the report.
 #[derive(Clone, Copy, Debug, Default)]
@@ -140,8 +142,12 @@ impl Writer {
             let unwritten = |error| Unwritten { what: "a long string".into(), error };
             self.require_pages().await.map_err(unwritten)?;
         }
+        let libraries = self.done.libraries;
         for part in parts {
             self.add(part, now_ms).await?;
+        }
+        if self.done.libraries > libraries {
+            executor::pause(FUNCTIONS_WAIT).await;
         }
         for (place, batch) in std::mem::take(&mut self.batches) {
             self.send(place, batch.commands, None);
