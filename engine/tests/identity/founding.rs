@@ -78,7 +78,11 @@ fn empty_node_is_found_by_any_member() {
     // Its configuration lists no other node, and it has the lowest id.
     start_empty(cluster.node_mut(1));
     assert!(has(&client_of(&cluster, 1), "k"));
-    cluster.wait_until_all_caught_up(SOON);
+    // Until then, the next lost disk would take the majority.
+    until("node 1 to vote again", SOON, || {
+        let status = cluster.node(1).status().map_err(|error| error.to_string())?;
+        status.cores[0].catching_up.clone().map_or(Ok(()), Err)
+    });
 
     // No node runs at the address that it is told to join.
     cluster.node_mut(3).kill();
