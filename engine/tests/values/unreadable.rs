@@ -130,6 +130,7 @@ fn dump_and_base_wait_for_the_node_that_has_a_value() {
     let operator = operator.expect("it was made");
     (1..=2).for_each(|node| flip(cluster.node(node), &data, [0]));
     (1..=2).for_each(|node| cluster.node_mut(node).start());
+    cluster.wait_until_all_shards_have_leaders();
     let mut backup = Process::start(operator.command("backup create URL --key key --timeout 2"));
     backup.wait_to_say("it belongs to the key 'key-0'");
     operator.run(3, "dump dump --timeout 1").has("the key 'key-0'");
