@@ -45,7 +45,8 @@ fn is_accepted(line: &str) -> bool {
         return help(line).code == Some(0);
     }
     let ran = help(&format!("{line}1"));
-    ran.code == Some(0) || ran.error.contains("invalid value '1'")
+    // An option may take several values.
+    ran.code == Some(0) || ran.error.contains("invalid value '1'") || ran.error.contains("but 1 was provided")
 }
 
 #[test]
