@@ -437,11 +437,15 @@ fn pop_in_doubt_outlasts_unconfirmed_users() {
     let [mut worker, mut other] = [(); 2].map(|()| connect(cluster.node(nodes[0]).resp));
     wait_for(&mut other, "ACL SETUSER app on >secret", "OK");
     wait_for(&mut other, "ACL USERS", "app");
-    assert_eq!(ask(&mut worker, &format!("RPUSH {key} x y")), "2");
+    assert_eq!(ask(&mut worker, &format!("RPUSH {key} v w x y")), "4");
+    // After two pops with an effect, the next one is not tried as a read first, which would need a majority.
+    assert_eq!([(); 2].map(|()| ask(&mut worker, &format!("LPOP {key}"))), ["v", "w"]);
 
     let flushed = || cluster.node(nodes[0]).status().unwrap().shard(shard).unwrap().flushed;
+    // The followers alone may have committed the last entry.
+    let committed = cluster.node(nodes[0]).status().unwrap().shard(shard).unwrap().committed;
     nodes[1..].iter().for_each(|id| cluster.node(*id).signal(Signal::Stop));
-    let before = flushed();
+    let before = flushed().max(committed);
     worker.send(&[&format!("LPOP {key}")]);
     until("the pop to be in the log", SOON, || (flushed() > before).then_some(()).ok_or_else(String::new));
     nodes[1..].iter().for_each(|id| cluster.node_mut(*id).kill());
