@@ -153,6 +153,11 @@ impl Queues {
         (!self.applications.is_empty()).then(|| rng.pick(&self.applications).place())
     }
 
+    /// True if an application uses a one-shard database.
+    pub fn use_one_shard(&self) -> bool {
+        self.applications.iter().any(|application| application.place().0.is_one_shard)
+    }
+
     /// True if no application has a key.
     pub fn are_empty(&self) -> bool {
         self.applications.iter().all(|application| application.model.keys().next().is_none())

@@ -15,7 +15,7 @@ use crate::sim::oracle::{Verdict, violated};
 use crate::sim::world::World;
 use crate::store::StorageEngine;
 
-/// No other client uses these.
+/// No other client uses these while their follower runs.
 const DATABASES: [(u8, bool); 3] = [(100, false), (101, false), (15, true)];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,10 +43,12 @@ impl World {
     pub(super) fn tick_followers(&mut self) {
         for (number, (namespace, is_one_shard)) in DATABASES.into_iter().enumerate() {
             let is_possible = self.newest_map().level >= level::REPLAYS;
+            // Such an application moves and copies keys to this database, which a hold would close.
+            let is_in_use = is_one_shard && self.queues.use_one_shard();
             let (follower, rng) = (&mut self.watchers.followers[number], &mut self.watchers.rng);
             match follower.phase {
                 _ if follower.is_waiting => continue,
-                Phase::New if self.healed => follower.phase = Phase::Ended,
+                Phase::New if self.healed || is_in_use => follower.phase = Phase::Ended,
                 Phase::Holding if self.healed => follower.phase = Phase::Ending,
                 _ => {}
             }
