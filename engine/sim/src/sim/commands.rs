@@ -133,6 +133,8 @@ pub struct Commands {
     pub has_one_type: bool,
     /// Number of values of up to 2,000 bytes that the next commands may have.
     pub long_values: u32,
+    /// The database that `MOVE` and `COPY` name.
+    pub other_namespace: u8,
     rng: Rng,
     tag: String,
     types: Vec<(&'static str, &'static str)>,
@@ -157,6 +159,7 @@ impl Commands {
         let others = *rng.pick(&[0, 150_000, 500_000]);
         let types = TYPES.into_iter().filter(|it| *it == first || rng.chance(others)).collect();
         Commands {
+            other_namespace: OTHER_NAMESPACE,
             wall_ms: 0,
             period_ms: 0,
             has_database: false,

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use net::resp::Value;
 
-use super::{Argument, Commands, Draw, OTHER_NAMESPACE, TYPES};
+use super::{Argument, Commands, Draw, TYPES};
 use crate::machine::redis::memory::Memory;
 use crate::width::usize_of;
 
@@ -43,7 +43,7 @@ impl Commands {
                 return format!("{}*", self.tag).into();
             }
             "numkeys" | "numfields" => draw.count,
-            "db" | "destination-db" => OTHER_NAMESPACE.into(),
+            "db" | "destination-db" => self.other_namespace.into(),
             "milliseconds" | "ms" | "ttl" => ttl_ms,
             "seconds" => ttl_ms.div_ceil(1_000),
             "unix-time-milliseconds" => self.wall_ms + ttl_ms,

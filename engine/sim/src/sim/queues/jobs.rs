@@ -108,11 +108,18 @@ impl Application {
         let namespace = if rng.chance(250_000) { 0 } else { rng.below(OTHER_NAMESPACE.into()) };
         let space = *rng.pick(&[Space::Sharded, Space::OneShard]);
         let tag = format!("{{a{number}.{}}}", rng.below(1_000));
+        let namespace = u8::try_from(namespace).expect("few databases");
+        let mut commands = Commands::new(rng.next(), &tag);
+        if space == Space::OneShard {
+            // The last one-shard database is the target of a move from Redis, so a command that names it may be refused. In any
+            // other, `MOVE` and `COPY` fail alike.
+            commands.other_namespace = (namespace + 1) % OTHER_NAMESPACE;
+        }
         Application {
             model: Model::new(space == Space::OneShard),
-            commands: Commands::new(rng.next(), &tag),
+            commands,
             space,
-            namespace: u8::try_from(namespace).expect("few databases"),
+            namespace,
             tag,
             scripts: *rng.pick(&[200_000, 500_000, 900_000]),
             updates: plan.workload.updates,
