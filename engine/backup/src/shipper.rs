@@ -13,7 +13,7 @@ mod cutter;
 mod renewal;
 mod tail;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
 
 use engine_base::width::{u64_of, usize_of};
@@ -515,8 +515,12 @@ impl Shipper {
             self.heard_epoch = self.heard_epoch.max(epoch);
         }
         let at = usize_of(shard - 1);
-        let replicas = self.map.shard(shard).into_iter().flat_map(|info| &info.replicas).map(|it| it.node);
-        match self.tails[at].on_reply(told, &self.header.shards[at], replicas.collect(), now) {
+        // Only the plan changes with the epoch, so the list of replicas may lack newer ones.
+        let mut replicas = BTreeSet::new();
+        if let Some(info) = self.map.shard(shard) {
+            replicas.extend(info.replicas.iter().map(|it| it.node).chain(info.plan.placed.iter().copied()));
+        }
+        match self.tails[at].on_reply(told, &self.header.shards[at], Vec::from_iter(replicas), now) {
             Found::Entries(entries) => {
                 let anchor = &mut self.header.shards[at].anchor;
                 *anchor = anchor_in(&entries).or(*anchor);

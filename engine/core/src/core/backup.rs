@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use net::map::ClusterMap;
-use net::protocol::{Op, ReadConsistency, Refusal, Reply, Request};
+use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply, Request};
 use net::types::RequestId;
 use raft::mutation::AddedMutation;
 use raft::{Entry, Fetch, FetchId, Index, LogReadError, LogStorage};
@@ -140,6 +140,14 @@ impl Backups {
     ) -> Option<Effect> {
         Some(reply(self.reading.remove(&shard)?, read, epoch))
     }
+}
+
+/// Returns the answer of a node without a replica of the shard, if a backup asks that very node for entries. The lists of
+/// replicas in a map may be outdated, and the backup would take a refusal for silence, and wait.
+pub(super) fn without_replica(op: &Op, epoch: u64) -> Option<Answer> {
+    let Op::Scan { start, .. } = op else { return None };
+    matches!(Ask::of_wire(start), Some((_, Ask::Log { stored: None, .. })))
+        .then(|| Told::Log { entries: None, committed: 0, epoch }.answer())
 }
 
 fn reply(

@@ -12,7 +12,7 @@ use raft::Nanos;
 use raft::mutation::{self, Mutation as Fault};
 
 use super::replica::{Admit, Change, Clock, End, Finding, Query, ReadDone, ReadRequest, ReadStart, Scan};
-use super::{Busy, Core, Effect, Origin, lock_waits, usize_of, views};
+use super::{Busy, Core, Effect, Origin, backup, lock_waits, usize_of, views};
 use crate::cluster::backup::wire::Ask;
 use crate::cluster::placement::core_of;
 use crate::convert::SPLITTING;
@@ -164,7 +164,10 @@ impl Core {
 
     pub(super) fn execute(&mut self, origin: Origin, request: &Request) -> Result<(), Refusal> {
         if self.shards.get(request.shard).is_none() {
-            return Err(self.not_here(request.shard));
+            let answer = backup::without_replica(&request.op, self.map.epoch);
+            let answer = answer.ok_or_else(|| self.not_here(request.shard))?;
+            self.answer(origin, request, Ok(answer));
+            return Ok(());
         }
         let namespace = request.namespace;
         let (query, consistency) = match &request.op {

@@ -331,3 +331,20 @@ fn new_leader_of_a_quiet_shard_has_the_entries_of_the_backup() {
         assert!(!cluster.nodes.iter().any(has_history), "the followers hear what the backup has stored");
     }
 }
+
+#[test]
+fn node_without_a_replica_tells_the_backup_that_it_lacks_the_entries() {
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
+    let (shard, other) = (shard_of(KEY), cluster.leader_of(KEY) % 3 + 1);
+    let [of_node, of_leader] = [None, Some(0)].map(|stored| {
+        let id = cluster.ask_shard(
+            other,
+            Ask::Log { after: 0, stored, owner: 1, restorable_ms: 0 }.op(shard),
+            shard,
+        );
+        cluster.settle();
+        cluster.answer(other, id).expect("answered")
+    });
+    assert!(matches!(of_node.map(Told::of), Ok(Some(Told::Log { entries: None, .. }))));
+    assert!(of_leader.is_err());
+}
