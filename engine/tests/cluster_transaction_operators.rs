@@ -1,13 +1,18 @@
 //! What operators see of transactions across shards: status, metrics, dumps, backups and recoveries. The tests send the steps
 //! of a coordinator themselves, so that they can stop between them.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 use engine_node::cluster::level::TRANSACTIONS;
 use engine_node::machine::transaction::{Attempt, Kind, Prepared, Step};
+use net::ClientConfig;
 use net::blocking::Client;
 use net::client::Target;
+use net::credentials::Secret;
 use net::protocol::{Access, Answer, Op, Program, WriteConsistency};
 use net::resp::Value;
 use net::slot::slot_of;
@@ -15,17 +20,37 @@ use net::slot::slot_of;
 use crate::client::Http;
 use crate::cluster_dump;
 use crate::harness::{
-    Cluster, Operator, Redis, Said, Settings, await_no_locks, key_in, now_ms, patient_client, shard_of, until,
+    Cluster, Operator, Redis, Said, Settings, await_no_locks, key_in, now_ms, shard_of, until,
 };
 
 const SOON: Duration = Duration::from_secs(60);
 
+fn secret_file(cluster: &Cluster) -> PathBuf {
+    cluster.node(1).config_path().with_file_name("secret")
+}
+
+/// Returns a client with the cluster secret, because only nodes may send steps.
+fn client_as_node(cluster: &Cluster) -> Client {
+    let mut config = ClientConfig { request_timeout: SOON, ..ClientConfig::new(cluster.endpoints()) };
+    config.credentials.secret = Some(Secret::load(&secret_file(cluster)).expect("a secret"));
+    Client::connect(config).expect("a node answers")
+}
+
 fn start(settings: Settings) -> (Cluster, Operator, Client) {
-    let cluster = Cluster::start(settings);
+    let cluster = Cluster::prepare(settings);
+    let secret = secret_file(&cluster);
+    fs::write(&secret, "0123456789abcdef".repeat(4)).expect("a folder");
+    fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("it is ours");
+    for node in cluster.nodes() {
+        let config = fs::read_to_string(node.config_path()).expect("a configuration");
+        let config = format!("{config}\n[security]\nsecret_file = {secret:?}\n");
+        fs::write(node.config_path(), config).expect("it is ours");
+    }
+    let cluster = Cluster::start_prepared(cluster);
     until("the level of transactions", SOON, || {
         (cluster.map().level >= TRANSACTIONS).then_some(()).ok_or_else(|| "it is lower".to_owned())
     });
-    let (operator, client) = (Operator::of(&cluster), patient_client(&cluster));
+    let (operator, client) = (Operator::of(&cluster), client_as_node(&cluster));
     (cluster, operator, client)
 }
 
@@ -113,7 +138,7 @@ fn dump_finishes_committed_parts_and_drops_the_others() {
     });
     send(&client, &Step::new(Kind::Decide, attempt, parts), &home);
     operator.run(0, "dump all.dump");
-    let dumped = cluster_dump::parse(&std::fs::read(operator.path("all.dump")).expect("a dump"));
+    let dumped = cluster_dump::parse(&fs::read(operator.path("all.dump")).expect("a dump"));
     assert_eq!(keys.map(|key| dumped[&(0, text(&key).to_owned())].0.clone()), [b"new", b"old"]);
     assert_eq!(cluster.node(1).metric("ringkv_transaction_locks").expect("a metric"), 2);
 }
@@ -150,7 +175,7 @@ fn backup_get_and_recover_handle_open_parts() {
     assert!(said.contains(&listed) && !said.contains(text(&committed)), "{said}");
     cluster.start_all();
     cluster.wait_until_all_shards_have_leaders();
-    let client = patient_client(&cluster);
+    let client = client_as_node(&cluster);
     assert_eq!(value_of(&client, &committed), "old");
 
     send(&client, &Step::new(Kind::Finish, Attempt { id: 2, ..attempt }, Vec::new()), &undecided);

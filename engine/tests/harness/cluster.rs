@@ -98,7 +98,11 @@ impl Cluster {
 
     /// Starts all nodes, and waits until every shard has a leader and every node has saved the cluster map.
     pub fn start(settings: Settings) -> Cluster {
-        let mut cluster = Cluster::prepare(settings);
+        Cluster::start_prepared(Cluster::prepare(settings))
+    }
+
+    /// Like [`Cluster::start`], for a cluster whose configurations the test has changed.
+    pub fn start_prepared(mut cluster: Cluster) -> Cluster {
         cluster.start_all();
         for node in &cluster.nodes {
             let map = node.data_dir().join("cluster.map");
