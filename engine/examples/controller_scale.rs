@@ -188,7 +188,6 @@ impl Cluster {
             silent: &silent,
             replace_after: Nanos::ZERO,
             moves_max: 2,
-            replicas: 0,
             led_for: Nanos::ZERO,
             now: Nanos::ZERO,
         };

@@ -170,7 +170,8 @@ fn shard_that_is_down_delays_only_the_later_keys_of_another_part() {
 #[test]
 fn split_divides_a_part_once_the_map_has_it() {
     let mut scene = Scene::with_shards(&[], "BLPOP a b c 0", &|_| 0);
-    let maps: [(fn(u16) -> u32, usize); 2] = [(|_| 0, 1), (b_apart, 2)];
+    let undivided: fn(u16) -> u32 = |_| 0;
+    let maps = [(undivided, 1), (b_apart as fn(u16) -> u32, 2)];
     assert_eq!(scene.run(), None);
     for (shard_of, parts) in maps {
         scene.reads.clear();

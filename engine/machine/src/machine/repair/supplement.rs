@@ -59,12 +59,10 @@ fn take(input: &mut dyn Read) -> Option<(u8, Bytes, Bytes)> {
     Some((head[0], record.split_to(usize::try_from(key_bytes).ok()?), record))
 }
 
+type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> io::Result<()>;
+
 /// Calls `visit` with all records of `[start, end)`.
-fn scan(
-    engine: &dyn StorageEngine,
-    (start, end): (&[u8], &[u8]),
-    visit: &mut dyn FnMut(&[u8], &[u8]) -> io::Result<()>,
-) -> io::Result<()> {
+fn scan(engine: &dyn StorageEngine, (start, end): (&[u8], &[u8]), visit: Visit<'_>) -> io::Result<()> {
     let mut from = Bytes::copy_from_slice(start);
     loop {
         let page = engine.scan(&from, end, usize::MAX, PAGE_BYTES).map_err(io::Error::other)?;
