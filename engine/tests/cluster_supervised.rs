@@ -384,6 +384,12 @@ fn doctor_findings(mut doctor: Command, node: &Node) -> String {
     files["found"].as_str().expect("text").to_owned()
 }
 
+/// Lets node 1 found its cluster in this directory. The harness would look for it with the test's own home and working directory.
+fn found_in(cluster: &mut Cluster, dir: &std::path::Path) {
+    cluster.node_mut(1).founds = false;
+    engine_node::data_dir::permission::give(dir, Duration::ZERO).expect("the test folder is writable");
+}
+
 #[test]
 fn a_node_finds_its_data_from_every_working_directory() {
     let mut cluster = Cluster::prepare(alone());
@@ -392,6 +398,7 @@ fn a_node_finds_its_data_from_every_working_directory() {
     let home = absolute.parent().expect("the node's directory").to_owned();
     let elsewhere = home.join("elsewhere");
     fs::create_dir(&elsewhere).expect("the test folder is writable");
+    found_in(&mut cluster, &absolute);
     for (round, (typed, working)) in
         [("data", &home), ("data", &elsewhere), ("~/data", &elsewhere)].iter().enumerate()
     {
@@ -422,7 +429,7 @@ fn a_data_dir_with_a_tilde_lies_in_the_home_directory() {
     let (http, absolute) = (cluster.node(1).http, cluster.node(1).data_dir());
     let working = absolute.parent().expect("the node's directory").to_owned();
     let home = working.join("home");
-    fs::create_dir(&home).expect("the test folder is writable");
+    found_in(&mut cluster, &home.join("ringkv"));
     let config = fs::read_to_string(cluster.node(1).config_path()).expect("a configuration");
     let config = config.replace(&format!("{absolute:?}"), "\"~/ringkv\"");
     fs::write(cluster.node(1).config_path(), config).expect("the test folder is writable");
