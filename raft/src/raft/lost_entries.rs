@@ -45,7 +45,9 @@ impl<S: LogStorage> Raft<S> {
     /// those entries.
     pub(super) fn on_commit_past_log(&mut self, from: NodeId, commit: Index, round: Round) {
         if self.lost_entries.lost.is_none_or(|(_, index)| index < commit) {
-            let context = self.rng.next_u64();
+            // Without a lease, the leader sends another heartbeat before it answers. A new number would void each answer.
+            let pending = self.lost_entries.asked.filter(|(_, asked)| *asked == commit);
+            let context = pending.map_or_else(|| self.rng.next_u64(), |(context, _)| context);
             self.lost_entries.asked = Some((context, commit));
             self.respond(from, MessageBody::ReadIndex { context });
             return self.echo(from, round);
