@@ -32,7 +32,7 @@ pub struct Recover {
     prefer_intact: bool,
     /// Leave out a log entry that no replica can apply; its writes are lost. May be repeated. Use the same on all nodes.
     #[arg(long, value_name = "SHARD:INDEX", value_parser = parse_entry)]
-    #[arg(conflicts_with_all = ["report", "undo", "delete_former"])]
+    #[arg(conflicts_with_all = ["undo", "delete_former"])]
     skip: Vec<(u32, u64)>,
     /// Do not ask for confirmation.
     #[arg(long)]
@@ -72,8 +72,9 @@ impl Recover {
             recover::undo(&config)?;
             return Ok(self.show_undone());
         }
-        let recovery =
-            Recovery::examine(config, &|shard| eprintln!("ringkv: reading the data of shard {shard}"))?;
+        let recovery = Recovery::examine(config, &self.skip, &|shard| {
+            eprintln!("ringkv: reading the data of shard {shard}")
+        })?;
         if let Some(path) = &self.report {
             // Only the owner may read the report: its cluster map contains password hashes.
             engine_node::host::files::create(path)
@@ -91,8 +92,7 @@ impl Recover {
         self.recover(recovery)
     }
 
-    fn recover(&self, mut recovery: Recovery) -> Result<ExitCode> {
-        recovery.skip(&self.skip);
+    fn recover(&self, recovery: Recovery) -> Result<ExitCode> {
         let reports = self.reports.iter().map(|path| read_report(path)).collect::<Result<Vec<Report>>>()?;
         let mut problems: Vec<(u64, String)> = Vec::new();
         for report in if reports.is_empty() { std::slice::from_ref(recovery.report()) } else { &reports } {

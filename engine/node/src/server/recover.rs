@@ -276,7 +276,12 @@ pub struct Recovery {
 
 impl Recovery {
     /// Finds out what is left on this node. Reads all data; calls `on_read` with each shard before its data are read.
-    pub fn examine(config: Config, on_read: &dyn Fn(u32)) -> Result<Recovery, RecoverError> {
+    /// The recovery leaves out the entries `skips`, each given by its shard and its index. It then also runs if no disk is lost.
+    pub fn examine(
+        config: Config,
+        skips: &[(u32, u64)],
+        on_read: &dyn Fn(u32),
+    ) -> Result<Recovery, RecoverError> {
         let alone = lock_contents(&config.node.data_dir)?;
         let (data, damage) = DataDir::examine(&config)?;
         // This is an emergency, and even examining the data takes some space.
@@ -297,6 +302,7 @@ impl Recovery {
             is_recovered: data.stage() == Stage::Recovered,
             is_set_back,
             supported: level::supported(&config),
+            skips,
             on_read,
         };
         let saved = match data.map() {
@@ -340,15 +346,9 @@ impl Recovery {
             remains,
             damaged,
             report,
-            skips: Vec::new(),
+            skips: skips.to_vec(),
             _alone: alone,
         })
-    }
-
-    /// Lets the recovery leave out entries, each given by its shard and its index. It then also runs if no disk is lost.
-    #[doc(hidden)] // Internal.
-    pub fn skip(&mut self, entries: &[(u32, u64)]) {
-        self.skips = entries.to_vec();
     }
 
     /// The report of this node.

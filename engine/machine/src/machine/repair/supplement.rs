@@ -1,4 +1,4 @@
-//! **Supplements**: what one copy of a shard has of the keys in the [gaps](super::gaps) of another.
+//! **Supplements**: what one copy of a shard has of the keys in the gaps of another.
 //!
 //! ```text
 //! supplement = position item | item* | end item

@@ -160,6 +160,8 @@ pub(super) struct CoreData<'a> {
     pub is_set_back: bool,
     /// The highest feature level that this version supports.
     pub supported: Level,
+    /// The entries that no replay may apply, by shard and index.
+    pub skips: &'a [(u32, u64)],
     /// Called with a shard before its data are read, which may take long.
     pub on_read: &'a dyn Fn(u32),
 }
@@ -390,7 +392,8 @@ impl CoreData<'_> {
         space::wait_for_room("examining a damaged shard", || {
             let held = (report.shard, report.generation);
             let mut copy = WorkingCopy::open(store, &self.folder, self.shared, held, founders)?;
-            replay(&mut copy, self.log, stream, report.last.1, self.supported, &mut Skips::default())?;
+            let mut skips = Skips::of(report.shard, self.skips);
+            replay(&mut copy, self.log, stream, report.last.1, self.supported, &mut skips)?;
             copy.end_log()?;
             Ok(copy.salvage.map(|it| it.gaps().clone()).unwrap_or_default())
         })
