@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from .operator import Operator
-from .site import DESTROYED, INCOMPLETE, Broken, Node, becomes_true, copy
+from .site import DESTROYED, INCOMPLETE, UNHEALTHY, Broken, Node, becomes_true, copy
 
 NODES_MAX = 5
 
