@@ -71,7 +71,7 @@ impl Own {
                 leader: raft.leader().map_or(0, |leader| replica_id::node_of(leader.0)),
                 position: (raft.term().0, raft.committed().0),
                 applied: raft.applied().0,
-                is_voter: replica.is_voter(),
+                is_voter: replica.is_established_voter(),
                 is_halted: replica.apply.is_halted(),
                 members: replica.members.nodes(),
             });

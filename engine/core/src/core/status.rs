@@ -290,7 +290,12 @@ impl Core {
             released: self.status(),
             soundness: self.shards.hosted().map(soundness).collect(),
             expired_keys: self.lane.expired_keys,
-            voting_shards: self.shards.hosted().filter(|it| it.is_voter()).map(|it| it.id.shard).collect(),
+            voting_shards: self
+                .shards
+                .hosted()
+                .filter(|it| it.is_established_voter())
+                .map(|it| it.id.shard)
+                .collect(),
             catching_up: self.startup.pending.map(|pending| pending.to_string()),
             backlog: self.lag.backlog(self.throttle.causes(self.now).map(Cause::name)),
             is_unready: self.lag.is_unready,

@@ -161,6 +161,13 @@ impl Replica {
         conf.voters.iter().chain(&conf.voters_outgoing).any(|id| *id == self.raft.id())
     }
 
+    /// True if this replica is a voter, and is not still being added. Until a joint configuration ends, the group also needs a
+    /// majority of its former voters, which may include a lost replica of this node.
+    pub fn is_established_voter(&self) -> bool {
+        let former = &self.members.conf.voters_outgoing;
+        self.is_voter() && (former.is_empty() || former.contains(&self.raft.id()))
+    }
+
     /// Takes over the present configuration of the group, whose placement is `placed`.
     pub fn follow_membership(&mut self, placed: &[u64]) {
         let members = &mut self.members;
