@@ -234,7 +234,7 @@ def recover(operator: Operator) -> None:
         node.start()
     operator.settle()
     for node in kept:
-        site.must(site.command("recover", "--config", node.config, "--delete-former"))
+        site.must(site.command("recover", "--config", node.config, "--delete-former", "--yes"))
 
 
 def wait_until_applied(operator: Operator) -> None:

@@ -8,7 +8,7 @@
 //! | above three quarters of the limit | memory is *scarce*: connections that hold some take no further requests |
 //! | above the limit | the connections that hold most are closed; the others pause until that memory is free |
 //!
-//! A command that takes far more memory than its request, or outlives its connection, needs a [`Reservation`] before it starts.
+//! A command that takes far more memory than its request, or outlives its connection, needs a `Reservation` before it starts.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
