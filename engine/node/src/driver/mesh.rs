@@ -59,6 +59,10 @@ pub enum MeshMessage {
 }
 
 /// Any message between two cores. [`MeshMessage`] is released and cannot grow, so each new kind of message is a variant here.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "the large variant carries each request, and a box would allocate"
+)]
 pub(crate) enum Message {
     Released(MeshMessage),
     /// Pass a Redis or HTTP connection to the receiver.
