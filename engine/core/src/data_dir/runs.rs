@@ -7,7 +7,7 @@
 //! |---|---|
 //! | two runs answer with one store id | the one at the new address is a copy |
 //! | a log has a lower number than the record gave it | that log is an old copy |
-//! | the [stamp](super::stamp) of a log is a copy | that log may be old, by any number of writes |
+//! | the [stamp] of a log is a copy | that log may be old, by any number of writes |
 //! | another node has met a later run than this directory knows | this directory is an old copy |
 //!
 //! ```text
