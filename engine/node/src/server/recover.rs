@@ -338,17 +338,8 @@ impl Recovery {
             commits,
             problems,
         };
-        Ok(Recovery {
-            config,
-            data,
-            shared,
-            logs,
-            remains,
-            damaged,
-            report,
-            skips: skips.to_vec(),
-            _alone: alone,
-        })
+        let skips = skips.to_vec();
+        Ok(Recovery { config, data, shared, logs, remains, damaged, report, skips, _alone: alone })
     }
 
     /// The report of this node.
