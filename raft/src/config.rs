@@ -10,6 +10,8 @@ use crate::types::{Nanos, NodeId};
 pub struct Config {
     /// The id of this node.
     pub id: NodeId,
+    /// The bits of an id that name its host. A host runs one member at a time: a new one begins after the former has ended.
+    pub host_mask: u64,
     /// Ticks without a leader before a follower starts an election. Each timeout is random, between this and
     /// twice this value.
     pub election_ticks: u32,
@@ -58,6 +60,7 @@ impl Config {
     pub fn new(id: NodeId) -> Config {
         Config {
             id,
+            host_mask: u64::MAX,
             election_ticks: 10,
             heartbeat_ticks: 2,
             tick: Nanos::from_millis(50),

@@ -136,7 +136,13 @@ impl<S: LogStorage> Raft<S> {
         let term = logs.values().map(|(term, _)| *term).fold(self.term, Term::max);
         // A late message of an earlier term says nothing about the entries that its sender has got since.
         let is_known = |voter| voter == own || logs.get(&voter).is_some_and(|(of, _)| *of == term);
-        if !voters.contains(own) || !voters.voters().all(is_known) {
+        // An outgoing voter with a successor on its host had ended before this joint configuration was proposed. This node
+        // has applied that configuration, so it has forgotten nothing in which that voter took part.
+        let is_replaced = |voter: NodeId| {
+            let is_on_its_host = |other: &NodeId| (other.0 ^ voter.0) & self.config.host_mask == 0;
+            !voters.incoming.contains(voter) && voters.incoming.voters().iter().any(is_on_its_host)
+        };
+        if !voters.contains(own) || !voters.voters().all(|voter| is_known(voter) || is_replaced(voter)) {
             return;
         }
         let newest = logs.values().map(|(_, last)| *last).max().unwrap_or((Term::ZERO, Index::ZERO));

@@ -41,7 +41,7 @@ impl Core {
         let random = self.creation.random();
         let CoreConfig { node, raft, .. } = &self.config;
         // A replica holds its vote as if all leaders had leases, so nodes may differ in whether they use them.
-        let holding = raft::Config { lease: true, ..raft.clone() };
+        let holding = raft::Config { lease: true, host_mask: replica_id::PLACE_MAX, ..raft.clone() };
         let mut replica = Replica::start(id, seed, *node, &holding, &self.log.wal, random, self.now)?;
         replica.raft.limit_lease(self.peers.lease_limit(raft));
         if self.startup.doubts_logs() {
