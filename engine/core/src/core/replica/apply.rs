@@ -235,6 +235,7 @@ impl ApplyBatch {
             recall: machine.recall(),
             domain: machine.domain(),
             open: machine.take_open(),
+            has_hold,
             closed: has_hold.then(|| closed::load(machine.engine().as_ref()).ok()).flatten(),
             outcomes: result.outcomes,
             report,
@@ -265,7 +266,9 @@ pub struct Applied {
     domain: Option<Domain>,
     /// Its open transactions, if they have changed.
     open: Option<Box<Open>>,
-    /// Its closed databases, if they may have changed.
+    /// True if its closed databases may have changed.
+    has_hold: bool,
+    /// Those databases, unless their read has failed.
     closed: Option<Databases>,
     outcomes: Vec<(u64, Outcome)>,
     pub(crate) report: Report,
@@ -443,7 +446,10 @@ impl Replica {
             self.end_giving_up(has_failed, outputs);
         }
         self.locks.on_applied(done.applied, done.open, clock.now);
-        self.writes.moves.on_applied(done.applied, done.closed);
+        if done.has_hold {
+            self.writes.moves.on_read(done.closed);
+        }
+        self.writes.moves.on_applied(done.applied);
         // Before the next prepare of a hot key.
         self.serve_unlocked(clock, outputs);
         let freed = self.writes.on_applied(done.applied, done.recall, done.outcomes, outputs);

@@ -187,7 +187,7 @@ impl Replica {
             mutations.iter().try_for_each(|it| self.locks.check(it.key()))?;
         }
         self.note_leadership();
-        self.writes.moves.check(&write.change)?;
+        self.writes.moves.check(&write.change, self.engine.as_ref())?;
         // The result of a retry is known only to the state machine, which may have executed an earlier attempt, or may have
         // forgotten whether it did.
         let is_certain = !session.is_some_and(|session| session.retry)

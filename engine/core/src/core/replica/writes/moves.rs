@@ -18,6 +18,8 @@ use crate::store::StorageEngine;
 pub(crate) struct Moves {
     /// The closed databases of the applied state.
     closed: Databases,
+    /// True if they could not be read. Any database may be closed then.
+    is_unknown: bool,
     /// For each database, the last entry that is not applied and may close it.
     closing: BTreeMap<Database, Index>,
     /// The databases that the last staged script writes. Its last entry does not name them.
@@ -27,12 +29,13 @@ pub(crate) struct Moves {
 impl Moves {
     #[inline]
     fn is_idle(&self) -> bool {
-        self.closed.is_empty() && self.closing.is_empty()
+        self.closed.is_empty() && self.closing.is_empty() && !self.is_unknown
     }
 
     /// Refuses a write to a closed database, just before its proposal.
     #[inline]
-    pub(super) fn check(&self, change: &Change<'_>) -> Result<(), Refusal> {
+    pub(super) fn check(&mut self, change: &Change<'_>, engine: &dyn StorageEngine) -> Result<(), Refusal> {
+        self.read_if_unknown(engine);
         match change {
             _ if self.is_idle() => Ok(()),
             Change::Mutations { namespace, .. } => self.check_database((Space::Sharded, *namespace)),
@@ -52,6 +55,11 @@ impl Moves {
     }
 
     fn check_database(&self, database: Database) -> Result<(), Refusal> {
+        if self.is_unknown {
+            return Err(Refusal::Unavailable {
+                why: "the leader cannot read its record of moves".to_owned(),
+            });
+        }
         if self.closed.contains(&database) {
             return Err(Refusal::Conflict { why: closed::refusal(database) });
         }
@@ -75,20 +83,31 @@ impl Moves {
         self.closing.values_mut().for_each(|index| *index = last.min(*index));
     }
 
-    /// Follows the state machine, whose `closed` databases may have changed.
+    /// Takes the closed databases of the applied state; `None` if their read has failed.
+    pub fn on_read(&mut self, closed: Option<Databases>) {
+        (self.is_unknown, self.closed) = (closed.is_none(), closed.unwrap_or_default());
+    }
+
+    /// Repeats a failed read. No later entry would do that, because only a hold causes a read.
     #[inline]
-    pub fn on_applied(&mut self, applied: Index, closed: Option<Databases>) {
-        if let Some(closed) = closed {
-            self.closed = closed;
+    fn read_if_unknown(&mut self, engine: &dyn StorageEngine) {
+        if self.is_unknown {
+            self.on_read(closed::load(engine).ok());
         }
+    }
+
+    /// Forgets the holds that are applied.
+    #[inline]
+    pub fn on_applied(&mut self, applied: Index) {
         if !self.closing.is_empty() {
             self.closing.retain(|_, index| *index > applied);
         }
     }
 
-    /// Reads a new state. After an error, the replica gets a copy or halts, as for any other record of the state machine.
+    /// Reads a new state.
     pub fn load(&mut self, engine: &dyn StorageEngine, applied: Index) {
-        self.on_applied(applied, closed::load(engine).ok());
+        self.on_read(closed::load(engine).ok());
+        self.on_applied(applied);
     }
 }
 
@@ -103,6 +122,7 @@ impl Replica {
 
     /// Checks the databases that a script writes, before one of its parts is proposed.
     pub fn admit_part(&mut self, written: &Databases) -> Result<(), Refusal> {
+        self.writes.moves.read_if_unknown(self.engine.as_ref());
         self.writes.moves.staged.clone_from(written);
         self.writes.moves.check_all(written)
     }
@@ -111,4 +131,26 @@ impl Replica {
 /// True for the last entry of a staged script.
 fn is_staged(program: &Program) -> bool {
     matches!(&program.commands[..], [only] if only.args.len() == 2 && only.args[0] == directive::SCRIPTED)
+}
+
+#[cfg(test)]
+mod tests {
+    use net::protocol::WriteConsistency;
+
+    use super::*;
+    use crate::core::replica::absent::Absent;
+    use crate::store::Applied;
+    use crate::store::mem::MemEngine;
+
+    #[test]
+    fn writes_are_refused_until_the_closed_databases_are_read() {
+        let consistency = WriteConsistency::Strong;
+        let put = Change::Mutations { namespace: 0, session: None, consistency, mutations: &[], slots: &[] };
+        let (mut moves, unreadable) = (Moves::default(), Absent { base: Applied::default() });
+        moves.load(&unreadable, Index(1));
+        assert!(matches!(moves.check(&put, &unreadable), Err(Refusal::Unavailable { .. })));
+        assert!(!moves.takes_puts(0));
+        assert_eq!(moves.check(&put, &MemEngine::new()), Ok(()));
+        assert!(moves.takes_puts(0));
+    }
 }
