@@ -293,3 +293,35 @@ fn other_databases_of_a_valkey_cluster_are_named() {
         has(&load(&cluster, 0, &format!("{url}/{number} --compare")), &["equal in all 20 keys"]);
     }
 }
+
+#[test]
+fn move_does_not_end_while_clients_write_to_the_server() {
+    let (cluster, source) = (start(1), Source::start(Source::SYSTEM, ""));
+    let (mut server, url) = (source.client(), format!("{}/0", source.url()));
+    server.ask("EVAL for\ti=1,9000\tdo\tredis.call('mset',i,i,-i,i)\tend 0");
+    let mut follower = follow(&cluster, &url);
+    follower.wait_to_say("is complete");
+    // Runs `--finish`, and writes until it has ended.
+    let mut finish_during = |code, write: fn(u32) -> String| {
+        std::thread::scope(|scope| {
+            let finish = scope.spawn(|| load(&cluster, code, &format!("{url} --finish")));
+            for number in (1..).take_while(|_| !finish.is_finished()) {
+                server.ask_all(&Vec::from_iter(write(number).split(',')));
+                std::thread::sleep(std::time::Duration::from_millis(20));
+            }
+            finish.join().expect("the exit code is right")
+        })
+    };
+    has(&finish_during(1, |_| "INCR n".to_owned()), &["clients still write", "INCR \"n\"", "not finished"]);
+    is_refused(&one_shard(&cluster).ask("SET own 1"));
+    source.client().ask("SET after 1");
+    arrives(&cluster, &follower, "after", "1");
+    has(&finish_during(1, |number| format!("DEL {number}")), &["clients still write", "DEL"]);
+
+    // Neither expiries nor the writes of another database are late.
+    source.client().ask("EVAL for\ti=1,9000\tdo\tredis.call('pexpire',-i,5*i)\tend 0");
+    source.client().ask("SET after 2");
+    arrives(&cluster, &follower, "after", "2");
+    finish_during(0, |_| "SELECT 1,INCR n".to_owned());
+    assert_eq!(follower.wait_exit(), Some(0));
+}

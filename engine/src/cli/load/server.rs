@@ -6,7 +6,7 @@
 //!   feed         the thread that reads a master    target   the holds and the programs in the cluster
 //!   follow       what is copied, and how far       lag      the report of the progress
 //!   masters      their state and their offsets     note     the record of a move, and its end
-//!   libraries    which functions are copies
+//!   libraries    which functions are copies    late     the writes that forbid the end
 //! ```
 
 mod check;
@@ -15,6 +15,7 @@ mod connection;
 mod feed;
 mod follow;
 mod lag;
+mod late;
 mod libraries;
 mod masters;
 mod note;
@@ -57,7 +58,8 @@ pub(super) struct Options {
     /// Only compare all keys, values, expiry times and libraries of the server with those of the cluster. Exit code 1 if they differ.
     #[arg(long, group = "task")]
     compare: bool,
-    /// Apply the server's last writes, and end the move. Until then, the target databases refuse the writes of other clients.
+    /// Apply the server's last writes, and end the move. Until then, the target databases refuse the writes of other clients. Exit
+    /// code 1 if clients still write to the server.
     #[arg(long, group = "task")]
     finish: bool,
     /// Give up the move into the database --namespace, by default 0. Its databases keep their keys, and take writes again. This

@@ -29,7 +29,7 @@ use super::masters::{Masters, Opened, synchronize};
 use super::note::{ABANDONED, End, Note, Progress, epoch_after};
 use super::steps::{Diverged, Step};
 use super::target::{self, Lanes, Target};
-use super::{Options, Scope, declined};
+use super::{Options, Scope, declined, late};
 use crate::cli::database::{Command, Database};
 use crate::cli::load::{shown, whereabouts, writer};
 use crate::cli::{Client, Output, executor};
@@ -61,6 +61,11 @@ fn is_passing(error: &anyhow::Error) -> bool {
             || matches!(cause.downcast_ref(), Some(SnapshotError::Io(_)))
             || cause.downcast_ref().is_some_and(target::is_passing)
     })
+}
+
+/// True if a hold must be renewed.
+fn is_due(hold: &Hold) -> bool {
+    u128::from(hold.left_ms) <= (HOLD - RENEW).as_millis()
 }
 
 pub(super) async fn run(
@@ -104,12 +109,7 @@ pub(super) async fn run(
             eprintln!("{text}");
         }
         // The server may be away for longer than a hold lasts.
-        if follower
-            .target
-            .look(scope.databases()[0])
-            .await
-            .is_ok_and(|it| it.left_ms < (HOLD - RENEW).as_millis() as u64)
-        {
+        if follower.target.look(scope.databases()[0]).await.is_ok_and(|it| is_due(&it)) {
             let _ = follower.hold_all().await;
         }
         executor::pause(RETRY_PAUSE).await;
@@ -124,6 +124,19 @@ impl Follower<'_> {
     async fn session(&mut self) -> Result<()> {
         let (scope, first) = (self.scope(), self.scope().databases()[0]);
         let mut hold = self.target.look(first).await?;
+        // `--finish` may still refuse, or die. A hold that it does not renew goes back to the follower.
+        while self.note.is_some()
+            && self.options.follow
+            && hold.epoch > self.target.epoch
+            && Note::of(&hold).is_some_and(|it| it.is_finishing && it.ending.is_none())
+        {
+            if is_due(&hold) {
+                self.target.epoch = hold.epoch;
+            } else {
+                executor::pause(RETRY_PAUSE / 10).await;
+                hold = self.target.look(first).await?;
+            }
+        }
         if self.note.is_some() && hold.epoch > self.target.epoch {
             return self.give_way(&hold);
         }
@@ -397,7 +410,7 @@ impl Follower<'_> {
     }
 
     /// Applies the blocks. Without `--follow`, it ends the move when the cluster has the writes up to these offsets, and
-    /// then those that the server has taken meanwhile.
+    /// no client writes for some time after that.
     async fn apply(
         &mut self,
         blocks: &Receiver<Result<Block>>,
@@ -421,6 +434,7 @@ impl Follower<'_> {
                         self.report_finish();
                         return Ok(());
                     }
+                    executor::pause(late::QUIET).await;
                     (ends, are_last) = (self.last_ends().await?, true);
                     continue;
                 }
@@ -435,13 +449,28 @@ impl Follower<'_> {
                 Some(first) => {
                     let round = [first.context("the feeds have ended")?].into_iter().chain(blocks.drain());
                     let (round, errors): (Vec<_>, Vec<_>) = round.partition(Result::is_ok);
-                    self.apply_round(round.into_iter().flatten().collect(), gauge).await?;
+                    let round = Vec::from_iter(round.into_iter().flatten());
+                    if are_last {
+                        self.refuse_late_writes(&round).await?;
+                    }
+                    self.apply_round(round, gauge).await?;
                     errors.into_iter().try_for_each(|error| error.map(drop))?;
                 }
                 // This also notices another follower.
                 None => self.save().await?,
             }
         }
+    }
+
+    /// Fails if a client has written to the server. The move continues, with the follower if one waits.
+    async fn refuse_late_writes(&mut self, round: &[Block]) -> Result<()> {
+        let Some(write) = late::first_write(&self.target.client, round).await? else { return Ok(()) };
+        let note = serde_json::to_vec(self.note())?.into();
+        self.target.save(self.scope().databases()[0], HOLD - RENEW, note).await?;
+        bail!(declined(format!(
+            "clients still write to {}, such as {write}; stop them, and then end the move with --finish",
+            self.source.address
+        )))
     }
 
     /// Returns the present offsets of the streams.
