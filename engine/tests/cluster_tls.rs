@@ -69,6 +69,10 @@ fn the_commands_of_the_documentation_work() {
     assert_eq!(get("app.password.new").as_deref(), Ok("hello"));
     assert!(get("app.password").unwrap_err().contains("wrong user name or password"));
 
+    let again = "ringkv user add reports --can read --certificate-only";
+    assert!(cluster.try_run(again).unwrap_err().contains("--trust-old-certificates"));
+    cluster.run(&format!("{again} --trust-old-certificates"));
+
     cluster.run(renew);
     let added = cluster.run(add_node);
     assert!(

@@ -39,6 +39,9 @@ pub enum UserCommand {
         /// Give the user no password: it logs in with a certificate from `ringkv cert user`.
         #[arg(long, conflicts_with = "password_file")]
         certificate_only: bool,
+        /// Accept certificates although a removed user had this name, so that those of that user work again.
+        #[arg(long)]
+        trust_old_certificates: bool,
         #[command(flatten)]
         password: Password,
     },
@@ -115,13 +118,22 @@ impl UserCommand {
 
     async fn execute(self) -> Result<()> {
         match self {
-            UserCommand::Add { user, can, keys, namespaces, certificate_only, password } => {
+            UserCommand::Add {
+                user,
+                can,
+                keys,
+                namespaces,
+                certificate_only,
+                trust_old_certificates,
+                password,
+            } => {
                 let has_all_keys = keys == ["*"] && namespaces.is_empty();
                 let advice =
                     "a backup reads all keys; with `--can backup`, leave out --keys and --namespaces";
                 ensure!(has_all_keys || !can.contains(&Ability::Backup), Usage(advice.to_owned()));
-                user.set(rules_of(&can, &keys, &namespaces), false, (!certificate_only).then_some(password))
-                    .await
+                let mut rules = rules_of(&can, &keys, &namespaces);
+                rules.extend(trust_old_certificates.then(|| "allcerts".to_owned()));
+                user.set(rules, false, (!certificate_only).then_some(password)).await
             }
             UserCommand::Set { rules, .. } if rules.iter().any(|rule| rule.starts_with(['>', '<'])) => {
                 Err(anyhow!(

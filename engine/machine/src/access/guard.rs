@@ -166,13 +166,15 @@ impl Caller {
         }
     }
 
-    /// Logs in without a password: as the owner of a verified certificate if that is a node or an enabled user, or else
+    /// Logs in without a password: as the owner of a verified certificate if that is a node or a user that admits it, or else
     /// as `default` if that user needs no password.
     pub fn identify(&mut self, subject: Option<&Subject>) {
         self.epoch = self.guard.epoch();
         let certified = match subject {
             Some(node @ Subject::Node(_)) => return self.identify_as_node(node.to_string()),
-            Some(Subject::User(name)) => self.guard.account(name.as_bytes()).filter(|it| it.user.is_enabled),
+            Some(Subject::User(name)) => {
+                self.guard.account(name.as_bytes()).filter(|it| it.user.admits_certificates())
+            }
             None => None,
         };
         (self.password, self.new_password) = (certified.is_none().then(Presented::default), None);
@@ -268,8 +270,9 @@ impl Caller {
                 {
                     *password = self.new_password.take().unwrap_or(*password);
                 }
-                let admits =
-                    |user: &User| self.password.as_ref().map_or(user.is_enabled, |it| user.admits(it));
+                let admits = |user: &User| {
+                    self.password.as_ref().map_or(user.admits_certificates(), |it| user.admits(it))
+                };
                 self.account = current.filter(|it| it.created == former.created && admits(&it.user));
             }
         }

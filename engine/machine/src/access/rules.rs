@@ -1,6 +1,7 @@
 //! A user, and the rules of `ACL SETUSER` that describe it.
 //!
 //! The rules are those of Redis 7 without selectors, and those of Valkey for databases (`db=0,1`, `alldbs`, `resetdbs`).
+//! `nocerts` and `allcerts` are RingKV's own.
 //! The cluster stores a user as the text of its rules. This file does not know which commands exist, so every version can
 //! read the users of a newer one.
 //!
@@ -64,6 +65,8 @@ pub struct User {
     /// True if any password is accepted.
     pub no_password: bool,
     passwords: Vec<Hash>,
+    /// True if no certificate logs in as this user.
+    pub(super) no_certificates: bool,
     /// True if the commands that no rule names are allowed.
     pub(super) all_commands: bool,
     /// Commands, `command|subcommand`s and `@categories`, and whether they are allowed. The last match decides.
@@ -83,6 +86,7 @@ impl Default for User {
             is_enabled: false,
             no_password: false,
             passwords: Vec::new(),
+            no_certificates: false,
             all_commands: false,
             commands: Vec::new(),
             keys: Vec::new(),
@@ -119,7 +123,9 @@ impl User {
             "nocommands" | "-@all" => (self.all_commands, self.commands) = (false, Vec::new()),
             "alldbs" => self.databases = ALL_DATABASES,
             "resetdbs" => self.databases = 0,
-            "reset" => *self = User::default(),
+            "nocerts" | "allcerts" => self.no_certificates = lower == "nocerts",
+            // It must grant nothing.
+            "reset" => *self = User { no_certificates: self.no_certificates, ..User::default() },
             "allchannels" | "&*" => self.channels = Some(vec!["*".to_owned()]),
             "resetchannels" => self.channels = Some(Vec::new()),
             // Payloads are always checked.
@@ -153,6 +159,10 @@ impl User {
         self.is_enabled && (self.no_password || is_known)
     }
 
+    pub(super) fn admits_certificates(&self) -> bool {
+        self.is_enabled && !self.no_certificates
+    }
+
     /// True if the user may use this database. Rules cannot name the namespaces from [`NAMESPACES`] on: they are open to
     /// the users that have all databases.
     pub fn has_database(&self, database: u8) -> bool {
@@ -175,6 +185,7 @@ impl User {
         let has_channel = |pattern: &String| self.has_channel(pattern.as_bytes(), true);
         self.is_enabled
             && (self.no_password || has_passwords)
+            && (former.no_certificates || !self.no_certificates)
             && former.databases & !self.databases == 0
             && former.keys.iter().all(has_keys)
             && (self.has_all_channels() || !former.has_all_channels())
@@ -301,6 +312,7 @@ impl fmt::Display for User {
         let mut rules = vec![if self.is_enabled { "on" } else { "off" }.to_owned()];
         rules.extend(self.no_password.then(|| "nopass".to_owned()));
         rules.extend(self.password_hashes().map(|hash| format!("#{hash}")));
+        rules.extend(self.no_certificates.then(|| "nocerts".to_owned()));
         rules.extend((!self.keys.is_empty()).then(|| self.key_rules()));
         rules.extend(self.channels.as_ref().map(|channels| match channels.is_empty() {
             true => "resetchannels".to_owned(),

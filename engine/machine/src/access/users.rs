@@ -2,6 +2,9 @@
 //!
 //! Users are part of the cluster map, so they are replicated, distributed, saved and recovered with it. Two users exist
 //! without an entry in the map: `default`, and with TLS `admin`. They can be changed, but not removed.
+//!
+//! Invariant: the certificate of a removed user does not log in as a later user of that name, unless a rule allows that. So with
+//! TLS, a removed user leaves an entry.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +28,12 @@ const NAME_BYTES_MAX: usize = 64;
 pub const USER_BYTES_MAX: usize = 8 << 10;
 /// Limit on the names and rules of all users: each node saves them with every change of the map.
 const ALL_BYTES_MAX: usize = 1 << 20;
+/// Takes the place of the rules of a removed user.
+const REMOVED: &str = "removed";
+/// Limit on such entries.
+pub const REMOVED_MAX: usize = 1024;
+/// The entry that reaches the limit. It stays for good, because it says that any name may be that of a removed user.
+const REMOVED_LAST: &str = "removed last";
 
 /// Returns all users, including the built-in ones.
 pub fn all(map: &ClusterMap, protection: Protection) -> BTreeMap<String, UserInfo> {
@@ -83,6 +92,7 @@ pub fn set(
         return Err(too_long());
     }
     let mut user = former.as_ref().map(|info| parse(info, name, protection)).unwrap_or_default();
+    user.no_certificates |= former.is_none() && (map.users.contains_key(name) || forgets_removed(map));
     let keeps_channels =
         user.has_all_channels() && !rules.iter().any(|rule| rule.eq_ignore_ascii_case("reset"));
     for rule in rules {
@@ -97,6 +107,7 @@ pub fn set(
     if !keeps_channels && user.channels.is_none() && map.level >= level::STRICT_USERS {
         user.apply("resetchannels").expect("a valid rule");
     }
+    check_certificates(map, name, &user, exists == Some(false))?;
     if name == DEFAULT {
         check_default(&user, protection).map_err(invalid)?;
     }
@@ -116,7 +127,43 @@ pub fn remove(map: &ClusterMap, protection: Protection, name: &str) -> Result<Ch
         return Err(invalid(format!("The '{name}' user cannot be removed")));
     }
     find(map, protection, name).ok_or_else(|| no_user(name))?;
-    Ok(ChangeKind::SetUser { name: name.to_owned(), user: None })
+    let is_kept = matches!(protection, Protection::Tls { .. })
+        && map.level >= level::STRICT_USERS
+        && !forgets_removed(map);
+    let count = settings::users(&map.users).filter(|(_, info)| is_removed(info)).count();
+    let rules = if count + 1 < REMOVED_MAX { REMOVED } else { REMOVED_LAST };
+    let user = is_kept.then(|| UserInfo { created: 0, rules: rules.to_owned() });
+    Ok(ChangeKind::SetUser { name: name.to_owned(), user })
+}
+
+/// True for the entry that a removed user has left.
+pub fn is_removed(info: &UserInfo) -> bool {
+    info.rules.starts_with(REMOVED)
+}
+
+fn forgets_removed(map: &ClusterMap) -> bool {
+    settings::users(&map.users).any(|(_, info)| info.rules == REMOVED_LAST)
+}
+
+/// Checks a user against the entries of removed ones. If it `is_added` by `ringkv user add`, it must have a way to log in.
+fn check_certificates(map: &ClusterMap, name: &str, user: &User, is_added: bool) -> Result<(), Refusal> {
+    if map.users.get(name).is_some_and(|info| info.rules == REMOVED_LAST) {
+        return Err(Refusal::Conflict {
+            why: format!("the name {name} cannot be used again; choose another"),
+        });
+    }
+    if user.no_certificates && map.level < level::STRICT_USERS {
+        return Err(invalid(format!("the rule nocerts needs feature level {}", level::STRICT_USERS)));
+    }
+    if user.no_certificates && is_added && !user.no_password && user.password_hashes().next().is_none() {
+        return Err(Refusal::Conflict {
+            why: format!(
+                "the certificate of a removed user {name} may still be valid; choose another name, or add \
+                 --trust-old-certificates if nobody else can have such a certificate"
+            ),
+        });
+    }
+    Ok(())
 }
 
 /// True if the users `after` may refuse a login or a request that the users `before` allow.
@@ -150,7 +197,11 @@ fn find(map: &ClusterMap, protection: Protection, name: &str) -> Option<UserInfo
 
 fn find_in(users: &BTreeMap<String, UserInfo>, protection: Protection, name: &str) -> Option<UserInfo> {
     let initial = || Some(UserInfo { created: 0, rules: built_in(name, protection)?.to_owned() });
-    users.get(name).filter(|_| settings::name_of(name).is_none()).cloned().or_else(initial)
+    users
+        .get(name)
+        .filter(|it| settings::name_of(name).is_none() && !is_removed(it))
+        .cloned()
+        .or_else(initial)
 }
 
 /// Returns the rules of a built-in user that was never changed.

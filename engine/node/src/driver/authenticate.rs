@@ -190,7 +190,7 @@ impl Proof {
         };
         caller.note_failed_login(&subject.to_string());
         Err(unauthenticated(format!(
-            "the certificate belongs to user {subject}, who does not exist or is disabled"
+            "the certificate belongs to user {subject}, who does not exist or is disabled, or has the rule nocerts"
         )))
     }
 }

@@ -219,6 +219,38 @@ fn a_connection_follows_its_user_but_not_a_new_one_of_the_same_name() {
 }
 
 #[test]
+fn certificate_of_a_removed_user_does_not_fit_a_later_one() {
+    let mut cluster = Cluster::new(TLS);
+    let certified = |cluster: &Cluster, name: &str| {
+        let mut caller = cluster.caller();
+        caller.identify(Some(&Subject::User(name.to_owned())));
+        caller
+    };
+    let add_and_remove = |cluster: &mut Cluster, name: &str| {
+        cluster.set(name, "on").unwrap();
+        cluster.apply(users::remove(&cluster.map, TLS, name).unwrap());
+    };
+    add_and_remove(&mut cluster, "app");
+    assert!(cluster.guard.user(b"app").is_none() && users::remove(&cluster.map, TLS, "app").is_err());
+    cluster.set("app", "reset on >new").unwrap();
+    assert!(certified(&cluster, "app").name().is_none() && cluster.caller().log_in(b"app", b"new", None));
+    cluster.set("app", "allcerts").unwrap();
+    let (mut connected, before) = (certified(&cluster, "app"), cluster.map.users.clone());
+    assert!(connected.user().is_some());
+    cluster.set("app", "nocerts").unwrap();
+    assert!(connected.user().is_none() && users::narrows(&before, &cluster.map.users, TLS));
+
+    // The names beyond the limit leave no entry, also after other names are used again.
+    (0..users::REMOVED_MAX + 2).for_each(|number| add_and_remove(&mut cluster, &number.to_string()));
+    assert_eq!(cluster.map.users.len(), users::REMOVED_MAX + 1);
+    assert!(cluster.set(&(users::REMOVED_MAX - 1).to_string(), "on").is_err());
+    for name in [0, users::REMOVED_MAX + 1].map(|number| number.to_string()) {
+        cluster.set(&name, "on").unwrap();
+        assert_eq!(certified(&cluster, &name).name(), None);
+    }
+}
+
+#[test]
 fn built_in_users_depend_on_the_protection() {
     assert!(Guard::new(Protection::None).requires_login(), "no users are known yet");
     assert!(Cluster::new(Protection::None).set("default", ">password").is_err());

@@ -1,5 +1,6 @@
 //! Changes of the cluster map in words, for the log.
 
+use crate::access::users::is_removed;
 use crate::cluster::settings;
 use crate::cluster::topology::{ChangeKind, Place};
 
@@ -33,8 +34,8 @@ pub(super) fn summary(change: &ChangeKind) -> String {
         ChangeKind::SetUser { name, user } => match (settings::name_of(name), user) {
             (Some(setting), Some(value)) => format!("set {setting} to {}", value.rules),
             (Some(setting), None) => format!("set {setting} to its default"),
-            (None, Some(_)) => format!("set user {name}"),
-            (None, None) => format!("remove user {name}"),
+            (None, Some(user)) if !is_removed(user) => format!("set user {name}"),
+            (None, _) => format!("remove user {name}"),
         },
     }
 }
