@@ -399,6 +399,17 @@ fn server_sent_events_resume_on_another_node_and_follow_permissions() {
 }
 
 #[test]
+fn each_event_of_a_watch_over_many_shards_has_its_position() {
+    let cluster = start(Settings { nodes: 1, shards: 65, ..Settings::default() });
+    let mut events = Events::open(cluster.node(1).http, "prefix=k", "");
+    assert_eq!(Redis::connect(cluster.node(1).resp).ask("MSET k{a}1 1 k{a}2 2 k{a}3 3"), Value::OK);
+    events.next();
+    let position = format!("last-event-id: {}\r\n", events.field("id"));
+    let second = events.next();
+    assert_eq!(Events::open(cluster.node(1).http, "prefix=k", &position).next(), second);
+}
+
+#[test]
 fn browser_gets_a_passing_refusal_as_an_event() {
     let mut cluster = start(Settings { request_timeout_ms: 500, ..Settings::default() });
     let mut http = Http::connect(cluster.node(1).http, SOON);
@@ -503,6 +514,16 @@ fn keyspace_notifications_reach_the_subscribers_of_their_port() {
     assert_eq!(messages(&mut subscribers[1], 3), expected);
     plain.ask_all(&["SET s 1", "SET s 2 PX 200"]);
     assert_eq!(messages(&mut subscribers[0], 2), ["__keyevent@0__:expire s", "__keyevent@0__:expired s"]);
+    // As in Redis, a flush has no events, whatever its size.
+    for (client, subscriber) in [&mut plain, &mut one_shard].into_iter().zip(&mut subscribers) {
+        for count in [1, 1500] {
+            let keys = Vec::from_iter((0..count).map(|number| format!("{{f}}{number} v"))).join(" ");
+            for line in ["SELECT 0", &format!("MSET {keys}"), "FLUSHDB", "SET f 1", "DEL f"] {
+                assert!(!matches!(client.ask(line), Value::Error(_)), "{line}");
+            }
+            assert_eq!(messages(subscriber, 1), ["__keyevent@0__:del f"]);
+        }
+    }
 
     assert_eq!(plain.ask("CONFIG SET notify-keyspace-events K$"), Value::OK);
     ports(2)[0].ask_all(&["INCR n", "INCR n"]);

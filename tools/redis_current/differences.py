@@ -1,7 +1,4 @@
-"""All that may differ between Valkey 9.1 and RingKV, which keeps the behaviour of Redis 7.0 for the commands of that version.
-
-Besides, a flush of few keys gives `del` events.
-"""
+"""All that may differ between Valkey 9.1 and RingKV, which keeps the behaviour of Redis 7.0 for the commands of that version."""
 
 import re
 

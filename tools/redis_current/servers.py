@@ -54,12 +54,7 @@ class CurrentServers(Servers):
         self.are_events_pending = False
 
     def fresh(self, version: int) -> None:
-        """RingKV reports the keys of a small flush as deleted."""
-        counts = [text for number in (self.database, self.database + 1) for text in (f"SELECT {number}", "DBSIZE")]
-        left = sum(int(reply[1]) for reply in call(self.sides[1], *map(line, counts))[1::2])
         super().fresh(version)
-        while left and self.got.receive(EVENTS_SECONDS):
-            left -= 1
         self.got.events.clear()
 
     def ends_pipeline(self, command: Command) -> bool:

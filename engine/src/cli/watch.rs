@@ -88,9 +88,7 @@ async fn print_events(
                 Output::Json => {
                     let mut object = event.item().map_or_else(Map::new, scan::object);
                     object.insert("event".to_owned(), event.name().into());
-                    object.extend(
-                        watcher.watch.position_to_print().map(|it| ("position".to_owned(), it.into())),
-                    );
+                    object.insert("position".to_owned(), watcher.watch.position().into());
                     writeln!(out, "{}", visible(serde_json::Value::from(object).to_string()))?;
                 }
             }

@@ -35,8 +35,6 @@ const HOLD_MS_MAX: u32 = 300_000;
 const ANSWERS_BYTES: u32 = 1 << 20;
 const ANSWER_BYTES_MIN: u32 = 8 << 10;
 const ANSWER_BYTES_MAX: u32 = 256 << 10;
-/// A position with more feeds is too long to accompany every event.
-const SHORT_FEEDS_MAX: usize = 64;
 
 /// Where a watch begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -171,13 +169,6 @@ impl Watch {
     pub fn marks(&self) -> impl Iterator<Item = (u16, Mark)> {
         let feeds = self.feeds.iter().take_while(|_| matches!(self.phase, Phase::Following));
         feeds.filter_map(|(slot, feed)| Some((*slot, feed.mark?)))
-    }
-
-    /// Like [`Watch::position`], to be printed with the last event. A long one is returned only when no event waits.
-    #[must_use]
-    pub fn position_to_print(&self) -> Option<String> {
-        let is_short = self.feeds.len() <= SHORT_FEEDS_MAX || !matches!(self.phase, Phase::Following);
-        (is_short || self.queue.is_empty()).then(|| self.position())
     }
 
     /// Begins again with the present keys, because the cluster was recovered.

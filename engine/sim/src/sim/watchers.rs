@@ -233,14 +233,12 @@ impl World {
                 *paused_until = self.now + rng.around(*pause);
             }
             // A position from before `Synced` leads to another reset.
-            if rng.chance(if mirror.is_syncing { 2_000 } else { 20_000 })
-                && let Some(position) = watch.position_to_print()
-            {
+            if rng.chance(if mirror.is_syncing { 2_000 } else { 20_000 }) {
                 note!(self.now, 0, number, "watch resumes");
                 match Watch::new(
                     mirror.database,
                     mirror.filter.clone(),
-                    &Start::After(position),
+                    &Start::After(watch.position()),
                     &identity(),
                     &[],
                 ) {

@@ -147,10 +147,7 @@ impl Source {
                 Some(item) => serde_json::to_writer(&mut piece, &scan::listed(item)).expect("names are text"),
                 None => piece.extend_from_slice(b"{}"),
             }
-            match watch.position_to_print() {
-                Some(position) => push(&mut piece, ["\nid: ", &position, "\n\n"]),
-                None => piece.extend_from_slice(b"\n\n"),
-            }
+            push(&mut piece, ["\nid: ", &watch.position(), "\n\n"]);
         }
         piece
     }

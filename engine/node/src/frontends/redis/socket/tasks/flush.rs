@@ -1,7 +1,7 @@
 //! `FLUSHALL` and `FLUSHDB`: all shards in parallel, each with one entry per database (`machine/flush.rs`).
 //!
 //! Few keys are deleted one by one, as are all keys below feature level 7. That spares the shard a flush of its young values,
-//! its cache and a compaction, and `WATCH` stays exact.
+//! its cache and a compaction, and `WATCH` stays exact. But it would cause keyspace notifications, and a flush has none.
 //!
 //! Deleting a key looks it up, maybe on the disk, on every replica, and the shards of a core wait for each other. So the
 //! pages follow the speed of the slowest node. Otherwise its backlog would grow until its own shards time out.
@@ -19,6 +19,8 @@ use net::resp::Value;
 use super::databases::{command, reply_of};
 use super::{PAGE_KEYS, Tasks, Walk, unexpected};
 use crate::cluster::level;
+use crate::cluster::notifications::Flags;
+use crate::cluster::settings::NOTIFICATIONS;
 use crate::convert::SEVERAL_SHARDS;
 use crate::frontends::redis::Merge;
 use crate::frontends::redis::data::ARGUMENT_BYTES;
@@ -105,11 +107,12 @@ impl Tasks {
             let mut rest = walk.clone();
             let first =
                 self.next_keys(namespace, &mut rest, PAGE_KEYS, ReadConsistency::Linearizable).await?;
-            if !rest.is_over() {
-                return self.flush_ranges(namespace, walk).await;
-            }
-            if first.is_none_or(|keys| keys.is_empty()) {
+            if rest.is_over() && first.is_none_or(|keys| keys.is_empty()) {
                 return Ok(());
+            }
+            let flags = Flags(NOTIFICATIONS.get(&self.server.gateway.map()).unwrap_or(0));
+            if !rest.is_over() || (flags.are_on() && flags.has(b'g')) {
+                return self.flush_ranges(namespace, walk).await;
             }
         }
         let mut keys = PAGE_KEYS_MIN;
