@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft::testing::Cluster;
 use raft::{
-    AppendResult, ConfState, Config, Index, MemStorage, Message, MessageBody, NodeId, RawNode, Role, Round,
-    StepError, Term,
+    AppendResult, ConfChange, ConfChangeStep, ConfState, Config, Index, MemStorage, Message, MessageBody,
+    NodeId, RawNode, Role, Round, StepError, Term,
 };
 
 use crate::node::*;
@@ -179,6 +179,35 @@ fn nodes_in_doubt_elect_no_leader_without_the_entries_that_they_forgot() {
         cluster.tick_all(90);
         assert_eq!(cluster.leader(), Some(one), "{set_back:?}");
         assert!(cluster.log(three).len() > committed.len() && cluster.log(three) == cluster.log(one));
+    }
+}
+
+#[test]
+fn a_founder_in_doubt_waits_for_the_voters_that_its_log_adds() {
+    let (one, two, three) = (NodeId(1), NodeId(2), NodeId(3));
+    for added in [&[][..], &[two, three]] {
+        let founding = ConfState { voters: vec![one], ..ConfState::default() };
+        let mut cluster =
+            Cluster::new([one, two, three].map(Config::new).into(), founding, BTreeMap::new(), 1);
+        cluster.campaign(one);
+        cluster.settle();
+        for id in added {
+            cluster.start(*id);
+            for step in [ConfChangeStep::AddLearner(*id), ConfChangeStep::AddVoter(*id)] {
+                cluster.change(one, &ConfChange::one(step)).unwrap();
+                cluster.tick_all(3);
+            }
+        }
+        write(&mut cluster, 2);
+        added.iter().chain([&one]).for_each(|id| cluster.crash(*id, 0, false));
+        // Its state machine has only the founder.
+        cluster.start(one);
+        cluster.node_mut(one).doubt_log();
+        cluster.tick_all(90);
+        assert_eq!(cluster.node(one).is_in_doubt(), !added.is_empty());
+        added.iter().for_each(|id| cluster.start(*id));
+        cluster.tick_all(90);
+        assert!(cluster.leader().is_some() && !cluster.node(one).is_in_doubt());
     }
 }
 

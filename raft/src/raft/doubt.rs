@@ -94,6 +94,10 @@ impl<S: LogStorage> Raft<S> {
     /// that are in doubt need it.
     pub(super) fn announce_log(&mut self) {
         self.reset_election_timer();
+        // A sole voter gets no message that would end its doubt.
+        if self.is_in_doubt() && self.membership.voters.is_only(self.config.id) {
+            return self.compare_logs();
+        }
         let (from, term) = (self.config.id, self.term.next());
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
         for to in self.membership.voters.voters().filter(|to| *to != from) {
@@ -132,6 +136,10 @@ impl<S: LogStorage> Raft<S> {
 
     /// Ends the doubt if all other voters have sent the ends of their logs.
     fn compare_logs(&mut self) {
+        // After a crash, the node begins with the voters of its state machine, which may be far behind the log.
+        if self.log.may_hold_unapplied_change() {
+            return;
+        }
         let (own, voters, logs) = (self.config.id, &self.membership.voters, &self.doubt.logs);
         let term = logs.values().map(|(term, _)| *term).fold(self.term, Term::max);
         // A late message of an earlier term says nothing about the entries that its sender has got since.
