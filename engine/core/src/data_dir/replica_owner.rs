@@ -2,17 +2,20 @@
 //! the same names on all nodes and in all clusters, and a database does not say whose it is.
 //!
 //! ```text
-//!   core-0/shard-3/OWNER   crc32c of the rest (u32, little-endian), and the store id and the shard as JSON
+//!   core-0/shard-3/OWNER                     crc32c of the rest (u32, little-endian), and the store id and the shard as JSON
+//!   core-0/shard-3/store/db-00000001/OWNER   the same, because a database may be swapped alone
 //! ```
 //!
-//! A directory without an intact file is accepted and gets one: earlier releases wrote none.
+//! A directory without an intact file is accepted and gets one: earlier releases wrote none. Its database is
+//! accepted too, because a recovery and a fork give a database to a new owner.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::log_owner;
 use super::runs::{checked, read_checked};
 use crate::host::files;
+use crate::store::DATABASE_PREFIX;
 
 const NAME: &str = "OWNER";
 
@@ -20,29 +23,51 @@ fn expected(log: &Path, shard: u32) -> Option<(u64, u32)> {
     Some((log_owner::read(log).ok()??.store.0, shard))
 }
 
-/// Fails if the directory names another owner than that of the core's `log`, or another shard.
+fn read(dir: &Path) -> Option<(u64, u32)> {
+    read_checked(&dir.join(NAME))
+}
+
+/// Returns the directory of the replica's present database.
+fn database(dir: &Path) -> Option<PathBuf> {
+    let store = dir.join("store");
+    let names = files::names(&store).ok()?.into_iter();
+    names.filter(|name| name.starts_with(DATABASE_PREFIX)).max().map(|name| store.join(name))
+}
+
+/// Fails if the directory or its database names another owner than that of the core's `log`, or another shard.
 pub fn check(dir: &Path, log: &Path, shard: u32) -> Result<(), String> {
-    match read_checked::<(u64, u32)>(&dir.join(NAME)).zip(expected(log, shard)) {
-        Some((found, own)) if found != own => Err(format!(
+    let Some((named, own)) = read(dir).zip(expected(log, shard)) else { return Ok(()) };
+    match [Some(named), database(dir).and_then(|it| read(&it))].into_iter().flatten().find(|it| *it != own) {
+        Some(found) => Err(format!(
             "{} holds shard {} of the data directory with store = {:016x}, but this data directory has store = {:016x}: \
-             directories or mounts were swapped. Put this node's own directory back. If that is lost, move the foreign \
+             directories or mounts were swapped. Put this node's own directory back. If that is lost, move this \
              one away and run `ringkv data accept-loss`: the node then gets the shard from the other nodes",
             dir.display(),
             found.1,
             found.0,
             own.0
         )),
-        _ => Ok(()),
+        None => Ok(()),
     }
 }
 
-/// Names the owner in a directory that names none. It needs no sync, because each start tries again.
+/// Names the owner in a directory and in its database, where none is named. That needs no sync, because each start tries
+/// again.
 pub fn note(dir: &Path, log: &Path, shard: u32) -> io::Result<()> {
-    let path = dir.join(NAME);
-    match expected(log, shard).filter(|_| read_checked::<(u64, u32)>(&path).is_none()) {
-        Some(own) => fs::write(path, checked(&own)?),
-        None => Ok(()),
+    let Some(own) = expected(log, shard) else { return Ok(()) };
+    let (bytes, is_named) = (checked(&own)?, read(dir).is_some());
+    if let Some(database) = database(dir) {
+        match read(&database) {
+            // The former owner must not return after a crash. The file may be a hard link into the former data.
+            Some(former) if former != own && !is_named => files::replace(&database.join(NAME), &bytes)?,
+            Some(_) => {}
+            None => {
+                files::if_present(fs::remove_file(database.join(NAME)))?;
+                fs::write(database.join(NAME), &bytes)?;
+            }
+        }
     }
+    if is_named { Ok(()) } else { fs::write(dir.join(NAME), bytes) }
 }
 
 /// Deletes the owners in the directories of a core, durably, before its data directory gets another id.
