@@ -55,7 +55,7 @@ impl Serve {
         if founds && !permission::has_data(&data_dir)? {
             permission::give(&data_dir, permission::LISTEN)?;
         }
-        used.note();
+        used.note(data_dir.clone()).context("cannot start a thread")?;
         let result = engine_node::server::serve(config, self.join);
         // Options that the node refuses must not stay in force at the next start.
         if let Err(
