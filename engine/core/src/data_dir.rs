@@ -5,6 +5,7 @@
 //!                        founding       whether a new directory takes part in founding its cluster
 //!                        standing       whether its cluster has continued without it
 //!   MAY_FOUND            permission     the permission to found a cluster, until it is used
+//!   MOVED                identity       an operator has confirmed that the node has moved to a new address
 //!   cluster.map          map_file       the newest cluster map that the node knows
 //!   replaced-…           contents       former contents, kept when they were replaced as a whole
 //!   RESTORING            identity       a restore has not finished

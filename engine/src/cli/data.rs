@@ -1,12 +1,12 @@
-//! `ringkv data`: repairs or forks the data directory of a stopped node.
+//! `ringkv data`: repairs, moves or forks the data directory of a stopped node.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use engine_node::config::Config;
-use engine_node::data_dir::identity::{self, Forked};
+use engine_node::data_dir::identity::{self, DataDir, Forked};
 use engine_node::data_dir::offline::{self, Aside, Loss};
 use serde_json::json;
 
@@ -40,6 +40,10 @@ pub enum Data {
     /// The next start creates new replicas, which get their data from the other nodes. Do this on one node at a time: a
     /// shard must keep more than half of its replicas.
     AcceptLoss(Common),
+    /// Confirm that a copied or recovered node has moved to the addresses in its configuration.
+    ///
+    /// Its original must never start again. For a test system or an exercise, use `ringkv data fork` instead.
+    Move(Common),
     /// Make a copy of a data directory part of a separate cluster, such as a test system.
     ///
     /// Give the configurations of all copies the same new cluster.id, and their new addresses. Then run this on each
@@ -86,6 +90,19 @@ impl Data {
             Data::AcceptLoss(common) => {
                 let losses = offline::accept_loss(&Config::load(&common.config)?)?;
                 common.output.show(&json!({ "accepted": losses }), || accepted(&losses));
+            }
+            Data::Move(common) => {
+                let config = Config::load(&common.config)?;
+                let (dir, address) = (&config.node.data_dir, &config.this_node().peer);
+                ensure!(
+                    identity::stage_of(dir)?.is_some(),
+                    "{} is not the data directory of a node; check node.data_dir",
+                    dir.display()
+                );
+                DataDir::claim(&config)?.confirm_move(address)?;
+                common.output.show(&json!({ "moved_to": address }), || {
+                    format!("node {} may start at {address}; never start its original again", config.node.id)
+                });
             }
             Data::Fork { yes, common } => {
                 let config = Config::load(&common.config)?;

@@ -51,7 +51,7 @@ pub struct Restore {
     /// For several nodes: only write the plan of the restore to this file.
     #[arg(long, value_name = "FILE", value_parser = super::path())]
     write_plan: Option<PathBuf>,
-    /// Follow this plan. Each node of the new cluster needs the same one, once.
+    /// Follow this plan. Each node of the new cluster needs the same one.
     #[arg(long, value_name = "FILE", value_parser = super::path(), conflicts_with_all = ["until", "no_users", "partial", "write_plan"])]
     plan: Option<PathBuf>,
     /// Use no backup: prepare an empty cluster whose versions lie above those of all earlier ones, for `ringkv load`.
@@ -115,12 +115,6 @@ impl Restore {
             self.config.display()
         );
         self.show(&plan, "restored", &start);
-        if nodes > 1 {
-            eprintln!(
-                "ringkv: if this node has run with this plan before, acknowledged writes may be lost; in that case, empty its \
-                 data directory before you start it"
-            );
-        }
         Ok(ExitCode::SUCCESS)
     }
 

@@ -128,6 +128,25 @@ fn clones_that_start_first_leave_the_originals_alone() {
     is_apart(&cluster, &ALL, "original", "clone");
 }
 
+#[test]
+fn copies_of_all_nodes_start_only_after_a_confirmed_move() {
+    let (_originals, mut clones) = cloned();
+    for id in ALL {
+        is_refused(clones.node_mut(id), "ringkv data move");
+        let mut command = Command::new(&clones.node(id).program);
+        command.args(["data", "move", "--config"]).arg(clones.node(id).config_path());
+        Said::of(command, 0);
+    }
+    // A copy of the confirmation does not count.
+    let (dir, aside) = (clones.node(3).data_dir(), clones.node(3).data_dir().with_extension("aside"));
+    fs::rename(&dir, &aside).unwrap();
+    copy(&aside, &dir);
+    is_refused(clones.node_mut(3), "ringkv data move");
+    fs::remove_dir_all(&dir).and_then(|()| fs::rename(&aside, &dir)).unwrap();
+    clones.start_all();
+    assert!(has(&client_of(&clones, 1), "before"));
+}
+
 fn fork(node: &Node, code: i32) -> Said {
     let mut command = Command::new(&node.program);
     command.args(["data", "fork", "--config"]).arg(node.config_path());
@@ -187,8 +206,8 @@ fn a_node_that_was_set_back_catches_up() {
     cluster.start_all();
     let client = client_of(&cluster, 1);
     let old = old.node(3).data_dir();
-    // All of it, the replicas with their log, only the log, and only a database.
-    for part in ["", "core-0", "core-0/wal", "core-0/shard-1"] {
+    // All of it, the replicas with their log, only the log, only a replica, and only its database.
+    for part in ["", "core-0", "core-0/wal", "core-0/shard-1", "core-0/shard-1/store"] {
         (0..20).for_each(|key| set(cluster.node(1), &format!("{key}-{part}")));
         cluster.wait_until_all_caught_up(SOON);
         wait_for_mark(cluster.node(3), 2);

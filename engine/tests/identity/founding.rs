@@ -1,16 +1,19 @@
 //! Empty, superseded and foreign data directories: none of them serves as a second cluster.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
 
-use engine_node::data_dir::permission;
+use engine_node::data_dir::roster::Rosters;
+use engine_node::data_dir::runs::Record;
+use engine_node::data_dir::{map_file, permission};
 use net::protocol::ClusterOp;
 
 use super::addresses::{client_of, grow, grow_from_one_node, has, put};
 use super::copies::{copy, set_back};
-use crate::harness::{Cluster, Node, Process, Said, Secured, Settings, Signal, Topology, until};
+use crate::harness::{Cluster, Node, Process, Said, Secured, Settings, Signal, Topology, move_to, until};
 
 const SOON: Duration = Duration::from_secs(60);
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
@@ -43,6 +46,32 @@ fn start_empty(node: &mut Node) {
     }
     node.wipe();
     node.start();
+}
+
+/// Starts nodes again whenever they end, as a supervisor does.
+fn start_until_serving(cluster: &mut Cluster, nodes: &[u64]) {
+    until("the nodes to return", SOON, || {
+        for id in nodes {
+            let node = cluster.node_mut(*id);
+            if node.is_started() && !node.is_running() {
+                node.kill();
+            }
+            if !node.is_started() {
+                node.start();
+            }
+        }
+        nodes.iter().try_for_each(|id| cluster.node(*id).status().map(drop).map_err(|it| it.to_string()))
+    });
+}
+
+/// Waits until `candidate` stands for election, while `old` is in doubt.
+fn wait_for_doubt(cluster: &Cluster, old: u64, candidate: u64) {
+    until("a node to stand for election", SOON, || {
+        let statuses = cluster.statuses();
+        let why = statuses.get(&old).and_then(|it| it.cores[0].catching_up.clone()).unwrap_or_default();
+        let stands = statuses.get(&candidate).is_some_and(|it| it.shards().all(|it| it.role != "follower"));
+        (stands && why.contains("old copy")).then_some(()).ok_or(why)
+    });
 }
 
 #[test]
@@ -109,7 +138,10 @@ fn empty_node_finds_the_successors_of_the_listed_nodes() {
     }
     [1, 3, 2].iter().for_each(|id| start_empty(cluster.node_mut(*id)));
     assert!(has(&client_of(&cluster, 2), "k"));
-    assert!([1, 3].iter().all(|id| cluster.node(*id).says("creating the cluster") == 1));
+    for node in [1, 3].map(|id| cluster.node(id)) {
+        node.wait_to_say("a removed or new node needs --join", 1);
+        assert_eq!([node.says("creating the cluster"), node.says("the node is serving")], [1, 1]);
+    }
 }
 
 #[test]
@@ -152,41 +184,115 @@ fn nodes_from_before_a_recovery_stop_until_it_is_undone() {
     run(cluster.node(3), "recover --undo", 0);
     cluster.node_mut(3).start();
     cluster.node(3).wait_to_say("the node is serving", 3);
-    until("the nodes to return", SOON, || {
-        for id in [1, 2] {
-            let node = cluster.node_mut(id);
-            if node.is_started() && !node.is_running() {
-                node.kill();
-            }
-            if !node.is_started() {
-                node.start();
-            }
-        }
-        (cluster.statuses().len() == 3).then_some(()).ok_or_else(String::new)
-    });
+    start_until_serving(&mut cluster, &[1, 2]);
     assert!(has(&client_of(&cluster, 1), "before") && !has(&client_of(&cluster, 1), "after"));
 }
 
 #[test]
-fn recovery_of_a_copy_stops_no_original() {
+fn recovery_at_a_new_address_supersedes_only_after_a_confirmed_move() {
     let mut cluster = Cluster::start(small(3));
     put(&client_of(&cluster, 1), "k");
     cluster.wait_until_all_caught_up(SOON);
     cluster.kill_all();
     // The copy has an address of its own, and knows the originals of the other two nodes.
-    let mut drill = cluster.prepare_beside(small(3));
-    [1, 2].iter().for_each(|id| drill.node_mut(*id).set_addresses(cluster.node(*id).addresses()));
-    drill.configure(3, &[1, 2, 3]);
-    copy(&cluster.node(3).data_dir(), &drill.node(3).data_dir());
-    run(drill.node(3), "recover --yes", 0);
-    drill.node_mut(3).start();
-    drill.node(3).wait_to_say("the node is serving", 1);
+    let mut moved = cluster.prepare_beside(small(3));
+    [1, 2].iter().for_each(|id| moved.node_mut(*id).set_addresses(cluster.node(*id).addresses()));
+    moved.configure(3, &[1, 2, 3]);
+    copy(&cluster.node(3).data_dir(), &moved.node(3).data_dir());
+    run(moved.node(3), "recover --yes", 0);
+    is_refused(moved.node_mut(3), "ringkv data move");
+    run(moved.node(3), "data move", 0);
+    moved.node_mut(3).start();
+    put(&client_of(&moved, 3), "after");
     for id in [1, 2] {
         cluster.node_mut(id).start();
-        cluster.node(id).wait_to_say("before the cluster was recovered", 1);
+        assert_eq!(cluster.node_mut(id).wait_exit(SOON).code(), Some(3));
+        cluster.node(id).wait_to_say("is superseded", 1);
     }
-    put(&client_of(&cluster, 1), "original");
-    assert!([1, 2].iter().all(|id| cluster.node(*id).says("is superseded") == 0));
+
+    // They hear of the undoing too, although they do not know the address.
+    moved.node_mut(3).kill();
+    run(moved.node(3), "recover --undo", 0);
+    moved.node_mut(3).start();
+    moved.node(3).wait_to_say("the node is serving", 2);
+    start_until_serving(&mut cluster, &[1, 2]);
+    assert!(has(&client_of(&cluster, 1), "k") && !has(&client_of(&cluster, 1), "after"));
+}
+
+#[test]
+fn copy_from_the_time_as_sole_voter_stops() {
+    let mut cluster = Cluster::start(Settings { replicas: 1, ..small(1) });
+    let (data, old) = (cluster.node(1).data_dir(), cluster.node(1).data_dir().with_extension("old"));
+    let topology = Topology::at(cluster.endpoints());
+    let place = |nodes: &[u64]| {
+        let nodes = BTreeSet::from_iter(nodes.iter().copied());
+        for shard in 0..=1 {
+            until("the move", SOON, || topology.ask(move_to(shard, &nodes)).map_err(|it| it.to_string()));
+            topology.groups().wait_for_voters(shard, &nodes, SOON);
+        }
+    };
+    place(&[1]);
+    cluster.join_node();
+    cluster.node(2).wait_to_say("the node is serving", 1);
+    until("node 1 to save the map", SOON, || {
+        map_file::read(&data).unwrap().filter(|map| map.nodes.len() == 2).ok_or_else(String::new)
+    });
+    cluster.node_mut(1).kill();
+    copy(&data, &old);
+    // A directory that has only moved continues.
+    set_back(&data, &old);
+    cluster.node_mut(1).start();
+    put(&client_of(&cluster, 1), "alone");
+    place(&[1, 2]);
+    put(&client_of(&cluster, 1), "together");
+    until("node 2 to record its vote", SOON, || {
+        let sole = Rosters::read(&old).sole_votes(1);
+        Rosters::read(&cluster.node(2).data_dir())
+            .have_later_voters(1, &sole)
+            .then_some(())
+            .ok_or_else(String::new)
+    });
+    cluster.kill_all();
+
+    // The map is ahead of the groups, and the runs show nothing, as in a copy from the last moment before the change.
+    for name in ["cluster.map", "cluster.map.twin", "RUNS", "RUNS.twin", "core-0/wal/RUN"] {
+        let _ = fs::copy(data.join(name), old.join(name));
+    }
+    set_back(&data, &old);
+    cluster.node_mut(1).start();
+    cluster.node(1).wait_to_say("has the only voter of a shard", 1);
+    cluster.node_mut(2).start();
+    assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(3));
+    cluster.node(1).wait_to_say("served a shard alone", 1);
+    assert_eq!(cluster.node(1).says("the node is serving"), 2);
+}
+
+#[test]
+fn node_that_is_restored_twice_elects_no_leader_without_its_writes() {
+    let mut cluster = Cluster::prepare(small(3));
+    let plan = cluster.node(1).config_path().with_file_name("plan");
+    let restore = |node: &Node, option: &str| {
+        let mut command = Command::new(RINGKV);
+        command.args(["restore", "--empty", option]).arg(&plan).arg("--config").arg(node.config_path());
+        Said::of(command, 0);
+    };
+    restore(cluster.node(1), "--write-plan");
+    cluster.nodes().iter().for_each(|node| restore(node, "--plan"));
+    cluster.start_all();
+    cluster.nodes().iter().for_each(|node| _ = node.wait_to_say("the node has caught up", 1));
+    until("node 2 to record that", SOON, || {
+        (!Record::read(&cluster.node(2).data_dir()).is_set_back).then_some(()).ok_or_else(String::new)
+    });
+    cluster.node_mut(2).kill();
+    put(&client_of(&cluster, 1), "only on 1 and 3");
+    cluster.kill_all();
+    cluster.node_mut(3).wipe();
+    restore(cluster.node(3), "--plan");
+    [2, 3].iter().for_each(|id| cluster.node_mut(*id).start());
+    wait_for_doubt(&cluster, 3, 2);
+    cluster.node_mut(1).start();
+    assert!(has(&client_of(&cluster, 3), "only on 1 and 3"));
+    cluster.wait_until_all_caught_up(SOON);
 }
 
 #[test]
@@ -202,7 +308,7 @@ fn copy_from_the_time_alone_stops() {
     let mut cluster = grow(cluster);
     cluster.node_mut(1).kill();
     set_back(&data, &old);
-    is_refused(cluster.node_mut(1), "from a time when this node served alone");
+    is_refused(cluster.node_mut(1), "from a time when this node served a shard alone");
     // Without its stamp, a copy looks like the snapshot of a disk. Under load, the call may come after the start.
     set_back(&data, &old);
     fs::remove_file(cluster.node(1).wal_dir(0).join("STAMP")).unwrap();
@@ -224,12 +330,7 @@ fn copy_that_is_seconds_old_starts_in_doubt() {
     cluster.kill_all();
     set_back(&data, &old);
     [2, 3].iter().for_each(|id| cluster.node_mut(*id).start());
-    until("node 3 to stand for election", SOON, || {
-        let statuses = cluster.statuses();
-        let why = statuses.get(&2).and_then(|it| it.cores[0].catching_up.clone()).unwrap_or_default();
-        let stands = statuses.get(&3).is_some_and(|it| it.shards().all(|it| it.role != "follower"));
-        (stands && why.contains("old copy")).then_some(()).ok_or(why)
-    });
+    wait_for_doubt(&cluster, 2, 3);
     cluster.node_mut(1).start();
     assert!(has(&client_of(&cluster, 3), "only on 1 and 2"));
 }
@@ -239,8 +340,10 @@ fn shard_directory_of_another_node_is_refused() {
     let mut cluster = Cluster::start(small(2));
     cluster.kill_all();
     let [one, two] = [1, 2].map(|id| cluster.node(id).data_dir().join("core-0/shard-1"));
-    set_back(&two, &one);
-    is_refused(cluster.node_mut(2), "directories or mounts were swapped");
+    for part in ["store", ""] {
+        set_back(&two.join(part), &one.join(part));
+        is_refused(cluster.node_mut(2), "directories or mounts were swapped");
+    }
 }
 
 #[test]
@@ -263,7 +366,9 @@ fn serve_data_founds_only_at_its_first_start() {
         let mut command = Command::new(RINGKV);
         command.args(["serve", "--shards=1", "--cores=1", "--no-pin", "--data"]).arg(home.path("store"));
         command.arg(format!("--node=1={}1", home.network)).env_clear().env("HOME", home.path(account));
-        Process::start(command).wait_to_say(words);
+        let process = Process::start(command);
+        process.wait_to_say(words);
+        process
     };
     let serve = |words: &str| serve_with("", words);
     // As in the container image, the record would lie on the volume.
@@ -275,5 +380,15 @@ fn serve_data_founds_only_at_its_first_start() {
         serve(WAITS);
     }
     home.run("rm -r store");
-    serve("the node is serving");
+    let first = serve("the node is serving");
+
+    // Once the cluster has another node, the deletion of the directory does not end it.
+    let mut join = Command::new(RINGKV);
+    join.args(["serve", "--cores=1", "--no-pin", "--data"]).arg(home.path("second")).env_clear();
+    join.args([format!("--node=2={}2", home.network), format!("--join={}1:7051", home.network)]);
+    let second = Process::start(join);
+    until("the record", SOON, || home.try_run("grep -x member .local/state/ringkv/used-*"));
+    drop((first, second));
+    home.run("rm -r store");
+    serve(WAITS);
 }

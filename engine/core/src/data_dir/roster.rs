@@ -8,13 +8,22 @@
 //! Invariant: the log drops no change of the members, and no split, after the roster's entry. So the driver records a roster
 //! before it reports that such an entry is applied, or that a snapshot is installed.
 
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
 use bytes::{Buf, BufMut};
 use raft::{ConfState, NodeId};
 
+use super::listing;
 use crate::cluster::replica_id;
+use crate::host::files;
 use crate::machine::Machine;
 use crate::store::Applied;
 use crate::width::u64_of;
+
+/// The two copies of a roster. The first is written first, so it is never the older one.
+pub const ROSTERS: [&str; 2] = ["MEMBERS", "MEMBERS.twin"];
 
 /// The members of a group as of a committed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +41,10 @@ impl Roster {
     pub fn has_others(&self, node: u64) -> bool {
         let ConfState { voters, learners, voters_outgoing } = &self.members;
         voters.iter().chain(learners).chain(voters_outgoing).any(|id| replica_id::node_of(id.0) != node)
+    }
+
+    fn voters(&self) -> impl Iterator<Item = u64> {
+        self.members.voters.iter().chain(&self.members.voters_outgoing).map(|id| id.0)
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -54,6 +67,39 @@ impl Roster {
         Some(Roster {
             applied,
             members: ConfState { voters: ids()?, learners: ids()?, voters_outgoing: ids()? },
+        })
+    }
+}
+
+/// The intact rosters of a data directory, each with its shard and generation.
+#[derive(Clone, Debug, Default)]
+pub struct Rosters(Vec<(u32, u64, Roster)>);
+
+impl Rosters {
+    /// Blocks.
+    pub fn read(data_dir: &Path) -> Rosters {
+        let (mut all, names) = (Vec::new(), files::names(data_dir).unwrap_or_default());
+        for core in names.iter().filter(|name| name.starts_with("core-")).map(|name| data_dir.join(name)) {
+            for (shard, generation) in listing::replicas(&core).unwrap_or_default() {
+                let dir = core.join(replica_id::folder(shard, generation));
+                let roster = ROSTERS.iter().find_map(|name| Roster::decode(&fs::read(dir.join(name)).ok()?));
+                all.extend(roster.map(|roster| (shard, generation, roster)));
+            }
+        }
+        Rosters(all)
+    }
+
+    /// Returns the shards in which the replica of this node is the only voter, each with the index of its roster.
+    pub fn sole_votes(&self, node: u64) -> BTreeMap<u32, u64> {
+        let sole = self.0.iter().filter(|(_, own, it)| it.voters().eq([replica_id::raft_id(node, *own)]));
+        sole.map(|(shard, _, roster)| (*shard, roster.applied.index)).collect()
+    }
+
+    /// True if a shard among the sole votes of `node` has a later roster here, with a voter on another node.
+    pub fn have_later_voters(&self, node: u64, sole: &BTreeMap<u32, u64>) -> bool {
+        self.0.iter().any(|(shard, _, roster)| {
+            sole.get(shard).is_some_and(|index| *index < roster.applied.index)
+                && roster.voters().any(|id| replica_id::node_of(id) != node)
         })
     }
 }

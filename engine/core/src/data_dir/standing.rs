@@ -27,6 +27,8 @@ pub struct History {
     pub undone: BTreeSet<Timeline>,
     /// The wall clock when the directory founded or joined its cluster; 0 if that is unknown.
     pub settled_ms: u64,
+    /// True if an operator has confirmed a move of the directory in its present timeline: it is no exercise on a copy.
+    pub has_moved: bool,
 }
 
 /// What a node tells one other node about its cluster.
@@ -34,6 +36,8 @@ pub struct History {
 #[serde(default)]
 pub struct Card {
     pub node: u64,
+    /// The sender's peer address.
+    pub address: String,
     pub timeline: Timeline,
     /// The ids of the cluster: see [`lineage`].
     pub ids: BTreeSet<u64>,
@@ -46,10 +50,14 @@ pub struct Card {
     pub alone: BTreeSet<u32>,
     /// The newest run of the receiver that the sender has met.
     pub seen: Seen,
+    /// From a node that is starting: its [sole votes](super::roster::Rosters::sole_votes).
+    pub sole: BTreeMap<u32, u64>,
+    /// In an answer: true if one of those shards has got another voter since then.
+    pub has_later_voters: bool,
 }
 
 impl Card {
-    /// Returns the card of `node` for `receiver`, without `seen`.
+    /// Returns the card of `node` for `receiver`, as far as the identity and the map determine it.
     pub fn new(node: u64, own: &DirStatus, history: History, map: &ClusterMap, receiver: u64) -> Card {
         let identity = lineage::identity(own, &history.former_ids, map);
         Card {
@@ -60,7 +68,7 @@ impl Card {
             epoch: map.epoch,
             members: map.nodes.iter().map(|node| (node.id, node.binary_addr.clone())).collect(),
             alone: map.shards.iter().filter(|it| it.plan.placed == [receiver]).map(|it| it.id).collect(),
-            seen: Seen::default(),
+            ..Card::default()
         }
     }
 
@@ -128,9 +136,9 @@ pub fn judge(own: &Card, theirs: &Card, evidence: Evidence) -> Verdict {
         return Verdict::Foreign;
     }
     if theirs.continues(own) {
-        // At another address, the recovery may be an exercise on a copy.
-        let counts = !own.history.undone.contains(&timeline) && evidence.was_called;
-        return match counts {
+        // Otherwise the recovery may be an exercise on a cloned machine.
+        let is_real = evidence.was_called || theirs.history.has_moved;
+        return match is_real && !own.history.undone.contains(&timeline) {
             true => Verdict::Superseded(Superseded::Recovered { witness, timeline }),
             false => Verdict::Foreign,
         };
@@ -143,6 +151,10 @@ pub fn judge(own: &Card, theirs: &Card, evidence: Evidence) -> Verdict {
             true => Verdict::Superseded(Superseded::Claimed { witness }),
             false => Verdict::Foreign,
         };
+    }
+    // A group changes its voters within one epoch. After a mere crash, the log has what the roster lacks.
+    if theirs.has_later_voters && (evidence.is_copy || evidence.is_outdated) {
+        return Verdict::Superseded(Superseded::SetBack { witness });
     }
     if theirs.epoch <= own.epoch {
         return Verdict::Member;
@@ -157,6 +169,15 @@ pub fn judge(own: &Card, theirs: &Card, evidence: Evidence) -> Verdict {
     if is_expected && own.members.contains_key(&witness) { Verdict::Member } else { Verdict::Behind }
 }
 
+/// Returns the nodes that must still answer before a copy opens its data. Its sole voters would elect themselves, and any member
+/// may have their successors. `cards` are those met so far, by node and [`Evidence::was_called`].
+pub fn awaited(own: &Card, cards: &BTreeMap<(u64, bool), Card>) -> Vec<u64> {
+    let is_newer = |it: &&Card| own.is_same(it) && it.epoch > own.epoch && it.members.contains_key(&own.node);
+    let newest = cards.values().filter(is_newer).max_by_key(|card| card.epoch).unwrap_or(own);
+    let is_awaited = |node: &u64| *node != own.node && !cards.contains_key(&(*node, true));
+    newest.members.keys().copied().filter(|node| !own.sole.is_empty() && is_awaited(node)).collect()
+}
+
 impl Superseded {
     /// Returns what has happened to the data directory `dir`, and what to do.
     pub fn explain(&self, dir: &Path) -> String {
@@ -168,7 +189,7 @@ impl Superseded {
             ),
             Superseded::SetBack { witness } => (
                 format!(
-                    "it is an old copy, from a time when this node served alone; node {witness} knows a later state"
+                    "it is an old copy, from a time when this node served a shard alone; node {witness} knows a later state"
                 ),
                 "",
             ),

@@ -78,15 +78,16 @@ pub fn conflict(one: (u64, Timeline), other: (u64, Timeline)) -> Option<String> 
     if one.1.recoveries() == other.1.recoveries() {
         return Some(format!(
             "`ringkv recover` was run on nodes {} and {} separately, so they belong to different clusters now; decide \
-             whose data to keep, and start the other node with an empty data directory",
+             whose data to keep, move the data directory of the other node away, and start it again",
             one.0, other.0
         ));
     }
-    let (outdated, _) = if one.1 < other.1 { one } else { other };
+    let (outdated, recovered) = if one.1 < other.1 { (one.0, other.0) } else { (other.0, one.0) };
     Some(format!(
-        "the data of node {outdated} is from before the cluster was recovered; stop node {outdated}. If its report \
-         was used for the recovery, run `ringkv recover` there too, with the same reports. Otherwise move its data \
-         directory away and start it again: it then gets the data from the other nodes"
+        "the data of node {outdated} is from before the cluster was recovered on node {recovered}. If that \
+         recovery was an exercise on a copy, or was undone, stop the recovered process, and change nothing else. If it \
+         is meant to last, stop node {outdated}: run `ringkv recover` there too if its report was used, with the same \
+         reports; otherwise move its data directory away and start it again"
     ))
 }
 

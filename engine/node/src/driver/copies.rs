@@ -7,7 +7,8 @@
 //! - a node of the cluster answers at an address that the configuration has replaced; or
 //! - a node has known it in a later state ([`crate::data_dir::runs`]).
 //!
-//! If all originals are stopped, nothing tells the two apart. The node then uses none of the former addresses
+//! If all originals are stopped, nothing tells the two apart. So a node that could serve without them needs `ringkv data move`,
+//! if its files are a copy or come from a recovery. It then uses none of the former addresses
 //! ([`crate::cluster::moves`]), so that the originals stay unharmed when they start.
 
 use std::collections::BTreeMap;
@@ -28,7 +29,8 @@ use super::{Driver, Listeners, NodeState, executor};
 use crate::cluster::backup::Registration;
 use crate::cluster::moves::Moves;
 use crate::config::Config;
-use crate::data_dir::identity::{DataDir, draw_store};
+use crate::data_dir::identity::{DataDir, Stage, draw_store};
+use crate::data_dir::roster::Rosters;
 use crate::data_dir::runs::{Record, Runs, is_copied, mark_logs};
 use crate::host::fatal;
 use crate::{convert, lock};
@@ -54,6 +56,19 @@ pub(super) fn refusal(config: &Config, evidence: &str) -> String {
          copies, set a new cluster.id and run `ringkv data fork` on each of them",
         config.node.data_dir.display(),
         config.cluster.id
+    )
+}
+
+/// Returns the error of a node that could serve beside its original.
+fn unconfirmed(config: &Config, is_copy: bool) -> String {
+    format!(
+        "the node has new addresses, and its data directory {} {}, so it could become a second cluster `{}`. If it has \
+         moved, and its original will never start again, run `ringkv data move --config {}` under the node's account. \
+         For a test system or an exercise, set a new cluster.id and run `ringkv data fork`",
+        config.node.data_dir.display(),
+        if is_copy { "is a copy" } else { "was recovered or restored" },
+        config.cluster.id,
+        config.origin.path.display()
     )
 }
 
@@ -168,8 +183,9 @@ impl Search {
         Err(refusal(&self.config, evidence))
     }
 
-    /// Searches at the start. Meanwhile it answers on the peer port, to which a former address may lead.
-    async fn at_start(self, map: ClusterMap, listeners: Vec<TcpListener>) -> Result<(), String> {
+    /// Searches at the start. Meanwhile it answers on the peer port, to which a former address may lead. Returns
+    /// [`Findings::has_alias`].
+    async fn at_start(self, map: ClusterMap, listeners: Vec<TcpListener>) -> Result<bool, String> {
         let (own, begun) = (self.config.node.id, Instant::now());
         let (run, former) = {
             let runs = lock(&self.runs);
@@ -201,7 +217,7 @@ impl Search {
                 ));
             }
             lock(&self.runs).record.former.retain(|node, _| is_listed(*node));
-            return Ok(());
+            return Ok(findings.has_alias);
         }
     }
 }
@@ -216,10 +232,16 @@ pub(crate) fn begin_run(
 ) -> io::Result<()> {
     let mut record = Record::read(&config.node.data_dir);
     let may_be_copy = record.follow_config(config, map) && !record.is_forked;
+    let is_copy = (0..config.cores()).any(|core| is_copied(&data.wal(core)));
+    let is_rebuilt = data.stage() == Stage::Recovered;
+    // A copy that has moved alone needs the other nodes, which admit only one of the two.
+    let may_be_second = is_rebuilt || (is_copy && record.former.len() >= map.nodes.len().min(2));
+    // The node may have been restored with the same plan before, and have voted since.
+    record.is_set_back |= is_rebuilt && map.shards.iter().any(|shard| shard.plan.founders.len() > 1);
     if let Some(core) = record.old_log(data) {
         tracing::error!(core, "the log of this core is an old copy. {CATCHING_UP}");
         record.is_set_back = true;
-    } else if (0..config.cores()).any(|core| is_copied(&data.wal(core))) {
+    } else if is_copy {
         tracing::warn!("the files of this node were copied, so they may lack its last writes. {CATCHING_UP}");
         record.is_set_back = true;
     }
@@ -229,7 +251,11 @@ pub(crate) fn begin_run(
         listeners.progress.set("checking that the node no longer runs at its former address");
         let peer = listeners.peer.iter().map(TcpListener::try_clone).collect::<io::Result<_>>()?;
         let (search, map) = (Search { config: config.clone(), store, runs: state.runs.clone() }, map.clone());
-        executor::run_client(move || search.at_start(map, peer))?.map_err(io::Error::other)?;
+        let has_alias =
+            executor::run_client(move || search.at_start(map, peer))?.map_err(io::Error::other)?;
+        if may_be_second && !has_alias && data.moved_to().as_ref() != Some(&config.this_node().peer) {
+            return Err(io::Error::other(unconfirmed(config, is_copy)));
+        }
         tracing::warn!(former = ?lock(&state.runs).record.former,
             "the node has new addresses, and no longer uses these former ones. If it runs on a copy whose original will \
              start again, stop it and run `ringkv data fork`");
@@ -250,7 +276,12 @@ pub(crate) fn hold_roll_call(
     listeners.progress.set("asking the other nodes whether the cluster has continued without this one");
     let map = Arc::new(Moves::new(&lock(&state.runs).record.former, config).apply(map.clone()));
     let (store, runs) = (convert::store_info(&data.dir_status()), state.runs.clone());
-    Caller { config: config.clone(), store, history: data.history(), map, runs }
+    let rosters = state.first_rosters.get_or_init(|| Arc::new(Rosters::read(&config.node.data_dir))).clone();
+    let sole = match data.stage() == Stage::Running && map.nodes.len() > 1 {
+        true => rosters.sole_votes(config.node.id),
+        false => BTreeMap::new(),
+    };
+    Caller { config: config.clone(), store, history: data.history(), map, runs, rosters, sole }
         .at_start(data, &listeners.peer)
 }
 

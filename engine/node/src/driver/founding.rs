@@ -17,13 +17,14 @@ use net::transport::Connection;
 use super::authenticate::read_hello;
 use super::clients::report;
 use super::pending_connections::PendingConnections;
-use super::presence::roll_call::Reception;
-use super::{Listeners, Progress, executor, handshake, listeners};
+use super::presence::roll_call::{self, Reception};
+use super::{Listeners, Progress, executor, listeners};
 use crate::config::Config;
 use crate::convert;
 use crate::data_dir::founding::{Decision, decide};
 use crate::data_dir::identity::DirStatus;
 use crate::data_dir::permission;
+use crate::data_dir::standing::Card;
 
 /// Pause before a node is asked again.
 const ASK_PAUSE: Duration = Duration::from_millis(50);
@@ -137,14 +138,20 @@ impl Inquiry {
 
     /// Asks one node repeatedly, because its answer changes when it has decided for itself.
     async fn ask(self: Rc<Self>, node: u64, address: String) {
+        let own = Card { node: self.config.node.id, ..Card::default() };
         loop {
             let store = convert::store_info(&self.dir_status);
-            match handshake::ask_identity(&self.config, self.config.node.id, (store, None), node, &address)
-                .await
-            {
-                Ok((reply, _)) => {
+            match roll_call::exchange(&self.config, store, (node, &address), &own).await {
+                // Its map may be outdated, so this node waits instead of ending.
+                Ok((_, Some(card))) if !card.members.contains_key(&own.node) => {
+                    let why =
+                        "its cluster has no member with this node's id; a removed or new node needs --join";
+                    self.answers.borrow_mut().remove(&node);
+                    self.silence.borrow_mut().insert(node, why.to_owned());
+                }
+                Ok((store, _)) => {
                     self.silence.borrow_mut().remove(&node);
-                    self.answers.borrow_mut().insert(node, convert::dir_status(reply.store));
+                    self.answers.borrow_mut().insert(node, convert::dir_status(store));
                 }
                 Err(why) => {
                     self.silence.borrow_mut().insert(node, why.to_string());

@@ -12,6 +12,7 @@ use super::messages::Hub;
 use super::meter::{Meter, PerCore};
 use super::overview::History;
 use crate::cluster::routes::{Link, Routes};
+use crate::data_dir::roster::Rosters;
 use crate::data_dir::runs::Runs;
 use crate::host::descriptors::Share;
 use crate::store::{RocksShared, ValueFileStats};
@@ -59,6 +60,8 @@ pub struct NodeState {
     pub(super) uses: PerCore<super::shares::Use>,
     /// This process, and those of the other nodes.
     pub(crate) runs: Arc<Mutex<Runs>>,
+    /// The rosters before the start. Those on the disk go back while the replicas replay their logs.
+    pub(super) first_rosters: OnceLock<Arc<Rosters>>,
     /// The scrub of the files outside of the storage engines.
     pub(super) scrubs: super::scrub::Scrubs,
     /// Unset with an engine other than RocksDB.

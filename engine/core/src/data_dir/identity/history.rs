@@ -3,16 +3,33 @@
 use std::time::SystemTime;
 
 use super::{DataDir, DataDirError, StoreId, io};
+use crate::cluster::timeline::Timeline;
 use crate::data_dir::standing::{History, Superseded};
-use crate::data_dir::undone;
+use crate::data_dir::{stamp, undone};
+
+/// The stamp that has the peer address and the timeline of a confirmed move. So a copy of it confirms nothing.
+const MOVED: &str = "MOVED";
 
 impl DataDir {
     /// Returns what the directory knows about its past. Blocks.
     pub fn history(&self) -> History {
         let undone = undone::all(&self.path).unwrap_or_default();
+        let has_moved = self.moved_to().is_some();
         let identity = self.identity();
         let settled_ms = identity.settled_ms.unwrap_or(0);
-        History { former_ids: identity.former_ids.clone(), undone, settled_ms }
+        History { former_ids: identity.former_ids.clone(), undone, settled_ms, has_moved }
+    }
+
+    /// Records durably that the node has moved to this peer address, and that no original of it will start again.
+    pub fn confirm_move(&self, address: &str) -> Result<(), DataDirError> {
+        let timeline = self.identity().timeline;
+        stamp::write(&self.path.join(MOVED), &(address, timeline)).map_err(io("write to", &self.path))
+    }
+
+    /// Returns the peer address of the last confirmed move in the present timeline. Blocks.
+    pub fn moved_to(&self) -> Option<String> {
+        let ((address, timeline), is_original) = stamp::read::<(String, Timeline)>(&self.path.join(MOVED))?;
+        (is_original && timeline == self.identity().timeline).then_some(address)
     }
 
     /// Records durably the ids of the cluster before its recovery, for a node that has entered it afterwards.

@@ -60,3 +60,26 @@ fn old_copy_of_an_only_replica_is_set_back() {
     assert_eq!(judge(&own, &theirs, Evidence { is_copy: true, ..NONE }), Verdict::Member, "it was moved");
     assert_eq!(judge(&own, &Card { alone: [1].into(), ..theirs }, old), Verdict::Member);
 }
+
+#[test]
+fn only_a_copy_is_set_back_by_later_voters() {
+    let own = card(1, &[10], 5, &[1, 2]);
+    let theirs = Card { has_later_voters: true, ..card(2, &[10], 5, &[1, 2]) };
+    for old in [Evidence { is_copy: true, ..NONE }, Evidence { is_outdated: true, ..NONE }] {
+        assert_eq!(judge(&own, &theirs, old), Verdict::Superseded(Superseded::SetBack { witness: 2 }));
+    }
+    assert_eq!(judge(&own, &theirs, NONE), Verdict::Member);
+}
+
+#[test]
+fn sole_voter_awaits_the_members_of_the_newest_map() {
+    let own = card(1, &[10], 5, &[1, 2, 3]);
+    assert!(awaited(&own, &BTreeMap::new()).is_empty(), "its replicas need other voters anyway");
+    let own = Card { sole: [(1, 9)].into(), ..own };
+    let mut cards = BTreeMap::from([((5, false), card(5, &[99], 8, &[1, 5]))]);
+    assert_eq!(awaited(&own, &cards), [2, 3]);
+    // Node 4 has replaced node 3. Its own call does not answer the question.
+    cards.insert((4, false), card(4, &[10], 7, &[1, 2, 4]));
+    cards.insert((2, true), card(2, &[10], 5, &[1, 2, 3]));
+    assert_eq!(awaited(&own, &cards), [4]);
+}

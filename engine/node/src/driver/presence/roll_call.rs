@@ -9,7 +9,7 @@
 //!                                ◀── card       unless its data directory is new
 //! ```
 //!
-//! Invariant: a node gets a card only if it has the id that the caller's map expects at that address.
+//! Invariant: a node that is called gets a card only if it has the id that the caller expects at that address.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,13 +29,14 @@ use net::types::RequestId;
 use crate::config::Config;
 use crate::data_dir::identity::{DataDir, Stage};
 use crate::data_dir::permission::LISTEN;
+use crate::data_dir::roster::Rosters;
 use crate::data_dir::runs::Runs;
 use crate::data_dir::standing::{self, Card, Evidence, History, Superseded, Verdict};
 use crate::driver::Driver;
 use crate::driver::clients::report;
 use crate::driver::copies::FAILURE;
 use crate::driver::executor::{self, within};
-use crate::driver::handshake::{self, CONNECT_TIMEOUT};
+use crate::driver::handshake::{self, CONNECT_TIMEOUT, HandshakeError};
 use crate::driver::listeners::{self, PEER_HELLO_BYTES_MAX};
 use crate::driver::pending_connections::{PendingConnections, Refusals};
 use crate::host::fatal;
@@ -47,6 +48,8 @@ const _: () = assert!(CONNECT_TIMEOUT.as_millis() + PAUSE.as_millis() < LISTEN.a
 /// Time for which a node that is alone in its map listens at a restart. Its closed port has refused the earlier calls at
 /// once, so none of them is still waiting.
 const RESTART_LISTEN: Duration = PAUSE.saturating_mul(2);
+/// Time between two log messages about a wait.
+const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// Number of nodes whose cards a starting node keeps.
 const CARDS_MAX: usize = 64;
 
@@ -61,51 +64,66 @@ pub struct Caller {
     pub history: History,
     pub map: Arc<ClusterMap>,
     pub runs: Arc<Mutex<Runs>>,
+    /// The rosters before the start.
+    pub rosters: Arc<Rosters>,
+    /// See [`Card::sole`].
+    pub sole: BTreeMap<u32, u64>,
 }
 
 impl Caller {
     fn card_for(&self, node: u64) -> Card {
         let (own, status) = (self.config.node.id, convert::dir_status(self.store.clone()));
         let card = Card::new(own, &status, self.history.clone(), &self.map, node);
-        Card { seen: lock(&self.runs).introduce(node).seen, ..card }
+        let Run { seen, address, .. } = lock(&self.runs).introduce(node);
+        Card { address, seen, sole: self.sole.clone(), ..card }
     }
 
-    fn others(&self) -> Vec<NodeInfo> {
-        self.map.nodes.iter().filter(|node| node.id != self.config.node.id).cloned().collect()
+    async fn answer_to(&self, theirs: &Card) -> Card {
+        let (dir, node, sole) = (self.config.node.data_dir.clone(), theirs.node, &theirs.sole);
+        let read = || glommio::executor().spawn_blocking(move || Rosters::read(&dir));
+        let has_later_voters = !sole.is_empty()
+            && (self.rosters.have_later_voters(node, sole) || read().await.have_later_voters(node, sole));
+        Card { has_later_voters, ..self.card_for(node) }
     }
 
-    async fn call(&self, node: &NodeInfo, card: &Card) -> Option<Met> {
-        let (config, own) = (&self.config, (self.store.clone(), None));
-        let greeted = handshake::dial_identity(config, config.node.id, own, node.id, &node.peer_addr).await;
-        let (mut reader, sender, (reply, _)) = greeted.ok()?;
-        send_card(&sender, card);
-        let theirs = read_card(&mut reader, node.id).await;
-        sender.close();
-        Some((reply.store, theirs?))
+    async fn call(&self, node: u64, address: &str, card: &Card) -> Option<Met> {
+        let (store, theirs) = exchange(&self.config, self.store.clone(), (node, address), card).await.ok()?;
+        // A new directory has no card, and nothing to tell.
+        let theirs = theirs.or_else(|| (!store.settled).then(|| Card { node, ..Card::default() }))?;
+        Some((store, theirs))
+    }
+
+    fn is_outdated_by(&self, theirs: &Card) -> bool {
+        lock(&self.runs).is_outdated_by(&Run { seen: theirs.seen, ..Run::default() })
     }
 
     fn judge(&self, theirs: &Card, evidence: Evidence) -> Verdict {
         let evidence = Evidence {
             is_lone_founder: matches!(&self.store.founders[..], [only] if only.store == self.store.store),
-            is_outdated: lock(&self.runs).is_outdated_by(&Run { seen: theirs.seen, ..Run::default() }),
+            is_outdated: self.is_outdated_by(theirs),
             ..evidence
         };
         standing::judge(&self.card_for(self.config.node.id), theirs, evidence)
     }
 
-    /// Calls all other nodes, and answers their calls meanwhile, for at least `listen`. Without `listeners`, it expects
-    /// no node, because an empty one would follow it. Each card comes with [`Evidence::was_called`].
-    async fn call_all(self, listeners: Vec<TcpListener>, listen: Duration) -> Vec<(Card, bool)> {
-        let (begun, is_silent) = (Instant::now(), listeners.is_empty());
-        let run = lock(&self.runs).introduce(self.config.node.id);
+    /// Calls `others`, and answers calls meanwhile, for at least `listen`. A directory that `is_marked` as superseded expects no
+    /// node, because an empty one would follow it. Each card comes with [`Evidence::was_called`].
+    async fn call_all(
+        self,
+        others: BTreeMap<u64, String>,
+        (listeners, listen): (Vec<TcpListener>, Duration),
+        is_marked: bool,
+    ) -> Vec<(Card, bool)> {
+        let (begun, run) = (Instant::now(), Some(lock(&self.runs).introduce(self.config.node.id)));
         let reception = Reception::new(self.config.clone(), self.store.clone());
-        let reception = Reception { run: Some(run), caller: Some(self.clone()), ..reception }.open(listeners);
-        let call = |node: NodeInfo| {
-            let (caller, mut card) = (self.clone(), self.card_for(node.id));
-            card.members.retain(|_, _| !is_silent);
-            async move { within(CONNECT_TIMEOUT, caller.call(&node, &card)).await.flatten() }
+        let reception = Reception { run, caller: Some(self.clone()), is_joining: is_marked, ..reception };
+        let reception = reception.open(listeners);
+        let call = |(node, address): (u64, String)| {
+            let (caller, mut card) = (self.clone(), self.card_for(node));
+            card.members.retain(|_, _| !is_marked);
+            async move { within(CONNECT_TIMEOUT, caller.call(node, &address, &card)).await.flatten() }
         };
-        let answers = executor::together(self.others().into_iter().map(call)).await;
+        let answers = executor::together(others.into_iter().map(call)).await;
         executor::pause(listen.saturating_sub(begun.elapsed())).await;
         let heard = reception.cards.take().into_values().map(|(_, card)| (card, false));
         answers.into_iter().flatten().map(|(_, card)| (card, true)).chain(heard).collect()
@@ -113,38 +131,79 @@ impl Caller {
 
     /// Holds the roll call of a start. Fails if the data directory is superseded.
     pub fn at_start(&self, data: &DataDir, listeners: &[TcpListener]) -> io::Result<()> {
-        let is_marked = data.superseded().is_some();
-        let evidence = Evidence { is_copy: lock(&self.runs).was_set_back(), ..Evidence::default() };
-        // A copy from the time when the node was alone knows no node that it could call.
-        let listen = match self.others().is_empty() && data.stage() == Stage::Running {
-            true if evidence.is_copy => LISTEN,
+        let (own, mark) = (self.card_for(self.config.node.id), data.superseded());
+        let others = self.map.nodes.iter().filter(|node| node.id != own.node);
+        let mut others: BTreeMap<u64, String> = others.map(|it| (it.id, it.peer_addr.clone())).collect();
+        let mut is_copy = lock(&self.runs).was_set_back();
+        let mut listen = match others.is_empty() && data.stage() == Stage::Running {
+            // The node on which the recovery was undone may have a new address.
+            _ if matches!(mark, Some(Superseded::Recovered { .. })) => LISTEN,
+            // A copy from the time when the node was alone knows no node that it could call.
+            true if is_copy => LISTEN,
             // The snapshot of a disk looks like the original.
             true => RESTART_LISTEN,
             false => Duration::ZERO,
         };
-        let mut cards = Vec::new();
-        if !self.others().is_empty() || !listen.is_zero() {
-            let listeners = listeners.iter().filter(|_| !is_marked).map(TcpListener::try_clone);
-            let (caller, listeners) = (self.clone(), listeners.collect::<io::Result<Vec<_>>>()?);
-            cards = executor::run_client(move || caller.call_all(listeners, listen))?;
-        }
-        for (card, was_called) in cards {
-            // If the disk is full, the next start learns it again.
-            match self.judge(&card, Evidence { was_called, ..evidence }) {
-                Verdict::Superseded(superseded) => {
-                    return Err(io::Error::other(supersede(&self.config, data, superseded)));
+        let (mut cards, mut log_at) = (BTreeMap::new(), Instant::now() + LISTEN);
+        while !others.is_empty() || !listen.is_zero() {
+            let listeners = listeners.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>()?;
+            let (caller, called) = (self.clone(), others.clone());
+            let met =
+                executor::run_client(move || caller.call_all(called, (listeners, listen), mark.is_some()))?;
+            for (card, was_called) in met {
+                self.follow(data, &card, Evidence { is_copy, was_called, ..Evidence::default() })?;
+                if own.is_same(&card) && !was_called {
+                    others.insert(card.node, card.address.clone());
                 }
-                Verdict::Foreign => {}
-                Verdict::Member | Verdict::Behind => {
-                    let _ = data.follow_undo(&card.history);
-                    if data.former_ids().is_empty() && !card.history.former_ids.is_empty() {
-                        let _ = data.note_former_ids(&card.history.former_ids);
-                    }
-                }
+                cards.insert((card.node, was_called), card);
             }
+            is_copy |= cards.values().any(|card| self.is_outdated_by(card));
+            let nodes = standing::awaited(&own, &cards);
+            if !is_copy || nodes.is_empty() || data.superseded().is_some() {
+                break;
+            }
+            if Instant::now() >= log_at {
+                log_at += LOG_PAUSE;
+                tracing::warn!(
+                    ?nodes,
+                    "the data directory may be an old copy, and has the only voter of a shard, so it waits for these nodes \
+                     to confirm that; start them, or run `ringkv recover` if they are lost"
+                );
+            }
+            listen = RESTART_LISTEN;
         }
         data.superseded().map_or(Ok(()), |it| Err(io::Error::other(it.explain(&self.config.node.data_dir))))
     }
+
+    /// Records what a card shows at a start. If the disk is full, the next start learns it again.
+    fn follow(&self, data: &DataDir, card: &Card, evidence: Evidence) -> io::Result<()> {
+        match self.judge(card, evidence) {
+            Verdict::Superseded(it) => return Err(io::Error::other(supersede(&self.config, data, it))),
+            Verdict::Foreign => {}
+            Verdict::Member | Verdict::Behind => {
+                let _ = data.follow_undo(&card.history);
+                if data.former_ids().is_empty() && !card.history.former_ids.is_empty() {
+                    let _ = data.note_former_ids(&card.history.former_ids);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Sends a card to a node. Returns the identity of that node, and its card if it sends one.
+pub(in crate::driver) async fn exchange(
+    config: &Config,
+    own: StoreInfo,
+    (node, address): (u64, &str),
+    card: &Card,
+) -> Result<(StoreInfo, Option<Card>), HandshakeError> {
+    let greeted = handshake::dial_identity(config, config.node.id, (own, None), node, address).await;
+    let (mut reader, sender, (reply, _)) = greeted?;
+    send_card(&sender, card);
+    let theirs = read_card(&mut reader, node).await;
+    sender.close();
+    Ok((reply.store, theirs))
 }
 
 /// Records that the data directory is superseded, and returns the message for the operator.
@@ -172,23 +231,24 @@ async fn read_card(reader: &mut FrameReader, node: u64) -> Option<Card> {
     serde_json::from_slice::<Card>(&frame.payload).ok().filter(|card| card.node == node)
 }
 
-/// Sends the identity of this node. If a card follows, answers it with this node's own, and returns it.
+/// Sends the identity of this node. If a card follows, answers it with this node's own. Returns the card of a node with data.
 async fn answer(
     connection: Connection,
     config: &Config,
     (store, run): (StoreInfo, Option<Run>),
     hello: PeerHello,
-    own: impl FnOnce() -> Option<Card>,
+    own: impl FnOnce() -> Option<Caller>,
 ) -> Option<Met> {
     let (mut reader, sender) = connection.split();
     handshake::send_identity(&sender, config, store, run);
-    let card = read_card(&mut reader, hello.node).await.filter(|_| hello.store.settled);
-    if let Some(own) = card.as_ref().and_then(|_| own()) {
-        send_card(&sender, &own);
+    let card = read_card(&mut reader, hello.node).await;
+    if let Some((theirs, own)) = card.as_ref().and_then(|card| Some((card, own()?))) {
+        send_card(&sender, &own.answer_to(theirs).await);
     }
     within(CONNECT_TIMEOUT, sender.flushed()).await;
     sender.close();
-    Some((hello.store, card?))
+    let card = card.filter(|_| hello.store.settled)?;
+    Some((hello.store, card))
 }
 
 /// Answers on the peer port of a node that has not started yet.
@@ -267,9 +327,8 @@ impl Reception {
         if self.is_joining && !hello.store.settled {
             return;
         }
-        let (node, own) = (hello.node, (self.store.clone(), self.run.clone()));
-        let card = || self.caller.as_ref().map(|caller| caller.card_for(node));
-        answer(connection, &self.config, own, hello, card).await.into_iter().for_each(|met| self.keep(met));
+        let (own, caller) = ((self.store.clone(), self.run.clone()), || self.caller.clone());
+        answer(connection, &self.config, own, hello, caller).await.into_iter().for_each(|met| self.keep(met));
     }
 }
 
@@ -291,6 +350,8 @@ impl Driver {
             history: self.peers.roll_call.history.get_or_init(|| self.data.history()).clone(),
             map: self.map.get(),
             runs: self.mesh.node.runs.clone(),
+            rosters: self.mesh.node.first_rosters.get().cloned().unwrap_or_default(),
+            sole: BTreeMap::new(),
         }
     }
 
@@ -312,7 +373,7 @@ impl Driver {
 
     async fn call(self: Rc<Self>, node: NodeInfo) {
         let caller = self.caller();
-        if let Some(met) = caller.call(&node, &caller.card_for(node.id)).await {
+        if let Some(met) = caller.call(node.id, &node.peer_addr, &caller.card_for(node.id)).await {
             self.on_card(&met, true);
         }
         self.peers.roll_call.calling.borrow_mut().remove(&node.id);
@@ -320,10 +381,8 @@ impl Driver {
 
     /// Answers a node that asks for the identity of this one.
     pub(in crate::driver) async fn answer_call(&self, connection: Connection, hello: PeerHello) {
-        let node = hello.node;
-        let own = (self.peers.store(), Some(self.peers.introduce(node)));
-        let card = || Some(self.caller().card_for(node));
-        answer(connection, &self.config, own, hello, card)
+        let own = (self.peers.store(), Some(self.peers.introduce(hello.node)));
+        answer(connection, &self.config, own, hello, || Some(self.caller()))
             .await
             .iter()
             .for_each(|met| self.on_card(met, false));
