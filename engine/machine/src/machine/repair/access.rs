@@ -5,10 +5,18 @@ use bytes::Bytes;
 use crate::machine::History;
 use crate::machine::command::{Op, Program, Session, StoredKeyBuf, decode, decode_bundle, namespace_range};
 use crate::machine::directive::Space;
-use crate::machine::names::{FLUSH, IF, RECORD};
+use crate::machine::names::{BATCH, FLUSH, IF, RECORD};
+use crate::machine::pipeline::transaction_length;
 use crate::machine::program::directives_of;
 use crate::machine::redis::table::{self, CommandFlags};
-use crate::machine::transaction::{Step, has_patterns};
+use crate::machine::transaction::{Kind, Step, has_patterns};
+use crate::width::usize_of;
+
+/// The commands that meet no limit, and have a short reply, however large the values of their keys are.
+const BOUNDED: &str = "decr decrby exists expire expireat getbit hdel hexists hexpire hincrby hincrbyfloat hlen hmset hpexpire \
+                       hset hsetnx incr incrby incrbyfloat llen lpush lpushx msetnx persist pexpire pexpireat pfadd pttl rpush \
+                       rpushx sadd scard set setbit setnx sismember srem strlen ttl type xack xadd xdel xlen zadd zcard \
+                       zincrby zrem zscore";
 
 /// The stored keys of one command.
 #[derive(Default)]
@@ -22,6 +30,18 @@ pub(super) struct Access {
     pub deletes: bool,
     /// True if it stores its arguments, whatever other keys have.
     pub is_put: bool,
+    /// True if the size of the values that it reads cannot make it meet a limit.
+    pub is_bounded: bool,
+    /// The position of its reply. The commands of a transaction in a pipeline share one.
+    pub reply: usize,
+}
+
+/// The limits under which a program runs.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    /// True if it ends before the step that meets a limit. Otherwise all of it is undone.
+    pub is_batch: bool,
+    pub value_bytes_max: usize,
 }
 
 /// A write with one outcome: a put of a bundle, a list of mutations, or a program.
@@ -36,6 +56,8 @@ pub(super) struct Request {
     /// The first two bytes of the stored keys of the database that it flushes.
     pub flush: Option<[u8; 2]>,
     pub step: Option<Step>,
+    /// `None` if its commands have already run within the limits, as those of a script have.
+    pub limits: Option<Limits>,
 }
 
 impl Access {
@@ -43,10 +65,9 @@ impl Access {
         Access { writes: vec![key.to_vec()], is_put: true, ..Access::default() }
     }
 
-    /// Returns `None` for a command that changes nothing.
     fn of(space: Space, namespace: u8, args: &[Bytes]) -> Option<Access> {
         let spec = table::lookup(args.first()?)?.leaf(args).ok()?;
-        let positions = spec.keys_at(args).ok().filter(|_| spec.flags.contains(CommandFlags::WRITE))?;
+        let (positions, is_write) = (spec.keys_at(args).ok()?, spec.flags.contains(CommandFlags::WRITE));
         let stored = |namespace, at: usize| stored_key(space, namespace, &args[at]);
         let option =
             |word: &str| args.iter().skip(3).position(|arg| arg.eq_ignore_ascii_case(word.as_bytes()));
@@ -59,7 +80,10 @@ impl Access {
         };
         let deletes = matches!(name, "del" | "unlink");
         let is_put = matches!(name, "set" | "setex" | "psetex" | "mset");
-        let mut access = Access { reads_any: has_patterns(args), deletes, is_put, ..Access::default() };
+        let is_bounded =
+            BOUNDED.split(' ').any(|it| it == name) && (name != "set" || option("get").is_none());
+        let mut access =
+            Access { reads_any: has_patterns(args), deletes, is_put, is_bounded, ..Access::default() };
         for at in positions {
             let flags = table::key_flags(spec, at, args);
             let other = option("db").filter(|_| name == "copy" && at == 2).and_then(|db| database(db + 4));
@@ -68,7 +92,7 @@ impl Access {
             if !replaces && !deletes {
                 access.reads.push(key.clone());
             }
-            if !flags.contains(&"RO") {
+            if is_write && !flags.contains(&"RO") {
                 access.writes.push(key);
             }
         }
@@ -77,7 +101,7 @@ impl Access {
             access.writes.push(stored(other, 1));
         }
         // Redis declares the keys of XREADGROUP as read-only.
-        if access.writes.is_empty() && !access.reads_any {
+        if is_write && access.writes.is_empty() && !access.reads_any {
             access.writes.clone_from(&access.reads);
         }
         Some(access)
@@ -116,16 +140,33 @@ impl Request {
         }
         self.step = Step::logged(program);
         let mut commands = program.commands_in(payload).peekable();
-        let (space, _, replay) = directives_of(program, &mut commands);
+        let (space, script, replay) = directives_of(program, &mut commands);
+        let is_batch = self.step.is_none() && commands.peek().is_some_and(|(_, args)| args[0] == BATCH);
+        let is_limited = script.is_none() && replay.is_none() && !program.is_computed();
+        self.limits = (is_limited && self.step.as_ref().is_none_or(|step| step.kind == Kind::Decide))
+            .then_some(Limits { is_batch, value_bytes_max: usize_of(program.value_bytes_max) });
+        // The number of replies so far, and the commands that still share the last one.
+        let (mut replies, mut sharing) = (0, 0);
         for (namespace, args) in commands {
+            if sharing > 0 {
+                sharing -= 1;
+            } else {
+                (replies, sharing) =
+                    (replies + 1, transaction_length(&args).filter(|_| is_batch).unwrap_or(0));
+            }
             match &args[..] {
-                [name, key, ..] if name == RECORD => self.commands.push(Access::put(key)),
+                [name, key, ..] if name == RECORD => {
+                    self.commands.push(Access { reply: replies - 1, ..Access::put(key) })
+                }
                 [name, key, ..] if name == IF => self.checks.push(stored_key(space, namespace, key)),
                 [name] if name == FLUSH => {
                     let ([tag, ..], _) = namespace_range(space, namespace);
                     self.flush = Some([tag, namespace]);
                 }
-                _ => self.commands.extend(Access::of(space, namespace, &args)),
+                [name, ..] if name == BATCH || transaction_length(&args).is_some() => {}
+                _ => self.commands.extend(
+                    Access::of(space, namespace, &args).map(|it| Access { reply: replies - 1, ..it }),
+                ),
             }
         }
         // One error undoes all writes that such a program takes from a Redis server.

@@ -3,6 +3,9 @@
 //! The machine executes each entry as if the unknown keys were absent. So the keys of a write that depends on one become lost,
 //! whatever the machine has stored under them, until a later write replaces them as a whole.
 //!
+//! An unknown value may also have made a command meet a limit. That has undone its transaction, or has ended its part of a
+//! pipeline, whose rest is then in the log a second time. So the keys of these other commands become lost too.
+//!
 //! Invariant: each key outside of the gaps has the value that an intact replica would have after the same entries.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +20,7 @@ use super::access::{Access, Request};
 use super::gaps::{self, Gaps, Origin};
 use crate::machine::command::{META_TAG, SESSION_RANGE, decode, session_key};
 use crate::machine::garbage::stored;
+use crate::machine::program::Replies;
 use crate::machine::transaction::{Kind, Open, Part};
 use crate::machine::verify_collections;
 use crate::machine::{ApplyError, Machine, MachineEntry, MutationOutcome, Outcome, ReadError};
@@ -24,6 +28,8 @@ use crate::store::{StorageEngine, StoreError, version_of};
 
 /// A "since" that no other copy reaches.
 const NEVER: u64 = u64::MAX;
+/// Limit on a reply that contains no value, and on the room that a batch leaves beside its replies.
+const SHORT_REPLY_BYTES: usize = 512;
 
 /// Follows the gaps of a state that was salvaged from a damaged database.
 ///
@@ -128,8 +134,9 @@ impl Salvage {
             // The lost session would have told whether this is a retry.
             if outcome == Outcome::SessionExpired && self.lacks_sessions() {
                 self.give_up(request, entry.index);
-            } else if !is_retry && has_effect(request, outcome) {
-                self.follow(machine, request, entry.index)?;
+            } else if !is_retry && has_effect(request, outcome.clone()) {
+                let replies = if let Outcome::Executed(replies) = outcome { replies } else { None };
+                self.follow(machine, request, entry.index, replies.unwrap_or_default())?;
             }
         }
         Ok(())
@@ -171,14 +178,34 @@ impl Salvage {
         self.misled.extend(request.session.map(|it| it.client));
     }
 
-    /// Follows the commands of a request that the entry `index` has just executed.
-    fn follow(&mut self, machine: &Machine, request: &Request, index: u64) -> Result<(), StoreError> {
+    /// Follows the commands of a request that the entry `index` has just executed, with these encoded replies.
+    fn follow(
+        &mut self,
+        machine: &Machine,
+        request: &Request,
+        index: u64,
+        replies: Bytes,
+    ) -> Result<(), StoreError> {
         let (engine, version) = (machine.engine().as_ref(), index + machine.times().version_lead);
         request.flush.into_iter().for_each(|database| self.gaps.flush(database));
+        let replies_max = replies.len() + SHORT_REPLY_BYTES * (request.commands.len() + 1);
+        // A limit that known values have met has the same effect as it had.
+        let executed = if request.limits.is_some() && request.step.is_none() {
+            count_executed(replies)
+        } else {
+            usize::MAX
+        };
         for (at, command) in request.commands.iter().enumerate() {
             if self.lacks_input_of(command)? {
-                command.writes.iter().for_each(|key| self.gaps.lose(key, index, &[]));
                 self.misled.extend(request.session.map(|it| it.client));
+                let met = request.limits.filter(|it| !command.is_bounded || replies_max > it.value_bytes_max);
+                if let Some(limits) = met {
+                    let doubtful =
+                        request.commands.iter().filter(|it| !limits.is_batch || it.reply >= command.reply);
+                    doubtful.flat_map(|it| &it.writes).for_each(|key| self.gaps.lose(key, index, &[]));
+                    break;
+                }
+                command.writes.iter().for_each(|key| self.gaps.lose(key, index, &[]));
                 continue;
             }
             for key in &command.writes {
@@ -189,7 +216,9 @@ impl Salvage {
                 let writes = |other: &Access| other.writes.contains(key);
                 let has_version =
                     stored(engine, key)?.is_some_and(|it| version_of(key, &it) == Some(version));
-                let is_replaced = if command.is_put {
+                let is_replaced = if command.reply >= executed {
+                    false
+                } else if command.is_put {
                     has_version || request.commands[at + 1..].iter().any(writes)
                 } else {
                     command.deletes
@@ -227,6 +256,13 @@ impl Salvage {
         }
         self.gaps.mark(engine.as_ref()).map(|()| self.gaps)
     }
+}
+
+/// Returns the number of replies before the first one of a transaction that has met a limit.
+fn count_executed(mut replies: Bytes) -> usize {
+    let next =
+        || if Replies::are_discarded(&replies) { None } else { resp::decode_value(&mut replies).ok()? };
+    std::iter::from_fn(next).count()
 }
 
 /// True if a request that is no retry was executed.

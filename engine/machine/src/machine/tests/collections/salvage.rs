@@ -121,6 +121,44 @@ fn writes_that_depend_on_a_missing_key_leave_lost_values() {
 }
 
 #[test]
+fn missing_value_may_have_ended_a_pipeline() {
+    let mut intact = state(&[FIRST, &format!("SET large {}", "x".repeat(20_000))]);
+    let mut damaged = Damaged::of(&intact, &[stored_key("large")]);
+    // The batch ends behind the large reply, so its sender passes the rest again.
+    for lines in ["RINGKV.BATCH n; INCR kept; GETDEL large; INCR n", "RINGKV.BATCH n; INCR n"] {
+        let request = Request { value_bytes_max: 10_000, ..request(lines) };
+        request.apply(&mut intact);
+        damaged.apply(&request);
+    }
+    assert_eq!([values(&intact, "kept n"), values(&damaged.finish(&[]), "kept n")], ["6 101", "6 ?"]);
+}
+
+#[test]
+fn only_commands_that_a_limit_may_have_stopped_lose_their_keys() {
+    for (lines, expected) in [
+        ("RINGKV.BATCH n; INCR n; INCR kept; SET new 1", "? 6 1"),
+        ("RINGKV.BATCH n; INCR kept; GET n; SET new 1", "- 6 ?"),
+        ("RINGKV.BATCH n; INCR kept; RINGKV.MULTI 2; SET new 1; APPEND n 0", "? 6 ?"),
+        ("RINGKV.BATCH n; RINGKV.MULTI 2; INCR kept; SET new 1; APPEND n 0", "? 6 1"),
+        ("RINGKV.BATCH n; SET n 7; GET n; SET new 1", "7 5 1"),
+        ("INCR kept; GET n; SET new 1", "- ? ?"),
+    ] {
+        let mut damaged = Damaged::without(&["n"]);
+        damaged.apply(&request(lines));
+        assert_eq!(values(&damaged.finish(&[]), "n kept new"), expected, "{lines}");
+    }
+}
+
+#[test]
+fn command_behind_the_end_of_a_batch_does_not_end_the_doubt() {
+    let intact = state(&[FIRST, &format!("SET large {}", "x".repeat(20_000))]);
+    let mut damaged = Damaged::of(&intact, &[stored_key("n")]);
+    damaged.apply(&request("INCR n"));
+    damaged.apply(&Request { value_bytes_max: 10_000, ..request("RINGKV.BATCH n; GET large; DEL n") });
+    assert_eq!(values(&damaged.finish(&[]), "n"), "?");
+}
+
+#[test]
 fn write_with_a_condition_on_a_missing_key_loses_all_its_keys() {
     let mut watching = request("SET new 1; SET kept 6");
     watching.program.watched.push(Watched { namespace: 0, key: "n".into(), version: 1 });
