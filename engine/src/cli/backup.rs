@@ -82,6 +82,10 @@ pub enum Backup {
         /// interruption. It is deleted at the end.
         #[arg(long, value_name = "FILE", value_parser = super::path())]
         journal: Option<PathBuf>,
+        /// A directory with room for one shard, used only if a copy lacks values that no replica could read. Default: TMPDIR, or
+        /// /tmp.
+        #[arg(long, value_name = "DIR", value_parser = super::path())]
+        work_dir: Option<PathBuf>,
     },
     /// Delete the objects that only older times need.
     Prune {
@@ -159,7 +163,9 @@ impl Backup {
             Backup::Run { options, keep } => options.run(Some(keep)).await?,
             Backup::Mark(mark) => return mark.run().await,
             Backup::List(place) => list(&place).await?,
-            Backup::Verify { place, key, journal } => return verify::run(&place, &key, journal).await,
+            Backup::Verify { place, key, journal, work_dir } => {
+                return verify::run(&place, &key, journal, work_dir).await;
+            }
             Backup::Get(get) => return get.run().await,
             Backup::Prune { place, keep, dry_run } => prune(&place, &keep, dry_run).await?,
             Backup::Stop { yes, cluster } => stop(&cluster.connect().await?, yes).await?,

@@ -60,6 +60,7 @@ fn backup_of_a_single_node_continues_without_a_damaged_value() {
     all_but(&operator, &cluster, &mut data, &[0, 1, 2, 3]);
     let got = operator.run(3, "backup get URL --key key --all --dump got");
     got.has("dumped to got").has("no replica could read the key 'key-");
+    operator.run(1, "load got --dry-run").has("the dump lacks 4 keys");
     let mut redis = leader(&cluster);
     assert!(matches!(redis.ask("APPEND key-0 x"), Value::Error(_)));
     data.put(4..5);
@@ -69,6 +70,7 @@ fn backup_of_a_single_node_continues_without_a_damaged_value() {
     let replies = redis.ask_all(&writes);
     assert!(!replies.iter().any(|it| matches!(it, Value::Error(_))), "{replies:?}");
     operator.wait_for_present();
+    operator.run(0, "backup verify URL --key key");
     let first = restored(&operator, &cluster, &mut data);
     let reads = ["GET key-0", "EXISTS key-1", "EXISTS key-2", "EXISTS {key-2}new", "EXISTS key-3"];
     assert_eq!(leader(&first).ask_all(&reads), redis.ask_all(&reads));
@@ -98,7 +100,9 @@ fn restore_refuses_entries_that_have_read_a_value_which_the_base_lacks() {
     operator.wait_for_present();
     let target = cluster.prepare_beside(Settings { nodes: 1, shards: 1, ..Settings::default() });
     operator.restore(target.node(1), 3, "URL --key key").has("needs a value that no replica could read");
-    operator.run(0, "backup verify URL --key key").has("lacks values that no replica could read");
+    let verified = operator.run(1, "backup verify URL --key key");
+    verified.has("needs a value that no replica could read").has("only with --partial, without shard 1");
+    assert!(verified.out.contains("\nrestorable: "), "the instants before the write: {}", verified.out);
     assert_eq!(operator.restore_beside(&cluster, "--partial").1["lost_shards"], serde_json::json!([1]));
     is_lost(&operator.restore_beside(&cluster, "--until before").0, "GET key-0");
 }

@@ -24,7 +24,7 @@ use engine_node::core::views::{Export, OfflineView};
 use engine_node::machine::transaction::{Open, Part};
 use engine_node::machine::{Machine, ScanPosition};
 use engine_node::server::restore::Target;
-use engine_node::width::usize_of;
+use engine_node::width::{u64_of, usize_of};
 use futures_lite::future;
 use net::protocol::{Access, Answer, ReadConsistency};
 use net::slot::{hash_tag, slot_of};
@@ -33,7 +33,7 @@ use serde_json::json;
 
 use super::Place;
 use super::location::KeyFile;
-use super::reader::{Detours, Opened, is_damage};
+use super::reader::{Detours, Opened, is_damage, needs_lost_value};
 use super::rebuild::Ways;
 use super::time::{self, instant};
 use crate::cli::database::{Database, Space, command, number};
@@ -110,6 +110,8 @@ struct Wanted {
     name: Bytes,
     is_prefix: bool,
     keeps_expiry: bool,
+    /// True if the user gets the dump.
+    keeps_dump: bool,
 }
 
 /// What a load would do.
@@ -121,7 +123,20 @@ struct Outlook {
 }
 
 /// A directory that only its owner can read, and that is removed with this.
-struct Temporary(PathBuf);
+pub(super) struct Temporary(pub PathBuf);
+
+impl Temporary {
+    /// Creates one in `parent`, by default in that of the system.
+    pub fn new(parent: Option<&Path>) -> Result<Temporary> {
+        let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
+        let dir = parent.join(format!("ringkv-get-{}", hex::encode(random::<8>())));
+        DirBuilder::new()
+            .mode(0o700)
+            .create(&dir)
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+        Ok(Temporary(dir))
+    }
+}
 
 impl Drop for Temporary {
     fn drop(&mut self) {
@@ -134,16 +149,10 @@ impl Get {
         let space = if self.one_shard { Space::OneShard } else { Space::Sharded };
         let database = Database { space, namespace: self.namespace }.checked()?;
         let name = self.name.clone().map(bytes).unwrap_or_default();
-        let wanted =
-            Wanted { database, name, is_prefix: self.prefix || self.all, keeps_expiry: !self.persist };
+        let (is_prefix, keeps_dump) = (self.prefix || self.all, self.dump.is_some());
+        let wanted = Wanted { database, name, is_prefix, keeps_expiry: !self.persist, keeps_dump };
         scan::warn_of_pattern(&wanted.name, if self.prefix { "" } else { ", and add --prefix" });
-        let dir = self.work_dir.clone().unwrap_or_else(std::env::temp_dir);
-        let dir = dir.join(format!("ringkv-get-{}", hex::encode(random::<8>())));
-        DirBuilder::new()
-            .mode(0o700)
-            .create(&dir)
-            .with_context(|| format!("cannot create {}", dir.display()))?;
-        let dir = Temporary(dir);
+        let dir = Temporary::new(self.work_dir.as_deref())?;
         let interrupted = async { executor::interrupted().await.and(Err(anyhow!("interrupted"))) };
         future::or(interrupted, self.get(&wanted, &dir.0)).await
     }
@@ -277,9 +286,11 @@ async fn dump(
             tokio::task::yield_now().await;
         }
     }
-    drop(writer.finish(&Origin::default())?);
+    let lost = intact.lost();
+    let origin = Origin { lost: if wanted.keeps_dump { u64_of(lost.len()) } else { 0 }, ..Origin::default() };
+    drop(writer.finish(&origin)?);
     drop(target);
-    Ok(fs::remove_dir_all(dir).map(|()| (keys, intact.lost()))?)
+    Ok(fs::remove_dir_all(dir).map(|()| (keys, lost))?)
 }
 
 /// Brings shards to the cut, in `dir`.
@@ -289,20 +300,33 @@ async fn rebuild(
     shards: &[u32],
     dir: &Path,
 ) -> Result<(Vec<Rebuild>, Target)> {
+    let (mut detours, mut may_search) = (Detours::new(), true);
+    loop {
+        match build(backup, source, shards, &detours, dir).await {
+            Err(error)
+                if is_damage(&error) && (std::mem::take(&mut may_search) || needs_lost_value(&error)) =>
+            {
+                fs::remove_dir_all(dir)?;
+                detours = backup.detours(source, shards, "").await?;
+            }
+            built => return built,
+        }
+    }
+}
+
+/// Like [`rebuild`], on the given ways only.
+pub(super) async fn build(
+    backup: &Opened,
+    source: &Source,
+    shards: &[u32],
+    detours: &Detours,
+    dir: &Path,
+) -> Result<(Vec<Rebuild>, Target)> {
     let mut config = Config::parse(NODE, Path::new("ringkv.toml"))?;
     config.node.data_dir = dir.to_owned();
-    let build = async |detours: &Detours| {
-        let (target, ways) = (Target::claim(&config)?, Ways::to(backup, source, shards, detours).await?);
-        ways.check_room(&config).context("choose another --work-dir")?;
-        anyhow::Ok((ways.follow(&target, &config).await?, target))
-    };
-    match build(&Detours::new()).await {
-        Err(error) if is_damage(&error) => {
-            fs::remove_dir_all(dir)?;
-            build(&backup.detours(source, shards, "").await?).await
-        }
-        built => built,
-    }
+    let (target, ways) = (Target::claim(&config)?, Ways::to(backup, source, shards, detours).await?);
+    ways.check_room(&config).context("choose another --work-dir")?;
+    Ok((ways.follow(&target, &config).await?, target))
 }
 
 impl Wanted {

@@ -4,9 +4,10 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, bail, ensure};
+use engine_backup::audit::Stop;
 use engine_backup::catalog::Catalog;
 use engine_backup::header::Chain;
-use engine_backup::names::{BaseName, DESCRIPTOR, Mark};
+use engine_backup::names::{DESCRIPTOR, Mark};
 use engine_backup::plan::Source;
 use engine_backup::rebuild::RebuildError;
 use engine_backup::seal::{Key, KeyError, Seal};
@@ -29,8 +30,8 @@ pub(in crate::cli) struct Opened {
     pub catalog: Catalog,
     /// True if the descriptor is missing or damaged.
     pub lacks_descriptor: bool,
-    /// The bases that have turned out to lack a value which later entries need.
-    unusable: RefCell<BTreeSet<BaseName>>,
+    /// The entries that have turned out to need a value which a base lacks.
+    pub stops: RefCell<BTreeSet<Stop>>,
 }
 
 /// By shard: the chains that replace those of a header, because these have bad objects.
@@ -43,11 +44,11 @@ impl Opened {
             described => described,
         };
         let catalog = location.catalog().await?;
-        let (mut found, unusable) = (None, RefCell::default());
+        let (mut found, stops) = (None, RefCell::default());
         for log in catalog.logs.iter().rev().take(SAMPLES) {
             let Ok(seal) = unless_bad(location.seal_of(log.name, key.clone()).await)? else { continue };
             if described.as_ref().is_ok_and(|it| it.id == seal.id) {
-                return Ok(Opened { location, seal, catalog, lacks_descriptor: false, unusable });
+                return Ok(Opened { location, seal, catalog, lacks_descriptor: false, stops });
             }
             found.get_or_insert(seal);
         }
@@ -60,18 +61,14 @@ impl Opened {
         let advice = "this key opens no other object; check --key";
         let described =
             described.map_err(|error| if error.is::<BadObject>() { error.context(advice) } else { error });
-        Ok(Opened { location, seal: found.map_or(described, Ok)?, catalog, lacks_descriptor, unusable })
+        Ok(Opened { location, seal: found.map_or(described, Ok)?, catalog, lacks_descriptor, stops })
     }
 
-    /// Lets later surveys avoid the base at which a rebuild has failed.
+    /// Lets later surveys avoid the way on which a rebuild has failed.
     pub fn note(&self, error: &anyhow::Error) {
-        if let Some(RebuildError::NeedsLostValue { base, .. }) = error.downcast_ref() {
-            self.unusable.borrow_mut().insert(*base);
+        if let Some(RebuildError::NeedsLostValue { base, shard, index }) = error.downcast_ref() {
+            self.stops.borrow_mut().insert(Stop { base: *base, shard: *shard, index: *index });
         }
-    }
-
-    pub fn is_unusable(&self, base: BaseName) -> bool {
-        self.unusable.borrow().contains(&base)
     }
 
     /// Returns the last cut at or before a mark or a time, or else the newest one.
@@ -116,7 +113,7 @@ impl Opened {
             Vec::from_iter(shards.iter().filter(|it| !survey.chains.contains_key(it)).map(u32::to_string));
         let mut bad =
             Vec::from_iter(survey.problems.iter().take(NAMED_MAX).map(|(_, text)| format!("{text}; ")));
-        if !self.unusable.borrow().is_empty() {
+        if !self.stops.borrow().is_empty() {
             bad.push(
                 "an entry needs a value that no replica could read when its shard was copied; ".to_owned(),
             );
@@ -141,6 +138,11 @@ pub(in crate::cli) fn is_damage(error: &anyhow::Error) -> bool {
             error.downcast_ref(),
             Some(RebuildError::Lacks { .. } | RebuildError::NeedsLostValue { .. })
         )
+}
+
+/// True if it has failed at a [`Stop`]. The next search avoids that, so searches for this reason come to an end.
+pub(in crate::cli) fn needs_lost_value(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(RebuildError::NeedsLostValue { .. }))
 }
 
 fn parse(until: &str) -> Result<u64> {

@@ -11,8 +11,8 @@ use anyhow::{Context, Result, ensure};
 use engine_backup::Damage;
 use engine_backup::audit::Audit;
 use engine_backup::catalog::{Log, PAUSE_MS_MAX};
-use engine_backup::header::{Base, Cut, Header};
-use engine_backup::names::{KEEPS, LOGS, LogName};
+use engine_backup::header::{Base, Chain, Cut, Header};
+use engine_backup::names::{BaseName, KEEPS, LOGS, LogName};
 use engine_backup::plan::Source;
 use engine_backup::section::{self, MAIN};
 use engine_node::store::values::stand_in;
@@ -38,8 +38,10 @@ pub(in crate::cli) struct Survey {
     pub affected: Vec<(RangeInclusive<u64>, Vec<u32>)>,
     /// The ways to the cut that was asked for.
     pub chains: Detours,
-    /// The shards with a base that has stand-ins.
-    pub with_stand_ins: BTreeSet<u32>,
+    /// The bases that have stand-ins. Only a rebuild shows whether a later entry needs one of their values.
+    with_stand_ins: BTreeSet<BaseName>,
+    /// For each shard that is restored from such a base: the last cut for which it is, and the way there.
+    pub trials: BTreeMap<(u32, BaseName), (Source, Chain)>,
     /// True if a process that prunes without a stored retention may have written the first intact header.
     begins_old: Option<bool>,
 }
@@ -142,7 +144,7 @@ impl Survey {
         journal: &Journal,
         bar: &ProgressBar,
     ) -> Result<(Audit, Vec<(LogName, Verdict)>)> {
-        let (mut audit, mut verdicts) = (Audit::default(), Vec::new());
+        let (mut audit, mut verdicts) = (Audit::avoiding(backup.stops.borrow().clone()), Vec::new());
         let read = |log| async move { (log, summary(backup, log, journal).await) };
         let mut summaries = stream::iter(logs).map(read).buffered(READS);
         while let Some((log, summary)) = summaries.next().await {
@@ -154,10 +156,13 @@ impl Survey {
             runs.into_iter().for_each(|(shard, first, last)| audit.add(shard, first..=last));
             for (shard, base) in header.iter().flat_map(|header| audit.add_header(header)).collect::<Vec<_>>()
             {
-                if self.read_base(backup, (shard, base), journal).await? && !backup.is_unusable(base.name) {
+                if self.read_base(backup, base, journal).await? {
                     audit.add_base(shard, base);
                 }
                 bar.inc(base.bytes);
+            }
+            for cut in header.iter().flat_map(|header| &header.cuts) {
+                self.plan_trials(&audit, (backup.seal.id, log.name), cut);
             }
             let verdict = match header {
                 None => Verdict::Unreadable,
@@ -171,21 +176,30 @@ impl Survey {
         Ok((audit, verdicts))
     }
 
+    fn plan_trials(&mut self, audit: &Audit, (backup, log): (u64, LogName), cut: &Cut) {
+        for (shard, index) in cut.indexes().filter(|_| !self.with_stand_ins.is_empty()) {
+            if let Some(chain) =
+                audit.chain(shard, index).filter(|it| self.with_stand_ins.contains(&it.base.name))
+            {
+                let source = Source { backup, log, cut: cut.clone(), lost: Vec::new() };
+                self.trials.insert((shard, chain.base.name), (source, chain));
+            }
+        }
+    }
+
     /// Returns true if all parts are intact.
-    async fn read_base(
-        &mut self,
-        backup: &Opened,
-        (shard, base): (u32, Base),
-        journal: &Journal,
-    ) -> Result<bool> {
+    async fn read_base(&mut self, backup: &Opened, base: Base, journal: &Journal) -> Result<bool> {
         let has_stand_ins = &Cell::new(false);
         let read = |name: String| async move {
             if !journal.earlier.contains_key(&name) {
                 let rows = section::rows(backup.location.main_section(&backup.seal, &name).await?)
                     .map_err(damaged(&name))?;
-                has_stand_ins
-                    .update(|has| has || rows.iter().any(|(_, record)| stand_in::parse(record).is_some()));
-                journal.note(&name, &Runs::new())?;
+                if rows.iter().any(|(_, record)| stand_in::parse(record).is_some()) {
+                    // A continued survey must find it again.
+                    has_stand_ins.set(true);
+                } else {
+                    journal.note(&name, &Runs::new())?;
+                }
             }
             anyhow::Ok(())
         };
@@ -195,7 +209,7 @@ impl Survey {
             self.problems.extend(unless_bad(part)?.err().map(|bad| (base.name.sequence, bad.to_string())));
         }
         self.objects += base.parts;
-        self.with_stand_ins.extend(has_stand_ins.get().then_some(shard));
+        self.with_stand_ins.extend(has_stand_ins.get().then_some(base.name));
         Ok(self.problems.len() == known)
     }
 

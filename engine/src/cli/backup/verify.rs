@@ -1,37 +1,71 @@
 //! `ringkv backup verify`: names the bad objects, and the times that they affect.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use engine_backup::names::DESCRIPTOR;
+use engine_backup::rebuild::RebuildError;
+use futures_lite::future;
 use serde_json::json;
 
+use super::get::{Temporary, build};
 use super::location::KeyFile;
-use super::reader::Opened;
+use super::reader::{Opened, needs_lost_value};
 use super::survey::{Journal, Survey};
 use super::{Place, time};
+use crate::cli::executor;
 
-pub(super) async fn run(place: &Place, key: &KeyFile, journal: Option<PathBuf>) -> Result<ExitCode> {
+/// Surveys a backup, and rebuilds the shards whose bases lack values in `work_dir`, as a restore would.
+async fn survey(backup: &Opened, journal: &Journal, work_dir: Option<&Path>) -> Result<Survey> {
+    let mut tried = BTreeSet::new();
+    loop {
+        let (mut survey, stops) = (Survey::of(backup, journal, None).await?, backup.stops.borrow().len());
+        for ((shard, base), (source, chain)) in std::mem::take(&mut survey.trials) {
+            if !tried.insert((shard, base, source.cut.wall_ms)) {
+                continue;
+            }
+            let dir = Temporary::new(work_dir)?;
+            match build(backup, &source, &[shard], &[(shard, chain)].into(), &dir.0.join("shards")).await {
+                Err(error) if !needs_lost_value(&error) => {
+                    return Err(error.context(format!("cannot check shard {shard}, whose copy lacks values")));
+                }
+                _ => {}
+            }
+        }
+        if backup.stops.borrow().len() == stops {
+            return Ok(survey);
+        }
+    }
+}
+
+pub(super) async fn run(
+    place: &Place,
+    key: &KeyFile,
+    journal: Option<PathBuf>,
+    work_dir: Option<PathBuf>,
+) -> Result<ExitCode> {
     let backup = Opened::open(place.open()?, key.read()?).await?;
     let open = |path: PathBuf| {
         Journal::open(path.clone(), backup.seal.id)
             .with_context(|| format!("cannot use the journal {}", path.display()))
     };
     let journal = journal.map(open).transpose()?.unwrap_or_default();
-    let Survey { objects, problems, intact, affected, with_stand_ins, .. } =
-        Survey::of(&backup, &journal, None).await?;
+    let interrupted = async { executor::interrupted().await.and(Err(anyhow!("interrupted"))) };
+    let Survey { objects, problems, intact, affected, .. } =
+        future::or(interrupted, survey(&backup, &journal, work_dir.as_deref())).await?;
     journal.remove()?;
-    for shard in with_stand_ins {
-        eprintln!(
-            "ringkv: warning: a copy of shard {shard} lacks values that no replica could read. If a disk has returned one \
-             later, and a write has used it, the instants from then on need another copy"
-        );
-    }
     let mut problems = Vec::from_iter(problems.into_iter().map(|(_, text)| text));
     problems
         .extend(backup.lacks_descriptor.then(|| format!("the object {DESCRIPTOR} is missing or damaged")));
+    for stop in backup.stops.take().into_iter().filter(|_| !affected.is_empty()) {
+        problems.push(
+            RebuildError::NeedsLostValue { shard: stop.shard, index: stop.index, base: stop.base }
+                .to_string(),
+        );
+    }
     // An upload that has not ended affects only the times after it.
     let complete_ms = backup.catalog.find(None).map(|log| log.name.last_ms);
     if problems.is_empty() && affected.iter().any(|(times, _)| Some(*times.start()) <= complete_ms) {
