@@ -355,7 +355,7 @@ fn a_damaged_log_on_a_full_disk_is_used_as_far_as_it_can_be_read() {
     log.for_each(|line| eprintln!("{line}"));
     let output = child.wait_with_output().expect("it is a child");
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains("is damaged at offset"), "{said}");
+    assert!(output.status.code() == Some(1) && said.contains("is damaged at offset"), "{said}");
     assert!(said.contains("from the meta shard"), "{said}");
 
     // Other users could not start the node afterwards.
@@ -420,7 +420,8 @@ fn damaged_data_come_from_another_survivor_or_are_left_out() {
         assert_eq!(recover(&cluster, node, &["--undo"]).0, Some(0));
     }
     is_refused(&cluster, &[], 1, "damaged parts: 1; later writes, which nodes 2, 3 may have had");
-    assert_eq!(recover(&cluster, 1, &["--yes"]).0, Some(0));
+    let (code, said) = recover(&cluster, 1, &["--yes"]);
+    assert!(code == Some(1) && said.contains("node 1 is recovered, but shard 2 may lack keys"), "{said}");
     cluster.node_mut(1).start();
     cluster.wait_until_all_shards_have_leaders();
     let lost = read_back(endpoints(&cluster, &[1]), written.clone());
@@ -471,7 +472,7 @@ fn single_node_with_a_truncated_manifest_keeps_its_tables_and_is_recovered() {
     stop(&mut cluster, 1);
     assert!(tables("lost-shard-1") == before);
     let (code, said) = recover(&cluster, 1, &["--yes"]);
-    assert!(code == Some(0) && said.contains("it was rebuilt from its tables"), "{said}");
+    assert!(code == Some(1) && said.contains("it was rebuilt from its tables"), "{said}");
     assert!(said.contains("  rebuilt: any key may be missing or older"), "{said}");
     cluster.node_mut(1).start();
     cluster.wait_until_all_shards_have_leaders();

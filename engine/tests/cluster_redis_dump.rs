@@ -392,7 +392,7 @@ fn a_recovery_keeps_all_spaces_and_marks_an_incomplete_collection() {
     let (bytes, table) = largest.expect("there are tables");
     flip(&table, bytes / 2);
 
-    has(&ringkv(&cluster, 0, &recover), "the value of \"queue\" in one-shard database 9 is lost");
+    has(&ringkv(&cluster, 1, &recover), "the value of \"queue\" in one-shard database 9 is lost");
     cluster.start_all();
     cluster.wait_until_all_shards_have_leaders();
     assert!(format!("{:?}", connect(address, 9).ask("RPUSH queue next")).contains("is lost"));

@@ -250,6 +250,21 @@ impl Recovered {
         Some(remains)
     }
 
+    /// Returns the reads of the entries that a damaged stream certainly had, in order, each with the index of its last entry.
+    pub fn plan_remains(&self, stream: StreamId) -> Vec<(u64, ReadPlan)> {
+        let mut certain = self.state.quarantine.pieces.get(&stream).map(Pieces::certain).unwrap_or_default();
+        certain.reverse();
+        let plan = |part: &[(u64, Kept)]| Some((part.last()?.0, self.plan(stream, part)?));
+        certain.chunks(READ_ENTRIES_MAX).filter_map(plan).collect()
+    }
+
+    /// Returns the term and the index of the last entry that a damaged stream has ever acknowledged, if the damage cannot hide it.
+    pub fn damaged_end(&self, stream: StreamId) -> Option<(u64, u64)> {
+        let pieces = self.state.quarantine.pieces.get(&stream)?;
+        let state = pieces.state.filter(|_| !pieces.is_open && pieces.unexplained == 0)?;
+        pieces.last().map(|(index, term)| (term, index)).max(state.lost)
+    }
+
     fn plan(&self, stream: StreamId, entries: &[(u64, Kept)]) -> Option<ReadPlan> {
         let mut plan = ReadPlan::new(stream, u64::MAX);
         for (index, Kept { term, location, .. }) in entries {

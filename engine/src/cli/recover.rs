@@ -16,6 +16,9 @@ use serde_json::json;
 
 use super::{Output, text};
 
+const INCOMPLETE: &str = "may lack keys or writes that no copy has intact. A key whose name is lost too reads as absent, so \
+                          compare the shard with a backup";
+
 #[derive(Debug, Args)]
 pub struct Recover {
     /// The configuration file of this node, which must be stopped.
@@ -76,7 +79,7 @@ impl Recover {
             eprintln!("ringkv: reading the data of shard {shard}")
         })?;
         if let Some(path) = &self.report {
-            // Only the owner may read the report: its cluster map contains password hashes.
+            // Only the owner may read the report: it contains password hashes, and may contain entries of a log.
             engine_node::host::files::create(path)
                 .and_then(|mut file| file.write_all(&serde_json::to_vec(recovery.report())?))
                 .with_context(|| format!("cannot write {}", path.display()))?;
@@ -132,11 +135,12 @@ impl Recover {
         }
         let unrecovered = recovery.unrecovered(&plan);
         let (kept, Findings { lost, open_parts: parts, unskipped }) = recovery.carry_out(&plan)?;
+        let incomplete = plan.incomplete_shards();
         let listed: Vec<_> = lost.iter().map(lost_json).collect();
         let folders =
             Vec::from_iter(unrecovered.iter().map(|(shard, path)| json!({ "shard": shard, "path": path })));
         let result = json!({ "recovered": node, "kept": kept, "plan": plan, "lost": listed, "unrecovered": folders,
-            "may_tear_transactions": may_tear(&plan, &self.skip), "open_parts": Vec::from_iter(parts.iter().map(part_json)) });
+            "incomplete_shards": incomplete, "may_tear_transactions": may_tear(&plan, &self.skip), "open_parts": Vec::from_iter(parts.iter().map(part_json)) });
         self.output.show(&result, || {
             let found = lost.iter().map(|lost| lost_line(&plan, lost)).chain(parts.iter().map(part_line));
             found
@@ -150,7 +154,10 @@ impl Recover {
                  already, or is no write"
             );
         }
-        Ok(ExitCode::from(u8::from(!unskipped.is_empty())))
+        for shard in &incomplete {
+            eprintln!("ringkv: node {node} is recovered, but shard {shard} {INCOMPLETE}");
+        }
+        Ok(ExitCode::from(u8::from(!unskipped.is_empty() || !incomplete.is_empty())))
     }
 
     fn delete_former(&self, config: &Config) -> Result<ExitCode> {
@@ -224,6 +231,9 @@ fn describe(plan: &Plan, problems: &[(u64, String)]) -> String {
     }
     if plan.shards.iter().filter_map(|it| it.source.as_ref()).any(|source| !source.wanted.is_empty()) {
         text += "\n\nKeys that later writes have computed from damaged parts are lost with these.";
+    }
+    for shard in plan.incomplete_shards() {
+        text += &format!("\n\nShard {shard} {INCOMPLETE}.");
     }
     for shard in &plan.shards {
         text += &remarks(shard);

@@ -176,12 +176,12 @@ fn restart_does_not_end_the_repair_of_tables_that_are_damaged_on_all_nodes() {
     assert_eq!(other_replies(&mut leader(&cluster)).len(), 3);
 }
 
-fn recover(node: &Node, arguments: &[&str]) -> String {
+fn recover(node: &Node, code: i32, arguments: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
     command.args(["recover", "--yes", "--config"]).arg(node.config_path()).args(arguments);
     let output = command.stdin(Stdio::null()).output().expect("it runs");
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{said}");
+    assert_eq!(output.status.code(), Some(code), "{said}");
     said
 }
 
@@ -199,7 +199,7 @@ fn recovery_uses_what_is_left_of_databases_that_cannot_open_and_keeps_their_file
     let contents =
         |paths: Vec<PathBuf>| BTreeSet::from_iter(paths.iter().map(|path| fs::read(path).expect("a table")));
     let damaged = contents(tables(cluster.node(1), "shard-2"));
-    let said = recover(cluster.node(1), &[]);
+    let said = recover(cluster.node(1), 1, &[]);
     restart(&mut cluster);
     let (map, lost) = (map.expect("it was read"), other_replies(&mut leader(&cluster)));
     let lost = Vec::from_iter(lost.iter().filter(|(key, _)| shard_of(&map, key.as_bytes()) == 1));
@@ -211,10 +211,10 @@ fn recovery_uses_what_is_left_of_databases_that_cannot_open_and_keeps_their_file
     // They outlast another recovery, and the deletion of the former data.
     stop(&mut cluster, 1);
     fs::write(cluster.node(1).data_dir().join("IDENTITY"), "damaged").expect("a file");
-    recover(cluster.node(1), &[]);
+    recover(cluster.node(1), 0, &[]);
     restart(&mut cluster);
     stop(&mut cluster, 1);
-    recover(cluster.node(1), &["--delete-former"]);
+    recover(cluster.node(1), 0, &["--delete-former"]);
     assert!(
         contents(files(cluster.node(1), "sst").into_iter().map(|it| it.0).collect()).is_superset(&damaged)
     );

@@ -27,7 +27,7 @@ fn flip_entry(node: &Node) -> (PathBuf, usize) {
     flip_entry_of(node, RARE)
 }
 
-fn flip_entry_of(node: &Node, number: u64) -> (PathBuf, usize) {
+pub(super) fn flip_entry_of(node: &Node, number: u64) -> (PathBuf, usize) {
     let name = key(number);
     let (path, offset) = until("the entry to be in the log", SOON, || {
         let find = |(path, _): (PathBuf, _)| {
@@ -190,7 +190,7 @@ fn recovery_reads_the_segments_that_a_damaged_log_has_freed() {
     recover.args(["recover", "--yes", "--config"]).arg(cluster.node(1).config_path());
     let output = recover.output().expect("it runs");
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains("is damaged at offset"), "{output:?}");
+    assert!(output.status.code() == Some(1) && said.contains("is damaged at offset"), "{output:?}");
     assert!(!kept.exists(), "it belongs to the former data");
     resume(&mut cluster, 1);
     data.reconnect(&cluster);

@@ -5,7 +5,8 @@ use std::fs;
 use net::resp::Value;
 
 use super::super::damage::{flip, leader, restart, settings, stopped_after};
-use super::super::data::{Data, SOON, files, key, stop, wait_for};
+use super::super::data::{Data, SOON, files, key, start, stop, wait_for};
+use super::super::log_damage::flip_entry_of;
 use super::{compact, flip_small, flip_tables, other_replies, recover, set_small, small};
 use crate::harness::{Cluster, Node, Redis, Settings, key_in, until};
 
@@ -31,15 +32,15 @@ fn stopped_with_tables() -> (Cluster, Data) {
     })
 }
 
-/// Empties node 3, and recovers and starts the other two. Returns the plan.
-fn recover_two(cluster: &mut Cluster, data: &mut Data) -> String {
+/// Empties node 3, and recovers and starts the other two. The command must exit with `code`. Returns the plan.
+fn recover_two(cluster: &mut Cluster, data: &mut Data, code: i32) -> String {
     cluster.node_mut(3).wipe();
     let reports =
         [1, 2].map(|node| cluster.node(node).data_dir().with_extension("json").display().to_string());
     for (node, path) in [1, 2].into_iter().zip(&reports) {
-        recover(cluster.node(node), &["--report", path]);
+        recover(cluster.node(node), 0, &["--report", path]);
     }
-    let [said, _] = [1, 2].map(|node| recover(cluster.node(node), &[&reports[0], &reports[1]]));
+    let [said, _] = [1, 2].map(|node| recover(cluster.node(node), code, &[&reports[0], &reports[1]]));
     [1, 2].into_iter().for_each(|node| cluster.node_mut(node).start());
     cluster.wait_until_all_shards_have_leaders();
     data.reconnect(cluster);
@@ -68,7 +69,7 @@ fn replayed_write_of_a_damaged_key_leaves_a_lost_value() {
     assert_eq!(replies, [101, 1].map(Value::Integer));
     cluster.kill_all();
     flip_tables(cluster.node(1), 1, |table| find(table, b"counter"));
-    let said = recover(cluster.node(1), &[]);
+    let said = recover(cluster.node(1), 1, &[]);
     assert!(said.contains("the value of \"counter\" in sharded database 0 is lost"), "{said}");
     restart(&mut cluster);
     let mut redis = leader(&cluster);
@@ -85,7 +86,7 @@ fn copies_with_different_damaged_values_supplement_each_other() {
     let (mut cluster, mut data) = stopped_with_tables();
     flip(cluster.node(1), &data, [0, 2]);
     flip(cluster.node(2), &data, [1, 2]);
-    let said = recover_two(&mut cluster, &mut data);
+    let said = recover_two(&mut cluster, &mut data, 1);
     assert!(said.contains("Shard 1 takes the keys of its damaged parts from the data of node"), "{said}");
     let lost = data.client.get(key(2)).expect_err("no copy has it");
     assert!(lost.to_string().contains("is lost"), "{lost}");
@@ -96,6 +97,33 @@ fn copies_with_different_damaged_values_supplement_each_other() {
         let is_left = |path: &str| path.contains("/supplement-") || path.contains("/awaiting-");
         all.iter().map(|it| it.0.display().to_string()).find(|path| is_left(path)).map_or(Ok(()), Err)
     });
+}
+
+#[test]
+fn recovery_succeeds_if_each_value_has_an_intact_copy() {
+    let (mut cluster, mut data) = stopped_with_tables();
+    flip(cluster.node(1), &data, [0]);
+    flip(cluster.node(2), &data, [1]);
+    recover_two(&mut cluster, &mut data, 0);
+    data.check();
+}
+
+#[test]
+fn logs_with_different_damaged_entries_are_joined() {
+    const FIRST: u64 = 987_650;
+    let (mut cluster, mut data) = start(Settings { shards: 1, ..Settings::default() });
+    // Each has an entry of its own. The last batch of a log would count as torn.
+    (FIRST..FIRST + 6).for_each(|number| data.put([number]));
+    cluster.wait_until_all_caught_up(SOON);
+    data.put([0]);
+    cluster.wait_until_all_caught_up(SOON);
+    cluster.kill_all();
+    for (node, number) in [(1, 1), (2, 2), (1, 3), (2, 5)] {
+        flip_entry_of(cluster.node(node), FIRST + number);
+    }
+    let said = recover_two(&mut cluster, &mut data, 0);
+    assert!(said.contains("is damaged at offset") && !said.contains("later writes"), "{said}");
+    data.check();
 }
 
 #[test]
@@ -113,7 +141,7 @@ fn rebuilt_database_supplements_a_damaged_one() {
     let manifest =
         fs::File::options().write(true).open(table.with_file_name(current.trim())).expect("a file");
     manifest.set_len(manifest.metadata().expect("a file").len() / 2).expect("truncated");
-    let said = recover_two(&mut cluster, &mut data);
+    let said = recover_two(&mut cluster, &mut data, 1);
     assert!(said.contains("The database on node 2 was rebuilt"), "{said}");
     data.check();
     assert_eq!(other_replies(&mut serving(&cluster)), []);
@@ -132,7 +160,7 @@ fn lagging_copy_supplies_only_the_values_that_have_not_changed() {
     [1, 3].into_iter().for_each(|node| stop(&mut cluster, node));
     flip(cluster.node(1), &data, [0, 1]);
     flip_small(cluster.node(1), 777);
-    recover_two(&mut cluster, &mut data);
+    recover_two(&mut cluster, &mut data, 1);
     let lost = data.client.get(key(1)).expect_err("node 2 has an older value");
     assert!(lost.to_string().contains("is lost"), "{lost}");
     data.expected.remove(&key(1));
@@ -167,7 +195,7 @@ fn shard_that_has_lost_the_finish_of_a_transaction_executes_its_part() {
     let (at, path, mut bytes) = step(&cluster, 4).expect("the finish");
     bytes[at] ^= 4;
     fs::write(path, bytes).expect("written");
-    recover(cluster.node(1), &[]);
+    recover(cluster.node(1), 1, &[]);
     restart(&mut cluster);
     let mut redis = Redis::connect(cluster.node(1).resp);
     assert_eq!(

@@ -30,10 +30,12 @@ use super::timeline::Timeline;
 
 mod commits;
 mod hex;
+mod pieces;
 mod splits;
 
 pub use self::commits::Commits;
 pub use self::hex::Hex;
+pub use self::pieces::{Piece, PieceEntry, Tip};
 
 /// Version of the reports.
 pub const FORMAT: u32 = 2;
@@ -81,12 +83,15 @@ pub struct Report {
     /// What they know about transactions across shards.
     #[serde(default)]
     pub commits: Commits,
+    /// One for each damaged log of a shard with keys.
+    #[serde(default)]
+    pub pieces: Vec<Piece>,
     /// Damage and other problems, for the operator.
     pub problems: Vec<String>,
 }
 
 /// Facts about one replica.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
     /// The shard.
     pub shard: u32,
@@ -119,6 +124,9 @@ pub struct ReplicaReport {
     /// If it is damaged: each term of its log, with the first known index of that term.
     #[serde(default)]
     pub terms: Vec<(u64, u64)>,
+    /// What a recovery needs to continue its log.
+    #[serde(default)]
+    pub tip: Tip,
 }
 
 impl ReplicaReport {
@@ -164,6 +172,9 @@ pub struct Plan {
     /// What the reports know about transactions across shards.
     #[serde(skip)]
     pub commits: Commits,
+    /// What the damaged logs have behind their damage.
+    #[serde(skip)]
+    pub pieces: Vec<Piece>,
     /// Time of the latest write in the reports, in milliseconds since 1970.
     pub written_ms: u64,
 }
@@ -323,6 +334,7 @@ impl Plan {
             survivors,
             shards,
             commits,
+            pieces: Piece::all_of(reports),
             written_ms: all().map(|replica| replica.written_ms).max().unwrap_or(0),
         })
     }
@@ -337,6 +349,30 @@ impl Plan {
         } else if written_us >= SET_CLOCK_US {
             self.start.1 = first_index_without_clock(highest, written_us);
         }
+    }
+
+    /// Returns the shards that may lack data for another reason than that the lost nodes were ahead: no replica is left, or damage
+    /// hides keys or entries in all that are.
+    pub fn incomplete_shards(&self) -> Vec<u32> {
+        let is_incomplete = |recovered: &&RecoveredShard| {
+            let Some(source) = &recovered.source else { return recovered.shard != META_SHARD };
+            let is_supplied = |(start, end): &(Hex, Hex)| {
+                recovered.donors.iter().any(|(_, donor)| {
+                    let lacks = donor.wanted.iter().any(|(first, last)| first < end && start < last);
+                    donor.last_write == source.last_write && !donor.is_rebuilt() && !lacks
+                })
+            };
+            let has_more = |piece: &Piece| {
+                piece.shard == recovered.shard && piece.end.is_none_or(|end| end > source.last)
+            };
+            let has_all_entries = match &recovered.loss {
+                Loss::Nothing => true,
+                Loss::DamagedParts { nodes, .. } if nodes.is_empty() => true,
+                _ => !self.pieces.iter().any(has_more),
+            };
+            source.is_rebuilt() || !has_all_entries || !source.wanted.iter().all(is_supplied)
+        };
+        self.shards.iter().filter(is_incomplete).map(|it| it.shard).collect()
     }
 
     /// Returns the nodes of the cluster without a report. They must never start with their former data.

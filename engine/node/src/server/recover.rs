@@ -10,7 +10,8 @@
 //! writes or receive a message of a node that comes back, so nothing changes between the report and the recovery. And
 //! it works if a node cannot start.
 //!
-//! Each recovered shard starts from the state machine of one replica, with its whole log applied. The new contents
+//! Each recovered shard starts from the state machine of one replica, with its whole log applied, and what other
+//! logs have behind their damage (`join`). The new contents
 //! are made next to the old ones, mostly of hard links, and then replace them ([`crate::data_dir::contents`]). The old
 //! contents stay until an operator deletes them, and can be put back. They keep their names of the value files, so the
 //! recovered node overwrites none of these.
@@ -26,6 +27,7 @@ use net::map::{ClusterMap, META_SHARD};
 use thiserror::Error;
 use wal::disk::files::FilesError;
 
+mod join;
 pub(super) mod logs;
 mod make;
 mod parts;
@@ -47,7 +49,7 @@ use crate::data_dir::log_owner::{self, Verdict};
 use crate::data_dir::map_file::{self, MapFileError};
 use crate::data_dir::offline::wal_config;
 use crate::data_dir::{lineage, runs, undone};
-use crate::driver::join::{self, Running};
+use crate::driver::join::{Running, running};
 use crate::host::{files, space};
 use crate::store::RocksShared;
 use crate::width::usize_of;
@@ -336,6 +338,7 @@ impl Recovery {
             map,
             replicas: remains.iter().map(|remains| remains.report.clone()).collect(),
             commits,
+            pieces: remains.iter_mut().filter_map(|remains| remains.piece.take()).collect(),
             problems,
         };
         let skips = skips.to_vec();
@@ -351,7 +354,7 @@ impl Recovery {
     /// the same plan has recovered do not count.
     pub fn check_others_are_stopped(&self, plan: &Plan) -> Result<(), RecoverError> {
         let own = placement::own_entry(&self.config, self.data.dir_status().store.0);
-        let running = join::running(self.config.clone().into(), own, &plan.map);
+        let running = running(self.config.clone().into(), own, &plan.map);
         let (mut others, mut unclear) = (BTreeSet::new(), Vec::new());
         for (node, running) in running.map_err(io_error(&self.config.node.data_dir))? {
             match running {
@@ -379,6 +382,8 @@ impl Recovery {
         let skipped =
             self.skips.iter().map(|(shard, index)| format!("entry {index} of shard {shard} is fatal"));
         reports[0].problems.extend(skipped);
+        let own = reports.iter().find(|report| report.node == node).cloned();
+        join::continue_all(&mut reports);
         let mut plan = Plan::of(&reports, prefer_intact)?;
         let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
         plan.follow_clock(now.as_micros().try_into().unwrap_or(0));
@@ -399,9 +404,9 @@ impl Recovery {
         if undone::contains(dir, plan.timeline).map_err(io_error(dir))? {
             return Err(RecoverError::Undone);
         }
-        let own = reports.iter().find(|report| report.node == node).ok_or(RecoverError::NoOwnReport(node))?;
+        let own = own.ok_or(RecoverError::NoOwnReport(node))?;
         let (nonce, problems) = (own.nonce, own.problems.clone());
-        if (Report { nonce, problems, ..self.report.clone() }) != *own {
+        if (Report { nonce, problems, ..self.report.clone() }) != own {
             return Err(RecoverError::Changed(node));
         }
         Ok(plan)
@@ -435,7 +440,7 @@ impl Recovery {
         let mut findings = Findings::default();
         for shard in &plan.shards {
             let failed = |why| RecoverError::Shard { shard: shard.shard, why };
-            space::wait_for_room("writing a supplement", || self.supply(shard)).map_err(failed)?;
+            space::wait_for_room("writing a supplement", || self.supply(plan, shard)).map_err(failed)?;
             if shard.node == self.report.node {
                 let made = space::wait_for_room("recovering a shard", || self.make_shard(plan, shard));
                 let Findings { lost, open_parts, unskipped } = made.map_err(failed)?;

@@ -23,6 +23,7 @@ fn replica(map: &ClusterMap, shard: u32, last: (u64, u64)) -> ReplicaReport {
         has_all_tables: false,
         wanted: Vec::new(),
         terms: Vec::new(),
+        tip: Tip::default(),
     }
 }
 
@@ -37,6 +38,7 @@ fn report(node: u64, map: &ClusterMap, last: (u64, u64)) -> Report {
         map: map.clone(),
         replicas: map.shards.iter().map(|info| replica(map, info.id, last)).collect(),
         commits: Commits::default(),
+        pieces: Vec::new(),
         problems: Vec::new(),
     }
 }
@@ -76,6 +78,37 @@ fn versions_rise_if_the_clock_is_behind_the_last_write() {
         plan.follow_clock(now_us);
         assert!(plan.start.1 > first_index(founded_us + 100 * hour_us), "{now_us}");
     }
+}
+
+#[test]
+fn shard_is_incomplete_unless_a_current_copy_has_each_damaged_range() {
+    let map = founding();
+    let damaged = |node, last, keys: [u8; 2]| {
+        let mut report = report(node, &map, last);
+        let replica = &mut report.replicas[1];
+        (replica.damaged_parts, replica.wanted) = (1, vec![(Hex(vec![keys[0]]), Hex(vec![keys[1]]))]);
+        report
+    };
+    let incomplete = |other: Option<Report>| {
+        let reports = Vec::from_iter([damaged(1, (4, 70), [1, 3])].into_iter().chain(other));
+        plan_of(&reports).expect("a plan").incomplete_shards()
+    };
+    assert_eq!(incomplete(None), [1]);
+    assert!(incomplete(Some(damaged(2, (4, 70), [3, 5]))).is_empty());
+    assert_eq!(incomplete(Some(damaged(2, (4, 70), [2, 5]))), [1]);
+    assert_eq!(incomplete(Some(damaged(2, (4, 60), [3, 5]))), [1]);
+}
+
+#[test]
+fn shard_is_incomplete_if_a_damaged_log_had_more_entries_or_no_replica_is_left() {
+    let mut left = report(1, &founding(), (4, 70));
+    for (end, expected) in [(Some((4, 70)), vec![]), (Some((4, 71)), vec![1]), (None, vec![1])] {
+        left.pieces = vec![Piece { shard: 1, entries: Vec::new(), end }];
+        assert_eq!(plan_of(std::slice::from_ref(&left)).expect("a plan").incomplete_shards(), expected);
+    }
+    left.pieces.clear();
+    left.replicas.remove(1);
+    assert_eq!(plan_of(&[left]).expect("a plan").incomplete_shards(), [1]);
 }
 
 #[test]

@@ -116,9 +116,14 @@ impl Gaps {
         }
     }
 
+    /// Returns the range of all keys that a copy can want.
+    pub fn all_keys() -> (Hex, Hex) {
+        (Hex(HEADS_RANGE.0.to_vec()), Hex(HEADS_RANGE.1.to_vec()))
+    }
+
     /// Returns the ranges of the users' keys that another copy should supply.
     pub fn wanted(&self) -> Vec<(Hex, Hex)> {
-        let (first, last) = (Hex(HEADS_RANGE.0.to_vec()), Hex(HEADS_RANGE.1.to_vec()));
+        let (first, last) = Gaps::all_keys();
         let ranges =
             self.ranges.iter().map(|(start, end, _)| (start.max(&first).clone(), end.min(&last).clone()));
         let keys = self.lost.keys().map(|key| (key.clone(), Hex([&key.0[..], &[0]].concat())));

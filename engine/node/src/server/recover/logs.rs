@@ -1,7 +1,7 @@
 //! Reads the log of a stopped core, as far as it can be read.
 //!
-//! If a stream is damaged, only its entries before the first damage are used. Later entries may replace entries that
-//! were lost. The exception is a stream that has dropped the damaged entries since.
+//! If a stream is damaged, it ends before the first damage, unless it has dropped the damaged entries since. Its later entries
+//! count only as far as they provably continue a log (`join`).
 //!
 //! A damaged stream is read from the kept log of its replica, if there is one: the log itself may have given it up.
 
@@ -10,7 +10,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use wal::disk::files::{self, FilesError};
-use wal::{BLOCK_BYTES, Damage, Entry, ReadError, Recovered, Recovery, SegmentId, StreamId, Wal, WalConfig};
+use wal::{
+    BLOCK_BYTES, Damage, Entry, ReadError, ReadPlan, Recovered, Recovery, SegmentId, StreamId, Wal, WalConfig,
+};
 
 use crate::data_dir::kept_log::{self, KeptLog};
 use crate::host::files::is_damage;
@@ -19,12 +21,20 @@ use crate::width::{u64_of, usize_of};
 /// Limit on the bytes of entries that are read at once.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
+/// What is left of a damaged stream.
+struct Remains {
+    /// The reads of its entries, each with the index of the last one.
+    reads: Vec<(u64, ReadPlan)>,
+    end: Option<(u64, u64)>,
+}
+
 /// The log of a core.
 pub(super) struct CoreLog {
     all: Log,
     /// The log before the first damage.
     early: Option<Log>,
     damage: Vec<Damage>,
+    remains: BTreeMap<StreamId, Remains>,
     /// The kept logs, and which of them has a stream.
     kept: Vec<CoreLog>,
     kept_by_stream: BTreeMap<StreamId, usize>,
@@ -47,6 +57,10 @@ impl CoreLog {
         };
         recovered.rescue_compacted();
         let damage = std::mem::take(&mut recovered.damage);
+        let remains = |stream: &StreamId| {
+            (*stream, Remains { reads: recovered.plan_remains(*stream), end: recovered.damaged_end(*stream) })
+        };
+        let remains = damage.iter().flat_map(|damage| &damage.streams).map(remains).collect();
         let first =
             damage.iter().filter_map(|damage| Some((wal::parse_file_name(&damage.file)?, damage.offset)));
         let early = match first.min().map(|first| recover(dir, config, Some(first))) {
@@ -55,7 +69,8 @@ impl CoreLog {
         };
         let log = |recovered| Log { dir: dir.to_owned(), wal: Wal::new(config.clone(), recovered) };
         let (all, early) = (log(recovered), early.map(log));
-        let mut opened = CoreLog { all, early, damage, kept: Vec::new(), kept_by_stream: BTreeMap::new() };
+        let mut opened =
+            CoreLog { all, early, damage, remains, kept: Vec::new(), kept_by_stream: BTreeMap::new() };
         let listed = kept_log::list(dir, |stream| !opened.is_intact(stream));
         let listed = listed.map_err(|source| FilesError::Io { path: dir.to_owned(), source })?;
         for KeptLog { dir, streams, .. } in listed {
@@ -115,6 +130,19 @@ impl CoreLog {
         self.of(stream).and_then(|log| log.read(stream, index)).unwrap_or_default()
     }
 
+    /// Returns the entries that a damaged stream certainly had, from `index` on.
+    pub fn read_remains(&self, stream: StreamId, index: u64) -> Vec<Entry> {
+        let log = self.holder(stream);
+        let reads = log.remains.get(&stream).into_iter().flat_map(|remains| &remains.reads);
+        let read = reads.filter(|(last, _)| *last >= index).filter_map(|(_, plan)| log.all.fetch(plan));
+        read.flatten().filter(|entry| entry.index >= index).collect()
+    }
+
+    /// Returns the term and index at which a damaged stream has ended, if that is known.
+    pub fn damaged_end(&self, stream: StreamId) -> Option<(u64, u64)> {
+        self.holder(stream).remains.get(&stream)?.end
+    }
+
     fn of(&self, stream: StreamId) -> Option<&Log> {
         let log = self.holder(stream);
         if log.is_intact(stream) { Some(&log.all) } else { log.early.as_ref() }
@@ -131,16 +159,15 @@ impl Log {
         let end = self.wal.last_index(stream) + 1;
         match self.wal.entries(stream, index, end, READ_BYTES_MAX) {
             Ok(entries) => Some(entries),
-            Err(ReadError::OnDisk) => {
-                let plan = self.wal.plan_read(stream, index, end, READ_BYTES_MAX)?;
-                let extents = plan.extents().iter();
-                let read = extents.map(|extent| {
-                    files::read(&self.dir, extent.segment, extent.offset_bytes, extent.len_bytes)
-                });
-                plan.decode(&read.collect::<Result<Vec<_>, _>>().ok()?).ok()
-            }
+            Err(ReadError::OnDisk) => self.fetch(&self.wal.plan_read(stream, index, end, READ_BYTES_MAX)?),
             Err(ReadError::Compacted | ReadError::Unavailable) => None,
         }
+    }
+
+    fn fetch(&self, plan: &ReadPlan) -> Option<Vec<Entry>> {
+        let read =
+            plan.extents().iter().map(|it| files::read(&self.dir, it.segment, it.offset_bytes, it.len_bytes));
+        plan.decode(&read.collect::<Result<Vec<_>, _>>().ok()?).ok()
     }
 }
 

@@ -8,11 +8,11 @@ use wal::StreamId;
 
 use super::logs::CoreLog;
 use super::remains::{Remains, State};
-use super::replay::replay;
+use super::replay::{apply, replay};
 use super::salvage::{LostKey, ORIGINAL, WorkingCopy};
 use super::skips::Skips;
 use super::supplements::{self, Awaited};
-use super::{Findings, Recovery, parts};
+use super::{Findings, Recovery, join, parts};
 use crate::cluster::level;
 use crate::cluster::placement::{self, core_of};
 use crate::cluster::recovery::{Plan, RecoveredShard, ReplicaReport};
@@ -30,8 +30,11 @@ fn stream_of(replica: &ReplicaReport) -> StreamId {
 }
 
 impl Recovery {
-    fn remains_of(&self, replica: &ReplicaReport) -> &Remains {
-        self.remains.iter().find(|remains| remains.report == *replica).expect("the plan is of this report")
+    fn remains_of(&self, plan: &Plan, replica: &ReplicaReport) -> &Remains {
+        let mut of_shard = self.remains.iter().filter(|it| it.report.shard == replica.shard);
+        of_shard
+            .find(|it| join::continued(&it.report, &plan.pieces) == *replica)
+            .expect("the plan is of this report")
     }
 
     fn log_of(&self, remains: &Remains) -> Option<&CoreLog> {
@@ -42,8 +45,14 @@ impl Recovery {
         self.data.core(core_of(shard, self.config.cores()))
     }
 
-    /// Copies a replica to the first replica of `shard` in the draft, and applies its log up to the entry `last`.
-    fn replayed(&self, remains: &Remains, shard: u32, last: u64) -> Result<(WorkingCopy, Skips), String> {
+    /// Copies a replica to the first replica of `shard` in the draft, and applies its continued log up to the entry `last`.
+    fn replayed(
+        &self,
+        plan: &Plan,
+        remains: &Remains,
+        shard: u32,
+        last: u64,
+    ) -> Result<(WorkingCopy, Skips), String> {
         let Remains { store, state, report, .. } = remains;
         let (core, members) = (self.core_of(shard), placement::founders(&self.report.map, report.shard));
         let held = (shard, FOUNDING);
@@ -53,24 +62,37 @@ impl Recovery {
         if !self.skips.is_empty() {
             tracing::warn!(shard = report.shard, "applying the log");
         }
-        replay(&mut copy, self.log_of(remains), stream_of(report), last, supported, &mut skips)?;
+        replay(
+            &mut copy,
+            self.log_of(remains),
+            stream_of(report),
+            last.min(report.last.1),
+            supported,
+            &mut skips,
+        )?;
+        for entry in join::entries_after(report, &plan.pieces).take_while(|entry| entry.index.0 <= last) {
+            apply(&mut copy, vec![entry], &mut skips)?;
+        }
         Ok((copy, skips))
     }
 
     /// Writes a supplement for each donor of a shard on this node. Durable.
-    pub(super) fn supply(&self, recovered: &RecoveredShard) -> Result<(), String> {
+    pub(super) fn supply(&self, plan: &Plan, recovered: &RecoveredShard) -> Result<(), String> {
         let RecoveredShard { shard, node: receiver, source: Some(source), donors, .. } = recovered else {
             return Ok(());
         };
         let draft = self.core_of(*shard).join(DRAFT);
         for (node, donor) in donors.iter().filter(|(node, _)| *node == self.report.node) {
-            let remains = self.remains_of(donor);
+            let remains = self.remains_of(plan, donor);
             // A later leader may have replaced the entries at the end of this log.
             let term_of = |index| self.log_of(remains)?.term(stream_of(donor), index);
             let is_common =
                 |index: &u64| term_of(*index).is_some_and(|term| source.agrees_with((term, *index)));
-            let last = (remains.stored + 1..=donor.last.1).rev().find(is_common).unwrap_or(remains.stored);
-            let (mut copy, _) = self.replayed(remains, *shard, last)?;
+            let joined = join::entries_after(&remains.report, &plan.pieces).map(|it| (it.term.0, it.index.0));
+            let joined = joined.filter(|entry| source.agrees_with(*entry)).last().map(|(_, index)| index);
+            let own = || (remains.stored + 1..=remains.report.last.1).rev().find(is_common);
+            let last = joined.or_else(own).unwrap_or(remains.stored);
+            let (mut copy, _) = self.replayed(plan, remains, *shard, last)?;
             copy.end_log()?;
             let position = if last >= source.last_write.1 { source.last.1 } else { last };
             let name =
@@ -98,7 +120,7 @@ impl Recovery {
             WorkingCopy::open((None, State::Intact), &core, self.shared.as_ref(), held, &ConfState::default())
         };
         let (mut copy, skips) = match source {
-            Some(source) => self.replayed(self.remains_of(source), *shard, source.last.1)?,
+            Some(source) => self.replayed(plan, self.remains_of(plan, source), *shard, source.last.1)?,
             None => (empty()?, Skips::default()),
         };
         let open_parts = parts::settle(&mut copy, *shard, plan)?;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use net::map::{ClusterMap, META_SHARD, SlotRange};
 use raft::confchange::changed;
-use raft::{ConfState, Entry, EntryKind};
+use raft::{ConfState, Entry, EntryKind, NodeId};
 use wal::StreamId;
 
 use super::logs::CoreLog;
@@ -19,9 +19,9 @@ use super::replay::{known, replay};
 use super::salvage::WorkingCopy;
 use super::skips::Skips;
 use super::unrecovered::Damaged;
-use super::{RecoverError, ServeError, io_error, parts};
+use super::{RecoverError, ServeError, io_error, join, parts};
 use crate::cluster::level::Level;
-use crate::cluster::recovery::{Commits, ReplicaReport};
+use crate::cluster::recovery::{Commits, Piece, ReplicaReport};
 use crate::cluster::{placement, replica_id};
 use crate::convert;
 use crate::data_dir::contents::DRAFT;
@@ -46,6 +46,8 @@ pub(super) struct Remains {
     pub stored: u64,
     /// The facts for the plan.
     pub report: ReplicaReport,
+    /// The rest of its log, if that is damaged.
+    pub piece: Option<Piece>,
 }
 
 /// The condition of a storage engine.
@@ -357,19 +359,16 @@ impl CoreData<'_> {
         let mut report = ReplicaReport {
             shard,
             generation,
-            last: end.last,
             last_write: self.last_write(stream, end.last),
-            written_ms: end.written_ms(),
-            voters: [&end.members.voters, &end.members.voters_outgoing]
-                .map(|voters| voters.iter().map(|id| id.0).collect()),
-            slots: end.slots,
             held_slots,
             is_intact,
             damaged_parts: if state == State::NeedsRepair { ReplicaReport::REBUILT } else { damaged_parts },
-            has_all_tables: false,
-            wanted: Vec::new(),
-            terms: Vec::new(),
+            ..ReplicaReport::default()
         };
+        end.describe(&mut report);
+        let piece = self.piece(place, end.last.1, commits)?;
+        report.tip.damaged_end =
+            piece.as_ref().and_then(|piece| piece.end).filter(|_| !place.is_sealed && !self.is_set_back);
         if state != State::Intact && shard != META_SHARD {
             let found = self.gaps_after_replay((store.as_deref(), state), &report, &founders);
             let failed = |why| problems.push(format!("no other copy can supplement shard {shard}: {why}"));
@@ -378,7 +377,23 @@ impl CoreData<'_> {
             report.has_all_tables = gaps.origin == Origin::Rebuilt && applied.term != 0;
             (report.wanted, report.terms) = (gaps.wanted(), terms);
         }
-        Ok(Some(Remains { core: self.core, store, state, stored: applied.index, report }))
+        Ok(Some(Remains { core: self.core, store, state, stored: applied.index, report, piece }))
+    }
+
+    /// Reads a damaged log from its replica's `last` entry on, and adds the commits in it.
+    fn piece(&self, place: &Place, last: u64, commits: &mut Commits) -> Result<Option<Piece>, RecoverError> {
+        let stream = place.stream();
+        let is_damaged = |log: &&CoreLog| log.streams().contains(&stream) && !log.is_intact(stream);
+        let Some(log) = self.log.filter(is_damaged).filter(|_| place.shard != META_SHARD) else {
+            return Ok(None);
+        };
+        let entries = known(log.read_remains(stream, last), stream, self.supported)?;
+        entries
+            .iter()
+            .filter(|entry| entry.index.0 > last)
+            .for_each(|entry| parts::note_entry(commits, entry));
+        let entries = entries.iter().map(join::piece_entry).collect();
+        Ok(Some(Piece { shard: place.shard, entries, end: log.damaged_end(stream) }))
     }
 
     /// Returns what a damaged replica lacks at the end of its log. Only the replay shows which keys depend on the damaged ones.
@@ -420,9 +435,9 @@ impl CoreData<'_> {
 }
 
 /// The end of a replica's log, and what is known there.
-struct End {
+pub(super) struct End {
     /// Term and index of the last entry.
-    last: (u64, u64),
+    pub last: (u64, u64),
     members: ConfState,
     slots: Option<SlotRange>,
     /// The shard's time at the last write, and its difference to the wall clocks.
@@ -440,6 +455,23 @@ impl End {
             clock_ms: times.clock_ms,
             ahead_ms: times.ahead_ms,
         }
+    }
+
+    pub fn of_report(ReplicaReport { last, voters, slots, tip, .. }: &ReplicaReport) -> End {
+        let [voters, voters_outgoing, learners] = [&voters[0], &voters[1], &tip.learners]
+            .map(|ids| Vec::from_iter(ids.iter().copied().map(NodeId)));
+        let members = ConfState { voters, learners, voters_outgoing };
+        End { last: *last, members, slots: *slots, clock_ms: tip.clock_ms, ahead_ms: tip.ahead_ms }
+    }
+
+    /// Writes what it knows into a report.
+    pub fn describe(&self, report: &mut ReplicaReport) {
+        let ids = |members: &Vec<NodeId>| Vec::from_iter(members.iter().map(|id| id.0));
+        (report.last, report.slots) = (self.last, self.slots);
+        report.written_ms = self.clock_ms.saturating_add_signed(self.ahead_ms.saturating_neg());
+        report.voters = [&self.members.voters, &self.members.voters_outgoing].map(ids);
+        report.tip.learners = ids(&self.members.learners);
+        (report.tip.clock_ms, report.tip.ahead_ms) = (self.clock_ms, self.ahead_ms);
     }
 
     /// Follows the log from the end of the state machine to its own end. Returns false if the log is not the
@@ -474,7 +506,7 @@ impl End {
         }
     }
 
-    fn pass(&mut self, entry: &Entry) {
+    pub fn pass(&mut self, entry: &Entry) {
         self.last = (entry.term.0, entry.index.0);
         if entry.kind == EntryKind::ConfChange {
             // A change that does not fit has no effect. Only the report depends on it.
@@ -488,9 +520,5 @@ impl End {
         } else if let Some(time_ms) = time_of(&entry.data) {
             self.clock_ms = self.clock_ms.max(time_ms);
         }
-    }
-
-    fn written_ms(&self) -> u64 {
-        self.clock_ms.saturating_add_signed(self.ahead_ms.saturating_neg())
     }
 }

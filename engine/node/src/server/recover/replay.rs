@@ -33,19 +33,22 @@ pub(super) fn replay(
         if entries.is_empty() {
             break;
         }
-        let mut members = copy.machine.conf_state().clone();
-        let mut entries: Vec<MachineEntry> =
-            entries.into_iter().map(|entry| machine_entry(entry, &mut members)).collect();
-        if skips.is_empty() && copy.salvage.is_none() {
-            copy.machine.apply(&entries).map_err(|error| error.to_string())?;
-            continue;
-        }
-        for entry in &mut entries {
-            skips.apply(copy, entry).map_err(|error| error.to_string())?;
-        }
+        apply(copy, entries, skips)?;
     }
     let applied = copy.machine.applied().index;
     if applied == last { Ok(()) } else { Err(format!("its log cannot be read after entry {applied}")) }
+}
+
+/// Applies the next entries.
+pub(super) fn apply(copy: &mut WorkingCopy, entries: Vec<Entry>, skips: &mut Skips) -> Result<(), String> {
+    let mut members = copy.machine.conf_state().clone();
+    let mut entries = Vec::from_iter(entries.into_iter().map(|entry| machine_entry(entry, &mut members)));
+    let applied = if skips.is_empty() && copy.salvage.is_none() {
+        copy.machine.apply(&entries).map(drop)
+    } else {
+        entries.iter_mut().try_for_each(|entry| skips.apply(copy, entry))
+    };
+    applied.map_err(|error| error.to_string())
 }
 
 /// Converts entries of a log.
