@@ -20,6 +20,8 @@ use crate::width::{u64_of, usize_of};
 
 /// Limit on the bytes of entries that are read at once.
 const READ_BYTES_MAX: u64 = 4 << 20;
+/// Limit on the entries behind the damage of one stream. A report has them, and a recovery keeps all reports in memory.
+const REMAINS_BYTES_MAX: usize = 256 << 20;
 
 /// What is left of a damaged stream.
 struct Remains {
@@ -135,7 +137,12 @@ impl CoreLog {
         let log = self.holder(stream);
         let reads = log.remains.get(&stream).into_iter().flat_map(|remains| &remains.reads);
         let read = reads.filter(|(last, _)| *last >= index).filter_map(|(_, plan)| log.all.fetch(plan));
-        read.flatten().filter(|entry| entry.index >= index).collect()
+        let mut bytes = 0;
+        let fits = |entry: &Entry| {
+            bytes += size_of::<Entry>() + entry.payload.len();
+            bytes <= REMAINS_BYTES_MAX
+        };
+        read.flatten().filter(|entry| entry.index >= index).take_while(fits).collect()
     }
 
     /// Returns the term and index at which a damaged stream has ended, if that is known.
