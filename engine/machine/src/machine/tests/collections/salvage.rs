@@ -1,5 +1,8 @@
 //! Logs that are applied to a state which lacks keys, and the supplements of other copies.
 
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
 use super::*;
 use crate::machine::repair::supplement::{Merge, supply};
 use crate::machine::repair::{Gaps, Origin, Salvage};
@@ -235,4 +238,78 @@ fn copies_that_lack_different_rows_complete_a_collection() {
     assert_eq!(values(&merged(0), "list"), "?");
     let (mut whole, read) = (merged(1), request("LRANGE list 0 -1"));
     assert_eq!(read.replies(&mut whole), read.replies(&mut intact));
+}
+
+const KEYS: [&str; 6] = ["a", "b", "c", "d", "large", "new"];
+
+fn pick<T: Copy>(rng: &mut Xoshiro256PlusPlus, all: &[T]) -> T {
+    all[usize::try_from(rng.next_u32()).expect("small") % all.len()]
+}
+
+/// Returns a transaction or a part of a pipeline. The reply with the large value ends such a part.
+fn random_request(rng: &mut Xoshiro256PlusPlus) -> Request {
+    let commands = [
+        "INCR K",
+        "INCR K",
+        "APPEND K 1",
+        "SET K 7",
+        "SET K 8 NX",
+        "SET K 9 XX",
+        "DEL K",
+        "GET K",
+        "GETDEL K",
+        "GETSET K 3",
+        "RENAME K L",
+        "COPY K L",
+        "COPY K L REPLACE",
+        "MSET K 1 L 2",
+        "MSETNX K 1 L 2",
+    ];
+    let is_batch = pick(rng, &[false, true]);
+    let mut lines = Vec::from_iter(is_batch.then(|| "RINGKV.BATCH a".to_owned()));
+    for _ in 0..pick(rng, &[1, 2, 4]) {
+        let length = if is_batch { pick(rng, &[1, 1, 2]) } else { 1 };
+        lines.extend((length > 1).then(|| format!("RINGKV.MULTI {length}")));
+        for _ in 0..length {
+            let line = pick(rng, &commands).replace(" K", &format!(" {}", pick(rng, &KEYS)));
+            lines.push(line.replace(" L", &format!(" {}", pick(rng, &KEYS))));
+        }
+    }
+    Request { value_bytes_max: 10_000, ..request(&lines.join("; ")) }
+}
+
+#[test]
+fn recovery_from_random_copies_gives_the_right_value_or_a_lost_one() {
+    let first = format!("MSET a 1 b 2 c 3 d 4 large {}", "x".repeat(9_700));
+    for seed in 0..1000 {
+        let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
+        let (mut intact, log) = (state(&[&first]), [(); 4].map(|()| random_request(rng)));
+        // The source comes first, and has the whole log.
+        let copies = Vec::from_iter((0..pick(rng, &[1, 2, 3])).map(|number| {
+            let missing =
+                Vec::from_iter(KEYS[..5].iter().copied().filter(|_| pick(rng, &[false, false, true])));
+            (missing, if number == 0 { log.len() } else { pick(rng, &[0, 2, 4, 4]) })
+        }));
+        let mut damaged = Vec::from_iter(copies.iter().map(|(missing, entries)| {
+            let mut copy = Damaged::of(&intact, &Vec::from_iter(missing.iter().copied().map(stored_key)));
+            log[..*entries].iter().for_each(|request| copy.apply(request));
+            copy
+        }));
+        let source = damaged.remove(0);
+        let supplements = Vec::from_iter(damaged.iter().map(|donor| donor.supplement_for(&source)));
+        let recovered = source.finish(&supplements);
+        log.iter().for_each(|request| drop(request.apply(&mut intact)));
+        let has_whole_copy =
+            copies.iter().any(|(missing, entries)| missing.is_empty() && *entries == log.len());
+        for key in KEYS {
+            let (found, right) = (values(&recovered, key), values(&intact, key));
+            // A rebuilt copy cannot prove that a key is absent.
+            let may_be_lost = found == "?" && (!has_whole_copy || right == "-");
+            let is_nameless = found == "-" && copies.iter().all(|(missing, _)| missing.contains(&key));
+            assert!(
+                found == right || may_be_lost || is_nameless,
+                "seed {seed}, {key}: {found:.20}, not {right:.20}"
+            );
+        }
+    }
 }
