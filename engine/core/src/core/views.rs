@@ -15,7 +15,8 @@
 //! files. Requests for a view that has ended are refused as [`Refusal::Conflict`].
 //!
 //! Invariant: views are bounded in number, in the memory that they keep from being freed, and in idle time. The views of a
-//! cut, at most one for each shard, count as one: together they hold the recent writes of one instant.
+//! cut, at most one for each shard, count as one: together they hold the recent writes of one instant. Only the
+//! two oldest may hold many of these, at most a write buffer each.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,17 +76,27 @@ impl Views {
     }
 
     fn has_room_for(&self, new: &ShardView) -> bool {
-        let held: u64 = self.open.values().map(|(view, _)| view.held_bytes()).sum();
-        let joins_its_cut = new.cut.is_some() && self.open.values().any(|(view, _)| view.cut == new.cut);
-        joins_its_cut
-            || self.count() < VIEWS_MIN
-            || (self.count() < VIEWS_MAX && held + new.held_bytes() <= HELD_BYTES_MAX)
+        let open = self.open.values().map(|(view, _)| (view.cut, view.held_bytes()));
+        has_room(&Vec::from_iter(open), (new.cut, new.held_bytes()))
     }
 
     /// Returns the number of cuts and single views.
     fn count(&self) -> usize {
-        BTreeSet::from_iter(self.open.iter().map(|(id, (view, _))| view.cut.ok_or(*id))).len()
+        count(self.open.values().map(|(view, _)| view.cut))
     }
+}
+
+/// Like [`Views::count`], for views with these cuts.
+fn count(cuts: impl Iterator<Item = Option<u64>>) -> usize {
+    BTreeSet::from_iter(cuts.enumerate().map(|(position, cut)| cut.ok_or(position))).len()
+}
+
+/// Takes the cut and the held bytes of each open view, the oldest first, and those of a new one.
+fn has_room(open: &[(Option<u64>, u64)], (cut, bytes): (Option<u64>, u64)) -> bool {
+    let cuts = || open.iter().map(|(cut, _)| *cut);
+    let older = count(cuts().take_while(|other| cut.is_none() || *other != cut));
+    let held: u64 = open.iter().map(|(_, bytes)| bytes).sum();
+    older < VIEWS_MIN || (count(cuts().chain([cut])) <= VIEWS_MAX && held + bytes <= HELD_BYTES_MAX)
 }
 
 /// Returns the position and the limit of a request for a page of a view.
@@ -123,5 +134,20 @@ impl Core {
             self.views.open.remove(&id);
         }
         self.effects.push(Effect::Read(task));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_two_oldest_cuts_may_hold_much_memory() {
+        // Each has begun with a shard that has few recent writes.
+        let open = [Some(1), Some(2), Some(3)].map(|cut| (cut, 1));
+        let fits =
+            |bytes| [Some(1), Some(2), Some(3), Some(4), None].map(|cut| has_room(&open, (cut, bytes)));
+        assert_eq!(fits(HELD_BYTES_MAX), [true, true, false, false, false]);
+        assert_eq!(fits(1), [true; 5]);
     }
 }

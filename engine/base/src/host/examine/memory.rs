@@ -183,16 +183,18 @@ fn judge(config: &Config, host: u64, limit: Option<u64>) -> Finding {
         [needs.total(), needs.caches, needs.queues, needs.process].map(|bytes| bytes.div_ceil(MIB));
     let [cache, buffer, log] =
         [config.storage.cache_bytes, config.storage.write_buffer_bytes, config.wal.cache_bytes];
-    let stored = match config.storage.engine {
-        EngineKind::Rocksdb => {
-            format!("storage.cache_bytes {}, storage.write_buffer_bytes {}, ", cache / MIB, buffer / MIB)
-        }
-        EngineKind::Memory => String::new(),
+    let (stored, views) = match config.storage.engine {
+        EngineKind::Rocksdb => (
+            format!("storage.cache_bytes {}, storage.write_buffer_bytes {}, ", cache / MIB, buffer / MIB),
+            // See `core/views.rs`.
+            format!("; two dumps may each hold up to {} MiB more", buffer / MIB),
+        ),
+        EngineKind::Memory => Default::default(),
     };
     let parts = format!("{stored}wal.cache_bytes {} per core", log / MIB);
     let found = format!(
         "{} MiB{}; the node may use {total} MiB{}: {caches} for caches ({parts}), {queues} for clients, queues and \
-         scripts, {process} for the process",
+         scripts, {process} for the process{views}",
         limit.unwrap_or(host) / MIB,
         if limit.is_some() { " (the limit of the container or service)" } else { "" },
         if config.storage.engine == EngineKind::Memory { " besides its data" } else { "" },
@@ -230,6 +232,7 @@ mod tests {
         let found = judge(&config, large, None).found;
         let parts = "storage.cache_bytes 640, storage.write_buffer_bytes 512, wal.cache_bytes 128 per core";
         assert!(found.contains(&format!("1280 for caches ({parts})")), "{found}");
+        assert!(found.ends_with("two dumps may each hold up to 512 MiB more"), "{found}");
         assert_eq!(total_bytes("MemTotal:       16 kB\nMemFree: 1 kB"), Some(16 * 1024));
     }
 
