@@ -7,5 +7,6 @@ mod distrust;
 mod paper;
 mod properties;
 mod quorum;
+mod replacement;
 mod scripts;
 mod thesis;

@@ -6,12 +6,21 @@ use crate::mutation::mutated;
 use crate::storage::LogStorage;
 use crate::types::{Index, NodeId, Term};
 
+/// Number of election timeouts without a leader after which a learner reports its log to those who count on its vote.
+const LEARNER_PATIENCE_ELECTIONS: u32 = 4;
+
 impl<S: LogStorage> Raft<S> {
     /// Answers a pre-vote. While this node hears a leader, it does not answer a candidate at all: the answer
     /// may change soon, and the candidate asks again.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, last_index: Index, last_term: Term) {
         if self.is_sticky() {
             return;
+        }
+        // The sender knows of a promotion that this node has missed. If the sender is in doubt, it waits for a pre-vote of each
+        // voter, and a learner would never send one.
+        let patience_ticks = self.config.election_ticks.saturating_mul(LEARNER_PATIENCE_ELECTIONS);
+        if self.timers.elapsed_ticks >= patience_ticks && self.membership.learners.contains(&self.config.id) {
+            self.announce_log();
         }
         let free = term > self.term || self.may_vote_for(from);
         let granted = free && self.may_be_led_by(last_index, last_term);
