@@ -62,6 +62,8 @@ pub enum Fault {
     Split,
     /// The shards get another number of replicas, and then three again.
     Replicas,
+    /// All nodes but one begin to leave, and are taken back. The replicas must grow to three by themselves.
+    Leave,
     /// Bits flip in the files of a running node, and files lose their ends.
     Rot,
     /// The same happens while a node is stopped.
@@ -78,7 +80,7 @@ pub enum Fault {
 
 impl Fault {
     /// All faults. In the first rounds, the split and the restarts meet the damage of the rounds before them.
-    pub const ALL: [Fault; 21] = [
+    pub const ALL: [Fault; 22] = [
         Fault::Rot,
         Fault::Split,
         Fault::Move,
@@ -100,6 +102,7 @@ impl Fault {
         Fault::Disk,
         Fault::Disks,
         Fault::Compactions,
+        Fault::Leave,
     ];
 
     /// Returns its name on the command line.
@@ -123,6 +126,7 @@ impl Fault {
             Fault::RotStopped => "rot-stopped",
             Fault::Sectors => "sectors",
             Fault::Replicas => "replicas",
+            Fault::Leave => "leave",
             Fault::OldDisk => "old-disk",
             Fault::Clone => "clone",
             Fault::Compactions => "compactions",
@@ -162,6 +166,7 @@ impl Fault {
     pub fn excludes(self, other: Fault, is_same_node: bool) -> bool {
         let excludes = |one: Fault, other: Fault| match one {
             Fault::Disks => other == Fault::Disk,
+            Fault::Leave => other == Fault::Replicas,
             // A copy of a node that does not run is that node at a new address.
             Fault::Clone => other.stops(),
             // SIGHUP ends any process in the moment between its start and its first instruction.
@@ -198,6 +203,7 @@ impl Fault {
             Fault::Move => format!("a replica moves from or to node {node}"),
             Fault::Split => "the widest shard is split".to_owned(),
             Fault::Replicas => "the number of replicas changes".to_owned(),
+            Fault::Leave => format!("all nodes but node {node} begin to leave, and are taken back"),
             Fault::Rot => format!("files of node {node} are damaged"),
             Fault::RotStopped => format!("files of node {node} are damaged while it is stopped"),
             Fault::Sectors => format!("sectors of node {node} become unreadable"),
@@ -260,6 +266,7 @@ impl Active {
             | Fault::Kill
             | Fault::RotStopped
             | Fault::Replicas
+            | Fault::Leave
             | Fault::Compactions => {}
             Fault::Rot => damage::inflict(site, journal, node, Harm::SILENT, seed),
             Fault::Sectors => damage::inflict(site, journal, node, &[Harm::Unreadable], seed),
@@ -301,7 +308,7 @@ impl Active {
             (_, Some(restart), _) => restart.is_done(),
             (_, _, Some(clones)) => clones.have_ended(),
             (Fault::OldDisk, ..) => false,
-            (Fault::Replicas, ..) => is_finished,
+            (Fault::Replicas | Fault::Leave, ..) => is_finished,
             // A move or a split goes on by itself once it is accepted.
             (Fault::Move | Fault::Split, ..) if is_finished => true,
             _ => self.since.elapsed() >= self.planned.lasts,
@@ -325,6 +332,10 @@ impl Active {
                     Vec::from_iter([1, 2, 4].into_iter().filter(|it| *it <= site.cluster.nodes().len()));
                 let count = *Random::new(seed).pick(&counts);
                 self.abuse = Some(reshape::start_replicas(site.operator(), journal, [count, 3]));
+            }
+            Fault::Leave if may_change_replicas && self.abuse.is_none() => {
+                let others = (1..=site.cluster.settings.nodes).filter(|other| *other != node).collect();
+                self.abuse = Some(reshape::start_leave(site.operator(), journal, others));
             }
             Fault::HangUp if self.last_done.is_none_or(|last| last.elapsed() >= HANG_UP_PACE) => {
                 site.signal(node, Signal::HangUp);

@@ -159,7 +159,8 @@ impl Journal {
         let (mut longest, mut current) = (0, 0);
         for pair in edges.windows(2) {
             let active = record.events.iter().filter(|event| event.from <= pair[0] && event.end() > pair[0]);
-            let tolerated = usize::from(!active.clone().any(|event| event.fault == Fault::Replicas.name()));
+            let shrinking = [Fault::Replicas, Fault::Leave].map(Fault::name);
+            let tolerated = usize::from(!active.clone().any(|event| shrinking.contains(&event.fault)));
             let hurt: BTreeSet<u64> = active.flat_map(|event| event.hurts.iter().copied()).collect();
             let is_healthy = match who {
                 Who::Node(node) => !hurt.contains(&node),

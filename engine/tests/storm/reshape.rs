@@ -19,6 +19,8 @@ pub const SLOTS_MIN: u16 = 512;
 const LAG_MAX: u64 = 200;
 /// Time within which all shards have another number of replicas. Other faults and repairs may delay that.
 const CHANGE_MAX: Duration = Duration::from_secs(60);
+/// Time after which leaving nodes are taken back, on any host. The cluster removes a node that has held nothing for 15 s.
+const LEAVING_MAX: Duration = Duration::from_secs(8);
 /// Time between two attempts.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -56,26 +58,52 @@ pub fn start_replicas(operator: &Client, journal: &Arc<Journal>, counts: [usize;
         for count in counts {
             let (name, value) = ("replicas".to_owned(), count.to_string());
             let op = AddedOp::Set { name, value, dry_run: false, may_reduce: true }.op();
-            let (from, mut is_accepted) = (journal.now(), false);
-            let changed = within(CHANGE_MAX, || {
-                thread::sleep(RETRY);
-                if !is_accepted {
-                    operator.cluster(op.clone()).map_err(|error| error.to_string())?;
-                    is_accepted = true;
-                }
-                let map = settled_map(&operator)?;
-                let mut shards = map.shards.iter().filter(|shard| shard.slots.is_some());
-                let other = shards.find(|it| it.plan.placed.len() != count || it.replicas.len() != count);
-                other.map_or(Ok(()), |shard| Err(format!("{shard:?}")))
-            });
-            match changed {
-                Ok(()) => journal.note(&format!("each shard has {count} replicas")),
-                Err(why) => {
-                    let what = format!("the shards do not have {count} replicas after {CHANGE_MAX:?}: {why}");
-                    journal.wrong((from, journal.now()), what, Vec::new());
-                }
-            }
+            change_replicas(&operator, &journal, vec![op], count);
         }
+    })
+}
+
+/// Lets these nodes leave until the shards have one replica, and takes them back. Nothing asks for three replicas again.
+pub fn start_leave(operator: &Client, journal: &Arc<Journal>, nodes: Vec<u64>) -> JoinHandle<()> {
+    let (operator, journal) = (operator.clone(), Arc::clone(journal));
+    spawn("operator", move || {
+        let leave = |stay| nodes.iter().map(move |&node| ClusterOp::Leave { node, stay, dry_run: false });
+        // Other faults may prevent this half. The nodes must be taken back in time all the same.
+        let shrunk =
+            await_replicas(&operator, leave(false).map(ClusterOp::confirmed).collect(), 1, LEAVING_MAX);
+        journal.note(&format!("the nodes are taken back; one replica of each shard: {shrunk:?}"));
+        change_replicas(&operator, &journal, leave(true).collect(), 3);
+    })
+}
+
+fn change_replicas(operator: &Client, journal: &Journal, ops: Vec<ClusterOp>, count: usize) {
+    let from = journal.now();
+    match await_replicas(operator, ops, count, CHANGE_MAX) {
+        Ok(()) => journal.note(&format!("each shard has {count} replicas")),
+        Err(why) => {
+            let what = format!("the shards do not have {count} replicas after {CHANGE_MAX:?}: {why}");
+            journal.wrong((from, journal.now()), what, Vec::new());
+        }
+    }
+}
+
+/// Sends each request until it is accepted, and waits until all shards have `count` replicas.
+fn await_replicas(
+    operator: &Client,
+    mut ops: Vec<ClusterOp>,
+    count: usize,
+    limit: Duration,
+) -> Result<(), String> {
+    within(limit, || {
+        thread::sleep(RETRY);
+        while let Some(op) = ops.last() {
+            operator.cluster(op.clone()).map_err(|error| error.to_string())?;
+            ops.pop();
+        }
+        let map = settled_map(operator)?;
+        let mut shards = map.shards.iter().filter(|shard| shard.slots.is_some());
+        let other = shards.find(|it| it.plan.placed.len() != count || it.replicas.len() != count);
+        other.map_or(Ok(()), |shard| Err(format!("{shard:?}")))
     })
 }
 
