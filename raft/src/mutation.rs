@@ -354,6 +354,12 @@ pub enum AddedMutation {
     ReadingPartLocksNothing,
     /// Transactions: the parts that are prepared side by side wait for locks.
     WaitInAnyOrder,
+    /// Dumps: a view does not finish the parts of committed transactions.
+    ViewSkipsFinish,
+    /// Loads: the child of a split gives out versions without the lead of its parent.
+    SplitForgetsLead,
+    /// Blocking pops: a part takes from the last of its keys that has elements.
+    PartPopsLastKey,
 }
 
 /// Every [`AddedMutation`] with its name on command lines.
@@ -460,6 +466,9 @@ pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
     ("forget-before-finish", AddedMutation::ForgetBeforeFinish),
     ("reading-part-locks-nothing", AddedMutation::ReadingPartLocksNothing),
     ("wait-in-any-order", AddedMutation::WaitInAnyOrder),
+    ("view-skips-finish", AddedMutation::ViewSkipsFinish),
+    ("split-forgets-lead", AddedMutation::SplitForgetsLead),
+    ("part-pops-last-key", AddedMutation::PartPopsLastKey),
 ];
 
 impl AddedMutation {

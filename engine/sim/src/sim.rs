@@ -17,6 +17,7 @@
 //!   backup     a backup process with its store, restores of its cuts, and the clusters made from them
 //!   watchers   clients that watch and list keys, and their checkers
 //!   transactions  clients and coordinators of transactions across shards; cycles checks their history
+//!   dumps      dumps of one instant, and loads that raise the versions
 //!   scale      large clusters without faults, whose CPUs, disks and links take measured times
 //!   oracle     one checker per property, called with the changes of each turn
 //!   history    linearizability of the clients' history, also used by tests of real clusters
@@ -39,6 +40,7 @@ mod costs;
 #[doc(hidden)] // Internal.
 pub mod cycles;
 mod describe;
+mod dumps;
 mod expiring;
 mod features;
 mod files;
@@ -238,6 +240,10 @@ pub struct AddedCounts {
     pub transactions: u64,
     /// Coordinators that leaders have started for old parts and decisions.
     pub resolvers: u64,
+    /// Dumps that were completed.
+    pub dumps: u64,
+    /// Raises of the versions that shards have confirmed.
+    pub raises: u64,
 }
 
 impl AddedCounts {
@@ -264,6 +270,8 @@ impl AddedCounts {
         self.runs_continued += other.runs_continued;
         self.transactions += other.transactions;
         self.resolvers += other.resolvers;
+        self.dumps += other.dumps;
+        self.raises += other.raises;
     }
 }
 
@@ -308,6 +316,18 @@ pub fn run_changed(options: &Options, change: impl FnOnce(&mut Plan)) -> (Report
     // Drop the cluster before the trace ends, so that a panic in a destructor is also reported with its seed.
     drop(world);
     (Report { hash: trace::end(), simulated_ns, operations, counts, failure }, added)
+}
+
+impl world::World {
+    /// Returns the simulated time, the number of operations answered, and the event numbers.
+    fn account(&mut self) -> (u64, u64, Counts, AddedCounts) {
+        self.counts.cut = u64::from(self.oracle.shards() - 1 - self.setup.plan.shards);
+        let committed = |shard| self.oracle.committed(shard) - self.oracle.start;
+        self.counts.committed = (0..self.oracle.shards()).map(committed).sum();
+        let oracle::Tally { bundles, bundled_puts, compressed, computed, .. } = self.oracle.shared.tally;
+        let added = AddedCounts { bundles, bundled_puts, compressed, computed, ..self.added_counts };
+        (self.now, self.workload.answered, self.counts, added)
+    }
 }
 
 /// Runs one cluster to its end.

@@ -21,7 +21,7 @@
 
 use bumpalo::Bump;
 use net::map::SlotRange;
-use raft::mutation::{self, Mutation};
+use raft::mutation::{self, AddedMutation, Mutation};
 use raft::{ConfState, NodeId};
 use thiserror::Error;
 
@@ -144,7 +144,8 @@ pub fn read_in_memory(engine: &dyn StorageEngine) -> Option<Option<Domain>> {
 /// Turns a copy of the parent's state from before the split into the child's state, at the position of the
 /// split entry. Durable when it returns.
 pub fn found(engine: &dyn StorageEngine, plan: &SplitPlan, applied: Applied) -> Result<(), StoreError> {
-    begin_group(engine, &plan.founders, Some(plan.given), applied, None)
+    let bug = AddedMutation::SplitForgetsLead.is_active().then_some(Write::Delete { key: &VERSION_LEAD_KEY });
+    begin_group(engine, &plan.founders, Some(plan.given), applied, bug)
 }
 
 /// Makes the state in `engine` that of a new group with the members `founders` and these slots, at the position

@@ -21,6 +21,7 @@ use super::trace::note;
 use super::workload::{Asked, Kind, Operation, check_bytes, ends};
 use super::world::{Happening, World};
 use crate::cluster::level;
+use crate::convert::SEVERAL_SHARDS;
 use crate::core::{ConnectionId, is_long_poll};
 use crate::width::usize_of;
 
@@ -435,6 +436,10 @@ impl World {
             Refusal::Conflict { why }
                 if why.starts_with("WRONGTYPE") && matches!(pending.operation.op, Op::Scan { .. }) =>
             {
+                self.finish(client, slot, &[]);
+                return Ok(());
+            }
+            Refusal::Conflict { why } if why == SEVERAL_SHARDS && self.queues.poppers.on_split(client) => {
                 self.finish(client, slot, &[]);
                 return Ok(());
             }

@@ -21,7 +21,7 @@ pub struct Clock {
 }
 
 /// Wall-clock time at the start of the simulation.
-const EPOCH_MS: i64 = 1_700_000_000_000;
+pub const EPOCH_MS: i64 = 1_700_000_000_000;
 
 impl Clock {
     /// Creates a clock whose rate is wrong by at most half of `drift_max_ppm`, so that any two clocks differ

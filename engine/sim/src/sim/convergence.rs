@@ -20,6 +20,7 @@ impl World {
         note!(self.now, 0, 0, "heal");
         self.heal()?;
         self.recover()?;
+        self.await_dump()?;
         self.await_watchers()?;
         self.await_backup()?;
         if self.streams.crash.below(4) == 0 {

@@ -1,6 +1,12 @@
 //! The larger parts of a run. Each seed draws each of them independently, as it draws its faults.
 
+use std::ops::Range;
+
 use super::rng::Rng;
+
+/// The seeds that may have the features from [`Feature::Dumps`] on. Tests name lower seeds, and a new feature would change their
+/// runs. The higher ones are those of restored clusters, which are parts of these runs.
+const LATER_SEEDS: Range<u64> = 100_000_000..1 << 48;
 
 /// A part that some runs have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,10 +26,16 @@ pub enum Feature {
     Crowd,
     /// Transactions across shards.
     Transactions,
+    /// Dumps of one instant. Only seeds with transactions have them.
+    Dumps,
+    /// Loads, which raise the versions.
+    Loads,
+    /// Blocking pops that send one request for all their keys in a shard.
+    Pops,
 }
 
 /// The name of each feature, and its share of the seeds in parts per million.
-const ALL: [(Feature, &str, u64); 9] = [
+const ALL: [(Feature, &str, u64); 12] = [
     (Feature::Overload, "overload", 80_000),
     (Feature::Surge, "surge", 80_000),
     (Feature::Growth, "growth", 80_000),
@@ -33,6 +45,9 @@ const ALL: [(Feature, &str, u64); 9] = [
     (Feature::Compactions, "compactions", 80_000),
     (Feature::Crowd, "crowd", 150_000),
     (Feature::Transactions, "transactions", 220_000),
+    (Feature::Dumps, "dumps", 500_000),
+    (Feature::Loads, "loads", 250_000),
+    (Feature::Pops, "pops", 80_000),
 ];
 
 impl Feature {
@@ -47,7 +62,13 @@ impl Feature {
         let mut rng = Rng::new(seed, "features");
         let drawn = ALL.map(|(feature, _, share)| rng.chance(share).then_some(feature));
         drawn.contains(&Some(self))
+            && (!self.is_later() || LATER_SEEDS.contains(&seed))
+            && (self != Feature::Dumps || drawn.contains(&Some(Feature::Transactions)))
             && (self == Feature::Overload || !drawn.contains(&Some(Feature::Overload)))
+    }
+
+    fn is_later(self) -> bool {
+        matches!(self, Feature::Dumps | Feature::Loads | Feature::Pops)
     }
 
     /// Returns a seed without any feature.
@@ -59,6 +80,8 @@ impl Feature {
 
     /// Returns the seeds that have the feature, from this one on.
     pub fn seeds(self, first: u64) -> impl Iterator<Item = u64> {
-        (first..).filter(move |seed| self.is_in(*seed))
+        let seeds =
+            if self.is_later() { first.max(LATER_SEEDS.start)..LATER_SEEDS.end } else { first..u64::MAX };
+        seeds.filter(move |seed| self.is_in(*seed))
     }
 }

@@ -260,6 +260,11 @@ impl Oracle {
         self.shard(shard).commitment.last()
     }
 
+    /// Returns the version of that entry.
+    pub fn version(&self, shard: u32) -> u64 {
+        self.committed(shard) + self.shard(shard).reference.machine.times().version_lead
+    }
+
     /// Checks the cluster map and its history in a node's replica of the meta shard.
     pub fn observe_topology(&mut self, node: u64, topology: &Topology) -> Verdict {
         self.level = self.level.max(topology.map().level);

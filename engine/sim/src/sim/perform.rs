@@ -222,6 +222,9 @@ impl World {
         if origin.connection == super::transactions::CONNECTION {
             return self.send_call_reply(place.node, reply);
         }
+        if origin.connection == super::dumps::CONNECTION {
+            return self.send_dumps_reply(reply);
+        }
         if super::watchers::CONNECTIONS.contains(&origin.connection.0) {
             self.send_read_reply(reply);
             return Ok(());

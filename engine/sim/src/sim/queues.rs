@@ -85,7 +85,7 @@ pub struct Queues {
     /// The replies of the others.
     executed: HashMap<Stamp, Bytes>,
     held: wake_ups::Held,
-    poppers: spread::Poppers,
+    pub(super) poppers: spread::Poppers,
 }
 
 impl Queues {
@@ -329,6 +329,10 @@ impl World {
         }
         let shares_commits = self.newest_map().level >= level::SHARED_COMMITS;
         self.queues.applications.iter_mut().for_each(|it| it.shares_commits = shares_commits);
+        if self.queues.poppers.has(client) {
+            let map = self.newest_map().clone();
+            self.queues.poppers.follow(&map);
+        }
         self.queues.next_operation(client, self.now, self.nodes[0].clock.wall_ms(self.now))
     }
 

@@ -24,7 +24,7 @@ use crate::cluster::level;
 use crate::core::ConnectionId;
 use crate::core::replica::Replica;
 use crate::machine::transaction::{Attempt, Open};
-pub use jobs::check_sum;
+pub use jobs::{ACCOUNTS, SUM, check_sum};
 
 /// The connection of all requests.
 pub const CONNECTION: ConnectionId = ConnectionId(u64::MAX - 5);

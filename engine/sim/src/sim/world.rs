@@ -9,12 +9,13 @@ use super::backup::{self, Backup};
 use super::bursts::Burst;
 use super::chaos::Chaos;
 use super::client::Timer;
+use super::dumps::Dumps;
 use super::full_disks::NearlyFull;
 use super::growth::Growth;
 use super::links::Routers;
 use super::network::Network;
 use super::node::{Node, Setup};
-use super::oracle::{Oracle, Tally, Verdict, value_files, violated};
+use super::oracle::{Oracle, Verdict, value_files, violated};
 use super::overload::{self, Overload};
 use super::perform::{Frame, Task};
 use super::plan::{MS, Plan, SECOND};
@@ -83,6 +84,8 @@ pub enum Happening {
     Watchers(watchers::Step),
     /// The clients or the coordinators of transactions continue.
     Transactions(transactions::Step),
+    /// The clients of dumps and loads get a reply, or continue.
+    Dumps(Option<Box<Reply>>),
 }
 
 /// A core of one process of a node.
@@ -110,6 +113,7 @@ pub struct World {
     pub(super) backup: Backup,
     pub(super) watchers: Watchers,
     pub(super) transactions: Transactions,
+    pub(super) dumps: Dumps,
     pub(super) load: overload::Clients,
     /// The interpreter of all cores, once a script has run.
     pub(super) runner: Option<Runner>,
@@ -180,6 +184,7 @@ impl World {
             growth,
             backup,
             transactions,
+            dumps: Dumps::draw(seed, &plan),
             oracle: Oracle::new(nodes.len(), &founders, plan.sessions.limits),
             nodes,
             streams,
@@ -230,19 +235,10 @@ impl World {
         self.begin_backup();
         self.begin_watchers();
         self.begin_transactions();
+        self.tick_dumps();
         self.surge()?;
         self.run_until(self.setup.plan.length)?;
         self.end_run()
-    }
-
-    /// Returns the simulated time, the number of operations answered, and the event numbers.
-    pub fn account(&mut self) -> (u64, u64, Counts, AddedCounts) {
-        self.counts.cut = u64::from(self.oracle.shards() - 1 - self.setup.plan.shards);
-        let committed = |shard| self.oracle.committed(shard) - self.oracle.start;
-        self.counts.committed = (0..self.oracle.shards()).map(committed).sum();
-        let Tally { bundles, bundled_puts, compressed, computed, .. } = self.oracle.shared.tally;
-        let added = AddedCounts { bundles, bundled_puts, compressed, computed, ..self.added_counts };
-        (self.now, self.workload.answered, self.counts, added)
     }
 
     /// Schedules an event at a time.
@@ -335,6 +331,8 @@ impl World {
             Happening::Backup(step) => return self.on_backup_step(step),
             Happening::Watchers(step) => return self.on_watchers_step(step),
             Happening::Transactions(step) => return self.on_transactions_step(step),
+            Happening::Dumps(Some(reply)) => return self.on_dumps_reply(*reply),
+            Happening::Dumps(None) => self.tick_dumps(),
         }
         Ok(())
     }

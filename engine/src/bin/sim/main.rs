@@ -38,7 +38,8 @@ struct Arguments {
     /// The first seed of several.
     #[arg(long, default_value_t = 1)]
     seed_from: u64,
-    /// Leave out the seeds without this feature: overload, surge, growth, stalls, backup, watchers, compactions, crowd or transactions.
+    /// Leave out the seeds without this feature: overload, surge, growth, stalls, backup, watchers, compactions, crowd, transactions, dumps,
+    /// loads or pops.
     #[arg(long, value_parser = Feature::named)]
     with: Option<Feature>,
     /// Worlds at a time; all CPUs if not given.
@@ -203,7 +204,9 @@ fn sweep(arguments: &Arguments) -> ExitCode {
     let seconds = arguments.sweep.unwrap_or(if arguments.seeds.is_some() { u64::MAX / 2 } else { 60 });
     let until = Duration::from_secs(seconds);
     let last = arguments.seeds.map_or(u64::MAX, |seeds| arguments.seed_from + seeds - 1);
-    let next = AtomicU64::new(arguments.seed_from);
+    let next = AtomicU64::new(
+        arguments.with.and_then(|it| it.seeds(arguments.seed_from).next()).unwrap_or(arguments.seed_from),
+    );
     let failed = AtomicBool::new(false);
     let total = Mutex::new(Total::default());
     std::thread::scope(|scope| {

@@ -186,9 +186,17 @@ fn line(row: &Row) -> String {
 
 fn look_for(name: &'static str, arguments: &Arguments) -> io::Result<Row> {
     let (from, seeds, seeds_max) = (arguments.seed_from, arguments.seeds.unwrap_or(50), arguments.seeds_max);
-    let features = [(OF_BACKUPS, "backup"), (OF_WATCHES, "watchers"), (OF_TRANSACTIONS, "transactions")];
+    let features: [(&[&str], &str); 6] = [
+        (OF_BACKUPS, "backup"),
+        (OF_WATCHES, "watchers"),
+        (OF_TRANSACTIONS, "transactions"),
+        (&["view-skips-finish"], "dumps"),
+        (&["split-forgets-lead"], "loads"),
+        (&["part-pops-last-key"], "pops"),
+    ];
     let with = features.into_iter().find(|it| it.0.contains(&name));
     let (with, feature) = (with.map(|it| it.1), with.and_then(|it| Feature::named(it.1).ok()));
+    let from = feature.and_then(|feature| feature.seeds(from).next()).unwrap_or(from);
     // Returns the seed that follows so many of those that count.
     let after = |count: u64| {
         let mut counted = (from..).filter(|seed| feature.is_none_or(|feature| feature.is_in(*seed)));

@@ -120,7 +120,7 @@ impl World {
         rng: &mut Rng,
     ) -> Result<Records, Violation> {
         let (original, mut all) = (&origin.original.oracle, Records::new());
-        let highest = (1..original.shards()).map(|shard| original.committed(shard)).max().unwrap_or(0);
+        let highest = (1..original.shards()).map(|shard| original.version(shard)).max().unwrap_or(0);
         for info in &plan.map.shards {
             let found = |engine: &SimEngine| {
                 let (founders, start) = (placement::founders(&plan.map, info.id), plan.start);

@@ -20,7 +20,7 @@ use crate::machine::redis::table;
 use crate::machine::{MachineEntry, Outcome, SessionLimits, StampedLimits, early};
 use crate::sim::open_machine;
 use crate::sim::store::SimEngine;
-use crate::store::{Applied, StateView, StorageEngine, Write, WriteSet};
+use crate::store::{Applied, StateView, StorageEngine, VERSION_LEAD_KEY, Write, WriteSet};
 
 /// The programs that clients have sent, by session and sequence number. Oldest first.
 #[derive(Default)]
@@ -61,8 +61,10 @@ impl Computed<'_> {
     fn equals(&self, sent: &Program) -> bool {
         let keys = self.keys(sent);
         let read = |key: &Bytes| self.before.scan(key, &[&key[..], &[0]].concat(), 1, usize::MAX);
-        let records =
-            Vec::from_iter(keys.iter().flat_map(|key| read(key).expect("nothing is damaged").items));
+        let lead = Bytes::from_static(&VERSION_LEAD_KEY);
+        let records = Vec::from_iter(
+            keys.iter().chain([&lead]).flat_map(|key| read(key).expect("nothing is damaged").items),
+        );
         let (engine, outcome) = execute_alone((self.index, self.clock_ms), &self.program, sent, &records);
         let visible =
             |of: &SimEngine, key: &Bytes| stored(of, key).filter(|it| is_visible(it, self.clock_ms));

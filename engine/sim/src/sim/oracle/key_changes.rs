@@ -24,6 +24,7 @@ pub struct Change {
     /// Its position among all changes, in the order of their commits.
     pub number: usize,
     pub shard: u32,
+    /// The version of its entry: the index, plus the lead that loads have given the shard. The same holds below.
     pub index: u64,
     pub database: Database,
     pub key: Bytes,
@@ -54,6 +55,10 @@ pub struct KeyChanges {
     repeated: BTreeSet<(u64, Bytes)>,
     /// By child: its parent, and the index of the split.
     splits: BTreeMap<u32, (u32, u64)>,
+    /// By shard: the lead of its versions, after its last entry.
+    leads: BTreeMap<u32, u64>,
+    /// The removals and purges before an entry have its version with the former lead. By that version and the key: the raised one.
+    raised: BTreeMap<(u64, Bytes), u64>,
     /// The latest clock of any shard.
     clock_ms: u64,
 }
@@ -71,12 +76,15 @@ impl KeyChanges {
     /// Records an entry that the reference has just applied. `child` is the shard that it splits off.
     pub(super) fn record(&mut self, shard: u32, entry: &Entry, child: Option<u32>, machine: &Machine) {
         let page = machine.engine().scan(&KEYS_RANGE.0, &KEYS_RANGE.1, usize::MAX, usize::MAX);
-        let (index, after) = (entry.index.0, page.expect("nothing is damaged").items);
+        let lead = machine.times().version_lead;
+        let (index, after) = (entry.index.0 + lead, page.expect("nothing is damaged").items);
+        let unraised = entry.index.0 + self.leads.insert(shard, lead).unwrap_or(lead);
+        self.leads.extend(child.map(|child| (child, lead)));
         let before = self.records.remove(&shard).unwrap_or_default();
         self.splits.extend(child.map(|child| (child, (shard, index))));
         self.records.extend(child.map(|child| (child, before.clone())));
         self.clock_ms = self.clock_ms.max(machine.clock_ms());
-        self.note_rewritten(entry, shard, machine);
+        self.note_rewritten(entry, index, shard, machine);
         let removed = before.iter().filter(|(key, _)| find(&after, key).is_none());
         let written = after.iter().filter(|(key, record)| find(&before, key) != Some(record));
         for (stored, _) in removed.chain(written) {
@@ -89,7 +97,8 @@ impl KeyChanges {
             let (number, key) = (self.all.len(), Bytes::copy_from_slice(key.user_key()));
             let (item, expiry_ms) =
                 find(&after, stored).map(|record| item_in(&key, &whole(machine, stored, record))).unzip();
-            let expiry_ms = expiry_ms.unwrap_or(0);
+            self.raised.extend((unraised < index).then(|| ((unraised, key.clone()), index)));
+            let (item, expiry_ms) = (item.map(|item| self.canonical(item)), expiry_ms.unwrap_or(0));
             let had_expired = find(&before, stored).is_some_and(|old| !is_visible(old, machine.clock_ms()));
             let had_expired_field =
                 find(&before, stored).is_some_and(|old| has_expired_field(old, machine.clock_ms()));
@@ -110,7 +119,7 @@ impl KeyChanges {
     }
 
     /// Takes note of the arguments of a program, and of the keys that a command has twice.
-    fn note_rewritten(&mut self, entry: &Entry, shard: u32, machine: &Machine) {
+    fn note_rewritten(&mut self, entry: &Entry, index: u64, shard: u32, machine: &Machine) {
         // A finish has the commands of its part.
         let step = Writes::of(&entry.data).program.and_then(|it| Step::logged(&it));
         let open = Open::load(machine.engine().as_ref()).expect("nothing is damaged");
@@ -132,9 +141,15 @@ impl KeyChanges {
             _ => args.clone(),
         });
         let keys = keys.map(Bytes::copy_from_slice);
-        self.repeated.extend(keys.clone().filter(|_| has_steps).map(|key| (entry.index.0, key)));
-        self.repeated.extend(pairs.map(|key| (entry.index.0, Bytes::copy_from_slice(key))));
-        self.rewritten.extend(keys.map(|key| (entry.index.0, key)));
+        self.repeated.extend(keys.clone().filter(|_| has_steps).map(|key| (index, key)));
+        self.repeated.extend(pairs.map(|key| (index, Bytes::copy_from_slice(key))));
+        self.rewritten.extend(keys.map(|key| (index, key)));
+    }
+
+    /// Returns an item with the one version by which the checkers know its entry.
+    pub fn canonical(&self, mut item: Item) -> Item {
+        item.version = self.raised.get(&(item.version, item.key.clone())).copied().unwrap_or(item.version);
+        item
     }
 
     /// Returns the changes of a key, oldest first.

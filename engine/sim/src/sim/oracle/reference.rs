@@ -64,6 +64,8 @@ struct Past {
     values: HashMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     exactly_once: ExactlyOnce,
     versions: UniqueVersions,
+    /// The lead of the versions over the indexes, after the last entry.
+    version_lead: u64,
     promises: Promises,
     /// The payload of the latest script that came in parts.
     staged: Vec<u8>,
@@ -136,6 +138,7 @@ impl Reference {
             detail: error.to_string(),
         })?;
         self.past.hashes.push(self.engine.hash());
+        self.check_lead(index)?;
         shared.tally.of_redis_types +=
             u64::from(writes.needs_redis_types() || decode_collect(&payload).is_some());
         if writes.all.is_empty() {
@@ -219,6 +222,19 @@ impl Reference {
             page.is_ok_and(|page| page.items.iter().any(|(_, record)| has_expired_field(record, clock_ms)))
         };
         self.machine.take_report().written.iter().any(|it| it.version != 0 && !may_be_purged(&it.key))
+    }
+
+    /// Checks that a shard keeps the lead of its versions, and that of its parent.
+    fn check_lead(&mut self, index: u64) -> Verdict {
+        let lead = self.machine.times().version_lead;
+        let before = std::mem::replace(&mut self.past.version_lead, lead);
+        if lead < before {
+            return violated(
+                "versions never fall",
+                format!("entry {index} has the lead {lead}, after {before}"),
+            );
+        }
+        Ok(())
     }
 
     /// Checks the versions of the values that a write has stored.

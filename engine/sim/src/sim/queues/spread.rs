@@ -2,11 +2,13 @@
 //!
 //! A **popper** blocks on all these lists with the code of the Redis port. It has several clients, because each has one
 //! request in flight. The models check each pop. This module checks that the command returns its element, and that it passes
-//! over no list that had elements all the time.
+//! over no list that had elements all the time. With [`Feature::Pops`], the lists of a shard share a request until a split
+//! divides them. Otherwise each has its own.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use net::map::ClusterMap;
 use net::protocol::{Access, Op, Program, ReadConsistency, WriteConsistency};
 use net::resp::{Value, decode_value};
 
@@ -16,6 +18,7 @@ use super::{HOLD_MS, Member, Queues, operation};
 use crate::blocking::{Block, Interruption, Order, Spread};
 use crate::machine::directive::Space;
 use crate::machine::redis::table;
+use crate::sim::Feature;
 use crate::sim::client::Client;
 use crate::sim::commands::OTHER_NAMESPACE;
 use crate::sim::oracle::{Verdict, violated};
@@ -33,7 +36,11 @@ const IDLE_PAUSE: u64 = 50 * MS;
 /// Returns the applications for pops across slots, if the run has any. Each has a slot of its own.
 pub fn draw_applications(first_number: u64, plan: &Plan, seed: u64) -> Vec<Application> {
     let mut rng = Rng::new(seed, "waits of several");
-    let count = if rng.chance(RUNS) { rng.between(2, 3) } else { 0 };
+    let count = match rng.chance(RUNS) {
+        _ if Feature::Pops.is_in(seed) => rng.between(3, 4),
+        true => rng.between(2, 3),
+        false => 0,
+    };
     let namespace = u8::try_from(rng.below(OTHER_NAMESPACE.into())).expect("few databases");
     let drawn = (0..count).map(|at| Application::spread(first_number + at, namespace, plan, &mut rng));
     BTreeMap::from_iter(drawn.map(|it| (it.slot(), it))).into_values().collect()
@@ -45,12 +52,23 @@ pub struct Poppers {
     all: [Popper; POPPERS],
     /// The popper of each client.
     owners: BTreeMap<usize, usize>,
+    shards: Shards,
+}
+
+/// The first slots of the shards; `None` if each slot counts as a shard.
+struct Shards(Option<Vec<u16>>);
+
+impl Shards {
+    fn of(&self, slot: u16) -> u32 {
+        let first = self.0.iter().flatten().copied().filter(|first| *first <= slot).max();
+        first.unwrap_or(slot).into()
+    }
 }
 
 #[derive(Default)]
 struct Popper {
     spread: Option<Spread>,
-    /// For each part: its application, and the model when the command began.
+    /// For each key: its application, and the model when the command began.
     lists: Vec<(usize, Since)>,
     /// The requests that wait for a free client.
     unsent: VecDeque<Request>,
@@ -84,7 +102,28 @@ impl Poppers {
                 clients.push(Client::new(&mut rng, 1, plan));
             }
         }
-        Poppers { rng, all: Default::default(), owners }
+        Poppers {
+            rng,
+            all: Default::default(),
+            owners,
+            shards: Shards(Feature::Pops.is_in(seed).then(Vec::new)),
+        }
+    }
+
+    /// Takes note of the shards in a map.
+    pub fn follow(&mut self, map: &ClusterMap) {
+        if let Some(firsts) = &mut self.shards.0 {
+            *firsts = map.shards.iter().filter_map(|it| Some(it.slots?.first)).collect();
+        }
+    }
+
+    /// Handles a request that was refused because its keys are in several shards. Returns false if it cannot have such keys.
+    pub fn on_split(&mut self, client: usize) -> bool {
+        let Some(popper) = self.owners.get(&client).map(|at| &mut self.all[*at]) else { return false };
+        let Some((part, is_write)) = popper.asking.remove(&client) else { return true };
+        let (spread, error) = (popper.spread.as_mut().expect("it asks"), Value::error("TRYAGAIN"));
+        spread.on_split(part, error, &|slot| self.shards.of(slot));
+        !is_write
     }
 
     pub fn has(&self, client: usize) -> bool {
@@ -110,15 +149,18 @@ impl Poppers {
         let reply = popper.advance(&mut self.rng);
         let popped =
             replies.filter(|_| is_write).and_then(|it| decode_value(&mut it.clone()).expect("replies"));
-        let Some(popped @ Value::Array(_)) = popped else { return Ok(()) };
-        if reply.as_ref() != Some(&popped) {
+        let Some(popped @ Value::Array(words)) = &popped else { return Ok(()) };
+        if reply.as_ref() != Some(popped) {
             return violated(
                 "a popped element is delivered",
                 format!("{popped:?} gives the reply {reply:?}"),
             );
         }
-        for &(at, since) in &popper.lists[..part] {
+        for &(at, since) in &popper.lists {
             let key = applications[at].key("w");
+            if words[0] == Value::Bulk(key.clone()) {
+                break;
+            }
             if !applications[at].model.has_lacked(&key, since) {
                 let detail = format!("{popped:?} is popped, although {key:?} had elements all the time");
                 return violated("a pop tries its keys in their order", detail);
@@ -130,7 +172,7 @@ impl Poppers {
 
 impl Popper {
     /// Begins a random command on all lists, in a random rotation.
-    fn begin(&mut self, applications: &[Application], now: u64, rng: &mut Rng) {
+    fn begin(&mut self, applications: &[Application], shards: &Shards, now: u64, rng: &mut Rng) {
         let lists = applications.iter().enumerate().filter(|(_, it)| it.is_spread);
         self.lists = lists.map(|(at, it)| (at, it.model.now())).collect();
         let rotation = rng.index(self.lists.len());
@@ -148,8 +190,8 @@ impl Popper {
         let spec = table::lookup(&args[0]).expect("a command of Redis");
         let namespace = applications[self.lists[0].0].place().0.namespace;
         let block = Block::parse(spec, &args, Space::Sharded, namespace).ok().flatten().expect("it blocks");
-        // Each list is a part, as if its slot had a shard of its own.
-        self.spread = Some(Spread::new(block.spread().expect("few keys"), now / 1_000, &u32::from));
+        self.spread =
+            Some(Spread::new(block.spread().expect("few keys"), now / 1_000, &|slot| shards.of(slot)));
     }
 
     /// Takes the orders of the command. Returns its reply if it ends with one.
@@ -179,11 +221,11 @@ impl Popper {
 impl Queues {
     /// Returns the next operation of a popper's client, if there is one now.
     pub(super) fn next_of_popper(&mut self, client: usize, now: u64) -> Option<Operation> {
-        let Poppers { rng, all, owners } = &mut self.poppers;
+        let Poppers { rng, all, owners, shards } = &mut self.poppers;
         let (popper, member) = (&mut all[owners[&client]], self.members.get_mut(&client)?);
         member.job = None;
         if popper.spread.is_none() && !self.is_ending {
-            popper.begin(&self.applications, now, rng);
+            popper.begin(&self.applications, shards, now, rng);
         }
         if let Some(spread) = &mut popper.spread {
             if let Some((part, _)) = popper.asking.remove(&client) {
@@ -200,8 +242,10 @@ impl Queues {
         popper.asking.extend(part.map(|part| (client, (part, is_write))));
         let (consistency, kind) = match part.filter(|_| is_write) {
             None => (Access::Read(ReadConsistency::Linearizable), Kind::Other),
-            Some(part) => {
-                member.application = popper.lists[part].0;
+            Some(_) => {
+                let mut lists = popper.lists.iter().map(|(at, _)| *at);
+                member.application =
+                    lists.find(|at| self.applications[*at].slot() == program.slot).expect("it pops a list");
                 member.job = Some(self.applications[member.application].job_of(program.clone()));
                 (Access::Write(WriteConsistency::Strong), Kind::Program)
             }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use net::protocol::{Op, Request};
+use net::slot::slot_of;
 use net::types::RequestId;
 
 use crate::core::is_long_poll;
@@ -20,12 +21,12 @@ const CLOCKS_MAX: u32 = 28;
 /// The waits that have arrived at a core and have no answer, by request.
 pub type Held = BTreeMap<u64, Wait>;
 
-/// A wait for a list that was absent.
+/// A wait for lists that were absent.
 pub struct Wait {
     place: Place,
     shard: u32,
-    key: StoredKeyBuf,
-    /// Number of the core's last wake-ups at which the list had elements.
+    keys: Vec<StoredKeyBuf>,
+    /// Number of the core's last wake-ups at which one of them had elements.
     clocks: u32,
 }
 
@@ -35,10 +36,13 @@ impl World {
         let Op::Execute { program, .. } = &request.op else { return };
         if self.core_of(request.shard) == place.core
             && is_long_poll(&request.op)
-            && let Some(watched) = program.watched.first()
+            && let Some((first, others)) = program.watched.split_first()
         {
-            let key = StoredKeyBuf::in_space(Space::of(program), watched.namespace, &watched.key);
-            self.queues.held.insert(request.id.0, Wait { place, shard: request.shard, key, clocks: 0 });
+            // Other keys in the slot of the first may have any type.
+            let lists = others.iter().filter(|it| slot_of(&it.key) != slot_of(&first.key)).chain([first]);
+            let keys =
+                lists.map(|it| StoredKeyBuf::in_space(Space::of(program), it.namespace, &it.key)).collect();
+            self.queues.held.insert(request.id.0, Wait { place, shard: request.shard, keys, clocks: 0 });
         }
     }
 
@@ -56,10 +60,14 @@ impl World {
         for (request, wait) in self.queues.held.iter_mut().filter(|(_, wait)| wait.place == place) {
             let leader = core.replica(wait.shard).filter(|replica| replica.raft.is_leader());
             let hosted = leader.and_then(|replica| slot.hosted.get(&replica.id));
-            let found = hosted.map(|hosted| hosted.engine.get(wait.key.as_bytes(), ReadTier::All));
-            wait.clocks = if matches!(found, Some(Ok(Lookup::Found(_)))) { wait.clocks + 1 } else { 0 };
-            if wait.clocks > CLOCKS_MAX {
-                let (node, key) = (self.nodes[place.node].id, wait.key.as_bytes().escape_ascii());
+            let found = wait.keys.iter().find(|key| {
+                hosted.is_some_and(|it| {
+                    matches!(it.engine.get(key.as_bytes(), ReadTier::All), Ok(Lookup::Found(_)))
+                })
+            });
+            wait.clocks = if found.is_some() { wait.clocks + 1 } else { 0 };
+            if let Some(key) = found.filter(|_| wait.clocks > CLOCKS_MAX) {
+                let (node, key) = (self.nodes[place.node].id, key.as_bytes().escape_ascii());
                 let detail =
                     format!("node {node} still holds request {request}, although {key} has elements");
                 return violated("no wake-up is lost", detail);

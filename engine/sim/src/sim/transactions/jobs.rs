@@ -29,13 +29,13 @@ use crate::sim::store::SimEngine;
 use crate::sim::world::World;
 use crate::transaction::StepResult;
 
-const SUM: &str = "the accounts have a constant sum";
+pub const SUM: &str = "the accounts have a constant sum";
 /// Number of lists in use, and of the appends after which a new one replaces a list.
 const LISTS: u32 = 6;
 const APPENDS_MAX: u32 = 24;
 /// One hash tag in each quarter of the slots.
 const TAGS: [&str; 4] = ["{b}", "{c}", "{d}", "{a}"];
-const ACCOUNTS: [&str; 6] = ["{b}m0", "{b}m1", "{c}m", "{d}m", "{a}m0", "{a}m1"];
+pub const ACCOUNTS: [&str; 6] = ["{b}m0", "{b}m1", "{c}m", "{d}m", "{a}m0", "{a}m1"];
 /// The database that is flushed. No other client uses it.
 const FLUSHED: u8 = 102;
 const WRITE: Access = Access::Write(WriteConsistency::Strong);

@@ -28,6 +28,7 @@ impl Listed {
     }
 
     pub fn on_item(&mut self, item: &Item, changes: &KeyChanges) -> Verdict {
+        let item = &changes.canonical(item.clone());
         let (place, last) = (self.place_of(item), self.places.last());
         if !self.first.range.contains(&item.key) || last >= Some(&place) {
             let detail = format!("{:?} has returned {place:?} after {last:?}", self.first);

@@ -59,7 +59,10 @@ impl Mirror {
         self.followed = changes.all.len();
     }
 
-    pub fn on_event(&mut self, event: Event, changes: &KeyChanges) -> Verdict {
+    pub fn on_event(&mut self, mut event: Event, changes: &KeyChanges) -> Verdict {
+        if let Event::Put(item) | Event::Delete(item) | Event::Expired(item) = &mut event {
+            *item = changes.canonical(item.clone());
+        }
         let Some(item) = event.item() else {
             self.is_syncing = event == Event::Reset;
             if self.is_syncing {
