@@ -123,20 +123,7 @@ impl Follower<'_> {
 
     async fn session(&mut self) -> Result<()> {
         let (scope, first) = (self.scope(), self.scope().databases()[0]);
-        let mut hold = self.target.look(first).await?;
-        // `--finish` may still refuse, or die. A hold that it does not renew goes back to the follower.
-        while self.note.is_some()
-            && self.options.follow
-            && hold.epoch > self.target.epoch
-            && Note::of(&hold).is_some_and(|it| it.is_finishing && it.ending.is_none())
-        {
-            if is_due(&hold) {
-                self.target.epoch = hold.epoch;
-            } else {
-                executor::pause(RETRY_PAUSE / 10).await;
-                hold = self.target.look(first).await?;
-            }
-        }
+        let mut hold = self.look_after_finish(first).await?;
         if self.note.is_some() && hold.epoch > self.target.epoch {
             return self.give_way(&hold);
         }
@@ -196,6 +183,25 @@ impl Follower<'_> {
         };
         let (blocks, gauge) = self.start_feeds(masters, opened, &places);
         self.apply(&blocks, &gauge, ends).await
+    }
+
+    /// Returns the hold with the note. A follower first waits for a `--finish` that has taken over, because that may refuse, or die.
+    /// Then its hold is due, and the follower takes the move back.
+    async fn look_after_finish(&mut self, first: Database) -> Result<Hold> {
+        let mut hold = self.target.look(first).await?;
+        while self.note.is_some()
+            && self.options.follow
+            && hold.epoch > self.target.epoch
+            && Note::of(&hold).is_some_and(|it| it.is_finishing && it.ending.is_none())
+        {
+            if is_due(&hold) {
+                self.target.epoch = hold.epoch;
+            } else {
+                executor::pause(RETRY_PAUSE / 10).await;
+                hold = self.target.look(first).await?;
+            }
+        }
+        Ok(hold)
     }
 
     /// Ends this process, because a later one has replaced its hold.
