@@ -156,7 +156,7 @@ enum Command {
     /// It replaces nothing, and the same command continues after an interruption. docs/backup.md describes how to restore
     /// several nodes, and how to get single keys back.
     Restore(restore::Restore),
-    /// Write all keys of one namespace, or of all namespaces, to a file. Exit code 1 if it lacks a key whose value is lost.
+    /// Write all keys, scripts and functions to a file, as of one instant. Exit code 1 if it lacks a key whose value is lost.
     Dump(dump::Dump),
     /// Write the keys of a dump, of a Redis snapshot (--rdb) or of a running Redis (redis://HOST) into the cluster.
     Load(load::Load),
