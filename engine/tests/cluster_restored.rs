@@ -94,6 +94,24 @@ fn stored_keys_and_values_above_the_limits_are_read_dumped_and_backed_up() {
 }
 
 #[test]
+fn key_above_a_lowered_limit_is_refused_by_name_and_flushed() {
+    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let key = "k".repeat(101);
+    assert_eq!(Redis::connect(cluster.node(1).resp).ask(&format!("SET {key} 1")), Value::OK);
+    cluster.kill_all();
+    add_limits(&cluster, "key_bytes_max = 100");
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    let reply = redis.ask(&format!("GET {key}"));
+    assert!(matches!(&reply, Value::Error(text) if text.contains("limits.key_bytes_max")), "{reply:?}");
+    assert_eq!(
+        redis.ask_all(&["DBSIZE", "FLUSHDB", "DBSIZE"]),
+        [Value::Integer(1), Value::OK, Value::Integer(0)]
+    );
+}
+
+#[test]
 fn versions_rise_over_restores_and_recoveries() {
     let mut highest = 0;
     let mut rises = |cluster: &Cluster| {

@@ -107,11 +107,14 @@ impl Tasks {
             let mut rest = walk.clone();
             let first =
                 self.next_keys(namespace, &mut rest, PAGE_KEYS, ReadConsistency::Linearizable).await?;
-            if rest.is_over() && first.is_none_or(|keys| keys.is_empty()) {
+            let first = first.unwrap_or_default();
+            if rest.is_over() && first.is_empty() {
                 return Ok(());
             }
             let flags = Flags(NOTIFICATIONS.get(&self.server.gateway.map()).unwrap_or(0));
-            if !rest.is_over() || (flags.are_on() && flags.has(b'g')) {
+            // The limit may have been lowered, and no command can name such a key.
+            let is_too_long = first.iter().any(|key| key.len() > self.server.longest.key_bytes);
+            if !rest.is_over() || is_too_long || (flags.are_on() && flags.has(b'g')) {
                 return self.flush_ranges(namespace, walk).await;
             }
         }
