@@ -6,8 +6,9 @@ import signal
 import subprocess
 from pathlib import Path
 
+from .clients import PLAIN, call
 from .operator import Operator
-from .site import DESTROYED, INCOMPLETE, UNHEALTHY, Broken, Node, becomes_true, copy
+from .site import DESTROYED, INCOMPLETE, UNHEALTHY, Broken, Node, Site, becomes_true, copy
 
 NODES_MAX = 5
 
@@ -106,41 +107,49 @@ def outdated_directory(operator: Operator) -> None:
     node.start()
 
 
-def files_of(directory: Path) -> set[Path]:
-    return {path.relative_to(directory) for path in directory.rglob("*") if path.suffix in (".sst", ".val")}
-
-
 def foreign_directory(operator: Operator) -> None:
     """Mounts the wrong disk: that of another node, or of a node with the same id in another cluster of the same name."""
     grow(operator, 3)
     site, node = operator.site, operator.any_member()
-    foreign, own = site.root / "foreign", site.root / "own"
     if operator.rng.random() < 0.5:
         other = operator.rng.choice([it for it in site.members if it is not node])
         operator.say(f"it gets the disk of node {other.id}")
         keep_copy(operator, other)
-        copy(operator.copies[other.id] / other.data.relative_to(other.disk), foreign)
-    else:
-        node = site.members[0] if site.members[0].id <= 3 else node
-        operator.say(f"node {node.id} gets the disk of another cluster")
-        with operator.other_site() as staging:
-            staging.found(1 if node.id == 1 and operator.rng.random() < 0.5 else 3)
-            staging.must(staging.ask("set", "staging", "value"))
-            source = staging.nodes.get(node.id, staging.nodes[1])
-            source.stop(signal.SIGTERM)
-            copy(source.data, foreign)
+        foreign = operator.copies[other.id] / other.data.relative_to(other.disk)
+        files = set(foreign.rglob("*"))
+        start_on(operator, node, foreign)
+        if missing := files - set(foreign.rglob("*")):
+            raise Broken(DESTROYED, f"node {node.id} has deleted {len(missing)} files of node {other.id}")
+        return
+    node = site.members[0] if site.members[0].id <= 3 else node
+    operator.say(f"node {node.id} gets the disk of another cluster")
+    with operator.other_site() as staging:
+        staging.found(1 if node.id == 1 and operator.rng.random() < 0.5 else 3)
+        source, keys = staging.nodes.get(node.id, staging.nodes[1]), [f"staging:{it}" for it in range(20)]
+        call(source.host, (PLAIN, 0), ["MSET", *(word for key in keys for word in (key, key))])
+        wait_until_applied(staging)
+        for member in staging.members:
+            member.stop(signal.SIGTERM)
+        start_on(operator, node, source.data)
+        # A node may compact the tables of this disk. So only the keys show whether it is whole.
+        if len(staging.members) > 1:
+            staging.must(staging.command("recover", "--config", source.config, "--yes"))
+        source.start()
+        if not becomes_true(lambda: all(staging.ask("get", key).stdout.strip() == key for key in keys), site.patience):
+            raise Broken(DESTROYED, f"back in its own cluster, the disk does not serve its keys: {source.last_words()}")
+
+
+def start_on(operator: Operator, node: Node, foreign: Path) -> None:
+    """Runs a node on the wrong directory for a while, and then on its own again."""
+    own = operator.site.root / "own"
     node.stop(signal.SIGTERM)
     node.data.rename(own)
-    files = files_of(foreign)
     foreign.rename(node.data)
     node.start()
     becomes_true(lambda: not node.runs, 5)
     operator.clients.check()
     node.stop()
-    if missing := files - files_of(node.data):
-        raise Broken(DESTROYED, f"node {node.id} has deleted {len(missing)} files of a foreign directory")
     node.data.rename(foreign)
-    shutil.rmtree(foreign)
     own.rename(node.data)
     node.start()
 
@@ -207,7 +216,7 @@ def recover(operator: Operator) -> None:
     kept = operator.rng.choice(choices)
     operator.say(f"from the data of {[node.id for node in kept]}")
     before = clients.snapshot()
-    wait_until_applied(operator)
+    wait_until_applied(site)
     for node in site.members:
         node.stop()
     reports = [site.root / f"report-{node.id}.json" for node in kept] if len(kept) > 1 else []
@@ -237,13 +246,13 @@ def recover(operator: Operator) -> None:
         site.must(site.command("recover", "--config", node.config, "--delete-former", "--yes"))
 
 
-def wait_until_applied(operator: Operator) -> None:
+def wait_until_applied(site: Site) -> None:
     """Waits until every replica has applied what is committed now."""
 
     def positions(field: str) -> list[tuple[int, int]]:
-        cores = [core for node in operator.site.show("status")["nodes"] for core in node["status"]["cores"]]
+        cores = [core for node in site.show("status")["nodes"] for core in node["status"]["cores"]]
         return [(shard["shard"], shard[field]) for core in cores for shard in core["shards"]]
 
     goals = dict(sorted(positions("committed")))
-    if not becomes_true(lambda: all(index >= goals[shard] for shard, index in positions("applied")), operator.site.patience):
+    if not becomes_true(lambda: all(index >= goals[shard] for shard, index in positions("applied")), site.patience):
         raise Broken(INCOMPLETE, "`status` succeeds, but a replica does not apply committed writes")
