@@ -166,6 +166,26 @@ fn second_founder_stops_when_its_cluster_returns() {
 }
 
 #[test]
+fn disk_of_a_single_node_serves_again_after_a_start_in_the_wrong_machine() {
+    let mut cluster = grow_from_one_node();
+    let mut single = Cluster::start_prepared(cluster.prepare_beside(small(1)));
+    put(&client_of(&single, 1), "single");
+    single.kill_all();
+    let (right, wrong) = (single.node(1).data_dir(), cluster.node(1).data_dir());
+    let node = cluster.node_mut(1);
+    node.kill();
+    fs::remove_dir_all(&wrong).unwrap();
+    fs::rename(&right, &wrong).unwrap();
+    node.start();
+    assert_eq!(node.wait_exit(SOON).code(), Some(3));
+    is_refused(node, "it serves there again");
+
+    fs::rename(&wrong, &right).unwrap();
+    single.node_mut(1).start();
+    assert!(has(&client_of(&single, 1), "single"));
+}
+
+#[test]
 fn nodes_from_before_a_recovery_stop_until_it_is_undone() {
     let mut cluster = Cluster::start(small(3));
     put(&client_of(&cluster, 1), "before");

@@ -148,6 +148,8 @@ struct Identity {
     settled_ms: Option<u64>,
     /// Why the directory must not serve.
     superseded: Option<Superseded>,
+    /// See [`DataDir::home`].
+    home: Option<String>,
 }
 
 /// A data directory claimed by this process. The claim ends when this value is dropped or the process ends.
@@ -473,6 +475,7 @@ impl Identity {
             forked_from: None,
             settled_ms: None,
             superseded: None,
+            home: None,
         }
     }
 }

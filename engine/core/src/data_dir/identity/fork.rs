@@ -83,7 +83,7 @@ pub fn fork(config: &Config, has_consent: bool) -> Result<Forked, DataDirError> 
         (identity.cluster, identity.forked_from) = (config.cluster.id.clone(), Some(found.cluster.clone()));
         (identity.store, identity.timeline) = (Some(store), timeline);
         (identity.founders, identity.former_ids) = (BTreeMap::new(), Vec::new());
-        identity.superseded = None;
+        (identity.superseded, identity.home) = (None, None);
     })?;
     Ok(Forked { from: found.cluster, changed: true, nodes })
 }

@@ -46,9 +46,27 @@ impl DataDir {
         })
     }
 
-    /// Records durably that the directory must not serve.
-    pub fn supersede(&self, superseded: Superseded) -> Result<(), DataDirError> {
-        self.change(|identity| identity.superseded = Some(superseded))
+    /// Records durably that the directory must not serve. `former` is the peer address from which it has just moved.
+    pub fn supersede(&self, superseded: Superseded, former: Option<String>) -> Result<(), DataDirError> {
+        self.change(|identity| {
+            if identity.superseded.replace(superseded).is_none() {
+                identity.home = former.filter(|_| matches!(superseded, Superseded::Claimed { .. }));
+            }
+        })
+    }
+
+    /// Returns the peer address at which a superseded directory may serve again. A single node that was claimed right after a
+    /// move may be a disk in the wrong machine, and is no second cluster in its own.
+    pub fn home(&self) -> Option<String> {
+        self.identity().home.clone()
+    }
+
+    /// Ends the claim on the directory, if the node has this peer address again.
+    pub fn return_home(&self, address: &str) -> Result<(), DataDirError> {
+        if self.home().as_deref() != Some(address) {
+            return Ok(());
+        }
+        self.change(|identity| (identity.superseded, identity.home) = (None, None))
     }
 
     /// Records durably that the recovery which has superseded the directory was undone, if `theirs` says so.

@@ -131,6 +131,7 @@ impl Caller {
 
     /// Holds the roll call of a start. Fails if the data directory is superseded.
     pub fn at_start(&self, data: &DataDir, listeners: &[TcpListener]) -> io::Result<()> {
+        data.return_home(&self.config.this_node().peer).map_err(io::Error::other)?;
         let (own, mark) = (self.card_for(self.config.node.id), data.superseded());
         let others = self.map.nodes.iter().filter(|node| node.id != own.node);
         let mut others: BTreeMap<u64, String> = others.map(|it| (it.id, it.peer_addr.clone())).collect();
@@ -172,13 +173,15 @@ impl Caller {
             }
             listen = RESTART_LISTEN;
         }
-        data.superseded().map_or(Ok(()), |it| Err(io::Error::other(it.explain(&self.config.node.data_dir))))
+        data.superseded().map_or(Ok(()), |it| Err(io::Error::other(explain(&self.config, data, it))))
     }
 
     /// Records what a card shows at a start. If the disk is full, the next start learns it again.
     fn follow(&self, data: &DataDir, card: &Card, evidence: Evidence) -> io::Result<()> {
         match self.judge(card, evidence) {
-            Verdict::Superseded(it) => return Err(io::Error::other(supersede(&self.config, data, it))),
+            Verdict::Superseded(it) => {
+                return Err(io::Error::other(supersede(&self.config, data, &self.runs, it)));
+            }
             Verdict::Foreign => {}
             Verdict::Member | Verdict::Behind => {
                 let _ = data.follow_undo(&card.history);
@@ -207,11 +210,20 @@ pub(in crate::driver) async fn exchange(
 }
 
 /// Records that the data directory is superseded, and returns the message for the operator.
-fn supersede(config: &Config, data: &DataDir, superseded: Superseded) -> String {
-    if let Err(error) = data.supersede(superseded) {
+fn supersede(config: &Config, data: &DataDir, runs: &Mutex<Runs>, superseded: Superseded) -> String {
+    let former = lock(runs).record.former.get(&config.node.id).cloned();
+    if let Err(error) = data.supersede(superseded, former) {
         tracing::error!(%error, "cannot record that the data directory is superseded; never start the node with it");
     }
-    superseded.explain(&config.node.data_dir)
+    explain(config, data, superseded)
+}
+
+fn explain(config: &Config, data: &DataDir, superseded: Superseded) -> String {
+    let why = superseded.explain(&config.node.data_dir);
+    match data.home() {
+        Some(home) => format!("{why} If it is the disk of the machine at {home}, it serves there again."),
+        None => why,
+    }
 }
 
 fn send_card(sender: &FrameSender, card: &Card) {
@@ -405,7 +417,7 @@ impl Driver {
             }
             // The write blocks this core, which must not serve any more.
             Verdict::Superseded(superseded) => {
-                let why = supersede(&self.config, &self.data, superseded);
+                let why = supersede(&self.config, &self.data, &self.mesh.node.runs, superseded);
                 fatal::fail_with(&format!("ringkv: {why}\n"), FAILURE);
             }
         }
