@@ -407,7 +407,7 @@ fn serve_data_founds_only_at_its_first_start() {
     join.args(["serve", "--cores=1", "--no-pin", "--data"]).arg(home.path("second")).env_clear();
     join.args([format!("--node=2={}2", home.network), format!("--join={}1:7051", home.network)]);
     let second = Process::start(join);
-    until("the record", SOON, || home.try_run("grep -x member .local/state/ringkv/used-*"));
+    until("the record", SOON, || home.try_run("grep -x member .local/state/ringkv/used-????????"));
     drop((first, second));
     home.run("rm -r store");
     serve(WAITS);

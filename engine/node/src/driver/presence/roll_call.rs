@@ -26,6 +26,7 @@ use net::protocol::ErrorCode;
 use net::transport::{Connection, FrameReader, FrameSender};
 use net::types::RequestId;
 
+use crate::cluster::level::Level;
 use crate::config::Config;
 use crate::data_dir::identity::{DataDir, Stage};
 use crate::data_dir::permission::LISTEN;
@@ -50,6 +51,8 @@ const _: () = assert!(CONNECT_TIMEOUT.as_millis() + PAUSE.as_millis() < LISTEN.a
 const RESTART_LISTEN: Duration = PAUSE.saturating_mul(2);
 /// Time between two log messages about a wait.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
+/// A node that supports this feature level sends cards.
+const CARDS_LEVEL: Level = Level(9);
 /// Number of nodes whose cards a starting node keeps.
 const CARDS_MAX: usize = 64;
 
@@ -88,9 +91,7 @@ impl Caller {
 
     async fn call(&self, node: u64, address: &str, card: &Card) -> Option<Met> {
         let (store, theirs) = exchange(&self.config, self.store.clone(), (node, address), card).await.ok()?;
-        // A new directory has no card, and nothing to tell.
-        let theirs = theirs.or_else(|| (!store.settled).then(|| Card { node, ..Card::default() }))?;
-        Some((store, theirs))
+        Some((store, theirs.unwrap_or_else(|| Card { node, ..Card::default() })))
     }
 
     fn is_outdated_by(&self, theirs: &Card) -> bool {
@@ -194,7 +195,8 @@ impl Caller {
     }
 }
 
-/// Sends a card to a node. Returns the identity of that node, and its card if it sends one.
+/// Sends a card to a node. Returns the identity of that node, and its card. A new directory has none, and neither has an
+/// earlier release.
 pub(in crate::driver) async fn exchange(
     config: &Config,
     own: StoreInfo,
@@ -206,6 +208,9 @@ pub(in crate::driver) async fn exchange(
     send_card(&sender, card);
     let theirs = read_card(&mut reader, node).await;
     sender.close();
+    if theirs.is_none() && reply.store.settled && reply.level >= CARDS_LEVEL {
+        return Err(HandshakeError::Failed("it is starting or stopping".to_owned()));
+    }
     Ok((reply.store, theirs))
 }
 
@@ -322,7 +327,7 @@ impl Reception {
     }
 
     async fn hear(&self, mut connection: Connection) {
-        let (level, cores_of) = (net::version::Level(0), |_| Some(u32::MAX));
+        let (level, cores_of) = (Level(0), |_| Some(u32::MAX));
         let read = listeners::read_peer_hello(&self.config, level, &self.store, cores_of, &mut connection);
         let hello = match read.await {
             Ok(Some((hello, None, _))) if hello.purpose == net::peer::Purpose::Identity => hello,
