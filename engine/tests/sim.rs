@@ -239,14 +239,30 @@ fn the_checkers_of_growth_can_fail() {
 /// Demands that one of the seeds violates `property` with the bug, and passes without it.
 #[cfg(feature = "mutations")]
 fn must_find(mutation: raft::mutation::AddedMutation, seeds: impl IntoIterator<Item = u64>, property: &str) {
+    must_find_with(|_| {}, mutation, seeds, property);
+}
+
+/// The same, with a `change` of each plan that makes a rare bug frequent.
+#[cfg(feature = "mutations")]
+fn must_find_with(
+    change: fn(&mut sim::Plan),
+    mutation: raft::mutation::AddedMutation,
+    seeds: impl IntoIterator<Item = u64>,
+    property: &str,
+) {
+    let failure_of = move |seed| engine_sim::sim::run_changed(&Options::new(seed), change).0.failure;
     let found = seeds.into_iter().find(|&seed| {
         let world = std::thread::spawn(move || {
             raft::mutation::set_added(Some(mutation));
-            sim::run(&Options::new(seed)).failure.map(|it| it.violation.property)
+            failure_of(seed).map(|it| it.violation.property)
         });
         world.join().is_ok_and(|violated| violated == Some(property))
     });
-    must_pass(found.unwrap_or_else(|| panic!("{mutation:?} was not found")));
+    let seed = found.unwrap_or_else(|| panic!("{mutation:?} was not found"));
+    println!("seed {seed} finds {mutation:?}");
+    if let Some(failure) = failure_of(seed) {
+        panic!("{}", failure.text);
+    }
 }
 
 #[cfg(feature = "mutations")]
@@ -391,7 +407,6 @@ fn the_checkers_of_transactions_can_fail() {
         (AddedMutation::WriteIgnoresLock, 3, "answers are those of the state machine"),
         (AddedMutation::ReadIgnoresLock, 4, order),
         (AddedMutation::LateViewAnswers, 8, order),
-        (AddedMutation::ComputeIgnoresFinish, 823, "a computed entry equals its program"),
         (AddedMutation::RetryFailsAlone, 3, order),
         (AddedMutation::LatePrepareCommits, 40, promise),
         (AddedMutation::SweepIgnoresLock, 4, promise),
@@ -407,6 +422,21 @@ fn the_checkers_of_transactions_can_fail() {
     ] {
         must_find(mutation, Feature::Transactions.seeds(first).take(400), property);
     }
+}
+
+/// The bug needs a finish during the fetch of its key, which hardly any drawn plan has.
+#[cfg(feature = "mutations")]
+#[test]
+fn update_that_is_computed_without_a_finish_is_found() {
+    let slow_fetches = |plan: &mut sim::Plan| {
+        let store = &mut plan.store;
+        (store.values.cold_keys, store.cold, store.values.slow_reads) = (1_000_000, 900_000, 900_000);
+        store.apply = (100_000, sim::SECOND / 50);
+        (plan.crashes.interval, plan.network.partition, plan.network.loss) = (0, 0, 0);
+        (plan.time.pause, plan.time.freeze, plan.upgrades) = (0, 0, false);
+    };
+    let (bug, seeds) = (raft::mutation::AddedMutation::ComputeIgnoresFinish, Feature::Transactions.seeds(8));
+    must_find_with(slow_fetches, bug, seeds.take(400), "a computed entry equals its program");
 }
 
 /// Tests a few of the deliberate bugs; `tools/sim --mutations` runs all of them.
