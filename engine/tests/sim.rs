@@ -396,31 +396,41 @@ fn the_checkers_of_watches_can_fail() {
     }
 }
 
-/// Each search begins at a seed that has found its bug.
+/// Each search begins at a seed that has found its bug. It is a test of its own, because it takes longer after a change of the
+/// product has given that seed another meaning.
 #[cfg(feature = "mutations")]
-#[test]
-fn the_checkers_of_transactions_can_fail() {
-    use raft::mutation::AddedMutation;
-    let (order, sum) = ("strict serializability", "the accounts have a constant sum");
-    let promise = "a finish has the effect that its prepare has promised";
-    for (mutation, first, property) in [
-        (AddedMutation::WriteIgnoresLock, 3, "answers are those of the state machine"),
-        (AddedMutation::ReadIgnoresLock, 4, order),
-        (AddedMutation::LateViewAnswers, 8, order),
-        (AddedMutation::RetryFailsAlone, 3, order),
-        (AddedMutation::LatePrepareCommits, 40, promise),
-        (AddedMutation::SweepIgnoresLock, 4, promise),
-        (AddedMutation::SplitIgnoresLocks, 4, "a repaired cluster recovers"),
-        (AddedMutation::FlushIgnoresLocks, 8, promise),
-        (AddedMutation::StartForgetsLocks, 3, "a replica knows its locks"),
-        (AddedMutation::LockEndsByTime, 3, sum),
-        (AddedMutation::QuestionSetsNoFence, 4, order),
-        (AddedMutation::AbortAfterDecision, 10, sum),
-        (AddedMutation::ForgetBeforeFinish, 17, order),
-        (AddedMutation::ReadingPartLocksNothing, 3, promise),
-        (AddedMutation::WaitInAnyOrder, 3, "no cycle of waits can form"),
-    ] {
-        must_find(mutation, Feature::Transactions.seeds(first).take(400), property);
+mod the_checkers_of_transactions_can_fail {
+    use super::{Feature, must_find};
+
+    const ORDER: &str = "strict serializability";
+    const SUM: &str = "the accounts have a constant sum";
+    const PROMISE: &str = "a finish has the effect that its prepare has promised";
+
+    macro_rules! searches {
+        ($($test:ident: $bug:ident, $first:literal, $property:expr;)*) => {$(
+            #[test]
+            fn $test() {
+                must_find(raft::mutation::AddedMutation::$bug, Feature::Transactions.seeds($first).take(400), $property);
+            }
+        )*};
+    }
+
+    searches! {
+        write_ignores_lock: WriteIgnoresLock, 3, "answers are those of the state machine";
+        read_ignores_lock: ReadIgnoresLock, 4, ORDER;
+        late_view_answers: LateViewAnswers, 8, ORDER;
+        retry_fails_alone: RetryFailsAlone, 3, ORDER;
+        late_prepare_commits: LatePrepareCommits, 40, PROMISE;
+        sweep_ignores_lock: SweepIgnoresLock, 4, PROMISE;
+        split_ignores_locks: SplitIgnoresLocks, 4, "a repaired cluster recovers";
+        flush_ignores_locks: FlushIgnoresLocks, 8, PROMISE;
+        start_forgets_locks: StartForgetsLocks, 3, "a replica knows its locks";
+        lock_ends_by_time: LockEndsByTime, 3, SUM;
+        question_sets_no_fence: QuestionSetsNoFence, 4, ORDER;
+        abort_after_decision: AbortAfterDecision, 10, SUM;
+        forget_before_finish: ForgetBeforeFinish, 17, ORDER;
+        reading_part_locks_nothing: ReadingPartLocksNothing, 3, PROMISE;
+        wait_in_any_order: WaitInAnyOrder, 3, "no cycle of waits can form";
     }
 }
 
