@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow};
+use engine_backup::audit::Stop;
 use engine_backup::names::DESCRIPTOR;
 use engine_backup::rebuild::RebuildError;
 use futures_lite::future;
@@ -41,6 +42,10 @@ async fn survey(backup: &Opened, journal: &Journal, work_dir: Option<&Path>) -> 
     }
 }
 
+fn describe(Stop { base, shard, index }: Stop) -> String {
+    RebuildError::NeedsLostValue { shard, index, base }.to_string()
+}
+
 pub(super) async fn run(
     place: &Place,
     key: &KeyFile,
@@ -60,12 +65,7 @@ pub(super) async fn run(
     let mut problems = Vec::from_iter(problems.into_iter().map(|(_, text)| text));
     problems
         .extend(backup.lacks_descriptor.then(|| format!("the object {DESCRIPTOR} is missing or damaged")));
-    for stop in backup.stops.take().into_iter().filter(|_| !affected.is_empty()) {
-        problems.push(
-            RebuildError::NeedsLostValue { shard: stop.shard, index: stop.index, base: stop.base }
-                .to_string(),
-        );
-    }
+    problems.extend(backup.stops.take().into_iter().filter(|_| !affected.is_empty()).map(describe));
     // An upload that has not ended affects only the times after it.
     let complete_ms = backup.catalog.find(None).map(|log| log.name.last_ms);
     if problems.is_empty() && affected.iter().any(|(times, _)| Some(*times.start()) <= complete_ms) {
