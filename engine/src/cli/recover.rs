@@ -62,7 +62,7 @@ impl Recover {
                 self.output.show(&json!({ "resumed": "recovery" }), || {
                     "completed an interrupted recovery of this node; start it".to_owned()
                 });
-                return Ok(ExitCode::SUCCESS);
+                return verdict(&config);
             }
             Some(Resumed::Undo) if self.undo => return Ok(self.show_undone()),
             Some(_) => eprintln!("ringkv: first completed a recovery or --undo that was interrupted"),
@@ -75,7 +75,7 @@ impl Recover {
             recover::undo(&config)?;
             return Ok(self.show_undone());
         }
-        let recovery = Recovery::examine(config, &self.skip, &|shard| {
+        let recovery = Recovery::examine(config.clone(), &self.skip, &|shard| {
             eprintln!("ringkv: reading the data of shard {shard}")
         })?;
         if let Some(path) = &self.report {
@@ -92,10 +92,10 @@ impl Recover {
             });
             return Ok(ExitCode::SUCCESS);
         }
-        self.recover(recovery)
+        self.recover(&config, recovery)
     }
 
-    fn recover(&self, recovery: Recovery) -> Result<ExitCode> {
+    fn recover(&self, config: &Config, recovery: Recovery) -> Result<ExitCode> {
         let reports = self.reports.iter().map(|path| read_report(path)).collect::<Result<Vec<Report>>>()?;
         let mut problems: Vec<(u64, String)> = Vec::new();
         for report in if reports.is_empty() { std::slice::from_ref(recovery.report()) } else { &reports } {
@@ -109,7 +109,7 @@ impl Recover {
             }
             Err(done @ RecoverError::Done(_)) => {
                 self.output.show(&json!({ "recovered": node }), || done.to_string());
-                return Ok(ExitCode::SUCCESS);
+                return verdict(config);
             }
             plan => plan?,
         };
@@ -154,10 +154,7 @@ impl Recover {
                  already, or is no write"
             );
         }
-        for shard in &incomplete {
-            eprintln!("ringkv: node {node} is recovered, but shard {shard} {INCOMPLETE}");
-        }
-        Ok(ExitCode::from(u8::from(!unskipped.is_empty() || !incomplete.is_empty())))
+        verdict(config).map(|code| if unskipped.is_empty() { code } else { ExitCode::from(1) })
     }
 
     fn delete_former(&self, config: &Config) -> Result<ExitCode> {
@@ -185,6 +182,15 @@ impl Recover {
         });
         ExitCode::SUCCESS
     }
+}
+
+/// Names the shards that a completed recovery has left incomplete. A repeated command gets the same exit code.
+fn verdict(config: &Config) -> Result<ExitCode> {
+    let incomplete = recover::incomplete_shards(config)?;
+    for shard in &incomplete {
+        eprintln!("ringkv: node {} is recovered, but shard {shard} {INCOMPLETE}", config.node.id);
+    }
+    Ok(ExitCode::from(u8::from(!incomplete.is_empty())))
 }
 
 fn parse_entry(text: &str) -> Result<(u32, u64), &'static str> {

@@ -69,7 +69,10 @@ fn replayed_write_of_a_damaged_key_leaves_a_lost_value() {
     assert_eq!(replies, [101, 1].map(Value::Integer));
     cluster.kill_all();
     flip_tables(cluster.node(1), 1, |table| find(table, b"counter"));
-    let said = recover(cluster.node(1), 1, &[]);
+    let report = cluster.node(1).data_dir().with_extension("json").display().to_string();
+    recover(cluster.node(1), 0, &["--report", &report]);
+    let [said, again] = [(); 2].map(|()| recover(cluster.node(1), 1, &[&report]));
+    assert!(again.contains("already recovered") && again.contains("shard 1 may lack keys"), "{again}");
     assert!(said.contains("the value of \"counter\" in sharded database 0 is lost"), "{said}");
     restart(&mut cluster);
     let mut redis = leader(&cluster);

@@ -59,6 +59,9 @@ use remains::{CoreData, Remains};
 pub use salvage::LostKey;
 use unrecovered::Damaged;
 
+/// The file in the directory of core 0 that lists the [incomplete shards](Plan::incomplete_shards) of the last recovery, if any.
+const INCOMPLETE: &str = "INCOMPLETE";
+
 /// Reasons why a recovery stops. Unless the variant says otherwise, the data directory is unchanged.
 #[derive(Debug, Error)]
 pub enum RecoverError {
@@ -208,6 +211,16 @@ pub fn resume(config: &Config) -> Result<Option<Resumed>, RecoverError> {
     let (_alone, _lock) = (lock_contents(dir)?, identity::lock(dir)?);
     let installed = contents::resume(dir).map_err(io_error(dir))?;
     Ok(installed.map(|set| if set == DRAFT { Resumed::Recovery } else { Resumed::Undo }))
+}
+
+/// Returns the [incomplete shards](Plan::incomplete_shards) of the recovery that has made the present contents.
+pub fn incomplete_shards(config: &Config) -> Result<Vec<u32>, RecoverError> {
+    let path = config.node.data_dir.join("core-0").join(INCOMPLETE);
+    let read = || -> io::Result<Vec<u32>> {
+        let Some(text) = files::if_present(std::fs::read(&path))? else { return Ok(Vec::new()) };
+        Ok(serde_json::from_slice(&text)?)
+    };
+    read().map_err(io_error(&path))
 }
 
 /// Excludes other recoveries of this node. Also checks that the node can use the files that this process creates.
@@ -455,7 +468,13 @@ impl Recovery {
         }
         let draft = dir.join(DRAFT);
         let former = lineage::identity(&self.data.dir_status(), &self.data.former_ids(), &self.report.map);
+        let (incomplete, first_core) = (plan.incomplete_shards(), self.data.core(0).join(DRAFT));
         let write = || {
+            if !incomplete.is_empty() {
+                files::ensure_dir(&first_core)?;
+                files::write(&first_core.join(INCOMPLETE), &serde_json::to_vec(&incomplete)?)?;
+                files::sync(&first_core)?;
+            }
             let former_ids = former.iter().flat_map(|former| former.ids()).map(StoreId).collect();
             files::ensure_dir(&draft)?;
             identity::write_recovered_from(&draft, &self.config, plan.timeline, former_ids)?;

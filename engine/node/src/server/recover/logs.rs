@@ -102,9 +102,12 @@ impl CoreLog {
 
     /// True if a stream exists and has lost no entries.
     pub fn is_intact(&self, stream: StreamId) -> bool {
-        let log = self.holder(stream);
-        let is_damaged = log.damage.iter().any(|damage| damage.streams.contains(&stream));
-        !is_damaged && log.all.wal.contains(stream)
+        !self.is_damaged(stream) && self.holder(stream).all.wal.contains(stream)
+    }
+
+    /// True if a stream may have lost entries, here or in its kept log.
+    pub fn is_damaged(&self, stream: StreamId) -> bool {
+        self.holder(stream).damage.iter().any(|damage| damage.streams.contains(&stream))
     }
 
     /// Returns the term and index of the newest entry that a stream's replica is known to have acknowledged and lost.

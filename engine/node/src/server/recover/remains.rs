@@ -383,8 +383,7 @@ impl CoreData<'_> {
     /// Reads a damaged log from its replica's `last` entry on, and adds the commits in it.
     fn piece(&self, place: &Place, last: u64, commits: &mut Commits) -> Result<Option<Piece>, RecoverError> {
         let stream = place.stream();
-        let is_damaged = |log: &&CoreLog| log.streams().contains(&stream) && !log.is_intact(stream);
-        let Some(log) = self.log.filter(is_damaged).filter(|_| place.shard != META_SHARD) else {
+        let Some(log) = self.log.filter(|log| log.is_damaged(stream) && place.shard != META_SHARD) else {
             return Ok(None);
         };
         let entries = known(log.read_remains(stream, last), stream, self.supported)?;
