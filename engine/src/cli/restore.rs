@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::backup::location::{KeyFile, Location, unless_bad};
-use super::backup::reader::{Detours, Opened, is_damage};
+use super::backup::reader::{Detours, Opened, is_damage, needs_lost_value};
 use super::backup::rebuild::Ways;
 use super::backup::survey::{Journal, Survey};
 use super::backup::time::instant;
@@ -157,15 +157,20 @@ impl Restore {
             (None, None) => self.new_work(config, backup).await?,
         };
         let mut may_search = true;
+        // Each search avoids one more base that lacks a needed value, so those searches may repeat.
+        let is_free = self.partial && self.plan.is_none();
         loop {
             match (build(target, config, &work, backup).await, backup.zip(work.plan.source.as_ref())) {
                 // The backup may have a better instant by now.
-                (Err(error), _) if is_damage(&error) && std::mem::take(&mut may_replan) => {
+                (Err(error), _)
+                    if is_damage(&error)
+                        && (std::mem::take(&mut may_replan) || (is_free && needs_lost_value(&error))) =>
+                {
                     eprintln!("ringkv: warning: {error:#}; planning the restore again");
                     work = self.new_work(config, backup).await?;
                 }
                 (Err(error), Some((backup, source)))
-                    if is_damage(&error) && std::mem::take(&mut may_search) =>
+                    if is_damage(&error) && (std::mem::take(&mut may_search) || needs_lost_value(&error)) =>
                 {
                     let advice = match self.plan {
                         Some(_) => {
