@@ -64,7 +64,8 @@ pub const HEAD_KIND: u8 = 3;
 /// The state machine writes this key with its first program of feature level 6. Earlier releases would take what
 /// follows for damage, so an engine that has the key must make them refuse its files.
 pub const REDIS_TYPES_KEY: [u8; 2] = [META_TAG, b'6'];
-/// The difference between the version that an entry writes and its index, as u64, little-endian; absent for 0.
+/// The difference between the version that an entry writes and its index, and the first entry with that difference.
+/// Both are u64, little-endian. It is absent for 0.
 pub const VERSION_LEAD_KEY: [u8; 2] = [META_TAG, b'v'];
 
 /// Length of the header of a user's value. It ends with the value's version.
@@ -102,6 +103,16 @@ pub fn emptied(start: &[u8]) -> Bytes {
 /// Decodes the record under [`VERSION_LEAD_KEY`].
 pub fn version_lead(record: Option<Bytes>) -> u64 {
     record.and_then(|record| record.first_chunk().copied()).map_or(0, u64::from_le_bytes)
+}
+
+/// Returns the first entry that has the lead in that record.
+pub fn lead_since(record: Option<Bytes>) -> u64 {
+    record.and_then(|record| record.get(8..)?.first_chunk().copied()).map_or(0, u64::from_le_bytes)
+}
+
+/// Encodes that record.
+pub fn lead_record(lead: u64, since: u64) -> [u8; 16] {
+    (u128::from(since) << 64 | u128::from(lead)).to_le_bytes()
 }
 
 /// Returns the version of a value, if the key is a user's and `start` includes the header.

@@ -71,7 +71,7 @@ use raft::mutation::{self, AddedMutation, Mutation};
 use raft::{ConfState, EntryKind};
 
 use crate::cluster::topology::{Change, Topology};
-use crate::store::{Applied, StorageEngine, StoreError, VERSION_LEAD_KEY, Write, WriteSet};
+use crate::store::{Applied, StorageEngine, StoreError, VERSION_LEAD_KEY, Write, WriteSet, lead_record};
 use command::{SplitEntry, StoredKey, decode};
 
 pub use census::Census;
@@ -296,7 +296,7 @@ impl Machine {
 
     /// The machine's clock, and the next time at which an expired value may be removed.
     pub fn times(&self) -> Times {
-        let Clock { ms, ahead_ms, version_lead } = self.clock;
+        let Clock { ms, ahead_ms, version_lead, .. } = self.clock;
         Times { clock_ms: ms, ahead_ms, version_lead, due_ms: self.expiries.next_ms() }
     }
 
@@ -448,7 +448,8 @@ impl Machine {
     /// write.
     fn write(&mut self, mut overlay: Overlay<'_>, mut sources: Sources<'_>) -> Result<(), StoreError> {
         let mut scratch = std::mem::take(&mut self.scratch);
-        let (clock, lead) = (self.clock.encode(), self.clock.version_lead.to_le_bytes());
+        let (clock, lead) =
+            (self.clock.encode(), lead_record(self.clock.version_lead, self.clock.lead_since));
         let records = self.sessions.drain_touched(&mut scratch);
         let horizon = self.sessions.drain_horizon();
         let topology = std::mem::take(&mut self.topology_records);

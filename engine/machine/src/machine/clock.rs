@@ -14,7 +14,7 @@ use super::command::META_TAG;
 use super::expiry::Expiries;
 use super::garbage::stored;
 use crate::store::{
-    Look, Lookup, ReadTier, StorageEngine, StoreError, VERSION_LEAD_KEY, Write, version_lead,
+    Look, Lookup, ReadTier, StorageEngine, StoreError, VERSION_LEAD_KEY, Write, lead_since, version_lead,
 };
 
 /// Key of the record.
@@ -62,6 +62,8 @@ pub(super) struct Clock {
     pub(super) ahead_ms: i64,
     /// It has a record of its own: see `versions`.
     pub(super) version_lead: u64,
+    /// The first entry with that lead.
+    pub(super) lead_since: u64,
 }
 
 impl Clock {
@@ -71,7 +73,8 @@ impl Clock {
             Some(record) => Self::decode(&record).ok_or(MachineOpenError::Clock { bytes: record.len() })?,
             None => Self::default(),
         };
-        Ok(Self { version_lead: version_lead(stored(engine, &VERSION_LEAD_KEY)?), ..clock })
+        let lead = stored(engine, &VERSION_LEAD_KEY)?;
+        Ok(Self { version_lead: version_lead(lead.clone()), lead_since: lead_since(lead), ..clock })
     }
 
     pub(super) fn decode(record: &[u8]) -> Option<Self> {
@@ -80,7 +83,7 @@ impl Clock {
             [] => 0,
             ahead_ms => i64::from_le_bytes(ahead_ms.try_into().ok()?),
         };
-        Some(Self { ms: u64::from_le_bytes(*ms), ahead_ms, version_lead: 0 })
+        Some(Self { ms: u64::from_le_bytes(*ms), ahead_ms, ..Self::default() })
     }
 
     /// Encodes the record.
@@ -105,7 +108,7 @@ mod tests {
     #[test]
     fn records_with_and_without_an_offset_are_read_back() {
         for (ms, ahead_ms) in [(7, 0), (u64::MAX, -86_400_000)] {
-            let clock = Clock { ms, ahead_ms, version_lead: 0 };
+            let clock = Clock { ms, ahead_ms, ..Clock::default() };
             let record = clock.encode();
             let Write::Put { value, .. } = clock.write(&record) else { panic!("a record is put") };
             assert_eq!(

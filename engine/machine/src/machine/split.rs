@@ -40,7 +40,7 @@ use crate::cluster::replica_id::{FOUNDING, raft_id};
 use crate::store::values::findings;
 use crate::store::{
     Applied, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, VERSION_LEAD_KEY, Write, WriteSet,
-    version_lead,
+    lead_record, version_lead,
 };
 
 /// The slot record of a shard that was split or that is the child of a split.
@@ -158,7 +158,7 @@ pub fn refound(
 ) -> Result<(), StoreError> {
     // The new log begins at about the present time, and versions must not get ahead of that. A lost record does no harm.
     let lead = version_lead(stored(engine, &VERSION_LEAD_KEY).unwrap_or(None));
-    let rest = (engine.applied()?.index + lead).saturating_sub(applied.index).to_le_bytes();
+    let rest = lead_record((engine.applied()?.index + lead).saturating_sub(applied.index), applied.index);
     let write = (lead > 0).then_some(Write::Put { key: &VERSION_LEAD_KEY, value: &rest });
     begin_group(engine, founders, slots, applied, write)
 }

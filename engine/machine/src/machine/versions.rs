@@ -31,6 +31,7 @@ impl Machine {
         let lead = version.checked_sub(index).ok_or(ApplyError::Version { index, version })?;
         if lead > self.clock.version_lead {
             (self.clock.version_lead, self.clock_stored, self.report.changes.index) = (lead, false, version);
+            self.clock.lead_since = index;
         }
         self.clock_stored &= self.clock.ms >= time_ms;
         self.clock.ms = self.clock.ms.max(time_ms);

@@ -32,7 +32,9 @@ use super::output::{self, Output};
 use super::pointer::Pointer;
 use super::{Extent, ValueStore, lost};
 use crate::store::young::headers::{Header, with_header};
-use crate::store::{HEADER_BYTES, Lookup, StoreError, VERSION_LEAD_KEY, is_users, version_lead, version_of};
+use crate::store::{
+    HEADER_BYTES, Lookup, StoreError, VERSION_LEAD_KEY, is_users, lead_since, version_lead, version_of,
+};
 
 /// Limit on the keys and values of one message, unless it has only one.
 const BYTES_MAX: usize = 1 << 20;
@@ -90,15 +92,21 @@ impl State {
     }
 }
 
-/// Returns the index of the entry that wrote a value. It is too low for a value from before the last raise of the versions: then
-/// only the header and the checksum tell the values apart.
+/// Returns the entry that wrote a value. For a value from between two earlier raises of the versions it returns a later one, at
+/// which the key still had the value. An earlier one would let the range overlap that of the value before.
 fn written_at(store: &impl ValueStore, key: &[u8], start: &[u8]) -> Option<u64> {
     let version = version_of(key, start)?;
-    let lead = match store.young_value(&VERSION_LEAD_KEY).0 {
-        Some(Lookup::Found(record)) => Some(record),
-        _ => store.stored_value(&VERSION_LEAD_KEY).ok().flatten(),
-    };
-    Some(version.saturating_sub(version_lead(lead)))
+    let decode = |record: Option<Bytes>| (version_lead(record.clone()), lead_since(record));
+    if let Some(Lookup::Found(record)) = store.young_value(&VERSION_LEAD_KEY).0
+        && let (lead, since) = decode(Some(record))
+        && version >= since + lead
+    {
+        return Some(version - lead);
+    }
+    let (lead, since) = decode(store.stored_value(&VERSION_LEAD_KEY).ok().flatten());
+    let written = if version >= since + lead { version - lead } else { version.min(since) };
+    // A raise that is not stored yet may have replaced another such raise, or the stored lead may be unreadable.
+    Some(written.min(store.young_value(key).2.unwrap_or_else(|| store.stored_index())))
 }
 
 /// Returns an entry that is in both ranges.
