@@ -32,6 +32,8 @@ pub(super) struct Access {
     pub is_put: bool,
     /// True if the size of the values that it reads cannot make it meet a limit.
     pub is_bounded: bool,
+    /// True if it is the first step of a batch, and no transaction. The batch continues if a lost value halts it.
+    pub fails_alone: bool,
     /// The position of its reply. The commands of a transaction in a pipeline share one.
     pub reply: usize,
 }
@@ -148,6 +150,7 @@ impl Request {
         // The number of replies so far, and the commands that still share the last one.
         let (mut replies, mut sharing) = (0, 0);
         for (namespace, args) in commands {
+            let fails_alone = is_batch && replies == 1 && sharing == 0;
             if sharing > 0 {
                 sharing -= 1;
             } else {
@@ -164,9 +167,11 @@ impl Request {
                     self.flush = Some([tag, namespace]);
                 }
                 [name, ..] if name == BATCH || transaction_length(&args).is_some() => {}
-                _ => self.commands.extend(
-                    Access::of(space, namespace, &args).map(|it| Access { reply: replies - 1, ..it }),
-                ),
+                _ => self.commands.extend(Access::of(space, namespace, &args).map(|it| Access {
+                    reply: replies - 1,
+                    fails_alone,
+                    ..it
+                })),
             }
         }
         // One error undoes all writes that such a program takes from a Redis server.

@@ -3,8 +3,9 @@
 //! The machine executes each entry as if the unknown keys were absent. So the keys of a write that depends on one become lost,
 //! whatever the machine has stored under them, until a later write replaces them as a whole.
 //!
-//! An unknown value may also have made a command meet a limit. That has undone its transaction, or has ended its part of a
-//! pipeline, whose rest is then in the log a second time. So the keys of these other commands become lost too.
+//! An unknown value may also have halted a command, by its size or because it was [lost](crate::store::values::lost) already.
+//! That has undone its transaction, or has ended its part of a pipeline, whose rest is then in the log a second time. So the
+//! keys of these other commands become lost too.
 //!
 //! Invariant: each key outside of the gaps has the value that an intact replica would have after the same entries.
 
@@ -18,12 +19,13 @@ use raft::EntryKind;
 use super::Repair;
 use super::access::{Access, Request};
 use super::gaps::{self, Gaps, Origin};
-use crate::machine::command::{META_TAG, SESSION_RANGE, decode, session_key};
+use crate::machine::command::{META_TAG, Record, SESSION_RANGE, decode, session_key};
 use crate::machine::garbage::stored;
 use crate::machine::program::Replies;
 use crate::machine::transaction::{Kind, Open, Part};
 use crate::machine::verify_collections;
 use crate::machine::{ApplyError, Machine, MachineEntry, MutationOutcome, Outcome, ReadError};
+use crate::store::values::stand_in;
 use crate::store::{StorageEngine, StoreError, version_of};
 
 /// A "since" that no other copy reaches.
@@ -38,6 +40,10 @@ const SHORT_REPLY_BYTES: usize = 512;
 pub struct Salvage {
     pub(super) gaps: Gaps,
     pub(super) original: Arc<dyn StorageEngine>,
+    /// The gaps before the first entry.
+    first_gaps: Gaps,
+    /// The keys to which a command such as RENAME may have moved something that the cluster had lost.
+    heirs: BTreeSet<Vec<u8>>,
     /// The client and the sequence of each write whose outcome is unknown. Its retries are as doubtful.
     doubtful: BTreeSet<(u64, u64)>,
     /// The clients whose sessions may remember a wrong outcome, or lack one.
@@ -49,8 +55,8 @@ pub struct Salvage {
 impl Salvage {
     /// `original` is the damaged database. It must get no writes.
     pub fn new(gaps: Gaps, original: Arc<dyn StorageEngine>) -> Salvage {
-        let (doubtful, misled, unprepared) = Default::default();
-        Salvage { gaps, original, doubtful, misled, unprepared }
+        let (heirs, doubtful, misled, unprepared) = Default::default();
+        Salvage { first_gaps: gaps.clone(), gaps, original, heirs, doubtful, misled, unprepared }
     }
 
     pub fn gaps(&self) -> &Gaps {
@@ -102,6 +108,46 @@ impl Salvage {
         Ok((command.reads_any && !self.gaps.wanted().is_empty()) || self.lacks_any(&command.reads)?)
     }
 
+    /// True if the cluster may have had a marker under a key, or in one of its rows. No entry creates a marker, so a key that
+    /// has only become unknown during the replay has none. Otherwise one gap would spread through all later pipelines.
+    fn may_have_marker(&self, key: &[u8]) -> Result<bool, StoreError> {
+        let (original, is_heir) = (self.original.as_ref(), self.heirs.contains(key));
+        if is_heir || self.gaps.is_replaced(key) {
+            return Ok(is_heir);
+        }
+        if self.gaps.origin == Origin::Outdated || self.first_gaps.since(original, key)?.is_some() {
+            return Ok(true);
+        }
+        let has_rows = |record: &[u8]| Record::parse(record).ok().and_then(Record::body_id).is_some();
+        match stored(original, key) {
+            Err(StoreError::Corrupt { .. }) => Ok(true),
+            found => Ok(found?.is_some_and(|record| stand_in::is_lost(&record) || has_rows(&record[..]))),
+        }
+    }
+
+    /// True if a command reads an unknown key that may have a marker.
+    fn may_meet_marker(&self, command: &Access) -> Result<bool, StoreError> {
+        for key in &command.reads {
+            if self.lacks_any(std::slice::from_ref(key))? && self.may_have_marker(key)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Notes the keys to which the commands of a request may move a marker.
+    fn note_heirs(&mut self, request: &Request) -> Result<(), StoreError> {
+        for command in request.commands.iter().filter(|it| !it.is_bounded) {
+            for source in command.reads.iter().filter(|key| command.writes.iter().any(|it| it != *key)) {
+                if self.may_have_marker(source)? {
+                    self.heirs.extend(command.writes.iter().cloned());
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// True if it is unknown whether a request has had any effect.
     fn is_doubtful(&self, request: &Request) -> Result<bool, StoreError> {
         Ok(request.session.is_some_and(|it| self.doubtful.contains(&(it.client, it.sequence)))
@@ -112,6 +158,7 @@ impl Salvage {
     /// Applies the next entry. May block.
     pub fn apply(&mut self, machine: &mut Machine, entry: &MachineEntry) -> Result<(), ApplyError> {
         let (mut requests, is_staged) = self.requests_in(machine, entry)?;
+        requests.iter().try_for_each(|request| self.note_heirs(request))?;
         let is_retry = |it: &Request| it.session.is_some_and(|stamp| machine.sessions.knows(stamp));
         let retries = Vec::from_iter(requests.iter().map(is_retry));
         if let ([request], [false]) = (&requests[..], &retries[..])
@@ -198,7 +245,9 @@ impl Salvage {
         for (at, command) in request.commands.iter().enumerate() {
             if self.lacks_input_of(command)? {
                 self.misled.extend(request.session.map(|it| it.client));
-                let met = request.limits.filter(|it| !command.is_bounded || replies_max > it.value_bytes_max);
+                let may_halt =
+                    !command.is_bounded || (!command.fails_alone && self.may_meet_marker(command)?);
+                let met = request.limits.filter(|it| may_halt || replies_max > it.value_bytes_max);
                 if let Some(limits) = met {
                     let doubtful =
                         request.commands.iter().filter(|it| !limits.is_batch || it.reply >= command.reply);

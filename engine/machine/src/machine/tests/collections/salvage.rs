@@ -98,7 +98,7 @@ fn values(machine: &Machine, keys: &str) -> String {
 #[test]
 fn writes_that_depend_on_a_missing_key_leave_lost_values() {
     for (lines, expected) in [
-        ("INCR n; INCR kept; SET new 1", "? 6 1"),
+        ("INCR n; INCR kept; SET new 1", "? ? ?"),
         ("APPEND n 0", "? 5 -"),
         ("SETNX n 1", "? 5 -"),
         ("SET n 1 NX", "? 5 -"),
@@ -110,7 +110,8 @@ fn writes_that_depend_on_a_missing_key_leave_lost_values() {
         ("RENAME absent n", "? 5 -"),
         ("COPY n new", "- 5 ?"),
         ("BITOP OR new n kept", "- 5 ?"),
-        ("INCR n; SET n 7; INCR n", "8 5 -"),
+        ("INCR n; SET n 7; INCR n", "? 5 -"),
+        ("RINGKV.BATCH n; INCR n; SET n 7; INCR n", "8 5 -"),
         ("DEL n; INCR n", "1 5 -"),
         ("RENAME kept n", "5 - -"),
         ("RENAME absent n; INCR n", "? 5 -"),
@@ -134,6 +135,31 @@ fn missing_value_may_have_ended_a_pipeline() {
         damaged.apply(&request);
     }
     assert_eq!([values(&intact, "kept n"), values(&damaged.finish(&[]), "kept n")], ["6 101", "6 ?"]);
+}
+
+#[test]
+fn missing_value_may_have_been_lost_before() {
+    // The batch ends before the lost value, so its sender passes the rest again.
+    let (ended, rest) = ("RINGKV.BATCH n; INCR kept; INCR n; INCR new", "RINGKV.BATCH n; INCR n; INCR new");
+    for (log, expected) in [
+        (vec![ended, rest], ["6 1 a", "6 ? a"]),
+        (vec!["INCR kept; INCR n"], ["5 - a", "? - a"]),
+        (vec!["RINGKV.BATCH n; RINGKV.MULTI 2; INCR n; INCR kept; INCR new"], ["5 - a", "? ? a"]),
+        // Neither a first step nor a key that only the replay has lost ends a batch.
+        (vec![rest], ["5 1 a", "5 1 a"]),
+        (vec![ended, rest, "RINGKV.BATCH n; INCR kept; INCR new; SET text b"], ["7 2 b", "7 ? b"]),
+    ] {
+        let mut earlier = Damaged::without(&["n"]);
+        earlier.apply(&request("INCR n"));
+        let mut intact = earlier.finish(&[]);
+        let mut damaged = Damaged::of(&intact, &[stored_key("n")]);
+        for request in log.iter().copied().map(request) {
+            request.apply(&mut intact);
+            damaged.apply(&request);
+        }
+        let keys = "kept new text";
+        assert_eq!([values(&intact, keys), values(&damaged.finish(&[]), keys)], expected, "{log:?}");
+    }
 }
 
 #[test]
