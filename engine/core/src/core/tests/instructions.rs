@@ -73,7 +73,7 @@ fn counted_by_callgrind(work: &mut dyn FnMut()) {
 
 /// Executes requests on three cores, with Raft, the index of the log, and the state machines.
 fn requests(per_turn: usize, op: fn(&str) -> Op) {
-    let mut cluster = Cluster::with(Settings { lease: true, ..Settings::default() });
+    let mut cluster = Cluster::new();
     cluster.raise_level(level::NEWEST);
     let leader = cluster.leader_of("k");
     let ops: Vec<Op> = (0..REQUESTS).map(|number| op(&format!("{{k}}{number}"))).collect();
