@@ -144,8 +144,7 @@ impl<S: LogStorage> Raft<S> {
         let term = logs.values().map(|(term, _)| *term).fold(self.term, Term::max);
         // A late message of an earlier term says nothing about the entries that its sender has got since.
         let is_known = |voter| voter == own || logs.get(&voter).is_some_and(|(of, _)| *of == term);
-        // An outgoing voter with a successor on its host had ended before this joint configuration was proposed. This node
-        // has applied that configuration, so it has forgotten nothing in which that voter took part.
+        // An outgoing voter has ended if its successor on that host is heard, and each quorum includes an incoming voter.
         let is_replaced = |voter: NodeId| {
             let is_on_its_host = |other: &NodeId| (other.0 ^ voter.0) & self.config.host_mask == 0;
             !voters.incoming.contains(voter) && voters.incoming.voters().iter().any(is_on_its_host)
