@@ -139,6 +139,7 @@ impl Replica {
     }
 
     /// Panics unless the log and the history have what this replica takes them to have.
+    #[cfg(feature = "sim")]
     pub(crate) fn check_retention(&self) {
         let (shard, Retention { compacted, needed_after, .. }) = (self.id.shard, &self.retention);
         assert!(
