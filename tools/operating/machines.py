@@ -1,7 +1,6 @@
 """Steps that add, remove, restart and damage nodes. Each begins with a healthy cluster."""
 
 import itertools
-import shutil
 import signal
 import subprocess
 from pathlib import Path
