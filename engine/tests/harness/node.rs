@@ -36,6 +36,30 @@ pub enum Signal {
     HangUp,
 }
 
+impl Signal {
+    /// Sends the signal to a child that was not waited for.
+    pub(super) fn send(self, child: u32) {
+        let number = match self {
+            Signal::Stop => libc::SIGSTOP,
+            Signal::Continue => libc::SIGCONT,
+            Signal::Terminate => libc::SIGTERM,
+            Signal::HangUp => libc::SIGHUP,
+        };
+        let pid = libc::pid_t::try_from(child).expect("process ids are positive and small");
+        // SAFETY: kill(2) touches no memory; the process is a child not waited for, so the id is still its own.
+        assert_eq!(unsafe { libc::kill(pid, number) }, 0, "{}", io::Error::last_os_error());
+        if number == libc::SIGSTOP {
+            // The threads of the process work on until one of them has handled the signal.
+            super::deadline::until("the process to stand still", Duration::from_secs(30), || {
+                let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a child");
+                let is_still =
+                    ["T", "t", "Z"].iter().any(|state| status.contains(&format!("State:\t{state}")));
+                if is_still { Ok(()) } else { Err(status) }
+            });
+        }
+    }
+}
+
 /// One node.
 pub struct Node {
     /// Its id.
@@ -223,24 +247,7 @@ impl Node {
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
-        let number = match signal {
-            Signal::Stop => libc::SIGSTOP,
-            Signal::Continue => libc::SIGCONT,
-            Signal::Terminate => libc::SIGTERM,
-            Signal::HangUp => libc::SIGHUP,
-        };
-        let pid = libc::pid_t::try_from(self.pid()).expect("process ids are positive and small");
-        // SAFETY: kill(2) touches no memory; the process is a child not waited for, so the id is still its own.
-        assert_eq!(unsafe { libc::kill(pid, number) }, 0, "{}", io::Error::last_os_error());
-        if number == libc::SIGSTOP {
-            // The threads of the process work on until one of them has handled the signal.
-            super::deadline::until("the node to stand still", Duration::from_secs(30), || {
-                let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a child");
-                let is_still =
-                    ["T", "t", "Z"].iter().any(|state| status.contains(&format!("State:\t{state}")));
-                if is_still { Ok(()) } else { Err(status) }
-            });
-        }
+        signal.send(self.pid());
     }
 
     /// Waits for the process to end by itself.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tempfile::NamedTempFile;
 
 use super::deadline::until;
-use super::node::supervised;
+use super::node::{Signal, supervised};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -22,6 +22,11 @@ impl Process {
     pub fn start(command: Command) -> Process {
         let log = NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).expect("the test folder is writable");
         Process { child: supervised(command, log.path()).spawn().expect("the program starts"), log }
+    }
+
+    /// Sends a signal.
+    pub fn signal(&self, signal: Signal) {
+        signal.send(self.child.id());
     }
 
     /// Returns all that it has written.

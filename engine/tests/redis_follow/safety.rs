@@ -8,7 +8,9 @@ use net::protocol::Refusal;
 use net::resp::Value;
 
 use super::{SOON, arrives, follow, has, load, redis_cluster, start};
-use crate::harness::{Cluster, Process, Redis, Settings, Source, cut_at, load_command, until, with_client};
+use crate::harness::{
+    Cluster, Process, Redis, Settings, Signal, Source, cut_at, load_command, until, with_client,
+};
 
 #[track_caller]
 pub fn is_refused(reply: &Value) {
@@ -167,6 +169,27 @@ fn keys_that_arrive_before_the_hold_are_kept() {
     assert_eq!(follower.wait_exit(), Some(1));
     has(&follower.log(), &["nothing was written", "order:1"]);
     assert_eq!(client.ask_all(&["GET order:1", "SET order:2 new"]), [Value::bulk("new"), Value::OK]);
+}
+
+#[test]
+fn finish_repeats_no_flush_that_the_follower_has_applied_meanwhile() {
+    let (cluster, master) = (start(1), Source::start(Source::SYSTEM, ""));
+    let replica = replica_of(&master);
+    let url = format!("{}/0", replica.url());
+    let follower = follow(&cluster, &url);
+    follower.wait_to_say("is complete");
+    let mut pauser = replica.client();
+    assert_eq!(pauser.ask("CLIENT PAUSE 600000 WRITE"), Value::OK);
+    master.client().ask_all(&["FLUSHDB", "SET last 1"]);
+    // The command has read the follower's place when it begins to wait.
+    let mut finish = Process::start(load_command(&cluster.endpoints(), &format!("{url} --finish")));
+    finish.wait_to_say("waiting until the replica");
+    finish.signal(Signal::Stop);
+    pauser.ask("CLIENT UNPAUSE");
+    arrives(&cluster, &follower, "last", "1");
+    finish.signal(Signal::Continue);
+    assert_eq!(finish.wait_exit(), Some(0), "{}", finish.log());
+    assert_eq!(one_shard(&cluster).ask("GET last"), Value::bulk("1"));
 }
 
 #[test]

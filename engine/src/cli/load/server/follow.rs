@@ -123,6 +123,7 @@ impl Follower<'_> {
 
     async fn session(&mut self) -> Result<()> {
         let (scope, first) = (self.scope(), self.scope().databases()[0]);
+        let own_epoch = self.note.as_ref().map(|_| self.target.epoch);
         let mut hold = self.look_after_finish(first).await?;
         if self.note.is_some() && hold.epoch > self.target.epoch {
             return self.give_way(&hold);
@@ -142,7 +143,7 @@ impl Follower<'_> {
         let (stored, epoch) = (Note::of(&hold), epoch_after(&hold));
         let libraries = stored.as_ref().map(|note| note.libraries.clone()).unwrap_or_default();
         let earlier = match &self.note {
-            Some(own) => stored.map(|note| Note { diverged: own.diverged.clone(), ..note }),
+            Some(own) => stored.map(|note| Note { diverged: own.diverged.clone().or(note.diverged), ..note }),
             None => stored.filter(|_| !self.options.replace),
         };
         let known =
@@ -166,6 +167,10 @@ impl Follower<'_> {
         let places = match after {
             Some(note) if opened.iter().all(|(.., snapshot)| snapshot.is_none()) => {
                 (self.target.epoch, self.target.copy) = (epoch, hold.copy);
+                if own_epoch != Some(hold.epoch) && !self.take_over(&hold, &note).await? {
+                    drop(opened);
+                    return Box::pin(self.session()).await;
+                }
                 self.resume(note, &masters, &opened).await?
             }
             Some(note) => {
@@ -202,6 +207,19 @@ impl Follower<'_> {
             }
         }
         Ok(hold)
+    }
+
+    /// Fences the process that has the hold. Returns false if that has stored a later note than the `seen` one. A flush before the
+    /// later place must not be repeated, because the writes after it would not be.
+    async fn take_over(&self, seen: &Hold, note: &Note) -> Result<bool> {
+        let (first, is_finishing) = (self.scope().databases()[0], self.options.finish);
+        // This note may be outdated, so nobody may continue from it if this process ends here.
+        let diverged = Some("a `ringkv load` has ended while it took the move over".to_owned());
+        let unsure = serde_json::to_vec(&Note { diverged, is_finishing, ..note.clone() })?;
+        let found = self.target.swap(first, HOLD, unsure.into()).await?;
+        let newest = Note::of(&found).context("the move has ended meanwhile")?;
+        self.target.save(first, HOLD, serde_json::to_vec(&Note { is_finishing, ..newest })?.into()).await?;
+        Ok(found.note == seen.note)
     }
 
     /// Ends this process, because a later one has replaced its hold.

@@ -111,7 +111,12 @@ impl Target {
 
     /// Renews only that hold.
     pub async fn save(&self, database: Database, length: Duration, note: Bytes) -> Result<()> {
-        self.hold_at(database, first_slot(database), length, note).await.map(drop)
+        self.swap(database, length, note).await.map(drop)
+    }
+
+    /// The same, and returns the hold that it has replaced.
+    pub async fn swap(&self, database: Database, length: Duration, note: Bytes) -> Result<Hold> {
+        Ok(self.hold_at(database, first_slot(database), length, note).await?.1)
     }
 
     /// Holds a database in all its shards.
