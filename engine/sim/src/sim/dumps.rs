@@ -44,7 +44,7 @@ pub struct Dumps {
     dump_at: Option<u64>,
     loads_from: Option<u64>,
     dump: Option<Dump>,
-    /// True while the recovered cluster owes a dump.
+    /// True while the recovered cluster still needs to give a dump.
     is_awaited: bool,
     last_request: u64,
     /// By request: the shard, and the version that it must have reached when it confirms.

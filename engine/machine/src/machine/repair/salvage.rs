@@ -43,7 +43,7 @@ pub struct Salvage {
     /// The gaps before the first entry.
     first_gaps: Gaps,
     /// The keys to which a command such as RENAME may have moved something that the cluster had lost.
-    heirs: BTreeSet<Vec<u8>>,
+    successors: BTreeSet<Vec<u8>>,
     /// The client and the sequence of each write whose outcome is unknown. Its retries are as doubtful.
     doubtful: BTreeSet<(u64, u64)>,
     /// The clients whose sessions may remember a wrong outcome, or lack one.
@@ -55,8 +55,8 @@ pub struct Salvage {
 impl Salvage {
     /// `original` is the damaged database. It must get no writes.
     pub fn new(gaps: Gaps, original: Arc<dyn StorageEngine>) -> Salvage {
-        let (heirs, doubtful, misled, unprepared) = Default::default();
-        Salvage { first_gaps: gaps.clone(), gaps, original, heirs, doubtful, misled, unprepared }
+        let (successors, doubtful, misled, unprepared) = Default::default();
+        Salvage { first_gaps: gaps.clone(), gaps, original, successors, doubtful, misled, unprepared }
     }
 
     pub fn gaps(&self) -> &Gaps {
@@ -111,9 +111,9 @@ impl Salvage {
     /// True if the cluster may have had a marker under a key, or in one of its rows. No entry creates a marker, so a key that
     /// has only become unknown during the replay has none. Otherwise one gap would spread through all later pipelines.
     fn may_have_marker(&self, key: &[u8]) -> Result<bool, StoreError> {
-        let (original, is_heir) = (self.original.as_ref(), self.heirs.contains(key));
-        if is_heir || self.gaps.is_replaced(key) {
-            return Ok(is_heir);
+        let (original, is_successor) = (self.original.as_ref(), self.successors.contains(key));
+        if is_successor || self.gaps.is_replaced(key) {
+            return Ok(is_successor);
         }
         if self.gaps.origin == Origin::Outdated || self.first_gaps.since(original, key)?.is_some() {
             return Ok(true);
@@ -136,11 +136,11 @@ impl Salvage {
     }
 
     /// Notes the keys to which the commands of a request may move a marker.
-    fn note_heirs(&mut self, request: &Request) -> Result<(), StoreError> {
+    fn note_successors(&mut self, request: &Request) -> Result<(), StoreError> {
         for command in request.commands.iter().filter(|it| !it.is_bounded) {
             for source in command.reads.iter().filter(|key| command.writes.iter().any(|it| it != *key)) {
                 if self.may_have_marker(source)? {
-                    self.heirs.extend(command.writes.iter().cloned());
+                    self.successors.extend(command.writes.iter().cloned());
                     break;
                 }
             }
@@ -158,7 +158,7 @@ impl Salvage {
     /// Applies the next entry. May block.
     pub fn apply(&mut self, machine: &mut Machine, entry: &MachineEntry) -> Result<(), ApplyError> {
         let (mut requests, is_staged) = self.requests_in(machine, entry)?;
-        requests.iter().try_for_each(|request| self.note_heirs(request))?;
+        requests.iter().try_for_each(|request| self.note_successors(request))?;
         let is_retry = |it: &Request| it.session.is_some_and(|stamp| machine.sessions.knows(stamp));
         let retries = Vec::from_iter(requests.iter().map(is_retry));
         if let ([request], [false]) = (&requests[..], &retries[..])
