@@ -6,7 +6,7 @@ use crate::mutation::mutated;
 use crate::storage::LogStorage;
 use crate::types::{Index, NodeId, Term};
 
-/// Number of election timeouts without a leader after which a learner reports its log to those who count on its vote.
+/// Number of election timeouts without a leader after which a learner reports its log to the voters.
 const LEARNER_PATIENCE_ELECTIONS: u32 = 4;
 
 impl<S: LogStorage> Raft<S> {
