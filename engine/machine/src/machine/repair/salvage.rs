@@ -110,12 +110,13 @@ impl Salvage {
 
     /// True if the cluster may have had a marker under a key, or in one of its rows. No entry creates a marker, so a key that
     /// has only become unknown during the replay has none. Otherwise one gap would spread through all later pipelines.
+    /// A write that has replaced the key proves nothing, because a later command may have undone its transaction.
     fn may_have_marker(&self, key: &[u8]) -> Result<bool, StoreError> {
-        let (original, is_successor) = (self.original.as_ref(), self.successors.contains(key));
-        if is_successor || self.gaps.is_replaced(key) {
-            return Ok(is_successor);
-        }
-        if self.gaps.origin == Origin::Outdated || self.first_gaps.since(original, key)?.is_some() {
+        let original = self.original.as_ref();
+        if self.successors.contains(key)
+            || self.gaps.origin == Origin::Outdated
+            || self.first_gaps.since(original, key)?.is_some()
+        {
             return Ok(true);
         }
         let has_rows = |record: &[u8]| Record::parse(record).ok().and_then(Record::body_id).is_some();
@@ -164,10 +165,7 @@ impl Salvage {
         if let ([request], [false]) = (&requests[..], &retries[..])
             && self.is_doubtful(request)?
         {
-            match Part::in_entry(&entry.payload) {
-                Some(part) => drop(self.unprepared.insert(part.attempt.id, part)),
-                None => self.give_up(request, entry.index),
-            }
+            self.doubt(request, entry);
             // An empty entry of this kind discards the staged parts.
             let kind = if is_staged { EntryKind::Noop } else { EntryKind::Normal };
             return machine.apply(&[MachineEntry { kind, payload: Bytes::new(), ..*entry }]).map(drop);
@@ -175,6 +173,12 @@ impl Salvage {
         let want_outcome = !requests.is_empty();
         let outcomes = machine.apply(&[MachineEntry { want_outcome, ..entry.clone() }])?.outcomes;
         for ((request, is_retry), (_, outcome)) in requests.iter_mut().zip(retries).zip(outcomes) {
+            // The machine may have a marker under an unknown key that the cluster has overwritten.
+            let reads = || Vec::from_iter(request.commands.iter().flat_map(|it| it.reads.iter().cloned()));
+            if !is_retry && is_halted_step(request, outcome.clone()) && self.lacks_any(&reads())? {
+                self.doubt(request, entry);
+                continue;
+            }
             if request.step.as_ref().is_some_and(|it| matches!(it.kind, Kind::Prepare | Kind::Fail)) {
                 request.commands.clear();
             }
@@ -216,6 +220,14 @@ impl Salvage {
             request.commands = part.map(|part| whole(&part.payload).commands).unwrap_or_default();
         }
         Ok((requests, is_staged))
+    }
+
+    /// Notes that the request of an entry has had no effect here, but may have had one in the cluster.
+    fn doubt(&mut self, request: &Request, entry: &MachineEntry) {
+        match Part::in_entry(&entry.payload) {
+            Some(part) => drop(self.unprepared.insert(part.attempt.id, part)),
+            None => self.give_up(request, entry.index),
+        }
     }
 
     /// Loses all keys that a request may have changed.
@@ -312,6 +324,18 @@ fn count_executed(mut replies: Bytes) -> usize {
     let next =
         || if Replies::are_discarded(&replies) { None } else { resp::decode_value(&mut replies).ok()? };
     std::iter::from_fn(next).count()
+}
+
+/// True if a command was halted in a step that prepares or decides a transaction across shards.
+fn is_halted_step(request: &Request, outcome: Outcome) -> bool {
+    let (Some(step), Outcome::Executed(Some(mut replies))) = (&request.step, outcome) else { return false };
+    let mut values = std::iter::from_fn(|| resp::decode_value(&mut replies).ok().flatten());
+    match step.kind {
+        Kind::Prepare => matches!(values.next(), Some(Value::Error(_))),
+        // The id, the decision and the note come before the replies.
+        Kind::Decide => values.nth(1) == Some(Value::Integer(0)) && values.nth(1).is_some(),
+        _ => false,
+    }
 }
 
 /// True if a request that is no retry was executed.

@@ -149,9 +149,7 @@ fn missing_value_may_have_been_lost_before() {
         (vec![rest], ["5 1 a", "5 1 a"]),
         (vec![ended, rest, "RINGKV.BATCH n; INCR kept; INCR new; SET text b"], ["7 2 b", "7 ? b"]),
     ] {
-        let mut earlier = Damaged::without(&["n"]);
-        earlier.apply(&request("INCR n"));
-        let mut intact = earlier.finish(&[]);
+        let mut intact = state_with_lost(&["n"]);
         let mut damaged = Damaged::of(&intact, &[stored_key("n")]);
         for request in log.iter().copied().map(request) {
             request.apply(&mut intact);
@@ -159,6 +157,46 @@ fn missing_value_may_have_been_lost_before() {
         }
         let keys = "kept new text";
         assert_eq!([values(&intact, keys), values(&damaged.finish(&[]), keys)], expected, "{log:?}");
+    }
+}
+
+/// Returns a state in which the values of these keys are lost.
+fn state_with_lost(keys: &[&str]) -> Machine {
+    let mut earlier = Damaged::without(keys);
+    keys.iter().for_each(|key| earlier.apply(&request(&format!("APPEND {key} 0"))));
+    earlier.finish(&[])
+}
+
+#[test]
+fn undone_write_may_have_left_a_lost_value() {
+    let mut intact = state_with_lost(&["n", "text"]);
+    let mut damaged = Damaged::of(&intact, &[stored_key("n"), stored_key("text")]);
+    let log = [
+        "SET n 7; INCR text",
+        "RINGKV.BATCH n; INCR kept; INCR n; INCR new",
+        "RINGKV.BATCH n; INCR n; INCR new",
+    ];
+    for request in log.map(request) {
+        request.apply(&mut intact);
+        damaged.apply(&request);
+    }
+    assert_eq!([values(&intact, "kept new"), values(&damaged.finish(&[]), "kept new")], ["6 1", "6 ?"]);
+}
+
+#[test]
+fn step_that_only_the_replay_halts_loses_its_keys() {
+    for kind in [StepKind::Prepare, StepKind::Decide] {
+        let mut damaged = Damaged::of(&state_with_lost(&["n"]), &[stored_key("text")]);
+        let mut watching = request("SET n 7");
+        watching.program.watched.push(Watched { namespace: 0, key: "text".into(), version: 1 });
+        damaged.apply(&watching);
+        let session =
+            Some(Session { client: 7, sequence: 1, acked_below: 1, since: Some(damaged.0.applied().index) });
+        let mut step = Request { session, ..request("INCR n; INCR kept") };
+        let attempt = Attempt { id: 9, ..Attempt::default() };
+        step.program.commands.insert(0, Step::new(kind, attempt, Vec::new()).directive());
+        damaged.apply(&step);
+        assert_eq!(values(&damaged.finish(&[]), "n kept"), "? ?", "{kind:?}");
     }
 }
 
