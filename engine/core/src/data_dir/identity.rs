@@ -25,7 +25,7 @@ pub use fork::{Forked, fork};
 
 use super::map_file::{self, MapFileError};
 use super::standing::Superseded;
-use super::{contents, log_owner};
+use super::{contents, log_owner, replica_owner};
 use crate::cluster::timeline::Timeline;
 use crate::config::{Config, EngineKind};
 use crate::host::files;
@@ -328,6 +328,10 @@ impl DataDir {
     /// Saves the cluster map durably; later starts use it. Blocks.
     pub fn save_map(&self, map: &ClusterMap) -> Result<(), DataDirError> {
         map_file::write(&self.path, map).map_err(io("save the cluster map in", &self.path))?;
+        if self.identity().engine == Some(EngineKind::Memory) {
+            let cores = self.identity().cores;
+            (0..cores).for_each(|core| replica_owner::note_all_memory(&self.core(core), map.level));
+        }
         if self.identity().mapped {
             return Ok(());
         }

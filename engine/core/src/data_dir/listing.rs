@@ -26,7 +26,7 @@ pub fn engine_kind(data_dir: &Path) -> Option<EngineKind> {
         replicas.map(|name| core.join(name).join("store")).collect::<Vec<_>>()
     });
     stores.flat_map(|store| names(&store)).find_map(|name| match name.as_str() {
-        "image" => Some(EngineKind::Memory),
+        "image" | "OWNER" => Some(EngineKind::Memory),
         name => name.starts_with(DATABASE_PREFIX).then_some(EngineKind::Rocksdb),
     })
 }

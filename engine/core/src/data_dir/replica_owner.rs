@@ -4,6 +4,7 @@
 //! ```text
 //!   core-0/shard-3/OWNER                     crc32c of the rest (u32, little-endian), and the store id and the shard as JSON
 //!   core-0/shard-3/store/db-00000001/OWNER   the same, because a database may be swapped alone
+//!   core-0/shard-3/store/OWNER               instead, for the memory engine
 //! ```
 //!
 //! A directory without an intact file is accepted and gets one: earlier releases wrote none. Its database is
@@ -12,12 +13,16 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::log_owner;
 use super::runs::{checked, read_checked};
+use super::{listing, log_owner, map_file};
+use crate::cluster::level::{self, Level};
+use crate::cluster::replica_id;
 use crate::host::files;
 use crate::store::DATABASE_PREFIX;
 
 const NAME: &str = "OWNER";
+/// The memory engine of an earlier release refuses the file, so it gets one only when the node cannot go back to these.
+const MEMORY_LEVEL: Level = level::GROWING_REPLICAS;
 
 fn expected(log: &Path, shard: u32) -> Option<(u64, u32)> {
     Some((log_owner::read(log).ok()??.store.0, shard))
@@ -27,11 +32,12 @@ fn read(dir: &Path) -> Option<(u64, u32)> {
     read_checked(&dir.join(NAME))
 }
 
-/// Returns the directory of the replica's present database.
+/// Returns the directory of the replica's present database, or that of a memory engine which has the file.
 fn database(dir: &Path) -> Option<PathBuf> {
     let store = dir.join("store");
     let names = files::names(&store).ok()?.into_iter();
-    names.filter(|name| name.starts_with(DATABASE_PREFIX)).max().map(|name| store.join(name))
+    let newest = names.filter(|name| name.starts_with(DATABASE_PREFIX)).max().map(|name| store.join(name));
+    newest.or_else(|| store.join(NAME).exists().then_some(store))
 }
 
 /// Fails if the directory or its database names another owner than that of the core's `log`, or another shard.
@@ -68,6 +74,28 @@ pub fn note(dir: &Path, log: &Path, shard: u32) -> io::Result<()> {
         }
     }
     if is_named { Ok(()) } else { fs::write(dir.join(NAME), bytes) }
+}
+
+/// Gives the memory engine in a directory of this node its first file, if the saved map allows that.
+pub fn note_memory(dir: &Path, log: &Path, shard: u32) -> io::Result<()> {
+    let is_unnamed = database(dir).is_none();
+    let Some(own) = read(dir).filter(|named| is_unnamed && Some(*named) == expected(log, shard)) else {
+        return Ok(());
+    };
+    let map = dir.ancestors().nth(2).and_then(|data_dir| map_file::read(data_dir).ok()?);
+    if map.is_some_and(|map| map.level >= MEMORY_LEVEL) {
+        fs::write(dir.join("store").join(NAME), checked(&own)?)?;
+    }
+    Ok(())
+}
+
+/// Calls [`note_memory`] for the replicas of a core, after a map with this level was saved. Each start tries again what fails.
+pub(super) fn note_all_memory(core: &Path, level: Level) {
+    if level >= MEMORY_LEVEL {
+        for (shard, generation) in listing::replicas(core).unwrap_or_default() {
+            let _ = note_memory(&core.join(replica_id::folder(shard, generation)), &core.join("wal"), shard);
+        }
+    }
 }
 
 /// Deletes the owners in the directories of a core, durably, before its data directory gets another id.

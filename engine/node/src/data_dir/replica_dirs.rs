@@ -86,9 +86,17 @@ impl ReplicaDirs {
         let Some(log) = log else { return self.open_with(&dir, None, founders) };
         replica_owner::check(&dir, &log, shard).map_err(ReplicaDirError::Refused)?;
         let machine = self.open_with(&dir, Some(&log), founders)?;
-        // A node must be able to start on a full disk.
-        let _ = replica_owner::note(&dir, &log, shard);
+        self.note_owner(&dir, shard);
         Ok(machine)
+    }
+
+    /// Names the owner in a replica's directory. A node must be able to start on a full disk, so the next start tries again if
+    /// this fails.
+    fn note_owner(&self, dir: &Path, shard: u32) {
+        let log = self.core.join("wal");
+        if replica_owner::note(dir, &log, shard).is_ok() && self.shared.is_none() {
+            let _ = replica_owner::note_memory(dir, &log, shard);
+        }
     }
 
     /// Like [`Self::open`], for a storage engine that may not hold a whole state yet. The core must have a log directory.

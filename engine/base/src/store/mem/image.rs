@@ -29,9 +29,9 @@ const FILE: &str = "image";
 const FILE_NEW: &str = "image.new";
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// True if this engine creates files with this name.
+/// True if this engine creates files with this name, or if the node does, to name the owner of the directory.
 pub(super) fn is_ours(name: &str) -> bool {
-    [FILE, FILE_NEW].contains(&name)
+    [FILE, FILE_NEW].contains(&name) || name.starts_with("OWNER")
 }
 
 /// Saves a map to `folder`, durably. Replaces an existing image.

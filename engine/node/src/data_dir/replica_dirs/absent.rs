@@ -11,7 +11,6 @@ use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use super::ReplicaDirs;
-use crate::data_dir::replica_owner;
 use crate::data_dir::roster::{ROSTERS, Roster};
 use crate::data_dir::start_plan::Held;
 use crate::host::files;
@@ -44,8 +43,8 @@ impl ReplicaDirs {
     pub(crate) fn record_roster(&self, (shard, generation): Held, roster: &Roster) -> io::Result<()> {
         let _recording = RECORDING.read().unwrap_or_else(PoisonError::into_inner);
         let dir = self.replica(shard, generation);
-        // An installed snapshot is a new database. If this fails, the next start tries again.
-        let _ = replica_owner::note(&dir, &self.core.join("wal"), shard);
+        // An installed snapshot is a new database.
+        self.note_owner(&dir, shard);
         let paths = ROSTERS.map(|name| dir.join(name));
         paths.iter().try_for_each(|path| files::replace(path, &roster.encode())).or_else(|error| {
             tracing::warn!(shard, %error, "cannot record the members of a replica; the next start tries again");
