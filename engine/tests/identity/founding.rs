@@ -357,13 +357,31 @@ fn copy_that_is_seconds_old_starts_in_doubt() {
 
 #[test]
 fn shard_directory_of_another_node_is_refused() {
-    let mut cluster = Cluster::start(small(2));
-    cluster.kill_all();
-    let [one, two] = [1, 2].map(|id| cluster.node(id).data_dir().join("core-0/shard-1"));
-    for part in ["store", ""] {
-        set_back(&two.join(part), &one.join(part));
-        is_refused(cluster.node_mut(2), "directories or mounts were swapped");
+    for engine in ["rocksdb", "memory"] {
+        let mut cluster = Cluster::start(Settings { engine, ..small(2) });
+        let [one, two] = [1, 2].map(|id| cluster.node(id).data_dir().join("core-0/shard-1"));
+        until("the feature level to allow the name", SOON, || {
+            let is_named =
+                engine == "rocksdb" || fs::read(one.join("store/OWNER")).is_ok_and(|it| !it.is_empty());
+            is_named.then_some(()).ok_or_else(String::new)
+        });
+        cluster.kill_all();
+        for part in ["store", ""] {
+            set_back(&two.join(part), &one.join(part));
+            run(cluster.node(2), "recover --yes", 3).has("directories or mounts were swapped");
+            is_refused(cluster.node_mut(2), "directories or mounts were swapped");
+        }
     }
+}
+
+#[test]
+fn memory_engine_has_no_new_file_while_the_node_can_go_back() {
+    let mut cluster = Cluster::start(Settings { engine: "memory", level_max: Some(8), ..small(1) });
+    cluster.kill_all();
+    cluster.start_all();
+    put(&client_of(&cluster, 1), "k");
+    let replica = cluster.node(1).data_dir().join("core-0/shard-1");
+    assert!(replica.join("OWNER").exists() && !replica.join("store/OWNER").exists());
 }
 
 #[test]

@@ -1,13 +1,15 @@
 //! `ringkv recover` with damaged copies: it takes each key from any intact copy, and computes nothing from a lost one.
 
 use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use net::resp::Value;
 
 use super::super::damage::{flip, leader, restart, settings, stopped_after};
 use super::super::data::{Data, SOON, files, key, start, stop, wait_for};
 use super::super::log_damage::flip_entry_of;
-use super::{compact, flip_small, flip_tables, other_replies, recover, set_small, small};
+use super::{compact, flip_small, flip_tables, other_replies, recover, set_small, small, tables};
 use crate::harness::{Cluster, Node, Redis, Settings, key_in, until};
 
 fn find(bytes: &[u8], text: &[u8]) -> Option<usize> {
@@ -129,21 +131,76 @@ fn logs_with_different_damaged_entries_are_joined() {
     data.check();
 }
 
+/// Returns the directory of the storage engine of shard 1.
+fn store_of(node: &Node) -> PathBuf {
+    let table = tables(node, "shard-1").pop().expect("a table");
+    table.ancestors().find(|it| it.ends_with("store")).map(Path::to_owned).expect("it lies in one")
+}
+
+fn truncate_manifest(node: &Node) {
+    let table = tables(node, "shard-1").pop().expect("a table");
+    let current = fs::read_to_string(table.with_file_name("CURRENT")).expect("a database");
+    let manifest =
+        fs::File::options().write(true).open(table.with_file_name(current.trim())).expect("a file");
+    manifest.set_len(manifest.metadata().expect("a file").len() / 2).expect("truncated");
+}
+
+/// Lets node 2 miss a write, and returns when node 1 has applied it.
+fn write_without_node_2(cluster: &mut Cluster, data: &mut Data) {
+    [1, 3].into_iter().for_each(|node| cluster.node_mut(node).start());
+    cluster.wait_until_all_shards_have_leaders();
+    data.put([1]);
+    let last = data.client.describe_shard(1).expect("the shard is led").last_index;
+    wait_for("node 1 to apply the write", last.., || {
+        cluster.node(1).status().ok().and_then(|it| it.shard(1).map(|it| it.applied)).unwrap_or(0)
+    });
+}
+
+/// Checks that a write survives which only the log of node 1 has, after `ruin` has made its database unusable.
+fn log_continues_lagging_copy(ruin: impl FnOnce(&Node)) {
+    let (mut cluster, mut data) = stopped_with_tables();
+    write_without_node_2(&mut cluster, &mut data);
+    [1, 3].into_iter().for_each(|node| cluster.node_mut(node).kill());
+    ruin(cluster.node(1));
+    recover_two(&mut cluster, &mut data, 0);
+    data.check();
+}
+
+#[test]
+fn log_of_a_missing_database_continues_a_lagging_copy() {
+    log_continues_lagging_copy(|node| fs::remove_dir_all(store_of(node)).expect("removed"));
+}
+
+#[test]
+fn log_of_a_rebuilt_database_continues_a_lagging_copy() {
+    log_continues_lagging_copy(truncate_manifest);
+}
+
+#[test]
+fn database_that_is_older_than_its_log_leaves_the_shard_incomplete() {
+    let (mut cluster, mut data) = stopped_after(settings(1), |_, _| ());
+    let (store, old) = (store_of(cluster.node(1)), cluster.node(1).data_dir().with_extension("old"));
+    assert!(Command::new("cp").arg("-a").args([&store, &old]).status().expect("cp runs").success());
+    restart(&mut cluster);
+    data.put([0]);
+    let written = data.client.describe_shard(1).expect("the shard is led").last_index;
+    wait_for("the log to drop the write", written + 1.., || {
+        data.put(1..70);
+        compact(&data, 1);
+        data.client.describe_shard(1).map_or(0, |it| it.first_index)
+    });
+    stop(&mut cluster, 1);
+    fs::remove_dir_all(&store).and_then(|()| fs::rename(old, store)).expect("swapped");
+    let said = recover(cluster.node(1), 1, &[]);
+    assert!(said.contains("older than its log") && said.contains("shard 1 may lack keys"), "{said}");
+}
+
 #[test]
 fn rebuilt_database_supplements_a_damaged_one() {
     let (mut cluster, mut data) = stopped_with_tables();
     flip(cluster.node(1), &data, [0]);
     flip_small(cluster.node(1), 777);
-    let (table, _) = files(cluster.node(2), "sst")
-        .into_iter()
-        .find(|(path, _)| {
-            path.iter().any(|part| part == "shard-1") && path.iter().any(|part| part == "store")
-        })
-        .expect("a table");
-    let current = fs::read_to_string(table.with_file_name("CURRENT")).expect("a database");
-    let manifest =
-        fs::File::options().write(true).open(table.with_file_name(current.trim())).expect("a file");
-    manifest.set_len(manifest.metadata().expect("a file").len() / 2).expect("truncated");
+    truncate_manifest(cluster.node(2));
     let said = recover_two(&mut cluster, &mut data, 1);
     assert!(said.contains("The database on node 2 was rebuilt"), "{said}");
     data.check();
@@ -153,13 +210,7 @@ fn rebuilt_database_supplements_a_damaged_one() {
 #[test]
 fn lagging_copy_supplies_only_the_values_that_have_not_changed() {
     let (mut cluster, mut data) = stopped_with_tables();
-    [1, 3].into_iter().for_each(|node| cluster.node_mut(node).start());
-    cluster.wait_until_all_shards_have_leaders();
-    data.put([1]);
-    let last = data.client.describe_shard(1).expect("the shard is led").last_index;
-    wait_for("node 1 to apply the write", last.., || {
-        cluster.node(1).status().ok().and_then(|it| it.shard(1).map(|it| it.applied)).unwrap_or(0)
-    });
+    write_without_node_2(&mut cluster, &mut data);
     [1, 3].into_iter().for_each(|node| stop(&mut cluster, node));
     flip(cluster.node(1), &data, [0, 1]);
     flip_small(cluster.node(1), 777);

@@ -83,7 +83,7 @@ pub struct Report {
     /// What they know about transactions across shards.
     #[serde(default)]
     pub commits: Commits,
-    /// One for each damaged log of a shard with keys.
+    /// One for each replica of a shard with keys whose log is damaged, or whose database is unusable.
     #[serde(default)]
     pub pieces: Vec<Piece>,
     /// Damage and other problems, for the operator.
@@ -172,7 +172,7 @@ pub struct Plan {
     /// What the reports know about transactions across shards.
     #[serde(skip)]
     pub commits: Commits,
-    /// What the damaged logs have behind their damage.
+    /// The pieces of all reports.
     #[serde(skip)]
     pub pieces: Vec<Piece>,
     /// Time of the latest write in the reports, in milliseconds since 1970.

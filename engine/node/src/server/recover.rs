@@ -11,7 +11,7 @@
 //! it works if a node cannot start.
 //!
 //! Each recovered shard starts from the state machine of one replica, with its whole log applied, and what other
-//! logs have behind their damage (`join`). The new contents
+//! logs have beyond their own replicas (`join`). The new contents
 //! are made next to the old ones, mostly of hard links, and then replace them ([`crate::data_dir::contents`]). The old
 //! contents stay until an operator deletes them, and can be put back. They keep their names of the value files, so the
 //! recovered node overwrites none of these.
@@ -41,7 +41,7 @@ mod unrecovered;
 use super::{ServeError, check_level, open_shared};
 use crate::cluster::level;
 use crate::cluster::placement::{self, core_of};
-use crate::cluster::recovery::{Commits, FORMAT, Plan, PlanError, Report, list};
+use crate::cluster::recovery::{FORMAT, Plan, PlanError, Report, list};
 use crate::config::Config;
 use crate::data_dir::contents::{self, DRAFT};
 use crate::data_dir::identity::{self, DataDir, DataDirError, Stage, StoreId};
@@ -55,7 +55,7 @@ use crate::store::RocksShared;
 use crate::width::usize_of;
 use logs::CoreLog;
 pub use parts::OpenPart;
-use remains::{CoreData, Remains};
+use remains::{CoreData, InLogs, Remains};
 pub use salvage::LostKey;
 use unrecovered::Damaged;
 
@@ -338,9 +338,9 @@ impl Recovery {
         if map.node(config.node.id).is_none() {
             map.nodes.push(placement::own_entry(&config, 0));
         }
-        let (mut remains, mut damaged, mut commits) = (Vec::new(), Vec::new(), Commits::default());
+        let (mut remains, mut damaged, mut in_logs) = (Vec::new(), Vec::new(), InLogs::default());
         for core in 0..config.cores() {
-            remains.extend(core_data(core).examine(&map, &mut problems, (&mut damaged, &mut commits))?);
+            remains.extend(core_data(core).examine(&map, &mut problems, (&mut damaged, &mut in_logs))?);
         }
         let report = Report {
             format: FORMAT,
@@ -350,8 +350,8 @@ impl Recovery {
             timeline: data.dir_status().timeline,
             map,
             replicas: remains.iter().map(|remains| remains.report.clone()).collect(),
-            commits,
-            pieces: remains.iter_mut().filter_map(|remains| remains.piece.take()).collect(),
+            commits: in_logs.commits,
+            pieces: in_logs.pieces,
             problems,
         };
         let skips = skips.to_vec();

@@ -1,13 +1,15 @@
-//! What damaged logs have behind their damage, and what a recovery needs to continue other logs with that.
+//! The entries that a replica has but cannot apply, and what a recovery needs to continue other logs with that.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Hex, Report};
 
-/// The readable entries of a damaged log, from the last one of its replica on.
+/// The readable entries of a damaged log, from the last one of its replica on; or those of a replica whose database is unusable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Piece {
     pub shard: u32,
+    /// Term and index of the last entry that the log has dropped, if that is known.
+    pub base: Option<(u64, u64)>,
     /// In order, with gaps. All were in the log together.
     pub entries: Vec<PieceEntry>,
     /// Term and index at which the log has ended; `None` if the damage may hide that.
@@ -29,7 +31,7 @@ pub struct Tip {
     /// The shard's time at the last write, and its difference to the wall clocks.
     pub clock_ms: u64,
     pub ahead_ms: i64,
-    /// If only the damage of its log keeps it from being intact: the term and index at which that log has ended.
+    /// If only missing entries keep it from being intact: the term and index at which its log has ended.
     pub damaged_end: Option<(u64, u64)>,
 }
 

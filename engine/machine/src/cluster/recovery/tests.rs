@@ -103,7 +103,7 @@ fn shard_is_incomplete_unless_a_current_copy_has_each_damaged_range() {
 fn shard_is_incomplete_if_a_damaged_log_had_more_entries_or_no_replica_is_left() {
     let mut left = report(1, &founding(), (4, 70));
     for (end, expected) in [(Some((4, 70)), vec![]), (Some((4, 71)), vec![1]), (None, vec![1])] {
-        left.pieces = vec![Piece { shard: 1, entries: Vec::new(), end }];
+        left.pieces = vec![Piece { shard: 1, base: None, entries: Vec::new(), end }];
         assert_eq!(plan_of(std::slice::from_ref(&left)).expect("a plan").incomplete_shards(), expected);
     }
     left.pieces.clear();

@@ -1,4 +1,5 @@
-//! Continues the logs of a shard with the entries that damaged logs have behind their damage.
+//! Continues the logs of a shard with the entries that other replicas cannot apply: those behind the damage of a log, and those
+//! of a replica whose database is unusable.
 //!
 //! ```text
 //!   node 1   5 6 x 8 9 10 11     its replica ends at 6; its report has the piece 8 9 10 11
@@ -36,7 +37,8 @@ pub(super) fn entries_after<'a>(
     std::iter::from_fn(move || {
         let (term, index) = last;
         let next = pieces.iter().copied().find_map(|piece| {
-            let follows = piece.entry(index).is_some_and(|before| before.term == term);
+            let follows =
+                piece.base == Some(last) || piece.entry(index).is_some_and(|before| before.term == term);
             piece.entry(index + 1).filter(|next| follows || next.term == term)
         })?;
         let (kind, data) = (EntryKind::try_from(next.kind).ok()?, Bytes::copy_from_slice(&next.payload.0));
@@ -94,6 +96,7 @@ mod tests {
         };
         let piece = |entries: &&[(u64, u64)]| Piece {
             shard: 1,
+            base: Some((1, 3)),
             entries: entries.iter().map(entry).collect(),
             end: None,
         };
@@ -106,6 +109,7 @@ mod tests {
         assert_eq!(end((2, 6), &[&[(2, 7), (2, 9), (3, 10)], &[(2, 8), (2, 9)]]), (3, 10));
         assert_eq!(end((2, 6), &[&[(2, 8)]]), (2, 6));
         assert_eq!(end((2, 6), &[&[(2, 6), (3, 7)]]), (3, 7));
+        assert_eq!(end((1, 3), &[&[(2, 4)]]), (2, 4));
         // The leader of term 3 may have replaced entry 6, or has.
         assert_eq!(end((2, 6), &[&[(3, 7)]]), (2, 6));
         assert_eq!(end((2, 6), &[&[(3, 6), (3, 7)]]), (2, 6));

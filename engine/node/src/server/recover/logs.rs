@@ -5,7 +5,7 @@
 //!
 //! A damaged stream is read from the kept log of its replica, if there is one: the log itself may have given it up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ use crate::width::{u64_of, usize_of};
 
 /// Limit on the bytes of entries that are read at once.
 const READ_BYTES_MAX: u64 = 4 << 20;
-/// Limit on the entries behind the damage of one stream. A report has them, and a recovery keeps all reports in memory.
+/// Limit on the entries of one stream that may continue other logs. A report has them, and a recovery keeps all reports in memory.
 const REMAINS_BYTES_MAX: usize = 256 << 20;
 
 /// What is left of a damaged stream.
@@ -137,20 +137,46 @@ impl CoreLog {
 
     /// Returns the entries that a damaged stream certainly had, from `index` on.
     pub fn read_remains(&self, stream: StreamId, index: u64) -> Vec<Entry> {
-        let log = self.holder(stream);
-        let reads = log.remains.get(&stream).into_iter().flat_map(|remains| &remains.reads);
-        let read = reads.filter(|(last, _)| *last >= index).filter_map(|(_, plan)| log.all.fetch(plan));
         let mut bytes = 0;
         let fits = |entry: &Entry| {
-            bytes += size_of::<Entry>() + entry.payload.len();
+            bytes += bytes_of(entry);
             bytes <= REMAINS_BYTES_MAX
         };
-        read.flatten().filter(|entry| entry.index >= index).take_while(fits).collect()
+        self.remains_from(stream, index).take_while(fits).collect()
     }
 
-    /// Returns the term and index at which a damaged stream has ended, if that is known.
-    pub fn damaged_end(&self, stream: StreamId) -> Option<(u64, u64)> {
-        self.holder(stream).remains.get(&stream)?.end
+    /// Returns the newest entries that a stream certainly had. These are the ones that a lagging replica lacks.
+    pub fn read_newest(&self, stream: StreamId) -> Vec<Entry> {
+        if self.is_damaged(stream) {
+            return newest(self.remains_from(stream, 0), REMAINS_BYTES_MAX);
+        }
+        let first = self.read(stream, self.first_index(stream));
+        let reads =
+            std::iter::successors(Some(first), |read| Some(self.read(stream, read.last()?.index + 1)));
+        newest(reads.flatten(), REMAINS_BYTES_MAX)
+    }
+
+    fn remains_from(&self, stream: StreamId, index: u64) -> impl Iterator<Item = Entry> {
+        let log = self.holder(stream);
+        let reads = log.remains.get(&stream).into_iter().flat_map(|remains| &remains.reads);
+        let read =
+            reads.filter(move |(last, _)| *last >= index).filter_map(move |(_, plan)| log.all.fetch(plan));
+        read.flatten().filter(move |entry| entry.index >= index)
+    }
+
+    /// Returns the term and index of the last entry that an intact stream has dropped.
+    pub fn base(&self, stream: StreamId) -> Option<(u64, u64)> {
+        let index = self.first_index(stream) - 1;
+        self.term(stream, index).filter(|_| self.is_intact(stream)).map(|term| (term, index))
+    }
+
+    /// Returns the term and index at which a stream has ended before any damage, if that is known.
+    pub fn end(&self, stream: StreamId) -> Option<(u64, u64)> {
+        if self.is_damaged(stream) {
+            return self.holder(stream).remains.get(&stream)?.end;
+        }
+        let last = self.last_index(stream);
+        self.term(stream, last).map(|term| (term, last)).max(self.lost(stream))
     }
 
     fn of(&self, stream: StreamId) -> Option<&Log> {
@@ -179,6 +205,23 @@ impl Log {
             plan.extents().iter().map(|it| files::read(&self.dir, it.segment, it.offset_bytes, it.len_bytes));
         plan.decode(&read.collect::<Result<Vec<_>, _>>().ok()?).ok()
     }
+}
+
+fn bytes_of(entry: &Entry) -> usize {
+    size_of::<Entry>() + entry.payload.len()
+}
+
+/// Returns the last entries, as many as fit into `bytes_max`.
+fn newest(entries: impl Iterator<Item = Entry>, bytes_max: usize) -> Vec<Entry> {
+    let (mut kept, mut bytes) = (VecDeque::new(), 0);
+    for entry in entries {
+        bytes += bytes_of(&entry);
+        kept.push_back(entry);
+        while bytes > bytes_max {
+            bytes -= bytes_of(&kept.pop_front().expect("these bytes belong to entries"));
+        }
+    }
+    kept.into()
 }
 
 /// Runs the log's recovery over its files without changing them. With `end`, as if nothing had been written from
@@ -271,6 +314,14 @@ mod tests {
             assert_eq!((bytes.len(), missing.len(), missing[0]), (9 << 12, 1 << 12, 5 << 12));
             assert_eq!(defect.map(|(offset, _)| offset), Some(5 << 12));
         }
+    }
+
+    #[test]
+    fn long_log_gives_its_newest_entries() {
+        let checksum = raft::Checksum::UNKNOWN;
+        let entry = |index| Entry { term: 1, index, kind: 0, payload: vec![0; 100].into(), checksum };
+        let kept = newest((1..=5).map(entry), 2 * bytes_of(&entry(1)));
+        assert_eq!(Vec::from_iter(kept.iter().map(|it| it.index)), [4, 5]);
     }
 
     #[test]

@@ -26,6 +26,7 @@ use crate::cluster::{placement, replica_id};
 use crate::convert;
 use crate::data_dir::contents::DRAFT;
 use crate::data_dir::replica_dirs::{ReplicaDirError, ReplicaDirs, engine_error};
+use crate::data_dir::replica_owner;
 use crate::host::{files, space};
 use crate::machine::command::{ClockOffset, SplitEntry, time_of};
 use crate::machine::repair::{Gaps, Origin};
@@ -46,8 +47,13 @@ pub(super) struct Remains {
     pub stored: u64,
     /// The facts for the plan.
     pub report: ReplicaReport,
-    /// The rest of its log, if that is damaged.
-    pub piece: Option<Piece>,
+}
+
+/// What the logs of a node have for the replicas of other nodes.
+#[derive(Default)]
+pub(super) struct InLogs {
+    pub commits: Commits,
+    pub pieces: Vec<Piece>,
 }
 
 /// The condition of a storage engine.
@@ -185,10 +191,10 @@ impl CoreData<'_> {
         &self,
         map: &ClusterMap,
         problems: &mut Vec<String>,
-        (damaged, commits): (&mut Vec<Damaged>, &mut Commits),
+        (damaged, in_logs): (&mut Vec<Damaged>, &mut InLogs),
     ) -> Result<Vec<Remains>, RecoverError> {
         let places = self.places().map_err(io_error(&self.folder))?;
-        let remains = places.iter().map(|place| self.examine_one(place, map, problems, commits));
+        let remains = places.iter().map(|place| self.examine_one(place, map, problems, in_logs));
         let remains = remains.collect::<Result<Vec<_>, _>>();
         self.remove_copies()?;
         let remains = remains?;
@@ -254,7 +260,7 @@ impl CoreData<'_> {
     }
 
     /// Opens a copy of a replica's state machine, and reads all of it. Returns `None` if nothing of the replica can be
-    /// used.
+    /// used. Fails if it is not this node's.
     fn open(
         &self,
         place: &Place,
@@ -263,6 +269,10 @@ impl CoreData<'_> {
     ) -> Result<Option<Opened>, RecoverError> {
         let Place { shard, generation, .. } = *place;
         let stream = place.stream();
+        if let Some(folder) = &place.folder {
+            replica_owner::check(folder, &self.folder.join("wal"), shard)
+                .map_err(|why| RecoverError::Shard { shard, why })?;
+        }
         let has_all_entries = self.log.is_some_and(|log| log.first_index(stream) == 1);
         let store = place.store();
         let open =
@@ -331,13 +341,15 @@ impl CoreData<'_> {
         place: &Place,
         map: &ClusterMap,
         problems: &mut Vec<String>,
-        commits: &mut Commits,
+        in_logs: &mut InLogs,
     ) -> Result<Option<Remains>, RecoverError> {
         let Place { shard, generation, .. } = *place;
         let stream = place.stream();
         let founders = placement::founders(map, shard);
         let opened = self.open(place, &founders, problems)?;
-        let Some(Opened { store, state, machine, damaged_parts }) = opened else { return Ok(None) };
+        let Some(Opened { store, state, machine, damaged_parts }) = opened else {
+            return self.add_piece(place, 0, true, in_logs).map(|_| None);
+        };
         // A replica without a record of its slots has applied no split, however many the map has.
         let held_slots =
             machine.domain().map(|domain| domain.slots).or_else(|| placement::founding_slots(map, shard));
@@ -353,9 +365,15 @@ impl CoreData<'_> {
             format!("the replica of shard {shard} has lost entries that it had acknowledged, up to {index}")
         }));
         let is_intact = is_intact && lost.is_none() && !self.is_set_back;
-        parts::note_stored(commits, &machine);
-        let (applied, terms) = (machine.applied(), self.read_log(stream, end.last, commits));
+        parts::note_stored(&mut in_logs.commits, &machine);
+        let (applied, terms) = (machine.applied(), self.read_log(stream, end.last, &mut in_logs.commits));
         drop(machine);
+        if self.log.is_some_and(|log| log.first_index(stream) > applied.index + 1) {
+            problems.push(format!(
+                "the data of shard {shard} on core {} is missing, or older than its log: it ends at entry {}",
+                self.core, applied.index
+            ));
+        }
         let mut report = ReplicaReport {
             shard,
             generation,
@@ -366,9 +384,9 @@ impl CoreData<'_> {
             ..ReplicaReport::default()
         };
         end.describe(&mut report);
-        let piece = self.piece(place, end.last.1, commits)?;
-        report.tip.damaged_end =
-            piece.as_ref().and_then(|piece| piece.end).filter(|_| !place.is_sealed && !self.is_set_back);
+        let log_end =
+            self.add_piece(place, end.last.1, !is_complete || state == State::NeedsRepair, in_logs)?;
+        report.tip.damaged_end = log_end.filter(|_| !place.is_sealed && !self.is_set_back);
         if state != State::Intact && shard != META_SHARD {
             let found = self.gaps_after_replay((store.as_deref(), state), &report, &founders);
             let failed = |why| problems.push(format!("no other copy can supplement shard {shard}: {why}"));
@@ -377,22 +395,32 @@ impl CoreData<'_> {
             report.has_all_tables = gaps.origin == Origin::Rebuilt && applied.term != 0;
             (report.wanted, report.terms) = (gaps.wanted(), terms);
         }
-        Ok(Some(Remains { core: self.core, store, state, stored: applied.index, report, piece }))
+        Ok(Some(Remains { core: self.core, store, state, stored: applied.index, report }))
     }
 
-    /// Reads a damaged log from its replica's `last` entry on, and adds the commits in it.
-    fn piece(&self, place: &Place, last: u64, commits: &mut Commits) -> Result<Option<Piece>, RecoverError> {
+    /// Adds a damaged log from its replica's `last` entry on, or all of a log that `lacks_data` to which it can be applied, and the
+    /// commits in it. Returns the end of that piece.
+    fn add_piece(
+        &self,
+        place: &Place,
+        last: u64,
+        lacks_data: bool,
+        InLogs { commits, pieces }: &mut InLogs,
+    ) -> Result<Option<(u64, u64)>, RecoverError> {
         let stream = place.stream();
-        let Some(log) = self.log.filter(|log| log.is_damaged(stream) && place.shard != META_SHARD) else {
+        let has_piece = |log: &&CoreLog| log.is_damaged(stream) || (lacks_data && log.last_index(stream) > 0);
+        let Some(log) = self.log.filter(has_piece).filter(|_| place.shard != META_SHARD) else {
             return Ok(None);
         };
-        let entries = known(log.read_remains(stream, last), stream, self.supported)?;
+        let entries = if lacks_data { log.read_newest(stream) } else { log.read_remains(stream, last) };
+        let entries = known(entries, stream, self.supported)?;
         entries
             .iter()
             .filter(|entry| entry.index.0 > last)
             .for_each(|entry| parts::note_entry(commits, entry));
-        let entries = entries.iter().map(join::piece_entry).collect();
-        Ok(Some(Piece { shard: place.shard, entries, end: log.damaged_end(stream) }))
+        let (entries, end) = (entries.iter().map(join::piece_entry).collect(), log.end(stream));
+        pieces.push(Piece { shard: place.shard, base: log.base(stream), entries, end });
+        Ok(end)
     }
 
     /// Returns what a damaged replica lacks at the end of its log. Only the replay shows which keys depend on the damaged ones.
