@@ -77,7 +77,7 @@ fn bodies(at: u64, node: u64) -> Vec<GroupBody> {
         ..ShardReport::default()
     };
     vec![
-        GroupBody::PreVote { last_index: at, last_term: at },
+        GroupBody::PreVote { last_index: at, last_term: at, committed: (at, at), witnesses: [at].into() },
         GroupBody::PreVoteResponse { granted: true },
         GroupBody::Vote { last_index: at, last_term: at, transfer: false },
         GroupBody::VoteResponse { granted: true },

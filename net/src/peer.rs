@@ -186,6 +186,10 @@ pub enum GroupBody {
         last_index: u64,
         /// Term of that entry.
         last_term: u64,
+        /// Term and index of its last committed entry.
+        committed: (u64, u64),
+        /// The replicas that may have committed entries which the candidate lacks; empty if it does not know them.
+        witnesses: Box<[u64]>,
     },
     /// Answer to a pre-vote.
     PreVoteResponse {

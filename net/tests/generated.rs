@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 /// CRC32C of frame.fbs, client.fbs and peer.fbs, concatenated in that order, when `flatc` last ran.
-const GENERATED_FROM: u32 = 0xee3b_4f30;
+const GENERATED_FROM: u32 = 0xcc03_1698;
 
 #[test]
 fn generated_code_matches_the_schemas() {

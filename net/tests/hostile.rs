@@ -57,7 +57,7 @@ fn bodies() -> Vec<GroupBody> {
         checksum: Checksum::UNKNOWN,
     };
     vec![
-        GroupBody::PreVote { last_index: 4, last_term: 3 },
+        GroupBody::PreVote { last_index: 4, last_term: 3, committed: (3, 2), witnesses: [1, 2].into() },
         GroupBody::PreVoteResponse { granted: true },
         GroupBody::Vote { last_index: 4, last_term: 3, transfer: true },
         GroupBody::VoteResponse { granted: false },

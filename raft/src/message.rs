@@ -26,6 +26,10 @@ pub enum MessageBody {
         last_index: Index,
         /// That entry's term.
         last_term: Term,
+        /// The candidate's last committed entry.
+        committed: (Term, Index),
+        /// The members that may have committed entries which the candidate lacks; empty if it does not know them.
+        witnesses: Box<[NodeId]>,
     },
     /// The answer to a pre-vote.
     PreVoteResponse {

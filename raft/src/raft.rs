@@ -226,8 +226,9 @@ impl<S: LogStorage> Raft<S> {
     fn dispatch(&mut self, message: Message) {
         let Message { from, to: _, term, body } = message;
         match body {
-            MessageBody::PreVote { last_index, last_term } => {
-                self.on_pre_vote(from, term, last_index, last_term)
+            MessageBody::PreVote { last_index, last_term, committed, witnesses } => {
+                self.learn_of_change(committed, &witnesses);
+                self.on_pre_vote(from, term, last_index, last_term);
             }
             MessageBody::Vote { last_index, last_term, transfer } => {
                 self.on_vote(from, last_index, last_term, transfer);

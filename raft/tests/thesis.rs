@@ -192,8 +192,7 @@ fn section_4_2_3_a_node_that_hears_a_leader_grants_no_vote() {
     step(&mut node, 2, 1, append((0, 0), &[entry(1, 1)], 0));
     sync(&mut node);
     step(&mut node, 3, 9, vote(9, 8));
-    let ask = MessageBody::PreVote { last_index: Index(9), last_term: Term(8) };
-    step(&mut node, 3, 9, ask);
+    step(&mut node, 3, 9, pre_vote(9, 8, &[1, 2, 3]));
     assert_eq!((node.term(), bodies(sync(&mut node))), (Term(1), vec![]));
 }
 

@@ -10,8 +10,8 @@ from listing import list_api
 
 RECORD = "api.txt.xz"
 ADDED = "api-added.txt"
-# The manual shows only the client libraries. All other crates may change freely.
-PROMISED = re.compile(r"(ringkv|net)\b")
+# The manual shows only the client libraries. All other crates, and the protocol between nodes, may change freely.
+PROMISED = re.compile(r"(?!net::peer::)(ringkv|net)\b")
 
 
 def text_of(lines: set[str]) -> str:

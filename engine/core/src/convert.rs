@@ -150,8 +150,13 @@ pub fn manifest(header: &SnapshotHeader) -> Manifest {
 /// Converts a Raft message to its wire form.
 pub fn group_message(group: u32, message: Message) -> GroupMessage {
     let body = match message.body {
-        MessageBody::PreVote { last_index, last_term } => {
-            GroupBody::PreVote { last_index: last_index.0, last_term: last_term.0 }
+        MessageBody::PreVote { last_index, last_term, committed: (term, index), witnesses } => {
+            GroupBody::PreVote {
+                last_index: last_index.0,
+                last_term: last_term.0,
+                committed: (term.0, index.0),
+                witnesses: witnesses.iter().map(|witness| witness.0).collect(),
+            }
         }
         MessageBody::PreVoteResponse { granted } => GroupBody::PreVoteResponse { granted },
         MessageBody::Vote { last_index, last_term, transfer } => {
@@ -185,8 +190,13 @@ pub fn group_message(group: u32, message: Message) -> GroupMessage {
 /// about the life cycle of replicas, which Raft does not handle.
 pub fn raft_message(message: GroupMessage) -> Option<Message> {
     let body = match message.body {
-        GroupBody::PreVote { last_index, last_term } => {
-            MessageBody::PreVote { last_index: Index(last_index), last_term: Term(last_term) }
+        GroupBody::PreVote { last_index, last_term, committed: (term, index), witnesses } => {
+            MessageBody::PreVote {
+                last_index: Index(last_index),
+                last_term: Term(last_term),
+                committed: (Term(term), Index(index)),
+                witnesses: witnesses.into_iter().map(NodeId).collect(),
+            }
         }
         GroupBody::PreVoteResponse { granted } => MessageBody::PreVoteResponse { granted },
         GroupBody::Vote { last_index, last_term, transfer } => {

@@ -2106,6 +2106,9 @@ impl<'a> ::flatbuffers::Follow<'a> for PreVote<'a> {
 impl<'a> PreVote<'a> {
   pub const VT_LAST_INDEX: ::flatbuffers::VOffsetT = 4;
   pub const VT_LAST_TERM: ::flatbuffers::VOffsetT = 6;
+  pub const VT_COMMIT: ::flatbuffers::VOffsetT = 8;
+  pub const VT_COMMIT_TERM: ::flatbuffers::VOffsetT = 10;
+  pub const VT_WITNESSES: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2114,11 +2117,14 @@ impl<'a> PreVote<'a> {
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args PreVoteArgs
+    args: &'args PreVoteArgs<'args>
   ) -> ::flatbuffers::WIPOffset<PreVote<'bldr>> {
     let mut builder = PreVoteBuilder::new(_fbb);
+    builder.add_commit_term(args.commit_term);
+    builder.add_commit(args.commit);
     builder.add_last_term(args.last_term);
     builder.add_last_index(args.last_index);
+    if let Some(x) = args.witnesses { builder.add_witnesses(x); }
     builder.finish()
   }
 
@@ -2137,6 +2143,27 @@ impl<'a> PreVote<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(PreVote::VT_LAST_TERM, Some(0)).unwrap()}
   }
+  #[inline]
+  pub fn commit(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(PreVote::VT_COMMIT, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn commit_term(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(PreVote::VT_COMMIT_TERM, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn witnesses(&self) -> Option<::flatbuffers::Vector<'a, u64>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u64>>>(PreVote::VT_WITNESSES, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for PreVote<'_> {
@@ -2147,20 +2174,29 @@ impl ::flatbuffers::Verifiable for PreVote<'_> {
     v.visit_table(pos)?
      .visit_field::<u64>("last_index", Self::VT_LAST_INDEX, false)?
      .visit_field::<u64>("last_term", Self::VT_LAST_TERM, false)?
+     .visit_field::<u64>("commit", Self::VT_COMMIT, false)?
+     .visit_field::<u64>("commit_term", Self::VT_COMMIT_TERM, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u64>>>("witnesses", Self::VT_WITNESSES, false)?
      .finish();
     Ok(())
   }
 }
-pub struct PreVoteArgs {
+pub struct PreVoteArgs<'a> {
     pub last_index: u64,
     pub last_term: u64,
+    pub commit: u64,
+    pub commit_term: u64,
+    pub witnesses: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u64>>>,
 }
-impl<'a> Default for PreVoteArgs {
+impl<'a> Default for PreVoteArgs<'a> {
   #[inline]
   fn default() -> Self {
     PreVoteArgs {
       last_index: 0,
       last_term: 0,
+      commit: 0,
+      commit_term: 0,
+      witnesses: None,
     }
   }
 }
@@ -2177,6 +2213,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PreVoteBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_last_term(&mut self, last_term: u64) {
     self.fbb_.push_slot::<u64>(PreVote::VT_LAST_TERM, last_term, 0);
+  }
+  #[inline]
+  pub fn add_commit(&mut self, commit: u64) {
+    self.fbb_.push_slot::<u64>(PreVote::VT_COMMIT, commit, 0);
+  }
+  #[inline]
+  pub fn add_commit_term(&mut self, commit_term: u64) {
+    self.fbb_.push_slot::<u64>(PreVote::VT_COMMIT_TERM, commit_term, 0);
+  }
+  #[inline]
+  pub fn add_witnesses(&mut self, witnesses: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u64>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(PreVote::VT_WITNESSES, witnesses);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PreVoteBuilder<'a, 'b, A> {
@@ -2198,6 +2246,9 @@ impl ::core::fmt::Debug for PreVote<'_> {
     let mut ds = f.debug_struct("PreVote");
       ds.field("last_index", &self.last_index());
       ds.field("last_term", &self.last_term());
+      ds.field("commit", &self.commit());
+      ds.field("commit_term", &self.commit_term());
+      ds.field("witnesses", &self.witnesses());
       ds.finish()
   }
 }

@@ -208,9 +208,10 @@ fn decode_list(
 /// overflow.
 fn within_positions(term: u64, body: &GroupBody) -> bool {
     let (highest_index, highest_term) = match *body {
-        GroupBody::PreVote { last_index, last_term } | GroupBody::Vote { last_index, last_term, .. } => {
-            (last_index, last_term)
+        GroupBody::PreVote { last_index, last_term, committed: (commit_term, commit), .. } => {
+            (last_index.max(commit), last_term.max(commit_term))
         }
+        GroupBody::Vote { last_index, last_term, .. } => (last_index, last_term),
         GroupBody::Append { prev_index, prev_term, ref entries, commit, .. } => {
             let last = entries.last().map_or(0, |entry| entry.index);
             let term = entries.iter().map(|entry| entry.term).max().unwrap_or(0);
@@ -285,7 +286,12 @@ fn body(message: &wire::GroupMessage<'_>, payload: &mut Payload) -> Result<Group
 
 fn election_body(message: &wire::GroupMessage<'_>) -> Result<GroupBody, DecodeError> {
     if let Some(it) = message.body_as_pre_vote() {
-        return Ok(GroupBody::PreVote { last_index: it.last_index(), last_term: it.last_term() });
+        return Ok(GroupBody::PreVote {
+            last_index: it.last_index(),
+            last_term: it.last_term(),
+            committed: (it.commit_term(), it.commit()),
+            witnesses: it.witnesses().into_iter().flatten().collect(),
+        });
     }
     if let Some(it) = message.body_as_pre_vote_response() {
         return Ok(GroupBody::PreVoteResponse { granted: it.granted() });

@@ -283,6 +283,7 @@ fn estimated_bytes(message: &GroupMessage) -> usize {
         }
         GroupBody::Reports(reports) => reports.len() * REPORT_META_BYTES,
         GroupBody::Map { map } => map.len(),
+        GroupBody::PreVote { witnesses, .. } => size_of_val(&**witnesses),
         GroupBody::MapChanges(changes) => {
             changes.iter().map(|change| MAP_CHANGE_META_BYTES + change.change.len()).sum()
         }
@@ -334,8 +335,10 @@ fn body(builder: &mut Builder, body: &GroupBody) -> Tagged<wire::Body> {
             let args = wire::ReadIndexResponseArgs { context, index };
             tagged!(builder, Body::ReadIndexResponse, args)
         }
-        GroupBody::PreVote { last_index, last_term } => {
-            tagged!(builder, Body::PreVote, wire::PreVoteArgs { last_index, last_term })
+        GroupBody::PreVote { last_index, last_term, committed: (commit_term, commit), ref witnesses } => {
+            let witnesses = Some(builder.create_vector(witnesses));
+            let args = wire::PreVoteArgs { last_index, last_term, commit, commit_term, witnesses };
+            tagged!(builder, Body::PreVote, args)
         }
         GroupBody::PreVoteResponse { granted } => {
             tagged!(builder, Body::PreVoteResponse, wire::PreVoteResponseArgs { granted })

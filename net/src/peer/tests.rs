@@ -65,8 +65,13 @@ fn bodies() -> impl Strategy<Value = GroupBody> {
     ];
     let entry = (position(), any::<u8>(), prop::collection::vec(any::<u8>(), 0..60));
     prop_oneof![
-        (position(), position())
-            .prop_map(|(last_index, last_term)| GroupBody::PreVote { last_index, last_term }),
+        (position(), position(), (position(), position()), prop::collection::vec(any::<u64>(), 0..7))
+            .prop_map(|(last_index, last_term, committed, witnesses)| GroupBody::PreVote {
+                last_index,
+                last_term,
+                committed,
+                witnesses: witnesses.into()
+            }),
         any::<bool>().prop_map(|granted| GroupBody::PreVoteResponse { granted }),
         (position(), position(), any::<bool>()).prop_map(|(last_index, last_term, transfer)| {
             GroupBody::Vote { last_index, last_term, transfer }
@@ -314,7 +319,9 @@ fn a_message_with_a_position_that_no_log_reaches_is_left_out_and_the_others_arri
     };
     let past = POSITION_MAX + 1;
     refused(TERM_MAX + 1, GroupBody::TimeoutNow);
-    refused(1, GroupBody::PreVote { last_index: 1, last_term: TERM_MAX + 1 });
+    for (last_term, committed) in [(TERM_MAX + 1, (1, 1)), (1, (TERM_MAX + 1, 1)), (1, (1, past))] {
+        refused(1, GroupBody::PreVote { last_index: 1, last_term, committed, witnesses: [].into() });
+    }
     refused(1, GroupBody::Vote { last_index: past, last_term: 1, transfer: false });
     refused(1, GroupBody::Heartbeat { commit: past, round: 1 });
     refused(1, GroupBody::Sleep { commit: past });

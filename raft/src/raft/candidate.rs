@@ -121,12 +121,22 @@ impl<S: LogStorage> Raft<S> {
         }
     }
 
+    pub(super) fn pre_vote(&self) -> MessageBody {
+        let (log, commit) = (&self.log, self.log.committed());
+        // The members of the state machine may be far behind the log, after a crash.
+        let is_behind = log.may_hold_unapplied_change() || !self.output.changes_handed_out.is_empty();
+        MessageBody::PreVote {
+            last_index: log.last_index(),
+            last_term: log.last_term(),
+            committed: log.term(commit).map_or((Term::ZERO, Index::ZERO), |term| (term, commit)),
+            witnesses: self.witnesses().into_iter().filter(|_| !is_behind).collect(),
+        }
+    }
+
     fn ask_for_votes(&mut self) {
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
         let (ballot, term, body) = match &self.state {
-            State::PreCandidate(ballot) => {
-                (ballot, self.term.next(), MessageBody::PreVote { last_index, last_term })
-            }
+            State::PreCandidate(ballot) => (ballot, self.term.next(), self.pre_vote()),
             State::Candidate(ballot) => {
                 (ballot, self.term, MessageBody::Vote { last_index, last_term, transfer: ballot.transfer })
             }

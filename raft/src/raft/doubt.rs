@@ -7,15 +7,17 @@
 //! | evidence | the node may have acknowledged |
 //! |---|---|
 //! | a read index, which a quorum without this node has confirmed | the entries up to that index |
-//! | the pre-votes of all other voters, in the newest term | the entries of the newest of their logs |
+//! | the pre-votes of its own witnesses and those of the newest log, in the newest term | the entries of the newest of their logs |
 //! | in a group of even size, granted pre-votes of all others but one | the entries of its own log |
 //!
-//! The second row lets a group continue in which several nodes were set back. From then on, the rules of `lost_entries`
-//! apply.
+//! The second row lets a group continue in which several nodes were set back. The *witnesses* of a log are the members of
+//! which a quorum has the next committed entry, if there is one. The node's own voters are not enough: it may have forgotten
+//! that another node replaced one of them, and committed entries with that node alone. Once the doubt has ended, the rules of
+//! `lost_entries` apply.
 //!
 //! Invariant: the doubt is part of the hard state, so a restart does not end it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rand_xoshiro::rand_core::Rng;
 
@@ -34,10 +36,19 @@ const READ_BYTES: u64 = 1 << 20;
 pub(super) struct Doubt {
     /// The number of its question to the leader.
     context: Option<u64>,
-    /// The term and the last entry of each node that has asked for its vote.
-    logs: BTreeMap<NodeId, (Term, (Term, Index))>,
+    /// What each node said that has asked for its pre-vote.
+    logs: BTreeMap<NodeId, Report>,
     /// The voters that would vote for the log which this node has announced, in which term. So they are not in doubt.
     grants: BTreeMap<NodeId, Term>,
+}
+
+/// The log of another node.
+#[derive(Debug)]
+struct Report {
+    /// The sender's term.
+    term: Term,
+    last: (Term, Index),
+    witnesses: Box<[NodeId]>,
 }
 
 impl<S: LogStorage> Raft<S> {
@@ -59,7 +70,7 @@ impl<S: LogStorage> Raft<S> {
         if !self.is_in_doubt() {
             return true;
         }
-        let (term, last) = match message.body {
+        match message.body {
             // An answer would confirm the sender, which may have a successor that this node has elected.
             MessageBody::Append { .. } | MessageBody::Heartbeat { .. } | MessageBody::Sleep { .. } => {
                 self.hear_leader(message.from);
@@ -73,37 +84,70 @@ impl<S: LogStorage> Raft<S> {
                 self.end_doubt((self.term, index), message.from);
                 return false;
             }
-            // A pre-vote names the term after the sender's.
-            MessageBody::PreVote { last_index, last_term } => {
-                (Term(message.term.0 - 1), (last_term, last_index))
+            MessageBody::PreVote { last_index, last_term, ref witnesses, .. } => {
+                // A pre-vote names the term after the sender's.
+                let (term, last) = (Term(message.term.0 - 1), (last_term, last_index));
+                self.doubt.logs.insert(message.from, Report { term, last, witnesses: witnesses.clone() });
+                self.compare_logs();
             }
-            MessageBody::Vote { last_index, last_term, .. } => (message.term, (last_term, last_index)),
             MessageBody::PreVoteResponse { granted: true } => {
                 self.doubt.grants.insert(message.from, message.term);
                 self.count_grants();
-                return true;
             }
-            _ => return true,
-        };
-        self.doubt.logs.insert(message.from, (term, last));
-        self.compare_logs();
+            _ => {}
+        }
         true
     }
 
-    /// Sends the end of the log to the other voters, in place of an election in which this node must not stand. Those
+    /// Sends the end of the log to the other witnesses, in place of an election in which this node must not stand. Those
     /// that are in doubt need it.
     pub(super) fn announce_log(&mut self) {
         self.reset_election_timer();
         // A sole voter gets no message that would end its doubt.
         if self.is_in_doubt() && self.membership.voters.is_only(self.config.id) {
-            return self.compare_logs();
+            self.compare_logs();
         }
-        let (from, term) = (self.config.id, self.term.next());
-        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
-        for to in self.membership.voters.voters().filter(|to| *to != from) {
-            let body = MessageBody::PreVote { last_index, last_term };
-            self.output.messages.push(Message { from, to, term, body });
+        let (from, term, body) = (self.config.id, self.term.next(), self.pre_vote());
+        for to in self.awaited() {
+            self.output.messages.push(Message { from, to, term, body: body.clone() });
         }
+    }
+
+    /// Returns the witnesses of this node's log. They are right only if the node has applied all changes that it knows as
+    /// committed; the log then holds at most one more (see `log/conf_entries`).
+    pub(super) fn witnesses(&self) -> BTreeSet<NodeId> {
+        let voters = &self.membership.voters;
+        // An outgoing voter has ended if its successor on that host is heard, and each quorum includes an incoming voter.
+        let is_replaced = |voter: &NodeId| {
+            let is_on_its_host = |other: &NodeId| (other.0 ^ voter.0) & self.config.host_mask == 0;
+            !voters.incoming.contains(*voter) && voters.incoming.voters().iter().any(is_on_its_host)
+        };
+        let mut witnesses: BTreeSet<NodeId> = voters.voters().filter(|voter| !is_replaced(voter)).collect();
+        // That change may promote a learner. Only among up to three voters can it form a quorum with the node in doubt alone.
+        let learners = &self.membership.learners;
+        if witnesses.len() <= 2
+            && !learners.is_empty()
+            && self.log.may_hold_change()
+            && !self.holds_no_change()
+        {
+            witnesses.extend(learners);
+        }
+        witnesses
+    }
+
+    /// Returns the newest log that another node has reported, if it is newer than this node's.
+    fn newer_log(&self) -> Option<&Report> {
+        let newest =
+            self.doubt.logs.values().max_by_key(|report| (report.last, !report.witnesses.is_empty()));
+        newest.filter(|report| report.last > (self.log.last_term(), self.log.last_index()))
+    }
+
+    /// Returns the other nodes whose logs end the doubt.
+    fn awaited(&self) -> BTreeSet<NodeId> {
+        let mut awaited = self.witnesses();
+        awaited.extend(self.newer_log().iter().flat_map(|report| &report.witnesses));
+        awaited.remove(&self.config.id);
+        awaited
     }
 
     /// Ends the doubt if a group of even size lacks only one other voter. Any two of its majorities share two voters, so one of
@@ -134,25 +178,22 @@ impl<S: LogStorage> Raft<S> {
         true
     }
 
-    /// Ends the doubt if all other voters have sent the ends of their logs.
+    /// Ends the doubt if all witnesses have sent the ends of their logs.
     fn compare_logs(&mut self) {
-        // After a crash, the node begins with the voters of its state machine, which may be far behind the log.
-        if self.log.may_hold_unapplied_change() {
+        // After a crash, a node begins with the voters of its state machine, which may be far behind the log.
+        if self.log.may_hold_unapplied_change()
+            || self.newer_log().is_some_and(|log| log.witnesses.is_empty())
+        {
             return;
         }
-        let (own, voters, logs) = (self.config.id, &self.membership.voters, &self.doubt.logs);
-        let term = logs.values().map(|(term, _)| *term).fold(self.term, Term::max);
+        let (own, logs) = (self.config.id, &self.doubt.logs);
+        let term = logs.values().map(|log| log.term).fold(self.term, Term::max);
         // A late message of an earlier term says nothing about the entries that its sender has got since.
-        let is_known = |voter| voter == own || logs.get(&voter).is_some_and(|(of, _)| *of == term);
-        // An outgoing voter has ended if its successor on that host is heard, and each quorum includes an incoming voter.
-        let is_replaced = |voter: NodeId| {
-            let is_on_its_host = |other: &NodeId| (other.0 ^ voter.0) & self.config.host_mask == 0;
-            !voters.incoming.contains(voter) && voters.incoming.voters().iter().any(is_on_its_host)
-        };
-        if !voters.contains(own) || !voters.voters().all(|voter| is_known(voter) || is_replaced(voter)) {
+        let is_known = |witness| logs.get(&witness).is_some_and(|log| log.term == term);
+        if !self.membership.voters.contains(own) || !self.awaited().into_iter().all(is_known) {
             return;
         }
-        let newest = logs.values().map(|(_, last)| *last).max().unwrap_or((Term::ZERO, Index::ZERO));
+        let newest = logs.values().map(|log| log.last).max().unwrap_or((Term::ZERO, Index::ZERO));
         if term > self.term {
             self.become_follower(term, None);
         }

@@ -142,6 +142,17 @@ impl<S: LogStorage> Raft<S> {
         }
     }
 
+    /// Takes the commit index of a candidate that has other voters. If the leader was lost just after it committed a change,
+    /// the node with the longest log may not know of that, and would wait for the votes of a former quorum for ever.
+    pub(super) fn learn_of_change(&mut self, (term, index): (Term, Index), witnesses: &[NodeId]) {
+        let voters = &self.membership.voters;
+        let differs = voters.voters().any(|voter| !witnesses.contains(&voter))
+            || witnesses.iter().any(|witness| !voters.contains(*witness));
+        if differs && !self.is_leader() && self.installing.is_none() && self.log.matches(index, term) {
+            self.log.commit_to(index);
+        }
+    }
+
     // Removed nodes
 
     /// True on a leader that is not a voter of the applied configuration.

@@ -24,7 +24,9 @@ pub fn describe_message(message: &Message) -> String {
 
 fn describe_body(body: &MessageBody) -> String {
     match body {
-        MessageBody::PreVote { last_index, last_term } => format!("PreVote last {last_index}/{last_term}"),
+        MessageBody::PreVote { last_index, last_term, .. } => {
+            format!("PreVote last {last_index}/{last_term}")
+        }
         MessageBody::PreVoteResponse { granted } => format!("PreVoteResponse {}", yes_no(*granted)),
         MessageBody::Vote { last_index, last_term, transfer } => {
             let transfer = if *transfer { " transfer" } else { "" };

@@ -91,6 +91,15 @@ pub fn vote(last_index: u64, last_term: u64) -> MessageBody {
     MessageBody::Vote { last_index: Index(last_index), last_term: Term(last_term), transfer: false }
 }
 
+pub fn pre_vote(last_index: u64, last_term: u64, witnesses: &[u64]) -> MessageBody {
+    MessageBody::PreVote {
+        last_index: Index(last_index),
+        last_term: Term(last_term),
+        committed: (Term::ZERO, Index::ZERO),
+        witnesses: witnesses.iter().copied().map(NodeId).collect(),
+    }
+}
+
 pub fn accepted(match_index: u64) -> MessageBody {
     let result = AppendResult::Accepted { match_index: Index(match_index) };
     MessageBody::AppendResponse { result, round: Round(1) }
