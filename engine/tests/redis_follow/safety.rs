@@ -193,6 +193,38 @@ fn finish_repeats_no_flush_that_the_follower_has_applied_meanwhile() {
 }
 
 #[test]
+fn new_copy_leaves_a_move_alone_that_has_finished_meanwhile() {
+    let cluster = start(1);
+    let options = "--repl-diskless-sync yes --repl-diskless-sync-delay 0 --rdb-key-save-delay 3000000";
+    let (source, mut client) = (Source::start(Source::SYSTEM, options), one_shard(&cluster));
+    let url = format!("{}/0", source.url());
+    source.client().ask("SET order:1 old");
+    client.ask("SET replaced 1");
+    let mut first = Process::start(load_command(&cluster.endpoints(), &format!("{url} --replace")));
+    until("the copy to begin", SOON, || match client.ask("EXISTS replaced") {
+        Value::Integer(0) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    first.signal(Signal::Stop);
+    // The second command finds an incomplete copy, and then waits for the server.
+    source.client().ask("CONFIG SET repl-diskless-sync-delay 1000 rdb-key-save-delay 0");
+    let mut second = follow(&cluster, &url);
+    until("the second command to ask", SOON, || {
+        match format!("{:?}", source.client().ask("INFO replication")) {
+            info if info.contains("connected_slaves:2") => Ok(()),
+            info => Err(info),
+        }
+    });
+    first.signal(Signal::Continue);
+    assert_eq!(first.wait_exit(), Some(0), "{}", first.log());
+    assert_eq!(client.ask("SET order:1 new"), Value::OK);
+    source.client().ask("CONFIG SET repl-diskless-sync-delay 0");
+    assert_eq!(second.wait_exit(), Some(1), "{}", second.log());
+    has(&second.log(), &["an earlier move is finished"]);
+    assert_eq!(client.ask("GET order:1"), Value::bulk("new"));
+}
+
+#[test]
 fn move_from_a_replica_ends_only_with_the_writes_of_its_master() {
     let (cluster, master) = (start(1), Source::start(Source::SYSTEM, ""));
     let replica = replica_of(&master);

@@ -35,7 +35,7 @@ use crate::cli::load::{shown, whereabouts, writer};
 use crate::cli::{Client, Output, executor};
 
 /// Time for which a move can be continued without a follower and without a new copy. Expired keys keep their space for so long.
-const HOLD: Duration = Duration::from_secs(3600);
+pub(super) const HOLD: Duration = Duration::from_secs(3600);
 const RENEW: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Number of copies in a row that may end before the cluster has caught up.
@@ -159,15 +159,17 @@ impl Follower<'_> {
         let Masters { all: masters, connections, .. } = masters;
         let opened = executor::blocking(move || synchronize(connections, streams)).await?;
         self.target.converter.is_partial = masters.len() > 1;
-        // The server may have taken seconds, in which the move may have ended, and its databases have got other writes.
-        if self.target.look(first).await?.epoch != hold.epoch {
+        // The server may have taken seconds, in which the move may have ended, even within its epoch, and clients have written.
+        if self.target.look(first).await.map(|it| (it.epoch, it.copy))? != (hold.epoch, hold.copy) {
             drop(opened);
             return Box::pin(self.session()).await;
         }
         let places = match after {
             Some(note) if opened.iter().all(|(.., snapshot)| snapshot.is_none()) => {
                 (self.target.epoch, self.target.copy) = (epoch, hold.copy);
-                if own_epoch != Some(hold.epoch) && !self.take_over(&hold, &note).await? {
+                if own_epoch != Some(hold.epoch)
+                    && !note.take_over(&self.target, &hold, self.options.finish).await?
+                {
                     drop(opened);
                     return Box::pin(self.session()).await;
                 }
@@ -207,19 +209,6 @@ impl Follower<'_> {
             }
         }
         Ok(hold)
-    }
-
-    /// Fences the process that has the hold. Returns false if that has stored a later note than the `seen` one. A flush before the
-    /// later place must not be repeated, because the writes after it would not be.
-    async fn take_over(&self, seen: &Hold, note: &Note) -> Result<bool> {
-        let (first, is_finishing) = (self.scope().databases()[0], self.options.finish);
-        // This note may be outdated, so nobody may continue from it if this process ends here.
-        let diverged = Some("a `ringkv load` has ended while it took the move over".to_owned());
-        let unsure = serde_json::to_vec(&Note { diverged, is_finishing, ..note.clone() })?;
-        let found = self.target.swap(first, HOLD, unsure.into()).await?;
-        let newest = Note::of(&found).context("the move has ended meanwhile")?;
-        self.target.save(first, HOLD, serde_json::to_vec(&Note { is_finishing, ..newest })?.into()).await?;
-        Ok(found.note == seen.note)
     }
 
     /// Ends this process, because a later one has replaced its hold.
@@ -346,10 +335,11 @@ impl Follower<'_> {
         let streams = masters.iter().zip(opened).map(progress).collect();
         let replaced =
             self.scope().databases().into_iter().filter(|_| self.options.replace).map(|it| it.namespace);
+        let is_again = again.is_some();
         let written = again.map_or_else(|| replaced.collect(), |(_, written)| written);
         let (address, scope) = (self.source.address.clone(), self.scope());
         libraries.values_mut().for_each(|it| it.sources.clear());
-        self.note = Some(Note {
+        let note = self.note.insert(Note {
             address,
             scope,
             streams,
@@ -360,6 +350,9 @@ impl Follower<'_> {
             libraries,
             ending: None,
         });
+        if is_again {
+            note.inherit(&self.target).await?;
+        }
         self.hold_all().await?;
         self.flush(scope.databases()).await?;
         self.note().written.clear();

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use engine_node::machine::replay::Hold;
 use engine_node::machine::replay::closed::abandon_command;
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::connection::{Info, Master};
+use super::follow::HOLD;
 use super::libraries::Libraries;
 use super::masters::Masters;
 use super::target::{LAPSED, Target};
@@ -156,6 +157,30 @@ impl Note {
             self.address,
             self.way_out()
         ))
+    }
+
+    /// Fences the process that has the hold. Returns false if that has stored a later note than this one, which is from the `seen`
+    /// hold. A flush before the later place must not be repeated, because the writes after it would not be.
+    pub async fn take_over(&self, target: &Target, seen: &Hold, is_finishing: bool) -> Result<bool> {
+        let databases = self.scope.databases();
+        // This note may be outdated. So if this process ends here, the next one must empty all databases, and copy again.
+        let diverged = Some("a `ringkv load` has ended while it took the move over".to_owned());
+        let written = databases.iter().map(|it| it.namespace).collect();
+        let unsure = serde_json::to_vec(&Note { diverged, written, is_finishing, ..self.clone() })?;
+        let found = target.swap(databases[0], HOLD, unsure.into()).await?;
+        let newest = Note::of(&found).context("the move has ended meanwhile")?;
+        target.save(databases[0], HOLD, serde_json::to_vec(&Note { is_finishing, ..newest })?.into()).await?;
+        Ok(found.note == seen.note)
+    }
+
+    /// Fences the process that has the hold with this note of a new copy, and takes from its last note what the earlier copy has
+    /// written. If it has just ended the move, nothing may be deleted.
+    pub async fn inherit(&mut self, target: &Target) -> Result<()> {
+        let found = target.swap(self.scope.databases()[0], HOLD, serde_json::to_vec(&*self)?.into()).await?;
+        let last = Note::of(&found).filter(|it| it.ending.is_none());
+        (self.written, self.libraries) = last.map(|it| (it.written, it.libraries)).unwrap_or_default();
+        self.libraries.values_mut().for_each(|it| it.sources.clear());
+        Ok(())
     }
 
     /// Ends the move, so that its databases take the writes of all clients. A repetition does what is left.
