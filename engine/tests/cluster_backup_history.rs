@@ -251,6 +251,11 @@ fn backup_in_s3_lists_only_what_restores_after_outages_kills_and_pruning() {
     operator.wait_for_present();
     logs += &backup.kill();
     let mut restored = Restored::ends(&operator, &cluster);
+    // The wait has left a mark, which would keep its instant.
+    let listed = operator.run(0, "backup list URL --output json").json();
+    for mark in listed["marks"].as_array().expect("a list") {
+        operator.run(0, &format!("backup unmark URL {}", mark["name"].as_str().expect("a name")));
+    }
 
     // The third one renews its bases, and prunes the old ones.
     let (first_ms, backup) = (restored[0].ms, operator.start_backup("--keep 1s --yes"));

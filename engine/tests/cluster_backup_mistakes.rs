@@ -148,6 +148,31 @@ fn retention_is_stored_and_only_consent_shortens_it() {
 }
 
 #[test]
+fn retention_deletes_a_marked_instant_only_after_unmark() {
+    let (cluster, operator) = single_node();
+    let mut backup = operator.start_backup("");
+    change(cluster.node(1).resp, "INCR bar; INCR foo");
+    operator.run(0, "backup mark URL before");
+    operator.run(0, "backup stop");
+    backup.wait_exit();
+    let [between_ms, newest_ms] = ["--full"; 2].map(|options| round(&cluster, &operator, options));
+    let has =
+        |ms: u64| operator.intervals().iter().any(|(from_ms, until_ms)| (*from_ms..=*until_ms).contains(&ms));
+    operator.run(0, "backup prune URL --keep 0s --yes").has("and the marked ones");
+    assert_eq!([between_ms, newest_ms].map(has), [false, true]);
+    operator.run(0, "backup verify URL --key key").has("objects are intact");
+    let (restored, _) = operator.restore_beside(&cluster, "--until before");
+    assert_eq!(read(restored.node(1).resp, BOTH), [count(1), count(1)]);
+
+    let marked_ms = operator.intervals()[0].0;
+    operator.run(0, "backup unmark URL before");
+    operator.run(1, "backup unmark URL before").has("has no mark");
+    operator.run(0, "backup verify URL --key key").has("objects are intact");
+    operator.run(0, "backup prune URL");
+    assert_eq!([marked_ms, newest_ms].map(has), [false, true]);
+}
+
+#[test]
 fn backup_without_the_last_writes_is_stopped_only_with_consent() {
     let (_cluster, operator) = single_node();
     let backup = operator.start_backup("");

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - a process that was replaced may still store some objects. Only those count that its successors have continued;
 //! - an instant is listed only if all log objects that it needs exist. A base is complete before a header names it, and is
-//!   deleted after the log objects that need it. So an interrupted upload or pruning never makes the list wrong.
+//!   deleted after the log objects that need it. So an interrupted upload or pruning never makes the list wrong;
+//! - a pruning deletes neither a mark, nor an object that its instant needs.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,7 +13,7 @@ use std::ops::RangeInclusive;
 use engine_base::width::u64_of;
 
 use crate::header::Base;
-use crate::names::{BaseName, Keep, LogName, Mark};
+use crate::names::{BaseName, Keep, LogName, Mark, Pruning};
 use crate::shipper::PUTS_MAX;
 
 /// A longer time without cuts ends an interval.
@@ -26,6 +27,8 @@ pub struct Catalog {
     pub marks: Vec<Mark>,
     /// The last one counts.
     pub keeps: Vec<Keep>,
+    /// The last one counts.
+    pub prunings: Vec<Pruning>,
     /// The size of all objects.
     pub bytes: u64,
     /// The log objects that do not count.
@@ -41,6 +44,26 @@ pub struct Log {
     pub lacks: Option<u64>,
 }
 
+/// The sequences of the objects that a pruning leaves. By default, these are all.
+#[derive(Debug, Default)]
+pub struct Kept {
+    from: u64,
+    /// What the instant of each mark needs.
+    marked: Vec<RangeInclusive<u64>>,
+}
+
+impl Kept {
+    pub fn has(&self, sequence: u64) -> bool {
+        self.from <= sequence || self.marked.iter().any(|it| it.contains(&sequence))
+    }
+
+    /// True if it has all that the instants of a log object need.
+    pub fn has_instants(&self, log: LogName) -> bool {
+        self.from <= log.needs
+            || self.marked.iter().any(|it| it.contains(&log.needs) && it.contains(&log.sequence))
+    }
+}
+
 /// The names of objects, as a listing returns them.
 #[derive(Debug, Default)]
 pub struct Listing(Catalog);
@@ -52,6 +75,7 @@ impl Listing {
         catalog.logs.extend(LogName::parse(&name).map(|name| Log { name, bytes, lacks: None }));
         catalog.marks.extend(Mark::parse(&name));
         catalog.keeps.extend(Keep::parse(&name));
+        catalog.prunings.extend(Pruning::parse(&name));
         catalog.parts.extend(BaseName::of_part(&name).map(|base| (base, name)));
         catalog.bytes += bytes;
         self
@@ -79,6 +103,7 @@ impl Catalog {
         catalog.logs.sort_unstable_by_key(|log| log.name);
         catalog.marks.sort_unstable();
         catalog.keeps.sort_unstable();
+        catalog.prunings.sort_unstable();
         let (mut last, mut missing) = (0, 0);
         for Log { name, lacks, .. } in &mut catalog.logs {
             if name.sequence != last + 1 {
@@ -101,10 +126,12 @@ impl Catalog {
     /// Returns the restorable times, in milliseconds since 1970.
     pub fn intervals(&self) -> Vec<RangeInclusive<u64>> {
         let mut intervals: Vec<RangeInclusive<u64>> = Vec::new();
-        let mut is_open = false;
-        for Log { name, lacks, .. } in
-            self.logs.iter().filter(|log| log.lacks.is_some() || log.name.has_cuts())
-        {
+        let (mut is_open, mut sequence) = (false, 0);
+        for Log { name, lacks, .. } in &self.logs {
+            is_open &= std::mem::replace(&mut sequence, name.sequence) + 1 == name.sequence;
+            if lacks.is_none() && !name.has_cuts() {
+                continue;
+            }
             let continues = |last: &mut RangeInclusive<u64>| {
                 is_open && name.first_ms.saturating_sub(*last.end()) <= PAUSE_MS_MAX
             };
@@ -122,7 +149,7 @@ impl Catalog {
         let Some(ms) = until_ms else {
             return self.without_overtakers().iter().rfind(|log| log.name.has_cuts()).copied();
         };
-        let at = self.logs.iter().rposition(|log| log.name.has_cuts() && log.name.first_ms <= ms)?;
+        let at = self.position(ms)?;
         let log = self.logs[at];
         // A missing object may have had later cuts.
         let mut following = (log.name.sequence..).zip(&self.logs[at..]).skip(1);
@@ -132,6 +159,11 @@ impl Catalog {
                 && next.name.first_ms.saturating_sub(log.name.last_ms) <= PAUSE_MS_MAX
         });
         (ms <= log.name.last_ms || is_pause).then_some(log)
+    }
+
+    /// Returns the position of the last existing log object that has a cut at or before a time.
+    fn position(&self, ms: u64) -> Option<usize> {
+        self.logs.iter().rposition(|log| log.name.has_cuts() && log.name.first_ms <= ms)
     }
 
     /// Returns the log objects without those last ones that may have overtaken an upload which has not ended.
@@ -163,14 +195,38 @@ impl Catalog {
         self.histories().find_map(|logs| Some(&logs[..=logs.iter().position(|log| log.name == last)?]))
     }
 
-    /// Returns the sequence before which a pruning may have deleted any objects, as far as their names show.
-    pub fn pruned_before(&self) -> u64 {
+    /// Returns what no pruning can have deleted. Earlier versions store no [`Pruning`], so the other names count too.
+    pub fn unpruned(&self) -> Kept {
         let complete = self.restorable().next().map_or(0, |log| log.needs);
-        self.keeps.last().map_or(complete, |keep| complete.min(self.needed(keep.ms)))
+        let shown = self.keeps.last().map_or(complete, |keep| complete.min(self.needed(keep.ms)));
+        self.kept(shown.max(self.pruned_before()))
+    }
+
+    /// Returns the sequence of the last [`Pruning`], or 0.
+    pub fn pruned_before(&self) -> u64 {
+        // The sequences begin anew if all log objects were lost.
+        let needs = self.logs.last().map_or(0, |log| log.name.needs);
+        self.prunings.last().map_or(0, |pruning| pruning.0.min(needs))
+    }
+
+    /// Returns what a pruning of the sequences before `from` leaves.
+    pub fn kept(&self, from: u64) -> Kept {
+        let marked = self.marks.iter().filter_map(|mark| Some(self.logs[self.position(mark.wall_ms)?].name));
+        Kept { from, marked: marked.map(|log| log.needs..=log.sequence).collect() }
+    }
+
+    /// Returns the marks among the pruned times whose own log objects are missing.
+    pub fn lost_marks(&self) -> impl Iterator<Item = &Mark> {
+        let from = self.pruned_before();
+        let first = self.logs.iter().find(|log| from > 0 && log.name.sequence >= from && log.name.has_cuts());
+        let first_ms = first.map_or(0, |log| log.name.first_ms);
+        self.marks
+            .iter()
+            .filter(move |mark| mark.wall_ms < first_ms && self.find(Some(mark.wall_ms)).is_none())
     }
 
     /// Returns the lowest sequence that the instants of the last `keep_ms` before the newest one need.
-    fn needed(&self, keep_ms: u64) -> u64 {
+    pub fn needed(&self, keep_ms: u64) -> u64 {
         let from_ms = self.newest().map_or(0, |newest| newest.last_ms.saturating_sub(keep_ms));
         let oldest = self.restorable().rfind(|log| log.first_ms <= from_ms).map_or(0, |log| log.sequence);
         self.logs
@@ -201,18 +257,17 @@ impl Catalog {
         self.logs.iter().rfind(|log| log.name.sequence < sequence).map_or(0, |log| log.name.owner)
     }
 
-    /// Returns the objects that no instant of the last `keep_ms` before the newest one needs. Each group may be deleted only
-    /// after those before it.
+    /// Returns the objects that neither a mark nor an instant of the last `keep_ms` before the newest one needs. Each group
+    /// may be deleted only after those before it.
     pub fn prunable(&self, keep_ms: u64) -> [Vec<String>; 3] {
         let needed = self.newest().map_or(0, |_| self.needed(keep_ms));
-        let first_ms = self.restorable().find(|log| log.needs >= needed).map_or(0, |log| log.first_ms);
-        let marks = self.marks.iter().filter(|mark| mark.wall_ms < first_ms).map(Mark::to_string);
-        let logs = self.logs.iter().map(|log| log.name).filter(|log| log.sequence < needed);
+        let kept = self.kept(needed);
+        let logs = self.logs.iter().map(|log| log.name).filter(|log| !kept.has(log.sequence));
         // A later one may count again, if a process has continued it and has stored nothing yet.
         let void = self.void.iter().filter(|log| log.sequence < needed);
-        let parts = self.parts.iter().filter(|(base, _)| base.sequence < needed);
+        let parts = self.parts.iter().filter(|(base, _)| !kept.has(base.sequence));
         [
-            marks.chain(void.map(LogName::to_string)).collect(),
+            void.map(LogName::to_string).collect(),
             logs.map(|log| log.to_string()).collect(),
             parts.map(|(_, name)| name.clone()).collect(),
         ]
@@ -233,6 +288,10 @@ mod tests {
             first_ms: sequence * 10_000,
             last_ms: sequence * 10_000 + 1000,
         }
+    }
+
+    fn part(sequence: u64) -> String {
+        BaseName { sequence, owner: 1, number: 1 }.part(0)
     }
 
     fn catalog(logs: impl IntoIterator<Item = LogName>, others: &[String]) -> Catalog {
@@ -280,13 +339,31 @@ mod tests {
 
     #[test]
     fn pruning_keeps_what_the_window_needs() {
-        let part = |sequence| BaseName { sequence, owner: 1, number: 1 }.part(0);
-        let mark = |wall_ms| Mark { wall_ms, name: "m".into() }.to_string();
         let logs = [log(1, 1, 1), log(2, 1, 1), log(3, 1, 2), log(4, 1, 2), log(5, 1, 4)];
-        let catalog =
-            catalog(logs, &[part(1), part(2), part(4), mark(20_000), mark(30_000), "notes.txt".into()]);
+        let catalog = catalog(logs, &[part(1), part(2), part(4), "notes.txt".into()]);
         assert_eq!(catalog.prunable(21_001), [[""; 0]; 3]);
-        assert_eq!(catalog.prunable(21_000), [[mark(20_000)], [logs[0].to_string()], [part(1)]]);
-        assert_eq!(catalog.prunable(0).map(|names| names.len()), [2, 3, 2]);
+        assert_eq!(catalog.prunable(21_000), [vec![], vec![logs[0].to_string()], vec![part(1)]]);
+        assert_eq!(catalog.prunable(0).map(|names| names.len()), [0, 3, 2]);
+    }
+
+    #[test]
+    fn pruning_keeps_what_a_mark_needs() {
+        let logs = [log(1, 1, 1), log(2, 1, 1), log(3, 1, 2), log(4, 1, 2), log(5, 1, 5)];
+        let mark = Mark { wall_ms: 31_000, name: "m".into() }.to_string();
+        let whole = catalog(logs, &[part(1), part(2), part(4), part(5), mark.clone()]);
+        assert_eq!(
+            whole.prunable(0),
+            [vec![], vec![logs[0].to_string(), logs[3].to_string()], vec![part(1), part(4)]]
+        );
+
+        // The retention has become longer since.
+        let others = [mark, Pruning(5).to_string(), Keep { number: 2, ms: 90_000 }.to_string()];
+        let pruned = catalog([logs[1], logs[2], logs[4]], &others);
+        assert_eq!(pruned.intervals(), [30_000..=31_000, 50_000..=51_000]);
+        let kept = pruned.unpruned();
+        assert_eq!(logs.map(|log| kept.has(log.sequence)), [false, true, true, false, true]);
+        assert_eq!(logs.map(|log| kept.has_instants(log)), [false, false, true, false, true]);
+        assert_eq!(pruned.lost_marks().count(), 0);
+        assert_eq!(catalog([logs[1], logs[4]], &others).lost_marks().count(), 1);
     }
 }

@@ -6,6 +6,7 @@
 //! base/SEQUENCE-OWNER-NUMBER-PART
 //! mark/MS-NAME                                       without content
 //! keep/NUMBER-MS                                     the retention, without content; the highest number counts
+//! keep/from-SEQUENCE                                 without content: earlier objects were pruned, unless a mark needs them
 //! ```
 //!
 //! Invariant: an object never changes. No two processes write the same name, because each has its own owner number.
@@ -128,6 +129,23 @@ impl fmt::Display for Keep {
     }
 }
 
+/// The sequence before which a pruning has deleted objects. The other names cannot tell that from a loss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Pruning(pub u64);
+
+impl Pruning {
+    pub fn parse(name: &str) -> Option<Pruning> {
+        let sequence = name.strip_prefix(KEEPS)?.strip_prefix("/from-")?.parse().ok()?;
+        Some(Pruning(sequence)).filter(|pruning| pruning.to_string() == name)
+    }
+}
+
+impl fmt::Display for Pruning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{KEEPS}/from-{}", self.0)
+    }
+}
+
 fn numbers<const N: usize>(name: &str, folder: &str) -> Option<[u64; N]> {
     let numbers = name.strip_prefix(folder)?.strip_prefix('/')?.split('-').map(|it| it.parse().ok());
     numbers.collect::<Option<Vec<u64>>>()?.try_into().ok()
@@ -146,6 +164,7 @@ mod tests {
         assert_eq!(BaseName::of_part(&base.part(7)), Some(base));
         assert_eq!(Mark::parse("mark/600-before-v2"), Some(Mark { wall_ms: 600, name: "before-v2".into() }));
         assert_eq!(Keep::parse("keep/2-86400000"), Some(Keep { number: 2, ms: 86_400_000 }));
+        assert_eq!(Pruning::parse("keep/from-12"), Some(Pruning(12)));
     }
 
     #[test]

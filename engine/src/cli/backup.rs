@@ -68,6 +68,13 @@ pub enum Backup {
     },
     /// Name an instant between the start and the end of this command, which waits for the running backup.
     Mark(NewMark),
+    /// Remove a mark, so that the retention may delete its instant.
+    Unmark {
+        #[command(flatten)]
+        place: Place,
+        /// The name of the mark.
+        name: String,
+    },
     /// Show the times and marks that can be restored. It does not read the data, and so does not notice a lost base; `verify` does.
     List(Place),
     /// Get a key, a prefix or a database back as it was at a time, into the running cluster or into a dump.
@@ -126,7 +133,7 @@ pub struct Place {
 pub struct NewMark {
     #[command(flatten)]
     place: Place,
-    /// The name, for `ringkv restore --until`. Pruning removes it with its instant.
+    /// The name, for `ringkv restore --until`. The instant stays restorable until `backup unmark`.
     #[arg(value_parser = mark_name)]
     name: String,
     /// Seconds to wait for the backup, or a time with a unit. The check of its objects may take ten times as long.
@@ -162,6 +169,7 @@ impl Backup {
             Backup::Create(options) => options.run(None).await?,
             Backup::Run { options, keep } => options.run(Some(keep)).await?,
             Backup::Mark(mark) => return mark.run().await,
+            Backup::Unmark { place, name } => unmark(&place, &name).await?,
             Backup::List(place) => list(&place).await?,
             Backup::Verify { place, key, journal, work_dir } => {
                 return verify::run(&place, &key, journal, work_dir).await;
@@ -203,6 +211,20 @@ async fn prune(place: &Place, retention: &Retention, dry_run: bool) -> Result<()
     Ok(())
 }
 
+async fn unmark(place: &Place, name: &str) -> Result<()> {
+    let location = place.open()?;
+    unless_bad(location.existing().await)?.ok();
+    let marks = location.list(&[MARKS], 0).await?.marks;
+    let objects = Vec::from_iter(marks.iter().filter(|mark| mark.name == name).map(Mark::to_string));
+    ensure!(
+        !objects.is_empty(),
+        Declined(format!("the backup has no mark `{name}`; see `ringkv backup list`"))
+    );
+    location.delete(objects).await?;
+    place.output.show(&json!({ "name": name }), || format!("removed the mark {name}"));
+    Ok(())
+}
+
 async fn list(place: &Place) -> Result<()> {
     let location = place.open()?;
     let descriptor =
@@ -234,10 +256,9 @@ async fn list(place: &Place) -> Result<()> {
         lines.join("\n")
     });
     // Pruning deletes the first objects, and the last ones may still be uploading.
-    let holes = catalog
-        .without_overtakers()
-        .iter()
-        .filter_map(|log| log.lacks.filter(|it| *it > catalog.logs[0].name.sequence));
+    let kept = catalog.kept(catalog.pruned_before());
+    let is_hole = |sequence: &u64| *sequence > catalog.logs[0].name.sequence && kept.has(*sequence);
+    let holes = catalog.without_overtakers().iter().filter_map(|log| log.lacks.filter(is_hole));
     if let Some(lost) = catalog.find(None).and_then(|log| log.lacks).or(holes.max()) {
         eprintln!(
             "ringkv: warning: the object {LOGS}/{lost:012}-… is missing; `ringkv backup verify` shows what that affects"

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use engine_backup::catalog::Catalog;
-use engine_backup::names::Keep;
+use engine_backup::names::{Keep, Pruning};
 use net::notation;
 
 use super::location::Location;
@@ -17,8 +17,8 @@ use crate::cli::recover::confirmed;
 
 #[derive(Debug, Args)]
 pub struct Retention {
-    /// How far before the newest instant all others stay restorable, such as 14d or 12h. The backup stores this. Default: the
-    /// stored time; without one, nothing is deleted.
+    /// How far before the newest instant all others stay restorable, such as 14d or 12h. Marked instants always stay. The
+    /// backup stores this. Default: the stored time; without one, nothing is deleted.
     #[arg(long, value_name = "TIME", value_parser = keep)]
     pub(super) keep: Option<u64>,
     /// Shorten the restorable time without a question.
@@ -51,7 +51,7 @@ impl Retention {
     }
 }
 
-/// Deletes what no instant of the last `keep_ms` needs. Returns the number of objects.
+/// Deletes what neither a mark nor an instant of the last `keep_ms` needs. Returns the number of objects.
 pub(super) async fn prune(
     location: &Location,
     catalog: &Catalog,
@@ -60,18 +60,33 @@ pub(super) async fn prune(
 ) -> Result<usize> {
     // If the nodes' clocks have jumped ahead, the newest instant would leave all others behind.
     let ahead_ms = catalog.newest().map_or(0, |log| log.last_ms).saturating_sub(time::now_ms());
-    let groups = catalog.prunable(keep_ms.saturating_add(ahead_ms));
-    let count = groups.iter().map(Vec::len).sum();
-    for names in groups.into_iter().filter(|_| !dry_run) {
+    let keep_ms = keep_ms.saturating_add(ahead_ms);
+    let groups = catalog.prunable(keep_ms);
+    let count: usize = groups.iter().map(Vec::len).sum();
+    if dry_run || count == 0 {
+        return Ok(count);
+    }
+    let pruning = Pruning(catalog.needed(keep_ms).max(catalog.pruned_before()));
+    let name = pruning.to_string();
+    // A full disk may take even an empty object only after the deletions.
+    let is_stored = catalog.prunings.contains(&pruning) || location.put(&name, Vec::new()).await.is_ok();
+    for names in groups {
         location.delete(names).await?;
     }
-    Ok(count)
+    if !is_stored {
+        location.put(&name, Vec::new()).await?;
+    }
+    let former = catalog.prunings.iter().filter(|it| **it != pruning).map(Pruning::to_string);
+    location.delete(former.collect()).await.map(|()| count)
 }
 
 /// Says what a backup keeps.
 pub(super) fn describe(catalog: &Catalog) -> String {
     match catalog.keeps.last() {
-        Some(keep) => format!("keeps the instants of the last {}", length(keep.ms)),
+        Some(keep) => {
+            let marked = if catalog.marks.is_empty() { "" } else { ", and the marked ones" };
+            format!("keeps the instants of the last {}{marked}", length(keep.ms))
+        }
         None => "keeps all instants, because no --keep was given".to_owned(),
     }
 }

@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use engine_backup::Damage;
 use engine_backup::audit::Audit;
-use engine_backup::catalog::{Log, PAUSE_MS_MAX};
+use engine_backup::catalog::{Kept, Log, PAUSE_MS_MAX};
 use engine_backup::header::{Base, Chain, Cut, Header};
-use engine_backup::names::{BaseName, KEEPS, LOGS, LogName};
+use engine_backup::names::{BaseName, KEEPS, LOGS, LogName, MARKS};
 use engine_backup::plan::Source;
 use engine_backup::section::{self, MAIN};
 use engine_node::store::values::stand_in;
@@ -124,15 +124,17 @@ impl Survey {
             }
         }
         // A pruning may be in progress, or may have run meanwhile.
-        let mut pruned = 0;
+        let mut kept = Kept::default();
         if !survey.problems.is_empty() {
-            let now = backup.location.list(&[KEEPS, LOGS], 0).await?;
+            let now = backup.location.list(&[KEEPS, LOGS, MARKS], 0).await?;
             if !now.keeps.is_empty() || survey.begins_old != Some(false) {
-                pruned = now.pruned_before();
+                kept = now.unpruned();
             }
-            survey.problems.retain(|(sequence, _)| *sequence >= pruned);
+            survey.problems.retain(|(sequence, _)| kept.has(*sequence));
         }
-        survey.judge(verdicts, pruned);
+        let lost = |name: &str| format!("the log object with the instant of the mark {name} is missing");
+        survey.problems.extend(catalog.lost_marks().map(|mark| (0, lost(&mark.name))));
+        survey.judge(verdicts, &kept);
         Ok(survey)
     }
 
@@ -213,8 +215,8 @@ impl Survey {
         Ok(self.problems.len() == known)
     }
 
-    /// Joins the cuts to intervals. Those that need objects before the sequence `pruned` are not missed.
-    fn judge(&mut self, histories: Vec<(Audit, Vec<(LogName, Verdict)>)>, pruned: u64) {
+    /// Joins the cuts to intervals. Those that need pruned objects are not missed.
+    fn judge(&mut self, histories: Vec<(Audit, Vec<(LogName, Verdict)>)>, kept: &Kept) {
         // The shards that the last cut lacks, and the next sequence. A missing object may have had other cuts.
         let (mut before, mut next) = (None, 0);
         for (audit, (log, verdict)) in
@@ -245,7 +247,7 @@ impl Survey {
                         let joined = from(self.intact.pop_if(|last| joins(last)));
                         self.intact.push(joined);
                     }
-                    Some(_) if log.needs < pruned => {}
+                    Some(_) if !kept.has_instants(*log) => {}
                     Some(shards) => {
                         let joined =
                             from(self.affected.pop_if(|(last, _)| joins(last)).map(|(last, _)| last));
