@@ -203,7 +203,7 @@ fn init_sizes_a_node_for_another_machine() {
     let (shape, cache_mib, text) = written(&[]);
     assert!(shape == (1, 16) && cache_mib == 640 && text.contains("not the node's machine"), "{text}");
     let (shape, cache_mib, text) = written(&["--cores=12", "--memory=32GiB"]);
-    assert!(shape == (12, 16) && (8_500..10_500).contains(&cache_mib), "{text}");
+    assert!(shape == (12, 16) && (4_000..6_000).contains(&cache_mib), "{text}");
     assert!(text.contains("--shards 36 on every node"), "{text}");
     assert_eq!(written(&["--cores=12", "--no-sizing"]).0, (12, 16));
     assert_eq!(ringkv(folder.path(), &["init", "-", "--memory", "32"]).status.code(), Some(2));

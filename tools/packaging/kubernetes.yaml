@@ -118,10 +118,10 @@ spec:
             # The node serves on until the service has stopped sending it new connections.
             preStop:
               exec: { command: [sleep, "5"] }
-          # With the default configuration, a node may use just over 5 GiB. A limit on CPU time would delay heartbeats.
+          # With the default configuration, a node may use just over 6 GiB. A limit on CPU time would delay heartbeats.
           resources:
-            requests: { cpu: "1", memory: 5376Mi }
-            limits: { memory: 5376Mi }
+            requests: { cpu: "1", memory: 6400Mi }
+            limits: { memory: 6400Mi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

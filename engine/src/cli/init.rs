@@ -39,7 +39,7 @@ pub struct Init {
     /// The memory that each node may use, such as 16GiB. Default: from the node's share of this machine, if it runs here.
     #[arg(long, value_name = "SIZE", value_parser = sizing::memory_bytes)]
     memory: Option<u64>,
-    /// Choose no sizes: 1 core, 16 shards and about 5 GiB of memory on every machine, unless --cores or --shards is given.
+    /// Choose no sizes: 1 core, 16 shards and about 6 GiB of memory on every machine, unless --cores or --shards is given.
     #[arg(long, conflicts_with = "memory")]
     no_sizing: bool,
     /// The password of Redis clients, as earlier releases took it.

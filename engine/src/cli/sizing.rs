@@ -333,10 +333,14 @@ fn fit_memory(mut config: Config, request: &Request) -> (Config, String) {
     if needed > bytes {
         let fits = |config: &Config| examine::needed_memory_bytes(config) <= bytes;
         let or_cores = if config.node.cores > 1 { ", or fewer cores with --cores" } else { "" };
-        return match (1..PARTS).rev().map(|parts| shrunk(&config, parts)).find(fits) {
+        // The write buffer counts several times. With a smaller one, a node with four peers fits into 1 GiB too.
+        let mut least = shrunk(&config, 1);
+        least.storage.write_buffer_bytes = least.storage.write_buffer_bytes / 8 * 5;
+        least.added_mut().replay_bytes = least.added().replay_bytes / 8 * 5;
+        return match (1..PARTS).rev().map(|parts| shrunk(&config, parts)).chain([least.clone()]).find(fits) {
             Some(config) => (config, format!("caches, queues and connections are reduced to fit {there}")),
             None => (
-                shrunk(&config, 1),
+                least,
                 format!(
                     "the least, but more than the node's {} MiB; give the node more memory{or_cores}",
                     bytes / MIB

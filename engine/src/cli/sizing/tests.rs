@@ -89,7 +89,7 @@ fn only_a_node_with_its_own_host_asks_for_pinning() {
 #[test]
 fn small_and_unknown_machines_get_the_shipped_file() {
     let base = Config::parse(SHIPPED, Path::new("test")).unwrap();
-    for request in [Request { sharers: 3, ..on(2, 16 * GIB) }, Request { machine: None, ..on(1, 1) }] {
+    for request in [Request { sharers: 3, ..on(2, 24 * GIB) }, Request { machine: None, ..on(1, 1) }] {
         let mut document = settings::shipped();
         size(&base, &request).fill(&mut document);
         assert_eq!(document.to_string(), SHIPPED);

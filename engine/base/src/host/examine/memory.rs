@@ -27,6 +27,8 @@ const MESSAGES_BYTES: u64 = 16 * MIB;
 /// The prepared parts of transactions of one shard at their limit, in two copies. They count once for each core: parts
 /// end within milliseconds unless a shard is down, and a node with small queues prepares fewer.
 const PARTS_BYTES: u64 = 32 * MIB;
+/// So many dumps or backups may each keep a full write buffer from being freed: see `core/views.rs`.
+const LARGE_VIEWS_MAX: u64 = 2;
 
 impl Config {
     /// Returns the limit on the memory of one Redis command or transaction. Its reply may take a quarter of that, which
@@ -56,6 +58,8 @@ struct Needs {
     caches: u64,
     /// Requests, answers, messages, commands and scripts. They fill up only under overload, or if a client or node is slow.
     queues: u64,
+    /// The recent writes that dumps and backups hold while they read.
+    views: u64,
     /// The rest of the process.
     process: u64,
 }
@@ -67,7 +71,7 @@ impl Needs {
 
     fn with_peers(config: &Config, peers: u64) -> Needs {
         let (cores, storage, limits) = (u64::from(config.cores()), &config.storage, &config.limits);
-        let (stored, working) = match storage.engine {
+        let (stored, views, working) = match storage.engine {
             // The cache includes indexes, filters and the records that rebuilds have fetched. Large values may use the free
             // part of the write buffer. Writes wait only when the flushes of two databases are overdue, and each flush
             // copies its values once more.
@@ -75,9 +79,10 @@ impl Needs {
                 let (buffer, threads) = (storage.write_buffer_bytes, u64_of(config.store_threads()));
                 let flushing = buffer.min((buffer / 8).max(64 * MIB)).saturating_mul(2 + threads);
                 let reading = cores * u64_of(ring::CORE_MEMORY_BYTES);
-                (storage.cache_bytes.saturating_add(buffer), flushing + reading + threads * COLLECTOR_BYTES)
+                let working = flushing + reading + threads * COLLECTOR_BYTES;
+                (storage.cache_bytes.saturating_add(buffer), buffer.saturating_mul(LARGE_VIEWS_MAX), working)
             }
-            EngineKind::Memory => (0, 0),
+            EngineKind::Memory => (0, 0, 0),
         };
         let caches = stored.saturating_add(cores.saturating_mul(config.wal.cache_bytes));
         // A core exchanges entries with one core of each other node. Reads, writes and waiting clients have the same
@@ -96,12 +101,13 @@ impl Needs {
         Needs {
             caches,
             queues: queues.saturating_add(command_bytes(config) + script_writes_bytes(config)),
+            views,
             process: fixed.saturating_add(allocator),
         }
     }
 
     fn total(&self) -> u64 {
-        self.caches.saturating_add(self.queues).saturating_add(self.process)
+        self.caches.saturating_add(self.queues).saturating_add(self.views).saturating_add(self.process)
     }
 }
 
@@ -179,22 +185,22 @@ pub(super) fn check(config: &Config, limit: Option<u64>) -> Finding {
 
 fn judge(config: &Config, host: u64, limit: Option<u64>) -> Finding {
     let (needs, limit) = (Needs::of(config), limit.filter(|limit| *limit < host));
-    let [total, caches, queues, process] =
-        [needs.total(), needs.caches, needs.queues, needs.process].map(|bytes| bytes.div_ceil(MIB));
+    let [total, caches, queues, views, process] =
+        [needs.total(), needs.caches, needs.queues, needs.views, needs.process]
+            .map(|bytes| bytes.div_ceil(MIB));
     let [cache, buffer, log] =
         [config.storage.cache_bytes, config.storage.write_buffer_bytes, config.wal.cache_bytes];
     let (stored, views) = match config.storage.engine {
         EngineKind::Rocksdb => (
             format!("storage.cache_bytes {}, storage.write_buffer_bytes {}, ", cache / MIB, buffer / MIB),
-            // See `core/views.rs`.
-            format!("; two dumps may each hold up to {} MiB more", buffer / MIB),
+            format!("{views} for dumps and backups, "),
         ),
         EngineKind::Memory => Default::default(),
     };
     let parts = format!("{stored}wal.cache_bytes {} per core", log / MIB);
     let found = format!(
         "{} MiB{}; the node may use {total} MiB{}: {caches} for caches ({parts}), {queues} for clients, queues and \
-         scripts, {process} for the process{views}",
+         scripts, {views}{process} for the process",
         limit.unwrap_or(host) / MIB,
         if limit.is_some() { " (the limit of the container or service)" } else { "" },
         if config.storage.engine == EngineKind::Memory { " besides its data" } else { "" },
@@ -232,7 +238,7 @@ mod tests {
         let found = judge(&config, large, None).found;
         let parts = "storage.cache_bytes 640, storage.write_buffer_bytes 512, wal.cache_bytes 128 per core";
         assert!(found.contains(&format!("1280 for caches ({parts})")), "{found}");
-        assert!(found.ends_with("two dumps may each hold up to 512 MiB more"), "{found}");
+        assert!(found.contains("1024 for dumps and backups"), "{found}");
         assert_eq!(total_bytes("MemTotal:       16 kB\nMemFree: 1 kB"), Some(16 * 1024));
     }
 
@@ -261,7 +267,7 @@ mod tests {
             let needs = Needs::with_peers(&config, 2);
             let row = format!("| {cores} | {} | {} |", needs.caches / MIB, needs.total().div_ceil(MIB));
             assert!(manual.contains(&row), "{row}");
-            assert!(cores > 1 || needs.total() <= 5376 * MIB, "the limit in tools/packaging/kubernetes.yaml");
+            assert!(cores > 1 || needs.total() <= 6400 * MIB, "the limit in tools/packaging/kubernetes.yaml");
         }
     }
 }
