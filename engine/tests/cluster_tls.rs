@@ -2,6 +2,8 @@
 
 #[path = "tls/own_authority.rs"]
 mod own_authority;
+#[path = "tls/revocation.rs"]
+mod revocation;
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};

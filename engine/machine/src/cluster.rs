@@ -7,6 +7,7 @@
 //!   moves        new addresses of nodes that the map does not have yet
 //!   placement    where shards belong: slots, nodes, cores, preferred leaders
 //!   recovery     how the cluster continues after a majority of its disks was lost
+//!   removed      the nodes that have left, whose certificates are revoked
 //!   replica_id   the names of a replica, by node, shard and generation
 //!   replicas     how the number of replicas follows the number of nodes
 //!   settings     what operators set for the whole cluster
@@ -28,6 +29,7 @@ pub mod moves;
 pub mod notifications;
 pub mod placement;
 pub mod recovery;
+pub mod removed;
 pub mod replica_id;
 pub mod replicas;
 pub mod routes;

@@ -20,9 +20,9 @@ use super::{Busy, Core, Effect, Origin, healing};
 use crate::access::users;
 use crate::cluster::controller::{self, Controller, View};
 use crate::cluster::level::GROWING_REPLICAS;
-use crate::cluster::replicas;
 use crate::cluster::settings::{Assignment, REMOVE_AFTER};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, sound};
+use crate::cluster::{removed, replicas};
 use summary::summary;
 
 /// Ticks between two runs of the controller if nothing has changed.
@@ -133,6 +133,7 @@ impl Control {
             None => Some(ChangeKind::Found(Box::new(facts.map.clone()))),
             Some(topology) => facts
                 .next_level(Some(topology))
+                .or_else(|| removed::record_earlier(topology))
                 .or_else(|| self.controller.next(&self.view(facts, &facts.silent_nodes()))),
         };
         if let Some(what) = what {

@@ -2,7 +2,7 @@
 //!
 //! A connection keeps its user. A request costs one atomic load to see whether the users have changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -14,7 +14,7 @@ use super::audit::{self, Audit, Source};
 use super::permission::{Checked, Denial, check_internal};
 use super::rules::{Presented, User, password_rule};
 use super::users::{self, DEFAULT};
-use crate::cluster::level;
+use crate::cluster::{level, removed};
 use crate::config::Protection;
 
 /// The users of a node, for all its cores. There are none before the first call of [`Guard::follow`].
@@ -41,12 +41,16 @@ pub struct Guard {
 struct Table {
     stored: Option<Arc<BTreeMap<String, UserInfo>>>,
     accounts: BTreeMap<String, Arc<Account>>,
+    /// The nodes whose certificates are revoked.
+    revoked: BTreeSet<u64>,
 }
 
 struct Account {
     name: String,
     /// See [`UserInfo::created`]; `None` for a node.
     created: Option<u64>,
+    /// The id of a node that has logged in with its certificate.
+    node: Option<u64>,
     user: User,
 }
 
@@ -73,13 +77,16 @@ impl Guard {
 
     /// Loads the users of a map. They apply to the next request of every connection.
     pub fn follow(&self, map: &ClusterMap) {
+        let revoked = removed::revoked(map, self.protection);
+        self.table().revoked = revoked;
         if self.table().stored.as_ref() != Some(&map.users) {
             let account = |(name, info): (String, UserInfo)| {
                 let user = User::parse(&info.rules).unwrap_or_default();
-                (name.clone(), Arc::new(Account { name, created: Some(info.created), user }))
+                (name.clone(), Arc::new(Account { name, created: Some(info.created), node: None, user }))
             };
             let accounts = users::all(map, self.protection).into_iter().map(account).collect();
-            *self.table() = Table { stored: Some(map.users.clone()), accounts };
+            let mut table = self.table();
+            (table.stored, table.accounts) = (Some(map.users.clone()), accounts);
         }
         self.has_unmarked_nodes.store(map.level < level::TRANSACTIONS, Ordering::Relaxed);
         self.epoch.store(map.epoch, Ordering::Release);
@@ -147,6 +154,16 @@ impl Guard {
         self.table().accounts.get(std::str::from_utf8(name).ok()?).cloned()
     }
 
+    /// Returns the account of a node's certificate. That of a removed node has no permissions, but stays logged in: the node
+    /// may still wait for the replies to requests that it has forwarded as a member.
+    fn node_account(&self, node: u64) -> Arc<Account> {
+        let is_revoked = self.table().revoked.contains(&node);
+        let (prefix, rules) = if is_revoked { ("removed ", "on -@all") } else { ("", "on ~* +@all") };
+        let (name, user) =
+            (format!("{prefix}{}", Subject::Node(node)), User::parse(rules).expect("valid rules"));
+        Arc::new(Account { name, created: None, node: Some(node), user })
+    }
+
     fn table(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -171,7 +188,7 @@ impl Caller {
     pub fn identify(&mut self, subject: Option<&Subject>) {
         self.epoch = self.guard.epoch();
         let certified = match subject {
-            Some(node @ Subject::Node(_)) => return self.identify_as_node(node.to_string()),
+            Some(Subject::Node(node)) => Some(self.guard.node_account(*node)),
             Some(Subject::User(name)) => {
                 self.guard.account(name.as_bytes()).filter(|it| it.user.admits_certificates())
             }
@@ -184,7 +201,7 @@ impl Caller {
     /// Logs in with all permissions. `name` must contain a space, so that it cannot be a user name.
     pub fn identify_as_node(&mut self, name: String) {
         let user = User::parse("on ~* +@all").expect("valid rules");
-        self.account = Some(Arc::new(Account { name, created: None, user }));
+        self.account = Some(Arc::new(Account { name, created: None, node: None, user }));
     }
 
     /// Logs in with a password. After a failure, the client keeps its identity. `instead_of_none` is the password of
@@ -236,9 +253,14 @@ impl Caller {
         self.account.as_ref().map(|account| account.name.as_str())
     }
 
-    /// True if the client has logged in with the credentials of a node.
+    /// True if the client has logged in with the credentials of a node that was not removed.
     pub fn is_node(&self) -> bool {
-        self.account.as_ref().is_some_and(|account| account.created.is_none())
+        self.account.as_ref().is_some_and(|it| it.created.is_none() && it.user.is_unrestricted())
+    }
+
+    /// Returns the id of the node if the client has logged in with the certificate of a removed one.
+    pub fn removed_node(&self) -> Option<u64> {
+        self.account.as_ref()?.node.filter(|_| !self.is_node())
     }
 
     /// True for a node, and for the users that cannot be removed. Only they may ask for the state of a node whose users
@@ -263,7 +285,9 @@ impl Caller {
         let epoch = self.guard.epoch();
         if self.epoch != epoch {
             self.epoch = epoch;
-            if let Some(former) = self.account.take_if(|account| account.created.is_some()) {
+            if let Some(node) = self.account.as_ref().and_then(|account| account.node) {
+                self.account = Some(self.guard.node_account(node));
+            } else if let Some(former) = self.account.take_if(|account| account.created.is_some()) {
                 let current = self.guard.account(former.name.as_bytes());
                 if let (Some(account), Some(password)) = (&current, &mut self.password)
                     && !account.user.admits(password)

@@ -21,7 +21,7 @@ use serde_json::Value;
 use thiserror::Error;
 
 use super::level::{self, Level};
-use super::{placement, replicas, settings, tag};
+use super::{placement, removed, replicas, settings, tag};
 use crate::width::usize_of;
 
 mod recent;
@@ -287,6 +287,7 @@ fn remove_node(map: &mut ClusterMap, id: u64) -> Result<(), ChangeError> {
         return Err(ChangeError::StillPlaced { node: id, shard: shard.id });
     }
     map.nodes.retain(|node| node.id != id);
+    removed::record(map, id);
     // The replica lists are reports, and the leaders have not sent new ones yet.
     map.shards.iter_mut().for_each(|shard| shard.replicas.retain(|replica| replica.node != id));
     Ok(())

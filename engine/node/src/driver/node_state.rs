@@ -23,6 +23,8 @@ use crate::width::u64_of;
 pub struct NodeState {
     is_serving: AtomicBool,
     is_stopping: AtomicBool,
+    /// True if this node has no contact to the others, and one of them has refused its certificate as that of a removed node.
+    pub(super) is_revoked: AtomicBool,
     /// Number of cores that have answered their last requests.
     pub(super) drained_cores: AtomicU32,
     /// The limit from the configuration, and that from the number of open files on the host.

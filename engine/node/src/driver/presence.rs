@@ -7,6 +7,7 @@ pub(super) mod roll_call;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use net::map::{ClusterMap, META_SHARD, NodeInfo};
@@ -14,6 +15,7 @@ use net::protocol::{Answer, ClusterIdentity, ClusterOp, Op, Refusal};
 use net::transport::client::Target;
 use net::{Client, ClientConfig};
 
+use super::authenticate::{REVOKED, credentials};
 use super::gateway::{Gateway, GatewayError, Mode, client_config};
 use super::{Driver, MeshMessage, join};
 use crate::cluster::moves::is_at;
@@ -224,6 +226,7 @@ impl Driver {
             shown = self.peers.roll_call.newer.take().or(shown).filter(|(epoch, _)| *epoch > map.epoch);
             if alone || self.peers.has_links() {
                 linked = Instant::now();
+                self.mesh.node.is_revoked.store(false, Ordering::Relaxed);
             }
             if shown.is_none() {
                 current = Instant::now();
@@ -247,9 +250,18 @@ impl Driver {
         for address in first.into_iter().chain(others.map(|node| node.binary_addr.clone())) {
             // Each address gets a client of its own, because another cluster may use it now.
             let endpoints = vec![address.clone()];
-            let credentials = super::authenticate::credentials(&self.config);
+            let credentials = credentials(&self.config);
             let config = ClientConfig { endpoints, credentials, ..client_config(self) };
-            let Ok(client) = Client::connect(config).await else { continue };
+            let client = match Client::connect(config).await {
+                Ok(client) => client,
+                Err(error) => {
+                    let why = error.to_string();
+                    if why.contains(REVOKED) && !self.mesh.node.is_revoked.swap(true, Ordering::Relaxed) {
+                        tracing::warn!(why, "this node was removed from the cluster; stop it");
+                    }
+                    continue;
+                }
+            };
             let target = Target::Endpoint(address.as_str().into());
             if let Ok(Answer::ClusterMap(map)) = client.call(target, Op::ClusterMap).await
                 && map.epoch > known.epoch

@@ -1,6 +1,7 @@
 //! Runs the watch over the users of a node ([`crate::core::users`]), and lets requests wait for it.
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use net::map::META_SHARD;
@@ -55,7 +56,9 @@ impl Driver {
     /// connections before it got the map without itself.
     pub(super) fn turns_clients_away(&self) -> bool {
         let own = self.map.node(self.config.node.id);
-        own.is_none_or(|own| own.leaving && !self.peers.has_links()) && !self.has_current_users()
+        let is_revoked = self.mesh.node.is_revoked.load(Ordering::Relaxed);
+        own.is_none_or(|own| (own.leaving || is_revoked) && !self.peers.has_links())
+            && !self.has_current_users()
     }
 
     fn uptime_ms(&self) -> u64 {

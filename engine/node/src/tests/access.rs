@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use net::credentials::Subject;
-use net::map::ClusterMap;
-use net::protocol::{Access, Op, Program, ProgramCommand, ReadConsistency, Refusal, WriteConsistency};
+use net::map::{ClusterMap, NodeInfo};
+use net::protocol::{
+    Access, ClusterOp, Op, Program, ProgramCommand, ReadConsistency, Refusal, WriteConsistency,
+};
 
 use crate::access::{Caller, Denial, Guard, User, audit, permission, rules, users};
 use crate::cluster::backup::Registration;
@@ -248,6 +250,29 @@ fn certificate_of_a_removed_user_does_not_fit_a_later_one() {
         cluster.set(&name, "on").unwrap();
         assert_eq!(certified(&cluster, &name).name(), None);
     }
+}
+
+#[test]
+fn certificate_of_a_removed_node_permits_nothing() {
+    let mut cluster = Cluster::new(TLS);
+    let node = NodeInfo { id: 4, cores: 1, ..NodeInfo::default() };
+    let certified = |cluster: &Cluster| {
+        let mut caller = cluster.caller();
+        caller.identify(Some(&Subject::Node(4)));
+        caller
+    };
+    let join = Op::Cluster(ClusterOp::Join { node: node.clone() });
+    let mut connected = certified(&cluster);
+    assert_eq!(connected.check_op(&join, 0, 0), Ok(()), "a new node is in no map");
+    cluster.apply(ChangeKind::PutNode(node.clone()));
+    cluster.apply(ChangeKind::RemoveNode { node: 4 });
+    for caller in [&mut connected, &mut certified(&cluster)] {
+        assert!(caller.check_op(&join, 0, 0).is_err() && caller.check(|user| user.check("get")).is_err());
+        assert_eq!((caller.is_node(), caller.removed_node()), (false, Some(4)));
+    }
+    cluster.apply(ChangeKind::PutNode(node));
+    assert_eq!(connected.check_op(&join, 0, 0), Ok(()));
+    assert_eq!((connected.is_node(), connected.removed_node()), (true, None));
 }
 
 #[test]

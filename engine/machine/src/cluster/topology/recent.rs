@@ -16,7 +16,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::{Change, ChangeError, ChangeKind};
 use crate::cluster::level::Level;
-use crate::cluster::replicas;
+use crate::cluster::{removed, replicas};
 use crate::width::u64_of;
 
 /// Limit on the total size of the remembered changes.
@@ -107,7 +107,9 @@ impl Touched {
             ChangeKind::SetLeaving { node, .. } => {
                 Touched { nodes: vec![*node], ..counts(replicas::may_shrink(map)) }
             }
-            ChangeKind::RemoveNode { node } => Touched { nodes: vec![*node], ..Touched::default() },
+            ChangeKind::RemoveNode { node } => {
+                Touched { nodes: vec![*node], user: Some(removed::ENTRY.to_owned()), ..Touched::default() }
+            }
             ChangeKind::Place(places) => shards(places.iter().map(|place| place.shard).collect()),
             ChangeKind::Unpin => {
                 let pinned = map.shards.iter().filter(|shard| shard.plan.pinned);

@@ -27,6 +27,7 @@ use net::transport::{Connection, FrameReader, FrameSender};
 use net::types::RequestId;
 
 use crate::cluster::level::Level;
+use crate::cluster::removed;
 use crate::config::Config;
 use crate::data_dir::identity::{DataDir, Stage};
 use crate::data_dir::permission::LISTEN;
@@ -248,7 +249,8 @@ async fn read_card(reader: &mut FrameReader, node: u64) -> Option<Card> {
     serde_json::from_slice::<Card>(&frame.payload).ok().filter(|card| card.node == node)
 }
 
-/// Sends the identity of this node. If a card follows, answers it with this node's own. Returns the card of a node with data.
+/// Sends the identity of this node. If a card follows, answers it with this node's own. Returns the card of a node with data,
+/// unless its certificate is revoked: a card can stop this node, or lead it to another map.
 async fn answer(
     connection: Connection,
     config: &Config,
@@ -259,12 +261,14 @@ async fn answer(
     let (mut reader, sender) = connection.split();
     handshake::send_identity(&sender, config, store, run);
     let card = read_card(&mut reader, hello.node).await;
+    let mut is_revoked = false;
     if let Some((theirs, own)) = card.as_ref().and_then(|card| Some((card, own()?))) {
+        is_revoked = removed::revoked(&own.map, config.security.protection()).contains(&hello.node);
         send_card(&sender, &own.answer_to(theirs).await);
     }
     within(CONNECT_TIMEOUT, sender.flushed()).await;
     sender.close();
-    let card = card.filter(|_| hello.store.settled)?;
+    let card = card.filter(|_| hello.store.settled && !is_revoked)?;
     Some((hello.store, card))
 }
 

@@ -1,0 +1,95 @@
+//! The ids of the nodes that have left the cluster, from feature level 9. They revoke the certificates of these nodes.
+//!
+//! That a node is missing in the map is not enough: a new node is missing too, and needs its certificate to join.
+//!
+//! Invariant: an id stays on the list for good, and counts only while the map has no such node. So an operator who adds the
+//! node again makes its certificates valid again.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use net::map::{ClusterMap, UserInfo};
+
+use super::level::STRICT_USERS;
+use super::topology::{ChangeKind, Topology};
+use crate::config::Protection;
+
+/// The entry of the map with the ids, separated by commas. It is stored like a [setting](super::settings).
+pub(super) const ENTRY: &str = ":removed-nodes";
+
+/// Returns the nodes whose certificates are revoked. Without TLS there are none, because all nodes share their credentials.
+pub fn revoked(map: &ClusterMap, protection: Protection) -> BTreeSet<u64> {
+    let has_tls = matches!(protection, Protection::Tls { .. });
+    listed(map).filter(|node| has_tls && map.node(*node).is_none()).collect()
+}
+
+/// Puts a node on the list. Below level 9 a map has none.
+pub(super) fn record(map: &mut ClusterMap, node: u64) {
+    if let Some(entry) = extended(map, [node]) {
+        Arc::make_mut(&mut map.users).insert(ENTRY.to_owned(), entry);
+    }
+}
+
+/// Returns the change that lists the nodes which left before level 9, as far as the history reaches.
+pub fn record_earlier(topology: &Topology) -> Option<ChangeKind> {
+    let nodes = topology.changes().filter_map(|change| match change.what {
+        ChangeKind::RemoveNode { node } => Some(node),
+        _ => None,
+    });
+    let entry = extended(topology.map(), nodes)?;
+    Some(ChangeKind::SetUser { name: ENTRY.to_owned(), user: Some(entry) })
+}
+
+fn listed(map: &ClusterMap) -> impl Iterator<Item = u64> {
+    map.users.get(ENTRY).into_iter().flat_map(|entry| entry.rules.split(',')).filter_map(|id| id.parse().ok())
+}
+
+/// Returns the entry with these nodes added; `None` if the map must stay as it is.
+fn extended(map: &ClusterMap, nodes: impl IntoIterator<Item = u64>) -> Option<UserInfo> {
+    let mut all: BTreeSet<u64> = listed(map).collect();
+    let count = all.len();
+    all.extend(nodes);
+    (all.len() > count && map.level >= STRICT_USERS)
+        .then(|| UserInfo { created: 0, rules: Vec::from_iter(all.iter().map(u64::to_string)).join(",") })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::topology::samples::{founding, node};
+    use crate::cluster::topology::{Change, Recent, digest};
+
+    const TLS: Protection = Protection::Tls { open: false };
+
+    fn apply(topology: &mut Topology, what: ChangeKind) {
+        let mut map = ClusterMap::clone(topology.map());
+        let (change, mut recent) = (Change { epoch: map.epoch + 1, what }, Recent::of(&map));
+        recent.apply(&mut map, &change).unwrap();
+        assert_eq!(recent.digest(), digest(&map));
+        topology.apply(&change).unwrap();
+    }
+
+    fn add_and_remove(topology: &mut Topology, id: u64) {
+        apply(topology, ChangeKind::PutNode(node(id)));
+        apply(topology, ChangeKind::RemoveNode { node: id });
+    }
+
+    #[test]
+    fn nodes_are_revoked_from_their_removal_until_they_are_added_again() {
+        let mut topology = Topology::new(founding(), [].into()).unwrap();
+        add_and_remove(&mut topology, 4);
+        assert!(topology.map().users.is_empty(), "earlier releases must get the same map");
+        assert_eq!(record_earlier(&topology), None);
+
+        apply(&mut topology, ChangeKind::RaiseLevel { level: STRICT_USERS, replicas: None });
+        add_and_remove(&mut topology, 15);
+        assert_eq!(revoked(topology.map(), TLS), [15].into());
+        let earlier = record_earlier(&topology).expect("node 4 is missing");
+        apply(&mut topology, earlier);
+        assert_eq!((revoked(topology.map(), TLS), record_earlier(&topology)), ([4, 15].into(), None));
+        assert!(revoked(topology.map(), Protection::Secret).is_empty());
+
+        apply(&mut topology, ChangeKind::PutNode(node(4)));
+        assert_eq!((revoked(topology.map(), TLS), record_earlier(&topology)), ([15].into(), None));
+    }
+}
