@@ -227,7 +227,7 @@ impl<S: LogStorage> Raft<S> {
         let Message { from, to: _, term, body } = message;
         match body {
             MessageBody::PreVote { last_index, last_term, committed, witnesses } => {
-                self.learn_of_change(committed, &witnesses);
+                self.learn_of_change(term, committed, &witnesses);
                 self.on_pre_vote(from, term, last_index, last_term);
             }
             MessageBody::Vote { last_index, last_term, transfer } => {

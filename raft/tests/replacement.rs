@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft::testing::Cluster;
 use raft::{
-    ConfChange, ConfChangeStep, ConfState, Config, HardState, Index, InitialState, MemStorage, Message,
-    MessageBody, NodeId, RawNode, Round, Term,
+    ConfChange, ConfChangeStep, ConfState, Config, Entry, EntryKind, HardState, Index, InitialState,
+    MemStorage, Message, MessageBody, NodeId, RawNode, Round, Term,
 };
 
 use crate::node::*;
@@ -165,4 +165,52 @@ fn voter_with_the_longest_log_learns_of_a_committed_change_from_a_candidate() {
     assert!(cluster.node(two).last_index() > cluster.node(four).last_index());
     cluster.tick_all(100);
     assert_eq!(cluster.leader(), Some(two));
+}
+
+/// Returns node 1 in term 1, whose only entry is this change, which it does not know as committed.
+fn holding(step: ConfChangeStep, voters: &[u64], learners: &[u64]) -> RawNode<MemStorage> {
+    let mut storage = MemStorage::new();
+    let data = ConfChange::one(step).encode();
+    storage.write(None, &[Entry { kind: EntryKind::ConfChange, data, ..entry(1, 1) }]);
+    let conf_state = ConfState { voters: ids(voters), learners: ids(learners), voters_outgoing: Vec::new() };
+    start(storage, conf_state, (1, 0), 0)
+}
+
+#[test]
+fn candidate_commits_no_change_for_a_node_in_doubt_or_in_an_earlier_term() {
+    for (is_in_doubt, term, committed) in [(false, 2, 1), (true, 2, 0), (false, 3, 0)] {
+        let mut node = holding(ConfChangeStep::Remove(NodeId(3)), &[1, 2, 3], &[]);
+        if is_in_doubt {
+            node.doubt_log();
+        }
+        let (last_index, last_term, witnesses) = (Index(1), Term(1), ids(&[1, 2]).into());
+        let ask =
+            MessageBody::PreVote { last_index, last_term, committed: (last_term, last_index), witnesses };
+        step(&mut node, 2, term, ask);
+        assert_eq!(node.committed(), Index(committed));
+    }
+}
+
+#[test]
+fn doubt_waits_for_a_learner_only_if_the_log_promotes_it() {
+    let (promote, remove) = (ConfChangeStep::AddVoter(NodeId(5)), ConfChangeStep::Remove(NodeId(5)));
+    for voters in [&[1][..], &[1, 2], &[1, 2, 3, 4]] {
+        for change in [promote, remove] {
+            let mut node = holding(change, voters, &[5]);
+            node.doubt_log();
+            voters[1..].iter().for_each(|from| step(&mut node, *from, 2, pre_vote(0, 0, voters)));
+            assert_eq!(node.is_in_doubt(), change == promote, "{voters:?}");
+            step(&mut node, 5, 2, pre_vote(0, 0, &[]));
+            assert!(!node.is_in_doubt());
+        }
+    }
+}
+
+#[test]
+fn learner_that_knows_no_members_reports_its_log_to_a_node_that_asks() {
+    let mut node = start(MemStorage::new(), ConfState::default(), (1, 0), 0);
+    (0..100).for_each(|_| node.tick(NOW));
+    step(&mut node, 2, 2, pre_vote(5, 1, &[1, 2]));
+    let is_report = |sent: &Message| sent.to == NodeId(2) && matches!(sent.body, MessageBody::PreVote { .. });
+    assert!(sync(&mut node).iter().any(is_report));
 }

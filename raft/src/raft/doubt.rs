@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rand_xoshiro::rand_core::Rng;
 
 use super::Raft;
+use crate::confchange::{ConfChange, ConfChangeStep};
 use crate::entry::EntryKind;
 use crate::message::{Message, MessageBody};
 use crate::storage::LogStorage;
@@ -100,15 +101,17 @@ impl<S: LogStorage> Raft<S> {
     }
 
     /// Sends the end of the log to the other witnesses, in place of an election in which this node must not stand. Those
-    /// that are in doubt need it.
-    pub(super) fn announce_log(&mut self) {
+    /// that are in doubt need it, and so may an `asker` that this node does not know as a member.
+    pub(super) fn announce_log(&mut self, asker: Option<NodeId>) {
         self.reset_election_timer();
         // A sole voter gets no message that would end its doubt.
         if self.is_in_doubt() && self.membership.voters.is_only(self.config.id) {
             self.compare_logs();
         }
         let (from, term, body) = (self.config.id, self.term.next(), self.pre_vote());
-        for to in self.awaited() {
+        let mut receivers = self.awaited();
+        receivers.extend(asker);
+        for to in receivers {
             self.output.messages.push(Message { from, to, term, body: body.clone() });
         }
     }
@@ -123,14 +126,18 @@ impl<S: LogStorage> Raft<S> {
             !voters.incoming.contains(*voter) && voters.incoming.voters().iter().any(is_on_its_host)
         };
         let mut witnesses: BTreeSet<NodeId> = voters.voters().filter(|voter| !is_replaced(voter)).collect();
-        // That change may promote a learner. Only among up to three voters can it form a quorum with the node in doubt alone.
-        let learners = &self.membership.learners;
-        if witnesses.len() <= 2
-            && !learners.is_empty()
+        // That change may add a voter. To three or five voters, it adds no quorum that lacks a majority of them.
+        if !self.membership.is_joint()
+            && (witnesses.len() == 1 || witnesses.len().is_multiple_of(2))
             && self.log.may_hold_change()
-            && !self.holds_no_change()
         {
-            witnesses.extend(learners);
+            let added = |step| if let ConfChangeStep::AddVoter(node) = step { Some(node) } else { None };
+            match self.unapplied_changes() {
+                Some(changes) => {
+                    witnesses.extend(changes.into_iter().flat_map(|it| it.steps).filter_map(added))
+                }
+                None => witnesses.extend(&self.membership.learners),
+            }
         }
         witnesses
     }
@@ -157,25 +164,25 @@ impl<S: LogStorage> Raft<S> {
         let grants = |voter: &NodeId| self.doubt.grants.get(voter) == Some(&self.term.next());
         let granted = self.membership.voters.voters().filter(grants).count();
         let is_even = conf >= 4 && conf % 2 == 0 && !self.membership.is_joint();
-        if is_even && self.membership.voters.contains(own) && granted >= conf - 2 && self.holds_no_change() {
+        let holds_no_change = || self.unapplied_changes().is_some_and(|changes| changes.is_empty());
+        if is_even && self.membership.voters.contains(own) && granted >= conf - 2 && holds_no_change() {
             // The others also grant a term in which they have elected this node before.
             self.become_follower(self.term.next(), None);
             self.end_doubt((self.log.last_term(), self.log.last_index()), own);
         }
     }
 
-    /// True if the entries that are not applied yet can be read now, and none of them changes the members.
-    fn holds_no_change(&self) -> bool {
-        let mut next = self.log.applied().next();
+    /// Returns the changes of the members among the entries that are not applied yet, if those can be read now.
+    fn unapplied_changes(&self) -> Option<Vec<ConfChange>> {
+        let (mut next, mut changes) = (self.log.applied().next(), Vec::new());
         while next <= self.log.last_index() {
-            match self.log.entries(next, READ_BYTES) {
-                Ok(entries) if entries.iter().all(|entry| entry.kind != EntryKind::ConfChange) => {
-                    next = entries.last().map_or(next, |entry| entry.index).next();
-                }
-                _ => return false,
+            let entries = self.log.entries(next, READ_BYTES).ok()?;
+            for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
+                changes.push(ConfChange::decode(&entry.data).ok()?);
             }
+            next = entries.last().map_or(next, |entry| entry.index).next();
         }
-        true
+        Some(changes)
     }
 
     /// Ends the doubt if all witnesses have sent the ends of their logs.

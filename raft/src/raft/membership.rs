@@ -144,11 +144,21 @@ impl<S: LogStorage> Raft<S> {
 
     /// Takes the commit index of a candidate that has other voters. If the leader was lost just after it committed a change,
     /// the node with the longest log may not know of that, and would wait for the votes of a former quorum for ever.
-    pub(super) fn learn_of_change(&mut self, (term, index): (Term, Index), witnesses: &[NodeId]) {
+    pub(super) fn learn_of_change(
+        &mut self,
+        asked: Term,
+        (term, index): (Term, Index),
+        witnesses: &[NodeId],
+    ) {
+        // The leader of this node's term may lack what a later term has committed. A node in doubt needs the voters that the
+        // change removes: they may have committed entries after it.
+        if asked > self.term.next() || self.is_in_doubt() || self.is_leader() || self.installing.is_some() {
+            return;
+        }
         let voters = &self.membership.voters;
         let differs = voters.voters().any(|voter| !witnesses.contains(&voter))
             || witnesses.iter().any(|witness| !voters.contains(*witness));
-        if differs && !self.is_leader() && self.installing.is_none() && self.log.matches(index, term) {
+        if differs && self.log.matches(index, term) {
             self.log.commit_to(index);
         }
     }

@@ -146,7 +146,7 @@ impl<S: LogStorage> Raft<S> {
         if due && self.is_promotable() && !self.holds_its_vote() {
             self.start_campaign();
         } else if due && self.lost().is_some() {
-            self.announce_log();
+            self.announce_log(None);
         }
     }
 }

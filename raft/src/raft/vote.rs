@@ -17,10 +17,10 @@ impl<S: LogStorage> Raft<S> {
             return;
         }
         // The sender knows of a promotion that this node has missed. If the sender is in doubt, it waits for a pre-vote of each
-        // voter, and a learner would never send one.
+        // witness, and a learner would never send one.
         let patience_ticks = self.config.election_ticks.saturating_mul(LEARNER_PATIENCE_ELECTIONS);
-        if self.timers.elapsed_ticks >= patience_ticks && self.membership.learners.contains(&self.config.id) {
-            self.announce_log();
+        if self.timers.elapsed_ticks >= patience_ticks && !self.membership.voters.contains(self.config.id) {
+            self.announce_log(Some(from));
         }
         let free = term > self.term || self.may_vote_for(from);
         let granted = free && self.may_be_led_by(last_index, last_term);
