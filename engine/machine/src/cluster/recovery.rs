@@ -363,7 +363,9 @@ impl Plan {
                 })
             };
             let has_more = |piece: &Piece| {
-                piece.shard == recovered.shard && piece.end.is_none_or(|end| end > source.last)
+                // A position in the log of a parent says nothing about the log of its child.
+                let is_later = |end| source.shard != piece.shard || end > source.last;
+                piece.shard == recovered.shard && piece.end.is_none_or(is_later)
             };
             let has_all_entries = match &recovered.loss {
                 Loss::Nothing => true,

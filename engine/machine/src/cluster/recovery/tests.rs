@@ -314,7 +314,9 @@ fn a_lost_child_is_recovered_from_an_older_replica_of_its_parent() {
     let mut new = report(2, &split, (5, 90));
     new.replicas.pop();
     new.replicas.iter_mut().for_each(|replica| replica.voters[0] = vec![2, 3, 4]);
+    new.pieces = vec![Piece { shard: id, base: None, entries: Vec::new(), end: Some((1, 5)) }];
     let plan = plan_of(&[old.clone(), new]).expect("a plan");
+    assert_eq!(plan.incomplete_shards(), [id], "only the log of the child is left");
     assert_eq!((plan.shards[1].node, plan.shards.len()), (2, split.shards.len()));
     let child = plan.shards.last().expect("the child");
     assert_eq!((child.node, child.source.as_ref()), (1, Some(&old.replicas[1])));
