@@ -176,6 +176,9 @@ impl Note {
     /// Fences the process that has the hold with this note of a new copy, and takes from its last note what the earlier copy has
     /// written. If it has just ended the move, nothing may be deleted.
     pub async fn inherit(&mut self, target: &Target) -> Result<()> {
+        // If this process ends here, the next one must delete nothing on the word of an outdated note.
+        self.written.clear();
+        self.libraries.clear();
         let found = target.swap(self.scope.databases()[0], HOLD, serde_json::to_vec(&*self)?.into()).await?;
         let last = Note::of(&found).filter(|it| it.ending.is_none());
         (self.written, self.libraries) = last.map(|it| (it.written, it.libraries)).unwrap_or_default();
