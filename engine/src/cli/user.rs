@@ -7,6 +7,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use engine_node::access::User;
 use engine_node::access::rules::password_rule;
+use engine_node::access::users::DEFAULT;
 use engine_node::core::users::revocations::unconfirmed_in;
 use net::ClientError;
 use net::credentials::{random_bytes, read_secret};
@@ -27,7 +28,7 @@ pub enum UserCommand {
     Add {
         #[command(flatten)]
         user: Named,
-        /// What the user may do.
+        /// What the user may do; separate several with commas, as in `--can read,write`.
         #[arg(long, value_enum, value_delimiter = ',', required = true)]
         can: Vec<Ability>,
         /// The keys that the user may use, such as 'app:*'; repeat this option for more patterns.
@@ -154,8 +155,10 @@ impl UserCommand {
                     .await
             }
             UserCommand::Remove(Named { name, cluster }) => {
-                cluster.connect().await?.cluster(ClusterOp::RemoveUser { name: name.clone() }).await?;
+                let client = cluster.connect().await?;
+                client.cluster(ClusterOp::RemoveUser { name: name.clone() }).await?;
                 eprintln!("removed user {name}");
+                warn_if_open(&client).await;
                 Ok(())
             }
             UserCommand::List(Access { cluster, output }) => {
@@ -184,7 +187,8 @@ impl Named {
             None => {}
         }
         let op = ClusterOp::SetUser { name: self.name.clone(), rules, exists: Some(exists) };
-        let result = self.cluster.connect().await?.cluster(op).await;
+        let client = self.cluster.connect().await?;
+        let result = client.cluster(op).await;
         if result.is_ok() {
             let hint = if generated.is_some() { "; the password is shown only once" } else { "" };
             eprintln!("{} user {}{hint}", if exists { "changed" } else { "added" }, self.name);
@@ -198,7 +202,22 @@ impl Named {
             super::files::make_output_private();
             println!("{password}");
         }
+        if result.is_ok() && !exists {
+            warn_if_open(&client).await;
+        }
         Ok(result.map(drop)?)
+    }
+}
+
+/// Warns if clients have full access without a login, because adding or removing a user then keeps nobody out. The change has
+/// succeeded, so a failure to list the users is ignored.
+async fn warn_if_open(client: &Client) {
+    let is_open = |user: &User| user.is_enabled && user.no_password && user.is_unrestricted();
+    if users(client).await.is_ok_and(|all| all.iter().any(|(name, user)| name == DEFAULT && is_open(user))) {
+        eprintln!(
+            "ringkv: warning: any client still has full access without a login; once all clients log in, end that with \
+             `ringkv user set default off --profile DIR/admin` (DIR is from `ringkv init --out`)"
+        );
     }
 }
 

@@ -11,7 +11,7 @@ use net::protocol::{ClientHello, ClusterOp, Op, PROTOCOL_VERSIONS, Refusal};
 use net::resp::Value;
 
 use crate::client::Http;
-use crate::harness::{Cluster, Incoming, Node, Redis, Relay, Settings, Signal, Topology, Wire, until};
+use crate::harness::{Cluster, Incoming, Node, Redis, Relay, Said, Settings, Signal, Topology, Wire, until};
 
 const SOON: Duration = Duration::from_secs(60);
 const LOGIN: &str = "AUTH former secret";
@@ -280,6 +280,20 @@ fn a_removed_user_does_not_get_in_through_a_replaced_node_that_restarts() {
     cluster.kill_all();
     start_again(cluster.node_mut(node));
     cluster.node(node).status().expect("the user `default` may ask for the state");
+}
+
+#[test]
+fn add_and_remove_warn_while_no_login_is_needed() {
+    let (cluster, _) = start(1);
+    let endpoint = cluster.node(1).binary.to_string();
+    let warns = |line: &str| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ringkv"));
+        command.args(line.split(' ')).args(["--profile", "none", "--endpoints", &endpoint]);
+        Said::of(command, 0).error.contains("ringkv user set default off")
+    };
+    assert!(warns("user add app --can read,write") && warns("user remove app"));
+    assert!(!warns("user set default resetkeys"));
+    assert!(!warns("user add app --can read,write") && !warns("user remove app"));
 }
 
 #[test]
