@@ -30,6 +30,7 @@ pub(crate) mod copies;
 pub(crate) mod cpu;
 mod current_map;
 mod disk;
+pub(crate) mod early;
 pub mod executor;
 pub mod founding;
 pub(crate) mod gateway;

@@ -234,8 +234,10 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     state.set_connections_max(config.limits.connections_max);
     watch_signals(signals, &config, &state, cores)?;
     notify::notify(notify::READY);
+    let refusing = ports::refuse_clients(&config, &listeners, &ports)?;
     recover::supplements::exchange(&config, &data, &listeners)?;
     let map = Arc::new(join::enter(&config, &data, &listeners, &state, join)?);
+    drop(refusing);
     check_level(&config, map.level)?;
     if credentials::knows_users(&config, &data, &map)? {
         guard.follow(&map);

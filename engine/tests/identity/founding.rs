@@ -10,10 +10,13 @@ use engine_node::data_dir::roster::Rosters;
 use engine_node::data_dir::runs::Record;
 use engine_node::data_dir::{map_file, permission};
 use net::protocol::ClusterOp;
+use net::resp::Value;
 
 use super::addresses::{client_of, grow, grow_from_one_node, has, put};
 use super::copies::{copy, set_back};
-use crate::harness::{Cluster, Node, Process, Said, Secured, Settings, Signal, Topology, move_to, until};
+use crate::harness::{
+    Cluster, Node, Process, Redis, Said, Secured, Settings, Signal, Topology, move_to, until,
+};
 
 const SOON: Duration = Duration::from_secs(60);
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
@@ -98,6 +101,53 @@ fn founding_takes_one_permission_and_uses_it_up() {
         node.wait_to_say(WAITS, said + 1);
         assert_eq!(node.says("the node is serving"), 1);
     }
+}
+
+/// Checks that the Redis ports and the binary port of a waiting node say `why` it does not serve.
+fn refuses_clients(node: &Node, why: &str) {
+    for port in [node.resp, node.resp_cluster] {
+        let mut redis = Redis::connect(port);
+        redis.send(&["SET k early", "SET k later"]);
+        let reply = redis.read();
+        let is_told = |error: &str| error.starts_with("LOADING ") && error.contains(why);
+        assert!(matches!(&reply, Some(Value::Error(error)) if is_told(error)), "{reply:?}");
+        assert_eq!(redis.read(), None);
+    }
+    let mut command = Command::new(RINGKV);
+    command.args(["get", "k", "--profile", "none", "--endpoints", &node.binary.to_string()]);
+    until("the binary port to say why", SOON, || {
+        let said = String::from_utf8_lossy(&command.output().unwrap().stderr).into_owned();
+        said.contains(why).then_some(()).ok_or(said)
+    });
+}
+
+#[test]
+fn waiting_node_refuses_clients_and_never_executes_their_requests() {
+    let mut cluster = Cluster::prepare(small(3));
+    cluster.node_mut(1).founds = false;
+    (1..=3).for_each(|id| cluster.node_mut(id).start());
+    cluster.node(1).wait_to_say(WAITS, 1);
+    Redis::connect(cluster.node(1).resp).send(&["SET k abandoned"]);
+    refuses_clients(cluster.node(1), "ringkv found");
+    run(cluster.node(2), "found", 0);
+    let client = client_of(&cluster, 1);
+    put(&client, "other");
+    let count = until("the Redis port to serve", SOON, || {
+        match Redis::connect(cluster.node(1).resp).ask("EXISTS k") {
+            Value::Integer(count) => Ok(count),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    assert_eq!(count, 0);
+}
+
+#[test]
+fn joining_node_refuses_clients() {
+    let mut cluster = Cluster::prepare(small(3));
+    let stopped = cluster.node(1).binary.to_string();
+    cluster.node_mut(2).start_joining(&[stopped]);
+    cluster.node(2).wait_to_say("joining the cluster", 1);
+    refuses_clients(cluster.node(2), "joining the cluster through");
 }
 
 #[test]

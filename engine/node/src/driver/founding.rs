@@ -1,7 +1,7 @@
 //! The first start of a node: it asks the other nodes for their identities, and answers the same question, until it is
 //! decided whether this node founds the cluster ([`crate::data_dir::founding`]), or until a member of a cluster claims it.
 //! This runs on an executor of its own, with the peer port. Other connections to that port are refused, and try again
-//! later. If the wait takes long, clients of the binary port are told why.
+//! later.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,14 +11,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use net::protocol::ErrorCode;
-use net::transport::Connection;
-
-use super::authenticate::read_hello;
-use super::clients::report;
-use super::pending_connections::PendingConnections;
 use super::presence::roll_call::{self, Reception};
-use super::{Listeners, Progress, executor, listeners};
+use super::{Progress, executor};
 use crate::config::Config;
 use crate::convert;
 use crate::data_dir::founding::{Decision, decide};
@@ -51,17 +45,21 @@ struct Inquiry {
 }
 
 /// Waits until the node knows its cluster.
-pub(crate) fn run(config: Arc<Config>, dir_status: DirStatus, listeners: Listeners) -> io::Result<Outcome> {
+pub(crate) fn run(
+    config: Arc<Config>,
+    dir_status: DirStatus,
+    peer: Vec<TcpListener>,
+    progress: Progress,
+) -> io::Result<Outcome> {
     executor::run_client(move || async move {
         let inquiry =
             Rc::new(Inquiry { config, dir_status, answers: RefCell::default(), silence: RefCell::default() });
-        inquiry.work(listeners).await
+        inquiry.work(peer, progress).await
     })
 }
 
 impl Inquiry {
-    async fn work(self: Rc<Self>, listeners: Listeners) -> Outcome {
-        let Listeners { mut binary, peer, progress } = listeners;
+    async fn work(self: Rc<Self>, peer: Vec<TcpListener>, progress: Progress) -> Outcome {
         let others: BTreeSet<u64> = self.others().map(|(node, _)| node).collect();
         // All these tasks end with the executor.
         let reception = Reception::new(self.config.clone(), convert::store_info(&self.dir_status)).open(peer);
@@ -94,10 +92,6 @@ impl Inquiry {
             });
             if begun.elapsed() >= log_at {
                 log_at += log_at.min(10 * LOG_PAUSE);
-                // Until now, clients have waited in the kernel's queue: most starts are quick, and then serve them.
-                for listener in std::mem::take(&mut binary) {
-                    glommio::spawn_local(self.clone().refuse_clients(listener, progress.clone())).detach();
-                }
                 self.log_wait(&missing, listen.is_some());
             }
             glommio::timer::sleep(LOOK_PAUSE).await;
@@ -159,25 +153,5 @@ impl Inquiry {
             }
             glommio::timer::sleep(ASK_PAUSE).await;
         }
-    }
-
-    /// Tells clients why the node does not serve yet. They try again, or ask another node.
-    async fn refuse_clients(self: Rc<Self>, listener: TcpListener, progress: Progress) {
-        let pending = Rc::new(PendingConnections::new(listeners::PENDING_MAX));
-        let refuse = |mut connection: Connection| {
-            let (config, progress, pending) = (self.config.clone(), progress.clone(), pending.clone());
-            let answer = async move {
-                let refusal = match read_hello(&mut connection, &config.security.credentials).await {
-                    Ok(None) => return,
-                    Ok(Some(_)) => {
-                        report(ErrorCode::ShuttingDown, format!("the node is starting: {}", progress.get()))
-                    }
-                    Err(refusal) => refusal,
-                };
-                listeners::refuse(connection, &refusal).await;
-            };
-            glommio::spawn_local(async move { pending.hear(answer).await }).detach();
-        };
-        listeners::accept_each(listener, &self.config, listeners::CLIENT_HELLO_BYTES_MAX, refuse).await;
     }
 }

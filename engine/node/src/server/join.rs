@@ -135,9 +135,8 @@ fn find_cluster(
     data: &DataDir,
     listeners: &Listeners,
 ) -> Result<ClusterMap, ServeError> {
-    let (binary, peer) = (copy(&listeners.binary)?, copy(&listeners.peer)?);
-    let copies = Listeners { binary, peer, progress: listeners.progress.clone() };
-    let outcome = driver::founding::run(config.clone(), data.dir_status(), copies);
+    let (peer, progress) = (copy(&listeners.peer)?, listeners.progress.clone());
+    let outcome = driver::founding::run(config.clone(), data.dir_status(), peer, progress);
     let decision = match outcome.map_err(|error| start_failed("an executor", &error))? {
         Outcome::Decided(decision) => decision,
         Outcome::Claimed(endpoints) => {

@@ -4,15 +4,17 @@
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::{ServeError, start_failed};
 use crate::config::{Address, Config};
 use crate::data_dir::identity::DataDir;
+use crate::driver::early::EarlyBinary;
 use crate::driver::{Listeners, Port, Progress, Service};
 use crate::frontends::Sockets;
-use crate::frontends::http::early::EarlyHttp;
+use crate::frontends::http::early::{EarlyHttp, refuse_redis};
 use crate::host::ports::{bind_each, is_exposed};
 
 /// Time to wait for a port that the previous process may still hold.
@@ -53,6 +55,20 @@ pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, So
     let ports = Sockets { all, early };
     check_access(config, data, &listeners, &ports)?;
     Ok((listeners, ports))
+}
+
+/// Tells the clients of the binary and Redis ports why the node does not serve, until the result is dropped. A wait for other
+/// nodes or for the operator has no bound, and a request in the kernel's queue would be executed after it, however late.
+pub(super) fn refuse_clients(
+    config: &Arc<Config>,
+    listeners: &Listeners,
+    ports: &Sockets,
+) -> Result<(EarlyBinary, Vec<EarlyHttp>), ServeError> {
+    let failed = |error: io::Error| start_failed("a thread", &error);
+    let redis = ports.all.iter().filter(|(kind, _)| *kind != Service::Http);
+    let redis = redis.map(|(_, listener)| refuse_redis(listener, config, listeners.progress.clone()));
+    let redis = redis.collect::<io::Result<Vec<_>>>().map_err(failed)?;
+    Ok((EarlyBinary::start(listeners, config.clone()).map_err(failed)?, redis))
 }
 
 /// Binds the one-shard port, unless it is in use. `init`, `serve --data` and `demo` open it without being asked, so a

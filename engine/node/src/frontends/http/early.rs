@@ -1,13 +1,13 @@
 //! The HTTP port while the node starts. The node may wait for other nodes, join a cluster or read a long log,
 //! but supervisors check from the first second whether the process is alive. A thread answers until the first
-//! core takes over the listener.
+//! core takes over the listener. The same kind of thread refuses Redis clients while the node waits.
 
 use super::probes;
 use crate::config::Config;
 use crate::driver::Progress;
 use net::credentials::tls::{FIRST_BYTE, Tls};
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -22,6 +22,15 @@ const CLIENT_MAX: Duration = Duration::from_secs(2);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Pause after a failed accept, and between checks while there are too many connections.
 const PAUSE: Duration = Duration::from_millis(20);
+/// Time for which Redis clients wait in the kernel's queue. It covers an ordinary start, because scripts do not retry.
+const REDIS_GRACE: Duration = Duration::from_secs(5);
+
+/// The protocol of a port.
+#[derive(Clone, Copy)]
+enum Speaks {
+    Http { node: u64 },
+    Redis,
+}
 
 /// The thread that answers. It ends when this value is dropped.
 pub struct EarlyHttp {
@@ -33,13 +42,35 @@ pub struct EarlyHttp {
 impl EarlyHttp {
     /// Starts to answer on `listener`, which stays open.
     pub fn start(listener: &TcpListener, config: &Config, progress: Progress) -> io::Result<EarlyHttp> {
-        let listener = listener.try_clone()?;
-        let (stop, stopped) = UnixStream::pair()?;
-        let (node, tls) = (config.node.id, config.security.credentials.tls.clone());
-        let answer = move || accept(&listener, &stopped, node, tls.as_ref(), &progress);
-        let thread = thread::Builder::new().name("early-http".to_owned()).spawn(answer)?;
-        Ok(EarlyHttp { stop: Some(stop), thread: Some(thread) })
+        spawn(listener, Speaks::Http { node: config.node.id }, config, progress)
     }
+}
+
+/// Answers all Redis clients on `listener` with `LOADING` after [`REDIS_GRACE`], and closes their connections.
+pub(crate) fn refuse_redis(
+    listener: &TcpListener,
+    config: &Config,
+    progress: Progress,
+) -> io::Result<EarlyHttp> {
+    spawn(listener, Speaks::Redis, config, progress)
+}
+
+fn spawn(
+    listener: &TcpListener,
+    speaks: Speaks,
+    config: &Config,
+    progress: Progress,
+) -> io::Result<EarlyHttp> {
+    let listener = listener.try_clone()?;
+    let (stop, stopped) = UnixStream::pair()?;
+    let tls = config.security.credentials.tls.clone();
+    let answer = move || {
+        if matches!(speaks, Speaks::Http { .. }) || wait(None, &stopped, Some(REDIS_GRACE)) {
+            accept(&listener, &stopped, speaks, tls.as_ref(), &progress);
+        }
+    };
+    let thread = thread::Builder::new().name("early-port".to_owned()).spawn(answer)?;
+    Ok(EarlyHttp { stop: Some(stop), thread: Some(thread) })
 }
 
 impl Drop for EarlyHttp {
@@ -53,7 +84,13 @@ impl Drop for EarlyHttp {
     }
 }
 
-fn accept(listener: &TcpListener, stopped: &UnixStream, node: u64, tls: Option<&Tls>, progress: &Progress) {
+fn accept(
+    listener: &TcpListener,
+    stopped: &UnixStream,
+    speaks: Speaks,
+    tls: Option<&Tls>,
+    progress: &Progress,
+) {
     // The thread of each open connection has a clone.
     let open = Arc::new(());
     while wait(Some(listener), stopped, None) {
@@ -66,10 +103,10 @@ fn accept(listener: &TcpListener, stopped: &UnixStream, node: u64, tls: Option<&
         let (counted, doing, tls) = (open.clone(), progress.get(), tls.cloned());
         let serve = move || {
             // The client may have disconnected.
-            drop(serve(stream, tls, node, &doing));
+            drop(serve(stream, tls, speaks, &doing));
             drop(counted);
         };
-        drop(thread::Builder::new().name("early-http".to_owned()).spawn(serve));
+        drop(thread::Builder::new().name("early-port".to_owned()).spawn(serve));
         while Arc::strong_count(&open) > CONNECTIONS_MAX {
             if !wait(None, stopped, Some(PAUSE)) {
                 return;
@@ -102,19 +139,39 @@ fn is_complete(head: &[u8]) -> bool {
 }
 
 /// Answers one request, with TLS if the client begins with it.
-fn serve(stream: TcpStream, tls: Option<Tls>, node: u64, doing: &str) -> io::Result<()> {
+fn serve(stream: TcpStream, tls: Option<Tls>, speaks: Speaks, doing: &str) -> io::Result<()> {
     let deadline = Instant::now() + CLIENT_MAX;
     stream.set_write_timeout(Some(CLIENT_MAX))?;
     stream.set_read_timeout(Some(CLIENT_MAX))?;
     let mut first = [0];
     stream.peek(&mut first)?;
     let mut stream = Timed { stream, deadline };
-    let Some(tls) = tls.filter(|_| first == [FIRST_BYTE]) else { return answer(&mut stream, node, doing) };
-    let session = rustls::ServerConnection::new(tls.server()).map_err(io::Error::other)?;
-    let mut stream = rustls::StreamOwned::new(session, stream);
-    answer(&mut stream, node, doing)?;
-    stream.conn.send_close_notify();
-    stream.flush()
+    if let Some(tls) = tls.filter(|_| first == [FIRST_BYTE]) {
+        let session = rustls::ServerConnection::new(tls.server()).map_err(io::Error::other)?;
+        let mut secured = rustls::StreamOwned::new(session, &mut stream);
+        speaks.answer(&mut secured, doing)?;
+        secured.conn.send_close_notify();
+        secured.flush()?;
+    } else {
+        speaks.answer(&mut stream, doing)?;
+    }
+    if matches!(speaks, Speaks::Redis) {
+        // Closing a socket with unread commands resets the connection, and the client may then miss the error.
+        stream.stream.shutdown(Shutdown::Write)?;
+        io::copy(&mut stream, &mut io::sink())?;
+    }
+    Ok(())
+}
+
+impl Speaks {
+    fn answer(self, stream: &mut (impl Read + Write), doing: &str) -> io::Result<()> {
+        match self {
+            Speaks::Http { node } => answer(stream, node, doing),
+            Speaks::Redis => {
+                stream.write_all(format!("-LOADING the node is starting: {doing}\r\n").as_bytes())
+            }
+        }
+    }
 }
 
 /// A socket whose reads fail after a deadline.
