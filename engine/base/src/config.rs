@@ -19,6 +19,7 @@ mod changes;
 mod cluster;
 mod data_dir;
 mod file;
+pub mod own_dir;
 mod sections;
 mod security;
 mod storage;
@@ -124,7 +125,8 @@ impl Config {
         let is_stream =
             !file.is_file() || ["/dev/fd", "/dev/stdin", "/proc"].iter().any(|dir| file.starts_with(dir));
         let base = file.parent().filter(|_| !is_stream).unwrap_or(&working);
-        let (dir, remark) = data_dir::find(&config.node.data_dir, base, &working)
+        let (dir, remark) = own_dir::data_dir(&text, &file, &config.node.data_dir)
+            .and_then(|typed| data_dir::find(&typed, base, &working))
             .or_else(|why| invalid("node.data_dir", why))?;
         config.node.data_dir = dir;
         let has_data = data_dir::has_data(&config.node.data_dir);
@@ -151,6 +153,14 @@ impl Config {
         // All nodes must have the same order, because it determines the preferred leaders.
         config.cluster.nodes.sort_by_key(|node| node.id);
         config.cluster.nodes.iter_mut().for_each(ClusterNode::trim);
+        let Security { ca_file, certificate_file, key_file, secret_file, .. } = &mut config.security;
+        let files =
+            [ca_file, certificate_file, key_file, secret_file, &mut config.origin.added.password_file];
+        for file in files.into_iter().flatten() {
+            if let Some(moved) = own_dir::follow(text, path, file).filter(|moved| moved.exists()) {
+                *file = moved;
+            }
+        }
         let dir = path.parent().unwrap_or(path);
         config.read_password(dir)?;
         config.validate()?;

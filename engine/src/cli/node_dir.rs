@@ -10,7 +10,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use engine_node::config::Config;
+use engine_node::config::{Config, own_dir};
 use engine_node::data_dir::identity;
 use engine_node::host::files;
 use net::credentials::read_text;
@@ -20,6 +20,15 @@ use super::settings::{INVALID, Settings, set};
 
 /// The first line of the configuration. Options never change a file without it, because they may not fit that node.
 const MARK: &str = "# `ringkv serve --data` or `ringkv demo` writes its options into this file, and keeps all other changes.";
+
+/// The sections and keys that name files with credentials.
+const CREDENTIALS: [(&str, &str); 5] = [
+    ("security", "ca_file"),
+    ("security", "certificate_file"),
+    ("security", "key_file"),
+    ("security", "secret_file"),
+    ("resp", "password_file"),
+];
 
 /// The directory, as an absolute path.
 pub struct NodeDir(PathBuf);
@@ -46,7 +55,7 @@ impl NodeDir {
     /// Returns the data directory of the next start.
     pub fn data_dir(&self) -> Result<PathBuf> {
         Ok(match self.read()? {
-            Some(earlier) if !earlier.text.contains(&data_note(&earlier.config.node.data_dir)) => {
+            Some(earlier) if !earlier.text.contains(&own_dir::note(&earlier.config.node.data_dir)) => {
                 Config::load(&self.config())?.node.data_dir
             }
             _ => self.data()?.into(),
@@ -80,16 +89,25 @@ impl NodeDir {
     pub fn first(&self, mut base: DocumentMut, settings: &Settings) -> Result<DocumentMut> {
         settings.fill(&mut base)?;
         set(&mut base, "node", "data_dir", self.data()?);
-        Ok(format!("{MARK}\n{}\n{base}", data_note(Path::new(&self.data()?))).parse()?)
+        Ok(format!("{MARK}\n{}\n{base}", own_dir::note(Path::new(&self.data()?))).parse()?)
     }
 
     /// Returns an earlier configuration with the options.
     pub fn next(&self, earlier: &Earlier, settings: &Settings) -> Result<DocumentMut> {
-        let note = data_note(&earlier.config.node.data_dir);
+        let note = own_dir::note(&earlier.config.node.data_dir);
         let mut document: DocumentMut =
-            earlier.text.replace(&note, &data_note(Path::new(&self.data()?))).parse()?;
+            earlier.text.replace(&note, &own_dir::note(Path::new(&self.data()?))).parse()?;
         if earlier.text.contains(&note) {
             set(&mut document, "node", "data_dir", self.data()?);
+        }
+        // The note no longer records the former directory, so credentials in it would stop following.
+        for (section, key) in CREDENTIALS {
+            let path = document.get(section).and_then(|it| it.get(key)?.as_str()).map(PathBuf::from);
+            if let Some((_, rest)) = path.as_deref().and_then(|path| own_dir::split(&earlier.text, path))
+                && self.0.join(rest).exists()
+            {
+                set(&mut document, section, key, rest.display().to_string());
+            }
         }
         settings.without_addresses_of(&earlier.config).fill(&mut document)?;
         Ok(document)
@@ -99,7 +117,8 @@ impl NodeDir {
     pub fn write(&self, document: &DocumentMut) -> Result<Config> {
         let text = document.to_string();
         let mut config = Config::parse(&text, &self.config()).context(INVALID)?;
-        config.node.data_dir = self.0.join(&config.node.data_dir);
+        let typed = config.node.data_dir.as_path();
+        config.node.data_dir = self.0.join(own_dir::split(&text, typed).map_or(typed, |(_, rest)| rest));
         identity::check(&config)?;
         self.save(&text)?;
         Ok(config)
@@ -129,10 +148,4 @@ impl NodeDir {
         let data = self.0.join("data");
         Ok(data.to_str().with_context(|| format!("{} is not UTF-8", data.display()))?.to_owned())
     }
-}
-
-/// Returns the comment that records the data directory that the options chose. That one follows the directory when it is
-/// moved or copied. A data directory that the user has chosen stays: in its place, the node would begin empty.
-fn data_note(data: &Path) -> String {
-    format!("# While data_dir is {data:?}, it follows the directory of this file.")
 }
