@@ -64,15 +64,15 @@ pub(super) fn find(typed: &Path, base: &Path, working: &Path) -> Result<Found, S
             // The working directory may be the volume of a container, whose other files do not last.
             let device = |dir: &Path| dir.metadata().map(|about| about.dev()).ok();
             let has_parent = literal.parent().is_some_and(|parent| parent != working && parent.exists());
-            let is_volume = has_parent || device(working) != device(base);
-            let (chosen, other) =
-                if is_volume { (literal.clone(), meant.clone()) } else { (meant.clone(), literal.clone()) };
+            if !has_parent && device(working) == device(base) {
+                return Ok((meant, None));
+            }
             let remark = format!(
                 "node.data_dir does not exist yet, and is taken as {}, not as {}; write the whole path",
-                chosen.display(),
-                other.display()
+                literal.display(),
+                meant.display()
             );
-            Ok((chosen, Some(remark)))
+            Ok((literal.clone(), Some(remark)))
         }
     }
 }
@@ -109,7 +109,7 @@ mod tests {
         for dirs in [&["etc/node/d/core-0", "work/d"][..], &["etc/node/d", "etc/d/core-0"]] {
             assert_eq!(choice("d", dirs), Ok(("etc/node/d".to_owned(), false)), "{dirs:?}");
         }
-        assert_eq!(choice("d", &[]), Ok(("etc/node/d".to_owned(), true)));
+        assert_eq!(choice("d", &[]), Ok(("etc/node/d".to_owned(), false)));
         assert_eq!(choice("d/1", &["work/d"]), Ok(("work/d/1".to_owned(), true)), "a prepared volume");
         assert_eq!(choice("/no/such", &[]), Ok(("/no/such".to_owned(), false)));
         let home = std::env::home_dir().unwrap().join("no-such").display().to_string();
