@@ -38,6 +38,32 @@ fn init_writes_a_valid_configuration_once() {
     assert!(!folder.path().join("here").exists(), "the doctor makes nothing");
 }
 
+#[test]
+fn commands_on_a_copied_directory_spare_the_original() {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let data = folder.path().join("original/data");
+    let init =
+        ringkv(folder.path(), &["init", "-", "--no-sizing", "--data-dir", data.to_str().expect("UTF-8")]);
+    // The comment is that of `serve --data`, in this and in earlier releases.
+    let text = format!(
+        "# While data_dir is {data:?}, it follows the directory of this file.\n{}",
+        String::from_utf8_lossy(&init.stdout)
+    );
+    let [original, copy] = ["original", "copy"].map(|name| {
+        let dir = folder.path().join(name);
+        let former = dir.join("data/replaced-0001c32b64b999a7");
+        fs::create_dir_all(&former).expect("it is made");
+        fs::create_dir_all(dir.join("data/core-0")).expect("it is made");
+        fs::write(dir.join("ringkv.toml"), &text).expect("it is written");
+        former
+    });
+    let output =
+        ringkv(folder.path(), &["recover", "--config", "copy/ringkv.toml", "--delete-former", "--yes"]);
+    assert!(output.status.success(), "{output:?}");
+    assert!(original.exists() && !copy.exists(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("/copy/data"), "{output:?}");
+}
+
 /// Returns a port such that the node's other ports, at fixed distances from it, are free as well. Tests run at
 /// once, so each searches in a `range` of its own.
 fn free_port(range: Range<u16>) -> u16 {

@@ -177,9 +177,10 @@ fn one_of_three_disks_is_enough_to_continue() {
     let mut redis = Redis::connect(cluster.node(1).resp);
     assert_eq!(redis.ask("SET brief x EX 5000"), Value::Simple("OK".into()));
     cluster.wait_until_all_caught_up(SOON);
-    is_refused(&cluster, &["--yes"], 3, "in use by another ringkv process");
+    is_refused(&cluster, &["--yes"], 3, "in use by another ringkv process; stop that process\n");
     cluster.node_mut(1).kill();
-    is_refused(&cluster, &["--yes"], 3, "are running with data of this cluster: nodes 2, 3");
+    is_refused(&cluster, &["--yes"], 3, "of this cluster are running: nodes 2, 3");
+    is_refused(&cluster, &["--yes"], 3, "started empty since the loss does not count");
     cluster.node_mut(1).start();
     wait_until_applied(&cluster);
 
@@ -191,7 +192,10 @@ fn one_of_three_disks_is_enough_to_continue() {
     cluster.node_mut(1).start();
     dump_the_rest(&mut cluster, written.len() + 1);
 
-    assert_eq!(recover(&cluster, 1, &["--yes"]).0, Some(0));
+    let (code, said) = recover(&cluster, 1, &["--yes"]);
+    let dir = cluster.node(1).data_dir().display().to_string();
+    assert!(code == Some(0) && said.contains(&dir) && said.contains("in an empty location"), "{said}");
+    is_refused(&cluster, &["--delete-former"], 1, &format!("former data of node 1 in {dir}:"));
     is_refused(&cluster, &["--yes"], 1, "nothing needs to be recovered");
     is_refused(&cluster, &["--delete-former", "--yes"], 3, "has not started since");
     cluster.node_mut(1).start();

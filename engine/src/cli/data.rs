@@ -75,21 +75,27 @@ impl Data {
                 common.output.show(&json!({ "set_aside": asides }), || list(&asides));
             }
             Data::Restore { name, common } => {
-                let aside = offline::restore(&Config::load(&common.config)?, &name)?;
+                let config = Config::load(&common.config)?;
+                let aside = offline::restore(&config, &name)?;
                 common.output.show(&json!({ "restored": aside }), || {
                     format!(
-                        "the node will use {name} as its replica of shard {} at the next start",
+                        "the node will use {name} in {} as its replica of shard {} at the next start",
+                        config.node.data_dir.display(),
                         aside.shard
                     )
                 });
             }
             Data::Remove { name, common } => {
-                let aside = offline::remove(&Config::load(&common.config)?, &name)?;
-                common.output.show(&json!({ "removed": aside }), || format!("removed {name}"));
+                let config = Config::load(&common.config)?;
+                let aside = offline::remove(&config, &name)?;
+                common.output.show(&json!({ "removed": aside }), || {
+                    format!("removed {name} from {}", config.node.data_dir.display())
+                });
             }
             Data::AcceptLoss(common) => {
-                let losses = offline::accept_loss(&Config::load(&common.config)?)?;
-                common.output.show(&json!({ "accepted": losses }), || accepted(&losses));
+                let config = Config::load(&common.config)?;
+                let losses = offline::accept_loss(&config)?;
+                common.output.show(&json!({ "accepted": losses }), || accepted(&config, &losses));
             }
             Data::Move(common) => {
                 let config = Config::load(&common.config)?;
@@ -101,7 +107,11 @@ impl Data {
                 );
                 DataDir::claim(&config)?.confirm_move(address)?;
                 common.output.show(&json!({ "moved_to": address }), || {
-                    format!("node {} may start at {address}; never start its original again", config.node.id)
+                    format!(
+                        "node {} in {} may start at {address}; never start its original again",
+                        config.node.id,
+                        dir.display()
+                    )
                 });
             }
             Data::Fork { yes, common } => {
@@ -125,16 +135,20 @@ fn list(asides: &[Aside]) -> String {
     text
 }
 
-fn accepted(losses: &[Loss]) -> String {
+fn accepted(config: &Config, losses: &[Loss]) -> String {
+    let dir = config.node.data_dir.display();
     if losses.is_empty() {
-        return "no data is missing; nothing was changed".to_owned();
+        return format!("no data is missing; nothing was changed in {dir}");
     }
     let lines = losses.iter().map(|Loss { core, shard }| match shard {
         Some(shard) => format!("core {core}: accepted the loss of the replica of shard {shard}"),
         None => format!("core {core}: accepted the loss of the log, and with it of all replicas of the core"),
     });
     let lines: Vec<String> = lines.collect();
-    lines.join("\n") + "\nthe node will get the data from the other nodes at the next start"
+    format!(
+        "{}\nthe node in {dir} will get the data from the other nodes at the next start",
+        lines.join("\n")
+    )
 }
 
 fn forked(config: &Config, Forked { from, changed, nodes }: &Forked) -> String {
@@ -149,8 +163,9 @@ fn forked(config: &Config, Forked { from, changed, nodes }: &Forked) -> String {
     let advice = unlisted
         .map(|node| format!("\nadd node {node} to [[cluster.nodes]], with the addresses of its copy"));
     format!(
-        "node {node} now belongs to the cluster `{cluster}`, with the data that it had in `{from}`\n\
+        "node {node} in {} now belongs to the cluster `{cluster}`, with the data that it had in `{from}`\n\
          the new cluster serves once its nodes {nodes:?} are all forked and started; it has no backup{}",
+        config.node.data_dir.display(),
         advice.collect::<String>()
     )
 }

@@ -64,7 +64,7 @@ impl Recover {
                 });
                 return verdict(&config);
             }
-            Some(Resumed::Undo) if self.undo => return Ok(self.show_undone()),
+            Some(Resumed::Undo) if self.undo => return Ok(self.show_undone(&config)),
             Some(_) => eprintln!("ringkv: first completed a recovery or --undo that was interrupted"),
             None => {}
         }
@@ -73,7 +73,7 @@ impl Recover {
         }
         if self.undo {
             recover::undo(&config)?;
-            return Ok(self.show_undone());
+            return Ok(self.show_undone(&config));
         }
         let recovery = Recovery::examine(config.clone(), &self.skip, &|shard| {
             eprintln!("ringkv: reading the data of shard {shard}")
@@ -128,7 +128,8 @@ impl Recover {
             }
         }
         recovery.check_others_are_stopped(&plan)?;
-        let question = format!("Replace the data of node {node} as described above?");
+        let dir = &config.node.data_dir;
+        let question = format!("Replace the data of node {node} in {} as described above?", dir.display());
         if !self.yes && !confirmed(&question)? {
             eprintln!("ringkv: nothing was changed");
             return Ok(ExitCode::from(1));
@@ -144,7 +145,7 @@ impl Recover {
         self.output.show(&result, || {
             let found = lost.iter().map(|lost| lost_line(&plan, lost)).chain(parts.iter().map(part_line));
             found
-                .chain([next_steps(&plan, node, &kept)])
+                .chain([next_steps(&plan, node, &dir.join(&kept))])
                 .chain(unrecovered.iter().map(unrecovered_line))
                 .collect()
         });
@@ -158,8 +159,9 @@ impl Recover {
     }
 
     fn delete_former(&self, config: &Config) -> Result<ExitCode> {
+        let dir = config.node.data_dir.display();
         let question = format!(
-            "Permanently delete the former data of node {}: all that recoveries and --undo have replaced?",
+            "Permanently delete the former data of node {} in {dir}: all that recoveries and --undo have replaced?",
             config.node.id
         );
         if !self.yes && !confirmed(&question)? {
@@ -168,17 +170,19 @@ impl Recover {
         }
         let count = recover::delete_former(config)?;
         self.output.show(&json!({ "deleted": count }), || match count {
-            0 => "there was no former data".to_owned(),
-            _ => "deleted the former data".to_owned(),
+            0 => format!("there was no former data in {dir}"),
+            _ => format!("deleted the former data in {dir}"),
         });
         Ok(ExitCode::SUCCESS)
     }
 
-    fn show_undone(&self) -> ExitCode {
+    fn show_undone(&self, config: &Config) -> ExitCode {
         self.output.show(&json!({ "undone": true }), || {
-            "the next start uses the data from before the last recovery; run --undo on all recovered nodes before you \
-             start any of them"
-                .to_owned()
+            format!(
+                "the next start uses the data in {} from before the last recovery; run --undo on all recovered nodes \
+                 before you start any of them",
+                config.node.data_dir.display()
+            )
         });
         ExitCode::SUCCESS
     }
@@ -371,7 +375,7 @@ fn unrecovered_line((shard, path): &(u32, PathBuf)) -> String {
     )
 }
 
-fn next_steps(plan: &Plan, node: u64, kept: &str) -> String {
+fn next_steps(plan: &Plan, node: u64, kept: &Path) -> String {
     let others: BTreeSet<u64> = plan.survivors.iter().copied().filter(|other| *other != node).collect();
     let mut text = format!("\nnode {node} is recovered");
     if !others.is_empty() {
@@ -385,8 +389,11 @@ fn next_steps(plan: &Plan, node: u64, kept: &str) -> String {
             list(&lost)
         );
     }
+    text +=
+        "\n- if the cluster has a backup, run `ringkv backup stop`, and start a new one in an empty location";
     text += &format!(
-        "\n- the former data is kept as {kept}: --undo puts it back, --delete-former deletes it and frees the space"
+        "\n- the former data is kept as {}: --undo puts it back, --delete-former deletes it and frees the space",
+        kept.display()
     );
     text
 }

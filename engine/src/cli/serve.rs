@@ -130,7 +130,11 @@ impl Serve {
 /// Ends the process at once after an error: other cores may still be running.
 fn end(result: Result<(), ServeError>) -> ExitCode {
     if let Err(error) = result {
-        fatal::fail_with(&format!("ringkv: {}\n", crate::with_causes(&error.into())), FAILURE);
+        let advice = match error {
+            ServeError::DataDir(DataDirError::InUse(_)) => ", or give this node its own node.data_dir",
+            _ => "",
+        };
+        fatal::fail_with(&format!("ringkv: {}{advice}\n", crate::with_causes(&error.into())), FAILURE);
     }
     ExitCode::SUCCESS
 }

@@ -175,10 +175,7 @@ pub enum DataDirError {
         source: io::Error,
     },
     /// Another running process uses the directory.
-    #[error(
-        "the data directory {0} is in use by another ringkv process; stop that process, or give this node its own \
-         node.data_dir"
-    )]
+    #[error("the data directory {0} is in use by another ringkv process; stop that process")]
     InUse(PathBuf),
     /// The directory belongs to another node or cluster, or has another layout.
     #[error(

@@ -203,7 +203,9 @@ impl Superseded {
         format!(
             "the data directory {} is superseded, and does not serve any more: {what}. Move it away, and start the node \
              again: the node then gets the current data from its cluster. Keep the directory until `ringkv status` \
-             succeeds, and while you need writes that only it has.{more}",
+             succeeds, and while you need writes that only it has. To read those, give it a configuration with a new \
+             cluster.id and other addresses, run `ringkv data fork` and then `ringkv recover` with that, and start it: \
+             see docs/recovery.md#superseded-nodes.{more}",
             dir.display()
         )
     }

@@ -83,9 +83,10 @@ pub enum RecoverError {
     },
     /// Other nodes of the cluster run with their data.
     #[error(
-        "other nodes are running with data of this cluster: {}. If a majority of the nodes can run, start them \
-         instead: nothing is lost then. Otherwise stop them, and recover from all nodes that have data: see \
-         docs/recovery.md",
+        "other nodes of this cluster are running: {}. If a majority of the nodes still has its data, start these \
+         instead: nothing is lost then. A node that has started empty since the loss does not count, because it gets no \
+         data from a shard without a leader. Without such a majority, stop all nodes, and run this command again on those \
+         that still have their data: see docs/recovery.md",
         list(.0)
     )]
     Running(BTreeSet<u64>),
