@@ -405,12 +405,14 @@ impl Cluster {
 }
 
 /// Adds which port the command line needs, because a Redis or HTTP port looks like a node that does not answer. A
-/// refused connection, or a name without an address, cannot be such a port. If TLS fails, the cause may also be an
-/// installed profile, which the command uses without being asked to.
+/// refused connection, a name without an address, or a starting node cannot be such a port. If TLS fails, the cause may also
+/// be an installed profile, which the command uses without being asked to.
 fn with_port_advice(error: ConnectError) -> ConnectError {
     match error {
         ConnectError::Unreachable { mut last }
-            if !last.contains("Connection refused") && !last.contains("lookup") =>
+            if !["Connection refused", "lookup", "the node is starting"]
+                .iter()
+                .any(|it| last.contains(it)) =>
         {
             if last.contains("TLS failed") {
                 last += "; if the installed profile belongs to another cluster, add --profile none";

@@ -117,7 +117,7 @@ fn refuses_clients(node: &Node, why: &str) {
     command.args(["get", "k", "--profile", "none", "--endpoints", &node.binary.to_string()]);
     until("the binary port to say why", SOON, || {
         let said = String::from_utf8_lossy(&command.output().unwrap().stderr).into_owned();
-        said.contains(why).then_some(()).ok_or(said)
+        (said.contains(why) && !said.contains("--endpoints takes")).then_some(()).ok_or(said)
     });
 }
 
