@@ -177,8 +177,8 @@ fn holding(step: ConfChangeStep, voters: &[u64], learners: &[u64]) -> RawNode<Me
 }
 
 #[test]
-fn candidate_commits_no_change_for_a_node_in_doubt_or_in_an_earlier_term() {
-    for (is_in_doubt, term, committed) in [(false, 2, 1), (true, 2, 0), (false, 3, 0)] {
+fn change_is_committed_in_the_term_of_the_candidate_and_not_in_doubt() {
+    for (is_in_doubt, term, committed) in [(false, 2, 1), (true, 2, 0), (false, 3, 1)] {
         let mut node = holding(ConfChangeStep::Remove(NodeId(3)), &[1, 2, 3], &[]);
         if is_in_doubt {
             node.doubt_log();
@@ -187,7 +187,7 @@ fn candidate_commits_no_change_for_a_node_in_doubt_or_in_an_earlier_term() {
         let ask =
             MessageBody::PreVote { last_index, last_term, committed: (last_term, last_index), witnesses };
         step(&mut node, 2, term, ask);
-        assert_eq!(node.committed(), Index(committed));
+        assert_eq!((node.committed(), node.term()), (Index(committed), Term(term - 1)));
     }
 }
 

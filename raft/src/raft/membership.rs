@@ -150,17 +150,20 @@ impl<S: LogStorage> Raft<S> {
         (term, index): (Term, Index),
         witnesses: &[NodeId],
     ) {
-        // The leader of this node's term may lack what a later term has committed. A node in doubt needs the voters that the
-        // change removes: they may have committed entries after it.
-        if asked > self.term.next() || self.is_in_doubt() || self.is_leader() || self.installing.is_some() {
-            return;
-        }
         let voters = &self.membership.voters;
         let differs = voters.voters().any(|voter| !witnesses.contains(&voter))
             || witnesses.iter().any(|witness| !voters.contains(*witness));
-        if differs && self.log.matches(index, term) {
-            self.log.commit_to(index);
+        let is_news = index > self.log.committed() && self.log.matches(index, term);
+        // A node in doubt needs the voters that the change removes: they may have committed entries after it.
+        let is_busy = self.is_in_doubt() || self.is_leader() || self.is_sticky() || self.installing.is_some();
+        if !differs || !is_news || is_busy {
+            return;
         }
+        // The leader of an earlier term than the candidate's may lack what the candidate knows as committed.
+        if asked > self.term.next() {
+            self.become_follower(Term(asked.0 - 1), None);
+        }
+        self.log.commit_to(index);
     }
 
     // Removed nodes
