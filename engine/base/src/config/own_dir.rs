@@ -29,7 +29,8 @@ pub(super) fn follow(text: &str, file: &Path, path: &Path) -> Option<PathBuf> {
         |dir: &Path| recorded.canonicalize().is_ok_and(|it| dir.canonicalize().is_ok_and(|dir| dir == it));
     // The two directories differ if the file is a symbolic link.
     let named = std::path::absolute(file).ok()?;
-    let dir = named.parent().filter(|dir| is_recorded(dir) || dir.join(rest).exists()).or(real.parent())?;
+    let dir =
+        named.parent().filter(|dir| is_recorded(dir) || has_data(&dir.join("data"))).or(real.parent())?;
     (!is_recorded(dir)).then(|| dir.join(rest))
 }
 
@@ -37,12 +38,17 @@ pub(super) fn follow(text: &str, file: &Path, path: &Path) -> Option<PathBuf> {
 pub(super) fn data_dir(text: &str, file: &Path, typed: &Path) -> Result<PathBuf, String> {
     match follow(text, file, typed) {
         // Only the file was copied. Its node must neither begin empty, nor use the data of another node.
-        Some(moved) if !moved.exists() && has_data(typed) => Err(format!(
-            "this file was copied without its data, so it may mean {0} or {1}; create {0} to use that, or delete the \
+        // An unmounted volume leaves an empty directory, so that counts too.
+        Some(moved)
+            if !moved.exists() && split(text, typed).is_some_and(|(recorded, _)| recorded.exists()) =>
+        {
+            Err(format!(
+                "this file was copied without its data, so it may mean {0} or {1}; create {0} to use that, or delete the \
              comment `# While data_dir is …` to use {1}",
-            moved.display(),
-            typed.display()
-        )),
+                moved.display(),
+                typed.display()
+            ))
+        }
         moved => Ok(moved.unwrap_or_else(|| typed.to_owned())),
     }
 }
@@ -89,6 +95,7 @@ mod tests {
         uses(&second, &copy);
         let link = top.path().join("link.toml");
         std::os::unix::fs::symlink(&second, &link).unwrap();
+        fs::create_dir(top.path().join("data")).unwrap();
         uses(&link, &copy);
         fs::remove_dir_all(&original).unwrap();
         uses(&second, &copy);
@@ -109,7 +116,11 @@ mod tests {
         let top = tempfile::tempdir().unwrap();
         let (original, alone) = (top.path().join("a"), top.path().join("ringkv.toml"));
         fs::copy(write(&original, &original, &original.join("data")), &alone).unwrap();
-        let error = Config::load(&alone).unwrap_err().to_string();
-        assert!(error.contains("copied without its data"), "{error}");
+        for _ in 0..2 {
+            let error = Config::load(&alone).unwrap_err().to_string();
+            assert!(error.contains("copied without its data"), "{error}");
+            fs::remove_dir_all(&original).unwrap();
+            fs::create_dir(&original).unwrap();
+        }
     }
 }
