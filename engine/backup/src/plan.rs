@@ -11,7 +11,7 @@ use std::sync::Arc;
 use engine_base::config::Config;
 use engine_machine::cluster::recovery::{first_index, first_index_without_clock};
 use engine_machine::cluster::timeline::Timeline;
-use engine_machine::cluster::{backup, placement, replicas, settings};
+use engine_machine::cluster::{backup, placement, removed, replicas, settings};
 use net::map::ClusterMap;
 use serde::{Deserialize, Serialize};
 
@@ -77,6 +77,9 @@ impl Plan {
         let mut entries =
             if keeps_users { (*header.users).clone() } else { settings::without_users(&header.users) };
         entries.remove(backup::ENTRY);
+        if !keeps_users {
+            entries.remove(removed::ENTRY);
+        }
         plan.map.users = Arc::new(entries);
         (plan.map.epoch, plan.map.level) = (header.epoch.saturating_add(1), header.level);
         // The number of replicas belongs to the new nodes, like the placement.

@@ -46,7 +46,7 @@ fn certificates_of_a_removed_node_and_of_admin_stop_working() {
     let mut cluster = Secured::start("--tls --replicas 2");
     cluster.run("ringkv set k value");
     wait_to_read(&cluster, "node-3", true);
-    cluster.run("ringkv admin leave 3");
+    cluster.run("ringkv admin leave 3 --profile shop/node-3 --endpoints 10.0.0.1:7051");
     wait_to_read(&cluster, "node-3", false);
 
     cluster.nodes[2].kill();

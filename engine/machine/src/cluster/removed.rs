@@ -15,12 +15,17 @@ use super::topology::{ChangeKind, Topology};
 use crate::config::Protection;
 
 /// The entry of the map with the ids, separated by commas. It is stored like a [setting](super::settings).
-pub(super) const ENTRY: &str = ":removed-nodes";
+pub const ENTRY: &str = ":removed-nodes";
 
 /// Returns the nodes whose certificates are revoked. Without TLS there are none, because all nodes share their credentials.
 pub fn revoked(map: &ClusterMap, protection: Protection) -> BTreeSet<u64> {
     let has_tls = matches!(protection, Protection::Tls { .. });
     listed(map).filter(|node| has_tls && map.node(*node).is_none()).collect()
+}
+
+/// Returns the reason why the certificate of a removed node is refused. Its holder learns of the removal from this text.
+pub fn refusal(node: u64) -> String {
+    format!("node {node} was removed from the cluster, so its certificate is revoked")
 }
 
 /// Puts a node on the list. Below level 9 a map has none.

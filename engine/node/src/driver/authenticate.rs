@@ -20,9 +20,6 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The start of the password in [`forwarding_credentials`].
 const NODE_PASSWORD: &str = "data directory ";
 
-/// A part of the reason why the certificate of a removed node is refused. That node learns of its removal from it.
-pub(super) const REVOKED: &str = "was removed from the cluster, so its certificate is revoked";
-
 /// Returns the credentials with which a node joins a cluster, or asks other nodes for their maps. The password of the other
 /// nodes is in `RINGKV_PASSWORD`, unless that belongs to another user than `default`, or else is this node's own.
 pub(super) fn credentials(config: &Config) -> Credentials {
@@ -82,8 +79,9 @@ impl Port<'_> {
         if let Some(node) = caller.removed_node().filter(|_| !is_marked) {
             caller.note_failed_login(&Subject::Node(node).to_string());
             return Err(unauthenticated(format!(
-                "node {node} {REVOKED}; use a new node.id, or, if nobody else can have the key of node {node}, add that node \
-                 again with `ringkv admin join`"
+                "{}; use a new node.id, or, if nobody else can have the key of node {node}, add that node again with \
+                 `ringkv admin join`",
+                crate::cluster::removed::refusal(node)
             )));
         }
         match is_confirmed || caller.is_built_in() {

@@ -455,7 +455,9 @@ impl Clients {
         }
         let checked = client.caller.borrow_mut().check_op(op, request.shard, request.namespace);
         if let Err(denial) = checked {
-            return self.refuse(client, request.id, operation, Refusal::Denied { why: denial.to_string() });
+            let removed = client.caller.borrow().removed_node();
+            let why = removed.map_or_else(|| denial.to_string(), crate::cluster::removed::refusal);
+            return self.refuse(client, request.id, operation, Refusal::Denied { why });
         }
         if asks_for_keys {
             let answer = contended::answer(&self.node.loads.locks(), &mut client.caller.borrow_mut());

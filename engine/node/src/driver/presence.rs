@@ -15,11 +15,12 @@ use net::protocol::{Answer, ClusterIdentity, ClusterOp, Op, Refusal};
 use net::transport::client::Target;
 use net::{Client, ClientConfig};
 
-use super::authenticate::{REVOKED, credentials};
+use super::authenticate::credentials;
 use super::gateway::{Gateway, GatewayError, Mode, client_config};
 use super::{Driver, MeshMessage, join};
 use crate::cluster::moves::is_at;
 use crate::cluster::placement::own_entry;
+use crate::cluster::removed;
 use crate::cluster::timeline::Timeline;
 use crate::cluster::topology::{Change, ChangeKind};
 use crate::convert;
@@ -256,7 +257,9 @@ impl Driver {
                 Ok(client) => client,
                 Err(error) => {
                     let why = error.to_string();
-                    if why.contains(REVOKED) && !self.mesh.node.is_revoked.swap(true, Ordering::Relaxed) {
+                    if why.contains(&removed::refusal(self.config.node.id))
+                        && !self.mesh.node.is_revoked.swap(true, Ordering::Relaxed)
+                    {
                         tracing::warn!(why, "this node was removed from the cluster; stop it");
                     }
                     continue;

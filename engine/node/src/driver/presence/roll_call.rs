@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::TcpListener;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -383,7 +384,8 @@ impl Driver {
             executor::pause(PAUSE).await;
             let map = self.map.get();
             // A node that was removed has no claim on any other.
-            let others = map.nodes.iter().filter(|node| node.id != own && map.node(own).is_some());
+            let is_member = map.node(own).is_some() && !self.mesh.node.is_revoked.load(Ordering::Relaxed);
+            let others = map.nodes.iter().filter(|node| node.id != own && is_member);
             for node in others.filter(|node| !self.peers.is_alive(node.id)) {
                 if self.peers.roll_call.calling.borrow_mut().insert(node.id) {
                     glommio::spawn_local(self.clone().call(node.clone())).detach();

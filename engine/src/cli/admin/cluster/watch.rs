@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use engine_node::cluster::removed;
 use engine_node::cluster::settings::{Assignment, REPLICAS};
 use net::map::ClusterMap;
 use net::protocol::{ClusterAccount, ClusterOp};
@@ -151,6 +152,12 @@ pub async fn until(
                 "the cluster answered with map epoch {}, expected {}",
                 account.epoch, begun.epoch
             ))?,
+            // The command runs with the certificate of the node that has just left.
+            Err(error) if matches!(goal, Goal::Gone { node } if error.to_string().contains(&removed::refusal(*node))) =>
+            {
+                bar.finish_and_clear();
+                return Ok(ClusterAccount { epoch: begun.epoch, ..ClusterAccount::default() });
+            }
             Err(error) => patience.check_error(&error)?,
         }
     }
