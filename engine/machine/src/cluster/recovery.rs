@@ -99,8 +99,8 @@ pub struct ReplicaReport {
     pub generation: u64,
     /// Term and index of the last entry that can be used.
     pub last: (u64, u64),
-    /// Term and index of the last entry that is not empty, as far as the log still has it. Replicas with the same one have
-    /// the same data.
+    /// Term and index of the last entry that may have changed the data, which the log need not have any more. Replicas with
+    /// the same one have the same data.
     pub last_write: (u64, u64),
     /// Time of the last write in it, in milliseconds since 1970; 0 if there is none.
     pub written_ms: u64,
@@ -359,7 +359,9 @@ impl Plan {
             let is_supplied = |(start, end): &(Hex, Hex)| {
                 recovered.donors.iter().any(|(_, donor)| {
                     let lacks = donor.wanted.iter().any(|(first, last)| first < end && start < last);
-                    donor.last_write == source.last_write && !donor.is_rebuilt() && !lacks
+                    let is_current = donor.last_write == source.last_write
+                        || (donor.last >= source.last_write && source.agrees_with(donor.last));
+                    is_current && !donor.is_rebuilt() && !lacks
                 })
             };
             let has_more = |piece: &Piece| {

@@ -97,6 +97,13 @@ fn shard_is_incomplete_unless_a_current_copy_has_each_damaged_range() {
     assert!(incomplete(Some(damaged(2, (4, 70), [3, 5]))).is_empty());
     assert_eq!(incomplete(Some(damaged(2, (4, 70), [2, 5]))), [1]);
     assert_eq!(incomplete(Some(damaged(2, (4, 60), [3, 5]))), [1]);
+    // The source has no write after entry 65, but has dropped more of its log than the other copy.
+    for (last, expected) in [((4, 65), vec![]), ((4, 64), vec![1]), ((3, 66), vec![1])] {
+        let mut reports = [damaged(1, (4, 70), [1, 3]), damaged(2, last, [3, 5])];
+        (reports[0].replicas[1].last_write, reports[0].replicas[1].terms) = ((4, 65), vec![(4, 66)]);
+        reports[1].replicas[1].last_write = (3, 50);
+        assert_eq!(plan_of(&reports).expect("a plan").incomplete_shards(), expected);
+    }
 }
 
 #[test]

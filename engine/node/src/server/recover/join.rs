@@ -18,6 +18,7 @@ use raft::{Checksum, Entry, EntryKind, Index, Term};
 
 use super::remains::End;
 use crate::cluster::recovery::{Hex, Piece, PieceEntry, ReplicaReport, Report};
+use crate::machine::Bare;
 use crate::machine::repair::Gaps;
 
 pub(super) fn piece_entry(entry: &Entry) -> PieceEntry {
@@ -53,12 +54,17 @@ pub(super) fn entries_after<'a>(
     })
 }
 
+/// False for the entries that a leader appends by itself, and that leave the data as they are.
+pub(super) fn may_write(payload: &[u8]) -> bool {
+    !payload.is_empty() && Bare::decode(payload).is_none()
+}
+
 /// Returns the report of a replica as of the end of its continued log.
 pub(super) fn continued(replica: &ReplicaReport, pieces: &[Piece]) -> ReplicaReport {
     let (mut report, mut end) = (replica.clone(), End::of_report(replica));
     for entry in entries_after(replica, pieces) {
         end.pass(&entry);
-        if !entry.data.is_empty() {
+        if may_write(&entry.data) {
             report.last_write = end.last;
         }
         if report.terms.last().is_some_and(|(term, _)| *term != end.last.0) {
@@ -113,6 +119,24 @@ mod tests {
         // The leader of term 3 may have replaced entry 6, or has.
         assert_eq!(end((2, 6), &[&[(3, 7)]]), (2, 6));
         assert_eq!(end((2, 6), &[&[(3, 6), (3, 7)]]), (2, 6));
+    }
+
+    #[test]
+    fn compaction_of_the_log_is_no_write() {
+        for (payload, last_write) in
+            [(Bare::Compaction(5).encode(), (2, 6)), (Bytes::from_static(b"put"), (2, 7))]
+        {
+            let entry = PieceEntry {
+                term: 2,
+                index: 7,
+                kind: EntryKind::Normal.into(),
+                payload: Hex(payload.to_vec()),
+            };
+            let piece = Piece { shard: 1, base: None, entries: vec![entry], end: None };
+            let replica =
+                ReplicaReport { shard: 1, last: (2, 6), last_write: (2, 6), ..ReplicaReport::default() };
+            assert_eq!(continued(&replica, &[piece]).last_write, last_write);
+        }
     }
 
     #[test]

@@ -324,15 +324,17 @@ impl CoreData<'_> {
         Ok(Some(Opened { store, state, machine, damaged_parts }))
     }
 
-    /// Returns the term and index of the last entry up to `last` that is not empty, or those of `last` if the log does not
-    /// have it any more.
+    /// Returns the term and index of the last entry up to `last` that may have changed the data.
     fn last_write(&self, stream: StreamId, last: (u64, u64)) -> (u64, u64) {
-        let Some(log) = self.log else { return last };
-        let mut entries = (log.first_index(stream)..=last.1).rev().map_while(|index| {
-            log.read(stream, index).into_iter().next().filter(|entry| entry.index == index)
-        });
-        let write = entries.find(|entry| !entry.payload.is_empty());
-        write.map_or(last, |entry| (entry.term, entry.index))
+        let Some(log) = self.log.filter(|log| log.first_index(stream) <= last.1) else { return last };
+        for index in (log.first_index(stream)..=last.1).rev() {
+            match log.read(stream, index).into_iter().next().filter(|entry| entry.index == index) {
+                Some(entry) if join::may_write(&entry.payload) => return (entry.term, entry.index),
+                Some(_) => {}
+                None => return last,
+            }
+        }
+        log.base(stream).unwrap_or(last)
     }
 
     /// Returns `None` if nothing of the replica can be used.
