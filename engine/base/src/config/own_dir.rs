@@ -44,7 +44,7 @@ pub(super) fn data_dir(text: &str, file: &Path, typed: &Path) -> Result<PathBuf,
         {
             Err(format!(
                 "this file was copied without its data, so it may mean {0} or {1}; create {0} to use that, or delete the \
-             comment `# While data_dir is …` to use {1}",
+                 comment `# While data_dir is …` to use {1}",
                 moved.display(),
                 typed.display()
             ))
@@ -116,11 +116,10 @@ mod tests {
         let top = tempfile::tempdir().unwrap();
         let (original, alone) = (top.path().join("a"), top.path().join("ringkv.toml"));
         fs::copy(write(&original, &original, &original.join("data")), &alone).unwrap();
-        for _ in 0..2 {
-            let error = Config::load(&alone).unwrap_err().to_string();
+        let with_data = Config::load(&alone).unwrap_err().to_string();
+        fs::remove_dir_all(original.join("data")).unwrap();
+        for error in [with_data, Config::load(&alone).unwrap_err().to_string()] {
             assert!(error.contains("copied without its data"), "{error}");
-            fs::remove_dir_all(&original).unwrap();
-            fs::create_dir(&original).unwrap();
         }
     }
 }
