@@ -17,7 +17,7 @@ use super::trace::note;
 use super::world::{Place, World};
 use crate::access::Guard;
 use crate::config::Protection;
-use crate::core::users::revocations::unconfirmed_in;
+use crate::core::users::revocations::STORED;
 use crate::core::users::{LEADER_WAIT_MS_MAX, Next, UserWatch, doubt};
 use crate::core::{ConnectionId, Event, Origin};
 use crate::width::usize_of;
@@ -197,9 +197,7 @@ impl World {
                 confirmed.push((name.clone(), nodes.collect()));
                 removed.push(name);
             }
-            (Some(name), Err(refusal)) if unconfirmed_in(&refusal.to_string()).is_some() => {
-                removed.push(name)
-            }
+            (Some(name), Err(refusal)) if refusal.to_string().contains(STORED) => removed.push(name),
             _ => {}
         }
         if let Some(watch) = watches.values_mut().find(|watch| watch.asked == Some(reply.id.0)) {

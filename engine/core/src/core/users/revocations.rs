@@ -15,7 +15,11 @@ use crate::core::facts::Facts;
 use crate::core::{Effect, Origin};
 
 /// The start of the error if nodes have not confirmed in time. The change is in the map nevertheless.
-const UNCONFIRMED: &str = "the change of the users is stored, but is not confirmed by ";
+pub const STORED: &str = "the change of the users is stored, but is not confirmed by ";
+/// The same for the removal of a user that this node does not know. It stores nothing, and the node may be a deposed leader, or
+/// be about to add that user.
+const UNKNOWN_USER: &str =
+    "the leader knows no such user, but its last change of the users is not confirmed by ";
 /// Time for which an answer waits. A client closes a connection that is silent for two seconds.
 const WAIT_MAX: Nanos = Nanos::from_millis(1_500);
 /// Limit on the waiting answers; each may contain the whole map. Further ones fail at once.
@@ -106,8 +110,9 @@ impl Waiting {
         let Waiting { origin, mut reply, .. } = self;
         if !lagging.is_empty() {
             let nodes = Vec::from_iter(lagging.iter().map(u64::to_string)).join(", ");
+            let start = if reply.result.is_ok() { STORED } else { UNKNOWN_USER };
             let why = format!(
-                "{UNCONFIRMED}node {nodes}. A node that runs but is cut off still allows what the change takes away; a node \
+                "{start}node {nodes}. A node that runs but is cut off still allows what the change takes away; a node \
                  that is down gets the change before it accepts a login. Reconnect or start the nodes, and repeat the \
                  command to check"
             );
@@ -120,5 +125,5 @@ impl Waiting {
 
 /// Returns the reason if the text of an error says that nodes have not confirmed a change.
 pub fn unconfirmed_in(error: &str) -> Option<&str> {
-    error.find(UNCONFIRMED).map(|start| &error[start..])
+    error.find(STORED).or_else(|| error.find(UNKNOWN_USER)).map(|start| &error[start..])
 }
