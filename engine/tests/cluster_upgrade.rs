@@ -162,8 +162,12 @@ fn a_cluster_is_upgraded_under_load_and_back() {
     for id in [2, 1] {
         upgrade.restart(id, &old);
     }
-    assert!(upgrade.transactions.errors("CROSSSLOT") > 0, "transactions across shards are refused");
-    assert_eq!(upgrade.transactions.transfers(), 0, "an old node could not apply them");
+    if upgrade.cluster.map().level < engine::cluster::level::TRANSACTIONS {
+        assert!(upgrade.transactions.errors("CROSSSLOT") > 0, "transactions across shards are refused");
+        assert_eq!(upgrade.transactions.transfers(), 0, "an old node could not apply them");
+    } else {
+        assert!(upgrade.transactions.transfers() > 0, "both releases execute transactions across shards");
+    }
     for id in [3, 1, 2] {
         upgrade.restart(id, &new);
     }
