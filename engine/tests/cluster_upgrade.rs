@@ -162,7 +162,7 @@ fn a_cluster_is_upgraded_under_load_and_back() {
     for id in [2, 1] {
         upgrade.restart(id, &old);
     }
-    if upgrade.cluster.map().level < engine::cluster::level::TRANSACTIONS {
+    if upgrade.cluster.map().level < engine_node::cluster::level::TRANSACTIONS {
         assert!(upgrade.transactions.errors("CROSSSLOT") > 0, "transactions across shards are refused");
         assert_eq!(upgrade.transactions.transfers(), 0, "an old node could not apply them");
     } else {
