@@ -6,8 +6,10 @@
 //!
 //! Invariant: entries are dropped only if they are applied and durable in this replica's state machine.
 
+#[cfg(feature = "sim")]
+use raft::LogStorage;
 use raft::mutation::{self, Mutation};
-use raft::{Index, LogStorage, Nanos, Term};
+use raft::{Index, Nanos, Term};
 
 use super::Replica;
 use crate::machine::Bare;
