@@ -123,7 +123,7 @@ impl<S: LogStorage> Raft<S> {
 
     pub(super) fn pre_vote(&self) -> MessageBody {
         let (log, commit) = (&self.log, self.log.committed());
-        // The members of the state machine may be far behind the log, after a crash.
+        // After a crash, the applied configuration may be far behind the log. The witnesses are then unknown.
         let is_behind = log.may_hold_unapplied_change() || !self.output.changes_handed_out.is_empty();
         MessageBody::PreVote {
             last_index: log.last_index(),

@@ -10,10 +10,10 @@
 //! | the pre-votes of its own witnesses and those of the newest log, in the newest term | the entries of the newest of their logs |
 //! | in a group of even size, granted pre-votes of all others but one | the entries of its own log |
 //!
-//! The second row lets a group continue in which several nodes were set back. The *witnesses* of a log are the members of
-//! which a quorum has the next committed entry, if there is one. The node's own voters are not enough: it may have forgotten
-//! that another node replaced one of them, and committed entries with that node alone. Once the doubt has ended, the rules of
-//! `lost_entries` apply.
+//! The second row lets a group continue in which several nodes were set back. The *witnesses* of a log are the members
+//! whose quorum must store the next entry before that entry is committed. The voters that the node in doubt knows are not
+//! enough: it may have forgotten that one of them was replaced, and that it has committed entries with the new voter alone.
+//! Once the doubt has ended, the rules of `lost_entries` apply.
 //!
 //! Invariant: the doubt is part of the hard state, so a restart does not end it.
 
@@ -37,7 +37,7 @@ const READ_BYTES: u64 = 1 << 20;
 pub(super) struct Doubt {
     /// The number of its question to the leader.
     context: Option<u64>,
-    /// What each node said that has asked for its pre-vote.
+    /// The log that each node has reported in its last pre-vote.
     logs: BTreeMap<NodeId, Report>,
     /// The voters that would vote for the log which this node has announced, in which term. So they are not in doubt.
     grants: BTreeMap<NodeId, Term>,
@@ -126,7 +126,8 @@ impl<S: LogStorage> Raft<S> {
             !voters.incoming.contains(*voter) && voters.incoming.voters().iter().any(is_on_its_host)
         };
         let mut witnesses: BTreeSet<NodeId> = voters.voters().filter(|voter| !is_replaced(voter)).collect();
-        // That change may add a voter. To three or five voters, it adds no quorum that lacks a majority of them.
+        // The pending change may add a voter. With three or five voters, every new quorum still has a majority of the present
+        // ones, so only other groups need the new voter as a witness.
         if !self.membership.is_joint()
             && (witnesses.len() == 1 || witnesses.len().is_multiple_of(2))
             && self.log.may_hold_change()

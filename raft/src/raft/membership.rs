@@ -142,8 +142,8 @@ impl<S: LogStorage> Raft<S> {
         }
     }
 
-    /// Takes the commit index of a candidate that has other voters. If the leader was lost just after it committed a change,
-    /// the node with the longest log may not know of that, and would wait for the votes of a former quorum for ever.
+    /// Takes the commit index of a candidate whose voters differ from ours. If the leader was lost just after it committed a
+    /// change, the node with the longest log may not know of that, and would wait for the votes of a former quorum for ever.
     pub(super) fn learn_of_change(
         &mut self,
         asked: Term,
@@ -159,7 +159,7 @@ impl<S: LogStorage> Raft<S> {
         if !differs || !is_news || is_busy {
             return;
         }
-        // The leader of an earlier term than the candidate's may lack what the candidate knows as committed.
+        // Enter the candidate's term first: a leader of an earlier term may lack the entries that are committed here next.
         if asked > self.term.next() {
             self.become_follower(Term(asked.0 - 1), None);
         }

@@ -16,8 +16,8 @@ use crate::core::{Effect, Origin};
 
 /// The start of the error if nodes have not confirmed in time. The change is in the map nevertheless.
 pub const STORED: &str = "the change of the users is stored, but is not confirmed by ";
-/// The same for the removal of a user that this node does not know. It stores nothing, and the node may be a deposed leader, or
-/// be about to add that user.
+/// The same for the removal of a user that this node does not know. Such a removal stores nothing, and the user may still
+/// exist: this node may be a deposed leader, or be about to add that user.
 const UNKNOWN_USER: &str =
     "the leader knows no such user, but its last change of the users is not confirmed by ";
 /// Time for which an answer waits. A client closes a connection that is silent for two seconds.
