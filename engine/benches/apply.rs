@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use criterion::measurement::{Measurement, ValueFormatter, WallTime};
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use engine::machine::command::{KeyPlace, Mutation, NewValue, Session, encode};
-use engine::machine::{Machine, MachineEntry};
-use engine::store::{MemEngine, RocksConfig, RocksEngine, RocksShared, StorageEngine};
+use engine_node::machine::command::{KeyPlace, Mutation, NewValue, Session, encode};
+use engine_node::machine::{Machine, MachineEntry};
+use engine_node::store::{MemEngine, RocksConfig, RocksEngine, RocksShared, StorageEngine};
 use raft::{ConfState, EntryKind};
 
 const VALUE_BYTES: usize = 4096;

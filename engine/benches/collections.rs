@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::cluster::level;
-use engine::machine::command::{NewCommand, encode_program};
-use engine::machine::{Machine, MachineEntry, Outcome};
-use engine::store::{RocksConfig, RocksEngine, RocksShared};
+use engine_node::cluster::level;
+use engine_node::machine::command::{NewCommand, encode_program};
+use engine_node::machine::{Machine, MachineEntry, Outcome};
+use engine_node::store::{RocksConfig, RocksEngine, RocksShared};
 use raft::{ConfState, EntryKind};
 
 const SMALL: u64 = 100_000;

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use engine::cluster::placement;
-use engine::config::Config;
-use engine::core::{Core, CoreConfig, Effect, Event, ReplicaId, ReplicaSeed, Tuning};
-use engine::machine::{Machine, SplitPlan};
-use engine::store::{MemEngine, StorageEngine};
-use engine::width::usize_of;
+use engine_node::cluster::placement;
+use engine_node::config::Config;
+use engine_node::core::{Core, CoreConfig, Effect, Event, ReplicaId, ReplicaSeed, Tuning};
+use engine_node::machine::{Machine, SplitPlan};
+use engine_node::store::{MemEngine, StorageEngine};
+use engine_node::width::usize_of;
 use raft::{Index, Nanos, Term};
 use wal::{Recovered, Wal, WalConfig};
 

@@ -12,8 +12,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use engine::data_dir::snapshot::{PinnedSnapshot, SnapshotStore, TakenTo};
-use engine::store::{
+use engine_node::data_dir::snapshot::{PinnedSnapshot, SnapshotStore, TakenTo};
+use engine_node::store::{
     Applied, MemEngine, RocksConfig, RocksEngine, RocksShared, StorageEngine, Write, WriteSet,
 };
 use raft::ConfState;

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, BufMut, Bytes};
-use engine::store::{
+use engine_node::store::{
     Applied, Look, Lookup, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats, Write,
     WriteSet,
 };
@@ -247,5 +247,5 @@ mod tests {
         Box::new(BTreeEngine::open(folder).expect("open"))
     }
 
-    engine::conformance_tests!(open);
+    engine_base::conformance_tests!(open);
 }

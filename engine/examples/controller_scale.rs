@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use engine::cluster::controller::{Controller, View};
-use engine::cluster::topology::{self, Change, ChangeKind, Place, Topology};
-use engine::core::{Core, CoreConfig, Event, Tuning};
+use engine_node::cluster::controller::{Controller, View};
+use engine_node::cluster::topology::{self, Change, ChangeKind, Place, Topology};
+use engine_node::core::{Core, CoreConfig, Event, Tuning};
 use net::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, encode_map};
 use net::peer::{GroupBody, GroupMessage, MapChange, PeerEncoder, ShardReport};
 use raft::Nanos;

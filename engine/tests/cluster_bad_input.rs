@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use engine::width::{u64_of, usize_of};
+use engine_node::width::{u64_of, usize_of};
 use net::protocol::{
     Answer, ClientHello, ErrorCode, Mutation, Op, Oversize, PROTOCOL_VERSIONS, ReadConsistency, Refusal,
     WriteConsistency,

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::cluster::level::{COMPRESSION, VALUE_FILES};
+use engine_node::cluster::level::{COMPRESSION, VALUE_FILES};
 use net::protocol::Expected;
 use net::resp::Value;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use engine::store::{
+use engine_node::store::{
     Applied, RocksConfig, RocksEngine, RocksShared, StorageEngine, Write as StoreWrite, WriteSet,
 };
 use net::ClientError;

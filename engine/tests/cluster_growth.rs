@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use engine::cluster::level::NEWEST;
+use engine_node::cluster::level::NEWEST;
 use serde_json::Value;
 
 use crate::client::Http;

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::data_dir::map_file;
+use engine_node::data_dir::map_file;
 use net::map::{ClusterMap, NodeInfo};
 use net::protocol::ClusterOp;
 

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use engine::width::usize_of;
+use engine_node::width::usize_of;
 use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsistency};
 use net::resp::Value;
 

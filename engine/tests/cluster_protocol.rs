@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine::machine::redis::table::{self, CommandFlags};
+use redis::table::{self, CommandFlags};
 use net::protocol::{Answer, Refusal};
 use net::slot::slot_of;
 use ringkv::{

@@ -496,7 +496,7 @@ fn a_replica_from_before_a_split_gives_its_keys_to_both_halves() {
     cluster.wait_until_all_caught_up(SOON);
     harness::cut_at(&cluster, 8000);
     until("node 2 to save the new map", SOON, || {
-        let saved = engine::data_dir::map_file::read(&cluster.node(2).data_dir()).expect("a map");
+        let saved = engine_node::data_dir::map_file::read(&cluster.node(2).data_dir()).expect("a map");
         saved.filter(|map| map.shards.len() == 4).map(drop).ok_or_else(String::new)
     });
     cluster.kill_all();

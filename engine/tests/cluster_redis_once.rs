@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use engine::cluster::level::NEWEST;
+use engine_node::cluster::level::NEWEST;
 use net::resp::Value;
 
 use crate::harness::{Cluster, Redis, Settings, Signal, Wire, extent, read_log, until};

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::data_dir::map_file;
+use engine_node::data_dir::map_file;
 use net::protocol::{Op, ReadConsistency};
 
 use crate::harness::{

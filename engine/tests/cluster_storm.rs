@@ -44,7 +44,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use engine::sim::history::Nanos;
+use engine_sim::sim::history::Nanos;
 use serde_json::{Value, json};
 use storm::{
     Active, DAMAGE, DRAWN, Fault, Journal, Load, Plan, Shared, Site, TRANSACTIONS, Who, check_replicas,

@@ -317,7 +317,7 @@ fn limit_files(command: &mut Command, files: u64) {
 
 #[test]
 fn connections_that_have_queued_up_leave_open_files_to_the_engine() {
-    engine::host::raise_limits();
+    engine_node::host::raise_limits();
     let mut cluster = Cluster::prepare(Settings { nodes: 1, cores: 1, ..Settings::default() });
     cluster.node_mut(1).start_with(|command| limit_files(command, 1024));
     let node = cluster.node(1);
@@ -336,7 +336,7 @@ fn connections_that_have_queued_up_leave_open_files_to_the_engine() {
 
 #[test]
 fn clients_cannot_use_up_the_open_files_of_the_engine() {
-    engine::host::raise_limits();
+    engine_node::host::raise_limits();
     let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 16, ..Settings::default() });
     cluster.node_mut(1).start_with(|command| limit_files(command, 1024));
     let node = cluster.node(1);

@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use engine::cluster::level::{NEWEST, REMOVALS};
+use engine_node::cluster::level::{NEWEST, REMOVALS};
 use net::protocol::ClusterOp;
 use net::resp::Value;
 
@@ -227,11 +227,11 @@ fn watch_info_and_flushall_work_before_and_after_removals_are_recorded() {
     });
 }
 
-/// The next version changes the meaning of INCR: see `engine::cluster::level::FUTURE`.
+/// The next version changes the meaning of INCR: see `engine_node::cluster::level::FUTURE`.
 #[cfg(feature = "mutations")]
 #[test]
 fn a_command_changes_its_meaning_when_all_nodes_are_upgraded() {
-    use engine::cluster::level::FUTURE;
+    use engine_node::cluster::level::FUTURE;
     let old = Version { binary: None, level_max: None };
     let new = Version { binary: None, level_max: Some(FUTURE.0) };
     let mut upgrade = Upgrade::begin(&old);

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use engine::data_dir::map_file;
-use engine::frontends::http::route;
-use engine::machine::redis::table::{self, CommandFlags};
+use engine_node::data_dir::map_file;
+use engine_node::frontends::http::route;
+use redis::table::{self, CommandFlags};
 use net::map::{NodeInfo, SlotRange};
 use net::protocol::{
     Access, AdminOp, Answer, ClientHello, ClusterOp, Encoder, ErrorCode, Expected, Mutation, Op,
@@ -314,7 +314,7 @@ fn changes_apply_to_open_connections_and_are_audited() {
         "default: flushdb 0: allowed",
     ];
     assert_eq!(lines.iter().map(short).collect::<Vec<_>>(), expected);
-    let hash = engine::access::rules::password_rule(b"hush-one");
+    let hash = engine_node::access::rules::password_rule(b"hush-one");
     assert!(cluster.nodes.iter().all(|node| node.says("hush") + node.says(&hash[1..]) == 0));
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the history checker: it must accept what a linearizable store can do and reject everything else.
 
-use engine::sim::history::{
+use engine_sim::sim::history::{
     Action, Answer, End, Exhausted, History, Record, STEPS_MAX, Verdict, Violation, check_register,
 };
 

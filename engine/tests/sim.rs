@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use engine::sim::{self, Options};
+use engine_sim::sim::{self, Options};
 use engine_sim::sim::{Feature, Meetings, scale};
 
 #[cfg(feature = "mutations")]

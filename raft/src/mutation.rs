@@ -3,8 +3,6 @@
 //! Without the feature `mutations`, [`active`] is a constant and no fault is compiled in. The list includes
 //! the faults of the crates above, so that one switch serves a whole simulation.
 
-mod aliases;
-
 /// A rule broken on purpose. Programs may match all variants, so a new one belongs in [`AddedMutation`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Mutation {

@@ -79,7 +79,6 @@ impl<S: LogStorage> RawNode<S> {
     /// True if a fetch is for this node's state machine, and not for a follower.
     ///
     /// Internal to RingKV; it may change in any release.
-    #[doc(hidden)]
     pub fn is_for_applying(&self, fetch: FetchId) -> bool {
         self.raft.is_for_applying(fetch)
     }
@@ -226,7 +225,6 @@ impl<S: LogStorage> RawNode<S> {
     /// Leaves committed entries in the log while `paused`, instead of handing them out.
     ///
     /// Internal to RingKV; it may change in any release.
-    #[doc(hidden)]
     pub fn pause_applying(&mut self, paused: bool) {
         self.raft.pause_applying(paused);
     }
@@ -235,7 +233,6 @@ impl<S: LogStorage> RawNode<S> {
     /// changes and drops them. Afterwards it gets them again, and must not apply these changes a second time.
     ///
     /// Internal to RingKV; it may change in any release.
-    #[doc(hidden)]
     pub fn preview(&mut self, previews: bool) {
         self.raft.preview(previews);
     }
@@ -244,7 +241,6 @@ impl<S: LogStorage> RawNode<S> {
     /// unless all entries handed out are applied, and the snapshot ends with a later one that is committed and flushed.
     ///
     /// Internal to RingKV; it may change in any release.
-    #[doc(hidden)]
     pub fn skip_to(&mut self, meta: &SnapshotMeta) -> bool {
         self.raft.skip_to(meta)
     }
@@ -252,7 +248,6 @@ impl<S: LogStorage> RawNode<S> {
     /// Lets a leader step down, and leave the next election to the others.
     ///
     /// Internal to RingKV; it may change in any release.
-    #[doc(hidden)]
     pub fn resign(&mut self) {
         self.raft.resign();
     }
@@ -260,7 +255,6 @@ impl<S: LogStorage> RawNode<S> {
     /// Keeps a leader from committing entries while `holds`. The hold ends with its term.
     ///
     /// Internal to RingKV; it may change in any release.
-    #[doc(hidden)]
     pub fn hold_commit(&mut self, holds: bool) {
         self.raft.hold_commit(holds);
     }
@@ -376,13 +370,11 @@ impl<S: LogStorage> RawNode<S> {
 
     /// Notes that the disk may be an old copy. The node then neither votes nor acknowledges entries until it has heard a
     /// leader that the others confirm, or all other voters. Has no effect on a leader.
-    #[doc(hidden)] // Internal.
     pub fn doubt_log(&mut self) {
         self.raft.doubt_log();
     }
 
     /// True from [`RawNode::doubt_log`] until the node knows what it may have lost.
-    #[doc(hidden)] // Internal.
     pub fn is_in_doubt(&self) -> bool {
         self.raft.is_in_doubt()
     }

@@ -18,8 +18,6 @@ mod unreadable;
 
 pub use folder::OpenError;
 pub use real::{Io, RealDisk};
-#[doc(hidden)]
 pub use transfer::Transfer;
 pub use unfinished::Fill;
-#[doc(hidden)]
 pub use unreadable::is_lost;

@@ -3,7 +3,6 @@
 //! [`Wal`] is pure: it keeps the index, forms batches and decides which segments live, but never
 //! touches a file. A driver in [`disk`] turns its outputs into I/O.
 
-mod aliases;
 mod batch;
 mod cache;
 mod config;
@@ -13,7 +12,6 @@ mod error;
 mod history;
 pub mod inspect;
 mod ledger;
-#[doc(hidden)] // Internal.
 pub mod mutation;
 mod pool;
 mod purge;
@@ -31,7 +29,6 @@ mod width;
 
 pub use batch::{BatchHeader, WriteBatch};
 pub use checksum::Checksum;
-#[doc(hidden)] // Internal.
 pub use checksum::crc;
 pub use config::{ConfigError, RecoveryMode, WalConfig};
 pub use error::{CorruptRecord, ReadError, RecoveryError};
@@ -40,9 +37,7 @@ pub use purge::StreamPin;
 pub use read::{PayloadPlace, ReadExtent, ReadPlan};
 pub use record::Change;
 pub use recovery::{Damage, ReadRequest, Recovered, Recovery, SegmentFile, TornTail};
-#[doc(hidden)]
 pub use remains::Remains;
-#[doc(hidden)]
 pub use scrub::ScrubPass;
 pub use segment::{
     FORMAT_VERSION, SegmentHeader, SegmentHeaderError, file_name, parse_file_name, parse_unfinished_name,

@@ -202,7 +202,6 @@ impl Remains {
 }
 
 // Internal to RingKV; these methods may change in any release.
-#[doc(hidden)]
 impl Recovered {
     /// Returns the remains of a damaged stream whose state machine has durably applied the entry at `index`, of this `term`.
     /// Returns `None` if its state or its end is unknown, if they are too large, or if `read` fails.
@@ -278,7 +277,6 @@ impl Recovered {
 }
 
 // Internal to RingKV; these methods may change in any release.
-#[doc(hidden)]
 impl Wal {
     /// Writes a lost stream again, like [`rewrite`](Self::rewrite). If entries are missing, it ends before them, and its state
     /// records the former end as [lost](StreamState::lost).

@@ -96,7 +96,6 @@ pub struct ScrubPass {
 }
 
 // Internal to RingKV; these methods may change in any release.
-#[doc(hidden)]
 impl Wal {
     /// Begins a pass. Call [`plan_scrub`](Self::plan_scrub) and [`on_scrubbed`](Self::on_scrubbed) in turn. While the damage
     /// that the start has found is not resolved, the pass is empty: nothing could be freed.

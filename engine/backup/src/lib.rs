@@ -19,7 +19,7 @@
 //!
 //! The last four are a stored format, which every later release must read.
 //!
-//! **Internal:** any release may change this crate. Programs use `ringkv-engine`, which has the released API.
+//! **Internal:** any release may change this crate.
 
 // Items that are public only for the neighbouring crates need no documentation.
 #![allow(missing_docs)]

@@ -206,7 +206,6 @@ impl Config {
     }
 
     /// Number of replicas that the node flushes at the same time. The number of the collector's passes grows with it.
-    #[doc(hidden)] // Internal.
     pub fn store_threads(&self) -> usize {
         usize_of(self.cores().div_ceil(CORES_PER_STORE_THREAD))
     }

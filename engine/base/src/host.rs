@@ -40,7 +40,6 @@ pub mod ports;
 pub mod ring;
 pub mod signals;
 pub mod space;
-#[doc(hidden)] // Internal.
 pub mod striped;
 
 use std::io;
@@ -170,7 +169,6 @@ fn io_uring_error(call: &str, has_ring: bool) -> HostError {
 }
 
 /// Returns the error for rings that the kernel refuses with `ENOMEM`.
-#[doc(hidden)] // Internal.
 pub fn lacks_locked_memory(cores: u32) -> HostError {
     let needed_kib = LOCKED_KIB_PER_CORE * u64::from(cores.max(1));
     HostError::LockedMemory { limit_kib: locked_limit_kib(), needed_kib, cores }

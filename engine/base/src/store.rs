@@ -278,14 +278,12 @@ pub trait StorageEngine: Send + Sync {
 
     /// True if the next write set may give the key's string a [new header](young::headers) without its data; and, if it
     /// `is_renamed`, [another key](young::renames). May block.
-    #[doc(hidden)] // Internal.
     fn takes_header(&self, _key: &[u8], _is_renamed: bool) -> Result<bool, StoreError> {
         Ok(false)
     }
 
     /// Like [`Self::apply_logged`], or [`Self::apply`] without `logged`. Atomically with `writes`, and after them, it writes
     /// the keys of `headers`. Their origins are keys for which [`Self::takes_header`] is true. `writes` remove no range.
-    #[doc(hidden)] // Internal.
     fn apply_with_headers(
         &self,
         _writes: &WriteSet<'_>,
@@ -302,7 +300,6 @@ pub trait StorageEngine: Send + Sync {
     }
 
     /// True if the key was written so recently that it is in the memory of every replica, or if the engine does not know that.
-    #[doc(hidden)] // Internal.
     fn is_young(&self, _key: &[u8]) -> bool {
         true
     }
@@ -323,7 +320,6 @@ pub trait StorageEngine: Send + Sync {
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError>;
 
     /// Like [`Self::get`], but may return only the [start](start_bytes) of a value, and the number of bytes that it leaves out.
-    #[doc(hidden)] // Internal.
     fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
         Ok((self.get(key, tier)?, 0))
     }
@@ -341,7 +337,6 @@ pub trait StorageEngine: Send + Sync {
 
     /// Looks keys up, and reads those that are not in memory side by side. It may leave out any key, and does so after any
     /// error: a single lookup reports that. May block.
-    #[doc(hidden)] // Internal.
     fn get_many(&self, keys: &[(Key, Need)], answers: &mut Answers<'_>) {
         self.prefetch(&mut keys.iter().map(|(key, _)| key.to_vec()));
         for (position, (key, need)) in keys.iter().enumerate() {
@@ -363,13 +358,11 @@ pub trait StorageEngine: Send + Sync {
 
     /// Like [`Self::locate`], but may also return the read of a block in which the lookup [continues](values::ValueRead::resume).
     /// Its result is still that of the state as of this call.
-    #[doc(hidden)] // Internal.
     fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
         self.locate(key)
     }
 
     /// Like [`Self::seek`] for each of the keys, in one consistent view; `None` if the engine never returns reads.
-    #[doc(hidden)] // Internal.
     fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
         self.locate_all(keys)
     }
@@ -384,7 +377,6 @@ pub trait StorageEngine: Send + Sync {
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
 
     /// Like [`Self::scan`], but may return an [emptied] record in place of one in a value file.
-    #[doc(hidden)] // Internal.
     fn scan_headers(
         &self,
         start: &[u8],
@@ -433,19 +425,16 @@ pub trait StorageEngine: Send + Sync {
     }
 
     /// Returns the number of keys in `[start, end)`. It may or may not see concurrent writes. May block.
-    #[doc(hidden)] // Internal.
     fn count_keys(&self, start: &[u8], end: &[u8]) -> Result<u64, StoreError> {
         count_visited(|visit| self.visit_keys(start, end, visit))
     }
 
     /// Like [`Self::visit_keys`], for the keys that `skip` does not refuse. An engine may seek to the key that it returns.
-    #[doc(hidden)] // Internal.
     fn visit_some(&self, start: &[u8], end: &[u8], skip: &Skip<'_>, visit: &mut KeyVisitor<'_>) -> Visited {
         self.visit_keys(start, end, &mut skipping(skip, visit))
     }
 
     /// Like [`Self::visit_keys`], with the lengths of the values. One that would need a disk access is guessed.
-    #[doc(hidden)] // Internal.
     fn visit_sizes(&self, start: &[u8], end: &[u8], visit: &mut SizeVisitor<'_>) -> Result<(), StoreError> {
         let bytes = |value: Option<&[u8]>| value.map_or(values::COPIED_BYTES_MIN, <[u8]>::len);
         self.visit_keys(start, end, &mut |key, value| visit(key, bytes(value)))
@@ -491,54 +480,45 @@ pub trait StorageEngine: Send + Sync {
     }
 
     /// Returns what is known of damage. Cheap.
-    #[doc(hidden)] // Internal.
     fn soundness(&self) -> Soundness {
         Soundness::default()
     }
 
     /// Begins to verify all data in the background. Cheap.
-    #[doc(hidden)] // Internal.
     fn scrub(&self) {}
 
     /// See [`values::repair::wanted`].
-    #[doc(hidden)] // Internal.
     fn wanted_values(&self) -> Result<Wanted, StoreError> {
         Ok(Wanted::default())
     }
 
     /// See [`values::repair::supply`].
-    #[doc(hidden)] // Internal.
     fn supply_values(&self, _wanted: &[Held]) -> Result<Vec<Held>, StoreError> {
         Ok(Vec::new())
     }
 
     /// See [`values::repair::restore`].
-    #[doc(hidden)] // Internal.
     fn restore_values(&self, _values: &[Held]) -> Result<usize, StoreError> {
         Ok(0)
     }
 
     /// See [`values::lost::renounce`].
-    #[doc(hidden)] // Internal.
     fn renounce_value(&self, _wanted: &Held) -> Result<Option<Held>, StoreError> {
         Ok(None)
     }
 
     /// Takes the next step in rebuilding damaged tables, which changes neither the contents nor the position. The last step
     /// needs a replica that `is_parked`. One that `is_halted` may never apply another entry. May block for long.
-    #[doc(hidden)] // Internal.
     fn rebuild(&self, _is_halted: bool, _is_parked: bool) -> Result<Rebuild, StoreError> {
         Ok(Rebuild::Waits)
     }
 
     /// Answers another replica's [`Rebuild::Wants`], if this one can.
-    #[doc(hidden)] // Internal.
     fn supply_span(&self, _wanted: &Span) -> Result<Option<Span>, StoreError> {
         Ok(None)
     }
 
     /// Takes such an answer.
-    #[doc(hidden)] // Internal.
     fn take_span(&self, _span: &Span) -> Result<Rebuild, StoreError> {
         Ok(Rebuild::Waits)
     }

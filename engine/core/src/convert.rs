@@ -309,7 +309,6 @@ pub fn mutation<'a>(mutation: &'a protocol::Mutation, place: KeyPlace, now_ms: u
 /// Refusal for a key that has moved, or is about to move, to a child shard that the map does not list yet.
 pub const SPLITTING: &str = "the shard is being split; try again";
 /// The start of the refusal of a read that has found damage.
-#[doc(hidden)] // Internal.
 pub const DAMAGED: &str = "the data is damaged on this replica";
 /// Refusal for a program with keys in several shards. A split may have separated them after it was sent.
 pub const SEVERAL_SHARDS: &str = "the keys are in different shards, perhaps because of a split";
@@ -319,7 +318,6 @@ pub const LOCKED: &str =
 
 /// The refusal of a get for a string that Redis commands have made longer than a value may be. Clients treat it
 /// like that for a collection.
-#[doc(hidden)] // Internal.
 pub const LONG_STRING: &str =
     "WRONGTYPE the string has grown beyond limits.value_bytes_max; read it with GETRANGE on a Redis port";
 

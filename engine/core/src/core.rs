@@ -85,9 +85,7 @@ pub use event::{Event, Input, OpenedChild};
 pub use polls::is_long_poll;
 pub use reach::Reach;
 pub use replica::APPLY_LONG;
-#[doc(hidden)] // Internal.
 pub use replica::LockStatus;
-#[doc(hidden)] // Internal.
 pub use replica::ShortRead;
 pub use replica::busy::{Busy, OVERLOADED, STALLED};
 pub use replica::is_unbounded;
@@ -203,7 +201,6 @@ pub struct Core {
     lost: lost::Lost,
     stuck: stuck::Stuck,
     healer: healing::Healer,
-    #[doc(hidden)] // Internal.
     pub scrub: Scrub,
     sending: snapshots::Sending,
     history: history::History,
@@ -309,7 +306,6 @@ impl Core {
     }
 
     /// Like [`Core::handle`], for any input.
-    #[doc(hidden)] // Internal.
     #[inline]
     pub fn handle_input(&mut self, input: Input) {
         match input {
@@ -417,14 +413,12 @@ impl Core {
 
     /// Takes the mean number of the node's logs that are busy, in percent. Returns the time for which this one was so far, and
     /// whether writes are slow.
-    #[doc(hidden)] // Internal.
     pub fn share_disk(&mut self, crowd_percent: u64) -> (Nanos, bool) {
         self.log.pacing.crowd_percent = crowd_percent;
         (self.log.pacing.busy(), self.fetches.allowance.is_slow(self.log.pacing.recent()))
     }
 
     /// Returns the log.
-    #[doc(hidden)] // Internal.
     pub fn log(&self) -> std::cell::Ref<'_, Wal> {
         self.log.wal.borrow()
     }

@@ -35,7 +35,6 @@ pub mod replicas;
 pub mod routes;
 pub mod settings;
 pub mod stop_check;
-#[doc(hidden)] // Internal.
 pub mod tag;
 pub mod timeline;
 pub mod topology;

@@ -196,10 +196,8 @@ pub struct Machine {
     /// The pages that the last run of entries read from the disk.
     misses: Misses,
     /// Called before each program, so that a driver can let other threads run.
-    #[doc(hidden)] // Internal.
     pub before_program: Option<Box<dyn FnMut() + Send>>,
     /// Set while the entries from before the start of the process are applied.
-    #[doc(hidden)] // Internal.
     pub replay_guard: Option<Box<dyn ReplayGuard>>,
 }
 
@@ -220,7 +218,6 @@ impl Machine {
     }
 
     /// Like [`Machine::open`], with other session limits, so that tests can reach them.
-    #[doc(hidden)] // Internal.
     pub fn open_with_limits(
         engine: Arc<dyn StorageEngine>,
         initial: ConfState,
@@ -301,7 +298,6 @@ impl Machine {
     }
 
     /// Returns by how many values the removal of expired ones has fallen behind the writes.
-    #[doc(hidden)] // Internal.
     pub fn expiry_excess(&self) -> u64 {
         self.expiries.excess()
     }

@@ -59,26 +59,17 @@ const _: () = assert!(machine::NEVER == PROVISIONAL - 1);
 
 /// Programs of one shard that a script thread is to run.
 pub struct Task {
-    #[doc(hidden)] // Internal.
     pub shard: u32,
-    #[doc(hidden)] // Internal.
     pub engine: Arc<dyn StorageEngine>,
     /// The programs, and whether each may write.
-    #[doc(hidden)] // Internal.
     pub programs: Vec<(Arc<Program>, bool)>,
     /// The version of what the first program writes; the next ones count on. It also identifies the task.
-    #[doc(hidden)] // Internal.
     pub first_version: u64,
-    #[doc(hidden)] // Internal.
     pub overlay: Overlay,
-    #[doc(hidden)] // Internal.
     pub conditions: Conditions,
-    #[doc(hidden)] // Internal.
     pub control: Arc<Control>,
     /// The least shard's time that `TIME` may use next. All tasks of one leadership share it.
-    #[doc(hidden)] // Internal.
     pub next_time_us: Arc<AtomicU64>,
-    #[doc(hidden)] // Internal.
     pub permit: Permit,
 }
 
@@ -198,30 +189,23 @@ impl Control {
 
 /// The result of a [`Task`].
 pub struct Done {
-    #[doc(hidden)] // Internal.
     pub shard: u32,
-    #[doc(hidden)] // Internal.
     pub first_version: u64,
     /// The results of the first programs. The others have not run.
-    #[doc(hidden)] // Internal.
     pub results: Vec<Ran>,
     /// The overlay with their changes; `None` if it is lost.
-    #[doc(hidden)] // Internal.
     pub overlay: Option<Overlay>,
-    #[doc(hidden)] // Internal.
     pub permit: Permit,
 }
 
 impl Done {
     /// Returns the result of a task that was given up while its program at `position` ran.
-    #[doc(hidden)] // Internal.
     pub fn abandoned(shard: u32, first_version: u64, position: usize, error: Value) -> Done {
         let results = std::iter::repeat_with(|| Ran::Again).take(position).chain([Ran::Stopped(error)]);
         Done { shard, first_version, results: results.collect(), overlay: None, permit: Permit::default() }
     }
 
     /// Discards the effect of the last program if it has not noticed a kill, whose sender was told that it has none.
-    #[doc(hidden)] // Internal.
     pub fn heed_kill(&mut self, control: &Control) {
         // The runner takes the kill back when it has stopped a command of a pipeline.
         if control.is_killed.load(Ordering::Relaxed)

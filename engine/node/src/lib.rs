@@ -1,6 +1,6 @@
 //! A running node: drivers, front ends and the server. The command line reaches all lower layers through this crate.
 //!
-//! **Internal:** any release may change this crate. Programs use `ringkv-engine`, which has the released API.
+//! **Internal:** any release may change this crate.
 
 // Items that are public only for the neighbouring crates need no documentation.
 #![allow(missing_docs)]

@@ -107,7 +107,6 @@ fn class(pattern: &[u8], mut at: usize, byte: u8, fold: impl Fn(u8) -> u8) -> (b
 }
 
 /// Returns the bytes with which every match of a pattern begins.
-#[doc(hidden)] // Internal.
 pub fn literal_prefix(pattern: &[u8]) -> &[u8] {
     &pattern[..pattern.iter().position(|byte| b"*?[\\".contains(byte)).unwrap_or(pattern.len())]
 }

@@ -32,7 +32,6 @@ pub fn body_in(mut head: &[u8]) -> Option<BodyId> {
 }
 
 /// Internal to RingKV. Returns the earliest expiry of a field in the head of a hash; 0 for none.
-#[doc(hidden)]
 #[inline]
 pub fn field_expiry_in(data: &[u8]) -> u64 {
     summary_in(data).map_or(0, |summary| summary.earliest_ms)
@@ -40,7 +39,6 @@ pub fn field_expiry_in(data: &[u8]) -> u64 {
 
 /// Internal to RingKV. Returns the expiry of the key itself. [`Entry::expiry_ms`] is earlier if all fields of a hash expire
 /// before it.
-#[doc(hidden)]
 pub fn key_expiry(entry: &Entry) -> u64 {
     let summary = if entry.kind() == Kind::Hash { summary_in(&entry.data) } else { None };
     // If the entry has another expiry than its head knows, that was given to the key since.

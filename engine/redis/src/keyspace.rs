@@ -57,7 +57,6 @@ pub enum Kind {
     /// Entries with ids, and consumer groups.
     Stream,
     /// Internal to RingKV. A long string that is stored like a collection. Clients see a string.
-    #[doc(hidden)]
     Paged,
 }
 
@@ -72,14 +71,12 @@ impl Kind {
     }
 
     /// Internal to RingKV. Returns the type with this stored number.
-    #[doc(hidden)]
     #[inline]
     pub fn numbered(number: u8) -> Option<Kind> {
         Kind::ALL.get(usize::from(number)).copied().or((number == Kind::Paged as u8).then_some(Kind::Paged))
     }
 
     /// Internal to RingKV. Returns the type that clients see.
-    #[doc(hidden)]
     #[inline]
     pub fn shown(self) -> Kind {
         if self == Kind::Paged { Kind::String } else { self }
@@ -143,7 +140,6 @@ pub trait Collections {
     fn row(&mut self, body: BodyId, row: u64) -> Result<Option<Bytes>, Self::Error>;
 
     /// Internal to RingKV. Announces that these rows will be looked up. It changes no result, and counts against no limit.
-    #[doc(hidden)]
     fn prefetch_rows(&mut self, _body: BodyId, _rows: &mut dyn Iterator<Item = u64>) {}
 
     /// Stores a row, and replaces an existing one. It begins with [`ROW_FORMAT`].
@@ -185,7 +181,6 @@ pub trait Keyspace {
     }
 
     /// Internal to RingKV. Like [`Self::get`], but may leave [`Entry::data`] out. Also returns their length.
-    #[doc(hidden)]
     fn describe(&mut self, namespace: u8, key: &[u8]) -> Result<Option<(usize, Entry)>, Self::Error> {
         Ok(self.get(namespace, key)?.map(|entry| (entry.data.len(), entry)))
     }
@@ -199,20 +194,17 @@ pub trait Keyspace {
 
     /// Internal to RingKV. Like [`Self::put`], for what [`Self::get`] or [`Self::describe`] has just returned for this key,
     /// with another expiry.
-    #[doc(hidden)]
     fn put_expiry(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
         self.put(namespace, key, value)
     }
 
     /// Internal to RingKV. True if the key has a string that [`Self::put_renamed`] can store without its data. It changes
     /// no result.
-    #[doc(hidden)]
     fn renames_unread(&mut self, _namespace: u8, _key: &[u8]) -> Result<bool, Self::Error> {
         Ok(false)
     }
 
     /// Internal to RingKV. Like [`Self::put`], for what [`Self::describe`] has just returned for another namespace and key.
-    #[doc(hidden)]
     fn put_renamed(
         &mut self,
         _from: (u8, &[u8]),
@@ -231,35 +223,29 @@ pub trait Keyspace {
 
     /// Internal to RingKV. Returns the limit that [`Self::reserve`] enforces in place of
     /// [`REPLY_BYTES_MAX`](crate::REPLY_BYTES_MAX), if it does.
-    #[doc(hidden)]
     fn memory_bytes_max(&self) -> Option<usize> {
         None
     }
 
     /// Internal to RingKV. Reports the memory that the current command needs now, apart from what it has stored.
-    #[doc(hidden)]
     fn reserve(&mut self, _bytes: usize) -> Result<(), Self::Error> {
         Ok(())
     }
 
     /// Internal to RingKV. Reports that the reply of the current command will have at least this size.
-    #[doc(hidden)]
     fn expect_reply(&mut self, _bytes: usize) -> Result<(), Self::Error> {
         Ok(())
     }
 
     /// Internal to RingKV. Called before a command replies with this error because of a size that Redis would accept.
-    #[doc(hidden)]
     fn exceeds(&mut self, _error: &str) -> Result<(), Self::Error> {
         Ok(())
     }
 
     /// Internal to RingKV. Reports a keyspace notification. It changes no result, and counts against no limit.
-    #[doc(hidden)]
     fn notify(&mut self, _namespace: u8, _key: &[u8], _event: crate::Event) {}
 
     /// Internal to RingKV. True if a part of a value with this expiry, which is not 0, is no longer visible.
-    #[doc(hidden)]
     fn has_expired(&mut self, expiry_ms: u64) -> Result<bool, Self::Error> {
         Ok(expiry_ms <= self.now_ms())
     }
@@ -279,7 +265,6 @@ pub trait Keyspace {
     fn now_ms(&self) -> u64;
 
     /// Internal to RingKV. The time for everything but the question whether a value has expired.
-    #[doc(hidden)]
     fn clock_ms(&self) -> u64 {
         self.now_ms()
     }

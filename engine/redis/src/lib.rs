@@ -55,7 +55,6 @@ mod lcs;
 mod list;
 pub mod memory;
 mod numbers;
-#[doc(hidden)] // Internal.
 pub mod paged;
 mod prefetch;
 pub mod rdb;
@@ -69,7 +68,6 @@ mod tree;
 mod zset;
 
 pub use arguments::{WRONG_TYPE, integer};
-#[doc(hidden)]
 pub use event::Event;
 pub use execute::{REPLY_BYTES_MAX, execute};
 pub use keys::{NAMESPACES, memory_help, object_help};
@@ -79,7 +77,6 @@ pub use keyspace::{
 };
 pub use prefetch::prefetch_row;
 pub use rdb::{decode_libraries, encode_libraries, in_known_version};
-#[doc(hidden)]
 pub use stream::entries_added;
 pub use stream::stream_help;
 pub use tree::paths;

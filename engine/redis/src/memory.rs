@@ -51,7 +51,6 @@ pub struct Memory {
     /// The published messages, oldest first.
     pub messages: Vec<Message>,
     /// Internal to RingKV. Unless this is `None`, it collects the notifications.
-    #[doc(hidden)]
     pub events: Option<Vec<(u8, Bytes, Event)>>,
     entries: BTreeMap<Place, Entry>,
     pub(crate) rows: BTreeMap<(BodyId, u64), Bytes>,

@@ -27,7 +27,6 @@ use crc::{CRC_64_REDIS, Crc, Table};
 use feature_level::{self as level, Level};
 
 use self::input::Input;
-#[doc(hidden)] // Internal.
 pub use self::snapshot::read_snapshot_with;
 pub use self::snapshot::{Item, SnapshotError, Unsupported, read_snapshot};
 pub(crate) use self::value::HASH_TTL_VALKEY;
@@ -36,10 +35,8 @@ use crate::arguments::integer;
 use crate::{Kind, REPLY_BYTES_MAX};
 
 /// Internal to RingKV. The command that adds fields with their expiry times to a hash.
-#[doc(hidden)]
 pub const HRESTORE: &str = "RINGKV.HRESTORE";
 /// Internal to RingKV. The command that removes expired fields. It must follow the last [`HRESTORE`] of a key.
-#[doc(hidden)]
 pub const PURGE: &str = "RINGKV.PURGE";
 
 static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);

@@ -7,7 +7,6 @@ use resp::Value;
 
 use crate::table::lookup;
 
-#[doc(hidden)]
 pub use encoded::{Form, encoded_bytes};
 
 /// Commands whose pairs become one flat array.

@@ -67,7 +67,6 @@ pub trait Host {
     fn log(&mut self, _level: u8, _message: &[u8]) {}
 
     /// Counts a string of the script's reply. After `false`, it counts towards [`Limits::memory_bytes`] instead.
-    #[doc(hidden)] // Internal.
     fn hold_reply(&mut self, _bytes: usize) -> Result<bool, Abort> {
         Ok(false)
     }

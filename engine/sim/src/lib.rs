@@ -1,6 +1,6 @@
 //! The simulator of whole clusters.
 //!
-//! **Internal:** any release may change this crate. Programs use `ringkv-engine`, which has the released API.
+//! **Internal:** any release may change this crate.
 
 // Items that are public only for the neighbouring crates need no documentation.
 #![allow(missing_docs)]

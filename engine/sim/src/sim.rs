@@ -37,7 +37,6 @@ mod confusion;
 mod contents;
 mod convergence;
 mod costs;
-#[doc(hidden)] // Internal.
 pub mod cycles;
 mod describe;
 mod dumps;
@@ -66,14 +65,12 @@ mod queues;
 mod reads;
 mod rng;
 mod rot;
-#[doc(hidden)] // Internal.
 pub mod scale;
 mod scripts;
 mod snapshots;
 mod stalls;
 mod store;
 mod streams;
-#[doc(hidden)]
 pub mod trace;
 mod transactions;
 mod users;

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use engine::cluster::level::REDIS_TYPES;
+use engine_node::cluster::level::REDIS_TYPES;
 use net::ClientConfig;
 use net::blocking::Client;
 use serde_json::Value;

@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use engine::cluster::placement;
-use engine::config::Config;
+use engine_node::cluster::placement;
+use engine_node::config::Config;
 use net::map::ClusterMap;
 use tempfile::TempDir;
 

@@ -3,7 +3,7 @@
 //! The layout of a frame is defined in `net/src/frame.rs`. It is repeated here on purpose, so that accidental
 //! changes of the layout are detected.
 
-use engine::width::usize_of;
+use engine_node::width::usize_of;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::driver::executor;
+use engine_node::driver::executor;
 use net::{Client, ClientConfig};
 
 /// A client's configuration: the library's defaults.

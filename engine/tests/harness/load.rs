@@ -27,7 +27,7 @@ use super::deadline::until;
 use super::library::{client_config, with_client};
 use super::register::{token_of, value_of};
 use super::wire::key_in;
-use engine::sim::history::{Action, Answer, End, History, Nanos, Record};
+use engine_sim::sim::history::{Action, Answer, End, History, Nanos, Record};
 
 /// Number of parallel reads when all written keys are checked.
 const READERS: usize = 32;

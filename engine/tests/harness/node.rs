@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use engine::config::Config;
+use engine_node::config::Config;
 use engine_node::data_dir::permission::{self, PermissionError};
 
 use super::deadline::until;

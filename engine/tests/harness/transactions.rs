@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use engine::sim::cycles::{self, Access, Ending, Transaction};
+use engine_sim::sim::cycles::{self, Access, Ending, Transaction};
 use net::resp::{Value, decode_value};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};

@@ -1,7 +1,7 @@
 //! Reads the log of a stopped node from its files, using the log's own recovery and changing nothing.
 
 use bytes::Bytes;
-use engine::width::{u64_of, usize_of};
+use engine_node::width::{u64_of, usize_of};
 use wal::disk::files;
 use wal::{ReadError, StreamId, Wal, WalConfig};
 

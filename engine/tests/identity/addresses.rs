@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use engine::data_dir::map_file;
+use engine_node::data_dir::map_file;
 use net::blocking::Client;
 use net::resp::Value;
 use net::{ClientConfig, ClientError};

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use engine::data_dir::map_file;
+use engine_node::data_dir::map_file;
 use net::Login;
 use net::map::META_SHARD;
 use net::protocol::{ClientHello, ClusterOp, Op, PROTOCOL_VERSIONS, Refusal};

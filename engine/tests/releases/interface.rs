@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use engine::config::Config;
+use engine_node::config::Config;
 use serde_json::Value;
 
 use super::{RINGKV, Ran, done, releases, run};

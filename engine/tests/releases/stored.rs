@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::config::Config;
+use engine_node::config::Config;
 use net::ClientConfig;
 use net::blocking::Client;
 use net::protocol::{Access, Program, ReadConsistency};

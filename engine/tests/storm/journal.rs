@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use engine::sim::history::Nanos;
+use engine_sim::sim::history::Nanos;
 use serde_json::{Value, json};
 
 use super::fault::Fault;

@@ -9,7 +9,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::sim::history::{Action, Answer, End, Record};
+use engine_sim::sim::history::{Action, Answer, End, Record};
 
 use super::access::{Access, Failure, Json, Library, Outcome, Redis, Reply};
 use super::collections::counter_key;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use engine::sim::history::Nanos;
+use engine_sim::sim::history::Nanos;
 
 use super::access::{Failure, Redis, Reply};
 use super::journal::nanos;

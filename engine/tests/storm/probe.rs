@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use engine::sim::history::Nanos;
+use engine_sim::sim::history::Nanos;
 use net::protocol::{Answer, Mutation, MutationOutcome, Op, ReadConsistency, Reply, WriteConsistency};
 use net::types::RequestId;
 

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::sim::history::{History, Nanos, Record};
+use engine_sim::sim::history::{History, Nanos, Record};
 use net::map::ClusterMap;
 use net::slot::slot_of;
 use serde_json::{Value, json};

@@ -8,12 +8,14 @@ use super::{
 };
 
 /// The modules of the engine. Each uses only those that stand behind it here, so there is no cycle between them.
-const LAYERS: [&str; 15] = [
+const LAYERS: [&str; 17] = [
     "sim",
     "server",
     "frontends",
     "driver",
     "core",
+    "blocking",
+    "transaction",
     "scripting",
     "convert",
     "access",
@@ -29,7 +31,7 @@ const LAYERS: [&str; 15] = [
 /// The internal crates that have these modules.
 pub const CRATES: [&str; 6] = ["base", "core", "machine", "node", "rocks", "sim"];
 
-/// The module of the engine's library that a file belongs to, as its place in [`LAYERS`].
+/// The module of the engine that a file belongs to, as its place in [`LAYERS`].
 fn layer_of(path: &str) -> Option<usize> {
     let (package, file) = path.strip_prefix("engine/")?.split_once("/src/")?;
     let module = file.split(['/', '.']).next().filter(|_| CRATES.contains(&package))?;
@@ -99,14 +101,13 @@ fn replicas_stand_below_the_core() {
 #[test]
 fn the_engine_has_layers() {
     assert_workspace_keeps(imports_go_down);
-    let root = fs::read_to_string(workspace_root().join("engine/src/lib.rs")).expect("the library's root");
-    let mut declared: Vec<&str> = root.lines().filter_map(|line| line.strip_prefix("pub mod ")).collect();
-    let mut layers = LAYERS.map(|layer| format!("{layer};"));
-    layers.sort_unstable();
-    declared.sort_unstable();
-    assert_eq!(declared, layers, "every module of the engine has a place among the layers");
-    let explained = root.lines().filter_map(|line| line.strip_prefix("//!   ")?.split(' ').next());
-    assert!(explained.eq(LAYERS), "engine/src/lib.rs explains all layers, in their order");
+    for package in CRATES {
+        let root = workspace_root().join("engine").join(package).join("src/lib.rs");
+        let root = fs::read_to_string(root).expect("every crate has a root");
+        for module in root.lines().filter_map(|line| line.strip_prefix("pub mod ")?.strip_suffix(';')) {
+            assert!(LAYERS.contains(&module), "`{module}` of {package} has no place among the layers");
+        }
+    }
 }
 
 #[test]
@@ -116,16 +117,6 @@ fn the_simulator_and_the_crates_below_it_need_no_rocksdb() {
         let manifest = fs::read_to_string(manifest).expect("every crate has a manifest");
         assert!(!manifest.contains("rocks") && !manifest.contains("engine_node"), "{package}");
     }
-}
-
-/// A glob would release whatever an internal crate adds.
-#[test]
-fn the_released_api_exports_by_name() {
-    assert_workspace_keeps(|file| {
-        let is_export = |line: &str| line.trim_start().starts_with("pub use") && line.contains('*');
-        let is_facade = file.is_under("engine/src") && !file.is_under("engine/src/cli");
-        file.code.lines().filter(|line| is_facade && is_export(line)).map(str::to_owned).collect()
-    });
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The certificates of a removed node and of the administrator are revoked without a new authority.
 
 use bytes::BytesMut;
-use engine::cluster::timeline::Timeline;
+use engine_node::cluster::timeline::Timeline;
 use net::frame::FrameWriter;
 use net::peer::{PeerEncoder, PeerHello, Purpose};
 use net::{Frame, FrameKind, RequestId};

@@ -14,7 +14,7 @@ fn start() -> (Cluster, Redis) {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 1, engine: "memory", ..Settings::default() });
     until("the newest level", SOON, || {
         let level = cluster.map().level;
-        (level == engine::cluster::level::NEWEST).then_some(()).ok_or(format!("level {level}"))
+        (level == engine_node::cluster::level::NEWEST).then_some(()).ok_or(format!("level {level}"))
     });
     let admin = Redis::connect(cluster.node(1).resp);
     (cluster, admin)

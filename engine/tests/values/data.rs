@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::cluster::level::VALUE_FILES;
+use engine_node::cluster::level::VALUE_FILES;
 use net::ClientConfig;
 use net::blocking::Client;
 use net::resp::Value;

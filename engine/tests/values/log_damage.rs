@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use engine::data_dir::map_file;
+use engine_node::data_dir::map_file;
 use net::protocol::{Op, ReadConsistency, Refusal};
 
 use super::data::{Data, SOON, alone, crash, files, key, resume, start, stop, wait_for};

@@ -196,7 +196,6 @@ impl SimDisk {
         self.full = full;
     }
 
-    #[doc(hidden)] // Internal.
     pub fn is_full(&self) -> bool {
         self.full
     }

@@ -125,7 +125,6 @@ impl Recovered {
 }
 
 // Internal to RingKV; these methods may change in any release.
-#[doc(hidden)]
 impl Recovered {
     /// Returns the damaged streams whose state and last entries are known nevertheless.
     pub fn rescuable(&self) -> Vec<StreamId> {

@@ -31,7 +31,6 @@ pub(super) struct Rewrite {
 pub(crate) type Header = (u64, u64, Option<StreamState>);
 
 // Internal to RingKV; these methods may change in any release.
-#[doc(hidden)]
 impl Wal {
     /// Writes a stream again. `entries` were read from it. Returns false, and does nothing, if they are not all of its entries
     /// any more, if one exceeds the present `payload_bytes_max`, or while another rewrite is not flushed.

@@ -32,7 +32,6 @@ pub struct AddedKeys {
     /// `resp.sentinel_name`: the name of the master for the clients of Redis Sentinel.
     pub sentinel_name: String,
     /// `node.pin`: true if the node pins its executors where it has its CPUs to itself.
-    #[doc(hidden)] // Internal.
     pub pin: bool,
     /// `security.node_names`: entries `ID=NAME`. A certificate with that alternative name belongs to the node.
     pub(super) node_names: Vec<String>,

@@ -58,7 +58,6 @@ impl Config {
     }
 
     /// Returns whether the file or a program has chosen the rate for sending snapshots, and that for receiving them.
-    #[doc(hidden)] // Internal.
     pub fn has_snapshot_rates(&self) -> (bool, bool) {
         let is_written =
             |key: &str| self.origin.table.get("snapshot").is_some_and(|it| it.get(key).is_some());

@@ -162,7 +162,6 @@ impl Share {
 }
 
 /// Returns the number of connections on which a node gets forwarded requests, if all nodes have as many cores. It makes as many.
-#[doc(hidden)] // Internal.
 pub fn forwarding_connections(cores: u32, nodes: usize) -> usize {
     usize_of(cores) * nodes * FORWARDING_CLIENTS
 }

@@ -122,7 +122,6 @@ fn escaped(line: &str) -> String {
 
 /// Internal: true for the characters above the controls of ASCII that control a terminal, begin a line, reverse the direction of
 /// text, or hide in it. The joiners U+200C and U+200D are not among them, because words and emoji need them.
-#[doc(hidden)]
 pub fn is_invisible(character: char) -> bool {
     matches!(
         u32::from(character),

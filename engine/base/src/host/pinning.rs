@@ -163,7 +163,6 @@ fn isolated_in(root: &Path) -> Vec<usize> {
 }
 
 /// Returns the number of physical cores that the calling thread may use.
-#[doc(hidden)] // Internal.
 pub fn physical_cores() -> usize {
     BTreeSet::from_iter(allowed_cpus().into_iter().map(|id| read_cpu(Path::new(CPUS), id).physical)).len()
 }

@@ -66,14 +66,12 @@ impl OpenFile {
         Ok(OpenFile { file: Arc::new(file), alignment: alignment.unwrap_or(1) })
     }
 
-    #[doc(hidden)] // Internal.
     pub fn descriptor(&self) -> libc::c_int {
         self.file.as_raw_fd()
     }
 
     /// Fills `buffer` from the page cache, and returns false if that lacks any of the bytes, or on any error. The file must
     /// not be direct.
-    #[doc(hidden)] // Internal.
     pub fn read_cached(&self, offset: u64, buffer: &mut [MaybeUninit<u8>]) -> bool {
         let Ok(offset) = libc::off_t::try_from(offset) else { return false };
         let room = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };

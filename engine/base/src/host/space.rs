@@ -47,7 +47,6 @@ const MARGIN_PART: u64 = 16;
 const START_BYTES: u64 = 64 << 20;
 
 /// Returns the size of the smallest file system with data of the node.
-#[doc(hidden)] // Internal.
 pub fn disk_bytes(config: &Config) -> io::Result<u64> {
     let totals = cores_elsewhere(config).into_iter().filter_map(|core| Some(files::space(&core).ok()?.total));
     Ok(totals.fold(files::space(&config.node.data_dir)?.total, u64::min))
@@ -207,38 +206,32 @@ impl Space {
     }
 
     /// Returns the free bytes below which writes are refused: the part of the reserve that the ballast does not occupy.
-    #[doc(hidden)] // Internal.
     pub fn free_bytes_min(&self) -> u64 {
         self.reserve_bytes().saturating_sub(self.seen.ballast.load(Ordering::Relaxed))
     }
 
     /// Returns the bytes that writes may still take.
-    #[doc(hidden)] // Internal.
     pub fn room_bytes(&self) -> u64 {
         self.data_free_bytes().saturating_sub(self.free_bytes_min())
     }
 
     /// True if files that only save work must give way: writes have room for less than one reserve.
-    #[doc(hidden)] // Internal.
     pub fn is_scarce(&self) -> bool {
         self.is_full() || self.room_bytes() < self.reserve_bytes()
     }
 
     /// Takes the place of a measurement in tests.
-    #[doc(hidden)] // Internal.
     pub fn assume(&self, free_bytes: u64, reserve_bytes: u64) {
         self.seen.data_free.store(free_bytes, Ordering::Relaxed);
         self.seen.reserve.store(reserve_bytes, Ordering::Relaxed);
     }
 
     /// Notes the free bytes that a refused snapshot waits for; 0 if there is none.
-    #[doc(hidden)] // Internal.
     pub fn set_wanted_bytes(&self, bytes: u64) {
         self.seen.wanted.store(bytes, Ordering::Relaxed);
     }
 
     /// See [`Self::set_wanted_bytes`].
-    #[doc(hidden)] // Internal.
     pub fn wanted_bytes(&self) -> u64 {
         self.seen.wanted.load(Ordering::Relaxed)
     }
@@ -246,7 +239,6 @@ impl Space {
     /// Returns the disk space that the history of each core may take now. What they have taken is no longer free, so all
     /// together stop at `storage.history_percent` of the room that there would be without them. They leave `wanted_bytes`
     /// to a snapshot, unless that could not fit anyway.
-    #[doc(hidden)] // Internal.
     pub fn history_bytes_max(&self, config: &Config, wanted_bytes: u64) -> u64 {
         let room = self.room_bytes().min(self.log_free_bytes().saturating_sub(self.free_bytes_min()));
         let percent = config.added().history_percent;

@@ -81,7 +81,6 @@ pub trait ValueRead: Send {
     fn file(&self) -> Option<&OpenFile>;
 
     /// Returns an [empty string](super::emptied) with the header of the value, if that needs no read.
-    #[doc(hidden)] // Internal.
     fn header(&self) -> Option<Bytes> {
         None
     }
@@ -91,13 +90,11 @@ pub trait ValueRead: Send {
     fn finish(&self, data: &[u8]) -> Option<Bytes>;
 
     /// False if this reads a block of keys: see [`super::StorageEngine::seek`].
-    #[doc(hidden)] // Internal.
     fn is_value(&self) -> bool {
         true
     }
 
     /// Like [`Self::finish`], but a block may show that the key is missing, or that another read must follow.
-    #[doc(hidden)] // Internal.
     fn resume(&self, data: &[u8]) -> Located {
         Located::Known(self.finish(data).map_or(Lookup::NotInMemory, Lookup::Found))
     }

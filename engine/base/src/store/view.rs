@@ -13,7 +13,6 @@ pub trait StateView: Send + Sync {
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
 
     /// Like [`Self::scan`], but may return [stand-ins](super::values::stand_in) for the values that are `beyond` repair.
-    #[doc(hidden)] // Internal.
     fn scan_beyond(
         &self,
         start: &[u8],
@@ -31,7 +30,6 @@ pub trait StateView: Send + Sync {
     }
 
     /// Returns the index of the last entry in this state; `None` if the engine does not know it. Backups need it. May block.
-    #[doc(hidden)] // Internal.
     fn applied_index(&self) -> Result<Option<u64>, StoreError> {
         Ok(None)
     }

@@ -126,7 +126,6 @@ impl Core {
 
     /// Handles the completion of a task that the driver has run itself. The core's time stands still during a turn, so
     /// the core cannot measure such a task.
-    #[doc(hidden)] // Internal.
     pub fn handle_applied(&mut self, event: Event, took: Nanos) {
         self.lane.took = Some(took);
         self.handle(event);

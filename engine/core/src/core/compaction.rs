@@ -56,13 +56,11 @@ impl CoreConfig {
 
 impl Core {
     /// Returns the figures that the driver sets for the history.
-    #[doc(hidden)] // Internal.
     pub fn history_mut(&mut self) -> &mut History {
         &mut self.history
     }
 
     /// Sets how many bytes of entries a restart should replay. The log keeps about twice as many.
-    #[doc(hidden)] // Internal.
     pub fn set_replay_bytes(&mut self, bytes: u64) {
         self.replay_bytes = bytes;
     }

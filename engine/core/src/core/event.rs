@@ -57,7 +57,6 @@ pub enum Input {
     FoundEmpty(u32),
 }
 
-#[doc(hidden)] // Internal.
 impl From<Event> for Input {
     fn from(event: Event) -> Input {
         Input::Event(event)

@@ -5,31 +5,26 @@ use super::{Core, Counters};
 
 impl Core {
     /// Returns the replicas of this core.
-    #[doc(hidden)] // Internal.
     pub fn replicas(&self) -> impl Iterator<Item = &Replica> {
         self.shards.hosted()
     }
 
     /// Returns the replica of a shard.
-    #[doc(hidden)] // Internal.
     pub fn replica(&self, shard: u32) -> Option<&Replica> {
         self.shards.get(shard)
     }
 
     /// Returns the present time of a shard, by which its keys expire.
-    #[doc(hidden)] // Internal.
     pub fn shard_time_ms(&self, shard: u32) -> u64 {
         self.shards.replica(shard).clock.read(self.clock())
     }
 
     /// Returns the counters of this core.
-    #[doc(hidden)] // Internal.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
     /// Panics if an invariant that spans several parts does not hold. Call it between two turns.
-    #[doc(hidden)] // Internal.
     pub fn check_invariants(&self) {
         assert!(self.outputs.is_empty(), "a turn passes on all its outputs");
         let mut inflight_bytes = self.throttle.waiting_bytes();

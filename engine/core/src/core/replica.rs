@@ -81,7 +81,6 @@ pub use log::WalLog;
 pub(crate) use messages::{Messages, Poll};
 pub use output::{ConnectionId, Origin};
 pub(crate) use output::{Output, Outputs};
-#[doc(hidden)] // Internal.
 pub use program::ShortRead;
 pub(crate) use read_task::ReadRequest;
 pub use read_task::{End, Finding, Query};

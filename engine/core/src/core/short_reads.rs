@@ -31,7 +31,6 @@ impl Core {
     /// command reads is in memory. It has no effects. After `None`, send the command as a program, which also reports any error.
     ///
     /// `time` is as for [`Self::read_now`].
-    #[doc(hidden)] // Internal.
     pub fn read_command(
         &mut self,
         time: impl FnOnce() -> (Nanos, u64),

@@ -112,14 +112,12 @@ impl Sizes {
 
 impl Core {
     /// Returns the survey that the driver should run now, if any. `estimate` is the size of a shard according to its engine.
-    #[doc(hidden)] // Internal.
     pub fn next_survey(&mut self, estimate: impl Fn(u32) -> u64) -> Option<(ReplicaId, Engine, Survey)> {
         let replica = self.sizes.next(&self.map, &self.shards, estimate, self.now)?;
         Some((replica.id, Engine(replica.engine.clone()), Survey::new(replica.slots?)))
     }
 
     /// Takes the result of a survey; `None` if it has failed.
-    #[doc(hidden)] // Internal.
     pub fn on_survey(&mut self, replica: ReplicaId, size: Option<ShardSize>) {
         let earlier = self.sizes.surveyed.get(&replica.shard).and_then(|earlier| earlier.size);
         let is_repeated =

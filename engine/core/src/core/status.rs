@@ -309,7 +309,6 @@ impl Core {
 
     /// Returns what the node has been waiting for since its start, according to the first core that still waits. After
     /// the start, it returns how far the node is behind, if clients should use other nodes.
-    #[doc(hidden)] // Internal.
     pub fn catching_up(&self) -> Option<String> {
         let own = self.startup.pending.map(|pending| (self.config.core, pending.to_string()));
         let others =
@@ -325,13 +324,11 @@ impl Core {
     }
 
     /// Returns the number of expired keys that the node's replicas have removed as leaders.
-    #[doc(hidden)] // Internal.
     pub fn expired_keys(&self) -> u64 {
         self.lane.expired_keys + self.siblings.statuses.values().map(|it| it.expired_keys).sum::<u64>()
     }
 
     /// Returns `None` if the cluster has no backup.
-    #[doc(hidden)] // Internal.
     pub fn backup_status(&self) -> Option<BackupStatus> {
         let reported = self.siblings.statuses.values().map(|it| it.backup_reported);
         BackupStatus::of(&self.map, reported.chain([self.backups.reported]), self.clocks.wall_ms())
@@ -360,7 +357,6 @@ impl Core {
     }
 
     /// Sets the load that the status of the node reports, and the number of its recent `CROSSSLOT` errors.
-    #[doc(hidden)] // Internal.
     pub fn set_load(&mut self, load: Vec<ShardLoad>, cross_slot_errors: u64) {
         self.load = (load, cross_slot_errors);
     }

@@ -183,13 +183,11 @@ impl Throttle {
 
 impl Core {
     /// Sets the pressures of this core.
-    #[doc(hidden)] // Internal.
     pub fn set_pressure(&mut self, collector: Pressure, compaction: Pressure) {
         (self.throttle.collector, self.throttle.compaction) = (collector, compaction);
     }
 
     /// Returns the writes that were slowed down since the last call.
-    #[doc(hidden)] // Internal.
     pub fn take_slowed(&mut self) -> Slowed {
         std::mem::take(&mut self.throttle.slowed)
     }

@@ -172,7 +172,6 @@ impl Core {
     }
 
     /// Like [`Core::settle`], which drops the added effects.
-    #[doc(hidden)] // Internal.
     pub fn settle_all(&mut self) -> (std::vec::Drain<'_, Effect>, std::vec::Drain<'_, super::AddedEffect>) {
         self.counters.turns += 1;
         if self.lock_waits.is_active() {

@@ -24,7 +24,6 @@ use net::protocol::{Answer, Op, Refusal, Request};
 use raft::Nanos;
 
 pub use super::replica::{Export, Position, opening};
-#[doc(hidden)] // Internal.
 pub use super::replica::{OfflineView, opening_at_cut};
 
 use super::replica::{PageStart, Replica, ShardView};

@@ -75,7 +75,6 @@ pub enum Denial {
 
 impl Denial {
     /// For a channel. This enum is public and cannot grow, so it is the denial of a name that no command has.
-    #[doc(hidden)] // Internal.
     pub const CHANNEL: Denial = Denial::Command("(channel)");
     /// For client tracking with `BCAST`, by a user that lacks a database.
     const BROADCAST: Denial = Denial::Command("client|tracking bcast");
@@ -242,7 +241,6 @@ impl User {
     }
 
     /// True if the user may use a channel, or subscribe to a pattern. A pattern must equal one of the user's.
-    #[doc(hidden)] // Internal.
     pub fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
         let allows = |own: &String| match is_pattern {
             true => own.as_bytes() == name,
@@ -252,7 +250,6 @@ impl User {
     }
 
     /// Returns the first channel or pattern of a command that the user may not use.
-    #[doc(hidden)] // Internal.
     pub fn denied_channel<'a>(&self, command: &str, args: &'a [Bytes]) -> Option<&'a Bytes> {
         let names = match command {
             "publish" | "spublish" => args.get(1..2)?,
@@ -335,7 +332,6 @@ impl User {
     }
 
     /// Checks a listing or a watch: like a `get` for one key, otherwise like a scan.
-    #[doc(hidden)] // Internal.
     pub fn check_range(&self, database: u8, range: &Range, with_values: bool) -> Checked {
         match range.is_one_key() {
             true => self.check_key("get", database, &range.from, KeyUse::READ),
@@ -344,7 +340,6 @@ impl User {
     }
 
     /// Checks the deletion of all keys of a range.
-    #[doc(hidden)] // Internal.
     pub fn check_deletion(&self, database: u8, range: &Range) -> Checked {
         self.check_range(database, range, false)?;
         self.check("del").and_then(|()| self.check_prefix(range.prefix(), KeyUse::WRITE))

@@ -200,7 +200,6 @@ impl User {
     }
 
     /// Returns the rules about channels.
-    #[doc(hidden)] // Internal.
     pub fn channel_rules(&self) -> String {
         if self.has_all_channels() {
             return "&*".to_owned();

@@ -239,7 +239,6 @@ impl Controller {
     }
 
     /// Takes the request of a leader to split its shard at a slot, because it is too large.
-    #[doc(hidden)] // Internal.
     pub fn on_split_request(&mut self, map: &ClusterMap, report: &ShardReport, at: u16, now: Nanos) {
         if let Some(slots) = report.slots {
             self.splits.on_request(map, report.shard, slots, at, now);

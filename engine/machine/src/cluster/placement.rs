@@ -34,7 +34,6 @@ pub fn core_of(shard: u32, cores: u32) -> u32 {
 ///
 /// They do if some shard number leads to both, or if one is a first core, which gets the reports of all. During a split, a
 /// parent's replicas also supply values to the child's.
-#[doc(hidden)] // Internal.
 pub fn are_linked(map: &ClusterMap, (core, cores): (u32, u32), (other, other_cores): (u32, u32)) -> bool {
     let have = |own, others| core_of(own, cores) == core && core_of(others, other_cores) == other;
     let mut splits = map.shards.iter().filter_map(|shard| Some((shard.id, shard.plan.split?.into)));
@@ -159,7 +158,6 @@ pub(super) fn lead_from_zones(map: &ClusterMap, planned: &mut [Vec<u64>]) {
 /// Returns a new cluster's map with the followers of each node's shards on all other nodes in turn.
 ///
 /// Founders share shards only with their neighbours, so those few would have to send all data of a lost node.
-#[doc(hidden)] // Internal.
 pub fn scattered(map: &ClusterMap) -> ClusterMap {
     let (mut map, count) = (map.clone(), map.nodes.len());
     for ShardInfo { id, plan, .. } in map.shards.iter_mut().skip(1) {

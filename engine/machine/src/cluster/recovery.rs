@@ -131,11 +131,9 @@ pub struct ReplicaReport {
 
 impl ReplicaReport {
     /// The `damaged_parts` of a rebuilt replica, whose loss cannot be counted.
-    #[doc(hidden)] // Internal.
     pub const REBUILT: u64 = (1 << 32) - 1;
 
     /// True if its database was rebuilt from its tables.
-    #[doc(hidden)] // Internal.
     pub fn is_rebuilt(&self) -> bool {
         self.damaged_parts == Self::REBUILT
     }
@@ -340,7 +338,6 @@ impl Plan {
     }
 
     /// Lets the logs begin at the [`first_index`] of this time, unless the data have a later write or a later position. Call it once.
-    #[doc(hidden)] // Internal.
     pub fn follow_clock(&mut self, now_us: u64) {
         let (highest, first) = (self.start.1 - INDEX_GAP, first_index(now_us));
         let written_us = self.written_ms.saturating_mul(1000);

@@ -110,7 +110,6 @@ pub const ALL: [&Setting; 6] =
     [&REMOVE_AFTER, &SPLIT_BYTES, &SPLIT_INTERVAL, &NOTIFICATIONS, &IDLE_TIMEOUT, &LEADER_ZONES];
 
 /// True if some zones should have the leaders, and this node is in none of them.
-#[doc(hidden)] // Internal.
 pub fn is_far(map: &ClusterMap, node: u64) -> bool {
     let (zones, zone) = (leader_zones(map), map.node(node).and_then(|node| node.zone.as_ref()));
     !zones.is_empty() && zone.is_none_or(|zone| !zones.contains(zone))

@@ -53,7 +53,6 @@ impl StopCheck {
     }
 
     /// Takes the status of another node, before the first look.
-    #[doc(hidden)] // Internal.
     pub fn note_status(&mut self, node: u64, status: &serde_json::Value) {
         self.behind.extend(Backlog::of(status).and_then(|backlog| Some((node, backlog.behind()?))));
         for link in Link::all_of(status).iter().filter(|link| link.working_relay() == Some(self.node)) {

@@ -38,7 +38,6 @@ impl Timeline {
 
     /// Returns the timeline of copies that continue as the cluster `name`. Each copy finds the same one by itself. The
     /// number of recoveries stays, because clients would follow a higher one.
-    #[doc(hidden)] // Internal.
     pub fn fork(self, name: &str) -> Timeline {
         Timeline(self.0 ^ (u64::from(crc32c::crc32c(name.as_bytes())) << 1 | 1))
     }

@@ -439,7 +439,6 @@ impl Topology {
 }
 
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub mod samples;
 #[cfg(test)]
 mod tests;

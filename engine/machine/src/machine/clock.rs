@@ -35,7 +35,6 @@ pub struct Times {
 
 impl Times {
     /// Key of the record that [`clock_in`] reads.
-    #[doc(hidden)] // Internal.
     pub const KEY: &[u8] = &KEY;
 
     /// Reads the times from the records of `engine`. May block.

@@ -232,7 +232,6 @@ const FLAG_STEP: u8 = 128;
 const FLAGS_OF_STEP: u8 = FLAG_PROGRAM | FLAG_WORK_BOUND | FLAG_ROUTE | FLAG_SESSION | FLAG_SINCE | FLAG_STEP;
 
 /// True for the payload of a step of a transaction across shards.
-#[doc(hidden)] // Internal.
 #[inline]
 pub fn is_step(payload: &[u8]) -> bool {
     payload.starts_with(&[FORMAT, FLAGS_OF_STEP])

@@ -81,23 +81,19 @@ pub enum Space {
 
 impl Space {
     /// All spaces, by their numbers.
-    #[doc(hidden)] // Internal.
     pub const ALL: [Space; 3] = [Space::Sharded, Space::OneShard, Space::Library];
 
     /// Returns the space with this number.
-    #[doc(hidden)] // Internal.
     pub fn numbered(number: u8) -> Option<Space> {
         Space::ALL.get(usize::from(number)).copied()
     }
 
     /// Returns the space of a program's keys.
-    #[doc(hidden)] // Internal.
     pub fn of(program: &Program) -> Space {
         split(program).0.iter().find_map(|command| Space::named(&command.args[0])).unwrap_or_default()
     }
 
     /// Returns the space that a directive with this name selects.
-    #[doc(hidden)] // Internal.
     pub fn named(name: &[u8]) -> Option<Space> {
         match name {
             ONE_SHARD => Some(Space::OneShard),
@@ -107,7 +103,6 @@ impl Space {
     }
 
     /// Returns the directive that selects this space.
-    #[doc(hidden)] // Internal.
     pub fn directive(self) -> Option<ProgramCommand> {
         match self {
             Space::Sharded => None,
@@ -118,13 +113,11 @@ impl Space {
 
     /// Returns the slot whose shard holds a key. The stored key has the key's hash slot in any case, so that scan
     /// positions are the same in all spaces.
-    #[doc(hidden)] // Internal.
     pub fn owner_slot(self, namespace: u8, key: &[u8]) -> u16 {
         self.fixed_slot(namespace).unwrap_or_else(|| slot_of(key))
     }
 
     /// Returns the slot that owns all keys of a namespace, if there is one.
-    #[doc(hidden)] // Internal.
     pub fn fixed_slot(self, namespace: u8) -> Option<u16> {
         match self {
             Space::Sharded => None,

@@ -42,7 +42,6 @@ pub trait ReplayGuard: Send {
 
 impl ApplyError {
     /// True if the data or the entry is at fault, and not the host.
-    #[doc(hidden)] // Internal.
     pub fn halts(&self) -> bool {
         !matches!(self, ApplyError::Store(error) if !matches!(error, StoreError::Corrupt { .. }))
     }
@@ -51,7 +50,6 @@ impl ApplyError {
 impl Machine {
     /// Like [`Machine::apply_logged`], but stops at the first entry that fails. If its error [halts](ApplyError::halts), the
     /// same call may succeed after a repair.
-    #[doc(hidden)] // Internal.
     pub fn apply_some(&mut self, entries: &[MachineEntry], places: Option<&[Place]>) -> Partial {
         let mut outcomes = BatchOutcomes::default();
         self.report = Report::default();
@@ -98,7 +96,6 @@ impl Machine {
 
     /// Gives up on the values that an entry cannot read: they do not expire, and a delete removes them. If the entry needs
     /// them and `may_fail`, it is applied without effect, and the flag is true. The caller must flush the engine.
-    #[doc(hidden)] // Internal.
     pub fn give_up(
         &mut self,
         entry: &MachineEntry,

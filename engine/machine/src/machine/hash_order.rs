@@ -54,7 +54,6 @@ impl HashPosition {
     }
 
     /// Returns the position of a key.
-    #[doc(hidden)] // Internal.
     pub fn of_key(key: &[u8]) -> HashPosition {
         HashPosition { slot: slot_of(key), hash: hash_of(key) }
     }

@@ -31,10 +31,8 @@ pub enum MutationOutcome {
 
 impl MutationOutcome {
     /// Outcome of a comparison by value with a collection. No value has version 0.
-    #[doc(hidden)] // Internal.
     pub const WRONG_TYPE: MutationOutcome = MutationOutcome::NotSwapped { current: Some(0) };
     /// Outcome of a comparison with a lost value. No log has this index.
-    #[doc(hidden)] // Internal.
     pub const LOST: MutationOutcome = MutationOutcome::NotSwapped { current: Some(i64::MAX.cast_unsigned()) };
 }
 

@@ -28,7 +28,6 @@ pub struct StoredValue {
 }
 
 impl StoredValue {
-    #[doc(hidden)] // Internal.
     pub fn kind(&self) -> Kind {
         Kind::of_flags(self.flags)
     }
@@ -159,7 +158,6 @@ pub fn read_value(
 
 impl ReadValue {
     /// Returns what is visible at `now_ms` in the result of a lookup.
-    #[doc(hidden)] // Internal.
     pub fn of(lookup: Lookup, now_ms: u64) -> Result<ReadValue, RecordError> {
         Ok(match lookup {
             Lookup::Found(record) => match visible(record, now_ms)? {
@@ -192,7 +190,6 @@ pub fn scan_values(
 impl ScanValues {
     /// Returns the items that are visible at `now_ms` in a page of stored items that begins at `start`. The engine
     /// has counted values as they are stored, so the result ends earlier if their original size exceeds `bytes_max`.
-    #[doc(hidden)] // Internal.
     pub fn of(
         page: ScanPage,
         start: &ScanPosition,

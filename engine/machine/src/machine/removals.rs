@@ -125,7 +125,6 @@ impl History {
     }
 
     /// True if what a program expects of a watched key is a mark, not a version.
-    #[doc(hidden)] // Internal.
     pub fn is_mark(expected: u64) -> bool {
         expected & ABSENT != 0
     }

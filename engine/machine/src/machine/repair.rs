@@ -35,7 +35,6 @@ pub type Repair = (Bytes, Option<Bytes>);
 impl Machine {
     /// Like [`Machine::open`], but does without sessions and due records in damaged parts of the engine. The machine is for
     /// examining and salvaging: it may execute a retry again.
-    #[doc(hidden)] // Internal.
     pub fn open_damaged(
         engine: Arc<dyn StorageEngine>,
         initial: ConfState,
@@ -70,7 +69,6 @@ impl Machine {
     /// Passes the records that garbage collection and expiry need to `write`, in batches: the missing owner rows, and a due
     /// record for each value that expires. The time of its former one is not known, and a second one does no harm. The
     /// engine must get no writes meanwhile. May block for long.
-    #[doc(hidden)] // Internal.
     pub fn repair_cleanup(
         &self,
         write: &dyn Fn(&[Repair]) -> Result<(), StoreError>,

@@ -41,13 +41,11 @@ pub struct Written {
 
 impl Machine {
     /// Says whether reports list the written keys.
-    #[doc(hidden)] // Internal.
     pub fn report_writes(&mut self, is_wanted: bool) {
         self.reports_writes = is_wanted;
     }
 
     /// Returns the report of the last apply. The next apply drops it.
-    #[doc(hidden)] // Internal.
     pub fn take_report(&mut self) -> Report {
         std::mem::take(&mut self.report)
     }

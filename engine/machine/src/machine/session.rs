@@ -445,7 +445,6 @@ impl super::Machine {
 
     /// The highest entry whose write may be forgotten.
     #[cfg(feature = "sim")]
-    #[doc(hidden)] // Internal.
     pub fn forgotten(&self) -> u64 {
         self.sessions.horizon.forgotten
     }

@@ -78,7 +78,6 @@ pub struct SplitPlan {
 impl SplitPlan {
     /// Computes the split from the entry, the recorded slots and the members of the parent. Returns `None`
     /// during a membership change, because the nodes that found the child must be unambiguous.
-    #[doc(hidden)] // Internal.
     pub fn of(entry: SplitEntry, recorded: Option<Domain>, members: &ConfState) -> Option<SplitPlan> {
         let SplitEntry::Split { at, into, slots } = entry else { return None };
         let SlotRange { first, last } = recorded.map_or(slots, |domain| domain.slots);

@@ -95,20 +95,17 @@ impl Runner {
     }
 
     /// Creates a runner for [`Self::try_run`].
-    #[doc(hidden)] // Internal.
     pub fn for_trials(receivers: Box<Receivers>) -> Runner {
         Runner { is_trial: true, ..Runner::new(TRIAL_TIME, TRIAL_BYTES, receivers) }
     }
 
     /// Lets scripts call `PUBSUB`.
-    #[doc(hidden)] // Internal.
     pub fn use_subscriptions(&mut self, subscriptions: Arc<dyn Subscriptions>) {
         self.subscriptions = Some(subscriptions);
     }
 
     /// Like [`Self::run`]. A runner for trials runs only short programs, and never waits for memory. It returns the task
     /// unchanged if its first program is not short.
-    #[doc(hidden)] // Internal.
     pub fn try_run(&mut self, mut task: Task, elapsed: &dyn Fn() -> Duration) -> Result<Done, Box<Task>> {
         let results = self.run_programs(&mut task, elapsed);
         if results.is_empty() { Err(Box::new(task)) } else { Ok(done_of(task, results)) }

@@ -45,7 +45,6 @@ pub use info::Facts;
 pub use registry::{Registry, Row};
 pub use session::{Node, Session};
 pub(crate) use step::{Finish, Job, Step};
-#[doc(hidden)] // Internal.
 pub use wrong_port::CROSS_SLOT_REMEDY;
 
 use crate::driver::Port;

@@ -427,7 +427,6 @@ impl Recovery {
     }
 
     /// Returns the directories in which the plan sets damaged replicas of this node aside, each with its shard.
-    #[doc(hidden)] // Internal.
     pub fn unrecovered(&self, plan: &Plan) -> Vec<(u32, PathBuf)> {
         self.damaged.iter().filter_map(|it| Some((it.shard, it.kept_at(plan)?))).collect()
     }

@@ -9,7 +9,6 @@ use crate::head::Collection;
 use crate::{Entry, Kind};
 
 /// Returns the number of entries that were ever added to a stream; 0 for another value. Internal to RingKV.
-#[doc(hidden)]
 pub fn entries_added(entry: &Entry) -> u64 {
     let stream = (entry.kind() == Kind::Stream).then(|| Collection::parse(entry)).flatten();
     stream.and_then(|stream| Counters::decode(&stream.extra)).map_or(0, |counters| counters.added)

@@ -104,7 +104,6 @@ pub fn report(reason: &str) -> Option<String> {
 
 /// Records an event in short form: `note!(time, node, core, "name", number = value, …)`.
 #[macro_export]
-#[doc(hidden)]
 macro_rules! sim_note {
     ($at:expr, $node:expr, $core:expr, $what:expr $(, $name:ident = $value:expr)* $(,)?) => {{
         let numbers: &[(&'static str, u64)] = &[$((stringify!($name), u64::from($value))),*];

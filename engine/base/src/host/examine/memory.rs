@@ -33,20 +33,17 @@ const LARGE_VIEWS_MAX: u64 = 2;
 impl Config {
     /// Returns the limit on the memory of one Redis command or transaction. Its reply may take a quarter of that, which
     /// must hold two values.
-    #[doc(hidden)] // Internal.
     pub fn command_memory_bytes(&self) -> usize {
         let least = usize_of(8 * self.limits.value_bytes_max.max(8 * MIB)).div_ceil(STEP_BYTES);
         (usize_of(self.added().client_bytes_max) / STEP_BYTES).max(least).min(STEPS_MAX) * STEP_BYTES
     }
 
     /// Returns the limit on the memory for the keys that Redis clients cache.
-    #[doc(hidden)] // Internal.
     pub fn tracking_bytes_max(&self) -> u64 {
         self.added().client_bytes_max / 16
     }
 
     /// Returns the limit on the memory of one running script. It shrinks with the queues of a small node.
-    #[doc(hidden)] // Internal.
     pub fn script_bytes_max(&self) -> u64 {
         self.limits.inflight_bytes_max.saturating_mul(2).clamp(32 * MIB, 256 * MIB)
     }

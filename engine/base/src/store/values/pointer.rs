@@ -26,7 +26,6 @@ pub struct FileId(NonZeroU64);
 
 impl FileId {
     /// An id for which there is no file.
-    #[doc(hidden)] // Internal.
     pub const NONE: FileId = FileId(NonZeroU64::MAX);
 
     /// Returns the id for a log segment; `None` if the segment's number is too large.
@@ -35,25 +34,21 @@ impl FileId {
     }
 
     /// Returns the id for a file that never was a segment.
-    #[doc(hidden)] // Internal.
     pub fn from_random(random: u64) -> FileId {
         FileId(NonZeroU64::new(random).unwrap_or(NonZeroU64::MAX))
     }
 
     /// Returns the segment of an id from [`Self::of_segment`].
-    #[doc(hidden)] // Internal.
     pub fn segment(self) -> u64 {
         self.0.get() & u64::from(u32::MAX)
     }
 
     /// Returns the name of the file in a replica's directory.
-    #[doc(hidden)] // Internal.
     pub fn name(self) -> String {
         format!("{:016x}{SUFFIX}", self.0)
     }
 
     /// Returns the id in a name from [`Self::name`].
-    #[doc(hidden)] // Internal.
     pub fn of_name(name: &str) -> Option<FileId> {
         let digits = name.strip_suffix(SUFFIX).filter(|digits| digits.len() == 16)?;
         NonZeroU64::new(u64::from_str_radix(digits, 16).ok()?).map(FileId)
@@ -75,7 +70,6 @@ pub struct Extent {
 
 impl Extent {
     /// True if `data` are the bytes of this extent.
-    #[doc(hidden)] // Internal.
     pub fn is_intact(&self, data: &[u8]) -> bool {
         data.len() == usize_of(self.bytes) && wal::crc(data) == self.crc32c
     }

@@ -108,7 +108,6 @@ fn supply(entry: wal::Entry, next_term: u64) -> Body {
 
 impl Core {
     /// Adds, before the first turn, the replicas that start when they have refilled their logs.
-    #[doc(hidden)] // Internal.
     pub fn refill_logs(&mut self, replicas: Vec<(ReplicaSeed, Remains)>) {
         for (seed, remains) in replicas {
             let id = self.creation.next_id(seed.shard);

@@ -44,7 +44,6 @@ pub struct ApplyBatch {
     pub entries: Vec<MachineEntry>,
     /// The places of the large entries in the log; `None` if the cluster does not use value files yet.
     places: Option<Vec<Place>>,
-    #[doc(hidden)] // Internal.
     pub is_leader: bool,
     /// The number of the lane's task.
     pub(crate) task: u64,
@@ -52,7 +51,6 @@ pub struct ApplyBatch {
     reports_writes: bool,
     pub(crate) bytes: u64,
     /// The time that a fast node needs for the entries, in nanoseconds.
-    #[doc(hidden)] // Internal.
     pub work: u64,
     compact_to: Option<Index>,
     /// Set if the batch consists of one entry that splits the shard.
@@ -109,13 +107,11 @@ impl ApplyBatch {
     }
 
     /// True if the driver must record the [roster](crate::data_dir::roster) after the batch. Such a batch is never applied in memory.
-    #[doc(hidden)] // Internal.
     pub fn needs_roster(&self) -> bool {
         self.is_split() || self.entries.iter().any(|entry| entry.kind == EntryKind::ConfChange)
     }
 
     /// Returns the number of writes in the entries. Values that must be copied count by their size.
-    #[doc(hidden)] // Internal.
     pub fn writes(&self) -> usize {
         let writes_in = |entry: &MachineEntry| {
             let count = count_of(&entry.payload).map_or(1, |(_, count)| count.max(1));
@@ -148,7 +144,6 @@ impl ApplyBatch {
     }
 
     /// Like [`Self::apply`], with a `found` that may fail. If it `flushes`, it first does so.
-    #[doc(hidden)] // Internal.
     pub fn try_apply(
         &self,
         machine: &mut Machine,
@@ -278,7 +273,6 @@ pub struct Applied {
     pub(crate) bytes: u64,
     work: u64,
     /// The time that the batch took, without its wait for a thread. The driver sets it.
-    #[doc(hidden)] // Internal.
     pub took: Option<Nanos>,
     compact_to: Option<Index>,
     /// The split, and whether a replica of the child was made.

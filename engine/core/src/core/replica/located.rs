@@ -145,7 +145,6 @@ impl ReadTask {
     }
 
     /// Like [`Self::complete`], with the results of [`ValueRead::resume`]. After `None`, the task may have further reads.
-    #[doc(hidden)] // Internal.
     pub fn resume(&mut self, results: impl IntoIterator<Item = Located>) -> Option<ReadDone> {
         let mut results = results.into_iter();
         let mut program = match std::mem::take(&mut self.values) {
@@ -184,13 +183,11 @@ impl ReadTask {
     }
 
     /// Returns the bytes of the values that the task has found, in memory and in files.
-    #[doc(hidden)] // Internal.
     pub fn value_bytes(&self) -> usize {
         self.bytes_in_memory() + self.reads().map(|read| usize_of(read.extent().bytes)).sum::<usize>()
     }
 
     /// Returns the memory that the task keeps while it waits.
-    #[doc(hidden)] // Internal.
     pub fn held_bytes(&self) -> usize {
         let lookups = self.values.of_program().len() * (size_of::<StoredKeyBuf>() + size_of::<Located>());
         usize_of(self.query.bytes()) + lookups + self.bytes_in_memory()
@@ -206,7 +203,6 @@ impl ReadTask {
 
     /// Returns a `get` that has found `read`. A reader thread finds no value for it.
     #[cfg(feature = "testing")]
-    #[doc(hidden)] // Internal.
     pub fn of_value(
         request: u64,
         read: Box<dyn ValueRead>,

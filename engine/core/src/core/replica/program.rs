@@ -52,7 +52,6 @@ impl From<ReadError> for ReadHalt {
 }
 
 /// A command for which [`Self::is_possible`] is true, and its database.
-#[doc(hidden)] // Internal.
 #[derive(Clone, Copy, Debug)]
 pub struct ShortRead<'a> {
     pub space: Space,

@@ -194,11 +194,10 @@ impl std::fmt::Debug for ReadTask {
 
 /// The result of a [`ReadTask`].
 #[derive(Debug)]
-pub struct ReadDone(#[doc(hidden)] pub End);
+pub struct ReadDone(pub End);
 
 impl ReadDone {
     /// True if this is the answer of a program, and needs much memory.
-    #[doc(hidden)] // Internal.
     pub fn has_long_replies(&self) -> bool {
         const SHORT_BYTES_MAX: usize = 64 << 10;
         let End::Answered { reply, .. } = &self.0 else { return false };
@@ -262,7 +261,6 @@ impl ReadTask {
 
     /// Like [`Self::run`] with [`ReadTier::All`], but a program keeps the limits that it has on the executor. Returns `None` if
     /// it exceeds them, so it neither takes long nor waits for memory.
-    #[doc(hidden)] // Internal.
     pub fn try_run(&self) -> Option<ReadDone> {
         if !matches!(self.query, Query::Program { .. }) {
             return self.run(ReadTier::All);
@@ -272,7 +270,6 @@ impl ReadTask {
     }
 
     /// True if [`Self::try_run`] is short, even if the task [may take long](Self::may_take_long).
-    #[doc(hidden)] // Internal.
     pub fn may_be_tried(&self) -> bool {
         match self.query {
             Query::Program { is_light, .. } => is_light || self.query.bytes() <= TRIED_BYTES_MAX,
@@ -282,7 +279,6 @@ impl ReadTask {
     }
 
     /// True if the task may walk a whole collection or shard.
-    #[doc(hidden)] // Internal.
     pub fn may_take_long(&self) -> bool {
         let is_slow = |command: &ProgramCommand| {
             let is_fast = |spec: &CommandSpec| spec.flags.contains(CommandFlags::FAST);
@@ -302,7 +298,6 @@ impl ReadTask {
     }
 
     /// False for the tasks of a replica itself.
-    #[doc(hidden)] // Internal.
     pub fn has_client(&self) -> bool {
         !matches!(
             self.query,

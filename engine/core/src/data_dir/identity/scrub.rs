@@ -12,7 +12,6 @@ use crate::host::files;
 
 impl DataDir {
     /// Writes `IDENTITY` and the `OWNER` of a core's log again, if they are damaged. Returns those that were. Blocks.
-    #[doc(hidden)] // Internal.
     pub fn repair_files(&self, core: u32) -> io::Result<Vec<PathBuf>> {
         let (path, mut repaired) = (self.path.join(NAME), Vec::new());
         let known = self.identity();
@@ -33,7 +32,6 @@ impl DataDir {
     }
 
     /// True if the saved cluster map or its twin is damaged. Blocks.
-    #[doc(hidden)] // Internal.
     pub fn is_map_damaged(&self) -> bool {
         let path = self.path.join(map_file::NAME);
         forget_pages(&path);

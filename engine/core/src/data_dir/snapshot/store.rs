@@ -255,7 +255,6 @@ impl SnapshotStore {
     }
 
     /// Pins the snapshot at a position, if it exists.
-    #[doc(hidden)] // Internal.
     pub fn lend(&self, at: (Index, Term)) -> Option<PinnedSnapshot> {
         let mut kept = self.inner.kept();
         let snapshot = kept.get_mut(&at)?;
@@ -265,7 +264,6 @@ impl SnapshotStore {
     }
 
     /// Returns the manifests of the snapshots that were taken to be kept.
-    #[doc(hidden)] // Internal.
     pub fn kept_manifests(&self) -> Vec<Arc<Manifest>> {
         let kept = self.inner.kept();
         kept.values().filter(|it| it.purpose == TakenTo::Keep).map(|it| Arc::clone(&it.manifest)).collect()
@@ -282,7 +280,6 @@ impl SnapshotStore {
     }
 
     /// Returns the size of the files that only the snapshots of these stores keep, including those being taken or received.
-    #[doc(hidden)] // Internal.
     pub fn own_bytes(stores: &[SnapshotStore]) -> u64 {
         let inners = stores.iter().map(|store| &store.inner);
         let mut folders = Vec::from_iter(inners.flat_map(|it| [it.folder.clone(), it.incoming.clone()]));
@@ -435,7 +432,6 @@ impl PinnedSnapshot {
     /// Gives a snapshot that is kept its own value files. Otherwise its links keep the files of all shards of the core. Does
     /// nothing if less than `free_percent` of the disk would stay free, or while the snapshot is being sent. Calls `pace` like
     /// [`SnapshotStore::take`].
-    #[doc(hidden)] // Internal.
     pub fn detach(&self, free_percent: u64, pace: &dyn Fn(usize)) -> io::Result<()> {
         let parts = self.folder.join(PARTS);
         let is_packed = |file: &usize| parts::is_listed(&parts, &self.manifest.files[*file].name);

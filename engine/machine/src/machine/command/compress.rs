@@ -113,7 +113,6 @@ fn has_repeats(value: &[u8]) -> bool {
 }
 
 #[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
 pub mod samples;
 #[cfg(test)]
 mod tests;

@@ -95,7 +95,6 @@ impl<'a> StoredKey<'a> {
         u16::from_be_bytes([self.0[2], self.0[3]])
     }
 
-    #[doc(hidden)] // Internal.
     pub fn space(self) -> Space {
         match self.0[0] {
             ONE_SHARD_TAG => Space::OneShard,
@@ -105,7 +104,6 @@ impl<'a> StoredKey<'a> {
     }
 
     /// The slot whose shard has the key.
-    #[doc(hidden)] // Internal.
     pub fn owner_slot(self) -> u16 {
         self.space().fixed_slot(self.namespace()).unwrap_or(self.slot())
     }
@@ -153,7 +151,6 @@ impl StoredKeyBuf {
     }
 
     /// Builds the stored form of `key` in any space.
-    #[doc(hidden)] // Internal.
     pub fn in_space(space: Space, namespace: u8, key: &[u8]) -> Self {
         Self::with_prefix(slot_start_in(space, namespace, slot_of(key)), key)
     }

@@ -165,7 +165,6 @@ impl<'a> Program<'a> {
     }
 
     /// True if the program has the results of one that the leader has [computed](crate::machine::computed).
-    #[doc(hidden)] // Internal.
     pub fn is_computed(&self) -> bool {
         let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
         self.level >= REDIS_LIMITS
@@ -180,7 +179,6 @@ impl<'a> Program<'a> {
     }
 
     /// Returns the arguments that are compressed values, in the order of their addresses.
-    #[doc(hidden)] // Internal.
     pub fn compressed_args(&self) -> Vec<&'a [u8]> {
         let mut found = Vec::new();
         if self.has_compressed {

@@ -10,13 +10,11 @@ use crate::machine::{ApplyError, Machine, MachineEntry};
 
 impl Machine {
     /// Applies an additional entry that executes a part or drops it.
-    #[doc(hidden)] // Internal.
     pub fn end_part(&mut self, part: &Part, is_committed: bool) -> Result<(), ApplyError> {
         self.apply(&[self.ending(part, is_committed)]).map(drop)
     }
 
     /// Returns that entry.
-    #[doc(hidden)] // Internal.
     pub fn ending(&self, part: &Part, is_committed: bool) -> MachineEntry {
         let prepare =
             decode(&part.payload).ok().and_then(|it| it.program).expect("a part was decoded before");
@@ -37,7 +35,6 @@ impl Machine {
     }
 
     /// Like [`Machine::apply`], but a finish drops its part without executing it.
-    #[doc(hidden)] // Internal.
     pub fn apply_dropping(&mut self, entry: &MachineEntry) -> Result<(), ApplyError> {
         self.drops_part = true;
         let applied = self.apply(std::slice::from_ref(entry));

@@ -206,7 +206,6 @@ impl Transactions {
 
 impl Machine {
     /// Returns the open transactions, if they may have changed since the last call.
-    #[doc(hidden)] // Internal.
     pub fn take_open(&mut self) -> Option<Box<Open>> {
         let Transactions { open, is_reported, .. } = &mut self.transactions;
         (!std::mem::replace(is_reported, true)).then(|| Box::new(open.clone()))

@@ -66,7 +66,6 @@ pub trait Node {
         0
     }
     /// Number of connections that the node has closed because they held too much memory.
-    #[doc(hidden)] // Internal.
     fn evicted_clients(&self) -> u64 {
         0
     }

@@ -120,9 +120,7 @@ pub struct ValueFileStats {
     /// Bytes that the scrubber has read since the start.
     pub scrubbed_bytes: u64,
     /// Size of the files that only snapshots keep. The node fills this in.
-    #[doc(hidden)] // Internal.
     pub snapshot_bytes: u64,
     /// Memory of the cache of table blocks.
-    #[doc(hidden)] // Internal.
     pub block_cache_bytes: u64,
 }

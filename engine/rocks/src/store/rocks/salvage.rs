@@ -84,14 +84,12 @@ impl Losses {
 
 impl RocksEngine {
     /// Writes all records that can be read to a new database at `folder`. May block for long.
-    #[doc(hidden)] // Internal.
     pub fn copy_readable(&self, folder: &Path) -> Result<Losses, StoreError> {
         copy(&*self.live()?, folder, &self.shared)
     }
 
     /// Writes records, or deletes those without a value, in the copy that `salvage` has written to `folder`. Its position
     /// stays the same.
-    #[doc(hidden)] // Internal.
     pub fn change_copy(
         folder: &Path,
         shared: &RocksShared,
@@ -115,7 +113,6 @@ impl RocksEngine {
     ///
     /// If the manifest or the end of a table is damaged, only whole tables are used. Only the manifest knew which of them
     /// count. So if one is missing or obsolete, keys may get older values. If the position is lost, its term is 0.
-    #[doc(hidden)] // Internal.
     pub fn repair(root: &Path, shared: &RocksShared) -> Result<Losses, OpenError> {
         let corrupt = |detail: String| OpenError::Corrupt { path: root.to_owned(), detail };
         let failed = |detail: String| match damage::is_in_tables(&detail) {

@@ -96,7 +96,6 @@ impl RocksShared {
     }
 
     /// Like [`Self::with_values`]. Up to `threads` databases are flushed at the same time, and as many are collected.
-    #[doc(hidden)] // Internal.
     pub fn with_threads(
         config: RocksConfig,
         values: ValuesConfig,
@@ -155,25 +154,21 @@ impl RocksShared {
     }
 
     /// Returns the rate to which the node's writes must slow down for the collector, if they must. Cheap.
-    #[doc(hidden)] // Internal.
     pub fn write_bytes_per_s(&self) -> Option<u64> {
         self.parts.collector.write_bytes_per_s()
     }
 
     /// Returns the greatest number of tables in the first level of a database, and of bytes that await its compactions. Cheap.
-    #[doc(hidden)] // Internal.
     pub fn compaction_backlog(&self) -> (u64, u64) {
         self.parts.budget.compaction_backlog()
     }
 
     /// Frees the garbage in the node's value files, as on a full disk. May block for long.
-    #[doc(hidden)] // Internal.
     pub fn collect_values(&self) -> Result<(), StoreError> {
         self.parts.collector.collect(Occasion::FullDisk)
     }
 
     /// Sets the time within which all data is verified; 0, the default, for never.
-    #[doc(hidden)] // Internal.
     pub fn set_scrub_interval_s(&self, seconds: u64) {
         self.parts.scrubber.interval_s.store(seconds, Ordering::Relaxed);
     }

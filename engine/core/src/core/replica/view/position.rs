@@ -33,7 +33,6 @@ pub fn opening(first: u16) -> Bytes {
 }
 
 /// Like [`opening`], for one of the views of a cut. It does not wait for open transactions. It needs feature level 9.
-#[doc(hidden)] // Internal.
 pub fn opening_at_cut(first: u16, cut: u64) -> Bytes {
     [&CUT[..], &first.to_be_bytes(), &cut.to_be_bytes()].concat().into()
 }
@@ -82,14 +81,12 @@ impl Position {
     }
 
     /// Encodes the start of a page with all stored rows of the view, from this stored key on.
-    #[doc(hidden)] // Internal.
     pub fn rows_from(&self, key: Bytes) -> Bytes {
         let start = ScanPosition { slot: self.start.slot, key };
         [&ROWS[..], &Position { start, ..*self }.wire()].concat().into()
     }
 
     /// Encodes the request to finish these parts in the view. It needs feature level 9.
-    #[doc(hidden)] // Internal.
     pub fn finishing(&self, committed: &[Prepared]) -> Bytes {
         let start = ScanPosition { slot: self.start.slot, key: Prepared::encode(committed) };
         [&FINISH[..], &Position { start, ..*self }.wire()].concat().into()
@@ -129,7 +126,6 @@ impl Export {
     /// Likewise, for the last piece.
     pub const LAST: u8 = 2;
     /// The first byte of an item without data: the value of its key is lost, and earlier pieces of it are void.
-    #[doc(hidden)] // Internal.
     pub const LOST: u8 = 0xFF;
 
     /// Returns the start of an export at a position in the sharded databases.
