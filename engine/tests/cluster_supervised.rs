@@ -125,15 +125,15 @@ fn a_node_that_reaches_no_majority_is_unready() {
 }
 
 #[test]
-fn log_filter_selects_modules_by_their_released_paths() {
-    let mut cluster = Cluster::prepare(Settings { log_level: "off,engine::core=debug", ..alone() });
+fn log_filter_selects_modules_by_their_paths() {
+    let mut cluster = Cluster::prepare(Settings { log_level: "off,engine_core=debug", ..alone() });
     cluster.node_mut(1).start();
     wait_for(cluster.node(1).http, "/ready", 200, "true");
     signal(cluster.node(1), libc::SIGTERM);
     assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(0));
     let log = cluster.node(1).log();
     assert!(log.contains("the Raft role of this replica changed"), "{log}");
-    assert!(log.lines().all(|line| line.contains(" engine::core::")), "{log}");
+    assert!(log.lines().all(|line| line.contains(" engine_core::")), "{log}");
 }
 
 #[test]
