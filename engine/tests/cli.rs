@@ -223,7 +223,8 @@ fn init_sizes_a_node_for_another_machine() {
     let written = |more: &[&str]| {
         let nodes = ["init", "-", "--node=1=a.invalid", "--node=2=b.invalid", "--node=3=c.invalid"];
         let text = String::from_utf8(ringkv(folder.path(), &[&nodes, more].concat()).stdout).expect("text");
-        let config = engine_node::config::Config::parse(&text, Path::new("-")).expect("a valid configuration");
+        let config =
+            engine_node::config::Config::parse(&text, Path::new("-")).expect("a valid configuration");
         ((config.cores(), config.cluster.shards), config.storage.cache_bytes >> 20, text)
     };
     let (shape, cache_mib, text) = written(&[]);

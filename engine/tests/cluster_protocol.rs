@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use redis::table::{self, CommandFlags};
 use net::protocol::{Answer, Refusal};
 use net::slot::slot_of;
+use redis::table::{self, CommandFlags};
 use ringkv::{
     Bytes, Client, Command, Config, Error, Expected, Mutation, MutationOutcome, PutOptions, ReadConsistency,
     Reply, Scan, Swap, Transaction, WriteConsistency,

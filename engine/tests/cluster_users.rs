@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use engine_node::data_dir::map_file;
 use engine_node::frontends::http::route;
-use redis::table::{self, CommandFlags};
 use net::map::{NodeInfo, SlotRange};
 use net::protocol::{
     Access, AdminOp, Answer, ClientHello, ClusterOp, Encoder, ErrorCode, Expected, Mutation, Op,
@@ -16,6 +15,7 @@ use net::protocol::{
 };
 use net::resp::Value;
 use net::{Login, RequestId};
+use redis::table::{self, CommandFlags};
 
 use crate::harness::{Redis, Secured, exchange, frames_of, replies_of, until};
 

@@ -195,21 +195,21 @@ fn overloaded_clusters_slow_their_clients_down() {
 #[cfg(feature = "mutations")]
 #[test]
 fn leader_that_ignores_its_followers_is_found() {
-    let mutation = raft::mutation::AddedMutation::IgnoreFollowersBacklog;
+    let mutation = raft::mutation::Mutation::IgnoreFollowersBacklog;
     must_find(mutation, Feature::Overload.seeds(1).take(30), "the backlog of a majority is bounded");
 }
 
 #[cfg(feature = "mutations")]
 #[test]
 fn node_that_never_catches_up_is_found() {
-    let mutation = raft::mutation::AddedMutation::NeverCatchUp;
+    let mutation = raft::mutation::Mutation::NeverCatchUp;
     must_find(mutation, Feature::Overload.seeds(1).take(30), "a node that returns catches up under overload");
 }
 
 #[cfg(feature = "mutations")]
 #[test]
 fn wrong_routes_are_found() {
-    use raft::mutation::AddedMutation::{KeepBrokenRelay, TrustFlappingLink};
+    use raft::mutation::Mutation::{KeepBrokenRelay, TrustFlappingLink};
     // A relay can break only among four or more nodes.
     let seeds = || (1..=300).filter(|seed| sim::Plan::new(*seed, sim::SECOND).nodes > 3);
     must_find(KeepBrokenRelay, seeds(), "a broken link stops nothing");
@@ -220,14 +220,14 @@ fn wrong_routes_are_found() {
 #[cfg(feature = "mutations")]
 #[test]
 fn leader_that_drops_its_log_during_a_transfer_is_found() {
-    let mutation = raft::mutation::AddedMutation::DropLogOfTransfer;
+    let mutation = raft::mutation::Mutation::DropLogOfTransfer;
     must_find(mutation, Feature::Overload.seeds(1).take(40), "a repair costs what was lost");
 }
 
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_growth_can_fail() {
-    use raft::mutation::AddedMutation::{
+    use raft::mutation::Mutation::{
         MetaKeepsReplicas, RemoveVotingNode, ShrinkOntoSilentNode, SplitUntrimmed,
     };
     for (mutation, property) in [
@@ -242,7 +242,7 @@ fn the_checkers_of_growth_can_fail() {
 
 /// Demands that one of the seeds violates `property` with the bug, and passes without it.
 #[cfg(feature = "mutations")]
-fn must_find(mutation: raft::mutation::AddedMutation, seeds: impl IntoIterator<Item = u64>, property: &str) {
+fn must_find(mutation: raft::mutation::Mutation, seeds: impl IntoIterator<Item = u64>, property: &str) {
     must_find_with(|_| {}, mutation, seeds, property);
 }
 
@@ -250,14 +250,14 @@ fn must_find(mutation: raft::mutation::AddedMutation, seeds: impl IntoIterator<I
 #[cfg(feature = "mutations")]
 fn must_find_with(
     change: fn(&mut sim::Plan),
-    mutation: raft::mutation::AddedMutation,
+    mutation: raft::mutation::Mutation,
     seeds: impl IntoIterator<Item = u64>,
     property: &str,
 ) {
     let failure_of = move |seed| engine_sim::sim::run_changed(&Options::new(seed), change).0.failure;
     let found = seeds.into_iter().find(|&seed| {
         let world = std::thread::spawn(move || {
-            raft::mutation::set_added(Some(mutation));
+            raft::mutation::set(Some(mutation));
             failure_of(seed).map(|it| it.violation.property)
         });
         world.join().is_ok_and(|violated| violated == Some(property))
@@ -272,7 +272,7 @@ fn must_find_with(
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_the_log_can_fail() {
-    use raft::mutation::AddedMutation::{HoleHidesVote, ServeTruncatedEntry};
+    use raft::mutation::Mutation::{HoleHidesVote, ServeTruncatedEntry};
     must_find(ServeTruncatedEntry, 1..=200, "the history has the entries of the log");
     must_find(HoleHidesVote, 1..=200, "a hole hides no promise");
 }
@@ -280,7 +280,7 @@ fn the_checkers_of_the_log_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_repairs_can_fail() {
-    use raft::mutation::AddedMutation::{RepairRevivesKey, SkipFailedEntry};
+    use raft::mutation::Mutation::{RepairRevivesKey, SkipFailedEntry};
     must_find(RepairRevivesKey, 18..=200, "a pointer leads to the value of its key");
     must_find(SkipFailedEntry, 18..=200, "equal state at equal applied index");
 }
@@ -288,7 +288,7 @@ fn the_checkers_of_repairs_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_tallies_shared_commits_and_trials_can_fail() {
-    use raft::mutation::AddedMutation::{HalfUndoneTransaction, TallyAssumesNewKey, TrialHidesWrite};
+    use raft::mutation::Mutation::{HalfUndoneTransaction, TallyAssumesNewKey, TrialHidesWrite};
     must_find(TallyAssumesNewKey, 1..=200, "a tally has the number of keys");
     must_find(HalfUndoneTransaction, 1..=200, "a pipeline takes effect in its order");
     must_find(TrialHidesWrite, 1..=200, "a read sees one moment of its duration");
@@ -297,7 +297,7 @@ fn the_checkers_of_tallies_shared_commits_and_trials_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checker_of_followers_can_fail() {
-    use raft::mutation::AddedMutation::{ReplayRepeats, SweepIgnoresHold};
+    use raft::mutation::Mutation::{ReplayRepeats, SweepIgnoresHold};
     for bug in [ReplayRepeats, SweepIgnoresHold] {
         must_find(bug, 1..=200, "a replayed write takes effect once, and stays");
     }
@@ -306,9 +306,7 @@ fn the_checker_of_followers_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_short_reads_can_fail() {
-    use raft::mutation::AddedMutation::{
-        ShortReadIgnoresExpiry, ShortReadIgnoresSplit, ShortReadWithoutLease,
-    };
+    use raft::mutation::Mutation::{ShortReadIgnoresExpiry, ShortReadIgnoresSplit, ShortReadWithoutLease};
     must_find(ShortReadIgnoresExpiry, 1..=200, "keys expire in time");
     must_find(ShortReadWithoutLease, 223..=600, "linearizability");
     must_find(ShortReadIgnoresSplit, 57..=1_000, "linearizability");
@@ -317,7 +315,7 @@ fn the_checkers_of_short_reads_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_last_copies_can_fail() {
-    use raft::mutation::AddedMutation::{AwaitLostValue, RemoveUnverified};
+    use raft::mutation::Mutation::{AwaitLostValue, RemoveUnverified};
     let rotting =
         |first| (first..2_000).filter(|seed| sim::Plan::new(*seed, sim::SECOND).store.values.rot > 0);
     must_find(RemoveUnverified, rotting(1), "no last intact copy is deleted");
@@ -327,7 +325,7 @@ fn the_checkers_of_last_copies_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_probes_can_fail() {
-    use raft::mutation::AddedMutation::{ReadyBeforeApply, UnservedWithoutAllVoters};
+    use raft::mutation::Mutation::{ReadyBeforeApply, UnservedWithoutAllVoters};
     must_find(ReadyBeforeApply, 7..=200, "a ready node has caught up");
     must_find(UnservedWithoutAllVoters, 7..=200, "probes show which shards serve");
 }
@@ -335,7 +333,7 @@ fn the_checkers_of_probes_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn split_at_a_large_slot_is_found() {
-    let mutation = raft::mutation::AddedMutation::SplitAtLargeSlot;
+    let mutation = raft::mutation::Mutation::SplitAtLargeSlot;
     must_find(
         mutation,
         Feature::Growth.seeds(1).take(20),
@@ -346,7 +344,7 @@ fn split_at_a_large_slot_is_found() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_cold_reads_can_fail() {
-    use raft::mutation::AddedMutation::{RerunIgnoresTrim, UnreadKeyIsMissing};
+    use raft::mutation::Mutation::{RerunIgnoresTrim, UnreadKeyIsMissing};
     must_find(
         RerunIgnoresTrim,
         Feature::Stalls.seeds(1).take(300),
@@ -358,7 +356,7 @@ fn the_checkers_of_cold_reads_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn stale_caches_are_found() {
-    use raft::mutation::AddedMutation::{CacheKeepsRemovedKey, CacheMissesMove};
+    use raft::mutation::Mutation::{CacheKeepsRemovedKey, CacheMissesMove};
     must_find(CacheKeepsRemovedKey, 1..=60, "a cache equals the stored state");
     must_find(CacheMissesMove, 1..=60, "a cache equals the stored state");
 }
@@ -366,16 +364,16 @@ fn stale_caches_are_found() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_backups_can_fail() {
-    use raft::mutation::AddedMutation;
+    use raft::mutation::Mutation;
     for (mutation, property) in [
-        (AddedMutation::CutIgnoresCommit, "a cut is an instant of the run"),
-        (AddedMutation::CutRoundsOverlap, "a cut is an instant of the run"),
-        (AddedMutation::CutByDeposedLeader, "a cut is an instant of the run"),
-        (AddedMutation::ShipUncommitted, "a backup gets only committed entries"),
-        (AddedMutation::StoredBeforeDurable, "a leader hears only of durable entries as stored"),
-        (AddedMutation::BaseWithoutSessions, "a listed cut can be restored"),
-        (AddedMutation::CutOmitsChild, "a cut has each slot once"),
-        (AddedMutation::PruneParent, "a listed cut can be restored"),
+        (Mutation::CutIgnoresCommit, "a cut is an instant of the run"),
+        (Mutation::CutRoundsOverlap, "a cut is an instant of the run"),
+        (Mutation::CutByDeposedLeader, "a cut is an instant of the run"),
+        (Mutation::ShipUncommitted, "a backup gets only committed entries"),
+        (Mutation::StoredBeforeDurable, "a leader hears only of durable entries as stored"),
+        (Mutation::BaseWithoutSessions, "a listed cut can be restored"),
+        (Mutation::CutOmitsChild, "a cut has each slot once"),
+        (Mutation::PruneParent, "a listed cut can be restored"),
     ] {
         must_find(mutation, Feature::Backup.seeds(1).take(400), property);
     }
@@ -385,16 +383,16 @@ fn the_checkers_of_backups_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_watches_can_fail() {
-    use raft::mutation::AddedMutation;
+    use raft::mutation::Mutation;
     for (mutation, first, property) in [
-        (AddedMutation::RetryNotifies, 1, "a watch reports only committed changes"),
-        (AddedMutation::UndoneCommandNotifies, 1, "a watch reports only committed changes"),
-        (AddedMutation::SweepIsSilent, 1, "no gap is silent"),
-        (AddedMutation::SnapshotHidesGap, 1, "no gap is silent"),
-        (AddedMutation::InitialListsFirst, 1, "no gap is silent"),
-        (AddedMutation::ChildOvertakesParent, 1, "a child's changes follow its parent's"),
-        (AddedMutation::IsolatedLeaderHolds, 1, "a deposed leader keeps no watcher waiting"),
-        (AddedMutation::ParentListsChildKeys, 1, "a listing shows the present keys"),
+        (Mutation::RetryNotifies, 1, "a watch reports only committed changes"),
+        (Mutation::UndoneCommandNotifies, 1, "a watch reports only committed changes"),
+        (Mutation::SweepIsSilent, 1, "no gap is silent"),
+        (Mutation::SnapshotHidesGap, 1, "no gap is silent"),
+        (Mutation::InitialListsFirst, 1, "no gap is silent"),
+        (Mutation::ChildOvertakesParent, 1, "a child's changes follow its parent's"),
+        (Mutation::IsolatedLeaderHolds, 1, "a deposed leader keeps no watcher waiting"),
+        (Mutation::ParentListsChildKeys, 1, "a listing shows the present keys"),
     ] {
         must_find(mutation, Feature::Watchers.seeds(first).take(400), property);
     }
@@ -424,19 +422,19 @@ fn the_checkers_can_fail() {
 fn copy_that_resets_the_log_is_found() {
     let found = (11..=200).find(|&seed| {
         let world = std::thread::spawn(move || {
-            raft::mutation::set_added(Some(raft::mutation::AddedMutation::CopyResetsLog));
+            raft::mutation::set(Some(raft::mutation::Mutation::CopyResetsLog));
             sim::run(&Options::new(seed)).failure.is_some()
         });
         world.join().unwrap_or(true)
     });
-    raft::mutation::set_added(None);
+    raft::mutation::set(None);
     must_pass(found.expect("some seed finds the bug"));
 }
 
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_pipelines_can_fail() {
-    use raft::mutation::AddedMutation::{RetryReadsAgain, TrustEarlyRead};
+    use raft::mutation::Mutation::{RetryReadsAgain, TrustEarlyRead};
     must_find(RetryReadsAgain, 230..=1_000, "session exactly-once");
     must_find(TrustEarlyRead, 1..=200, "a pipeline takes effect in its order");
 }
@@ -444,18 +442,14 @@ fn the_checkers_of_pipelines_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn update_that_is_computed_on_a_stale_key_is_found() {
-    must_find(
-        raft::mutation::AddedMutation::ComputeOnStaleKey,
-        1..=60,
-        "a computed entry equals its program",
-    );
+    must_find(raft::mutation::Mutation::ComputeOnStaleKey, 1..=60, "a computed entry equals its program");
 }
 
 /// Each search begins at a seed that has found its bug.
 #[cfg(feature = "mutations")]
 #[test]
 fn scripts_that_miss_an_expiry_are_found() {
-    use raft::mutation::AddedMutation::{PurgePassesForScript, ScriptOutlivesField};
+    use raft::mutation::Mutation::{PurgePassesForScript, ScriptOutlivesField};
     must_find(PurgePassesForScript, 1_269..=3_000, "a script is atomic");
     must_find(ScriptOutlivesField, 65..=1_000, "a script is atomic");
 }
@@ -499,7 +493,7 @@ fn every_redis_command_succeeds_or_is_exempt() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_queues_can_fail() {
-    use raft::mutation::AddedMutation::{
+    use raft::mutation::Mutation::{
         CollectUnchecked, FlushTakesAllRows, LostWakeUp, RetryPopsTwice, ScriptWithoutWatch,
     };
     // An application has only some of the types, and the last bug needs two applications in one shard.
@@ -507,7 +501,7 @@ fn the_checkers_of_queues_can_fail() {
     for mutation in [RetryPopsTwice, CollectUnchecked, ScriptWithoutWatch, LostWakeUp, FlushTakesAllRows] {
         let found = (1..=seeds).any(|seed| {
             let world = std::thread::spawn(move || {
-                raft::mutation::set_added(Some(mutation));
+                raft::mutation::set(Some(mutation));
                 sim::run(&Options::new(seed)).failure.is_some()
             });
             world.join().unwrap_or(true)

@@ -1,11 +1,22 @@
 //! Deliberate faults. Tests enable them to prove that the checkers find them.
 //!
-//! Without the feature `mutations`, [`active`] is a constant and no fault is compiled in. The list includes
+//! Without the feature `mutations`, [`Mutation::is_active`] is a constant and no fault is compiled in. The list includes
 //! the faults of the crates above, so that one switch serves a whole simulation.
 
-/// A rule broken on purpose. Programs may match all variants, so a new one belongs in [`AddedMutation`].
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Mutation {
+macro_rules! mutations {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// A rule broken on purpose.
+        #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+        pub enum Mutation {
+            $($(#[$doc])* $name,)*
+        }
+
+        /// Every [`Mutation`].
+        pub const ALL: &[Mutation] = &[$(Mutation::$name),*];
+    };
+}
+
+mutations! {
     /// Votes for every up-to-date candidate, even after voting for another one in the same term.
     VoteTwice,
     /// Commits an entry of an earlier term as soon as a quorum holds it.
@@ -95,59 +106,6 @@ pub enum Mutation {
     ReadWithOldClock,
     /// A read between turns does not wait until the commit index is applied.
     ReadBeforeApply,
-}
-
-/// Every [`Mutation`] with its name on command lines.
-pub const ALL: &[(&str, Mutation)] = &[
-    ("vote-twice", Mutation::VoteTwice),
-    ("commit-old-term", Mutation::CommitOldTerm),
-    ("skip-lease-check", Mutation::SkipLeaseCheck),
-    ("joint-incoming-only", Mutation::JointIncomingOnly),
-    ("read-unconfirmed", Mutation::ReadUnconfirmed),
-    ("lose-truncate", Mutation::LoseTruncate),
-    ("snapshot-over-newer", Mutation::SnapshotOverNewer),
-    ("ack-before-persist", Mutation::AckBeforePersist),
-    ("forget-conf-state", Mutation::ForgetConfState),
-    ("learner-counts", Mutation::LearnerCounts),
-    ("conf-change-before-commit", Mutation::ConfChangeBeforeCommit),
-    ("lone-voter-breaks-lease", Mutation::LoneVoterBreaksLease),
-    ("believe-any-commit", Mutation::BelieveAnyCommit),
-    ("adopt-any-term", Mutation::AdoptAnyTerm),
-    ("believe-any-map", Mutation::BelieveAnyMap),
-    ("ack-before-flush", Mutation::AckBeforeFlush),
-    ("reorder-apply", Mutation::ReorderApply),
-    ("forget-sessions", Mutation::ForgetSessions),
-    ("reuse-raft-id", Mutation::ReuseRaftId),
-    ("compact-past-durable", Mutation::CompactPastDurable),
-    ("skip-stream-reset", Mutation::SkipStreamReset),
-    ("apply-twice", Mutation::ApplyTwice),
-    ("accept-moving-keys", Mutation::AcceptMovingKeys),
-    ("serve-moved-keys", Mutation::ServeMovedKeys),
-    ("ack-past-split", Mutation::AckPastSplit),
-    ("split-forgets-sessions", Mutation::SplitForgetsSessions),
-    ("trust-empty-log", Mutation::TrustEmptyLog),
-    ("destroy-damaged", Mutation::DestroyDamaged),
-    ("found-again", Mutation::FoundAgain),
-    ("lead-when-stuck", Mutation::LeadWhenStuck),
-    ("fill-disks", Mutation::FillDisks),
-    ("forgotten-is-new", Mutation::ForgottenIsNew),
-    ("ack-forgotten", Mutation::AckForgotten),
-    ("lease-over-pause", Mutation::LeaseOverPause),
-    ("believe-wall-clock", Mutation::BelieveWallClock),
-    ("expire-unlogged", Mutation::ExpireUnlogged),
-    ("raise-level-early", Mutation::RaiseLevelEarly),
-    ("extra-key", Mutation::ExtraKey),
-    ("forget-young-removal", Mutation::ForgetYoungRemoval),
-    ("skip-frozen-table", Mutation::SkipFrozenTable),
-    ("store-latest-position", Mutation::StoreLatestPosition),
-    ("read-with-old-clock", Mutation::ReadWithOldClock),
-    ("read-before-apply", Mutation::ReadBeforeApply),
-];
-
-/// A rule broken on purpose, added after [`Mutation`] was released.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
-pub enum AddedMutation {
     /// Overwrites a file as a new log segment although a replica or a snapshot has a name for it.
     RecycleLinkedFile,
     /// Copies the pointers of a replica, but gives the copy no names for their value files.
@@ -360,168 +318,45 @@ pub enum AddedMutation {
     PartPopsLastKey,
 }
 
-/// Every [`AddedMutation`] with its name on command lines.
-pub const ALL_ADDED: &[(&str, AddedMutation)] = &[
-    ("recycle-linked-file", AddedMutation::RecycleLinkedFile),
-    ("snapshot-without-links", AddedMutation::SnapshotWithoutLinks),
-    ("drop-file-during-read", AddedMutation::DropFileDuringRead),
-    ("drop-file-of-new-pointer", AddedMutation::DropFileOfNewPointer),
-    ("drop-file-before-flush", AddedMutation::DropFileBeforeFlush),
-    ("move-overwritten-value", AddedMutation::MoveOverwrittenValue),
-    ("point-before-file-is-durable", AddedMutation::PointBeforeFileIsDurable),
-    ("bundle-same-key", AddedMutation::BundleSameKey),
-    ("bundle-past-split", AddedMutation::BundlePastSplit),
-    ("bundle-skips-session", AddedMutation::BundleSkipsSession),
-    ("bundle-retry", AddedMutation::BundleRetry),
-    ("bundle-wrong-checksum", AddedMutation::BundleWrongChecksum),
-    ("compare-compressed", AddedMutation::CompareCompressed),
-    ("compress-below-level", AddedMutation::CompressBelowLevel),
-    ("retry-pops-twice", AddedMutation::RetryPopsTwice),
-    ("collect-unchecked", AddedMutation::CollectUnchecked),
-    ("script-without-watch", AddedMutation::ScriptWithoutWatch),
-    ("purge-passes-for-script", AddedMutation::PurgePassesForScript),
-    ("script-outlives-field", AddedMutation::ScriptOutlivesField),
-    ("script-reads-torn-hash", AddedMutation::ScriptReadsTornHash),
-    ("lost-wake-up", AddedMutation::LostWakeUp),
-    ("ready-before-apply", AddedMutation::ReadyBeforeApply),
-    ("served-without-majority", AddedMutation::ServedWithoutMajority),
-    ("trust-unconfirmed-users", AddedMutation::TrustUnconfirmedUsers),
-    ("meta-keeps-replicas", AddedMutation::MetaKeepsReplicas),
-    ("shrink-onto-silent-node", AddedMutation::ShrinkOntoSilentNode),
-    ("remove-voting-node", AddedMutation::RemoveVotingNode),
-    ("split-untrimmed", AddedMutation::SplitUntrimmed),
-    ("ignore-followers-backlog", AddedMutation::IgnoreFollowersBacklog),
-    ("drop-log-of-transfer", AddedMutation::DropLogOfTransfer),
-    ("never-catch-up", AddedMutation::NeverCatchUp),
-    ("keep-broken-relay", AddedMutation::KeepBrokenRelay),
-    ("trust-flapping-link", AddedMutation::TrustFlappingLink),
-    ("repair-with-older-value", AddedMutation::RepairWithOlderValue),
-    ("repair-with-newer-value", AddedMutation::RepairWithNewerValue),
-    ("copy-resets-log", AddedMutation::CopyResetsLog),
-    ("serve-truncated-entry", AddedMutation::ServeTruncatedEntry),
-    ("hole-hides-vote", AddedMutation::HoleHidesVote),
-    ("repair-revives-key", AddedMutation::RepairRevivesKey),
-    ("skip-failed-entry", AddedMutation::SkipFailedEntry),
-    ("remove-unverified", AddedMutation::RemoveUnverified),
-    ("child-awaits-halted", AddedMutation::ChildAwaitsHalted),
-    ("await-lost-value", AddedMutation::AwaitLostValue),
-    ("rebuild-without-young-values", AddedMutation::RebuildWithoutYoungValues),
-    ("start-resets-scrubber", AddedMutation::StartResetsScrubber),
-    ("split-at-large-slot", AddedMutation::SplitAtLargeSlot),
-    ("unserved-without-all-voters", AddedMutation::UnservedWithoutAllVoters),
-    ("flush-takes-all-rows", AddedMutation::FlushTakesAllRows),
-    ("catalog-misses-change", AddedMutation::CatalogMissesChange),
-    ("catalog-omits-renames", AddedMutation::CatalogOmitsRenames),
-    ("skip-damaged-catalog-block", AddedMutation::SkipDamagedCatalogBlock),
-    ("rerun-ignores-trim", AddedMutation::RerunIgnoresTrim),
-    ("header-ignores-move", AddedMutation::HeaderIgnoresMove),
-    ("retry-reads-again", AddedMutation::RetryReadsAgain),
-    ("trust-early-read", AddedMutation::TrustEarlyRead),
-    ("compute-on-stale-key", AddedMutation::ComputeOnStaleKey),
-    ("unread-key-is-missing", AddedMutation::UnreadKeyIsMissing),
-    ("cache-keeps-removed-key", AddedMutation::CacheKeepsRemovedKey),
-    ("cache-misses-move", AddedMutation::CacheMissesMove),
-    ("cache-late-read", AddedMutation::CacheLateRead),
-    ("cache-keeps-removed-range", AddedMutation::CacheKeepsRemovedRange),
-    ("resume-on-later-state", AddedMutation::ResumeOnLaterState),
-    ("cut-ignores-commit", AddedMutation::CutIgnoresCommit),
-    ("cut-rounds-overlap", AddedMutation::CutRoundsOverlap),
-    ("cut-by-deposed-leader", AddedMutation::CutByDeposedLeader),
-    ("ship-uncommitted", AddedMutation::ShipUncommitted),
-    ("stored-before-durable", AddedMutation::StoredBeforeDurable),
-    ("base-without-sessions", AddedMutation::BaseWithoutSessions),
-    ("cut-omits-child", AddedMutation::CutOmitsChild),
-    ("prune-parent", AddedMutation::PruneParent),
-    ("retry-notifies", AddedMutation::RetryNotifies),
-    ("undone-command-notifies", AddedMutation::UndoneCommandNotifies),
-    ("sweep-is-silent", AddedMutation::SweepIsSilent),
-    ("snapshot-hides-gap", AddedMutation::SnapshotHidesGap),
-    ("isolated-leader-holds", AddedMutation::IsolatedLeaderHolds),
-    ("child-overtakes-parent", AddedMutation::ChildOvertakesParent),
-    ("initial-lists-first", AddedMutation::InitialListsFirst),
-    ("parent-lists-child-keys", AddedMutation::ParentListsChildKeys),
-    ("half-undone-transaction", AddedMutation::HalfUndoneTransaction),
-    ("trial-hides-write", AddedMutation::TrialHidesWrite),
-    ("tally-assumes-new-key", AddedMutation::TallyAssumesNewKey),
-    ("short-read-without-lease", AddedMutation::ShortReadWithoutLease),
-    ("short-read-ignores-expiry", AddedMutation::ShortReadIgnoresExpiry),
-    ("short-read-ignores-split", AddedMutation::ShortReadIgnoresSplit),
-    ("replay-repeats", AddedMutation::ReplayRepeats),
-    ("sweep-ignores-hold", AddedMutation::SweepIgnoresHold),
-    ("write-ignores-lock", AddedMutation::WriteIgnoresLock),
-    ("read-ignores-lock", AddedMutation::ReadIgnoresLock),
-    ("late-view-answers", AddedMutation::LateViewAnswers),
-    ("compute-ignores-finish", AddedMutation::ComputeIgnoresFinish),
-    ("retry-fails-alone", AddedMutation::RetryFailsAlone),
-    ("late-prepare-commits", AddedMutation::LatePrepareCommits),
-    ("sweep-ignores-lock", AddedMutation::SweepIgnoresLock),
-    ("split-ignores-locks", AddedMutation::SplitIgnoresLocks),
-    ("flush-ignores-locks", AddedMutation::FlushIgnoresLocks),
-    ("start-forgets-locks", AddedMutation::StartForgetsLocks),
-    ("lock-ends-by-time", AddedMutation::LockEndsByTime),
-    ("question-sets-no-fence", AddedMutation::QuestionSetsNoFence),
-    ("abort-after-decision", AddedMutation::AbortAfterDecision),
-    ("forget-before-finish", AddedMutation::ForgetBeforeFinish),
-    ("reading-part-locks-nothing", AddedMutation::ReadingPartLocksNothing),
-    ("wait-in-any-order", AddedMutation::WaitInAnyOrder),
-    ("view-skips-finish", AddedMutation::ViewSkipsFinish),
-    ("split-forgets-lead", AddedMutation::SplitForgetsLead),
-    ("part-pops-last-key", AddedMutation::PartPopsLastKey),
-];
+// One value per thread, because many simulations run in parallel.
+#[cfg(feature = "mutations")]
+thread_local!(static ACTIVE: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) });
 
-impl AddedMutation {
-    /// True if this mutation is enabled; never without the feature `mutations`.
+/// Enables a mutation on this thread, or none.
+#[cfg(feature = "mutations")]
+pub fn set(mutation: Option<Mutation>) {
+    ACTIVE.set(mutation);
+}
+
+impl Mutation {
+    /// True if the code must break this rule.
     #[must_use]
     #[inline]
     pub fn is_active(self) -> bool {
         #[cfg(feature = "mutations")]
-        return switch::ACTIVE_ADDED.get() == Some(self);
+        return ACTIVE.get() == Some(self);
         #[cfg(not(feature = "mutations"))]
         false
     }
-}
 
-#[cfg(feature = "mutations")]
-mod switch {
-    use std::cell::Cell;
-
-    use super::{AddedMutation, Mutation};
-
-    // One value per thread, because many simulations run in parallel.
-    thread_local!(static ACTIVE: Cell<Option<Mutation>> = const { Cell::new(None) });
-    thread_local!(pub(super) static ACTIVE_ADDED: Cell<Option<AddedMutation>> = const { Cell::new(None) });
-
-    /// Like [`set`], for an [`AddedMutation`].
-    pub fn set_added(mutation: Option<AddedMutation>) {
-        ACTIVE_ADDED.set(mutation);
-    }
-
-    /// Enables `mutation` for everything that this thread runs from now on; `None` disables it.
-    pub fn set(mutation: Option<Mutation>) {
-        ACTIVE.set(mutation);
-    }
-
-    /// True if `mutation` is enabled.
+    /// Returns the name on command lines, such as `vote-twice`.
     #[must_use]
-    pub fn active(mutation: Mutation) -> bool {
-        ACTIVE.get() == Some(mutation)
+    pub fn name(self) -> String {
+        let mut name = String::new();
+        for letter in format!("{self:?}").chars() {
+            if letter.is_ascii_uppercase() && !name.is_empty() {
+                name.push('-');
+            }
+            name.push(letter.to_ascii_lowercase());
+        }
+        name
     }
-}
-
-#[cfg(feature = "mutations")]
-pub use switch::{active, set, set_added};
-
-/// Always false: no mutation is enabled without the feature `mutations`.
-#[cfg(not(feature = "mutations"))]
-#[must_use]
-pub const fn active(_mutation: Mutation) -> bool {
-    false
 }
 
 /// `mutated!(VoteTwice)` is true if the code must break that rule.
 macro_rules! mutated {
     ($mutation:ident) => {
-        $crate::mutation::active($crate::mutation::Mutation::$mutation)
+        $crate::mutation::Mutation::$mutation.is_active()
     };
 }
 

@@ -23,7 +23,7 @@ use engine_machine::machine::command::SplitEntry;
 use net::ClientError;
 use net::map::ClusterMap;
 use net::protocol::{Answer, Op, Refusal};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use raft::{Entry, EntryKind};
 
 use crate::catalog::PAUSE_MS_MAX;
@@ -466,7 +466,7 @@ impl Shipper {
         let entries = (1..).zip(&mut self.tails).filter(|(_, tail)| !tail.entries.is_empty());
         let entries = entries.map(|(shard, tail)| (shard, Section::Entries(take(&mut tail.entries))));
         let sections = [(MAIN, Section::Header(Box::new(header)))].into_iter().chain(entries).collect();
-        if AddedMutation::StoredBeforeDurable.is_active() {
+        if Mutation::StoredBeforeDurable.is_active() {
             note_stored(&mut self.tails, &lasts);
         }
         let object = Some(Object { name: name.to_string(), sections });
@@ -481,8 +481,7 @@ impl Shipper {
     fn needs(&self) -> u64 {
         let Header { shards, children, .. } = &self.header;
         let chains = shards.iter().flat_map(|shard| &shard.chain).chain(children.values());
-        let chains =
-            chains.filter(|chain| chain.parents.is_empty() || !AddedMutation::PruneParent.is_active());
+        let chains = chains.filter(|chain| chain.parents.is_empty() || !Mutation::PruneParent.is_active());
         let later = shards.iter().flat_map(|shard| &shard.newer).chain(self.jobs.iter().map(|job| &job.base));
         chains
             .map(|chain| &chain.base)

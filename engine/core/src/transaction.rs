@@ -22,7 +22,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use bytes::{Buf, BufMut, Bytes};
 use net::protocol::{Answer, Oversize, Program, Refusal};
 use net::resp::{Value, decode_value};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 pub use self::plan::{ONE_SLOT_NEEDED, Plan, RecentSlots};
 use crate::convert::{LOCKED, SEVERAL_SHARDS};
@@ -139,7 +139,7 @@ impl Coordinator {
 
     /// Returns the coordinator that ends a part.
     pub fn of_part(part: &Part) -> Coordinator {
-        let state = if AddedMutation::LockEndsByTime.is_active() { State::Finish } else { State::Ask };
+        let state = if Mutation::LockEndsByTime.is_active() { State::Finish } else { State::Ask };
         let (attempt, touched) = (part.attempt, vec![part.prepared.slot]);
         Coordinator { state, attempt, touched, ..Coordinator::new(Plan::default(), 0) }
     }
@@ -182,7 +182,7 @@ impl Coordinator {
             }
             State::Prepare => {
                 let count = if self.is_ordered { 1 } else { self.unprepared.len() };
-                let waits = count == 1 || AddedMutation::WaitInAnyOrder.is_active();
+                let waits = count == 1 || Mutation::WaitInAnyOrder.is_active();
                 let held: usize = self.replies.iter().flatten().map(Bytes::len).sum();
                 let share =
                     u32::try_from(REPLY_BYTES_MAX.saturating_sub(held) / count).expect("the limit is small");
@@ -216,8 +216,7 @@ impl Coordinator {
             State::Decide(_) => self.on_decided(results.remove(0)),
             State::Ask => self.on_asked(results.remove(0)),
             State::Finish if self.is_committed => {
-                let are_done =
-                    results.iter().all(Result::is_ok) || AddedMutation::ForgetBeforeFinish.is_active();
+                let are_done = results.iter().all(Result::is_ok) || Mutation::ForgetBeforeFinish.is_active();
                 self.state = if are_done { State::Forget } else { State::Done };
             }
             State::Finish => self.state = self.then,
@@ -290,7 +289,7 @@ impl Coordinator {
             }
         }
         match refusal {
-            _ if has_failed && self.plan.stamp.is_some() && !AddedMutation::RetryFailsAlone.is_active() => {
+            _ if has_failed && self.plan.stamp.is_some() && !Mutation::RetryFailsAlone.is_active() => {
                 self.state = State::Decide(Kind::Fail);
             }
             _ if has_failed => {
@@ -327,7 +326,7 @@ impl Coordinator {
             }
             Err(refusal) if refusal.may_have_executed() => {
                 self.state =
-                    if AddedMutation::AbortAfterDecision.is_active() { State::Finish } else { State::Ask };
+                    if Mutation::AbortAfterDecision.is_active() { State::Finish } else { State::Ask };
                 return self.refuse(refusal);
             }
             // The note has the replies of the other shards.

@@ -67,7 +67,7 @@ use std::sync::Arc;
 use bumpalo::Bump;
 use bytes::Bytes;
 use net::map::SlotRange;
-use raft::mutation::{self, AddedMutation, Mutation};
+use raft::mutation::Mutation;
 use raft::{ConfState, EntryKind};
 
 use crate::cluster::topology::{Change, Topology};
@@ -223,7 +223,7 @@ impl Machine {
         initial: ConfState,
         limits: SessionLimits,
     ) -> Result<Self, MachineOpenError> {
-        let sessions = match mutation::active(Mutation::ForgetSessions) {
+        let sessions = match Mutation::ForgetSessions.is_active() {
             true => SessionTable::new(limits),
             false => SessionTable::load(engine.as_ref(), limits)?,
         };
@@ -243,7 +243,7 @@ impl Machine {
         let conf_state = stored.unwrap_or_else(|| initial.clone());
         let domain = split::read(engine.as_ref())??;
         let mut applied = engine.applied()?;
-        if mutation::active(Mutation::ApplyTwice) {
+        if Mutation::ApplyTwice.is_active() {
             applied.index = applied.index.saturating_sub(1);
         }
         let removals = Removals::load(engine.as_ref())?;
@@ -542,7 +542,7 @@ impl Machine {
         match self.sessions.admit(index, session) {
             Admission::Expired => Ok(Some(Outcome::SessionExpired)),
             Admission::Duplicate(remembered) => {
-                for op in command.ops().filter(|_| AddedMutation::RetryNotifies.is_active()) {
+                for op in command.ops().filter(|_| Mutation::RetryNotifies.is_active()) {
                     self.report.changes.add_removal(op.key().as_bytes(), true);
                 }
                 Ok(Some(remembered))

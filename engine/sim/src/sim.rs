@@ -337,11 +337,11 @@ fn judge(world: &mut world::World) -> oracle::Verdict {
 /// Passes the active mutation on to the log, which has a switch of its own.
 #[cfg(feature = "mutations")]
 fn mutate_log() {
-    use raft::mutation::AddedMutation;
+    use raft::mutation::Mutation as Fault;
     use wal::mutation::Mutation;
     let pairs = [
-        (AddedMutation::ServeTruncatedEntry, Mutation::ServeTruncatedEntry),
-        (AddedMutation::HoleHidesVote, Mutation::HoleHidesVote),
+        (Fault::ServeTruncatedEntry, Mutation::ServeTruncatedEntry),
+        (Fault::HoleHidesVote, Mutation::HoleHidesVote),
     ];
     wal::mutation::set(pairs.into_iter().find_map(|(added, own)| added.is_active().then_some(own)));
 }

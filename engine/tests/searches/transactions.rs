@@ -1,7 +1,7 @@
 //! Searches for the deliberate bugs of transactions. Each search begins at a seed that has found its bug. It is a test of its own,
 //! because it takes longer after a change of the product has given that seed another meaning.
 
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::sim::{Plan, SECOND};
 use super::{Feature, must_find, must_find_with};
@@ -14,7 +14,7 @@ macro_rules! searches {
     ($($test:ident: $bug:ident, $first:literal, $property:expr;)*) => {$(
         #[test]
         fn $test() {
-            must_find(AddedMutation::$bug, Feature::Transactions.seeds($first).take(400), $property);
+            must_find(Mutation::$bug, Feature::Transactions.seeds($first).take(400), $property);
         }
     )*};
 }
@@ -49,7 +49,7 @@ fn compute_ignores_finish() {
         (store.values.cold_keys, store.cold, store.values.slow_reads) = (1_000_000, 900_000, 900_000);
         store.apply = (100_000, SECOND / 50);
     };
-    let (bug, seeds) = (AddedMutation::ComputeIgnoresFinish, Feature::Transactions.seeds(8));
+    let (bug, seeds) = (Mutation::ComputeIgnoresFinish, Feature::Transactions.seeds(8));
     must_find_with(slow_fetches, bug, seeds.take(400), "a computed entry equals its program");
 }
 
@@ -65,12 +65,7 @@ fn late_view_answers() {
         (plan.workload.clients, plan.workload.lull) = (1, 0);
         (plan.raft.lease, plan.time.hides_freezes) = (true, false);
     };
-    must_find_with(
-        fast_commits,
-        AddedMutation::LateViewAnswers,
-        Feature::Transactions.seeds(33).take(400),
-        ORDER,
-    );
+    must_find_with(fast_commits, Mutation::LateViewAnswers, Feature::Transactions.seeds(33).take(400), ORDER);
 }
 
 /// The bug needs a finish that fails.
@@ -80,10 +75,5 @@ fn forget_before_finish() {
         (plan.network.partition, plan.network.partition_length) = (3 * SECOND, 3 * SECOND);
         (plan.crashes.interval, plan.crashes.down, plan.upgrades) = (4 * SECOND, 3 * SECOND, false);
     };
-    must_find_with(
-        outages,
-        AddedMutation::ForgetBeforeFinish,
-        Feature::Transactions.seeds(52).take(400),
-        ORDER,
-    );
+    must_find_with(outages, Mutation::ForgetBeforeFinish, Feature::Transactions.seeds(52).take(400), ORDER);
 }

@@ -196,6 +196,7 @@ impl SimDisk {
         self.full = full;
     }
 
+    /// True while the disk refuses to grow a file.
     pub fn is_full(&self) -> bool {
         self.full
     }

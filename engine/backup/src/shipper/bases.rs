@@ -11,7 +11,7 @@ use engine_machine::machine::LostKeys;
 use engine_machine::machine::command::SESSION_RANGE;
 use net::ClientError;
 use net::protocol::{Answer, Op, ReadConsistency};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::{Call, CallId, Effect, Notice, PutId, Route, Settings};
 use crate::header::Base;
@@ -111,7 +111,7 @@ impl Job {
         (self.base.index, self.failures) = (index, 0);
         self.from = rows.last().filter(|_| more).map(|(key, _)| [&key[..], &[0]].concat().into());
         rows.retain(|(key, _)| key[..] != APPLIED_KEY && key[..] != IDENTITY_KEY);
-        if AddedMutation::BaseWithoutSessions.is_active() {
+        if Mutation::BaseWithoutSessions.is_active() {
             rows.retain(|(key, _)| !(&SESSION_RANGE.0[..]..&SESSION_RANGE.1[..]).contains(&&key[..]));
         }
         let lost = rows.iter().filter_map(|(key, record)| self.lost.note(key, record));

@@ -3,7 +3,7 @@
 use engine_base::width::usize_of;
 use engine_machine::cluster::backup::wire::{Ask, HOLD_MS_MAX, Told};
 use net::map::SlotRange;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::{Call, CallId, Effect, Route};
 use crate::header::Cut;
@@ -72,7 +72,7 @@ impl Cutter {
             Some(Told::Held { index, wall_ms }) => {
                 (attempt.indexes[usize_of(shard - 1)], attempt.held_at) = (Some(index), now);
                 self.wall_ms = self.wall_ms.max(wall_ms);
-                if AddedMutation::CutRoundsOverlap.is_active() {
+                if Mutation::CutRoundsOverlap.is_active() {
                     effects.push(call(number, shard, Ask::Confirm { index }));
                 } else if attempt.indexes.iter().all(Option::is_some) {
                     let held = (1..).zip(attempt.indexes.iter().flatten());
@@ -93,7 +93,7 @@ impl Cutter {
                 let hold_ms = 2 * (attempt.held_at - attempt.begun_at);
                 (self.attempt, self.failed_at, self.wall_ms) = (None, None, cut.wall_ms);
                 self.due_at = now + (PAUSE_FACTOR * hold_ms).clamp(PAUSE_MS.0, PAUSE_MS.1);
-                Some(cut).filter(|cut| cut.covers_all_slots() || AddedMutation::CutOmitsChild.is_active())
+                Some(cut).filter(|cut| cut.covers_all_slots() || Mutation::CutOmitsChild.is_active())
             }
             _ => {
                 self.fail(now);

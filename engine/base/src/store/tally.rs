@@ -15,7 +15,7 @@ use std::ops::{Bound, Range};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::Write;
 use super::young::{Key, Young};
@@ -88,7 +88,7 @@ impl State {
     fn note(&mut self, key: &[u8], before: Option<bool>, after: bool) {
         let Some((_, tally)) = self.of_key(key) else { return };
         tally.added += i64::from(after) - i64::from(before == Some(true));
-        if before.is_some() || AddedMutation::TallyAssumesNewKey.is_active() {
+        if before.is_some() || Mutation::TallyAssumesNewKey.is_active() {
             return;
         }
         let lookups_max = tally

@@ -37,7 +37,7 @@ pub mod stand_in;
 use std::sync::MutexGuard;
 
 use bytes::Bytes;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::young::headers::Header;
 use super::young::renames::Renamed;
@@ -183,7 +183,7 @@ pub trait ValueStore {
 
 /// True if a file with this many names may be overwritten by the owner of one of them.
 pub fn may_recycle(names: u64) -> bool {
-    names == 1 || AddedMutation::RecycleLinkedFile.is_active()
+    names == 1 || Mutation::RecycleLinkedFile.is_active()
 }
 
 /// Copies a replica: `copy` copies its stored state, and `link` gives the copy a name for a value file.
@@ -195,7 +195,7 @@ pub fn checkpoint<T>(
     // The collector may empty files in the meantime, into which the copy still points.
     let _lease = store.leases().take();
     let copied = copy()?;
-    if !AddedMutation::SnapshotWithoutLinks.is_active() {
+    if !Mutation::SnapshotWithoutLinks.is_active() {
         store.ledger().names().try_for_each(&mut link)?;
     }
     Ok(copied)

@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 use smallvec::SmallVec;
 
 use super::values::{Extent, Logged};
@@ -172,7 +172,7 @@ impl Table {
                     let logged = logged.next_if(|logged| logged.write == position);
                     Item::new(value, same, logged.map(|logged| logged.extent))
                 }
-                _ if mutation::active(Mutation::ForgetYoungRemoval) && items.get(key).is_none() => continue,
+                _ if Mutation::ForgetYoungRemoval.is_active() && items.get(key).is_none() => continue,
                 _ => {
                     // Even the removal of a missing key may copy nodes that a clone shares.
                     if self.renames.contains_key(key) {
@@ -278,7 +278,7 @@ impl Young {
     /// Looks a key up. Returns `None` if the stored state has the answer, but for its [header](Self::header). The
     /// value of a [renamed](Self::renamed) string is not in memory.
     pub fn get(&self, key: &[u8]) -> Option<Lookup> {
-        let frozen = || self.frozen.items.get(key).filter(|_| !mutation::active(Mutation::SkipFrozenTable));
+        let frozen = || self.frozen.items.get(key).filter(|_| !Mutation::SkipFrozenTable.is_active());
         let item = self.active.items.get(key).or_else(frozen)?;
         if key.first() == Some(&ROW_TAG) {
             redis::prefetch_row(item.data().unwrap_or_default());
@@ -353,7 +353,7 @@ impl Young {
         if !self.has_frozen() {
             self.frozen = std::mem::take(&mut self.active);
         }
-        let wrong = self.active.applied.filter(|_| mutation::active(Mutation::StoreLatestPosition));
+        let wrong = self.active.applied.filter(|_| Mutation::StoreLatestPosition.is_active());
         Some((self.frozen.clone(), wrong.or(self.frozen.applied)?))
     }
 

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{Value, decode_value};
 use net::slot::slot_of;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::{Block, FEW_KEYS_MAX, is_move};
 use crate::machine::names;
@@ -359,7 +359,7 @@ impl Waiter {
                 let is = |reply: &Value, name: &str| matches!(reply, Value::Simple(text) if text == name);
                 // A key of another type is an error at the start. Later it is ignored, as in Redis.
                 match self.has_blocked() {
-                    _ if self.picks_key && AddedMutation::PartPopsLastKey.is_active() => {
+                    _ if self.picks_key && Mutation::PartPopsLastKey.is_active() => {
                         replies.iter().rposition(|it| is(it, wanted)).map(|at| State::Pop(Some(at)))
                     }
                     false => {

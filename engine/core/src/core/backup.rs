@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use net::map::ClusterMap;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply, Request};
 use net::types::RequestId;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use raft::{Entry, Fetch, FetchId, Index, LogReadError, LogStorage};
 
 use super::replica::{Clock, Query, Replica, Scan};
@@ -81,11 +81,10 @@ impl Core {
             Ask::Confirm { index } => {
                 let unchanged = replica.end_hold(Index(index));
                 self.shards.touch(shard);
-                unchanged
-                    .or_else(|it| AddedMutation::CutIgnoresCommit.is_active().then_some(()).ok_or(it))?;
+                unchanged.or_else(|it| Mutation::CutIgnoresCommit.is_active().then_some(()).ok_or(it))?;
                 // The read fails if an entry up to `index` has split the shard.
                 let (slots, scan) = (self.slots(shard)?, Box::new(Scan::Slots { wall_ms }));
-                let consistency = match AddedMutation::CutByDeposedLeader.is_active() {
+                let consistency = match Mutation::CutByDeposedLeader.is_active() {
                     true => ReadConsistency::Stale,
                     false => ReadConsistency::Linearizable,
                 };
@@ -106,7 +105,7 @@ impl Backups {
         epoch: u64,
     ) -> Result<Effect, Refusal> {
         let (shard, log) = (replica.id.shard, replica.log());
-        let committed = match AddedMutation::ShipUncommitted.is_active() {
+        let committed = match Mutation::ShipUncommitted.is_active() {
             true => log.last_index(),
             // A single replica may still give up on a committed entry. And until the turn ends, a follower's log may have
             // entries that committed ones have replaced.

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use net::protocol::{Access, Op, Refusal, Request, WriteConsistency};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use raft::{Index, Nanos};
 
 use super::replica::{Fetch, ReplicaId, WaitingPut};
@@ -272,7 +272,7 @@ impl Core {
         // A split may have begun meanwhile, or a new leader may have learned of a lock.
         puts.retain(|put| {
             let moved = self.check_slot(shard, put.place.slot).err();
-            let moved = moved.filter(|_| !AddedMutation::BundlePastSplit.is_active());
+            let moved = moved.filter(|_| !Mutation::BundlePastSplit.is_active());
             let refusal = moved.or_else(|| self.shards.replica(shard).locks.check(put.put.key()).err());
             refusal.inspect(|refusal| self.refuse_puts(std::slice::from_ref(put), refusal)).is_none()
         });

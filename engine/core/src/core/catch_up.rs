@@ -10,7 +10,7 @@
 //! The whole core decides, because the share of a single shard varies too much.
 
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::replica::Advance;
 
@@ -39,7 +39,7 @@ impl CatchUp {
 
     /// Takes the advance of the late replicas in a tick. `is_crowded` is true if their entries wait for room.
     pub fn tick(&mut self, late: &[(u32, Advance)], is_crowded: bool, now: Nanos) {
-        if late.is_empty() || AddedMutation::NeverCatchUp.is_active() {
+        if late.is_empty() || Mutation::NeverCatchUp.is_active() {
             *self = CatchUp::default();
             return;
         }

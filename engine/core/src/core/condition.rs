@@ -13,7 +13,7 @@
 use net::peer::Condition;
 use net::protocol::{Access, Mutation, Op, Refusal, Request};
 use raft::NodeId;
-use raft::mutation::{self, Mutation as Fault};
+use raft::mutation::Mutation as Fault;
 
 use super::clocks::Clocks;
 use super::facts::Facts;
@@ -114,7 +114,7 @@ impl Core {
         if !self.disks.some_are_full
             || !replica.raft.is_leader()
             || !adds_data(&request.op)
-            || mutation::active(Fault::FillDisks)
+            || Fault::FillDisks.is_active()
         {
             return Ok(());
         }

@@ -23,7 +23,7 @@
 mod parent;
 
 use net::peer::repair::{Body, Repair, Unfit};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use raft::{Nanos, NodeId, PeerState};
 
 use super::facts::Facts;
@@ -208,7 +208,7 @@ impl Healer {
             (replica.healing.refusals, replica.healing.copy_at) = (0, now.saturating_add(PAUSE));
         }
         report(replica, source, parts);
-        if parts.facts.map.level >= level::INTACT_COPIES && !AddedMutation::AwaitLostValue.is_active() {
+        if parts.facts.map.level >= level::INTACT_COPIES && !Mutation::AwaitLostValue.is_active() {
             replica.continue_loss(parts.clock, parts.outputs);
         }
         let fitness = replica.fitness_of(replica.raft.id(), now);

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 
 use super::Core;
 use super::facts::Facts;
@@ -31,8 +31,8 @@ impl Facts<'_> {
     /// Returns the change that raises the feature level, if all nodes of the cluster support a higher one.
     pub(super) fn next_level(&self, topology: Option<&Topology>) -> Option<ChangeKind> {
         let levels = self.levels();
-        let knows_all = levels.len() == self.map.nodes.len() || mutation::active(Mutation::RaiseLevelEarly);
-        let lowest = match mutation::active(Mutation::RaiseLevelEarly) {
+        let knows_all = levels.len() == self.map.nodes.len() || Mutation::RaiseLevelEarly.is_active();
+        let lowest = match Mutation::RaiseLevelEarly.is_active() {
             true => levels.values().max(),
             false => levels.values().min(),
         };

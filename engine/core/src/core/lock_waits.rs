@@ -13,7 +13,7 @@ use bytes::Bytes;
 use net::protocol::{Op, Refusal, Request};
 use net::slot::slot_of;
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::programs::is_flush;
 use super::replica::Locks;
@@ -78,7 +78,7 @@ impl Needs {
             }
             Op::Execute { program, .. } if is_flush(program) => {
                 needs.is_all =
-                    Space::of(program) == Space::Sharded && !AddedMutation::FlushIgnoresLocks.is_active();
+                    Space::of(program) == Space::Sharded && !Mutation::FlushIgnoresLocks.is_active();
             }
             Op::Execute { program, .. } => {
                 needs
@@ -106,7 +106,7 @@ impl Waiting {
                 || ahead.slots.contains(&slot)
                 || scripts.may_use(self.request.shard, slot)
         };
-        (is_locked && !(self.step.is_none() && AddedMutation::WriteIgnoresLock.is_active()))
+        (is_locked && !(self.step.is_none() && Mutation::WriteIgnoresLock.is_active()))
             || slots.iter().any(|slot| locks.has_slot(*slot) || queue.prepared_slots.contains(slot))
             || (self.is_prepare() && (!locks.has_room(now) || ahead.is_all || keys.iter().any(is_wanted)))
     }

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::mem::{replace, take};
 use std::rc::Rc;
 
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 use raft::{Message, Nanos, Ready, ReadyId};
 use wal::{BatchId, Lsn, SegmentTask, StreamId, Wal};
 
@@ -125,7 +125,7 @@ impl Log {
     /// it; if there are none, it is returned.
     pub fn await_flush(&mut self, lsn: Option<Lsn>, waiting: Unflushed) -> Option<Unflushed> {
         match lsn.or_else(|| self.unflushed.back().map(|(lsn, _)| *lsn)) {
-            Some(lsn) if !mutation::active(Mutation::AckBeforeFlush) => {
+            Some(lsn) if !Mutation::AckBeforeFlush.is_active() => {
                 self.unflushed.push_back((lsn, waiting));
                 None
             }
@@ -321,7 +321,7 @@ impl Log {
     pub fn is_full(&self) -> bool {
         let wal = self.wal.borrow();
         let is_last = 2 * wal.spare_segments() < wal.config().pool_min;
-        self.is_confined && is_last && !mutation::active(Mutation::LeadWhenStuck)
+        self.is_confined && is_last && !Mutation::LeadWhenStuck.is_active()
     }
 }
 
@@ -394,7 +394,7 @@ impl WriteWatch {
     /// Returns the time for which the log has not been able to grow.
     fn stuck_for(&self, now: Nanos) -> Nanos {
         self.stuck_since
-            .filter(|_| !mutation::active(Mutation::LeadWhenStuck))
+            .filter(|_| !Mutation::LeadWhenStuck.is_active())
             .map_or(Nanos::ZERO, |at| now.since(at))
     }
 }

@@ -18,7 +18,7 @@ mod seeds;
 
 use std::collections::BTreeSet;
 
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 use wal::StreamId;
 
 pub(super) use self::refilling::{READER, is_about_log};
@@ -45,7 +45,7 @@ impl Core {
     /// Sets, before the first turn, the shards for which the node keeps data of a lost replica.
     pub fn keep_lost(&mut self, shards: BTreeSet<u32>) {
         self.lost.shards = shards;
-        if mutation::active(Mutation::DestroyDamaged) {
+        if Mutation::DestroyDamaged.is_active() {
             for shard in std::mem::take(&mut self.lost.shards) {
                 self.lost.forget(shard, &self.shards, &mut self.log, &mut self.effects);
             }

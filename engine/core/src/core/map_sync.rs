@@ -25,7 +25,7 @@ use std::sync::Arc;
 use net::map::{ClusterMap, META_SHARD, ReplicaInfo, UserInfo, decode_map, encode_map};
 use net::peer::{GroupBody, MapChange, ShardReport};
 use raft::Nanos;
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 
 use super::effect::MapNews;
 use super::facts::Facts;
@@ -387,7 +387,7 @@ impl Core {
                     .is_some_and(|it| it.is_voter() && it.raft.leader().is_some() && !it.awaits_repair());
                 let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
                 let is_proven = !has_log && self.map_sync.is_confirmed(node, map.epoch, facts);
-                if !is_proven && !mutation::active(Mutation::BelieveAnyMap) {
+                if !is_proven && !Mutation::BelieveAnyMap.is_active() {
                     tracing::debug!(
                         node,
                         epoch = map.epoch,
@@ -431,7 +431,7 @@ fn check_map(map: &ClusterMap, own: &ClusterMap, supported: Level) -> Result<(),
     if map.level > supported {
         return Err(UNSUPPORTED_LEVEL);
     }
-    if is_implausible(map.epoch, own) && !mutation::active(Mutation::BelieveAnyMap) {
+    if is_implausible(map.epoch, own) && !Mutation::BelieveAnyMap.is_active() {
         return Err("the epoch is implausibly high");
     }
     // Shards are split, but never merged. A configuration, however, may list more shards than the cluster

@@ -3,7 +3,7 @@
 
 use net::map::{ClusterMap, ReplicaInfo};
 use net::peer::GroupBody;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use raft::{ConfState, Entry, EntryKind};
 
 use super::leaders::Reason;
@@ -56,7 +56,7 @@ impl Core {
         }
         let is_troubled = self.has_bad_disk() || self.has_no_room();
         // Nodes of earlier releases do not answer. Then this leader, or its successor, must be the intact member.
-        let verifies = !AddedMutation::RemoveUnverified.is_active();
+        let verifies = !Mutation::RemoveUnverified.is_active();
         if verifies {
             self.heal(|_, shards, parts| healing::ask_for_intact(shards, parts));
         }

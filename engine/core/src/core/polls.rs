@@ -14,7 +14,7 @@ use net::keys::changes::{self, BEAT, Mark};
 use net::protocol::{Access, Answer, Op, Program, Refusal, Request};
 use net::types::RequestId;
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::apply::CHANGES_PART;
 use super::peers::Peers;
@@ -229,7 +229,7 @@ impl Polls {
 
     /// Wakes the hibernating leaders that hold requests, but do not hear a quorum. Another leader may be taking writes.
     pub fn wake_isolated(&self, shards: &mut Shards, peers: &Peers, now: Nanos) {
-        for &shard in self.shards.iter().filter(|_| !AddedMutation::IsolatedLeaderHolds.is_active()) {
+        for &shard in self.shards.iter().filter(|_| !Mutation::IsolatedLeaderHolds.is_active()) {
             let Some(replica) = shards.get(shard).filter(|replica| replica.raft.is_dormant()) else {
                 continue;
             };

@@ -6,7 +6,7 @@ use net::map::SlotRange;
 use net::protocol::{
     Access, Op, Oversize, Program, ProgramCommand, Refusal, Request, Watched, WriteConsistency,
 };
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::condition::adds_data;
 use super::polls::is_long_poll;
@@ -342,7 +342,7 @@ fn list_query(program: &Program, own: SlotRange) -> Result<Query, Refusal> {
         return Err(invalid(format!("the slot of the program must be the first one of {LIST}")));
     }
     list.slots.last = list.slots.last.min(first + LISTED_SLOTS_MAX - 1);
-    if fixed.is_none() && !AddedMutation::ParentListsChildKeys.is_active() {
+    if fixed.is_none() && !Mutation::ParentListsChildKeys.is_active() {
         list.slots.last = list.slots.last.min(own.last);
     }
     let slots = fixed.map_or(list.slots, |slot| (slot, slot).into());

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use net::map::{META_SHARD, ShardInfo};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::Core;
 use super::facts::Facts;
@@ -66,10 +66,10 @@ impl Facts<'_> {
         let is_served = |shard: &ShardInfo| {
             let has_majority = self.reports.get(shard.id).is_none_or(|report| {
                 let reached = report.voters.iter().filter(|node| contacts.contains(*node)).count();
-                let needs_all = AddedMutation::UnservedWithoutAllVoters.is_active();
+                let needs_all = Mutation::UnservedWithoutAllVoters.is_active();
                 if needs_all { reached == report.voters.len() } else { 2 * reached > report.voters.len() }
             });
-            (has_majority || AddedMutation::ServedWithoutMajority.is_active())
+            (has_majority || Mutation::ServedWithoutMajority.is_active())
                 && shards.leader(shard.id).is_some_and(|leader| contacts.contains(&leader))
         };
         let unserved: Vec<&ShardInfo> = self.map.shards.iter().filter(|shard| !is_served(shard)).collect();

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use net::protocol::{Mutation, Program};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation as Fault;
 use raft::{Index, Nanos};
 
 use super::replica::{Change, Clock, Fetch, Replica};
@@ -91,7 +91,7 @@ impl RecentWrites {
     pub fn reduce(&self, replica: &mut Replica, program: &Program, clock: Clock) -> Option<Reduced> {
         let basis = Basis::of(program)?;
         let written = self.written_after(replica, Index(basis.index), clock.now)?;
-        let written = written.filter(|_| !AddedMutation::TrustEarlyRead.is_active());
+        let written = written.filter(|_| !Fault::TrustEarlyRead.is_active());
         (replica.stamp(clock)? < basis.until_ms).then(|| basis.reduce(written))
     }
 
@@ -107,7 +107,7 @@ impl RecentWrites {
         let mut updated = computed::updated_keys(program)?;
         // The engine has all applied entries, and perhaps later ones.
         let written = self.written_after(replica, replica.raft.applied(), clock.now)?;
-        let mut written = Vec::from_iter(written.filter(|_| !AddedMutation::ComputeOnStaleKey.is_active()));
+        let mut written = Vec::from_iter(written.filter(|_| !Fault::ComputeOnStaleKey.is_active()));
         written.sort_unstable();
         let is_written = |hash: u64| written.binary_search(&hash).is_ok();
         // A hot key must not cost a needless execution.

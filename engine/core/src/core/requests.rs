@@ -9,7 +9,7 @@ use net::protocol::{
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::Nanos;
-use raft::mutation::{self, Mutation as Fault};
+use raft::mutation::Mutation as Fault;
 
 use super::replica::{Admit, Change, Clock, End, Finding, Query, ReadDone, ReadRequest, ReadStart, Scan};
 use super::{Busy, Core, Effect, Origin, backup, lock_waits, usize_of, views};
@@ -141,7 +141,7 @@ impl Core {
         if !leads || self.outputs.are_full() {
             return false;
         }
-        if !mutation::active(Fault::ReadWithOldClock) {
+        if !Fault::ReadWithOldClock.is_active() {
             let (now, wall_ms) = time();
             // A tick has effects.
             if self.clocks.is_tick_due(now) {
@@ -422,10 +422,10 @@ impl Core {
         let slots = self.slots(shard)?;
         let replica = self.shards.replica(shard);
         let is_given = replica.given_from().is_some_and(|at| slot >= at);
-        if is_given && !mutation::active(Fault::AcceptMovingKeys) {
+        if is_given && !Fault::AcceptMovingKeys.is_active() {
             return Err(Refusal::Unavailable { why: SPLITTING.to_owned() });
         }
-        if !slots.contains(slot) && !mutation::active(Fault::ServeMovedKeys) {
+        if !slots.contains(slot) && !Fault::ServeMovedKeys.is_active() {
             return Err(self.not_in_shard(shard, slot));
         }
         Ok(())

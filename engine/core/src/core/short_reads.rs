@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use net::resp::Value;
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::Core;
 use super::programs::{LIGHT_ARGS_MAX, is_light};
@@ -41,8 +41,7 @@ impl Core {
         if self.map.level < spec.level.max(level::REDIS_TYPES) || !self.leads_between_turns(time, shard) {
             return None;
         }
-        for key in table::keys(spec, args).ok()?.filter(|_| !AddedMutation::ShortReadIgnoresSplit.is_active())
-        {
+        for key in table::keys(spec, args).ok()?.filter(|_| !Mutation::ShortReadIgnoresSplit.is_active()) {
             self.check_key_size(key)
                 .and_then(|()| self.check_slot(shard, space.owner_slot(namespace, key)))
                 .ok()?;

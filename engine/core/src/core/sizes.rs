@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use net::map::{ClusterMap, META_SHARD};
 use net::peer::{GroupBody, GroupMessage};
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use serde::Serialize;
 
 use super::replica::Replica;
@@ -85,7 +85,7 @@ impl Sizes {
         let is_large = |replica: &Replica| {
             let shard = replica.id.shard;
             // Until the trim, the figure of each half is that of the whole.
-            let is_trimmed = !replica.splits.is_untrimmed || AddedMutation::SplitUntrimmed.is_active();
+            let is_trimmed = !replica.splits.is_untrimmed || Mutation::SplitUntrimmed.is_active();
             let may_split = map.shard(shard).is_some_and(|info| info.slots.is_some() && !info.plan.pinned);
             replica.raft.is_leader() && may_split && is_trimmed && estimate(shard) > limit
         };

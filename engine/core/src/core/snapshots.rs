@@ -17,7 +17,7 @@
 //! - a received snapshot is installed or deleted, never forgotten.
 
 use net::map::ClusterMap;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use raft::{Index, LogStorage, Message, MessageBody, Nanos, NodeId, PeerState, PeerStatus, Term};
 
 use super::replica::Replica;
@@ -212,7 +212,7 @@ impl Sending {
     pub fn kept_after(&self, replica: ReplicaId, to: NodeId, now: Nanos) -> Option<Index> {
         let pending =
             self.pending.iter().find(|pending| pending.is_of(replica, to) && pending.is_awaited(now))?;
-        (!AddedMutation::DropLogOfTransfer.is_active()).then_some(pending.index_min)
+        (!Mutation::DropLogOfTransfer.is_active()).then_some(pending.index_min)
     }
 
     /// True if a follower needs a snapshot, and has not received all of it.

@@ -51,7 +51,7 @@
 
 use net::map::{ClusterMap, SlotRange};
 use net::peer::repair::Body;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use raft::{Entry, Nanos};
 use wal::{StreamId, StreamState};
 
@@ -260,10 +260,8 @@ impl Core {
 pub(super) fn awaited(replica: &Replica, facts: Facts<'_>) -> Option<Body> {
     let split = facts.map.shard(replica.id.shard)?.plan.split?;
     let is_applied = replica.slots.is_some_and(|slots| slots.last + 1 == split.at);
-    (is_applied
-        && !AddedMutation::ChildAwaitsHalted.is_active()
-        && facts.reports.is_splitting(replica, facts.map))
-    .then_some(Body::HasSplit { at: split.at.into(), into: split.into.into() })
+    (is_applied && !Mutation::ChildAwaitsHalted.is_active() && facts.reports.is_splitting(replica, facts.map))
+        .then_some(Body::HasSplit { at: split.at.into(), into: split.into.into() })
 }
 
 /// Gives the child of a halted replica its vote, if it needs that.

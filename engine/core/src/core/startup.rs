@@ -9,7 +9,7 @@ use std::fmt;
 
 use net::peer::ShardReport;
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::clocks::Clocks;
 use super::facts::Facts;
@@ -147,7 +147,7 @@ impl Evidence<'_> {
                 Some(Pending::Replay(shard))
             }
             (Some(report), Some((_, applied))) if is_needed && applied < report.index => {
-                (!AddedMutation::ReadyBeforeApply.is_active()).then_some(Pending::Apply(shard))
+                (!Mutation::ReadyBeforeApply.is_active()).then_some(Pending::Apply(shard))
             }
             _ => None,
         }

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use net::map::{ClusterMap, UserInfo};
 use net::protocol::{Access, AdminOp, ClusterOp, Op, ReadConsistency, Refusal};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use crate::access::Guard;
 use crate::access::users::{ADMIN, DEFAULT};
@@ -92,7 +92,7 @@ impl UserWatch {
             return next;
         }
         let is_answered = self.first_answer.is_some_and(|epoch| map.epoch >= epoch);
-        if is_answered || is_open(self.protection, map) || AddedMutation::TrustUnconfirmedUsers.is_active() {
+        if is_answered || is_open(self.protection, map) || Mutation::TrustUnconfirmedUsers.is_active() {
             guard.follow(map);
             guard.confirm();
             return next;
@@ -122,7 +122,7 @@ impl UserWatch {
                     Some(epoch) => map.epoch >= epoch,
                     None => had_users && now_ms >= in_contact_since_ms + LEADER_WAIT_MS_MAX,
                 };
-                if !is_confirmed && !AddedMutation::TrustUnconfirmedUsers.is_active() {
+                if !is_confirmed && !Mutation::TrustUnconfirmedUsers.is_active() {
                     let limit_ms = if had_users { ASK_MS_MAX } else { LEADER_WAIT_MS_MAX };
                     return Next { ask_ms: leader_epoch.is_none().then_some(limit_ms), pause_ms: LOOK_MS };
                 }

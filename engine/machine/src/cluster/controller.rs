@@ -29,7 +29,7 @@ use net::map::{ClusterMap, META_SHARD, NodeInfo, ShardInfo, ShardPlan};
 use net::peer::ShardReport;
 use net::protocol::{PlannedMove, StuckShard};
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::level::GROWING_REPLICAS;
 use super::placement::{copies, lead_from_zones, planned, scattered};
@@ -274,7 +274,7 @@ impl Controller {
         };
         let leaving =
             view.map.nodes.iter().filter(|node| (node.leaving && hears(node.id)) || is_expired(node.id));
-        if AddedMutation::RemoveVotingNode.is_active() {
+        if Mutation::RemoveVotingNode.is_active() {
             let is_placed = |node: &u64| view.map.shards.iter().any(|shard| shard.plan.placed.contains(node));
             return leaving.map(|node| node.id).find(|node| !is_placed(node));
         }
@@ -385,7 +385,7 @@ fn may_shrink(view: &View<'_>, place: &Place) -> bool {
     let has_shrunk =
         |shard: &ShardInfo| shard.plan.placed.len() <= copies(&shard.plan) && !view.is_moving(shard);
     let is_turn = place.shard != META_SHARD || view.map.shards.iter().skip(1).all(has_shrunk);
-    is_turn && (view.all_answer(&place.nodes) || AddedMutation::ShrinkOntoSilentNode.is_active())
+    is_turn && (view.all_answer(&place.nodes) || Mutation::ShrinkOntoSilentNode.is_active())
 }
 
 /// Fills up the nodes of a shard if too few are available: it keeps leaving nodes, which have a current copy, and then

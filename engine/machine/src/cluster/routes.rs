@@ -18,7 +18,7 @@
 
 use std::collections::BTreeMap;
 
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -178,7 +178,7 @@ impl Routes {
         let route = self.routes.get_mut(&node).filter(|it| it.step.is_none() && it.round_at <= self.ticks)?;
         let is_suspect = std::mem::take(&mut route.has_lost) || route.quiet_ticks >= self.silent_ticks;
         let step = match route.relay {
-            relay @ Some(_) if AddedMutation::KeepBrokenRelay.is_active() => Step::Direct { relay },
+            relay @ Some(_) if Mutation::KeepBrokenRelay.is_active() => Step::Direct { relay },
             None if !is_suspect => return None,
             // Frames prove nothing about a relay, because the other node may have chosen another one.
             _ => Step::Relays,
@@ -217,10 +217,7 @@ impl Routes {
             Step::Direct { relay } if !working.is_empty() => {
                 route.good_probes = route.good_probes.saturating_add(1);
                 let needed = GOOD_PROBES << route.failures.saturating_sub(1).min(DOUBLINGS_MAX);
-                if relay.is_none()
-                    || route.good_probes >= needed
-                    || AddedMutation::TrustFlappingLink.is_active()
-                {
+                if relay.is_none() || route.good_probes >= needed || Mutation::TrustFlappingLink.is_active() {
                     route.relay = None;
                 }
                 return None;

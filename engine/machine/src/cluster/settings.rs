@@ -13,7 +13,7 @@ use std::time::Duration;
 use net::map::{ClusterMap, META_SHARD, ShardInfo, UserInfo};
 use net::notation;
 use net::protocol::{AddedOp, ClusterOp, Refusal};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::backup;
 use super::level::{self, Level};
@@ -294,7 +294,7 @@ pub(super) fn set_replicas(map: &mut ClusterMap, entry: Option<&UserInfo>) -> Re
     let count = entry.and_then(|entry| replica_count(&entry.rules));
     let count = count.ok_or(ChangeError::Nonsense("the number of replicas must be 1 or more"))?;
     for ShardInfo { id, plan, .. } in &mut map.shards {
-        if *id != META_SHARD || !AddedMutation::MetaKeepsReplicas.is_active() {
+        if *id != META_SHARD || !Mutation::MetaKeepsReplicas.is_active() {
             plan.copies = count;
             plan.pinned &= plan.placed.len() == usize_of(count);
         }

@@ -1,7 +1,7 @@
 //! Applies a bundle: each put as if it had an entry of its own, but all with one index.
 
 use raft::EntryKind;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use wal::Checksum;
 
 use super::command::{Bundle, BundledPut, decode_bundle};
@@ -39,10 +39,10 @@ impl Machine {
         sources.reserve(&entry.payload, bundle.puts().len());
         let (place, mut before) = (sources.place_of(entry), Checksum::UNKNOWN);
         for (position, mut put) in bundle.puts().enumerate() {
-            if AddedMutation::BundleSkipsSession.is_active() && position > 0 {
+            if Mutation::BundleSkipsSession.is_active() && position > 0 {
                 put.session = None;
             }
-            if AddedMutation::BundleWrongChecksum.is_active() {
+            if Mutation::BundleWrongChecksum.is_active() {
                 std::mem::swap(&mut put.checksum, &mut before);
             }
             let outcome = self.admit_put(index, version, &put).unwrap_or_else(|| {

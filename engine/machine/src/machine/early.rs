@@ -22,7 +22,7 @@ use foldhash::fast::FixedState;
 use net::protocol::{
     Access, Answer, Mutation, MutationOutcome, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency,
 };
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation as Fault;
 
 use super::directive::{self, EARLY, SCRIPTED, Space};
 use super::transaction::{self, Step};
@@ -273,7 +273,7 @@ pub fn visit_written(program: &Program, visit: &mut impl FnMut(u64)) -> bool {
     // Those of a finish too.
     let is_finish = || Step::of(program).is_some_and(|step| step.kind == transaction::Kind::Finish);
     !is_staged
-        && (!is_finish() || AddedMutation::ComputeIgnoresFinish.is_active())
+        && (!is_finish() || Fault::ComputeIgnoresFinish.is_active())
         && directive::split(program).1.iter().all(is_known)
 }
 

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 
 use bumpalo::Bump;
 use net::map::SlotRange;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::changes::Effect;
 use super::command::{HEADS_RANGE, OWNER_TAG, Program, namespace_range, slot_range_end, slot_range_start};
@@ -66,7 +66,7 @@ impl Machine {
     ) -> Result<Outcome, StoreError> {
         let own = self.slots().unwrap_or(slots);
         let is_locked = space == Space::Sharded && self.transactions.has_locks();
-        if !own.contains(slot) || (is_locked && !AddedMutation::FlushIgnoresLocks.is_active()) {
+        if !own.contains(slot) || (is_locked && !Mutation::FlushIgnoresLocks.is_active()) {
             return Ok(Outcome::WrongShard);
         }
         if let Some(replay) = replay
@@ -82,7 +82,7 @@ impl Machine {
         let has_others = has_key(engine, &HEADS_RANGE.0, &start)? || has_key(engine, &end, &HEADS_RANGE.1)?;
         removals::note_flush(overlay, arena, &start, self.version_at(index));
         overlay.push_range(arena.alloc_slice_copy(&start), arena.alloc_slice_copy(&end));
-        if !has_others || AddedMutation::FlushTakesAllRows.is_active() {
+        if !has_others || Mutation::FlushTakesAllRows.is_active() {
             overlay.push_range(&[ROW_TAG], &[OWNER_TAG + 1]);
             self.expiries.clear(overlay);
         }

@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use net::map::SlotRange;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::command::{
     DAMAGED_COLLECTION, HEADS_RANGE, OWNER_TAG, Owner, RECORD_HEADER_BYTES, Record, owned_body, owner_key,
@@ -58,7 +58,7 @@ impl Machine {
             // Another replica may have had to read the whole value.
             let read = head.as_ref().map_or(0, Bytes::len);
             read_bytes += unread.map_or(read, |it| RECORD_HEADER_BYTES + it.stored_bytes);
-            if points_to(head, body)? && !AddedMutation::CollectUnchecked.is_active() {
+            if points_to(head, body)? && !Mutation::CollectUnchecked.is_active() {
                 continue;
             }
             let (mut rows, mut next) = (Vec::new(), None);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::EntryKind;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::command::{
     META_TAG, Op, Owner, StoredKey, body_of_row, bundled_puts, decode, decode_collect, owner_key,
@@ -78,7 +78,7 @@ impl Machine {
                     // Nothing of the run was written. Its entries are applied one by one, up to the one that fails.
                     let continues = self.reload().is_ok() && failed.halts() && run.len() > 1;
                     if !continues
-                        && AddedMutation::SkipFailedEntry.is_active()
+                        && Mutation::SkipFailedEntry.is_active()
                         && self.apply_next(&[without_effect(&run[0])], places, &mut outcomes).is_ok()
                     {
                         rest = &rest[1..];

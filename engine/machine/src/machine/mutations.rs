@@ -2,7 +2,7 @@
 
 use bumpalo::Bump;
 use bytes::Bytes;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use smallvec::SmallVec;
 
 use super::command::{Command, Expected, LOST, Op, Record, StoredKey};
@@ -45,7 +45,7 @@ impl Machine {
                 overlay.undo_command();
                 self.expiries.undo(mark);
                 self.report.garbage.truncate(garbage);
-                if !AddedMutation::UndoneCommandNotifies.is_active() {
+                if !Mutation::UndoneCommandNotifies.is_active() {
                     self.report.changes.bytes.truncate(changes);
                 }
                 return Ok(wanted.then(|| Outcome::refused(count, at, outcome)));
@@ -128,7 +128,7 @@ impl Machine {
                 }
             }
             (Expected::Value(_), Some(record)) if record.is_head() => return Ok(MutationOutcome::WRONG_TYPE),
-            (Expected::Value(value), Some(record)) if AddedMutation::CompareCompressed.is_active() => {
+            (Expected::Value(value), Some(record)) if Mutation::CompareCompressed.is_active() => {
                 record.value() == value
             }
             (Expected::Value(value), Some(record)) => match record.original() {

@@ -17,7 +17,7 @@ use bumpalo::Bump;
 use bytes::Bytes;
 use net::protocol::ProgramCommand;
 use net::resp::Value;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::command::{Body, Lengths, Program, Session, StoredKey};
 use super::directive::{self, Space};
@@ -117,9 +117,9 @@ impl Machine {
             match self.sessions.admit(entry.index, stamp) {
                 Admission::Fresh => {}
                 Admission::Expired => return Ok(Outcome::SessionExpired),
-                Admission::Duplicate(_) if AddedMutation::RetryPopsTwice.is_active() => session = None,
+                Admission::Duplicate(_) if Mutation::RetryPopsTwice.is_active() => session = None,
                 Admission::Duplicate(Outcome::One(_) | Outcome::Batch(_))
-                    if AddedMutation::RetryReadsAgain.is_active() =>
+                    if Mutation::RetryReadsAgain.is_active() =>
                 {
                     return Ok(self.run_program(overlay, entry, program, usize::MAX)?.0);
                 }
@@ -295,9 +295,8 @@ impl Machine {
             // RENAME gives a body another head.
             let mut kept: Vec<_> = keys.values().filter_map(|it| it.value.as_ref()?.body_id()).collect();
             kept.sort_unstable();
-            garbage.retain(|body| {
-                kept.binary_search(body).is_err() || AddedMutation::CollectUnchecked.is_active()
-            });
+            garbage
+                .retain(|body| kept.binary_search(body).is_err() || Mutation::CollectUnchecked.is_active());
             self.report.garbage.append(&mut garbage);
         }
         for (key, change) in keys {
@@ -406,7 +405,7 @@ fn run_commands(
             };
             replies.truncate(before);
             match may_end {
-                _ if AddedMutation::HalfUndoneTransaction.is_active() => {}
+                _ if Mutation::HalfUndoneTransaction.is_active() => {}
                 true => return Ok(Ended::Before(position)),
                 false => keys.undo_all(),
             }

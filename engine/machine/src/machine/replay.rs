@@ -22,7 +22,7 @@ pub mod stream;
 use bytes::{Buf, Bytes};
 use net::protocol::ProgramCommand;
 use net::resp::Value;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::ReadError;
 use super::command::{META_TAG, StoredKey};
@@ -126,8 +126,7 @@ impl Replay {
         }
         let key = [&[META_TAG, b'q'], &key[2..], &self.source.to_le_bytes(), &slot.to_le_bytes()].concat();
         let stored = keys.source.get(&key)?.and_then(|record| numbers::<3>(&mut &record[..]));
-        let reached =
-            stored.filter(|[copy, ..]| *copy == self.copy && !AddedMutation::ReplayRepeats.is_active());
+        let reached = stored.filter(|[copy, ..]| *copy == self.copy && !Mutation::ReplayRepeats.is_active());
         let mut reached = reached.map_or(Position::default(), |[_, offset, piece]| (offset, piece));
         let (mut positions, mut replies) = (&self.data[..], Vec::new());
         keys.suspend_expiry();
@@ -186,7 +185,7 @@ impl Held {
             return Ok(*is_held);
         }
         let is_held =
-            Hold::read(engine, database, now_ms)?.left_ms > 0 && !AddedMutation::SweepIgnoresHold.is_active();
+            Hold::read(engine, database, now_ms)?.left_ms > 0 && !Mutation::SweepIgnoresHold.is_active();
         self.0.push((database, is_held));
         Ok(is_held)
     }

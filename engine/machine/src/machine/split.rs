@@ -21,7 +21,7 @@
 
 use bumpalo::Bump;
 use net::map::SlotRange;
-use raft::mutation::{self, AddedMutation, Mutation};
+use raft::mutation::Mutation;
 use raft::{ConfState, NodeId};
 use thiserror::Error;
 
@@ -143,7 +143,7 @@ pub fn read_in_memory(engine: &dyn StorageEngine) -> Option<Option<Domain>> {
 /// Turns a copy of the parent's state from before the split into the child's state, at the position of the
 /// split entry. Durable when it returns.
 pub fn found(engine: &dyn StorageEngine, plan: &SplitPlan, applied: Applied) -> Result<(), StoreError> {
-    let bug = AddedMutation::SplitForgetsLead.is_active().then_some(Write::Delete { key: &VERSION_LEAD_KEY });
+    let bug = Mutation::SplitForgetsLead.is_active().then_some(Write::Delete { key: &VERSION_LEAD_KEY });
     begin_group(engine, &plan.founders, Some(plan.given), applied, bug)
 }
 
@@ -174,7 +174,7 @@ fn begin_group(
     let mut writes = vec![Write::Put { key: &membership::KEY, value: &members }];
     writes.extend(further);
     writes.extend(slots.iter().map(|slots| Write::Put { key: &KEY, value: slots }));
-    if mutation::active(Mutation::SplitForgetsSessions) {
+    if Mutation::SplitForgetsSessions.is_active() {
         writes.push(Write::DeleteRange { start: &SESSION_RANGE.0, end: &SESSION_RANGE.1 });
     }
     engine.apply(&WriteSet { shared: &[], applied, writes: &writes })?;

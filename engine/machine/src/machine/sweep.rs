@@ -1,7 +1,7 @@
 //! The sweeps of a machine: when they happen, and what they do with the keys that `expiry` finds.
 
 use bumpalo::Bump;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::command::{StoredKey, removal_time};
 use super::expiry::{Due, Swept, writes_in};
@@ -41,8 +41,7 @@ impl Machine {
     /// Returns what is to be removed just before an entry.
     pub(super) fn sweep(&mut self, entry: &MachineEntry) -> Result<Vec<Swept>, ApplyError> {
         let Some(clock_ms) = self.sweep_time_before(entry) else { return Ok(Vec::new()) };
-        let is_locked =
-            |key: &[u8]| self.transactions.locks(key) && !AddedMutation::SweepIgnoresLock.is_active();
+        let is_locked = |key: &[u8]| self.transactions.locks(key) && !Mutation::SweepIgnoresLock.is_active();
         let (engine, writes) = (self.engine.as_ref(), writes_in(entry));
         self.expiries.sweep(engine, entry.index, clock_ms, writes, self.gives_up, &is_locked)
     }
@@ -70,7 +69,7 @@ impl Machine {
                     self.report.expired += 1;
                     self.removals.note(self.engine.as_ref(), overlay, arena, key, version)?;
                     overlay.push(Write::Delete { key });
-                    if own.is_some() && !is_repeated && !AddedMutation::SweepIsSilent.is_active() {
+                    if own.is_some() && !is_repeated && !Mutation::SweepIsSilent.is_active() {
                         self.report.changes.add_expiry(key, is_emptied);
                     }
                 }

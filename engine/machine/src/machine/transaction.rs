@@ -12,7 +12,7 @@ mod step;
 
 use bytes::Bytes;
 use net::resp::Value;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 pub(super) use self::open::Transactions;
 pub use self::open::{Decision, Open, Part};
@@ -55,14 +55,14 @@ impl Machine {
             Kind::Decide | Kind::Fail => self.decide(overlay, entry, program, &step),
             Kind::Ask => {
                 let decided = self.transactions.decision(id).map(|it| Prepared::encode(&it.parts));
-                if decided.is_none() && !AddedMutation::QuestionSetsNoFence.is_active() {
+                if decided.is_none() && !Mutation::QuestionSetsNoFence.is_active() {
                     self.transactions.fence_off(step.attempt, overlay);
                 }
                 let fence = Value::Bulk(self.transactions.fence_ms.to_le_bytes().to_vec().into());
                 answer(Some(joined([fence, decided.map_or(Value::Null, Value::Bulk)], &[])))
             }
             Kind::Finish => {
-                let is_named = |part: &Part| match AddedMutation::LatePrepareCommits.is_active() {
+                let is_named = |part: &Part| match Mutation::LatePrepareCommits.is_active() {
                     true => !step.parts.is_empty(),
                     false => step.parts.contains(&part.prepared),
                 };
@@ -105,7 +105,7 @@ impl Machine {
                 Outcome::Executed(Some(Replies::of_discarded(b"exec", &Value::Error(why), 1)))
             }
             Ran::Replies(replies, changes) => {
-                if !(changes.keys.is_empty() && AddedMutation::ReadingPartLocksNothing.is_active()) {
+                if !(changes.keys.is_empty() && Mutation::ReadingPartLocksNothing.is_active()) {
                     self.transactions.add_part(step.attempt.id, entry, self.clock, overlay);
                 }
                 let index = Value::Integer(entry.index.cast_signed());

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use net::map::SlotRange;
 use net::protocol::{Program, ProgramCommand, Watched};
 use net::resp::{Value, Version};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use script::{Call, Interpreter, Limits, Sha};
 
 use super::host::{Cut, Host, logged_bytes};
@@ -246,7 +246,7 @@ impl Runner {
         if replies.is_none() {
             // If this goes through the log, the watches must fail there too.
             watched.push(Watched { version: crate::machine::NEVER, ..watched[0].clone() });
-        } else if !AddedMutation::ScriptWithoutWatch.is_active() {
+        } else if !Mutation::ScriptWithoutWatch.is_active() {
             watched.extend(view.reads.watches());
         }
         let executed = Executed {

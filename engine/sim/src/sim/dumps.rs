@@ -333,9 +333,9 @@ mod tests {
     #[cfg(feature = "mutations")]
     #[test]
     fn the_checkers_of_dumps_loads_and_pops_can_fail() {
-        use raft::mutation::AddedMutation::{PartPopsLastKey, SplitForgetsLead, ViewSkipsFinish};
+        use raft::mutation::Mutation::{PartPopsLastKey, SplitForgetsLead, ViewSkipsFinish};
         let violated = |seed, mutation| {
-            raft::mutation::set_added(mutation);
+            raft::mutation::set(mutation);
             crate::sim::run(&Options::new(seed)).failure.map(|it| it.violation.property)
         };
         for (mutation, feature, property) in [

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use net::map::{ShardInfo, SlotRange};
 use net::protocol::ClusterOp;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::oracle::{Verdict, violated};
 use super::plan::{MS, Plan, SECOND};
@@ -134,7 +134,7 @@ impl World {
             .find_map(Result::transpose)
             .and_then(Result::ok);
         self.growth.surveyed.extend(size.map(|size| (size.slots, count(&*engine.0, Some(size.slots)))));
-        if AddedMutation::SplitUntrimmed.is_active() {
+        if Mutation::SplitUntrimmed.is_active() {
             size = size.map(|size| ShardSize { bytes: estimates[&replica.shard], ..size });
         }
         core.on_survey(replica, size);

@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 
 use super::files::{Folder, Names, Segments, lock};
 use super::oracle::value_files::{self, LOGGED};
@@ -556,7 +556,7 @@ impl StorageEngine for SimEngine {
         while self.store()? {}
         let mut state = self.state();
         // The hash does not show it: only a digest of the whole content does.
-        if mutation::active(Mutation::ExtraKey) && state.rng.coin() {
+        if Mutation::ExtraKey.is_active() && state.rng.coin() {
             let item = Item { value: Bytes::new(), pointer: None };
             state.content.stored.items.insert(Bytes::from_static(b"\x01\xff\0\0extra"), item);
         }

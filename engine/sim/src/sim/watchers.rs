@@ -20,7 +20,7 @@ use net::keys::listing::Listing;
 use net::keys::watch::{Start, Ticket, Watch};
 use net::keys::{self, Database, Range};
 use net::protocol::{Answer, ClusterIdentity, Expected, Mutation, Op, ReadConsistency, Reply};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation as Fault;
 
 use super::client::shard_of;
 use super::oracle::{Verdict, violated};
@@ -71,7 +71,7 @@ struct Watcher {
     /// The mean pause of a slow watcher after some events, and the end of the present one.
     pause: u64,
     paused_until: u64,
-    /// The events that [`AddedMutation::ChildOvertakesParent`] delays until the next answer of their feed.
+    /// The events that [`Fault::ChildOvertakesParent`] delays until the next answer of their feed.
     delayed: Option<(Ticket, Vec<Event>)>,
 }
 
@@ -100,7 +100,7 @@ impl Watchers {
 }
 
 impl Watcher {
-    /// Returns the answer that the watch gets if it has the bug [`AddedMutation::ChildOvertakesParent`].
+    /// Returns the answer that the watch gets if it has the bug [`Fault::ChildOvertakesParent`].
     fn delay_parent(&mut self, ticket: Ticket, answer: Answer) -> Answer {
         let Some(Changes::Found { mut events, next, split }) = Changes::decode(answer.clone()) else {
             return answer;
@@ -202,7 +202,7 @@ impl World {
         mut result: Result<Answer, ClientError>,
     ) -> Verdict {
         let watcher = &mut self.watchers.all[number];
-        if AddedMutation::ChildOvertakesParent.is_active() {
+        if Fault::ChildOvertakesParent.is_active() {
             result = result.map(|answer| watcher.delay_parent(ticket, answer));
         }
         let was_located = watcher.watch.is_located();
@@ -249,7 +249,7 @@ impl World {
                 client.forget_calls(number);
             }
         }
-        let moves_marks = mirror.listed.is_some() && AddedMutation::InitialListsFirst.is_active();
+        let moves_marks = mirror.listed.is_some() && Fault::InitialListsFirst.is_active();
         while let Some((ticket, op)) = self.watchers.all[number].watch.next_request() {
             self.send_for_watcher(number, ticket, &op, moves_marks)?;
         }

@@ -5,11 +5,11 @@
 
 use std::io;
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, Mutex};
 
 use engine_sim::sim::Feature;
-use raft::mutation::{ALL, ALL_ADDED, set, set_added};
+use raft::mutation::{ALL, set};
 
 use super::{Arguments, jobs};
 
@@ -118,19 +118,13 @@ const OF_TRANSACTIONS: &[&str] = &[
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {
-    ALL.iter().map(|(name, _)| *name).chain(ALL_ADDED.iter().map(|(name, _)| *name))
+    static NAMES: LazyLock<Vec<String>> = LazyLock::new(|| ALL.iter().map(|it| it.name()).collect());
+    NAMES.iter().map(String::as_str)
 }
 
 /// Activates a deliberate bug in all clusters simulated by this thread.
 pub(super) fn build_in(name: Option<&str>) {
-    let Some(name) = name else { return };
-    if let Some((_, mutation)) = ALL.iter().find(|(known, _)| *known == name) {
-        set(Some(*mutation));
-    } else if let Some((_, mutation)) = ALL_ADDED.iter().find(|(known, _)| *known == name) {
-        set_added(Some(*mutation));
-    } else {
-        refuse(name);
-    }
+    set(name.map(|name| *ALL.iter().find(|it| it.name() == name).unwrap_or_else(|| refuse(name))));
 }
 
 /// Ends the process, because there is no bug with this name.

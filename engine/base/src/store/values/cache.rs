@@ -4,7 +4,7 @@
 //! it releases them. An empty value in the cache stands for a missing key.
 
 use bytes::Bytes;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::separate::Separated;
 use crate::store::young::Table;
@@ -71,7 +71,7 @@ pub fn follow_flush<C: KeyCache>(cache: &C, name: u64, table: &Table, separated:
                 is_small(data) && (cache.contains(name, key) || (data[0] == HEAD_KIND && takes_room()))
             };
             let small = item.data().filter(is_wanted);
-            if !AddedMutation::CacheKeepsRemovedKey.is_active() {
+            if !Mutation::CacheKeepsRemovedKey.is_active() {
                 cache.remove(name, key);
                 small.into_iter().for_each(|data| cache.store(name, key, Bytes::copy_from_slice(data)));
             }
@@ -94,7 +94,7 @@ pub fn follow_flush<C: KeyCache>(cache: &C, name: u64, table: &Table, separated:
 
 /// Replaces the cached pointers of keys whose values have [moved](super::ValueStore::repoint).
 pub fn follow_moves(cache: &impl KeyCache, name: u64, pointers: &[(&[u8], &[u8])]) {
-    if !AddedMutation::CacheMissesMove.is_active() {
+    if !Mutation::CacheMissesMove.is_active() {
         pointers.iter().for_each(|(key, pointer)| cache.update_pointer(name, key, pointer));
     }
 }

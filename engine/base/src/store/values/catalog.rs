@@ -26,7 +26,7 @@ mod sweep;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::pointer::{self, Pointer};
 use crate::store::Write;
@@ -95,7 +95,7 @@ impl Written {
 
 impl Open {
     fn has_missed_only(&self, changes: u64) -> bool {
-        self.missed == changes || AddedMutation::CatalogMissesChange.is_active()
+        self.missed == changes || Mutation::CatalogMissesChange.is_active()
     }
 
     /// Returns `None` if the catalog cannot take the writes.

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::FileId;
 use super::catalog::Catalog;
@@ -226,7 +226,7 @@ impl Ledger {
         let mut emptied = BTreeSet::new();
         self.files.retain(|file, need| {
             need.counted = counts.get(file).copied().unwrap_or(0);
-            let is_new = need.added > 0 && !AddedMutation::DropFileOfNewPointer.is_active();
+            let is_new = need.added > 0 && !Mutation::DropFileOfNewPointer.is_active();
             need.counted > 0 || is_new || !emptied.insert(*file)
         });
         self.is_unknown = false;
@@ -246,7 +246,7 @@ impl Ledger {
 
     /// Returns a file whose name may be dropped now, and forgets it.
     pub(super) fn pop_released(&mut self, leases: &Leases) -> Option<FileId> {
-        let ignores_leases = AddedMutation::DropFileDuringRead.is_active();
+        let ignores_leases = Mutation::DropFileDuringRead.is_active();
         let ended =
             self.emptied.iter().take_while(|(old, _)| old.strong_count() == 0 || ignores_leases).count();
         // A pin exists before the lease ends that it replaces, so the pins are looked at second.

@@ -1,6 +1,6 @@
 //! Writes values into a new value file.
 
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::ledger::Ledger;
 use super::{Extent, FileId, ValueStore, plan};
@@ -56,5 +56,5 @@ impl<S: ValueStore> Output<S> {
 
 /// Makes the names of new files durable, so that pointers into them may be stored.
 pub(super) fn sync_names(store: &impl ValueStore) -> Result<(), StoreError> {
-    if AddedMutation::PointBeforeFileIsDurable.is_active() { Ok(()) } else { store.sync_names() }
+    if Mutation::PointBeforeFileIsDurable.is_active() { Ok(()) } else { store.sync_names() }
 }

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use foldhash::{HashMap, HashSet};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::catalog::{Sweep, Swept, Tally};
 use super::output::{self, Output};
@@ -250,8 +250,7 @@ impl<S: ValueStore> Pass<S> {
         for (Survivor { key, head, extent }, copy) in &some {
             *self.counts.entry(extent.file).or_default() -= u64::from(extent.bytes);
             let stored;
-            let head = if ledger.catalog.is_unchanged(key) || AddedMutation::MoveOverwrittenValue.is_active()
-            {
+            let head = if ledger.catalog.is_unchanged(key) || Mutation::MoveOverwrittenValue.is_active() {
                 Some(&head[..])
             } else {
                 stored = store.stored_value(key)?.unwrap_or_default();
@@ -273,7 +272,7 @@ impl<S: ValueStore> Pass<S> {
         let is_unused = |file: &FileId| self.counts.get(file).is_none_or(|bytes| *bytes == 0);
         let empties_any = store.ledger().files().any(|(file, need)| need.added == 0 && is_unused(&file));
         // After a crash, the replica would point into these files again.
-        if empties_any && !AddedMutation::DropFileBeforeFlush.is_active() {
+        if empties_any && !Mutation::DropFileBeforeFlush.is_active() {
             store.sync_stored()?;
         }
         let counts = self.counts.drain().collect();

@@ -25,7 +25,7 @@
 use bytes::Bytes;
 use net::peer::repair::VALUES_MAX;
 pub use net::peer::repair::{Held, RECORDS_MAX, Span};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::ledger::Ledger;
 use super::output::{self, Output};
@@ -112,8 +112,8 @@ fn written_at(store: &impl ValueStore, key: &[u8], start: &[u8]) -> Option<u64> 
 /// Returns an entry that is in both ranges.
 fn common(own: &Held, other: &Held) -> Option<u64> {
     let first = own.first.max(other.first);
-    let is_older = other.last < own.first && AddedMutation::RepairWithOlderValue.is_active();
-    let is_newer = own.last < other.first && AddedMutation::RepairWithNewerValue.is_active();
+    let is_older = other.last < own.first && Mutation::RepairWithOlderValue.is_active();
+    let is_newer = own.last < other.first && Mutation::RepairWithNewerValue.is_active();
     (first <= own.last.min(other.last) || is_older || is_newer).then_some(first)
 }
 
@@ -231,7 +231,7 @@ pub fn restore<S: ValueStore>(store: &S, values: &[Held]) -> Result<usize, Store
         let key = &offered.key;
         // A young value may hide the stored one by now. That stays right for the stored state.
         let State { mut stored, header, .. } = State::of(store, &ledger, key)?;
-        if AddedMutation::RepairRevivesKey.is_active() {
+        if Mutation::RepairRevivesKey.is_active() {
             let finding = store.findings().next(usize::MAX).into_iter().find(|it| it.key == *key);
             stored = finding.map(|it| Held { value: it.pointer, ..offered.clone() });
         }

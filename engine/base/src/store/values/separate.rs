@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::ledger::Ledger;
 use super::output::{self, Output};
@@ -56,7 +56,7 @@ impl<'a> Separated<'a> {
                 Err(StoreError::Corrupt { .. }) => {
                     table.former_pointer(key).inspect(|it| keep_file(ledger, key, it))
                 }
-                Ok(_) if AddedMutation::HeaderIgnoresMove.is_active() => table.former_pointer(key),
+                Ok(_) if Mutation::HeaderIgnoresMove.is_active() => table.former_pointer(key),
                 // The ledger has this extent already.
                 stored => stored?,
             };
@@ -134,7 +134,7 @@ impl<'a> Separated<'a> {
     /// Records the writes in the [catalog](super::catalog), now that they are stored.
     pub fn note_stored(&self, ledger: &mut Ledger) {
         if self.is_change {
-            let omits_renames = AddedMutation::CatalogOmitsRenames.is_active();
+            let omits_renames = Mutation::CatalogOmitsRenames.is_active();
             let count = if omits_renames { self.pointers.len() + self.updated.len() } else { usize::MAX };
             ledger.catalog.record(self.writes().take(count), true);
         }

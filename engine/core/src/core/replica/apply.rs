@@ -5,7 +5,7 @@
 mod queue;
 
 use bytes::Bytes;
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 use raft::{Entry, EntryKind, Index, Nanos, NodeId};
 
 pub use self::queue::ApplyQueue;
@@ -167,8 +167,7 @@ impl ApplyBatch {
         if let Some(split) = self.split.filter(|split| split.make && !made && prepared.is_ok()) {
             let [entry] = self.entries.as_slice() else { panic!("a split entry must be applied alone") };
             let votes = machine.conf_state().voters.contains(&split.voter);
-            if let Some(plan) =
-                machine.split_by(entry).filter(|_| votes || mutation::active(Mutation::FoundAgain))
+            if let Some(plan) = machine.split_by(entry).filter(|_| votes || Mutation::FoundAgain.is_active())
             {
                 prepared = found(
                     machine.engine().as_ref(),
@@ -409,7 +408,7 @@ impl Replica {
             self.digests.is_due |= !entry.payload.is_empty();
             batch.entries.push(entry);
         }
-        if mutation::active(Mutation::ReorderApply) {
+        if Mutation::ReorderApply.is_active() {
             batch.entries.reverse();
         }
         self.apply.is_busy = !batch.entries.is_empty();

@@ -12,7 +12,7 @@ use net::keys::Item;
 use net::keys::changes::{Changes, Event, Filter, Mark};
 use net::protocol::Answer;
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::read_task::{ReadTask, Unread, failed};
 use super::spared::Spared;
@@ -83,7 +83,7 @@ impl ChangeLog {
 
     /// Notes that a snapshot has skipped the entries up to an index.
     pub fn skip_through(&mut self, index: u64) {
-        if !AddedMutation::SnapshotHidesGap.is_active() {
+        if !Mutation::SnapshotHidesGap.is_active() {
             self.complete_after = self.complete_after.max(index);
             self.spared.forget_through(index);
         }

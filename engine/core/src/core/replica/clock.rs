@@ -25,7 +25,7 @@
 //! The time in a message is behind by the delay of the message. So after a change of the leader, keys may live
 //! longer by the delay of the last message that the new leader got, but not shorter.
 
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 use raft::{Index, Nanos, NodeId, Term};
 
 use super::Replica;
@@ -204,7 +204,7 @@ impl ShardClock {
 }
 
 fn is_close(one: i64, other: i64) -> bool {
-    one.abs_diff(other) <= CLOSE_MS || mutation::active(Mutation::BelieveWallClock)
+    one.abs_diff(other) <= CLOSE_MS || Mutation::BelieveWallClock.is_active()
 }
 
 pub fn signed(ms: u64) -> i64 {

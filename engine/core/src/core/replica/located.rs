@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use net::protocol::{Answer, Program, ProgramCommand};
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::read_task::{Query, ReadDone, ReadTask, Unread, failed, program_keys};
 use crate::machine::command::{StoredKey, StoredKeyBuf};
@@ -120,7 +120,7 @@ impl ReadTask {
     /// Makes the answer of a program, unless a trim has removed its keys since the first run. A thread makes that refusal.
     fn end_run(&self, result: Result<Answer, Unread>, runs: u8) -> Option<ReadDone> {
         let has_moved = runs > 1
-            && !AddedMutation::RerunIgnoresTrim.is_active()
+            && !Mutation::RerunIgnoresTrim.is_active()
             && split::read_in_memory(&*self.engine)?.is_some_and(|own| self.has_moved(own.slots));
         (!has_moved).then(|| self.end(result))
     }
@@ -151,7 +151,7 @@ impl ReadTask {
             Values::Unknown => return None,
             Values::One(_) => {
                 let located = results.next()?;
-                let is_missing = AddedMutation::UnreadKeyIsMissing.is_active() && needs_thread(&located);
+                let is_missing = Mutation::UnreadKeyIsMissing.is_active() && needs_thread(&located);
                 return self.on_located(if is_missing { Located::Known(Lookup::Missing) } else { located });
             }
             Values::OfProgram(program) => program,

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use net::protocol::{Program, Refusal};
 use net::slot::slot_of;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use raft::{Entry, EntryKind, Index, Nanos};
 use serde::Serialize;
 
@@ -133,7 +133,7 @@ impl Locks {
     /// Refuses a write of a locked key just before its proposal. It might be acknowledged at its commit, and then have no effect.
     #[inline]
     pub fn check(&self, key: &[u8]) -> Result<(), Refusal> {
-        match self.has_key(key) && !AddedMutation::WriteIgnoresLock.is_active() {
+        match self.has_key(key) && !Mutation::WriteIgnoresLock.is_active() {
             true => Err(Refusal::Unavailable { why: LOCKED.to_owned() }),
             false => Ok(()),
         }
@@ -159,7 +159,7 @@ impl Locks {
         } else {
             self.drains_until = now;
         }
-        self.is_empty() || AddedMutation::SplitIgnoresLocks.is_active()
+        self.is_empty() || Mutation::SplitIgnoresLocks.is_active()
     }
 
     pub(super) fn on_proposed(&mut self, part: Part, now: Nanos) {
@@ -207,7 +207,7 @@ impl Locks {
 
     /// Reads the open transactions of a new state. After an error, the state machine reports them, or halts.
     pub(super) fn load(&mut self, engine: &dyn StorageEngine, applied: Index, now: Nanos) {
-        let open = Open::load(engine).ok().filter(|_| !AddedMutation::StartForgetsLocks.is_active());
+        let open = Open::load(engine).ok().filter(|_| !Mutation::StartForgetsLocks.is_active());
         self.on_applied(applied, Some(Box::new(open.unwrap_or_default())), now);
     }
 
@@ -276,7 +276,7 @@ impl Locks {
     pub(super) fn obstacle(&self, query: &Query, until: Option<Index>) -> Option<Index> {
         let (first, last) = (*self.parts.first_key_value()?.0, *self.parts.last_key_value()?.0);
         let is_blocked = match query {
-            _ if AddedMutation::ReadIgnoresLock.is_active() => false,
+            _ if Mutation::ReadIgnoresLock.is_active() => false,
             _ if reads_all(query) => return Some(until.unwrap_or(last)).filter(|until| first <= *until),
             Query::Program { program, .. } if patterned_slots(program).any(|slot| self.has_slot(slot)) => {
                 true
@@ -302,7 +302,7 @@ impl Locks {
     pub(super) fn unlocked(&self, query: &Query) -> Option<Unlocked> {
         let Query::Program { program, .. } = query else { return None };
         let has_several = program_keys(program).nth(1).is_some() || patterned_slots(program).next().is_some();
-        (has_several && !AddedMutation::LateViewAnswers.is_active()).then(|| {
+        (has_several && !Mutation::LateViewAnswers.is_active()).then(|| {
             Unlocked(self.trail.clone(), self.trail.lock().unwrap_or_else(PoisonError::into_inner).count)
         })
     }

@@ -6,7 +6,7 @@
 //! majority works off a long backlog, as after the failure of another node.
 
 use net::peer::Pace;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use raft::{Index, Nanos, NodeId};
 
 use super::Replica;
@@ -126,7 +126,7 @@ impl Pacing {
         paces.sort_unstable_by_key(|pace| pace.backlog_ms);
         let slowest = paces.get(voters.len() / 2).or(paces.last()).copied().unwrap_or_default();
         let backlog = Nanos::from_millis(slowest.backlog_ms.into());
-        let is_paced = backlog > Nanos::ZERO && !AddedMutation::IgnoreFollowersBacklog.is_active();
+        let is_paced = backlog > Nanos::ZERO && !Mutation::IgnoreFollowersBacklog.is_active();
         let percent = 200u64.saturating_sub(100 * backlog.0 / BACKLOG_MAX.0).max(50);
         let work = u64::from(slowest.work_us) * 1_000 * percent / 100;
         // Reports arrive unevenly, so credit stays until the next one with progress.

@@ -5,7 +5,7 @@ use net::map::SlotRange;
 use net::protocol::{Program, ProgramCommand};
 use net::resp::Value;
 use net::slot::slot_of;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::read_task::program_keys;
 use crate::cluster::level;
@@ -186,7 +186,7 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
             }
             replies.push(&error);
         }
-        if keys.has_written() && !AddedMutation::TrialHidesWrite.is_active() {
+        if keys.has_written() && !Mutation::TrialHidesWrite.is_active() {
             return if is_trial { Ok(None) } else { Err(ReadHalt::Writes) };
         }
     }

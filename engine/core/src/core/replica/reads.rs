@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use net::protocol::{self, Answer, ReadConsistency, Refusal};
 use net::types::{RequestId, Value};
-use raft::mutation::{self, AddedMutation, Mutation as Fault};
+use raft::mutation::Mutation as Fault;
 use raft::{Index, Nanos, ReadError, ReadState};
 
 use super::busy::Busy;
@@ -141,9 +141,7 @@ impl Replica {
         asker: Option<(Origin, RequestId, Nanos)>,
         outputs: &mut Outputs,
     ) -> ReadStart {
-        if !self.begin_read(clock.now)
-            || (self.locks.has_key(key) && !AddedMutation::ReadIgnoresLock.is_active())
-        {
+        if !self.begin_read(clock.now) || (self.locks.has_key(key) && !Fault::ReadIgnoresLock.is_active()) {
             return ReadStart::NeedsTurn;
         }
         let (now_ms, seen_ms) = (self.clock.read(clock), self.clock.applied_ms);
@@ -184,7 +182,7 @@ impl Replica {
         let is_tried = self.reads.miss_points <= MISS_POINTS_MAX;
         self.reads.miss_points = self.reads.miss_points.saturating_sub(1);
         let is_unchecked =
-            AddedMutation::ShortReadWithoutLease.is_active() && self.raft.applied() == self.raft.committed();
+            Fault::ShortReadWithoutLease.is_active() && self.raft.applied() == self.raft.committed();
         if !is_tried || !(self.begin_read(clock.now) || is_unchecked) {
             return None;
         }
@@ -194,8 +192,7 @@ impl Replica {
             return None;
         }
         let (now_ms, applied_index) = (self.clock.read(clock), self.raft.applied().0);
-        let now_ms =
-            if AddedMutation::ShortReadIgnoresExpiry.is_active() { self.clock.applied_ms } else { now_ms };
+        let now_ms = if Fault::ShortReadIgnoresExpiry.is_active() { self.clock.applied_ms } else { now_ms };
         let task = ProgramTask {
             engine: self.engine.as_ref(),
             tier: ReadTier::Memory,
@@ -203,7 +200,7 @@ impl Replica {
             located: None,
             applied_index,
             now_ms,
-            seen_ms: if mutation::active(Fault::ExpireUnlogged) { now_ms } else { self.clock.applied_ms },
+            seen_ms: if Fault::ExpireUnlogged.is_active() { now_ms } else { self.clock.applied_ms },
             ahead_ms: self.clock.ahead_ms,
             value_bytes_max,
             seed: applied_index ^ (seed << 16),
@@ -218,7 +215,7 @@ impl Replica {
     #[inline]
     fn begin_read(&mut self, now: Nanos) -> bool {
         let Some(index) = self.raft.lease_index(now) else { return false };
-        let is_applied = index <= self.raft.applied() || mutation::active(Fault::ReadBeforeApply);
+        let is_applied = index <= self.raft.applied() || Fault::ReadBeforeApply.is_active();
         if !is_applied || self.snapshots.is_installing() {
             return false;
         }
@@ -399,7 +396,7 @@ impl Replica {
         let lag_ms = read.stale.then(|| self.freshness.at(clock.now));
         let applied_index = self.raft.applied().0;
         let now_ms = read.as_of_ms.unwrap_or_else(|| self.clock.read(clock));
-        let is_unlogged = read.stale || mutation::active(Fault::ExpireUnlogged);
+        let is_unlogged = read.stale || Fault::ExpireUnlogged.is_active();
         ReadTask {
             replica: self.id,
             engine: self.engine.clone(),

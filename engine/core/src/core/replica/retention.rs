@@ -8,7 +8,7 @@
 
 #[cfg(feature = "sim")]
 use raft::LogStorage;
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 use raft::{Index, Nanos, Term};
 
 use super::Replica;
@@ -121,7 +121,7 @@ impl Replica {
     /// durably.
     pub fn compact(&mut self) {
         let Retention { agreed, durable, .. } = self.retention;
-        let is_careless = mutation::active(Mutation::CompactPastDurable);
+        let is_careless = Mutation::CompactPastDurable.is_active();
         self.compact_to(if is_careless { agreed } else { agreed.min(durable) });
     }
 
@@ -133,7 +133,7 @@ impl Replica {
         if index <= self.retention.compacted || self.snapshots.is_receiving() {
             return;
         }
-        let may_go = index <= self.retention.durable || mutation::active(Mutation::CompactPastDurable);
+        let may_go = index <= self.retention.durable || Mutation::CompactPastDurable.is_active();
         assert!(may_go, "shard {}: entries a restart would need", self.id.shard);
         if self.log().compact_to(index, self.retention.needed_after) {
             self.retention.compacted = index;

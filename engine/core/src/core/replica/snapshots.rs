@@ -12,7 +12,7 @@
 
 use std::path::PathBuf;
 
-use raft::mutation::{self, AddedMutation, Mutation};
+use raft::mutation::Mutation;
 use raft::{Index, Nanos, SnapshotMeta, Term};
 
 use super::Replica;
@@ -242,14 +242,14 @@ impl Replica {
         self.locks.load(self.engine.as_ref(), index, now);
         self.writes.moves.load(self.engine.as_ref(), index);
         if is_copy {
-            if AddedMutation::CopyResetsLog.is_active() {
+            if Mutation::CopyResetsLog.is_active() {
                 self.log().reset(index, meta.term);
             }
             self.retention.durable = self.retention.durable.max(index);
             self.gaps.copy = Some(meta);
             return;
         }
-        if !mutation::active(Mutation::SkipStreamReset) {
+        if !Mutation::SkipStreamReset.is_active() {
             self.log().reset(index, meta.term);
         }
         self.retention.follow_snapshot(index);

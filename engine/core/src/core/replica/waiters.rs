@@ -15,7 +15,7 @@ use bytes::Bytes;
 use net::protocol::Answer;
 use net::types::RequestId;
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::read_task::Query;
 use super::{Clock, Origin, Output, Outputs, Replica};
@@ -268,7 +268,7 @@ impl Replica {
         if is_consumer {
             self.waiters.count_entries(id, self.engine.as_ref());
         }
-        if AddedMutation::LostWakeUp.is_active() {
+        if Mutation::LostWakeUp.is_active() {
             return;
         }
         self.check_waiter(id, clock, outputs);

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use net::map::SlotRange;
 use net::protocol::{Answer, Mutation, MutationOutcome, Program, Refusal, SessionStamp, WriteConsistency};
 use net::types::RequestId;
-use raft::mutation::{self, Mutation as Fault};
+use raft::mutation::Mutation as Fault;
 use raft::{Index, Nanos, ProposeError, Role, Term};
 use wal::Checksum;
 
@@ -211,8 +211,8 @@ impl Replica {
             shape,
             deadline: write.deadline,
         };
-        let is_foreseen = matches!(shape, Shape::Puts(_))
-            && (self.knows_its_log() || mutation::active(Fault::AckPastSplit));
+        let is_foreseen =
+            matches!(shape, Shape::Puts(_)) && (self.knows_its_log() || Fault::AckPastSplit.is_active());
         // A single replica may have to give up on a comparison with a damaged value.
         let may_fail = |mutations: &[Mutation]| {
             mutations.iter().any(|it| matches!(it, Mutation::CompareAndSwap { .. })) && !self.has_others()
@@ -297,7 +297,7 @@ impl Replica {
         // The first entry of a group comes from its first leader and contains no write.
         let position = self.raft.committed().0.max(1);
         let is_too_old = self.writes.recall.is_some_and(|recall| *since < recall.since);
-        let is_too_old = is_too_old && !mutation::active(Fault::AckForgotten);
+        let is_too_old = is_too_old && !Fault::AckForgotten.is_active();
         if *since == 0 || is_too_old || *since > self.raft.last_index().0 {
             return Err(Refusal::PositionRequired { position });
         }
@@ -308,12 +308,12 @@ impl Replica {
     pub(super) fn is_remembered(&self, session: Option<SessionStamp>, index: Index, outcomes: usize) -> bool {
         let Some(SessionStamp { since: Some(since), .. }) = &session else { return true };
         // `proposed_outcomes` does not count the proposals of former leaders.
-        let counts_all = self.knows_its_log() || mutation::active(Fault::AckPastSplit);
+        let counts_all = self.knows_its_log() || Fault::AckPastSplit.is_active();
         let outcomes = self.writes.proposed_outcomes + outcomes;
         let is_recalled = self.writes.recall.is_some_and(|recall| {
             *since >= recall.since && outcomes <= recall.room && index.0 <= recall.until
         });
-        (is_recalled && counts_all) || mutation::active(Fault::AckForgotten)
+        (is_recalled && counts_all) || Fault::AckForgotten.is_active()
     }
 
     /// True if this leader has applied all entries that its log had when it was elected.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use net::protocol::{Access, Answer, Op, Refusal, Reply, Request, WriteConsistency};
 use raft::Nanos;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use script::Stop;
 
 use super::Turn;
@@ -38,7 +38,7 @@ impl Proposal {
     /// True if the job has seen a key or a field as it is no longer, or not yet. A read could contradict its entry.
     pub fn is_outdated(&self, turn: &Turn<'_>) -> bool {
         !self.entry_ms.contains(&turn.stamp_ms(self.request.shard))
-            && !AddedMutation::ScriptOutlivesField.is_active()
+            && !Mutation::ScriptOutlivesField.is_active()
     }
 }
 
@@ -218,7 +218,7 @@ impl Latch {
                     return Some(job.after_lost_run(false));
                 };
                 let Version { index, follows_sweep, .. } = self.versions[found];
-                if follows_sweep && may_be_purged && !AddedMutation::PurgePassesForScript.is_active() {
+                if follows_sweep && may_be_purged && !Mutation::PurgePassesForScript.is_active() {
                     // The watch would hold even if that entry failed.
                     self.is_spoiled = true;
                     return Some(job);

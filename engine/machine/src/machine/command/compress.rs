@@ -14,7 +14,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lz4_flex::block;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::decode::u32_at;
 use super::encode::length;
@@ -44,7 +44,7 @@ static TOTALS: LazyLock<Striped<[AtomicU64; 2]>> = LazyLock::new(Striped::defaul
 
 /// True if leaders may compress in a cluster of this level.
 pub fn is_allowed(level: Level) -> bool {
-    level >= COMPRESSION || AddedMutation::CompressBelowLevel.is_active()
+    level >= COMPRESSION || Mutation::CompressBelowLevel.is_active()
 }
 
 /// Returns the bytes that stand for `value` after the header of a compressed record, if they save an eighth of it.

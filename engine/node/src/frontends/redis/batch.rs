@@ -13,7 +13,6 @@
 //! and reads between writes stay out of the log (`machine/early.rs`). From level 8 on, every program with writes is marked, and may
 //! contain transactions (`machine/pipeline.rs`).
 
-
 use bytes::Bytes;
 use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
 
@@ -23,7 +22,6 @@ use crate::machine::directive::{self, Space};
 use crate::machine::names::{BATCH, MULTI};
 use crate::machine::pipeline;
 use crate::machine::redis::table::{self, WholeValue};
-
 
 /// Limit on the arguments of a batch. A batch is one log entry, and must not delay the entries of others.
 const ARG_BYTES_MAX: usize = 256 << 10;

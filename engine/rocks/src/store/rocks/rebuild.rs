@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use self::loan::Loan;
 use super::block_cache::Purpose;
@@ -332,7 +332,7 @@ fn write_draft(
         })
     })?;
     records.iter_mut().for_each(|(key, value)| *value = young.update(key, std::mem::take(value)));
-    if !AddedMutation::RebuildWithoutYoungValues.is_active() {
+    if !Mutation::RebuildWithoutYoungValues.is_active() {
         records.extend(young_records(&young));
     }
     let writes = Vec::from_iter(records.iter().map(|(key, value)| Write::Put { key, value }));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use net::map::{ClusterMap, ShardInfo};
-use raft::mutation::{self, Mutation};
+use raft::mutation::Mutation;
 use raft::{ConfState, Index, Term};
 use wal::{ReadPlan, Recovered, Remains, StreamState, Wal};
 
@@ -201,7 +201,7 @@ impl CoreSlot {
             }
         }
         for shard in &plan.fresh {
-            let generation = match mutation::active(Mutation::ReuseRaftId) {
+            let generation = match Mutation::ReuseRaftId.is_active() {
                 true => replica_id::FOUNDING,
                 false => replica_id::generation_from(rng.next()),
             };

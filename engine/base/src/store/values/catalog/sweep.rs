@@ -6,7 +6,7 @@ use std::hash::BuildHasher;
 use std::ops::ControlFlow;
 
 use foldhash::quality::RandomState;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use super::blocks::{self, Block};
 use crate::store::values::pointer::Pointer;
@@ -61,7 +61,7 @@ impl Sweep {
             let Some(block) = self.blocks.last_mut() else { break };
             if self.data.is_empty() && !block.read(&mut self.data) {
                 self.data.clear();
-                if !AddedMutation::SkipDamagedCatalogBlock.is_active() {
+                if !Mutation::SkipDamagedCatalogBlock.is_active() {
                     return Swept::Damaged;
                 }
             }

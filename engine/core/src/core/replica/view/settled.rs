@@ -13,7 +13,7 @@ use bytes::Bytes;
 use net::keys::after;
 use net::protocol::Refusal;
 use raft::ConfState;
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 
 use crate::machine::transaction::{Open, Prepared};
 use crate::machine::{Machine, ReadError};
@@ -61,7 +61,7 @@ impl Settled {
             parts.iter().try_for_each(|part| machine.end_part(part, true).map_err(|it| it.to_string()))
         };
         if !parts.is_empty()
-            && !AddedMutation::ViewSkipsFinish.is_active()
+            && !Mutation::ViewSkipsFinish.is_active()
             && let Err(error) = finish()
         {
             return Ok(Err(Refusal::Conflict {

@@ -165,15 +165,3 @@ fn mixed_batch_has_a_read_between_writes() {
     assert_eq!(mixed(&[delete(), get("a"), get("b"), delete()], 1), 0);
     assert_eq!(mixed(&[delete(), get("a"), put(&"v".repeat(10_000), None)], 9), 0);
 }
-
-#[test]
-#[allow(deprecated, reason = "it tests the functions of a release")]
-fn functions_of_7c12e20_work() {
-    let cost = |call: Call| Cost::of(&call, LONGEST).unwrap();
-    assert!(cost(put("1", None)).and(cost(get("a")), LONGEST).is_some());
-    let merged = merge(vec![get("a"), put("1", None)]);
-    assert!(merged.touches.write && merged.shape == Shape::Program && merged.shard == 3);
-    assert_eq!(merge(vec![put("1", None), delete()]).shape, Shape::Stored);
-    let (one, other) = (get("a").touches.slots, get("b").touches.slots);
-    assert!(one.meet(&one) && one.meet(&Slots::One(7)) && !one.meet(&other) && !one.meet(&Slots::One(8)));
-}

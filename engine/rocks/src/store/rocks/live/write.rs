@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{PoisonError, RwLockReadGuard};
 
-use raft::mutation::AddedMutation;
+use raft::mutation::Mutation;
 use rocksdb::{FlushOptions, WriteBatch};
 
 use super::{
@@ -201,7 +201,7 @@ impl Live {
         self.note_removal(set.writes);
         self.retire_cache_name();
         let kept =
-            AddedMutation::CacheKeepsRemovedRange.is_active().then(|| self.cache_name.load(Ordering::SeqCst));
+            Mutation::CacheKeepsRemovedRange.is_active().then(|| self.cache_name.load(Ordering::SeqCst));
         rename(0);
         let written = self.write(|| set.writes.iter().copied().enumerate().map(stored), set.applied, &ledger);
         rename(kept.unwrap_or_else(|| self.shared.value_cache().new_name()));

@@ -247,7 +247,7 @@ fn rebuild_takes_only_the_unreadable_keys_from_older_states() {
 #[test]
 #[should_panic(expected = "a rebuild keeps the contents")]
 fn rebuild_without_the_young_values_is_found() {
-    raft::mutation::set_added(Some(raft::mutation::AddedMutation::RebuildWithoutYoungValues));
+    raft::mutation::set(Some(raft::mutation::Mutation::RebuildWithoutYoungValues));
     rebuild_takes_only_the_unreadable_keys_from_older_states();
 }
 

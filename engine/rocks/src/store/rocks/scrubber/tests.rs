@@ -335,6 +335,6 @@ fn routine_pass_is_due_after_half_the_interval_and_survives_a_restart() {
 #[test]
 #[should_panic(expected = "a restart keeps the position")]
 fn start_that_resets_the_scrubber_is_found() {
-    raft::mutation::set_added(Some(raft::mutation::AddedMutation::StartResetsScrubber));
+    raft::mutation::set(Some(raft::mutation::Mutation::StartResetsScrubber));
     routine_pass_is_due_after_half_the_interval_and_survives_a_restart();
 }

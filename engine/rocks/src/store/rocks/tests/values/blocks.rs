@@ -84,7 +84,7 @@ fn a_lookup_never_returns_a_later_state() {
 #[test]
 #[should_panic(expected = "the lookup ends with its state")]
 fn lookup_that_resumes_on_a_later_state_is_found() {
-    raft::mutation::set_added(Some(raft::mutation::AddedMutation::ResumeOnLaterState));
+    raft::mutation::set(Some(raft::mutation::Mutation::ResumeOnLaterState));
     a_lookup_never_returns_a_later_state();
 }
 

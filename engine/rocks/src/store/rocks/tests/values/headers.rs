@@ -117,7 +117,7 @@ fn a_read_from_before_a_new_header_does_not_cache_the_old_one() {
 #[test]
 #[should_panic(expected = "a lookup finds the last header")]
 fn cache_that_takes_a_late_read_is_found() {
-    raft::mutation::set_added(Some(raft::mutation::AddedMutation::CacheLateRead));
+    raft::mutation::set(Some(raft::mutation::Mutation::CacheLateRead));
     a_read_from_before_a_new_header_does_not_cache_the_old_one();
 }
 

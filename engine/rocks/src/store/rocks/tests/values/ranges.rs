@@ -20,6 +20,6 @@ fn a_removed_range_leaves_the_cache() {
 #[test]
 #[should_panic(expected = "the cache forgets a removed range")]
 fn cache_that_keeps_a_removed_range_is_found() {
-    raft::mutation::set_added(Some(raft::mutation::AddedMutation::CacheKeepsRemovedRange));
+    raft::mutation::set(Some(raft::mutation::Mutation::CacheKeepsRemovedRange));
     a_removed_range_leaves_the_cache();
 }
