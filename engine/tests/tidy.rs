@@ -134,7 +134,7 @@ fn file_purpose(file: &SourceFile) -> Vec<String> {
 /// Only these directories may use the io_uring runtime, so that it can be replaced one day.
 fn runtime_in_drivers_only(file: &SourceFile) -> Vec<String> {
     let addresses = [
-        "engine/node/src/driver",
+        "engine/driver/src/driver",
         "engine/node/src/frontends/serve",
         "engine/node/src/frontends/http/socket",
         "engine/node/src/frontends/redis/socket",
@@ -462,13 +462,13 @@ fn a_file_without_a_purpose_is_seen() {
 fn the_runtime_is_detected_outside_of_drivers() {
     let text = "use glommio::LocalExecutor;";
     for path in
-        ["engine/core/src/core.rs", "engine/node/src/driverless.rs", "wal/src/wal.rs", "net/src/client.rs"]
+        ["engine/core/src/core.rs", "engine/driver/src/driverless.rs", "wal/src/wal.rs", "net/src/client.rs"]
     {
         rejects(runtime_in_drivers_only, path, text);
     }
     for path in [
-        "engine/node/src/driver.rs",
-        "engine/node/src/driver/peers.rs",
+        "engine/driver/src/driver.rs",
+        "engine/driver/src/driver/peers.rs",
         "wal/src/disk/dma.rs",
         "wal/benches/w.rs",
     ] {
@@ -495,7 +495,7 @@ fn impurity_is_seen_in_cores_only() {
             rejects(pure_cores, path, text);
         }
         for path in [
-            "engine/node/src/driver/disk.rs",
+            "engine/driver/src/driver/disk.rs",
             "wal/src/disk/dma.rs",
             "wal/src/bin/waldump.rs",
             "raft/tests/paper.rs",

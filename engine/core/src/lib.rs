@@ -1,15 +1,14 @@
-//! The logic of one core, and the files of a node.
+//! The logic of one core.
 //!
 //! **Internal:** any release may change this crate.
 
 // Items that are public only for the neighbouring crates need no documentation.
 #![allow(missing_docs)]
 
-pub mod blocking;
-pub mod convert;
 pub mod core;
-pub mod data_dir;
-pub mod transaction;
+
+pub use engine_files::data_dir;
+pub use engine_steps::{blocking, convert, transaction};
 
 use engine_base::{config, host, store, width};
 use engine_machine::{access, cluster, machine, scripting};

@@ -29,7 +29,7 @@ const LAYERS: [&str; 17] = [
 ];
 
 /// The internal crates that have these modules.
-pub const CRATES: [&str; 6] = ["base", "core", "machine", "node", "rocks", "sim"];
+pub const CRATES: [&str; 9] = ["base", "core", "driver", "files", "machine", "node", "rocks", "sim", "steps"];
 
 /// The module of the engine that a file belongs to, as its place in [`LAYERS`].
 fn layer_of(path: &str) -> Option<usize> {
@@ -112,7 +112,7 @@ fn the_engine_has_layers() {
 
 #[test]
 fn the_simulator_and_the_crates_below_it_need_no_rocksdb() {
-    for package in ["base", "machine", "core", "sim"] {
+    for package in ["base", "machine", "files", "steps", "core", "sim"] {
         let manifest = workspace_root().join("engine").join(package).join("Cargo.toml");
         let manifest = fs::read_to_string(manifest).expect("every crate has a manifest");
         assert!(!manifest.contains("rocks") && !manifest.contains("engine_node"), "{package}");

@@ -215,7 +215,7 @@ impl CoreSetup {
         );
         let store =
             self.replica_dirs.snapshot_store(shard, generation).map_err(|error| failed(shard, &error))?;
-        opened.seeds.push(roster.seed(held, wal));
+        opened.seeds.push(ReplicaSeed::without_data(roster, held, wal));
         opened.absent.push((held, store));
         Ok(true)
     }

@@ -11,13 +11,13 @@ use crate::core::{Engine, OpenedChild};
 use crate::data_dir::roster::Roster;
 use crate::store::Applied;
 
-impl Roster {
+impl ReplicaSeed {
     /// Returns the seed of a replica without data, whose stream is in `wal`.
-    pub fn seed(self, (shard, generation): (u32, u64), wal: &Wal) -> ReplicaSeed {
+    pub fn without_data(roster: Roster, (shard, generation): (u32, u64), wal: &Wal) -> ReplicaSeed {
         let stream = StreamId(replica_id::stream_id(shard, generation));
         let index = wal.first_index(stream) - 1;
         let base = Applied { index, term: wal.term(stream, index).unwrap_or(0) };
-        let applied = self.applied.max(base);
+        let applied = roster.applied.max(base);
         // Like any log, this one is reset if it does not have the replica's position.
         let base = if wal.term(stream, applied.index) == Ok(applied.term) { base } else { applied };
         ReplicaSeed {
@@ -26,19 +26,21 @@ impl Roster {
             engine: Arc::new(Absent { base }),
             applied: Index(applied.index),
             applied_term: Term(applied.term),
-            conf_state: self.members,
+            conf_state: roster.members,
             topology: None,
             domain: None,
         }
     }
+}
 
-    /// Like [`Self::seed`], for the replica that a split has just made.
-    pub fn child(self) -> OpenedChild {
+impl OpenedChild {
+    /// Like [`ReplicaSeed::without_data`], for the replica that a split has just made.
+    pub fn without_data(roster: Roster) -> OpenedChild {
         OpenedChild {
-            engine: Engine(Arc::new(Absent { base: self.applied })),
-            applied: Index(self.applied.index),
-            applied_term: Term(self.applied.term),
-            conf_state: self.members,
+            engine: Engine(Arc::new(Absent { base: roster.applied })),
+            applied: Index(roster.applied.index),
+            applied_term: Term(roster.applied.term),
+            conf_state: roster.members,
             domain: None,
         }
     }

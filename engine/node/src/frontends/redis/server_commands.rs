@@ -7,7 +7,7 @@ use net::resp::{Value, Version};
 
 use super::session::{NOT_AN_INTEGER, Node, Replies, SYNTAX, Session, integer};
 use super::values::{help, number};
-use super::{acl, cluster, config, diagnostics, info, pubsub};
+use super::{acl, cluster, config, diagnostics, info};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::{self, CommandSpec};
 
@@ -53,12 +53,14 @@ impl Session {
             "info" => info::info(args, self.port(), node),
             "cluster" => cluster::cluster(subcommand, args, self.cluster, node),
             "slowlog" => node.registry().slow_log.answer(subcommand, args, self.caller.user()),
-            "pubsub" => match pubsub::answer(subcommand, args, node.registry().messages()) {
-                Value::Array(names) if subcommand == "channels" => {
-                    acl::visible_channels(names, self.caller.user())
+            "pubsub" => {
+                match crate::driver::messages::inquiry::answer(subcommand, args, node.registry().messages()) {
+                    Value::Array(names) if subcommand == "channels" => {
+                        acl::visible_channels(names, self.caller.user())
+                    }
+                    reply => reply,
                 }
-                reply => reply,
-            },
+            }
             "xgroup" | "xinfo" => crate::machine::redis::stream_help(name),
             "sentinel" => self.sentinel(subcommand, args, node),
             "monitor" => {

@@ -3,22 +3,11 @@
 use bytes::Bytes;
 use net::resp::Value;
 
-/// Returns a count, or the largest integer if it does not fit.
-pub(super) fn number(count: impl TryInto<i64>) -> Value {
-    Value::Integer(count.try_into().unwrap_or(i64::MAX))
-}
+pub(super) use crate::driver::messages::inquiry::{help, number};
 
 /// Returns a copy of bytes as a bulk string.
 pub(super) fn bulk(bytes: impl AsRef<[u8]>) -> Value {
     Value::Bulk(Bytes::copy_from_slice(bytes.as_ref()))
-}
-
-/// Returns the reply to `HELP` of a command, given the lines about its other subcommands.
-pub(super) fn help(command: &str, lines: &[&'static str]) -> Value {
-    let head = format!("{command} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:");
-    let lines =
-        lines.iter().chain(&["HELP", "    Prints this help."]).map(|line| Value::Simple((*line).into()));
-    Value::Array(std::iter::once(Value::Simple(head.into())).chain(lines).collect())
 }
 
 /// Returns the approximate size of a value, in memory and encoded.

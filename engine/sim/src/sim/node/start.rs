@@ -194,7 +194,7 @@ impl CoreSlot {
                 seeds.push(self.open(setup, seeds.len(), held, rng));
             } else if let Some(roster) = self.rosters.get(&held).filter(is_usable) {
                 self.absent.insert(id_after(seeds.len(), shard), generation);
-                seeds.push(roster.clone().seed(held, wal));
+                seeds.push(ReplicaSeed::without_data(roster.clone(), held, wal));
             } else {
                 self.seal(held);
                 plan.fresh.insert(shard);
@@ -248,7 +248,7 @@ impl World {
         let slot = &mut self.nodes[place.node].cores[place.core];
         if is_damaged {
             slot.absent.insert(replica, held.1);
-            return slot.rosters[&held].clone().child();
+            return OpenedChild::without_data(slot.rosters[&held].clone());
         }
         let Hosted { engine, machine, .. } = slot.host(&self.setup, replica, held.1, &mut self.streams.store);
         OpenedChild {

@@ -1,0 +1,47 @@
+//! The ports of the front ends. The driver only passes their connections between the cores.
+
+/// What a port serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Service {
+    Redis(Port),
+    Http,
+}
+
+/// The Redis ports of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// Serves the sharded databases, and forwards requests.
+    Plain,
+    /// Serves the sharded databases, and redirects clients.
+    Cluster,
+    /// Serves the databases that are in one shard each, and forwards requests.
+    OneShard,
+}
+
+/// The ports for other protocols.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortKind {
+    /// Redis clients without cluster support.
+    Resp,
+    /// Redis Cluster clients.
+    RespCluster,
+    /// Browsers, scripts, Prometheus.
+    Http,
+}
+
+impl PortKind {
+    pub fn service(self) -> Service {
+        match self {
+            PortKind::Resp => Service::Redis(Port::Plain),
+            PortKind::RespCluster => Service::Redis(Port::Cluster),
+            PortKind::Http => Service::Http,
+        }
+    }
+}
+
+/// A connection for a front end.
+pub enum Visitor {
+    New(Service, std::os::fd::OwnedFd),
+    /// The front end of another core has packed it.
+    Moving(Box<dyn std::any::Any + Send>),
+}
