@@ -81,9 +81,9 @@ fn the_same_seed_gives_the_same_run() {
     let mut hashes = Vec::new();
     let features = [Feature::Backup, Feature::Watchers, Feature::Surge].into_iter().zip([100, 200, 300]);
     for seed in (1..=5).chain(features.flat_map(|(feature, first)| feature.seeds(first).take(1))) {
-        let (once, added) = sim::run_with_counts(&Options::new(seed));
-        let (again, added_again) = sim::run_with_counts(&Options::new(seed));
-        assert_eq!((once.hash, once.counts, added), (again.hash, again.counts, added_again), "seed {seed}");
+        let once = sim::run(&Options::new(seed));
+        let again = sim::run(&Options::new(seed));
+        assert_eq!((once.hash, once.counts), (again.hash, again.counts), "seed {seed}");
         hashes.push(once.hash);
     }
     hashes.sort_unstable();
@@ -94,14 +94,12 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn faults_do_happen() {
     let mut total = sim::Counts::default();
-    let mut added = sim::AddedCounts::default();
     let mut meetings = Meetings::default();
     // Runs with overload must not stand in for those with faults.
     for seed in (100..145).filter(|seed| !Feature::Overload.is_in(*seed)) {
-        let (report, counts) = sim::run_with_counts(&Options::new(seed));
+        let report = sim::run(&Options::new(seed));
         assert!(report.failure.is_none());
         total.add(&report.counts);
-        added.add(&counts);
         meetings.add(&Meetings::of_last_run());
     }
     // Only a long sweep fills each cell.
@@ -112,18 +110,18 @@ fn faults_do_happen() {
         "the map travels whole, and by its changes: {total:?}"
     );
     assert!(
-        added.values_logged > 1_000 && added.values_read > 50 && added.moved_bytes > 100_000,
-        "large values stay in the log, are read from files, and are moved: {added:?}"
+        total.values_logged > 1_000 && total.values_read > 50 && total.moved_bytes > 100_000,
+        "large values stay in the log, are read from files, and are moved: {total:?}"
     );
     assert!(
-        added.bundles > 200 && added.bundled_puts > 2 * added.bundles && added.compressed > 200,
-        "puts share entries, and values are compressed: {added:?}"
+        total.bundles > 200 && total.bundled_puts > 2 * total.bundles && total.compressed > 200,
+        "puts share entries, and values are compressed: {total:?}"
     );
     assert!(
-        added.writes_waited > 100 && added.writes_refused > 0 && added.backlog_reports > 50,
-        "followers fall behind, and writes wait at gates: {added:?}"
+        total.writes_waited > 100 && total.writes_refused > 0 && total.backlog_reports > 50,
+        "followers fall behind, and writes wait at gates: {total:?}"
     );
-    assert!(added.computed > 200, "leaders compute updates of cold keys: {added:?}");
+    assert!(total.computed > 200, "leaders compute updates of cold keys: {total:?}");
 }
 
 #[test]
@@ -136,7 +134,7 @@ fn stopped_clocks_cause_stale_reads_only_with_leases() {
             (plan.crashes.interval, plan.network.partition, plan.network.loss) = (0, 0, 0);
             (plan.workload.bursts, plan.workload.lull, plan.workload.think) = (0, 0, sim::SECOND / 20);
         };
-        engine_sim::sim::run_changed(&Options { seconds: 10, ..Options::new(seed) }, change).0.failure
+        engine_sim::sim::run_changed(&Options { seconds: 10, ..Options::new(seed) }, change).failure
     };
     let is_stale = |seed: &u64| run(*seed, true).is_some_and(|it| it.violation.property == "linearizability");
     let heavy = [Feature::Overload, Feature::Surge, Feature::Growth, Feature::Backup, Feature::Transactions];
@@ -150,45 +148,45 @@ fn stopped_clocks_cause_stale_reads_only_with_leases() {
 
 #[test]
 fn backups_are_restored() {
-    let mut added = sim::AddedCounts::default();
+    let mut total = sim::Counts::default();
     for seed in Feature::Backup.seeds(1).take(24) {
-        let (report, counts) = sim::run_with_counts(&Options::new(seed));
+        let report = sim::run(&Options::new(seed));
         assert!(report.failure.is_none(), "{}", report.failure.map(|it| it.text).unwrap_or_default());
-        added.add(&counts);
+        total.add(&report.counts);
     }
-    assert!(added.cuts_restored > 24 && added.cuts_through_parent > 0 && added.backup_gaps > 0, "{added:?}");
-    assert!(added.backup_detours > 0, "{added:?}");
-    assert!(added.runs_continued > 6, "restored clusters run: {added:?}");
+    assert!(total.cuts_restored > 24 && total.cuts_through_parent > 0 && total.backup_gaps > 0, "{total:?}");
+    assert!(total.backup_detours > 0, "{total:?}");
+    assert!(total.runs_continued > 6, "restored clusters run: {total:?}");
 }
 
 #[test]
 fn watchers_and_listers_get_their_keys() {
-    let mut added = sim::AddedCounts::default();
+    let mut total = sim::Counts::default();
     for seed in Feature::Watchers.seeds(1).take(9) {
-        let (report, counts) = sim::run_with_counts(&Options::new(seed));
+        let report = sim::run(&Options::new(seed));
         assert!(report.failure.is_none(), "{}", report.failure.map(|it| it.text).unwrap_or_default());
-        added.add(&counts);
+        total.add(&report.counts);
     }
-    assert!(added.watch_events > 10 * added.watch_resets && added.keys_listed > 100, "{added:?}");
+    assert!(total.watch_events > 10 * total.watch_resets && total.keys_listed > 100, "{total:?}");
 }
 
 #[test]
 fn transactions_commit_and_leaders_end_those_of_dead_coordinators() {
-    let mut added = sim::AddedCounts::default();
+    let mut total = sim::Counts::default();
     for seed in Feature::Transactions.seeds(1).take(6) {
-        let (report, counts) = sim::run_with_counts(&Options::new(seed));
+        let report = sim::run(&Options::new(seed));
         assert!(report.failure.is_none(), "{}", report.failure.map(|it| it.text).unwrap_or_default());
-        added.add(&counts);
+        total.add(&report.counts);
     }
-    assert!(added.transactions > 100 && added.resolvers > 10, "{added:?}");
+    assert!(total.transactions > 100 && total.resolvers > 10, "{total:?}");
 }
 
 #[test]
 fn overloaded_clusters_slow_their_clients_down() {
     for seed in Feature::Overload.seeds(1).take(5) {
-        let (report, added) = sim::run_with_counts(&Options::new(seed));
+        let report = sim::run(&Options::new(seed));
         assert!(report.failure.is_none(), "{}", report.failure.map(|it| it.text).unwrap_or_default());
-        assert!(added.writes_waited > 0, "seed {seed}: {added:?}");
+        assert!(report.counts.writes_waited > 0, "seed {seed}: {:?}", report.counts);
     }
 }
 
@@ -254,7 +252,7 @@ fn must_find_with(
     seeds: impl IntoIterator<Item = u64>,
     property: &str,
 ) {
-    let failure_of = move |seed| engine_sim::sim::run_changed(&Options::new(seed), change).0.failure;
+    let failure_of = move |seed| engine_sim::sim::run_changed(&Options::new(seed), change).failure;
     let found = seeds.into_iter().find(|&seed| {
         let world = std::thread::spawn(move || {
             raft::mutation::set(Some(mutation));

@@ -138,152 +138,107 @@ pub struct Failure {
     pub text: String,
 }
 
-/// Numbers of interesting events: a simulator that never produces them proves nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+macro_rules! counts {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// Numbers of interesting events: a simulator that never produces them proves nothing.
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+        pub struct Counts {
+            $($(#[$doc])* pub $name: u64,)*
+        }
+
+        impl Counts {
+            /// Adds the numbers of another run.
+            pub fn add(&mut self, other: &Counts) {
+                $(self.$name += other.$name;)*
+            }
+        }
+    };
+}
+
+counts! {
     /// Turns of all cores.
-    pub turns: u64,
+    turns,
     /// Entries committed in all shards.
-    pub committed: u64,
+    committed,
     /// Processes crashed.
-    pub crashes: u64,
+    crashes,
     /// Partitions.
-    pub partitions: u64,
+    partitions,
     /// Snapshots installed.
-    pub snapshots_installed: u64,
+    snapshots_installed,
     /// Nodes whose disks were erased.
-    pub wiped: u64,
+    wiped,
     /// Disks with damage in flushed data.
-    pub damaged: u64,
+    damaged,
     /// Refused starts, because a log or a replica was missing or misplaced.
-    pub refused: u64,
+    refused,
     /// Membership changes that were requested and started.
-    pub member_changes: u64,
+    member_changes,
     /// Nodes that joined the running cluster.
-    pub joined: u64,
+    joined,
     /// Shards that were split.
-    pub cut: u64,
+    cut,
     /// Complete cluster maps that arrived at other nodes.
-    pub maps: u64,
+    maps,
     /// Changes of the cluster map that arrived at other nodes.
-    pub map_changes: u64,
+    map_changes,
     /// Messages that no correct node sends.
-    pub absurd: u64,
-}
-
-impl Counts {
-    /// Adds the numbers of another run.
-    pub fn add(&mut self, other: &Counts) {
-        self.turns += other.turns;
-        self.committed += other.committed;
-        self.crashes += other.crashes;
-        self.partitions += other.partitions;
-        self.snapshots_installed += other.snapshots_installed;
-        self.wiped += other.wiped;
-        self.damaged += other.damaged;
-        self.refused += other.refused;
-        self.member_changes += other.member_changes;
-        self.joined += other.joined;
-        self.cut += other.cut;
-        self.maps += other.maps;
-        self.map_changes += other.map_changes;
-        self.absurd += other.absurd;
-    }
-}
-
-/// Numbers of interesting events that were added after [`Counts`] was released.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct AddedCounts {
+    absurd,
     /// Values that were applied with their place in the log.
-    pub values_logged: u64,
+    values_logged,
     /// Reads from value files that were in flight while other events happened.
-    pub values_read: u64,
+    values_read,
     /// Bytes of values that collectors have copied.
-    pub moved_bytes: u64,
+    moved_bytes,
     /// Bundles that were committed.
-    pub bundles: u64,
+    bundles,
     /// Puts in these bundles.
-    pub bundled_puts: u64,
+    bundled_puts,
     /// Compressed values in committed entries.
-    pub compressed: u64,
+    compressed,
     /// Writes that waited at the gate of a shard.
-    pub writes_waited: u64,
+    writes_waited,
     /// Writes that were refused there.
-    pub writes_refused: u64,
+    writes_refused,
     /// Reports of followers with a backlog that arrived at other nodes.
-    pub backlog_reports: u64,
+    backlog_reports,
     /// Stored values that were damaged.
-    pub values_damaged: u64,
+    values_damaged,
     /// Committed entries with the results of a program that their leader has computed.
-    pub computed: u64,
+    computed,
     /// Cuts of a backup that were restored.
-    pub cuts_restored: u64,
+    cuts_restored,
     /// Those of them in which a shard was restored from the base of its parent.
-    pub cuts_through_parent: u64,
+    cuts_through_parent,
     /// Shards that were restored from another base than their own, because objects had decayed.
-    pub backup_detours: u64,
+    backup_detours,
     /// Gaps in the entries of a backup.
-    pub backup_gaps: u64,
+    backup_gaps,
     /// Events that watchers have taken.
-    pub watch_events: u64,
+    watch_events,
     /// Resets among them.
-    pub watch_resets: u64,
+    watch_resets,
     /// Keys that listings have returned.
-    pub keys_listed: u64,
+    keys_listed,
     /// Runs that have continued on a restored cluster.
-    pub runs_continued: u64,
+    runs_continued,
     /// Transactions on several shards whose clients have seen them commit.
-    pub transactions: u64,
+    transactions,
     /// Coordinators that leaders have started for old parts and decisions.
-    pub resolvers: u64,
+    resolvers,
     /// Dumps that were completed.
-    pub dumps: u64,
+    dumps,
     /// Raises of the versions that shards have confirmed.
-    pub raises: u64,
-}
-
-impl AddedCounts {
-    /// Adds the numbers of another run.
-    pub fn add(&mut self, other: &AddedCounts) {
-        self.values_logged += other.values_logged;
-        self.values_read += other.values_read;
-        self.moved_bytes += other.moved_bytes;
-        self.bundles += other.bundles;
-        self.bundled_puts += other.bundled_puts;
-        self.compressed += other.compressed;
-        self.writes_waited += other.writes_waited;
-        self.writes_refused += other.writes_refused;
-        self.backlog_reports += other.backlog_reports;
-        self.values_damaged += other.values_damaged;
-        self.computed += other.computed;
-        self.cuts_restored += other.cuts_restored;
-        self.cuts_through_parent += other.cuts_through_parent;
-        self.backup_detours += other.backup_detours;
-        self.backup_gaps += other.backup_gaps;
-        self.watch_events += other.watch_events;
-        self.watch_resets += other.watch_resets;
-        self.keys_listed += other.keys_listed;
-        self.runs_continued += other.runs_continued;
-        self.transactions += other.transactions;
-        self.resolvers += other.resolvers;
-        self.dumps += other.dumps;
-        self.raises += other.raises;
-    }
+    raises,
 }
 
 /// Runs one simulated cluster to the end.
 pub fn run(options: &Options) -> Report {
-    run_with_counts(options).0
-}
-
-/// Like [`run`], and also returns the numbers that are not in the report.
-pub fn run_with_counts(options: &Options) -> (Report, AddedCounts) {
     run_changed(options, |_| {})
 }
 
-/// Like [`run_with_counts`], with what `change` makes of the seed's plan.
-pub fn run_changed(options: &Options, change: impl FnOnce(&mut Plan)) -> (Report, AddedCounts) {
+/// Like [`run`], with what `change` makes of the seed's plan.
+pub fn run_changed(options: &Options, change: impl FnOnce(&mut Plan)) -> Report {
     trace::begin(options.seed, options.rerun.clone(), options.trace);
     // The log lines of the nodes say why they decide as they do.
     let lines = || tracing_subscriber::fmt().without_time().with_ansi(false).with_writer(std::io::stderr);
@@ -295,15 +250,14 @@ pub fn run_changed(options: &Options, change: impl FnOnce(&mut Plan)) -> (Report
     change(&mut plan);
     let mut world = world::World::new(options.seed, plan);
     let verdict = judge(&mut world);
-    let (mut simulated_ns, mut operations, mut counts, mut added) = world.account();
+    let (mut simulated_ns, mut operations, mut counts) = world.account();
     let verdict = verdict.and_then(|()| {
         let Some(restored) = world.restore()? else { return Ok(()) };
         world = restored;
         let verdict = judge(&mut world).and_then(|()| world.oracle.check_kept());
-        let (later_ns, later_operations, later_counts, later_added) = world.account();
+        let (later_ns, later_operations, later_counts) = world.account();
         (simulated_ns, operations) = (simulated_ns + later_ns, operations + later_operations);
-        counts.add(&later_counts);
-        added.add(&AddedCounts { runs_continued: 1, ..later_added });
+        counts.add(&Counts { runs_continued: 1, ..later_counts });
         verdict
     });
     let failure = verdict.err().map(|violation| {
@@ -312,18 +266,21 @@ pub fn run_changed(options: &Options, change: impl FnOnce(&mut Plan)) -> (Report
     });
     // Drop the cluster before the trace ends, so that a panic in a destructor is also reported with its seed.
     drop(world);
-    (Report { hash: trace::end(), simulated_ns, operations, counts, failure }, added)
+    Report { hash: trace::end(), simulated_ns, operations, counts, failure }
 }
 
 impl world::World {
     /// Returns the simulated time, the number of operations answered, and the event numbers.
-    fn account(&mut self) -> (u64, u64, Counts, AddedCounts) {
+    fn account(&mut self) -> (u64, u64, Counts) {
         self.counts.cut = u64::from(self.oracle.shards() - 1 - self.setup.plan.shards);
         let committed = |shard| self.oracle.committed(shard) - self.oracle.start;
         self.counts.committed = (0..self.oracle.shards()).map(committed).sum();
         let oracle::Tally { bundles, bundled_puts, compressed, computed, .. } = self.oracle.shared.tally;
-        let added = AddedCounts { bundles, bundled_puts, compressed, computed, ..self.added_counts };
-        (self.now, self.workload.answered, self.counts, added)
+        (
+            self.now,
+            self.workload.answered,
+            Counts { bundles, bundled_puts, compressed, computed, ..self.counts },
+        )
     }
 }
 

@@ -289,7 +289,7 @@ impl World {
                 Effect::Put { id, object } => self.upload(Upload { life: self.backup.life, id, object }, 0),
                 Effect::Notice(Notice::Gap(shard)) => {
                     note!(self.now, 0, 0, "backup has a gap", shard = shard);
-                    self.added_counts.backup_gaps += 1;
+                    self.counts.backup_gaps += 1;
                 }
                 // The registration of an earlier process may arrive late.
                 Effect::Notice(Notice::Refused(Refusal::Conflict { .. })) => {

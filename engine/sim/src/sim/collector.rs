@@ -178,7 +178,7 @@ impl World {
         }
         if collector.is_busy() {
             let stride = Stride { keys: settings.step_keys, bytes: 4 << 10, pointers: settings.step_keys };
-            self.added_counts.moved_bytes += collector.step(stride, settings.disk_fails);
+            self.counts.moved_bytes += collector.step(stride, settings.disk_fails);
             collector.stepped_at = now;
         } else {
             collector.plan(&engines, &settings, node.is_full, now, rng);

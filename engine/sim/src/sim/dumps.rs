@@ -260,7 +260,7 @@ impl World {
     /// Checks a reply that leaves a node, and sends it on its way.
     pub(super) fn send_dumps_reply(&mut self, reply: Reply) -> Verdict {
         if let Some((shard, wanted)) = self.dumps.raises.get(&reply.id.0).filter(|_| reply.result.is_ok()) {
-            self.added_counts.raises += 1;
+            self.counts.raises += 1;
             let reached = self.oracle.version(*shard);
             if reached < *wanted {
                 let detail = format!("shard {shard} confirms {wanted} at version {reached}");
@@ -304,7 +304,7 @@ impl World {
                 }
                 Stage::Read => {
                     note!(now, 0, 0, "dump", cut = dump.cut);
-                    self.added_counts.dumps += 1;
+                    self.counts.dumps += 1;
                     self.dumps.dump_at.take_if(|_| std::mem::take(&mut self.dumps.is_awaited));
                     self.end_dump();
                 }
@@ -317,17 +317,17 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use crate::sim::{AddedCounts, Feature, Options, run_with_counts};
+    use crate::sim::{Counts, Feature, Options, run};
 
     #[test]
     fn dumps_complete_and_loads_raise_versions_among_the_faults() {
-        let mut added = AddedCounts::default();
+        let mut total = Counts::default();
         for seed in Feature::Dumps.seeds(1).filter(|seed| Feature::Loads.is_in(*seed)).take(4) {
-            let (report, counts) = run_with_counts(&Options::new(seed));
+            let report = run(&Options::new(seed));
             assert_eq!(report.failure.map(|it| it.text), None);
-            added.add(&counts);
+            total.add(&report.counts);
         }
-        assert!(added.dumps > 12 && added.raises > 12, "{added:?}");
+        assert!(total.dumps > 12 && total.raises > 12, "{total:?}");
     }
 
     #[cfg(feature = "mutations")]

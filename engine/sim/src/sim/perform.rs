@@ -356,7 +356,7 @@ impl World {
                 ms = pace.backlog_ms,
                 work_us = pace.work_us
             );
-            self.added_counts.backlog_reports += u64::from(pace.backlog_ms > 0);
+            self.counts.backlog_reports += u64::from(pace.backlog_ms > 0);
         }
         self.push(place, Input::Paces { node, paces });
     }
@@ -475,7 +475,7 @@ impl World {
                 slot.rosters.insert((batch.replica.shard, hosted.generation), Roster::of(&hosted.machine));
             }
             for extent in hosted.engine.take_logged() {
-                self.added_counts.values_logged += 1;
+                self.counts.values_logged += 1;
                 lock(&slot.segments).copy(&slot.disk, extent);
             }
             let index = hosted.machine.applied().index;

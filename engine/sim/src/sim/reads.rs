@@ -124,7 +124,7 @@ impl World {
             data.flatten().map_or(Located::Known(Lookup::NotInMemory), |data| read.resume(&data))
         };
         let results: Vec<_> = task.reads().map(result).collect();
-        self.added_counts.values_read += u64::from(task.reads().any(|read| read.is_value()));
+        self.counts.values_read += u64::from(task.reads().any(|read| read.is_value()));
         if let Some(done) = task.resume(results) {
             return self.push(place, Event::Read(done));
         }

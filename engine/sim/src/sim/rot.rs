@@ -93,7 +93,7 @@ impl World {
                     && sources.any(|other| other.keeps(&key, &value))
                 {
                     note!(self.now, self.nodes[node].id, 0, "damage a value", shard = replica.shard);
-                    self.added_counts.values_damaged += 1;
+                    self.counts.values_damaged += 1;
                     engine.damage_value(&key);
                 }
             }

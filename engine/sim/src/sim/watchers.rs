@@ -226,8 +226,8 @@ impl World {
             && let Some(event) = watch.next_event()
         {
             note!(self.now, 0, number, event.name(), version = event.item().map_or(0, |item| item.version));
-            self.added_counts.watch_events += 1;
-            self.added_counts.watch_resets += u64::from(event == Event::Reset);
+            self.counts.watch_events += 1;
+            self.counts.watch_resets += u64::from(event == Event::Reset);
             mirror.on_event(event, changes)?;
             if rng.chance(30_000) {
                 *paused_until = self.now + rng.around(*pause);
@@ -306,7 +306,7 @@ impl World {
         let (Watchers { lister, rng, .. }, changes) = (&mut self.watchers, &self.oracle.shared.key_changes);
         let (listing, listed) = lister.as_mut().expect("it has begun");
         while let Some(item) = listing.pop() {
-            self.added_counts.keys_listed += 1;
+            self.counts.keys_listed += 1;
             listed.on_item(&item, changes)?;
             if let Some(place) = listing.place().cloned().filter(|_| rng.chance(50_000)) {
                 *listing = Listing::new(listed.first.clone(), Some(place), 1);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use net::map::ClusterMap;
 use net::protocol::{Reply, Request};
 
+use super::Counts;
 use super::backup::{self, Backup};
 use super::bursts::Burst;
 use super::chaos::Chaos;
@@ -29,7 +30,6 @@ use super::transactions::{self, Transactions};
 use super::users::Users;
 use super::watchers::{self, Watchers};
 use super::workload::Workload;
-use super::{AddedCounts, Counts};
 use crate::cluster::{placement, replica_id};
 use crate::core::replica::Replica;
 use crate::core::{
@@ -123,7 +123,6 @@ pub struct World {
     /// Set while all disks are nearly full.
     pub(super) nearly_full: Option<NearlyFull>,
     pub(super) counts: Counts,
-    pub(super) added_counts: AddedCounts,
     /// Replicas whose data are permanently lost, by shard and Raft id.
     pub(super) lost: BTreeSet<(u32, u64)>,
     /// By node and shard: the answer for a repair that is on its way.
@@ -191,7 +190,6 @@ impl World {
             healed: overload.is_some(),
             nearly_full: None,
             counts: Counts::default(),
-            added_counts: AddedCounts::default(),
             lost: BTreeSet::new(),
             late_answers: BTreeMap::new(),
             loss_reply: None,
@@ -527,8 +525,8 @@ impl World {
         let added: Vec<_> = added.collect();
         let scripts: Vec<_> = core.take_script_tasks().collect();
         let slowed = core.take_slowed();
-        self.added_counts.writes_waited += slowed.waited.iter().sum::<u64>();
-        self.added_counts.writes_refused += slowed.refused.iter().sum::<u64>();
+        self.counts.writes_waited += slowed.waited.iter().sum::<u64>();
+        self.counts.writes_refused += slowed.refused.iter().sum::<u64>();
         let again = core.wants_turn() || !slot.inbox.is_empty();
         if is_timed {
             // The effects begin at the end of the turn.

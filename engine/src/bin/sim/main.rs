@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use engine_sim::sim::{self, AddedCounts, Counts, Feature, Meetings, Options, Report, trace};
+use engine_sim::sim::{self, Counts, Feature, Meetings, Options, Report, trace};
 
 #[cfg(feature = "mutations")]
 mod mutations;
@@ -142,10 +142,10 @@ fn options(arguments: &Arguments, seed: u64) -> Options {
 
 fn run_one(arguments: &Arguments, seed: u64) -> ExitCode {
     let begun = Instant::now();
-    let (report, added) = sim::run_with_counts(&options(arguments, seed));
+    let report = sim::run(&options(arguments, seed));
     let simulated = Duration::from_nanos(report.simulated_ns);
     println!(
-        "seed {seed}: {:.1} simulated seconds in {:.3} s, {} operations, trace hash {:#018x}\n{:?}, {added:?}",
+        "seed {seed}: {:.1} simulated seconds in {:.3} s, {} operations, trace hash {:#018x}\n{:?}",
         simulated.as_secs_f64(),
         begun.elapsed().as_secs_f64(),
         report.operations,
@@ -168,17 +168,15 @@ struct Total {
     simulated_ns: u64,
     operations: u64,
     counts: Counts,
-    added: AddedCounts,
     meetings: Meetings,
 }
 
 impl Total {
-    fn add(&mut self, report: &Report, added: &AddedCounts) {
+    fn add(&mut self, report: &Report) {
         self.worlds += 1;
         self.simulated_ns += report.simulated_ns;
         self.operations += report.operations;
         self.counts.add(&report.counts);
-        self.added.add(added);
         self.meetings.add(&Meetings::of_last_run());
     }
 
@@ -221,8 +219,8 @@ fn sweep(arguments: &Arguments) -> ExitCode {
                     if arguments.with.is_some_and(|feature| !feature.is_in(seed)) {
                         continue;
                     }
-                    let (report, added) = sim::run_with_counts(&options(arguments, seed));
-                    total.lock().expect("no thread panics and lives").add(&report, &added);
+                    let report = sim::run(&options(arguments, seed));
+                    total.lock().expect("no thread panics and lives").add(&report);
                     if let Some(failure) = report.failure {
                         let text = match arguments.keep_going {
                             true => format!("seed {seed} FAILED: {}", failure.violation),
@@ -240,7 +238,7 @@ fn sweep(arguments: &Arguments) -> ExitCode {
     let real = begun.elapsed().as_secs_f64();
     println!(
         "{} worlds from seed {}, {:.1} simulated hours in {real:.0} s on {jobs} CPUs: {:.0} simulated hours per real \
-         hour, {:.0} simulated seconds per CPU second\n{} operations, {:?}, {:?}",
+         hour, {:.0} simulated seconds per CPU second\n{} operations, {:?}",
         total.worlds,
         arguments.seed_from,
         simulated / 3600.0,
@@ -248,7 +246,6 @@ fn sweep(arguments: &Arguments) -> ExitCode {
         simulated / real / f64::from(u32::try_from(jobs).unwrap_or(u32::MAX)),
         total.operations,
         total.counts,
-        total.added,
     );
     let have_met = total.check_meetings(arguments);
     if failed.load(Ordering::Relaxed) || !have_met { ExitCode::FAILURE } else { ExitCode::SUCCESS }

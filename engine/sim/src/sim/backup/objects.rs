@@ -234,9 +234,9 @@ impl World {
             check_sum(cut.shards.iter().zip(&states).map(|((_, slots), engine)| (*slots, &**engine)))?;
         }
         self.backup.objects.replayed += replayed;
-        self.added_counts.cuts_restored += 1;
-        self.added_counts.backup_detours += detours;
-        self.added_counts.cuts_through_parent += u64::from(has_parent);
+        self.counts.cuts_restored += 1;
+        self.counts.backup_detours += detours;
+        self.counts.cuts_through_parent += u64::from(has_parent);
         Ok(())
     }
 }

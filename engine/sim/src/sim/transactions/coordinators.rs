@@ -99,7 +99,7 @@ impl World {
         if self.transactions.runs.values().all(|run| (run.place, run.resolves) != (place, resolves)) {
             let id = self.transactions.new_id();
             note!(self.now, self.nodes[place.node].id, place.core, "resolve", run = id);
-            self.added_counts.resolvers += 1;
+            self.counts.resolvers += 1;
             self.transactions.runs.insert(id, Run { resolves, ..Run::new(place, coordinator, self.now) });
             self.after(0, Happening::Transactions(Step::Continue(id)));
         }

@@ -324,7 +324,7 @@ impl World {
         let slots =
             Vec::from_iter(job.commands.iter().flat_map(|it| keys_of(&it.args)).map(|key| slot_of(key)));
         let shards = Vec::from_iter(slots.iter().map(|slot| shard_of(self.newest_map(), *slot)));
-        self.added_counts.transactions += u64::from(shards.iter().any(|shard| *shard != shards[0]));
+        self.counts.transactions += u64::from(shards.iter().any(|shard| *shard != shards[0]));
         // Only a write that follows a transaction shows that a read has missed a part of it.
         if shards.len() > 1 && !self.workload.resting && self.transactions.rng.chance(300_000) {
             self.begin_single();
