@@ -95,6 +95,8 @@ impl Node {
             },
             wal_retain_bytes: 1 << 30,
             log_bytes_max: 256 << 20,
+            replay_bytes: u64::MAX,
+            compresses: true,
             snapshots_sending_max: 2,
             hibernate,
             clock_skew_max_ms: 0,
@@ -132,6 +134,7 @@ impl Node {
                 Effect::QueryDurable { replica, .. } => {
                     self.events.push_back(Event::Durable { replica, index: Index(0) });
                 }
+                Effect::SendPaces { .. } => {}
                 other => panic!("an idle core does not ask for {other:?}"),
             }
         }

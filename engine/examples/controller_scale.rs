@@ -106,6 +106,8 @@ fn core(map: ClusterMap) -> Core {
         },
         wal_retain_bytes: 1 << 30,
         log_bytes_max: 1 << 30,
+        replay_bytes: u64::MAX,
+        compresses: true,
         snapshots_sending_max: 2,
         hibernate: true,
         clock_skew_max_ms: 0,

@@ -80,8 +80,8 @@ pub mod users;
 pub mod views;
 
 pub use apply::APPLY_PATIENCE;
-pub use effect::{AddedEffect, Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
-pub use event::{Event, Input, OpenedChild};
+pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
+pub use event::{Event, OpenedChild};
 pub use polls::is_long_poll;
 pub use reach::Reach;
 pub use replica::APPLY_LONG;
@@ -96,10 +96,11 @@ pub use replica::{
 pub use replica::{is_known, machine_entry};
 pub use scrub::Scrub;
 pub use stages::{BUCKETS, Durations, Stages};
-pub use status::{CoreStatus, Counters, FullStatus, ShardLoad, ShardLocks};
+pub use status::{CoreStatus, Counters, ShardLoad, ShardLocks};
 pub use throttle::{Cause, Pressure, compaction_pressure, wait_max};
 
 use crate::cluster::level::Level;
+use crate::cluster::replica_id::FOUNDING;
 use crate::cluster::routes::Link;
 use crate::config::Protection;
 use crate::width::{u64_of, usize_of};
@@ -135,6 +136,10 @@ pub struct CoreConfig {
     pub wal_retain_bytes: u64,
     /// Limit on the log of one shard. What lagging replicas need beyond it moves to the history.
     pub log_bytes_max: u64,
+    /// Bytes of entries that a restart should replay. The log keeps about twice as many.
+    pub replay_bytes: u64,
+    /// True if leaders compress values, where the feature level allows it.
+    pub compresses: bool,
     /// Number of snapshots sent at the same time.
     pub snapshots_sending_max: usize,
     /// True if idle groups hibernate.
@@ -186,12 +191,8 @@ pub struct Core {
     peers: peers::Peers,
     bundles: bundles::Bundles,
     recent: recent::RecentWrites,
-    /// See [`Core::set_compression`].
-    compresses: bool,
     lane: apply::Lane,
     backlogs: pace::Backlogs,
-    /// See [`Core::set_replay_bytes`].
-    replay_bytes: u64,
     shard_reports: shard_reports::ShardReports,
     map_sync: map_sync::MapSync,
     suspicion: suspicion::Suspicion,
@@ -227,7 +228,8 @@ pub struct Core {
     load: (Vec<ShardLoad>, u64),
     links: Vec<Link>,
     effects: Vec<Effect>,
-    added_effects: Vec<AddedEffect>,
+    /// The effects that come last in their turn.
+    late_effects: Vec<Effect>,
     /// Lent to replicas; empty between two calls.
     outputs: Outputs,
 }
@@ -248,10 +250,8 @@ impl Core {
             peers: peers::Peers::new(&map, config.node, config.core, config.cores),
             bundles: bundles::Bundles::default(),
             recent: recent::RecentWrites::default(),
-            compresses: true,
             lane: apply::Lane::default(),
             backlogs: pace::Backlogs::default(),
-            replay_bytes: u64::MAX,
             shard_reports: shard_reports::ShardReports::default(),
             map_sync: map_sync::MapSync::of(&map),
             suspicion: suspicion::Suspicion::default(),
@@ -290,7 +290,7 @@ impl Core {
             load: Default::default(),
             links: Vec::new(),
             effects: Vec::new(),
-            added_effects: Vec::new(),
+            late_effects: Vec::new(),
             outputs: Outputs::new(),
         };
         for mut seed in seeds {
@@ -303,41 +303,6 @@ impl Core {
         }
         core.shard_reports.begin_replay(&core.shards);
         Ok(core)
-    }
-
-    /// Like [`Core::handle`], for any input.
-    #[inline]
-    pub fn handle_input(&mut self, input: Input) {
-        match input {
-            Input::Event(event) => self.handle(event),
-            Input::Sibling(status) => self.on_sibling(status),
-            Input::Links(links) => self.links = links,
-            Input::SetBack => self.startup.on_set_back(&mut self.shards, self.now),
-            Input::Moves(moves) => self.map_sync.moves = moves,
-            Input::SnapshotOffered(arrival) => {
-                snapshots::note_arrival(&mut self.shards, arrival, true);
-            }
-            Input::SnapshotEnded(arrival) => snapshots::note_arrival(&mut self.shards, arrival, false),
-            Input::NoRoom { shard, short_bytes } => {
-                let data_bytes = self.history.data_bytes.get(&shard).copied().unwrap_or(0);
-                self.shards
-                    .get_mut(shard)
-                    .into_iter()
-                    .for_each(|it| it.note_no_room(short_bytes, data_bytes));
-            }
-            Input::DamagedSegment(segment) => self.scrub.note_damaged(segment),
-            Input::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
-            Input::LongJobs(shards) => self.backlogs.on_long_jobs(&mut self.shards, &shards),
-            Input::FoundEmpty(shard) => {
-                self.create_replica(shard, Some(crate::cluster::replica_id::FOUNDING))
-            }
-            Input::Repair { node, repair } if lost::is_about_log(&repair) => {
-                self.on_log_repair(node, *repair)
-            }
-            Input::Repair { node, repair } => {
-                self.heal(|it, shards, parts| it.on_message(node, *repair, shards, parts))
-            }
-        }
     }
 
     /// Handles one event. Its effects are returned by [`settle`](Core::settle), which ends the turn.
@@ -375,15 +340,8 @@ impl Core {
                 self.comparison.on_digested(self.shards.current_mut(replica), digest, &mut self.peers);
             }
             Event::Read(done) => self.on_read(done),
-            Event::Durable { replica, index } => {
-                if let Some(current) = self.shards.current_mut(replica) {
-                    current.on_durable(index, self.now);
-                }
-            }
-            Event::SnapshotSent { replica, to, outcome } => {
-                self.heal(|healer, shards, parts| healer.on_sent((replica, to), outcome, shards, parts));
-                self.on_snapshot_sent(replica, to, outcome);
-            }
+            Event::Durable { replica, index } => self.shards.on_durable(replica, index, self.now),
+            Event::SnapshotSent { replica, to, outcome } => self.on_snapshot_sent(replica, to, outcome),
             Event::SnapshotReceived { from, to, term, snapshot } => {
                 self.on_snapshot_received(from, to, term, snapshot);
             }
@@ -392,18 +350,29 @@ impl Core {
             Event::ReplicaCreated { replica, engine } => self.on_replica_created(replica, engine),
             Event::SplitMessage(message) => self.on_split_message(message),
             Event::ReplicaOpened { replica, opened } => self.on_replica_opened(replica, opened),
-            Event::Sibling(status) => self.on_sibling(FullStatus::assumed(status)),
+            Event::Sibling(status) => self.on_sibling(status),
             Event::Map(news) => self.on_map_news(&news),
             Event::Reports(reports) => self.on_reports(reports),
             Event::DiskFull(is_full) => self.disks.are_full = is_full,
             Event::AmpleSpace(is_ample) => self.log.has_ample_space = is_ample,
+            Event::Links(links) => self.links = links,
+            Event::SetBack => self.startup.on_set_back(&mut self.shards, self.now),
+            Event::Moves(moves) => self.map_sync.moves = moves,
+            Event::SnapshotOffered(arrival) => self.shards.note_arrival(arrival, true),
+            Event::SnapshotEnded(arrival) => self.shards.note_arrival(arrival, false),
+            Event::NoRoom { shard, short_bytes } => self.shards.on_no_room(shard, short_bytes, &self.history),
+            Event::DamagedSegment(segment) => self.scrub.note_damaged(segment),
+            Event::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
+            Event::LongJobs(shards) => self.backlogs.on_long_jobs(&mut self.shards, &shards),
+            Event::FoundEmpty(shard) => self.create_replica(shard, Some(FOUNDING)),
+            Event::Repair { node, repair } if lost::is_about_log(&repair) => {
+                self.on_log_repair(node, *repair)
+            }
+            Event::Repair { node, repair } => {
+                self.heal(|it, shards, parts| it.on_message(node, *repair, shards, parts))
+            }
             Event::Shutdown => self.on_shutdown(),
         }
-    }
-
-    /// Sets whether the leaders of this core compress values, if the feature level allows it. By default they do.
-    pub fn set_compression(&mut self, compresses: bool) {
-        self.compresses = compresses;
     }
 
     /// True if there is work left that needs nothing but another turn.

@@ -84,7 +84,7 @@ use crate::cluster::moves::Moves;
 use crate::cluster::placement::core_of;
 use crate::config::Config;
 use crate::convert;
-use crate::core::{AddedEffect, ApplyBatch, Core, Effect, Event, Input, Origin, ReadStart, Tuning};
+use crate::core::{ApplyBatch, Core, Effect, Event, Origin, ReadStart, Tuning};
 use crate::data_dir::identity::{DataDir, StoreId};
 use crate::host::background::Rest;
 use crate::host::space::Space;
@@ -257,7 +257,7 @@ pub async fn run(parts: CoreParts, start_frontends: impl FnOnce(Gateway) -> Serv
         started,
         clock: Clock::start(),
     });
-    driver.core.borrow_mut().handle_input(Input::Moves(moves));
+    driver.core.borrow_mut().handle(Event::Moves(moves));
     driver.start_tasks();
     if let Some(listeners) = listeners {
         listeners::open(&driver, listeners);
@@ -362,18 +362,18 @@ impl Driver {
         self.reads.borrow_mut().reap(|done| core.handle(Event::Read(done)));
         let mut handled = 0u32;
         let has_current_users = self.has_current_users();
-        while let Some(input) = self.inbox.pop() {
+        while let Some(event) = self.inbox.pop() {
             if !has_current_users
-                && let Input::Event(Event::Request { origin, request }) = &input
+                && let Event::Request { origin, request } = &event
                 && users::needs_current_users(&request.op)
             {
                 let reply = Reply { id: request.id, result: Err(users::unconfirmed()) };
                 self.perform(Effect::Reply { origin: *origin, reply });
             } else {
-                if let Input::Event(Event::Request { request, .. }) = &input {
+                if let Event::Request { request, .. } = &event {
                     self.note_request(request, &mut core);
                 }
-                core.handle_input(input);
+                core.handle(event);
             }
             handled += 1;
             // Large answers take long to read, and are held in memory until the end of the turn.
@@ -399,17 +399,7 @@ impl Driver {
     /// Carries out the effects of the events that the core has handled.
     fn settle(self: &Rc<Self>, core: &mut Core) {
         self.clients.renew_time();
-        let (effects, added) = core.settle_all();
-        effects.for_each(|effect| self.perform(effect));
-        added.for_each(|effect| match effect {
-            AddedEffect::Publish(status) => self.mesh.broadcast_any(|| Message::Status(status.clone())),
-            AddedEffect::SendPaces { node, core, paces } => self.peers.send_paces(node, core, &paces),
-            AddedEffect::SendRepair { node, core, repair } => self.peers.send_repair(node, core, &repair),
-            AddedEffect::FoundEmpty { core, shard } => self.mesh.send_any(core, Message::FoundEmpty(shard)),
-            AddedEffect::DiscardData { replica, engine } => self.store.discard(replica, engine),
-            AddedEffect::Resolve(coordinator) => Gateway::new(self.clone()).resolve_transaction(*coordinator),
-            AddedEffect::Alarm(delay) => self.inbox.tick_after(Duration::from_nanos(delay.0)),
-        });
+        core.settle().for_each(|effect| self.perform(effect));
         self.start_scripts(core);
     }
 
@@ -510,7 +500,13 @@ impl Driver {
                 self.store.remove(replica, generation, engine);
             }
             Effect::ForgetLost { shard } => self.store.maintain(Maintenance::ForgetLost { shard }),
-            Effect::Publish(_) => {}
+            Effect::Publish(status) => self.mesh.broadcast_any(|| Message::Status(status.clone())),
+            Effect::SendPaces { node, core, paces } => self.peers.send_paces(node, core, &paces),
+            Effect::SendRepair { node, core, repair } => self.peers.send_repair(node, core, &repair),
+            Effect::FoundEmpty { core, shard } => self.mesh.send_any(core, Message::FoundEmpty(shard)),
+            Effect::DiscardData { replica, engine } => self.store.discard(replica, engine),
+            Effect::Resolve(coordinator) => Gateway::new(self.clone()).resolve_transaction(*coordinator),
+            Effect::Alarm(delay) => self.inbox.tick_after(Duration::from_nanos(delay.0)),
             Effect::MapChanged(news) => self.on_map_changed(news),
             Effect::Report(reports) if self.mesh.core == 0 => {
                 self.mesh.broadcast(|| MeshMessage::Reports(reports.clone()));
@@ -548,7 +544,7 @@ impl Driver {
             }
             let long = self.store.long_jobs();
             if !long.is_empty() {
-                self.inbox.push(Input::LongJobs(long));
+                self.inbox.push(Event::LongJobs(long));
             }
             self.pass_pressure();
             self.inbox.tick();

@@ -469,10 +469,6 @@ impl CoreSetup {
             .map_err(|source| ServeError::Replica { core, source })?;
         machine.keep_lost(lost);
         machine.refill_logs(refilling);
-        machine.set_compression(self.config.added().compression);
-        if self.shared.is_some() {
-            machine.set_replay_bytes(self.config.added().replay_bytes);
-        }
         let store = Store::start(StoreParams {
             core,
             cores: self.config.cores(),
@@ -563,6 +559,8 @@ impl CoreSetup {
             reads_bytes_max: (limits.inflight_bytes_max / shards).max(READS_BYTES_MIN),
             tuning: driver::tuning(&self.config),
             wal_retain_bytes: self.config.wal.retain_bytes,
+            replay_bytes: if self.shared.is_some() { self.config.added().replay_bytes } else { u64::MAX },
+            compresses: self.config.added().compression,
             log_bytes_max: raft.log_bytes_max,
             snapshots_sending_max: usize_of(self.config.snapshot.concurrent_max),
             hibernate: raft.hibernate,

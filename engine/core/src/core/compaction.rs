@@ -8,7 +8,7 @@
 //!   dropped on this node, without agreement of the group. On a full disk, and for nearly idle shards, this begins
 //!   earlier. The state machines are flushed before that.
 //! - A restart reads the whole log. So the shards that keep the oldest segments are flushed when the log has grown to what
-//!   [`Core::set_replay_bytes`] allows. Small entries may take minutes to apply before that, so that time has a limit too.
+//!   [`CoreConfig::replay_bytes`] allows. Small entries may take minutes to apply before that, so that time has a limit too.
 //!
 //! While a shard is being split, nothing is dropped, even over the limits (`super::split` explains why).
 //! This ends when the child has a leader, some tenths of a second after the split. It lasts longer only if
@@ -60,11 +60,6 @@ impl Core {
         &mut self.history
     }
 
-    /// Sets how many bytes of entries a restart should replay. The log keeps about twice as many.
-    pub fn set_replay_bytes(&mut self, bytes: u64) {
-        self.replay_bytes = bytes;
-    }
-
     pub(super) fn tick_compaction(&mut self) {
         let pressed_bytes = match self.throttle.collector {
             Pressure::NONE => u64::MAX,
@@ -102,7 +97,7 @@ impl Core {
         {
             query_durable(longest, true, self.now, &mut self.effects);
         }
-        let is_log_long = self.log.wal.borrow().used_bytes() > self.replay_bytes.min(pressed_bytes);
+        let is_log_long = self.log.wal.borrow().used_bytes() > self.config.replay_bytes.min(pressed_bytes);
         let Tuning { snapshot_interval, snapshot_threshold_bytes, .. } = self.config.tuning;
         let policy =
             Policy { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
@@ -146,7 +141,8 @@ impl Core {
             (false, false) => self.config.wal_retain_bytes,
         };
         // The storage engines flush at twice the bytes by themselves. The first and the last segment are partly unused.
-        let restart_bytes = self.replay_bytes.saturating_add(wal.config().segment_bytes).saturating_mul(2);
+        let restart_bytes =
+            self.config.replay_bytes.saturating_add(wal.config().segment_bytes).saturating_mul(2);
         let early = (wanted / 3 * 2).min(restart_bytes);
         drop(wal);
         let flushed_from = early.min(pressed_bytes);

@@ -11,8 +11,7 @@ use raft::{FetchId, Index};
 use wal::{ReadPlan, SegmentTask, WriteBatch};
 
 use super::{
-    ApplyBatch, ConnectionId, CoreStatus, DigestTask, FullStatus, Origin, ReadTask, ReceivedSnapshot,
-    ReplicaId,
+    ApplyBatch, ConnectionId, CoreStatus, DigestTask, Origin, ReadTask, ReceivedSnapshot, ReplicaId,
 };
 use crate::cluster::topology::{Change, ChangeKind};
 use crate::store::StorageEngine;
@@ -121,27 +120,8 @@ pub enum SplitMessage {
     },
 }
 
-/// The outputs that were added after [`Effect`] was released. The driver carries them out after the other effects of their
-/// turn.
-#[derive(Debug)]
-pub enum AddedEffect {
-    /// Send this core's status to the other cores of this node. A driver that does so ignores [`Effect::Publish`].
-    Publish(Arc<FullStatus>),
-    /// Send reports of followers to a core of another node. They may be lost.
-    SendPaces { node: u64, core: u32, paces: Vec<Pace> },
-    /// Likewise, a message about damaged data.
-    SendRepair { node: u64, core: u32, repair: Box<Repair> },
-    /// Pass an [`Input::FoundEmpty`](super::Input::FoundEmpty) to another core of this node.
-    FoundEmpty { core: u32, shard: u32 },
-    /// Close the state machine of a halted replica, and delete its database. The next snapshot gets a new one.
-    DiscardData { replica: ReplicaId, engine: Engine },
-    /// Run a turn after this time, even without an event.
-    Alarm(raft::Nanos),
-    /// Run the remaining steps of a transaction across shards. The core asks again while they are needed.
-    Resolve(Box<crate::transaction::Coordinator>),
-}
-
-/// One output of a core.
+/// One output of a core. [`Effect::Publish`] and the variants after it come last in their turn, so that they never delay
+/// or overtake its replies, messages and writes.
 #[derive(Debug)]
 pub enum Effect {
     /// Send a reply to a client of this core, or pass it to the core that has the connection.
@@ -286,8 +266,6 @@ pub enum Effect {
         /// The shard.
         shard: u32,
     },
-    /// Send this core's status to the other cores of this node.
-    Publish(CoreStatus),
     /// The cluster map of this core changed. The first core of a node saves the map to disk and sends it to
     /// the other cores ([`Event::Map`](super::Event::Map)). Each core connects to new nodes, and drops the
     /// connections to removed ones.
@@ -298,4 +276,18 @@ pub enum Effect {
     /// The shutdown requested by [`Event::Shutdown`](super::Event::Shutdown) is complete: the core leads no
     /// group, or no other node takes over.
     Stopped,
+    /// Send this core's status to the other cores of this node.
+    Publish(Arc<CoreStatus>),
+    /// Send reports of followers to a core of another node. They may be lost.
+    SendPaces { node: u64, core: u32, paces: Vec<Pace> },
+    /// Likewise, a message about damaged data.
+    SendRepair { node: u64, core: u32, repair: Box<Repair> },
+    /// Pass an [`Event::FoundEmpty`](super::Event::FoundEmpty) to another core of this node.
+    FoundEmpty { core: u32, shard: u32 },
+    /// Close the state machine of a halted replica, and delete its database. The next snapshot gets a new one.
+    DiscardData { replica: ReplicaId, engine: Engine },
+    /// Run a turn after this time, even without an event.
+    Alarm(raft::Nanos),
+    /// Run the remaining steps of a transaction across shards. The core asks again while they are needed.
+    Resolve(Box<crate::transaction::Coordinator>),
 }

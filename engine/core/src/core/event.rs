@@ -10,58 +10,12 @@ use raft::{ConfState, Entry, FetchId, Index, LogReadError, Nanos, Term};
 use wal::{BatchId, SegmentId, SegmentTask};
 
 use super::{
-    Applied, Arrival, ConnectionId, CoreStatus, Digest, Engine, FullStatus, Installed, MapNews, Origin,
-    ReadDone, ReceivedSnapshot, ReplicaId, SplitMessage, TakenSnapshot, Transfer, Tuning,
+    Applied, Arrival, ConnectionId, CoreStatus, Digest, Engine, Installed, MapNews, Origin, ReadDone,
+    ReceivedSnapshot, ReplicaId, SplitMessage, TakenSnapshot, Transfer, Tuning,
 };
 use crate::cluster::level::Level;
 use crate::cluster::routes::Link;
 use crate::machine::Domain;
-
-/// Any input of a core. [`Event`] is released and cannot grow, so each new kind of input is a variant here.
-#[derive(Debug)]
-#[allow(clippy::large_enum_variant)] // Nearly all inputs are events, and a box would cost an allocation per request.
-pub enum Input {
-    Event(Event),
-    /// Another core of this node sent its status.
-    Sibling(Arc<FullStatus>),
-    /// The links to the other nodes have changed. The core only states them in the status.
-    Links(Vec<Link>),
-    /// The data directory may be an old copy, whose replicas have forgotten votes and acknowledgements.
-    SetBack,
-    /// The configuration replaces these addresses of the map.
-    Moves(crate::cluster::moves::Moves),
-    /// A leader has offered a snapshot to a replica of this core.
-    SnapshotOffered(Arrival),
-    /// That transfer has failed, or its [`Event::SnapshotReceived`] came before.
-    SnapshotEnded(Arrival),
-    /// A snapshot of this shard was refused, because the disk is short of so many bytes, which are less than its size.
-    NoRoom {
-        shard: u32,
-        short_bytes: u64,
-    },
-    /// A read of the log has met damage in this segment, or near it.
-    DamagedSegment(SegmentId),
-    /// The jobs of these shards have had an apply thread for [`APPLY_LONG`](super::APPLY_LONG), and still run.
-    LongJobs(Vec<u32>),
-    /// Followers on another node have reported to their leaders on this core.
-    Paces {
-        node: u64,
-        paces: Vec<Pace>,
-    },
-    /// A replica on another node has sent a message about damaged data.
-    Repair {
-        node: u64,
-        repair: Box<Repair>,
-    },
-    /// The parent of this shard is halted before its split, so the node must found it without data.
-    FoundEmpty(u32),
-}
-
-impl From<Event> for Input {
-    fn from(event: Event) -> Input {
-        Input::Event(event)
-    }
-}
 
 /// One input of a core.
 #[derive(Debug)]
@@ -226,7 +180,7 @@ pub enum Event {
     /// Another core of this node sent a message about a split.
     SplitMessage(SplitMessage),
     /// Another core of this node sent its status.
-    Sibling(CoreStatus),
+    Sibling(Arc<CoreStatus>),
     /// A newer cluster map, or changes of it, from another core of this node or from a client port. The core
     /// takes only what is newer than its own map. Changes must follow on a map that this core has had.
     Map(MapNews),
@@ -236,6 +190,28 @@ pub enum Event {
     DiskFull(bool),
     /// The disk of the log has enough free space to prepare all spare segments ahead of time (true), or no longer has.
     AmpleSpace(bool),
+    /// The links to the other nodes have changed. The core only states them in the status.
+    Links(Vec<Link>),
+    /// The data directory may be an old copy, whose replicas have forgotten votes and acknowledgements.
+    SetBack,
+    /// The configuration replaces these addresses of the map.
+    Moves(crate::cluster::moves::Moves),
+    /// A leader has offered a snapshot to a replica of this core.
+    SnapshotOffered(Arrival),
+    /// That transfer has failed, or its [`Event::SnapshotReceived`] came before.
+    SnapshotEnded(Arrival),
+    /// A snapshot of this shard was refused, because the disk is short of so many bytes, which are less than its size.
+    NoRoom { shard: u32, short_bytes: u64 },
+    /// A read of the log has met damage in this segment, or near it.
+    DamagedSegment(SegmentId),
+    /// The jobs of these shards have had an apply thread for [`APPLY_LONG`](super::APPLY_LONG), and still run.
+    LongJobs(Vec<u32>),
+    /// Followers on another node have reported to their leaders on this core.
+    Paces { node: u64, paces: Vec<Pace> },
+    /// A replica on another node has sent a message about damaged data.
+    Repair { node: u64, repair: Box<Repair> },
+    /// The parent of this shard is halted before its split, so the node must found it without data.
+    FoundEmpty(u32),
     /// The process is shutting down: the core hands over all its leaderships.
     Shutdown,
 }

@@ -30,7 +30,7 @@ use super::facts::Facts;
 use super::replica::healing::{Done, Fitness, Job};
 use super::replica::{Clock, Outputs, Replica};
 use super::shards::Shards;
-use super::{AddedEffect, Core, Effect, Engine, ReplicaId, Scrub, SnapshotOffer, Transfer, split, usize_of};
+use super::{Core, Effect, Engine, ReplicaId, Scrub, SnapshotOffer, Transfer, split, usize_of};
 use crate::cluster::{level, replica_id};
 
 /// Ticks between two checks of all replicas for damage, and between two messages to a disputed member.
@@ -70,7 +70,7 @@ pub(super) struct Parts<'a> {
     queued_bytes: &'a mut u64,
     outputs: &'a mut Outputs,
     effects: &'a mut Vec<Effect>,
-    added: &'a mut Vec<AddedEffect>,
+    late: &'a mut Vec<Effect>,
     scrub: &'a mut Scrub,
 }
 
@@ -86,7 +86,7 @@ impl Parts<'_> {
 
     fn send_repair(&mut self, node: u64, repair: Repair) {
         let (core, repair) = (self.facts.peers.core_for(node, repair.shard), Box::new(repair));
-        self.added.extend(core.map(|core| AddedEffect::SendRepair { node, core, repair }));
+        self.late.extend(core.map(|core| Effect::SendRepair { node, core, repair }));
     }
 
     fn send_to_others(&mut self, replica: &Replica, body: &Body) {
@@ -106,7 +106,7 @@ impl Core {
             queued_bytes: &mut self.lane.queued_bytes,
             outputs: &mut self.outputs,
             effects: &mut self.effects,
-            added: &mut self.added_effects,
+            late: &mut self.late_effects,
             scrub: &mut self.scrub,
         };
         work(&mut self.healer, &mut self.shards, &mut parts);
@@ -204,7 +204,7 @@ impl Healer {
         }
         if replica.may_discard(now) {
             let engine = Engine(replica.discard_data(now));
-            parts.added.push(AddedEffect::DiscardData { replica: id, engine });
+            parts.late.push(Effect::DiscardData { replica: id, engine });
             (replica.healing.refusals, replica.healing.copy_at) = (0, now.saturating_add(PAUSE));
         }
         report(replica, source, parts);

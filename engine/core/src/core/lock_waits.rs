@@ -19,7 +19,7 @@ use super::programs::is_flush;
 use super::replica::Locks;
 use super::scripts::{Scripts, bytes_of};
 use super::shards::Shards;
-use super::{AddedEffect, Busy, Core, Origin, wait_max};
+use super::{Busy, Core, Effect, Origin, wait_max};
 use crate::convert::LOCKED;
 use crate::machine::directive::{self, Space};
 use crate::machine::transaction::{Kind, Step, keys_of};
@@ -243,12 +243,12 @@ fn release(core: &mut Core, shard: u32, by_time: bool) {
 }
 
 /// Lets the leaders end the parts and decisions whose coordinators seem dead.
-pub(super) fn tick(shards: &mut Shards, now: Nanos, effects: &mut Vec<AddedEffect>) {
+pub(super) fn tick(shards: &mut Shards, now: Nanos, effects: &mut Vec<Effect>) {
     for replica in shards.hosted_mut() {
         replica.locks.tick(now);
         if let Some(slots) = replica.slots.filter(|_| replica.raft.is_leader() && replica.knows_its_log()) {
             let due = replica.locks.take_due(|slot| slots.contains(slot), now);
-            effects.extend(due.into_iter().map(|coordinator| AddedEffect::Resolve(Box::new(coordinator))));
+            effects.extend(due.into_iter().map(|coordinator| Effect::Resolve(Box::new(coordinator))));
         }
     }
 }

@@ -16,7 +16,7 @@ use super::catch_up::CatchUp;
 use super::peers::Peers;
 use super::replica::{Load, Replica};
 use super::shards::Shards;
-use super::{APPLY_LONG, AddedEffect, Cause, Pressure};
+use super::{APPLY_LONG, Cause, Effect, Pressure};
 use crate::cluster::replica_id;
 
 /// The backlog that a leader may have. It is less than a follower's, because clients wait for it, and must get their answers
@@ -134,7 +134,7 @@ impl Backlogs {
         peers: &Peers,
         (now, tick): (Nanos, Nanos),
         is_crowded: bool,
-        effects: &mut Vec<AddedEffect>,
+        effects: &mut Vec<Effect>,
     ) {
         // The sum begins again, because replicas may have been removed.
         self.total = Load::default();
@@ -168,7 +168,7 @@ impl Backlogs {
                 reports.entry((leader, core)).or_default().push(pace);
             }
         }
-        effects.extend(reports.into_iter().map(|((node, core), paces)| AddedEffect::SendPaces {
+        effects.extend(reports.into_iter().map(|((node, core), paces)| Effect::SendPaces {
             node,
             core,
             paces,

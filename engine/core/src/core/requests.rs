@@ -321,7 +321,7 @@ impl Core {
     /// Returns the time and the map epoch of this turn.
     pub(super) fn clock(&self) -> Clock {
         let (epoch, level) = (self.map.epoch, self.map.level);
-        let compresses = self.compresses && compress::is_allowed(level);
+        let compresses = self.config.compresses && compress::is_allowed(level);
         Clock { now: self.now, wall_ms: self.clocks.wall_ms(), epoch, level, compresses }
     }
 

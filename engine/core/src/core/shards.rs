@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use net::map::ClusterMap;
-use raft::Nanos;
+use raft::{Index, Nanos};
 
 use super::replica::{Replica, ReplicaId};
 use crate::width::usize_of;
@@ -110,6 +110,13 @@ impl Shards {
 
     pub fn current_mut(&mut self, id: ReplicaId) -> Option<&mut Replica> {
         self.get_mut(id.shard).filter(|replica| replica.id == id)
+    }
+
+    /// Handles the durable position of a state machine.
+    pub fn on_durable(&mut self, id: ReplicaId, index: Index, now: Nanos) {
+        if let Some(replica) = self.current_mut(id) {
+            replica.on_durable(index, now);
+        }
     }
 
     /// Adds a replica, which hibernates.

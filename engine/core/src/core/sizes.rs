@@ -40,7 +40,7 @@ struct Surveyed {
 
 /// A shard above the limit, in the status of its leader's node.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Oversized {
+pub struct Oversized {
     shard: u32,
     bytes: u64,
     middle_slot: u16,

@@ -20,6 +20,7 @@ use net::map::ClusterMap;
 use raft::mutation::Mutation;
 use raft::{Index, LogStorage, Message, MessageBody, Nanos, NodeId, PeerState, PeerStatus, Term};
 
+use super::history::History;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::{
@@ -233,6 +234,7 @@ impl Sending {
 impl Core {
     /// Handles the result of sending a snapshot.
     pub(super) fn on_snapshot_sent(&mut self, id: ReplicaId, to: u64, outcome: Transfer) {
+        self.heal(|healer, shards, parts| healer.on_sent((id, to), outcome, shards, parts));
         self.sending.end(id, NodeId(to), outcome, self.now);
         if outcome == Transfer::Complete {
             report(&mut self.shards, id, NodeId(to), true, self.now);
@@ -289,14 +291,22 @@ fn report(shards: &mut Shards, id: ReplicaId, to: NodeId, sent: bool, now: Nanos
     }
 }
 
-/// Notes the start or the end of a transfer to this core.
-pub(super) fn note_arrival(shards: &mut Shards, arrival: Arrival, is_under_way: bool) {
-    let Some(replica) = shards.get_mut(arrival.shard) else { return };
-    let arrivals = &mut replica.snapshots.arrivals;
-    if is_under_way {
-        arrivals.push(arrival);
-    } else if let Some(position) = arrivals.iter().position(|it| *it == arrival) {
-        arrivals.remove(position);
+impl Shards {
+    /// Notes the start or the end of a transfer to this core.
+    pub fn note_arrival(&mut self, arrival: Arrival, is_under_way: bool) {
+        let Some(replica) = self.get_mut(arrival.shard) else { return };
+        let arrivals = &mut replica.snapshots.arrivals;
+        if is_under_way {
+            arrivals.push(arrival);
+        } else if let Some(position) = arrivals.iter().position(|it| *it == arrival) {
+            arrivals.remove(position);
+        }
+    }
+
+    /// Handles a snapshot that was refused because the disk is short of so many bytes.
+    pub fn on_no_room(&mut self, shard: u32, short_bytes: u64, history: &History) {
+        let Some(replica) = self.get_mut(shard) else { return };
+        replica.note_no_room(short_bytes, history.data_bytes.get(&shard).copied().unwrap_or(0));
     }
 }
 

@@ -62,7 +62,7 @@ use super::log::Log;
 use super::replica::{Child, Replica};
 use super::shard_reports::ShardReports;
 use super::shards::Shards;
-use super::{AddedEffect, Core, Effect, OpenedChild, ReplicaId, ReplicaSeed, SplitMessage, usize_of};
+use super::{Core, Effect, OpenedChild, ReplicaId, ReplicaSeed, SplitMessage, usize_of};
 use crate::cluster::placement::core_of;
 use crate::cluster::replica_id::{self, FOUNDING};
 use crate::machine::command::SLOT_LAST;
@@ -273,7 +273,7 @@ pub(super) fn found_without_data(core: &mut Core, shard: u32) {
     if child != Child::Made {
         match core_of(into, core.config.cores) {
             own if own == core.config.core => core.create_replica(into, Some(FOUNDING)),
-            other => core.added_effects.push(AddedEffect::FoundEmpty { core: other, shard: into }),
+            other => core.late_effects.push(Effect::FoundEmpty { core: other, shard: into }),
         }
     }
 }

@@ -13,7 +13,7 @@ use super::facts::Facts;
 use super::membership::placed;
 use super::replica::Replica;
 use super::sizes::Oversized;
-use super::{AddedEffect, Cause, Core, Effect, ShardStatus, Stages, usize_of};
+use super::{Cause, Core, ShardStatus, Stages, usize_of};
 use crate::cluster::backlog::{Backlog, CatchUp};
 use crate::cluster::backup::BackupStatus;
 use crate::cluster::level::Level;
@@ -23,12 +23,14 @@ use crate::store::Soundness;
 pub(super) use lag::Lag;
 pub use locks::ShardLocks;
 
-/// Status of one core.
+/// Status of one core. [`CoreJson`] and [`NodeStatus`] present the fields that are not serialized here.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct CoreStatus {
     /// Number of the core.
+    #[serde(skip)]
     pub core: u32,
     /// Its shards.
+    #[serde(skip)]
     pub shards: Vec<ShardStatus>,
     /// Counters since the start of the process.
     pub counters: Counters,
@@ -50,35 +52,32 @@ pub struct CoreStatus {
     /// Difference between the node's wall clock and the median of all nodes, in milliseconds; positive if it
     /// is ahead.
     pub clock_skew_ms: i64,
-}
-
-/// The whole status of a core. [`CoreStatus`] is released and cannot grow, so each new field belongs here.
-#[derive(Debug, Default)]
-pub struct FullStatus {
-    released: CoreStatus,
-    /// The shards whose replicas are voters, as far as they know.
-    voting_shards: BTreeSet<u32>,
-    soundness: BTreeMap<u32, Soundness>,
-    expired_keys: u64,
     /// What the node has been waiting for since its start; `None` once it does its part for all shards.
-    catching_up: Option<String>,
-    backlog: Backlog,
+    pub catching_up: Option<String>,
+    pub catch_ups: Vec<CatchUp>,
+    /// The shards whose replicas are voters, as far as they know.
+    #[serde(skip)]
+    pub voting_shards: BTreeSet<u32>,
+    #[serde(skip)]
+    pub soundness: BTreeMap<u32, Soundness>,
+    #[serde(skip)]
+    pub expired_keys: u64,
+    #[serde(skip)]
+    pub backlog: Backlog,
     /// True if the core is so far behind that clients should use other nodes.
-    is_unready: bool,
-    partners: lag::Partners,
-    oversized: Vec<Oversized>,
-    catch_ups: Vec<CatchUp>,
-    backup_reported: (u64, u64),
-    locks: Vec<ShardLocks>,
+    #[serde(skip)]
+    pub is_unready: bool,
+    #[serde(skip)]
+    pub partners: lag::Partners,
+    #[serde(skip)]
+    pub oversized: Vec<Oversized>,
+    #[serde(skip)]
+    pub backup_reported: (u64, u64),
+    #[serde(skip)]
+    pub locks: Vec<ShardLocks>,
 }
 
-impl FullStatus {
-    /// Returns a substitute for the drivers of other programs, which pass only the released status. It lets the start end.
-    pub(super) fn assumed(released: CoreStatus) -> Arc<FullStatus> {
-        let voting_shards = released.shards.iter().map(|it| it.shard).collect();
-        Arc::new(FullStatus { released, voting_shards, ..FullStatus::default() })
-    }
-
+impl CoreStatus {
     fn is_voter(&self, replica: &ShardStatus) -> bool {
         self.voting_shards.contains(&replica.shard)
     }
@@ -142,7 +141,7 @@ pub struct ShardLoad {
 #[derive(Default)]
 pub(super) struct Siblings {
     /// By core number: the status as last received.
-    statuses: BTreeMap<u32, Arc<FullStatus>>,
+    statuses: BTreeMap<u32, Arc<CoreStatus>>,
     /// True if they must get this core's status before the next regular time.
     pub need_status: bool,
 }
@@ -151,14 +150,14 @@ impl Siblings {
     /// Returns their replica of a shard, and whether it is a voter. `cores` is the number of cores of the node.
     pub fn shard(&self, shard: u32, cores: u32) -> Option<(&ShardStatus, bool)> {
         let status = self.statuses.get(&core_of(shard, cores))?;
-        let shards = &status.released.shards;
+        let shards = &status.shards;
         let replica = &shards[shards.binary_search_by_key(&shard, |it| it.shard).ok()?];
         Some((replica, status.is_voter(replica)))
     }
 
     /// Returns their statuses and that of this core, by core number.
-    fn with(&self, own: Arc<FullStatus>) -> BTreeMap<u32, Arc<FullStatus>> {
-        self.statuses.clone().into_iter().chain([(own.released.core, own)]).collect()
+    fn with(&self, own: CoreStatus) -> BTreeMap<u32, Arc<CoreStatus>> {
+        self.statuses.clone().into_iter().chain([(own.core, Arc::new(own))]).collect()
     }
 
     /// Returns the shards that they lead, and have found too large.
@@ -197,22 +196,13 @@ struct NodeStatus<'a> {
     transactions: Vec<&'a ShardLocks>,
 }
 
-/// A [`FullStatus`] as one object.
+/// A [`CoreStatus`] with all facts about a shard in one object.
 #[derive(Serialize)]
 struct CoreJson<'a> {
     core: u32,
     shards: Vec<ShardJson<'a>>,
-    counters: &'a Counters,
-    stages: &'a Stages,
-    inflight_bytes: u64,
-    apply_queue_bytes: u64,
-    wal_disk_bytes: u64,
-    wal_queued_bytes: u64,
-    log_is_slow: bool,
-    disk_is_full: bool,
-    clock_skew_ms: i64,
-    catching_up: Option<&'a str>,
-    catch_ups: &'a [CatchUp],
+    #[serde(flatten)]
+    rest: &'a CoreStatus,
 }
 
 #[derive(Serialize)]
@@ -224,28 +214,13 @@ struct ShardJson<'a> {
 }
 
 impl<'a> CoreJson<'a> {
-    fn new(full: &'a FullStatus) -> CoreJson<'a> {
-        let status = &full.released;
-        let shards = status.shards.iter().map(|status| ShardJson {
+    fn new(core: &'a CoreStatus) -> CoreJson<'a> {
+        let shards = core.shards.iter().map(|status| ShardJson {
             status,
-            voter: full.is_voter(status),
-            soundness: full.soundness.get(&status.shard),
+            voter: core.is_voter(status),
+            soundness: core.soundness.get(&status.shard),
         });
-        CoreJson {
-            core: status.core,
-            shards: shards.collect(),
-            counters: &status.counters,
-            stages: &status.stages,
-            inflight_bytes: status.inflight_bytes,
-            apply_queue_bytes: status.apply_queue_bytes,
-            wal_disk_bytes: status.wal_disk_bytes,
-            wal_queued_bytes: status.wal_queued_bytes,
-            log_is_slow: status.log_is_slow,
-            disk_is_full: status.disk_is_full,
-            clock_skew_ms: status.clock_skew_ms,
-            catching_up: full.catching_up.as_deref(),
-            catch_ups: &full.catch_ups,
-        }
+        CoreJson { core: core.core, shards: shards.collect(), rest: core }
     }
 }
 
@@ -263,6 +238,13 @@ impl Core {
             damaged: it.damaged || self.scrub.is_releasing || is_sealed(&it),
             ..it
         };
+        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+        let soundness = |replica: &Replica| {
+            let mut it = replica.engine.soundness();
+            it.is_scrubbing |= self.scrub.is_busy();
+            it.is_repairing |= self.healer.is_copying(replica);
+            (replica.id.shard, it)
+        };
         CoreStatus {
             core: self.config.core,
             shards: self.shards.hosted().map(Replica::status).map(with_damage).collect(),
@@ -275,19 +257,6 @@ impl Core {
             log_is_slow: self.log.is_disk_slow,
             disk_is_full: self.has_no_room(),
             clock_skew_ms: self.clocks.skew_ms(),
-        }
-    }
-
-    fn full_status(&self) -> Arc<FullStatus> {
-        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
-        let soundness = |replica: &Replica| {
-            let mut it = replica.engine.soundness();
-            it.is_scrubbing |= self.scrub.is_busy();
-            it.is_repairing |= self.healer.is_copying(replica);
-            (replica.id.shard, it)
-        };
-        Arc::new(FullStatus {
-            released: self.status(),
             soundness: self.shards.hosted().map(soundness).collect(),
             expired_keys: self.lane.expired_keys,
             voting_shards: self
@@ -304,7 +273,7 @@ impl Core {
             catch_ups: self.history.progress.nodes(),
             backup_reported: self.backups.reported,
             locks: ShardLocks::of_core(self),
-        })
+        }
     }
 
     /// Returns what the node has been waiting for since its start, according to the first core that still waits. After
@@ -334,16 +303,10 @@ impl Core {
         BackupStatus::of(&self.map, reported.chain([self.backups.reported]), self.clocks.wall_ms())
     }
 
-    pub(super) fn publish_status(&mut self) {
-        let status = self.full_status();
-        self.effects.push(Effect::Publish(status.released.clone()));
-        self.added_effects.push(AddedEffect::Publish(status));
-    }
-
-    pub(super) fn on_sibling(&mut self, status: Arc<FullStatus>) {
-        let mut shards: BTreeSet<u32> = status.released.shards.iter().map(|it| it.shard).collect();
-        if let Some(before) = self.siblings.statuses.insert(status.released.core, status) {
-            shards.extend(before.released.shards.iter().map(|it| it.shard));
+    pub(super) fn on_sibling(&mut self, status: Arc<CoreStatus>) {
+        let mut shards: BTreeSet<u32> = status.shards.iter().map(|it| it.shard).collect();
+        if let Some(before) = self.siblings.statuses.insert(status.core, status) {
+            shards.extend(before.shards.iter().map(|it| it.shard));
         }
         for shard in shards {
             self.shards.grow_to(usize_of(shard) + 1);
@@ -353,7 +316,7 @@ impl Core {
 
     /// Returns the status of all cores of the node, in order; that of the siblings as last received.
     pub fn statuses(&self) -> Vec<CoreStatus> {
-        self.siblings.with(self.full_status()).values().map(|it| it.released.clone()).collect()
+        self.siblings.with(self.status()).into_values().map(Arc::unwrap_or_clone).collect()
     }
 
     /// Sets the load that the status of the node reports, and the number of its recent `CROSSSLOT` errors.
@@ -363,7 +326,7 @@ impl Core {
 
     /// Returns the status of the node.
     pub fn status_json(&self) -> Bytes {
-        let all = self.siblings.with(self.full_status());
+        let all = self.siblings.with(self.status());
         let led = self.shard_reports.reports.values().filter(|report| report.leader == self.config.node);
         let status = NodeStatus {
             node: self.config.node,

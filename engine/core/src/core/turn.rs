@@ -1,5 +1,7 @@
 //! Time, progress of the log, and the end of a turn.
 
+use std::sync::Arc;
+
 use raft::{Entry, FetchId, LogReadError, Nanos, Ready, Role};
 use wal::BatchId;
 
@@ -54,7 +56,7 @@ impl Core {
         let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
         self.control.tick(facts, &self.clocks, is_stopping, &mut self.shards, &mut self.effects);
         expiry::tick(&mut self.shards, clock);
-        lock_waits::tick(&mut self.shards, self.now, &mut self.added_effects);
+        lock_waits::tick(&mut self.shards, self.now, &mut self.late_effects);
         self.collection.tick(&mut self.shards, clock, self.disks.some_are_full, &mut self.effects);
         self.polls.forget_messages(&mut self.shards, self.now);
         split::tick(facts, &self.clocks, &mut self.shards);
@@ -82,7 +84,7 @@ impl Core {
             &self.peers,
             (self.now, self.config.raft.tick),
             self.lane.queued_bytes > self.config.inflight_bytes_max,
-            &mut self.added_effects,
+            &mut self.late_effects,
         );
         self.tick_balance();
         self.tick_handover();
@@ -103,7 +105,7 @@ impl Core {
         self.lag.tick(facts, &self.shards, &mut self.siblings, refusals, self.startup.pending.is_some());
         if self.config.cores > 1 && (self.siblings.need_status || self.clocks.every(STATUS_TICKS)) {
             self.siblings.need_status = false;
-            self.publish_status();
+            self.late_effects.push(Effect::Publish(Arc::new(self.status())));
         }
     }
 
@@ -168,11 +170,6 @@ impl Core {
     /// Ends the turn: collects the work of every touched replica, and feeds the apply lane and the log.
     /// Returns the effects in the order in which they must be carried out.
     pub fn settle(&mut self) -> std::vec::Drain<'_, Effect> {
-        self.settle_all().0
-    }
-
-    /// Like [`Core::settle`], which drops the added effects.
-    pub fn settle_all(&mut self) -> (std::vec::Drain<'_, Effect>, std::vec::Drain<'_, super::AddedEffect>) {
         self.counters.turns += 1;
         if self.lock_waits.is_active() {
             lock_waits::release_all(self);
@@ -204,9 +201,12 @@ impl Core {
         self.peers.drain_into(self.now, &mut self.effects);
         self.log.write(self.now, &mut self.effects);
         if let Some(delay) = self.log.pacing.take_alarm(self.now) {
-            self.added_effects.push(super::AddedEffect::Alarm(delay));
+            self.late_effects.push(Effect::Alarm(delay));
         }
-        (self.effects.drain(..), self.added_effects.drain(..))
+        if !self.late_effects.is_empty() {
+            self.effects.append(&mut self.late_effects);
+        }
+        self.effects.drain(..)
     }
 
     /// Handles the consequences of this turn for one replica. Returns true if it needs another turn.

@@ -19,7 +19,7 @@ use super::inbox::Inbox;
 use super::log_ring::LogRing;
 use crate::config::Config;
 use crate::convert;
-use crate::core::{Event, Input, ReplicaId};
+use crate::core::{Event, ReplicaId};
 use crate::host::fatal::{self, Reason};
 use crate::width::u64_of;
 
@@ -177,7 +177,7 @@ impl Disk {
         };
         tracing::error!(dir = %self.dir.display(), error = %corrupt,
             "entries of the log are damaged; other replicas or a snapshot must replace them; check the disk");
-        plan.extents().iter().for_each(|extent| self.inbox.push(Input::DamagedSegment(extent.segment)));
+        plan.extents().iter().for_each(|extent| self.inbox.push(Event::DamagedSegment(extent.segment)));
         Err(LogReadError::Compacted)
     }
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use crate::core::{Event, Input};
+use crate::core::Event;
 
 /// Events that wait for the next turn. The queue is bounded by its sources: connections pause reading while
 /// they have too many unanswered requests, and every other event is the result of one effect.
@@ -16,10 +16,10 @@ use crate::core::{Event, Input};
 pub(super) struct Inbox {
     /// All events but requests. A turn that reaches its time limit must not leave heartbeats and completions
     /// behind: the next tick would overtake them, and leaders would look silent.
-    events: RefCell<VecDeque<Input>>,
-    requests: RefCell<VecDeque<Input>>,
+    events: RefCell<VecDeque<Event>>,
+    requests: RefCell<VecDeque<Event>>,
     /// Requests from other cores. They alternate with the core's own requests, so that neither kind starves.
-    forwarded: RefCell<VecDeque<Input>>,
+    forwarded: RefCell<VecDeque<Event>>,
     prefers_forwarded: Cell<bool>,
     turns: Cell<u64>,
     /// Tasks that wait for the end of the current turn.
@@ -30,17 +30,16 @@ pub(super) struct Inbox {
 
 impl Inbox {
     /// Queues an event and wakes the core.
-    pub fn push(&self, input: impl Into<Input>) {
-        let input = input.into();
-        let is_request = matches!(input, Input::Event(Event::Request { .. }));
+    pub fn push(&self, event: Event) {
+        let is_request = matches!(event, Event::Request { .. });
         let queue = if is_request { &self.requests } else { &self.events };
-        queue.borrow_mut().push_back(input);
+        queue.borrow_mut().push_back(event);
         self.wake();
     }
 
     /// Queues a request that another core has forwarded, and wakes the core.
     pub fn push_forwarded(&self, request: Event) {
-        self.forwarded.borrow_mut().push_back(request.into());
+        self.forwarded.borrow_mut().push_back(request);
         self.wake();
     }
 
@@ -61,7 +60,7 @@ impl Inbox {
     }
 
     /// Returns the next event of this turn.
-    pub fn pop(&self) -> Option<Input> {
+    pub fn pop(&self) -> Option<Event> {
         let event = self.events.borrow_mut().pop_front();
         event.or_else(|| {
             let queues = match self.prefers_forwarded.replace(!self.prefers_forwarded.get()) {
@@ -158,7 +157,7 @@ mod tests {
         (0..10).for_each(|_| inbox.push_forwarded(request(1)));
         (0..2).for_each(|_| inbox.push(request(0)));
         let cores = [(); 4].map(|()| match inbox.pop() {
-            Some(Input::Event(Event::Request { origin, .. })) => origin.core,
+            Some(Event::Request { origin, .. }) => origin.core,
             _ => panic!("not a request"),
         });
         assert_eq!((cores, inbox.end_turn(), inbox.turns()), ([0, 1, 0, 1], true, 1));

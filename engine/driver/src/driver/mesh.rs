@@ -18,7 +18,7 @@ use super::node_state::NodeState;
 use super::ports::{PortKind, Visitor};
 use crate::access::Caller;
 use crate::config::Config;
-use crate::core::{Busy, ConnectionId, CoreStatus, FullStatus, MapNews, Origin, SplitMessage};
+use crate::core::{Busy, ConnectionId, CoreStatus, MapNews, Origin, SplitMessage};
 use crate::host::descriptors;
 use crate::host::fatal::{self, Reason};
 use crate::lock;
@@ -42,8 +42,6 @@ pub enum MeshMessage {
     Request(Origin, Request),
     /// The answer to a request that the receiver forwarded.
     Reply(ConnectionId, Reply),
-    /// The status of the sender.
-    Status(CoreStatus),
     /// Changes of the cluster map, from the first core.
     Map(MapNews),
     /// Reports about groups.
@@ -68,7 +66,7 @@ pub enum Message {
     /// Pass a Redis or HTTP connection to the receiver.
     Frontend(Visitor, ConnectionSlot),
     /// The status of the sender.
-    Status(Arc<FullStatus>),
+    Status(Arc<CoreStatus>),
     /// Pass a connection that must be relayed to the receiver.
     Relay(Handoff, RelayTarget),
     /// The receiver must found this shard without data.

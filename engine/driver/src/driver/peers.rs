@@ -45,7 +45,7 @@ use crate::cluster::level::{self, Level};
 use crate::cluster::placement::are_linked;
 use crate::cluster::routes::Routes;
 use crate::config::Config;
-use crate::core::{Event, Input};
+use crate::core::Event;
 use crate::data_dir::runs::Runs;
 use crate::lock;
 use raft::Nanos;
@@ -487,7 +487,7 @@ impl Peers {
                                 lock(&self.routes).on_heard(node);
                             }
                         }
-                        if let Some(input) = messages.is_empty().then(|| other_input(node, &frame)).flatten()
+                        if let Some(input) = messages.is_empty().then(|| other_event(node, &frame)).flatten()
                         {
                             self.inbox.push(input);
                         }
@@ -524,10 +524,10 @@ fn verify_entries(message: &GroupMessage) {
 }
 
 /// Returns what a frame without messages carries instead.
-fn other_input(node: u64, frame: &Frame) -> Option<Input> {
+fn other_event(node: u64, frame: &Frame) -> Option<Event> {
     match decode_paces(frame).ok().filter(|paces| !paces.is_empty()) {
-        Some(paces) => Some(Input::Paces { node, paces }),
-        None => Some(Input::Repair { node, repair: Box::new(repair::decode(frame).ok()??) }),
+        Some(paces) => Some(Event::Paces { node, paces }),
+        None => Some(Event::Repair { node, repair: Box::new(repair::decode(frame).ok()??) }),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::{Driver, MeshMessage, Message, ServeFrontend, Visitor, listeners};
-use crate::core::{Event, Input};
+use crate::core::Event;
 use crate::host::fatal::{self, Reason};
 
 impl Driver {
@@ -19,8 +19,8 @@ impl Driver {
             match self.mesh.receive_any().await {
                 Message::Released(message) => self.on_message(message, &serve_frontend),
                 Message::Frontend(visitor, slot) => serve_frontend(visitor, slot),
-                Message::Status(status) => self.inbox.push(Input::Sibling(status)),
-                Message::FoundEmpty(shard) => self.inbox.push(Input::FoundEmpty(shard)),
+                Message::Status(status) => self.inbox.push(Event::Sibling(status)),
+                Message::FoundEmpty(shard) => self.inbox.push(Event::FoundEmpty(shard)),
                 Message::Relay(handoff, target) => {
                     glommio::spawn_local(self.clone().relay(handoff, target)).detach();
                 }
@@ -39,7 +39,6 @@ impl Driver {
                 self.inbox.push_forwarded(Event::Request { origin, request })
             }
             MeshMessage::Reply(connection, reply) => self.inbox.push(Event::Forwarded { connection, reply }),
-            MeshMessage::Status(status) => self.inbox.push(Event::Sibling(status)),
             MeshMessage::Map(news) => self.inbox.push(Event::Map(news)),
             MeshMessage::Reports(reports) => self.inbox.push(Event::Reports(reports)),
             MeshMessage::Stores(core, figures) => self.on_store_stats(core, figures),

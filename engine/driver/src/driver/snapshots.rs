@@ -30,7 +30,7 @@ use super::listeners::refuse;
 use super::{Driver, Transfers, executor};
 use crate::cluster::replica_id;
 use crate::convert;
-use crate::core::{Arrival, Engine, Event, Input, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
+use crate::core::{Arrival, Engine, Event, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
 use crate::data_dir::snapshot::{Manifest, PinnedSnapshot, ReceiveError, SnapshotStore, TakeError, TakenTo};
 use crate::host::{background, files};
 use crate::store::{RocksShared, StorageEngine};
@@ -358,14 +358,14 @@ struct Announced<'a>(&'a Driver, Arrival);
 
 impl Announced<'_> {
     fn new(driver: &Driver, arrival: Arrival) -> Announced<'_> {
-        driver.inbox.push(Input::SnapshotOffered(arrival));
+        driver.inbox.push(Event::SnapshotOffered(arrival));
         Announced(driver, arrival)
     }
 }
 
 impl Drop for Announced<'_> {
     fn drop(&mut self) {
-        self.0.inbox.push(Input::SnapshotEnded(self.1));
+        self.0.inbox.push(Event::SnapshotEnded(self.1));
     }
 }
 
@@ -424,7 +424,7 @@ impl Driver {
             Written::Held(held) => held,
             Written::Failed(reason) => return refuse(reason),
             Written::NoRoom(reason, short_bytes) => {
-                self.inbox.push(Input::NoRoom { shard: header.shard, short_bytes });
+                self.inbox.push(Event::NoRoom { shard: header.shard, short_bytes });
                 return refuse(reason);
             }
             Written::Complete(_) => unreachable!("the first answer lists the received files"),

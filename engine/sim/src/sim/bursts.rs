@@ -114,7 +114,7 @@ impl World {
         };
         let request = Request { id: self.workload.register(asked), shard, epoch: 1, namespace: 0, op };
         let origin = Origin { core: u32::try_from(place.core).expect("few cores"), connection: ADMIN };
-        self.after(delay, Happening::Local(place, Box::new(Event::Request { origin, request }.into())));
+        self.after(delay, Happening::Local(place, Box::new(Event::Request { origin, request })));
     }
 
     fn burst(&mut self, shard: u32, left: u64) {

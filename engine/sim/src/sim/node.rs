@@ -25,7 +25,7 @@ use super::store::{Image, SimEngine};
 use crate::cluster::level::{self, Level};
 use crate::cluster::timeline::Timeline;
 use crate::cluster::{placement, replica_id};
-use crate::core::{Core, CoreConfig, Input, ReplicaId, Tuning};
+use crate::core::{Core, CoreConfig, Event, ReplicaId, Tuning};
 use crate::data_dir::identity::{DirStatus, Stage, StoreId};
 use crate::data_dir::log_owner::{Owner, Verdict};
 use crate::data_dir::roster::Roster;
@@ -71,7 +71,7 @@ pub struct CoreSlot {
     /// The machine.
     pub running: Option<Core>,
     /// Events that have arrived and were not handled yet.
-    pub inbox: VecDeque<Input>,
+    pub inbox: VecDeque<Event>,
     /// Time of the next turn, if one is scheduled.
     pub turn_at: Option<u64>,
     /// End of the executor's current stall.
@@ -223,6 +223,11 @@ impl Setup {
             },
             wal_retain_bytes: plan.wal_retain_bytes,
             log_bytes_max: plan.log_bytes_max,
+            replay_bytes: match plan.store.values.replay_bytes {
+                0 => u64::MAX,
+                bytes => bytes,
+            },
+            compresses: true,
             snapshots_sending_max: 2,
             hibernate: plan.hibernate,
             clock_skew_max_ms: 5_000,

@@ -16,7 +16,7 @@ use super::rng::Rng;
 use super::store::Image;
 use super::trace::note;
 use super::world::{Happening, World};
-use crate::core::Input;
+use crate::core::Event;
 use crate::data_dir::identity::StoreId;
 use crate::data_dir::start_plan::Held;
 
@@ -129,7 +129,7 @@ impl World {
     pub(super) fn tell_set_back(&mut self, node: usize) {
         if self.setup.losses.old_disks.set_back.contains(&node) {
             for core in 0..self.nodes[node].cores.len() {
-                self.push(self.place(node, core), Input::SetBack);
+                self.push(self.place(node, core), Event::SetBack);
             }
         }
     }

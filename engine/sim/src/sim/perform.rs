@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use net::peer::{GroupBody, GroupMessage, Pace};
 use raft::{FetchId, Index, Nanos, Term};
-use wal::ReadPlan;
 use wal::disk::sim::SimDone;
+use wal::{ReadPlan, WriteBatch};
 
 use super::costs::{Part, time_of};
 use super::files::{Folder, lock};
@@ -18,8 +18,8 @@ use super::trace::note;
 use super::world::{Happening, Place, World};
 use crate::cluster::level::Level;
 use crate::core::{
-    AddedEffect, ApplyBatch, DigestTask, Effect, Event, Input, MapNews, Origin, ReadTask, ReceivedSnapshot,
-    ReplicaId, SnapshotOffer, TakenSnapshot,
+    ApplyBatch, DigestTask, Effect, Event, MapNews, Origin, ReadTask, ReceivedSnapshot, ReplicaId,
+    SnapshotOffer, TakenSnapshot,
 };
 use crate::data_dir::roster::Roster;
 use crate::machine::{SplitPlan, split};
@@ -87,15 +87,7 @@ impl World {
                 self.mesh(place, core, Event::Request { origin, request });
             }
             Effect::Send { node, core, messages } => self.send(place, node, core, Frame::Messages(messages)),
-            Effect::WriteWal(batch) => {
-                let shared = self
-                    .setup
-                    .scale
-                    .as_mut()
-                    .map(|it| it.devices[place.node].write(batch.len_bytes, self.now));
-                self.nodes[place.node].cores[place.core].disk.write(batch, shared.unwrap_or(self.now));
-                self.watch_disk(place);
-            }
+            Effect::WriteWal(batch) => self.begin_write(place, batch),
             Effect::Segment(task) => {
                 self.nodes[place.node].cores[place.core].run_segment_task(task, self.now);
                 self.watch_disk(place);
@@ -139,24 +131,24 @@ impl World {
                 self.broadcast(place, || Event::Reports(reports.clone()));
             }
             Effect::Report(reports) => self.mesh(place, 0, Event::Reports(reports)),
-            Effect::Publish(_) | Effect::Reclaim { .. } | Effect::Stopped => {}
+            Effect::Publish(status) => self.broadcast(place, || Event::Sibling(status.clone())),
+            Effect::SendPaces { node, core, paces } => self.send(place, node, core, Frame::Paces(paces)),
+            Effect::FoundEmpty { core, shard } => self.mesh(place, core, Event::FoundEmpty(shard)),
+            Effect::DiscardData { replica, .. } => self.lane(place, Job::Discard(replica)),
+            Effect::Resolve(coordinator) => self.resolve(place, *coordinator),
+            // A node's clock may be slow.
+            Effect::Alarm(delay) => self.after(delay.0 + delay.0 / 16, Happening::Alarm(place)),
+            Effect::SendRepair { node, core, repair } => self.send(place, node, core, Frame::Repair(repair)),
+            Effect::Reclaim { .. } | Effect::Stopped => {}
         }
         Ok(())
     }
 
-    pub(super) fn perform_added(&mut self, place: Place, effect: AddedEffect) {
-        match effect {
-            AddedEffect::Publish(status) => self.broadcast(place, || Input::Sibling(status.clone())),
-            AddedEffect::SendPaces { node, core, paces } => self.send(place, node, core, Frame::Paces(paces)),
-            AddedEffect::FoundEmpty { core, shard } => self.mesh(place, core, Input::FoundEmpty(shard)),
-            AddedEffect::DiscardData { replica, .. } => self.lane(place, Job::Discard(replica)),
-            AddedEffect::Resolve(coordinator) => self.resolve(place, *coordinator),
-            // A node's clock may be slow.
-            AddedEffect::Alarm(delay) => self.after(delay.0 + delay.0 / 16, Happening::Alarm(place)),
-            AddedEffect::SendRepair { node, core, repair } => {
-                self.send(place, node, core, Frame::Repair(repair))
-            }
-        }
+    fn begin_write(&mut self, place: Place, batch: WriteBatch) {
+        let shared =
+            self.setup.scale.as_mut().map(|it| it.devices[place.node].write(batch.len_bytes, self.now));
+        self.nodes[place.node].cores[place.core].disk.write(batch, shared.unwrap_or(self.now));
+        self.watch_disk(place);
     }
 
     fn on_map_changed(&mut self, place: Place, news: MapNews) -> Verdict {
@@ -188,16 +180,16 @@ impl World {
     }
 
     /// Sends an event to every other core of the same node.
-    fn broadcast<E: Into<Input>>(&mut self, place: Place, event: impl Fn() -> E) {
+    fn broadcast(&mut self, place: Place, event: impl Fn() -> Event) {
         for core in (0..self.nodes[place.node].cores.len()).filter(|core| *core != place.core) {
             self.mesh(place, u32::try_from(core).expect("few cores"), event());
         }
     }
 
     /// Sends an event to another core of the same node. Such events keep their order.
-    fn mesh(&mut self, place: Place, core: u32, event: impl Into<Input>) {
+    fn mesh(&mut self, place: Place, core: u32, event: Event) {
         let to = Place { core: usize_of(core), ..place };
-        self.after(5_000, Happening::Local(to, Box::new(event.into())));
+        self.after(5_000, Happening::Local(to, Box::new(event)));
     }
 
     fn reply(&mut self, place: Place, origin: Origin, reply: Reply) -> Verdict {
@@ -358,7 +350,7 @@ impl World {
             );
             self.counts.backlog_reports += u64::from(pace.backlog_ms > 0);
         }
-        self.push(place, Input::Paces { node, paces });
+        self.push(place, Event::Paces { node, paces });
     }
 
     /// Schedules a check of the disk for its next completion.
@@ -444,7 +436,7 @@ impl World {
         };
         // The core is notified slightly later than readers see the result.
         let delay = self.streams.store.between(1_000, 100_000);
-        self.after(delay, Happening::Local(place, Box::new(event.into())));
+        self.after(delay, Happening::Local(place, Box::new(event)));
         Ok(())
     }
 

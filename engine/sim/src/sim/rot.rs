@@ -20,7 +20,7 @@ use super::store::SimEngine;
 use super::trace::note;
 use super::world::{Place, World, index_of};
 use crate::cluster::replica_id;
-use crate::core::{Input, ReplicaId};
+use crate::core::{Event, ReplicaId};
 use crate::store::StorageEngine;
 use crate::store::values::ValueStore;
 use crate::store::values::repair::{Held, find};
@@ -242,6 +242,6 @@ impl World {
             repair::Body::NewerLog { .. } => "newer log",
         };
         note!(self.now, self.nodes[place.node].id, 0, kind, group = repair.shard, from = node);
-        self.push(place, Input::Repair { node, repair: Box::new(repair) });
+        self.push(place, Event::Repair { node, repair: Box::new(repair) });
     }
 }

@@ -13,9 +13,7 @@ use super::store::Image;
 use super::trace::note;
 use super::world::{Place, World, index_of};
 use crate::cluster::replica_id::generation_of;
-use crate::core::{
-    Arrival, Engine, Event, Input, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer,
-};
+use crate::core::{Arrival, Engine, Event, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
 use crate::data_dir::roster::Roster;
 use crate::store::StorageEngine;
 
@@ -134,11 +132,11 @@ impl World {
         let mut image = image.filter(|image| image.applied().index >= offer.index_min);
         let receiver = self.place(index_of(offer.node), self.core_of(offer.shard));
         if image.take_if(|_| self.lacks_room(receiver.node, offer)).is_some() {
-            self.push(receiver, Input::NoRoom { shard: offer.shard, short_bytes: 0 });
+            self.push(receiver, Event::NoRoom { shard: offer.shard, short_bytes: 0 });
         }
         match image {
             Some(image) => {
-                self.tell_receiver(offer, &image, Input::SnapshotOffered);
+                self.tell_receiver(offer, &image, Event::SnapshotOffered);
                 self.transfer(place, receiver.node, Task::Arrive { replica, offer, image });
             }
             None => {
@@ -149,7 +147,7 @@ impl World {
     }
 
     /// Queues the start or the end of a transfer, which needs no turn of its own.
-    fn tell_receiver(&mut self, offer: SnapshotOffer, image: &Image, input: fn(Arrival) -> Input) {
+    fn tell_receiver(&mut self, offer: SnapshotOffer, image: &Image, input: fn(Arrival) -> Event) {
         let node = &mut self.nodes[usize::try_from(offer.node - 1).expect("few nodes")];
         let slot = &mut node.cores[usize::try_from(offer.core).expect("few cores")];
         if slot.running.is_some() {
@@ -183,7 +181,7 @@ impl World {
                 Event::SnapshotReceived { from: offer.from, to: offer.to, term: offer.term, snapshot };
             self.push(receiver, event);
         }
-        self.tell_receiver(offer, image, Input::SnapshotEnded);
+        self.tell_receiver(offer, image, Event::SnapshotEnded);
         if self.is_current(place) {
             let outcome = match arrives {
                 true => Transfer::Complete,

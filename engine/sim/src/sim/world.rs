@@ -32,9 +32,7 @@ use super::watchers::{self, Watchers};
 use super::workload::Workload;
 use crate::cluster::{placement, replica_id};
 use crate::core::replica::Replica;
-use crate::core::{
-    AddedEffect, ConnectionId, Effect, Event, Input, Origin, Pressure, ReadStart, compaction_pressure,
-};
+use crate::core::{ConnectionId, Effect, Event, Origin, Pressure, ReadStart, compaction_pressure};
 use crate::data_dir::founding::{self, Decision};
 use crate::data_dir::identity::Stage;
 use crate::scripting::{self, Runner};
@@ -49,7 +47,7 @@ pub enum Happening {
     /// A core runs a turn.
     Turn(Place),
     /// An event arrives at a core from its own node.
-    Local(Place, Box<Input>),
+    Local(Place, Box<Event>),
     /// A core notices that its connection to a node has broken.
     Disconnect(Place, usize),
     /// The disk may have completed an operation.
@@ -453,8 +451,8 @@ impl World {
     }
 
     /// Puts an event into a core's inbox.
-    pub fn push(&mut self, place: Place, event: impl Into<Input>) {
-        self.nodes[place.node].cores[place.core].inbox.push_back(event.into());
+    pub fn push(&mut self, place: Place, event: Event) {
+        self.nodes[place.node].cores[place.core].inbox.push_back(event);
         self.wake(place);
     }
 
@@ -497,7 +495,7 @@ impl World {
         let mut effects = Vec::new();
         // Connections try their reads before the turn. Some reads skip that, like those from another core.
         slot.inbox.retain(|event| {
-            let Input::Event(Event::Request { origin, request }) = event else { return true };
+            let Event::Request { origin, request } = event else { return true };
             if handled_max.is_multiple_of(4) {
                 return true;
             }
@@ -516,13 +514,11 @@ impl World {
         while handled < handled_max
             && let Some(event) = slot.inbox.pop_front()
         {
-            took += hardware::time_of_input(&event);
-            core.handle_input(event);
+            took += hardware::time_of_event(&event);
+            core.handle(event);
             handled += 1;
         }
-        let (released, added) = core.settle_all();
-        effects.extend(released);
-        let added: Vec<_> = added.collect();
+        effects.extend(core.settle());
         let scripts: Vec<_> = core.take_script_tasks().collect();
         let slowed = core.take_slowed();
         self.counts.writes_waited += slowed.waited.iter().sum::<u64>();
@@ -534,7 +530,7 @@ impl World {
             slot.paused_until = self.now;
         }
         self.look(place)?;
-        self.end_turn(place, effects, added, scripts)?;
+        self.end_turn(place, effects, scripts)?;
         if again {
             self.wake(place);
         }
@@ -542,18 +538,11 @@ impl World {
         Ok(())
     }
 
-    fn end_turn(
-        &mut self,
-        place: Place,
-        effects: Vec<Effect>,
-        added: Vec<AddedEffect>,
-        scripts: Vec<scripting::Task>,
-    ) -> Verdict {
+    fn end_turn(&mut self, place: Place, effects: Vec<Effect>, scripts: Vec<scripting::Task>) -> Verdict {
         self.wait_for_split(place);
         for effect in effects {
             self.perform(place, effect)?;
         }
-        added.into_iter().for_each(|effect| self.perform_added(place, effect));
         scripts.into_iter().for_each(|task| self.begin_scripts(place, task));
         Ok(())
     }

@@ -21,7 +21,7 @@ use wal::{Checksum, Lsn, Remains, StreamId};
 use crate::cluster::{placement, replica_id};
 use crate::convert;
 use crate::core::creation::Opening;
-use crate::core::{AddedEffect, Core, Effect, ReplicaId, ReplicaSeed, usize_of};
+use crate::core::{Core, Effect, ReplicaId, ReplicaSeed, usize_of};
 
 /// The incarnation in reads of the log for other nodes. No replica has it.
 pub(in crate::core) const READER: u64 = u64::MAX - 1;
@@ -262,6 +262,6 @@ impl Core {
         // Entries belong to the group, whichever replica has them.
         let repair = Box::new(Repair { shard, from: self.config.node, body });
         let core = placement::core_of(shard, info.cores);
-        self.added_effects.push(AddedEffect::SendRepair { node, core, repair });
+        self.late_effects.push(Effect::SendRepair { node, core, repair });
     }
 }

@@ -4,7 +4,7 @@ use net::resp::Value;
 
 use super::programs::{WRITE, execute, replies};
 use super::*;
-use crate::core::{ApplyBatch, Effect, Input, STALLED};
+use crate::core::{ApplyBatch, Effect, Event, STALLED};
 
 fn key_in(shard: u32) -> String {
     (0..).map(|number| format!("k{number}")).find(|key| shard_of(key) == shard).unwrap()
@@ -27,7 +27,7 @@ fn begin_long(cluster: &mut Cluster, node: u64, shard: u32) -> Vec<ApplyBatch> {
     let (batches, others): (Vec<_>, Vec<_>) = held.into_iter().partition(|it| it.replica.shard == shard);
     assert_eq!(batches.len(), 1);
     cluster.node(node).perform(Effect::Apply(others));
-    cluster.node(node).core.handle_input(Input::LongJobs(vec![shard]));
+    cluster.node(node).core.handle(Event::LongJobs(vec![shard]));
     batches
 }
 

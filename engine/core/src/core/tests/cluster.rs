@@ -17,9 +17,8 @@ use crate::cluster::level::Level;
 use crate::cluster::{placement, replica_id};
 use crate::config::Config;
 use crate::core::{
-    self, AddedEffect, ApplyBatch, ConnectionId, Core, CoreConfig, Effect, Event, Input, Installed,
-    OpenedChild, Origin, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, SnapshotOffer, TakenSnapshot,
-    Transfer, Tuning,
+    self, ApplyBatch, ConnectionId, Core, CoreConfig, Effect, Event, Installed, OpenedChild, Origin,
+    ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, SnapshotOffer, TakenSnapshot, Transfer, Tuning,
 };
 use crate::data_dir::split_copy;
 use crate::machine::{Machine, SplitPlan, split};
@@ -99,7 +98,7 @@ pub struct Node {
     /// The batches that wait for a test to apply them; `None` if they are applied at once.
     pub held_batches: Option<Vec<ApplyBatch>>,
     /// The reports of followers and the messages about damage that the node must send.
-    inputs: Vec<(u64, Input)>,
+    inputs: Vec<(u64, Event)>,
     pub stopped: bool,
     /// True if the host stands still: nothing runs on it.
     pub asleep: bool,
@@ -180,6 +179,8 @@ pub fn core_config(id: u64, settings: &Settings) -> CoreConfig {
         },
         wal_retain_bytes: settings.wal_retain_bytes,
         log_bytes_max: settings.log_bytes_max,
+        replay_bytes: u64::MAX,
+        compresses: true,
         snapshots_sending_max: 2,
         hibernate: settings.hibernate,
         clock_skew_max_ms: 10_000,
@@ -261,15 +262,7 @@ impl Node {
             self.core.handle(event);
         }
         let (mut sent, mut offers) = (Vec::new(), Vec::new());
-        let (effects, added) = self.core.settle_all();
-        self.inputs.extend(added.filter_map(|effect| match effect {
-            AddedEffect::SendPaces { node, paces, .. } => Some((node, Input::Paces { node: self.id, paces })),
-            AddedEffect::SendRepair { node, repair, .. } => {
-                Some((node, Input::Repair { node: self.id, repair }))
-            }
-            _ => None,
-        }));
-        for effect in effects.collect::<Vec<Effect>>() {
+        for effect in self.core.settle().collect::<Vec<Effect>>() {
             match effect {
                 Effect::Apply(batches) if self.held_batches.is_some() => {
                     self.held_batches.get_or_insert_default().extend(batches);
@@ -290,7 +283,13 @@ impl Node {
                 Effect::SendSnapshot { replica, offer, .. } => offers.push((replica, offer)),
                 Effect::DropSnapshot { .. } => self.dropped_snapshots += 1,
                 Effect::Stopped => self.stopped = true,
-                Effect::MapChanged(_) => {}
+                Effect::SendPaces { node, paces, .. } => {
+                    self.inputs.push((node, Event::Paces { node: self.id, paces }))
+                }
+                Effect::SendRepair { node, repair, .. } => {
+                    self.inputs.push((node, Event::Repair { node: self.id, repair }))
+                }
+                Effect::MapChanged(_) | Effect::DiscardData { .. } | Effect::Resolve(_) => {}
                 other => self.perform(other),
             }
         }
@@ -491,8 +490,8 @@ impl Cluster {
             }
         }
         for (to, input) in std::mem::take(&mut self.nodes[position].inputs) {
-            if matches!(input, Input::Paces { .. }) || !(self.cut.contains(&from) || self.cut.contains(&to)) {
-                self.node(to).core.handle_input(input);
+            if matches!(input, Event::Paces { .. }) || !(self.cut.contains(&from) || self.cut.contains(&to)) {
+                self.node(to).core.handle(input);
             }
         }
         for (replica, offer) in offers {

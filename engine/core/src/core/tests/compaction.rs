@@ -7,7 +7,7 @@ use super::put;
 fn a_long_log_shrinks_soon_after_a_flush() {
     let (mut cluster, large) = (Cluster::new(), "x".repeat(60 << 10));
     let (leader, shard) = (cluster.leader_of("k"), shard_of("k"));
-    cluster.node(leader).core.set_replay_bytes(2 << 20);
+    cluster.node(leader).core.config.replay_bytes = 2 << 20;
     for _ in 0..50 {
         cluster.do_at_leader("k", put("k", &large)).unwrap();
     }

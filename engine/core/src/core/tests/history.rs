@@ -10,7 +10,7 @@ use crate::cluster::backlog::CatchUp;
 use crate::cluster::backup::wire::{Ask, Told};
 use crate::cluster::backup::{Mode, Registration};
 use crate::cluster::level;
-use crate::core::{Arrival, Event, Input, ReceivedSnapshot};
+use crate::core::{Arrival, Event, ReceivedSnapshot};
 use crate::width::usize_of;
 
 const KEY: &str = "k";
@@ -213,7 +213,7 @@ fn transfer_outlasts_a_change_of_the_leader() {
         let (_, replica, offer) = cluster.held_offers.pop().unwrap();
         let (meta, place) = cluster.node(sender).checkpoint(replica);
         let arrival = Arrival { shard, term: offer.term, index: meta.index.0 };
-        cluster.node(away).core.handle_input(Input::SnapshotOffered(arrival));
+        cluster.node(away).core.handle(Event::SnapshotOffered(arrival));
         write(&mut cluster, 1);
         cluster.node(sender).events.push_back(Event::Shutdown);
         cluster.pass_until("the next leader", 3_000, |cluster| cluster.leader(shard) == Some(next));
@@ -228,7 +228,7 @@ fn transfer_outlasts_a_change_of_the_leader() {
             let (from, to, term) = (offer.from, offer.to, offer.term);
             cluster.node(away).core.handle(Event::SnapshotReceived { from, to, term, snapshot });
         }
-        cluster.node(away).core.handle_input(Input::SnapshotEnded(arrival));
+        cluster.node(away).core.handle(Event::SnapshotEnded(arrival));
         cluster.pass(5_000);
         let [own, other] = [away, next].map(|node| cluster.node(node).shard(shard).unwrap().applied);
         assert_eq!((own == other, cluster.held_offers.is_empty()), (is_complete, is_complete));

@@ -12,7 +12,7 @@ use super::operators::operate;
 use super::{get, put, value};
 use crate::cluster::level::Level;
 use crate::cluster::replica_id;
-use crate::core::{Event, Input};
+use crate::core::Event;
 
 fn admin(cluster: &mut Cluster, shard: u32, op: AdminOp) -> Result<Answer, Refusal> {
     cluster.do_at_shard(shard, Op::Admin(op))
@@ -154,7 +154,7 @@ fn replica_that_is_set_aside_stays_although_room_is_wanted_and_a_snapshot_is_off
     set_aside(&mut cluster, [(shard, 1_000_000)].into());
     let core = &mut cluster.node(2).core;
     core.history_mut().is_room_wanted = true;
-    core.handle_input(Input::SnapshotOffered(crate::core::Arrival { shard, term: 1, index: 1 }));
+    core.handle(Event::SnapshotOffered(crate::core::Arrival { shard, term: 1, index: 1 }));
     cluster.pass(2_000);
     assert!(cluster.node(2).forgotten.is_empty());
 }

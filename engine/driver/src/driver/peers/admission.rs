@@ -5,7 +5,7 @@ use net::peer::{PeerHello, Run};
 use net::protocol::{ErrorCode, ErrorReport};
 
 use super::Peers;
-use crate::core::Input;
+use crate::core::Event;
 use crate::driver::clients::report;
 use crate::driver::{copies, handshake};
 use crate::lock;
@@ -58,7 +58,7 @@ impl Peers {
     /// Tells the core if the node was set back. Call it before the core gets any message of a connection.
     pub fn report_set_back(&self) {
         if lock(&self.runs).was_set_back() && !self.knows_set_back.replace(true) {
-            self.inbox.push(Input::SetBack);
+            self.inbox.push(Event::SetBack);
         }
     }
 }

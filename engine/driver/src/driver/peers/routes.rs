@@ -12,7 +12,7 @@ use net::transport::{Connection, ConnectionConfig};
 
 use super::Peers;
 use crate::cluster::routes::{Link, Probe, TICK_MS, Way};
-use crate::core::Input;
+use crate::core::Event;
 use crate::driver::handshake::CONNECT_TIMEOUT;
 use crate::driver::{Driver, executor};
 use crate::lock;
@@ -35,7 +35,7 @@ impl Driver {
                     .iter()
                     .filter(|it| it.relay != way_in(&former, it.node))
                     .for_each(|it| self.reroute(it));
-                self.inbox.push(Input::Links(links));
+                self.inbox.push(Event::Links(links));
             }
             // Forwarded programs survive a new route only with a session.
             self.calls

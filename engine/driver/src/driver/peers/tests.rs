@@ -8,7 +8,7 @@ use net::map::ClusterMap;
 use net::transport::Listener;
 
 use super::*;
-use crate::core::Input;
+use crate::core::Event;
 
 const SOON: Duration = Duration::from_secs(5);
 
@@ -48,7 +48,7 @@ impl Node {
         let begun = Instant::now();
         while begun.elapsed() < SOON {
             match self.peers.inbox.pop() {
-                Some(Input::Event(Event::PeerLost { node: 2, is_connected })) => return is_connected,
+                Some(Event::PeerLost { node: 2, is_connected }) => return is_connected,
                 Some(_) => {}
                 None => glommio::timer::sleep(Duration::from_millis(5)).await,
             }

@@ -4,7 +4,7 @@ use raft::{Entry, LogReadError};
 use wal::{ReadExtent, ReadPlan, SegmentId};
 
 use crate::convert;
-use crate::core::Input;
+use crate::core::Event;
 use crate::sim::trace::note;
 use crate::sim::world::{Place, World};
 use crate::width::{u64_of, usize_of};
@@ -38,7 +38,7 @@ impl World {
             self.damage_read(place, plan, &mut buffers);
         }
         let entries = plan.decode(&buffers).map_err(|_| {
-            plan.extents().iter().for_each(|extent| self.push(place, Input::DamagedSegment(extent.segment)));
+            plan.extents().iter().for_each(|extent| self.push(place, Event::DamagedSegment(extent.segment)));
             LogReadError::Compacted
         })?;
         Ok(entries.into_iter().map(convert::raft_entry).collect())

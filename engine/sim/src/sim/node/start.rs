@@ -100,9 +100,6 @@ impl CoreSlot {
         let machine =
             Core::new(setup.core_config(node, core, starting.level), map.clone(), wal, seeds, rng.next());
         let mut machine = machine.expect("the configuration is valid");
-        if setup.plan.store.values.replay_bytes > 0 {
-            machine.set_replay_bytes(setup.plan.store.values.replay_bytes);
-        }
         setup.limit_history(&mut machine, rng);
         machine.keep_lost(self.sealed.keys().map(|held| held.0).collect());
         machine.refill_logs(refilling);

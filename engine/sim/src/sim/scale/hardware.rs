@@ -4,7 +4,7 @@
 
 use net::peer::{GroupBody, GroupMessage, PeerEntry};
 
-use crate::core::{Effect, Event, Input};
+use crate::core::{Effect, Event};
 use crate::machine::command::bundled_puts;
 use crate::width::u64_of;
 
@@ -53,10 +53,10 @@ fn entries_in(message: &GroupMessage) -> &[PeerEntry] {
 }
 
 /// Returns the CPU time of an event. That of a put includes its apply and its answer.
-pub fn time_of_input(input: &Input) -> u64 {
-    match input {
-        Input::Event(Event::Request { .. }) => LED_PUT,
-        Input::Event(Event::Peer { messages, .. }) => {
+pub fn time_of_event(event: &Event) -> u64 {
+    match event {
+        Event::Request { .. } => LED_PUT,
+        Event::Peer { messages, .. } => {
             let puts =
                 messages.iter().flat_map(entries_in).map(|entry| bundled_puts(&entry.data).unwrap_or(1));
             FRAME + FOLLOWED_PUT * u64_of(puts.sum())
