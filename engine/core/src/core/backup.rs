@@ -56,7 +56,10 @@ impl Core {
                     Some(stored) => {
                         // A process may ask again for an entry that the leader has dropped. It still needs the later ones.
                         let dropped = replica.log().first_index().0.saturating_sub(1);
-                        replica.set_backup_stored(Index(stored.max(dropped)).min(replica.raft.committed()));
+                        replica.backup.set_stored(
+                            &replica.raft,
+                            Index(stored.max(dropped)).min(replica.raft.committed()),
+                        );
                     }
                     None => {}
                 }
@@ -72,7 +75,7 @@ impl Core {
                 self.answer(origin, request, Ok(told.answer()));
             }
             Ask::Hold { ms } => {
-                replica.hold_commit(ms, self.now);
+                replica.backup.hold(&mut replica.raft, ms, self.now);
                 let told = Told::Held { index: replica.raft.committed().0, wall_ms };
                 // Only ticks end a hold that is never confirmed.
                 self.shards.activate(shard, self.now);

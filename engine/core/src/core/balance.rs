@@ -35,9 +35,9 @@ impl Core {
         for shard in self.shards.awake() {
             let replica = self.shards.replica(shard);
             let Some(preferred) = self.conditions().preferred(replica) else { continue };
-            let is_healthy = replica.is_healthy(preferred, BEHIND_MAX)
+            let is_healthy = replica.health().is_healthy(preferred, BEHIND_MAX)
                 && self.conditions().may_follow(preferred, replica, Reason::Preference)
-                && !replica.outpaces(preferred)
+                && !replica.pacing.outpaces(&replica.apply.backlog, preferred)
                 // The preferred node may lack the history, and would begin the transfer of a snapshot again.
                 && !is_history_awaited(replica, &self.peers, self.now)
                 && !self.sending.is_awaited(replica.id, self.now);

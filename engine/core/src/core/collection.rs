@@ -42,7 +42,7 @@ impl Collection {
                 (steps, self.next_walked) = (steps + 1, shard + 1);
                 effects.push(Effect::Read(task));
             }
-            if replica.propose_collection(clock) {
+            if replica.garbage.propose_collection(&mut replica.raft, clock) {
                 shards.note_activity(shard, clock.now);
             }
         }

@@ -117,7 +117,8 @@ impl Core {
             if is_long {
                 replica.retention.query_soon(self.now);
             }
-            if replica.is_snapshot_due(snapshot_interval, snapshot_threshold_bytes, self.now) {
+            if replica.snapshots.is_due(&replica.raft, snapshot_interval, snapshot_threshold_bytes, self.now)
+            {
                 snapshots::take_snapshot(replica, self.now, &mut self.effects);
             }
             query_durable(replica, false, self.now, &mut self.effects);
@@ -193,13 +194,17 @@ pub(super) fn propose(replica: &mut Replica, entries_min: u64, policy: Policy<'_
     let index = replica.raft.peers().map(position).chain(policy.needed_by_backup(replica)).min();
     // The followers keep a segment for each entry that has left their logs, until they hear that the backup has stored it.
     let is_kept = policy.is_backed_up(replica) && replica.retention.compacted > replica.retention.agreed;
-    replica.propose_compaction(index, if is_kept { entries_min.min(KEPT_ENTRIES_MIN) } else { entries_min })
+    replica.retention.propose_compaction(
+        &mut replica.raft,
+        index,
+        if is_kept { entries_min.min(KEPT_ENTRIES_MIN) } else { entries_min },
+    )
 }
 
 /// Queries the durable position of a state machine, if it may have changed. If `flush` is set, the state
 /// machine is first flushed up to its applied index.
 pub(super) fn query_durable(replica: &mut Replica, flush: bool, now: Nanos, effects: &mut Vec<Effect>) {
-    if replica.begin_durable_query(flush, now) {
+    if replica.retention.begin_durable_query(&replica.raft, flush, now) {
         effects.push(Effect::QueryDurable {
             replica: replica.id,
             engine: Engine(replica.engine.clone()),

@@ -105,7 +105,7 @@ impl Core {
             matches!(request.op, Op::Write { .. } | Op::Execute { consistency: Access::Write(_), .. });
         if writes
             && replica.raft.is_leader()
-            && replica.fitness_of(replica.raft.id(), self.now) == Fitness::Halted
+            && replica.health().fitness_of(replica.raft.id(), self.now) == Fitness::Halted
         {
             return Err(Refusal::Unavailable {
                 why: "the shard's leader has halted at an entry that it cannot apply".to_owned(),

@@ -96,9 +96,13 @@ impl Comparison {
             if facts.reports.is_splitting(shards.replica(shard), facts.map) {
                 continue;
             }
-            let Some(first) = shards.replica(shard).next_part(facts.now) else { continue };
+            let replica = shards.replica(shard);
+            let Some(first) = replica.digests.next_part(&replica.raft, &replica.members, facts.now) else {
+                continue;
+            };
             shards.wake(shard, facts.now);
-            if shards.replica_mut(shard).propose_digest(first, interval, facts.now) {
+            let replica = shards.replica_mut(shard);
+            if replica.digests.propose(&mut replica.raft, first, interval, facts.now) {
                 self.last = shard;
                 shards.touch(shard);
                 return;
@@ -111,7 +115,7 @@ impl Comparison {
         self.digests -= 1;
         let (Some(replica), Some(digest)) = (replica, digest) else { return };
         if replica.raft.is_leader() {
-            return replica.on_own_digest(digest);
+            return replica.digests.on_own_digest(&replica.raft, digest);
         }
         // Without a leader, nobody compares.
         let Some(leader) = replica.raft.leader() else { return };
@@ -121,7 +125,10 @@ impl Comparison {
 }
 
 fn compare(replica: &mut Replica, now: Nanos, counters: &mut Counters) {
-    let Some((count, difference)) = replica.compare_digests(now) else { return };
+    let Some((count, difference)) = replica.digests.compare(replica.members.iter().map(|id| id.0), now)
+    else {
+        return;
+    };
     counters.digests_compared += u64::from(count > 1);
     if let Some(difference) = difference {
         counters.digest_differences += 1;

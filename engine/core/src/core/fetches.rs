@@ -91,9 +91,9 @@ impl Fetches {
                 self.waiting.push_back((replica.id, *fetch));
                 continue;
             }
-            let fetch = replica.gaps.narrow(*fetch);
+            let fetch = replica.repair.gaps.narrow(*fetch);
             if read(replica, &fetch, effects) {
-                replica.gaps.note_reading(fetch);
+                replica.repair.gaps.note_reading(fetch);
             }
         }
     }
@@ -112,7 +112,9 @@ impl Fetches {
         let late = late.filter_map(|id| shards.current(id));
         self.allowance.has_reads = late.clone().next().is_some();
         // The clients of such a shard wait for the reads, or are slowed down until they end.
-        if late.clone().any(|replica| replica.lacks_majority() || replica.pacing.has_brake()) {
+        if late.clone().any(|replica| {
+            replica.pacing.lacks_majority(&replica.raft, &replica.members) || replica.pacing.has_brake()
+        }) {
             self.allowance.slow_commits = 0;
         }
         self.allowance.tick(late.map(|it| it.pacing.committed_within(tick)).sum(), tick);
@@ -132,8 +134,10 @@ impl Fetches {
             let Some(replica) = shards.current_mut(*id) else { return false };
             // Raft no longer waits for a read without a follower.
             let mut peers = replica.raft.peers().filter(|peer| peer.next_index == fetch.low).peekable();
-            let is_ready =
-                |peer: PeerStatus| peer.inflight_bytes < window_bytes && !replica.is_saturated(peer.node);
+            let is_ready = |peer: PeerStatus| {
+                peer.inflight_bytes < window_bytes
+                    && !replica.pacing.is_saturated(&replica.raft, &replica.members, peer.node)
+            };
             let may_begin = self.reading.len() < READS_MAX && (peers.peek().is_none() || peers.any(is_ready));
             drop(peers);
             if may_begin && read(replica, fetch, effects) {

@@ -77,7 +77,9 @@ impl Core {
             self.hand_over_all(Reason::Backlog, |core, leader| {
                 core.throttle.compaction > Pressure::NONE && !core.sending.is_awaited(leader.id, core.now)
             });
-            self.hand_over_all(Reason::Damage, |core, it| it.unfitness_of(it.raft.id(), core.now).is_some());
+            self.hand_over_all(Reason::Damage, |core, it| {
+                it.health().unfitness_of(it.raft.id(), core.now).is_some()
+            });
             self.hand_over_all(Reason::Clock, |core, _| core.clocks.is_wrong);
         }
     }

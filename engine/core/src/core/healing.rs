@@ -91,7 +91,8 @@ impl Parts<'_> {
 
     fn send_to_others(&mut self, replica: &Replica, body: &Body) {
         replica
-            .others()
+            .members
+            .others(&replica.raft)
             .iter()
             .for_each(|other| self.send(replica, replica_id::node_of(other.0), body.clone()));
     }
@@ -141,20 +142,20 @@ impl Healer {
         if checks {
             let is_allowed = parts.facts.map.level >= level::REDIS_LIMITS;
             for replica in shards.hosted_mut() {
-                replica.healing.can_fetch = is_allowed && replica.has_others();
-                replica.healing.forget_old_reports(parts.facts.now);
+                replica.repair.healing.can_fetch = is_allowed && replica.members.has_others();
+                replica.repair.healing.forget_old_reports(parts.facts.now);
                 let is_damaged = replica.engine.is_damaged();
-                replica.healing.is_active |= is_damaged || replica.copies.is_disputed;
-                let needs_restart = is_damaged && !is_allowed && replica.has_others();
-                if needs_restart && !replica.healing.needs_restart {
+                replica.repair.healing.is_active |= is_damaged || replica.repair.copies.is_disputed;
+                let needs_restart = is_damaged && !is_allowed && replica.members.has_others();
+                if needs_restart && !replica.repair.healing.needs_restart {
                     tracing::warn!(
                         shard = replica.id.shard,
                         "damaged data is not repaired below feature level 7; restart the node, which replaces the replica"
                     );
                 }
-                replica.healing.needs_restart = needs_restart;
+                replica.repair.healing.needs_restart = needs_restart;
             }
-            self.active = shards.matching(|replica| replica.healing.is_active);
+            self.active = shards.matching(|replica| replica.repair.healing.is_active);
         }
         self.has_halted_leader = false;
         for shard in self.active.clone() {
@@ -164,7 +165,8 @@ impl Healer {
 
     /// Does what is due for one replica.
     pub fn advance(&mut self, shard: u32, shards: &mut Shards, parts: &mut Parts<'_>) {
-        self.paused = self.paused.filter(|id| shards.current(*id).is_some_and(|it| it.healing.is_paused));
+        self.paused =
+            self.paused.filter(|id| shards.current(*id).is_some_and(|it| it.repair.healing.is_paused));
         let (Some(replica), now) = (shards.get_mut(shard), parts.facts.now) else { return };
         let id = replica.id;
         let mut read = |fetch, plan| parts.effects.push(Effect::ReadWal { replica: id, fetch, plan });
@@ -173,52 +175,55 @@ impl Healer {
                 parts.send_to_others(replica, &request);
             }
         }
-        let (is_damaged, halted) = (replica.engine.is_damaged(), replica.halted_for(now));
+        let (is_damaged, halted) = (replica.engine.is_damaged(), replica.apply.halted_for(now));
         let soundness = replica.engine.soundness();
-        replica.healing.needs_copy = soundness.needs_copy;
-        replica.healing.note_values(is_damaged, soundness.damaged_values > 0, now);
-        if is_damaged && now >= replica.healing.ask_at {
-            let pause = if replica.healing.asks < FIRST_ASKS.1 { FIRST_ASKS.0 } else { PAUSE };
-            replica.healing.ask_at = now.saturating_add(pause);
+        replica.repair.healing.needs_copy = soundness.needs_copy;
+        replica.repair.healing.note_values(is_damaged, soundness.damaged_values > 0, now);
+        if is_damaged && now >= replica.repair.healing.ask_at {
+            let pause = if replica.repair.healing.asks < FIRST_ASKS.1 { FIRST_ASKS.0 } else { PAUSE };
+            replica.repair.healing.ask_at = now.saturating_add(pause);
             replica.begin_repair_job(Job::Survey, parts.clock, parts.outputs);
         }
         let source = copy_source(replica, now);
         let may_pause = halted.is_some() || self.paused.is_none_or(|id| id == replica.id);
         let source = source.filter(|_| may_pause);
-        let is_paused = source.is_some() && replica.healing.needs_copy;
-        if is_paused && !replica.healing.is_paused {
+        let is_paused = source.is_some() && replica.repair.healing.needs_copy;
+        if is_paused && !replica.repair.healing.is_paused {
             tracing::warn!(shard, "the tables of this replica are damaged, so it waits for a snapshot");
-            (self.paused, replica.healing.report_at) = (self.paused.or(Some(replica.id)), now);
+            (self.paused, replica.repair.healing.report_at) = (self.paused.or(Some(replica.id)), now);
         }
-        replica.healing.is_paused = is_paused;
-        replica.follow_room();
-        let waits = is_paused || replica.gap_ahead().is_some() || replica.is_to_discard(now);
+        replica.repair.healing.is_paused = is_paused;
+        replica.repair.follow_room(&replica.raft, &replica.apply);
+        let waits = is_paused
+            || replica.repair.gaps.ahead(&replica.raft).is_some()
+            || replica.health().is_to_discard(now);
         if replica.continue_rebuild(parts.clock, parts.outputs) || waits {
             *parts.queued_bytes -= replica.apply.park();
         } else if replica.apply.is_parked()
             && !replica.snapshots.is_receiving()
-            && (halted.is_none() || now >= replica.healing.retry_at)
+            && (halted.is_none() || now >= replica.repair.healing.retry_at)
         {
-            replica.healing.retry_at = now.saturating_add(PAUSE);
+            replica.repair.healing.retry_at = now.saturating_add(PAUSE);
             *parts.queued_bytes += replica.apply.unpark(now);
         }
         if replica.may_discard(now) {
             let engine = Engine(replica.discard_data(now));
             parts.late.push(Effect::DiscardData { replica: id, engine });
-            (replica.healing.refusals, replica.healing.copy_at) = (0, now.saturating_add(PAUSE));
+            (replica.repair.healing.refusals, replica.repair.healing.copy_at) =
+                (0, now.saturating_add(PAUSE));
         }
         report(replica, source, parts);
         if parts.facts.map.level >= level::INTACT_COPIES && !Mutation::AwaitLostValue.is_active() {
             replica.continue_loss(parts.clock, parts.outputs);
         }
-        let fitness = replica.fitness_of(replica.raft.id(), now);
+        let fitness = replica.health().fitness_of(replica.raft.id(), now);
         self.has_halted_leader |= replica.raft.is_leader() && fitness == Fitness::Halted;
         let is_active = is_damaged
             || halted.is_some()
             || replica.apply.is_parked()
-            || replica.copies.is_disputed
-            || replica.has_gap();
-        let healing = &mut replica.healing;
+            || replica.repair.copies.is_disputed
+            || replica.repair.has_gap();
+        let healing = &mut replica.repair.healing;
         if !is_active {
             (healing.asks, healing.refusals, healing.wants) = Default::default();
         }
@@ -231,11 +236,12 @@ impl Healer {
         let (Some(replica), now) = (shards.current_mut(id), parts.facts.now) else { return };
         match done {
             Done::Wanted(values) if !values.is_empty() => {
-                replica.loss.note_wanted(replica.raft.id(), &values);
+                replica.repair.loss.note_wanted(replica.raft.id(), &values);
                 parent::ask(replica, &values, parts);
-                let (others, turn) = (replica.others(), usize_of(replica.healing.asks));
-                replica.healing.asks = replica.healing.asks.wrapping_add(1);
-                replica.healing.wants.note_own(&values, &others, now);
+                let (others, turn) =
+                    (replica.members.others(&replica.raft), usize_of(replica.repair.healing.asks));
+                replica.repair.healing.asks = replica.repair.healing.asks.wrapping_add(1);
+                replica.repair.healing.wants.note_own(&values, &others, now);
                 // The others keep the value that an entry has replaced only until their next flush.
                 let count = if replica.apply.is_halted() { others.len() } else { 1 };
                 let asked = others.iter().cycle().skip(turn % others.len().max(1)).take(count);
@@ -255,7 +261,7 @@ impl Healer {
                 parts.send_to_others(replica, &Body::WantedSpan(span));
             }
             Done::Scrubbing => {
-                replica.copies.note_scrubbing();
+                replica.repair.copies.note_scrubbing();
                 parts.scrub.is_requested |= parts.scrub.is_served;
             }
             Done::Renounced(asker, Some(own)) => {
@@ -264,7 +270,7 @@ impl Healer {
             }
             Done::Restored(count @ 1..) => {
                 tracing::info!(shard = id.shard, count, "repaired damaged values from another replica");
-                let healing = &mut replica.healing;
+                let healing = &mut replica.repair.healing;
                 (healing.asks, healing.ask_at, healing.retry_at) = (0, now, now);
                 healing.wants = Default::default();
                 self.advance(id.shard, shards, parts);
@@ -281,22 +287,23 @@ impl Healer {
             return parent::on_message(replica, node, body, parts);
         }
         // Each member may be asked: its data are those of the shard at some entry.
-        if replica_id::node_of(from) != node || !replica.others().contains(&NodeId(from)) {
+        if replica_id::node_of(from) != node || !replica.members.others(&replica.raft).contains(&NodeId(from))
+        {
             return;
         }
         let is_from_leader = replica.raft.leader() == Some(NodeId(from));
         match body {
             Body::Wanted(wanted) => {
-                replica.loss.note_wanted(NodeId(from), &wanted);
-                replica.healing.wants.note_other(NodeId(from), &wanted);
+                replica.repair.loss.note_wanted(NodeId(from), &wanted);
+                replica.repair.healing.wants.note_other(NodeId(from), &wanted);
                 replica.begin_repair_job(Job::Supply(node, wanted), parts.clock, parts.outputs)
             }
-            Body::Values(values) if replica.healing.is_active => {
-                replica.note_markers(&values);
+            Body::Values(values) if replica.repair.healing.is_active => {
+                replica.repair.loss.note_markers(&replica.raft, &replica.apply, &values);
                 replica.begin_repair_job(Job::Restore(values), parts.clock, parts.outputs);
             }
             Body::Unfit(unfit) => {
-                replica.healing.note_unfit(from, unfit, now);
+                replica.repair.healing.note_unfit(from, unfit, now);
                 if matches!(unfit, Unfit::Halted { .. })
                     && let Some(body) = split::awaited(replica, parts.facts)
                 {
@@ -304,26 +311,28 @@ impl Healer {
                 }
             }
             Body::HasSplit { at, into } => replica.splits.passed = Some((at, into)),
-            Body::Compared { agrees } if is_from_leader => replica.copies.is_disputed = !agrees,
+            Body::Compared { agrees } if is_from_leader => replica.repair.copies.is_disputed = !agrees,
             Body::Verify { placement, after } => {
                 // A follower's need comes without a new placement.
                 if !is_from_leader {
-                    replica.copies.demand_scrub_after(after);
+                    replica.repair.copies.demand_scrub_after(after);
                 }
-                replica.follow_scrub(parts.scrub.is_log_intact(), now);
+                replica.repair.copies.follow_scrub(replica.engine.as_ref(), parts.scrub.is_log_intact(), now);
                 let is_intact = replica.verify(placement, after, parts.clock, parts.outputs);
-                if is_intact && replica.can_spare(NodeId(from), |node| parts.facts.peers.is_silent(node)) {
+                if is_intact
+                    && replica.health().can_spare(NodeId(from), |node| parts.facts.peers.is_silent(node))
+                {
                     parts.send(replica, node, Body::Intact { placement });
                 }
             }
-            Body::Intact { placement } => replica.copies.note_intact(NodeId(from), placement),
+            Body::Intact { placement } => replica.repair.copies.note_intact(NodeId(from), placement),
             Body::Renounce(held) if is_from_leader && replica.apply.halt.is_some() => {
                 replica.begin_repair_job(Job::Renounce(Some(node), held), parts.clock, parts.outputs);
             }
-            Body::Renounced(held) => replica.loss.note_renounced(NodeId(from), &held),
+            Body::Renounced(held) => replica.repair.loss.note_renounced(NodeId(from), &held),
             Body::WantsCopy { index } => self.send_copy(replica, from, index, parts),
-            Body::NoCopy if now >= replica.healing.copy_at => {
-                let healing = &mut replica.healing;
+            Body::NoCopy if now >= replica.repair.healing.copy_at => {
+                let healing = &mut replica.repair.healing;
                 healing.refusals = (healing.refusals + 1).min(DOUBLINGS_MAX);
                 healing.copy_at = now.saturating_add(PAUSE.times(1 << healing.refusals));
             }
@@ -343,7 +352,8 @@ impl Healer {
     fn send_copy(&mut self, replica: &Replica, to: u64, position: u64, parts: &mut Parts<'_>) {
         let (Parts { facts, .. }, node, shard) = (&*parts, replica_id::node_of(to), replica.id.shard);
         // A member that passes over a split makes no replica of the child.
-        let is_unable = !replica.is_copyable(facts.now) || facts.reports.is_splitting(replica, facts.map);
+        let is_unable =
+            !replica.health().is_copyable(facts.now) || facts.reports.is_splitting(replica, facts.map);
         if is_unable {
             return parts.send(replica, node, Body::NoCopy);
         }
@@ -352,7 +362,7 @@ impl Healer {
             self.sending.is_none() && facts.now >= self.send_at && replica.raft.applied().0 >= position;
         let Some(core) = facts.peers.core_for(node, shard).filter(|_| follows && is_due) else { return };
         let (from, term, index_min) =
-            (replica.raft.id().0, replica.raft.term().0, replica.copy_index_min(position));
+            (replica.raft.id().0, replica.raft.term().0, replica.log().copy_index_min(position));
         tracing::info!(shard, node, index_min, "sending a snapshot to replace damaged data");
         self.sending = Some((replica.id, to));
         if facts.now >= self.send_at.saturating_add(FAILURES_MAX.1) {
@@ -404,7 +414,11 @@ pub(super) fn ask_for_intact(shards: &mut Shards, parts: &mut Parts<'_>) {
             continue;
         };
         let (placed, is_to_split) = (&plan.placed, plan.split.is_some_and(|it| replica.may_split(it.at)));
-        replica.follow_scrub(parts.scrub.is_log_intact(), parts.facts.now);
+        replica.repair.copies.follow_scrub(
+            replica.engine.as_ref(),
+            parts.scrub.is_log_intact(),
+            parts.facts.now,
+        );
         let Some(body) = replica.ask_for_intact(placed, is_to_split, parts.clock, parts.outputs) else {
             continue;
         };
@@ -419,38 +433,43 @@ pub(super) fn ask_for_intact(shards: &mut Shards, parts: &mut Parts<'_>) {
 /// Lets the leaders tell the members whose data differ from those of the majority, and those of which that is no longer true.
 fn tell_disputed(shards: &mut Shards, parts: &mut Parts<'_>) {
     let now = parts.facts.now;
-    let is_known = |replica: &Replica, id| replica.fitness_of(id, now) == Fitness::Disputed;
+    let is_known = |replica: &Replica, id| replica.health().fitness_of(id, now) == Fitness::Disputed;
     let has_dispute =
-        |it: &Replica| !it.differing().is_empty() || it.members.iter().any(|id| is_known(it, id));
+        |it: &Replica| !it.health().differing().is_empty() || it.members.iter().any(|id| is_known(it, id));
     for shard in shards.matching(|replica| replica.raft.is_leader() && has_dispute(replica)) {
         let replica = shards.replica_mut(shard);
-        for id in replica.others() {
-            if let Some(agrees) = replica.agrees(id).filter(|agrees| *agrees == is_known(replica, id)) {
+        for id in replica.members.others(&replica.raft) {
+            if let Some(agrees) =
+                replica.health().agrees(id).filter(|agrees| *agrees == is_known(replica, id))
+            {
                 parts.send(replica, replica_id::node_of(id.0), Body::Compared { agrees });
             }
         }
-        if let Some(agrees) = replica.agrees(replica.raft.id()) {
-            replica.copies.is_disputed = !agrees;
+        if let Some(agrees) = replica.health().agrees(replica.raft.id()) {
+            replica.repair.copies.is_disputed = !agrees;
         }
     }
 }
 
 /// Returns the leader, if the replica should ask it for a copy.
 fn copy_source(replica: &Replica, now: Nanos) -> Option<NodeId> {
-    let healing = &replica.healing;
-    let is_needed = healing.needs_copy || replica.halted_for(now).is_some_and(|time| time >= COPY_AFTER);
-    let is_able = |id: &NodeId| *id != replica.raft.id() && replica.fitness_of(*id, now) == Fitness::Fit;
+    let healing = &replica.repair.healing;
+    let is_needed =
+        healing.needs_copy || replica.apply.halted_for(now).is_some_and(|time| time >= COPY_AFTER);
+    let is_able =
+        |id: &NodeId| *id != replica.raft.id() && replica.health().fitness_of(*id, now) == Fitness::Fit;
     replica.raft.leader().filter(|id| is_needed && healing.can_fetch && now >= healing.copy_at && is_able(id))
 }
 
 /// Tells the other members that the replica is unfit, if it is, and asks the `source` for a copy.
 fn report(replica: &mut Replica, source: Option<NodeId>, parts: &mut Parts<'_>) {
     let now = parts.facts.now;
-    let is_due = replica.healing.can_fetch && now >= replica.healing.report_at;
-    let Some(unfit) = replica.unfitness(now).filter(|_| is_due) else { return };
-    replica.healing.report_at = now.saturating_add(PAUSE);
+    let is_due = replica.repair.healing.can_fetch && now >= replica.repair.healing.report_at;
+    let Some(unfit) = replica.health().unfitness(now).filter(|_| is_due) else { return };
+    replica.repair.healing.report_at = now.saturating_add(PAUSE);
     parts.send_to_others(replica, &Body::Unfit(unfit));
-    if let Some((leader, request)) = replica.raft.leader().zip(replica.ask_for_room())
+    if let Some((leader, request)) =
+        replica.raft.leader().zip(replica.repair.ask_for_room(&replica.raft, &replica.apply))
         && parts.facts.map.level >= level::INTACT_COPIES
     {
         parts.send(replica, replica_id::node_of(leader.0), request);
@@ -459,7 +478,11 @@ fn report(replica: &mut Replica, source: Option<NodeId>, parts: &mut Parts<'_>) 
     let is_ready =
         !replica.snapshots.is_receiving() && (replica.apply.is_drained() || replica.apply.is_halted());
     if let Some(leader) = source.filter(|_| is_ready) {
-        let index = replica.position().max(replica.gap_ahead().map(|gap| gap.low).unwrap_or_default()).0;
+        let index = replica
+            .apply
+            .position(&replica.raft)
+            .max(replica.repair.gaps.ahead(&replica.raft).map(|gap| gap.low).unwrap_or_default())
+            .0;
         parts.send(replica, replica_id::node_of(leader.0), Body::WantsCopy { index });
     }
 }

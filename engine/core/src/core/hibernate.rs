@@ -39,7 +39,7 @@ impl Core {
             None => None,
         };
         if let Some(heard) = heard {
-            replica.note_up_to_date(heard);
+            replica.freshness.complete(replica.raft.applied(), heard);
         }
     }
 
@@ -51,7 +51,7 @@ impl Core {
             replica.tick(self.now, &mut self.outputs);
             if replica.raft.is_leader() {
                 self.hibernate_if_idle(shard);
-            } else if replica.is_join_due(self.now) {
+            } else if replica.members.is_join_due(self.now) {
                 send_join(replica, &mut self.peers);
             }
             self.shards.touch(shard);

@@ -78,7 +78,7 @@ impl Policy<'_> {
                 false if self.is_backed_up(replica) => Some(replica.retention.agreed),
                 false => replica.withheld_after(self.config.compaction_entries_min(), &absent, self.now),
             };
-            replica.keep_history(needed_after);
+            replica.retention.keep_history(&replica.raft, needed_after);
         }
         let cut = wal.borrow_mut().limit_history(bytes_max);
         for replica in shards.hosted_mut().filter(|replica| cut.contains(&replica.log().stream())) {
@@ -109,7 +109,7 @@ impl Policy<'_> {
         }
         // A new leader's assumption must not move on with the log, or it would never give up on an absent backup.
         if self.history.has_backup {
-            leader.set_backup_stored(leader.backup_stored());
+            leader.backup.set_stored(&leader.raft, leader.backup.stored(&leader.raft, &leader.retention));
         }
         let peers = leader.raft.peers().filter_map(|peer| self.needed_after(leader, peer));
         peers.chain(self.needed_by_backup(leader)).min()
@@ -117,7 +117,8 @@ impl Policy<'_> {
 
     /// Returns the entry after which a leader keeps its log for a backup; `None` if that needs a new base instead.
     pub fn needed_by_backup(self, leader: &Replica) -> Option<Index> {
-        let stored = self.is_backed_up(leader).then(|| leader.backup_stored())?;
+        let stored =
+            self.is_backed_up(leader).then(|| leader.backup.stored(&leader.raft, &leader.retention))?;
         let is_gone = stored.next() < leader.log().first_index();
         (!is_gone && !self.is_too_much(leader, stored, RETURNED_FACTOR)).then_some(stored)
     }

@@ -36,10 +36,10 @@ impl Core {
             );
             let overwrites = replica.snapshots.is_installing() && !replica.apply.is_drained();
             assert!(!overwrites, "shard {shard} applies entries while it installs a snapshot");
-            inflight_bytes += replica.check_writes();
-            replica.check_retention();
-            let is_forgotten =
-                (replica.apply.is_parked() || replica.healing.is_paused) && !replica.healing.is_active;
+            inflight_bytes += replica.writes.check(&replica.raft);
+            replica.retention.check(replica.id.shard, &replica.raft);
+            let is_forgotten = (replica.apply.is_parked() || replica.repair.healing.is_paused)
+                && !replica.repair.healing.is_active;
             assert!(!is_forgotten, "shard {shard} waits for a repair that the healer does not follow");
         }
         assert_eq!(self.lane.proposed_bytes, inflight_bytes, "proposed and slowed writes count as in flight");

@@ -92,13 +92,13 @@ impl Conditions<'_> {
                 false => !self.clocks.is_wrong_at(node_of(id.0), facts.config.clock_skew_max_ms),
             },
         };
-        let position = match group.unfitness_of(id, facts.now) {
+        let position = match group.health().unfitness_of(id, facts.now) {
             // A leader that only pauses, as for a rebuild, will go on by itself.
             Some(Unfit::Halted { .. }) if is_own && group.apply.halt.is_none() => u64::MAX,
             Some(Unfit::Halted { position, .. }) => position,
             _ => 0,
         };
-        let data = group.fitness_of(id, facts.now);
+        let data = group.health().fitness_of(id, facts.now);
         let keeps_running = !is_own || self.shutdown.is_none_or(|it| !it.ends_leadership(group));
         Rank { keeps_running, data, position, host: (data >= Fitness::Repairing).then_some(host) }
     }
@@ -134,7 +134,8 @@ impl Conditions<'_> {
         let (top, _) = *ranked.iter().max()?;
         let is_best = |id: NodeId| ranked.contains(&(top, id));
         let voters = ranked.iter().map(|(_, id)| *id);
-        let near = Vec::from_iter(voters.filter(|id| is_best(*id) && leader.is_healthy(*id, NEAR_ENTRIES)));
+        let near =
+            Vec::from_iter(voters.filter(|id| is_best(*id) && leader.health().is_healthy(*id, NEAR_ENTRIES)));
         // The shards take turns among the others, so that no node gets all of them.
         (leader.members.preferred_leader.filter(|id| near.contains(id)))
             .or_else(|| near.get(usize_of(leader.id.shard) % near.len().max(1)).copied())
@@ -145,7 +146,7 @@ impl Conditions<'_> {
     pub fn successor(&self, leader: &Replica, reason: Reason) -> Option<NodeId> {
         self.best(leader, |id| {
             self.may_follow(id, leader, reason)
-                && (reason != Reason::Removal || leader.is_healthy(id, BEHIND_MAX))
+                && (reason != Reason::Removal || leader.health().is_healthy(id, BEHIND_MAX))
                 && (reason != Reason::Preference || self.preferred(leader) == Some(id))
         })
     }

@@ -154,7 +154,7 @@ fn is_replacement(replica: &Replica, shards: &Shards, log: &Log) -> bool {
     let known =
         lost_streams(replica.id.shard, shards, log).into_iter().filter_map(|stream| wal.state(stream));
     let is_current = known.map(|state| state.commit).all(|commit| commit <= replica.raft.applied().0);
-    let votes = replica.is_voter() && !replica.members.is_joint();
+    let votes = replica.members.is_voter() && !replica.members.is_joint();
     let is_sound = !replica.apply.is_halted() && !replica.engine.is_damaged();
     votes && is_sound && is_current && replica.raft.leader().is_some() && serves
 }

@@ -381,10 +381,9 @@ impl Core {
                     return self.suspect(node, META_SHARD, &format_args!("an invalid cluster map: {why}"));
                 }
                 // A voter of the meta shard that has a leader gets the map from the log. A halted one may need the map for its repair.
-                let has_log = self
-                    .shards
-                    .get(META_SHARD)
-                    .is_some_and(|it| it.is_voter() && it.raft.leader().is_some() && !it.awaits_repair());
+                let has_log = self.shards.get(META_SHARD).is_some_and(|it| {
+                    it.members.is_voter() && it.raft.leader().is_some() && !it.apply.awaits_repair()
+                });
                 let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
                 let is_proven = !has_log && self.map_sync.is_confirmed(node, map.epoch, facts);
                 if !is_proven && !Mutation::BelieveAnyMap.is_active() {

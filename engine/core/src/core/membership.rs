@@ -25,7 +25,7 @@ impl Core {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange && entry.index > known)
         {
             let replica = self.shards.replica_mut(shard);
-            if !replica.is_voter() {
+            if !replica.members.is_voter() {
                 replica.members.promoted_at = entry.index;
             }
             let members = replica.raft.apply_conf_change(entry);
@@ -41,8 +41,8 @@ impl Core {
         // The replica may have been created before its node's map listed the shard.
         let listed = self.map.shard(shard).and_then(|info| info.slots);
         replica.slots = replica.slots.or(listed);
-        replica.follow_membership(placed(&self.map, shard));
-        replica.copies.follow_placement(self.map.shard(shard).map_or(0, |info| info.plan.epoch));
+        replica.members.follow(replica.id.shard, &replica.raft, placed(&self.map, shard));
+        replica.repair.copies.follow_placement(self.map.shard(shard).map_or(0, |info| info.plan.epoch));
         self.shard_reports.due |= replica.raft.is_leader();
         self.follow_priority(shard);
         self.follow_group(shard);
@@ -75,12 +75,12 @@ impl Core {
                 false => self.peers.condition_of(*node, shard, self.now).is_troubled(),
             };
             let troubled: Vec<u64> = placed.iter().copied().filter(troubled).collect();
-            let awaits_intact = verifies && !replica.has_intact(placed, self.now);
+            let awaits_intact = verifies && !replica.health().has_intact(placed, self.now);
             for node in replica.reconcile_members(placed, answering, &troubled, awaits_intact, self.now) {
                 // A node that has its replica ignores this.
                 self.peers.push(node, replica.message(node, GroupBody::Invite));
             }
-            if replica.must_leave(placed, &troubled, self.now) {
+            if replica.health().must_leave(placed, &troubled, self.now) {
                 self.hand_over(shard, Reason::Removal);
             }
             self.shards.touch(shard);

@@ -55,7 +55,7 @@ impl Backlogs {
     /// Takes note that the entries of a replica have changed.
     pub fn recount(&mut self, replica: &mut Replica) {
         self.is_paced |= replica.pacing.is_paced();
-        let mut new = replica.unapplied();
+        let mut new = replica.writes.unapplied(&replica.apply.backlog);
         if replica.apply.backlog.is_long {
             (new.backlog, new.replicas, self.is_paced) = (0, 0, true);
         }
@@ -80,7 +80,7 @@ impl Backlogs {
         let percent = replica.load.backlog / self.total.backlog.div_ceil(100).max(1);
         // Clients wait for a leader, whose estimate must hold although the other parts add up to more than a round.
         // If it has failed, they must get their answers before they repeat their writes, also after a handover.
-        let is_overdue = replica.is_awaited() && replica.apply.backlog.age(now) >= LATE_AGE;
+        let is_overdue = replica.writes.awaits_apply() && replica.apply.backlog.age(now) >= LATE_AGE;
         let weight = if is_overdue { 4 } else { 1 + u64::from(replica.raft.is_leader()) };
         let parts = self.total.replicas.div_ceil(weight);
         Nanos((round.0 / parts.max(1)).max(round.0 * percent / 100))
@@ -142,7 +142,13 @@ impl Backlogs {
         for replica in shards.hosted_mut() {
             replica.load = Load::default();
             self.recount(replica);
-            late.extend(replica.tick_return(is_catching_up, now).map(|advance| (replica.id.shard, advance)));
+            late.extend(
+                replica
+                    .pacing
+                    .back
+                    .follow(&replica.raft, &replica.freshness, is_catching_up, now)
+                    .map(|advance| (replica.id.shard, advance)),
+            );
         }
         self.catch_up.tick(&late, is_crowded, now);
         let (mut is_late, mut is_slow, mut reports) =
@@ -152,11 +158,14 @@ impl Backlogs {
         for replica in shards.hosted_mut().filter(|it| it.is_awake || it.pacing.is_paced() || has_entries(it))
         {
             let (backlog, is_long) = (self.time_to_drain(replica), replica.apply.backlog.is_long);
-            replica.tick_pace(now, tick);
+            replica.pacing.tick(&replica.raft, &replica.members, &replica.apply.backlog, now, tick);
             self.is_paced |= replica.pacing.is_paced() || is_long;
             // A leader's own backlog does not grow, so it compares its speed instead.
             let age = replica.apply.backlog.age(now);
-            if age >= LATE_AGE || (age >= tick && backlog.0 >= OWN_BACKLOG_MAX.0 / 2 && replica.is_outpaced())
+            if age >= LATE_AGE
+                || (age >= tick
+                    && backlog.0 >= OWN_BACKLOG_MAX.0 / 2
+                    && replica.pacing.is_outpaced(&replica.members, &replica.apply.backlog))
             {
                 (is_late, is_slow) = (true, is_slow || !is_long);
             }

@@ -363,7 +363,7 @@ impl Core {
                     if let Some(replica) =
                         self.shards.get_mut(shard).filter(|it| it.raft.id().0 == message.to)
                     {
-                        replica.on_digest(message.from, index, hash);
+                        replica.digests.on_digest(message.from, index, hash);
                     }
                 }
                 GroupBody::Gone { index } => self.on_gone(shard, message.to, message.term, index),

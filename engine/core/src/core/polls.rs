@@ -143,7 +143,7 @@ impl Polls {
                 let waiter =
                     Waiter { origin, request, keys: seen_keys(program), wants: wants(mode)?, deadline };
                 if deadline == clock.now {
-                    replica.cancel_wait(since_us, &waiter, outputs);
+                    replica.waiters.cancel(&replica.raft, since_us, &waiter, outputs);
                 } else {
                     admit(waiter.bytes())?;
                     replica.wait(since_us, waiter, clock, outputs);
@@ -208,8 +208,9 @@ impl Polls {
         self.look_at = clock.now.saturating_add(LOOK_PAUSE);
         while let Some((_, connection)) = self.beats.pop_front_if(|(at, _)| *at <= clock.now) {
             self.watching.remove(&connection);
-            let mut beat =
-                |replica: &mut Replica| replica.watchers.beat(connection, replica.reached(), outputs);
+            let mut beat = |replica: &mut Replica| {
+                replica.watchers.beat(connection, replica.clock.reached(&replica.raft), outputs)
+            };
             if self.shards.iter().any(|shard| shards.get_mut(*shard).is_some_and(&mut beat)) {
                 self.expect_beat(connection, clock.now);
             }
@@ -222,7 +223,7 @@ impl Polls {
             let applied = replica.raft.applied().0;
             replica.waiters.on_time(clock.now, applied, outputs);
             replica.messages.answer(applied, clock.now, outputs);
-            replica.watchers.on_time(clock.now, replica.reached(), outputs);
+            replica.watchers.on_time(clock.now, replica.clock.reached(&replica.raft), outputs);
             replica.held_bytes() > 0
         });
     }

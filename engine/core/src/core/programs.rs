@@ -122,7 +122,7 @@ impl Core {
     ) -> Result<(), Refusal> {
         let mut computed = None;
         // Results may be far longer than their request, by which a gate and a full disk have admitted it.
-        if self.shards.replica(request.shard).computes()
+        if self.shards.replica(request.shard).coldness.computes()
             && !self.throttle.presses(request.shard)
             && (!self.disks.some_are_full || adds_data(&request.op))
         {

@@ -4,8 +4,8 @@
 //! A replica is a function of (state, event): it has no clock and does no I/O. The core passes in events,
 //! carries out what its [`Ready`](raft::Ready) asks for, and passes on its `Output`s to clients.
 //!
-//! Each part of its state has a file and its own methods. Methods that also need Raft, or another part, belong
-//! to [`Replica`], and stand in the same file.
+//! Each part of its state has a file and its own methods, which borrow Raft or another part if they need it. No part sees the
+//! whole replica. The methods of [`Replica`] coordinate several parts, and stand in the file of their subject.
 //!
 //! Invariants:
 //! - a waiter belongs to an entry that this replica proposed, and that is still in its log. When the leadership
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use net::map::SlotRange;
 use net::peer::{GroupBody, GroupMessage};
 use net::protocol::Refusal;
-use raft::{Message, MessageBody, Nanos, RawNode, StepError};
+use raft::{Message, MessageBody, Nanos, StepError};
 
 use crate::store::StorageEngine;
 
@@ -52,6 +52,7 @@ mod pace;
 mod program;
 mod read_task;
 mod reads;
+mod repair;
 mod retention;
 mod scan;
 mod snapshots;
@@ -77,7 +78,7 @@ pub(crate) use cold::Fetch;
 pub use describe::ShardStatus;
 pub use digest::{Digest, DigestTask};
 pub use locks::{LockStatus, Locks};
-pub use log::WalLog;
+pub use log::{Raft, WalLog};
 pub(crate) use messages::{Messages, Poll};
 pub use output::{ConnectionId, Origin};
 pub(crate) use output::{Output, Outputs};
@@ -108,6 +109,7 @@ use freshness::Freshness;
 use garbage::Garbage;
 use members::Members;
 use reads::Reads;
+use repair::{Health, Repair};
 use retention::Retention;
 use snapshots::Snapshots;
 use split::Splits;
@@ -127,7 +129,7 @@ pub struct ReplicaId {
 /// One node's copy of one shard.
 pub struct Replica {
     pub id: ReplicaId,
-    pub raft: RawNode<WalLog>,
+    pub raft: Raft,
     pub engine: Arc<dyn StorageEngine>,
     /// First and last slot of the shard, `None` for the meta shard. They come from the state machine's
     /// record; if there is none, from the cluster map at the start of the replica.
@@ -139,10 +141,10 @@ pub struct Replica {
     pub members: Members,
     /// Puts that are not proposed yet, in the order of their arrival.
     pub waiting_puts: Vec<WaitingPut>,
-    coldness: cold::Coldness,
-    writes: Writes,
-    reads: Reads,
-    freshness: Freshness,
+    pub(crate) coldness: cold::Coldness,
+    pub(crate) writes: Writes,
+    pub(crate) reads: Reads,
+    pub(crate) freshness: Freshness,
     pub apply: ApplyQueue,
     pub(crate) pacing: pace::Pacing,
     /// Its part of the core's backlog, as last counted.
@@ -158,15 +160,18 @@ pub struct Replica {
     pub messages: Messages,
     pub(crate) changes: changes::ChangeLog,
     pub(crate) watchers: watchers::Watchers,
-    garbage: Garbage,
-    backup: backup::Backup,
-    pub(crate) healing: healing::Healing,
-    pub(crate) copies: intact::Copies,
-    pub(crate) loss: loss::Loss,
-    pub(crate) gaps: gaps::Gaps,
+    pub(crate) garbage: Garbage,
+    pub(crate) backup: backup::Backup,
+    pub repair: Repair,
 }
 
 impl Replica {
+    /// Returns what this replica knows about the condition of its group.
+    pub fn health(&self) -> Health<'_> {
+        let Replica { repair, raft, engine, members, apply, snapshots, digests, .. } = self;
+        Health { repair, raft, engine: engine.as_ref(), members, apply, snapshots, digests }
+    }
+
     /// Returns a message of this replica to a node.
     pub fn message(&self, to: u64, body: GroupBody) -> GroupMessage {
         let (from, term) = (self.raft.id().0, self.raft.term().0);
@@ -177,14 +182,16 @@ impl Replica {
     pub fn step(&mut self, message: Message, time_ms: Option<u64>, now: Nanos) -> Result<(), StepError> {
         let (from, term) = (message.from, message.term);
         let commit = match message.body {
-            MessageBody::Append { prev_index, .. } if self.waits_for_arrival(term, prev_index) => {
+            MessageBody::Append { prev_index, .. }
+                if self.snapshots.waits_for_arrival(&self.raft, &self.apply, term, prev_index) =>
+            {
                 return Ok(());
             }
             MessageBody::Append { commit, .. } | MessageBody::Heartbeat { commit, .. } => Some(commit),
             _ => None,
         };
         self.raft.step(message, now)?;
-        self.hear_time(from, time_ms, now);
+        self.clock.hear_time(&self.raft, from, time_ms, now);
         let is_from_leader = self.raft.leader() == Some(from) && self.raft.term() == term;
         if let Some(commit) = commit.filter(|_| is_from_leader) {
             self.members.note_leader(now);
@@ -196,7 +203,7 @@ impl Replica {
     /// Lets time pass, and answers the writes and reads that have reached their time limit. The writes may
     /// still take effect.
     pub fn tick(&mut self, now: Nanos, outputs: &mut Outputs) {
-        self.expire_hold(now);
+        self.backup.expire_hold(&mut self.raft, now);
         self.raft.tick(now);
         self.writes.expire(now, outputs);
         self.reads.expire(now, outputs);
@@ -211,7 +218,7 @@ impl Replica {
             && self.waiting_puts.is_empty()
             && self.reads.is_empty()
             && self.apply.is_drained()
-            && self.gaps.is_empty()
+            && self.repair.gaps.is_empty()
             && !self.snapshots.is_receiving()
     }
 
@@ -229,14 +236,14 @@ impl Replica {
                 false => self.not_leader(epoch),
             };
             self.messages.refuse_polls(&refusal, outputs);
-            self.watchers.release(self.reached(), &refusal, outputs);
+            self.watchers.release(self.clock.reached(&self.raft), &refusal, outputs);
         }
     }
 
     /// Answers all waiting requests, because the replica is being destroyed. Returns the bytes that are no
     /// longer in flight.
     pub fn abandon(&mut self, epoch: u64, outputs: &mut Outputs) -> u64 {
-        self.refuse_reads(epoch, outputs);
+        self.reads.refuse_all(&self.raft, epoch, outputs);
         self.release_held(epoch, outputs);
         let refusal = Refusal::NotLeader { leader: None, epoch };
         self.waiting_puts.drain(..).for_each(|put| outputs.push(put.refuse(refusal.clone())));

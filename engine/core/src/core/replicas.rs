@@ -134,7 +134,7 @@ impl Core {
         tracing::info!(shard, raft_id, why, "removing this node's replica of the shard");
         self.lane.proposed_bytes -= replica.abandon(epoch, &mut self.outputs);
         self.pass_outputs();
-        for into in replica.abandoned_children() {
+        for into in replica.splits.abandoned_children(&replica.apply) {
             self.send_split_message(into, SplitMessage::ChildNotMade { into });
         }
         self.lane.queued_bytes -= replica.apply.clear();

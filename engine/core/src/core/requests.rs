@@ -263,11 +263,11 @@ impl Core {
             self.note_hibernating(request.shard);
         }
         let replica = self.shards.replica_mut(request.shard);
-        if replica.reads_bytes() >= reads_bytes_max {
+        if replica.reads.bytes() >= reads_bytes_max {
             return Err(Busy::Queue.refusal());
         }
         // A replica that has not joined its group yet has no data either.
-        if stale && !replica.is_member() {
+        if stale && !replica.members.is_member() {
             return Err(self.not_here(request.shard));
         }
         replica.active_at = clock.now;
@@ -421,7 +421,7 @@ impl Core {
     pub(super) fn check_slot(&self, shard: u32, slot: u16) -> Result<(), Refusal> {
         let slots = self.slots(shard)?;
         let replica = self.shards.replica(shard);
-        let is_given = replica.given_from().is_some_and(|at| slot >= at);
+        let is_given = replica.splits.given_from(&replica.raft).is_some_and(|at| slot >= at);
         if is_given && !Fault::AcceptMovingKeys.is_active() {
             return Err(Refusal::Unavailable { why: SPLITTING.to_owned() });
         }

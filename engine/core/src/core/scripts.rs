@@ -165,7 +165,7 @@ impl Core {
             }
             let would_start =
                 !latch.is_busy() && latch.batch.is_empty() && latch.queue.iter().any(|job| job.may_write);
-            let jobs_max = self.shards.get(*shard).map_or(1, Replica::scripts_max);
+            let jobs_max = self.shards.get(*shard).map_or(1, |it| it.pacing.scripts_max(&it.apply.backlog));
             let is_new = |job: &Job| self.now.since(job.at) < ROUND_WAIT_MAX;
             let waits = would_start && gathers && latch.queue.front().is_some_and(is_new);
             if would_start && let Some(cause) = self.obstacle(*shard) {
@@ -368,7 +368,7 @@ fn check_leader(replica: &Replica, program: &Program, clock: Clock) -> Result<()
     }
     check_session(program.stamp().as_ref())?;
     // If only its entry were refused, the script would run a second time.
-    replica.check_position(program.stamp())
+    replica.writes.check_position(&replica.raft, program.stamp())
 }
 
 /// Checks that a shard has all slots of a program with scripts. If it has only the first, no other shard would accept the program either.

@@ -89,7 +89,7 @@ impl Scrub {
             return;
         };
         for replica in shards.hosted_mut() {
-            replica.copies.doubt_log();
+            replica.repair.copies.doubt_log();
             let pinned = self.wal.borrow().last_index_through(replica.log().stream(), segment);
             let Some(pinned) = pinned.map(Index) else { continue };
             let durable = replica.retention.durable;

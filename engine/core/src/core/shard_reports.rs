@@ -71,7 +71,7 @@ impl Own {
                 leader: raft.leader().map_or(0, |leader| replica_id::node_of(leader.0)),
                 position: (raft.term().0, raft.committed().0),
                 applied: raft.applied().0,
-                is_voter: replica.is_established_voter(),
+                is_voter: replica.members.is_established_voter(),
                 is_halted: replica.apply.is_halted(),
                 members: replica.members.nodes(),
             });
@@ -173,7 +173,7 @@ impl ShardReports {
 fn has_lagging_voter(shards: &Shards) -> bool {
     shards.awake().into_iter().map(|shard| shards.replica(shard)).any(|replica| {
         let mut voters = replica.raft.peers().filter(|peer| replica.members.conf.voters.contains(&peer.node));
-        voters.any(|peer| peer.active && !replica.is_healthy(peer.node, BEHIND_MAX))
+        voters.any(|peer| peer.active && !replica.health().is_healthy(peer.node, BEHIND_MAX))
     })
 }
 

@@ -132,7 +132,7 @@ impl Sending {
                 continue;
             };
             // The leader is about to hand over to a member whose data are right.
-            if replica.copies.is_disputed {
+            if replica.repair.copies.is_disputed {
                 pending.stage = Stage::Failed(now.saturating_add(RETRY_PAUSE_MIN));
                 continue;
             }
@@ -306,7 +306,12 @@ impl Shards {
     /// Handles a snapshot that was refused because the disk is short of so many bytes.
     pub fn on_no_room(&mut self, shard: u32, short_bytes: u64, history: &History) {
         let Some(replica) = self.get_mut(shard) else { return };
-        replica.note_no_room(short_bytes, history.data_bytes.get(&shard).copied().unwrap_or(0));
+        replica.repair.note_no_room(
+            &replica.raft,
+            &replica.apply,
+            short_bytes,
+            history.data_bytes.get(&shard).copied().unwrap_or(0),
+        );
     }
 }
 
@@ -315,7 +320,7 @@ pub(super) fn advance_snapshot(replica: &mut Replica, effects: &mut Vec<Effect>)
     if let Some(snapshot) = replica.snapshots.take_refused() {
         effects.push(Effect::DropSnapshot { snapshot });
     }
-    if let Some(snapshot) = replica.begin_install() {
+    if let Some(snapshot) = replica.snapshots.begin_install(&replica.apply) {
         tracing::info!(shard = replica.id.shard, index = snapshot.meta.index.0, "installing a snapshot");
         let engine = Engine(replica.engine.clone());
         effects.push(Effect::InstallSnapshot { replica: replica.id, engine, snapshot });
@@ -325,7 +330,7 @@ pub(super) fn advance_snapshot(replica: &mut Replica, effects: &mut Vec<Effect>)
 /// Starts to take a snapshot of a replica, unless one is already being taken. Returns its index.
 pub(super) fn take_snapshot(replica: &mut Replica, now: Nanos, effects: &mut Vec<Effect>) -> Index {
     let index = replica.raft.applied();
-    if replica.begin_snapshot(now) {
+    if replica.snapshots.begin_taking(&replica.raft, now) {
         effects.push(Effect::TakeSnapshot {
             replica: replica.id,
             engine: Engine(replica.engine.clone()),

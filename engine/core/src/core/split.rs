@@ -84,7 +84,7 @@ pub(super) fn tick(facts: Facts<'_>, clocks: &Clocks, shards: &mut Shards) {
             continue;
         }
         shards.wake(shard, now);
-        let is_verified = shards.replica(shard).may_spread(map.level, now);
+        let is_verified = shards.replica(shard).health().may_spread(map.level, now);
         // The child would copy a prepared part.
         let replica = shards.replica_mut(shard);
         if is_verified && replica.locks.drain(now) && replica.propose_split(split.at, split.into) {
@@ -101,7 +101,8 @@ pub(super) fn tick(facts: Facts<'_>, clocks: &Clocks, shards: &mut Shards) {
         }
     }
     for shard in shards.awake() {
-        if shards.replica_mut(shard).campaign_for_child(now) {
+        let replica = shards.replica_mut(shard);
+        if replica.splits.campaign_for_child(&mut replica.raft, now) {
             shards.touch(shard);
         }
     }
@@ -112,7 +113,7 @@ impl ShardReports {
     /// applied, but no leader of the child is known yet. During that time neither the shard's log is
     /// compacted nor are its members changed.
     pub fn is_splitting(&self, replica: &Replica, map: &ClusterMap) -> bool {
-        if replica.expects_split() {
+        if replica.splits.expects_split(&replica.raft) {
             return true;
         }
         let is_parent = |slots: &SlotRange| replica.splits.is_untrimmed && slots.last < SLOT_LAST;

@@ -262,7 +262,7 @@ impl Core {
             voting_shards: self
                 .shards
                 .hosted()
-                .filter(|it| it.is_established_voter())
+                .filter(|it| it.members.is_established_voter())
                 .map(|it| it.id.shard)
                 .collect(),
             catching_up: self.startup.pending.map(|pending| pending.to_string()),

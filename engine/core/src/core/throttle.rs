@@ -233,7 +233,8 @@ impl Core {
         let obstacle = self
             .backlogs
             .obstacle(replica)
-            .or((self.scripts.held(shard) >= replica.scripts_max()).then_some(Cause::Apply));
+            .or((self.scripts.held(shard) >= replica.pacing.scripts_max(&replica.apply.backlog))
+                .then_some(Cause::Apply));
         obstacle.filter(|_| self.shutdown.is_none())
     }
 

@@ -138,9 +138,9 @@ impl Core {
         } else {
             self.fetches.end(id, fetch, result.as_deref().unwrap_or_default());
             if let Some(current) = self.shards.current_mut(id) {
-                let had_gap = current.has_gap();
+                let had_gap = current.repair.has_gap();
                 let mut read = |fetch, plan| self.effects.push(Effect::ReadWal { replica: id, fetch, plan });
-                current.on_log_read(fetch, result, &mut read);
+                current.repair.on_log_read(&mut current.raft, &mut current.apply, fetch, result, &mut read);
                 if had_gap {
                     self.heal(|healer, shards, parts| healer.advance(id.shard, shards, parts));
                 }
@@ -214,7 +214,7 @@ impl Core {
         let clock = self.clock();
         // The replica may have been removed since it was touched.
         let Some(replica) = self.shards.get_mut(shard) else { return false };
-        replica.close_read_context();
+        replica.reads.close_context();
         while self
             .shards
             .replica_mut(shard)
@@ -225,21 +225,21 @@ impl Core {
         }
         let replica = self.shards.replica_mut(shard);
         if replica.snapshots.has_incoming() {
-            replica.consider_copy();
+            replica.snapshots.consider_copy(&replica.raft, &replica.apply);
             snapshots::advance_snapshot(replica, &mut self.effects);
         }
         self.lane.proposed_bytes -= replica.answer_progress(clock.now, &mut self.outputs);
         if !replica.raft.is_leader() {
             replica.release_held(clock.epoch, &mut self.outputs);
         }
-        for proposed_at in replica.newly_committed() {
+        for proposed_at in replica.writes.newly_committed(&replica.raft, &mut replica.pacing) {
             self.stages.replicate.record(proposed_at, clock.now);
             self.fetches.allowance.note_commit(clock.now.since(proposed_at));
         }
         self.backlogs.recount(replica);
         replica.serve_unlocked(clock, &mut self.outputs);
         // Reads that find an expired value propose an entry.
-        let has_more = replica.has_confirmed_reads()
+        let has_more = replica.reads.has_confirmed()
             && (replica.serve_reads(clock, &mut self.outputs) || replica.raft.has_ready());
         let has_more =
             (replica.watchers.are_ready() && replica.serve_watchers(clock, &mut self.outputs)) || has_more;
@@ -261,7 +261,7 @@ impl Core {
     fn take_ready(&mut self, shard: u32, mut ready: Ready) {
         let replica = self.shards.replica_mut(shard);
         replica.clock.note_stamps(ready.truncate_from, &ready.entries);
-        replica.note_holds(&ready.entries);
+        replica.writes.moves.note_holds(&ready.entries);
         if !ready.entries.is_empty() {
             replica.active_at = self.now;
         }
@@ -278,10 +278,10 @@ impl Core {
         }
         let replica = self.shards.replica_mut(shard);
         self.fetches.add(replica, &ready.fetches, &mut self.effects);
-        replica.reads_confirmed(&ready.read_states, &mut self.outputs);
-        replica.reads_dropped(&ready.reads_dropped, self.map.epoch, &mut self.outputs);
+        replica.reads.on_confirmed(&ready.read_states, &mut self.outputs);
+        replica.reads.on_dropped(&replica.raft, &ready.reads_dropped, self.map.epoch, &mut self.outputs);
         replica.locks.on_committed(&ready.committed, self.now);
-        let (id, is_preview) = (replica.id, replica.awaits_repair());
+        let (id, is_preview) = (replica.id, replica.apply.awaits_repair());
         self.pass_outputs();
         if is_preview {
             self.shards.replica_mut(shard).splits.preview(&ready.committed);

@@ -26,7 +26,7 @@ use raft::Nanos;
 pub use super::replica::{Export, Position, opening};
 pub use super::replica::{OfflineView, opening_at_cut};
 
-use super::replica::{PageStart, Replica, ShardView};
+use super::replica::{PageStart, ShardView};
 use super::{Busy, Core, Effect, Origin};
 use crate::cluster::level;
 
@@ -126,7 +126,8 @@ impl Core {
         at.position_mut().namespace = request.namespace;
         // The nodes of a restored cluster must know stand-ins.
         let may_pass = !matches!(at, PageStart::Rows(_)) || self.map.level >= level::INTACT_COPIES;
-        let beyond = self.shards.current(view.replica).filter(|_| may_pass).map(Replica::beyond_repair);
+        let beyond =
+            self.shards.current(view.replica).filter(|_| may_pass).map(|it| it.health().beyond_repair());
         let task = view.page(origin, request.id, at, limit, beyond.unwrap_or_default());
         if limit == 0 {
             // The task has the last reference, so the reader thread frees the memory.

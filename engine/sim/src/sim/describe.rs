@@ -35,7 +35,7 @@ fn describe_replica(replica: &Replica, lines: &mut Vec<String>) {
     lines.push(format!("    is {id} in {:?} as of {}; lost entries: {lost:?}", members.conf, members.index));
     let damage = if replica.engine.applied().is_ok() { "damaged tables" } else { "no database" };
     lines.extend(replica.engine.soundness().needs_copy.then(|| format!("    has {damage}")));
-    lines.extend(replica.has_gap().then(|| "    cannot read an entry".to_owned()));
+    lines.extend(replica.repair.has_gap().then(|| "    cannot read an entry".to_owned()));
     for held in replica.engine.wanted_values().unwrap_or_default().values {
         lines.push(format!("    wants {} as of {}..={}", held.key.escape_ascii(), held.first, held.last));
     }

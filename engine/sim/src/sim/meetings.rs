@@ -190,7 +190,7 @@ impl World {
             node.is_full || node.cores[self.core_of(shard)].disk.is_full()
         };
         let states: [bool; STATES.len()] = [
-            plan.is_none_or(|plan| plan.split.is_some()) || any(&Replica::expects_split),
+            plan.is_none_or(|plan| plan.split.is_some()) || any(&|it| it.splits.expects_split(&it.raft)),
             conf.as_ref().is_some_and(|conf| !conf.learners.is_empty()),
             plan.is_some_and(|plan| voters.iter().any(|id| !plan.placed.contains(&node_of(id.0)))),
             any(&|replica| replica.apply.is_halted()),

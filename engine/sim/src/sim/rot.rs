@@ -182,8 +182,9 @@ impl World {
             let id = replica_id::node_of(voter.0);
             let maps = self.nodes.iter().filter(|it| it.up).filter_map(|it| it.map.as_deref()?.shard(shard));
             let mut placements = maps.map(|info| &info.plan.placed).chain(self.wanted.get(&shard));
-            let may_discard =
-                self.member(shard, **voter).is_some_and(|it| it.seeks_room() || it.engine.applied().is_err());
+            let may_discard = self
+                .member(shard, **voter)
+                .is_some_and(|it| it.repair.seeks_room(&it.apply) || it.engine.applied().is_err());
             index_of(id) != node && !may_discard && placements.all(|placed| placed.contains(&id))
         };
         conf.voters.iter().filter(stays).filter_map(|voter| self.engine_of(shard, *voter)).collect()

@@ -91,7 +91,7 @@ impl World {
             .engines
             .get(&(offer.shard, generation_of(offer.to)));
         self.setup.losses.has_small_disks
-            && self.replica_on(node, offer.shard).is_some_and(|it| it.halted_for(Nanos::ZERO).is_some())
+            && self.replica_on(node, offer.shard).is_some_and(|it| it.apply.halted_for(Nanos::ZERO).is_some())
             && engine.is_some_and(|it| it.applied().is_ok_and(|applied| applied.index > 0))
     }
 

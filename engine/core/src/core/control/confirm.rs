@@ -22,11 +22,12 @@ pub(super) fn answer(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refusal> {
     let meta = shards.replica_mut(META_SHARD);
-    if meta.unconfirmed_answers() >= UNCONFIRMED_MAX {
+    if meta.reads.unconfirmed_answers() >= UNCONFIRMED_MAX {
         return Err(Busy::Map.refusal());
     }
     let deadline = facts.now.saturating_add(facts.config.tuning.request_timeout);
-    let reply = meta.confirm_answer((origin, reply), deadline, facts.now, facts.map.epoch);
+    let reply =
+        meta.reads.confirm_answer(&mut meta.raft, (origin, reply), deadline, facts.now, facts.map.epoch);
     effects.extend(reply.map(|reply| Effect::Reply { origin, reply }));
     Ok(())
 }

@@ -77,7 +77,7 @@ impl Progress {
 fn left(policy: Policy<'_>, leader: &Replica, peer: PeerStatus) -> Left {
     let (history, shard) = (policy.history, leader.id.shard);
     let after = |index: Index| leader.log().bytes_after(index);
-    if leader.is_healthy(peer.node, BEHIND_MAX) {
+    if leader.health().is_healthy(peer.node, BEHIND_MAX) {
         return Left::default();
     }
     if peer.state == PeerState::Replicate || !policy.sending.is_due(leader.id, peer.node) {

@@ -101,9 +101,9 @@ impl Replica {
     pub(super) fn halt_without_data(&mut self, now: Nanos) {
         self.retention.durable = self.retention.compacted;
         self.apply.lacks_data = true;
-        self.apply.halt = Some((self.position().next(), now));
+        self.apply.halt = Some((self.apply.position(&self.raft).next(), now));
         self.apply.park();
-        (self.healing.is_active, self.healing.needs_copy) = (true, true);
+        (self.repair.healing.is_active, self.repair.healing.needs_copy) = (true, true);
     }
 
     /// Continues without the database of this parked replica. Returns its engine, which the driver must delete.
@@ -120,10 +120,10 @@ impl Replica {
     }
 
     pub(super) fn drop_engine(&mut self) -> Arc<dyn StorageEngine> {
-        let index = self.position();
+        let index = self.apply.position(&self.raft);
         let base = Applied { index: index.0, term: self.log().term(index).map_or(0, |term| term.0) };
-        (self.apply.lacks_data, self.gaps.copy) = (true, None);
-        self.loss.need(None);
+        (self.apply.lacks_data, self.repair.gaps.copy) = (true, None);
+        self.repair.loss.need(None);
         std::mem::replace(&mut self.engine, Arc::new(Absent { base }))
     }
 

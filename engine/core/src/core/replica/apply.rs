@@ -12,7 +12,7 @@ pub use self::queue::ApplyQueue;
 use self::queue::entry_bytes;
 use super::backlog::{Backlog, work_of};
 use super::digest::DigestTask;
-use super::{Clock, Outputs, Replica, ReplicaId, messages};
+use super::{Clock, Outputs, Raft, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
 use crate::machine::command::{bundled_puts, count_of, decode, only_puts};
@@ -317,6 +317,18 @@ pub fn machine_entry(entry: Entry, want_outcome: bool) -> MachineEntry {
     }
 }
 
+impl ApplyQueue {
+    /// True on a follower whose next entry is a program, while another commit is on its way and the shard has no messages
+    /// for subscribers.
+    fn may_delay_program(&self, raft: &Raft, now: Nanos) -> bool {
+        let ApplyQueue { entries, published_at, .. } = self;
+        !raft.is_leader()
+            && raft.last_index() > raft.committed()
+            && published_at.is_none_or(|at| now.since(at) >= PUBLISHED_PAUSE)
+            && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
+    }
+}
+
 impl Replica {
     /// True if the replica may wait for more puts or programs, because no request waits for its state. A task stores each
     /// of its sessions once, and a session's record costs as much as a small put. A task with few programs spends most of
@@ -329,17 +341,7 @@ impl Replica {
             && self.reads.is_empty()
             && self.waiters.is_empty()
             && !self.writes.awaits_apply()
-            && (puts.is_some() || self.may_delay_program(now))
-    }
-
-    /// True on a follower whose next entry is a program, while another commit is on its way and the shard has no messages
-    /// for subscribers.
-    fn may_delay_program(&self, now: Nanos) -> bool {
-        let ApplyQueue { entries, published_at, .. } = &self.apply;
-        !self.raft.is_leader()
-            && self.raft.last_index() > self.raft.committed()
-            && published_at.is_none_or(|at| now.since(at) >= PUBLISHED_PAUSE)
-            && entries.front().is_some_and(|entry| decode(&entry.data).is_ok_and(|it| it.program.is_some()))
+            && (puts.is_some() || self.apply.may_delay_program(&self.raft, now))
     }
 
     /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes and `time_max`, and none if
@@ -394,9 +396,9 @@ impl Replica {
                 Some(Bare::Compaction(index)) => batch.compact_to = batch.compact_to.max(Some(Index(index))),
                 Some(Bare::Digest(first)) => {
                     self.digests.logged = Bytes::copy_from_slice(first);
-                    if batch.mode == Mode::Ordinary && self.wants_digest(entry.index) {
-                        batch.digest = Some(self.digests.logged.clone());
-                    }
+                    let is_wanted = batch.mode == Mode::Ordinary
+                        && self.digests.is_wanted(&self.raft, &self.apply, entry.index);
+                    batch.digest = is_wanted.then(|| self.digests.logged.clone());
                 }
                 _ => {}
             }
@@ -426,10 +428,12 @@ impl Replica {
         self.clock.applied(done.times);
         self.clock.expiry_excess = done.expiry_excess;
         // Many values may have expired at once: the removal of the rest does not wait for the next tick.
-        self.continue_removal(clock);
+        if self.clock.has_removal_left() {
+            self.propose_removal(clock);
+        }
         let slots = self.slots;
         self.follow_domain(done.domain);
-        self.continue_collection(done.report.garbage, clock);
+        self.garbage.continue_collection(&mut self.raft, done.report.garbage, clock);
         if done.report.has_flushed {
             self.garbage.walk_again();
         }

@@ -92,7 +92,7 @@ impl Replica {
                 && (!is_repeated || Fault::BundleSameKey.is_active())
                 && (!is_retry || Fault::BundleRetry.is_active())
                 && self.writes.moves.takes_puts(put.place.namespace)
-                && self.check_position(put.session).is_ok()
+                && self.writes.check_position(&self.raft, put.session).is_ok()
                 && self.is_remembered(put.session, index, before + 1)
         };
         puts.iter().take(PUTS_MAX).enumerate().take_while(is_bundled).count()

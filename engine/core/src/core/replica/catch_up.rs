@@ -3,7 +3,7 @@
 
 use raft::{Index, Nanos};
 
-use super::Replica;
+use super::{Freshness, Raft};
 
 /// Time without a leader that is an absence.
 const ABSENCE: Nanos = Nanos::from_millis(1_000);
@@ -34,7 +34,7 @@ impl std::ops::AddAssign for Advance {
 
 /// A follower's return after an absence.
 #[derive(Debug, Default)]
-pub(super) struct Return {
+pub(crate) struct Return {
     /// The last tick at which it knew a leader.
     led_at: Option<Nanos>,
     /// The time until which a lag counts as the result of an absence.
@@ -81,6 +81,22 @@ impl Return {
             committed: committed.0.saturating_sub(before.1.0),
         })
     }
+
+    /// Returns the advance of a follower in this tick, if it is late after an absence, or while its core `is_catching_up`.
+    pub(crate) fn follow(
+        &mut self,
+        raft: &Raft,
+        freshness: &Freshness,
+        is_catching_up: bool,
+        now: Nanos,
+    ) -> Option<Advance> {
+        if raft.leader().is_none() {
+            return self.is_late().then(Advance::default);
+        }
+        let applied = raft.applied();
+        let committed = if raft.is_leader() { applied } else { raft.committed().max(freshness.known) };
+        self.tick((applied, committed), is_catching_up, now)
+    }
 }
 
 /// A leader's limit on its rate.
@@ -114,19 +130,6 @@ impl Brake {
             self.ticks = (self.ticks + 1).min(ticks_max);
             self.rate = (self.rate * (self.ticks - 1) + spent) / self.ticks;
         }
-    }
-}
-
-impl Replica {
-    /// Returns the advance of a follower in this tick, if it is late after an absence, or while its core `is_catching_up`.
-    pub(crate) fn tick_return(&mut self, is_catching_up: bool, now: Nanos) -> Option<Advance> {
-        if self.raft.leader().is_none() {
-            return self.pacing.back.is_late().then(Advance::default);
-        }
-        let applied = self.raft.applied();
-        let committed =
-            if self.raft.is_leader() { applied } else { self.raft.committed().max(self.freshness.known) };
-        self.pacing.back.tick((applied, committed), is_catching_up, now)
     }
 }
 

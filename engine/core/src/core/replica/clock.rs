@@ -28,7 +28,7 @@
 use raft::mutation::Mutation;
 use raft::{Index, Nanos, NodeId, Term};
 
-use super::Replica;
+use super::{Raft, Replica};
 use crate::cluster::level::Level;
 use crate::machine::Times;
 use crate::machine::command::{self, ClockOffset};
@@ -201,6 +201,25 @@ impl ShardClock {
             }
         }
     }
+
+    /// Takes over the shard's time from a message, if it comes from the leader or this replica does not know the
+    /// time.
+    pub fn hear_time(&mut self, raft: &Raft, from: NodeId, time_ms: Option<u64>, now: Nanos) {
+        let counts = raft.leader() == Some(from) || !self.is_known();
+        if let Some(time_ms) = time_ms.filter(|_| counts) {
+            self.hear(time_ms, now);
+        }
+    }
+
+    /// Notes the stamp of an entry that was proposed.
+    pub(super) fn note_stamped(&mut self, raft: &Raft, index: Index, time_ms: u64) {
+        self.stamped = Some(Stamped { term: raft.term(), index, time_ms });
+    }
+
+    /// True if the last removal has left values that were due at its time.
+    pub(super) fn has_removal_left(&self) -> bool {
+        self.due_ms <= self.removal.time_ms
+    }
 }
 
 fn is_close(one: i64, other: i64) -> bool {
@@ -237,20 +256,6 @@ impl Replica {
         self.propose_time(clock);
     }
 
-    /// Takes over the shard's time from a message, if it comes from the leader or this replica does not know the
-    /// time.
-    pub fn hear_time(&mut self, from: NodeId, time_ms: Option<u64>, now: Nanos) {
-        let counts = self.raft.leader() == Some(from) || !self.clock.is_known();
-        if let Some(time_ms) = time_ms.filter(|_| counts) {
-            self.clock.hear(time_ms, now);
-        }
-    }
-
-    /// Notes the stamp of an entry that was proposed.
-    pub(super) fn note_stamped(&mut self, index: Index, time_ms: u64) {
-        self.clock.stamped = Some(Stamped { term: self.raft.term(), index, time_ms });
-    }
-
     /// Proposes the removal of expired values, if it is due and none is in flight. Returns true if it did.
     pub fn propose_removal(&mut self, clock: Clock) -> bool {
         let Stamped { term, index: asked, .. } = self.clock.removal;
@@ -263,13 +268,6 @@ impl Replica {
         let Some(removal) = self.propose_time(clock).and(self.clock.stamped) else { return false };
         self.clock.removal = removal;
         true
-    }
-
-    /// Calls [`Self::propose_removal`] if the last such removal has left values that were due at its time.
-    pub fn continue_removal(&mut self, clock: Clock) {
-        if self.clock.due_ms <= self.clock.removal.time_ms {
-            self.propose_removal(clock);
-        }
     }
 
     /// Returns the index of this leader's entry after which the state machine's clock is at `time_ms` or
@@ -311,7 +309,7 @@ impl Replica {
         let (_, index) =
             self.raft.propose(command::encode_removal(time_ms, self.clock.version_at(next))).ok()?;
         assert_eq!(index.0, next, "the leader appends at the index it announced");
-        self.note_stamped(index, time_ms);
+        self.clock.note_stamped(&self.raft, index, time_ms);
         Some(index)
     }
 

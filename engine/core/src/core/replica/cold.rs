@@ -22,7 +22,7 @@ const SAMPLE_EVERY: u8 = 16;
 
 /// How often the updates of a shard have cold keys.
 #[derive(Debug, Default)]
-pub(super) struct Coldness {
+pub(crate) struct Coldness {
     score: u8,
     /// Number of programs until the next one is examined.
     to_skip: u8,
@@ -39,12 +39,14 @@ pub(crate) struct Fetch {
     pub reads: usize,
 }
 
-impl Replica {
+impl Coldness {
     /// True if the shard's recent updates had enough cold keys.
     pub(crate) fn computes(&self) -> bool {
-        self.coldness.score >= SCORE_MIN
+        self.score >= SCORE_MIN
     }
+}
 
+impl Replica {
     /// Takes note of the keys of an unchecked program. If it is to be computed, begins to fetch them. Each read
     /// ends with [`Finding::Fetched`] and this `number`.
     pub(crate) fn fetch_keys(
@@ -71,7 +73,7 @@ impl Replica {
                 continue;
             }
             self.coldness.score = (self.coldness.score + COLD_POINTS).min(SCORE_MAX);
-            if self.computes() {
+            if self.coldness.computes() {
                 let mut task =
                     self.own_task(Query::Fetch(number, Bytes::copy_from_slice(key.as_bytes())), clock);
                 match task.start() {
@@ -87,6 +89,6 @@ impl Replica {
             }
         }
         // Later keys may have lowered the score while reads of earlier ones are under way.
-        (self.computes() || fetch.reads > 0).then_some(fetch)
+        (self.coldness.computes() || fetch.reads > 0).then_some(fetch)
     }
 }

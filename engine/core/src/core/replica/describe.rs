@@ -5,7 +5,7 @@ use net::protocol::{MemberDescription, MemberProgress, MemberRole, ShardDescript
 use raft::{LogStorage, NodeId, PeerState};
 use serde::Serialize;
 
-use super::Replica;
+use super::{Members, Raft, Replica};
 use crate::cluster::replica_id::{self, nodes_of};
 
 /// Status of one replica.
@@ -43,6 +43,34 @@ pub struct ShardStatus {
     pub differing: Vec<u64>,
 }
 
+impl Members {
+    fn describe(&self, raft: &Raft, id: NodeId) -> MemberDescription {
+        let peer = raft.peers().find(|peer| peer.node == id);
+        let match_index = peer.map_or(raft.flushed(), |peer| peer.match_index);
+        let conf = &self.conf;
+        let role = match (conf.voters.contains(&id), conf.voters_outgoing.contains(&id)) {
+            (true, false) if self.is_joint() => MemberRole::Incoming,
+            (true, _) => MemberRole::Voter,
+            (false, true) => MemberRole::Outgoing,
+            (false, false) => MemberRole::Learner,
+        };
+        MemberDescription {
+            raft_id: id.0,
+            node: replica_id::node_of(id.0),
+            role,
+            is_leader: id == raft.id(),
+            is_active: peer.is_none_or(|peer| peer.active),
+            match_index: match_index.0,
+            lag: raft.last_index().distance_from(match_index),
+            progress: match peer.map(|peer| peer.state) {
+                Some(PeerState::Probe) => MemberProgress::Probe,
+                Some(PeerState::Snapshot) => MemberProgress::Snapshot,
+                Some(PeerState::Replicate) | None => MemberProgress::Replicate,
+            },
+        }
+    }
+}
+
 impl Replica {
     /// Returns the status of this replica.
     pub fn status(&self) -> ShardStatus {
@@ -62,7 +90,7 @@ impl Replica {
             asleep: raft.is_dormant(),
             halted: self.apply.is_halted(),
             damaged: self.engine.is_damaged(),
-            differing: self.differing(),
+            differing: self.health().differing(),
         }
     }
 
@@ -94,7 +122,7 @@ impl Replica {
             shard: self.id.shard,
             node: replica_id::node_of(raft.id().0),
             term: raft.term().0,
-            members: members.into_iter().map(|id| self.describe_member(id)).collect(),
+            members: members.into_iter().map(|id| self.members.describe(&self.raft, id)).collect(),
             joint: self.members.is_joint(),
             first_index: self.log().first_index().0,
             last_index: raft.last_index().0,
@@ -107,32 +135,6 @@ impl Replica {
                 term: snapshot.term.0,
                 bytes: snapshot.bytes,
             }),
-        }
-    }
-
-    fn describe_member(&self, id: NodeId) -> MemberDescription {
-        let peer = self.raft.peers().find(|peer| peer.node == id);
-        let match_index = peer.map_or(self.raft.flushed(), |peer| peer.match_index);
-        let conf = &self.members.conf;
-        let role = match (conf.voters.contains(&id), conf.voters_outgoing.contains(&id)) {
-            (true, false) if self.members.is_joint() => MemberRole::Incoming,
-            (true, _) => MemberRole::Voter,
-            (false, true) => MemberRole::Outgoing,
-            (false, false) => MemberRole::Learner,
-        };
-        MemberDescription {
-            raft_id: id.0,
-            node: replica_id::node_of(id.0),
-            role,
-            is_leader: id == self.raft.id(),
-            is_active: peer.is_none_or(|peer| peer.active),
-            match_index: match_index.0,
-            lag: self.raft.last_index().distance_from(match_index),
-            progress: match peer.map(|peer| peer.state) {
-                Some(PeerState::Probe) => MemberProgress::Probe,
-                Some(PeerState::Snapshot) => MemberProgress::Snapshot,
-                Some(PeerState::Replicate) | None => MemberProgress::Replicate,
-            },
         }
     }
 }

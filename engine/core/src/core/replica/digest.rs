@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft::{Index, Nanos, NodeId, Term};
 
-use super::Replica;
+use super::{ApplyQueue, Health, Members, Raft};
 use crate::cluster::replica_id;
 use crate::machine::Bare;
 use crate::machine::command::COMPARED_RANGE;
@@ -146,10 +146,10 @@ pub struct Difference {
     pub nodes: Vec<u64>,
 }
 
-impl Replica {
+impl Health<'_> {
     /// Returns the nodes with replicas whose data differ from those of the others, as far as this leader knows.
     pub fn differing(&self) -> Vec<u64> {
-        match self.raft.is_leader() && self.has_others() {
+        match self.raft.is_leader() && self.members.has_others() {
             true => self.digests.found.union(&self.digests.found_before).copied().collect(),
             false => Vec::new(),
         }
@@ -157,83 +157,13 @@ impl Replica {
 
     /// Returns whether a member's data agree with those of the majority, if this leader knows that.
     pub(crate) fn agrees(&self, id: NodeId) -> Option<bool> {
-        let (differing, digests) = (self.differing(), &self.digests);
+        let (differing, digests) = (self.differing(), self.digests);
         if differing.contains(&replica_id::node_of(id.0)) {
             return (2 * differing.len() < self.members.nodes().len()).then_some(false);
         }
         let is_compared =
             self.raft.is_leader() && digests.led == Some(self.raft.term()) && digests.has_ended_round;
         (is_compared && !digests.unanswered.contains(&id.0)).then_some(true)
-    }
-
-    pub(crate) fn has_others(&self) -> bool {
-        self.members.iter().any(|id| id != self.raft.id())
-    }
-
-    /// True if the digest after an entry is of use: as far as this replica can tell, the leader waits for it. A replica
-    /// that catches up, or replays its log, applies many entries whose parts were compared long ago.
-    pub fn wants_digest(&self, index: Index) -> bool {
-        if self.raft.is_leader() {
-            return self.digests.part.as_ref().is_some_and(|part| part.index == index);
-        }
-        // The leader proposes a part when it no longer waits for the one before.
-        self.raft.leader().is_some() && !self.apply.has_digest_entry()
-    }
-
-    /// Returns the first key of the part that this leader should propose now; `None` if it is not time for one.
-    pub fn next_part(&self, now: Nanos) -> Option<Bytes> {
-        let digests = &self.digests;
-        if !self.has_others() {
-            return None;
-        }
-        if digests.led != Some(self.raft.term()) {
-            return Some(digests.logged.clone());
-        }
-        let begins = digests.is_due && now >= digests.next_round;
-        let next = digests.next.clone().or_else(|| begins.then(Bytes::new));
-        next.filter(|_| digests.part.is_none())
-    }
-
-    /// Proposes the part that begins with `first`. `interval` is the time between the beginnings of two rounds. Returns
-    /// false if that failed: the leadership is about to end, or the leader is busy.
-    pub fn propose_digest(&mut self, first: Bytes, interval: Nanos, now: Nanos) -> bool {
-        let term = self.raft.term();
-        if self.digests.led != Some(term) {
-            let standings = std::mem::take(&mut self.digests.standings);
-            self.digests = Digests { is_due: true, led: Some(term), standings, ..Digests::default() };
-        }
-        let Ok((_, index)) = self.raft.propose(Bare::Digest(&first).encode()) else { return false };
-        let digests = &mut self.digests;
-        if first.is_empty() {
-            (digests.is_due, digests.next_round) = (false, now.saturating_add(interval));
-            (digests.is_unanimous, digests.is_whole) = (true, true);
-        }
-        digests.next = None;
-        digests.part = Some(Part { index, first, since: now, hashes: BTreeMap::new(), own: None });
-        true
-    }
-
-    /// Takes note of this replica's digest.
-    pub fn on_own_digest(&mut self, digest: Digest) {
-        let id = self.raft.id().0;
-        if let Some(part) = self.digests.part.as_mut().filter(|part| part.index == digest.index) {
-            part.hashes.insert(id, digest.hash);
-            part.own = Some(digest);
-        }
-    }
-
-    /// Takes note of another replica's digest.
-    pub fn on_digest(&mut self, from: u64, index: u64, hash: u64) {
-        self.digests.unanswered.remove(&from);
-        if let Some(part) = self.digests.part.as_mut().filter(|part| part.index.0 == index) {
-            part.hashes.insert(from, hash);
-        }
-    }
-
-    /// Compares the digests of the current part, if all that this leader waits for have arrived or the time for that is
-    /// over. Returns the number of digests, and the difference if there is one.
-    pub fn compare_digests(&mut self, now: Nanos) -> Option<(usize, Option<Difference>)> {
-        self.digests.compare(self.members.iter().map(|id| id.0), now)
     }
 }
 
@@ -253,7 +183,9 @@ impl Digests {
         })
     }
 
-    fn compare(
+    /// Compares the digests of the current part, if all that this leader waits for have arrived or the time for that is
+    /// over. Returns the number of digests, and the difference if there is one.
+    pub fn compare(
         &mut self,
         members: impl Iterator<Item = u64>,
         now: Nanos,
@@ -284,6 +216,64 @@ impl Digests {
             None => self.next = Some(part.first),
         }
         Some((part.hashes.len(), difference))
+    }
+
+    /// True if the digest after an entry is of use: as far as this replica can tell, the leader waits for it. A replica
+    /// that catches up, or replays its log, applies many entries whose parts were compared long ago.
+    pub fn is_wanted(&self, raft: &Raft, apply: &ApplyQueue, index: Index) -> bool {
+        if raft.is_leader() {
+            return self.part.as_ref().is_some_and(|part| part.index == index);
+        }
+        // The leader proposes a part when it no longer waits for the one before.
+        raft.leader().is_some() && !apply.has_digest_entry()
+    }
+
+    /// Returns the first key of the part that this leader should propose now; `None` if it is not time for one.
+    pub fn next_part(&self, raft: &Raft, members: &Members, now: Nanos) -> Option<Bytes> {
+        if !members.has_others() {
+            return None;
+        }
+        if self.led != Some(raft.term()) {
+            return Some(self.logged.clone());
+        }
+        let begins = self.is_due && now >= self.next_round;
+        let next = self.next.clone().or_else(|| begins.then(Bytes::new));
+        next.filter(|_| self.part.is_none())
+    }
+
+    /// Proposes the part that begins with `first`. `interval` is the time between the beginnings of two rounds. Returns
+    /// false if that failed: the leadership is about to end, or the leader is busy.
+    pub fn propose(&mut self, raft: &mut Raft, first: Bytes, interval: Nanos, now: Nanos) -> bool {
+        let term = raft.term();
+        if self.led != Some(term) {
+            let standings = std::mem::take(&mut self.standings);
+            *self = Digests { is_due: true, led: Some(term), standings, ..Digests::default() };
+        }
+        let Ok((_, index)) = raft.propose(Bare::Digest(&first).encode()) else { return false };
+        if first.is_empty() {
+            (self.is_due, self.next_round) = (false, now.saturating_add(interval));
+            (self.is_unanimous, self.is_whole) = (true, true);
+        }
+        self.next = None;
+        self.part = Some(Part { index, first, since: now, hashes: BTreeMap::new(), own: None });
+        true
+    }
+
+    /// Takes note of this replica's digest.
+    pub fn on_own_digest(&mut self, raft: &Raft, digest: Digest) {
+        let id = raft.id().0;
+        if let Some(part) = self.part.as_mut().filter(|part| part.index == digest.index) {
+            part.hashes.insert(id, digest.hash);
+            part.own = Some(digest);
+        }
+    }
+
+    /// Takes note of another replica's digest.
+    pub fn on_digest(&mut self, from: u64, index: u64, hash: u64) {
+        self.unanswered.remove(&from);
+        if let Some(part) = self.part.as_mut().filter(|part| part.index.0 == index) {
+            part.hashes.insert(from, hash);
+        }
     }
 }
 

@@ -37,8 +37,8 @@ impl Freshness {
         self.reported = Some((self.known, now));
     }
 
-    /// Notes that the leader has reported no newer commit index until `at`.
-    fn complete(&mut self, applied: Index, at: Nanos) {
+    /// Notes that the leader has reported no newer commit index until `at`. It would have woken a hibernating replica for one.
+    pub fn complete(&mut self, applied: Index, at: Nanos) {
         if self.known <= applied {
             self.up_to_date = self.up_to_date.max(Some(at));
         }
@@ -61,12 +61,5 @@ impl Replica {
         let lacking =
             self.freshness.reported.filter(|(index, _)| *index > self.raft.applied() && *index <= committed);
         lacking.map_or(Nanos::ZERO, |(_, at)| now.since(at)).max(self.apply.backlog.age(now))
-    }
-
-    /// Notes that a hibernating replica was up to date at `at`: the leader would have woken it for anything
-    /// new.
-    pub fn note_up_to_date(&mut self, at: Nanos) {
-        let applied = self.raft.applied();
-        self.freshness.complete(applied, at);
     }
 }

@@ -15,7 +15,7 @@ use net::peer::repair::Body;
 use raft::{Entry, Fetch, FetchId, Index, LogReadError, LogStorage, Nanos, SnapshotMeta, Term};
 use wal::ReadPlan;
 
-use super::Replica;
+use super::{ApplyQueue, Raft, Repair, Replica};
 
 /// Pause between two requests for an entry.
 const ASK_PAUSE: Nanos = Nanos::from_millis(250);
@@ -59,31 +59,59 @@ impl Gaps {
     pub fn note_reading(&mut self, fetch: Fetch) {
         self.reading.push(fetch);
     }
+
+    fn end_read(
+        &mut self,
+        raft: &mut Raft,
+        apply: &mut ApplyQueue,
+        id: FetchId,
+        result: Result<Vec<Entry>, LogReadError>,
+    ) {
+        if self.ahead(raft).is_some_and(|gap| gap.id == id) && !apply.lacks_data {
+            apply.halt = None;
+        }
+        self.open.retain(|gap| gap.fetch.id != id);
+        raft.on_entries_fetched(id, result);
+    }
+
+    /// Returns the read of the next entry to apply, if that is a gap.
+    pub(crate) fn ahead(&self, raft: &Raft) -> Option<Fetch> {
+        let mut reads = self.open.iter().map(|gap| gap.fetch);
+        reads.find(|fetch| fetch.low == raft.applied().next() && raft.is_for_applying(fetch.id))
+    }
 }
 
-impl Replica {
+impl Repair {
     /// Takes the result of a read that Raft has asked for. A driver reports damage as [`LogReadError::Compacted`].
     pub(crate) fn on_log_read(
         &mut self,
+        raft: &mut Raft,
+        apply: &mut ApplyQueue,
         id: FetchId,
         result: Result<Vec<Entry>, LogReadError>,
         read: &mut Reader<'_>,
     ) {
         let fetch = self.gaps.reading.extract_if(.., |fetch| fetch.id == id).next();
         match (result, fetch) {
-            (Err(LogReadError::Compacted), Some(fetch)) => self.on_damaged_read(fetch, read),
+            (Err(LogReadError::Compacted), Some(fetch)) => self.on_damaged_read(raft, apply, fetch, read),
             (Err(_), _) if self.gaps.open.iter().any(|gap| gap.fetch.id == id) => {}
             (result, _) => {
                 self.gaps.entries_max = self.gaps.entries_max.and_then(|entries| entries.checked_mul(2));
-                self.end_read(id, result);
+                self.gaps.end_read(raft, apply, id, result);
             }
         }
     }
 
-    fn on_damaged_read(&mut self, fetch: Fetch, read: &mut Reader<'_>) {
+    fn on_damaged_read(
+        &mut self,
+        raft: &mut Raft,
+        apply: &mut ApplyQueue,
+        fetch: Fetch,
+        read: &mut Reader<'_>,
+    ) {
         self.gaps.entries_max = Some(1);
         let first = self.gaps.narrow(fetch);
-        match (self.log().plan_read(&first), self.log().term(fetch.low)) {
+        match (raft.storage().plan_read(&first), raft.storage().term(fetch.low)) {
             (Some(plan), _) if first.high < fetch.high => {
                 self.gaps.note_reading(first);
                 read(fetch.id, plan);
@@ -93,28 +121,7 @@ impl Replica {
                 self.healing.is_active = true;
             }
             // The log has changed meanwhile, so Raft must look again.
-            _ => self.end_read(fetch.id, Err(LogReadError::Unavailable)),
-        }
-    }
-
-    fn end_read(&mut self, id: FetchId, result: Result<Vec<Entry>, LogReadError>) {
-        if self.gap_ahead().is_some_and(|gap| gap.id == id) && !self.apply.lacks_data {
-            self.apply.halt = None;
-        }
-        self.gaps.open.retain(|gap| gap.fetch.id != id);
-        self.raft.on_entries_fetched(id, result);
-    }
-
-    /// Takes an entry of another replica. Entries with the same index and term are equal (thesis §3.5).
-    pub(crate) fn fill_gap(&mut self, entry: &Entry) {
-        let fits = |gap: &&Gap| (gap.fetch.low, gap.term) == (entry.index, entry.term);
-        while let Some(id) = self.gaps.open.iter().find(fits).map(|gap| gap.fetch.id) {
-            tracing::info!(
-                shard = self.id.shard,
-                index = entry.index.0,
-                "another replica has supplied a damaged entry"
-            );
-            self.end_read(id, Ok(vec![entry.clone()]));
+            _ => self.gaps.end_read(raft, apply, fetch.id, Err(LogReadError::Unavailable)),
         }
     }
 
@@ -122,17 +129,29 @@ impl Replica {
     pub fn has_gap(&self) -> bool {
         !self.gaps.is_empty()
     }
+}
 
-    /// Returns the read of the next entry to apply, if that is a gap.
-    pub(crate) fn gap_ahead(&self) -> Option<Fetch> {
-        let mut reads = self.gaps.open.iter().map(|gap| gap.fetch);
-        reads.find(|fetch| fetch.low == self.raft.applied().next() && self.raft.is_for_applying(fetch.id))
+impl Replica {
+    /// Takes an entry of another replica. Entries with the same index and term are equal (thesis §3.5).
+    pub(crate) fn fill_gap(&mut self, entry: &Entry) {
+        let fits = |gap: &&Gap| (gap.fetch.low, gap.term) == (entry.index, entry.term);
+        while let Some(id) = self.repair.gaps.open.iter().find(fits).map(|gap| gap.fetch.id) {
+            tracing::info!(
+                shard = self.id.shard,
+                index = entry.index.0,
+                "another replica has supplied a damaged entry"
+            );
+            self.repair.gaps.end_read(&mut self.raft, &mut self.apply, id, Ok(vec![entry.clone()]));
+        }
     }
 
     /// Does what is due for the gaps. Returns the requests for the other members.
     pub(crate) fn continue_gaps(&mut self, now: Nanos, read: &mut Reader<'_>) -> Vec<Body> {
-        if let Some(gap) =
-            self.gap_ahead().filter(|gap| self.apply.halt.is_none() && gap.low > self.apply.covered)
+        if let Some(gap) = self
+            .repair
+            .gaps
+            .ahead(&self.raft)
+            .filter(|gap| self.apply.halt.is_none() && gap.low > self.apply.covered)
         {
             tracing::warn!(
                 shard = self.id.shard,
@@ -142,7 +161,7 @@ impl Replica {
             self.apply.halt = Some((gap.low, now));
         }
         let mut requests = Vec::new();
-        for gap in Vec::from_iter(self.gaps.open.extract_if(.., |gap| now >= gap.ask_at)) {
+        for gap in Vec::from_iter(self.repair.gaps.open.extract_if(.., |gap| now >= gap.ask_at)) {
             let (Gap { fetch, term, .. }, asks) = (gap, (gap.asks + 1) % ASKS_PER_READ);
             if !self.raft.is_for_applying(fetch.id) && (asks == 0 || fetch.low <= self.raft.applied()) {
                 // No snapshot can replace an entry that is not committed, but another leader can.
@@ -161,7 +180,7 @@ impl Replica {
             if let Some(plan) = self.log().plan_read(&fetch).filter(|_| asks == 0) {
                 read(fetch.id, plan);
             }
-            self.gaps.open.push(Gap { ask_at: now.saturating_add(ASK_PAUSE), asks, ..gap });
+            self.repair.gaps.open.push(Gap { ask_at: now.saturating_add(ASK_PAUSE), asks, ..gap });
             requests.push(Body::WantedEntry {
                 index: fetch.low.0,
                 next_term: term.0,
@@ -173,13 +192,15 @@ impl Replica {
 
     /// Continues after the last copy, if that contains the gap ahead. Returns true if it did: the members may have changed.
     pub(crate) fn skip_gap(&mut self) -> bool {
-        let Some((gap, copy)) = self.gap_ahead().zip(self.gaps.copy.as_ref()) else { return false };
+        let Some((gap, copy)) = self.repair.gaps.ahead(&self.raft).zip(self.repair.gaps.copy.as_ref()) else {
+            return false;
+        };
         if copy.index < gap.low || self.snapshots.is_receiving() || !self.raft.skip_to(copy) {
             return false;
         }
         tracing::info!(shard = self.id.shard, index = gap.low.0, "a snapshot has replaced a damaged entry");
         self.members.follow_snapshot(copy.index.max(self.members.index));
-        self.gaps.open.retain(|other| other.fetch.id != gap.id);
+        self.repair.gaps.open.retain(|other| other.fetch.id != gap.id);
         true
     }
 }

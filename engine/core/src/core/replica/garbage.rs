@@ -11,7 +11,7 @@ use net::map::SlotRange;
 use raft::{Index, Nanos, Term};
 
 use super::read_task::{Finding, Query};
-use super::{Clock, ReadTask, Replica};
+use super::{Clock, Raft, ReadTask, Replica};
 use crate::cluster::level;
 use crate::machine::redis::BodyId;
 use crate::machine::{self, command};
@@ -25,7 +25,7 @@ const STEP_MAX: Nanos = Nanos::from_millis(10_000);
 
 /// What a leader knows of garbage.
 #[derive(Debug, Default)]
-pub(super) struct Garbage {
+pub(crate) struct Garbage {
     candidates: BTreeSet<BodyId>,
     /// The last collect entry that this replica has proposed.
     asked: (Term, Index),
@@ -62,29 +62,27 @@ impl Garbage {
         (self.stepping, self.next) = (None, next);
         self.add(bodies);
     }
-}
 
-impl Replica {
     /// Takes note of the candidates of a batch. The rest of a long body does not wait for the next tick.
-    pub(super) fn continue_collection(&mut self, bodies: Vec<BodyId>, clock: Clock) {
-        if !bodies.is_empty() && self.raft.is_leader() {
-            self.garbage.add(bodies);
+    pub(super) fn continue_collection(&mut self, raft: &mut Raft, bodies: Vec<BodyId>, clock: Clock) {
+        if !bodies.is_empty() && raft.is_leader() {
+            self.add(bodies);
         }
-        let (_, asked) = self.garbage.asked;
-        if asked != Index::ZERO && asked <= self.raft.applied() {
-            self.garbage.asked.1 = Index::ZERO;
-            self.propose_collection(clock);
+        let (_, asked) = self.asked;
+        if asked != Index::ZERO && asked <= raft.applied() {
+            self.asked.1 = Index::ZERO;
+            self.propose_collection(raft, clock);
         }
     }
 
     /// Proposes collect entries for all candidates, unless some are in flight. With only one at a time, pipelines would
     /// leave bodies faster than they are deleted. Returns true if it did.
-    pub fn propose_collection(&mut self, clock: Clock) -> bool {
-        let Garbage { candidates, asked: (term, asked), .. } = &mut self.garbage;
-        if !self.raft.is_leader() {
+    pub fn propose_collection(&mut self, raft: &mut Raft, clock: Clock) -> bool {
+        let Garbage { candidates, asked: (term, asked), .. } = self;
+        if !raft.is_leader() {
             candidates.clear();
         }
-        let is_under_way = *term == self.raft.term() && *asked > self.raft.applied();
+        let is_under_way = *term == raft.term() && *asked > raft.applied();
         if candidates.is_empty() || is_under_way || clock.level < level::REDIS_TYPES {
             return false;
         }
@@ -93,7 +91,7 @@ impl Replica {
             let bodies: Vec<BodyId> =
                 candidates.iter().take(command::COLLECTED_BODIES_MAX).copied().collect();
             // After a refusal, the next tick tries again.
-            let Ok(proposed) = self.raft.propose(command::encode_collect(&bodies)) else { break };
+            let Ok(proposed) = raft.propose(command::encode_collect(&bodies)) else { break };
             for body in &bodies {
                 candidates.remove(body);
             }
@@ -101,7 +99,9 @@ impl Replica {
         }
         candidates.len() < before
     }
+}
 
+impl Replica {
     /// Returns the next step of a walk, if one is due. A leader walks at the start of its term, and `pause` after the
     /// start of its last walk if the shard has changed since.
     pub fn walk_step(&mut self, pause: Nanos, clock: Clock) -> Option<ReadTask> {

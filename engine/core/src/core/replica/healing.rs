@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use net::peer::repair::{Held, Span, Unfit};
 use net::protocol::Refusal;
-use raft::{Index, LogStorage, Nanos, NodeId, PeerState, PeerStatus};
+use raft::{Nanos, NodeId, PeerState, PeerStatus};
 
 use super::apply::{Halted, Mode};
 use super::loss::Wants;
 use super::read_task::Query;
-use super::{Clock, Output, Outputs, Replica};
+use super::{Clock, Health, Output, Outputs, Replica};
 use crate::machine;
 use crate::machine::command::StoredKey;
 use crate::store::values::repair::Rebuild;
@@ -204,7 +204,7 @@ impl Healing {
     }
 }
 
-impl Replica {
+impl Health<'_> {
     /// Returns the fitness of a member, as far as this replica knows it.
     pub fn fitness_of(&self, id: NodeId, now: Nanos) -> Fitness {
         match self.unfitness_of(id, now) {
@@ -218,23 +218,26 @@ impl Replica {
 
     /// Returns what is wrong with a member, as far as this replica knows it.
     pub fn unfitness_of(&self, id: NodeId, now: Nanos) -> Option<Unfit> {
-        if id == self.raft.id() { self.unfitness(now) } else { self.healing.report_of(id) }
+        if id == self.raft.id() { self.unfitness(now) } else { self.repair.healing.report_of(id) }
     }
 
     /// Returns what is wrong with this replica.
     pub fn unfitness(&self, now: Nanos) -> Option<Unfit> {
-        let Healing { is_paused, is_rebuild_ready, needs_copy, lacks_values, .. } = self.healing;
-        if self.halted_for(now).is_some_and(|time| time >= BRIEF_HALT) {
-            return Some(Unfit::Halted { position: self.data_position(), replayed: self.loss.replayed.0 });
+        let Healing { is_paused, is_rebuild_ready, needs_copy, lacks_values, .. } = self.repair.healing;
+        if self.apply.halted_for(now).is_some_and(|time| time >= BRIEF_HALT) {
+            return Some(Unfit::Halted {
+                position: self.data_position(),
+                replayed: self.repair.loss.replayed.0,
+            });
         }
         // The leader must know that a replica which seeks room still has data: see `can_spare`.
-        let is_paused = is_paused && !self.seeks_room();
+        let is_paused = is_paused && !self.repair.seeks_room(self.apply);
         // A follower does not say that it rebuilds, or its leader would rebuild too.
         if self.apply.meets_unknown_entry() || is_paused || (is_rebuild_ready && self.raft.is_leader()) {
             return Some(Unfit::Halted { position: 0, replayed: 0 });
         }
         match lacks_values {
-            _ if self.copies.is_disputed => Some(Unfit::Disputed),
+            _ if self.repair.copies.is_disputed => Some(Unfit::Disputed),
             _ if needs_copy => Some(Unfit::Damaged),
             Some((first, last)) if last.since(first) >= BRIEF_REPAIR => Some(Unfit::Repairing),
             _ => None,
@@ -243,31 +246,7 @@ impl Replica {
 
     /// Returns the last entry in the data; 0 if there are none, because such a replica cannot end a halt.
     fn data_position(&self) -> u64 {
-        if self.apply.lacks_data { 0 } else { self.position().0 }
-    }
-
-    /// Returns the time for which the next entry has been failing.
-    pub fn halted_for(&self, now: Nanos) -> Option<Nanos> {
-        self.apply.halt.map(|(_, since)| now.since(since))
-    }
-
-    /// Returns the other members, without duplicates. A replica that lacks entries may not list its leader yet.
-    pub fn others(&self) -> Vec<NodeId> {
-        let mut others =
-            Vec::from_iter(self.members.iter().chain(self.raft.leader()).filter(|id| *id != self.raft.id()));
-        others.sort_unstable();
-        others.dedup();
-        others
-    }
-
-    /// Returns the last entry in the state machine, while no batch is in flight.
-    pub fn position(&self) -> Index {
-        self.raft.applied().max(self.apply.covered)
-    }
-
-    /// Returns the lowest index of a snapshot that may replace the data of a member at `position`.
-    pub fn copy_index_min(&self, position: u64) -> u64 {
-        position.max(self.log().first_index().0 - 1)
+        if self.apply.lacks_data { 0 } else { self.apply.position(self.raft).0 }
     }
 
     /// True if this leader is the only voter, and is damaged. It must get no learner: it cannot send a snapshot, and with
@@ -286,24 +265,44 @@ impl Replica {
             && self.raft.peers().all(|peer| peer.state == PeerState::Snapshot)
     }
 
-    /// True if further entries must stay in the log, because the queue counts for no limit. The replica only previews them: it
-    /// must know its members to get a repair, and to be electable.
-    pub(crate) fn awaits_repair(&self) -> bool {
-        self.apply.is_parked() || self.apply.halt.is_some()
+    /// True if this voter has damaged tables, and can expect no snapshot. A rebuild stops the leader's clients, so it leaves
+    /// that to the followers, unless they are halted or lack its log: they may then be too far behind to use its records.
+    fn must_rebuild(&self, now: Nanos) -> bool {
+        let is_able =
+            self.repair.healing.can_fetch && self.members.is_voter() && !self.snapshots.is_receiving();
+        let Some(leader) = self.raft.leader().filter(|_| self.repair.healing.needs_copy && is_able) else {
+            return false;
+        };
+        if leader != self.raft.id() {
+            return self.fitness_of(leader, now) != Fitness::Fit
+                || self.repair.healing.refusals >= REFUSALS_MAX;
+        }
+        let fitness = |peer: PeerStatus| match peer.state {
+            PeerState::Snapshot if peer.active => Fitness::Halted,
+            _ => self.fitness_of(peer.node, now),
+        };
+        let any_is = |wanted| self.raft.peers().any(|peer| !peer.learner && fitness(peer) == wanted);
+        any_is(Fitness::Halted) && !any_is(Fitness::Damaged)
     }
+}
 
+impl Replica {
     /// Returns how the next entries are applied.
     pub(super) fn mode(&self, next: &raft::Entry) -> Mode {
         if next.index <= self.apply.covered {
             return Mode::Covered;
         }
         let knows_members = || !self.raft.is_changing() || self.members.index == self.raft.last_index();
-        match self.apply.halt.is_some() && !self.has_others() && self.raft.is_leader() && knows_members() {
+        match self.apply.halt.is_some()
+            && !self.members.has_others()
+            && self.raft.is_leader()
+            && knows_members()
+        {
             // The client of an entry from an earlier term may have been told that it has succeeded.
             true => Mode::GivesUp {
                 may_fail: next.term == self.raft.term() && !self.writes.is_answered_early(next.index),
             },
-            false if next.index == self.loss.entry => Mode::AfterLoss,
+            false if next.index == self.repair.loss.entry => Mode::AfterLoss,
             false => Mode::Ordinary,
         }
     }
@@ -314,7 +313,7 @@ impl Replica {
         let Some(halted) = halted else {
             tracing::info!(shard, "the replica applies entries again");
             self.apply.halt = None;
-            self.loss.need(None);
+            self.repair.loss.need(None);
             return 0;
         };
         if self.apply.halt.is_none_or(|(before, _)| before != index) {
@@ -325,11 +324,12 @@ impl Replica {
                 "cannot apply an entry, so this replica stops before it until its data is repaired"
             );
             self.apply.halt = Some((index, now));
-            (self.healing.asks, self.healing.ask_at) = (0, now);
+            (self.repair.healing.asks, self.repair.healing.ask_at) = (0, now);
             // Nobody else could help.
-            self.healing.retry_at = if self.has_others() { now.saturating_add(BRIEF_HALT) } else { now };
+            self.repair.healing.retry_at =
+                if self.members.has_others() { now.saturating_add(BRIEF_HALT) } else { now };
         }
-        self.loss.need(halted.needed);
+        self.repair.loss.need(halted.needed);
         if halted.is_child_made {
             self.splits.note_made(index);
         }
@@ -341,7 +341,7 @@ impl Replica {
         let index = self.raft.applied();
         self.retention.durable = self.retention.durable.max(index);
         // The history may still be kept for a former member, or since the time before the election.
-        self.keep_history(None);
+        self.retention.keep_history(&self.raft, None);
         self.compact_to(index);
     }
 
@@ -356,41 +356,24 @@ impl Replica {
         }
     }
 
-    /// True if this voter has damaged tables, and can expect no snapshot. A rebuild stops the leader's clients, so it leaves
-    /// that to the followers, unless they are halted or lack its log: they may then be too far behind to use its records.
-    fn must_rebuild(&self, now: Nanos) -> bool {
-        let is_able = self.healing.can_fetch && self.is_voter() && !self.snapshots.is_receiving();
-        let Some(leader) = self.raft.leader().filter(|_| self.healing.needs_copy && is_able) else {
-            return false;
-        };
-        if leader != self.raft.id() {
-            return self.fitness_of(leader, now) != Fitness::Fit || self.healing.refusals >= REFUSALS_MAX;
-        }
-        let fitness = |peer: PeerStatus| match peer.state {
-            PeerState::Snapshot if peer.active => Fitness::Halted,
-            _ => self.fitness_of(peer.node, now),
-        };
-        let any_is = |wanted| self.raft.peers().any(|peer| !peer.learner && fitness(peer) == wanted);
-        any_is(Fitness::Halted) && !any_is(Fitness::Damaged)
-    }
-
     /// Starts the next step of a rebuild, if one is due. Returns true if the replica must apply nothing.
     pub fn continue_rebuild(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
-        if !self.must_rebuild(clock.now) {
-            (self.healing.rebuild_at, self.healing.is_rebuild_ready) = (None, false);
+        if !self.health().must_rebuild(clock.now) {
+            (self.repair.healing.rebuild_at, self.repair.healing.is_rebuild_ready) = (None, false);
             return false;
         }
-        if clock.now >= *self.healing.rebuild_at.get_or_insert(clock.now.saturating_add(REBUILD_AFTER)) {
-            self.healing.rebuild_at = Some(clock.now.saturating_add(REBUILD_PAUSES.0));
+        if clock.now >= *self.repair.healing.rebuild_at.get_or_insert(clock.now.saturating_add(REBUILD_AFTER))
+        {
+            self.repair.healing.rebuild_at = Some(clock.now.saturating_add(REBUILD_PAUSES.0));
             let is_parked =
-                self.healing.is_rebuild_ready && self.apply.is_parked() && self.apply.is_drained();
+                self.repair.healing.is_rebuild_ready && self.apply.is_parked() && self.apply.is_drained();
             self.begin_repair_job(
                 Job::Rebuild { is_halted: self.apply.is_halted(), is_parked },
                 clock,
                 outputs,
             );
         }
-        self.healing.is_rebuild_ready
+        self.repair.healing.is_rebuild_ready
     }
 
     /// Takes the result of a step. Returns what to ask the other members for.
@@ -401,13 +384,17 @@ impl Replica {
                 "rebuilt the damaged tables with records of other replicas"
             );
         }
-        let next_at = self.healing.rebuild_at.as_mut().filter(|_| step != Some(Rebuild::Waits))?;
+        let next_at = self.repair.healing.rebuild_at.as_mut().filter(|_| step != Some(Rebuild::Waits))?;
         if step.is_none() {
             *next_at = now.saturating_add(REBUILD_PAUSES.1);
         }
-        self.healing.is_rebuild_ready = step == Some(Rebuild::IsReady);
+        self.repair.healing.is_rebuild_ready = step == Some(Rebuild::IsReady);
         let Some(Rebuild::Wants(span)) = step else { return None };
-        Some(if self.apply.is_halted() { Span { last: self.position().0, ..*span } } else { *span })
+        Some(if self.apply.is_halted() {
+            Span { last: self.apply.position(&self.raft).0, ..*span }
+        } else {
+            *span
+        })
     }
 
     /// Starts a job. It may be dropped under overload.

@@ -21,9 +21,10 @@ use net::peer::repair::{Body, Unfit};
 use raft::{Index, Nanos, NodeId, Term};
 
 use super::healing::{Fitness, Job, REFUSALS_MAX};
-use super::{Clock, Outputs, Replica};
+use super::{ApplyQueue, Clock, Health, Outputs, Raft, Repair, Replica};
 use crate::cluster::level::{self, Level};
 use crate::cluster::replica_id::node_of;
+use crate::store::StorageEngine;
 
 /// Time for which a verification counts.
 const VERIFIED_FOR: Nanos = Nanos::from_millis(600_000);
@@ -125,99 +126,75 @@ impl Copies {
         self.answers.retain(|(other, _)| *other != id);
         self.answers.extend((self.placement == Some(placement)).then_some((id, 0)));
     }
+
+    /// Ends the verification when the data and the log of the core are scrubbed. A start would seal a replica whose log is damaged.
+    pub(crate) fn follow_scrub(&mut self, engine: &dyn StorageEngine, is_log_intact: bool, now: Nanos) {
+        if self.own == Verification::Scrubbing && is_log_intact && !engine.soundness().is_scrubbing {
+            self.own = Verification::EndedAt(now);
+        }
+    }
 }
 
-impl Replica {
-    /// Ends the verification when the data and the log of the core are scrubbed. A start would seal a replica whose log is damaged.
-    pub(crate) fn follow_scrub(&mut self, is_log_intact: bool, now: Nanos) {
-        if self.copies.own == Verification::Scrubbing
-            && is_log_intact
-            && !self.engine.soundness().is_scrubbing
-        {
-            self.copies.own = Verification::EndedAt(now);
-        }
-    }
-
-    /// Continues the verification for a leader's request. Returns true if this replica is intact.
-    pub(crate) fn verify(&mut self, placement: u64, after: u64, clock: Clock, outputs: &mut Outputs) -> bool {
-        let now = clock.now;
-        // One of the two nodes has an older map.
-        if self.copies.placement != Some(placement) {
-            return false;
-        }
-        self.copies.own = match self.copies.own {
-            Verification::EndedAt(at) if now.since(at) >= VERIFIED_FOR => Verification::Unasked,
-            Verification::Unasked if after > 0 => Verification::Due(Index(after), now),
-            other => other,
-        };
-        if let Verification::Due(index, at) = self.copies.own
-            && self.raft.applied() >= index
-            && now >= at
-        {
-            self.copies.own = Verification::Due(index, now.saturating_add(JOB_PAUSE));
-            self.begin_repair_job(Job::Verify, clock, outputs);
-        }
-        self.is_verified(now)
-    }
-
+impl Repair {
     /// Notes that the disk is short of so many bytes for a snapshot. The size of a database that cannot be opened is unknown.
-    pub(crate) fn note_no_room(&mut self, short_bytes: u64, data_bytes: u64) {
-        let would_fit = short_bytes <= data_bytes || self.apply.lacks_data;
-        if self.needs_other_data() && would_fit && !self.copies.has_discarded {
-            self.copies.no_room.get_or_insert((0, self.raft.committed())).0 += 1;
+    pub(crate) fn note_no_room(
+        &mut self,
+        raft: &Raft,
+        apply: &ApplyQueue,
+        short_bytes: u64,
+        data_bytes: u64,
+    ) {
+        let would_fit = short_bytes <= data_bytes || apply.lacks_data;
+        if self.needs_other_data(apply) && would_fit && !self.copies.has_discarded {
+            self.copies.no_room.get_or_insert((0, raft.committed())).0 += 1;
         }
     }
 
     /// True if this replica asks its leader whether it may discard its database.
-    pub fn seeks_room(&self) -> bool {
-        let least = if self.apply.halt.is_some() { NO_ROOM_MIN } else { NO_ROOM_FOR_TABLES_MIN };
+    pub fn seeks_room(&self, apply: &ApplyQueue) -> bool {
+        let least = if apply.halt.is_some() { NO_ROOM_MIN } else { NO_ROOM_FOR_TABLES_MIN };
         self.copies.no_room.is_some_and(|(count, _)| count >= least)
     }
 
-    fn needs_other_data(&self) -> bool {
-        self.apply.halt.is_some() || self.healing.needs_copy
+    fn needs_other_data(&self, apply: &ApplyQueue) -> bool {
+        apply.halt.is_some() || self.healing.needs_copy
     }
 
     /// Ends that search if the replica no longer needs a copy.
-    pub(crate) fn follow_room(&mut self) {
-        if !self.needs_other_data() || self.raft.is_leader() {
+    pub(crate) fn follow_room(&mut self, raft: &Raft, apply: &ApplyQueue) {
+        if !self.needs_other_data(apply) || raft.is_leader() {
             self.copies.no_room = None;
         }
     }
 
     /// Begins the next round of that search. Returns the request for the leader.
-    pub(crate) fn ask_for_room(&mut self) -> Option<Body> {
-        let (_, after) = self.copies.no_room.filter(|_| self.seeks_room())?;
-        (self.copies.answers, self.copies.asked_in) = (Vec::new(), self.raft.term());
+    pub(crate) fn ask_for_room(&mut self, raft: &Raft, apply: &ApplyQueue) -> Option<Body> {
+        let (_, after) = self.copies.no_room.filter(|_| self.seeks_room(apply))?;
+        (self.copies.answers, self.copies.asked_in) = (Vec::new(), raft.term());
         Some(Body::Verify { placement: self.copies.placement?, after: after.0 })
     }
+}
 
+impl Health<'_> {
     /// True if the leader's answer allows to discard the database, and no rebuild is about to repair it.
     pub(crate) fn is_to_discard(&self, now: Nanos) -> bool {
-        self.seeks_room()
-            && (self.apply.halt.is_some() || !self.healing.is_rebuild_ready)
+        self.repair.seeks_room(self.apply)
+            && (self.apply.halt.is_some() || !self.repair.healing.is_rebuild_ready)
             && self.raft.leader().is_some_and(|leader| self.is_intact(leader, now))
-    }
-
-    /// Ends that search if the answer allows it, and nothing uses the database. Returns true if it did.
-    pub(crate) fn may_discard(&mut self, now: Nanos) -> bool {
-        let is_idle = self.apply.is_parked() && self.apply.is_drained() && !self.snapshots.is_receiving();
-        let may_discard = self.is_to_discard(now) && is_idle && self.snapshots.arrivals.is_empty();
-        self.copies.has_discarded |= may_discard;
-        self.copies.no_room.take_if(|_| may_discard).is_some()
     }
 
     /// False on a leader whose shard may still need the database of a follower: the replicas differ, or another voter is silent
     /// or has none.
     pub(crate) fn can_spare(&self, asker: NodeId, is_silent: impl Fn(u64) -> bool) -> bool {
-        let has_data = |id| !matches!(self.healing.report_of(id), Some(Unfit::Halted { position: 0, .. }));
+        let has_data =
+            |id| !matches!(self.repair.healing.report_of(id), Some(Unfit::Halted { position: 0, .. }));
         let mut voters = self.raft.peers().filter(|peer| !peer.learner).map(|peer| peer.node);
         self.differing().iter().all(|node| *node == node_of(asker.0))
             && voters.all(|id| !is_silent(node_of(id.0)) && (has_data(id) || !has_data(asker)))
     }
 
     fn is_verified(&self, now: Nanos) -> bool {
-        matches!(self.copies.own, Verification::EndedAt(at) if now.since(at) < VERIFIED_FOR)
+        matches!(self.repair.copies.own, Verification::EndedAt(at) if now.since(at) < VERIFIED_FOR)
             && self.is_copyable(now)
             && !self.engine.is_damaged()
             && self.apply.halt.is_none()
@@ -226,51 +203,6 @@ impl Replica {
     /// True if this replica knows no reason why its data should not replace those of another.
     pub(crate) fn is_copyable(&self, now: Nanos) -> bool {
         self.fitness_of(self.raft.id(), now) == Fitness::Fit && self.engine.soundness().damaged_values == 0
-    }
-
-    /// Returns the request that this leader sends to the members on the nodes in `placed`, if a voter on another node is to go, or the
-    /// shard `is_to_split`.
-    pub(crate) fn ask_for_intact(
-        &mut self,
-        placed: &[u64],
-        is_to_split: bool,
-        clock: Clock,
-        outputs: &mut Outputs,
-    ) -> Option<Body> {
-        let (now, own) = (clock.now, self.raft.id());
-        let goes = |id: &NodeId| !placed.contains(&node_of(id.0));
-        let is_same_term = std::mem::replace(&mut self.copies.asked_in, self.raft.term()) == self.raft.term();
-        self.copies.answers.retain_mut(|(_, rounds)| {
-            *rounds += 1;
-            is_same_term && *rounds <= ANSWER_ROUNDS
-        });
-        self.copies.wait.take_if(|_| !is_same_term);
-        let shrinks = !placed.is_empty() && self.members.conf.voters.iter().any(goes);
-        let awaits_split = is_to_split && !self.may_spread(clock.level, now);
-        if !shrinks && !is_to_split {
-            self.copies.wait = None;
-            return None;
-        }
-        let mut after = 0;
-        // While a new replica is to come, it will be the intact one.
-        if awaits_split || (shrinks && self.members.vote_on(placed) && !self.has_intact(placed, now)) {
-            let (since, log_at) = self.copies.wait.get_or_insert((now, now.saturating_add(LOG_PAUSE)));
-            after =
-                if awaits_split || now.since(*since) >= SCRUB_AFTER { self.raft.committed().0 } else { 0 };
-            if now >= *log_at {
-                *log_at = now.saturating_add(LOG_PAUSE);
-                tracing::warn!(
-                    shard = self.id.shard,
-                    nodes = ?placed,
-                    "the shard shrinks or is split when its replicas on these nodes have verified their data, and are intact"
-                );
-            }
-        }
-        let placement = self.copies.placement?;
-        if !goes(&own) {
-            self.verify(placement, after, clock, outputs);
-        }
-        Some(Body::Verify { placement, after })
     }
 
     /// True if this leader knows an intact member on one of these nodes.
@@ -286,14 +218,93 @@ impl Replica {
             || (level < level::INTACT_COPIES && self.is_intact(self.raft.id(), now))
             || 2 * voters.iter().filter(|id| self.is_intact(**id, now)).count() > voters.len()
             || (voters.iter().all(|id| self.fitness_of(*id, now) == Fitness::Repairing)
-                && self.healing.is_futile())
+                && self.repair.healing.is_futile())
     }
 
     fn is_intact(&self, id: NodeId, now: Nanos) -> bool {
-        let Copies { answers, asked_in, .. } = &self.copies;
+        let Copies { answers, asked_in, .. } = &self.repair.copies;
         let has_answered = *asked_in == self.raft.term() && answers.iter().any(|(other, _)| *other == id);
         (has_answered || (id == self.raft.id() && self.is_verified(now)))
             && self.fitness_of(id, now) == Fitness::Fit
             && !self.differing().contains(&node_of(id.0))
+    }
+}
+
+impl Replica {
+    /// Continues the verification for a leader's request. Returns true if this replica is intact.
+    pub(crate) fn verify(&mut self, placement: u64, after: u64, clock: Clock, outputs: &mut Outputs) -> bool {
+        let now = clock.now;
+        // One of the two nodes has an older map.
+        if self.repair.copies.placement != Some(placement) {
+            return false;
+        }
+        self.repair.copies.own = match self.repair.copies.own {
+            Verification::EndedAt(at) if now.since(at) >= VERIFIED_FOR => Verification::Unasked,
+            Verification::Unasked if after > 0 => Verification::Due(Index(after), now),
+            other => other,
+        };
+        if let Verification::Due(index, at) = self.repair.copies.own
+            && self.raft.applied() >= index
+            && now >= at
+        {
+            self.repair.copies.own = Verification::Due(index, now.saturating_add(JOB_PAUSE));
+            self.begin_repair_job(Job::Verify, clock, outputs);
+        }
+        self.health().is_verified(now)
+    }
+
+    /// Ends that search if the answer allows it, and nothing uses the database. Returns true if it did.
+    pub(crate) fn may_discard(&mut self, now: Nanos) -> bool {
+        let is_idle = self.apply.is_parked() && self.apply.is_drained() && !self.snapshots.is_receiving();
+        let may_discard = self.health().is_to_discard(now) && is_idle && self.snapshots.arrivals.is_empty();
+        self.repair.copies.has_discarded |= may_discard;
+        self.repair.copies.no_room.take_if(|_| may_discard).is_some()
+    }
+
+    /// Returns the request that this leader sends to the members on the nodes in `placed`, if a voter on another node is to go, or the
+    /// shard `is_to_split`.
+    pub(crate) fn ask_for_intact(
+        &mut self,
+        placed: &[u64],
+        is_to_split: bool,
+        clock: Clock,
+        outputs: &mut Outputs,
+    ) -> Option<Body> {
+        let (now, own) = (clock.now, self.raft.id());
+        let goes = |id: &NodeId| !placed.contains(&node_of(id.0));
+        let is_same_term =
+            std::mem::replace(&mut self.repair.copies.asked_in, self.raft.term()) == self.raft.term();
+        self.repair.copies.answers.retain_mut(|(_, rounds)| {
+            *rounds += 1;
+            is_same_term && *rounds <= ANSWER_ROUNDS
+        });
+        self.repair.copies.wait.take_if(|_| !is_same_term);
+        let shrinks = !placed.is_empty() && self.members.conf.voters.iter().any(goes);
+        let awaits_split = is_to_split && !self.health().may_spread(clock.level, now);
+        if !shrinks && !is_to_split {
+            self.repair.copies.wait = None;
+            return None;
+        }
+        let mut after = 0;
+        // While a new replica is to come, it will be the intact one.
+        if awaits_split || (shrinks && self.members.vote_on(placed) && !self.health().has_intact(placed, now))
+        {
+            let (since, log_at) = self.repair.copies.wait.get_or_insert((now, now.saturating_add(LOG_PAUSE)));
+            after =
+                if awaits_split || now.since(*since) >= SCRUB_AFTER { self.raft.committed().0 } else { 0 };
+            if now >= *log_at {
+                *log_at = now.saturating_add(LOG_PAUSE);
+                tracing::warn!(
+                    shard = self.id.shard,
+                    nodes = ?placed,
+                    "the shard shrinks or is split when its replicas on these nodes have verified their data, and are intact"
+                );
+            }
+        }
+        let placement = self.repair.copies.placement?;
+        if !goes(&own) {
+            self.verify(placement, after, clock, outputs);
+        }
+        Some(Body::Verify { placement, after })
     }
 }

@@ -3,13 +3,16 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use raft::{Entry, Fetch, Index, LogReadError, LogStorage, Term};
+use raft::{Entry, Fetch, Index, LogReadError, LogStorage, RawNode, Term};
 use wal::{ReadError, ReadPlan, StreamId, Wal};
 
 use super::Replica;
 use crate::convert;
 use crate::machine::Place;
 use crate::store::values::{FileId, LOGGED_BYTES_MIN};
+
+/// The Raft state of a replica.
+pub type Raft = RawNode<WalLog>;
 
 /// One stream of the core's log. All appended entries are visible here at once, flushed or not.
 pub struct WalLog {
@@ -96,6 +99,11 @@ impl WalLog {
         let wal = self.wal.borrow();
         wal.plan_read(self.stream, fetch.low.0, fetch.high.0, fetch.bytes_max)
             .or_else(|| wal.plan_history_read(self.stream, fetch.low.0, fetch.bytes_max))
+    }
+
+    /// Returns the lowest index of a snapshot that may replace the data of a member at `position`.
+    pub fn copy_index_min(&self, position: u64) -> u64 {
+        position.max(self.first_index().0 - 1)
     }
 }
 

@@ -23,7 +23,7 @@ use net::peer::repair::{Body, Held, Unfit};
 use raft::{Index, Nanos, NodeId, PeerState, PeerStatus};
 
 use super::healing::Job;
-use super::{Clock, Outputs, Replica};
+use super::{ApplyQueue, Clock, Health, Outputs, Raft, Replica};
 use crate::cluster::replica_id::node_of;
 use crate::store::values::lost;
 use crate::store::values::stand_in::Beyond;
@@ -131,13 +131,20 @@ impl Loss {
             answered.push(id);
         }
     }
+
+    /// Notes the markers among the values of another replica. This one may have restarted since it renounced.
+    pub(crate) fn note_markers(&mut self, raft: &Raft, apply: &ApplyQueue, values: &[Held]) {
+        if values.iter().any(|held| lost::position_of(&held.value) == Some(apply.position(raft).0)) {
+            self.entry = apply.position(raft).next();
+        }
+    }
 }
 
-impl Replica {
+impl Health<'_> {
     /// Returns the damaged values that scans may pass.
     pub(crate) fn beyond_repair(&self) -> Beyond {
-        match &self.healing.wants.beyond {
-            _ if self.others().is_empty() => Beyond::All,
+        match &self.repair.healing.wants.beyond {
+            _ if self.members.others(self.raft).is_empty() => Beyond::All,
             Some(values) => Beyond::Some(values.clone()),
             None => Beyond::None,
         }
@@ -145,7 +152,8 @@ impl Replica {
 
     /// Returns the members that must renounce, if this leader is halted and no member can ever apply its next entry.
     fn stuck_members(&self) -> Option<Vec<NodeId>> {
-        let (position, entry) = (self.position().0, self.apply.halt.filter(|_| self.raft.is_leader())?.0);
+        let (position, entry) =
+            (self.apply.position(self.raft).0, self.apply.halt.filter(|_| self.raft.is_leader())?.0);
         // Only this leader could have answered an entry of its term.
         let is_own = self.raft.has_entry(entry, self.raft.term());
         let is_replaced = |peer: &PeerStatus| {
@@ -154,7 +162,7 @@ impl Replica {
         };
         let mut stuck = Vec::new();
         for peer in self.raft.peers() {
-            match self.healing.report_of(peer.node) {
+            match self.repair.healing.report_of(peer.node) {
                 _ if is_own && (is_replaced(&peer) || (peer.active && peer.state == PeerState::Snapshot)) => {
                 }
                 Some(Unfit::Halted { position: at @ 1.., replayed })
@@ -165,23 +173,25 @@ impl Replica {
                 _ => return None,
             }
         }
-        (is_own || self.loss.replayed.0 <= position).then_some(stuck)
+        (is_own || self.repair.loss.replayed.0 <= position).then_some(stuck)
     }
+}
 
+impl Replica {
     /// Takes the leader's next step, if one is due.
     pub(crate) fn continue_loss(&mut self, clock: Clock, outputs: &mut Outputs) {
-        let stuck = self.stuck_members();
-        let first = stuck.as_ref().and_then(|stuck| self.loss.common_first(self.raft.id(), stuck));
-        let (Some(key), Some(stuck), Some(first)) = (self.loss.needed.clone(), stuck, first) else {
-            (self.loss.ask_at, self.loss.round) = (None, None);
+        let stuck = self.health().stuck_members();
+        let first = stuck.as_ref().and_then(|stuck| self.repair.loss.common_first(self.raft.id(), stuck));
+        let (Some(key), Some(stuck), Some(first)) = (self.repair.loss.needed.clone(), stuck, first) else {
+            (self.repair.loss.ask_at, self.repair.loss.round) = (None, None);
             return;
         };
-        if clock.now < *self.loss.ask_at.get_or_insert(clock.now.saturating_add(LOST_AFTER)) {
+        if clock.now < *self.repair.loss.ask_at.get_or_insert(clock.now.saturating_add(LOST_AFTER)) {
             return;
         }
-        self.loss.ask_at = Some(clock.now.saturating_add(ASK_PAUSE));
-        let last = self.position().0;
-        let job = match self.loss.round.take().filter(|(own, _)| own.key == key && own.last == last) {
+        self.repair.loss.ask_at = Some(clock.now.saturating_add(ASK_PAUSE));
+        let last = self.apply.position(&self.raft).0;
+        let job = match self.repair.loss.round.take().filter(|(own, _)| own.key == key && own.last == last) {
             Some((own, answered)) if stuck.iter().all(|id| answered.contains(id)) => {
                 tracing::error!(
                     shard = self.id.shard,
@@ -192,7 +202,7 @@ impl Replica {
                 Job::Restore(vec![own])
             }
             round => {
-                self.loss.round = round;
+                self.repair.loss.round = round;
                 Job::Renounce(None, Held { key, first, last, value: Bytes::new() })
             }
         };
@@ -206,23 +216,16 @@ impl Replica {
         if self.apply.halt.is_none() || !self.apply.is_drained() || position.0 != own.last {
             return None;
         }
-        self.loss.entry = Index(last + 1);
+        self.repair.loss.entry = Index(last + 1);
         self.drop_applied_log();
         let held = Held { last, value: Bytes::new(), ..own.clone() };
         if let Some(node) = asker {
             return Some((Body::Renounced(held), vec![node]));
         }
-        self.loss.round.get_or_insert((own, Vec::new()));
-        let stuck = self.stuck_members()?;
-        let first = self.loss.common_first(self.raft.id(), &stuck)?;
+        self.repair.loss.round.get_or_insert((own, Vec::new()));
+        let stuck = self.health().stuck_members()?;
+        let first = self.repair.loss.common_first(self.raft.id(), &stuck)?;
         Some((Body::Renounce(Held { first, ..held }), stuck.iter().map(|id| node_of(id.0)).collect()))
-    }
-
-    /// Notes the markers among the values of another replica. This one may have restarted since it renounced.
-    pub(crate) fn note_markers(&mut self, values: &[Held]) {
-        if values.iter().any(|held| lost::position_of(&held.value) == Some(self.position().0)) {
-            self.loss.entry = self.position().next();
-        }
     }
 }
 

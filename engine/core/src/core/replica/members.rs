@@ -7,8 +7,8 @@
 
 use raft::{ConfChange, ConfChangeStep, ConfState, Index, Nanos, NodeId, PeerState};
 
-use super::Replica;
 use super::healing::Fitness;
+use super::{Health, Raft, Replica};
 use crate::cluster::placement;
 use crate::cluster::replica_id::{self, nodes_of};
 
@@ -34,6 +34,8 @@ const GONE_AFTER: Nanos = Nanos::from_millis(2_500);
 /// The members of the group, as one replica knows them.
 #[derive(Debug, Default)]
 pub struct Members {
+    /// This replica.
+    own: NodeId,
     /// The configuration, as of `index`.
     pub conf: ConfState,
     /// The last entry whose effect on the configuration is known here.
@@ -60,8 +62,8 @@ pub struct Members {
 
 impl Members {
     /// Returns the members as of entry `index`, for a replica that starts at `now`.
-    pub fn new(conf: ConfState, index: Index, now: Nanos) -> Members {
-        Members { conf, index, joins_at: now, ..Members::default() }
+    pub fn new(own: NodeId, conf: ConfState, index: Index, now: Nanos) -> Members {
+        Members { own, conf, index, joins_at: now, ..Members::default() }
     }
 
     /// Returns all members: voters, voters of an outgoing configuration, learners. A voter of both
@@ -147,36 +149,204 @@ impl Members {
         let is_long = move |since: &Nanos| now.since(*since) >= SILENT_BEFORE_INVITED;
         self.silent.iter().filter(move |(_, since)| is_long(since)).map(|(id, _)| *id)
     }
-}
 
-impl Replica {
+    pub fn has_others(&self) -> bool {
+        self.iter().any(|id| id != self.own)
+    }
+
+    /// Returns the other members, without duplicates. A replica that lacks entries may not list its leader yet.
+    pub fn others(&self, raft: &Raft) -> Vec<NodeId> {
+        let mut others = Vec::from_iter(self.iter().chain(raft.leader()).filter(|id| *id != self.own));
+        others.sort_unstable();
+        others.dedup();
+        others
+    }
+
     /// True if this replica is a member of its group, as far as it knows.
     pub fn is_member(&self) -> bool {
-        self.members.iter().any(|id| id == self.raft.id())
+        self.iter().any(|id| id == self.own)
     }
 
     /// True if this replica is a voter of its group, as far as it knows.
     pub fn is_voter(&self) -> bool {
-        let conf = &self.members.conf;
-        conf.voters.iter().chain(&conf.voters_outgoing).any(|id| *id == self.raft.id())
+        let conf = &self.conf;
+        conf.voters.iter().chain(&conf.voters_outgoing).any(|id| *id == self.own)
     }
 
     /// True if this replica is a voter, and is not still being added. Until a joint configuration ends, the group also needs a
     /// majority of its former voters, which may include a lost replica of this node.
     pub fn is_established_voter(&self) -> bool {
-        let former = &self.members.conf.voters_outgoing;
-        self.is_voter() && (former.is_empty() || former.contains(&self.raft.id()))
+        let former = &self.conf.voters_outgoing;
+        self.is_voter() && (former.is_empty() || former.contains(&self.own))
     }
 
     /// Takes over the present configuration of the group, whose placement is `placed`.
-    pub fn follow_membership(&mut self, placed: &[u64]) {
-        let members = &mut self.members;
-        members.conf = self.raft.conf_state();
-        if let Some(node) = placement::ranked(self.id.shard, &members.conf, placed).first() {
-            members.preferred_leader = members.conf.voters.iter().copied().find(|id| node_of(*id) == *node);
+    pub fn follow(&mut self, shard: u32, raft: &Raft, placed: &[u64]) {
+        self.conf = raft.conf_state();
+        if let Some(node) = placement::ranked(shard, &self.conf, placed).first() {
+            self.preferred_leader = self.conf.voters.iter().copied().find(|id| node_of(*id) == *node);
         }
     }
 
+    /// Returns the steps that make a voter of a learner that has caught up, and remove the other replicas of
+    /// its node. If the group is placed on three or more nodes and then has a voter on each, the steps also remove
+    /// the members on other nodes, unless it `needs_all`. If it `awaits_pair`, they promote two learners or none.
+    fn promotion(
+        &mut self,
+        raft: &Raft,
+        placed: &[u64],
+        awaits_pair: bool,
+        needs_all: bool,
+    ) -> Option<Vec<ConfChangeStep>> {
+        let target = self.catch_up_target;
+        let has_caught_up = |learner: &NodeId| {
+            raft.peers().any(|peer| {
+                peer.node == *learner
+                    && peer.active
+                    && peer.state == PeerState::Replicate
+                    && target.is_some_and(|target| peer.match_index >= target)
+            })
+        };
+        // The learner must now have on disk the entries that the log had in the previous round: this is the
+        // last round of thesis §4.2.1.
+        let learns = !self.conf.learners.is_empty();
+        self.catch_up_target = learns.then(|| raft.last_index());
+        let mut ready = self.conf.learners.iter().copied().filter(has_caught_up);
+        let mut promoted = vec![ready.next()?];
+        let voters = placement::voter_nodes(&self.conf);
+        if awaits_pair {
+            promoted.push(ready.find(|other| node_of(*other) != node_of(promoted[0]))?);
+        }
+        let nodes = nodes_of(promoted.iter().copied());
+        // Until a replica has its promotion on disk, a start may restore a sealed predecessor instead. Each quorum of two
+        // voters would need it, so the group shrinks to two in a later change.
+        let complete = placed.len() >= 3 && placed.iter().all(|it| nodes.contains(it) || voters.contains(it));
+        let goes = |id: NodeId| {
+            let at = node_of(id);
+            nodes.contains(&at) || (complete && !needs_all && id != self.own && !placed.contains(&at))
+        };
+        let others = self.iter().filter(|id| !promoted.contains(id) && goes(*id)).map(ConfChangeStep::Remove);
+        Some(promoted.iter().copied().map(ConfChangeStep::AddVoter).chain(others).collect())
+    }
+
+    /// True if a single voter should promote no learner alone, because two voters survive no failure of either. It waits for
+    /// a second one while that gets a snapshot, and for [`PAIR_WAIT`] otherwise.
+    fn awaits_pair(&mut self, raft: &Raft, answering: usize, troubled: &[u64], now: Nanos) -> bool {
+        let Members { conf, pair_awaited_since, .. } = self;
+        let is_single = conf.voters.len() == 1 && answering >= 3;
+        let is_fed = raft.peers().any(|peer| {
+            peer.active && peer.state == PeerState::Snapshot && !troubled.contains(&node_of(peer.node))
+        });
+        if !is_single || is_fed || conf.learners.is_empty() {
+            *pair_awaited_since = None;
+            return is_single;
+        }
+        now.since(*pair_awaited_since.get_or_insert(now)) < PAIR_WAIT
+    }
+
+    /// Returns the removal of the other members on nodes where the group is not placed. Voters stay until
+    /// every node where it is placed has one, while the leader `awaits_intact` ones, and active ones while it `needs_all`;
+    /// learners can be removed at once.
+    fn surplus(
+        &self,
+        raft: &Raft,
+        placed: &[u64],
+        needs_all: bool,
+        awaits_intact: bool,
+    ) -> Option<Vec<ConfChangeStep>> {
+        if placed.is_empty() || self.is_joint() {
+            return None;
+        }
+        let Members { conf, .. } = self;
+        let is_surplus = |id: &NodeId| !placed.contains(&node_of(*id));
+        removal(conf.learners.iter().copied().filter(is_surplus)).or_else(|| {
+            let is_active = |id: NodeId| raft.peers().any(|peer| peer.node == id && peer.active);
+            let is_needed = |id: NodeId| id == self.own || (needs_all && is_active(id));
+            let others = conf.voters.iter().copied().filter(|id| is_surplus(id) && !is_needed(*id));
+            if self.vote_on(placed) && !awaits_intact { removal(others) } else { None }
+        })
+    }
+
+    /// Returns the removal of silent learners whose node has another, active member. They were to replace
+    /// that member, but their node restored it instead.
+    fn abandoned_learners(&self, raft: &Raft, now: Nanos) -> Option<Vec<ConfChangeStep>> {
+        let silent: Vec<NodeId> = self.silent(now).collect();
+        let lives = |node: u64| {
+            let peers = raft.peers().filter(|peer| peer.active).map(|peer| peer.node);
+            peers.chain([self.own]).any(|id| node_of(id) == node)
+        };
+        let learners = self.conf.learners.iter().copied();
+        removal(learners.filter(|id| silent.contains(id) && lives(node_of(*id))))
+    }
+
+    /// Updates the list of silent members, with the start of their silence.
+    fn note_silence(&mut self, raft: &Raft, now: Nanos) {
+        let silent = &mut self.silent;
+        silent.retain(|(id, _)| raft.peers().any(|peer| peer.node == *id && !peer.active));
+        for peer in raft.peers().filter(|peer| !peer.active) {
+            if silent.iter().all(|(id, _)| *id != peer.node) {
+                silent.push((peer.node, now));
+            }
+        }
+    }
+
+    /// True if it is time to ask for membership, or whether this replica is still a member.
+    pub fn is_join_due(&mut self, now: Nanos) -> bool {
+        // A replica that was removed without being notified must ask. A learner never becomes a candidate, and
+        // a voter that does may know only followers among the present members. So a voter waits longer, in
+        // order to elect a leader or to hear from one.
+        let pause = if self.is_voter() { VOTER_PAUSE } else { Nanos::ZERO };
+        let is_due = now >= self.joins_at.saturating_add(pause);
+        if is_due {
+            self.joins_at = now.saturating_add(JOIN_PAUSE);
+        }
+        is_due
+    }
+}
+
+impl Health<'_> {
+    /// True if the group is about to shrink, but a voter that would remain lags, is damaged, or is on a `troubled` node. The
+    /// planner knows none of that. A move of one among three or more replicas does not wait: it may be the remedy.
+    fn needs_all_voters(&self, placed: &[u64], troubled: &[u64], now: Nanos) -> bool {
+        let voters = &self.members.conf.voters;
+        let is_unfit = |id: NodeId| {
+            let is_active = self.raft.peers().any(|peer| peer.node == id && peer.active);
+            (is_active && !self.is_healthy(id, BEHIND_MAX))
+                || troubled.contains(&node_of(id))
+                || self.fitness_of(id, now) != Fitness::Fit
+        };
+        (placed.len() < 3 || voters.len() > placed.len() + 1)
+            && voters.iter().any(|id| placed.contains(&node_of(*id)) && is_unfit(*id))
+    }
+
+    /// True if this leader should find the successor that removes it, because the group is not placed on its node. A leader that
+    /// is to be removed must not count itself.
+    pub fn must_leave(&self, placed: &[u64], troubled: &[u64], now: Nanos) -> bool {
+        self.members.is_surplus(self.raft.id(), placed)
+            && !(self.members.is_joint()
+                || self.raft.is_changing()
+                || self.needs_all_voters(placed, troubled, now))
+    }
+
+    /// True if the leader sees that this voter is active and follows closely.
+    pub fn is_healthy(&self, id: NodeId, behind_max: u64) -> bool {
+        self.raft.peers().any(|peer| {
+            let behind = self.raft.last_index().distance_from(peer.match_index);
+            // The entries may be bundles.
+            let is_near = || {
+                behind <= behind_max / 16
+                    || peer.match_index >= self.raft.storage().index_beyond(BEHIND_BYTES_MAX)
+            };
+            peer.node == id
+                && peer.active
+                && peer.state == PeerState::Replicate
+                && behind <= behind_max
+                && is_near()
+        })
+    }
+}
+
+impl Replica {
     /// Brings the members of this leader's group one step closer to the wanted ones. Returns the nodes that
     /// are to be invited to create a replica. `answering` is the number of the nodes in `placed` that answer, and
     /// `troubled` are those with a slow or full disk. No voter leaves its node while the leader `awaits_intact` ones.
@@ -189,18 +359,19 @@ impl Replica {
         now: Nanos,
     ) -> Vec<u64> {
         self.members.invite_missing(placed);
-        if self.drops_learners() {
+        if self.health().drops_learners() {
             self.change_members(
                 self.members.conf.learners.iter().copied().map(ConfChangeStep::Remove).collect(),
             );
             return Vec::new();
         }
-        let needs_all = self.needs_all_voters(placed, troubled, now);
-        let awaits_pair = self.awaits_pair(answering, troubled, now);
+        let needs_all = self.health().needs_all_voters(placed, troubled, now);
+        let awaits_pair = self.members.awaits_pair(&self.raft, answering, troubled, now);
         // Raft leaves a joint configuration by itself.
         if let Some(steps) = self
-            .promotion(placed, awaits_pair, needs_all || awaits_intact)
-            .or_else(|| self.surplus(placed, needs_all, awaits_intact))
+            .members
+            .promotion(&self.raft, placed, awaits_pair, needs_all || awaits_intact)
+            .or_else(|| self.members.surplus(&self.raft, placed, needs_all, awaits_intact))
         {
             // Raft refuses a change that silent members would have to confirm. Their nodes must then be invited,
             // or the change would never be possible.
@@ -208,8 +379,8 @@ impl Replica {
                 return Vec::new();
             }
         }
-        self.note_silence(now);
-        if let Some(steps) = self.abandoned_learners(now) {
+        self.members.note_silence(&self.raft, now);
+        if let Some(steps) = self.members.abandoned_learners(&self.raft, now) {
             self.change_members(steps);
             return Vec::new();
         }
@@ -233,7 +404,9 @@ impl Replica {
 
     /// Proposes a configuration change. Returns false if Raft refuses it; the next round decides again.
     fn change_members(&mut self, steps: Vec<ConfChangeStep>) -> bool {
-        if steps.iter().any(|step| matches!(step, ConfChangeStep::AddLearner(_))) && self.must_stay_alone() {
+        if steps.iter().any(|step| matches!(step, ConfChangeStep::AddLearner(_)))
+            && self.health().must_stay_alone()
+        {
             return false;
         }
         let (shard, change) = (self.id.shard, ConfChange { steps });
@@ -252,154 +425,6 @@ impl Replica {
                 false
             }
         }
-    }
-
-    /// Returns the steps that make a voter of a learner that has caught up, and remove the other replicas of
-    /// its node. If the group is placed on three or more nodes and then has a voter on each, the steps also remove
-    /// the members on other nodes, unless it `needs_all`. If it `awaits_pair`, they promote two learners or none.
-    fn promotion(
-        &mut self,
-        placed: &[u64],
-        awaits_pair: bool,
-        needs_all: bool,
-    ) -> Option<Vec<ConfChangeStep>> {
-        let members = &mut self.members;
-        let target = members.catch_up_target;
-        let has_caught_up = |learner: &NodeId| {
-            self.raft.peers().any(|peer| {
-                peer.node == *learner
-                    && peer.active
-                    && peer.state == PeerState::Replicate
-                    && target.is_some_and(|target| peer.match_index >= target)
-            })
-        };
-        // The learner must now have on disk the entries that the log had in the previous round: this is the
-        // last round of thesis §4.2.1.
-        let learns = !members.conf.learners.is_empty();
-        members.catch_up_target = learns.then(|| self.raft.last_index());
-        let mut ready = members.conf.learners.iter().copied().filter(has_caught_up);
-        let mut promoted = vec![ready.next()?];
-        let voters = placement::voter_nodes(&members.conf);
-        if awaits_pair {
-            promoted.push(ready.find(|other| node_of(*other) != node_of(promoted[0]))?);
-        }
-        let nodes = nodes_of(promoted.iter().copied());
-        // Until a replica has its promotion on disk, a start may restore a sealed predecessor instead. Each quorum of two
-        // voters would need it, so the group shrinks to two in a later change.
-        let complete = placed.len() >= 3 && placed.iter().all(|it| nodes.contains(it) || voters.contains(it));
-        let goes = |id: NodeId| {
-            let at = node_of(id);
-            nodes.contains(&at) || (complete && !needs_all && id != self.raft.id() && !placed.contains(&at))
-        };
-        let others =
-            members.iter().filter(|id| !promoted.contains(id) && goes(*id)).map(ConfChangeStep::Remove);
-        Some(promoted.iter().copied().map(ConfChangeStep::AddVoter).chain(others).collect())
-    }
-
-    /// True if the group is about to shrink, but a voter that would remain lags, is damaged, or is on a `troubled` node. The
-    /// planner knows none of that. A move of one among three or more replicas does not wait: it may be the remedy.
-    fn needs_all_voters(&self, placed: &[u64], troubled: &[u64], now: Nanos) -> bool {
-        let voters = &self.members.conf.voters;
-        let is_unfit = |id: NodeId| {
-            let is_active = self.raft.peers().any(|peer| peer.node == id && peer.active);
-            (is_active && !self.is_healthy(id, BEHIND_MAX))
-                || troubled.contains(&node_of(id))
-                || self.fitness_of(id, now) != Fitness::Fit
-        };
-        (placed.len() < 3 || voters.len() > placed.len() + 1)
-            && voters.iter().any(|id| placed.contains(&node_of(*id)) && is_unfit(*id))
-    }
-
-    /// True if a single voter should promote no learner alone, because two voters survive no failure of either. It waits for
-    /// a second one while that gets a snapshot, and for [`PAIR_WAIT`] otherwise.
-    fn awaits_pair(&mut self, answering: usize, troubled: &[u64], now: Nanos) -> bool {
-        let Members { conf, pair_awaited_since, .. } = &mut self.members;
-        let is_single = conf.voters.len() == 1 && answering >= 3;
-        let is_fed = self.raft.peers().any(|peer| {
-            peer.active && peer.state == PeerState::Snapshot && !troubled.contains(&node_of(peer.node))
-        });
-        if !is_single || is_fed || conf.learners.is_empty() {
-            *pair_awaited_since = None;
-            return is_single;
-        }
-        now.since(*pair_awaited_since.get_or_insert(now)) < PAIR_WAIT
-    }
-
-    /// Returns the removal of the other members on nodes where the group is not placed. Voters stay until
-    /// every node where it is placed has one, while the leader `awaits_intact` ones, and active ones while it `needs_all`;
-    /// learners can be removed at once.
-    fn surplus(&self, placed: &[u64], needs_all: bool, awaits_intact: bool) -> Option<Vec<ConfChangeStep>> {
-        if placed.is_empty() || self.members.is_joint() {
-            return None;
-        }
-        let Members { conf, .. } = &self.members;
-        let is_surplus = |id: &NodeId| !placed.contains(&node_of(*id));
-        removal(conf.learners.iter().copied().filter(is_surplus)).or_else(|| {
-            let is_active = |id: NodeId| self.raft.peers().any(|peer| peer.node == id && peer.active);
-            let is_needed = |id: NodeId| id == self.raft.id() || (needs_all && is_active(id));
-            let others = conf.voters.iter().copied().filter(|id| is_surplus(id) && !is_needed(*id));
-            if self.members.vote_on(placed) && !awaits_intact { removal(others) } else { None }
-        })
-    }
-
-    /// True if this leader should find the successor that removes it, because the group is not placed on its node. A leader that
-    /// is to be removed must not count itself.
-    pub fn must_leave(&self, placed: &[u64], troubled: &[u64], now: Nanos) -> bool {
-        self.members.is_surplus(self.raft.id(), placed)
-            && !(self.members.is_joint()
-                || self.raft.is_changing()
-                || self.needs_all_voters(placed, troubled, now))
-    }
-
-    /// Returns the removal of silent learners whose node has another, active member. They were to replace
-    /// that member, but their node restored it instead.
-    fn abandoned_learners(&self, now: Nanos) -> Option<Vec<ConfChangeStep>> {
-        let silent: Vec<NodeId> = self.members.silent(now).collect();
-        let lives = |node: u64| {
-            let peers = self.raft.peers().filter(|peer| peer.active).map(|peer| peer.node);
-            peers.chain([self.raft.id()]).any(|id| node_of(id) == node)
-        };
-        let learners = self.members.conf.learners.iter().copied();
-        removal(learners.filter(|id| silent.contains(id) && lives(node_of(*id))))
-    }
-
-    /// Updates the list of silent members, with the start of their silence.
-    fn note_silence(&mut self, now: Nanos) {
-        let (raft, silent) = (&self.raft, &mut self.members.silent);
-        silent.retain(|(id, _)| raft.peers().any(|peer| peer.node == *id && !peer.active));
-        for peer in raft.peers().filter(|peer| !peer.active) {
-            if silent.iter().all(|(id, _)| *id != peer.node) {
-                silent.push((peer.node, now));
-            }
-        }
-    }
-
-    /// True if the leader sees that this voter is active and follows closely.
-    pub fn is_healthy(&self, id: NodeId, behind_max: u64) -> bool {
-        self.raft.peers().any(|peer| {
-            let behind = self.raft.last_index().distance_from(peer.match_index);
-            // The entries may be bundles.
-            let is_near =
-                || behind <= behind_max / 16 || peer.match_index >= self.log().index_beyond(BEHIND_BYTES_MAX);
-            peer.node == id
-                && peer.active
-                && peer.state == PeerState::Replicate
-                && behind <= behind_max
-                && is_near()
-        })
-    }
-
-    /// True if it is time to ask for membership, or whether this replica is still a member.
-    pub fn is_join_due(&mut self, now: Nanos) -> bool {
-        // A replica that was removed without being notified must ask. A learner never becomes a candidate, and
-        // a voter that does may know only followers among the present members. So a voter waits longer, in
-        // order to elect a leader or to hear from one.
-        let pause = if self.is_voter() { VOTER_PAUSE } else { Nanos::ZERO };
-        let is_due = now >= self.members.joins_at.saturating_add(pause);
-        if is_due {
-            self.members.joins_at = now.saturating_add(JOIN_PAUSE);
-        }
-        is_due
     }
 }
 

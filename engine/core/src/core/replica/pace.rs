@@ -9,9 +9,9 @@ use net::peer::Pace;
 use raft::mutation::Mutation;
 use raft::{Index, Nanos, NodeId};
 
-use super::Replica;
-use super::backlog::COMMAND_WORK;
+use super::backlog::{Backlog, COMMAND_WORK};
 use super::catch_up::{Brake, Return};
+use super::{Members, Raft, Replica};
 use crate::cluster::replica_id;
 use crate::width::usize_of;
 
@@ -53,7 +53,7 @@ pub(crate) struct Pacing {
     /// On a follower: whether its last report had a backlog, and its time.
     reported: (bool, Nanos),
     backlog_until: Nanos,
-    pub(super) back: Return,
+    pub back: Return,
     brake: Brake,
 }
 
@@ -135,40 +135,87 @@ impl Pacing {
         let left = if slowest.backlog_ms == 1 { left.max(0) } else { left };
         self.credit = is_paced.then(|| left.saturating_add_unsigned(work));
     }
-}
 
-impl Replica {
     /// Renews what a leader may propose.
-    pub(crate) fn tick_pace(&mut self, now: Nanos, tick: Nanos) {
-        let (pacing, raft) = (&mut self.pacing, &self.raft);
-        pacing.committed_bytes -= pacing.committed_bytes * tick.0.min(BACKLOG_MAX.0 / 2) / BACKLOG_MAX.0;
-        pacing.reports.retain(|(.., expiry)| now < *expiry && raft.is_leader());
-        pacing.find_lagging(raft.peers().map(|peer| (peer.node, peer.match_index)), raft.committed(), now);
-        if pacing.reports.is_empty() {
-            pacing.credit = None;
+    pub(crate) fn tick(
+        &mut self,
+        raft: &Raft,
+        members: &Members,
+        backlog: &Backlog,
+        now: Nanos,
+        tick: Nanos,
+    ) {
+        self.committed_bytes -= self.committed_bytes * tick.0.min(BACKLOG_MAX.0 / 2) / BACKLOG_MAX.0;
+        self.reports.retain(|(.., expiry)| now < *expiry && raft.is_leader());
+        self.find_lagging(raft.peers().map(|peer| (peer.node, peer.match_index)), raft.committed(), now);
+        if self.reports.is_empty() {
+            self.credit = None;
         } else {
-            pacing.grant(&self.members.conf.voters);
-            pacing.reports.iter_mut().for_each(|(_, pace, _)| pace.work_us = 0);
+            self.grant(&members.conf.voters);
+            self.reports.iter_mut().for_each(|(_, pace, _)| pace.work_us = 0);
         }
-        let asked = pacing.reports.iter().map(|(_, pace, _)| pace.rate_percent).filter(|it| *it > 0).min();
-        pacing.brake.tick(asked, self.apply.backlog.work_within(tick) / QUIET_PART, tick);
-        self.pace_first_ticks();
+        let asked = self.reports.iter().map(|(_, pace, _)| pace.rate_percent).filter(|it| *it > 0).min();
+        self.brake.tick(asked, backlog.work_within(tick) / QUIET_PART, tick);
+        self.pace_first_ticks(backlog);
     }
 
     /// Takes note that this replica has become the leader.
-    pub(super) fn begin_pacing(&mut self) {
-        self.pacing.first_ticks = FIRST_TICKS;
-        self.pacing.brake = Brake::default();
-        self.pace_first_ticks();
+    pub(super) fn begin(&mut self, backlog: &Backlog) {
+        self.first_ticks = FIRST_TICKS;
+        self.brake = Brake::default();
+        self.pace_first_ticks(backlog);
     }
 
-    fn pace_first_ticks(&mut self) {
-        if let Some(left) = self.pacing.first_ticks.checked_sub(1) {
-            self.pacing.first_ticks = left;
-            self.pacing.credit.get_or_insert(self.apply.backlog.work_within(FIRST_BACKLOG).cast_signed());
+    fn pace_first_ticks(&mut self, backlog: &Backlog) {
+        if let Some(left) = self.first_ticks.checked_sub(1) {
+            self.first_ticks = left;
+            self.credit.get_or_insert(backlog.work_within(FIRST_BACKLOG).cast_signed());
         }
     }
 
+    /// Returns the number of scripts that may run together, and of writes that may wait for them. Their entries are
+    /// proposed whatever the backlog is by then, and each script has at least a watch and a write.
+    pub(crate) fn scripts_max(&self, backlog: &Backlog) -> usize {
+        let credits = self.credit.into_iter().chain(self.brake.credit);
+        let credit = credits.min().map_or(u64::MAX, |credit| credit.max(0).unsigned_abs());
+        usize_of(backlog.work_within(BACKLOG_MIN).min(credit) / (2 * COMMAND_WORK)).max(1)
+    }
+
+    /// True if a follower has a backlog and is much slower than this leader. It would pass the leadership back.
+    pub(crate) fn outpaces(&self, backlog: &Backlog, follower: NodeId) -> bool {
+        let is_slower = |pace: &Pace| u64::from(pace.slowness) >= backlog.slowness().saturating_mul(2);
+        self.report_of(follower).is_some_and(|pace| pace.backlog_ms > 0 && is_slower(pace))
+    }
+
+    /// True if a follower has enough to apply, and the group commits without it.
+    pub(crate) fn is_saturated(&self, raft: &Raft, members: &Members, follower: NodeId) -> bool {
+        self.report_of(follower).is_some_and(|pace| pace.backlog_ms > SATURATED_MS)
+            && self.commits_without(raft, members, Some(follower))
+    }
+
+    /// True if the group cannot commit until a follower has caught up.
+    pub(crate) fn lacks_majority(&self, raft: &Raft, members: &Members) -> bool {
+        !self.commits_without(raft, members, None)
+    }
+
+    fn commits_without(&self, raft: &Raft, members: &Members, follower: Option<NodeId>) -> bool {
+        let commits = |peer: &raft::PeerStatus| {
+            peer.active && !peer.learner && Some(peer.node) != follower && !self.lagging.contains(&peer.node)
+        };
+        2 * (1 + raft.peers().filter(commits).count()) > members.conf.voters.len()
+    }
+
+    /// True if a voter keeps up, and applies entries much faster than this leader. The margin exceeds what a leader
+    /// spends on replies, so that a leadership does not pass back and forth between equal nodes.
+    pub(crate) fn is_outpaced(&self, members: &Members, backlog: &Backlog) -> bool {
+        let mut reports = members.conf.voters.iter().filter_map(|id| self.report_of(*id));
+        reports.any(|pace| {
+            pace.backlog_ms == 0 && (1..=backlog.slowness() * 2 / 5).contains(&pace.slowness.into())
+        })
+    }
+}
+
+impl Replica {
     /// Returns a follower's report, if one is due. It needs `backlog` to apply its entries, and its core asks for
     /// `rate_percent` and this level of `pressure`.
     pub(crate) fn report_pace(
@@ -203,64 +250,13 @@ impl Replica {
         })
     }
 
-    /// Returns the number of scripts that may run together, and of writes that may wait for them. Their entries are
-    /// proposed whatever the backlog is by then, and each script has at least a watch and a write.
-    pub(crate) fn scripts_max(&self) -> usize {
-        let credits = self.pacing.credit.into_iter().chain(self.pacing.brake.credit);
-        let credit = credits.min().map_or(u64::MAX, |credit| credit.max(0).unsigned_abs());
-        usize_of(self.apply.backlog.work_within(BACKLOG_MIN).min(credit) / (2 * COMMAND_WORK)).max(1)
-    }
-
-    /// True if a client waits until this replica has applied its write.
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.writes.awaits_apply()
-    }
-
-    /// True if a follower has a backlog and is much slower than this leader. It would pass the leadership back.
-    pub(crate) fn outpaces(&self, follower: NodeId) -> bool {
-        let is_slower =
-            |pace: &Pace| u64::from(pace.slowness) >= self.apply.backlog.slowness().saturating_mul(2);
-        self.pacing.report_of(follower).is_some_and(|pace| pace.backlog_ms > 0 && is_slower(pace))
-    }
-
-    /// True if a follower has enough to apply, and the group commits without it.
-    pub(crate) fn is_saturated(&self, follower: NodeId) -> bool {
-        self.pacing.report_of(follower).is_some_and(|pace| pace.backlog_ms > SATURATED_MS)
-            && self.commits_without(Some(follower))
-    }
-
-    /// True if the group cannot commit until a follower has caught up.
-    pub(crate) fn lacks_majority(&self) -> bool {
-        !self.commits_without(None)
-    }
-
-    fn commits_without(&self, follower: Option<NodeId>) -> bool {
-        let commits = |peer: &raft::PeerStatus| {
-            peer.active
-                && !peer.learner
-                && Some(peer.node) != follower
-                && !self.pacing.lagging.contains(&peer.node)
-        };
-        2 * (1 + self.raft.peers().filter(commits).count()) > self.members.conf.voters.len()
-    }
-
     /// True if Raft has work. While the apply lane `is_crowded`, a follower with entries in it leaves the next ones in the log.
     /// So does one with a long command, whose entries would otherwise take the room of all shards.
     pub(crate) fn has_ready(&mut self, is_crowded: bool) -> bool {
         let waits = (is_crowded && !self.apply.is_drained()) || self.apply.backlog.is_long;
-        self.raft.preview(self.awaits_repair());
+        self.raft.preview(self.apply.awaits_repair());
         self.raft.pause_applying(waits && !self.raft.is_leader());
         self.raft.has_ready()
-    }
-
-    /// True if a voter keeps up, and applies entries much faster than this leader. The margin exceeds what a leader
-    /// spends on replies, so that a leadership does not pass back and forth between equal nodes.
-    pub(crate) fn is_outpaced(&self) -> bool {
-        let mut reports = self.members.conf.voters.iter().filter_map(|id| self.pacing.report_of(*id));
-        reports.any(|pace| {
-            pace.backlog_ms == 0
-                && (1..=self.apply.backlog.slowness() * 2 / 5).contains(&pace.slowness.into())
-        })
     }
 }
 

@@ -27,7 +27,8 @@ use super::located::Values;
 use super::locks::reads_all;
 use super::program::{self, ProgramTask, ShortRead};
 use super::read_task::{End, Finding, Query, ReadDone, ReadRequest, ReadTask, failed, is_string};
-use super::{Clock, ConnectionId, Origin, Output, Outputs, Replica};
+use super::writes::not_leader;
+use super::{Clock, ConnectionId, Origin, Output, Outputs, Raft, Replica};
 use crate::convert::{LOCKED, SPLITTING};
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::transaction::{has_patterns, keys_of};
@@ -103,7 +104,7 @@ impl Replica {
             ReadConsistency::Linearizable if !self.raft.is_leader() => return Err(self.not_leader(epoch)),
             ReadConsistency::Linearizable | ReadConsistency::Follower => {}
         }
-        match self.ask_quorum(now, epoch)? {
+        match self.reads.ask_quorum(&mut self.raft, now, epoch)? {
             Confirmation::Known(index) => self.serve_or_queue(index, read, clock, outputs),
             Confirmation::Awaited(context) => {
                 self.reads.bytes += read.query.bytes();
@@ -111,25 +112,6 @@ impl Replica {
             }
         }
         Ok(())
-    }
-
-    /// Asks Raft for the read index, once for all requests of a turn.
-    #[inline]
-    fn ask_quorum(&mut self, now: Nanos, epoch: u64) -> Result<Confirmation, Refusal> {
-        if let Some(context) = self.reads.open_context {
-            return Ok(Confirmation::Awaited(context));
-        }
-        let context = self.reads.next_context;
-        match self.raft.read_index(context, now) {
-            Ok(raft::ReadStart::At(index)) => Ok(Confirmation::Known(index)),
-            Ok(raft::ReadStart::Pending) => {
-                self.reads.next_context += 1;
-                self.reads.open_context = Some(context);
-                Ok(Confirmation::Awaited(context))
-            }
-            Err(ReadError::NoLeader) => Err(self.not_leader(epoch)),
-            Err(ReadError::Busy) => Err(Busy::Queue.refusal()),
-        }
     }
 
     /// Reads a key of this shard linearizably, if that needs no other node and no entry. If the value is not in memory
@@ -223,56 +205,6 @@ impl Replica {
         true
     }
 
-    /// Returns the size of the reads that wait for a quorum, for apply or for the next turn.
-    pub fn reads_bytes(&self) -> u64 {
-        self.reads.bytes
-    }
-
-    /// True if reads wait only for entries to be applied.
-    pub fn has_confirmed_reads(&self) -> bool {
-        !self.reads.confirmed.is_empty()
-    }
-
-    /// Ends the read context of this turn: its request to the quorum is on its way, so later reads need a new
-    /// one.
-    pub fn close_read_context(&mut self) {
-        self.reads.open_context = None;
-    }
-
-    /// Handles the read indexes that Raft has confirmed.
-    pub fn reads_confirmed(&mut self, states: &[ReadState], outputs: &mut Outputs) {
-        for state in states {
-            self.reads.answers.send(state.context, outputs);
-            for read in self.reads.unconfirmed.remove(&state.context).unwrap_or_default() {
-                self.reads.confirm(state.index, read);
-            }
-        }
-    }
-
-    /// Refuses the reads of contexts that Raft has lost, because the leader changed before it confirmed them.
-    pub fn reads_dropped(&mut self, contexts: &[u64], epoch: u64, outputs: &mut Outputs) {
-        for context in contexts {
-            let refusal = self.not_leader(epoch);
-            self.reads.answers.refuse(|answer| answer.context == *context, &refusal, outputs);
-            for read in self.reads.unconfirmed.remove(context).unwrap_or_default() {
-                self.reads.bytes -= read.query.bytes();
-                outputs.push(refuse(&read, self.not_leader(epoch)));
-            }
-        }
-    }
-
-    /// Refuses all waiting reads, because the replica is being destroyed.
-    pub(super) fn refuse_reads(&mut self, epoch: u64, outputs: &mut Outputs) {
-        let refusal = self.not_leader(epoch);
-        let mut reads = std::mem::take(&mut self.reads);
-        reads.answers.refuse(|_| true, &refusal, outputs);
-        let unconfirmed = reads.unconfirmed.into_values().flatten();
-        let unconfirmed = unconfirmed.chain(reads.locked.into_iter().map(|it| it.2));
-        for read in unconfirmed.chain(reads.confirmed.into_iter().map(|(_, read)| read)) {
-            outputs.push(refuse(&read, refusal.clone()));
-        }
-    }
-
     /// Serves the reads whose index is applied by now. Returns true if some must wait for the next turn.
     pub fn serve_reads(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
         if self.snapshots.is_installing() {
@@ -350,7 +282,7 @@ impl Replica {
         }
         let mut task = self.task(read, clock);
         if matches!(task.query, Query::Scan { .. } | Query::Changes(_)) {
-            task.beyond = self.beyond_repair();
+            task.beyond = self.health().beyond_repair();
         }
         match task.start() {
             Some(ReadDone(End::Answered { origin, reply })) => {
@@ -369,7 +301,7 @@ impl Replica {
 
     /// Returns the refusal that a read gets for this error.
     pub(crate) fn refusal_of(&self, error: &crate::machine::ReadError) -> Refusal {
-        failed(error, self.healing.can_fetch)
+        failed(error, self.repair.healing.can_fetch)
     }
 
     /// Returns a task that no client waits for.
@@ -385,7 +317,9 @@ impl Replica {
     /// Handles the result of such a task.
     pub fn on_finding(&mut self, finding: Finding, outputs: &mut Outputs) {
         match finding {
-            Finding::Versions(id, has_changed) => self.on_checked(id, has_changed, outputs),
+            Finding::Versions(id, has_changed) => {
+                self.waiters.on_checked(&self.raft, id, has_changed, outputs)
+            }
             Finding::Garbage(found) => self.garbage.on_walked(found),
             Finding::Repair(_) | Finding::Fetched(..) => unreachable!("the core handles it"),
         }
@@ -411,7 +345,7 @@ impl Replica {
             slots: self.slots,
             query: read.query,
             values: Values::Unknown,
-            expects_repair: self.healing.can_fetch,
+            expects_repair: self.repair.healing.can_fetch,
             beyond: Default::default(),
             unlocked: None,
         }
@@ -470,6 +404,75 @@ impl Reads {
             .chain(unconfirmed)
             .map(|read| read.query.bytes())
             .sum();
+    }
+
+    /// Asks Raft for the read index, once for all requests of a turn.
+    #[inline]
+    fn ask_quorum(&mut self, raft: &mut Raft, now: Nanos, epoch: u64) -> Result<Confirmation, Refusal> {
+        if let Some(context) = self.open_context {
+            return Ok(Confirmation::Awaited(context));
+        }
+        let context = self.next_context;
+        match raft.read_index(context, now) {
+            Ok(raft::ReadStart::At(index)) => Ok(Confirmation::Known(index)),
+            Ok(raft::ReadStart::Pending) => {
+                self.next_context += 1;
+                self.open_context = Some(context);
+                Ok(Confirmation::Awaited(context))
+            }
+            Err(ReadError::NoLeader) => Err(not_leader(raft, epoch)),
+            Err(ReadError::Busy) => Err(Busy::Queue.refusal()),
+        }
+    }
+
+    /// Returns the size of the reads that wait for a quorum, for apply or for the next turn.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// True if reads wait only for entries to be applied.
+    pub fn has_confirmed(&self) -> bool {
+        !self.confirmed.is_empty()
+    }
+
+    /// Ends the read context of this turn: its request to the quorum is on its way, so later reads need a new
+    /// one.
+    pub fn close_context(&mut self) {
+        self.open_context = None;
+    }
+
+    /// Handles the read indexes that Raft has confirmed.
+    pub fn on_confirmed(&mut self, states: &[ReadState], outputs: &mut Outputs) {
+        for state in states {
+            self.answers.send(state.context, outputs);
+            for read in self.unconfirmed.remove(&state.context).unwrap_or_default() {
+                self.confirm(state.index, read);
+            }
+        }
+    }
+
+    /// Refuses the reads of contexts that Raft has lost, because the leader changed before it confirmed them.
+    pub fn on_dropped(&mut self, raft: &Raft, contexts: &[u64], epoch: u64, outputs: &mut Outputs) {
+        for context in contexts {
+            let refusal = not_leader(raft, epoch);
+            self.answers.refuse(|answer| answer.context == *context, &refusal, outputs);
+            for read in self.unconfirmed.remove(context).unwrap_or_default() {
+                self.bytes -= read.query.bytes();
+                outputs.push(refuse(&read, not_leader(raft, epoch)));
+            }
+        }
+    }
+
+    /// Refuses all waiting reads, because the replica is being destroyed.
+    pub(super) fn refuse_all(&mut self, raft: &Raft, epoch: u64, outputs: &mut Outputs) {
+        let refusal = not_leader(raft, epoch);
+        let mut reads = std::mem::take(self);
+        reads.answers.refuse(|_| true, &refusal, outputs);
+        let unconfirmed = reads.unconfirmed.into_values().flatten();
+        let unconfirmed = unconfirmed.chain(reads.locked.into_iter().map(|it| it.2));
+        for read in unconfirmed.chain(reads.confirmed.into_iter().map(|(_, read)| read)) {
+            outputs.push(refuse(&read, refusal.clone()));
+        }
     }
 }
 

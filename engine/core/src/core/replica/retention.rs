@@ -11,7 +11,7 @@ use raft::LogStorage;
 use raft::mutation::Mutation;
 use raft::{Index, Nanos, Term};
 
-use super::Replica;
+use super::{Raft, Replica};
 use crate::machine::Bare;
 
 /// Number of entries that a compaction must free to be worth a log entry.
@@ -95,28 +95,64 @@ impl Retention {
         // The apply thread may be ahead of the results that this core has received.
         self.durable = self.durable.max(index);
     }
-}
 
-impl Replica {
     /// Proposes that all replicas drop the entries up to `needless`, if these are at least `entries_min`; `None` stands for
     /// all. Returns true if it did.
-    pub fn propose_compaction(&mut self, needless: Option<Index>, entries_min: u64) -> bool {
-        let applied = self.raft.applied();
+    pub fn propose_compaction(&mut self, raft: &mut Raft, needless: Option<Index>, entries_min: u64) -> bool {
+        let applied = raft.applied();
         let index = needless.unwrap_or(applied).min(applied);
         // The followers may keep many bytes for a member that is no longer awaited, even in a few entries.
         let entries_min =
-            if self.raft.min_match_index().is_some_and(|held| held < index) { 1 } else { entries_min };
-        let Retention { agreed, proposed, .. } = &mut self.retention;
+            if raft.min_match_index().is_some_and(|held| held < index) { 1 } else { entries_min };
+        let Retention { agreed, proposed, .. } = self;
         if index.0 < agreed.0 + entries_min || index <= *proposed {
             return false;
         }
         // A refused proposal is repeated in the next round.
-        if self.raft.propose(Bare::Compaction(index.0).encode()).is_ok() {
+        if raft.propose(Bare::Compaction(index.0).encode()).is_ok() {
             *proposed = index;
         }
         true
     }
 
+    /// Keeps the entries after `needed_after` as history from now on, and forgets the others.
+    pub(crate) fn keep_history(&mut self, raft: &Raft, needed_after: Option<Index>) {
+        self.needed_after = needed_after;
+        raft.storage().forget_history(needed_after);
+    }
+
+    /// Begins a query of the state machine's durable position, after a flush or not. Returns false if it is
+    /// not worth one, or one is in flight.
+    pub fn begin_durable_query(&mut self, raft: &Raft, flush: bool, now: Nanos) -> bool {
+        let applied = raft.applied();
+        if applied <= self.durable || self.is_queried {
+            return false;
+        }
+        // Thousands of idle replicas must not repeat queries whose answer they know.
+        let has_moved = applied.distance_from(self.queried_index) >= COMPACTION_ENTRIES_MIN;
+        self.is_queried = flush || has_moved || now >= self.query_at;
+        if self.is_queried {
+            self.queried_index = applied;
+        }
+        self.is_queried
+    }
+
+    /// Panics unless the log and the history have what this replica takes them to have.
+    #[cfg(feature = "sim")]
+    pub(crate) fn check(&self, shard: u32, raft: &Raft) {
+        let Retention { compacted, needed_after, .. } = self;
+        assert!(
+            raft.storage().first_index() <= compacted.next(),
+            "shard {shard} lacks entries that it has not dropped"
+        );
+        assert!(
+            needed_after.is_some() || !raft.storage().has_history(),
+            "shard {shard} keeps a history for nobody"
+        );
+    }
+}
+
+impl Replica {
     /// Drops the entries that all replicas have agreed to drop, as far as this state machine has them
     /// durably.
     pub fn compact(&mut self) {
@@ -140,26 +176,6 @@ impl Replica {
         }
     }
 
-    /// Panics unless the log and the history have what this replica takes them to have.
-    #[cfg(feature = "sim")]
-    pub(crate) fn check_retention(&self) {
-        let (shard, Retention { compacted, needed_after, .. }) = (self.id.shard, &self.retention);
-        assert!(
-            self.log().first_index() <= compacted.next(),
-            "shard {shard} lacks entries that it has not dropped"
-        );
-        assert!(
-            needed_after.is_some() || !self.log().has_history(),
-            "shard {shard} keeps a history for nobody"
-        );
-    }
-
-    /// Keeps the entries after `needed_after` as history from now on, and forgets the others.
-    pub(crate) fn keep_history(&mut self, needed_after: Option<Index>) {
-        self.retention.needed_after = needed_after;
-        self.log().forget_history(needed_after);
-    }
-
     /// Returns the entry after which a follower's leader probably keeps the log for some member: one on an `absent` node, or
     /// one that lags. Otherwise it would have proposed a compaction after `entries_min`, unless this follower has yet to reach that.
     pub(crate) fn withheld_after(&mut self, entries_min: u64, absent: &[u64], now: Nanos) -> Option<Index> {
@@ -177,21 +193,5 @@ impl Replica {
             self.apply.backlog.replay = Nanos::ZERO;
         }
         self.retention.on_durable(index, now);
-    }
-
-    /// Begins a query of the state machine's durable position, after a flush or not. Returns false if it is
-    /// not worth one, or one is in flight.
-    pub fn begin_durable_query(&mut self, flush: bool, now: Nanos) -> bool {
-        let (applied, retention) = (self.raft.applied(), &mut self.retention);
-        if applied <= retention.durable || retention.is_queried {
-            return false;
-        }
-        // Thousands of idle replicas must not repeat queries whose answer they know.
-        let has_moved = applied.distance_from(retention.queried_index) >= COMPACTION_ENTRIES_MIN;
-        retention.is_queried = flush || has_moved || now >= retention.query_at;
-        if retention.is_queried {
-            retention.queried_index = applied;
-        }
-        retention.is_queried
     }
 }

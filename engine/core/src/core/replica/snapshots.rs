@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use raft::mutation::Mutation;
 use raft::{Index, Nanos, SnapshotMeta, Term};
 
-use super::Replica;
+use super::{ApplyQueue, Raft, Replica};
 use crate::cluster::topology::Topology;
 use crate::machine::{Domain, Times};
 
@@ -149,6 +149,71 @@ impl Snapshots {
         self.is_taking = false;
         self.newest = snapshot.or(self.newest);
     }
+
+    /// True if an append of a new leader stays unanswered, because a former leader is still sending a snapshot. After a
+    /// rejection, the new leader would drop its history and begin again, so a large shard might never arrive.
+    pub(super) fn waits_for_arrival(
+        &self,
+        raft: &Raft,
+        apply: &ApplyQueue,
+        term: Term,
+        prev_index: Index,
+    ) -> bool {
+        let is_ahead = |arrival: &Arrival| {
+            arrival.term < term.0 && raft.last_index().0 < arrival.index.min(prev_index.0)
+        };
+        // A replica that waits for a copy continues from the log, and commits may need it.
+        self.arrivals.iter().any(is_ahead) && !apply.awaits_repair()
+    }
+
+    /// Keeps a snapshot that Raft does not want as a copy, for as long as it would repair this replica.
+    pub fn consider_copy(&mut self, raft: &Raft, apply: &ApplyQueue) {
+        let is_open = |incoming: &mut Incoming| matches!(incoming, Incoming::Offered(_) | Incoming::Copy(_));
+        let Some(snapshot) = self.incoming.take_if(is_open).and_then(Incoming::received) else {
+            return;
+        };
+        let is_needed = apply.awaits_repair();
+        self.incoming = Some(
+            match is_needed && (apply.position(raft)..=raft.committed()).contains(&snapshot.meta.index) {
+                true => Incoming::Copy(snapshot),
+                false => Incoming::Offered(snapshot),
+            },
+        );
+    }
+
+    /// Returns the received snapshot when it is time to install it.
+    pub fn begin_install(&mut self, apply: &ApplyQueue) -> Option<ReceivedSnapshot> {
+        let is_next = |incoming: &mut Incoming| matches!(incoming, Incoming::Wanted(_) | Incoming::Copy(_));
+        let is_copy = matches!(self.incoming, Some(Incoming::Copy(_)));
+        // Raft hands out further entries while a copy is installed.
+        let snapshot = match apply.is_drained() && (!is_copy || apply.is_parked()) {
+            true => self.incoming.take_if(is_next)?.received()?,
+            false => return None,
+        };
+        let meta = snapshot.meta.clone();
+        self.incoming =
+            Some(if is_copy { Incoming::InstallingCopy(meta) } else { Incoming::Installing(meta) });
+        Some(snapshot)
+    }
+
+    /// True if the state machine has changed, and its last snapshot is older than `interval` or was taken
+    /// more than `bytes` ago; zero: no such limit.
+    pub fn is_due(&self, raft: &Raft, interval: Nanos, bytes: u64, now: Nanos) -> bool {
+        let (index, time) = self.last;
+        let by_time = interval > Nanos::ZERO && now.since(time) >= interval;
+        let by_size = bytes > 0 && self.bytes_since >= bytes;
+        raft.applied() > index && (by_time || by_size) && !self.is_receiving()
+    }
+
+    /// Notes that a snapshot is being taken. Returns false if that is so already.
+    pub fn begin_taking(&mut self, raft: &Raft, now: Nanos) -> bool {
+        if self.is_taking {
+            return false;
+        }
+        self.is_taking = true;
+        (self.last, self.bytes_since) = ((raft.applied(), now), 0);
+        true
+    }
 }
 
 impl Incoming {
@@ -164,50 +229,6 @@ impl Incoming {
 }
 
 impl Replica {
-    /// True if an append of a new leader stays unanswered, because a former leader is still sending a snapshot. After a
-    /// rejection, the new leader would drop its history and begin again, so a large shard might never arrive.
-    pub(super) fn waits_for_arrival(&self, term: Term, prev_index: Index) -> bool {
-        let is_ahead = |arrival: &Arrival| {
-            arrival.term < term.0 && self.raft.last_index().0 < arrival.index.min(prev_index.0)
-        };
-        // A replica that waits for a copy continues from the log, and commits may need it.
-        self.snapshots.arrivals.iter().any(is_ahead) && !self.needs_copy_now()
-    }
-
-    fn needs_copy_now(&self) -> bool {
-        self.apply.halt.is_some() || self.apply.is_parked()
-    }
-
-    /// Keeps a snapshot that Raft does not want as a copy, for as long as it would repair this replica.
-    pub fn consider_copy(&mut self) {
-        let is_open = |incoming: &mut Incoming| matches!(incoming, Incoming::Offered(_) | Incoming::Copy(_));
-        let Some(snapshot) = self.snapshots.incoming.take_if(is_open).and_then(Incoming::received) else {
-            return;
-        };
-        let is_needed = self.needs_copy_now();
-        self.snapshots.incoming = Some(
-            match is_needed && (self.position()..=self.raft.committed()).contains(&snapshot.meta.index) {
-                true => Incoming::Copy(snapshot),
-                false => Incoming::Offered(snapshot),
-            },
-        );
-    }
-
-    /// Returns the received snapshot when it is time to install it.
-    pub fn begin_install(&mut self) -> Option<ReceivedSnapshot> {
-        let is_next = |incoming: &mut Incoming| matches!(incoming, Incoming::Wanted(_) | Incoming::Copy(_));
-        let is_copy = matches!(self.snapshots.incoming, Some(Incoming::Copy(_)));
-        // Raft hands out further entries while a copy is installed.
-        let snapshot = match self.apply.is_drained() && (!is_copy || self.apply.is_parked()) {
-            true => self.snapshots.incoming.take_if(is_next)?.received()?,
-            false => return None,
-        };
-        let meta = snapshot.meta.clone();
-        self.snapshots.incoming =
-            Some(if is_copy { Incoming::InstallingCopy(meta) } else { Incoming::Installing(meta) });
-        Some(snapshot)
-    }
-
     /// Handles the result of installing a snapshot: the state machine's data were replaced, nothing changed, or the
     /// new data were damaged and their engine was destroyed.
     pub fn on_snapshot_installed(&mut self, result: Result<Installed, ()>, now: Nanos) {
@@ -230,9 +251,9 @@ impl Replica {
         assert_eq!(index, meta.index, "the installed snapshot matches its metadata");
         assert!(self.apply.is_drained(), "entries are applied over a snapshot");
         (self.apply.covered, self.apply.halt) = (index, None);
-        self.copies.note_replaced(now);
+        self.repair.copies.note_replaced(now);
         self.digests.note_copied(self.raft.id().0);
-        self.loss.need(None);
+        self.repair.loss.need(None);
         self.messages.forget_through(index.0);
         self.changes.skip_through(index.0 + installed.times.version_lead);
         self.watchers.look_again();
@@ -246,7 +267,7 @@ impl Replica {
                 self.log().reset(index, meta.term);
             }
             self.retention.durable = self.retention.durable.max(index);
-            self.gaps.copy = Some(meta);
+            self.repair.gaps.copy = Some(meta);
             return;
         }
         if !Mutation::SkipStreamReset.is_active() {
@@ -258,24 +279,5 @@ impl Replica {
         self.members.follow_snapshot(index);
         self.clock.forget_stamps_after(index);
         self.raft.on_snapshot_installed(&meta);
-    }
-
-    /// True if the state machine has changed, and its last snapshot is older than `interval` or was taken
-    /// more than `bytes` ago; zero: no such limit.
-    pub fn is_snapshot_due(&self, interval: Nanos, bytes: u64, now: Nanos) -> bool {
-        let (index, time) = self.snapshots.last;
-        let by_time = interval > Nanos::ZERO && now.since(time) >= interval;
-        let by_size = bytes > 0 && self.snapshots.bytes_since >= bytes;
-        self.raft.applied() > index && (by_time || by_size) && !self.snapshots.is_receiving()
-    }
-
-    /// Notes that a snapshot is being taken. Returns false if that is so already.
-    pub fn begin_snapshot(&mut self, now: Nanos) -> bool {
-        if self.snapshots.is_taking {
-            return false;
-        }
-        self.snapshots.is_taking = true;
-        (self.snapshots.last, self.snapshots.bytes_since) = ((self.raft.applied(), now), 0);
-        true
     }
 }

@@ -4,7 +4,7 @@ use net::map::SlotRange;
 use net::peer::repair::Unfit;
 use raft::{Entry, EntryKind, Index, Nanos, Term};
 
-use super::Replica;
+use super::{ApplyQueue, Raft, Replica};
 use crate::machine::Domain;
 use crate::machine::command::SplitEntry;
 
@@ -112,6 +112,35 @@ impl Splits {
     pub fn campaign_until(&mut self, until: Nanos) {
         self.campaigns_until = until;
     }
+
+    /// Returns the first slot that this leader gives to a child by an entry that is not applied yet.
+    pub fn given_from(&self, raft: &Raft) -> Option<u16> {
+        let leads = raft.is_leader().then(|| raft.term());
+        let proposal = self.proposed.filter(|split| Some(split.term) == leads)?;
+        (proposal.index > raft.applied()).then_some(proposal.at)
+    }
+
+    /// True if this replica knows of a split that it has not applied yet.
+    pub fn expects_split(&self, raft: &Raft) -> bool {
+        let is_previewed = self.previewed.is_some_and(|(index, _)| index > raft.applied());
+        !self.pending.is_empty() || is_previewed || self.given_from(raft).is_some()
+    }
+
+    /// Returns the children whose replicas were to be made by entries that this replica will not apply,
+    /// because it is being destroyed.
+    pub fn abandoned_children(&self, apply: &ApplyQueue) -> Vec<u32> {
+        let pending = self.pending.iter().filter(|pending| pending.make == Some(true));
+        pending.filter(|pending| apply.holds(pending.index)).map(|pending| pending.into).collect()
+    }
+
+    /// Campaigns if this new replica should become the leader and knows none. Returns true if it did.
+    pub fn campaign_for_child(&mut self, raft: &mut Raft, now: Nanos) -> bool {
+        let campaigns = self.campaigns_until > now && raft.leader().is_none();
+        if campaigns {
+            raft.campaign();
+        }
+        campaigns
+    }
 }
 
 impl Replica {
@@ -128,7 +157,7 @@ impl Replica {
     pub fn may_split(&self, at: u16) -> bool {
         let fits = self.slots.is_some_and(|slots| slots.first < at && at <= slots.last);
         fits && self.raft.is_leader()
-            && self.given_from().is_none()
+            && self.splits.given_from(&self.raft).is_none()
             && self.knows_its_log()
             && !self.raft.is_changing()
             && self.voters_follow()
@@ -142,20 +171,20 @@ impl Replica {
         let fed = |id| self.raft.peers().any(|peer| peer.node == id && peer.match_index >= compacted);
         let mut others = self.members.conf.voters.iter().copied().filter(|id| *id != own);
         // A lost value must not keep a shard from being split.
-        let is_fit = |id| self.healing.report_of(id).is_none_or(|report| report == Unfit::Repairing);
-        others.all(|id| fed(id) && is_fit(id) && self.is_healthy(id, FOUNDER_BEHIND_MAX))
+        let is_fit = |id| self.repair.healing.report_of(id).is_none_or(|report| report == Unfit::Repairing);
+        others.all(|id| fed(id) && is_fit(id) && self.health().is_healthy(id, FOUNDER_BEHIND_MAX))
     }
 
     /// Stops waiting to make the replica of a child that has no leader, if this one is a founder of it and halted before the
     /// split. Returns the child.
     pub fn leave_child(&mut self, now: Nanos) -> Option<(u32, Child)> {
-        if self.halted_for(now).is_none_or(|time| time < MAKES_WITHIN) {
+        if self.apply.halted_for(now).is_none_or(|time| time < MAKES_WITHIN) {
             self.splits.passed = None;
         }
         // A batch in flight may be making it.
         let (at, into) = self.splits.passed.take_if(|_| !self.apply.is_busy())?;
         let is_before = self.slots.is_some_and(|slots| u64::from(slots.last) >= at);
-        let into = u32::try_from(into).ok().filter(|_| is_before && self.is_voter())?;
+        let into = u32::try_from(into).ok().filter(|_| is_before && self.members.is_voter())?;
         let Some(pending) = self.splits.pending.iter_mut().rfind(|pending| pending.into == into) else {
             // If the entry is still to come, this replica is a voter at it.
             let is_late = self
@@ -179,26 +208,6 @@ impl Replica {
         self.splits.proposed.is_some()
     }
 
-    /// Returns the first slot that this leader gives to a child by an entry that is not applied yet.
-    pub fn given_from(&self) -> Option<u16> {
-        let leads = self.raft.is_leader().then(|| self.raft.term());
-        let proposal = self.splits.proposed.filter(|split| Some(split.term) == leads)?;
-        (proposal.index > self.raft.applied()).then_some(proposal.at)
-    }
-
-    /// True if this replica knows of a split that it has not applied yet.
-    pub fn expects_split(&self) -> bool {
-        let is_previewed = self.splits.previewed.is_some_and(|(index, _)| index > self.raft.applied());
-        !self.splits.pending.is_empty() || is_previewed || self.given_from().is_some()
-    }
-
-    /// Returns the children whose replicas were to be made by entries that this replica will not apply,
-    /// because it is being destroyed.
-    pub fn abandoned_children(&self) -> Vec<u32> {
-        let pending = self.splits.pending.iter().filter(|pending| pending.make == Some(true));
-        pending.filter(|pending| self.apply.holds(pending.index)).map(|pending| pending.into).collect()
-    }
-
     /// Proposes to delete the keys that moved to a child shard, once the map has listed the child for
     /// `pause`. `listed` are the slots of this shard according to the map. Returns true if it did.
     pub fn propose_trim(&mut self, listed: Option<SlotRange>, pause: Nanos, now: Nanos) -> bool {
@@ -206,7 +215,7 @@ impl Replica {
             return false;
         }
         // Behind another split entry, the trim would also delete the keys of that split, without a pause.
-        if listed != self.slots || !self.raft.is_leader() || self.expects_split() {
+        if listed != self.slots || !self.raft.is_leader() || self.splits.expects_split(&self.raft) {
             self.splits.listed_since = None;
             return false;
         }
@@ -218,14 +227,5 @@ impl Replica {
         self.splits.listed_since = Some(now);
         let _ = self.raft.propose(SplitEntry::Trim.encode());
         true
-    }
-
-    /// Campaigns if this new replica should become the leader and knows none. Returns true if it did.
-    pub fn campaign_for_child(&mut self, now: Nanos) -> bool {
-        let campaigns = self.splits.campaigns_until > now && self.raft.leader().is_none();
-        if campaigns {
-            self.raft.campaign();
-        }
-        campaigns
     }
 }

@@ -11,8 +11,8 @@ use wal::{StreamId, Wal};
 
 use super::digest::Digests;
 use super::{
-    ApplyQueue, Freshness, Garbage, Members, Messages, Reads, Replica, ReplicaId, Retention, ShardClock,
-    Snapshots, Splits, Waiters, WalLog, Writes,
+    ApplyQueue, Freshness, Garbage, Members, Messages, Raft, Reads, Repair, Replica, ReplicaId, Retention,
+    ShardClock, Snapshots, Splits, Waiters, WalLog, Writes,
 };
 use crate::cluster::replica_id;
 use crate::cluster::topology::Topology;
@@ -73,7 +73,7 @@ impl Replica {
             slots: None,
             is_awake: false,
             active_at: Nanos::ZERO,
-            members: Members::new(raft.conf_state(), seed.applied, now),
+            members: Members::new(raft.id(), raft.conf_state(), seed.applied, now),
             waiting_puts: Vec::new(),
             coldness: Default::default(),
             writes: Writes::default(),
@@ -94,10 +94,7 @@ impl Replica {
             watchers: Default::default(),
             garbage: Garbage::default(),
             backup: Default::default(),
-            healing: Default::default(),
-            copies: super::intact::Copies::new(seed.applied == Index::ZERO, now),
-            loss: super::loss::Loss::new(raft.last_index()),
-            gaps: Default::default(),
+            repair: Repair::new(seed.applied == Index::ZERO, raft.last_index(), now),
             raft,
         };
         replica.follow_domain(seed.domain);
@@ -119,7 +116,7 @@ fn start_raft(
     wal: &Rc<RefCell<Wal>>,
     seed: &ReplicaSeed,
     random: u64,
-) -> Result<RawNode<WalLog>, ConfigError> {
+) -> Result<Raft, ConfigError> {
     let stream = StreamId(replica_id::stream_id(seed.shard, seed.generation));
     reset_if_behind(&mut wal.borrow_mut(), stream, seed);
     let state = wal.borrow().state(stream);

@@ -18,7 +18,7 @@ use raft::Nanos;
 use raft::mutation::Mutation;
 
 use super::read_task::Query;
-use super::{Clock, Origin, Output, Outputs, Replica};
+use super::{Clock, Origin, Output, Outputs, Raft, Replica};
 use crate::machine::{self, ReadError, Written};
 use crate::store::{Lookup, ReadTier, StorageEngine, Write};
 use crate::width::u64_of;
@@ -228,6 +228,25 @@ impl Waiters {
             self.end(*id, timed_out(index), outputs);
         }
     }
+
+    /// Ends the waits of a client that has begun to wait at `since_us`, and answers the `request` to do so.
+    pub fn cancel(&mut self, raft: &Raft, since_us: u64, request: &Waiter, outputs: &mut Outputs) {
+        let index = raft.applied().0;
+        let first_key = |waiter: &Waiter| waiter.keys.first().map(|(key, _)| key.clone());
+        let same = self.waiting.range((since_us, 0)..=(since_us, u64::MAX));
+        let same = same.filter(|(_, waiter)| first_key(waiter) == first_key(request));
+        for id in same.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.end(id, timed_out(index), outputs);
+        }
+        outputs.push(Output::reply(request.origin, request.request, Ok(timed_out(index))));
+    }
+
+    /// Handles the result of checking the versions of a waiter.
+    pub fn on_checked(&mut self, raft: &Raft, id: WaiterId, has_changed: bool, outputs: &mut Outputs) {
+        if has_changed {
+            self.end(id, changed(raft.applied().0), outputs);
+        }
+    }
 }
 
 fn changed(index: u64) -> Answer {
@@ -274,33 +293,14 @@ impl Replica {
         self.check_waiter(id, clock, outputs);
     }
 
-    /// Ends the waits of a client that has begun to wait at `since_us`, and answers the `request` to do so.
-    pub fn cancel_wait(&mut self, since_us: u64, request: &Waiter, outputs: &mut Outputs) {
-        let (index, waiters) = (self.raft.applied().0, &mut self.waiters);
-        let first_key = |waiter: &Waiter| waiter.keys.first().map(|(key, _)| key.clone());
-        let same = waiters.waiting.range((since_us, 0)..=(since_us, u64::MAX));
-        let same = same.filter(|(_, waiter)| first_key(waiter) == first_key(request));
-        for id in same.map(|(id, _)| *id).collect::<Vec<_>>() {
-            waiters.end(id, timed_out(index), outputs);
-        }
-        outputs.push(Output::reply(request.origin, request.request, Ok(timed_out(index))));
-    }
-
     fn check_waiter(&mut self, id: WaiterId, clock: Clock, outputs: &mut Outputs) {
         let keys = &self.waiters.waiting[&id].keys;
         match has_changed(self.engine.as_ref(), keys, self.clock.read(clock), ReadTier::Memory) {
             // After an error, the client's next read reports it.
-            Some(found) => self.on_checked(id, found.unwrap_or(true), outputs),
+            Some(found) => self.waiters.on_checked(&self.raft, id, found.unwrap_or(true), outputs),
             None => {
                 outputs.push(Output::Read(Box::new(self.own_task(Query::Versions(id, keys.clone()), clock))))
             }
-        }
-    }
-
-    /// Handles the result of checking the versions of a waiter.
-    pub fn on_checked(&mut self, id: WaiterId, has_changed: bool, outputs: &mut Outputs) {
-        if has_changed {
-            self.waiters.end(id, changed(self.raft.applied().0), outputs);
         }
     }
 

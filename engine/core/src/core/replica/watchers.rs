@@ -14,7 +14,7 @@ use net::types::RequestId;
 use raft::Nanos;
 
 use super::changes::{ANSWER_BYTES_MAX, Wanted, answer};
-use super::{Clock, Origin, Output, Outputs, Query, ReadRequest, Replica};
+use super::{Clock, Origin, Output, Outputs, Query, Raft, ReadRequest, Replica, ShardClock};
 use crate::convert::SPLITTING;
 use crate::machine::changes::{Effect, KeyChange, changes_in};
 use crate::machine::command::StoredKey;
@@ -214,17 +214,19 @@ impl Watchers {
     }
 }
 
-impl Replica {
-    pub(crate) fn reached(&self) -> Reached {
-        let index = self.raft.applied().0;
-        Reached { index, version: index + self.clock.version_lead }
+impl ShardClock {
+    pub(crate) fn reached(&self, raft: &Raft) -> Reached {
+        let index = raft.applied().0;
+        Reached { index, version: index + self.version_lead }
     }
+}
 
+impl Replica {
     /// Answers a watcher that begins at this leader, with the mark after all acknowledged writes.
     pub fn present_mark(&self) -> Result<net::protocol::Answer, Refusal> {
         let why = match self.slots {
             _ if !self.knows_its_log() => "the shard's leader is new; try again",
-            Some(slots) if !self.expects_split() => {
+            Some(slots) if !self.splits.expects_split(&self.raft) => {
                 let next = Mark::through(self.raft.committed().0 + self.clock.version_lead);
                 let split = Some(slots.last + 1).filter(|slot| *slot < SLOT_COUNT);
                 return Ok(answer(self.raft.applied().0, Changes::Found { events: Vec::new(), next, split }));
@@ -236,7 +238,7 @@ impl Replica {
 
     /// Answers or holds the ready polls. Returns true if some must wait for the next turn.
     pub fn serve_watchers(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
-        let (applied, mut steps) = (self.reached(), TURN_CHANGES_MAX);
+        let (applied, mut steps) = (self.clock.reached(&self.raft), TURN_CHANGES_MAX);
         for _ in 0..TURN_POLLS_MAX {
             let has_room = steps > 0 && !outputs.are_full();
             let Some(mut watcher) = self.watchers.ready.pop_front_if(|_| has_room) else { break };

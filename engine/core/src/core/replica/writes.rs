@@ -16,9 +16,10 @@ use raft::mutation::Mutation as Fault;
 use raft::{Index, Nanos, ProposeError, Role, Term};
 use wal::Checksum;
 
-use super::backlog::{Load, work_of};
+use super::backlog::{Backlog, Load, work_of};
 use super::busy::Busy;
-use super::{Clock, Origin, Output, Outputs, Replica};
+use super::pace::Pacing;
+use super::{Clock, Origin, Output, Outputs, Raft, Replica};
 use crate::cluster::replica_id;
 use crate::convert;
 use crate::machine::command::{self, KeyPlace};
@@ -145,7 +146,7 @@ struct Proposed {
 
 /// The writes that wait for their entries, and the leadership in which these were proposed.
 #[derive(Debug, Default)]
-pub(super) struct Writes {
+pub(crate) struct Writes {
     /// The term in which this replica leads and its waiters wait.
     led_term: Option<Term>,
     /// End of the log when that leadership began. Earlier entries may have effects that this leader knows
@@ -181,7 +182,7 @@ impl Replica {
             return Err(self.not_leader(write.clock.epoch));
         }
         let (session, outcomes) = (write.change.session(), write.change.outcomes());
-        self.check_position(session)?;
+        self.writes.check_position(&self.raft, session)?;
         // A new leader may have learned of a lock while the write waited for a script.
         if let Change::Mutations { mutations, .. } = write.change {
             mutations.iter().try_for_each(|it| self.locks.check(it.key()))?;
@@ -215,7 +216,8 @@ impl Replica {
             matches!(shape, Shape::Puts(_)) && (self.knows_its_log() || Fault::AckPastSplit.is_active());
         // A single replica may have to give up on a comparison with a damaged value.
         let may_fail = |mutations: &[Mutation]| {
-            mutations.iter().any(|it| matches!(it, Mutation::CompareAndSwap { .. })) && !self.has_others()
+            mutations.iter().any(|it| matches!(it, Mutation::CompareAndSwap { .. }))
+                && !self.members.has_others()
         };
         // A new leader does not know all locks yet, and a locked key refuses the write.
         let is_weak = |consistency| consistency != WriteConsistency::Strong && self.knows_its_log();
@@ -257,7 +259,7 @@ impl Replica {
             },
         })?;
         assert_eq!(index.0, version, "the leader appends at the index it announced");
-        self.note_stamped(index, time_ms);
+        self.clock.note_stamped(&self.raft, index, time_ms);
         self.writes.moves.on_entry(index, hold);
         if let Some(part) = part {
             self.locks.on_proposed(part, clock.now);
@@ -277,31 +279,6 @@ impl Replica {
         self.writes.uncommitted_bytes += bytes;
         self.pacing.spend(work);
         Ok((index, bytes))
-    }
-
-    /// Returns what is proposed or committed here, but not applied.
-    pub(crate) fn unapplied(&self) -> Load {
-        let (Writes { proposed_work, unbounded, uncommitted_bytes, .. }, backlog) =
-            (&self.writes, &self.apply.backlog);
-        let work = backlog.work.max(*proposed_work);
-        let time = backlog.time_for(work).max(UNBOUNDED_TIME.times(*unbounded));
-        Load { backlog: time.0, replicas: u64::from(work > 0), uncommitted_bytes: *uncommitted_bytes }
-    }
-
-    /// Refuses a first attempt that cannot prove that it is one, and returns the current log position to the
-    /// client. This applies if the write contains no log position; or one that this log has not reached, for
-    /// example because the addresses now belong to another cluster; or one so old that the state machine
-    /// would refuse the write unless it remembers the client.
-    pub fn check_position(&self, session: Option<SessionStamp>) -> Result<(), Refusal> {
-        let Some(SessionStamp { since: Some(since), retry: false, .. }) = &session else { return Ok(()) };
-        // The first entry of a group comes from its first leader and contains no write.
-        let position = self.raft.committed().0.max(1);
-        let is_too_old = self.writes.recall.is_some_and(|recall| *since < recall.since);
-        let is_too_old = is_too_old && !Fault::AckForgotten.is_active();
-        if *since == 0 || is_too_old || *since > self.raft.last_index().0 {
-            return Err(Refusal::PositionRequired { position });
-        }
-        Ok(())
     }
 
     /// True if the state machine will certainly not refuse this write, in entry `index`, as forgotten.
@@ -336,13 +313,13 @@ impl Replica {
             self.writes.log_at_election = self.raft.last_index();
             self.writes.moves.on_elected(self.raft.last_index());
             self.writes.led_term = leads;
-            self.begin_pacing();
+            self.pacing.begin(&self.apply.backlog);
         }
     }
 
     /// Returns a refusal that names the leader, as far as this replica knows it.
     pub fn not_leader(&self, epoch: u64) -> Refusal {
-        Refusal::NotLeader { leader: self.raft.leader().map(|leader| replica_id::node_of(leader.0)), epoch }
+        not_leader(&self.raft, epoch)
     }
 
     /// Answers the writes whose entries are flushed or committed by now. If the leadership under which they
@@ -375,31 +352,6 @@ impl Replica {
         }
         freed
     }
-
-    /// Panics unless each waiter belongs to an entry of this replica that is still in its log. Returns the bytes in flight.
-    #[cfg(feature = "sim")]
-    pub fn check_writes(&self) -> u64 {
-        let Writes { led_term, transferred, on_flush, on_commit, on_apply, proposed, .. } = &self.writes;
-        let may_wait = *led_term == Some(self.raft.term()) || transferred.is_some();
-        for Waiter { index, .. } in on_flush.iter().chain(on_commit).chain(on_apply) {
-            assert!(may_wait && *index <= self.raft.last_index(), "a write waits for the lost entry {index}");
-        }
-        proposed.iter().map(|entry| entry.bytes).sum()
-    }
-
-    /// Returns the times at which entries were proposed here that are committed since the last call.
-    pub fn newly_committed(&mut self) -> impl Iterator<Item = Nanos> {
-        let (committed, writes) = (self.raft.committed(), &mut self.writes);
-        let before = writes.proposed_committed;
-        while let Some(entry) =
-            writes.proposed.get(writes.proposed_committed).filter(|it| it.index <= committed)
-        {
-            writes.uncommitted_bytes -= entry.bytes;
-            self.pacing.committed_bytes += entry.bytes;
-            writes.proposed_committed += 1;
-        }
-        writes.proposed.range(before..writes.proposed_committed).map(|entry| entry.at)
-    }
 }
 
 impl Writes {
@@ -409,7 +361,12 @@ impl Writes {
     }
 
     /// Answers a write as soon as its consistency allows, without its outcome.
-    pub fn answer_early(&mut self, consistency: WriteConsistency, waiter: Waiter, outputs: &mut Outputs) {
+    pub(super) fn answer_early(
+        &mut self,
+        consistency: WriteConsistency,
+        waiter: Waiter,
+        outputs: &mut Outputs,
+    ) {
         match consistency {
             WriteConsistency::Strong => self.on_commit.push_back(waiter),
             WriteConsistency::Leader => self.on_flush.push_back(waiter),
@@ -498,6 +455,59 @@ impl Writes {
         (self.proposed_outcomes, self.proposed_work, self.unbounded, self.uncommitted_bytes) = (0, 0, 0, 0);
         self.proposed.drain(..).map(|entry| entry.bytes).sum()
     }
+
+    /// Returns what is proposed or committed here, but not applied.
+    pub(crate) fn unapplied(&self, backlog: &Backlog) -> Load {
+        let Writes { proposed_work, unbounded, uncommitted_bytes, .. } = self;
+        let work = backlog.work.max(*proposed_work);
+        let time = backlog.time_for(work).max(UNBOUNDED_TIME.times(*unbounded));
+        Load { backlog: time.0, replicas: u64::from(work > 0), uncommitted_bytes: *uncommitted_bytes }
+    }
+
+    /// Refuses a first attempt that cannot prove that it is one, and returns the current log position to the
+    /// client. This applies if the write contains no log position; or one that this log has not reached, for
+    /// example because the addresses now belong to another cluster; or one so old that the state machine
+    /// would refuse the write unless it remembers the client.
+    pub fn check_position(&self, raft: &Raft, session: Option<SessionStamp>) -> Result<(), Refusal> {
+        let Some(SessionStamp { since: Some(since), retry: false, .. }) = &session else { return Ok(()) };
+        // The first entry of a group comes from its first leader and contains no write.
+        let position = raft.committed().0.max(1);
+        let is_too_old = self.recall.is_some_and(|recall| *since < recall.since);
+        let is_too_old = is_too_old && !Fault::AckForgotten.is_active();
+        if *since == 0 || is_too_old || *since > raft.last_index().0 {
+            return Err(Refusal::PositionRequired { position });
+        }
+        Ok(())
+    }
+
+    /// Panics unless each waiter belongs to an entry of this replica that is still in its log. Returns the bytes in flight.
+    #[cfg(feature = "sim")]
+    pub fn check(&self, raft: &Raft) -> u64 {
+        let Writes { led_term, transferred, on_flush, on_commit, on_apply, proposed, .. } = self;
+        let may_wait = *led_term == Some(raft.term()) || transferred.is_some();
+        for Waiter { index, .. } in on_flush.iter().chain(on_commit).chain(on_apply) {
+            assert!(may_wait && *index <= raft.last_index(), "a write waits for the lost entry {index}");
+        }
+        proposed.iter().map(|entry| entry.bytes).sum()
+    }
+
+    /// Returns the times at which entries were proposed here that are committed since the last call.
+    pub fn newly_committed(&mut self, raft: &Raft, pacing: &mut Pacing) -> impl Iterator<Item = Nanos> {
+        let committed = raft.committed();
+        let before = self.proposed_committed;
+        while let Some(entry) = self.proposed.get(self.proposed_committed).filter(|it| it.index <= committed)
+        {
+            self.uncommitted_bytes -= entry.bytes;
+            pacing.committed_bytes += entry.bytes;
+            self.proposed_committed += 1;
+        }
+        self.proposed.range(before..self.proposed_committed).map(|entry| entry.at)
+    }
+}
+
+/// Returns a refusal that names the leader that Raft knows.
+pub(super) fn not_leader(raft: &Raft, epoch: u64) -> Refusal {
+    Refusal::NotLeader { leader: raft.leader().map(|leader| replica_id::node_of(leader.0)), epoch }
 }
 
 /// Answers the writes that wait for an entry up to `index`, before they are applied.

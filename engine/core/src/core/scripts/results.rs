@@ -178,7 +178,8 @@ impl Latch {
     fn answer_when_confirmed(&mut self, job: &Job, result: Result<Answer, Refusal>, turn: &mut Turn<'_>) {
         let (shard, Clock { now, epoch, .. }) = (self.replica.shard, turn.clock);
         let (replica, reply) = (turn.shards.replica_mut(shard), Reply { id: job.id, result });
-        match replica.confirm_answer((job.origin, reply), turn.deadline, now, epoch) {
+        match replica.reads.confirm_answer(&mut replica.raft, (job.origin, reply), turn.deadline, now, epoch)
+        {
             Some(reply) => self.answer(job, reply.result, turn),
             None => self.bytes -= job.bytes,
         }

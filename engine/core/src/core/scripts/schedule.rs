@@ -103,7 +103,7 @@ impl Latch {
             return;
         }
         // The results of the last batches still take memory.
-        if turn.shards.replica(shard).unconfirmed_answer_bytes() >= turn.config.reads_bytes_max {
+        if turn.shards.replica(shard).reads.unconfirmed_answer_bytes() >= turn.config.reads_bytes_max {
             return;
         }
         assert!(

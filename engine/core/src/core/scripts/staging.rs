@@ -45,7 +45,8 @@ impl Staging {
     }
 
     pub fn propose_next(&mut self, shard: u32, turn: &mut Turn<'_>) -> Result<(), Refusal> {
-        turn.shards.replica_mut(shard).admit_part(&self.written)?;
+        let replica = turn.shards.replica_mut(shard);
+        replica.writes.moves.admit_part(replica.engine.as_ref(), &self.written)?;
         let applied = turn.shards.replica(shard).raft.applied();
         self.in_flight.retain(|index| *index > applied);
         let part = self.parts.peek().filter(|_| self.in_flight.len() < PARTS_IN_FLIGHT_MAX).ok_or(BUSY)?;

@@ -68,7 +68,8 @@ impl Lag {
         self.refusing = self.refusing.filter(|(_, last)| log_is_full && now.since(*last) < RESEND_MAX);
         let of_log = self.refusing.map_or(Nanos::ZERO, |(first, last)| last.since(first));
         // A halt is reported as such. It may last on all nodes, which must still serve the other shards.
-        let lags = shards.hosted().filter(|it| it.is_voter() && !it.apply.is_halted()).map(|it| it.lag(now));
+        let lags =
+            shards.hosted().filter(|it| it.members.is_voter() && !it.apply.is_halted()).map(|it| it.lag(now));
         let before = (self.behind.is_some(), self.is_unready);
         self.follow(lags.fold(of_log, Nanos::max), (now, facts.config.raft.tick), is_starting, || {
             let of_siblings = siblings.statuses.values().map(|it| &it.partners);

@@ -103,7 +103,7 @@ fn a_new_replica_continues_the_shards_time() {
     cluster.pass_until("it is a voter", 30_000, |cluster| {
         let id = replica_id::raft_id(new, 77);
         let replica = cluster.node(new).core.shards.get(shard);
-        replica.is_some_and(|replica| replica.raft.id().0 == id && replica.is_voter())
+        replica.is_some_and(|replica| replica.raft.id().0 == id && replica.members.is_voter())
     });
     let transfer = Op::Admin(AdminOp::TransferLeader { node: Some(new) });
     assert!(cluster.do_at_shard(shard, transfer).is_ok());

@@ -31,7 +31,7 @@ fn snapshots_for_a_gap(level: Level) -> u64 {
     let mut had_gap = false;
     cluster.pass_until("the follower applies later entries", 10_000, |cluster| {
         (0..3).for_each(|_| drop(cluster.do_at_leader("k", put("{k}other", "v")).unwrap()));
-        had_gap |= cluster.node(follower).core.shards.replica(shard).has_gap();
+        had_gap |= cluster.node(follower).core.shards.replica(shard).repair.has_gap();
         cluster.node(follower).shard(shard).unwrap().applied > index + 20
     });
     assert!(had_gap);

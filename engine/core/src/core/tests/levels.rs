@@ -174,7 +174,8 @@ fn new_leader_continues_the_comparison() {
     compare_every(&mut cluster, 600_000);
     let follower = cluster.leader_of("k") % 3 + 1;
     cluster.pass_until("a follower would begin after the first part", 30_000, |it| {
-        let first = it.node(follower).core.shards.replica(shard_of("k")).next_part(Nanos::ZERO);
+        let replica = it.node(follower).core.shards.replica(shard_of("k"));
+        let first = replica.digests.next_part(&replica.raft, &replica.members, Nanos::ZERO);
         first.is_some_and(|key| !key.is_empty())
     });
 }

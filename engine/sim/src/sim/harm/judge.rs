@@ -62,7 +62,9 @@ impl World {
             let all = Vec::from_iter(
                 self.replicas_of(shard).filter_map(|it| Some((it, self.engine_of(shard, it.raft.id())?))),
             );
-            let Some((newest, engine)) = all.iter().max_by_key(|(replica, _)| replica.position()) else {
+            let Some((newest, engine)) =
+                all.iter().max_by_key(|(replica, _)| replica.apply.position(&replica.raft))
+            else {
                 return false;
             };
             let is_stuck = |it: &Replica| {
@@ -79,7 +81,7 @@ impl World {
                 let Some(held) = wanted.iter().find(|held| held.key == key) else { return false };
                 let mut holders = all.iter().filter(|(_, other)| other.has_data_of(value)).peekable();
                 holders.peek().is_some()
-                    && holders.all(|(it, _)| is_stuck(it) && it.position().0 < held.first)
+                    && holders.all(|(it, _)| is_stuck(it) && it.apply.position(&it.raft).0 < held.first)
             })
         })
     }
@@ -123,10 +125,10 @@ impl World {
         let is_taken = |id: NodeId| {
             self.member(shard, id).is_none() && self.setup.losses.harmed.contains(&replica_id::node_of(id.0))
         };
-        let mut voters = self.replicas_of(shard).filter(|it| it.is_voter());
-        let has_loss = voters.any(|it| it.has_gap() || it.members.iter().any(is_taken));
+        let mut voters = self.replicas_of(shard).filter(|it| it.members.is_voter());
+        let has_loss = voters.any(|it| it.repair.has_gap() || it.members.iter().any(is_taken));
         let is_intact = |id: &&NodeId| match self.member(shard, **id) {
-            Some(replica) => replica.raft.lost_up_to().is_none() && !replica.has_gap(),
+            Some(replica) => replica.raft.lost_up_to().is_none() && !replica.repair.has_gap(),
             None if may_be_orphan && replica_id::generation_of(id.0) == FOUNDING => false,
             None => !has_loss && !is_taken(**id),
         };
@@ -146,7 +148,7 @@ impl World {
             let last = replica.raft.last_index();
             (replica.log().term(last).ok(), last)
         };
-        let voters = move || self.replicas_of(shard).filter(|replica| replica.is_voter());
+        let voters = move || self.replicas_of(shard).filter(|replica| replica.members.is_voter());
         let newest = voters().map(end).max();
         voters().filter(move |replica| Some(end(replica)) == newest)
     }

@@ -30,7 +30,8 @@ impl World {
         self.wipe(node);
         self.start_node(node)?;
         let (deadline, shards) = (self.now + REBUILD_MAX, self.setup.plan.shards);
-        while !(0..=shards).all(|shard| self.replica_on(node, shard).is_some_and(|it| it.is_voter())) {
+        while !(0..=shards).all(|shard| self.replica_on(node, shard).is_some_and(|it| it.members.is_voter()))
+        {
             if self.now >= deadline {
                 return violated(
                     "a new replica catches up under load",

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use raft::{Entry, EntryKind, Index, Nanos, Term};
 use wal::Checksum;
 
-use super::{Backlog, bare, work_of};
+use super::{Backlog, Raft, bare, work_of};
 use crate::machine::command::{bundled_puts, only_puts, prefetch_puts};
 use crate::machine::{Bare, MachineEntry};
 
@@ -159,6 +159,22 @@ impl ApplyQueue {
         self.entries.clear();
         self.is_parked = false;
         bytes
+    }
+
+    /// Returns the time for which the next entry has been failing.
+    pub fn halted_for(&self, now: Nanos) -> Option<Nanos> {
+        self.halt.map(|(_, since)| now.since(since))
+    }
+
+    /// True if further entries must stay in the log, because the queue counts for no limit. The replica only previews them: it
+    /// must know its members to get a repair, and to be electable.
+    pub(crate) fn awaits_repair(&self) -> bool {
+        self.is_parked() || self.halt.is_some()
+    }
+
+    /// Returns the last entry in the state machine, while no batch is in flight.
+    pub fn position(&self, raft: &Raft) -> Index {
+        raft.applied().max(self.covered)
     }
 }
 

@@ -6,13 +6,13 @@
 use net::protocol::{Answer, Refusal, Reply};
 use raft::Nanos;
 
-use super::{Confirmation, Origin, Output, Outputs, Replica};
+use super::{Confirmation, Origin, Output, Outputs, Raft, Reads};
 use crate::width::u64_of;
 
 /// Size of an answer in addition to its replies.
 const ANSWER_BYTES: u64 = 256;
 
-/// The answers that wait, oldest first. The callers of [`Replica::confirm_answer`] bound them.
+/// The answers that wait, oldest first. The callers of [`Reads::confirm_answer`] bound them.
 #[derive(Default)]
 pub(super) struct Answers {
     waiting: Vec<Unconfirmed>,
@@ -26,22 +26,23 @@ pub(super) struct Unconfirmed {
     deadline: Nanos,
 }
 
-impl Replica {
+impl Reads {
     /// Returns a reply if it may leave at once. Otherwise it becomes an output when this leader is confirmed, and a refusal
     /// takes its place if that fails. The caller must note the activity of the shard.
     pub(crate) fn confirm_answer(
         &mut self,
+        raft: &mut Raft,
         (origin, reply): (Origin, Reply),
         deadline: Nanos,
         now: Nanos,
         epoch: u64,
     ) -> Option<Reply> {
-        assert!(self.raft.is_leader(), "a follower's read index says nothing about its own state");
-        match self.ask_quorum(now, epoch) {
+        assert!(raft.is_leader(), "a follower's read index says nothing about its own state");
+        match self.ask_quorum(raft, now, epoch) {
             Ok(Confirmation::Known(_)) => Some(reply),
             Ok(Confirmation::Awaited(context)) => {
-                self.reads.answers.bytes += bytes_of(&reply);
-                self.reads.answers.waiting.push(Unconfirmed { context, origin, reply, deadline });
+                self.answers.bytes += bytes_of(&reply);
+                self.answers.waiting.push(Unconfirmed { context, origin, reply, deadline });
                 None
             }
             Err(refusal) => Some(Reply { id: reply.id, result: Err(refusal) }),
@@ -50,12 +51,12 @@ impl Replica {
 
     /// Returns the number of the answers that wait for a confirmation.
     pub(crate) fn unconfirmed_answers(&self) -> usize {
-        self.reads.answers.waiting.len()
+        self.answers.waiting.len()
     }
 
     /// Returns their size, without the accounts of cluster operations.
     pub(crate) fn unconfirmed_answer_bytes(&self) -> u64 {
-        self.reads.answers.bytes
+        self.answers.bytes
     }
 }
 

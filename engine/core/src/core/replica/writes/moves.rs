@@ -2,14 +2,14 @@
 //!
 //! Invariant: no write of another client follows a hold in the log until the move ends. A database counts as closed from the
 //! moment at which a hold is appended, so a new leader knows it before it has applied the entry. Entries from before the start of
-//! the process are not seen here, but a leader [stamps](Replica::stamp) no write until it has applied them.
+//! the process are not seen here, but a leader [stamps](super::Replica::stamp) no write until it has applied them.
 
 use std::collections::BTreeMap;
 
 use net::protocol::{Program, Refusal};
 use raft::{Entry, Index};
 
-use super::{Change, Replica};
+use super::Change;
 use crate::machine::directive::{self, Space};
 use crate::machine::replay::closed::{self, Database, Databases};
 use crate::store::StorageEngine;
@@ -109,22 +109,18 @@ impl Moves {
         self.on_read(closed::load(engine).ok());
         self.on_applied(applied);
     }
-}
 
-impl Replica {
     /// Notes the holds among entries that are appended to the log.
     #[inline]
     pub fn note_holds(&mut self, entries: &[Entry]) {
-        entries
-            .iter()
-            .for_each(|entry| self.writes.moves.on_entry(entry.index, closed::hold_in(&entry.data)));
+        entries.iter().for_each(|entry| self.on_entry(entry.index, closed::hold_in(&entry.data)));
     }
 
     /// Checks the databases that a script writes, before one of its parts is proposed.
-    pub fn admit_part(&mut self, written: &Databases) -> Result<(), Refusal> {
-        self.writes.moves.read_if_unknown(self.engine.as_ref());
-        self.writes.moves.staged.clone_from(written);
-        self.writes.moves.check_all(written)
+    pub fn admit_part(&mut self, engine: &dyn StorageEngine, written: &Databases) -> Result<(), Refusal> {
+        self.read_if_unknown(engine);
+        self.staged.clone_from(written);
+        self.check_all(written)
     }
 }
 
