@@ -1,8 +1,8 @@
 //! The Redis protocol without sockets: determines what each command of a connection does.
 //!
 //! ```text
-//!   bytes ── net::resp ──▶ arguments ── Session::step ──▶ Step, Action ── frontends/redis/socket ──▶ calls of the gateway
-//!                                                                                  replies, in order ──▶ bytes
+//!   bytes ── net::resp ──▶ arguments ── Session::command ──▶ Action ── frontends/redis/socket ──▶ calls of the gateway
+//!                                                                               replies, in order ──▶ bytes
 //! ```
 //!
 //! A [`Session`] holds the state of a connection: its namespace, transaction and watched keys. It answers
@@ -11,40 +11,38 @@
 //! only access to the node.
 
 mod acl;
-pub mod action;
-pub mod batch;
+pub(crate) mod action;
+pub(crate) mod batch;
 pub(crate) mod blocking;
 mod cluster;
 mod command_stats;
 mod config;
 mod data;
 mod diagnostics;
-pub mod info;
-pub mod key_counts;
+pub(crate) mod info;
+pub(crate) mod key_counts;
 mod kill;
 mod monitor;
 mod pubsub;
-pub mod registry;
+pub(crate) mod registry;
 mod scripts;
 mod sentinel;
 mod server_commands;
-pub mod session;
+pub(crate) mod session;
 mod slow_log;
 pub(crate) mod socket;
-mod step;
 mod substitutes;
 mod tracking;
 mod transaction;
 mod values;
-pub mod vitals;
+pub(crate) mod vitals;
 mod wrong_port;
 
-pub use action::{Action, Call, Merge, Shape, Task, Touches};
-pub use cluster::moved;
-pub use info::Facts;
-pub use registry::{Registry, Row};
-pub use session::{Node, Session};
-pub(crate) use step::{Finish, Job, Step};
+pub(crate) use action::{Action, Call, Finish, Merge, Shape, Task, Touches};
+pub(crate) use cluster::moved;
+pub(crate) use info::Facts;
+pub(crate) use registry::{Registry, Row};
+pub(crate) use session::{Node, Session};
 pub use wrong_port::CROSS_SLOT_REMEDY;
 
 use crate::driver::Port;

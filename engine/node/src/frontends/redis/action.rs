@@ -4,8 +4,12 @@ use bytes::Bytes;
 use net::protocol::{Access, ClusterOp, Op, Program, ReadConsistency};
 use net::resp::Value;
 
+use super::{pubsub, scripts};
+use crate::blocking::Block;
+use crate::machine::redis::table::CommandSpec;
+
 /// The action for one command.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 pub enum Action {
     /// Send this reply after those of all earlier commands.
     Reply(Value),
@@ -15,16 +19,48 @@ pub enum Action {
     Cut,
     /// Send a request to one shard.
     Call(Call),
+    /// Send a request to one shard, and change its reply.
+    Amended(Call, Amendment),
+    /// Try to [read at once](crate::core::ShortRead). The session's trace has all arguments of the command.
+    Read(&'static CommandSpec),
     /// Send requests to several shards, and combine their responses into one reply.
     Calls(Vec<Call>, Merge),
     /// Request the versions of these keys and pass them to the session, before it processes its next command.
     Watch(Vec<Call>, Vec<(u8, Bytes)>),
     /// Send a transaction to one shard. The parts are its commands in order: a part with a value is already
-    /// answered, the others take the next reply of the shard. The call is `None` if all parts are answered.
-    Execute(Option<Call>, Vec<Option<Value>>),
+    /// answered, the others take the next reply of the shard. The call is `None` if all parts are answered. Each
+    /// amendment is for the part at its position.
+    Execute(Option<Call>, Vec<Option<Value>>, Vec<(usize, Amendment)>),
     /// Run an operation with several steps. No earlier or later command of the connection may run at the same
     /// time.
     Task(Task),
+    /// Run a command that may wait for elements.
+    Block(Block),
+    /// Change the subscriptions of the connection.
+    PubSub(pubsub::Change),
+}
+
+impl From<Value> for Action {
+    fn from(reply: Value) -> Action {
+        Action::Reply(reply)
+    }
+}
+
+/// The changes to a reply.
+#[derive(Debug, PartialEq)]
+pub enum Finish {
+    One(Amendment),
+    /// For the replies at these positions of a transaction.
+    Each(Vec<(usize, Amendment)>),
+}
+
+/// A change to the reply of a shard, for something that the shard does not know.
+#[derive(Debug, PartialEq)]
+pub enum Amendment {
+    /// The client uses RESP2, in which the reply to these arguments may have another shape.
+    Reshape(Vec<Bytes>),
+    /// A published message has this many subscribers.
+    Receivers(i64),
 }
 
 /// A request to one shard.
@@ -138,7 +174,7 @@ impl SlotSet {
 }
 
 /// An operation with several steps, usually over many keys.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum Task {
     /// Returns all keys that match a pattern.
     Keys {
@@ -151,18 +187,9 @@ pub enum Task {
     },
     /// Returns the next keys after a cursor.
     Scan {
-        /// The namespace.
-        namespace: u8,
-        /// The cursor of the last reply; 0 to start.
-        cursor: u64,
-        /// Returns only keys that match it.
-        pattern: Option<Bytes>,
-        /// The approximate number of keys to examine.
-        count: u32,
-        /// False if the client asked for another type than string, so that no key matches.
+        scan: Scan,
+        /// False if no key can have the type that the client asked for.
         any: bool,
-        /// The read consistency.
-        consistency: ReadConsistency,
     },
     /// Returns the number of keys.
     Size {
@@ -200,6 +227,8 @@ pub enum Task {
     /// Waits until replicas have the writes of this connection. Returns the number of replicas that have
     /// them.
     Wait {
+        /// Only for `WAITAOF`: true if it also waits for the disks of the leaders.
+        local: Option<bool>,
         /// Number of replicas, without the leaders.
         replicas: i64,
         /// Maximum time to wait; `None` for no limit.
@@ -212,4 +241,35 @@ pub enum Task {
         /// Duration in milliseconds.
         ms: u64,
     },
+    /// `SCRIPT` or `FUNCTION`.
+    Script(scripts::Task),
+    /// A script without keys on the cluster port.
+    Keyless(Box<Call>),
+    /// `CLIENT TRACKING ON`, while the node does not follow the changes yet.
+    AwaitTracking,
+}
+
+impl Task {
+    /// True if the task may change keys.
+    pub fn writes(&self) -> bool {
+        match self {
+            Task::Flush { .. } => true,
+            Task::Script(task) => task.writes(),
+            Task::Keyless(call) => call.touches.write,
+            _ => false,
+        }
+    }
+}
+
+/// The arguments of `SCAN`.
+#[derive(Clone, Debug)]
+pub struct Scan {
+    pub namespace: u8,
+    pub is_one_shard: bool,
+    pub cursor: u64,
+    pub pattern: Option<Bytes>,
+    pub count: u32,
+    /// The name of a type, in lower case.
+    pub kind: Option<Bytes>,
+    pub consistency: ReadConsistency,
 }

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use net::resp::Value;
 
-use super::Step;
+use super::Action;
 use super::session::{NOT_AN_INTEGER, Node, Session, integer};
 use crate::blocking::{Block, Interruption};
 use crate::cluster::level;
 use crate::machine::redis::table::CommandSpec;
 
 impl Session {
-    /// Returns the step for a command with the flag `BLOCKING`, outside of a transaction.
-    pub(super) fn block(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
+    /// Returns the action for a command with the flag `BLOCKING`, outside of a transaction.
+    pub(super) fn block(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
         let block = match Block::parse(spec, &args, self.space, self.namespace) {
             Ok(Some(block)) => block,
             Ok(None) => return self.data(spec, args, node),
@@ -19,9 +19,9 @@ impl Session {
         };
         let knows_groups = spec.name == "xreadgroup" && node.registry().has_level(node, level::REDIS_LIMITS);
         match self.slot_of_keys(spec.keys_at(&args).into_iter().flatten().map(|at| &args[at])) {
-            Ok(slot) => Step::Block(block.at(slot.unwrap_or(0), knows_groups)),
+            Ok(slot) => Action::Block(block.at(slot.unwrap_or(0), knows_groups)),
             Err(_) if !self.is_cluster() && block.may_spread() => {
-                block.spread().map_or_else(Step::from, Step::Block)
+                block.spread().map_or_else(Action::from, Action::Block)
             }
             Err(error) => error.into(),
         }

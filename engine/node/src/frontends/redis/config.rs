@@ -11,7 +11,7 @@ use net::resp::Value;
 use super::Port;
 use super::session::{Node, integer};
 use super::values::help;
-use super::{Registry, Step, Task, info, slow_log};
+use super::{Action, Registry, Task, info, slow_log};
 use crate::cluster::level;
 use crate::cluster::notifications::Flags;
 use crate::cluster::settings::{self, Assignment, IDLE_TIMEOUT, NOTIFICATIONS};
@@ -121,8 +121,8 @@ pub(super) fn config(args: &[Bytes], port: Port, node: &dyn Node) -> Value {
     }
 }
 
-/// Returns the step for a `CONFIG SET` that names settings of the cluster. Sets its other parameters.
-pub(super) fn set_in_cluster(args: &[Bytes], port: Port, node: &dyn Node) -> Option<Step> {
+/// Returns the action for a `CONFIG SET` that names settings of the cluster. Sets its other parameters.
+pub(super) fn set_in_cluster(args: &[Bytes], port: Port, node: &dyn Node) -> Option<Action> {
     let (pairs, []) = args[2..].as_chunks() else { return None };
     let (mut assignments, mut others) = (Vec::<Assignment>::new(), Vec::new());
     for [name, value] in pairs {
@@ -163,7 +163,7 @@ pub(super) fn set_in_cluster(args: &[Bytes], port: Port, node: &dyn Node) -> Opt
     }
     (!assignments.is_empty()).then(|| match set(&others, &parameters(port, node), node.registry()) {
         error @ Value::Error(_) => error.into(),
-        _ => Task::Users(assignments.iter().map(Assignment::op).collect()).into(),
+        _ => Action::Task(Task::Users(assignments.iter().map(Assignment::op).collect())),
     })
 }
 

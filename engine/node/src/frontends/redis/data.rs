@@ -6,10 +6,9 @@ use net::protocol::{Access, Mutation, Op, PROGRAM_ARGS_MAX, Program, ProgramComm
 use net::resp::{Value, Version};
 use net::slot::{SLOT_COUNT, slot_of};
 
-use super::action::{Action, Call, Merge, Shape, SlotSet, Slots, Task, Touches};
+use super::action::{Action, Amendment, Call, Merge, Scan, Shape, SlotSet, Slots, Task, Touches};
 use super::cluster::moved;
 use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
-use super::step::{Amendment, Finish, Job, Scan, Step};
 use super::{info, pubsub};
 use crate::cluster::level;
 use crate::machine::HashPosition;
@@ -116,18 +115,18 @@ impl Session {
         slots.next().filter(|first| slots.all(|slot| slot == *first))
     }
 
-    /// Returns the step for a command that a shard executes.
-    pub(super) fn data(&mut self, spec: &CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
+    /// Returns the action for a command that a shard executes.
+    pub(super) fn data(&mut self, spec: &CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
         if let Some(kind) = self.way_to_split(spec) {
             let slots = slots_of(spec, &args);
             if slots.iter().any(|slot| *slot != slots[0]) {
-                return self.split(spec, kind, &args, &slots, node).into();
+                return self.split(spec, kind, &args, &slots, node);
             }
         }
         let amendment = self.amendment(spec, &args, node);
         match (self.route(spec, args, node), amendment) {
-            (Ok(call), Some(amendment)) => Step::Finished(Action::Call(call), Finish::One(amendment)),
-            (Ok(call), None) => Action::Call(call).into(),
+            (Ok(call), Some(amendment)) => Action::Amended(call, amendment),
+            (Ok(call), None) => Action::Call(call),
             (Err(error), _) => error.into(),
         }
     }
@@ -211,8 +210,8 @@ impl Session {
         Action::Calls(calls.collect(), merge)
     }
 
-    /// Returns the step for commands over all keys, and for other commands with several steps.
-    pub(super) fn whole(&mut self, spec: &CommandSpec, args: &[Bytes], node: &dyn Node) -> Option<Step> {
+    /// Returns the action for commands over all keys, and for other commands with several steps.
+    pub(super) fn whole(&mut self, spec: &CommandSpec, args: &[Bytes], node: &dyn Node) -> Option<Action> {
         let (namespace, consistency) = (self.namespace, self.consistency());
         let task = match &spec.name[..] {
             "scan" if self.space == Space::OneShard => {
@@ -220,7 +219,7 @@ impl Session {
                     self.parse_scan(args).ok().filter(|_| node.registry().has_level(node, level::WATCH))?;
                 let has_prefix = !glob::literal_prefix(scan.pattern.as_ref()?).is_empty();
                 return (has_prefix && HashPosition::of_cursor(scan.cursor).is_some())
-                    .then(|| Step::Job(Job::ScanKind(scan)));
+                    .then_some(Action::Task(Task::Scan { scan, any: true }));
             }
             "randomkey" if self.space == Space::OneShard => return None,
             "config|set" => return super::config::set_in_cluster(args, self.port(), node),
@@ -234,7 +233,10 @@ impl Session {
                 }
                 _ => return Some(Value::error(SYNTAX).into()),
             },
-            "scan" => return Some(self.scan(args, node).unwrap_or_else(|error| Value::error(error).into())),
+            "scan" => match self.scan(args, node) {
+                Ok(task) => task,
+                Err(error) => return Some(Value::error(error).into()),
+            },
             "wait" => match wait(args) {
                 Ok(task) => task,
                 Err(error) => return Some(Value::error(error).into()),
@@ -242,11 +244,11 @@ impl Session {
             "debug|sleep" | "debug" => self.debug(args)?,
             "info" => info::keyspace_task(args, self.port(), node)?,
             "cluster|countkeysinslot" | "cluster|getkeysinslot" if self.cluster => {
-                return Some(self.keys_in_slot(spec, args, node).into());
+                return Some(self.keys_in_slot(spec, args, node));
             }
             _ => return None,
         };
-        Some(task.into())
+        Some(Action::Task(task))
     }
 
     fn parse_scan(&self, args: &[Bytes]) -> Result<Scan, &'static str> {
@@ -275,15 +277,14 @@ impl Session {
         Ok(Scan { namespace, is_one_shard, cursor, pattern, count, kind, consistency })
     }
 
-    fn scan(&self, args: &[Bytes], node: &dyn Node) -> Result<Step, &'static str> {
-        let scan = self.parse_scan(args)?;
+    fn scan(&self, args: &[Bytes], node: &dyn Node) -> Result<Task, &'static str> {
+        let mut scan = self.parse_scan(args)?;
         let is_known = |name: &Bytes| Kind::ALL.iter().any(|kind| name == kind.name());
         if scan.kind.as_ref().is_some_and(is_known) && node.registry().has_level(node, level::REDIS_TYPES) {
-            return Ok(Step::Job(Job::ScanKind(scan)));
+            return Ok(Task::Scan { scan, any: true });
         }
-        let Scan { namespace, cursor, pattern, count, kind, consistency, .. } = scan;
-        let any = kind.is_none_or(|name| name == "string");
-        Ok(Task::Scan { namespace, cursor, pattern, count, any, consistency }.into())
+        let any = scan.kind.take().is_none_or(|name| name == "string");
+        Ok(Task::Scan { scan, any })
     }
 
     fn debug(&self, args: &[Bytes]) -> Option<Task> {
@@ -454,5 +455,5 @@ fn wait(args: &[Bytes]) -> Result<Task, &'static str> {
     let replicas = integer(&args[1]).ok_or(NOT_AN_INTEGER)?;
     let timeout = integer(&args[2]).ok_or("ERR timeout is not an integer or out of range")?;
     let timeout_ms = u64::try_from(timeout).map_err(|_| "ERR timeout is negative")?;
-    Ok(Task::Wait { replicas, timeout_ms: (timeout_ms > 0).then_some(timeout_ms) })
+    Ok(Task::Wait { local: None, replicas, timeout_ms: (timeout_ms > 0).then_some(timeout_ms) })
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use net::resp::{Value, Version};
 
-use super::Step;
+use super::Action;
 use super::session::{Node, Session, is_subscription};
 use super::values::number;
 use crate::driver::messages::{CHANNEL_BYTES_MAX, Letter, PATTERN_BYTES_MAX, Topic};
@@ -101,13 +101,13 @@ impl Subscriber {
 }
 
 impl Session {
-    /// Returns the step for a command that changes subscriptions, or that a subscriber runs differently.
+    /// Returns the action for a command that changes subscriptions, or that a subscriber runs differently.
     pub(super) fn subscription(
         &mut self,
         spec: &'static CommandSpec,
         args: &[Bytes],
         node: &dyn Node,
-    ) -> Option<Step> {
+    ) -> Option<Action> {
         if is_subscription(spec) {
             // The connection could count this memory only after the node has spent it.
             let held = if spec.name.ends_with("unsubscribe") { 0 } else { self.subscriber.bytes };
@@ -124,18 +124,18 @@ impl Session {
                 return Value::error(format!("ERR '{}' takes names of at most {bytes_max} bytes", spec.name))
                     .into();
             }
-            Step::PubSub(Change::Subscribe(topic, names()))
+            Action::PubSub(Change::Subscribe(topic, names()))
         };
         Some(match &spec.name[..] {
             "subscribe" => subscribe(Topic::Channel),
             "psubscribe" => subscribe(Topic::Pattern),
             "ssubscribe" => subscribe(Topic::ShardChannel),
-            "unsubscribe" => Step::PubSub(Change::Unsubscribe(Topic::Channel, names())),
-            "punsubscribe" => Step::PubSub(Change::Unsubscribe(Topic::Pattern, names())),
-            "sunsubscribe" => Step::PubSub(Change::Unsubscribe(Topic::ShardChannel, names())),
+            "unsubscribe" => Action::PubSub(Change::Unsubscribe(Topic::Channel, names())),
+            "punsubscribe" => Action::PubSub(Change::Unsubscribe(Topic::Pattern, names())),
+            "sunsubscribe" => Action::PubSub(Change::Unsubscribe(Topic::ShardChannel, names())),
             "reset" => {
                 self.reset(node);
-                Step::PubSub(Change::Reset)
+                Action::PubSub(Change::Reset)
             }
             // In RESP3, a client can tell messages from replies.
             _ if self.version == Version::Resp3 => return None,

@@ -4,10 +4,9 @@
 use bytes::Bytes;
 use net::protocol::{Access, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
 
-use super::action::{Action, Call, Slots};
+use super::action::{self, Action, Call, Slots};
 use super::batch;
 use super::session::{Node, Session};
-use super::step::{Job, Step};
 use super::values::help;
 use crate::cluster::level::{self, Level};
 use crate::machine::directive::{self, Space};
@@ -68,12 +67,12 @@ impl Task {
 }
 
 impl Session {
-    /// Returns the step for a command of the group `scripting`, outside of a transaction.
-    pub(super) fn script(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
+    /// Returns the action for a command of the group `scripting`, outside of a transaction.
+    pub(super) fn script(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
         match &spec.name[..] {
             "script|help" => return help("SCRIPT", SCRIPT_HELP).into(),
             "function|help" => return help("FUNCTION", FUNCTION_HELP).into(),
-            name if name.contains('|') => return Step::Job(Job::Script(Task { spec, args })),
+            name if name.contains('|') => return Action::Task(action::Task::Script(Task { spec, args })),
             _ => {}
         }
         let slot = match request::keys_of(&args).and_then(|keys| self.slot_of_keys(keys.iter())) {
@@ -85,7 +84,7 @@ impl Session {
         let (may_move, slot) = (self.cluster && slot.is_none(), slot.unwrap_or(0));
         let call = self.program(commands, Vec::new(), false, slot, Slots::One(slot), node);
         let call = self.with_caller(call, true);
-        if may_move { Step::Job(Job::Keyless(Box::new(call))) } else { Action::Call(call).into() }
+        if may_move { Action::Task(action::Task::Keyless(Box::new(call))) } else { Action::Call(call) }
     }
 
     /// Makes a program with scripts of a transaction.

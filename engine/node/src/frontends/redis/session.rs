@@ -8,11 +8,10 @@ use net::map::ClusterMap;
 use net::protocol::ReadConsistency;
 use net::resp::{Value, Version};
 
-use super::action::Action;
+use super::action::{Action, Task};
 use super::command_stats::{Command, Stage, Trace};
 use super::info::Facts;
 use super::registry::{Registry, Row};
-use super::step::{Job, Step};
 use super::tracking::Tracking;
 use super::transaction::Transaction;
 use super::{Port, pubsub, slow_log, substitutes};
@@ -118,18 +117,12 @@ pub struct Session {
     pub(super) trace: Trace,
     /// True if the connection must be closed after the reply to the last command.
     pub(super) is_ending: bool,
-    /// True if the next command may get a [`Step::Read`], because no other is in progress.
+    /// True if the next command may get an [`Action::Read`], because no other is in progress.
     pub(super) is_idle: bool,
 }
 
 impl Session {
-    /// Creates a session on the Redis Cluster port, which redirects clients, if `cluster` is true; otherwise
-    /// on the plain Redis port.
-    pub fn new(cluster: bool, row: Arc<Row>, node: &dyn Node) -> Session {
-        Session::on_port(if cluster { Port::Cluster } else { Port::Plain }, row, node)
-    }
-
-    pub(crate) fn on_port(port: Port, row: Arc<Row>, node: &dyn Node) -> Session {
+    pub fn new(port: Port, row: Arc<Row>, node: &dyn Node) -> Session {
         let mut caller = Caller::new(node.guard(), "redis", row.peer.clone());
         if node.password().is_none() {
             caller.identify(None);
@@ -208,17 +201,8 @@ impl Session {
         self.replies != Replies::All
     }
 
-    /// Returns the action for a command; `args` must not be empty. Scripts, subscriptions and commands that block
-    /// have no action, and get an error. Replies of shards have the shapes of RESP3.
+    /// Returns the action for a command; `args` must not be empty.
     pub fn command(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Action {
-        match self.step(args, node) {
-            Step::Action(action) | Step::Finished(action, _) => action,
-            _ => Action::Reply(Value::error("ERR the command is not supported on this connection")),
-        }
-    }
-
-    /// Returns the step for a command; `args` must not be empty.
-    pub(crate) fn step(&mut self, args: Vec<Bytes>, node: &dyn Node) -> Step {
         self.replies = match self.replies {
             Replies::SkipThisAndNext => Replies::Skip,
             Replies::Skip => Replies::All,
@@ -227,7 +211,7 @@ impl Session {
         let was_authenticated = self.is_authenticated();
         let is_unrestricted = self.caller.user().is_some_and(User::is_unrestricted);
         if was_authenticated && !self.is_authenticated() {
-            return Action::Close(Value::error("NOAUTH The user was removed or disabled.")).into();
+            return Action::Close(Value::error("NOAUTH The user was removed or disabled."));
         }
         if is_unrestricted
             && self.transaction.is_none()
@@ -235,20 +219,20 @@ impl Session {
             && let Some(action) = self.simple(&args, node)
         {
             self.trace = self.trace_of(Command::named(self.last_command), args.len(), args);
-            return action.into();
+            return action;
         }
         self.look_up(args, node)
     }
 
-    /// Returns the step for a command that needs the table of commands.
-    fn look_up(&mut self, mut args: Vec<Bytes>, node: &dyn Node) -> Step {
+    /// Returns the action for a command that needs the table of commands.
+    fn look_up(&mut self, mut args: Vec<Bytes>, node: &dyn Node) -> Action {
         if is_of_a_browser(&args[0]) {
             // Only a debug message, because anyone could fill the log with it.
             tracing::debug!(
                 client = self.row.id,
                 "HTTP request on the Redis port (possible cross-protocol attack); connection closed"
             );
-            return Action::Cut.into();
+            return Action::Cut;
         }
         let resolved = table::resolve(&args).or_else(|error| resolve_foreign(&mut args, error));
         let known = resolved.as_ref().ok().copied().or_else(|| table::lookup(&args[0])?.leaf(&args).ok());
@@ -262,19 +246,19 @@ impl Session {
                 let text = format!("EXECABORT Transaction discarded because of: {why}");
                 return Value::Error(text).into();
             }
-            Err(error) => return self.reject(error).into(),
+            Err(error) => return self.reject(error),
         };
         self.last_command = &spec.name;
         if spec.name.starts_with("debug") && !node.allows_debug() {
-            return self.reject(DEBUG_REFUSED.to_owned()).into();
+            return self.reject(DEBUG_REFUSED.to_owned());
         }
         if !spec.flags.contains(CommandFlags::NO_AUTH)
             && let Err(error) = self.authorize(spec, &args)
         {
-            return self.reject(error).into();
+            return self.reject(error);
         }
         if let Some(error) = self.lacks_level(spec, node) {
-            return self.reject(error).into();
+            return self.reject(error);
         }
         let args = if spec.name == "restore" { restorable(args) } else { args };
         if let Some(tracking) = &mut self.tracking {
@@ -283,7 +267,7 @@ impl Session {
         if self.transaction.is_some() {
             match &spec.name[..] {
                 "exec" | "discard" | "multi" | "watch" | "quit" | "reset" => {}
-                _ => return self.queue(spec, args, node).into(),
+                _ => return self.queue(spec, args, node),
             }
         }
         self.run_traced(command, spec, args, node)
@@ -308,25 +292,25 @@ impl Session {
         spec: &'static CommandSpec,
         args: Vec<Bytes>,
         node: &dyn Node,
-    ) -> Step {
+    ) -> Action {
         if let Some(action) = self.simple(&args, node) {
             self.trace = self.trace_of(command, args.len(), args);
-            return action.into();
+            return action;
         }
         if self.is_idle && !self.subscriber.is_active() && ShortRead::is_possible(spec, &args) {
             self.trace = self.trace_of(command, args.len(), args);
-            return Step::Read(spec);
+            return Action::Read(spec);
         }
         let shown = args.iter().take(slow_log::ARGS_MAX).cloned().collect();
         let trace = self.trace_of(command, args.len(), shown);
         // `RESET` replaces the whole session.
-        let step = self.run(spec, args, node);
+        let action = self.run(spec, args, node);
         self.trace = trace;
-        step
+        action
     }
 
-    /// Returns the step that replaces a [`Step::Read`] without a reply.
-    pub(super) fn send_read(&mut self, spec: &CommandSpec, node: &dyn Node) -> Step {
+    /// Returns the action that replaces an [`Action::Read`] without a reply.
+    pub(super) fn send_read(&mut self, spec: &CommandSpec, node: &dyn Node) -> Action {
         let shown = self.trace.args.iter().take(slow_log::ARGS_MAX).cloned().collect();
         let args = std::mem::replace(&mut self.trace.args, shown);
         self.data(spec, args, node)
@@ -351,28 +335,28 @@ impl Session {
         })
     }
 
-    fn run(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Step {
+    fn run(&mut self, spec: &'static CommandSpec, args: Vec<Bytes>, node: &dyn Node) -> Action {
         if (self.subscriber.is_active() || is_subscription(spec))
-            && let Some(step) = self.subscription(spec, &args, node)
+            && let Some(action) = self.subscription(spec, &args, node)
         {
-            return step;
+            return action;
         }
         match &spec.name[..] {
-            "multi" => self.multi().into(),
+            "multi" => self.multi(),
             "exec" => self.exec(node),
-            "discard" => self.discard().into(),
-            "watch" => self.watch(&args, node).into(),
+            "discard" => self.discard(),
+            "watch" => self.watch(&args, node),
             "unwatch" => {
                 self.watched = Vec::new();
                 Value::OK.into()
             }
-            "quit" => Action::Close(Value::OK).into(),
+            "quit" => Action::Close(Value::OK),
             "waitaof" => wait_for_disks(&args).unwrap_or_else(|error| Value::error(error).into()),
             "client|tracking" => match self.local(spec, &args, node) {
-                Value::Simple(_) if self.tracking.is_some() => Step::Job(Job::AwaitTracking),
+                Value::Simple(_) if self.tracking.is_some() => Action::Task(Task::AwaitTracking),
                 reply => reply.into(),
             },
-            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args, &mut self.caller).into(),
+            "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args, &mut self.caller),
             // Below this level, there are no functions.
             "function|flush" if !node.registry().has_level(node, level::REDIS_TYPES) => Value::OK.into(),
             _ if is_about_scripts(spec) => self.script(spec, args, node),
@@ -381,7 +365,7 @@ impl Session {
             }
             _ if spec.has_keys() => self.data(spec, args, node),
             _ => match self.whole(spec, &args, node) {
-                Some(step) => step,
+                Some(action) => action,
                 None if self.is_for_shard(spec) => self.data(spec, args, node),
                 None => self.local(spec, &args, node).into(),
             },
@@ -398,7 +382,7 @@ impl Session {
     pub(super) fn reset(&mut self, node: &dyn Node) {
         self.stop_tracking(node);
         let (subject, subscriber) = (self.subject.take(), std::mem::take(&mut self.subscriber));
-        *self = Session::on_port(self.port(), self.row.clone(), node);
+        *self = Session::new(self.port(), self.row.clone(), node);
         self.subscriber = subscriber;
         self.use_certificate(subject);
     }
@@ -457,8 +441,8 @@ fn resolve_foreign(args: &mut [Bytes], error: String) -> Result<&'static Command
     Err(substitutes::error(args).unwrap_or(error))
 }
 
-/// Returns the step for `WAITAOF`.
-fn wait_for_disks(args: &[Bytes]) -> Result<Step, &'static str> {
+/// Returns the action for `WAITAOF`.
+fn wait_for_disks(args: &[Bytes]) -> Result<Action, &'static str> {
     let local = match integer(&args[1]).ok_or(NOT_AN_INTEGER)? {
         count @ 0..=1 => count == 1,
         _ => return Err("ERR value is out of range, value must between 0 and 1"),
@@ -467,7 +451,11 @@ fn wait_for_disks(args: &[Bytes]) -> Result<Step, &'static str> {
         integer(&args[2]).filter(|count| *count >= 0).ok_or("ERR value is out of range, must be positive")?;
     let timeout = integer(&args[3]).ok_or("ERR timeout is not an integer or out of range")?;
     let timeout_ms = u64::try_from(timeout).map_err(|_| "ERR timeout is negative")?;
-    Ok(Step::WaitAof { local, replicas, timeout_ms: (timeout_ms > 0).then_some(timeout_ms) })
+    Ok(Action::Task(Task::Wait {
+        local: Some(local),
+        replicas,
+        timeout_ms: (timeout_ms > 0).then_some(timeout_ms),
+    }))
 }
 
 /// Converts the payload of `RESTORE` to the version that every replica reads.

@@ -13,7 +13,6 @@ use super::action::{Action, SlotSet, Slots};
 use super::command_stats::Stage;
 use super::data::{ARGUMENT_BYTES, CROSS_SLOT, is_write, keyless_slot, slots_of, splittable};
 use super::session::{Node, Session, integer, is_about_scripts, is_subscription};
-use super::step::{Amendment, Finish, Step};
 use super::values::value_bytes;
 use crate::access::User;
 use crate::access::permission::Checked;
@@ -176,7 +175,7 @@ impl Session {
         Action::Reply(Value::Simple("QUEUED".into()))
     }
 
-    pub(super) fn exec(&mut self, node: &dyn Node) -> Step {
+    pub(super) fn exec(&mut self, node: &dyn Node) -> Action {
         let Some(transaction) = self.transaction.take() else {
             return Value::error("ERR EXEC without MULTI").into();
         };
@@ -229,7 +228,7 @@ impl Session {
         watched: Vec<(u8, Bytes, u64)>,
         slots: Option<Slots>,
         node: &dyn Node,
-    ) -> Step {
+    ) -> Action {
         let (mut slot, spans) = match slots {
             Some(Slots::Many(all)) => (all.iter().last(), Some(all)),
             Some(Slots::One(slot) | Slots::Key(slot, _)) => (Some(slot), None),
@@ -256,7 +255,7 @@ impl Session {
             self.namespace = namespace;
             return error.into();
         }
-        let Some(slot) = slot else { return Action::Execute(None, parts).into() };
+        let Some(slot) = slot else { return Action::Execute(None, parts, Vec::new()) };
         // A transaction runs alone on its connection if it changes the database, or spans several slots.
         self.namespace_before_exec = (namespace != self.namespace || spans.is_some()).then_some(namespace);
         if program.is_empty() {
@@ -272,7 +271,7 @@ impl Session {
         let (write, slots) = (write || spans.is_some(), spans.map_or(Slots::One(slot), Slots::Many));
         let call = self.program(program, watched, write, slot, slots, node);
         let call = if has_script { self.scripted(call) } else { call };
-        amended(Action::Execute(Some(call), parts), amendments)
+        Action::Execute(Some(call), parts, amendments)
     }
 }
 
@@ -283,10 +282,6 @@ fn spans_slots(slots: &[u16]) -> bool {
 /// True for a script, and for a command that needs keys of several slots at once.
 fn needs_one_slot(spec: &CommandSpec, args: &[Bytes]) -> bool {
     is_about_scripts(spec) || (splittable(&spec.name).is_none() && spans_slots(&slots_of(spec, args)))
-}
-
-fn amended(action: Action, amendments: Vec<(usize, Amendment)>) -> Step {
-    if amendments.is_empty() { action.into() } else { Step::Finished(action, Finish::Each(amendments)) }
 }
 
 /// The budget for the replies of a transaction that the session builds itself. They are in memory together.

@@ -8,7 +8,8 @@ use net::protocol::{Access, Mutation, Op};
 use net::slot::slot_of;
 
 use super::*;
-use crate::frontends::redis::{Call, Merge, Shape, Task};
+use crate::frontends::redis::action::Scan;
+use crate::frontends::redis::{Call, Merge, Shape};
 
 /// Node 1 of a cluster of two; it leads the lower half of the slots.
 struct Fake {
@@ -124,7 +125,7 @@ impl Client {
         node.guard.follow(&node.map());
         let row =
             node.registry.enter("127.0.0.1:5".to_owned(), "127.0.0.1:6".to_owned(), 9, 1_699_999_990_000);
-        let session = Session::new(cluster, row, &node);
+        let session = Session::new(if cluster { Port::Cluster } else { Port::Plain }, row, &node);
         Client { node, session }
     }
 
@@ -166,8 +167,8 @@ const HIGH: &str = "foo";
 #[test]
 fn http_requests_end_the_connection() {
     let mut client = Client::new(false, Some("secret"));
-    assert_eq!(client.say("POST / HTTP/1.1"), Action::Cut);
-    assert_eq!(client.say("host: localhost:6379"), Action::Cut);
+    assert!(matches!(client.say("POST / HTTP/1.1"), Action::Cut));
+    assert!(matches!(client.say("host: localhost:6379"), Action::Cut));
     assert_eq!(client.error("GET / HTTP/1.1"), "ERR wrong number of arguments for 'get' command");
 }
 
@@ -213,14 +214,14 @@ fn a_transaction_is_one_program_and_local_commands_are_answered_directly() {
     for line in ["SELECT 3", "SET foo 1", "PING", "GET foo"] {
         assert_eq!(client.reply(line), Value::Simple("QUEUED".into()), "{line}");
     }
-    let Action::Execute(Some(call), parts) = client.say("EXEC") else { panic!() };
+    let Action::Execute(Some(call), parts, _) = client.say("EXEC") else { panic!() };
     assert_eq!(parts, [Some(Value::OK), None, Some(Value::Simple("PONG".into())), None]);
     let Op::Execute { program, consistency: Access::Write(_) } = call.op else { panic!() };
     assert_eq!(program.commands.iter().map(|it| it.namespace).collect::<Vec<_>>(), [3, 3]);
     assert_eq!(client.error("EXEC"), "ERR EXEC without MULTI");
     assert_eq!(client.error("DISCARD"), "ERR DISCARD without MULTI");
     client.reply("MULTI");
-    assert_eq!(client.say("EXEC"), Action::Execute(None, vec![]));
+    assert!(matches!(client.say("EXEC"), Action::Execute(None, parts, _) if parts.is_empty()));
 }
 
 #[test]
@@ -272,7 +273,7 @@ fn a_transaction_over_several_shards_is_coordinated() {
     let Action::Reply(Value::Error(error)) = execute(&mut client) else { panic!() };
     assert!(error.starts_with("CROSSSLOT ") && error.contains("upgrade all nodes"), "{error}");
     client.node.level = level::TRANSACTIONS;
-    let Action::Execute(Some(call), _) = execute(&mut client) else { panic!() };
+    let Action::Execute(Some(call), _, _) = execute(&mut client) else { panic!() };
     assert!(crate::machine::directive::is_transaction(&call.op));
     // No transaction can rename a key across shards.
     client.reply("MULTI");
@@ -281,7 +282,7 @@ fn a_transaction_over_several_shards_is_coordinated() {
     client.session.watch_versions([(0, "foo".into(), 7)]);
     client.reply("MULTI");
     client.reply("SET bar 1");
-    let Action::Execute(Some(call), _) = client.say("EXEC") else { panic!() };
+    let Action::Execute(Some(call), _, _) = client.say("EXEC") else { panic!() };
     assert!(crate::machine::directive::is_transaction(&call.op));
 }
 
@@ -375,9 +376,9 @@ fn watched_keys_are_part_of_the_transaction() {
     let Action::Watch(calls, keys) = client.say("WATCH foo foo{foo} foo") else { panic!() };
     assert_eq!((calls.len(), keys.len()), (2, 2));
     client.session.watch_versions(keys.into_iter().map(|(namespace, key)| (namespace, key, 7)));
-    assert_eq!(client.say("WATCH foo"), Action::Reply(Value::OK), "it keeps the version it had");
+    assert_eq!(client.reply("WATCH foo"), Value::OK, "it keeps the version it had");
     client.reply("MULTI");
-    let Action::Execute(Some(call), parts) = client.say("EXEC") else { panic!() };
+    let Action::Execute(Some(call), parts, _) = client.say("EXEC") else { panic!() };
     let Op::Execute { program, .. } = call.op else { panic!() };
     assert_eq!((program.watched.len(), program.watched[0].version, parts.len()), (2, 7, 0));
     assert!(client.session.watched.is_empty());
@@ -446,8 +447,14 @@ fn commands_about_the_connection_answer_as_redis_does() {
     assert!(line.starts_with("id=1 addr=127.0.0.1:5 laddr=127.0.0.1:6 fd=9 name=me age=10 "), "{line}");
     assert!(line.contains(" cmd=client|list ") && line.contains(" lib-name=it "), "{line}");
     assert_eq!(client.reply("TIME"), Value::Array(vec![Value::bulk("1700000000"), Value::bulk("7")]));
-    assert_eq!(client.say("WAIT 1 0"), Action::Task(Task::Wait { replicas: 1, timeout_ms: None }));
-    assert_eq!(client.say("WAIT 2 5"), Action::Task(Task::Wait { replicas: 2, timeout_ms: Some(5) }));
+    assert!(matches!(
+        client.say("WAIT 1 0"),
+        Action::Task(Task::Wait { local: None, replicas: 1, timeout_ms: None })
+    ));
+    assert!(matches!(
+        client.say("WAIT 2 5"),
+        Action::Task(Task::Wait { local: None, replicas: 2, timeout_ms: Some(5) })
+    ));
     assert_eq!(client.error("WAIT 1 -1"), "ERR timeout is negative");
     assert_eq!(client.reply("FUNCTION FLUSH"), Value::OK);
     assert_eq!(client.reply("CONFIG RESETSTAT"), Value::OK);
@@ -517,7 +524,7 @@ fn a_port_that_serves_all_keys_is_no_cluster() {
 #[test]
 fn invalid_scans_are_refused() {
     let mut client = Client::plain();
-    let Action::Task(Task::Scan { cursor: 9, count: 5, any: false, .. }) =
+    let Action::Task(Task::Scan { scan: Scan { cursor: 9, count: 5, .. }, any: false }) =
         client.say("SCAN 9 COUNT 5 MATCH a* TYPE list")
     else {
         panic!()

@@ -42,7 +42,7 @@ use crate::blocking::Habit;
 use crate::driver::BatchTime;
 use crate::driver::client_memory::{Account, SCARCE_BYTES_MAX};
 use crate::frontends::redis::command_stats::Trace;
-use crate::frontends::redis::{Action, Call, Node, Session, Step, Task};
+use crate::frontends::redis::{Action, Call, Finish, Node, Session, Task};
 use crate::width::u64_of;
 use queue::Queue;
 use receive::Reader;
@@ -132,7 +132,7 @@ enum Phase {
 
 /// A parsed command and the format of its reply.
 struct Decided {
-    step: Step,
+    action: Action,
     silent: bool,
     version: Version,
     bytes: usize,
@@ -326,7 +326,7 @@ impl Connection {
         let (mut started, time) = (0, BatchTime::default());
         while started < most && self.has_room() && matches!(self.phase, Phase::Open | Phase::Ended) {
             let Some(decided) = self.waiting.take().or_else(|| self.decide()) else { break };
-            if !self.may_start(&decided.step) {
+            if !self.may_start(&decided.action) {
                 self.waiting = Some(decided);
                 break;
             }
@@ -350,7 +350,7 @@ impl Connection {
         if self.stream.lacks_tls() {
             let error = Value::error("ERR this port requires TLS; for redis-cli, use --tls --cacert FILE");
             return Some(Decided {
-                step: Action::Close(error).into(),
+                action: Action::Close(error),
                 silent: false,
                 version: Version::Resp2,
                 bytes: 0,
@@ -361,7 +361,7 @@ impl Connection {
                 let own: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
                 let queued = self.session.held_bytes();
                 self.session.is_idle = self.under_way.is_empty();
-                let step = self.session.step(args, &*self.server);
+                let action = self.session.command(args, &*self.server);
                 if self.server.registry.monitors.is_used() {
                     self.server.registry.monitors.add(&self.session, wall_us());
                 }
@@ -369,7 +369,7 @@ impl Connection {
                 let bytes = own + queued.saturating_sub(self.session.held_bytes());
                 self.decoder.set_authenticated(self.session.is_authenticated());
                 Some(Decided {
-                    step,
+                    action,
                     silent: self.session.is_silent(),
                     version: self.session.version(),
                     bytes,
@@ -380,74 +380,48 @@ impl Connection {
                 None
             }
             Err(error) => {
-                let step = Action::Close(Value::Error(format!("ERR {error}"))).into();
-                Some(Decided { step, silent: false, version: self.session.version(), bytes: 0 })
+                let action = Action::Close(Value::Error(format!("ERR {error}")));
+                Some(Decided { action, silent: false, version: self.session.version(), bytes: 0 })
             }
         }
     }
 
-    fn may_start(&self, step: &Step) -> bool {
-        let (Step::Action(action) | Step::Finished(action, _)) = step else {
-            return self.under_way.is_empty();
-        };
+    fn may_start(&self, action: &Action) -> bool {
         match action {
-            Action::Execute(Some(_), _) if self.session.namespace_before_exec.is_some() => {
+            Action::Execute(Some(_), ..) if self.session.namespace_before_exec.is_some() => {
                 self.under_way.is_empty()
             }
-            Action::Reply(_) | Action::Close(_) | Action::Cut | Action::Execute(None, _) => true,
-            Action::Call(_) | Action::Calls(..) | Action::Execute(Some(_), _) => self.lanes.admits(),
-            Action::Watch(..) | Action::Task(_) => self.under_way.is_empty(),
+            Action::Reply(_) | Action::Close(_) | Action::Cut | Action::Execute(None, ..) => true,
+            Action::Call(_) | Action::Amended(..) | Action::Calls(..) | Action::Execute(Some(_), ..) => {
+                self.lanes.admits()
+            }
+            Action::Read(_) | Action::Watch(..) | Action::Task(_) | Action::Block(_) | Action::PubSub(_) => {
+                self.under_way.is_empty()
+            }
         }
     }
 
     fn begin(&mut self, cx: &mut Context<'_>, decided: Decided, time: &BatchTime) {
-        let Decided { step, mut silent, version, bytes } = decided;
-        let (work, calls) = match step {
-            Step::Action(Action::Call(call))
-                if self.under_way.is_empty() && matches!(call.op, Op::Get { .. }) =>
-            {
+        let Decided { action, mut silent, version, bytes } = decided;
+        let (work, calls) = match action {
+            Action::Call(call) if self.under_way.is_empty() && matches!(call.op, Op::Get { .. }) => {
                 self.note_shard(call.shard);
                 match self.lanes.read_or_push(cx, time, call) {
                     Some(reply) => return self.answer_read(reply, silent, version),
                     None => (Work::Call, 1),
                 }
             }
-            Step::Read(spec) => {
+            Action::Read(spec) => {
                 if let Some(reply) = self.read_now(spec, time) {
                     self.note_core(self.server.gateway.core());
                     return self.answer_read(Answered::Value(reply), silent, version);
                 }
-                let step = self.session.send_read(spec, &*self.server);
-                return self.begin(cx, Decided { step, silent, version, bytes }, time);
+                let action = self.session.send_read(spec, &*self.server);
+                return self.begin(cx, Decided { action, silent, version, bytes }, time);
             }
-            Step::Action(action) => {
+            action => {
                 silent |= matches!(action, Action::Cut);
                 self.begin_action(action)
-            }
-            Step::Finished(action, finish) => {
-                let (work, calls) = self.begin_action(action);
-                (work.finished(finish), calls)
-            }
-            Step::Job(job) => {
-                self.alone = true;
-                if job.writes() {
-                    self.written.note_all();
-                }
-                let (server, cluster) = (self.server.clone(), self.session.is_cluster());
-                (Work::Task(Box::pin(tasks::run_job(server, cluster, job, self.built_bytes.clone()))), 0)
-            }
-            Step::WaitAof { local, replicas, timeout_ms } => {
-                self.alone = true;
-                (Work::Task(self.wait(Some(local), replicas, timeout_ms)), 0)
-            }
-            // These two get their replies in `collect`.
-            Step::Block(block) => {
-                self.alone = true;
-                (Work::Reply(self.begin_blocking(block).unwrap_or(Value::Null)), 0)
-            }
-            Step::PubSub(change) => {
-                self.alone = true;
-                (Work::Reply(self.begin_change(change).unwrap_or(Value::Null)), 0)
             }
         };
         let bytes = COMMAND_BYTES + bytes + work.bytes() + calls.saturating_sub(1) * CALL_BYTES;
@@ -475,21 +449,40 @@ impl Connection {
                 (Work::Reply(Value::Null), 0)
             }
             Action::Call(call) => (Work::Call, self.push([call])),
+            Action::Amended(call, amendment) => {
+                (Work::Call.finished(Finish::One(amendment)), self.push([call]))
+            }
+            Action::Read(_) => unreachable!("a read is answered at once, or becomes a call"),
             Action::Calls(calls, merge) => (Work::Calls(merge), self.push(calls)),
             Action::Watch(calls, keys) => {
                 self.alone = true;
                 (Work::Watch(keys), self.push(calls))
             }
-            Action::Execute(call, parts) => match self.session.namespace_before_exec.take() {
-                Some(former) => {
-                    self.alone = true;
-                    (Work::Selecting(parts, former), self.push(call))
-                }
-                None => (Work::Execute(parts), self.push(call)),
-            },
+            Action::Execute(call, parts, amendments) => {
+                let work = match self.session.namespace_before_exec.take() {
+                    Some(former) => {
+                        self.alone = true;
+                        Work::Selecting(parts, former)
+                    }
+                    None => Work::Execute(parts),
+                };
+                (
+                    if amendments.is_empty() { work } else { work.finished(Finish::Each(amendments)) },
+                    self.push(call),
+                )
+            }
             Action::Task(task) => {
                 self.alone = true;
                 (Work::Task(self.task(task)), 0)
+            }
+            // These two get their replies in `collect`.
+            Action::Block(block) => {
+                self.alone = true;
+                (Work::Reply(self.begin_blocking(block).unwrap_or(Value::Null)), 0)
+            }
+            Action::PubSub(change) => {
+                self.alone = true;
+                (Work::Reply(self.begin_change(change).unwrap_or(Value::Null)), 0)
             }
         }
     }
@@ -509,25 +502,25 @@ impl Connection {
     fn task(&mut self, task: Task) -> Pin<Box<dyn Future<Output = Value>>> {
         let server = self.server.clone();
         match task {
-            Task::Wait { replicas, timeout_ms } => self.wait(None, replicas, timeout_ms),
+            Task::Wait { local, replicas, timeout_ms } => {
+                let (written, client) = (self.written.clone(), self.stream.as_raw_fd());
+                Box::pin(wait::run(
+                    server,
+                    written,
+                    client,
+                    local,
+                    replicas,
+                    timeout_ms.map(Duration::from_millis),
+                ))
+            }
             task => {
-                if matches!(task, Task::Flush { .. }) {
+                if task.writes() {
                     self.written.note_all();
                 }
                 let user = self.session.caller.name().map(str::to_owned);
                 Box::pin(tasks::run(server, self.session.port(), task, user, self.built_bytes.clone()))
             }
         }
-    }
-
-    fn wait(
-        &self,
-        local: Option<bool>,
-        replicas: i64,
-        timeout_ms: Option<u64>,
-    ) -> Pin<Box<dyn Future<Output = Value>>> {
-        let (server, written, client) = (self.server.clone(), self.written.clone(), self.stream.as_raw_fd());
-        Box::pin(wait::run(server, written, client, local, replicas, timeout_ms.map(Duration::from_millis)))
     }
 
     // ---- Replies

@@ -29,9 +29,9 @@ use crate::cluster::settings::Assignment;
 use crate::core::users::revocations::unconfirmed_in;
 use crate::driver::executor;
 use crate::driver::gateway::{GatewayError, Mode};
-use crate::frontends::redis::step::Scan;
+use crate::frontends::redis::action::Scan;
 use crate::frontends::redis::values::number;
-use crate::frontends::redis::{Job, Port, Task};
+use crate::frontends::redis::{Port, Task};
 use crate::machine::HashPosition;
 use crate::machine::directive::Space;
 use crate::machine::redis::glob;
@@ -80,11 +80,7 @@ pub(super) async fn run(
         Task::Keys { namespace, pattern, consistency } => {
             tasks.keys(namespace, Walk::Sharded(Cursor::of_prefix(Bytes::new())), &pattern, consistency).await
         }
-        Task::Scan { namespace, cursor, pattern, count, any, consistency } => {
-            tasks
-                .scan(Scan { namespace, is_one_shard, cursor, pattern, count, kind: None, consistency }, any)
-                .await
-        }
+        Task::Scan { scan, any } => tasks.scan(scan, any).await,
         Task::Size { namespace, consistency } => tasks.size(namespace, consistency).await.map(number),
         Task::RandomKey { namespace, consistency } => tasks.random_key(namespace, consistency).await,
         Task::KeysInSlot { slot, count, consistency } => tasks.keys_in_slot(slot, count, consistency).await,
@@ -96,25 +92,11 @@ pub(super) async fn run(
             glommio::timer::sleep(Duration::from_millis(ms)).await;
             Ok(Value::OK)
         }
+        Task::Script(task) => Ok(scripts::run(tasks.server, tasks.cluster, task).await),
+        Task::Keyless(call) => Ok(scripts::run_keyless(tasks.server, *call).await),
+        Task::AwaitTracking => Ok(invalidations::await_watch(&tasks.server.registry).await),
     };
     result.unwrap_or_else(|error| error)
-}
-
-/// Runs a job, and returns its reply.
-pub(super) async fn run_job(
-    server: Rc<RedisServer>,
-    cluster: bool,
-    job: Job,
-    built_bytes: Rc<Cell<usize>>,
-) -> Value {
-    match job {
-        Job::Script(task) => scripts::run(server, cluster, task).await,
-        Job::AwaitTracking => invalidations::await_watch(&server.registry).await,
-        Job::Keyless(call) => scripts::run_keyless(server, *call).await,
-        Job::ScanKind(scan) => {
-            Tasks { server, cluster, built_bytes }.scan(scan, true).await.unwrap_or_else(|error| error)
-        }
-    }
 }
 
 #[derive(Clone)]

@@ -20,7 +20,6 @@ pub(super) enum Work {
     Execute(Vec<Option<Value>>),
     /// A transaction that may select another namespace, and the former one.
     Selecting(Vec<Option<Value>>, u8),
-    /// A task or a job.
     Task(Pin<Box<dyn Future<Output = Value>>>),
     Finished(Box<Work>, Finish),
 }
@@ -42,7 +41,7 @@ impl Work {
         }
     }
 
-    /// Returns the reply of the command, given those of all its calls. Only a task or a job, which has no calls,
+    /// Returns the reply of the command, given those of all its calls. Only a task, which has no calls,
     /// may be pending.
     pub fn poll(
         &mut self,

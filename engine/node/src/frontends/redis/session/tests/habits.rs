@@ -19,7 +19,7 @@ fn own_replies_of_a_transaction_are_limited_and_its_other_commands_still_run() {
         }
         client.reply("SELECT 3");
         client.reply("GET foo");
-        let Action::Execute(Some(call), parts) = client.say("EXEC") else { panic!() };
+        let Action::Execute(Some(call), parts, _) = client.say("EXEC") else { panic!() };
         let replies: Vec<Value> = parts.into_iter().flatten().collect();
         let answered = replies.iter().take_while(|reply| !is_too_long(reply)).count();
         assert!((10..count).contains(&answered), "{answered} of {command}");

@@ -3,25 +3,20 @@
 use net::protocol::Program;
 
 use super::*;
-use crate::frontends::redis::Finish;
+use crate::frontends::redis::action::Amendment;
 use crate::frontends::redis::batch::{self, Longest};
-use crate::frontends::redis::step::Amendment;
 
 fn on(port: Port) -> Client {
     let mut client = Client::plain();
     client.node.level = level::REDIS_TYPES;
     client.node.registry.open_one_shard(&"127.0.0.1:62791".parse().unwrap());
-    client.session = Session::on_port(port, client.session.row.clone(), &client.node);
+    client.session = Session::new(port, client.session.row.clone(), &client.node);
     client
-}
-
-fn step(client: &mut Client, line: &str) -> Step {
-    client.session.step(line.split(' ').map(|word| word.to_owned().into()).collect(), &client.node)
 }
 
 fn call(client: &mut Client, line: &str) -> Call {
     match client.say(line) {
-        Action::Call(call) | Action::Execute(Some(call), _) => call,
+        Action::Call(call) | Action::Amended(call, _) | Action::Execute(Some(call), _, _) => call,
         other => panic!("{line}: {other:?}"),
     }
 }
@@ -42,8 +37,8 @@ fn any_keys_go_to_the_slot_of_their_database() {
         let name = line.split(' ').next().unwrap();
         assert_eq!(summary(&call(&mut client, line).op), (9 * 1024, format!("RINGKV.ONESHARD {name}")));
     }
-    let flush = step(&mut client, "FLUSHALL");
-    assert!(matches!(flush, Step::Action(Action::Task(Task::Flush { namespace: None }))), "{flush:?}");
+    let flush = client.say("FLUSHALL");
+    assert!(matches!(flush, Action::Task(Task::Flush { namespace: None })), "{flush:?}");
     assert!(client.text("INFO server").contains("tcp_port:62791\r\n"));
     client.reply("RESET");
     assert_eq!(summary(&call(&mut client, "GET foo").op), (0, "RINGKV.ONESHARD GET".to_owned()));
@@ -78,12 +73,12 @@ fn replies_are_amended_also_in_a_transaction() {
     for line in ["MULTI", "PING", "PUBLISH news hi", "ZPOPMIN z", "ZCARD z"] {
         client.reply(line);
     }
-    let Step::Finished(Action::Execute(Some(call), _), finish) = step(&mut client, "EXEC") else { panic!() };
+    let Action::Execute(Some(call), _, amendments) = client.say("EXEC") else { panic!() };
     assert!(call.touches.write && call.slot == slot_of(b"z"));
     let reshape = Amendment::Reshape(vec!["ZPOPMIN".into(), "z".into()]);
-    assert_eq!(finish, Finish::Each(vec![(1, Amendment::Receivers(0)), (2, reshape)]));
+    assert_eq!(amendments, [(1, Amendment::Receivers(0)), (2, reshape)]);
     client.reply("HELLO 3");
-    assert!(matches!(step(&mut client, "ZPOPMIN z"), Step::Action(Action::Call(_))));
+    assert!(matches!(client.say("ZPOPMIN z"), Action::Call(_)));
 }
 
 #[test]
@@ -94,7 +89,7 @@ fn nothing_new_leaves_the_node_below_its_level() {
     }
     client.node.level = level::Level(2);
     assert!(client.error("LPUSH list 1").starts_with("ERR LPUSH is available as soon as"));
-    client.session = Session::on_port(Port::OneShard, client.session.row.clone(), &client.node);
+    client.session = Session::new(Port::OneShard, client.session.row.clone(), &client.node);
     for line in ["GET foo", "WATCH foo", "FLUSHALL", "DBSIZE"] {
         assert!(client.error(line).starts_with("ERR this port is available as soon as"), "{line}");
     }

@@ -22,7 +22,7 @@ fn on(port: Port, host: &str) -> Client {
     );
     let mut client = Client::plain();
     client.node.registry.sentinel.configure(&Config::parse(&text, Path::new("test.toml")).unwrap());
-    client.session = Session::on_port(port, client.session.row.clone(), &client.node);
+    client.session = Session::new(port, client.session.row.clone(), &client.node);
     client
 }
 

@@ -34,7 +34,7 @@ pub(crate) async fn serve(server: Rc<RedisServer>, port: Port, fd: OwnedFd, slot
     };
     let (peer, local) = (stream.peer_address(), stream.local_address());
     let row = server.registry().enter(peer, local, stream.as_raw_fd(), wall_us() / 1000);
-    let session = Session::on_port(port, row, &*server);
+    let session = Session::new(port, row, &*server);
     run(Connection::new(server, stream, session), slot).await;
 }
 

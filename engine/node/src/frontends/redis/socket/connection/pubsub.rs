@@ -13,7 +13,7 @@ use flume::r#async::RecvFut;
 use futures_lite::future::BoxedLocal;
 use net::resp::{Value, Version, encode};
 
-use super::{Connection, Phase, ROUNDS_MAX, Step, Work};
+use super::{Action, Connection, Phase, ROUNDS_MAX, Work};
 use crate::driver::BatchTime;
 use crate::driver::executor::within;
 use crate::driver::messages::{Mailbox, Scope};
@@ -117,7 +117,10 @@ impl Connection {
         {
             match self.decide() {
                 Some(next)
-                    if matches!(next.step, Step::PubSub(Change::Subscribe(..) | Change::Unsubscribe(..))) =>
+                    if matches!(
+                        next.action,
+                        Action::PubSub(Change::Subscribe(..) | Change::Unsubscribe(..))
+                    ) =>
                 {
                     self.begin(cx, next, &BatchTime::default());
                     started += 1;
@@ -171,7 +174,11 @@ impl Connection {
             subscribed.news = subscribed.mailbox.news();
         }
         // `RESET` has changed the user and the protocol, and is about to end the subscriptions.
-        if self.waiting.as_ref().is_some_and(|decided| matches!(decided.step, Step::PubSub(Change::Reset))) {
+        if self
+            .waiting
+            .as_ref()
+            .is_some_and(|decided| matches!(decided.action, Action::PubSub(Change::Reset)))
+        {
             return false;
         }
         let epoch = self.server.gateway.guard().epoch();

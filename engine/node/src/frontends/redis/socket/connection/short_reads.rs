@@ -13,7 +13,7 @@ use crate::machine::redis::resp2;
 use crate::machine::redis::table::CommandSpec;
 
 impl Connection {
-    /// Returns the reply to the command of a [`Step::Read`](super::Step::Read); `None` if it needs a request.
+    /// Returns the reply to the command of an [`Action::Read`](super::Action::Read); `None` if it needs a request.
     pub(super) fn read_now(&self, spec: &'static CommandSpec, time: &BatchTime) -> Option<Value> {
         let (session, server) = (&self.session, &*self.server);
         let (space, namespace, args) = (session.space, session.namespace, &session.trace.args);

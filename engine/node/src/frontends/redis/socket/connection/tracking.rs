@@ -12,7 +12,7 @@ use net::resp::{Value, Version, encode};
 use super::pubsub::OUTPUT_BYTES_MAX;
 use super::{Connection, Decided, Phase};
 use crate::driver::BatchTime;
-use crate::frontends::redis::step::Step;
+use crate::frontends::redis::Action;
 use crate::frontends::redis::tracking::Notice;
 use crate::frontends::redis::values::{bulk, number, value_bytes};
 use crate::machine::early::hash;
@@ -66,7 +66,7 @@ impl Connection {
             self.lanes.own_entries().get_or_insert_default();
         }
         // It may wait for ever, and invalidations must not.
-        if matches!(decided.step, Step::Block(_)) {
+        if matches!(decided.action, Action::Block(_)) {
             writes.clear();
         }
         let before = self.under_way.len();

@@ -12,7 +12,7 @@ use net::slot::slot_of;
 
 use super::{Filter, PAGE_KEYS, Tasks, unexpected};
 use crate::cluster::level;
-use crate::frontends::redis::step::Scan;
+use crate::frontends::redis::action::Scan;
 use crate::machine::HashPosition;
 use crate::machine::redis::glob;
 
