@@ -12,5 +12,3 @@ pub mod reply;
 pub mod route;
 #[path = "../../engine/node/src/frontends/http/scan.rs"]
 pub mod scan;
-#[path = "../../engine/node/src/frontends/http/selection.rs"]
-mod selection;

@@ -34,7 +34,6 @@ pub mod reply;
 pub mod requests;
 pub mod route;
 pub mod scan;
-mod selection;
 pub(crate) mod socket;
 pub mod transaction;
 

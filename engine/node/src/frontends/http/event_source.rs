@@ -4,8 +4,7 @@
 //! pass becomes a stream with one event `failed`. Other clients keep getting the status.
 
 use super::reply::{Problem, Reply};
-use super::route::plain;
-use super::selection::WATCH;
+use super::route::{WATCH, plain};
 
 pub(super) const CONTENT_TYPE: &str = "text/event-stream";
 /// The first line of a stream: the milliseconds after which the client reconnects.

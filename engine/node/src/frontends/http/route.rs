@@ -1,12 +1,14 @@
 //! Converts the head of a request to a [`Route`].
 
 use bytes::Bytes;
+use net::keys::Range;
+use net::keys::changes::Filter;
+use net::keys::watch::Start;
 use net::protocol::{NAMESPACES, ReadConsistency, WriteConsistency};
 use percent_encoding::percent_decode_str;
 
 use super::query::Query;
 use super::reply::Problem;
-use super::selection::{self, Selection};
 use crate::machine::directive::Space;
 
 /// The relevant parts of a request's head.
@@ -30,6 +32,8 @@ pub struct Head<'a> {
     pub forwarded_host: Option<&'a str>,
     /// `RingKV-Route`: how to handle a key that another node leads.
     pub ringkv_route: Option<&'a str>,
+    /// `Last-Event-ID`: the position of a watch that reconnects.
+    pub last_event: Option<&'a str>,
 }
 
 /// The properties of a route.
@@ -59,8 +63,8 @@ const ENTRIES: &[Entry] = &[
     Entry { path: "/raft/read", methods: &["GET"], shared: false },
     Entry { path: "/raft/write", methods: &["POST"], shared: false },
     Entry { path: "/v1/scan", methods: &["GET"], shared: false },
-    Entry { path: selection::WATCH, methods: &["GET"], shared: false },
-    Entry { path: selection::KEYS, methods: &["DELETE"], shared: false },
+    Entry { path: WATCH, methods: &["GET"], shared: false },
+    Entry { path: KEYS, methods: &["DELETE"], shared: false },
     Entry { path: TRANSACTION, methods: &["POST"], shared: false },
     Entry { path: KV, methods: &["GET", "PUT", "DELETE"], shared: false },
 ];
@@ -68,9 +72,11 @@ const ENTRIES: &[Entry] = &[
 const CAN_STOP: &str = "/can-stop";
 const HOT_KEYS: &str = "/v1/hot-keys";
 const OVERVIEW: &str = "/v1/overview";
+pub(super) const WATCH: &str = "/v1/watch";
+const KEYS: &str = "/v1/keys";
 const TRANSACTION: &str = "/v1/transaction";
 /// The parameter that selects the one-shard databases.
-pub(super) const ONE_SHARD: &str = "one_shard";
+const ONE_SHARD: &str = "one_shard";
 /// Prefix of paths that end with a key.
 const KV: &str = "/v1/kv/";
 /// Default and maximum number of keys in a page of a scan.
@@ -156,8 +162,10 @@ impl Known {
 pub struct Scan {
     /// The namespace.
     pub namespace: u8,
-    /// The prefix of the keys to return.
-    pub prefix: Bytes,
+    /// The keys to return.
+    pub range: Range,
+    /// True if they come in byte order.
+    pub is_sorted: bool,
     /// The start position in scan order: slot and key.
     pub from: Option<(u16, Bytes)>,
     /// The maximum number of keys in the reply.
@@ -181,9 +189,14 @@ pub enum Route {
     Health,
     /// `/ready`
     Ready,
-    /// `/status`, `/can-stop`, `/v1/hot-keys` and `/v1/overview`: reports about nodes. Their paths tell them apart; see
-    /// [`is_can_stop`] and [`is_hot_keys`].
+    /// `/status`
     Status,
+    /// `/can-stop`
+    CanStop,
+    /// `/v1/hot-keys`
+    HotKeys,
+    /// `/v1/overview`
+    Overview,
     /// `/metrics`
     Metrics,
     /// `/v1/cluster`
@@ -192,8 +205,10 @@ pub enum Route {
     GetJson(Read),
     /// `/v1/kv/…`: returns the bytes of a value, unless the client already has this version.
     GetRaw(Read, Known),
-    /// `/set`: writes the key and value in the JSON body. Also `/v1/transaction`; their paths tell them apart.
+    /// `/set`: writes the key and value in the JSON body.
     SetJson,
+    /// `/v1/transaction`
+    Transaction,
     /// `/raft/write`: writes the key and value in the form body.
     SetForm,
     /// `/v1/kv/…`: writes the body as the value.
@@ -202,8 +217,12 @@ pub enum Route {
     DeleteJson(Bytes, WriteOptions),
     /// `/v1/kv/…`
     DeleteRaw(Bytes, WriteOptions),
-    /// `/v1/scan`, and also `/v1/watch` and `/v1/keys`. Their paths tell them apart.
+    /// `/v1/scan`
     Scan(Scan),
+    /// `/v1/watch`
+    Watch { namespace: u8, filter: Filter, start: Start },
+    /// `/v1/keys`: deletes the keys of a range.
+    DeleteRange { namespace: u8, range: Range },
     /// `OPTIONS`: returns the allowed methods.
     Options(String),
 }
@@ -323,14 +342,17 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
         "/ready" => Ok(Route::Ready),
         "/metrics" => Ok(Route::Metrics),
         "/openapi.json" => Ok(Route::OpenApi),
-        "/status" | OVERVIEW => Ok(Route::Status),
-        CAN_STOP | HOT_KEYS => nothing(Route::Status),
+        "/status" => Ok(Route::Status),
+        OVERVIEW => Ok(Route::Overview),
+        CAN_STOP => nothing(Route::CanStop),
+        HOT_KEYS => nothing(Route::HotKeys),
         "/v1/cluster" => Ok(Route::Cluster),
         // An invalid condition is refused before the body is read.
         TRANSACTION if condition_of(head)? != Condition::None => Err(Problem::invalid(
             "a transaction has its conditions in `if` of its body; remove If-Match and If-None-Match",
         )),
-        "/set" | TRANSACTION => {
+        TRANSACTION => Query::parse(head.query.as_bytes(), &[ONE_SHARD]).map(|_| Route::Transaction),
+        "/set" => {
             condition_of(head).and(Query::parse(head.query.as_bytes(), &[ONE_SHARD])).map(|_| Route::SetJson)
         }
         "/raft/write" => condition_of(head).and_then(|_| nothing(Route::SetForm)),
@@ -347,10 +369,12 @@ fn routed(path: &'static str, method: &str, head: &Head<'_>) -> Result<Route, Pr
             let options = write_of(&query, condition_of(head)?)?;
             Ok(Route::DeleteJson(query.need("key")?.clone(), options))
         }
-        selection::KEYS if condition_of(head)? != Condition::None => Err(Problem::invalid(
+        KEYS if condition_of(head)? != Condition::None => Err(Problem::invalid(
             "a deletion of many keys has no condition; remove If-Match and If-None-Match",
         )),
-        "/v1/scan" | selection::WATCH | selection::KEYS => scan_of(head).map(Route::Scan),
+        KEYS => deletion_of(&range_query(head)?),
+        WATCH => watch_of(&range_query(head)?, head.last_event),
+        "/v1/scan" => scan_of(&range_query(head)?).map(Route::Scan),
         _ => kv_of(method, head),
     }
 }
@@ -376,14 +400,14 @@ fn kv_of(method: &str, head: &Head<'_>) -> Result<Route, Problem> {
 
 /// Returns the databases that a request for keys selects.
 pub(super) fn space_of(head: &Head<'_>, route: &Route) -> Result<Space, Problem> {
-    let has_keys = route.key().is_some() || matches!(route, Route::SetJson | Route::Scan(_));
-    if !has_keys || head.query.is_empty() {
-        return Ok(Space::Sharded);
-    }
     // The route has refused the parameters that it does not know.
     let query = match route {
-        Route::Scan(_) => selection::query_of(head)?,
-        _ => Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace", "ttl", ONE_SHARD])?,
+        _ if head.query.is_empty() => return Ok(Space::Sharded),
+        Route::Scan(_) | Route::Watch { .. } | Route::DeleteRange { .. } => range_query(head)?,
+        _ if route.key().is_some() || matches!(route, Route::SetJson | Route::Transaction) => {
+            Query::parse(head.query.as_bytes(), &["key", "consistency", "namespace", "ttl", ONE_SHARD])?
+        }
+        _ => return Ok(Space::Sharded),
     };
     match query.text(ONE_SHARD)? {
         None | Some("false") => Ok(Space::Sharded),
@@ -476,8 +500,22 @@ fn read_consistency(query: &Query) -> Result<ReadConsistency, Problem> {
     }
 }
 
-fn scan_of(head: &Head<'_>) -> Result<Scan, Problem> {
-    let query = selection::query_of(head)?;
+/// Parses the parameters of a route for many keys.
+fn range_query(head: &Head<'_>) -> Result<Query, Problem> {
+    let own: &[&str] = match plain(head.path) {
+        WATCH => &["key", "values", "initial", "position"],
+        KEYS => &["from", "to", "all"],
+        _ => &["from", "to", "sorted", "start", "limit", "cursor", "values", "consistency"],
+    };
+    Query::parse(head.query.as_bytes(), &[&["prefix"], own, &["namespace", ONE_SHARD]].concat())
+}
+
+fn range_of(query: &Query) -> Range {
+    let key = |name| query.get(name).cloned().unwrap_or_default();
+    Range::of_prefix(key("prefix")).within(Range { from: key("from"), to: key("to") })
+}
+
+fn scan_of(query: &Query) -> Result<Scan, Problem> {
     // A client gets the next page with the query of the first one and the cursor, so `start` may still be
     // present.
     let from = match (query.get("cursor"), query.get("start")) {
@@ -486,34 +524,48 @@ fn scan_of(head: &Head<'_>) -> Result<Scan, Problem> {
         (None, None) => None,
     };
     let scan = Scan {
-        namespace: namespace(&query)?,
-        prefix: query.get("prefix").cloned().unwrap_or_default(),
+        namespace: namespace(query)?,
+        range: range_of(query),
         from,
         limit: query.number("limit", 1..=SCAN_LIMIT_MAX)?.unwrap_or(SCAN_LIMIT),
         values: query.flag("values")?.unwrap_or(true),
-        consistency: read_consistency(&query)?,
+        consistency: read_consistency(query)?,
+        is_sorted: query.flag("sorted")?.unwrap_or(false),
     };
-    Selection::of(head, &scan, None).map(|_| scan)
+    if scan.is_sorted && query.get("start").is_some() {
+        return Err(Problem::invalid(
+            "`start` is a position in the order of slots; a sorted scan begins at `from`",
+        ));
+    }
+    Ok(scan)
 }
 
-/// True if a request's path is `/can-stop`.
-pub fn is_can_stop(path: &str) -> bool {
-    plain(path) == CAN_STOP
+fn watch_of(query: &Query, last_event: Option<&str>) -> Result<Route, Problem> {
+    let (namespace, has_values) = (namespace(query)?, query.flag("values")?.unwrap_or(true));
+    let (key, is_prefix) = match (query.get("key"), query.get("prefix")) {
+        (Some(key), None) => (key.clone(), false),
+        (None, Some(prefix)) => (prefix.clone(), true),
+        _ => return Err(Problem::invalid("give either `key` or `prefix`; an empty prefix watches all keys")),
+    };
+    // A browser that reconnects repeats its URL, and adds the header.
+    let start = match last_event.or(query.text("position")?).filter(|text| !text.is_empty()) {
+        Some(position) => Start::After(position.to_owned()),
+        None if query.flag("initial")? == Some(true) => Start::Initial,
+        None => Start::Now,
+    };
+    Ok(Route::Watch {
+        namespace,
+        filter: Filter { key, is_prefix, has_values, has_notifications: false },
+        start,
+    })
 }
 
-/// True if a request's path is that of the busiest keys.
-pub fn is_hot_keys(path: &str) -> bool {
-    plain(path) == HOT_KEYS
-}
-
-/// True if a request's path is that of the overview of all nodes.
-pub(super) fn is_overview(path: &str) -> bool {
-    plain(path) == OVERVIEW
-}
-
-/// True if a request's path is that of transactions.
-pub(super) fn is_transaction(path: &str) -> bool {
-    plain(path) == TRANSACTION
+fn deletion_of(query: &Query) -> Result<Route, Problem> {
+    let (namespace, range) = (namespace(query)?, range_of(query));
+    if range == Range::default() && query.flag("all")? != Some(true) {
+        return Err(Problem::invalid("give a `prefix`, `from` or `to`; to delete all keys, add all=true"));
+    }
+    Ok(Route::DeleteRange { namespace, range })
 }
 
 /// Returns the paths of all routes, which have separate metrics.

@@ -56,14 +56,14 @@ use super::event_source::EventSource;
 use super::hosts::Hosts;
 use super::reply::{Problem, Reply};
 use super::requests::Requests;
-use super::route::{Head, Route, is_hot_keys, plain, route, space_of};
-use super::selection::WATCH;
+use super::route::{Head, Route, route, space_of};
 use crate::config::Config;
 use crate::driver::gateway::Gateway;
 use crate::driver::meter::{Operation, Reason, micros};
 use crate::driver::pending_connections::PendingConnections;
 use crate::driver::{ConnectionSlot, Protocol, State};
 use payload::{Held, ReplyBody};
+use programs::Database;
 use redirect::RedirectRequest;
 use stream::{Line, Stream};
 
@@ -184,29 +184,27 @@ async fn answer(
         server.hosts.check(head.host, &routed.route)?;
         Ok((space_of(&head, &routed.route)?, routed))
     });
-    let operation = routed
-        .as_ref()
-        .map_or(Operation::Other, |(_, routed)| record::operation_of(&routed.route, head.path));
+    let operation =
+        routed.as_ref().map_or(Operation::Other, |(_, routed)| record::operation_of(&routed.route));
     let (result, shared) = match routed {
         Ok((_, routed)) if for_probes && !routed.route.is_probe() => {
             (Err(Problem::too_many_connections()), false)
         }
         Ok((space, routed)) => {
             let redirect_request = RedirectRequest::new(routed.redirect, &parts.uri, space);
-            let caller = authorize::authorize(gateway, line, &parts.headers, &head, &routed.route).await;
+            let caller = authorize::authorize(gateway, line, &parts.headers, &routed.route).await;
             let stays = |caller| redirect_request.redirect_early(gateway, &routed.route).map(|()| caller);
-            let result = match caller.and_then(stays) {
-                Ok(caller) if matches!(routed.route, Route::Status) && is_hot_keys(head.path) => {
-                    Ok(hot_keys::answer(gateway, caller))
-                }
-                Ok(caller) if plain(head.path) == WATCH && matches!(routed.route, Route::Scan(_)) => {
-                    let opened = events::open(gateway, (&parts, space), &routed.route, caller, line).await;
+            let result = match (caller.and_then(stays), routed.route) {
+                (Ok(caller), Route::Watch { namespace, filter, start }) => {
+                    let opened =
+                        events::open(Database { gateway, space, namespace }, filter, &start, caller, line)
+                            .await;
                     opened.map(|(reply, later)| (reply, events = Some(later)).0)
                 }
-                Ok(caller) => {
-                    handle::handle(gateway, server, caller, &head, routed.route, body, redirect_request).await
+                (Ok(caller), route) => {
+                    handle::handle(gateway, server, caller, &head, route, body, redirect_request).await
                 }
-                Err(problem) => {
+                (Err(problem), _) => {
                     let waits = parts.headers.contains_key(EXPECT);
                     is_whole = payload::pass_over(body, waits, gateway.config().limits.value_bytes_max).await;
                     Err(problem)
@@ -276,6 +274,7 @@ fn head_of(parts: &Parts) -> Head<'_> {
         host: text(hyper::header::HOST),
         forwarded_host: text(HeaderName::from_static("x-forwarded-host")),
         ringkv_route: text(HeaderName::from_static("ringkv-route")),
+        last_event: text(HeaderName::from_static("last-event-id")),
     }
 }
 

@@ -14,8 +14,7 @@ use crate::core::users::STARTING;
 use crate::driver::gateway::Gateway;
 use crate::frontends::http::login;
 use crate::frontends::http::reply::Problem;
-use crate::frontends::http::route::{Head, Route, WriteOptions, is_transaction};
-use crate::frontends::http::selection::Selection;
+use crate::frontends::http::route::{Route, WriteOptions};
 
 /// Logs the client in for one request, and checks what the head of the request asks for. Each request is checked by itself,
 /// because a proxy sends those of several users over one connection.
@@ -23,7 +22,6 @@ pub(super) async fn authorize(
     gateway: &Gateway,
     line: &Line,
     headers: &HeaderMap,
-    head: &Head<'_>,
     route: &Route,
 ) -> Result<Caller, Problem> {
     let mut caller = line.caller.clone();
@@ -33,7 +31,10 @@ pub(super) async fn authorize(
     if route.is_public() {
         return Ok(caller);
     }
-    let is_about_node = matches!(route, Route::Status | Route::Metrics | Route::Cluster);
+    let is_about_node = matches!(
+        route,
+        Route::Status | Route::CanStop | Route::HotKeys | Route::Overview | Route::Metrics | Route::Cluster
+    );
     let is_confirmed =
         if is_about_node { gateway.guard().is_confirmed() } else { gateway.wait_for_confirmed_users().await };
     log_in(gateway, line, headers, &mut caller);
@@ -50,23 +51,13 @@ pub(super) async fn authorize(
         return Err(Problem::new(401, "unauthenticated", message).with("www-authenticate", challenge));
     }
     line.logged_in();
-    match route {
-        Route::Scan(scan) => {
-            let selection = Selection::of(head, scan, None)?;
-            caller.check(|user| match &selection {
-                Selection::List { range, .. } => user.check_range(scan.namespace, range, scan.values),
-                Selection::Watch(filter, _) => user.check_range(scan.namespace, &filter.range(), scan.values),
-                Selection::Delete(range) => user.check_deletion(scan.namespace, range),
-            })
-        }
-        // Its commands decide, which are in the body.
-        Route::SetJson if is_transaction(head.path) => Ok(()),
-        _ => caller.check(|user| check_route(user, route)),
+    // The commands of a transaction decide, which are in the body.
+    if !matches!(route, Route::Transaction) {
+        caller.check(|user| check_route(user, route)).map_err(denied)?;
     }
-    .map_err(denied)?;
     // The part would replace the whole value (RFC 9110, 14.5).
     if headers.contains_key(CONTENT_RANGE)
-        && matches!(route, Route::SetJson | Route::SetForm | Route::PutRaw(..))
+        && matches!(route, Route::SetJson | Route::Transaction | Route::SetForm | Route::PutRaw(..))
     {
         return Err(Problem::invalid(
             "a value cannot be written in parts; send all of it, without Content-Range",
@@ -104,8 +95,14 @@ fn check_route(user: &User, route: &Route) -> Checked {
         | Route::OpenApi
         | Route::Health
         | Route::Ready
+        | Route::Transaction
         | Route::Options(_) => Ok(()),
-        Route::Status | Route::Metrics | Route::Cluster => user.check(METRICS),
+        Route::Status
+        | Route::CanStop
+        | Route::HotKeys
+        | Route::Overview
+        | Route::Metrics
+        | Route::Cluster => user.check(METRICS),
         Route::GetJson(read) | Route::GetRaw(read, _) => {
             user.check_key("get", read.namespace, &read.key, KeyUse::READ)
         }
@@ -114,7 +111,11 @@ fn check_route(user: &User, route: &Route) -> Checked {
         Route::DeleteJson(key, options) | Route::DeleteRaw(key, options) => {
             user.check_key("del", options.namespace, key, KeyUse::WRITE)
         }
-        Route::Scan(_) => unreachable!("its path decides"),
+        Route::Scan(scan) => user.check_range(scan.namespace, &scan.range, scan.values),
+        Route::Watch { namespace, filter, .. } => {
+            user.check_range(*namespace, &filter.range(), filter.has_values)
+        }
+        Route::DeleteRange { namespace, range } => user.check_deletion(*namespace, range),
     }
 }
 

@@ -9,15 +9,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flume::r#async::RecvStream;
 use futures_lite::FutureExt;
-use hyper::http::request::Parts;
 use net::ClientError;
 use net::keys::changes::Filter;
+use net::keys::watch::Start;
 use net::protocol::Refusal;
 use net::transport::keys::Watcher;
 
 use super::authorize::denied;
-use super::handle::unexpected;
-use super::head_of;
 use super::memory::Memory;
 use super::pages::failed;
 use super::programs::Database;
@@ -27,10 +25,7 @@ use crate::driver::executor::within;
 use crate::driver::gateway::Gateway;
 use crate::frontends::http::event_source::{CONTENT_TYPE, RETRY, failure};
 use crate::frontends::http::reply::{Problem, Reply};
-use crate::frontends::http::route::Route;
 use crate::frontends::http::scan;
-use crate::frontends::http::selection::Selection;
-use crate::machine::directive::Space;
 
 /// Silence after which the position is sent. It keeps proxies from closing the connection, and shows that the client is gone.
 const QUIET_MAX: Duration = Duration::from_secs(5);
@@ -49,20 +44,14 @@ pub(super) struct Events {
 
 /// Starts a watch. Returns the head of the reply with the first piece, and the later ones.
 pub(super) async fn open(
-    gateway: &Gateway,
-    (parts, space): (&Parts, Space),
-    route: &Route,
+    database: Database<'_>,
+    filter: Filter,
+    start: &Start,
     caller: Caller,
     line: &Line,
 ) -> Result<(Reply, Events), Problem> {
-    let last_event = parts.headers.get("last-event-id").map(|id| id.to_str().unwrap_or("?"));
-    let Route::Scan(scan) = route else { return Err(unexpected()) };
-    let Selection::Watch(filter, start) = Selection::of(&head_of(parts), scan, last_event)? else {
-        return Err(unexpected());
-    };
-    let database = Database { gateway, space, namespace: scan.namespace };
-    let (gateway, memory) = (gateway.clone(), line.memory.clone());
-    let watcher = match Watcher::start(gateway.clone(), database.keys(), filter.clone(), &start).await {
+    let (gateway, memory) = (database.gateway.clone(), line.memory.clone());
+    let watcher = match Watcher::start(gateway.clone(), database.keys(), filter.clone(), start).await {
         // A new cluster raises its level when its last node has started.
         Err(ClientError::Refused(Refusal::Invalid { why })) if gateway.level().is_lowest() => {
             return Err(Problem::refused(&Refusal::Unavailable { why }));

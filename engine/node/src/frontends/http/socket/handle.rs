@@ -13,17 +13,13 @@ use super::HttpServer;
 use super::authorize::authorize_set;
 use super::programs::Database;
 use super::redirect::RedirectRequest;
-use super::{overview, pages, payload, transaction};
+use super::{hot_keys, overview, pages, payload, transaction};
 use crate::access::Caller;
 use crate::driver::gateway::{Gateway, GatewayError, Mode, SLICED_BYTES_MAX};
 use crate::frontends::http::body::{self, Set};
 use crate::frontends::http::metrics::{self, NodeFacts};
 use crate::frontends::http::reply::{self, Problem, Reply, etag};
-use crate::frontends::http::route::{
-    Condition, Head, Known, Read, Route, Scan, WriteOptions, condition_of, is_can_stop, is_overview,
-    is_transaction,
-};
-use crate::frontends::http::selection::Selection;
+use crate::frontends::http::route::{Condition, Head, Known, Read, Route, WriteOptions, condition_of};
 use crate::frontends::http::{OPENAPI, PAGE, PAGE_SCRIPT, cluster, health, obstacle, probes, scan};
 use crate::host;
 use crate::machine::directive::Space;
@@ -58,8 +54,9 @@ pub(super) async fn handle(
         Route::OpenApi => Ok(Reply::new(200, reply::JSON, OPENAPI)),
         Route::Health => Ok(probes::health(gateway.config().node.id, gateway.node_state().get(), None)),
         Route::Ready => Ok(health::ready(gateway)),
-        Route::Status if is_can_stop(head.path) => Ok(health::can_stop(gateway).await),
-        Route::Status if is_overview(head.path) => overview::answer(gateway, caller, head.query).await,
+        Route::CanStop => Ok(health::can_stop(gateway).await),
+        Route::HotKeys => Ok(hot_keys::answer(gateway, caller)),
+        Route::Overview => overview::answer(gateway, caller, head.query).await,
         Route::Status => Ok(Reply::new(200, reply::JSON, gateway.status_json())),
         Route::Metrics => Ok(Reply::new(200, metrics::CONTENT_TYPE, metrics_of(gateway, server))),
         Route::Cluster => {
@@ -71,10 +68,10 @@ pub(super) async fn handle(
         }
         Route::GetJson(read) => get_json(database(read.namespace), read).await,
         Route::GetRaw(read, known) => get_raw(database(read.namespace), read, known, head).await,
-        Route::SetJson => {
+        Route::SetJson | Route::Transaction => {
             let bytes_max = body::json_bytes_max(limits.key_bytes_max, limits.value_bytes_max);
             let (body, _held) = body_of(bytes_max).await?;
-            if is_transaction(head.path) {
+            if matches!(route, Route::Transaction) {
                 return transaction::answer(gateway, caller, &body, redirect_request).await;
             }
             set(gateway, caller, body::set_of_json(&body)?, condition_of(head)?, redirect_request).await
@@ -104,15 +101,9 @@ pub(super) async fn handle(
                 Done::Accepted => Ok(Reply::json(202, &json!({ "accepted": true }))),
             }
         }
-        Route::Scan(wanted) => with_keys(database(wanted.namespace), head, wanted).await,
-    }
-}
-
-async fn with_keys(database: Database<'_>, head: &Head<'_>, wanted: Scan) -> Result<Reply, Problem> {
-    match Selection::of(head, &wanted, None)? {
-        Selection::List { range, is_sorted } => pages::scan(database, wanted, range, is_sorted).await,
-        Selection::Delete(range) => pages::delete(database, range).await,
-        Selection::Watch(..) => unreachable!("its body has no end"),
+        Route::Scan(wanted) => pages::scan(database(wanted.namespace), wanted).await,
+        Route::DeleteRange { namespace, range } => pages::delete(database(namespace), range).await,
+        Route::Watch { .. } => unreachable!("its body has no end"),
     }
 }
 

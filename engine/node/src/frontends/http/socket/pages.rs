@@ -25,12 +25,8 @@ pub(super) fn failed(error: ClientError) -> Problem {
 }
 
 /// Scans until a page is full or the time is up. The reply has the cursor for the next page.
-pub(super) async fn scan(
-    database: Database<'_>,
-    wanted: Scan,
-    range: Range,
-    is_sorted: bool,
-) -> Result<Reply, Problem> {
+pub(super) async fn scan(database: Database<'_>, wanted: Scan) -> Result<Reply, Problem> {
+    let Scan { range, is_sorted, .. } = wanted;
     let first = List { limit: wanted.limit, is_sorted, has_values: wanted.values, ..List::of(range) };
     let mut lister =
         Lister::new(database.gateway.clone(), database.keys(), first, wanted.from, wanted.consistency);

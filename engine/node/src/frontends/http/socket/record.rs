@@ -2,21 +2,24 @@
 
 use crate::driver::meter::{Operation, Reason};
 use crate::frontends::http::reply::Problem;
-use crate::frontends::http::route::{Route, is_transaction};
+use crate::frontends::http::route::Route;
 
-pub(super) fn operation_of(route: &Route, path: &str) -> Operation {
+pub(super) fn operation_of(route: &Route) -> Operation {
     match route {
-        Route::SetJson if is_transaction(path) => Operation::Write,
+        Route::Transaction => Operation::Write,
         Route::GetJson(_) | Route::GetRaw(..) => Operation::Get,
         Route::SetJson | Route::SetForm | Route::PutRaw(..) => Operation::Set,
         Route::DeleteJson(..) | Route::DeleteRaw(..) => Operation::Delete,
-        Route::Scan(_) => Operation::Scan,
+        Route::Scan(_) | Route::Watch { .. } | Route::DeleteRange { .. } => Operation::Scan,
         Route::Page
         | Route::PageScript
         | Route::OpenApi
         | Route::Health
         | Route::Ready
         | Route::Status
+        | Route::CanStop
+        | Route::HotKeys
+        | Route::Overview
         | Route::Metrics
         | Route::Cluster
         | Route::Options(_) => Operation::Other,
