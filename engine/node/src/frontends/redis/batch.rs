@@ -12,16 +12,23 @@
 //! contain any command. From level 7 on, a batch of more than two reads is marked too, which keeps its replies short,
 //! and reads between writes stay out of the log (`machine/early.rs`). From level 8 on, every program with writes is marked, and may
 //! contain transactions (`machine/pipeline.rs`).
+//!
+//! Calls with a read between writes become a [`MixedBatch`]. Other reads and writes take separate requests, which are as many as
+//! a mixed batch needs, and cost less: a single put may then share its entry with those of other connections.
 
 use bytes::Bytes;
 use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
 
 use super::action::{Call, Slots};
-use crate::cluster::level;
+use super::scripts;
+use crate::cluster::level::{self, Level};
+use crate::driver::gateway::{Mode, POPS};
 use crate::machine::directive::{self, Space};
+use crate::machine::early::MixedBatch;
 use crate::machine::names::{BATCH, MULTI};
 use crate::machine::pipeline;
 use crate::machine::redis::table::{self, WholeValue};
+use crate::scripting::has_scripts;
 
 /// Limit on the arguments of a batch. A batch is one log entry, and must not delay the entries of others.
 const ARG_BYTES_MAX: usize = 256 << 10;
@@ -38,6 +45,8 @@ const REPLIES_MAX: usize = 2;
 const WRITES_MAX: usize = 7;
 /// Limit on the work of a batch, in bytes; below that of a program.
 const WORK_BYTES_MAX: usize = 512 << 20;
+/// Reads join scripts only if their replies are expected to be this short, because those enter the log.
+const SCRIPTED_REPLY_BYTES_MAX: usize = 1024;
 
 /// Size limits for keys and values.
 #[derive(Clone, Copy, Debug)]
@@ -48,67 +57,180 @@ pub struct Longest {
     pub value_bytes: usize,
 }
 
-/// Returns how many of the first `calls` may be sent as one request; at least one. A batch without writes has at
-/// most `reads_max` commands.
-pub fn count<'a>(calls: impl Iterator<Item = &'a Call> + Clone, longest: Longest, reads_max: usize) -> usize {
-    match count_to_last_write(calls.clone(), longest, false) {
-        0 => count_reads(calls.take(reads_max.min(COMMANDS_MAX)), longest).max(1),
-        count => count,
+/// The form of a request for several calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Form {
+    /// Every call gets a reply.
+    Whole,
+    /// The shard may end it early. The first reply is that of the mark.
+    Marked,
+    /// The shard may end it early.
+    Scripts,
+    /// The first request of a mixed batch, with the mode for the second one.
+    EarlyReads(Mode),
+    /// The second one. The shard may end it early.
+    Mixed,
+}
+
+/// The next request of a lane, with the number of calls that were combined for it.
+pub enum Plan {
+    Request(usize, Form),
+    /// The operation has the early reads. The batch may end before the last of the calls.
+    Mixed(usize, Box<MixedBatch>, Op),
+}
+
+/// Chooses the calls that share the next request.
+#[derive(Clone, Copy)]
+pub struct Planner {
+    pub longest: Longest,
+    pub level: Level,
+    /// Number of reads whose replies have room. One read is sent in any case.
+    pub reads_max: usize,
+    /// Expected length of the reply to a read.
+    pub reply_bytes: usize,
+}
+
+impl Planner {
+    /// Plans a request for the first of the `calls`, and as many of the next ones as may join it.
+    pub fn plan<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> Plan {
+        let first = calls.clone().next().expect("a request is for at least one call");
+        // A read at the start needs no commit.
+        if (first.touches.write || has_scripts(&first.op))
+            && let Some(plan) = self.with_steps(calls.clone())
+        {
+            return plan;
+        }
+        let mut may_mix = self.level < level::REDIS_LIMITS;
+        if !may_mix && let count @ 1.. = self.mixed(calls.clone()) {
+            let mut op = combine(calls.clone().take(count));
+            mark(&mut op);
+            let Op::Execute { program, .. } = op else { unreachable!("a marked batch is a program") };
+            if let Some((mixed, reads)) = MixedBatch::plan(program) {
+                return Plan::Mixed(count, Box::new(mixed), reads);
+            }
+            // No read between these writes can be early. Logging them costs less than a commit for each.
+            may_mix = first.touches.write;
+        }
+        self.of_commands(calls.take_while(|call| may_mix || call.touches.write == first.touches.write))
     }
-}
 
-/// Returns how many of the first `calls` may be sent as one batch with writes after [`mark`].
-pub fn count_marked<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest) -> usize {
-    count_to_last_write(calls, longest, true)
-}
-
-/// Like [`count_marked`], for a shard that ends a batch at any of its limits, and that perhaps `takes_transactions`.
-pub(crate) fn count_stoppable<'a>(
-    calls: impl Iterator<Item = &'a Call>,
-    longest: Longest,
-    takes_transactions: bool,
-) -> usize {
-    let (mut bytes, mut is_program, mut namespace, mut count) = (0, false, None, 0);
-    for (position, call) in calls.take(COMMANDS_MAX).enumerate() {
-        let Some(own_bytes) = step_bytes(call).filter(|_| takes_transactions || !is_transaction(call)) else {
-            break;
+    /// Plans a request with scripts or transactions; `None` if the next one has neither.
+    fn with_steps<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> Option<Plan> {
+        // A request with scripts is not repeated for as long as a pop must be.
+        let may_join = |call: &Call| match call.touches.write {
+            true => !has_command(&call.op, &POPS),
+            false => self.reply_bytes <= SCRIPTED_REPLY_BYTES_MAX,
         };
-        bytes += own_bytes;
-        if bytes > ARG_BYTES_MAX.min(longest.value_bytes) {
-            break;
+        if let count @ 2.. = scripts::count(calls.clone(), self.level, may_join) {
+            return Some(Plan::Request(count, Form::Scripts));
         }
-        is_program |= *namespace.get_or_insert(call.namespace) != call.namespace
-            || !matches!(call.op, Op::Write { .. });
-        if call.touches.write && is_program {
-            count = position + 1;
-        }
+        let transaction = calls.clone().take(COMMANDS_MAX).position(is_transaction)?;
+        let count = self.stoppable(calls, self.level >= level::SHARED_COMMITS);
+        (count > transaction.max(1)).then_some(Plan::Request(count, Form::Marked))
     }
-    count
-}
 
-/// Returns how many of the first `calls` may be sent as one marked batch with at most `reads_max` reads; 0 unless it has a read
-/// between writes.
-pub(crate) fn count_mixed<'a>(
-    calls: impl Iterator<Item = &'a Call> + Clone,
-    longest: Longest,
-    reads_max: usize,
-) -> usize {
-    let is_mixed = |count: usize| {
-        let mut rest = calls.clone().take(count);
-        [true, false, true].into_iter().all(|is_write| rest.any(|call| call.touches.write == is_write))
-    };
-    if !is_mixed(COMMANDS_MAX) {
-        return 0;
+    /// Plans a request of single commands.
+    fn of_commands<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> Plan {
+        let request =
+            |count, is_marked| Plan::Request(count, if is_marked { Form::Marked } else { Form::Whole });
+        let plain = match self.affordable(calls.clone(), false) {
+            0 => self.reads(calls.clone()).max(1),
+            count => count,
+        };
+        // Reads at the start need not go through the log if the shard answers them in a request of their own.
+        if !calls.clone().take(plain).any(|call| call.touches.write) {
+            // Their replies may be far longer than expected, and must not get the room of a transaction.
+            return request(plain, plain > 2 && self.level >= level::REDIS_LIMITS);
+        }
+        if self.level >= level::BATCHES && calls.clone().nth(plain).is_some() {
+            let marked = match self.level >= level::REDIS_TYPES {
+                true => self.stoppable(calls.clone(), false),
+                false => self.affordable(calls.clone(), true),
+            };
+            if marked > plain {
+                return request(marked, true);
+            }
+        }
+        // Without the mark, watchers would get the events of a transaction: one for each key.
+        request(plain, plain > 1 && self.level >= level::EACH_CHANGE && !are_mutations(calls.take(plain)))
     }
-    let (mut bytes, mut reads) = (0, 0);
-    let fits = |call: &&Call| {
-        let Some(own_bytes) = arg_bytes(call).filter(|_| !is_follower_read(call)) else { return false };
-        bytes += own_bytes;
-        reads += usize::from(!call.touches.write);
-        bytes <= ARG_BYTES_MAX.min(longest.value_bytes) && reads <= reads_max.max(1)
-    };
-    let count = calls.clone().take(COMMANDS_MAX).take_while(fits).count();
-    if is_mixed(count) { count } else { 0 }
+
+    /// Returns the first calls, as far as each has a `size` and all fit into one request.
+    fn fitting<'a>(
+        self,
+        calls: impl Iterator<Item = &'a Call>,
+        mut size: impl FnMut(&Call) -> Option<usize>,
+    ) -> impl Iterator<Item = &'a Call> {
+        let (mut bytes, bytes_max) = (0, ARG_BYTES_MAX.min(self.longest.value_bytes));
+        calls.take(COMMANDS_MAX).take_while(move |call| {
+            let Some(own_bytes) = size(call) else { return false };
+            bytes += own_bytes;
+            bytes <= bytes_max
+        })
+    }
+
+    /// Counts the reads at the start that have the same consistency.
+    fn reads<'a>(&self, calls: impl Iterator<Item = &'a Call>) -> usize {
+        let mut first = None;
+        let size = |call: &Call| {
+            let consistency = read_consistency(call)?;
+            arg_bytes(call).filter(|_| *first.get_or_insert(consistency) == consistency)
+        };
+        self.fitting(calls.take(self.reads_max), size).count()
+    }
+
+    /// Counts the calls of a mixed batch; 0 unless it has a read between writes.
+    fn mixed<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> usize {
+        let is_mixed = |count: usize| {
+            let mut rest = calls.clone().take(count);
+            [true, false, true].into_iter().all(|is_write| rest.any(|call| call.touches.write == is_write))
+        };
+        if !is_mixed(COMMANDS_MAX) {
+            return 0;
+        }
+        let mut reads = 0;
+        let size = |call: &Call| {
+            reads += usize::from(!call.touches.write);
+            arg_bytes(call).filter(|_| !is_follower_read(call) && reads <= self.reads_max.max(1))
+        };
+        let count = self.fitting(calls.clone(), size).count();
+        if is_mixed(count) { count } else { 0 }
+    }
+
+    /// Counts the calls of a marked program up to its last write, for a shard that ends a batch at any of its limits.
+    fn stoppable<'a>(&self, calls: impl Iterator<Item = &'a Call>, takes_transactions: bool) -> usize {
+        let size = |call: &Call| step_bytes(call).filter(|_| takes_transactions || !is_transaction(call));
+        let (mut is_program, mut namespace, mut count) = (false, None, 0);
+        for (position, call) in self.fitting(calls, size).enumerate() {
+            is_program |= *namespace.get_or_insert(call.namespace) != call.namespace
+                || !matches!(call.op, Op::Write { .. });
+            if call.touches.write && is_program {
+                count = position + 1;
+            }
+        }
+        count
+    }
+
+    /// Counts the calls up to the last write whose [`Cost`] is within the limits. Reads behind it need not go through the log.
+    fn affordable<'a>(&self, calls: impl Iterator<Item = &'a Call>, is_marked: bool) -> usize {
+        let longest = self.longest;
+        let (mut total, mut previous, mut count) = (Cost::default(), None, 0);
+        for call in calls {
+            let Some(mut cost) = Cost::after(call, previous, longest) else { break };
+            // Before each command of a marked batch, the shard checks that there is room for one value.
+            if is_marked && cost.reply_bytes <= SHORT_REPLY_BYTES + longest.value_bytes {
+                cost.reply_bytes = 0;
+            } else if is_marked {
+                break;
+            }
+            let Some(sum) = total.and(cost, longest) else { break };
+            (total, previous) = (sum, Some(call));
+            if call.touches.write && (total.is_program || !is_marked) {
+                count = total.commands;
+            }
+        }
+        count
+    }
 }
 
 /// Lets the shard end a merged batch early. Its replies begin with one for the mark.
@@ -128,46 +250,9 @@ pub fn mark(batch: &mut Op) {
     program.commands.insert(first, mark);
 }
 
-/// Returns the length of the longest batch that ends with a write. Reads behind it need not go through the log.
-fn count_to_last_write<'a>(
-    calls: impl Iterator<Item = &'a Call>,
-    longest: Longest,
-    is_marked: bool,
-) -> usize {
-    let (mut total, mut previous, mut count) = (Cost::default(), None, 0);
-    for call in calls {
-        let Some(mut cost) = Cost::after(call, previous, longest) else { break };
-        // Before each command of a marked batch, the shard checks that there is room for one value.
-        if is_marked && cost.reply_bytes <= SHORT_REPLY_BYTES + longest.value_bytes {
-            cost.reply_bytes = 0;
-        } else if is_marked {
-            break;
-        }
-        let Some(sum) = total.and(cost, longest) else { break };
-        (total, previous) = (sum, Some(call));
-        if call.touches.write && (total.is_program || !is_marked) {
-            count = total.commands;
-        }
-    }
-    count
-}
-
-/// Returns the number of reads at the start that have the same consistency and fit into one request.
-fn count_reads<'a>(calls: impl Iterator<Item = &'a Call>, longest: Longest) -> usize {
-    let (mut first, mut bytes) = (None, 0);
-    let fits = |call: &&Call| {
-        let (Some(consistency), Some(arg_bytes)) = (read_consistency(call), arg_bytes(call)) else {
-            return false;
-        };
-        bytes += arg_bytes;
-        *first.get_or_insert(consistency) == consistency && bytes <= ARG_BYTES_MAX.min(longest.value_bytes)
-    };
-    calls.take_while(fits).count()
-}
-
 /// The maximum cost of the commands in a batch with writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cost {
+struct Cost {
     commands: usize,
     /// True if the batch becomes a program. A write of puts and deletes has no limit on its work.
     is_program: bool,
@@ -214,7 +299,7 @@ impl Cost {
     }
 
     /// Returns the total cost, or `None` if it is too high for one batch.
-    pub fn and(self, other: Cost, longest: Longest) -> Option<Cost> {
+    fn and(self, other: Cost, longest: Longest) -> Option<Cost> {
         let both = Cost {
             commands: self.commands + other.commands,
             is_program: self.is_program || other.is_program,
@@ -269,6 +354,13 @@ pub(crate) fn step_bytes(call: &Call) -> Option<usize> {
     }
 }
 
+/// True for a program with one of these commands.
+pub fn has_command(op: &Op, names: &[&str]) -> bool {
+    let Op::Execute { program, .. } = op else { return false };
+    let is_named = |name: &[u8]| names.iter().any(|wanted| name.eq_ignore_ascii_case(wanted.as_bytes()));
+    program.commands.iter().any(|command| is_named(&command.args[0]))
+}
+
 /// True for a call with several commands.
 pub(crate) fn is_transaction(call: &Call) -> bool {
     matches!(&call.op, Op::Execute { program, .. } if program.commands.len() > 1 && directive::split(program).1.len() > 1)
@@ -314,7 +406,7 @@ fn steps_of(args: &[Bytes]) -> Option<(WholeValue, usize)> {
     Some((steps, keys))
 }
 
-/// Combines commands, in order, into one operation in the namespace of the first. [`count`] must allow it.
+/// Combines commands, in order, into one operation in the namespace of the first. A [`Planner`] must allow it.
 pub fn combine<'a>(calls: impl Iterator<Item = &'a Call> + Clone) -> Op {
     let first = calls.clone().next().expect("a batch is of several commands");
     // A write is preferable to a program, because puts are acknowledged before they are applied, and can be
@@ -334,7 +426,7 @@ pub fn combine<'a>(calls: impl Iterator<Item = &'a Call> + Clone) -> Op {
 }
 
 /// True if [`combine`] makes a write of these calls, not a program.
-pub(crate) fn are_mutations<'a>(mut calls: impl Iterator<Item = &'a Call>) -> bool {
+fn are_mutations<'a>(mut calls: impl Iterator<Item = &'a Call>) -> bool {
     let mut namespace = None;
     calls
         .all(|call| mutation_of(call).is_some() && *namespace.get_or_insert(call.namespace) == call.namespace)

@@ -37,9 +37,20 @@ fn program(line: &str) -> Call {
     call(Op::Execute { program: Program::single(7, 0, args), consistency }, Shape::Program, "k")
 }
 
-/// Returns the number of calls in the first request.
+/// Its level has no marks.
+const PLAIN: Planner =
+    Planner { longest: LONGEST, level: level::USERS, reads_max: usize::MAX, reply_bytes: 1 };
+
+/// Returns the number of calls in the first request, and its form.
+fn plan(planner: Planner, calls: &[Call]) -> (usize, Form) {
+    match planner.plan(calls.iter()) {
+        Plan::Request(count, form) => (count, form),
+        Plan::Mixed(count, ..) => (count, Form::Mixed),
+    }
+}
+
 fn first(calls: &[Call]) -> usize {
-    count(calls.iter(), LONGEST, usize::MAX)
+    plan(PLAIN, calls).0
 }
 
 fn times(count: usize, line: &str) -> Vec<Call> {
@@ -87,7 +98,7 @@ fn reads_of_one_consistency_become_a_program_that_only_reads() {
     let follower =
         || call(Op::Get { key: "k".into(), consistency: ReadConsistency::Follower }, Shape::Value, "k");
     let calls = [get("a"), get("b"), program("DUMP k"), program("MGET a b"), follower()];
-    assert_eq!((first(&calls), count(calls.iter(), LONGEST, 2), count(calls.iter(), LONGEST, 0)), (4, 2, 1));
+    assert_eq!([usize::MAX, 2, 0].map(|reads_max| plan(Planner { reads_max, ..PLAIN }, &calls).0), [4, 2, 1]);
     assert!(matches!(
         combine(calls[..4].iter()),
         Op::Execute { consistency: Access::Read(LINEARIZABLE), .. }
@@ -128,7 +139,7 @@ fn a_program_respects_the_limit_on_lookups() {
         call.touches.slots = Slots::Key(7, key.to_string().into());
         call
     };
-    let first = |calls: Vec<Call>| count(calls.iter(), longest, usize::MAX);
+    let first = |calls: Vec<Call>| plan(Planner { longest, ..PLAIN }, &calls).0;
     assert_eq!(first((0..300).map(|key| of_key(program("INCR k"), key)).collect()), 64);
     assert_eq!(first(times(300, "INCR k")), COMMANDS_MAX, "one key is read once");
     assert_eq!(first((0..300).map(|key| of_key(put("1", None), key)).collect()), COMMANDS_MAX);
@@ -147,21 +158,34 @@ fn commands_without_a_known_cost_join_no_writes() {
 #[test]
 fn a_marked_batch_takes_many_reads_between_writes() {
     let mixed: Vec<Call> = (0..10).flat_map(|_| [get("j"), put("1", None)]).collect();
-    assert_eq!((first(&mixed), count_marked(mixed.iter(), LONGEST)), (2, 20));
+    let marking = Planner { level: level::BATCHES, ..PLAIN };
+    assert_eq!((first(&mixed), plan(marking, &mixed)), (2, (20, Form::Marked)));
     let mut merged = combine(mixed[..2].iter());
     mark(&mut merged);
     assert_eq!(lines(merged), ["RINGKV.BATCH j", "GET j", "SET k 1"]);
-    assert_eq!(count_marked([put("1", None), delete()].iter(), LONGEST), 0, "a plain write has no mark");
-    assert_eq!(count_marked([get("j"), delete(), program("MGET a b"), delete()].iter(), LONGEST), 2);
+    assert_eq!(plan(marking, &[put("1", None), delete()]), (2, Form::Whole), "a plain write has no mark");
+    assert_eq!(plan(marking, &[get("j"), delete(), program("MGET a b"), delete()]), (2, Form::Whole));
 }
 
 #[test]
 fn mixed_batch_has_a_read_between_writes() {
-    let mixed = |calls: &[Call], reads_max| count_mixed(calls.iter(), LONGEST, reads_max);
+    let mixed = |calls: &[Call], reads_max| Planner { reads_max, ..PLAIN }.mixed(calls.iter());
     let calls = [delete(), get("a"), program("INCR n"), program("HGET h f"), delete(), get("b")];
     assert_eq!([9, 2, 0].map(|reads_max| mixed(&calls, reads_max)), [6, 5, 3]);
     assert_eq!(mixed(&[delete(), get("a"), get("b")], 9), 0);
     assert_eq!(mixed(&[get("a"), delete(), delete(), get("b")], 9), 0);
     assert_eq!(mixed(&[delete(), get("a"), get("b"), delete()], 1), 0);
     assert_eq!(mixed(&[delete(), get("a"), put(&"v".repeat(10_000), None)], 9), 0);
+}
+
+#[test]
+fn form_follows_the_kinds_of_calls() {
+    let plan = |calls: &[Call]| plan(Planner { level: level::NEWEST, ..PLAIN }, calls);
+    assert_eq!(plan(&[put("1", None), delete(), get("a")]), (2, Form::Whole));
+    assert_eq!(plan(&[get("a"), get("b"), delete()]), (2, Form::Whole));
+    assert_eq!(plan(&[get("a"), get("b"), get("c"), delete()]), (3, Form::Marked));
+    assert_eq!(plan(&[delete(), program("INCR k")]), (2, Form::Marked));
+    assert_eq!(plan(&times(50, "LPUSH k x")), (50, Form::Marked), "the shard ends it at a limit");
+    assert_eq!(plan(&[delete(), get("a"), delete()]), (3, Form::Mixed));
+    assert_eq!(plan(&[delete(), get("k"), delete()]), (3, Form::Marked), "the read depends on the write");
 }

@@ -3,7 +3,7 @@
 //! **Invariant: the calls of one shard take effect in their order.** Each shard has a lane, and a lane has at
 //! most one request in flight. Two requests could overtake each other in many places: a read may wait for a
 //! reader thread, and a refused request is forwarded or repeated. The calls that have gathered behind a request
-//! leave together as the next one (`frontends/redis/batch`), or as two if they have reads between writes (`mixed`).
+//! leave together as the next one (`frontends/redis/batch`), or as two if they have reads between writes (`batches`).
 //! A write that may change nothing is first tried as a read (`machine/polls.rs`).
 //! Lanes rarely wait for each other (`order`).
 //!
@@ -14,7 +14,6 @@
 //! after a wait, the calls behind it are refused too, and so are those that the connection had no room to receive.
 
 mod batches;
-mod mixed;
 mod order;
 mod own_entries;
 
@@ -32,12 +31,13 @@ use crate::cluster::level;
 use crate::convert::LONG_STRING;
 use crate::core::ReadStart;
 use crate::driver::BatchTime;
-use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED, POPS, needs_patience};
+use crate::driver::gateway::{self, GatewayError, Mode, OVERLOADED, needs_patience};
+use crate::frontends::redis::batch::{Form, has_command};
 use crate::frontends::redis::{Call, batch, scripts};
 use crate::machine::early::MixedBatch;
 use crate::machine::polls::{self, Polls};
 use crate::width::u64_of;
-use order::{Fence, has_command};
+use order::Fence;
 use own_entries::OwnEntries;
 
 /// Limit on the expected replies of one batch of reads.
@@ -89,21 +89,6 @@ struct Sent {
     expected_bytes: usize,
     /// True for a write that may change nothing, and for its trial.
     is_poll: bool,
-}
-
-/// The form of a request for several calls.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
-    /// Every call gets a reply.
-    Whole,
-    /// The shard may end it early. The first reply is that of the mark.
-    Marked,
-    /// The shard may end it early.
-    Scripts,
-    /// The first request of a mixed batch, with the mode for the second one.
-    EarlyReads(Mode),
-    /// The second one. The shard may end it early.
-    Mixed,
 }
 
 /// The replies in the order of the calls, until they are taken.

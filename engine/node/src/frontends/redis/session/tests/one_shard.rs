@@ -4,7 +4,7 @@ use net::protocol::Program;
 
 use super::*;
 use crate::frontends::redis::action::Amendment;
-use crate::frontends::redis::batch::{self, Longest};
+use crate::frontends::redis::batch::{self, Form, Longest, Plan, Planner};
 
 fn on(port: Port) -> Client {
     let mut client = Client::plain();
@@ -101,8 +101,9 @@ fn commands_that_arrive_together_become_one_program() {
     let mut client = on(Port::OneShard);
     let lines = ["PUBLISH news hi", "LPOP a 10", "HGETALL b", "SET c 1", "SORT a STORE d", "GET c"];
     let calls = lines.map(|line| call(&mut client, line));
-    let count =
-        batch::count_stoppable(calls.iter(), Longest { key_bytes: 1 << 10, value_bytes: 1 << 20 }, false);
+    let longest = Longest { key_bytes: 1 << 10, value_bytes: 1 << 20 };
+    let planner = Planner { longest, level: level::REDIS_TYPES, reads_max: 9, reply_bytes: 1 };
+    let Plan::Request(count, Form::Marked) = planner.plan(calls.iter()) else { panic!() };
     let mut op = batch::combine(calls[..count].iter());
     batch::mark(&mut op);
     assert_eq!(summary(&op).1, "RINGKV.ONESHARD RINGKV.BATCH PUBLISH LPOP HGETALL SET SORT");

@@ -1,19 +1,19 @@
-//! Chooses the calls of a lane that share its next request.
+//! Sends the calls of a lane that share its next request.
 
-use net::protocol::Op;
+use net::protocol::{Answer, Op};
 
-use super::{Form, Lane, POPS, RedisServer, has_command};
-use crate::cluster::level;
-use crate::frontends::redis::{Call, Node, batch, scripts};
+use super::{Answered, Lane, RedisServer, Replies, Sent, mode_for, unexpected};
+use crate::driver::BatchTime;
+use crate::driver::gateway::Mode;
+use crate::frontends::redis::Call;
+use crate::frontends::redis::batch::{Form, Plan, Planner};
 use crate::machine::directive::Space;
-use crate::scripting::has_scripts;
-
-/// Reads join scripts only if their replies are expected to be this short, because those enter the log.
-const SCRIPTED_REPLY_BYTES_MAX: usize = 1024;
+use crate::machine::early::MixedBatch;
+use crate::machine::polls::Polls;
 
 impl Lane {
     /// Returns the first calls, as far as they may share a request.
-    pub(super) fn joinable(&self) -> impl Iterator<Item = &Call> + Clone {
+    fn joinable(&self) -> impl Iterator<Item = &Call> + Clone {
         let (_, first) = &self.queue[0];
         // A program uses one one-shard database.
         let is_one_shard =
@@ -26,60 +26,40 @@ impl Lane {
         self.queue.iter().take_while(joins).map(|(_, call)| call)
     }
 
-    /// Returns the number of calls for the next request, and its form. Unless it `may_mix`, it has only reads or only writes.
-    pub(super) fn count(&self, server: &RedisServer, reads_max: usize, may_mix: bool) -> (usize, Form) {
+    /// Sends a request for as many of the first calls as may share one. Each read is expected to return `reply_bytes`.
+    pub(super) fn send_batch(
+        &mut self,
+        server: &RedisServer,
+        time: &BatchTime,
+        mode: Mode,
+        reads_max: usize,
+        reply_bytes: usize,
+        polls: &Polls,
+    ) {
         if self.alone > 0 || self.queue.len() == 1 {
-            return (1, Form::Whole);
+            return self.send(server, time, mode, (1, Form::Whole), reply_bytes, polls);
         }
-        let calls = self.joinable();
-        let is_write = self.queue[0].1.touches.write;
-        let calls = calls.take_while(move |call| may_mix || call.touches.write == is_write);
-        let plain = batch::count(calls.clone(), server.longest, reads_max);
-        let only_reads = !self.queue.range(..plain).any(|(_, call)| call.touches.write);
-        // Their replies may be far longer than expected, and must not get the room of a transaction.
-        if only_reads && plain > 2 && server.gateway.level() >= level::REDIS_LIMITS {
-            return (plain, Form::Marked);
-        }
-        // Without the mark, watchers would get the events of a transaction: one for each key.
-        let is_program = || !batch::are_mutations(self.queue.range(..plain).map(|(_, call)| call));
-        let form = match plain > 1 && !only_reads && is_program() {
-            true if server.gateway.level() >= level::EACH_CHANGE => Form::Marked,
-            _ => Form::Whole,
-        };
-        // Reads at the start need not go through the log if the shard answers them in a request of their own.
-        if plain == self.queue.len() || only_reads {
-            return (plain, form);
-        }
-        let marked = match server.gateway.level() >= level::REDIS_TYPES {
-            true => batch::count_stoppable(calls, server.longest, false),
-            false => batch::count_marked(calls, server.longest),
-        };
-        match marked {
-            marked if marked > plain && server.registry().has_level(server, level::BATCHES) => {
-                (marked, Form::Marked)
+        let planner =
+            Planner { longest: server.longest, level: server.gateway.level(), reads_max, reply_bytes };
+        match planner.plan(self.joinable()) {
+            Plan::Request(count, form) => self.send(server, time, mode, (count, form), reply_bytes, polls),
+            Plan::Mixed(combined, mixed, op) => {
+                let mode =
+                    self.queue.range(..combined).fold(mode, |mode, (_, call)| mode_for(&call.op, mode));
+                let (count, form, waiting) = (mixed.count(), Form::EarlyReads(mode), self.queue.len());
+                let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
+                let (call, expected_bytes) = (self.call(server, time, mode, op), reads * reply_bytes);
+                self.sent = Some(Sent { call, count, form, waiting, expected_bytes, is_poll: false });
+                self.mixed = Some(mixed);
             }
-            _ => (plain, form),
         }
     }
 
-    /// Like [`Self::count`], for a request with scripts or transactions; `None` if the next one has neither. Each read is expected to
-    /// return `reply_bytes`.
-    pub(super) fn count_steps(&self, server: &RedisServer, reply_bytes: usize) -> Option<(usize, Form)> {
-        let (first, level) = (&self.queue[0].1, server.gateway.level());
-        // A read at the start needs no commit.
-        if self.alone > 0 || self.queue.len() == 1 || !(first.touches.write || has_scripts(&first.op)) {
-            return None;
+    /// Ends the calls of a mixed batch that were executed. The others begin the next request.
+    pub(super) fn answer_mixed(&mut self, replies: &mut Replies, mixed: &MixedBatch, answer: &Answer) {
+        match mixed.replies(answer) {
+            Some(each) => each.into_iter().for_each(|it| self.answer(replies, |_| Answered::Written(it))),
+            None => (0..mixed.count()).for_each(|_| self.answer(replies, |_| Answered::Value(unexpected()))),
         }
-        // A request with scripts is not repeated for as long as a pop must be.
-        let may_join = |call: &Call| match call.touches.write {
-            true => !has_command(&call.op, &POPS),
-            false => reply_bytes <= SCRIPTED_REPLY_BYTES_MAX,
-        };
-        if let count @ 2.. = scripts::count(self.joinable(), level, may_join) {
-            return Some((count, Form::Scripts));
-        }
-        let transaction = self.joinable().take(batch::COMMANDS_MAX).position(batch::is_transaction)?;
-        let count = batch::count_stoppable(self.joinable(), server.longest, level >= level::SHARED_COMMITS);
-        (count > transaction.max(1)).then_some((count, Form::Marked))
     }
 }

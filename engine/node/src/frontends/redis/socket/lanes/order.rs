@@ -10,6 +10,7 @@ use net::protocol::Op;
 
 use super::Lane;
 use crate::frontends::redis::Call;
+use crate::frontends::redis::batch::has_command;
 use crate::machine::directive::Space;
 use crate::scripting::has_scripts;
 
@@ -31,13 +32,6 @@ impl Fence {
             op => (call.touches.write && has_command(op, &HANDS_OVER)).then_some(Fence::Writes),
         }
     }
-}
-
-/// True for a program with one of these commands.
-pub(super) fn has_command(op: &Op, names: &[&str]) -> bool {
-    let Op::Execute { program, .. } = op else { return false };
-    let is_named = |name: &[u8]| names.iter().any(|wanted| name.eq_ignore_ascii_case(wanted.as_bytes()));
-    program.commands.iter().any(|command| is_named(&command.args[0]))
 }
 
 /// Finds the first call of each lane that must wait for another lane. Returns true if there is one.
