@@ -481,13 +481,8 @@ impl Identity {
     }
 }
 
-/// Like [`write_recovered_from`], for a cluster that no client knows.
-pub fn write_recovered(dir: &Path, config: &Config, timeline: Timeline) -> io::Result<()> {
-    write_recovered_from(dir, config, timeline, Vec::new())
-}
-
 /// Writes, to the directory `dir`, the identity of a data directory that a recovery has made.
-pub fn write_recovered_from(
+pub fn write_recovered(
     dir: &Path,
     config: &Config,
     timeline: Timeline,

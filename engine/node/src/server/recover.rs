@@ -477,7 +477,7 @@ impl Recovery {
             }
             let former_ids = former.iter().flat_map(|former| former.ids()).map(StoreId).collect();
             files::ensure_dir(&draft)?;
-            identity::write_recovered_from(&draft, &self.config, plan.timeline, former_ids)?;
+            identity::write_recovered(&draft, &self.config, plan.timeline, former_ids)?;
             map_file::write(&draft, &plan.map)
         };
         space::wait_for_room("writing the cluster map", write).map_err(io_error(&draft))?;

@@ -10,48 +10,6 @@ use super::reply::{Problem, Reply};
 use super::route::{self, Head, Route};
 use crate::driver::State;
 
-/// A summary of a node's state, for programs that judge its readiness by counts. The node's own `/ready` judges each shard.
-#[derive(Clone, Copy, Debug)]
-pub struct Outlook<'a> {
-    /// The phase of the node.
-    pub state: State,
-    /// Number of nodes in the cluster.
-    pub nodes: usize,
-    /// Number of nodes to which this one is connected, including itself.
-    pub linked: usize,
-    /// Number of shards that hold keys.
-    pub shards: usize,
-    /// The shards among them without a known leader.
-    pub leaderless: &'a [u32],
-}
-
-impl Outlook<'_> {
-    /// Returns the reason why requests should go to other nodes, if there is one.
-    ///
-    /// A single shard without a leader is no reason: it has no leader on the other nodes either, and requests
-    /// for all other shards would have nowhere to go.
-    pub fn obstacle(&self) -> Option<String> {
-        let Outlook { state, nodes, linked, shards, leaderless } = *self;
-        if state != State::Serving {
-            return Some(format!("the node is {}", state.word()));
-        }
-        if linked <= nodes / 2 {
-            return Some(format!(
-                "the node can reach only {linked} of {nodes} nodes (including itself), which is no majority"
-            ));
-        }
-        if shards > 0 && 2 * leaderless.len() >= shards {
-            return Some(format!("{} of {shards} shards have no known leader", leaderless.len()));
-        }
-        None
-    }
-
-    /// Returns the reply to `/ready`.
-    pub fn reply(&self) -> Reply {
-        ready(self.obstacle(), self.leaderless)
-    }
-}
-
 /// Returns the reply to `/ready`. `obstacle` is the reason why requests should go to other nodes, if there is one.
 pub(super) fn ready(obstacle: Option<String>, leaderless: &[u32]) -> Reply {
     match obstacle {
@@ -134,23 +92,9 @@ mod tests {
 
     #[test]
     fn one_shard_without_a_leader_does_not_make_a_node_unready() {
-        let well = Outlook { state: State::Serving, nodes: 3, linked: 3, shards: 16, leaderless: &[] };
-        assert_eq!(well.obstacle(), None);
-        assert_eq!(Outlook { leaderless: &[5], ..well }.obstacle(), None);
-        assert_eq!(Outlook { linked: 2, ..well }.obstacle(), None);
-        assert_eq!(Outlook { nodes: 1, linked: 1, ..well }.obstacle(), None);
-        let unready = [
-            Outlook { state: State::Starting, ..well },
-            Outlook { state: State::Stopping, ..well },
-            Outlook { linked: 1, ..well },
-            Outlook { nodes: 4, linked: 2, ..well },
-            Outlook { shards: 1, leaderless: &[1], ..well },
-            Outlook { shards: 4, leaderless: &[1, 2], ..well },
-        ];
-        assert!(unready.iter().all(|outlook| outlook.obstacle().is_some()), "{unready:?}");
         let reply = ready(Some("the node is still applying the log of shard 1".to_owned()), &[]);
         assert!(reply.status == 503 && String::from_utf8_lossy(&reply.body).contains("shard 1"), "{reply:?}");
-        let reply = Outlook { leaderless: &[5], ..well }.reply();
+        let reply = ready(None, &[5]);
         assert!(reply.status == 200 && String::from_utf8_lossy(&reply.body).contains("[5]"), "{reply:?}");
     }
 

@@ -63,8 +63,6 @@ pub struct Facts {
     pub errors: Vec<(String, u64)>,
     /// Number of shards that this node leads.
     pub led: usize,
-    /// Number of other nodes to which this one is connected.
-    pub others: usize,
     /// CPU time in user mode and in the kernel, in microseconds.
     pub cpu_us: (u64, u64),
 }
@@ -96,13 +94,8 @@ pub(super) fn keyspace_task(args: &[Bytes], port: Port, node: &dyn Node) -> Opti
     })
 }
 
-/// Appends the section about keys, given the number of keys in each namespace.
-pub fn keyspace(text: String, counts: &[u64]) -> Value {
-    keyspace_of(text, &counts.iter().map(|keys| Census::new(*keys, 0, 0)).collect::<Vec<_>>())
-}
-
 /// Appends the section about keys, given the census of each database.
-pub(super) fn keyspace_of(mut text: String, counts: &[Census]) -> Value {
+pub(super) fn keyspace(mut text: String, counts: &[Census]) -> Value {
     text.push_str("# Keyspace\r\n");
     for (namespace, census) in counts.iter().enumerate().filter(|(_, census)| census.keys > 0) {
         let (keys, expires, ttl_ms) = (census.keys, census.expires, census.average_ttl_ms());

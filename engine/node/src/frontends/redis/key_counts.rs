@@ -22,8 +22,6 @@ const GROWTH_MAX: Duration = Duration::from_secs(10);
 /// Pause between two checks whether a count has ended.
 pub const CHECK_PAUSE: Duration = Duration::from_millis(1);
 
-/// Number of keys, by namespace.
-pub type Keys = [u64; NAMESPACES as usize];
 /// The census of each database.
 pub type Censuses = [Census; NAMESPACES as usize];
 
@@ -58,7 +56,7 @@ impl Count {
 }
 
 impl KeyCounts {
-    /// Returns true if the caller must start a count, and then call [`KeyCounts::end_census`].
+    /// Returns true if the caller must start a count, and then call [`KeyCounts::end`].
     pub fn begin(&self) -> bool {
         let mut state = lock(&self.0);
         let is_recent = |last: &Count| last.took > WAIT_MAX && last.ended.elapsed() < last.pause;
@@ -71,7 +69,7 @@ impl KeyCounts {
 
     /// Stores the result of a count; `None` if it failed. A count that failed after a long time is not repeated
     /// soon either: otherwise every `INFO` would start one while a shard does not answer.
-    pub fn end_census(&self, keys: Option<Censuses>) {
+    pub fn end(&self, keys: Option<Censuses>) {
         let mut state = lock(&self.0);
         let took = state.begun.take().map_or(Duration::ZERO, |begun| begun.elapsed());
         state.last = Some(Count::after(state.last, took));
@@ -88,18 +86,8 @@ impl KeyCounts {
     }
 
     /// Returns the result of the last successful count; `None` before the first one has ended.
-    pub fn last_census(&self) -> Option<Censuses> {
+    pub fn last(&self) -> Option<Censuses> {
         lock(&self.0).keys
-    }
-
-    /// Like [`KeyCounts::end_census`], for a count without expiry times.
-    pub fn end(&self, keys: Option<Keys>) {
-        self.end_census(keys.map(|keys| keys.map(|keys| Census::new(keys, 0, 0))));
-    }
-
-    /// Like [`KeyCounts::last_census`], without expiry times.
-    pub fn last(&self) -> Option<Keys> {
-        self.last_census().map(|all| all.map(|census| census.keys))
     }
 }
 
@@ -107,8 +95,8 @@ impl KeyCounts {
 mod tests {
     use super::*;
 
-    fn some() -> Option<Keys> {
-        Some([7; NAMESPACES as usize])
+    fn some() -> Option<Censuses> {
+        Some([Census::new(7, 0, 0); NAMESPACES as usize])
     }
 
     #[test]

@@ -223,7 +223,6 @@ impl Node for RedisServer {
             bytes_out: registry.all_bytes()[1],
             errors: registry.errors(),
             led: map.shards.iter().filter(|shard| shard.leader == Some(config.node.id)).count(),
-            others: self.gateway.live_nodes(),
             cpu_us: crate::host::cpu_us(),
         }
     }

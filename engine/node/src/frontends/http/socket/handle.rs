@@ -59,10 +59,7 @@ pub(super) async fn handle(
         Route::Overview => overview::answer(gateway, caller, head.query).await,
         Route::Status => Ok(Reply::new(200, reply::JSON, gateway.status_json())),
         Route::Metrics => Ok(Reply::new(200, metrics::CONTENT_TYPE, metrics_of(gateway, server))),
-        Route::Cluster => {
-            let config = gateway.config();
-            Ok(Reply::json(200, &cluster::describe(&gateway.map(), &config.cluster.id, config.node.id)))
-        }
+        Route::Cluster => Ok(describe_cluster(gateway)),
         Route::Options(methods) => {
             Ok(Reply::empty(204).with("allow", methods.clone()).with("access-control-allow-methods", methods))
         }
@@ -110,6 +107,11 @@ pub(super) async fn handle(
 /// The page runs only the script of this node, loads no other resources, and connects only to this node.
 const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'self'; img-src data:; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+fn describe_cluster(gateway: &Gateway) -> Reply {
+    let config = gateway.config();
+    Reply::json(200, &cluster::describe(&gateway.map(), &config.cluster.id, config.node.id))
+}
 
 fn metrics_of(gateway: &Gateway, server: &HttpServer) -> String {
     let tls = gateway.config().security.credentials.tls.as_ref();

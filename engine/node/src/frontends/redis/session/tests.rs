@@ -103,7 +103,7 @@ impl Node for Fake {
     }
 
     fn facts(&self, on_cluster_port: bool) -> Facts {
-        Facts { on_cluster_port, others: 3, uptime_s: self.uptime_s, ..Facts::default() }
+        Facts { on_cluster_port, uptime_s: self.uptime_s, ..Facts::default() }
     }
 }
 

@@ -81,10 +81,9 @@ fn info_counts_reachable_replicas_and_not_nodes() {
 #[test]
 fn commands_that_move_or_save_data_work_or_name_a_substitute() {
     let mut client = Client::plain();
-    assert_eq!(
-        client.say("restore-asking foo 0 payload REPLACE"),
-        client.say("RESTORE foo 0 payload REPLACE")
-    );
+    let [asking, plain] =
+        ["restore-asking", "RESTORE"].map(|name| client.say(&format!("{name} foo 0 payload REPLACE")));
+    assert_eq!(format!("{asking:?}"), format!("{plain:?}"));
     for line in ["SAVE", "bgsave SCHEDULE", "SYNC", "PSYNC ? -1", "MIGRATE host 1 k 0 1"] {
         let error = client.error(line);
         let substitute = if line.starts_with("MIGRATE") { "`ringkv dump`" } else { "`ringkv backup create`" };

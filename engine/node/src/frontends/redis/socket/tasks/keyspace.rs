@@ -29,7 +29,7 @@ impl Tasks {
                 } else {
                     tasks.count_all().await
                 };
-                tasks.key_counts(space).end_census(keys);
+                tasks.key_counts(space).end(keys);
             };
             glommio::spawn_local(count).detach();
         }
@@ -37,11 +37,9 @@ impl Tasks {
         while counts.is_worth_waiting(begun.elapsed()) {
             glommio::timer::sleep(CHECK_PAUSE).await;
         }
-        let keys = counts
-            .last_census()
-            .or_else(|| (space == Space::Sharded).then(|| self.estimate()))
-            .unwrap_or_default();
-        Ok(info::keyspace_of(text, &keys))
+        let keys =
+            counts.last().or_else(|| (space == Space::Sharded).then(|| self.estimate())).unwrap_or_default();
+        Ok(info::keyspace(text, &keys))
     }
 
     /// Returns the namespaces that may have keys in the slots of a shard.
