@@ -21,10 +21,12 @@
 //!     draft-shard-7/     split_copy     a replica that is being made from that of the shard it is split from
 //! ```
 //!
-//! `start_plan` decides which replicas a core starts with; `offline` is for operators, while the node is stopped.
-//! `replica_dirs` and `offline` open storage engines, so they are in the crate of the node.
+//! `start_plan` decides which replicas a core starts with, and `damage` what it does about those that are damaged.
+//! `offline` is for operators, while the node is stopped. `replica_dirs` and `offline` open storage engines,
+//! so they are in the crate of the driver.
 
 pub mod contents;
+pub mod damage;
 pub mod founding;
 pub mod identity;
 pub mod lineage;

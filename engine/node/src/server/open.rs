@@ -12,13 +12,14 @@ use std::io;
 use net::map::{ClusterMap, ShardInfo};
 use raft::{Index, Term};
 use wal::disk::RealDisk;
-use wal::{Recovered, Remains, StreamId, StreamState, Wal};
+use wal::{Recovered, Remains, StreamState, Wal};
 
 use super::waits::DISK;
 use super::{CoreSetup, ServeError, random_seed};
 use crate::cluster::{level, placement, replica_id};
 use crate::convert;
 use crate::core::ReplicaSeed;
+use crate::data_dir::damage::{self, Remedy, Triage, stream_of};
 use crate::data_dir::kept_log::Segments;
 use crate::data_dir::log_owner::{self, Owner, Verdict};
 use crate::data_dir::replay_file::ReplayFile;
@@ -110,7 +111,7 @@ impl CoreSetup {
             }
         }
         for seed in &opened.seeds {
-            let stream = StreamId(replica_id::stream_id(seed.shard, seed.generation));
+            let stream = stream_of((seed.shard, seed.generation));
             if !wal.contains(stream) {
                 wal.set_state(stream, StreamState::default());
                 if seed.applied > Index::ZERO {
@@ -119,8 +120,8 @@ impl CoreSetup {
                 }
             }
         }
-        for (shard, generation) in plan.forgotten {
-            wal.remove(StreamId(replica_id::stream_id(shard, generation)));
+        for held in plan.forgotten {
+            wal.remove(stream_of(held));
         }
         drop(step);
         let _step = self.waits.begin(format!("writing the log in {}", log.display()), DISK);
@@ -136,13 +137,14 @@ impl CoreSetup {
         Ok(opened)
     }
 
+    pub(super) fn triage(&self) -> Triage<'_> {
+        Triage { node: self.config.node.id, map: &self.map }
+    }
+
     /// Names the shards whose only replica is sealed.
     fn report_unavailable(&self, opened: &Opened) {
-        let own = [self.config.node.id];
         for ReplicaSeed { shard, generation, .. } in &opened.seeds {
-            let is_empty = opened.wal.last_index(StreamId(replica_id::stream_id(*shard, *generation))) == 0;
-            let is_only = self.map.shard(*shard).is_some_and(|info| info.plan.placed == own);
-            if opened.lost.contains(shard) && is_empty && is_only {
+            if opened.lost.contains(shard) && self.triage().is_stranded((*shard, *generation), &opened.wal) {
                 tracing::error!(
                     shard = *shard,
                     "the shard is unavailable, because its only replica is damaged; the start that set it aside as \
@@ -172,52 +174,47 @@ impl CoreSetup {
                 }
                 Ok(replica)
             });
-            match replica {
-                Ok(replica) => opened.push(replica),
-                Err(ReplicaDirError::Damaged(detail)) if !self.has_nothing_but(&[shard]) => {
-                    tracing::error!(
-                        core,
-                        shard,
-                        generation,
-                        detail,
-                        "the data of a replica is damaged; check the disk"
-                    );
-                    if !self.open_absent((shard, generation), wal, &mut opened)? {
-                        self.replica_dirs
-                            .set_aside(shard, generation)
-                            .map_err(|error| failed(shard, &error))?;
-                        plan.fresh.insert(shard);
-                    }
+            let detail = match replica {
+                Ok(replica) => {
+                    opened.push(replica);
+                    continue;
                 }
-                // No other node could restore the data, and no other shard could serve.
-                Err(ReplicaDirError::Damaged(detail)) => {
+                Err(ReplicaDirError::Damaged(detail)) => detail,
+                Err(ReplicaDirError::Refused(detail)) => return Err(ServeError::Store { shard, detail }),
+            };
+            let held = (shard, generation);
+            let report = || {
+                tracing::error!(
+                    core,
+                    shard,
+                    generation,
+                    detail,
+                    "the data of a replica is damaged; check the disk"
+                )
+            };
+            match self.triage().remedy(held, wal, self.replica_dirs.roster(held)) {
+                Remedy::AwaitCopy(roster) => {
+                    report();
+                    tracing::warn!(
+                        shard,
+                        "the replica keeps its log and its vote, and waits for a copy of the data from another one"
+                    );
+                    let store = self.replica_dirs.snapshot_store(shard, generation);
+                    opened.absent.push((held, store.map_err(|error| failed(shard, &error))?));
+                    opened.seeds.push(ReplicaSeed::without_data(roster, held, wal));
+                }
+                Remedy::Replace => {
+                    report();
+                    self.replica_dirs.set_aside(shard, generation).map_err(|error| failed(shard, &error))?;
+                    plan.fresh.insert(shard);
+                }
+                Remedy::Stop => {
                     let detail = format!("{detail}; this node has the only copy: see docs/recovery.md");
                     return Err(ServeError::Store { shard, detail });
                 }
-                Err(ReplicaDirError::Refused(detail)) => return Err(ServeError::Store { shard, detail }),
             }
         }
         Ok(opened)
-    }
-
-    /// Starts a replica without its database, whose files stay as they are. Returns false if it does not know its members, or if
-    /// no copy could come. An earlier release would not have kept its roster up to date.
-    fn open_absent(&self, held: Held, wal: &Wal, opened: &mut Replicas) -> Result<bool, ServeError> {
-        let (shard, generation) = held;
-        let has_log = wal.contains(StreamId(replica_id::stream_id(shard, generation)));
-        let is_usable = |roster: &Roster| {
-            has_log && self.map.level >= level::INTACT_COPIES && roster.has_others(self.config.node.id)
-        };
-        let Some(roster) = self.replica_dirs.roster(held).filter(is_usable) else { return Ok(false) };
-        tracing::warn!(
-            shard,
-            "the replica keeps its log and its vote, and waits for a copy of the data from another one"
-        );
-        let store =
-            self.replica_dirs.snapshot_store(shard, generation).map_err(|error| failed(shard, &error))?;
-        opened.seeds.push(ReplicaSeed::without_data(roster, held, wal));
-        opened.absent.push((held, store));
-        Ok(true)
     }
 
     /// Opens empty replicas for the shards whose replicas this node has lost.
@@ -321,8 +318,8 @@ impl CoreSetup {
             // Whatever the error is, the replica stays sealed and loses nothing.
             let examine = |held: Held| self.examine(held, wal).ok();
             let Some((shard, generation)) = look.choose_unreplaced(found, wal, examine) else { continue };
-            for &(shard, successor) in &look.successors {
-                wal.remove(StreamId(replica_id::stream_id(shard, successor)));
+            for &successor in &look.successors {
+                wal.remove(stream_of(successor));
             }
             // Before the directory gets its name back, so that a crash leaves at most one active replica.
             flush(wal, disk).await.map_err(|source| ServeError::Begin { core: self.mesh.core, source })?;
@@ -404,21 +401,17 @@ impl CoreSetup {
     ) -> Result<(ReplicaSeed, Hosted), ReplicaDirError> {
         let applied = machine.applied();
         follows(wal, shard, generation, applied.index)?;
-        let last_index = wal.last_index(StreamId(replica_id::stream_id(shard, generation)));
+        let last_index = wal.last_index(stream_of((shard, generation)));
         if applied.index < last_index {
             let folder = self.replica_dirs.replica(shard, generation);
             machine.replay_guard = Some(Box::new(ReplayFile::open(&folder, shard, last_index)));
         }
-        // An earlier release may have changed the members and changed them back.
-        let is_current = |old: Roster| {
-            self.map.level >= level::INTACT_COPIES
-                && old.applied <= applied
-                && old.members == *machine.conf_state()
-        };
-        if self.replica_dirs.roster((shard, generation)).is_some_and(is_current) {
+        let actual = Roster::of(&machine);
+        let saved = self.replica_dirs.roster((shard, generation));
+        if saved.is_some_and(|saved| self.triage().is_current(&saved, &actual)) {
             self.replica_dirs.repair_roster((shard, generation), true);
         } else {
-            let recorded = self.replica_dirs.record_roster((shard, generation), &Roster::of(&machine));
+            let recorded = self.replica_dirs.record_roster((shard, generation), &actual);
             recorded.map_err(|error| ReplicaDirError::Refused(error.to_string()))?;
         }
         let seed = ReplicaSeed {
@@ -450,12 +443,7 @@ fn open_machine(
 
 /// Checks that a replica's log continues where its state machine ends.
 fn follows(wal: &Wal, shard: u32, generation: u64, applied: u64) -> Result<(), ReplicaDirError> {
-    let first = wal.first_index(StreamId(replica_id::stream_id(shard, generation)));
-    if applied + 1 >= first {
-        return Ok(());
-    }
-    let detail = format!("the state machine ends at entry {applied}, but the log begins at entry {first}");
-    Err(ReplicaDirError::Damaged(detail))
+    damage::gap(wal, (shard, generation), applied).map(ReplicaDirError::Damaged).map_or(Ok(()), Err)
 }
 
 fn failed(shard: u32, error: &impl Error) -> ServeError {

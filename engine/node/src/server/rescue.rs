@@ -11,6 +11,7 @@ use super::open::flush;
 use super::recover::logs::Log;
 use super::{CoreSetup, ServeError};
 use crate::cluster::{level, placement, replica_id};
+use crate::data_dir::damage::stream_of;
 use crate::data_dir::kept_log::{self, KeptLog, Segments};
 use crate::data_dir::offline;
 use crate::data_dir::replica_dirs::ReplicaDirError;
@@ -56,7 +57,7 @@ impl CoreSetup {
         let left: Vec<u32> = used.map(|stream| replica_id::of_stream(stream.0).0).collect();
         let mut lost: Vec<u32> = self.map.shards.iter().map(|info| info.id).collect();
         lost.retain(|shard| placement::core_of(*shard, self.config.cores()) == core && !left.contains(shard));
-        match recovered.refusal().filter(|_| self.has_nothing_but(&lost)) {
+        match recovered.refusal().filter(|_| self.triage().has_nothing_but(&lost)) {
             Some(error) => Err(ServeError::Wal { core, source: error.into() }),
             None => Ok(()),
         }
@@ -88,12 +89,6 @@ impl CoreSetup {
         all
     }
 
-    /// True if the cluster has no other node, and no other shard with keys.
-    pub(super) fn has_nothing_but(&self, shards: &[u32]) -> bool {
-        self.map.nodes.len() == 1
-            && self.map.shards.iter().all(|info| info.slots.is_none() || shards.contains(&info.id))
-    }
-
     /// Keeps the `segments` of a damaged log for the sealed replicas that it has lost, and allows it to give these up.
     pub(super) fn keep_log(&self, segments: &Segments, found: &Found, wal: &mut Wal) {
         // An earlier release would restore a replica without deleting its kept log.
@@ -103,7 +98,7 @@ impl CoreSetup {
         let kept = self.replica_dirs.sealed().and_then(|sealed| {
             // Other directories, such as those of removed replicas, may stay forever.
             let affected = sealed.into_iter().filter(|held| found.hidden || found.damaged.contains(held));
-            let streams = affected.map(|held| StreamId(replica_id::stream_id(held.0, held.1)));
+            let streams = affected.map(stream_of);
             let lost: Vec<StreamId> = streams.filter(|stream| !wal.contains(*stream)).collect();
             lost.iter().try_for_each(|stream| segments.keep_for(*stream))?;
             Ok(lost)
