@@ -69,10 +69,8 @@ mod transfers;
 mod users;
 mod value_reads;
 
-pub use mesh::Message;
 pub use mesh::{ConnectionSlot, Cores, Mesh, MeshMessage, Protocol};
 pub use node_state::{NodeState, Progress, State};
-pub use ports::PortKind;
 pub use ports::{Port, Service, Visitor};
 use snapshot_thread::SnapshotJob;
 use storage_threads::Maintenance;
@@ -500,10 +498,10 @@ impl Driver {
                 self.store.remove(replica, generation, engine);
             }
             Effect::ForgetLost { shard } => self.store.maintain(Maintenance::ForgetLost { shard }),
-            Effect::Publish(status) => self.mesh.broadcast_any(|| Message::Status(status.clone())),
+            Effect::Publish(status) => self.mesh.broadcast(|| MeshMessage::Status(status.clone())),
             Effect::SendPaces { node, core, paces } => self.peers.send_paces(node, core, &paces),
             Effect::SendRepair { node, core, repair } => self.peers.send_repair(node, core, &repair),
-            Effect::FoundEmpty { core, shard } => self.mesh.send_any(core, Message::FoundEmpty(shard)),
+            Effect::FoundEmpty { core, shard } => self.mesh.send(core, MeshMessage::FoundEmpty(shard)),
             Effect::DiscardData { replica, engine } => self.store.discard(replica, engine),
             Effect::Resolve(coordinator) => Gateway::new(self.clone()).resolve_transaction(*coordinator),
             Effect::Alarm(delay) => self.inbox.tick_after(Duration::from_nanos(delay.0)),

@@ -13,5 +13,4 @@ pub mod http;
 pub mod redis;
 mod serve;
 
-pub(crate) use serve::Sockets;
-pub use serve::{Frontends, Ports};
+pub(crate) use serve::{Frontends, Sockets};

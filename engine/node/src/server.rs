@@ -257,7 +257,7 @@ pub fn serve(config: Config, join: Vec<String>) -> Result<(), ServeError> {
     let pinning = Pinning::claim(&config);
     let (news, all_news) = flume::unbounded();
     let mut listeners = Some(listeners);
-    for (mesh, frontends) in meshes.into_iter().zip(Frontends::with_sockets(config.cores(), ports)) {
+    for (mesh, frontends) in meshes.into_iter().zip(Frontends::all(config.cores(), ports)) {
         let setup = CoreSetup {
             replica_dirs: ReplicaDirs::new(data.core(mesh.core), shared.clone()),
             chosen_cpu: pinning.chosen(mesh.core),

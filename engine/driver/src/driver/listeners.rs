@@ -25,7 +25,7 @@ use super::clients::{greeting, report};
 use super::gateway::Gateway;
 use super::mesh::{ConnectionSlot, Protocol};
 use super::pending_connections::PendingConnections;
-use super::{Driver, Listeners, MeshMessage, Message, handshake};
+use super::{Driver, Listeners, MeshMessage, handshake};
 use crate::access::{Caller, audit};
 use crate::config::Config;
 use crate::core::ReadStart;
@@ -168,7 +168,7 @@ async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut con
     }
     let Ok(handoff) = connection.into_handoff() else { return };
     match (hello.wants_core, target) {
-        (core, Some(target)) => driver.mesh.send_any(core, Message::Relay(handoff, target)),
+        (core, Some(target)) => driver.mesh.send(core, MeshMessage::Relay(handoff, target)),
         (core, None) if core == driver.mesh.core => serve_peer(&driver, handoff, hello),
         (core, None) => driver.mesh.send(core, MeshMessage::Peer(handoff, hello)),
     }

@@ -4,7 +4,6 @@
 //!
 //! Invariant: a core receives the messages of another core in the order of its calls of `queue` and `send`.
 
-use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::{mem, vec};
@@ -15,7 +14,7 @@ use net::transport::Handoff;
 
 use super::gateway;
 use super::node_state::NodeState;
-use super::ports::{PortKind, Visitor};
+use super::ports::Visitor;
 use crate::access::Caller;
 use crate::config::Config;
 use crate::core::{Busy, ConnectionId, CoreStatus, MapNews, Origin, SplitMessage};
@@ -36,12 +35,18 @@ pub enum MeshMessage {
     Client(Handoff, Caller, ConnectionSlot),
     /// Pass a peer's connection to the receiver.
     Peer(Handoff, PeerHello),
+    /// Pass a connection that must be relayed to the receiver.
+    Relay(Handoff, RelayTarget),
     /// Pass a Redis or HTTP connection to the receiver.
-    Frontend(PortKind, OwnedFd, ConnectionSlot),
+    Frontend(Visitor, ConnectionSlot),
     /// A request for a shard of the receiver.
     Request(Origin, Request),
     /// The answer to a request that the receiver forwarded.
     Reply(ConnectionId, Reply),
+    /// The status of the sender.
+    Status(Arc<CoreStatus>),
+    /// The receiver must found this shard without data.
+    FoundEmpty(u32),
     /// Changes of the cluster map, from the first core.
     Map(MapNews),
     /// Reports about groups.
@@ -56,30 +61,13 @@ pub enum MeshMessage {
     Stop,
 }
 
-/// Any message between two cores. [`MeshMessage`] is released and cannot grow, so each new kind of message is a variant here.
-#[allow(
-    clippy::large_enum_variant,
-    reason = "the large variant carries each request, and a box would allocate"
-)]
-pub enum Message {
-    Released(MeshMessage),
-    /// Pass a Redis or HTTP connection to the receiver.
-    Frontend(Visitor, ConnectionSlot),
-    /// The status of the sender.
-    Status(Arc<CoreStatus>),
-    /// Pass a connection that must be relayed to the receiver.
-    Relay(Handoff, RelayTarget),
-    /// The receiver must found this shard without data.
-    FoundEmpty(u32),
-}
-
 /// Messages for one core, in order.
-type Batch = Vec<Message>;
+type Batch = Vec<MeshMessage>;
 
 /// Returns what a message counts against [`ANSWERS_BYTES_MAX`]. Redis and HTTP connections are exempt: they have few
 /// requests in flight, and their clients do not retry.
-fn answer_bytes(message: &Message) -> usize {
-    let Message::Released(MeshMessage::Reply(connection, reply)) = message else { return 0 };
+fn answer_bytes(message: &MeshMessage) -> usize {
+    let MeshMessage::Reply(connection, reply) = message else { return 0 };
     let bytes = reply.result.as_ref().map_or(0, data_bytes);
     if bytes > SHORT_ANSWER_BYTES && *connection != gateway::CONNECTION { bytes } else { 0 }
 }
@@ -115,7 +103,7 @@ impl Cores {
     fn send_all(&self, message: impl Fn() -> MeshMessage) {
         for core in &self.to {
             // The core may have ended already.
-            let _ = core.send(vec![Message::Released(message())]);
+            let _ = core.send(vec![message()]);
         }
     }
 }
@@ -190,7 +178,7 @@ pub struct Mesh {
     queued: Mutex<Vec<Batch>>,
     has_queued: AtomicBool,
     /// The rest of the last batch that has arrived.
-    received: Mutex<vec::IntoIter<Message>>,
+    received: Mutex<vec::IntoIter<MeshMessage>>,
 }
 
 impl Mesh {
@@ -257,11 +245,10 @@ impl Mesh {
 
     /// Queues a message for a core. It leaves with the next [`Mesh::flush`], or the next [`Mesh::send`] to that core.
     /// A long answer becomes a refusal while that core is far behind.
-    pub fn queue(&self, core: u32, message: MeshMessage) {
-        let mut message = Message::Released(message);
+    pub fn queue(&self, core: u32, mut message: MeshMessage) {
         if answer_bytes(&message) > 0
             && self.answers[usize_of(core)].load(Ordering::Relaxed) >= ANSWERS_BYTES_MAX
-            && let Message::Released(MeshMessage::Reply(_, reply)) = &mut message
+            && let MeshMessage::Reply(_, reply) = &mut message
         {
             reply.result = Err(match reply.result {
                 // The program may have written, so its outcome is unknown.
@@ -286,10 +273,6 @@ impl Mesh {
 
     /// Sends a message to a core at once, after those that are queued for it.
     pub fn send(&self, core: u32, message: MeshMessage) {
-        self.send_any(core, Message::Released(message));
-    }
-
-    pub fn send_any(&self, core: u32, message: Message) {
         lock(&self.queued)[usize_of(core)].push(message);
         self.flush_to(core);
     }
@@ -307,24 +290,11 @@ impl Mesh {
 
     /// Sends a message to every other core.
     pub fn broadcast(&self, message: impl Fn() -> MeshMessage) {
-        self.broadcast_any(|| Message::Released(message()));
-    }
-
-    pub(super) fn broadcast_any(&self, message: impl Fn() -> Message) {
-        (0..self.cores()).filter(|core| *core != self.core).for_each(|core| self.send_any(core, message()));
+        (0..self.cores()).filter(|core| *core != self.core).for_each(|core| self.send(core, message()));
     }
 
     /// Waits for the next message.
     pub async fn receive(&self) -> MeshMessage {
-        loop {
-            // Only the driver sends other messages, and it does not call this.
-            if let Message::Released(message) = self.receive_any().await {
-                return message;
-            }
-        }
-    }
-
-    pub(super) async fn receive_any(&self) -> Message {
         loop {
             if let Some(message) = lock(&self.received).next() {
                 return message;

@@ -18,27 +18,6 @@ pub enum Port {
     OneShard,
 }
 
-/// The ports for other protocols.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PortKind {
-    /// Redis clients without cluster support.
-    Resp,
-    /// Redis Cluster clients.
-    RespCluster,
-    /// Browsers, scripts, Prometheus.
-    Http,
-}
-
-impl PortKind {
-    pub fn service(self) -> Service {
-        match self {
-            PortKind::Resp => Service::Redis(Port::Plain),
-            PortKind::RespCluster => Service::Redis(Port::Cluster),
-            PortKind::Http => Service::Http,
-        }
-    }
-}
-
 /// A connection for a front end.
 pub enum Visitor {
     New(Service, std::os::fd::OwnedFd),

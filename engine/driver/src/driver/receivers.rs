@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::{Driver, MeshMessage, Message, ServeFrontend, Visitor, listeners};
+use super::{Driver, MeshMessage, ServeFrontend, listeners};
 use crate::core::Event;
 use crate::host::fatal::{self, Reason};
 
@@ -16,15 +16,7 @@ impl Driver {
 
     pub(super) async fn receive_from_cores(self: Rc<Self>, serve_frontend: ServeFrontend) {
         loop {
-            match self.mesh.receive_any().await {
-                Message::Released(message) => self.on_message(message, &serve_frontend),
-                Message::Frontend(visitor, slot) => serve_frontend(visitor, slot),
-                Message::Status(status) => self.inbox.push(Event::Sibling(status)),
-                Message::FoundEmpty(shard) => self.inbox.push(Event::FoundEmpty(shard)),
-                Message::Relay(handoff, target) => {
-                    glommio::spawn_local(self.clone().relay(handoff, target)).detach();
-                }
-            }
+            self.on_message(self.mesh.receive().await, &serve_frontend);
         }
     }
 
@@ -33,12 +25,17 @@ impl Driver {
             MeshMessage::Client(handoff, caller, slot) => {
                 listeners::serve_client(self, handoff, caller, slot)
             }
-            MeshMessage::Frontend(kind, fd, slot) => serve_frontend(Visitor::New(kind.service(), fd), slot),
+            MeshMessage::Frontend(visitor, slot) => serve_frontend(visitor, slot),
+            MeshMessage::Relay(handoff, target) => {
+                glommio::spawn_local(self.clone().relay(handoff, target)).detach();
+            }
             MeshMessage::Peer(handoff, hello) => listeners::serve_peer(self, handoff, hello),
             MeshMessage::Request(origin, request) => {
                 self.inbox.push_forwarded(Event::Request { origin, request })
             }
             MeshMessage::Reply(connection, reply) => self.inbox.push(Event::Forwarded { connection, reply }),
+            MeshMessage::Status(status) => self.inbox.push(Event::Sibling(status)),
+            MeshMessage::FoundEmpty(shard) => self.inbox.push(Event::FoundEmpty(shard)),
             MeshMessage::Map(news) => self.inbox.push(Event::Map(news)),
             MeshMessage::Reports(reports) => self.inbox.push(Event::Reports(reports)),
             MeshMessage::Stores(core, figures) => self.on_store_stats(core, figures),

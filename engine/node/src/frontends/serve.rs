@@ -16,10 +16,10 @@ use super::redis::{Registry, socket as redis_socket};
 use crate::core::users::STARTING;
 use crate::driver::gateway::Gateway;
 use crate::driver::listeners::accept_sockets;
-use crate::driver::{ConnectionSlot, Message, Port, PortKind, Protocol, ServeFrontend, Service, Visitor};
+use crate::driver::{ConnectionSlot, MeshMessage, Port, Protocol, ServeFrontend, Service, Visitor};
 
 /// The front ends of one core, before their start.
-pub struct Frontends {
+pub(crate) struct Frontends {
     /// The Redis connections of the node.
     redis: Arc<Registry>,
     /// Counts the HTTP requests of the node.
@@ -28,18 +28,10 @@ pub struct Frontends {
     sockets: Sockets,
 }
 
-/// Like [`Ports`], for all services.
+/// The listening sockets of the front ends.
 #[derive(Default)]
 pub(crate) struct Sockets {
     pub all: Vec<(Service, TcpListener)>,
-    pub early: Vec<EarlyHttp>,
-}
-
-/// The listening sockets of the front ends.
-#[derive(Default)]
-pub struct Ports {
-    /// Each socket, with its protocol.
-    pub all: Vec<(PortKind, TcpListener)>,
     /// Answers HTTP until the first core serves.
     pub early: Vec<EarlyHttp>,
 }
@@ -55,12 +47,7 @@ struct Serving {
 
 impl Frontends {
     /// Returns the front ends of all `cores` of a node. The first core accepts the connections.
-    pub fn all(cores: u32, ports: Ports) -> Vec<Frontends> {
-        let all = ports.all.into_iter().map(|(kind, listener)| (kind.service(), listener)).collect();
-        Frontends::with_sockets(cores, Sockets { all, early: ports.early })
-    }
-
-    pub(crate) fn with_sockets(cores: u32, mut sockets: Sockets) -> Vec<Frontends> {
+    pub fn all(cores: u32, mut sockets: Sockets) -> Vec<Frontends> {
         let (redis, http) = (Arc::<Registry>::default(), Arc::<Requests>::default());
         (0..cores)
             .map(|_| Frontends { redis: redis.clone(), http: http.clone(), sockets: mem::take(&mut sockets) })
@@ -128,7 +115,7 @@ async fn accept(serving: Rc<Serving>, service: Service, listener: TcpListener) {
         next_core = (next_core + 1) % mesh.cores();
         match core {
             core if core == mesh.core => serving.serve(Visitor::New(service, fd), slot),
-            core => mesh.send_any(core, Message::Frontend(Visitor::New(service, fd), slot)),
+            core => mesh.send(core, MeshMessage::Frontend(Visitor::New(service, fd), slot)),
         }
     };
     accept_sockets(listener, admit).await;

@@ -14,7 +14,7 @@ use net::transport::Detached;
 
 use super::moving::Packed;
 use super::{Connection, Node, Phase, READ_BYTES_MIN, RedisServer, Session, wall_us};
-use crate::driver::{ConnectionSlot, Message, Visitor};
+use crate::driver::{ConnectionSlot, MeshMessage, Visitor};
 use crate::frontends::redis::Port;
 use crate::frontends::redis::pubsub::Change;
 
@@ -55,7 +55,7 @@ async fn run(mut connection: Connection, slot: ConnectionSlot) {
     match ended {
         Some(Ok(Some(core))) => {
             let visitor = Visitor::Moving(Box::new(connection.pack()));
-            return server.gateway.mesh().send_any(core, Message::Frontend(visitor, slot));
+            return server.gateway.mesh().send(core, MeshMessage::Frontend(visitor, slot));
         }
         Some(ended) => drop(ended.inspect_err(log_failure)),
         None => connection.stream.reset(),
