@@ -14,6 +14,7 @@ use bytes::Bytes;
 use checksum::Checksum;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use wal::disk::Fill;
 use wal::disk::dma::DmaDisk;
 use wal::{Entry, StreamId, Wal, WalConfig};
 
@@ -127,7 +128,7 @@ impl Rig {
             let (disk, recovered) = DmaDisk::open(dir.path(), &config).await.expect("a folder on a disk");
             let mut wal = Wal::new(config, recovered);
             while let Some(task) = wal.poll_segment_task() {
-                disk.run_segment_task(&task).await.expect("room for the segments");
+                disk.run_segment_task_as(&task, Fill::Zeros).await.expect("room for the segments");
                 wal.on_segment_task_done(task);
             }
             (wal, disk)
@@ -154,7 +155,7 @@ impl Rig {
             loop {
                 let task = wal.borrow_mut().poll_segment_task();
                 if let Some(task) = task {
-                    disk.run_segment_task(&task).await.expect("room for the segments");
+                    disk.run_segment_task_as(&task, Fill::Zeros).await.expect("room for the segments");
                     wal.borrow_mut().on_segment_task_done(task);
                 } else if tasks.get() > 0 {
                     glommio::timer::sleep(Duration::from_millis(1)).await;
@@ -228,7 +229,7 @@ async fn worker(
             let (wal, disk, tasks) = (Rc::clone(&wal), disk.clone(), Rc::clone(&tasks));
             tasks.set(tasks.get() + 1);
             let run = async move {
-                disk.run_segment_task(&task).await.expect("room for the segments");
+                disk.run_segment_task_as(&task, Fill::Zeros).await.expect("room for the segments");
                 wal.borrow_mut().on_segment_task_done(task);
                 tasks.set(tasks.get() - 1);
             };

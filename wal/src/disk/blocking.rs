@@ -137,15 +137,6 @@ impl BlockingDisk {
         answer.recv_async().await.map_err(|_| thread_gone())?
     }
 
-    /// Runs a segment task; returns when it is durable. After an error it may be run again.
-    pub async fn run_segment_task(&self, task: &SegmentTask) -> io::Result<()> {
-        let done = self.run_segment_task_as(task, Fill::Zeros).await?;
-        if let Some(create) = task.remainder(&done) {
-            self.run_segment_task_as(&create, Fill::Zeros).await?;
-        }
-        Ok(())
-    }
-
     /// See [`RealDisk::run_segment_task_as`](super::RealDisk::run_segment_task_as).
     pub async fn run_segment_task_as(&self, task: &SegmentTask, fill: Fill) -> io::Result<SegmentTask> {
         if let SegmentTask::Recycle { old: gone, .. } | SegmentTask::Delete { id: gone } = task {

@@ -136,16 +136,6 @@ impl DmaDisk {
         })
     }
 
-    /// Runs a segment task; returns when it is durable. After an error the task may be run again, for example
-    /// until a full disk has room.
-    pub async fn run_segment_task(&self, task: &SegmentTask) -> io::Result<()> {
-        let done = self.run_segment_task_as(task, Fill::Zeros).await?;
-        if let Some(create) = task.remainder(&done) {
-            self.run_segment_task_as(&create, Fill::Zeros).await?;
-        }
-        Ok(())
-    }
-
     /// See [`RealDisk::run_segment_task_as`](super::RealDisk::run_segment_task_as).
     pub async fn run_segment_task_as(&self, task: &SegmentTask, fill: Fill) -> io::Result<SegmentTask> {
         let header = match *task {

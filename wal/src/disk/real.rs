@@ -79,10 +79,11 @@ impl RealDisk {
     /// Runs a segment task; returns when it is durable. After an error the task may be run again, for example
     /// until a full disk has room. If the old file of a `Recycle` has another name, a new file is created instead.
     pub async fn run_segment_task(&self, task: &SegmentTask) -> io::Result<()> {
-        match self {
-            Self::Direct(disk) => disk.run_segment_task(task).await,
-            Self::Buffered(disk) => disk.run_segment_task(task).await,
+        let done = self.run_segment_task_as(task, Fill::Zeros).await?;
+        if let Some(create) = task.remainder(&done) {
+            self.run_segment_task_as(&create, Fill::Zeros).await?;
         }
+        Ok(())
     }
 
     /// Like [`run_segment_task`](Self::run_segment_task), but prepares a new file as `fill` says, and returns what was
