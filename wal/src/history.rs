@@ -175,7 +175,6 @@ impl History {
     }
 }
 
-// Internal to RingKV; these methods may change in any release.
 impl Wal {
     /// Like [`compact_to`](Self::compact_to), but the entries after `needed_after` go into the history. All entries up to
     /// `index` must be flushed.

@@ -69,8 +69,6 @@ impl Wal {
 
     /// Returns the last entry of a stream in the oldest segments that must go for the log to be smaller than `bytes`, or
     /// at least in the oldest one. The segment being written does not count. O(segments and entries of the stream).
-    ///
-    /// Internal to RingKV; it may change in any release.
     pub fn last_index_beyond(&self, stream: StreamId, bytes: u64) -> Option<u64> {
         let (mut left, mut last) = (self.ledger.bytes(), None);
         for segment in self.ledger.iter().filter(|segment| Some(segment.id) != self.active_segment()) {
@@ -83,8 +81,6 @@ impl Wal {
     }
 
     /// Requests an empty batch if much disk space waits for the next one. Call this when idle: no record may follow.
-    ///
-    /// Internal to RingKV; it may change in any release.
     pub fn hasten_purge(&mut self) {
         let Some(purge) = self.purge.filter(|_| self.is_purge_waiting()) else { return };
         let purged = self.ledger.iter().take_while(|segment| segment.id < purge.keep);

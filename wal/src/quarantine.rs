@@ -84,7 +84,6 @@ impl Wal {
     }
 }
 
-// Internal to RingKV; these methods may change in any release.
 impl Wal {
     /// Notes that the user has a durable copy of the damaged log, and remembers by itself that `streams` are lost. These include
     /// the streams that the damage hides completely.

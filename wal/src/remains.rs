@@ -139,8 +139,6 @@ impl Pieces {
 }
 
 /// The remains of a stream, for a state machine at some position.
-///
-/// Internal to RingKV; it may change in any release.
 #[derive(Debug, Clone)]
 pub struct Remains {
     /// The index and the term before the first entry of the stream that [`Wal::restore`] writes.
@@ -201,7 +199,6 @@ impl Remains {
     }
 }
 
-// Internal to RingKV; these methods may change in any release.
 impl Recovered {
     /// Returns the remains of a damaged stream whose state machine has durably applied the entry at `index`, of this `term`.
     /// Returns `None` if its state or its end is unknown, if they are too large, or if `read` fails.
@@ -276,7 +273,6 @@ impl Recovered {
     }
 }
 
-// Internal to RingKV; these methods may change in any release.
 impl Wal {
     /// Writes a lost stream again, like [`rewrite`](Self::rewrite). If entries are missing, it ends before them, and its state
     /// records the former end as [lost](StreamState::lost).

@@ -86,8 +86,6 @@ impl Target {
 }
 
 /// The position of a pass over the segments that existed when it began.
-///
-/// Internal to RingKV; it may change in any release.
 #[derive(Debug)]
 pub struct ScrubPass {
     /// The segments that wait, newest first.
@@ -95,7 +93,6 @@ pub struct ScrubPass {
     target: Option<Target>,
 }
 
-// Internal to RingKV; these methods may change in any release.
 impl Wal {
     /// Begins a pass. Call [`plan_scrub`](Self::plan_scrub) and [`on_scrubbed`](Self::on_scrubbed) in turn. While the damage
     /// that the start has found is not resolved, the pass is empty: nothing could be freed.

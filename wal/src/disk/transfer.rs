@@ -16,8 +16,6 @@ const FULL_PAUSE: Duration = Duration::from_millis(1);
 
 /// The progress of one read or write. Make a request for each [`next_part`](Self::next_part), and pass its result to
 /// [`advance`](Self::advance).
-///
-/// Internal: only the engine uses it, and it may change in any release.
 #[derive(Debug)]
 pub struct Transfer {
     len_bytes: usize,

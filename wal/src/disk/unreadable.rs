@@ -14,8 +14,6 @@ use crate::width::to_u64;
 const BLOCKS_MAX: usize = 1024;
 
 /// True if an error of a read means that the disk or the file system has lost the data.
-///
-/// Internal to RingKV; it may change in any release.
 pub fn is_lost(error: &io::Error) -> bool {
     // Direct I/O passes on the device's own errors: ENODATA for a bad sector, EILSEQ for a wrong checksum.
     let codes = [libc::EIO, libc::ENODATA, libc::EILSEQ, libc::EBADMSG, libc::EUCLEAN];

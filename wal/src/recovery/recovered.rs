@@ -124,7 +124,6 @@ impl Recovered {
     }
 }
 
-// Internal to RingKV; these methods may change in any release.
 impl Recovered {
     /// Returns the damaged streams whose state and last entries are known nevertheless.
     pub fn rescuable(&self) -> Vec<StreamId> {

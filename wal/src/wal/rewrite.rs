@@ -30,7 +30,6 @@ pub(super) struct Rewrite {
 /// What a stream has besides its entries: the index and the term of its base, and its state.
 pub(crate) type Header = (u64, u64, Option<StreamState>);
 
-// Internal to RingKV; these methods may change in any release.
 impl Wal {
     /// Writes a stream again. `entries` were read from it. Returns false, and does nothing, if they are not all of its entries
     /// any more, if one exceeds the present `payload_bytes_max`, or while another rewrite is not flushed.
