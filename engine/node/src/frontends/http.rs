@@ -19,32 +19,32 @@
 //! None of these waits or reads a clock: `socket` reads the requests and sends them to the shards, and `health` collects
 //! the inputs of the probes.
 
-pub mod body;
-pub mod cluster;
-pub mod early;
+pub(crate) mod body;
+pub(crate) mod cluster;
+pub(crate) mod early;
 mod event_source;
 mod health;
-pub mod hosts;
-pub mod login;
-pub mod metrics;
-pub mod probes;
-pub mod query;
-pub mod redirect;
+pub(crate) mod hosts;
+pub(crate) mod login;
+pub(crate) mod metrics;
+pub(crate) mod probes;
+pub(crate) mod query;
+pub(crate) mod redirect;
 pub mod reply;
-pub mod requests;
+pub(crate) mod requests;
 pub mod route;
-pub mod scan;
+pub(crate) mod scan;
 pub(crate) mod socket;
 pub mod transaction;
 
 pub(crate) use health::obstacle;
 
 /// The status page. It loads data only from the node that serves it.
-pub const PAGE: &str = include_str!("http/page.html");
+pub(crate) const PAGE: &str = include_str!("http/page.html");
 /// The script of the status page.
-pub const PAGE_SCRIPT: &str = include_str!("http/page.js");
+pub(crate) const PAGE_SCRIPT: &str = include_str!("http/page.js");
 /// The description of this interface in OpenAPI 3.1.
-pub const OPENAPI: &str = include_str!("http/openapi.json");
+pub(crate) const OPENAPI: &str = include_str!("http/openapi.json");
 
 #[cfg(test)]
 mod tests;

@@ -32,9 +32,3 @@ pub fn describe(map: &ClusterMap, cluster: &str, own: u64) -> Value {
         "shards": shards.collect::<Vec<Value>>(),
     })
 }
-
-/// Returns the shards that hold keys and have no known leader.
-pub fn leaderless(map: &ClusterMap) -> Vec<u32> {
-    let shards = map.shards.iter().filter(|shard| shard.slots.is_some() && shard.leader.is_none());
-    shards.map(|shard| shard.id).collect()
-}

@@ -4,7 +4,6 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use net::keys::Item;
-use net::protocol::ScanItem;
 use net::slot::SLOT_COUNT;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Map, Value};
@@ -36,22 +35,6 @@ pub fn position_of(cursor: &[u8]) -> Result<(u16, Bytes), Problem> {
 /// Returns the error for a cursor that no scan of the database has returned.
 fn foreign_cursor() -> Problem {
     Problem::invalid("`cursor` is not from an earlier scan; start again without it")
-}
-
-/// Returns the position just after a key.
-pub fn position_after(key: &[u8]) -> Bytes {
-    wire_position(net::slot::slot_of(key), &[key, &[0]].concat())
-}
-
-/// Formats an item as JSON.
-pub fn item(item: &ScanItem, values: bool) -> Value {
-    let mut fields = Map::new();
-    put_bytes(&mut fields, "key", &item.key);
-    if values {
-        put_bytes(&mut fields, "value", &item.value.data);
-    }
-    fields.insert("version".to_owned(), item.value.version.into());
-    Value::Object(fields)
 }
 
 /// Formats a key of a listing or an event.

@@ -227,7 +227,7 @@ fn bodies_name_a_key_and_a_value() {
 
 #[test]
 fn cursors_lead_back_to_where_they_were_made() {
-    let position = scan::position_after(b"key\xff");
+    let position = scan::wire_position(net::slot::slot_of(b"key\xff"), b"key\xff\0");
     let (slot, key) = scan::position_of(scan::cursor_of(&position).as_bytes()).unwrap();
     assert_eq!((slot, key), (net::slot::slot_of(b"key\xff"), Bytes::from_static(b"key\xff\0")));
     // Slot 65535 does not exist.
@@ -339,7 +339,6 @@ fn shards_without_a_leader_are_named() {
         shards: vec![shard(0, Some(1)), shard(1, None)],
         ..Default::default()
     };
-    assert_eq!(cluster::leaderless(&map), [1]);
     assert_eq!(cluster::describe(&map, "c", 1)["shards"][1]["leader"], serde_json::Value::Null);
 }
 
