@@ -18,7 +18,7 @@ use super::command::{HEADS_RANGE, OWNER_TAG, Program, namespace_range, slot_rang
 use super::directive::Space;
 use super::names::FLUSH;
 use super::overlay::Overlay;
-use super::program::directives_of;
+use super::program::Directives;
 use super::replay::{Hold, NOT_HELD, Replay};
 use super::{Machine, MachineEntry, Outcome, removals};
 use crate::cluster::level;
@@ -48,7 +48,7 @@ impl Flush {
         let route =
             program.route.filter(|_| Flush::may_be_in(entry) && program.level >= level::REDIS_LIMITS)?;
         let mut commands = program.commands_in(&entry.payload).peekable();
-        let (space, _, replay) = directives_of(program, &mut commands);
+        let Directives { space, replay, .. } = Directives::take(program, &mut commands);
         let (namespace, args) = commands.next()?;
         let slot = space.fixed_slot(namespace).unwrap_or(route.slot);
         (args[0] == FLUSH).then_some(Flush { space, namespace, slot, slots: route.slots, replay })

@@ -19,7 +19,7 @@ use self::members::read_members;
 use super::command::{Lengths, Program, decode};
 use super::garbage::stored;
 use super::keys::{Keys, Source, Stop};
-use super::program::directives_of;
+use super::program::Directives;
 use super::read::stored_header;
 use super::redis::table::{self, CommandFlags};
 use super::{Machine, MachineEntry};
@@ -69,7 +69,7 @@ impl Machine {
         for entry in entries {
             let Some(program) = program_in(entry) else { continue };
             let mut commands = program.commands_in(&entry.payload).peekable();
-            let (space, ..) = directives_of(&program, &mut commands);
+            let space = Directives::take(&program, &mut commands).space;
             let probe = Probe { engine: self.engine.as_ref(), missing: &mut missing, lookups: 0 };
             let mut keys = Keys::new(probe, self.terms(entry, &program, space));
             for (namespace, args) in commands {

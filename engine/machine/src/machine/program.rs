@@ -8,10 +8,9 @@
 //! - A program is bounded: see `keys::budget`. From level 6 on, a command whose reply does not fit is undone, so that no
 //!   popped element is lost. From level 7 on, a transaction that meets a limit has no effect at all.
 
+mod kind;
 mod limits;
 mod replies;
-
-use std::iter::Peekable;
 
 use bumpalo::Bump;
 use bytes::Bytes;
@@ -22,7 +21,6 @@ use raft::mutation::Mutation;
 use super::command::{Body, Lengths, Program, Session, StoredKey};
 use super::directive::{self, Space};
 use super::expiry::field_expiry;
-use super::flush::Flush;
 use super::keys::{Changes, Halt, Keys, Source, Terms};
 use super::look_ahead::Fetched;
 use super::names::{BATCH, PURGE};
@@ -39,6 +37,8 @@ use crate::store::young::headers::NewHeader;
 use crate::store::{KeyVisitor, REDIS_TYPES_KEY, ROW_TAG, StorageEngine, StoreError, Write};
 use crate::width::usize_of;
 
+pub(super) use kind::Directives;
+use kind::{Fate, ProgramKind, Script};
 pub use limits::StampedLimits;
 pub use replies::Replies;
 use replies::payload_bytes;
@@ -54,42 +54,12 @@ const PURGED_BYTES_MAX: usize = 64 << 20;
 /// A version that no value has. The entry of a script watches it if a watch of the client has failed.
 pub(crate) const NEVER: u64 = (1 << 61) - 1;
 
-/// The time at which a script ran, the offset of the wall clock then, and its replies.
-type Script = (u64, i64, Bytes);
-
 /// Returns the directive for the writes of a script.
 pub fn scripted((time_ms, ahead_ms, replies): Script) -> ProgramCommand {
     directive::new(
         directive::SCRIPTED,
         [[time_ms.to_le_bytes(), ahead_ms.to_le_bytes()].concat().into(), replies],
     )
-}
-
-/// What it means for later copies of a program that its watches have failed.
-#[derive(PartialEq, Eq)]
-enum Fate {
-    /// They fail too, because a version never returns. Steps of transactions have their own protection.
-    Settled,
-    /// They must be stopped. The client learns that nothing was executed, but a watched key may become absent again.
-    Remember,
-    /// The leader runs the script again, with the same stamp.
-    RunsAgain,
-}
-
-impl Fate {
-    #[cold]
-    fn of(entry: &MachineEntry, program: &Program<'_>) -> Fate {
-        let watches = |version| program.watched().any(|it| it.version == version);
-        let is_script =
-            directives_of(program, &mut program.commands_in(&entry.payload).peekable()).1.is_some();
-        if is_script && !watches(NEVER) {
-            Fate::RunsAgain
-        } else if program.level >= level::FAILED_WATCHES && !program.is_step() && watches(0) {
-            Fate::Remember
-        } else {
-            Fate::Settled
-        }
-    }
 }
 
 impl Machine {
@@ -135,13 +105,15 @@ impl Machine {
                 Admission::Duplicate(remembered) => return Ok(remembered),
             }
         }
-        let (outcome, changes) = match Flush::of(entry, program) {
-            Some(flush) => (self.flush(overlay, arena, entry.index, flush)?, Changes::default()),
-            None if program.is_computed() => {
+        let (outcome, changes) = match ProgramKind::of(entry, program) {
+            ProgramKind::Flush(flush) => {
+                (self.flush(overlay, arena, entry.index, flush)?, Changes::default())
+            }
+            ProgramKind::Computed => {
                 (self.store_computed(overlay, arena, entry.index, program)?, Changes::default())
             }
-            None if program.is_step() => self.apply_step(overlay, entry, program)?,
-            None => self.run_program(overlay, entry, program, usize::MAX)?,
+            ProgramKind::Step => self.apply_step(overlay, entry, program)?,
+            ProgramKind::Commands => self.run_program(overlay, entry, program, usize::MAX)?,
         };
         if let Outcome::Executed(Some(replies)) = &outcome {
             self.add_changes(overlay, arena, entry.index, changes)?;
@@ -168,7 +140,7 @@ impl Machine {
         commands_max: usize,
     ) -> Result<(Outcome, Changes), ReadError> {
         let mut commands = program.commands_in(&entry.payload).peekable();
-        let (space, script, replay) = directives_of(program, &mut commands);
+        let Directives { space, script, replay } = Directives::take(program, &mut commands);
         let mut keys = Keys::new(self.batch_of(overlay, entry, program), self.terms(entry, program, space));
         self.set_up(&mut keys, entry, program);
         if script.is_some() {
@@ -325,31 +297,6 @@ impl Machine {
         self.report.messages.extend(messages.into_iter().map(|message| (index, message)));
         Ok(())
     }
-}
-
-/// Takes the directives from the start of a program's commands. Returns its space, its script and its replay.
-pub(super) fn directives_of(
-    program: &Program<'_>,
-    commands: &mut Peekable<impl Iterator<Item = (u8, Vec<Bytes>)>>,
-) -> (Space, Option<Script>, Option<Box<Replay>>) {
-    let (mut space, mut script, mut replay) = (Space::Sharded, None, None);
-    let leads = |(_, args): &(u8, Vec<Bytes>)| {
-        program.level >= level::REDIS_TYPES && directive::is_directive(&args[0])
-    };
-    while let Some((namespace, args)) = commands.next_if(leads) {
-        space = Space::named(&args[0]).unwrap_or(space);
-        if args[0] == directive::REPLAY {
-            replay = Replay::decode(namespace, &args).map(Box::new);
-        }
-        if let [name, times, replies] = &args[..]
-            && name == directive::SCRIPTED
-        {
-            let times = times.as_chunks().0;
-            let ahead_ms = times.get(1).copied().map_or(0, i64::from_le_bytes);
-            script = times.first().map(|time_ms| (u64::from_le_bytes(*time_ms), ahead_ms, replies.clone()));
-        }
-    }
-    (space, script, replay)
 }
 
 /// Runs a program with the directive `RINGKV.REPLAY`, and returns its one reply.

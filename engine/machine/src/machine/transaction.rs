@@ -21,7 +21,7 @@ use super::command::{Program, decode};
 use super::keys::{Changes, Halt, Keys, Terms};
 use super::names::{BATCH, IF};
 use super::overlay::Overlay;
-use super::program::{Batch, directives_of};
+use super::program::{Batch, Directives};
 use super::{Machine, MachineEntry, Outcome, ReadError, Replies};
 use crate::width::usize_of;
 
@@ -170,7 +170,7 @@ impl Machine {
         prepared: Option<&Part>,
     ) -> Result<Ran, ReadError> {
         let mut commands = program.commands_in(&entry.payload).peekable();
-        let terms = self.terms(entry, program, directives_of(program, &mut commands).0);
+        let terms = self.terms(entry, program, Directives::take(program, &mut commands).space);
         let mut keys = Keys::new(self.batch_of(overlay, entry, program), terms);
         self.set_up(&mut keys, entry, program);
         if let Some(part) = prepared {

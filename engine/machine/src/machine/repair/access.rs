@@ -7,7 +7,7 @@ use crate::machine::command::{Op, Program, Session, StoredKeyBuf, decode, decode
 use crate::machine::directive::Space;
 use crate::machine::names::{BATCH, FLUSH, IF, RECORD};
 use crate::machine::pipeline::transaction_length;
-use crate::machine::program::directives_of;
+use crate::machine::program::Directives;
 use crate::machine::redis::table::{self, CommandFlags};
 use crate::machine::transaction::{Kind, Step, has_patterns};
 use crate::width::usize_of;
@@ -142,7 +142,7 @@ impl Request {
         }
         self.step = Step::logged(program);
         let mut commands = program.commands_in(payload).peekable();
-        let (space, script, replay) = directives_of(program, &mut commands);
+        let Directives { space, script, replay } = Directives::take(program, &mut commands);
         let is_batch = self.step.is_none() && commands.peek().is_some_and(|(_, args)| args[0] == BATCH);
         let is_limited = script.is_none() && replay.is_none() && !program.is_computed();
         self.limits = (is_limited && self.step.as_ref().is_none_or(|step| step.kind == Kind::Decide))

@@ -19,6 +19,7 @@ use crate::machine::directive::{self, REPLAY, Space};
 use crate::machine::garbage::stored;
 use crate::machine::keys::{Keys, Source};
 use crate::machine::names::RECORD;
+use crate::machine::program::Directives;
 use crate::machine::redis::integer;
 use crate::machine::redis::table::{self, CommandFlags};
 use crate::store::young::Key;
@@ -70,7 +71,7 @@ pub fn hold_in(payload: &Bytes) -> Option<(Database, bool)> {
 fn decode_hold(payload: &Bytes) -> Option<(Database, bool)> {
     let program = decode(payload).ok()?.program?;
     let mut commands = program.commands_in(payload).peekable();
-    let (space, _, replay) = crate::machine::program::directives_of(&program, &mut commands);
+    let Directives { space, replay, .. } = Directives::take(&program, &mut commands);
     let replay: Box<Replay> = replay.filter(|_| commands.peek().is_none())?;
     Some(((space, replay.namespace), replay.hold_ms > 0))
 }

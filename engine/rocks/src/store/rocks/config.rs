@@ -92,7 +92,6 @@ impl Default for ValuesConfig {
 
 /// The value files of a node, as the collector last saw them. A file that several replicas use counts once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ValueFileStats {
     /// Number of files.
     pub files: u64,
