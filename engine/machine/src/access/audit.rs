@@ -95,7 +95,8 @@ impl Audit {
         let mut state = self.state();
         state.denials += 1;
         match denial {
-            _ if *denial == Denial::CHANNEL => state.remember(source, "channel", b""),
+            Denial::Broadcast => state.remember(source, "command", b"client|tracking bcast"),
+            Denial::Channel => state.remember(source, "channel", b""),
             Denial::Command(name) => state.remember(source, "command", name.as_bytes()),
             Denial::Key(key) => state.remember(source, "key", key),
             Denial::AllKeys => state.remember(source, "key", b"*"),

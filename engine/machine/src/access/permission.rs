@@ -71,13 +71,10 @@ pub enum Denial {
     Database(u8),
     /// To add a node.
     Join,
-}
-
-impl Denial {
-    /// For a channel. This enum is public and cannot grow, so it is the denial of a name that no command has.
-    pub const CHANNEL: Denial = Denial::Command("(channel)");
-    /// For client tracking with `BCAST`, by a user that lacks a database.
-    const BROADCAST: Denial = Denial::Command("client|tracking bcast");
+    /// For a channel.
+    Channel,
+    /// For all databases, which client tracking with `BCAST` needs.
+    Broadcast,
 }
 
 impl fmt::Display for Denial {
@@ -85,8 +82,8 @@ impl fmt::Display for Denial {
         let lacks = "this user has no permissions to";
         match self {
             Denial::Login => f.write_str("the user or its password was removed, the user was disabled, or it has not logged in"),
-            _ if *self == Denial::CHANNEL => write!(f, "{lacks} access one of the channels used as arguments"),
-            _ if *self == Denial::BROADCAST => f.write_str("BCAST needs access to all databases, which this user lacks"),
+            Denial::Channel => write!(f, "{lacks} access one of the channels used as arguments"),
+            Denial::Broadcast => f.write_str("BCAST needs access to all databases, which this user lacks"),
             Denial::Command(name) => write!(f, "{lacks} run the '{name}' command"),
             Denial::Key(_) => write!(f, "{lacks} access one of the keys used as arguments"),
             Denial::AllKeys => write!(
@@ -197,12 +194,12 @@ impl User {
             // Functions belong to no database, and neither do channels.
             name if name.starts_with("function|") => return Ok(()),
             name if spec.flags.contains(CommandFlags::PUBSUB) => {
-                return self.denied_channel(name, args).map_or(Ok(()), |_| Err(Denial::CHANNEL));
+                return self.denied_channel(name, args).map_or(Ok(()), |_| Err(Denial::Channel));
             }
             // A broadcast names the changed keys of all databases. The connection leaves out those that the user may not read.
             "client|tracking" if args.iter().any(|arg| arg.eq_ignore_ascii_case(b"bcast")) => {
                 self.check("scan")?;
-                self.check_all_databases().or(Err(Denial::BROADCAST))?;
+                self.check_all_databases().or(Err(Denial::Broadcast))?;
             }
             "scan" => self.check_listing(scan_pattern(args))?,
             "keys" => self.check_listing(&args[1])?,

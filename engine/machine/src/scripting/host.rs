@@ -268,11 +268,13 @@ impl Host<'_> {
 
 fn words_of(denial: &Denial) -> &'static str {
     match denial {
-        denial if *denial == Denial::CHANNEL => "can't publish to the channel mentioned in the command",
+        Denial::Channel => "can't publish to the channel mentioned in the command",
         Denial::Key(_) | Denial::AllKeys | Denial::Database(_) => {
             "can't access at least one of the keys mentioned in the command arguments"
         }
-        Denial::Command(_) | Denial::Login | Denial::Join => "can't run this command or subcommand",
+        Denial::Command(_) | Denial::Broadcast | Denial::Login | Denial::Join => {
+            "can't run this command or subcommand"
+        }
     }
 }
 

@@ -351,12 +351,12 @@ fn new_commands_need_their_keys_and_channels() {
         ("+@all ~* db=0", "MOVE a 1", Err(Denial::Database(1))),
         ("~* +@all -@blocking", "BLPOP a 0", Err(Denial::Command("blpop"))),
         ("~* +@all", "PUBLISH a b", Ok(())),
-        ("~* +@all -del", "PUBLISH a b", Err(Denial::CHANNEL)),
-        ("~* +@all resetchannels", "SUBSCRIBE a", Err(Denial::CHANNEL)),
+        ("~* +@all -del", "PUBLISH a b", Err(Denial::Channel)),
+        ("~* +@all resetchannels", "SUBSCRIBE a", Err(Denial::Channel)),
         ("+@pubsub resetdbs &a*", "SPUBLISH ab c", Ok(())),
-        ("+@pubsub &a*", "SSUBSCRIBE ab b", Err(Denial::CHANNEL)),
+        ("+@pubsub &a*", "SSUBSCRIBE ab b", Err(Denial::Channel)),
         ("+@pubsub &a*", "PSUBSCRIBE a*", Ok(())),
-        ("+@pubsub &a*", "PSUBSCRIBE ab*", Err(Denial::CHANNEL)),
+        ("+@pubsub &a*", "PSUBSCRIBE ab*", Err(Denial::Channel)),
         ("+@pubsub", "SUNSUBSCRIBE a", Ok(())),
     ] {
         let (args, user) = (args(command), User::parse(rules).unwrap());

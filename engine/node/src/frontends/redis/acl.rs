@@ -168,7 +168,7 @@ fn dry_run(guard: &Guard, name: &[u8], args: &[Bytes]) -> Value {
         Ok(Err(Denial::Key(key))) => {
             bulk(format!("This user has no permissions to access the '{}' key", text(&key)))
         }
-        Ok(Err(denial)) if denial == Denial::CHANNEL => {
+        Ok(Err(Denial::Channel)) => {
             let channel = user.denied_channel(table::resolve(args).map_or("", |spec| &spec.name), args);
             bulk(format!(
                 "This user has no permissions to access the '{}' channel",
