@@ -254,9 +254,9 @@ fn every_binary_request_needs_a_login_and_a_permission() {
         let uses_key = ["Get", "Exists", "Scan", "Write", "Execute"].contains(&name);
         for (user, is_denied) in denied_users(uses_key, uses_key || name == "Count") {
             let frames = send(Some(&tls), Some(user));
-            assert!(decode_hello_reply(&frames[0]).unwrap().map.users.is_empty());
+            assert!(decode_hello_reply(&frames[0]).unwrap().map.entries().is_empty());
             match decode_reply(&frames[1]).unwrap().result {
-                Ok(Answer::ClusterMap(map)) => assert_eq!(map.users.is_empty(), is_denied, "{user}"),
+                Ok(Answer::ClusterMap(map)) => assert_eq!(map.entries().is_empty(), is_denied, "{user}"),
                 result => assert_eq!(
                     matches!(result, Err(Refusal::Denied { .. })),
                     is_denied,

@@ -3,6 +3,10 @@
 //! **Invariant**: a [`RoutingTable`] owns a checked map: slot ranges do not overlap, ids are unique, every
 //! replica names a node of the map, every leader one of the shard's replicas.
 
+mod settings;
+
+pub use settings::{BackupRecord, SettingChange, Settings};
+
 pub use crate::protocol::{decode_map, encode_map};
 use crate::slot::{SLOT_COUNT, slot_of};
 use crate::version::Level;
@@ -14,7 +18,7 @@ use std::sync::Arc;
 pub const META_SHARD: u32 = 0;
 
 /// Nodes, their addresses and cores, and the shards with their slots and replicas; versioned by an epoch.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterMap {
     /// Rises by one with each change. A change of leaders alone does not count.
     pub epoch: u64,
@@ -23,11 +27,11 @@ pub struct ClusterMap {
     /// All shards, the meta shard among them.
     pub shards: Vec<ShardInfo>,
     /// The feature level: no node uses anything that nodes of this level do not know. It never falls.
-    #[serde(default, skip_serializing_if = "Level::is_lowest")]
     pub level: Level,
     /// The users, by name. A client gets them only if it may list the users.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: Arc<BTreeMap<String, UserInfo>>,
+    /// The settings. A client gets them with the users, and in the answers to operators.
+    pub settings: Arc<Settings>,
 }
 
 /// One user.

@@ -157,6 +157,7 @@ fn map() -> ClusterMap {
         shards: vec![shard],
         level: Level(1),
         users: Default::default(),
+        settings: Default::default(),
     }
 }
 

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use engine_base::width::usize_of;
-use engine_machine::cluster::backup::{ENTRY, Registration};
+use engine_machine::cluster::backup::Registration;
 use engine_machine::cluster::level::Level;
 use engine_machine::cluster::tag;
-use net::map::{SlotRange, UserInfo};
+use net::map::{Settings, SlotRange, UserInfo};
 use net::slot::SLOT_COUNT;
 use raft::{Entry, EntryKind};
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ use crate::names::BaseName;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// These three are from the cluster map. Its settings are among its users.
+    /// These three are from the cluster map. The last are its [entries](net::map::ClusterMap::entries).
     pub epoch: u64,
     pub level: Level,
     pub users: Arc<BTreeMap<String, UserInfo>>,
@@ -104,7 +104,7 @@ impl Header {
     }
 
     fn registration(&self) -> Option<Registration> {
-        serde_json::from_str(&self.users.get(ENTRY)?.rules).ok()
+        serde_json::from_str(&Settings::split((*self.users).clone()).1.backup?.registration).ok()
     }
 
     /// Drops the chains that `is_unwanted` selects, so that a process which continues this header copies their shards again.

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use engine_base::config::Config;
 use engine_machine::cluster::recovery::{first_index, first_index_without_clock};
 use engine_machine::cluster::timeline::Timeline;
-use engine_machine::cluster::{backup, placement, removed, replicas, settings};
-use net::map::ClusterMap;
+use engine_machine::cluster::{placement, replicas};
+use net::map::{ClusterMap, Settings};
 use serde::{Deserialize, Serialize};
 
 use crate::header::{Cut, Header};
@@ -74,13 +74,13 @@ impl Plan {
             Some(since_us) => plan.start.max(highest.saturating_add(since_us).saturating_add(1)),
             None => first_index_without_clock(highest, written_us),
         };
-        let mut entries =
-            if keeps_users { (*header.users).clone() } else { settings::without_users(&header.users) };
-        entries.remove(backup::ENTRY);
+        let (mut users, mut settings) = Settings::split((*header.users).clone());
+        settings.backup = None;
         if !keeps_users {
-            entries.remove(removed::ENTRY);
+            users.clear();
+            settings.removed_nodes.clear();
         }
-        plan.map.users = Arc::new(entries);
+        (plan.map.users, plan.map.settings) = (Arc::new(users), Arc::new(settings));
         (plan.map.epoch, plan.map.level) = (header.epoch.saturating_add(1), header.level);
         // The number of replicas belongs to the new nodes, like the placement.
         let chosen = Some(config.cluster.replicas).filter(|count| *count > 0);

@@ -17,8 +17,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
 
 use engine_base::width::{u64_of, usize_of};
+use engine_machine::cluster::backup::Registration;
 use engine_machine::cluster::backup::wire::{Ask, Told};
-use engine_machine::cluster::backup::{ENTRY, Registration};
 use engine_machine::machine::command::SplitEntry;
 use net::ClientError;
 use net::map::ClusterMap;
@@ -288,9 +288,9 @@ impl Shipper {
                     && map.epoch >= self.map.epoch
                     && let Some((registration, _)) = Registration::of(&map)
                 {
-                    let [new, old] =
-                        [&map, &self.map].map(|it| it.users.iter().filter(|(name, _)| *name != ENTRY));
-                    self.is_changed |= !new.eq(old);
+                    let [new, old] = [&map, &self.map]
+                        .map(|it| net::map::Settings { backup: None, ..(*it.settings).clone() });
+                    self.is_changed |= new != old || map.users != self.map.users;
                     (self.map, self.asked_ms) = (map, asked_ms(&registration));
                 }
             }
@@ -459,9 +459,8 @@ impl Shipper {
             first_ms,
             last_ms,
         };
-        let ClusterMap { epoch, level, users, .. } = &self.map;
-        let header =
-            Header { epoch: *epoch, level: *level, users: users.clone(), cuts, ..self.header.clone() };
+        let (epoch, level, users) = (self.map.epoch, self.map.level, self.map.entries().into());
+        let header = Header { epoch, level, users, cuts, ..self.header.clone() };
         let lasts: Vec<_> = header.shards.iter().map(|shard| shard.last).collect();
         let entries = (1..).zip(&mut self.tails).filter(|(_, tail)| !tail.entries.is_empty());
         let entries = entries.map(|(shard, tail)| (shard, Section::Entries(take(&mut tail.entries))));

@@ -10,7 +10,9 @@ use super::{
 use crate::credentials::Login;
 use crate::frame::{Frame, FrameKind};
 use crate::generated::{client as wire, frame as wire_frame};
-use crate::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange, Split, UserInfo};
+use crate::map::{
+    ClusterMap, NodeInfo, ReplicaInfo, Settings, ShardInfo, ShardPlan, SlotRange, Split, UserInfo,
+};
 use crate::types::{Limits, Value};
 use crate::version::{Level, Versions};
 use std::sync::Arc;
@@ -250,12 +252,14 @@ fn cluster_map(map: &wire::ClusterMap<'_>) -> Result<ClusterMap, DecodeError> {
     let users = map.users().into_iter().flatten().map(|user| {
         (user.name().to_owned(), UserInfo { created: user.created(), rules: user.rules().to_owned() })
     });
+    let (users, settings) = Settings::split(users.collect());
     Ok(ClusterMap {
         epoch: map.epoch(),
         nodes: nodes.collect(),
         shards: shards.collect::<Result<_, DecodeError>>()?,
         level: Level(map.level()),
-        users: Arc::new(users.collect()),
+        users: Arc::new(users),
+        settings: Arc::new(settings),
     })
 }
 

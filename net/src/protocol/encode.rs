@@ -302,7 +302,7 @@ fn mutation(mutation: &Mutation) -> wire::Mutation {
 pub(super) fn cluster_map(builder: &mut Builder, map: &ClusterMap) -> WIPOffset<wire::ClusterMap<'static>> {
     let nodes: Vec<_> = map.nodes.iter().map(|node| node_info(builder, node)).collect();
     let shards: Vec<_> = map.shards.iter().map(|shard| shard_info(builder, shard)).collect();
-    let users: Vec<_> = map.users.iter().map(|(name, user)| user_info(builder, name, user)).collect();
+    let users: Vec<_> = map.entries().iter().map(|(name, user)| user_info(builder, name, user)).collect();
     let args = wire::ClusterMapArgs {
         epoch: map.epoch,
         nodes: Some(builder.create_vector(&nodes)),

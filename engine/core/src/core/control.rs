@@ -209,7 +209,7 @@ impl Control {
     ) -> bool {
         assert!(self.under_way.is_none(), "only one change of the map is in progress at a time");
         let epoch = self.topology.as_ref().map_or(facts.map.epoch, |topology| topology.map().epoch + 1);
-        let is_of_user = matches!(&what, ChangeKind::SetUser { name, .. } if crate::cluster::settings::name_of(name).is_none());
+        let is_of_user = matches!(&what, ChangeKind::SetUser { .. });
         let payload = Change { epoch, what }.encode();
         let Ok((_, index)) = shards.replica_mut(META_SHARD).raft.propose(payload) else { return false };
         self.under_way = Some(Proposed { index, epoch, waiter, is_of_user });

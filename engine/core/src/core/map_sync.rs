@@ -22,7 +22,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use net::map::{ClusterMap, META_SHARD, ReplicaInfo, UserInfo, decode_map, encode_map};
+use net::map::{ClusterMap, META_SHARD, ReplicaInfo, Settings, UserInfo, decode_map, encode_map};
 use net::peer::{GroupBody, MapChange, ShardReport};
 use raft::Nanos;
 use raft::mutation::Mutation;
@@ -252,12 +252,12 @@ impl Core {
         }
         // Reports may have arrived for shards that this core did not know before.
         self.shards.numbers().for_each(|shard| self.follow_group(shard));
-        self.publish_map(MapNews::Whole(map.clone()), former.epoch, &former.users);
+        self.publish_map(MapNews::Whole(map.clone()), former.epoch, (&former.users, &former.settings));
     }
 
     /// Applies those changes that this core's map lacks, up to the first that does not apply.
     pub(super) fn take(&mut self, changes: &[Change]) -> Result<(), ChangeError> {
-        let (former, users) = (self.map.epoch, self.map.users.clone());
+        let (former, users, settings) = (self.map.epoch, self.map.users.clone(), self.map.settings.clone());
         let mut taken = Vec::new();
         let mut result = Ok(());
         for change in changes.iter().filter(|change| change.epoch > former) {
@@ -280,7 +280,7 @@ impl Core {
         }
         if !taken.is_empty() {
             tracing::info!(from = former, to = self.map.epoch, "the cluster map changed");
-            self.publish_map(MapNews::Changes(taken.into()), former, &users);
+            self.publish_map(MapNews::Changes(taken.into()), former, (&users, &settings));
         }
         result
     }
@@ -307,10 +307,16 @@ impl Core {
         }
     }
 
-    /// Publishes this core's newer map. The former one had the epoch `former` and these users.
-    fn publish_map(&mut self, news: MapNews, former: u64, before: &BTreeMap<String, UserInfo>) {
+    /// Publishes this core's newer map. The former one had the epoch `former` and these users and settings.
+    fn publish_map(
+        &mut self,
+        news: MapNews,
+        former: u64,
+        (before, settings): (&BTreeMap<String, UserInfo>, &Settings),
+    ) {
         let (epoch, after) = (self.map.epoch, &*self.map.users);
-        let narrows = (before != after).then(|| users::narrows(before, after, self.config.protection));
+        let narrows = (before != after || *settings != *self.map.settings)
+            .then(|| users::narrows(before, after, self.config.protection));
         // A whole map does not show what has happened since the former one.
         let is_whole = matches!(news, MapNews::Whole(_));
         self.control.revocations.on_map(former, epoch, is_whole.then_some(true).or(narrows));

@@ -26,7 +26,6 @@ use raft::mutation::Mutation;
 
 use crate::access::Guard;
 use crate::access::users::{ADMIN, DEFAULT};
-use crate::cluster::settings;
 use crate::config::Protection;
 
 /// Time for which the users stay current without a check. It ends by itself if the process stands still.
@@ -101,7 +100,7 @@ impl UserWatch {
     }
 
     fn check(&mut self, guard: &Guard, map: &ClusterMap, receives_maps: bool, now_ms: u64) -> Next {
-        let needs_no_check = is_open(self.protection, map) && has_only_settings(&self.trusted);
+        let needs_no_check = is_open(self.protection, map) && self.trusted.is_empty();
         let mut until_ms = now_ms + CURRENT_MS;
         match self.phase {
             Phase::Current if needs_no_check => until_ms = u64::MAX,
@@ -158,16 +157,12 @@ pub fn doubt(guard: &Guard, protection: Protection, map: &ClusterMap) {
 
 /// True if any client may do anything.
 fn is_open(protection: Protection, map: &ClusterMap) -> bool {
-    protection == Protection::None && has_only_settings(&map.users)
-}
-
-fn has_only_settings(users: &Users) -> bool {
-    settings::users(users).next().is_none()
+    protection == Protection::None && map.users.is_empty()
 }
 
 /// True if a request that `before` allows may not be allowed by `after`. The built-in users exist without an entry.
 fn revokes(before: &Users, after: &Users) -> bool {
-    let mut names = settings::users(before).map(|(name, _)| name.as_str()).chain([DEFAULT, ADMIN]);
+    let mut names = before.keys().map(String::as_str).chain([DEFAULT, ADMIN]);
     names.any(|name| before.get(name) != after.get(name))
 }
 

@@ -135,8 +135,10 @@ impl Client {
         if let Some((map, keeps_settings)) = map
             && self.caller.borrow_mut().user().is_none_or(|user| user.check("acl|list").is_err())
         {
-            let settings = keeps_settings.then(|| crate::cluster::settings::without_users(&map.users));
-            map.users = Arc::new(settings.unwrap_or_default());
+            map.users = Arc::default();
+            if !keeps_settings {
+                map.settings = Arc::default();
+            }
         }
     }
 }
@@ -532,7 +534,7 @@ pub(super) fn greeting(node: u64, core: u32, limits: &Limits, map: ClusterMap) -
         key_bytes_max: limits.key_bytes_max,
         value_bytes_max: limits.value_bytes_max,
         frame_bytes_max: Some(limits.frame_bytes_max),
-        map: ClusterMap { users: Arc::default(), ..map },
+        map: ClusterMap { users: Arc::default(), settings: Arc::default(), ..map },
     }
 }
 

@@ -13,8 +13,8 @@ use net::protocol::Refusal;
 
 use super::permission;
 use super::rules::User;
+use crate::cluster::level;
 use crate::cluster::topology::ChangeKind;
-use crate::cluster::{level, settings};
 use crate::config::Protection;
 
 /// The user of clients that do not log in.
@@ -130,7 +130,7 @@ pub fn remove(map: &ClusterMap, protection: Protection, name: &str) -> Result<Ch
     let is_kept = matches!(protection, Protection::Tls { .. })
         && map.level >= level::STRICT_USERS
         && !forgets_removed(map);
-    let count = settings::users(&map.users).filter(|(_, info)| is_removed(info)).count();
+    let count = map.users.values().filter(|info| is_removed(info)).count();
     let rules = if count + 1 < REMOVED_MAX { REMOVED } else { REMOVED_LAST };
     let user = is_kept.then(|| UserInfo { created: 0, rules: rules.to_owned() });
     Ok(ChangeKind::SetUser { name: name.to_owned(), user })
@@ -142,7 +142,7 @@ pub fn is_removed(info: &UserInfo) -> bool {
 }
 
 fn forgets_removed(map: &ClusterMap) -> bool {
-    settings::users(&map.users).any(|(_, info)| info.rules == REMOVED_LAST)
+    map.users.values().any(|info| info.rules == REMOVED_LAST)
 }
 
 /// Checks a user against the entries of removed ones. If it `is_added` by `ringkv user add`, it must have a way to log in.
@@ -197,11 +197,7 @@ fn find(map: &ClusterMap, protection: Protection, name: &str) -> Option<UserInfo
 
 fn find_in(users: &BTreeMap<String, UserInfo>, protection: Protection, name: &str) -> Option<UserInfo> {
     let initial = || Some(UserInfo { created: 0, rules: built_in(name, protection)?.to_owned() });
-    users
-        .get(name)
-        .filter(|it| settings::name_of(name).is_none() && !is_removed(it))
-        .cloned()
-        .or_else(initial)
+    users.get(name).filter(|it| !is_removed(it)).cloned().or_else(initial)
 }
 
 /// Returns the rules of a built-in user that was never changed.

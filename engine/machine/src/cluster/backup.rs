@@ -1,11 +1,11 @@
 //! The backup of a cluster, as its map records it. [`wire`] has the requests of a backup process.
 //!
-//! The record is stored like a [setting](super::settings). It makes leaders keep their logs, and it fences earlier backup
+//! The record makes leaders keep their logs, and it fences earlier backup
 //! processes: the epoch in which a process has registered is its **owner** number.
 
 pub mod wire;
 
-use net::map::{ClusterMap, UserInfo};
+use net::map::{BackupRecord, ClusterMap, SettingChange};
 use net::protocol::{ClusterOp, Refusal};
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +14,6 @@ use super::topology::ChangeKind;
 
 /// The name under which a registration is assigned.
 pub const NAME: &str = "backup";
-/// Its name among the users of a map.
-pub const ENTRY: &str = ":backup";
 const OFF: &str = "off";
 /// The prefix of a value that only changes the record of the present owner.
 const UPDATE: &str = "update ";
@@ -55,8 +53,8 @@ impl Registration {
 
     /// Returns the registration in a map, and its owner number.
     pub fn of(map: &ClusterMap) -> Option<(Registration, u64)> {
-        let entry = map.users.get(ENTRY)?;
-        Some((serde_json::from_str(&entry.rules).ok()?, entry.created))
+        let record = map.settings.backup.as_ref()?;
+        Some((serde_json::from_str(&record.registration).ok()?, record.owner))
     }
 
     /// Returns the owner number of the process for which leaders keep their logs.
@@ -86,9 +84,9 @@ impl Registration {
 
 /// Returns the change of the map that an assignment of [`NAME`] causes, if any.
 pub(super) fn change(map: &ClusterMap, value: &str) -> Result<Option<ChangeKind>, Refusal> {
-    let entry = |user| Some(ChangeKind::SetUser { name: ENTRY.to_owned(), user });
+    let entry = |record| Some(ChangeKind::Set(SettingChange::Backup(record)));
     if value == OFF {
-        return Ok(entry(None).filter(|_| map.users.contains_key(ENTRY)));
+        return Ok(entry(None).filter(|_| map.settings.backup.is_some()));
     }
     let update = value.strip_prefix(UPDATE);
     let Ok(mut new) = serde_json::from_str::<Registration>(update.unwrap_or(value)) else {
@@ -97,11 +95,11 @@ pub(super) fn change(map: &ClusterMap, value: &str) -> Result<Option<ChangeKind>
     let (known, owner) = Registration::of(map).unzip();
     // A backup to a new location may fail, and the last one is still there.
     new.restorable_ms = new.restorable_ms.max(known.map_or(0, |it| it.restorable_ms));
-    if let Some((known, created)) = known.zip(owner).filter(|(it, _)| it.process == new.process) {
+    if let Some((known, owner)) = known.zip(owner).filter(|(it, _)| it.process == new.process) {
         // The process and the commands that wait for it send updates at the same time.
         (new.asked_ms, new.checked_ms) =
             (new.asked_ms.max(known.asked_ms), new.checked_ms.max(known.checked_ms));
-        return Ok(entry(Some(UserInfo { created, rules: new.text() })).filter(|_| known != new));
+        return Ok(entry(Some(BackupRecord { owner, registration: new.text() })).filter(|_| known != new));
     }
     let why = match (known, new.mode) {
         _ if update.is_some() => return Ok(None),
@@ -112,7 +110,7 @@ pub(super) fn change(map: &ClusterMap, value: &str) -> Result<Option<ChangeKind>
         (Some(Registration { mode: Mode::Continuous, backup, .. }), _) if backup != new.backup => {
             "the cluster has a continuous backup to another location; end that with `ringkv backup stop` first"
         }
-        _ => return Ok(entry(Some(UserInfo { created: map.epoch + 1, rules: new.text() }))),
+        _ => return Ok(entry(Some(BackupRecord { owner: map.epoch + 1, registration: new.text() }))),
     };
     Err(Refusal::Conflict { why: why.to_owned() })
 }
@@ -179,7 +177,7 @@ mod tests {
         assert_eq!([611, 610].map(|id| send(map, &later(id).update())), [Ok(Some(2)), Ok(Some(2))]);
         assert_eq!(Registration::of(map).unwrap().0, later(611), "the other process is fenced");
         assert_eq!(register(map, None), Ok(None));
-        assert!(map.users.is_empty());
+        assert!(map.entries().is_empty());
     }
 
     #[test]

@@ -8,19 +8,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use net::map::{ClusterMap, UserInfo};
+use net::map::{ClusterMap, SettingChange};
 
 use super::level::STRICT_USERS;
 use super::topology::{ChangeKind, Topology};
 use crate::config::Protection;
 
-/// The entry of the map with the ids, separated by commas. It is stored like a [setting](super::settings).
-pub const ENTRY: &str = ":removed-nodes";
-
 /// Returns the nodes whose certificates are revoked. Without TLS there are none, because all nodes share their credentials.
 pub fn revoked(map: &ClusterMap, protection: Protection) -> BTreeSet<u64> {
     let has_tls = matches!(protection, Protection::Tls { .. });
-    listed(map).filter(|node| has_tls && map.node(*node).is_none()).collect()
+    map.settings.removed_nodes.iter().copied().filter(|node| has_tls && map.node(*node).is_none()).collect()
 }
 
 /// Returns the reason why the certificate of a removed node is refused. Its holder learns of the removal from this text.
@@ -30,8 +27,8 @@ pub fn refusal(node: u64) -> String {
 
 /// Puts a node on the list. Below level 9 a map has none.
 pub(super) fn record(map: &mut ClusterMap, node: u64) {
-    if let Some(entry) = extended(map, [node]) {
-        Arc::make_mut(&mut map.users).insert(ENTRY.to_owned(), entry);
+    if map.level >= STRICT_USERS {
+        Arc::make_mut(&mut map.settings).removed_nodes.insert(node);
     }
 }
 
@@ -41,21 +38,10 @@ pub fn record_earlier(topology: &Topology) -> Option<ChangeKind> {
         ChangeKind::RemoveNode { node } => Some(node),
         _ => None,
     });
-    let entry = extended(topology.map(), nodes)?;
-    Some(ChangeKind::SetUser { name: ENTRY.to_owned(), user: Some(entry) })
-}
-
-fn listed(map: &ClusterMap) -> impl Iterator<Item = u64> {
-    map.users.get(ENTRY).into_iter().flat_map(|entry| entry.rules.split(',')).filter_map(|id| id.parse().ok())
-}
-
-/// Returns the entry with these nodes added; `None` if the map must stay as it is.
-fn extended(map: &ClusterMap, nodes: impl IntoIterator<Item = u64>) -> Option<UserInfo> {
-    let mut all: BTreeSet<u64> = listed(map).collect();
-    let count = all.len();
-    all.extend(nodes);
-    (all.len() > count && map.level >= STRICT_USERS)
-        .then(|| UserInfo { created: 0, rules: Vec::from_iter(all.iter().map(u64::to_string)).join(",") })
+    let map = topology.map();
+    let all: BTreeSet<u64> = nodes.chain(map.settings.removed_nodes.iter().copied()).collect();
+    (all != map.settings.removed_nodes && map.level >= STRICT_USERS)
+        .then_some(ChangeKind::Set(SettingChange::RemovedNodes(all)))
 }
 
 #[cfg(test)]
@@ -83,7 +69,7 @@ mod tests {
     fn nodes_are_revoked_from_their_removal_until_they_are_added_again() {
         let mut topology = Topology::new(founding(), [].into()).unwrap();
         add_and_remove(&mut topology, 4);
-        assert!(topology.map().users.is_empty(), "earlier releases must get the same map");
+        assert!(topology.map().entries().is_empty(), "earlier releases must get the same map");
         assert_eq!(record_earlier(&topology), None);
 
         apply(&mut topology, ChangeKind::RaiseLevel { level: STRICT_USERS, replicas: None });

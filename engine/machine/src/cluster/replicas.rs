@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use net::map::{ClusterMap, ShardInfo, UserInfo};
+use net::map::{ClusterMap, SettingChange, ShardInfo};
 
 use super::level::GROWING_REPLICAS;
 use super::placement::copies;
@@ -19,21 +19,12 @@ use crate::width::usize_of;
 
 /// The least number that survives the failure of a node. Each further replica makes all writes slower.
 pub const DEFAULT: u32 = 3;
-/// The entry of the map with the chosen number. It is stored like a [setting](super::settings).
-pub const ENTRY: &str = ":replicas";
-
-/// Returns the number that the operator has chosen.
-pub(super) fn chosen(map: &ClusterMap) -> Option<u32> {
-    map.users.get(ENTRY)?.rules.parse().ok()
-}
 
 /// Stores the operator's choice, or removes it. Below level 9 a map has none.
 pub fn choose(map: &mut ClusterMap, count: Option<u32>) {
     let count = count.filter(|_| map.level >= GROWING_REPLICAS);
-    if count != chosen(map) {
-        let entries = Arc::make_mut(&mut map.users);
-        entries.remove(ENTRY);
-        entries.extend(count.map(|it| (ENTRY.to_owned(), UserInfo { created: 0, rules: it.to_string() })));
+    if count != map.settings.replicas {
+        Arc::make_mut(&mut map.settings).replicas = count;
     }
 }
 
@@ -45,7 +36,7 @@ pub fn chosen_earlier(topology: &Topology, configured: u32) -> Option<u32> {
     let least = |map: &ClusterMap| map.shards.iter().map(|shard| shard.plan.copies).min();
     let (count, first) = (least(topology.map())?, topology.base());
     let was_set =
-        topology.changes().any(|it| matches!(&it.what, ChangeKind::SetUser { name, .. } if name == ENTRY));
+        topology.changes().any(|it| matches!(&it.what, ChangeKind::Set(SettingChange::Replicas(_))));
     // By default, each founder gets a replica.
     let began_with_fewer = first.epoch == 1 && usize_of(least(first)?) < first.nodes.len();
     (count < DEFAULT && (configured == count || was_set || began_with_fewer)).then_some(count)
@@ -58,7 +49,7 @@ pub fn staying(map: &ClusterMap) -> u32 {
 }
 
 fn goal(map: &ClusterMap) -> u32 {
-    chosen(map).unwrap_or(DEFAULT)
+    map.settings.replicas.unwrap_or(DEFAULT)
 }
 
 /// True if [`grow`] may change shards when the map gets another node.
@@ -92,7 +83,7 @@ pub(super) fn shrink(map: &mut ClusterMap) {
         return;
     }
     let before = map.shards.iter().map(|shard| shard.plan.copies).min().unwrap_or(0);
-    if before > count.max(goal(map)) && chosen(map).is_none() {
+    if before > count.max(goal(map)) && map.settings.replicas.is_none() {
         choose(map, Some(before));
     }
     for ShardInfo { plan, .. } in &mut map.shards {

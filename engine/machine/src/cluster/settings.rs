@@ -1,16 +1,11 @@
 //! Settings of the whole cluster, which operators change while it runs.
 //!
-//! The map and its changes are released types that cannot grow. So a setting is stored like a user whose name begins with a
-//! colon, which no user's name does, and whose rules are the value as text. That replicates, distributes, saves and recovers
-//! it with the map. Only this module knows that form.
-//!
 //! To add a setting, add it to [`ALL`] with the next feature level. A setting at its default has no entry. So a default must
 //! keep the behaviour of earlier releases, and must never change.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use net::map::{ClusterMap, META_SHARD, ShardInfo, UserInfo};
+use net::map::{ClusterMap, META_SHARD, SettingChange, ShardInfo};
 use net::notation;
 use net::protocol::{AddedOp, ClusterOp, Refusal};
 use raft::mutation::Mutation;
@@ -23,7 +18,6 @@ use super::replicas;
 use super::topology::{ChangeError, ChangeKind};
 use crate::width::usize_of;
 
-const PREFIX: char = ':';
 pub const OFF: &str = "off";
 /// Limit on the length of a value.
 const VALUE_BYTES_MAX: usize = 256;
@@ -31,7 +25,7 @@ const VALUE_BYTES_MAX: usize = 256;
 /// The feature level from which a map may have settings.
 pub const LEVEL: Level = level::REDIS_LIMITS;
 
-/// The name under which the number of replicas is set. It has no entry, because the plan of each shard has that number.
+/// The name under which the number of replicas is set. The plan of each shard has that number.
 pub const REPLICAS: &str = "replicas";
 
 /// A setting.
@@ -129,7 +123,7 @@ fn nanoseconds(text: &str) -> Result<u64, String> {
 impl Setting {
     /// Returns the value as the operator wrote it, or the default.
     pub fn text<'a>(&self, map: &'a ClusterMap) -> &'a str {
-        map.users.get(&entry_name(self.name)).map_or(self.default, |entry| &entry.rules)
+        map.settings.values.get(self.name).map_or(self.default, String::as_str)
     }
 
     /// Returns the value; `None` if the setting is off.
@@ -155,29 +149,6 @@ impl Setting {
             _ => Ok(()),
         }
     }
-}
-
-fn entry_name(name: &str) -> String {
-    format!("{PREFIX}{name}")
-}
-
-/// Returns the name of the setting that an entry among the users of a map is; `None` for a user.
-pub fn name_of(entry: &str) -> Option<&str> {
-    entry.strip_prefix(PREFIX)
-}
-
-/// Returns the users among the entries of a map.
-pub fn users(entries: &BTreeMap<String, UserInfo>) -> impl Iterator<Item = (&String, &UserInfo)> {
-    entries.iter().filter(|(name, _)| name_of(name).is_none())
-}
-
-/// Returns the other entries: the settings, and the record of a backup.
-pub fn without_users(entries: &BTreeMap<String, UserInfo>) -> BTreeMap<String, UserInfo> {
-    entries
-        .iter()
-        .filter(|(name, _)| name_of(name).is_some())
-        .map(|(name, it)| (name.clone(), it.clone()))
-        .collect()
 }
 
 /// An operator's request to change a setting, or the number of replicas.
@@ -238,18 +209,19 @@ impl Assignment {
             let why = format!("no node has the zone `{zone}`; `ringkv admin map` shows the zones");
             return Err(Refusal::Invalid { why });
         }
-        Ok((setting.text(map) != self.value).then(|| entry(setting.name, value)))
+        let change = SettingChange::Value { name: setting.name.to_owned(), text: value.map(str::to_owned) };
+        Ok((setting.text(map) != self.value).then_some(ChangeKind::Set(change)))
     }
 
     fn change_replicas(&self, map: &ClusterMap, answering: usize) -> Result<Option<ChangeKind>, Refusal> {
-        let Some(count) = replica_count(&self.value) else {
+        let Some(count) = self.value.parse::<u32>().ok().filter(|count| *count > 0) else {
             return Err(Refusal::Invalid { why: "the number of replicas must be 1 or more".to_owned() });
         };
         let wanted = usize_of(count);
         if map.shards.iter().all(|shard| shard.plan.copies == count && copies(&shard.plan) == wanted) {
             // The choice keeps the number from rising when nodes join.
-            let is_new = map.level >= level::GROWING_REPLICAS && replicas::chosen(map) != Some(count);
-            return Ok(is_new.then(|| entry(REPLICAS, Some(&count.to_string()))));
+            let is_new = map.level >= level::GROWING_REPLICAS && map.settings.replicas != Some(count);
+            return Ok(is_new.then(|| ChangeKind::Set(SettingChange::Replicas(count))));
         }
         if answering < wanted {
             let why = format!(
@@ -264,17 +236,8 @@ impl Assignment {
             );
             return Err(Refusal::Conflict { why });
         }
-        Ok(Some(entry(REPLICAS, Some(&count.to_string()))))
+        Ok(Some(ChangeKind::Set(SettingChange::Replicas(count))))
     }
-}
-
-fn replica_count(text: &str) -> Option<u32> {
-    text.parse().ok().filter(|count| *count > 0)
-}
-
-fn entry(name: &str, value: Option<&str>) -> ChangeKind {
-    let user = value.map(|value| UserInfo { created: 0, rules: value.to_owned() });
-    ChangeKind::SetUser { name: entry_name(name), user }
 }
 
 /// Refuses a setting that a node of the cluster may not know.
@@ -290,9 +253,10 @@ pub fn check_level(map: &ClusterMap, needed: Level) -> Result<(), Refusal> {
 }
 
 /// Sets the number of replicas of all shards, and removes the pins to another number of nodes.
-pub(super) fn set_replicas(map: &mut ClusterMap, entry: Option<&UserInfo>) -> Result<(), ChangeError> {
-    let count = entry.and_then(|entry| replica_count(&entry.rules));
-    let count = count.ok_or(ChangeError::Nonsense("the number of replicas must be 1 or more"))?;
+pub(super) fn set_replicas(map: &mut ClusterMap, count: u32) -> Result<(), ChangeError> {
+    if count == 0 {
+        return Err(ChangeError::Nonsense("the number of replicas must be 1 or more"));
+    }
     for ShardInfo { id, plan, .. } in &mut map.shards {
         if *id != META_SHARD || !Mutation::MetaKeepsReplicas.is_active() {
             plan.copies = count;
@@ -338,7 +302,7 @@ mod tests {
         assert_eq!(assign(&mut map, &Assignment::new("split-bytes", " 32GiB")), Ok(false));
         assert_eq!((SPLIT_BYTES.get(&map), SPLIT_BYTES.text(&map)), (Some(32 << 30), "32GiB"));
         assert_eq!(assign(&mut map, &Assignment::new("split-bytes", "off")), Ok(true));
-        assert!(map.users.is_empty());
+        assert!(map.entries().is_empty());
     }
 
     #[test]
@@ -379,7 +343,7 @@ mod tests {
         assert_eq!(assign(&mut map, &unconfirmed(3)), Ok(true));
         let plans: Vec<_> = map.shards.iter().map(|shard| (shard.plan.copies, shard.plan.pinned)).collect();
         assert_eq!(plans, [(3, false), (3, true), (3, false)]);
-        assert!(map.users.is_empty());
+        assert!(map.entries().is_empty());
     }
 
     #[test]

@@ -15,8 +15,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use net::map::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange, Split, UserInfo};
-use serde::{Deserialize, Serialize};
+use net::map::{
+    ClusterMap, NodeInfo, ReplicaInfo, SettingChange, ShardInfo, ShardPlan, SlotRange, Split, UserInfo,
+};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use thiserror::Error;
 
@@ -42,7 +44,21 @@ pub struct Change {
     /// Epoch that the change creates.
     pub epoch: u64,
     /// The change itself.
+    #[serde(serialize_with = "encode_kind", deserialize_with = "decode_kind")]
     pub what: ChangeKind,
+}
+
+/// In the log, a [`ChangeKind::Set`] is the change of an entry among the users.
+fn encode_kind<S: Serializer>(what: &ChangeKind, serializer: S) -> Result<S::Ok, S::Error> {
+    let ChangeKind::Set(change) = what else { return what.serialize(serializer) };
+    let (name, user) = change.entry();
+    ChangeKind::SetUser { name, user }.serialize(serializer)
+}
+
+fn decode_kind<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ChangeKind, D::Error> {
+    let what = ChangeKind::deserialize(deserializer)?;
+    let ChangeKind::SetUser { name, user } = &what else { return Ok(what) };
+    Ok(SettingChange::of_entry(name, user.as_ref()).map_or(what, ChangeKind::Set))
 }
 
 /// Desired placement of a shard.
@@ -103,13 +119,16 @@ pub enum ChangeKind {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replicas: Option<u32>,
     },
-    /// Create, replace or remove a user. A name that begins with a colon is that of a setting of the cluster.
+    /// Create, replace or remove a user.
     SetUser {
         /// The name.
         name: String,
         /// The user; `None` removes it.
         user: Option<UserInfo>,
     },
+    /// Change a setting or a record of the cluster. Only a whole [`Change`] can encode it.
+    #[serde(skip)]
+    Set(SettingChange),
 }
 
 /// Reasons why a change does not fit the map.
@@ -167,7 +186,7 @@ impl Change {
         match &self.what {
             ChangeKind::RaiseLevel { level, .. } => *level,
             ChangeKind::Found(map) => map.level,
-            ChangeKind::SetUser { name, .. } if settings::name_of(name).is_some() => settings::LEVEL,
+            ChangeKind::Set(_) => settings::LEVEL,
             ChangeKind::SetUser { .. } => level::USERS,
             _ => Level(0),
         }
@@ -203,9 +222,8 @@ impl Change {
                 }
                 replicas::grow(map);
             }
-            ChangeKind::SetUser { name, user } if name == replicas::ENTRY => {
-                settings::set_replicas(map, user.as_ref())?;
-            }
+            ChangeKind::Set(SettingChange::Replicas(count)) => settings::set_replicas(map, *count)?,
+            ChangeKind::Set(change) => Arc::make_mut(&mut map.settings).apply(change.clone()),
             ChangeKind::SetUser { name, user } => {
                 let users = Arc::make_mut(&mut map.users);
                 users.remove(name);

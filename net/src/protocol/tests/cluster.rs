@@ -122,11 +122,13 @@ pub(super) fn maps() -> impl Strategy<Value = ClusterMap> {
         .prop_map(|(epoch, nodes, shards, level)| {
             let user = |node: &NodeInfo| {
                 (
-                    node.binary_addr.clone(),
+                    format!("user{}", node.binary_addr),
                     crate::map::UserInfo { created: node.id, rules: node.peer_addr.clone() },
                 )
             };
             let users = std::sync::Arc::new(nodes.iter().map(user).collect());
-            ClusterMap { epoch, nodes, shards, level: Level(level), users }
+            let removed_nodes = nodes.iter().map(|node| node.store).collect();
+            let settings = crate::map::Settings { removed_nodes, ..Default::default() }.into();
+            ClusterMap { epoch, nodes, shards, level: Level(level), users, settings }
         })
 }

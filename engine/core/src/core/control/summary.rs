@@ -1,7 +1,6 @@
 //! Changes of the cluster map in words, for the log.
 
 use crate::access::users::is_removed;
-use crate::cluster::settings;
 use crate::cluster::topology::{ChangeKind, Place};
 
 /// Number of placements that a summary names.
@@ -31,12 +30,12 @@ pub(super) fn summary(change: &ChangeKind) -> String {
         }
         ChangeKind::EndSplit { shard, .. } => format!("complete the split of shard {shard}"),
         ChangeKind::RaiseLevel { level, .. } => format!("raise the feature level to {level}"),
-        ChangeKind::SetUser { name, user } => match (settings::name_of(name), user) {
-            (Some(setting), Some(value)) => format!("set {setting} to {}", value.rules),
-            (Some(setting), None) => format!("set {setting} to its default"),
-            (None, Some(user)) if !is_removed(user) => format!("set user {name}"),
-            (None, _) => format!("remove user {name}"),
-        },
+        ChangeKind::SetUser { name, user: Some(user) } if !is_removed(user) => format!("set user {name}"),
+        ChangeKind::SetUser { name, .. } => format!("remove user {name}"),
+        ChangeKind::Set(change) => {
+            let (name, text) = change.text();
+            format!("set {name} to {}", text.as_deref().unwrap_or("its default"))
+        }
     }
 }
 

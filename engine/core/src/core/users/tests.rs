@@ -4,7 +4,8 @@ fn map(epoch: u64, users: &[(&str, u64)]) -> ClusterMap {
     let user = |(name, created): &(&str, u64)| {
         ((*name).to_owned(), UserInfo { created: *created, rules: "on".to_owned() })
     };
-    ClusterMap { epoch, users: Arc::new(users.iter().map(user).collect()), ..ClusterMap::default() }
+    let (users, settings) = net::map::Settings::split(users.iter().map(user).collect());
+    ClusterMap { epoch, users: Arc::new(users), settings: Arc::new(settings), ..ClusterMap::default() }
 }
 
 /// Returns a node that starts with the users of a map.

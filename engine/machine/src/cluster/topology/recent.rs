@@ -9,14 +9,14 @@
 
 use std::collections::VecDeque;
 
-use net::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan, UserInfo};
+use net::map::{ClusterMap, NodeInfo, SettingChange, ShardInfo, ShardPlan, UserInfo};
 use net::peer::{MAP_CHANGES_MAX, MapChange};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::{Change, ChangeError, ChangeKind};
 use crate::cluster::level::Level;
-use crate::cluster::{removed, replicas};
+use crate::cluster::replicas;
 use crate::width::u64_of;
 
 /// Limit on the total size of the remembered changes.
@@ -70,7 +70,7 @@ impl Recent {
     }
 }
 
-/// Parts of the map that a change may affect.
+/// Parts of the map that a change may affect, beside the level and the settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Touched {
     /// Nodes that exist before or after the change.
@@ -91,14 +91,12 @@ impl Touched {
         };
         let counts = |may_change: bool| Touched {
             shards: if may_change { map.shards.iter().map(|shard| shard.id).collect() } else { Vec::new() },
-            user: Some(replicas::ENTRY.to_owned()),
             ..Touched::default()
         };
         match what {
-            ChangeKind::Found(_) => Touched::default(),
-            // The digest always covers the level.
             ChangeKind::RaiseLevel { .. } => counts(replicas::may_grow(map)),
-            ChangeKind::SetUser { name, .. } if name == replicas::ENTRY => counts(true),
+            ChangeKind::Set(SettingChange::Replicas(_)) => counts(true),
+            ChangeKind::Found(_) | ChangeKind::Set(_) => Touched::default(),
             ChangeKind::SetUser { name, .. } => Touched { user: Some(name.clone()), ..Touched::default() },
             ChangeKind::PutNode(NodeInfo { id, .. })
             | ChangeKind::SetLeaving { node: id, leaving: false } => {
@@ -107,9 +105,7 @@ impl Touched {
             ChangeKind::SetLeaving { node, .. } => {
                 Touched { nodes: vec![*node], ..counts(replicas::may_shrink(map)) }
             }
-            ChangeKind::RemoveNode { node } => {
-                Touched { nodes: vec![*node], user: Some(removed::ENTRY.to_owned()), ..Touched::default() }
-            }
+            ChangeKind::RemoveNode { node } => Touched { nodes: vec![*node], ..Touched::default() },
             ChangeKind::Place(places) => shards(places.iter().map(|place| place.shard).collect()),
             ChangeKind::Unpin => {
                 let pinned = map.shards.iter().filter(|shard| shard.plan.pinned);
@@ -127,7 +123,7 @@ impl Touched {
         let nodes = self.nodes.iter().filter_map(|id| map.node(*id)).map(of_node);
         let shards = self.shards.iter().filter_map(|id| map.shard(*id)).map(of_shard);
         let user = self.user.as_ref().and_then(|name| map.users.get_key_value(name)).map(of_user);
-        nodes.chain(shards).chain(user).fold(of_level(map.level), u64::wrapping_add)
+        nodes.chain(shards).chain(user).fold(of_level_and_settings(map), u64::wrapping_add)
     }
 }
 
@@ -135,7 +131,17 @@ impl Touched {
 /// order. Different maps of the same epoch have equal digests only by chance.
 pub fn digest(map: &ClusterMap) -> u64 {
     let (nodes, shards) = (map.nodes.iter().map(of_node), map.shards.iter().map(of_shard));
-    nodes.chain(shards).chain(map.users.iter().map(of_user)).fold(of_level(map.level), u64::wrapping_add)
+    nodes
+        .chain(shards)
+        .chain(map.users.iter().map(of_user))
+        .fold(of_level_and_settings(map), u64::wrapping_add)
+}
+
+fn of_level_and_settings(map: &ClusterMap) -> u64 {
+    map.settings
+        .entries()
+        .map(|(name, entry)| of_user((&name, &entry)))
+        .fold(of_level(map.level), u64::wrapping_add)
 }
 
 /// Adds nothing for the lowest level: versions without levels compute the same digest.

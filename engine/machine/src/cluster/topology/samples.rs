@@ -31,6 +31,7 @@ pub(super) fn unplaced() -> ClusterMap {
     };
     ClusterMap {
         users: Default::default(),
+        settings: Default::default(),
         epoch: 1,
         nodes: (1..=3).map(node).collect(),
         shards: vec![shard(0, None), shard(1, Some((0, 8191))), shard(2, Some((8192, 16383)))],

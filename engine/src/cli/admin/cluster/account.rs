@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use engine_node::cluster::settings::{self, Assignment};
+use engine_node::cluster::settings::Assignment;
 use engine_node::cluster::topology::{Change, ChangeKind};
 use net::map::{ClusterMap, NodeInfo, ShardInfo};
 use net::protocol::{ClusterAccount, ClusterOp, PlannedMove, StuckShard};
@@ -148,7 +148,7 @@ pub fn json(account: &ClusterAccount) -> Value {
         node["store"] = store.to_string().into();
     }
     if let Some(users) = value.pointer_mut("/map/users").and_then(Value::as_object_mut) {
-        users.retain(|name, _| settings::name_of(name).is_none());
+        users.retain(|name, _| account.map.as_ref().is_some_and(|map| map.users.contains_key(name)));
     }
     value["settings"] = account.map.as_ref().map(super::settings::json).into();
     value
