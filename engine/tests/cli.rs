@@ -237,14 +237,6 @@ fn init_sizes_a_node_for_another_machine() {
 }
 
 #[test]
-fn init_password_writes_a_private_file() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let (code, error) =
-        bash(folder.path(), "umask 022; ringkv init --password x && test $(stat -c %a ringkv.toml) = 600");
-    assert!(code == Some(0) && error.contains("can see the argument"), "{error}");
-}
-
-#[test]
 fn serve_needs_a_file_or_a_directory() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     for wrong in ["serve", "serve --config a --data b", "serve --config a --open", "serve --cores 2"] {

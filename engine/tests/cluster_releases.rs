@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-#[path = "releases/aliases.rs"]
-mod aliases;
+#[path = "releases/commands.rs"]
+mod commands;
 #[path = "releases/interface.rs"]
 mod interface;
 #[path = "releases/programs.rs"]

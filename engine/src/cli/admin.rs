@@ -7,7 +7,6 @@
 //! A change is sent once. The command then looks at the cluster repeatedly until that shows the
 //! result. So a change is reported as complete only if the cluster confirms it.
 
-mod aliases;
 mod cluster;
 mod describe;
 mod scrub;
@@ -24,7 +23,6 @@ use net::ClientError;
 use net::protocol::{ClusterOp, Refusal};
 
 use super::{Cluster, Output, UNKNOWN};
-use aliases::{Replica, Shard, hint};
 use shard::Action;
 
 /// Exit code if the change was refused and nothing was changed.
@@ -49,8 +47,6 @@ pub enum Admin {
     Describe {
         /// The shard. If it is not given, all shards are shown.
         shard: Option<u32>,
-        #[arg(long = "shard", hide = true, value_name = "SHARD", conflicts_with = "shard")]
-        shard_option: Option<u32>,
         #[command(flatten)]
         access: Access,
     },
@@ -72,10 +68,8 @@ pub enum Admin {
         /// The node.
         node: u64,
         /// Cancel an earlier `leave`: the node stays in the cluster.
-        #[arg(long)]
+        #[arg(long, alias = "stay")]
         cancel: bool,
-        #[arg(long, hide = true)]
-        stay: bool,
         /// Confirm that replicas are deleted, if too few nodes remain for them. They return when nodes join.
         #[arg(long)]
         yes: bool,
@@ -143,26 +137,24 @@ pub enum Admin {
     },
     /// Transfer the leadership of a shard to another node, until the preferred leader takes it back.
     TransferLeader {
-        #[command(flatten)]
-        shard: Shard,
+        /// The shard.
+        shard: u32,
         /// The new leader. If it is not given, the current leader chooses one.
         node: Option<u64>,
-        #[arg(long = "node", hide = true, value_name = "NODE", conflicts_with = "node")]
-        node_option: Option<u64>,
         #[command(flatten)]
         change: Change,
     },
     /// Take a snapshot of a shard on its leader.
     Snapshot {
-        #[command(flatten)]
-        shard: Shard,
+        /// The shard.
+        shard: u32,
         #[command(flatten)]
         change: Change,
     },
     /// Delete the log entries of a shard that no replica needs any more.
     Compact {
-        #[command(flatten)]
-        shard: Shard,
+        /// The shard.
+        shard: u32,
         #[command(flatten)]
         change: Change,
     },
@@ -173,23 +165,10 @@ pub enum Admin {
         #[command(flatten)]
         change: Change,
     },
-    /// Move a shard to its present nodes and one more, and pin it there. `move` replaces this command.
-    #[command(hide = true)]
-    AddReplica(Replica),
-    /// Move a shard to its present nodes except one, and pin it there. `move` replaces this command.
-    #[command(hide = true)]
-    RemoveReplica {
-        #[command(flatten)]
-        replica: Replica,
-        /// Confirm that the replica is deleted.
-        #[arg(long)]
-        yes: bool,
-    },
 }
 
 /// Options of all commands that change something.
 #[derive(Debug, Args)]
-#[command(mut_arg("timeout", aliases::earlier_timeout))]
 pub struct Change {
     /// Only show what the change would do.
     #[arg(long, conflicts_with = "wait")]
@@ -200,10 +179,8 @@ pub struct Change {
     #[arg(long)]
     wait: bool,
     /// Return as soon as the change has begun. Exit code 0 then does not mean that it is complete.
-    #[arg(long, conflicts_with_all = ["wait", "watch"])]
+    #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
-    #[arg(long, hide = true, conflicts_with = "dry_run")]
-    watch: bool,
     #[command(flatten)]
     access: Access,
 }
@@ -229,18 +206,16 @@ pub async fn run(admin: Admin) -> Result<ExitCode> {
     let (op, change) = match admin {
         Admin::Map { epoch, access } => return cluster::show(epoch, access).await,
         Admin::Settings { access } => return cluster::settings::show(access).await,
-        Admin::Describe { shard, shard_option, access } => {
-            let shard = shard.or(shard_option.inspect(|_| hint("--shard SHARD", "SHARD")));
-            return describe::run(shard, access).await;
+        Admin::Describe { shard, access } => return describe::run(shard, access).await,
+        Admin::TransferLeader { shard, node, change } => {
+            return shard::run(shard, Action::TransferLeader(node), change.lasting()).await;
         }
-        Admin::TransferLeader { shard, node, node_option, change } => {
-            let node = node.or(node_option.inspect(|_| hint("--node NODE", "NODE")));
-            return on_shard(shard, Action::TransferLeader(node), change).await;
+        Admin::Snapshot { shard, change } => {
+            return shard::run(shard, Action::Snapshot, change.lasting()).await;
         }
-        Admin::AddReplica(replica) => return replica.run("add-replica", Action::AddReplica).await,
-        Admin::RemoveReplica { replica, yes } => return replica.remove(yes).await,
-        Admin::Snapshot { shard, change } => return on_shard(shard, Action::Snapshot, change).await,
-        Admin::Compact { shard, change } => return on_shard(shard, Action::Compact, change).await,
+        Admin::Compact { shard, change } => {
+            return shard::run(shard, Action::Compact, change.lasting()).await;
+        }
         Admin::Scrub { change } => return scrub::run(change.lasting()).await,
         Admin::Join { config, change } => {
             let node = cluster::node_of(&config)?;
@@ -249,11 +224,8 @@ pub async fn run(admin: Admin) -> Result<ExitCode> {
             }
             (ClusterOp::Join { node }, change)
         }
-        Admin::Leave { node, cancel, stay, yes, change } => {
-            if stay {
-                hint("--stay", "--cancel");
-            }
-            let (stay, dry_run) = (cancel || stay, change.dry_run);
+        Admin::Leave { node, cancel: stay, yes, change } => {
+            let dry_run = change.dry_run;
             let change = if stay { change } else { change.lasting() };
             return cluster::run(ClusterOp::Leave { node, stay, dry_run }, yes, change).await;
         }
@@ -276,11 +248,6 @@ pub async fn run(admin: Admin) -> Result<ExitCode> {
     cluster::run(op, false, change).await
 }
 
-async fn on_shard(shard: Shard, action: Action, change: Change) -> Result<ExitCode> {
-    let (shard, has_deadline) = shard.resolve();
-    shard::run(shard, action, if has_deadline { change } else { change.lasting() }, has_deadline).await
-}
-
 /// Reasons for which a command stops waiting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum GivenUp {
@@ -290,8 +257,6 @@ enum GivenUp {
     Denied(String),
     /// The change cannot be completed any more; contains the reason.
     Void(String),
-    /// The change was not complete within this time.
-    Late(Duration),
 }
 
 /// The time for which a command waits for a cluster that does not answer.
@@ -304,11 +269,7 @@ impl Patience {
     /// Returns the patience of a command that waits for its change; `None` if it does not wait.
     fn of(change: &Change) -> Option<Patience> {
         let timeout = Duration::from_secs(change.access.cluster.timeout);
-        if change.watch {
-            hint("--watch", "--wait");
-        }
-        let limit = if change.watch { timeout } else { timeout.max(PATIENCE_MIN) };
-        (change.wait || change.watch).then(|| Patience { limit, answered: Instant::now() })
+        change.wait.then(|| Patience { limit: timeout.max(PATIENCE_MIN), answered: Instant::now() })
     }
 
     fn note_answer(&mut self) {
@@ -341,14 +302,6 @@ fn given_up(why: GivenUp, check: &str) -> ExitCode {
             eprintln!(
                 "ringkv: cannot wait for the change ({why}); it continues without this command: check with `ringkv admin \
                  {check}` as a user with the permission `metrics`"
-            );
-            ExitCode::from(UNKNOWN)
-        }
-        GivenUp::Late(limit) => {
-            eprintln!(
-                "ringkv: the change is not complete after {} s; it continues without this command: check with \
-                 `ringkv admin {check}`, or wait longer with --timeout",
-                limit.as_secs()
             );
             ExitCode::from(UNKNOWN)
         }

@@ -4,7 +4,6 @@ mod cluster;
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -42,9 +41,6 @@ pub struct Init {
     /// Choose no sizes: 1 core, 16 shards and about 6 GiB of memory on every machine, unless --cores or --shards is given.
     #[arg(long, conflicts_with = "memory")]
     no_sizing: bool,
-    /// The password of Redis clients, as earlier releases took it.
-    #[arg(long, hide = true, conflicts_with = "out")]
-    password: Option<String>,
 }
 
 /// The default number of replicas if there are enough nodes. Each further one makes all writes slower.
@@ -54,12 +50,6 @@ impl Init {
     pub(super) fn run(self) -> Result<ExitCode> {
         if let Some(dir) = self.out.clone() {
             return self.write_cluster(dir).map(|()| ExitCode::SUCCESS);
-        }
-        if self.password.is_some() {
-            eprintln!(
-                "ringkv: warning: other users of this machine can see the argument of --password; add users with \
-                 `ringkv user add` instead"
-            );
         }
         let id = self.settings.id.unwrap_or(1);
         let base = Config::parse(&self.text(id, None)?, &self.file)?;
@@ -74,8 +64,7 @@ impl Init {
         }
         let path = self.file.display();
         let is_new = matches!(place, Place::File(_));
-        let mode = if self.password.is_some() { 0o600 } else { 0o666 };
-        let mut file = match OpenOptions::new().append(true).create_new(is_new).mode(mode).open(&self.file) {
+        let mut file = match OpenOptions::new().append(true).create_new(is_new).open(&self.file) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 bail!("{path} exists and was not changed; choose another file name")
             }
@@ -122,9 +111,6 @@ impl Init {
         }
         let data_dir = self.data_dir.clone().unwrap_or_else(|| format!("data/node-{id}"));
         set(&mut document, "node", "data_dir", data_dir);
-        if let Some(password) = &self.password {
-            set(&mut document, "resp", "password", password.as_str());
-        }
         let text = document.to_string();
         Config::parse(&text, &self.file).context(settings::INVALID)?;
         Ok(text)

@@ -1,4 +1,5 @@
-//! The commands, options, configuration keys, routes, metrics and JSON fields of every release still exist.
+//! The commands, options, configuration keys, routes, metrics and JSON fields of every release still exist, unless they
+//! are retired.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,6 +14,23 @@ use super::{RINGKV, Ran, done, releases, run};
 use crate::client::Http;
 use crate::harness::{Cluster, Redis, Settings, keys_of, until};
 
+/// Commands, and options of commands, that no longer exist. The changelog says what replaces each of them.
+const RETIRED: [&str; 13] = [
+    "ringkv admin add-replica",
+    "ringkv admin remove-replica",
+    "ringkv admin compact --shard=",
+    "ringkv admin describe --shard=",
+    "ringkv admin snapshot --shard=",
+    "ringkv admin transfer-leader --shard=",
+    "ringkv admin transfer-leader --node=",
+    "ringkv admin join --watch",
+    "ringkv admin leave --watch",
+    "ringkv admin move --watch",
+    "ringkv admin rebalance --watch",
+    "ringkv admin split --watch",
+    "ringkv init --password=",
+];
+
 /// Returns the recorded lines of one kind, of all releases, without the name of the kind.
 fn recorded(kind: &str) -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
@@ -26,9 +44,10 @@ fn recorded(kind: &str) -> BTreeSet<String> {
     lines
 }
 
-/// Returns the recorded lines of one kind that fail the check.
+/// Returns the recorded lines of one kind that fail the check, and are not retired.
 fn missing(kind: &str, mut exists: impl FnMut(&str) -> bool) -> Vec<String> {
-    recorded(kind).into_iter().filter(|line| !exists(line)).map(|line| format!("{kind} {line}")).collect()
+    let is_retired = |line: &str| RETIRED.iter().any(|retired| line.starts_with(retired));
+    recorded(kind).into_iter().filter(|line| !is_retired(line) && !exists(line)).map(|line| format!("{kind} {line}")).collect()
 }
 
 /// Lets a program parse a command line, without executing it.
@@ -63,6 +82,12 @@ fn recorded_commands_and_options_are_accepted() {
     let gone =
         [missing("command", is_accepted), missing("option", is_accepted), missing("variable", is_read)];
     assert!(gone.concat().is_empty(), "no longer accepted: {:#?}", gone.concat());
+}
+
+#[test]
+fn retired_commands_and_options_are_refused() {
+    let accepted = Vec::from_iter(RETIRED.into_iter().filter(|line| is_accepted(line)));
+    assert!(accepted.is_empty(), "{accepted:#?}");
 }
 
 #[test]

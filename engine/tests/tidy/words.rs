@@ -38,9 +38,8 @@ const RETIRED: [(&str, &str); 32] = [
 ];
 
 fn retired_words(file: &SourceFile) -> Vec<String> {
-    // The names of earlier releases stay available, whatever words they contain.
-    let has_earlier_names = file.path.ends_with("/aliases.rs") || file.is_under("engine/tests/releases");
-    if has_earlier_names || file.is_under("engine/tests/tidy/words") {
+    // Earlier releases have used some of these words.
+    if file.is_under("engine/tests/releases") || file.is_under("engine/tests/tidy/words") {
         return Vec::new();
     }
     let text = file.text.to_lowercase();
@@ -69,6 +68,6 @@ fn retired_words_are_found_in_comments_and_messages() {
     rejects(retired_words, "raft/src/a.rs", "/// Whoever leads.\nfn f() {}");
     rejects(retired_words, "raft/src/a.rs", "const TEXT: &str = \"nodes vouch for it\";");
     rejects(retired_words, "raft/src/a.rs", "fn open_doors() {}");
-    accepts(retired_words, "wal/src/aliases.rs", "fn mend() {}");
+    accepts(retired_words, "engine/tests/releases/stored.rs", "fn mend() {}");
     accepts(retired_words, "raft/src/a.rs", "/// The leader hands out vouchers.\nfn f() {}");
 }

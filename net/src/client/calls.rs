@@ -1,8 +1,6 @@
 //! Typed calls: the request of each, and the conversion of its answer. Every transport's client is made of
 //! these (see `methods`), so a call means the same on all of them.
 
-pub(crate) mod aliases;
-
 use super::ClientError;
 use super::core::Target;
 use crate::map::{ClusterMap, META_SHARD, SlotRange};

@@ -205,31 +205,6 @@ macro_rules! typed_methods {
             self.run(calls::scrub(shard))$($await)*
         }
 
-        /// Moves the shard to its present nodes and `node`, and pins it there. Returns once that has begun.
-        /// The nodes are read first, so change the nodes of one shard from one place at a time.
-        ///
-        /// # Errors
-        /// [`ClientError`]; `Refusal::Conflict` if the node has a replica of the shard.
-        #[doc(hidden)]
-        #[deprecated(note = "use `cluster` with `ClusterOp::Move`")]
-        pub $($async)* fn add_replica(&self, shard: u32, node: u64) -> Result<AdminAccepted, ClientError> {
-            let account = self.cluster(ClusterOp::Map { epoch: None })$($await)*?;
-            self.cluster(calls::aliases::add_replica(&account, shard, node)?)$($await)*?;
-            Ok(AdminAccepted { index: None, node: Some(node) })
-        }
-
-        /// Like `add_replica`, but moves the shard to its present nodes without `node`.
-        ///
-        /// # Errors
-        /// [`ClientError`]; `Refusal::Conflict` if the node has no replica of the shard, or the only one.
-        #[doc(hidden)]
-        #[deprecated(note = "use `cluster` with `ClusterOp::Move`")]
-        pub $($async)* fn remove_replica(&self, shard: u32, node: u64) -> Result<AdminAccepted, ClientError> {
-            let account = self.cluster(ClusterOp::Map { epoch: None })$($await)*?;
-            self.cluster(calls::aliases::remove_replica(&account, shard, node)?)$($await)*?;
-            Ok(AdminAccepted { index: None, node: Some(node) })
-        }
-
         /// Transfers the leadership of the shard to `node`, or to the best voter. Returns once that has
         /// begun, with the node.
         ///

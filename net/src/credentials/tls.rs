@@ -242,14 +242,6 @@ impl Tls {
         self.current().own.as_ref().map(|own| own.valid_s.clone())
     }
 
-    /// True if the certificate of this end is valid for the host of `host:port`.
-    #[must_use]
-    pub fn is_valid_for(&self, address: &str) -> bool {
-        let current = self.current();
-        let own = current.chains[1].first().and_then(|own| ParsedCertificate::try_from(own).ok());
-        own.zip(server_name(address).ok()).is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok())
-    }
-
     /// Returns when the authority of this end's certificate expires, in seconds since 1970. Without a certificate, it is
     /// the trusted authority that expires first.
     #[must_use]

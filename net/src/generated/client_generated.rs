@@ -10,17 +10,6 @@ pub mod ringkv {
 pub mod wire {
 
 
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_READ_CONSISTENCY: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_READ_CONSISTENCY: u8 = 2;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_READ_CONSISTENCY: [ReadConsistency; 3] = [
-  ReadConsistency::Linearizable,
-  ReadConsistency::Follower,
-  ReadConsistency::Stale,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -98,17 +87,6 @@ impl<'a> ::flatbuffers::Verifiable for ReadConsistency {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for ReadConsistency {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_WRITE_CONSISTENCY: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_WRITE_CONSISTENCY: u8 = 2;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_WRITE_CONSISTENCY: [WriteConsistency; 3] = [
-  WriteConsistency::Strong,
-  WriteConsistency::Leader,
-  WriteConsistency::Eventual,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -186,17 +164,6 @@ impl<'a> ::flatbuffers::Verifiable for WriteConsistency {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for WriteConsistency {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_MUTATION_KIND: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_MUTATION_KIND: u8 = 2;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_MUTATION_KIND: [MutationKind; 3] = [
-  MutationKind::Put,
-  MutationKind::Delete,
-  MutationKind::CompareAndSwap,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -274,17 +241,6 @@ impl<'a> ::flatbuffers::Verifiable for MutationKind {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for MutationKind {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_EXPECTATION: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_EXPECTATION: u8 = 2;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_EXPECTATION: [Expectation; 3] = [
-  Expectation::Absent,
-  Expectation::Version,
-  Expectation::Value,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -362,28 +318,6 @@ impl<'a> ::flatbuffers::Verifiable for Expectation {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for Expectation {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_OP: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_OP: u8 = 15;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_OP: [Op; 14] = [
-  Op::NONE,
-  Op::Get,
-  Op::Exists,
-  Op::Scan,
-  Op::Write,
-  Op::MapQuery,
-  Op::StatusQuery,
-  Op::TransferLeader,
-  Op::TakeSnapshot,
-  Op::Compact,
-  Op::DescribeShard,
-  Op::Execute,
-  Op::Count,
-  Op::ClusterCommand,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -496,20 +430,6 @@ impl<'a> ::flatbuffers::Verifiable for Op {
 impl ::flatbuffers::SimpleToVerifyInSlice for Op {}
 pub struct OpUnionTableOffset {}
 
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_OUTCOME_KIND: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_OUTCOME_KIND: u8 = 5;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_OUTCOME_KIND: [OutcomeKind; 6] = [
-  OutcomeKind::Put,
-  OutcomeKind::Deleted,
-  OutcomeKind::Swapped,
-  OutcomeKind::NotSwapped,
-  OutcomeKind::Accepted,
-  OutcomeKind::NotApplied,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -596,18 +516,6 @@ impl<'a> ::flatbuffers::Verifiable for OutcomeKind {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for OutcomeKind {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_MEMBER_ROLE: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_MEMBER_ROLE: u8 = 3;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_MEMBER_ROLE: [MemberRole; 4] = [
-  MemberRole::Voter,
-  MemberRole::Learner,
-  MemberRole::Incoming,
-  MemberRole::Outgoing,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -688,17 +596,6 @@ impl<'a> ::flatbuffers::Verifiable for MemberRole {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for MemberRole {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_MEMBER_PROGRESS: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_MEMBER_PROGRESS: u8 = 2;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_MEMBER_PROGRESS: [MemberProgress; 3] = [
-  MemberProgress::Probe,
-  MemberProgress::Replicate,
-  MemberProgress::Snapshot,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -776,28 +673,6 @@ impl<'a> ::flatbuffers::Verifiable for MemberProgress {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for MemberProgress {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_REFUSAL_KIND: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_REFUSAL_KIND: u8 = 13;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_REFUSAL_KIND: [RefusalKind; 14] = [
-  RefusalKind::Busy,
-  RefusalKind::NotLeader,
-  RefusalKind::WrongShard,
-  RefusalKind::Unavailable,
-  RefusalKind::Invalid,
-  RefusalKind::KeyTooLarge,
-  RefusalKind::ValueTooLarge,
-  RefusalKind::BatchTooLarge,
-  RefusalKind::RequestTooLarge,
-  RefusalKind::SessionExpired,
-  RefusalKind::Timeout,
-  RefusalKind::Internal,
-  RefusalKind::Conflict,
-  RefusalKind::PositionRequired,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -908,27 +783,6 @@ impl<'a> ::flatbuffers::Verifiable for RefusalKind {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for RefusalKind {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_ANSWER: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_ANSWER: u8 = 12;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_ANSWER: [Answer; 13] = [
-  Answer::NONE,
-  Answer::ValueAnswer,
-  Answer::ExistsAnswer,
-  Answer::ScanAnswer,
-  Answer::WrittenAnswer,
-  Answer::MapAnswer,
-  Answer::StatusAnswer,
-  Answer::Refused,
-  Answer::AdminAccepted,
-  Answer::ShardDescription,
-  Answer::ExecutedAnswer,
-  Answer::CountedAnswer,
-  Answer::ClusterAnswer,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]

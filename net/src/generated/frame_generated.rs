@@ -10,27 +10,6 @@ pub mod ringkv {
 pub mod wire {
 
 
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_FRAME_KIND: u8 = 1;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_FRAME_KIND: u8 = 13;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_FRAME_KIND: [FrameKind; 13] = [
-  FrameKind::ClientHello,
-  FrameKind::HelloReply,
-  FrameKind::Request,
-  FrameKind::Reply,
-  FrameKind::Error,
-  FrameKind::PeerHello,
-  FrameKind::PeerHelloReply,
-  FrameKind::PeerMessages,
-  FrameKind::SnapshotHeader,
-  FrameKind::SnapshotAnswer,
-  FrameKind::SnapshotChunk,
-  FrameKind::SnapshotEnd,
-  FrameKind::Challenge,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -138,22 +117,6 @@ impl<'a> ::flatbuffers::Verifiable for FrameKind {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for FrameKind {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_ERROR_CODE: u16 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_ERROR_CODE: u16 = 7;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_ERROR_CODE: [ErrorCode; 8] = [
-  ErrorCode::Unspecified,
-  ErrorCode::BadFrame,
-  ErrorCode::BadMessage,
-  ErrorCode::UnsupportedVersion,
-  ErrorCode::WrongCluster,
-  ErrorCode::TooManyConnections,
-  ErrorCode::ShuttingDown,
-  ErrorCode::Unauthenticated,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]

@@ -10,17 +10,6 @@ pub mod ringkv {
 pub mod peer {
 
 
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_PURPOSE: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_PURPOSE: u8 = 2;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_PURPOSE: [Purpose; 3] = [
-  Purpose::Messages,
-  Purpose::Snapshot,
-  Purpose::Identity,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -98,36 +87,6 @@ impl<'a> ::flatbuffers::Verifiable for Purpose {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for Purpose {}
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_BODY: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_BODY: u8 = 21;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_BODY: [Body; 22] = [
-  Body::NONE,
-  Body::PreVote,
-  Body::PreVoteResponse,
-  Body::Vote,
-  Body::VoteResponse,
-  Body::Append,
-  Body::AppendAccepted,
-  Body::AppendRejected,
-  Body::Heartbeat,
-  Body::HeartbeatResponse,
-  Body::ReadIndex,
-  Body::ReadIndexResponse,
-  Body::TimeoutNow,
-  Body::Join,
-  Body::Invite,
-  Body::Gone,
-  Body::Sleep,
-  Body::Reports,
-  Body::MapEpoch,
-  Body::Map,
-  Body::MapChanges,
-  Body::Digest,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
@@ -264,32 +223,6 @@ impl<'a> ::flatbuffers::Verifiable for Body {
 impl ::flatbuffers::SimpleToVerifyInSlice for Body {}
 pub struct BodyUnionTableOffset {}
 
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_REPAIR_KIND: u8 = 0;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_REPAIR_KIND: u8 = 17;
-#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-#[allow(non_camel_case_types)]
-pub const ENUM_VALUES_REPAIR_KIND: [RepairKind; 18] = [
-  RepairKind::Wanted,
-  RepairKind::Values,
-  RepairKind::Damaged,
-  RepairKind::Halted,
-  RepairKind::WantsCopy,
-  RepairKind::NoCopy,
-  RepairKind::Scrub,
-  RepairKind::WantedSpan,
-  RepairKind::Span,
-  RepairKind::Repairing,
-  RepairKind::Disputed,
-  RepairKind::Differs,
-  RepairKind::Agrees,
-  RepairKind::Verify,
-  RepairKind::Intact,
-  RepairKind::HasSplit,
-  RepairKind::Renounce,
-  RepairKind::Renounced,
-];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]

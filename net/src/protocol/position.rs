@@ -1,19 +1,12 @@
 //! Positions of scans in the order (slot, key): a big-endian slot followed by a key.
 
 use super::HASH_ORDER;
-use crate::slot::SLOT_COUNT;
 use bytes::Bytes;
 
 /// Returns the position at which a slot begins.
 #[must_use]
 pub fn slot_start(slot: u16) -> Bytes {
     Bytes::copy_from_slice(&slot.to_be_bytes())
-}
-
-/// Returns the position after all keys of a slot; `None` for the last slot.
-#[must_use]
-pub fn slot_end(slot: u16) -> Option<Bytes> {
-    (slot + 1 < SLOT_COUNT).then(|| slot_start(slot + 1))
 }
 
 /// Returns the position after a key.

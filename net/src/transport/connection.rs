@@ -93,17 +93,6 @@ impl From<ReadError> for LinkError {
 #[error("the connection is closed")]
 pub struct SenderClosed;
 
-/// Sends small writes at once, and lets the kernel detect that the other host is gone.
-///
-/// # Errors
-/// The errors of setsockopt(2).
-#[doc(hidden)]
-#[deprecated(note = "`Socket` and `Connection` set these options themselves")]
-pub fn prepare(stream: &TcpStream, silence_max: Duration) -> io::Result<()> {
-    stream.set_nodelay(true).map_err(io::Error::from)?;
-    link::detect_silence(stream, silence_max)
-}
-
 /// A connection that moves between executors: the socket, and the data that was read and not used yet.
 #[derive(Debug)]
 pub struct Handoff {

@@ -21,7 +21,7 @@ use net::map::{META_SHARD, NodeInfo};
 use net::protocol::{ClusterAccount, ClusterOp, Refusal};
 
 use super::super::Output;
-use super::{Access, Change, GivenUp, Patience, aliases, given_up, refused};
+use super::{Access, Change, GivenUp, Patience, given_up, refused};
 use crate::cli::Client;
 use watch::Goal;
 
@@ -74,7 +74,7 @@ pub async fn would_join(node: &NodeInfo, Access { cluster, output }: Access) -> 
 /// Carries out a change. If it `is_confirmed`, a move or a leave may lower the number of replicas.
 pub async fn run(op: ClusterOp, is_confirmed: bool, change: Change) -> Result<ExitCode> {
     let (output, patience) = (change.access.output, Patience::of(&change));
-    let client = aliases::connect(&change, change.watch).await?;
+    let client = change.access.cluster.clone().connect().await?;
     let before = client.cluster_map();
     let account = match submit(&client, &op, is_confirmed).await {
         Ok(account) => account,

@@ -1,15 +1,15 @@
-//! `ringkv admin transfer-leader|snapshot|compact|add-replica|remove-replica`: changes of one shard.
+//! `ringkv admin transfer-leader|snapshot|compact`: changes of one shard.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use net::ClientError;
-use net::protocol::{AdminAccepted, MemberRole, Refusal, ShardDescription};
+use net::protocol::{AdminAccepted, Refusal, ShardDescription};
 use serde_json::json;
 
 use super::super::Output;
-use super::{Change, GivenUp, LOOK_EVERY, Patience, aliases, describe, failure, given_up, refused};
+use super::{Change, GivenUp, LOOK_EVERY, Patience, describe, failure, given_up, refused};
 use crate::cli::{Client, executor};
 
 /// Time without any effect after which a change is requested again: a new leader may not know of it.
@@ -21,8 +21,6 @@ pub enum Action {
     TransferLeader(Option<u64>),
     Snapshot,
     Compact,
-    AddReplica(u64),
-    RemoveReplica(u64),
 }
 
 /// How far a change is when the command ends.
@@ -33,11 +31,10 @@ enum Stage {
     Done,
 }
 
-/// Carries out the command. With `has_deadline`, `--timeout` also limits the wait for the change as a whole.
-pub async fn run(shard: u32, action: Action, change: Change, has_deadline: bool) -> Result<ExitCode> {
+/// Carries out the command.
+pub async fn run(shard: u32, action: Action, change: Change) -> Result<ExitCode> {
     let (output, patience) = (change.access.output, Patience::of(&change));
-    let (started, timeout) = (Instant::now(), Duration::from_secs(change.access.cluster.timeout));
-    let client = aliases::connect(&change, has_deadline).await?;
+    let client = change.access.cluster.connect().await?;
     if change.dry_run {
         let described = client.describe_shard(shard).await.map_err(|error| failure(shard, &error))?;
         report(
@@ -60,12 +57,7 @@ pub async fn run(shard: u32, action: Action, change: Change, has_deadline: bool)
         report(shard, &goal.begun(), Stage::Begun, accepted, None, output);
         return Ok(ExitCode::SUCCESS);
     };
-    let waiting = wait(&client, shard, &goal, patience);
-    let waited = match has_deadline {
-        true => executor::within(timeout.saturating_sub(started.elapsed()), waiting).await,
-        false => Some(waiting.await),
-    };
-    match waited.unwrap_or(Err(GivenUp::Late(timeout))) {
+    match wait(&client, shard, &goal, patience).await {
         Ok(described) => {
             report(shard, &goal.done(), Stage::Done, accepted, Some(&described), output);
             Ok(ExitCode::SUCCESS)
@@ -74,14 +66,11 @@ pub async fn run(shard: u32, action: Action, change: Change, has_deadline: bool)
     }
 }
 
-#[expect(deprecated, reason = "the commands of earlier releases use the methods of the same names")]
 async fn submit(client: &Client, shard: u32, action: Action) -> Result<AdminAccepted, ClientError> {
     match action {
         Action::TransferLeader(node) => client.transfer_leader(shard, node).await,
         Action::Snapshot => client.take_snapshot(shard).await,
         Action::Compact => client.compact(shard).await,
-        Action::AddReplica(node) => client.add_replica(shard, node).await,
-        Action::RemoveReplica(node) => client.remove_replica(shard, node).await,
     }
 }
 
@@ -107,10 +96,8 @@ async fn wait(
             Err(error) => patience.check_error(&error)?,
         }
         if asked.elapsed() >= ASK_AGAIN {
-            // A change of the replicas is refused as long as the cluster map contains it.
             if let Err(ClientError::Refused(Refusal::Conflict { why } | Refusal::Invalid { why })) =
                 submit(client, shard, goal.action()).await
-                && !matches!(goal, Goal::Votes { .. } | Goal::Absent { .. })
             {
                 return Err(GivenUp::Void(format!("the change is not complete, and was refused now: {why}")));
             }
@@ -161,8 +148,6 @@ impl Action {
                 "the replicas would delete the log entries that none of them needs; the leader has entries {} to {}",
                 shard.first_index, shard.last_index
             ),
-            Action::AddReplica(node) => format!("node {node} would get a replica"),
-            Action::RemoveReplica(node) => format!("the replica of node {node} would be removed"),
         }
     }
 }
@@ -176,10 +161,6 @@ enum Goal {
     Snapshot { index: u64 },
     /// The leader's log begins after this entry.
     Compacted { index: u64 },
-    /// The node has a voter, and no change of the voters is in progress.
-    Votes { node: u64 },
-    /// The node has no replica, and no change of the voters is in progress.
-    Absent { node: u64 },
 }
 
 impl Goal {
@@ -190,8 +171,6 @@ impl Goal {
             Action::TransferLeader(node) => Goal::Leads { node: accepted.node.or(node).unwrap_or(0) },
             Action::Snapshot => Goal::Snapshot { index },
             Action::Compact => Goal::Compacted { index },
-            Action::AddReplica(node) => Goal::Votes { node },
-            Action::RemoveReplica(node) => Goal::Absent { node },
         }
     }
 
@@ -201,8 +180,6 @@ impl Goal {
             Goal::Leads { node } => Action::TransferLeader(Some(node)),
             Goal::Snapshot { .. } => Action::Snapshot,
             Goal::Compacted { .. } => Action::Compact,
-            Goal::Votes { node } => Action::AddReplica(node),
-            Goal::Absent { node } => Action::RemoveReplica(node),
         }
     }
 
@@ -211,10 +188,6 @@ impl Goal {
             Goal::Leads { node } => shard.node == node,
             Goal::Snapshot { index } => shard.snapshot.is_some_and(|snapshot| snapshot.index >= index),
             Goal::Compacted { index } => shard.first_index > index,
-            Goal::Votes { node } => {
-                !shard.joint && shard.member_on(node).is_some_and(|member| member.role == MemberRole::Voter)
-            }
-            Goal::Absent { node } => !shard.joint && shard.member_on(node).is_none(),
         }
     }
 
@@ -232,12 +205,6 @@ impl Goal {
                 "the log begins at entry {}, expected after {index}; the storage engine has flushed up to entry {}",
                 shard.first_index, shard.applied_durable
             ),
-            Goal::Votes { .. } | Goal::Absent { .. } if shard.joint => "the voters are changing".to_owned(),
-            Goal::Votes { node } => match shard.member_on(node) {
-                Some(member) => format!("node {node} is catching up, {} entries behind", member.lag),
-                None => format!("node {node} has no replica yet"),
-            },
-            Goal::Absent { node } => format!("node {node} still has a replica"),
         }
     }
 
@@ -249,10 +216,6 @@ impl Goal {
             Goal::Compacted { index } => format!(
                 "the replicas are deleting log entries up to {index}, as far as their storage engines have flushed them"
             ),
-            Goal::Votes { node } => {
-                format!("node {node} is getting a replica, which votes when it has caught up")
-            }
-            Goal::Absent { node } => format!("the replica of node {node} is being removed"),
         }
     }
 
@@ -262,15 +225,13 @@ impl Goal {
             Goal::Leads { node } => format!("node {node} leads"),
             Goal::Snapshot { index } => format!("the leader has a snapshot at entry {index} or later"),
             Goal::Compacted { index } => format!("the leader's log begins after entry {index}"),
-            Goal::Votes { node } => format!("node {node} has a replica that votes"),
-            Goal::Absent { node } => format!("node {node} has no replica any more"),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::describe::tests::{member, shard};
+    use super::super::describe::tests::shard;
     use super::*;
 
     #[test]
@@ -284,20 +245,6 @@ mod tests {
         assert!(!goal.is_reached(&now));
         now.node = 2;
         assert!(goal.is_reached(&now));
-    }
-
-    #[test]
-    fn replicas_are_added_and_removed_when_the_change_of_voters_is_over() {
-        let (added, removed) = (Goal::Votes { node: 4 }, Goal::Absent { node: 1 });
-        let mut now = shard();
-        now.members.push(member(4, MemberRole::Learner));
-        assert!(!added.is_reached(&now) && !removed.is_reached(&now));
-        now.members[3].role = MemberRole::Voter;
-        now.members.remove(0);
-        now.joint = true;
-        assert!(!added.is_reached(&now) && !removed.is_reached(&now));
-        now.joint = false;
-        assert!(added.is_reached(&now) && removed.is_reached(&now));
     }
 
     #[test]
