@@ -7,9 +7,10 @@ use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use net::credentials::{existing_path, read_secret, read_text};
+use net::credentials::{existing_path, line_at, read_secret, read_text};
 use serde::Deserialize;
 use thiserror::Error;
+use toml::de::{DeTable, DeValue};
 
 use crate::width::usize_of;
 
@@ -117,7 +118,11 @@ impl Config {
             }
             _ => ConfigError::Unreadable { path: path.clone(), source },
         })?;
-        let mut config = Config::parse(&text, path)?;
+        Config::of_file(&text, path).map_err(|error| with_line(error, &text, path))
+    }
+
+    fn of_file(text: &str, path: &Path) -> Result<Config, ConfigError> {
+        let mut config = Config::parse(text, path)?;
         // A process may run in a directory that was deleted.
         let working = std::env::current_dir().unwrap_or_else(|_| "/".into());
         let file = working.join(path);
@@ -125,14 +130,13 @@ impl Config {
         let is_stream =
             !file.is_file() || ["/dev/fd", "/dev/stdin", "/proc"].iter().any(|dir| file.starts_with(dir));
         let base = file.parent().filter(|_| !is_stream).unwrap_or(&working);
-        let (dir, remark) = own_dir::data_dir(&text, &file, &config.node.data_dir)
+        config.node.data_dir = own_dir::data_dir(text, &file, &config.node.data_dir)
             .and_then(|typed| data_dir::find(&typed, base, &working))
             .or_else(|why| invalid("node.data_dir", why))?;
-        config.node.data_dir = dir;
         let has_data = data_dir::has_data(&config.node.data_dir);
         let variables = variables::check(&config, has_data, |name| std::env::var_os(name).is_some())?;
         let lease = (config.raft.lease && !config.raft.lease_reads).then(|| LEASE_REMARK.to_owned());
-        config.origin.remarks.extend(remark.into_iter().chain(variables).chain(lease));
+        config.origin.remarks.extend(variables.into_iter().chain(lease));
         Ok(config)
     }
 
@@ -269,6 +273,19 @@ impl Config {
         }
         Ok(())
     }
+}
+
+/// Adds the line of an invalid key to its error, if the file has that key.
+fn with_line(mut error: ConfigError, text: &str, path: &Path) -> ConfigError {
+    if let ConfigError::Invalid { key, why } = &mut error
+        && let Ok(table) = DeTable::parse(text)
+        && let Some((section, name)) = key.split_once('.')
+        && let Some(value) =
+            DeValue::Table(table.into_inner()).get(section).and_then(|it| it.get_ref().get(name))
+    {
+        *why += &format!(" ({}, line {})", path.display(), line_at(text.as_bytes(), value.span().start));
+    }
+    error
 }
 
 pub fn invalid<T>(key: &'static str, why: impl Into<String>) -> Result<T, ConfigError> {
