@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use chrono::{DateTime, Utc};
 use engine_node::host::logging::is_invisible;
 use serde_json::{Map, Value};
 
@@ -40,20 +41,8 @@ pub(super) fn further_counts(counts: &[(u64, &str, &str)]) -> String {
 
 /// Formats a time, given in milliseconds since 1970, in UTC and without fractions of a second.
 pub(super) fn utc(ms: u64) -> String {
-    let (days, second) = (ms / 86_400_000, ms / 1000 % 86_400);
-    // Years that begin in March end with the leap day.
-    let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
-    let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let (year, month) = match month {
-        0..10 => (year, month + 3),
-        _ => (year + 1, month - 9),
-    };
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}", year + 400 * era)
+    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
+    time.unwrap_or(DateTime::<Utc>::MAX_UTC).format("%Y-%m-%d %H:%M:%S").to_string()
 }
 
 /// Adds bytes to a JSON object: as `name` if they are UTF-8, otherwise in hexadecimal as `name_hex`.
