@@ -10,7 +10,7 @@ use std::mem::ManuallyDrop;
 use std::os::fd::FromRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use engine_node::host::logging::is_invisible;
+use engine_node::host::logging::{escape, is_invisible};
 
 /// Like the macro of the standard library, but a failed write ends the process.
 macro_rules! print {
@@ -48,21 +48,9 @@ pub(crate) fn print(text: String) {
     drop(Stdout.write_all(visible(text).as_bytes()));
 }
 
-/// Escapes the characters that reverse or hide text. `\uXXXX` has the same meaning in JSON, whose encoder leaves them.
+/// Escapes the characters that reverse or hide text.
 pub(crate) fn visible(text: String) -> String {
-    if !text.contains(is_invisible) {
-        return text;
-    }
-    let mut shown = String::with_capacity(text.len());
-    for character in text.chars() {
-        match is_invisible(character) {
-            true => {
-                shown.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")))
-            }
-            false => shown.push(character),
-        }
-    }
-    shown
+    if text.contains(is_invisible) { escape(&text, is_invisible) } else { text }
 }
 
 /// Standard output, unbuffered. A failed write ends the process.

@@ -105,22 +105,26 @@ pub fn write_audit(line: &str) {
     }
 }
 
-/// Escapes the characters with which text from a client could control a terminal, or begin a line. `\uXXXX` has the same
-/// meaning in JSON, whose encoder escapes only the characters below U+0020.
+/// Escapes the characters with which text from a client could control a terminal, or begin a line.
 fn escaped(line: &str) -> String {
-    let mut text = String::with_capacity(line.len());
-    for character in line.strip_suffix('\n').unwrap_or(line).chars() {
-        match character.is_control() || is_invisible(character) {
-            true => {
-                text.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")))
-            }
-            false => text.push(character),
-        }
-    }
-    text + "\n"
+    escape(line.strip_suffix('\n').unwrap_or(line), |it| it.is_control() || is_invisible(it)) + "\n"
 }
 
-/// Internal: true for the characters above the controls of ASCII that control a terminal, begin a line, reverse the direction of
+/// Writes some characters as `\uXXXX`. That has the same meaning in JSON, whose encoder escapes only those below U+0020.
+pub fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        match is_escaped(character) {
+            true => {
+                shown.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")))
+            }
+            false => shown.push(character),
+        }
+    }
+    shown
+}
+
+/// True for the characters above the controls of ASCII that control a terminal, begin a line, reverse the direction of
 /// text, or hide in it. The joiners U+200C and U+200D are not among them, because words and emoji need them.
 pub fn is_invisible(character: char) -> bool {
     matches!(
