@@ -1,23 +1,16 @@
 //! Fetches a document from the HTTP port of a node.
-//!
-//! The request is HTTP/1.0, so the response has no chunks, and the node closes the connection after it.
 
 use std::io;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use engine_node::width::u64_of;
+use net::ClientConfig;
 use net::credentials::tls;
-use net::{ClientConfig, Login};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+use reqwest::redirect::Policy;
 
 use crate::cli::executor;
 
-/// Limit on the length of a response; a longer one counts as incomplete. The metrics of 4,096 shards take about 7 MiB.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Limit on the length of a body. The metrics of 4,096 shards take about 7 MiB.
+const BODY_BYTES_MAX: usize = 64 << 20;
 
 /// A complete response.
 #[derive(Debug)]
@@ -37,53 +30,74 @@ impl Response {
         ensure!(status == 200, "HTTP status {status}");
         Ok(self.body)
     }
-
-    fn parse(received: &[u8]) -> Option<Response> {
-        let end = received.windows(4).position(|window| window == b"\r\n\r\n")?;
-        let (head, body) = (str::from_utf8(&received[..end]).ok()?.to_lowercase(), &received[end + 4..]);
-        let status = head.strip_prefix("http/1.")?.split(' ').nth(1)?.parse().ok()?;
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length:"))?;
-        (length.trim().parse() == Ok(body.len())).then(|| Response { status, body: body.to_vec() })
-    }
 }
 
 /// Requests `path` with the credentials and the timeout of a client.
 pub async fn get(address: &str, path: &str, access: &ClientConfig) -> Result<Response> {
-    let login = access.credentials.login.as_ref().map(|Login { user, password }| {
-        format!("authorization: Basic {}\r\n", STANDARD.encode(format!("{user}:{password}")))
-    });
-    let request = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n{}\r\n", login.unwrap_or_default());
+    // The login is for the node alone, and a machine may have no certificates of its own.
+    let builder = reqwest::Client::builder().no_proxy().redirect(Policy::none());
+    let (scheme, builder) = match &access.credentials.tls {
+        Some(tls) => ("https", builder.tls_backend_preconfigured((*tls.client()).clone())),
+        None => ("http", builder.tls_certs_only([])),
+    };
+    let mut request = builder.build()?.get(format!("{scheme}://{address}{path}"));
+    if let Some(login) = &access.credentials.login {
+        request = request.basic_auth(&login.user, Some(&login.password));
+    }
     let talk = async {
-        let socket = TcpStream::connect(address).await?;
-        let Some(own) = &access.credentials.tls else { return exchange(socket, &request).await };
-        let connected = TlsConnector::from(own.client()).connect(tls::server_name(address)?, socket).await;
-        let explain =
-            |error: io::Error| tls::describe_error(&error).map_or_else(|| error.into(), |why| anyhow!(why));
-        exchange(connected.map_err(explain)?, &request).await
+        let (mut response, mut body) = (request.send().await.map_err(explain)?, Vec::new());
+        while let Some(chunk) = response.chunk().await.map_err(explain)? {
+            body.extend_from_slice(&chunk);
+            ensure!(body.len() <= BODY_BYTES_MAX, "the response is longer than {BODY_BYTES_MAX} bytes");
+        }
+        Ok(Response { status: response.status().as_u16(), body })
     };
     executor::within(access.request_timeout, talk).await.context("no answer in time")?
 }
 
-async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) -> Result<Response> {
-    stream.write_all(request.as_bytes()).await?;
-    stream.flush().await?;
-    let mut received = Vec::new();
-    let ended = stream.take(u64_of(RESPONSE_BYTES_MAX)).read_to_end(&mut received).await;
-    // How the connection ended matters only if the response is not complete.
-    Response::parse(&received).ok_or_else(|| match ended {
-        Ok(_) => anyhow!("the response is incomplete, or not HTTP"),
-        Err(error) => error.into(),
-    })
+/// Returns the first cause of an error, with advice if TLS has failed.
+fn explain(error: reqwest::Error) -> anyhow::Error {
+    let error = anyhow::Error::from(error);
+    let advice = error.chain().filter_map(|it| it.downcast_ref::<io::Error>()).find_map(|outer| {
+        // The library wraps the error of a handshake once more.
+        tls::describe_error(outer.get_ref().and_then(|it| it.downcast_ref()).unwrap_or(outer))
+    });
+    anyhow!(advice.unwrap_or_else(|| error.root_cause().to_string()))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
     use super::*;
+
+    /// Returns the result of a request to a server that sends these bytes.
+    fn fetched(sent: &'static str) -> Result<Vec<u8>> {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let server = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            assert!(BufReader::new(&stream).lines().any(|line| line.unwrap().is_empty()));
+            stream.write_all(sent.as_bytes()).unwrap();
+        });
+        let response = executor::run(get(&address, "/metrics", &ClientConfig::new(vec![address.clone()])));
+        server.join().unwrap();
+        response.unwrap()?.success()
+    }
 
     #[test]
     fn response_must_be_complete() {
-        let whole = b"HTTP/1.0 200 OK\r\nContent-Length: 4\r\n\r\nbody";
-        assert_eq!(Response::parse(whole).unwrap().success().unwrap(), b"body");
-        assert!((0..whole.len()).all(|length| Response::parse(&whole[..length]).is_none()));
+        assert_eq!(fetched("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nbody").unwrap(), b"body");
+        for cut in ["", "HTTP/1.1 200 OK\r\n", "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nbod"] {
+            assert!(fetched(cut).is_err(), "{cut}");
+        }
+    }
+
+    #[test]
+    fn redirect_is_not_followed() {
+        let error =
+            fetched("HTTP/1.1 307 Moved\r\nLocation: /other\r\nContent-Length: 0\r\n\r\n").unwrap_err();
+        assert_eq!(error.to_string(), "HTTP status 307");
     }
 }
