@@ -1,14 +1,15 @@
-//! The binary port while a starting node waits for other nodes or for its operator: clients are told why it does not serve.
-//! They try again, or ask another node.
+//! The ports while a node starts: a thread for each tells clients why the node does not serve. They try again, or ask another
+//! node. This module has that thread, and its work for the binary port. The front ends have the work for their ports.
 
 use std::io;
 use std::net::TcpListener;
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use flume::RecvTimeoutError;
 use net::protocol::ErrorCode;
 use net::transport::Connection;
 
@@ -23,41 +24,26 @@ const GRACE: Duration = Duration::from_secs(3);
 /// Pause between two checks whether the wait has ended.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
-/// The thread that refuses clients. It ends when this value is dropped.
-pub struct EarlyBinary {
+/// A thread that answers on a port, which stays open after it. The thread ends when this value is dropped.
+pub struct EarlyPort {
     /// Closing this end stops the thread.
-    stop: Option<flume::Sender<()>>,
+    stop: Option<UnixStream>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl EarlyBinary {
-    /// Refuses all clients of the binary port after [`GRACE`]. The port stays open.
-    pub fn start(listeners: &Listeners, config: Arc<Config>) -> io::Result<EarlyBinary> {
-        let sockets = listeners.binary.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>()?;
-        let (progress, (stop, stopped)) = (listeners.progress.clone(), flume::bounded::<()>(1));
-        let work = move || {
-            if !matches!(stopped.recv_timeout(GRACE), Err(RecvTimeoutError::Timeout)) {
-                return;
-            }
-            let ended = executor::run_client(move || async move {
-                // These tasks end with the executor.
-                for socket in sockets {
-                    glommio::spawn_local(refuse_clients(socket, config.clone(), progress.clone())).detach();
-                }
-                while !stopped.is_disconnected() {
-                    executor::pause(LOOK_PAUSE).await;
-                }
-            });
-            if let Err(error) = ended {
-                tracing::warn!(%error, "cannot tell clients of the binary port that the node is starting");
-            }
-        };
-        let thread = thread::Builder::new().name("early-binary".to_owned()).spawn(work)?;
-        Ok(EarlyBinary { stop: Some(stop), thread: Some(thread) })
+/// Tells the thread of an [`EarlyPort`] when to end.
+pub struct Stop(UnixStream);
+
+impl EarlyPort {
+    /// Runs `work` on a new thread. It must return as soon as [`Stop::wait`] returns false.
+    pub fn spawn(work: impl FnOnce(Stop) + Send + 'static) -> io::Result<EarlyPort> {
+        let (stop, stopped) = UnixStream::pair()?;
+        let thread = thread::Builder::new().name("early-port".to_owned()).spawn(|| work(Stop(stopped)))?;
+        Ok(EarlyPort { stop: Some(stop), thread: Some(thread) })
     }
 }
 
-impl Drop for EarlyBinary {
+impl Drop for EarlyPort {
     /// Waits until the thread accepts no more connections.
     fn drop(&mut self) {
         drop(self.stop.take());
@@ -66,6 +52,49 @@ impl Drop for EarlyBinary {
             drop(thread.join());
         }
     }
+}
+
+impl Stop {
+    /// Waits for a connection, or only for `limit` to pass. Returns false if the thread must stop.
+    pub fn wait(&self, listener: Option<&TcpListener>, limit: Option<Duration>) -> bool {
+        let watch = |fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+        // The kernel ignores negative descriptors.
+        let mut polls = [watch(listener.map_or(-1, AsRawFd::as_raw_fd)), watch(self.0.as_raw_fd())];
+        let limit_ms = limit.map_or(-1, |limit| limit.as_millis().try_into().unwrap_or(libc::c_int::MAX));
+        loop {
+            // SAFETY: the kernel reads and writes the two structures, which live through the call.
+            let ready = unsafe { libc::poll(polls.as_mut_ptr(), 2, limit_ms) };
+            match ready {
+                0 => return true,
+                1.. => return polls[1].revents == 0,
+                _ if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
+                _ => return false,
+            }
+        }
+    }
+}
+
+/// Refuses all clients of the binary port after [`GRACE`].
+pub fn refuse_binary(listeners: &Listeners, config: Arc<Config>) -> io::Result<EarlyPort> {
+    let sockets = listeners.binary.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>()?;
+    let progress = listeners.progress.clone();
+    EarlyPort::spawn(move |stop| {
+        if !stop.wait(None, Some(GRACE)) {
+            return;
+        }
+        let ended = executor::run_client(move || async move {
+            // These tasks end with the executor.
+            for socket in sockets {
+                glommio::spawn_local(refuse_clients(socket, config.clone(), progress.clone())).detach();
+            }
+            while stop.wait(None, Some(Duration::ZERO)) {
+                executor::pause(LOOK_PAUSE).await;
+            }
+        });
+        if let Err(error) = ended {
+            tracing::warn!(%error, "cannot tell clients of the binary port that the node is starting");
+        }
+    })
 }
 
 async fn refuse_clients(listener: TcpListener, config: Arc<Config>, progress: Progress) {

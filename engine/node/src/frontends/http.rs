@@ -21,7 +21,6 @@
 
 pub(crate) mod body;
 pub(crate) mod cluster;
-pub(crate) mod early;
 mod event_source;
 mod health;
 pub(crate) mod hosts;

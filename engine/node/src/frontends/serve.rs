@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::http::early::EarlyHttp;
 use super::http::requests::Requests;
 use super::http::socket as http_socket;
 use super::redis::{Registry, socket as redis_socket};
 use crate::core::users::STARTING;
+use crate::driver::early::EarlyPort;
 use crate::driver::gateway::Gateway;
 use crate::driver::listeners::accept_sockets;
 use crate::driver::{ConnectionSlot, MeshMessage, Port, Protocol, ServeFrontend, Service, Visitor};
@@ -33,7 +33,7 @@ pub(crate) struct Frontends {
 pub(crate) struct Sockets {
     pub all: Vec<(Service, TcpListener)>,
     /// Answers HTTP until the first core serves.
-    pub early: Vec<EarlyHttp>,
+    pub early: Vec<EarlyPort>,
 }
 
 /// The front ends of one core, after their start.

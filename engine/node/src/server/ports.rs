@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use super::{ServeError, start_failed};
 use crate::config::{Address, Config};
 use crate::data_dir::identity::DataDir;
-use crate::driver::early::EarlyBinary;
+use crate::driver::early::{EarlyPort, refuse_binary};
 use crate::driver::{Listeners, Port, Progress, Service};
 use crate::frontends::Sockets;
-use crate::frontends::http::early::{EarlyHttp, refuse_redis};
+use crate::frontends::early::{answer_http, refuse_redis};
 use crate::host::ports::{bind_each, is_exposed};
 
 /// Time to wait for a port that the previous process may still hold.
@@ -41,7 +41,7 @@ pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, So
     progress.set("checking the data directory");
     let http = all.iter().filter(|(kind, _)| *kind == Service::Http);
     let early = http
-        .map(|(_, listener)| EarlyHttp::start(listener, config, progress.clone()))
+        .map(|(_, listener)| answer_http(listener, config, progress.clone()))
         .collect::<io::Result<Vec<_>>>();
     let early = early.map_err(|error| start_failed("a thread", &error))?;
     let listeners = Listeners {
@@ -63,12 +63,11 @@ pub(super) fn refuse_clients(
     config: &Arc<Config>,
     listeners: &Listeners,
     ports: &Sockets,
-) -> Result<(EarlyBinary, Vec<EarlyHttp>), ServeError> {
+) -> Result<Vec<EarlyPort>, ServeError> {
     let failed = |error: io::Error| start_failed("a thread", &error);
     let redis = ports.all.iter().filter(|(kind, _)| *kind != Service::Http);
     let redis = redis.map(|(_, listener)| refuse_redis(listener, config, listeners.progress.clone()));
-    let redis = redis.collect::<io::Result<Vec<_>>>().map_err(failed)?;
-    Ok((EarlyBinary::start(listeners, config.clone()).map_err(failed)?, redis))
+    redis.chain([refuse_binary(listeners, config.clone())]).collect::<io::Result<_>>().map_err(failed)
 }
 
 /// Binds the one-shard port, unless it is in use. `init`, `serve --data` and `demo` open it without being asked, so a

@@ -1,8 +1,6 @@
 //! Health checks for supervisors and load balancers: `/health` and `/ready`, also while the node starts and
 //! stops, and `/can-stop`.
 
-use std::fmt::Write;
-
 use serde_json::json;
 
 use super::event_source::EventSource;
@@ -42,48 +40,27 @@ pub fn health(node: u64, state: State, doing: Option<&str>) -> Reply {
     Reply::json(200, &body)
 }
 
-/// Returns the complete response to a request while the node starts; the connection is closed afterwards.
-/// `doing` describes the current step of the start.
-pub fn answer_early(head: &[u8], node: u64, doing: &str) -> Vec<u8> {
-    let head = String::from_utf8_lossy(head);
-    let mut words = head.split(' ');
-    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    // Proxies may send the whole address.
-    let target = match target.split_once("://") {
-        Some((_, address)) => address.find('/').map_or("/", |at| &address[at..]),
-        None => target,
-    };
-    let path = target.split('?').next().unwrap_or_default();
+/// Returns the reply to any request while the node starts. `doing` describes the current step of the start.
+pub(crate) fn starting<'a>(
+    method: &str,
+    path: &str,
+    header: impl Fn(&str) -> Option<&'a str>,
+    node: u64,
+    doing: &str,
+) -> Reply {
     let asked = route::route(&Head { method, path, ..Head::default() });
-    let reply = match asked.ok().map(|asked| asked.route) {
+    match asked.ok().map(|asked| asked.route) {
         Some(Route::Health) => health(node, State::Starting, Some(doing)),
         Some(Route::Ready) => not_ready(doing, &[]),
         _ => {
             let message = format!("the node is starting: {doing}");
             let problem = Problem::new(503, "starting", message).with("retry-after", "1");
-            let header = |wanted: &str| {
-                let mut headers = head.lines().filter_map(|line| line.split_once(':'));
-                headers.find_map(|(name, value)| name.eq_ignore_ascii_case(wanted).then_some(value.trim()))
-            };
             match EventSource::of(path, header) {
                 Some(source) => source.refusal(problem, false),
                 None => problem.into_reply(),
             }
         }
-    };
-    let status = if reply.status == 200 { "200 OK" } else { "503 Service Unavailable" };
-    let mut text = format!("HTTP/1.1 {status}\r\ncontent-type: {}\r\n", reply.content_type);
-    for (name, value) in &reply.headers {
-        write!(text, "{name}: {value}\r\n").expect("writing to a string");
     }
-    let length = reply.body.len();
-    write!(text, "cache-control: no-cache\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n")
-        .expect("writing to a string");
-    let mut response = text.into_bytes();
-    if method != "HEAD" {
-        response.extend_from_slice(&reply.body);
-    }
-    response
 }
 
 #[cfg(test)]
@@ -96,36 +73,5 @@ mod tests {
         assert!(reply.status == 503 && String::from_utf8_lossy(&reply.body).contains("shard 1"), "{reply:?}");
         let reply = ready(None, &[5]);
         assert!(reply.status == 200 && String::from_utf8_lossy(&reply.body).contains("[5]"), "{reply:?}");
-    }
-
-    #[test]
-    fn a_starting_node_is_healthy_but_not_ready() {
-        let text = |target: &str| {
-            let head = format!("GET {target} HTTP/1.1\r\nhost: x\r\n\r\n");
-            String::from_utf8(answer_early(head.as_bytes(), 7, "waiting for node 2")).expect("text")
-        };
-        for target in ["/health?t=1", "/health/", "http://node-7:8081/health"] {
-            let health = text(target);
-            assert!(health.starts_with("HTTP/1.1 200 ") && health.contains("\"node\":7"), "{health}");
-        }
-        for target in ["/ready", "/get?key=a", "/metrics", "/v1/watch?key=a", "", "http://node-7:8081"] {
-            let answer = text(target);
-            assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("waiting for node 2"), "{answer}");
-        }
-        let head = answer_early(b"HEAD /health HTTP/1.1\r\n\r\n", 7, "");
-        assert!(head.ends_with(b"\r\n\r\n"), "an answer to HEAD has no body");
-        assert!(answer_early(b"\xff\xfe", 7, "").starts_with(b"HTTP/1.1 503 "));
-    }
-
-    #[test]
-    fn starting_node_lets_a_browser_reconnect_at_its_position() {
-        let head = b"GET /v1/watch?key=a HTTP/1.1\r\nAccept: text/event-stream\r\nLast-Event-ID: 1-2\r\n\r\n";
-        let answer = String::from_utf8(answer_early(head, 7, "")).expect("text");
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n"), "{answer}");
-        assert!(
-            answer.contains("\nretry: 1000\nid: 1-2\nevent: failed\ndata: {\"error\":\"starting\""),
-            "{answer}"
-        );
-        assert!(answer.ends_with("}\n\n"), "{answer}");
     }
 }
