@@ -9,6 +9,9 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
+#[path = "cli/text_files.rs"]
+mod text_files;
+
 const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 
 fn ringkv(folder: &Path, arguments: &[&str]) -> Output {

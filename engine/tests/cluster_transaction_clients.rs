@@ -209,6 +209,8 @@ fn command_line_spans_shards() {
         ("INCR a|INCR b", "", 5, "-3\n(error) ERR value is not an integer"),
         ("", &at_limit, 3, "ringkv: Transaction discarded at a limit"),
         ("", "*2\r\n$3\r\nGET\r\n$1\r\na\r\n", 0, "-3\n"),
+        ("", "\u{feff}GET a\r\nGET c\r\n", 0, "-3\n(nil)\n"),
+        ("", "GET a\n\nSET a", 2, "ringkv: line 3: wrong number of arguments"),
         ("--one-shard|--if-version|a|=|0|INCR a|RENAME a b", "", 0, "1\nOK\n"),
         ("--namespace|1|EXISTS a b", "", 0, "0\n"),
         ("", "", 2, "ringkv: a transaction needs at least one command"),

@@ -6,6 +6,7 @@
 //! - [`Profile`]: a directory with the addresses of a cluster and the credentials for it.
 //! - [`read_text`], [`meant_path`]: files and paths as people save and type them.
 
+mod pem;
 mod profile;
 pub mod secret;
 mod text;
@@ -14,9 +15,10 @@ pub mod tls;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+pub use pem::read_pem;
 pub use profile::{Profile, ProfileError};
 pub use secret::Secret;
-pub use text::{existing_path, meant_path, read_text};
+pub use text::{decode_text, existing_path, line_at, meant_path, read_text};
 pub use tls::{Certificate, Subject, Tls, TlsFiles};
 
 /// The credentials of a client or a node. The default is none, and no encryption.

@@ -11,6 +11,7 @@ use engine_node::cluster::recovery::{Loss, Plan, PlanError, RecoveredShard, Repl
 use engine_node::config::{Config, Log};
 use engine_node::host::logging;
 use engine_node::server::recover::{self, Findings, LostKey, OpenPart, RecoverError, Recovery, Resumed};
+use net::credentials::read_text;
 use net::map::META_SHARD;
 use serde_json::json;
 
@@ -203,8 +204,9 @@ fn parse_entry(text: &str) -> Result<(u32, u64), &'static str> {
 }
 
 fn read_report(path: &Path) -> Result<Report> {
-    let read = || Ok::<Report, anyhow::Error>(serde_json::from_slice(&std::fs::read(path)?)?);
-    read().with_context(|| format!("{} is not a report of `ringkv recover --report`", path.display()))
+    let text = read_text(path).with_context(|| format!("cannot read {}", path.display()))?;
+    serde_json::from_str(&text)
+        .with_context(|| format!("{} is not a report of `ringkv recover --report`", path.display()))
 }
 
 /// Asks for the operator's consent.

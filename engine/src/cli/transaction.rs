@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
+use encoding_rs::{Encoding, UTF_8};
 use engine_node::frontends::http::transaction::{self, discarded, json_of};
+use net::credentials::{decode_text, line_at};
 use net::keys::transaction::{Operand, condition};
 use net::resp::{DecoderLimits, ProtocolError, RequestDecoder, Value};
 use serde_json::json;
@@ -89,25 +91,41 @@ fn command_of(line: &[u8]) -> Result<Command, String> {
     if line.contains(&b'\n') {
         return Err(r#"a command must be one line; write a line break as \n in double quotes"#.to_owned());
     }
-    Ok(commands_of(line)?.pop().unwrap_or_default())
+    Ok(next_command(&mut terminated(line))?.unwrap_or_default())
 }
 
-/// Splits lines into words as a Redis port does.
-fn commands_of(lines: &[u8]) -> Result<Vec<Command>, String> {
-    let mut decoder = RequestDecoder::new(DecoderLimits::default());
-    decoder.set_authenticated(true);
-    let (mut rest, mut commands) = (BytesMut::from(lines), Vec::new());
-    rest.extend_from_slice(b"\n");
+/// Returns the commands on standard input. An error names its line.
+fn commands_of(input: &[u8]) -> Result<Vec<Command>, String> {
+    // Values need not be text, so only UTF-16 is decoded.
+    let input = match Encoding::for_bom(input) {
+        None => terminated(input),
+        Some((encoding, mark_bytes)) if encoding == UTF_8 => terminated(&input[mark_bytes..]),
+        Some(_) => terminated(decode_text(input)?.as_bytes()),
+    };
+    let (mut rest, mut commands) = (input.clone(), Vec::new());
     loop {
-        match decoder.decode(&mut rest) {
-            Ok(Some(command)) => commands.push(command),
-            Ok(None) if rest.is_empty() => return Ok(commands),
-            Ok(None) => return Err("the last command is incomplete".to_owned()),
-            Err(ProtocolError::InlineTooBig) => {
-                return Err("a line is longer than 64 KiB; pass that command on standard input, in the Redis protocol".to_owned());
-            }
-            Err(error) => return Err(format!("cannot read the commands: {error}")),
+        let start = input.len() - rest.trim_ascii_start().len();
+        let wrong = |why: String| format!("line {}: {why}", line_at(&input, start));
+        let Some(command) = next_command(&mut rest).map_err(wrong)? else { return Ok(commands) };
+        transaction::check(&command).map_err(wrong)?;
+        commands.push(command);
+    }
+}
+
+fn terminated(lines: &[u8]) -> BytesMut {
+    BytesMut::from(Bytes::from([lines, b"\n"].concat()))
+}
+
+/// Takes the first command, and splits it into words as a Redis port does.
+fn next_command(rest: &mut BytesMut) -> Result<Option<Command>, String> {
+    match RequestDecoder::new(DecoderLimits::default()).decode(rest) {
+        Ok(None) if !rest.is_empty() => Err("the last command is incomplete".to_owned()),
+        Ok(command) => Ok(command),
+        Err(ProtocolError::InlineTooBig) => {
+            Err("a line is longer than 64 KiB; pass that command on standard input, in the Redis protocol"
+                .to_owned())
         }
+        Err(error) => Err(format!("cannot read the commands: {error}")),
     }
 }
 
@@ -122,5 +140,42 @@ fn line_of(reply: &Value) -> String {
         Value::Error(why) => format!("(error) {}", text::printable(why.as_bytes())),
         Value::Bulk(bytes) => text::printable(bytes),
         _ => json_of(reply, hex_of).to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn saved(text: &str) -> [Vec<u8>; 5] {
+        let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let utf16 = |unit: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(unit).collect();
+        let (little, big) = (utf16(u16::to_le_bytes), utf16(u16::to_be_bytes));
+        [text.into(), format!("\u{feff}{text}").into(), windows.into(), little, big]
+    }
+
+    #[test]
+    fn input_from_windows_gives_the_same_commands() {
+        for input in saved("SET a \"é b\"\n\nGET a\n") {
+            assert_eq!(commands_of(&input).unwrap(), [&["SET", "a", "é b"][..], &["GET", "a"]], "{input:?}");
+        }
+    }
+
+    #[test]
+    fn values_keep_their_bytes() {
+        for mark in ["", "\u{feff}"] {
+            let input = [mark.as_bytes(), b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$4\r\n\xff\0\r\n\r\n"].concat();
+            assert_eq!(commands_of(&input).unwrap()[0][2], b"\xff\0\r\n"[..]);
+        }
+    }
+
+    #[test]
+    fn an_error_names_its_line() {
+        for wrong in ["SET a \"1", "SET a", "NOTHING a", "PING"] {
+            for input in saved(&format!("GET a\n\n{wrong}\nGET b\n")) {
+                let why = commands_of(&input).unwrap_err();
+                assert!(why.starts_with("line 3: "), "{wrong}: {why}");
+            }
+        }
     }
 }

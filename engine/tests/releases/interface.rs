@@ -47,7 +47,11 @@ fn recorded(kind: &str) -> BTreeSet<String> {
 /// Returns the recorded lines of one kind that fail the check, and are not retired.
 fn missing(kind: &str, mut exists: impl FnMut(&str) -> bool) -> Vec<String> {
     let is_retired = |line: &str| RETIRED.iter().any(|retired| line.starts_with(retired));
-    recorded(kind).into_iter().filter(|line| !is_retired(line) && !exists(line)).map(|line| format!("{kind} {line}")).collect()
+    recorded(kind)
+        .into_iter()
+        .filter(|line| !is_retired(line) && !exists(line))
+        .map(|line| format!("{kind} {line}"))
+        .collect()
 }
 
 /// Lets a program parse a command line, without executing it.

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::{Credentials, FileError, Login, Secret, Tls, TlsFiles, existing_path, read_secret, read_text};
+use super::{
+    Credentials, FileError, Login, Secret, Tls, TlsFiles, existing_path, line_at, read_secret, read_text,
+};
 use crate::client::ClientConfig;
 use crate::notation::endpoint_list;
 
@@ -134,8 +136,10 @@ impl Settings {
         let path = dir.join(Profile::FILE);
         let text = read_text(&path).map_err(|error| FileError::new(&path, error))?;
         // The whole error would quote the line, which may contain a password by mistake.
-        let mut settings: Settings =
-            toml::from_str(&text).map_err(|error| FileError::new(&path, error.message()))?;
+        let mut settings: Settings = toml::from_str(&text).map_err(|error| {
+            let line = line_at(text.as_bytes(), error.span().map_or(0, |span| span.start));
+            FileError::new(&path, format!("line {line}: {}", error.message()))
+        })?;
         settings.endpoints = endpoint_list(&settings.endpoints);
         let Settings { ca_file, certificate_file, key_file, secret_file, password_file, .. } = &mut settings;
         if certificate_file.is_some() != key_file.is_some() || (key_file.is_some() && ca_file.is_none()) {

@@ -10,16 +10,13 @@
 //! proof, and the two labels prevent its use in the other direction. The HMACs also cover the server's IP address and
 //! port, so a process on the port of a stopped node cannot relay a handshake to another node. Later frames are not
 //! protected: that needs TLS.
-//!
-//! A byte order mark and blanks around the secret are not part of it, but were in earlier releases. So a client marks its
-//! nonce with `TRIMS`; a server uses its secret as it was saved for all other clients, and a client accepts both forms.
 
 use std::path::Path;
 
 use aws_lc_rs::hmac;
 use bytes::BytesMut;
 
-use super::{FileError, random_bytes, text};
+use super::{FileError, random_bytes, read_text};
 use crate::frame::{Frame, FrameKind, FrameWriter};
 use crate::types::RequestId;
 
@@ -27,7 +24,7 @@ const NONCE_BYTES: usize = 32;
 /// Any client gets a proof from the server, and can try secrets against it. So the secret must be long.
 const SECRET_BYTES_MIN: usize = 32;
 
-/// The beginning of the nonce of a client that trims its secret.
+/// The beginning of a client's nonce. Without it, nodes up to e22ae1d0 count the blanks around their secret as a part of it.
 const TRIMS: &[u8; 4] = b"trim";
 
 type Nonce = [u8; NONCE_BYTES];
@@ -35,8 +32,7 @@ type Nonce = [u8; NONCE_BYTES];
 /// The secret of a cluster.
 #[derive(Clone, Debug)]
 pub struct Secret {
-    trimmed: hmac::Key,
-    saved: hmac::Key,
+    key: hmac::Key,
 }
 
 /// The other end has not proved that it knows the secret. Close the connection.
@@ -59,17 +55,11 @@ pub struct ServerHandshake<'a> {
 }
 
 impl Secret {
-    /// Returns `None` if the text has fewer than 32 bytes.
+    /// Returns `None` if the text has fewer than 32 bytes. Blanks around it are not part of the secret.
     #[must_use]
     pub fn new(text: &str) -> Option<Secret> {
-        Secret::of(text.trim_start_matches('\u{feff}').trim(), text)
-    }
-
-    fn of(trimmed: &str, saved: &str) -> Option<Secret> {
-        let key = |text: &str| hmac::Key::new(hmac::HMAC_SHA256, text.as_bytes());
-        // A secret that is long enough only with its blanks keeps them.
-        let trimmed = if trimmed.len() >= SECRET_BYTES_MIN { trimmed } else { saved };
-        (trimmed.len() >= SECRET_BYTES_MIN).then(|| Secret { trimmed: key(trimmed), saved: key(saved) })
+        let text = text.trim().as_bytes();
+        (text.len() >= SECRET_BYTES_MIN).then(|| Secret { key: hmac::Key::new(hmac::HMAC_SHA256, text) })
     }
 
     /// Reads the secret from a file.
@@ -79,10 +69,8 @@ impl Secret {
     pub fn load(path: &Path) -> Result<Secret, FileError> {
         let why =
             "a cluster secret needs at least 32 random characters; make one with `openssl rand -hex 32`";
-        let bytes = std::fs::read(path).map_err(|error| FileError::new(path, error))?;
-        let text = text::decode(&bytes).map_err(|why| FileError::new(path, why))?;
-        let saved = std::str::from_utf8(&bytes).unwrap_or(&text).trim_end_matches(['\r', '\n']);
-        Secret::of(text.trim(), saved).ok_or_else(|| FileError::new(path, why))
+        let text = read_text(path).map_err(|error| FileError::new(path, error))?;
+        Secret::new(&text).ok_or_else(|| FileError::new(path, why))
     }
 
     /// Begins the handshake as the client. Returns the frame to send.
@@ -104,7 +92,7 @@ impl Secret {
     ) -> Result<(ServerHandshake<'_>, BytesMut), WrongSecret> {
         let client: &Nonce = payload(frame)?.try_into().map_err(|_| WrongSecret)?;
         let server = random_bytes();
-        let key = if client.starts_with(TRIMS) { &self.trimmed } else { &self.saved };
+        let key = &self.key;
         let proof = hmac::sign(key, &signed(b"server", client, &server, address));
         let handshake = ServerHandshake { key, expected: signed(b"client", client, &server, address) };
         Ok((handshake, encode(&[&server[..], proof.as_ref()].concat())))
@@ -119,9 +107,8 @@ impl ClientHandshake<'_> {
     pub fn finish(self, frame: &Frame, address: &str) -> Result<BytesMut, WrongSecret> {
         let (server, proof) = payload(frame)?.split_first_chunk().ok_or(WrongSecret)?;
         let expected = signed(b"server", &self.client, server, address);
-        let keys = [&self.secret.trimmed, &self.secret.saved];
-        let key =
-            keys.into_iter().find(|key| hmac::verify(key, &expected, proof).is_ok()).ok_or(WrongSecret)?;
+        let key = &self.secret.key;
+        hmac::verify(key, &expected, proof).map_err(|_| WrongSecret)?;
         Ok(encode(hmac::sign(key, &signed(b"client", &self.client, server, address)).as_ref()))
     }
 }
@@ -193,18 +180,13 @@ mod tests {
     }
 
     #[test]
-    fn blanks_around_a_secret_count_only_for_earlier_releases() {
-        let agree = |client: &Secret, marks: bool, server: &Secret| {
-            let (mut handshake, _) = client.challenge();
-            handshake.client[0] ^= u8::from(!marks);
-            let (server, response) = server.respond(&frame(&encode(&handshake.client)), "a:1").unwrap();
-            handshake.finish(&frame(&response), "a:1").and_then(|proof| server.finish(&frame(&proof))).is_ok()
-        };
+    fn blanks_around_a_secret_are_ignored_by_all_releases() {
         let plain = "a".repeat(32);
-        let saved = format!("\u{feff}{plain} ");
-        let earlier = Secret::of(&saved, &saved).unwrap();
-        let [plain, saved] = [plain, saved].map(|text| Secret::new(&text).unwrap());
-        assert!(agree(&plain, true, &saved) && agree(&saved, true, &plain));
-        assert!(agree(&earlier, false, &saved) && agree(&saved, true, &earlier));
+        let [saved, plain] = [format!(" {plain} \r\n"), plain].map(|text| Secret::new(&text).unwrap());
+        let (client, challenge) = saved.challenge();
+        assert!(frame(&challenge).payload.starts_with(b"trim"));
+        let (server, response) = plain.respond(&frame(&challenge), "a:1").unwrap();
+        assert_eq!(server.finish(&frame(&client.finish(&frame(&response), "a:1").unwrap())), Ok(()));
+        assert!(Secret::new(&format!("{:32}", "short")).is_none());
     }
 }

@@ -3,45 +3,35 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Reads a text file in UTF-8 or UTF-16, without its byte order mark. Windows PowerShell writes UTF-16 for `>`.
+use encoding_rs::UTF_8;
+
+/// Reads a text file, without its byte order mark. It is UTF-8, unless the mark says UTF-16, as from Windows PowerShell.
 ///
 /// # Errors
 /// If the file cannot be read, or has another encoding.
 pub fn read_text(path: &Path) -> io::Result<String> {
-    decode(&std::fs::read(path)?).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+    decode_text(&std::fs::read(path)?).map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<u16>>()).ok();
-        let why = "it is neither UTF-8 nor valid UTF-16; save it as UTF-8";
-        text.filter(|text| rest.is_empty() && !text.contains('\0')).ok_or_else(|| why.to_owned())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [1..0x80, 0, 1..0x80, 0, ..] => utf16(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..0x80, 0, 1..0x80, ..] => utf16(u16::from_be_bytes)?,
-        _ => String::from_utf8(bytes.to_vec()).map_err(|error| {
-            let line = bytes[..error.utf8_error().valid_up_to()].split(|byte| *byte == b'\n').count();
-            format!("line {line} is not UTF-8; save the file as UTF-8")
-        })?,
-    };
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+/// Like [`read_text`], for the bytes of a file.
+///
+/// # Errors
+/// The first line that is not text.
+pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
+    // UTF-16 without a mark may be valid UTF-8, but has zeros.
+    match text.find(|it| it == '\0' || (is_malformed && it == char::REPLACEMENT_CHARACTER)) {
+        Some(at) => {
+            Err(format!("line {} is not UTF-8; save the file as UTF-8", line_at(text.as_bytes(), at)))
+        }
+        None => Ok(text.into_owned()),
+    }
 }
 
-/// Returns the lines of a PEM file in the strict form, because the parser silently skips a section whose first line has
-/// anything before its dashes. PEM is ASCII, so this also works if files with different encodings were concatenated.
-pub(super) fn strict_pem(bytes: &[u8]) -> String {
-    let ascii: String =
-        bytes.iter().filter(|byte| (1..0x80).contains(*byte)).copied().map(char::from).collect();
-    // `cat` joins two lines if the first file has no line break at its end.
-    let ascii = ascii.replace("----------BEGIN ", "-----\n-----BEGIN ");
-    ascii
-        .split(['\r', '\n'])
-        .map(str::trim)
-        .filter(|line| !line.is_empty())
-        .flat_map(|line| [line, "\n"])
-        .collect()
+/// Returns the number of the line that has the byte at `offset`. The first line is 1.
+#[must_use]
+pub fn line_at(text: &[u8], offset: usize) -> usize {
+    1 + text.iter().take(offset).filter(|byte| **byte == b'\n').count()
 }
 
 /// Returns the path that a person means: `~` is the home directory, and a relative path begins at `dir`.
@@ -85,35 +75,19 @@ mod tests {
     #[test]
     fn encodings_give_the_same_text() {
         let text = "key = \"é\"\r\n";
-        for marked in [text.to_owned(), format!("\u{feff}{text}")] {
-            let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
-            for bytes in [marked.as_bytes(), &little, &big] {
-                assert_eq!(decode(bytes).as_deref(), Ok(text), "{bytes:?}");
-            }
+        let marked = format!("\u{feff}{text}");
+        let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [text.as_bytes(), marked.as_bytes(), &little, &big] {
+            assert_eq!(decode_text(bytes).as_deref(), Ok(text), "{bytes:?}");
         }
-        assert_eq!(decode(b"a\n# \xe9\n").unwrap_err(), "line 2 is not UTF-8; save the file as UTF-8");
-        assert!(decode(b"\xff\xfe\0\0a\0\0\0").unwrap_err().contains("save it as UTF-8"), "UTF-32");
     }
 
     #[test]
-    fn pem_sections_begin_their_lines() {
-        let section = "-----BEGIN X-----\nAAAA\n-----END X-----\n";
-        let utf16 = format!("\u{feff}{section}").encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let texts = [
-            format!("\u{feff}{section}"),
-            section.replace('\n', " \t\r\n"),
-            section.replace('\n', "\r"),
-            format!("    {}", section.replace('\n', "\n    ")),
-            section.trim_end().to_owned(),
-        ];
-        for bytes in texts.map(String::into_bytes).into_iter().chain([utf16]) {
-            assert_eq!(strict_pem(&bytes.repeat(2)), section.repeat(2), "{bytes:?}");
-        }
-        assert!(
-            strict_pem(format!("# {section}").as_bytes()).starts_with('#'),
-            "a disabled section stays so"
-        );
+    fn other_encodings_are_refused_with_their_line() {
+        assert_eq!(decode_text(b"a\n# \xe9\n").unwrap_err(), "line 2 is not UTF-8; save the file as UTF-8");
+        assert!(decode_text(b"\xff\xfe\0\0a\0\0\0").unwrap_err().starts_with("line 1 "), "UTF-32");
+        assert!(decode_text(b"a\0b\0").unwrap_err().starts_with("line 1 "), "UTF-16 without a mark");
     }
 
     #[test]

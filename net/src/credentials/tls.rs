@@ -24,7 +24,8 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVeri
 use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig};
 use x509_parser::extensions::GeneralName;
 
-use super::{FileError, text};
+use super::FileError;
+use super::pem::{ENCRYPTED, read_pem};
 use refusal::LoggingVerifier;
 
 /// The first byte that a TLS client sends. No other protocol of a node begins with it.
@@ -400,31 +401,17 @@ fn provider() -> Arc<CryptoProvider> {
 fn read_chain(path: &Path) -> Result<Chain, FileError> {
     let text = read_pem(path)?;
     let chain = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Chain, _>>().ok();
-    let why = "it contains no certificate in PEM format, or an incomplete one";
+    let why = "it contains no certificate in PEM format";
     chain.filter(|chain| !chain.is_empty()).ok_or_else(|| FileError::new(path, why))
 }
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     let text = read_pem(path)?;
     let why = match text.contains("ENCRYPTED") {
-        true => "the key is encrypted with a passphrase; decrypt it with `openssl pkey`",
+        true => ENCRYPTED,
         false => "it contains no unencrypted private key in PEM format",
     };
-    let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
-        .ok()
-        .filter(|_| !text.contains("Proc-Type: 4,ENCRYPTED"));
-    key.ok_or_else(|| FileError::new(path, why))
-}
-
-fn read_pem(path: &Path) -> Result<String, FileError> {
-    match std::fs::read(path).map_err(|error| FileError::new(path, error))?.as_slice() {
-        // A long ASN.1 sequence.
-        [0x30, 0x80..=0x84, ..] => Err(FileError::new(
-            path,
-            "it is binary (DER or PKCS#12); convert it to PEM with `openssl x509`, `openssl pkey` or `openssl pkcs12`",
-        )),
-        bytes => Ok(text::strict_pem(bytes)),
-    }
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| FileError::new(path, why))
 }
 
 fn parse_from(path: &Path, der: &[u8]) -> Result<Certificate, FileError> {

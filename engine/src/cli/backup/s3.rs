@@ -4,11 +4,12 @@ mod profile;
 mod uploads;
 
 use std::collections::BTreeMap;
+use std::env;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::{env, fs};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use net::credentials::read_pem;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::path::Path as Name;
 use object_store::prefix::PrefixStore;
@@ -129,7 +130,7 @@ fn builder_of(variables: &Variables) -> Result<AmazonS3Builder> {
     let mut authorities = Vec::new();
     if let Some(path) = variables.get("AWS_CA_BUNDLE") {
         authorities =
-            fs::read(path).with_context(|| format!("cannot read {path}, which AWS_CA_BUNDLE names"))?;
+            read_pem(path.as_ref()).context("cannot read the file that AWS_CA_BUNDLE names")?.into_bytes();
         let all = Certificate::from_pem_bundle(&authorities).unwrap_or_default();
         ensure!(
             !all.is_empty(),

@@ -129,13 +129,8 @@ pub fn new(
     let mut slots: Vec<u16> = conditions.iter().map(|condition| slot_of(&condition[1])).collect();
     let mut access = Access::Read(ReadConsistency::Linearizable);
     for (number, args) in (1..).zip(&commands) {
-        let wrong = |why: &str| format!("command {number}: {}", why.trim_start_matches("ERR "));
-        let spec = spec_of(args).map_err(|why| wrong(&why))?;
-        let before = slots.len();
-        slots.extend(table::keys(spec, args).map_err(|error| wrong(&error.to_string()))?.map(slot_of));
-        if slots.len() == before || spec.name == "spublish" {
-            return Err(wrong(&format!("'{}' has no keys; send it with a Redis client", spec.name)));
-        }
+        let (spec, keys) = check(args).map_err(|why| format!("command {number}: {why}"))?;
+        slots.extend(keys.into_iter().map(slot_of));
         if !spec.flags.contains(CommandFlags::READONLY) {
             access = Access::Write(WriteConsistency::Strong);
         }
@@ -145,6 +140,17 @@ pub fn new(
     let commands = conditions.into_iter().chain(commands).map(|args| ProgramCommand { namespace, args });
     let commands = space.directive().into_iter().chain(commands).collect();
     Ok(Transaction::new(Program { slot: slots[0], watched: Vec::new(), commands }, access, slots))
+}
+
+/// Returns the description and the keys of a command, or why it cannot be in a transaction. The error is for the user.
+pub fn check(args: &[Bytes]) -> Result<(&'static CommandSpec, Vec<&Bytes>), String> {
+    let wrong = |why: String| why.trim_start_matches("ERR ").to_owned();
+    let spec = spec_of(args).map_err(wrong)?;
+    let keys = Vec::from_iter(table::keys(spec, args).map_err(|error| wrong(error.to_string()))?);
+    if keys.is_empty() || spec.name == "spublish" {
+        return Err(format!("'{}' has no keys; send it with a Redis client", spec.name));
+    }
+    Ok((spec, keys))
 }
 
 /// Looks a command up. Of RingKV's own commands, a user may only ask for a version.

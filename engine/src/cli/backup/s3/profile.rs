@@ -1,13 +1,14 @@
 //! A profile in the shared files of AWS, `~/.aws/config` and `~/.aws/credentials`.
 
 use std::collections::BTreeMap;
+use std::env;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::{env, fs};
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
+use net::credentials::read_text;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 
@@ -92,7 +93,7 @@ impl Profile {
     fn read(&self) -> Result<BTreeMap<String, String>> {
         let mut settings = BTreeMap::new();
         for path in self.files.iter().flatten() {
-            match fs::read_to_string(path) {
+            match read_text(path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 text => {
                     let text = text.with_context(|| format!("cannot read {}", path.display()))?;
@@ -131,7 +132,7 @@ pub(super) fn secrets() -> Vec<String> {
 /// Returns the settings under `[NAME]` or `[profile NAME]`, without nested ones.
 fn section(text: &str, name: &str) -> BTreeMap<String, String> {
     let (mut settings, mut is_inside, mut outer_indent) = (BTreeMap::new(), false, None);
-    for line in text.trim_start_matches('\u{feff}').lines() {
+    for line in text.lines() {
         let (indent, line) = (line.len() - line.trim_start().len(), line.trim());
         if line.starts_with(['#', ';']) || outer_indent.is_some_and(|outer| indent > outer) {
             continue;
@@ -154,8 +155,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn files_from_windows_give_the_same_settings() {
+        let (file, text) = (tempfile::NamedTempFile::new().unwrap(), "\u{feff}[default]\r\nregion = a\r\n");
+        for bytes in [text.into(), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+            std::fs::write(&file, bytes).unwrap();
+            let profile = Profile { name: "default".to_owned(), files: [Some(file.path().to_owned()), None] };
+            assert_eq!(profile.read().unwrap()["region"], "a");
+        }
+    }
+
+    #[test]
     fn section_has_only_the_settings_of_its_profile() {
-        let text = "\u{feff}[default]\r\nregion=a\r\n[ profile shop ] # the shop\n  Region = b\n  # token = old\n  s3 =\n\n    \
+        let text = "[default]\r\nregion=a\r\n[ profile shop ] # the shop\n  Region = b\n  # token = old\n  s3 =\n\n    \
                     region = nested\n  token = x==\n[sso-session shop]\nregion = c\n";
         let shown =
             |name| Vec::from_iter(section(text, name).iter().map(|(key, value)| format!("{key}:{value}")));
