@@ -3,7 +3,7 @@
 
 use raft::{Index, Nanos};
 
-use super::{Freshness, Raft};
+use super::{Credit, Freshness, Raft};
 
 /// Time without a leader that is an absence.
 const ABSENCE: Nanos = Nanos::from_millis(1_000);
@@ -109,13 +109,15 @@ pub(super) struct Brake {
     /// The number of ticks in that average, up to [`RATE_MEMORY`]. A new leader keeps no limit until it knows its rate.
     ticks: u64,
     /// The work that may still be proposed, while there is a limit.
-    pub credit: Option<i64>,
+    pub credit: Option<Credit>,
 }
 
 impl Brake {
     pub fn spend(&mut self, work: u64) {
         self.spent += work;
-        self.credit = self.credit.map(|credit| credit.saturating_sub_unsigned(work));
+        if let Some(credit) = &mut self.credit {
+            credit.spend(work);
+        }
     }
 
     /// Renews the credit for this percentage of the rate, if any is asked for, but at least by `work_min`.
@@ -123,8 +125,9 @@ impl Brake {
         let spent = std::mem::take(&mut self.spent);
         let ticks_max = (RATE_MEMORY.0 / tick.0).max(1);
         self.credit = rate_percent.filter(|_| self.ticks == ticks_max).map(|percent| {
-            let work = (self.rate * u64::from(percent.clamp(50, 100)) / 100).max(work_min).cast_signed();
-            self.credit.unwrap_or(0).clamp(-OVERDRAFT_TICKS * work, CREDIT_TICKS * work) + work
+            let work = (self.rate * u64::from(percent.clamp(50, 100)) / 100).max(work_min);
+            let carried = -OVERDRAFT_TICKS * work.cast_signed()..=CREDIT_TICKS * work.cast_signed();
+            self.credit.unwrap_or_default().renewed(carried, work)
         });
         if self.credit.is_none() {
             self.ticks = (self.ticks + 1).min(ticks_max);
@@ -167,7 +170,7 @@ mod tests {
             for _ in 0..200 {
                 brake.tick(percent, 1_000, TICK);
                 for _ in 0..offered {
-                    if brake.credit.is_none_or(|credit| credit >= 0) {
+                    if brake.credit.is_none_or(|credit| !credit.is_spent()) {
                         brake.spend(1_000);
                         sum += 1;
                     }
@@ -184,7 +187,7 @@ mod tests {
         let mut brake = Brake { rate: 1_000, ticks: RATE_MEMORY.0 / TICK.0, ..Brake::default() };
         let bursts = (0..600).filter(|_| {
             brake.tick(Some(50), 1, TICK);
-            let is_open = brake.credit >= Some(0);
+            let is_open = brake.credit.is_some_and(|credit| !credit.is_spent());
             brake.spend(if is_open { 3_000 } else { 0 });
             is_open
         });
@@ -199,6 +202,6 @@ mod tests {
             brake.tick(Some(75), 1_000, TICK);
             brake.credit
         });
-        assert_eq!(credits[19..], [None, Some(75_000)]);
+        assert_eq!(credits[19..], [None, Some(Credit::new(75_000))]);
     }
 }

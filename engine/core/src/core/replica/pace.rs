@@ -11,7 +11,7 @@ use raft::{Index, Nanos, NodeId};
 
 use super::backlog::{Backlog, COMMAND_WORK};
 use super::catch_up::{Brake, Return};
-use super::{Members, Raft, Replica};
+use super::{Credit, Members, Raft, Replica};
 use crate::cluster::replica_id;
 use crate::width::usize_of;
 
@@ -45,7 +45,7 @@ pub(crate) struct Pacing {
     /// The commit index at the last search for them, and its time.
     checked: (Index, Nanos),
     /// The work that may still be proposed, while a follower sets the pace.
-    credit: Option<i64>,
+    credit: Option<Credit>,
     /// What is left of [`FIRST_TICKS`].
     first_ticks: u32,
     /// The bytes that were committed in about the last [`BACKLOG_MAX`].
@@ -67,7 +67,9 @@ impl Pacing {
 
     /// Counts the work of a proposal.
     pub fn spend(&mut self, work: u64) {
-        self.credit = self.credit.map(|credit| credit.saturating_sub_unsigned(work));
+        if let Some(credit) = &mut self.credit {
+            credit.spend(work);
+        }
         self.brake.spend(work);
     }
 
@@ -83,12 +85,12 @@ impl Pacing {
 
     /// True if the leader must wait for its followers.
     pub fn is_spent(&self) -> bool {
-        self.credit.is_some_and(|credit| credit < 0)
+        self.credit.is_some_and(Credit::is_spent)
     }
 
     /// True if the leader must wait so that a follower can catch up.
     pub fn is_braked(&self) -> bool {
-        self.brake.credit.is_some_and(|credit| credit < 0)
+        self.brake.credit.is_some_and(Credit::is_spent)
     }
 
     /// True while a follower asks for a lower rate.
@@ -130,10 +132,10 @@ impl Pacing {
         let percent = 200u64.saturating_sub(100 * backlog.0 / BACKLOG_MAX.0).max(50);
         let work = u64::from(slowest.work_us) * 1_000 * percent / 100;
         // Reports arrive unevenly, so credit stays until the next one with progress.
-        let left = self.credit.unwrap_or(0).min(if work == 0 { i64::MAX } else { 0 });
+        let rest_max = if work == 0 { i64::MAX } else { 0 };
         // A follower that has nothing left to apply would never bring a negative credit back to zero.
-        let left = if slowest.backlog_ms == 1 { left.max(0) } else { left };
-        self.credit = is_paced.then(|| left.saturating_add_unsigned(work));
+        let carried = if slowest.backlog_ms == 1 { 0..=rest_max } else { i64::MIN..=rest_max };
+        self.credit = is_paced.then(|| self.credit.unwrap_or_default().renewed(carried, work));
     }
 
     /// Renews what a leader may propose.
@@ -169,7 +171,7 @@ impl Pacing {
     fn pace_first_ticks(&mut self, backlog: &Backlog) {
         if let Some(left) = self.first_ticks.checked_sub(1) {
             self.first_ticks = left;
-            self.credit.get_or_insert(backlog.work_within(FIRST_BACKLOG).cast_signed());
+            self.credit.get_or_insert(Credit::new(backlog.work_within(FIRST_BACKLOG)));
         }
     }
 
@@ -177,7 +179,7 @@ impl Pacing {
     /// proposed whatever the backlog is by then, and each script has at least a watch and a write.
     pub(crate) fn scripts_max(&self, backlog: &Backlog) -> usize {
         let credits = self.credit.into_iter().chain(self.brake.credit);
-        let credit = credits.min().map_or(u64::MAX, |credit| credit.max(0).unsigned_abs());
+        let credit = credits.map(Credit::left).min().unwrap_or(u64::MAX);
         usize_of(backlog.work_within(BACKLOG_MIN).min(credit) / (2 * COMMAND_WORK)).max(1)
     }
 
@@ -265,14 +267,14 @@ mod tests {
     use super::*;
 
     /// Returns the credit of leader 1 of three, after reports of nodes 2 and 3 with these backlogs and 1 ms of work.
-    fn credit(backlogs_ms: [u32; 2], lagging: &[u64]) -> Option<i64> {
+    fn credit(backlogs_ms: [u32; 2], lagging: &[u64]) -> Option<u64> {
         let mut pacing =
             Pacing { lagging: lagging.iter().copied().map(NodeId).collect(), ..Pacing::default() };
         for (node, backlog_ms) in (2..).zip(backlogs_ms) {
             pacing.on_report(node, Pace { backlog_ms, work_us: 1_000, ..Pace::default() }, Nanos::ZERO);
         }
         pacing.grant(&[1, 2, 3].map(NodeId));
-        pacing.credit
+        pacing.credit.map(Credit::left)
     }
 
     #[test]

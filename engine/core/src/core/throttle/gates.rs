@@ -1,8 +1,7 @@
 //! Holds the writes of shards back. It knows neither the writes nor the reasons.
 //!
-//! Each such shard has a **gate** with a credit of bytes, which grows at the rate that the pressure allows. A write passes
-//! while the credit is not negative, so a write of any size can pass. The caller may also close the gate. Writes that
-//! cannot pass wait in the order of their arrival.
+//! Each such shard has a **gate** with a credit of bytes, which grows at the rate that the pressure allows. The caller may
+//! also close the gate. Writes that cannot pass wait in the order of their arrival.
 //!
 //! Invariant: the waiting writes are bounded in bytes and in time.
 
@@ -10,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use raft::Nanos;
 
+use crate::core::replica::Credit;
 use crate::width::u64_of;
 
 /// The rate at the highest pressure. Writes never stop entirely, so a source that is stuck causes no outage.
@@ -83,7 +83,7 @@ pub(super) struct Gates<T> {
 
 struct Gate<T> {
     pressure: Pressure,
-    credit_bytes: i128,
+    credit_bytes: Credit,
     /// True if a write was offered since the last tick.
     is_used: bool,
     /// Number of waiting writes that have passed.
@@ -123,8 +123,9 @@ impl<T> Gates<T> {
         let users = self.gates.values().filter(|gate| gate.is_used || !gate.queue.is_empty()).count().max(1);
         for gate in self.gates.values_mut() {
             let bytes_per_s = gate.pressure.bytes_per_s() / u64_of(users);
-            let bytes = i128::from(bytes_per_s) * i128::from(tick.0) / 1_000_000_000;
-            (gate.credit_bytes, gate.is_used) = (gate.credit_bytes.min(0) + bytes, false);
+            let bytes = u128::from(bytes_per_s) * u128::from(tick.0) / 1_000_000_000;
+            let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
+            (gate.credit_bytes, gate.is_used) = (gate.credit_bytes.renewed(i64::MIN..=0, bytes), false);
         }
     }
 
@@ -172,7 +173,13 @@ impl<T> Gates<T> {
 
 impl<T> Gate<T> {
     fn new() -> Gate<T> {
-        Gate { pressure: Pressure::NONE, credit_bytes: 0, is_used: false, passed: 0, queue: VecDeque::new() }
+        Gate {
+            pressure: Pressure::NONE,
+            credit_bytes: Credit::default(),
+            is_used: false,
+            passed: 0,
+            queue: VecDeque::new(),
+        }
     }
 
     /// True if the pressure lets a write pass. It then uses its credit.
@@ -180,8 +187,8 @@ impl<T> Gate<T> {
         if self.pressure == Pressure::NONE || !ticket.is_paced {
             return true;
         }
-        let passes = self.credit_bytes >= 0;
-        self.credit_bytes -= if passes { i128::from(ticket.bytes) } else { 0 };
+        let passes = !self.credit_bytes.is_spent();
+        self.credit_bytes.spend(if passes { ticket.bytes } else { 0 });
         passes
     }
 }
