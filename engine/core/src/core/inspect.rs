@@ -27,21 +27,8 @@ impl Core {
     /// Panics if an invariant that spans several parts does not hold. Call it between two turns.
     pub fn check_invariants(&self) {
         assert!(self.outputs.is_empty(), "a turn passes on all its outputs");
-        let mut inflight_bytes = self.throttle.waiting_bytes();
-        for replica in self.shards.hosted() {
-            let shard = replica.id.shard;
-            assert!(
-                replica.is_awake || replica.raft.is_dormant(),
-                "shard {shard} needs ticks, but gets none"
-            );
-            let overwrites = replica.snapshots.is_installing() && !replica.apply.is_drained();
-            assert!(!overwrites, "shard {shard} applies entries while it installs a snapshot");
-            inflight_bytes += replica.writes.check(&replica.raft);
-            replica.retention.check(replica.id.shard, &replica.raft);
-            let is_forgotten = (replica.apply.is_parked() || replica.repair.healing.is_paused)
-                && !replica.repair.healing.is_active;
-            assert!(!is_forgotten, "shard {shard} waits for a repair that the healer does not follow");
-        }
+        let proposed_bytes: u64 = self.shards.hosted().map(Replica::check_invariants).sum();
+        let inflight_bytes = self.throttle.waiting_bytes() + proposed_bytes;
         assert_eq!(self.lane.proposed_bytes, inflight_bytes, "proposed and slowed writes count as in flight");
         self.polls.check_invariants(&self.shards);
     }

@@ -251,4 +251,33 @@ impl Replica {
         self.waiting_puts.drain(..).for_each(|put| outputs.push(put.refuse(refusal.clone())));
         self.writes.abandon(outputs)
     }
+
+    /// Panics if an invariant does not hold. Call it between two turns. Returns the bytes in flight.
+    #[cfg(feature = "sim")]
+    pub(crate) fn check_invariants(&self) -> u64 {
+        let (Replica { raft, apply, .. }, shard) = (self, self.id.shard);
+        assert!(self.is_awake || raft.is_dormant(), "shard {shard} needs ticks, but gets none");
+        assert!(
+            raft.is_leader() || self.held_bytes() == 0,
+            "shard {shard} holds requests, but does not lead"
+        );
+        self.members.check(raft);
+        self.reads.check();
+        self.freshness.check();
+        apply.check(raft);
+        self.pacing.check();
+        self.clock.check();
+        self.retention.check(shard, raft);
+        self.snapshots.check(raft, apply);
+        self.splits.check(raft);
+        self.locks.check_counts(raft.is_leader());
+        self.digests.check();
+        self.waiters.check();
+        self.messages.check();
+        self.changes.check();
+        self.watchers.check();
+        self.garbage.check();
+        self.repair.check(apply);
+        self.writes.check(raft)
+    }
 }

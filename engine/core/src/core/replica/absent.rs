@@ -99,6 +99,7 @@ impl StorageEngine for Absent {
 impl Replica {
     /// Halts a replica that has no data and is applying nothing.
     pub(super) fn halt_without_data(&mut self, now: Nanos) {
+        assert!(self.apply.is_drained(), "no batch uses a database that is gone");
         self.retention.durable = self.retention.compacted;
         self.apply.lacks_data = true;
         self.apply.halt = Some((self.apply.position(&self.raft).next(), now));
@@ -108,6 +109,12 @@ impl Replica {
 
     /// Continues without the database of this parked replica. Returns its engine, which the driver must delete.
     pub(crate) fn discard_data(&mut self, now: Nanos) -> Arc<dyn StorageEngine> {
+        assert!(!self.raft.is_leader(), "only a follower discards its data");
+        assert!(
+            self.apply.is_parked() && self.apply.is_drained(),
+            "no batch uses a database that is deleted"
+        );
+        assert!(!self.snapshots.is_receiving(), "no snapshot is installed into a database that is deleted");
         tracing::warn!(
             shard = self.id.shard,
             "the disk has no room for a snapshot beside the data of this damaged replica, so they are deleted; the leader has verified its copy"

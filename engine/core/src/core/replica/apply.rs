@@ -161,6 +161,7 @@ impl ApplyBatch {
         }
         // An engine that takes no writes must halt before an entry that has to be durable.
         let gives_up = matches!(self.mode, Mode::GivesUp { .. } | Mode::AfterLoss);
+        assert!(!gives_up || self.entries.len() == 1, "an entry that must leave the log is applied alone");
         let must_be_durable = gives_up || self.split.is_some();
         let mut prepared =
             if flushes || must_be_durable { machine.engine().flush_for_certain() } else { Ok(()) };
@@ -213,6 +214,8 @@ impl ApplyBatch {
             }
             None => None,
         };
+        let is_complete = self.entries.last().is_none_or(|last| last.index <= result.applied.index);
+        assert!(is_complete || halted.is_some(), "each entry of a batch is applied or taken back");
         // The core waits for the digest. No leader compares one of entry 0.
         let index = if halted.is_some() { Index::ZERO } else { Index(result.applied.index) };
         let digest =
@@ -344,17 +347,12 @@ impl Replica {
             && (puts.is_some() || self.apply.may_delay_program(&self.raft, now))
     }
 
-    /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes and `time_max`, and none if
-    /// the next entry splits the shard and the stream of the child is not ready yet. `level` is the highest feature level that
-    /// this node supports: the replica halts before an entry that needs a higher one.
-    pub(crate) fn take_batch(
-        &mut self,
-        (bytes_max, time_max): (u64, Nanos),
-        level: Level,
-        large: LargeValues,
-        now: Nanos,
-    ) -> Option<ApplyBatch> {
-        let mut batch = ApplyBatch {
+    /// Returns a batch for the next entries; `None` if there are none.
+    fn empty_batch(&self, large: LargeValues) -> Option<ApplyBatch> {
+        assert!(!self.apply.is_busy, "the next entries leave the queue when those before are applied");
+        assert!(!self.apply.is_parked(), "a parked queue applies nothing");
+        assert!(!self.snapshots.is_installing(), "nothing is applied while a snapshot is installed");
+        Some(ApplyBatch {
             replica: self.id,
             entries: Vec::with_capacity(self.apply.entries.len().min(256)),
             places: (large != LargeValues::InEngine).then(Vec::new),
@@ -367,7 +365,20 @@ impl Replica {
             split: None,
             digest: None,
             mode: self.mode(self.apply.entries.front()?),
-        };
+        })
+    }
+
+    /// Takes entries for one task of the apply lane: at most about `bytes_max` bytes and `time_max`, and none if
+    /// the next entry splits the shard and the stream of the child is not ready yet. `level` is the highest feature level that
+    /// this node supports: the replica halts before an entry that needs a higher one.
+    pub(crate) fn take_batch(
+        &mut self,
+        (bytes_max, time_max): (u64, Nanos),
+        level: Level,
+        large: LargeValues,
+        now: Nanos,
+    ) -> Option<ApplyBatch> {
+        let mut batch = self.empty_batch(large)?;
         self.apply.prefetch();
         let work_max = self.apply.backlog.work_within(time_max);
         // A split entry is applied alone, and an entry whose digest is wanted last.
@@ -421,6 +432,7 @@ impl Replica {
     /// Takes over the result of a task, and answers the writes that waited for it. Returns the bytes that are
     /// no longer in flight.
     pub fn on_applied(&mut self, done: Applied, clock: Clock, outputs: &mut Outputs) -> u64 {
+        assert!(self.apply.is_busy, "a result belongs to the batch in flight");
         self.apply.is_busy = false;
         self.apply.backlog.on_applied(done.applied, done.work, done.took);
         self.snapshots.note_applied(done.bytes);

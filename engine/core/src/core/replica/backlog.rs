@@ -73,6 +73,7 @@ impl Backlog {
 
     /// Forgets entries that are never applied.
     pub fn discard(&mut self, work: u64) {
+        assert!(work <= self.work, "only queued work is discarded");
         self.work -= work;
         self.queued.clear();
         self.is_long = false;
@@ -80,6 +81,7 @@ impl Backlog {
 
     /// Counts a batch as applied. `took` does not include its wait for a thread.
     pub fn on_applied(&mut self, applied: Index, work: u64, took: Option<Nanos>) {
+        assert!(work <= self.work, "the work of a batch counts until it is applied");
         self.work -= work;
         self.progress += work;
         self.is_long &= self.work > 0 && took.is_some_and(|took| took >= APPLY_LONG);

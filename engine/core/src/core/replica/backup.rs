@@ -21,6 +21,7 @@ pub(crate) struct Backup {
 impl Backup {
     /// Holds the commit index of this leader. Further requests do not prolong a hold.
     pub(crate) fn hold(&mut self, raft: &mut Raft, ms: u64, now: Nanos) {
+        assert!(raft.is_leader(), "only a leader holds its commit index");
         if ms > 0 {
             self.held_until.get_or_insert(now.saturating_add(Nanos::from_millis(ms.min(HOLD_MS_MAX))));
             raft.hold_commit(true);

@@ -144,6 +144,16 @@ impl ChangeLog {
         }
         Some(found)
     }
+
+    /// Panics unless the chunks are in order.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        assert!(
+            self.chunks.iter().is_sorted_by_key(|(last, _)| *last),
+            "changes are kept in the order of the log"
+        );
+        self.spared.check();
+    }
 }
 
 /// The changes that a poll asks for.

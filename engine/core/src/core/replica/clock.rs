@@ -220,6 +220,12 @@ impl ShardClock {
     pub(super) fn has_removal_left(&self) -> bool {
         self.due_ms <= self.removal.time_ms
     }
+
+    /// Panics unless the next stamp is late enough.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        assert!(self.latest_ms >= self.applied_ms, "no stamp is earlier than the state machine's clock");
+    }
 }
 
 fn is_close(one: i64, other: i64) -> bool {

@@ -20,6 +20,9 @@ const SCORE_MAX: u8 = 64;
 /// While the score is 0, only one in this many programs is examined.
 const SAMPLE_EVERY: u8 = 16;
 
+const _: () = assert!(SCORE_MIN <= SCORE_MAX, "a shard can reach the score at which it computes");
+const _: () = assert!(SCORE_MAX <= u8::MAX - COLD_POINTS, "the points of a cold key fit");
+
 /// How often the updates of a shard have cold keys.
 #[derive(Debug, Default)]
 pub(crate) struct Coldness {

@@ -198,6 +198,7 @@ impl Digests {
         }
         let part = self.part.take().expect("just seen");
         let difference = difference(&part, |id| self.standing(id));
+        assert!(difference.as_ref().is_none_or(|it| !it.nodes.is_empty()), "a difference names a node");
         self.is_unanimous &= missing.is_empty() && difference.is_none();
         self.found.extend(difference.iter().flat_map(|it| &it.nodes));
         match part.own.filter(|_| part.hashes.len() > 1 || missing.is_empty()) {
@@ -249,6 +250,7 @@ impl Digests {
             let standings = std::mem::take(&mut self.standings);
             *self = Digests { is_due: true, led: Some(term), standings, ..Digests::default() };
         }
+        assert!(self.part.is_none(), "one part is compared at a time");
         let Ok((_, index)) = raft.propose(Bare::Digest(&first).encode()) else { return false };
         if first.is_empty() {
             (self.is_due, self.next_round) = (false, now.saturating_add(interval));
@@ -274,6 +276,18 @@ impl Digests {
         if let Some(part) = self.part.as_mut().filter(|part| part.index.0 == index) {
             part.hashes.insert(from, hash);
         }
+    }
+
+    /// Panics unless the part that is being compared belongs to a round.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        let Some(part) = &self.part else { return };
+        assert!(self.led.is_some(), "only a leader compares");
+        assert!(self.next.is_none(), "the next part begins where this one ends");
+        assert!(
+            part.own.as_ref().is_none_or(|own| own.index == part.index),
+            "all digests of a part describe the same state"
+        );
     }
 }
 

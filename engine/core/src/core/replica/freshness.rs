@@ -49,6 +49,15 @@ impl Freshness {
     pub(super) fn at(&self, now: Nanos) -> u64 {
         self.up_to_date.map_or(u64::MAX, |at| now.since(at).0 / 1_000_000)
     }
+
+    /// Panics unless the awaited index came from the leader.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        assert!(
+            self.reported.is_none_or(|(index, _)| index <= self.known),
+            "a replica awaits only an index that its leader has sent"
+        );
+    }
 }
 
 impl Replica {

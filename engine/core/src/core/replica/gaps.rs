@@ -79,6 +79,15 @@ impl Gaps {
         let mut reads = self.open.iter().map(|gap| gap.fetch);
         reads.find(|fetch| fetch.low == raft.applied().next() && raft.is_for_applying(fetch.id))
     }
+
+    /// Panics unless each gap is one entry.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        assert!(
+            self.open.iter().all(|gap| gap.fetch.high == gap.fetch.low.next()),
+            "another replica supplies one entry at a time"
+        );
+    }
 }
 
 impl Repair {
@@ -198,6 +207,10 @@ impl Replica {
         if copy.index < gap.low || self.snapshots.is_receiving() || !self.raft.skip_to(copy) {
             return false;
         }
+        assert!(
+            copy.index <= self.apply.covered,
+            "an entry is skipped only if an installed copy contains it"
+        );
         tracing::info!(shard = self.id.shard, index = gap.low.0, "a snapshot has replaced a damaged entry");
         self.members.follow_snapshot(copy.index.max(self.members.index));
         self.repair.gaps.open.retain(|other| other.fetch.id != gap.id);

@@ -23,6 +23,8 @@ const STEP_BODIES: usize = 256;
 /// Time after which a step is repeated, because a busy driver has dropped it.
 const STEP_MAX: Nanos = Nanos::from_millis(10_000);
 
+const _: () = assert!(STEP_BODIES <= CANDIDATES_MAX, "a step of a walk fits, or no walk would begin");
+
 /// What a leader knows of garbage.
 #[derive(Debug, Default)]
 pub(crate) struct Garbage {
@@ -98,6 +100,12 @@ impl Garbage {
             (*term, *asked) = proposed;
         }
         candidates.len() < before
+    }
+
+    /// Panics unless the candidates are bounded.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        assert!(self.candidates.len() <= CANDIDATES_MAX, "further candidates are left to a walk");
     }
 }
 

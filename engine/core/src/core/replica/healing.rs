@@ -31,6 +31,8 @@ const REBUILD_PAUSES: (Nanos, Nanos) = (Nanos::from_millis(1_000), Nanos::from_m
 /// Limit on the part of a key that the log shows.
 const NAME_BYTES_MAX: usize = 256;
 
+const _: () = assert!(BRIEF_HALT.0 < REBUILD_AFTER.0, "an intact member can take over before a rebuild");
+
 /// How well a replica could lead, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fitness {
@@ -201,6 +203,17 @@ impl Healing {
         let repair = self.lacks_values.filter(|(_, last)| is_damaged && now.since(*last) < BRIEF_REPAIR);
         self.lacks_values =
             if are_missing { Some((repair.map_or(now, |(first, _)| first), now)) } else { repair };
+    }
+
+    /// Panics unless the steps of a repair are consistent.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        assert!(
+            !self.is_rebuild_ready || self.rebuild_at.is_some(),
+            "a replica that stops for a rebuild has a next step"
+        );
+        let ids = std::collections::BTreeSet::from_iter(self.unfit.iter().map(|(id, ..)| id));
+        assert_eq!(ids.len(), self.unfit.len(), "a report replaces the last one of its member");
     }
 }
 

@@ -133,6 +133,16 @@ impl Copies {
             self.own = Verification::EndedAt(now);
         }
     }
+
+    /// Panics unless the answers belong to a placement, and the data is discarded once.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        assert!(self.answers.is_empty() || self.placement.is_some(), "an answer holds for one placement");
+        assert!(
+            !self.has_discarded || self.no_room.is_none(),
+            "a replica that has discarded its data seeks no more room"
+        );
+    }
 }
 
 impl Repair {
@@ -270,6 +280,7 @@ impl Replica {
         clock: Clock,
         outputs: &mut Outputs,
     ) -> Option<Body> {
+        assert!(self.raft.is_leader(), "only a leader decides that a voter may go");
         let (now, own) = (clock.now, self.raft.id());
         let goes = |id: &NodeId| !placed.contains(&node_of(id.0));
         let is_same_term =

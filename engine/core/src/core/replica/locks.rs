@@ -251,7 +251,8 @@ impl Locks {
             match counts.entry(key) {
                 slot if is_added => *slot.or_default() += 1,
                 Slot::Occupied(slot) if *slot.get() == 1 => _ = slot.remove(),
-                slot => *slot.or_default() -= 1,
+                Slot::Occupied(mut slot) => *slot.get_mut() -= 1,
+                Slot::Vacant(_) => panic!("only a counted lock ends"),
             }
         }
         for key in &part.keys {
@@ -339,6 +340,36 @@ impl Locks {
             waits: self.waits,
             contended,
         }
+    }
+
+    /// Panics unless exactly the keys of the parts are locked.
+    #[cfg(feature = "sim")]
+    pub(super) fn check_counts(&self, is_leader: bool) {
+        let parts = || self.parts.values().map(|part| &part.item);
+        let keys = || parts().flat_map(|part| &part.keys);
+        assert!(keys().all(|key| self.has_key(key)), "each key of a part is locked");
+        assert!(keys().all(|key| self.has_slot(slot_of(key))), "a pattern finds each lock in its slot");
+        let locks = u64_of(keys().count());
+        assert_eq!(
+            self.keys.values().copied().map(u64::from).sum::<u64>(),
+            locks,
+            "the lock of a key ends with its part"
+        );
+        assert_eq!(
+            self.slots.values().copied().map(u64::from).sum::<u64>(),
+            locks,
+            "the lock in a slot ends with its part"
+        );
+        assert_eq!(
+            self.bytes,
+            parts().map(|part| part.payload.len()).sum::<usize>(),
+            "each part counts for the limit"
+        );
+        assert!(
+            is_leader || self.parts.values().all(|part| part.stage != Stage::Proposed),
+            "a proposed lock ends with the leadership"
+        );
+        assert!(self.contended.len() <= CONTENDED_MAX, "the counts of waits are bounded");
     }
 }
 

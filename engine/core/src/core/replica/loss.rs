@@ -73,6 +73,13 @@ impl Wants {
             }
         }
     }
+
+    /// Panics unless only wanted values are beyond repair.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        let mut beyond = self.beyond.iter().flat_map(|values| values.keys());
+        assert!(beyond.all(|key| self.asked.contains_key(key)), "scans pass only values that were asked for");
+    }
 }
 
 /// A replica's part in the agreement.
@@ -137,6 +144,17 @@ impl Loss {
         if values.iter().any(|held| lost::position_of(&held.value) == Some(apply.position(raft).0)) {
             self.entry = apply.position(raft).next();
         }
+    }
+
+    /// Panics unless the members lack the value that this replica needs.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        assert!(
+            self.lacking.is_empty() || self.needed.is_some(),
+            "requests are kept only for the needed value"
+        );
+        let ids = std::collections::BTreeSet::from_iter(self.lacking.iter().map(|(id, ..)| id));
+        assert_eq!(ids.len(), self.lacking.len(), "each member has one range of the value");
     }
 }
 

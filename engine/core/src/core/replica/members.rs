@@ -31,6 +31,8 @@ const VOTER_PAUSE: Nanos = Nanos::from_millis(4_000);
 /// it is destroyed.
 const GONE_AFTER: Nanos = Nanos::from_millis(2_500);
 
+const _: () = assert!(GONE_AFTER.0 > 2 * JOIN_PAUSE.0, "a single answer does not end a replica");
+
 /// The members of the group, as one replica knows them.
 #[derive(Debug, Default)]
 pub struct Members {
@@ -302,6 +304,14 @@ impl Members {
         }
         is_due
     }
+
+    /// Panics unless the members are those that Raft knows.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self, raft: &Raft) {
+        assert_eq!(self.conf, raft.conf_state(), "the core follows each change of the configuration");
+        assert!(self.index <= raft.committed(), "only committed entries change the members");
+        assert!(self.promoted_at <= self.index, "a promotion counts from its entry on");
+    }
 }
 
 impl Health<'_> {
@@ -358,6 +368,7 @@ impl Replica {
         awaits_intact: bool,
         now: Nanos,
     ) -> Vec<u64> {
+        assert!(self.raft.is_leader(), "only a leader changes the members");
         self.members.invite_missing(placed);
         if self.health().drops_learners() {
             self.change_members(
@@ -404,6 +415,7 @@ impl Replica {
 
     /// Proposes a configuration change. Returns false if Raft refuses it; the next round decides again.
     fn change_members(&mut self, steps: Vec<ConfChangeStep>) -> bool {
+        assert!(!steps.is_empty(), "only Raft ends a joint configuration");
         if steps.iter().any(|step| matches!(step, ConfChangeStep::AddLearner(_)))
             && self.health().must_stay_alone()
         {

@@ -197,6 +197,18 @@ impl Messages {
         parts.extend((!lost.is_empty()).then_some(Value::Array(lost)));
         Value::Array(parts)
     }
+
+    /// Panics unless the messages are in order, and the spared ones bounded.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        let mut indexes = self.spared.iter().chain(&self.kept).map(|(index, _)| *index);
+        assert!(indexes.clone().is_sorted(), "messages are kept in the order of the log");
+        assert!(indexes.all(|index| index > self.complete_after), "no message is kept that no poll can get");
+        let spared_bytes: u64 = self.spared.iter().map(|(_, message)| bytes_of(message)).sum();
+        assert_eq!(self.spared_bytes, spared_bytes, "each spared message counts for the limit");
+        assert!(spared_bytes <= SPARED_BYTES_MAX, "the spared messages are bounded");
+        assert!(self.thinned.len() <= THINNED_MAX, "the thinned channels are bounded");
+    }
 }
 
 fn executed(index: u64, reply: &Value) -> Answer {

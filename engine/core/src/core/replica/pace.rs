@@ -35,6 +35,8 @@ const FIRST_BACKLOG: Nanos = Nanos::from_millis(25);
 /// However quiet a shard was, it may use 1/N of an apply thread during a catch-up.
 const QUIET_PART: u64 = 1_000;
 
+const _: () = assert!(SPEED_PAUSE.0 < REPORT_STAYS.0, "a report is valid until the next one");
+
 /// What a replica knows about the pace of its group.
 #[derive(Debug, Default)]
 pub(crate) struct Pacing {
@@ -214,6 +216,13 @@ impl Pacing {
         reports.any(|pace| {
             pace.backlog_ms == 0 && (1..=backlog.slowness() * 2 / 5).contains(&pace.slowness.into())
         })
+    }
+
+    /// Panics unless each node counts once.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        let nodes = std::collections::BTreeSet::from_iter(self.reports.iter().map(|(node, ..)| node));
+        assert_eq!(nodes.len(), self.reports.len(), "a report replaces the last one of its node");
     }
 }
 

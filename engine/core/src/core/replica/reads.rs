@@ -46,6 +46,8 @@ const MISS_POINTS_MAX: u8 = 32;
 /// Limit on the wait for a lock. The client then learns the cause, and asks again.
 const LOCK_WAIT_MAX: Nanos = Nanos::from_millis(1_000);
 
+const _: () = assert!(MISS_POINTS_MAX <= u8::MAX - MISS_POINTS, "the points of a miss fit");
+
 /// The result of [`Core::start_read`](crate::core::Core::start_read).
 #[derive(Debug)]
 pub enum ReadStart {
@@ -473,6 +475,29 @@ impl Reads {
         for read in unconfirmed.chain(reads.confirmed.into_iter().map(|(_, read)| read)) {
             outputs.push(refuse(&read, refusal.clone()));
         }
+    }
+
+    /// Panics unless the waiting reads are in order, and counted.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        let unconfirmed = self.unconfirmed.values().flatten().chain(self.locked.iter().map(|it| &it.2));
+        let bytes: u64 =
+            unconfirmed.chain(self.confirmed.iter().map(|it| &it.1)).map(|it| it.query.bytes()).sum();
+        assert_eq!(self.bytes, bytes, "each waiting read counts for the limit");
+        assert!(
+            self.confirmed.iter().is_sorted_by_key(|it| it.0),
+            "confirmed reads wait in the order of their indexes"
+        );
+        assert!(
+            self.unconfirmed.keys().all(|context| *context < self.next_context),
+            "a read waits for a context that Raft has got"
+        );
+        assert!(
+            self.unconfirmed.values().all(|reads| !reads.is_empty()),
+            "a context ends with its last read"
+        );
+        assert!(self.locked.iter().all(|it| !it.2.stale), "a stale read waits for no lock");
+        self.answers.check();
     }
 }
 

@@ -28,6 +28,18 @@ impl Repair {
             gaps: Gaps::default(),
         }
     }
+
+    /// Panics unless the parts are consistent, and the healer follows what waits for it.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self, apply: &ApplyQueue) {
+        let waits = apply.is_parked() || self.healing.is_paused || self.has_gap();
+        assert!(self.healing.is_active || !waits, "the healer follows each replica that waits for a repair");
+        self.healing.check();
+        self.healing.wants.check();
+        self.copies.check();
+        self.loss.check();
+        self.gaps.check();
+    }
 }
 
 /// A read-only view that tells which members are fit, intact and up to date. It sees no requests.

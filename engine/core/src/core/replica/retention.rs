@@ -139,7 +139,7 @@ impl Retention {
 
     /// Panics unless the log and the history have what this replica takes them to have.
     #[cfg(feature = "sim")]
-    pub(crate) fn check(&self, shard: u32, raft: &Raft) {
+    pub(super) fn check(&self, shard: u32, raft: &Raft) {
         let Retention { compacted, needed_after, .. } = self;
         assert!(
             raft.storage().first_index() <= compacted.next(),
@@ -149,6 +149,12 @@ impl Retention {
             needed_after.is_some() || !raft.storage().has_history(),
             "shard {shard} keeps a history for nobody"
         );
+        assert!(*compacted <= raft.applied(), "shard {shard} has dropped entries that it has not applied");
+        assert!(
+            *compacted <= self.durable || Mutation::CompactPastDurable.is_active(),
+            "shard {shard} has dropped entries that a restart needs"
+        );
+        assert!(self.target() <= raft.committed(), "shard {shard} is to drop entries that are not committed");
     }
 }
 

@@ -146,6 +146,7 @@ impl Snapshots {
 
     /// Notes the end of taking a snapshot; `None` if it failed.
     pub fn on_taken(&mut self, snapshot: Option<TakenSnapshot>) {
+        assert!(self.is_taking, "a result belongs to the snapshot that is being taken");
         self.is_taking = false;
         self.newest = snapshot.or(self.newest);
     }
@@ -214,6 +215,18 @@ impl Snapshots {
         (self.last, self.bytes_since) = ((raft.applied(), now), 0);
         true
     }
+
+    /// Panics unless the queue rests while a snapshot is installed.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self, raft: &Raft, apply: &ApplyQueue) {
+        assert!(
+            !self.is_installing() || apply.is_drained(),
+            "nothing is applied while a snapshot is installed"
+        );
+        let installs_copy = matches!(self.incoming, Some(Incoming::InstallingCopy(_)));
+        assert!(!installs_copy || apply.is_parked(), "the entries that Raft hands out wait for a copy");
+        assert!(self.last.0 <= apply.position(raft), "the data is not older than its last snapshot");
+    }
 }
 
 impl Incoming {
@@ -250,6 +263,10 @@ impl Replica {
         let index = installed.applied;
         assert_eq!(index, meta.index, "the installed snapshot matches its metadata");
         assert!(self.apply.is_drained(), "entries are applied over a snapshot");
+        if is_copy {
+            assert!(index >= self.apply.position(&self.raft), "a copy never takes a replica back");
+            assert!(index <= self.raft.committed(), "the log continues after a copy");
+        }
         (self.apply.covered, self.apply.halt) = (index, None);
         self.repair.copies.note_replaced(now);
         self.digests.note_copied(self.raft.id().0);

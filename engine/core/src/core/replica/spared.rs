@@ -120,6 +120,7 @@ impl Spared {
                 self.bytes += subject.changes.capacity();
             }
         }
+        assert!(self.bytes <= bytes_max, "the spared changes fit into their room");
     }
 
     /// Takes note that the changes up to an index are incomplete for all subjects.
@@ -143,6 +144,23 @@ impl Spared {
 
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Panics unless the subjects are counted and bounded.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        let bytes =
+            self.subjects.iter().map(|(name, it)| OVERHEAD_BYTES + name.len() + it.changes.capacity());
+        assert_eq!(self.bytes, bytes.sum::<usize>(), "each subject counts for the limit");
+        assert!(
+            self.subjects.values().all(|it| it.changes.len() <= CHANGES_BYTES_MAX),
+            "the changes of a subject are bounded"
+        );
+        let mut prefixes = self.subjects.keys().filter(|name| name[0] == 1);
+        assert!(
+            prefixes.all(|name| self.lengths.contains(&name.len())),
+            "a change is looked up by each polled prefix"
+        );
     }
 }
 

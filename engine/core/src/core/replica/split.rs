@@ -76,6 +76,10 @@ impl Splits {
     pub fn expect(&mut self, committed: &[Entry]) -> Vec<u32> {
         let mut children = Vec::new();
         for (index, into) in splits_in(committed) {
+            assert!(
+                self.pending.last().is_none_or(|last| last.index < index),
+                "each split is expected once, in order"
+            );
             self.pending.push(PendingSplit { index, into, make: None, is_made: false });
             children.push(into);
         }
@@ -141,6 +145,15 @@ impl Splits {
         }
         campaigns
     }
+
+    /// Panics unless the pending splits are committed and consistent.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self, raft: &Raft) {
+        for pending in &self.pending {
+            assert!(pending.index <= raft.committed(), "only a committed split makes a child");
+            assert!(!pending.is_made || pending.make == Some(true), "only a child that was prepared is made");
+        }
+    }
 }
 
 impl Replica {
@@ -202,6 +215,7 @@ impl Replica {
 
     pub fn propose_split(&mut self, at: u16, into: u32) -> bool {
         let Some(slots) = self.slots else { return false };
+        assert!(slots.first < at && at <= slots.last, "a split leaves slots to both shards");
         // A refused proposal is repeated in the next round.
         let proposed = self.raft.propose(SplitEntry::Split { at, into, slots }.encode());
         self.splits.proposed = proposed.ok().map(|(term, index)| SplitProposal { term, index, at });

@@ -119,7 +119,8 @@ impl Waiters {
     /// Answers a waiter, unless it was answered before.
     fn end(&mut self, id: WaiterId, answer: Answer, outputs: &mut Outputs) {
         let Some(waiter) = self.waiting.remove(&id) else { return };
-        self.deadlines.remove(&(waiter.deadline, id));
+        let had_deadline = self.deadlines.remove(&(waiter.deadline, id));
+        assert!(had_deadline, "each waiter has a deadline");
         self.bytes -= waiter.bytes();
         for (key, _) in &waiter.keys {
             // A waiter may name a key twice.
@@ -247,6 +248,31 @@ impl Waiters {
             self.end(id, changed(raft.applied().0), outputs);
         }
     }
+
+    /// Panics unless the lines have exactly the waiters.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        let bytes: u64 = self.waiting.values().map(Waiter::bytes).sum();
+        assert_eq!(self.bytes, bytes, "each waiter counts for the limit");
+        assert_eq!(self.deadlines.len(), self.waiting.len(), "only waiters have deadlines");
+        let line = |key: &Bytes, wants: &Wants| self.queues.get(key)?.lines.get(wants);
+        for (id, Waiter { keys, wants, .. }) in &self.waiting {
+            let is_queued = |key| line(key, wants).is_some_and(|line| line.contains_key(id));
+            assert!(keys.iter().all(|(key, _)| is_queued(key)), "a write of any of its keys finds a waiter");
+        }
+        assert!(self.queues.values().all(|queue| !queue.lines.is_empty()), "a queue ends with its last line");
+        for line in self.queues.values().flat_map(|queue| queue.lines.values()) {
+            assert!(!line.is_empty(), "a line ends with its last waiter");
+            assert!(
+                line.keys().all(|id| self.waiting.contains_key(id)),
+                "an answered waiter leaves all its lines"
+            );
+        }
+        assert!(
+            self.offers.keys().all(|(key, wants)| line(key, wants).is_some()),
+            "an offer ends with its line"
+        );
+    }
 }
 
 fn changed(index: u64) -> Answer {
@@ -282,6 +308,7 @@ pub(super) fn has_changed(
 impl Replica {
     /// Lets a request wait on this leader.
     pub fn wait(&mut self, since_us: u64, waiter: Waiter, clock: Clock, outputs: &mut Outputs) {
+        assert!(self.raft.is_leader(), "clients wait only on the leader");
         let is_consumer = matches!(waiter.wants, Wants::Entry(_));
         let id = self.waiters.add(since_us, waiter);
         if is_consumer {

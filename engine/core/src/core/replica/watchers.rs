@@ -137,7 +137,8 @@ impl Watchers {
             self.lengths.entry(length).and_modify(|count| *count -= 1);
             self.lengths.extract_if(length..=length, |_, count| *count == 0).for_each(drop);
         }
-        self.deadlines.remove(&(watcher.deadline, id));
+        let had_deadline = self.deadlines.remove(&(watcher.deadline, id));
+        assert!(had_deadline, "each held poll has a deadline");
         self.bytes -= watcher.bytes();
         watcher
     }
@@ -211,6 +212,31 @@ impl Watchers {
         let Watchers { ready, held, .. } = std::mem::take(self);
         held.values().for_each(|watcher| outputs.push(watcher.reply_idle(applied)));
         ready.iter().for_each(|it| outputs.push(Output::reply(it.origin, it.request, Err(refusal.clone()))));
+    }
+
+    /// Panics unless the indexes have exactly the held polls.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        let bytes: u64 = self.ready.iter().chain(self.held.values()).map(Watcher::bytes).sum();
+        assert_eq!(self.bytes, bytes, "each poll counts for the limit");
+        assert_eq!(self.deadlines.len(), self.held.len(), "only held polls have deadlines");
+        for (id, watcher) in &self.held {
+            let is_indexed = self.index.get(&self.hash_of(watcher)).is_some_and(|ids| ids.contains(id));
+            assert!(is_indexed, "a change finds each held poll that it concerns");
+            assert!(
+                watcher.indexed_bytes().is_none_or(|length| self.lengths.contains_key(&length)),
+                "a change is looked up by each held prefix"
+            );
+        }
+        let indexed: usize = self.index.values().map(BTreeSet::len).sum();
+        assert_eq!(indexed, self.held.len(), "the index has only held polls");
+        assert!(self.index.values().all(|ids| !ids.is_empty()), "a hash leaves the index with its last poll");
+        let prefixes = self.held.values().filter_map(Watcher::indexed_bytes).count();
+        assert_eq!(
+            self.lengths.values().sum::<usize>(),
+            prefixes,
+            "only the lengths of held prefixes are looked up"
+        );
     }
 }
 

@@ -4,6 +4,8 @@
 //! The consistency of a write determines what its answer waits for. `strong`: committed, and applied if the
 //! answer depends on the state; `leader`: flushed here; `eventual`: nothing.
 
+#[cfg(feature = "sim")]
+mod check;
 mod moves;
 
 use std::collections::VecDeque;
@@ -310,6 +312,7 @@ impl Replica {
     pub(super) fn note_leadership(&mut self) {
         let leads = self.raft.is_leader().then(|| self.raft.term());
         if leads.is_some() && self.writes.led_term != leads {
+            assert!(self.writes.led_term < leads, "each leadership has a higher term than the last");
             self.writes.log_at_election = self.raft.last_index();
             self.writes.moves.on_elected(self.raft.last_index());
             self.writes.led_term = leads;
@@ -480,17 +483,6 @@ impl Writes {
         Ok(())
     }
 
-    /// Panics unless each waiter belongs to an entry of this replica that is still in its log. Returns the bytes in flight.
-    #[cfg(feature = "sim")]
-    pub fn check(&self, raft: &Raft) -> u64 {
-        let Writes { led_term, transferred, on_flush, on_commit, on_apply, proposed, .. } = self;
-        let may_wait = *led_term == Some(raft.term()) || transferred.is_some();
-        for Waiter { index, .. } in on_flush.iter().chain(on_commit).chain(on_apply) {
-            assert!(may_wait && *index <= raft.last_index(), "a write waits for the lost entry {index}");
-        }
-        proposed.iter().map(|entry| entry.bytes).sum()
-    }
-
     /// Returns the times at which entries were proposed here that are committed since the last call.
     pub fn newly_committed(&mut self, raft: &Raft, pacing: &mut Pacing) -> impl Iterator<Item = Nanos> {
         let committed = raft.committed();
@@ -543,6 +535,7 @@ fn encode(
         let mutations = [one(mutation, *slot)];
         return command::encode_mutations(time_ms, version, level, compresses, session, &mutations);
     }
+    assert_eq!(mutations.len(), slots.len(), "each mutation has a slot");
     let mutations: Vec<command::Mutation<'_>> =
         mutations.iter().zip(slots).map(|(mutation, slot)| one(mutation, *slot)).collect();
     command::encode_mutations(time_ms, version, level, compresses, session, &mutations)

@@ -103,6 +103,7 @@ impl ApplyQueue {
 
     /// Lets the entries be applied again. Returns their bytes.
     pub fn unpark(&mut self, now: Nanos) -> u64 {
+        assert!(self.is_parked, "the entries of a queue that is not parked count already");
         if self.lacks_data {
             return 0;
         }
@@ -113,6 +114,7 @@ impl ApplyQueue {
 
     /// Like [`Self::park`], and puts the entries of a batch back.
     pub(crate) fn take_back(&mut self, entries: Vec<MachineEntry>) -> u64 {
+        assert!(!self.is_busy, "a batch comes back when its task has ended");
         let bytes = self.park();
         for MachineEntry { index, term, kind, payload: data, .. } in entries.into_iter().rev() {
             let (index, term) = (Index(index), Term(term));
@@ -128,6 +130,9 @@ impl ApplyQueue {
 
     /// Queues committed and flushed entries. Returns the bytes that count. After an unknown entry, they stay in the log.
     pub fn push(&mut self, entries: Vec<Entry>, now: Nanos) -> u64 {
+        let follows =
+            self.entries.back().zip(entries.first()).is_none_or(|(last, next)| last.index < next.index);
+        assert!(follows, "entries enter the apply lane once, in index order");
         if self.meets_unknown | self.is_parked {
             self.entries.extend(entries.into_iter().filter(|_| !self.meets_unknown));
             return 0;
@@ -175,6 +180,27 @@ impl ApplyQueue {
     /// Returns the last entry in the state machine, while no batch is in flight.
     pub fn position(&self, raft: &Raft) -> Index {
         raft.applied().max(self.covered)
+    }
+
+    /// Panics unless the queue agrees with Raft and with its backlog.
+    #[cfg(feature = "sim")]
+    pub(crate) fn check(&self, raft: &Raft) {
+        assert!(
+            self.entries.iter().all(|it| it.index <= raft.committed()),
+            "only committed entries are applied"
+        );
+        assert!(self.covered <= raft.committed(), "a snapshot contains only committed entries");
+        assert!(self.is_parked || !self.lacks_data, "a replica without a database applies nothing");
+        assert!(
+            self.entries.is_empty() || !self.meets_unknown,
+            "the entries after an unknown one stay in the log"
+        );
+        let queued = self.entries.iter().filter(|_| !self.is_parked);
+        let work: u64 = queued.map(|it| work_of(&it.data)).sum();
+        assert!(
+            work == self.backlog.work || (self.is_busy && work < self.backlog.work),
+            "the backlog is the work of the queue and of the batch in flight"
+        );
     }
 }
 

@@ -92,6 +92,17 @@ impl Answers {
             self.refuse(|it| it.deadline <= now, &Refusal::Unavailable { why }, outputs);
         }
     }
+
+    /// Panics unless the waiting answers are in order, and counted.
+    #[cfg(feature = "sim")]
+    pub(super) fn check(&self) {
+        let bytes: u64 = self.waiting.iter().map(|it| bytes_of(&it.reply)).sum();
+        assert_eq!(self.bytes, bytes, "each waiting answer counts for the limit");
+        assert!(
+            self.waiting.is_sorted_by_key(|it| it.context),
+            "no answer shares a confirmation that began before it"
+        );
+    }
 }
 
 fn bytes_of(reply: &Reply) -> u64 {
