@@ -7,7 +7,8 @@
 //! share one frame per peer core, and their committed entries share one task of the apply lane.
 //!
 //! [`Core`] routes events to its parts. A part owns its state, never sees the core, and gets what else it reads or changes
-//! as arguments.
+//! as arguments: [`Facts`](facts::Facts), [`Conditions`](condition::Conditions) and [`Checks`](checks::Checks) to read, and
+//! [`Local`](local::Local) to change replicas and the log, and to cause effects.
 //!
 //! Invariants:
 //! - a promise (vote, append acknowledgement, own vote toward commit) is sent only after the log position it
@@ -25,7 +26,9 @@ mod backup;
 mod balance;
 mod bundles;
 mod catch_up;
+mod checks;
 mod clocks;
+mod cluster_state;
 mod collection;
 mod compaction;
 mod condition;
@@ -46,6 +49,7 @@ mod history;
 mod inspect;
 mod leaders;
 mod levels;
+mod local;
 mod lock_waits;
 mod log;
 mod lost;
@@ -101,10 +105,13 @@ pub use throttle::{Cause, Pressure, compaction_pressure, wait_max};
 
 use crate::cluster::level::Level;
 use crate::cluster::replica_id::FOUNDING;
-use crate::cluster::routes::Link;
+
 use crate::config::Protection;
-use crate::width::{u64_of, usize_of};
+use crate::width::usize_of;
+
+use cluster_state::ClusterState;
 use creation::Creation;
+use local::local;
 use log::Log;
 use replica::{Outputs, Replica};
 use shards::Shards;
@@ -159,6 +166,11 @@ impl CoreConfig {
     fn log_bytes_kept(&self) -> u64 {
         self.log_bytes_max / 2
     }
+
+    /// Returns the time limit of a request that arrives now.
+    fn deadline(&self, now: Nanos) -> Nanos {
+        now.saturating_add(self.tuning.request_timeout)
+    }
 }
 
 /// Settings of a core that can change while it runs. Pending requests keep their time limit.
@@ -185,18 +197,13 @@ pub struct Tuning {
 /// All state of one core.
 pub struct Core {
     config: CoreConfig,
-    map: ClusterMap,
+    cluster: ClusterState,
     shards: Shards,
     log: Log,
-    peers: peers::Peers,
     bundles: bundles::Bundles,
     recent: recent::RecentWrites,
     lane: apply::Lane,
     backlogs: pace::Backlogs,
-    shard_reports: shard_reports::ShardReports,
-    map_sync: map_sync::MapSync,
-    suspicion: suspicion::Suspicion,
-    control: control::Control,
     sizes: sizes::Sizes,
     creation: Creation,
     lost: lost::Lost,
@@ -217,16 +224,13 @@ pub struct Core {
     lock_waits: lock_waits::LockWaits,
     collection: collection::Collection,
     shutdown: Option<handover::Shutdown>,
-    siblings: status::Siblings,
     startup: startup::Startup,
     lag: status::Lag,
     now: Nanos,
-    clocks: clocks::Clocks,
     counters: Counters,
     stages: Stages,
     /// The load of the node's shards, for its status. The driver measures it.
     load: (Vec<ShardLoad>, u64),
-    links: Vec<Link>,
     effects: Vec<Effect>,
     /// The effects that come last in their turn.
     late_effects: Vec<Effect>,
@@ -247,15 +251,10 @@ impl Core {
     ) -> Result<Core, raft::ConfigError> {
         let log = Log::new(wal);
         let mut core = Core {
-            peers: peers::Peers::new(&map, config.node, config.core, config.cores),
             bundles: bundles::Bundles::default(),
             recent: recent::RecentWrites::default(),
             lane: apply::Lane::default(),
             backlogs: pace::Backlogs::default(),
-            shard_reports: shard_reports::ShardReports::default(),
-            map_sync: map_sync::MapSync::of(&map),
-            suspicion: suspicion::Suspicion::default(),
-            control: control::Control::default(),
             sizes: sizes::Sizes::default(),
             creation: Creation::new(seed ^ (config.node << 48) ^ (u64::from(config.core) << 32)),
             lost: lost::Lost::default(),
@@ -275,20 +274,17 @@ impl Core {
             lock_waits: lock_waits::LockWaits::default(),
             collection: collection::Collection::default(),
             shutdown: None,
-            siblings: status::Siblings::default(),
             startup: startup::Startup::default(),
             lag: status::Lag::default(),
-            config,
             shards: Shards::new(map.shards.len()),
-            map,
+            cluster: ClusterState::new(map, &config),
+            config,
             scrub: Scrub::new(log.wal.clone()),
             log,
             now: Nanos(0),
-            clocks: clocks::Clocks::default(),
             counters: Counters::default(),
             stages: Stages::default(),
             load: Default::default(),
-            links: Vec::new(),
             effects: Vec::new(),
             late_effects: Vec::new(),
             outputs: Outputs::new(),
@@ -298,10 +294,10 @@ impl Core {
             let id = core.creation.next_id(seed.shard);
             core.start_replica(id, seed)?;
             if let Some(topology) = newer {
-                core.follow_topology(topology);
+                core.cluster.follow_topology(topology, &mut local!(core));
             }
         }
-        core.shard_reports.begin_replay(&core.shards);
+        core.cluster.shard_reports.begin_replay(&core.shards);
         Ok(core)
     }
 
@@ -320,16 +316,16 @@ impl Core {
                 let origin = Origin { core: self.config.core, connection };
                 self.effects.push(Effect::Reply { origin, reply });
             }
-            Event::PeerClock { node, wall_ms } => self.clocks.hear(node, wall_ms),
+            Event::PeerClock { node, wall_ms } => self.cluster.clocks.hear(node, wall_ms),
             Event::Peer { node, core, messages } => self.on_peer(node, core, messages),
-            Event::PeerRefused { node, count } => {
-                let why = "unknown, or with a position past all logs";
-                self.suspicion.refuse(node, None, u64_of(count), &why, self.now, &mut self.counters);
-            }
+            Event::PeerRefused { node, count } => self.cluster.on_refused(node, count, &mut local!(self)),
             Event::PeerLinked { node, vote_hold, store, level } => {
-                self.on_peer_linked(node, vote_hold, store, level);
+                self.sending.on_peer_linked(node, self.now);
+                self.cluster.on_peer_linked(node, vote_hold, store, level, &mut local!(self));
             }
-            Event::PeerLost { node, is_connected } => self.on_peer_lost(node, is_connected),
+            Event::PeerLost { node, is_connected } => {
+                self.cluster.peers.on_lost(node, is_connected, &mut local!(self))
+            }
             Event::Tune(tuning) => self.config.tuning = tuning,
             Event::WalWritten { batch } => self.on_wal_written(batch),
             Event::SegmentDone { task } => self.log.on_segment_done(task),
@@ -337,40 +333,40 @@ impl Core {
             Event::EntriesRead { replica, fetch, result } => self.on_entries_read(replica, fetch, result),
             Event::Applied(applied) => self.on_applied(applied),
             Event::Digested { replica, digest } => {
-                self.comparison.on_digested(self.shards.current_mut(replica), digest, &mut self.peers);
+                let current = self.shards.current_mut(replica);
+                self.comparison.on_digested(current, digest, &mut self.cluster.peers);
             }
             Event::Read(done) => self.on_read(done),
             Event::Durable { replica, index } => self.shards.on_durable(replica, index, self.now),
             Event::SnapshotSent { replica, to, outcome } => self.on_snapshot_sent(replica, to, outcome),
             Event::SnapshotReceived { from, to, term, snapshot } => {
-                self.on_snapshot_received(from, to, term, snapshot);
+                self.cluster.on_snapshot_received(from, to, term, snapshot, &mut local!(self));
             }
-            Event::SnapshotInstalled { replica, result } => self.on_snapshot_installed(replica, result),
-            Event::SnapshotTaken { replica, snapshot } => self.on_snapshot_taken(replica, snapshot),
+            Event::SnapshotInstalled { replica, result } => {
+                self.cluster.on_snapshot_installed(replica, result, &mut local!(self))
+            }
+            Event::SnapshotTaken { replica, snapshot } => self.shards.on_taken(replica, snapshot, self.now),
             Event::ReplicaCreated { replica, engine } => self.on_replica_created(replica, engine),
-            Event::SplitMessage(message) => self.on_split_message(message),
+            Event::SplitMessage(message) => self.creation.on_split_message(message, &mut local!(self)),
             Event::ReplicaOpened { replica, opened } => self.on_replica_opened(replica, opened),
-            Event::Sibling(status) => self.on_sibling(status),
-            Event::Map(news) => self.on_map_news(&news),
-            Event::Reports(reports) => self.on_reports(reports),
+            Event::Sibling(status) => self.cluster.on_sibling(status, &mut local!(self)),
+            Event::Map(news) => self.cluster.on_map_news(&news, &mut local!(self)),
+            Event::Reports(reports) => self.cluster.on_reports(reports, &mut local!(self)),
             Event::DiskFull(is_full) => self.disks.are_full = is_full,
             Event::AmpleSpace(is_ample) => self.log.has_ample_space = is_ample,
-            Event::Links(links) => self.links = links,
+            Event::Links(links) => self.cluster.links = links,
             Event::SetBack => self.startup.on_set_back(&mut self.shards, self.now),
-            Event::Moves(moves) => self.map_sync.moves = moves,
+            Event::Moves(moves) => self.cluster.map_sync.moves = moves,
             Event::SnapshotOffered(arrival) => self.shards.note_arrival(arrival, true),
             Event::SnapshotEnded(arrival) => self.shards.note_arrival(arrival, false),
             Event::NoRoom { shard, short_bytes } => self.shards.on_no_room(shard, short_bytes, &self.history),
             Event::DamagedSegment(segment) => self.scrub.note_damaged(segment),
             Event::Paces { node, paces } => pace::on_paces(&mut self.shards, node, paces, self.now),
             Event::LongJobs(shards) => self.backlogs.on_long_jobs(&mut self.shards, &shards),
-            Event::FoundEmpty(shard) => self.create_replica(shard, Some(FOUNDING)),
-            Event::Repair { node, repair } if lost::is_about_log(&repair) => {
-                self.on_log_repair(node, *repair)
+            Event::FoundEmpty(shard) => {
+                self.creation.create(shard, Some(FOUNDING), self.shutdown.is_some(), &mut local!(self))
             }
-            Event::Repair { node, repair } => {
-                self.heal(|it, shards, parts| it.on_message(node, *repair, shards, parts))
-            }
+            Event::Repair { node, repair } => self.on_repair(node, *repair),
             Event::Shutdown => self.on_shutdown(),
         }
     }
@@ -394,12 +390,12 @@ impl Core {
 
     /// Returns the cluster map with the members of the groups, but without their leaders.
     pub fn known_map(&self) -> &ClusterMap {
-        &self.map
+        &self.cluster.map
     }
 
     /// Returns the cluster map with the leaders and the addresses that this core knows.
     pub fn map(&self) -> ClusterMap {
-        self.map_sync.moves.apply(self.shards.with_leaders(&self.map))
+        self.cluster.map_sync.moves.apply(self.shards.with_leaders(&self.cluster.map))
     }
 
     /// Returns the node that leads a shard, as far as this node knows.
@@ -409,7 +405,7 @@ impl Core {
 
     /// True if this node has a replica of a shard that is a member of its group.
     pub fn hosts(&self, shard: u32) -> bool {
-        let info = self.map.shards.get(usize_of(shard));
+        let info = self.cluster.map.shards.get(usize_of(shard));
         info.is_some_and(|info| info.replica_on(self.config.node).is_some())
     }
 

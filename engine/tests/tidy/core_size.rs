@@ -2,7 +2,7 @@
 
 use super::{SourceFile, closing_brace, functions, source_files, without_test_modules};
 
-const CORE_METHODS_MAX: usize = 180;
+const CORE_METHODS_MAX: usize = 100;
 const REPLICA_METHODS_MAX: usize = 100;
 
 /// Counts the functions in a file's `impl` blocks for a type, outside of tests.

@@ -4,49 +4,50 @@
 use net::protocol::{AdminAccepted, AdminOp, Answer, Refusal};
 use raft::{NodeId, TransferError};
 
+use super::condition::Conditions;
 use super::control::conflict;
 use super::history::Policy;
+use super::local::Local;
 use super::replica::Replica;
-use super::{Busy, Core, compaction, snapshots};
+use super::{Busy, compaction, snapshots};
 use crate::cluster::replica_id;
 
-impl Core {
-    /// Starts the requested operation, or refuses it with a reason.
-    pub(super) fn administer(&mut self, shard: u32, op: AdminOp) -> Result<Answer, Refusal> {
-        let epoch = self.map.epoch;
-        let replica = self.shards.replica(shard);
-        if !replica.raft.is_leader() {
-            return Err(replica.not_leader(epoch));
-        }
-        // A transfer depends on which members are active. A group that hibernated must find that out first.
-        if matches!(op, AdminOp::TransferLeader { .. }) && replica.raft.is_waking() {
-            self.shards.wake(shard, self.now);
-            return Err(Busy::Transfer.refusal());
-        }
-        self.shards.activate(shard, self.now);
-        let best = self.conditions().best(self.shards.replica(shard), |_| true);
-        let replica = self.shards.replica_mut(shard);
-        let accepted = match op {
-            AdminOp::TransferLeader { node } => transfer(replica, node, best)?,
-            AdminOp::TakeSnapshot => {
-                let index = snapshots::take_snapshot(replica, self.now, &mut self.effects);
-                AdminAccepted { index: Some(index.0), node: None }
-            }
-            AdminOp::Compact => {
-                let (history, sending) = (&self.history, &self.sending);
-                compaction::propose(
-                    replica,
-                    1,
-                    Policy { history, sending, config: &self.config, now: self.now },
-                );
-                compaction::query_durable(replica, true, self.now, &mut self.effects);
-                // All replicas will drop the log up to this index.
-                AdminAccepted { index: Some(replica.retention.target().0), node: None }
-            }
-            AdminOp::Describe => return Ok(Answer::Shard(replica.describe())),
-        };
-        Ok(Answer::AdminAccepted(accepted))
+/// Starts the requested operation, or refuses it with a reason.
+pub(super) fn administer(
+    shard: u32,
+    op: AdminOp,
+    conditions: &Conditions<'_>,
+    policy: Policy<'_>,
+    local: &mut Local<'_>,
+) -> Result<Answer, Refusal> {
+    let epoch = conditions.facts.map.epoch;
+    let replica = local.shards.replica(shard);
+    if !replica.raft.is_leader() {
+        return Err(replica.not_leader(epoch));
     }
+    // A transfer depends on which members are active. A group that hibernated must find that out first.
+    if matches!(op, AdminOp::TransferLeader { .. }) && replica.raft.is_waking() {
+        local.shards.wake(shard, local.now);
+        return Err(Busy::Transfer.refusal());
+    }
+    local.shards.activate(shard, local.now);
+    let best = conditions.best(local.shards.replica(shard), |_| true);
+    let replica = local.shards.replica_mut(shard);
+    let accepted = match op {
+        AdminOp::TransferLeader { node } => transfer(replica, node, best)?,
+        AdminOp::TakeSnapshot => {
+            let index = snapshots::take_snapshot(replica, local.now, local.effects);
+            AdminAccepted { index: Some(index.0), node: None }
+        }
+        AdminOp::Compact => {
+            compaction::propose(replica, 1, policy);
+            compaction::query_durable(replica, true, local.now, local.effects);
+            // All replicas will drop the log up to this index.
+            AdminAccepted { index: Some(replica.retention.target().0), node: None }
+        }
+        AdminOp::Describe => return Ok(Answer::Shard(replica.describe())),
+    };
+    Ok(Answer::AdminAccepted(accepted))
 }
 
 fn transfer(

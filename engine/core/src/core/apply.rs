@@ -6,8 +6,12 @@
 
 use raft::Nanos;
 
+use super::cluster_state::ClusterState;
+use super::local::{Local, local};
+use super::pace::Backlogs;
 use super::replica::LargeValues;
-use super::{Applied, ApplyBatch, Core, Effect, Engine, Event};
+use super::shards::Shards;
+use super::{Applied, ApplyBatch, Core, CoreConfig, Effect, Engine, Event, Stages, levels};
 use crate::cluster::level;
 
 /// The state of the apply lane.
@@ -46,6 +50,52 @@ impl Lane {
         self.tasks[place].batches -= 1;
         (self.tasks[place].batches == 0).then(|| self.tasks.remove(place).begun)
     }
+
+    /// Takes the entries for the next task from the replicas.
+    fn collect_batches(
+        &mut self,
+        (large, may_gather): (LargeValues, bool),
+        backlogs: &Backlogs,
+        stages: &mut Stages,
+        cluster: &ClusterState,
+        local: &mut Local<'_>,
+    ) -> Vec<ApplyBatch> {
+        let mut batches = Vec::new();
+        let mut bytes = 0;
+        let shards = local.shards.numbers();
+        let first = self.next_shard;
+        for shard in (first..shards.end).chain(0..first) {
+            let Some(replica) = local.shards.get_mut(shard) else { continue };
+            if !replica.apply.is_ready() || (may_gather && replica.gathers(local.now)) {
+                continue;
+            }
+            if bytes >= TASK_BYTES_MAX {
+                self.next_shard = shard;
+                break;
+            }
+            let since = replica.apply.since;
+            let slice = backlogs.part_of(ROUND, replica, local.now).max(SLICE_MIN);
+            if let Some(mut batch) =
+                replica.take_batch((TASK_BYTES_MAX - bytes, slice), local.config.level, large, local.now)
+            {
+                replica.apply.note_batch();
+                batch.task = local.counters.apply_tasks;
+                stages.queue.record(since, local.now);
+                bytes += batch.bytes;
+                batches.push(batch);
+            } else if replica.apply.meets_unknown_entry() {
+                self.queued_bytes -= levels::halt(replica);
+                cluster.follow_priority(shard, local);
+            }
+        }
+        batches
+    }
+
+    /// True if there is room, and an uncommitted entry makes another turn likely. Otherwise entries are applied at once.
+    fn may_gather(&self, shards: &Shards, config: &CoreConfig) -> bool {
+        self.queued_bytes < GATHERED_BYTES_MAX.min(config.inflight_bytes_max / GATHERED_PART)
+            && shards.hosted().any(|replica| replica.raft.last_index() > replica.raft.committed())
+    }
 }
 
 /// Time after which the entries of other shards no longer wait for a task.
@@ -68,60 +118,30 @@ impl Core {
     pub(super) fn feed_lane(&mut self) {
         // An idle core must not check a thousand replicas in every turn.
         while self.lane.queued_bytes > 0 && self.lane.has_room(self.now) {
-            let batches = self.collect_batches();
+            let large = match self.cluster.map.level >= level::VALUE_FILES {
+                false => LargeValues::InEngine,
+                true if self.log.is_confined || self.disks.has_no_room(&self.log) => LargeValues::Copied,
+                true => LargeValues::InLog,
+            };
+            let may_gather = self.shutdown.is_none() && self.lane.may_gather(&self.shards, &self.config);
+            let mut batches = self.lane.collect_batches(
+                (large, may_gather),
+                &self.backlogs,
+                &mut self.stages,
+                &self.cluster,
+                &mut local!(self),
+            );
             if batches.is_empty() {
                 return;
+            }
+            for batch in &mut batches {
+                batch.digest.take_if(|_| !self.comparison.begin_digest());
             }
             let number = self.counters.apply_tasks;
             self.lane.tasks.push(Task { number, begun: self.now, batches: batches.len() });
             self.counters.apply_tasks += 1;
             self.effects.push(Effect::Apply(batches));
         }
-    }
-
-    fn collect_batches(&mut self) -> Vec<ApplyBatch> {
-        let mut batches = Vec::new();
-        let mut bytes = 0;
-        let shards = self.shards.numbers();
-        let first = self.lane.next_shard;
-        let large = match self.map.level >= level::VALUE_FILES {
-            false => LargeValues::InEngine,
-            true if self.log.is_confined || self.has_no_room() => LargeValues::Copied,
-            true => LargeValues::InLog,
-        };
-        let may_gather = self.may_gather();
-        for shard in (first..shards.end).chain(0..first) {
-            let Some(replica) = self.shards.get_mut(shard) else { continue };
-            if !replica.apply.is_ready() || (may_gather && replica.gathers(self.now)) {
-                continue;
-            }
-            if bytes >= TASK_BYTES_MAX {
-                self.lane.next_shard = shard;
-                break;
-            }
-            let since = replica.apply.since;
-            let slice = self.backlogs.part_of(ROUND, replica, self.now).max(SLICE_MIN);
-            if let Some(mut batch) =
-                replica.take_batch((TASK_BYTES_MAX - bytes, slice), self.config.level, large, self.now)
-            {
-                replica.apply.note_batch();
-                batch.task = self.counters.apply_tasks;
-                batch.digest = batch.digest.filter(|_| self.comparison.begin_digest());
-                self.stages.queue.record(since, self.now);
-                bytes += batch.bytes;
-                batches.push(batch);
-            } else if replica.apply.meets_unknown_entry() {
-                self.halt(shard);
-            }
-        }
-        batches
-    }
-
-    /// True if there is room, and an uncommitted entry makes another turn likely. Otherwise entries are applied at once.
-    fn may_gather(&self) -> bool {
-        self.lane.queued_bytes < GATHERED_BYTES_MAX.min(self.config.inflight_bytes_max / GATHERED_PART)
-            && self.shutdown.is_none()
-            && self.shards.hosted().any(|replica| replica.raft.last_index() > replica.raft.committed())
     }
 
     /// Handles the completion of a task that the driver has run itself. The core's time stands still during a turn, so
@@ -142,7 +162,7 @@ impl Core {
             let shard = applied.replica.shard;
             if let Some((split, made)) = applied.has_split {
                 tracing::info!(shard, into = split.into, made, "split the shard");
-                self.on_split(shard, split.into, split.make, made);
+                self.creation.on_split(shard, split.into, split.make, made, self.clock(), &mut local!(self));
             }
             if let Some(task) = applied.digest.take() {
                 self.effects.push(Effect::Digest { replica: applied.replica, task });
@@ -164,7 +184,7 @@ impl Core {
                 self.lane.queued_bytes -= replica.follow_halt(halted, self.now);
             }
             self.backlogs.recount(replica);
-            self.shard_reports.due |= replica.slots != slots;
+            self.cluster.shard_reports.due |= replica.slots != slots;
             if was_untrimmed && !replica.splits.is_untrimmed {
                 tracing::info!(shard, "deleted the keys that moved to the new shard");
                 self.effects.push(Effect::Reclaim { shard, engine: Engine(replica.engine.clone()) });
@@ -178,10 +198,10 @@ impl Core {
             }
             self.pass_outputs();
             if !changes.is_empty() {
-                self.on_changes(&changes);
+                self.cluster.on_changes(&changes, &mut local!(self));
             }
             if is_troubled {
-                self.follow_priority(shard);
+                self.cluster.follow_priority(shard, &mut local!(self));
                 self.heal(|healer, shards, parts| healer.advance(shard, shards, parts));
             }
             self.shards.touch(shard);

@@ -41,7 +41,7 @@ pub(super) struct Backups {
 impl Core {
     /// Handles a request for a shard with a replica on this core.
     pub(super) fn on_backup(&mut self, origin: Origin, request: &Request, ask: Ask) -> Result<(), Refusal> {
-        let (shard, epoch, wall_ms) = (request.shard, self.map.epoch, self.clocks.wall_ms());
+        let (shard, epoch, wall_ms) = (request.shard, self.cluster.map.epoch, self.cluster.clocks.wall_ms());
         // A scan without values needs too few permissions.
         if matches!(request.op, Op::Scan { keys_only: true, .. }) {
             return Err(Refusal::Invalid { why: "this scan position needs a scan with values".to_owned() });
@@ -49,7 +49,7 @@ impl Core {
         let replica = self.shards.replica_mut(shard);
         match ask {
             Ask::Log { after, stored, owner, restorable_ms } => {
-                check_owner(&self.map, owner)?;
+                check_owner(&self.cluster.map, owner)?;
                 self.backups.reported = self.backups.reported.max((owner, restorable_ms));
                 match stored {
                     Some(_) if !replica.raft.is_leader() => return Err(replica.not_leader(epoch)),
@@ -67,7 +67,7 @@ impl Core {
             }
             _ if !replica.raft.is_leader() => return Err(replica.not_leader(epoch)),
             Ask::Raise { ms } => {
-                let told = Told::Confirmed { slots: self.slots(shard)?, wall_ms };
+                let told = Told::Confirmed { slots: self.checks().slots(shard)?, wall_ms };
                 let clock = self.clock();
                 let raised = raise(self.shards.replica_mut(shard), ms, clock);
                 self.shards.note_activity(shard, self.now);
@@ -86,7 +86,7 @@ impl Core {
                 self.shards.touch(shard);
                 unchanged.or_else(|it| Mutation::CutIgnoresCommit.is_active().then_some(()).ok_or(it))?;
                 // The read fails if an entry up to `index` has split the shard.
-                let (slots, scan) = (self.slots(shard)?, Box::new(Scan::Slots { wall_ms }));
+                let (slots, scan) = (self.checks().slots(shard)?, Box::new(Scan::Slots { wall_ms }));
                 let consistency = match Mutation::CutByDeposedLeader.is_active() {
                     true => ReadConsistency::Stale,
                     false => ReadConsistency::Linearizable,

@@ -3,12 +3,13 @@
 
 use raft::Nanos;
 
-use super::Core;
 use super::condition::Conditions;
 use super::leaders::Reason;
+use super::local::Local;
 use super::peers::Peers;
 use super::replica::Replica;
 use super::replica::members::BEHIND_MAX;
+use super::snapshots::Sending;
 use crate::cluster::replica_id::node_of;
 
 /// Ticks between two checks, and so between two transfers by one core: each pauses the writes of its shard
@@ -19,35 +20,35 @@ const HEALTHY_CHECKS: u32 = 6;
 /// Silence after which a node no longer keeps a leadership at its history. A reboot takes less time.
 const RETURNS_WITHIN: Nanos = Nanos::from_millis(600_000);
 
-impl Core {
-    pub(super) fn tick_balance(&mut self) {
+impl Conditions<'_> {
+    /// Hands at most one leadership back to its preferred node.
+    pub(super) fn balance(&self, has_bad_disk: bool, sending: &Sending, local: &mut Local<'_>) {
         if !self.clocks.every(CHECK_TICKS) {
             return;
         }
-        let mut handed_over = self.shutdown.is_some() || self.has_bad_disk();
-        let conditions = self.conditions();
+        let mut handed_over = self.shutdown.is_some() || has_bad_disk;
         let is_due = |replica: &Replica| {
-            hibernates_misplaced(replica, &conditions) && !is_history_awaited(replica, &self.peers, self.now)
+            hibernates_misplaced(replica, self) && !is_history_awaited(replica, &self.facts.peers, local.now)
         };
-        for shard in self.shards.matching(is_due) {
-            self.shards.wake(shard, self.now);
+        for shard in local.shards.matching(is_due) {
+            local.shards.wake(shard, local.now);
         }
-        for shard in self.shards.awake() {
-            let replica = self.shards.replica(shard);
-            let Some(preferred) = self.conditions().preferred(replica) else { continue };
+        for shard in local.shards.awake() {
+            let replica = local.shards.replica(shard);
+            let Some(preferred) = self.preferred(replica) else { continue };
             let is_healthy = replica.health().is_healthy(preferred, BEHIND_MAX)
-                && self.conditions().may_follow(preferred, replica, Reason::Preference)
+                && self.may_follow(preferred, replica, Reason::Preference)
                 && !replica.pacing.outpaces(&replica.apply.backlog, preferred)
                 // The preferred node may lack the history, and would begin the transfer of a snapshot again.
-                && !is_history_awaited(replica, &self.peers, self.now)
-                && !self.sending.is_awaited(replica.id, self.now);
-            let checks = self.shards.healthy_checks(shard);
+                && !is_history_awaited(replica, &self.facts.peers, local.now)
+                && !sending.is_awaited(replica.id, local.now);
+            let checks = local.shards.healthy_checks(shard);
             *checks = if is_healthy { *checks + 1 } else { 0 };
             if *checks < HEALTHY_CHECKS || handed_over {
                 continue;
             }
             *checks = 0;
-            handed_over = self.hand_over(shard, Reason::Preference);
+            handed_over = self.hand_over(shard, Reason::Preference, local);
         }
     }
 }

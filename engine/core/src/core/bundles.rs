@@ -15,9 +15,11 @@ use net::protocol::{Access, Op, Refusal, Request, WriteConsistency};
 use raft::mutation::Mutation;
 use raft::{Index, Nanos};
 
+use super::checks::Checks;
+use super::log::Log;
 use super::replica::{Fetch, ReplicaId, WaitingPut};
 use super::scripts::bytes_of;
-use super::{Core, Event, Origin, Shards};
+use super::{Core, CoreConfig, Event, Origin, Shards};
 use crate::cluster::level;
 use crate::machine::command::KeyPlace;
 use crate::scripting::has_scripts;
@@ -135,6 +137,32 @@ impl Bundles {
         let in_flight: usize = self.rounds.iter().map(|round| round.writes).sum();
         !self.is_urgent && !self.is_round_full() && self.writes() < in_flight
     }
+
+    /// Lets a request wait for which [`Checks::may_bundle`] is true, and whose key has this slot.
+    pub(super) fn add_put(
+        &mut self,
+        origin: Origin,
+        request: Request,
+        slot: u16,
+        deadline: Nanos,
+        shards: &mut Shards,
+    ) {
+        let Request { id, shard, namespace, op: Op::Write { session, consistency, mut mutations }, .. } =
+            request
+        else {
+            unreachable!("only writes are bundled")
+        };
+        let (place, put) = (KeyPlace { namespace, slot }, mutations.pop().expect("it has one put"));
+        let put = WaitingPut { origin, request: id, place, session, consistency, put, deadline };
+        self.puts += 1;
+        self.bytes += put.bytes();
+        self.is_urgent |= consistency != WriteConsistency::Strong;
+        let waiting = &mut shards.replica_mut(shard).waiting_puts;
+        if waiting.is_empty() {
+            self.shards.push(shard);
+        }
+        waiting.push(put);
+    }
 }
 
 #[derive(Debug)]
@@ -160,33 +188,6 @@ struct Round {
 }
 
 impl Core {
-    /// True if the request is a put that may wait for others.
-    pub(super) fn may_bundle(&self, request: &Request) -> bool {
-        self.map.level >= level::BUNDLES
-            && matches!(&request.op, Op::Write { mutations, .. } if WaitingPut::fits(mutations))
-            && self.shards.get(request.shard).is_some_and(|replica| replica.raft.is_leader())
-    }
-
-    /// Lets a request wait for which [`Self::may_bundle`] is true, and whose key has this slot.
-    pub(super) fn add_put(&mut self, origin: Origin, request: Request, slot: u16) {
-        let Request { id, shard, namespace, op: Op::Write { session, consistency, mut mutations }, .. } =
-            request
-        else {
-            unreachable!("only writes are bundled")
-        };
-        let (place, put) = (KeyPlace { namespace, slot }, mutations.pop().expect("it has one put"));
-        let put =
-            WaitingPut { origin, request: id, place, session, consistency, put, deadline: self.deadline() };
-        self.bundles.puts += 1;
-        self.bundles.bytes += put.bytes();
-        self.bundles.is_urgent |= consistency != WriteConsistency::Strong;
-        let waiting = &mut self.shards.replica_mut(shard).waiting_puts;
-        if waiting.is_empty() {
-            self.bundles.shards.push(shard);
-        }
-        waiting.push(put);
-    }
-
     /// Lets a write wait for the round.
     pub(super) fn defer_write(&mut self, origin: Origin, request: Request) {
         let (number, mut fetch) =
@@ -271,12 +272,13 @@ impl Core {
             (self.bundles.puts - puts.len(), self.bundles.bytes - bytes);
         // A split may have begun meanwhile, or a new leader may have learned of a lock.
         puts.retain(|put| {
-            let moved = self.check_slot(shard, put.place.slot).err();
+            let moved = self.checks().check_slot(shard, put.place.slot).err();
             let moved = moved.filter(|_| !Mutation::BundlePastSplit.is_active());
             let refusal = moved.or_else(|| self.shards.replica(shard).locks.check(put.put.key()).err());
             refusal.inspect(|refusal| self.refuse_puts(std::slice::from_ref(put), refusal)).is_none()
         });
-        let (bytes_max, clock, mut rest) = (self.bundle_bytes_max(), self.clock(), &puts[..]);
+        let (bytes_max, clock, mut rest) =
+            (bundle_bytes_max(&self.log, &self.config), self.clock(), &puts[..]);
         while !rest.is_empty() {
             let replica = self.shards.replica_mut(shard);
             let (count, proposed) = replica.propose_puts(rest, bytes_max, clock, &mut self.outputs);
@@ -299,12 +301,20 @@ impl Core {
         puts.iter().for_each(|put| self.outputs.push(put.refuse(refusal.clone())));
         self.pass_outputs();
     }
+}
 
-    /// A bundle must fit wherever another entry does.
-    fn bundle_bytes_max(&self) -> u64 {
-        let wal = self.log.wal.borrow();
-        let in_log =
-            (wal.config().segment_bytes / SEGMENT_PART).min(u64_of(wal.config().payload_bytes_max) / 2);
-        BUNDLE_BYTES_MAX.min(in_log).min(self.config.raft.append_bytes_max)
+/// A bundle must fit wherever another entry does.
+fn bundle_bytes_max(log: &Log, config: &CoreConfig) -> u64 {
+    let wal = log.wal.borrow();
+    let in_log = (wal.config().segment_bytes / SEGMENT_PART).min(u64_of(wal.config().payload_bytes_max) / 2);
+    BUNDLE_BYTES_MAX.min(in_log).min(config.raft.append_bytes_max)
+}
+
+impl Checks<'_> {
+    /// True if the request is a put that may wait for others.
+    pub(super) fn may_bundle(&self, request: &Request) -> bool {
+        self.map.level >= level::BUNDLES
+            && matches!(&request.op, Op::Write { mutations, .. } if WaitingPut::fits(mutations))
+            && self.shards.get(request.shard).is_some_and(|replica| replica.raft.is_leader())
     }
 }

@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 
 use raft::Nanos;
 
-use super::Core;
+use super::cluster_state::ClusterState;
+use super::local::Local;
 use super::replica::signed;
 use crate::cluster::placement;
 
@@ -180,24 +181,24 @@ fn zero_ms(now: Nanos, wall_ms: u64) -> i64 {
     signed(wall_ms).saturating_sub(signed(now.0 / 1_000_000))
 }
 
-impl Core {
+impl ClusterState {
     /// Compares the clocks of the nodes.
-    pub(super) fn tick_clocks(&mut self) {
-        if self.clocks.compare(self.config.clock_skew_max_ms) {
+    pub(super) fn tick_clocks(&mut self, local: &mut Local<'_>) {
+        if self.clocks.compare(local.config.clock_skew_max_ms) {
             // Every core gets the same result, so only the first one logs it.
-            if self.config.core == 0 {
+            if local.config.core == 0 {
                 self.clocks.log_skew();
             }
-            for shard in self.shards.numbers() {
-                self.follow_priority(shard);
+            for shard in local.shards.numbers() {
+                self.follow_priority(shard, local);
             }
         }
     }
 
     /// Sets a replica's election priority; the lowest if its node has a wrong clock.
-    pub(super) fn follow_priority(&mut self, shard: u32) {
-        let (this_node, is_wrong) = (self.config.node, self.clocks.is_wrong);
-        let Some(replica) = self.shards.get_mut(shard) else { return };
+    pub(super) fn follow_priority(&self, shard: u32, local: &mut Local<'_>) {
+        let (this_node, is_wrong) = (local.config.node, self.clocks.is_wrong);
+        let Some(replica) = local.shards.get_mut(shard) else { return };
         let nodes =
             placement::ranked(shard, &replica.members.conf, super::membership::placed(&self.map, shard));
         let priority =

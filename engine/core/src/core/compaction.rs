@@ -17,7 +17,10 @@
 
 use raft::{Index, Nanos, PeerStatus};
 
+use super::cluster_state::ClusterState;
+use super::condition::Disks;
 use super::history::{History, Policy, Progress, Transfers};
+use super::local::{Local, local};
 use super::replica::{COMPACTION_ENTRIES_MIN, Replica};
 use super::snapshots;
 use super::{Core, CoreConfig, Effect, Engine, Pressure, Tuning};
@@ -65,11 +68,11 @@ impl Core {
             Pressure::NONE => u64::MAX,
             _ => PRESSED_SEGMENTS * self.log.wal.borrow().config().segment_bytes,
         };
-        let is_round = self.clocks.every(ROUND_TICKS);
-        self.history.has_backup = Registration::owner(&self.map).is_some();
+        let is_round = self.cluster.clocks.every(ROUND_TICKS);
+        self.history.has_backup = Registration::owner(&self.cluster.map).is_some();
         let policy =
             Policy { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
-        let measured = self.clocks.every(PROGRESS_TICKS).then(|| {
+        let measured = self.cluster.clocks.every(PROGRESS_TICKS).then(|| {
             let wal = self.log.wal.borrow();
             (Progress::measure(policy, &self.shards), Transfers::measure(policy, &self.shards, &wal))
         });
@@ -77,11 +80,11 @@ impl Core {
             policy.limit(
                 &mut self.shards,
                 &self.log.wal,
-                &self.peers,
+                &self.cluster.peers,
                 !self.log.is_confined && !self.disks.are_full,
             );
             self.log.count_unapplied(&self.shards, &self.config, self.disks.are_full);
-            self.release_oldest_segments(pressed_bytes);
+            release_oldest_segments(pressed_bytes, &self.disks, &self.cluster, &mut local!(self));
         }
         if let Some((progress, transfers)) = measured {
             self.backlogs.asked = transfers.pressure;
@@ -103,7 +106,7 @@ impl Core {
             Policy { history: &self.history, sending: &self.sending, config: &self.config, now: self.now };
         for shard in self.shards.numbers() {
             let Some(replica) = self.shards.get_mut(shard) else { continue };
-            let is_splitting = self.shard_reports.is_splitting(replica, &self.map);
+            let is_splitting = self.cluster.shard_reports.is_splitting(replica, &self.cluster.map);
             let is_long = is_log_long && replica.log().bytes() > LONG_LOG_BYTES;
             let entries_min = if is_long { LONG_LOG_ENTRIES_MIN } else { COMPACTION_ENTRIES_MIN };
             let entries_min = entries_min.min(self.config.compaction_entries_min());
@@ -127,48 +130,46 @@ impl Core {
             }
         }
     }
+}
 
-    /// Releases the oldest segments if the log exceeds its limit: all streams that keep them drop their entries there.
-    /// From `pressed_bytes` on, the collector wants the log to be shortened.
-    fn release_oldest_segments(&mut self, pressed_bytes: u64) {
-        let wal = self.log.wal.borrow();
-        // Spare segments count only on a full disk: a released segment becomes one, so the sum does not shrink.
-        let bytes = if self.has_no_room() { wal.disk_bytes() } else { wal.used_bytes() };
-        let wanted = match (self.log.is_confined, self.disks.are_full) {
-            (true, _) => 0,
-            (false, true) => {
-                self.config.wal_retain_bytes.min(SEGMENTS_WHEN_FULL * wal.config().segment_bytes)
-            }
-            (false, false) => self.config.wal_retain_bytes,
-        };
-        // The storage engines flush at twice the bytes by themselves. The first and the last segment are partly unused.
-        let restart_bytes =
-            self.config.replay_bytes.saturating_add(wal.config().segment_bytes).saturating_mul(2);
-        let early = (wanted / 3 * 2).min(restart_bytes);
-        drop(wal);
-        let flushed_from = early.min(pressed_bytes);
-        let is_short = self.has_no_room() || self.log.is_confined || pressed_bytes < u64::MAX;
-        if bytes < flushed_from {
-            return;
+/// Releases the oldest segments if the log exceeds its limit: all streams that keep them drop their entries there.
+/// From `pressed_bytes` on, the collector wants the log to be shortened.
+fn release_oldest_segments(pressed_bytes: u64, disks: &Disks, cluster: &ClusterState, local: &mut Local<'_>) {
+    let wal = local.log.wal.borrow();
+    // Spare segments count only on a full disk: a released segment becomes one, so the sum does not shrink.
+    let bytes = if disks.has_no_room(local.log) { wal.disk_bytes() } else { wal.used_bytes() };
+    let wanted = match (local.log.is_confined, disks.are_full) {
+        (true, _) => 0,
+        (false, true) => local.config.wal_retain_bytes.min(SEGMENTS_WHEN_FULL * wal.config().segment_bytes),
+        (false, false) => local.config.wal_retain_bytes,
+    };
+    // The storage engines flush at twice the bytes by themselves. The first and the last segment are partly unused.
+    let restart_bytes =
+        local.config.replay_bytes.saturating_add(wal.config().segment_bytes).saturating_mul(2);
+    let early = (wanted / 3 * 2).min(restart_bytes);
+    drop(wal);
+    let flushed_from = early.min(pressed_bytes);
+    let is_short = disks.has_no_room(local.log) || local.log.is_confined || pressed_bytes < u64::MAX;
+    if bytes < flushed_from {
+        return;
+    }
+    for shard in local.shards.numbers() {
+        let Some(replica) = local.shards.get_mut(shard) else { continue };
+        let stream = replica.log().stream();
+        let beyond = |bytes| local.log.wal.borrow().last_index_beyond(stream, bytes).map(Index);
+        let Some(pinned) = beyond(flushed_from) else { continue };
+        // Nothing else shortens the log of a nearly idle shard. If it waited for the limit, every busy log would grow to it.
+        let is_idle = replica.log().bytes() < wanted / IDLE_PART;
+        let most = if is_idle { early } else { wanted };
+        let may_drop = bytes >= most && !cluster.shard_reports.is_splitting(replica, &cluster.map);
+        let dropped = may_drop.then(|| beyond(most)).flatten();
+        let durable = replica.retention.durable;
+        // A replica that is far behind in applying would be flushed in every round.
+        if durable < pinned && (pinned <= replica.raft.applied() || is_short) {
+            query_durable(replica, true, local.now, local.effects);
         }
-        for shard in self.shards.numbers() {
-            let Some(replica) = self.shards.get_mut(shard) else { continue };
-            let stream = replica.log().stream();
-            let beyond = |bytes| self.log.wal.borrow().last_index_beyond(stream, bytes).map(Index);
-            let Some(pinned) = beyond(flushed_from) else { continue };
-            // Nothing else shortens the log of a nearly idle shard. If it waited for the limit, every busy log would grow to it.
-            let is_idle = replica.log().bytes() < wanted / IDLE_PART;
-            let most = if is_idle { early } else { wanted };
-            let may_drop = bytes >= most && !self.shard_reports.is_splitting(replica, &self.map);
-            let dropped = may_drop.then(|| beyond(most)).flatten();
-            let durable = replica.retention.durable;
-            // A replica that is far behind in applying would be flushed in every round.
-            if durable < pinned && (pinned <= replica.raft.applied() || is_short) {
-                query_durable(replica, true, self.now, &mut self.effects);
-            }
-            if let Some(dropped) = dropped {
-                replica.compact_to(dropped.min(durable));
-            }
+        if let Some(dropped) = dropped {
+            replica.compact_to(dropped.min(durable));
         }
     }
 }

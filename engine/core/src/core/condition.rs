@@ -18,6 +18,7 @@ use raft::mutation::Mutation as Fault;
 use super::clocks::Clocks;
 use super::facts::Facts;
 use super::handover::Shutdown;
+use super::log::Log;
 use super::replica::Replica;
 use super::replica::healing::Fitness;
 use super::{Cause, Core, Pressure};
@@ -50,47 +51,48 @@ pub(super) struct Disks {
     pressure: Pressure,
 }
 
+/// Returns the [`Conditions`] of a core. They borrow nothing of its [`Local`](super::local::Local).
+macro_rules! conditions {
+    ($core:ident) => {
+        $crate::core::condition::Conditions {
+            own: $core.condition(),
+            clocks: &$core.cluster.clocks,
+            shutdown: $core.shutdown.as_ref(),
+            facts: $core.cluster.facts(&$core.config, $core.now),
+        }
+    };
+}
+pub(super) use conditions;
+
 impl Core {
-    /// True if this core's log is slow, or its data is damaged.
-    pub(super) fn has_bad_disk(&self) -> bool {
-        self.log.is_slow || self.disks.are_damaged
-    }
-
-    /// True if this node has no room for more data.
-    pub(super) fn has_no_room(&self) -> bool {
-        self.disks.are_full || self.log.is_full()
-    }
-
-    /// Returns the last known conditions of this core and of the others.
-    pub(super) fn conditions(&self) -> Conditions<'_> {
-        let log_is_slow = self.has_bad_disk()
+    /// Returns the condition that this core reports.
+    pub(super) fn condition(&self) -> Condition {
+        let log_is_slow = self.disks.has_fault(&self.log)
             || self.log.is_full()
             || self.backlogs.is_behind(self.now)
             || self.throttle.compaction > Pressure::NONE
             || self.lack.is_lacking
             || self.shutdown.is_some();
-        let own = Condition { log_is_slow, disk_is_full: self.has_no_room() };
-        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
-        Conditions { own, clocks: &self.clocks, shutdown: self.shutdown.as_ref(), facts }
+        Condition { log_is_slow, disk_is_full: self.disks.has_no_room(&self.log) }
     }
 
     pub(super) fn tick_condition(&mut self) {
-        if self.clocks.every(DAMAGE_TICKS) {
-            self.disks.are_damaged = self.map.level < level::REDIS_LIMITS
+        if self.cluster.clocks.every(DAMAGE_TICKS) {
+            self.disks.are_damaged = self.cluster.map.level < level::REDIS_LIMITS
                 && self.shards.hosted().any(|replica| replica.engine.is_damaged());
         }
-        let condition = self.conditions().own;
-        self.disks.some_are_full = condition.disk_is_full || self.peers.is_some_disk_full(self.now);
+        let condition = self.condition();
+        self.disks.some_are_full = condition.disk_is_full || self.cluster.peers.is_some_disk_full(self.now);
         self.disks.refuse_some = self.disks.some_are_full || self.healer.has_halted_leader;
-        let due = self.disks.full_ticks == 1 || self.clocks.every(self.config.raft.heartbeat_ticks);
+        let due = self.disks.full_ticks == 1 || self.cluster.clocks.every(self.config.raft.heartbeat_ticks);
         let pressure = self.throttle.own().0;
         let has_changed = std::mem::replace(&mut self.disks.pressure, pressure) != pressure;
         if has_changed || (due && (condition.is_troubled() || pressure > Pressure::NONE)) {
             // A report of nothing cannot be sent, so the end of a pressure is reported as the least one.
             let pressure = if has_changed { pressure.max(Pressure::LEAST) } else { pressure };
-            self.peers.send_condition(condition, pressure, self.now, &mut self.effects);
+            self.cluster.peers.send_condition(condition, pressure, self.now, &mut self.effects);
         }
-        self.tick_throttle();
+        self.throttle.tick(&conditions!(self), self.backlogs.asked, &self.shards);
     }
 
     /// Refuses a write that adds data while fewer than a majority of the voters have room, and any write to a halted leader.
@@ -118,7 +120,7 @@ impl Core {
         {
             return Ok(());
         }
-        let (members, conditions) = (&replica.members.conf, self.conditions());
+        let (members, conditions) = (&replica.members.conf, conditions!(self));
         let has_majority = |voters: &[NodeId]| {
             let full = voters.iter().filter(|id| conditions.of(**id, shard).disk_is_full).count();
             2 * full < voters.len() || voters.is_empty()
@@ -127,6 +129,18 @@ impl Core {
             return Ok(());
         }
         Err(Refusal::DiskFull { why: DISK_FULL.to_owned() })
+    }
+}
+
+impl Disks {
+    /// True if this core's log is slow, or its data is damaged.
+    pub(super) fn has_fault(&self, log: &Log) -> bool {
+        log.is_slow || self.are_damaged
+    }
+
+    /// True if this node has no room for more data.
+    pub(super) fn has_no_room(&self, log: &Log) -> bool {
+        self.are_full || log.is_full()
     }
 }
 

@@ -13,7 +13,9 @@ mod confirm;
 mod summary;
 
 use super::clocks::Clocks;
+use super::cluster_state::ClusterState;
 use super::facts::Facts;
+use super::local::Local;
 use super::shards::Shards;
 use super::users::revocations::Revocations;
 use super::{Busy, Core, Effect, Origin, healing};
@@ -58,27 +60,6 @@ struct Proposed {
 type Asker = (Origin, RequestId);
 
 impl Core {
-    /// Takes over the map of the meta shard's state machine.
-    pub(super) fn follow_topology(&mut self, topology: Topology) {
-        let map = topology.map().clone();
-        self.control.topology = Some(topology);
-        self.follow_log(&map, &[]);
-    }
-
-    /// Handles changes of the map that the meta shard has applied.
-    pub(super) fn on_changes(&mut self, changes: &[Change]) {
-        for change in changes {
-            match &mut self.control.topology {
-                Some(topology) => drop(topology.apply(change)),
-                none => *none = Topology::found(change),
-            }
-        }
-        if let Some(topology) = &self.control.topology {
-            let map = topology.map().clone();
-            self.follow_log(&map, changes);
-        }
-    }
-
     /// Handles a cluster operation. Unless it is refused here, its answer is an effect, now or later.
     pub(super) fn administer_cluster(
         &mut self,
@@ -87,7 +68,7 @@ impl Core {
         op: &ClusterOp,
     ) -> Result<(), Refusal> {
         if AddedOp::of(op) == Some(AddedOp::Scrub {}) {
-            let (replica, epoch) = (self.shards.replica(request.shard), self.map.epoch);
+            let (replica, epoch) = (self.shards.replica(request.shard), self.cluster.map.epoch);
             if !replica.raft.is_leader() {
                 return Err(replica.not_leader(epoch));
             }
@@ -101,8 +82,32 @@ impl Core {
                 why: "cluster operations must be sent to the meta shard".to_owned(),
             });
         }
-        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
-        self.control.administer((origin, request.id), op, facts, &mut self.shards, &mut self.effects)
+        let ClusterState { control, map, peers, shard_reports, .. } = &mut self.cluster;
+        let facts = Facts { config: &self.config, map, peers, reports: shard_reports, now: self.now };
+        control.administer((origin, request.id), op, facts, &mut self.shards, &mut self.effects)
+    }
+}
+
+impl ClusterState {
+    /// Takes over the map of the meta shard's state machine.
+    pub(super) fn follow_topology(&mut self, topology: Topology, local: &mut Local<'_>) {
+        let map = topology.map().clone();
+        self.control.topology = Some(topology);
+        self.follow_log(&map, &[], local);
+    }
+
+    /// Handles changes of the map that the meta shard has applied.
+    pub(super) fn on_changes(&mut self, changes: &[Change], local: &mut Local<'_>) {
+        for change in changes {
+            match &mut self.control.topology {
+                Some(topology) => drop(topology.apply(change)),
+                none => *none = Topology::found(change),
+            }
+        }
+        if let Some(topology) = &self.control.topology {
+            let map = topology.map().clone();
+            self.follow_log(&map, changes, local);
+        }
     }
 }
 

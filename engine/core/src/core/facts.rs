@@ -19,17 +19,7 @@ pub(super) struct Facts<'a> {
     pub now: Nanos,
 }
 
-impl<'a> Facts<'a> {
-    pub fn new(
-        config: &'a CoreConfig,
-        map: &'a ClusterMap,
-        peers: &'a Peers,
-        reports: &'a ShardReports,
-        now: Nanos,
-    ) -> Facts<'a> {
-        Facts { config, map, peers, reports, now }
-    }
-
+impl Facts<'_> {
     /// Returns the time since the last message from each of the other nodes. It is also valid on a new
     /// leader, because all nodes listen all the time.
     pub fn silent_nodes(&self) -> BTreeMap<u64, Nanos> {

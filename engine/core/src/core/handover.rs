@@ -9,7 +9,9 @@
 
 use raft::{Nanos, Term};
 
+use super::condition::{Conditions, conditions};
 use super::leaders::Reason;
+use super::local::{Local, local};
 use super::log::Slowness;
 use super::replica::Replica;
 use super::{Core, Effect, Pressure};
@@ -36,6 +38,14 @@ impl Shutdown {
     pub fn ends_leadership(&self, leader: &Replica) -> bool {
         self.led.binary_search(&(leader.id.shard, leader.raft.term())).is_ok()
     }
+
+    /// Reports once that the core has stopped.
+    fn complete_if_due(&mut self, has_left: bool, now: Nanos, effects: &mut Vec<Effect>) {
+        if !self.is_complete && (has_left || now >= self.deadline) {
+            self.is_complete = true;
+            effects.push(Effect::Stopped);
+        }
+    }
 }
 
 impl Core {
@@ -49,61 +59,66 @@ impl Core {
             .map(|shard| (shard, self.shards.replica(shard).raft.term()))
             .collect();
         self.shutdown.get_or_insert(Shutdown { deadline, led, is_complete: false });
-        self.peers.send_condition(self.conditions().own, self.throttle.own().0, self.now, &mut self.effects);
-        self.hand_over_all(Reason::Shutdown, |_, _| true);
+        self.cluster.peers.send_condition(
+            self.condition(),
+            self.throttle.own().0,
+            self.now,
+            &mut self.effects,
+        );
+        conditions!(self).hand_over_all(Reason::Shutdown, &mut local!(self), |_| true);
     }
 
     pub(super) fn tick_handover(&mut self) {
         let Slowness { is_slow, is_stuck } = self.log.check(self.now, self.config.tuning.slow_write);
         // The disks of a cluster fill at the same rate. The core must first get the other nodes' reports to know
         // whether they are in better condition.
-        let is_full = is_stuck || self.has_no_room();
+        let is_full = is_stuck || self.disks.has_no_room(&self.log);
         self.disks.full_ticks = if is_full { self.disks.full_ticks.saturating_add(1) } else { 0 };
         if self.shutdown.is_some() {
-            return self.tick_shutdown();
+            let has_left = conditions!(self).leave(&mut local!(self));
+            return self
+                .shutdown
+                .iter_mut()
+                .for_each(|it| it.complete_if_due(has_left, self.now, &mut self.effects));
         }
         // A backlog covers only the apply lane, not the entries that wait in the log.
         let leads_late = self.lack.is_lacking
             && self.shards.hosted().any(|it| it.leads_late(self.config.inflight_bytes_max));
-        if is_slow || self.has_bad_disk() || self.disks.full_ticks > FULL_TICKS {
-            self.hand_over_all(Reason::Disk, |_, _| true);
+        let has_bad_disk = is_slow || self.disks.has_fault(&self.log) || self.disks.full_ticks > FULL_TICKS;
+        let (conditions, local) = (conditions!(self), &mut local!(self));
+        if has_bad_disk {
+            conditions.hand_over_all(Reason::Disk, local, |_| true);
         } else if leads_late || self.backlogs.should_hand_over() {
             // The next leader would begin a snapshot again. Under overload, a large one would never arrive.
-            self.hand_over_all(Reason::Backlog, |core, leader| {
-                leads_late || (core.backlogs.delays(leader) && !core.sending.is_awaited(leader.id, core.now))
+            conditions.hand_over_all(Reason::Backlog, local, |leader| {
+                leads_late || (self.backlogs.delays(leader) && !self.sending.is_awaited(leader.id, self.now))
             });
         }
-        if self.clocks.every(ATTEMPT_TICKS.1) {
-            self.hand_over_all(Reason::Backlog, |core, leader| {
-                core.throttle.compaction > Pressure::NONE && !core.sending.is_awaited(leader.id, core.now)
+        if self.cluster.clocks.every(ATTEMPT_TICKS.1) {
+            conditions.hand_over_all(Reason::Backlog, local, |leader| {
+                self.throttle.compaction > Pressure::NONE && !self.sending.is_awaited(leader.id, self.now)
             });
-            self.hand_over_all(Reason::Damage, |core, it| {
-                it.health().unfitness_of(it.raft.id(), core.now).is_some()
+            conditions.hand_over_all(Reason::Damage, local, |it| {
+                it.health().unfitness_of(it.raft.id(), self.now).is_some()
             });
-            self.hand_over_all(Reason::Clock, |core, _| core.clocks.is_wrong);
+            conditions.hand_over_all(Reason::Clock, local, |_| conditions.clocks.is_wrong);
+        }
+    }
+}
+
+impl Conditions<'_> {
+    fn hand_over_all(&self, reason: Reason, local: &mut Local<'_>, is_due: impl Fn(&Replica) -> bool) {
+        for shard in local.shards.matching(|it| it.raft.is_leader() && is_due(it)) {
+            self.hand_over(shard, reason, local);
         }
     }
 
-    /// Reports once that the core has stopped: it leads no group that another voter should lead, and its log is idle.
-    fn tick_shutdown(&mut self) {
+    /// Continues a shutdown. Returns true if the core leads no group that another voter should lead, and its log is idle.
+    fn leave(&self, local: &mut Local<'_>) -> bool {
         if self.clocks.every(ATTEMPT_TICKS.0) {
-            self.hand_over_all(Reason::Shutdown, |_, _| true);
+            self.hand_over_all(Reason::Shutdown, local, |_| true);
         }
-        let leads = self
-            .shards
-            .hosted()
-            .filter(|it| it.raft.is_leader())
-            .any(|it| self.conditions().successor(it, Reason::Shutdown).is_some());
-        let may_stop = |it: &&mut Shutdown| self.now >= it.deadline || (self.log.is_idle() && !leads);
-        if let Some(shutdown) = self.shutdown.as_mut().filter(|it| !it.is_complete).filter(may_stop) {
-            shutdown.is_complete = true;
-            self.effects.push(Effect::Stopped);
-        }
-    }
-
-    fn hand_over_all(&mut self, reason: Reason, is_due: impl Fn(&Core, &Replica) -> bool) {
-        for shard in self.shards.matching(|it| it.raft.is_leader() && is_due(self, it)) {
-            self.hand_over(shard, reason);
-        }
+        let mut led = local.shards.hosted().filter(|it| it.raft.is_leader());
+        !led.any(|it| self.successor(it, Reason::Shutdown).is_some()) && local.log.is_idle()
     }
 }

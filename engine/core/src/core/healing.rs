@@ -27,6 +27,8 @@ use raft::mutation::Mutation;
 use raft::{Nanos, NodeId, PeerState};
 
 use super::facts::Facts;
+use super::local::local;
+use super::lost::is_about_log;
 use super::replica::healing::{Done, Fitness, Job};
 use super::replica::{Clock, Outputs, Replica};
 use super::shards::Shards;
@@ -102,7 +104,7 @@ impl Core {
     /// Calls the healer.
     pub(super) fn heal(&mut self, work: impl FnOnce(&mut Healer, &mut Shards, &mut Parts<'_>)) {
         let mut parts = Parts {
-            facts: Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now),
+            facts: self.cluster.facts(&self.config, self.now),
             clock: self.clock(),
             queued_bytes: &mut self.lane.queued_bytes,
             outputs: &mut self.outputs,
@@ -115,18 +117,29 @@ impl Core {
     }
 
     pub(super) fn tick_healing(&mut self) {
-        let checks = self.clocks.every(CHECK_TICKS);
+        let checks = self.cluster.clocks.every(CHECK_TICKS);
         if checks || !self.healer.active.is_empty() {
             self.heal(|healer, shards, parts| healer.tick(checks, shards, parts));
         }
         for shard in self.healer.active.clone() {
-            split::found_without_data(self, shard);
+            self.creation.found_without_data(shard, self.clock(), self.shutdown.is_some(), &mut local!(self));
             if self.shards.get_mut(shard).is_some_and(Replica::skip_gap) {
-                self.follow_membership(shard);
+                self.cluster.follow_membership(shard, &mut local!(self));
             }
         }
-        if self.clocks.every(ATTEMPT_TICKS) {
+        if self.cluster.clocks.every(ATTEMPT_TICKS) {
             self.heal(|_, shards, parts| tell_disputed(shards, parts));
+        }
+    }
+
+    /// Handles a message about damaged data or a damaged log.
+    pub(super) fn on_repair(&mut self, node: u64, repair: Repair) {
+        let shard = repair.shard;
+        if !is_about_log(&repair) {
+            self.heal(|healer, shards, parts| healer.on_message(node, repair, shards, parts));
+        } else if self.lost.refilling.on_message(node, repair, &self.cluster.map, &mut local!(self)) {
+            // A parked replica would only preview the entry.
+            self.heal(|healer, shards, parts| healer.advance(shard, shards, parts));
         }
     }
 }

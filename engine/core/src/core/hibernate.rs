@@ -14,35 +14,23 @@
 use raft::Nanos;
 
 use super::Core;
+use super::cluster_state::ClusterState;
+use super::condition::{Conditions, conditions};
+use super::facts::Facts;
 use super::leaders::Reason;
+use super::local::{Local, local};
 use super::membership::placed;
 use super::peers::Peers;
 use super::replica::Replica;
 use super::replicas::send_join;
 use super::shards::Shards;
+use super::snapshots::Sending;
 use crate::cluster::{placement, replica_id};
 
 /// Idle time, in election timeouts, after which a group hibernates.
 const IDLE_TIMEOUTS: u32 = 3;
 
 impl Core {
-    /// Updates the freshness of a hibernating follower. It is up to date as long as its leader's core is
-    /// heard, because the leader would wake it for anything new.
-    pub(super) fn note_hibernating(&mut self, shard: u32) {
-        let now = self.now;
-        let Some(replica) = self.shards.get_mut(shard) else { return };
-        let leader = replica.raft.leader().map(|id| replica_id::node_of(id.0));
-        let heard = match leader {
-            _ if !replica.raft.is_dormant() => return,
-            Some(node) if node == self.config.node => Some(now),
-            Some(node) => self.peers.heard_at(node, shard).map(|(heard, _)| heard),
-            None => None,
-        };
-        if let Some(heard) = heard {
-            replica.freshness.complete(replica.raft.applied(), heard);
-        }
-    }
-
     /// Ticks every replica that is awake.
     pub(super) fn tick_replicas(&mut self) {
         self.shards.stop_idle_ticks();
@@ -50,55 +38,56 @@ impl Core {
             let replica = self.shards.replica_mut(shard);
             replica.tick(self.now, &mut self.outputs);
             if replica.raft.is_leader() {
-                self.hibernate_if_idle(shard);
+                conditions!(self).hibernate_if_idle(shard, &self.sending, &mut local!(self));
             } else if replica.members.is_join_due(self.now) {
-                send_join(replica, &mut self.peers);
+                send_join(replica, &mut self.cluster.peers);
             }
             self.shards.touch(shard);
         }
         self.pass_outputs();
     }
+}
 
+impl Conditions<'_> {
     /// Lets a leader's group hibernate if it may.
-    fn hibernate_if_idle(&mut self, shard: u32) {
-        let idle = self.config.raft.election_timeout().times(IDLE_TIMEOUTS);
-        let now = self.now;
-        let replica = self.shards.replica(shard);
-        if !self.config.hibernate || now.since(replica.active_at) < idle || !replica.raft.can_hibernate() {
+    fn hibernate_if_idle(&self, shard: u32, sending: &Sending, local: &mut Local<'_>) {
+        let idle = local.config.raft.election_timeout().times(IDLE_TIMEOUTS);
+        let now = local.now;
+        let replica = local.shards.replica(shard);
+        if !local.config.hibernate || now.since(replica.active_at) < idle || !replica.raft.can_hibernate() {
             return;
         }
         // First the preferred leader takes over, and pending membership changes are completed. While the
         // preferred leader is unfit, the group hibernates under another one; `super::balance` wakes it.
         let members = &replica.members;
-        let preferred = self
-            .conditions()
-            .preferred(replica)
-            .filter(|it| self.conditions().may_follow(*it, replica, Reason::Preference));
+        let preferred =
+            self.preferred(replica).filter(|it| self.may_follow(*it, replica, Reason::Preference));
         let own = preferred.is_none_or(|preferred| preferred == replica.raft.id());
-        let settled = members.are_settled(placed(&self.map, shard));
-        let busy = replica.snapshots.is_taking || self.sending.is_for(replica.id);
+        let settled = members.are_settled(placed(&self.facts.map, shard));
+        let busy = replica.snapshots.is_taking || sending.is_for(replica.id);
         if own && settled && !busy && replica.is_quiet() {
-            self.shards.replica_mut(shard).raft.hibernate();
+            local.shards.replica_mut(shard).raft.hibernate();
         }
     }
+}
 
+impl ClusterState {
     /// Checks whether the other cores respond, and shows them that this one does.
-    pub(super) fn watch_peers(&mut self) {
-        let raft = &self.config.raft;
+    pub(super) fn watch_peers(&mut self, local: &mut Local<'_>) {
+        let raft = &local.config.raft;
         let (pause, timeout) = (raft.tick.times(raft.heartbeat_ticks), raft.election_timeout());
         // The controller needs signs of life too, so they are sent even without hibernation.
-        self.peers.send_signs_of_life(self.now, pause, &mut self.effects);
-        if self.config.hibernate {
+        self.peers.send_signs_of_life(local.now, pause, local.effects);
+        if local.config.hibernate {
             // A follower may be removed while it hibernates, and the only message that would have woken it may be lost;
             // after that it gets no messages. The question does not wake the group.
-            for shard in self.shards.hibernating_to_check(self.now) {
-                send_join(self.shards.replica(shard), &mut self.peers);
+            for shard in local.shards.hibernating_to_check(local.now) {
+                send_join(local.shards.replica(shard), &mut self.peers);
             }
         }
-        for silent in self.peers.newly_silent(self.now, timeout) {
-            self.shards.wake_led_from(silent, raft.election_ticks, self.now);
+        for silent in self.peers.newly_silent(local.now, timeout) {
+            local.shards.wake_led_from(silent, raft.election_ticks, local.now);
         }
-        self.polls.wake_isolated(&mut self.shards, &self.peers, self.now);
     }
 }
 
@@ -124,6 +113,22 @@ impl Shards {
             // need twice as long as an active group to elect another leader.
             let raft = &mut self.replica_mut(shard).raft;
             (1..election_ticks).for_each(|_| raft.tick(now));
+        }
+    }
+
+    /// Updates the freshness of a hibernating follower. It is up to date as long as its leader's core is
+    /// heard, because the leader would wake it for anything new.
+    pub(super) fn note_hibernating(&mut self, shard: u32, facts: Facts<'_>) {
+        let Some(replica) = self.get_mut(shard) else { return };
+        let leader = replica.raft.leader().map(|id| replica_id::node_of(id.0));
+        let heard = match leader {
+            _ if !replica.raft.is_dormant() => return,
+            Some(node) if node == facts.config.node => Some(facts.now),
+            Some(node) => facts.peers.heard_at(node, shard).map(|(heard, _)| heard),
+            None => None,
+        };
+        if let Some(heard) = heard {
+            replica.freshness.complete(replica.raft.applied(), heard);
         }
     }
 }

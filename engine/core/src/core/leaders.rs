@@ -9,11 +9,12 @@ use net::peer::{Condition, repair::Unfit};
 use raft::NodeId;
 
 use super::condition::Conditions;
+use super::local::Local;
 use super::membership::placed;
 use super::replica::Replica;
 use super::replica::healing::Fitness;
 use super::replica::members::BEHIND_MAX;
-use super::{Core, usize_of};
+use super::usize_of;
 use crate::cluster::replica_id::node_of;
 use crate::cluster::settings::is_far;
 
@@ -150,24 +151,22 @@ impl Conditions<'_> {
                 && (reason != Reason::Preference || self.preferred(leader) == Some(id))
         })
     }
-}
 
-impl Core {
     /// Transfers a leadership if the ranking has a successor. Returns true if the transfer has begun; otherwise the caller tries again later.
-    pub(super) fn hand_over(&mut self, shard: u32, reason: Reason) -> bool {
-        let leader = self.shards.replica(shard);
+    pub(super) fn hand_over(&self, shard: u32, reason: Reason, local: &mut Local<'_>) -> bool {
+        let leader = local.shards.replica(shard);
         // While a disk stays full, hibernating groups are not woken again and again without effect.
-        if !leader.members.conf.voters.iter().any(|id| self.conditions().may_follow(*id, leader, reason)) {
+        if !leader.members.conf.voters.iter().any(|id| self.may_follow(*id, leader, reason)) {
             return false;
         }
         // The leader of a hibernating group does not know which voters are healthy. The answers to its first heartbeats show that.
-        self.shards.activate(shard, self.now);
-        let successor = self.conditions().successor(self.shards.replica(shard), reason);
-        let raft = &mut self.shards.replica_mut(shard).raft;
+        local.shards.activate(shard, local.now);
+        let successor = self.successor(local.shards.replica(shard), reason);
+        let raft = &mut local.shards.replica_mut(shard).raft;
         let Some(to) = successor.filter(|to| raft.transfer_leader(*to).is_ok()) else { return false };
         tracing::info!(shard, to = to.0, ?reason, "transferring the leadership");
         // The count is a sign of trouble, so it leaves the planned transfers out.
-        self.counters.handovers += u64::from(!matches!(reason, Reason::Removal | Reason::Preference));
+        local.counters.handovers += u64::from(!matches!(reason, Reason::Removal | Reason::Preference));
         true
     }
 }

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use raft::mutation::Mutation;
 
-use super::Core;
 use super::facts::Facts;
+use super::replica::Replica;
 use crate::cluster::level::{GROWING_REPLICAS, Level};
 use crate::cluster::replicas;
 use crate::cluster::topology::{ChangeKind, Topology};
@@ -43,17 +43,13 @@ impl Facts<'_> {
     }
 }
 
-impl Core {
-    /// Takes note that the next entry of a replica cannot be applied by this version.
-    pub(super) fn halt(&mut self, shard: u32) {
-        let replica = self.shards.replica_mut(shard);
-        self.lane.queued_bytes -= replica.apply.clear();
-        let index = replica.raft.applied().0 + 1;
-        tracing::error!(
-            shard,
-            index,
-            "the log contains an entry of a newer version of RingKV, so this replica stops before it; upgrade this node"
-        );
-        self.follow_priority(shard);
-    }
+/// Stops a replica whose next entry this version cannot apply. Returns the bytes that no longer wait to be applied.
+pub(super) fn halt(replica: &mut Replica) -> u64 {
+    let (shard, index) = (replica.id.shard, replica.raft.applied().0 + 1);
+    tracing::error!(
+        shard,
+        index,
+        "the log contains an entry of a newer version of RingKV, so this replica stops before it; upgrade this node"
+    );
+    replica.apply.clear()
 }

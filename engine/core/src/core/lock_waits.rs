@@ -37,7 +37,7 @@ const RECHECK_TIME: Nanos = Nanos::from_millis(5);
 pub(super) struct LockWaits {
     queues: BTreeMap<u32, Queue>,
     bytes: u64,
-    /// True from [`on_unlocked`] until its request has been past [`Self::concerns`].
+    /// True from [`Core::on_unlocked`] until its request has been past [`Self::concerns`].
     is_passing: bool,
 }
 
@@ -130,7 +130,7 @@ impl Queue {
 }
 
 impl LockWaits {
-    /// True if a request must go through [`admit`].
+    /// True if a request must go through [`Core::await_locks`].
     #[inline]
     pub fn concerns(&mut self, request: &Request, shards: &Shards) -> bool {
         let meets_locks = || {
@@ -151,94 +151,98 @@ impl LockWaits {
     pub fn is_active(&self) -> bool {
         !self.queues.is_empty()
     }
+
+    /// Returns the shards with waiting requests.
+    #[cold]
+    pub fn shards(&self) -> Vec<u32> {
+        self.queues.keys().copied().collect()
+    }
 }
 
-/// Handles a request again, which waits for no lock now.
-fn on_unlocked(core: &mut Core, origin: Origin, request: Request) {
-    core.counters.requests -= 1;
-    core.lock_waits.is_passing = true;
-    core.on_request(origin, request);
-    core.lock_waits.is_passing = false;
-}
+impl Core {
+    /// Handles a request again, which waits for no lock now.
+    fn on_unlocked(&mut self, origin: Origin, request: Request) {
+        self.counters.requests -= 1;
+        self.lock_waits.is_passing = true;
+        self.on_request(origin, request);
+        self.lock_waits.is_passing = false;
+    }
 
-/// Passes a request on, or lets it wait.
-#[cold]
-pub(super) fn admit(core: &mut Core, origin: Origin, request: Request) {
-    let (shard, now) = (request.shard, core.now);
-    // It must not overtake requests whose locks have ended in this turn.
-    release(core, shard, false);
-    let Some(replica) = core.shards.get_mut(shard).filter(|replica| replica.raft.is_leader()) else {
-        return on_unlocked(core, origin, request);
-    };
-    let (step, is_retry) = match &request.op {
-        Op::Execute { program, .. } => (Step::of(program), program.stamp().is_some_and(|it| it.retry)),
-        _ => (None, false),
-    };
-    // A retry must not wait for its own locks. Its session has the answer.
-    if step
-        .as_ref()
-        .is_some_and(|it| it.kind == Kind::Prepare && is_retry && replica.locks.has_attempt(it.attempt.id))
-    {
-        return on_unlocked(core, origin, request);
-    }
-    let (needs, bytes) = (Needs::of(&request.op), bytes_of(&request.op));
-    let is_brief = step.as_ref().is_some_and(|it| !it.waits);
-    let until =
-        now.saturating_add(if is_brief { BRIEF_WAIT } else { wait_max(core.config.tuning.request_timeout) });
-    let waiting = Waiting { origin, request, step: step.map(|it| it.kind), needs, bytes, until };
-    let (waits, empty) = (&mut core.lock_waits, Queue::default());
-    if !waiting.is_blocked(waits.queues.get(&shard).unwrap_or(&empty), &replica.locks, &core.scripts, now) {
-        return on_unlocked(core, origin, waiting.request);
-    }
-    replica
-        .locks
-        .note_wait(waiting.needs.keys.iter().find(|key| replica.locks.has_key(key)).map(|key| &key[..]));
-    let is_full = waits.bytes >= core.config.inflight_bytes_max / WAITING_PART;
-    if is_full || (is_brief && waiting.is_prepare()) {
-        core.counters.refused += u64::from(is_full);
-        return core.answer(
-            origin,
-            &waiting.request,
-            Err(if is_full { Busy::Memory.refusal() } else { waiting.refusal() }),
-        );
-    }
-    waits.bytes += bytes;
-    let seen = (replica.locks.releases, now);
-    waits.queues.entry(shard).or_insert_with(|| Queue { seen, ..Queue::default() }).push(waiting);
-}
-
-/// Passes on the requests that need not wait any longer, and refuses those that have waited too long.
-#[cold]
-pub(super) fn release_all(core: &mut Core) {
-    Vec::from_iter(core.lock_waits.queues.keys().copied())
-        .into_iter()
-        .for_each(|shard| release(core, shard, true));
-}
-
-fn release(core: &mut Core, shard: u32, by_time: bool) {
-    let (now, Some(queue)) = (core.now, core.lock_waits.queues.get(&shard)) else { return };
-    let releases = core.shards.get(shard).filter(|it| it.raft.is_leader()).map(|it| it.locks.releases);
-    if releases == Some(queue.seen.0) && !(by_time && now.since(queue.seen.1) >= RECHECK_TIME) {
-        return;
-    }
-    let mut rest = Queue { seen: (releases.unwrap_or(0), now), ..Queue::default() };
-    for waiting in core.lock_waits.queues.remove(&shard).into_iter().flat_map(|queue| queue.waiting) {
-        let locks = core.shards.get(shard).filter(|_| releases.is_some()).map(|replica| &replica.locks);
-        let is_blocked = locks.is_some_and(|locks| waiting.is_blocked(&rest, locks, &core.scripts, now));
-        if is_blocked && now < waiting.until {
-            rest.push(waiting);
-            continue;
+    /// Passes a request on, or lets it wait.
+    #[cold]
+    pub(super) fn await_locks(&mut self, origin: Origin, request: Request) {
+        let (shard, now) = (request.shard, self.now);
+        // It must not overtake requests whose locks have ended in this turn.
+        self.release_unlocked(shard, false);
+        let Some(replica) = self.shards.get_mut(shard).filter(|replica| replica.raft.is_leader()) else {
+            return self.on_unlocked(origin, request);
+        };
+        let (step, is_retry) = match &request.op {
+            Op::Execute { program, .. } => (Step::of(program), program.stamp().is_some_and(|it| it.retry)),
+            _ => (None, false),
+        };
+        // A retry must not wait for its own locks. Its session has the answer.
+        if step.as_ref().is_some_and(|it| {
+            it.kind == Kind::Prepare && is_retry && replica.locks.has_attempt(it.attempt.id)
+        }) {
+            return self.on_unlocked(origin, request);
         }
-        core.lock_waits.bytes -= waiting.bytes;
-        if is_blocked {
-            core.counters.refused += 1;
-            core.answer(waiting.origin, &waiting.request, Err(waiting.refusal()));
+        let (needs, bytes) = (Needs::of(&request.op), bytes_of(&request.op));
+        let is_brief = step.as_ref().is_some_and(|it| !it.waits);
+        let until = now.saturating_add(if is_brief {
+            BRIEF_WAIT
         } else {
-            on_unlocked(core, waiting.origin, waiting.request);
+            wait_max(self.config.tuning.request_timeout)
+        });
+        let waiting = Waiting { origin, request, step: step.map(|it| it.kind), needs, bytes, until };
+        let (waits, empty) = (&mut self.lock_waits, Queue::default());
+        if !waiting.is_blocked(waits.queues.get(&shard).unwrap_or(&empty), &replica.locks, &self.scripts, now)
+        {
+            return self.on_unlocked(origin, waiting.request);
         }
+        replica
+            .locks
+            .note_wait(waiting.needs.keys.iter().find(|key| replica.locks.has_key(key)).map(|key| &key[..]));
+        let is_full = waits.bytes >= self.config.inflight_bytes_max / WAITING_PART;
+        if is_full || (is_brief && waiting.is_prepare()) {
+            self.counters.refused += u64::from(is_full);
+            return self.answer(
+                origin,
+                &waiting.request,
+                Err(if is_full { Busy::Memory.refusal() } else { waiting.refusal() }),
+            );
+        }
+        waits.bytes += bytes;
+        let seen = (replica.locks.releases, now);
+        waits.queues.entry(shard).or_insert_with(|| Queue { seen, ..Queue::default() }).push(waiting);
     }
-    if !rest.waiting.is_empty() {
-        core.lock_waits.queues.insert(shard, rest);
+
+    /// Passes on the requests that need not wait any longer, and refuses those that have waited too long.
+    pub(super) fn release_unlocked(&mut self, shard: u32, by_time: bool) {
+        let (now, Some(queue)) = (self.now, self.lock_waits.queues.get(&shard)) else { return };
+        let releases = self.shards.get(shard).filter(|it| it.raft.is_leader()).map(|it| it.locks.releases);
+        if releases == Some(queue.seen.0) && !(by_time && now.since(queue.seen.1) >= RECHECK_TIME) {
+            return;
+        }
+        let mut rest = Queue { seen: (releases.unwrap_or(0), now), ..Queue::default() };
+        for waiting in self.lock_waits.queues.remove(&shard).into_iter().flat_map(|queue| queue.waiting) {
+            let locks = self.shards.get(shard).filter(|_| releases.is_some()).map(|replica| &replica.locks);
+            let is_blocked = locks.is_some_and(|locks| waiting.is_blocked(&rest, locks, &self.scripts, now));
+            if is_blocked && now < waiting.until {
+                rest.push(waiting);
+                continue;
+            }
+            self.lock_waits.bytes -= waiting.bytes;
+            if is_blocked {
+                self.counters.refused += 1;
+                self.answer(waiting.origin, &waiting.request, Err(waiting.refusal()));
+            } else {
+                self.on_unlocked(waiting.origin, waiting.request);
+            }
+        }
+        if !rest.waiting.is_empty() {
+            self.lock_waits.queues.insert(shard, rest);
+        }
     }
 }
 

@@ -323,6 +323,14 @@ impl Log {
         let is_last = 2 * wal.spare_segments() < wal.config().pool_min;
         self.is_confined && is_last && !Mutation::LeadWhenStuck.is_active()
     }
+
+    /// Returns true if a follower may take this many more bytes of entries. One that applies them more slowly than it
+    /// receives them leaves them in its log, so that commits do not wait for it. It refuses entries only when that has no
+    /// room. So the leader's window closes, and memory stays bounded.
+    pub fn takes_entries(&self, bytes: u64, unapplied_bytes: u64, config: &CoreConfig) -> bool {
+        let queued_bytes = unapplied_bytes.max(self.wal.borrow().queued_bytes());
+        queued_bytes <= 2 * config.inflight_bytes_max && !self.is_backed_up && self.has_room_for(bytes)
+    }
 }
 
 /// The result of a check of the log's speed.

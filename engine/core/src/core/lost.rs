@@ -23,10 +23,11 @@ use wal::StreamId;
 
 pub(super) use self::refilling::{READER, is_about_log};
 use super::clocks::Clocks;
+use super::local::Local;
 use super::log::Log;
 use super::replica::Replica;
 use super::shards::Shards;
-use super::{Core, CoreConfig, Effect};
+use super::{Core, Effect};
 use crate::cluster::replica_id;
 
 /// Ticks between two rounds.
@@ -38,7 +39,7 @@ const WARNING_TICKS: u32 = 240 * ROUND_TICKS;
 #[derive(Default)]
 pub(super) struct Lost {
     shards: BTreeSet<u32>,
-    refilling: refilling::Refilling,
+    pub refilling: refilling::Refilling,
 }
 
 impl Core {
@@ -65,15 +66,8 @@ impl Lost {
     }
 
     /// Deletes the data that is no longer needed, and logs at intervals why the log is larger than its limit.
-    pub fn tick(
-        &mut self,
-        config: &CoreConfig,
-        clocks: &Clocks,
-        is_room_wanted: bool,
-        shards: &Shards,
-        log: &mut Log,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub fn tick(&mut self, clocks: &Clocks, is_room_wanted: bool, local: &mut Local<'_>) {
+        let Local { config, shards, log, effects, .. } = local;
         if !clocks.every(ROUND_TICKS) {
             return;
         }

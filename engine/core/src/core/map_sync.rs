@@ -27,11 +27,13 @@ use net::peer::{GroupBody, MapChange, ShardReport};
 use raft::Nanos;
 use raft::mutation::Mutation;
 
+use super::Effect;
+use super::cluster_state::ClusterState;
 use super::effect::MapNews;
 use super::facts::Facts;
+use super::local::Local;
 use super::peers::Peers;
 use super::replica::Replica;
-use super::{Core, Effect};
 use crate::access::users;
 use crate::cluster::level::Level;
 use crate::cluster::moves::Moves;
@@ -223,9 +225,9 @@ impl MapSync {
     }
 }
 
-impl Core {
+impl ClusterState {
     /// Replaces this core's map by a newer one.
-    pub(super) fn adopt(&mut self, map: &Arc<ClusterMap>) {
+    pub(super) fn adopt(&mut self, map: &Arc<ClusterMap>, local: &mut Local<'_>) {
         if map.epoch <= self.map.epoch {
             return;
         }
@@ -237,26 +239,26 @@ impl Core {
             "received a newer cluster map"
         );
         self.map_sync.recent = Recent::of(&self.map);
-        self.shards.grow_to(self.map.shards.len());
+        local.shards.grow_to(self.map.shards.len());
         keep_members(&mut self.map, &former);
-        self.peers.follow(&self.map, self.now);
+        self.peers.follow(&self.map, local.now);
         let has_new_plan = |replica: &Replica| {
             let shard = replica.id.shard;
             let before = former.shard(shard).map(|info| &info.plan);
             // A new child shard is not in the map yet.
             self.map.shard(shard).is_some_and(|info| Some(&info.plan) != before)
         };
-        for shard in self.shards.matching(has_new_plan) {
-            self.follow_membership(shard);
-            self.shards.wake(shard, self.now);
+        for shard in local.shards.matching(has_new_plan) {
+            self.follow_membership(shard, local);
+            local.shards.wake(shard, local.now);
         }
         // Reports may have arrived for shards that this core did not know before.
-        self.shards.numbers().for_each(|shard| self.follow_group(shard));
-        self.publish_map(MapNews::Whole(map.clone()), former.epoch, (&former.users, &former.settings));
+        local.shards.numbers().for_each(|shard| self.follow_group(shard, local));
+        self.publish_map(MapNews::Whole(map.clone()), former.epoch, (&former.users, &former.settings), local);
     }
 
     /// Applies those changes that this core's map lacks, up to the first that does not apply.
-    pub(super) fn take(&mut self, changes: &[Change]) -> Result<(), ChangeError> {
+    pub(super) fn take(&mut self, changes: &[Change], local: &mut Local<'_>) -> Result<(), ChangeError> {
         let (former, users, settings) = (self.map.epoch, self.map.users.clone(), self.map.settings.clone());
         let mut taken = Vec::new();
         let mut result = Ok(());
@@ -264,12 +266,12 @@ impl Core {
             let shards = self.map.shards.len();
             match self.map_sync.recent.apply(&mut self.map, change) {
                 Ok(touched) => {
-                    self.shards.grow_to(self.map.shards.len());
+                    local.shards.grow_to(self.map.shards.len());
                     // A new shard may be the first that this core shares with a core of another node.
                     if !touched.nodes.is_empty() || self.map.shards.len() > shards {
-                        self.peers.follow(&self.map, self.now);
+                        self.peers.follow(&self.map, local.now);
                     }
-                    self.follow_change(&touched);
+                    self.follow_change(&touched, local);
                     taken.push(change.clone());
                 }
                 Err(error) => {
@@ -280,13 +282,13 @@ impl Core {
         }
         if !taken.is_empty() {
             tracing::info!(from = former, to = self.map.epoch, "the cluster map changed");
-            self.publish_map(MapNews::Changes(taken.into()), former, (&users, &settings));
+            self.publish_map(MapNews::Changes(taken.into()), former, (&users, &settings), local);
         }
         result
     }
 
     /// Updates everything that depends on a change of the map which was just applied.
-    fn follow_change(&mut self, touched: &Touched) {
+    fn follow_change(&mut self, touched: &Touched, local: &mut Local<'_>) {
         let mut shards = touched.shards.clone();
         for node in &touched.nodes {
             // Reports may have named the node before the map did.
@@ -294,16 +296,16 @@ impl Core {
                 report.leader == *node || report.voters.contains(node) || report.learners.contains(node)
             };
             shards.extend(self.shard_reports.reports.values().filter(names).map(|report| report.shard));
-            let members = self.shards.hosted();
+            let members = local.shards.hosted();
             let holds = members.filter(|replica| replica.members.nodes().contains(node));
             shards.extend(holds.map(|replica| replica.id.shard));
         }
         for shard in shards {
-            if self.shards.get(shard).is_some() {
-                self.follow_membership(shard);
-                self.shards.wake(shard, self.now);
+            if local.shards.get(shard).is_some() {
+                self.follow_membership(shard, local);
+                local.shards.wake(shard, local.now);
             }
-            self.follow_group(shard);
+            self.follow_group(shard, local);
         }
     }
 
@@ -313,10 +315,11 @@ impl Core {
         news: MapNews,
         former: u64,
         (before, settings): (&BTreeMap<String, UserInfo>, &Settings),
+        local: &mut Local<'_>,
     ) {
         let (epoch, after) = (self.map.epoch, &*self.map.users);
         let narrows = (before != after || *settings != *self.map.settings)
-            .then(|| users::narrows(before, after, self.config.protection));
+            .then(|| users::narrows(before, after, local.config.protection));
         // A whole map does not show what has happened since the former one.
         let is_whole = matches!(news, MapNews::Whole(_));
         self.control.revocations.on_map(former, epoch, is_whole.then_some(true).or(narrows));
@@ -327,16 +330,18 @@ impl Core {
         self.siblings.need_status = true;
         self.map_sync.ask_at = Nanos::ZERO;
         self.map_sync.moves.follow(&self.map);
-        self.effects.push(Effect::MapChanged(news));
+        local.effects.push(Effect::MapChanged(news));
     }
 
     /// Handles a map, or changes of it, from another core of this node or from a client port.
-    pub(super) fn on_map_news(&mut self, news: &MapNews) {
+    pub(super) fn on_map_news(&mut self, news: &MapNews, local: &mut Local<'_>) {
         let former = self.map.epoch;
         match news {
-            MapNews::Whole(map) => self.adopt(map),
+            MapNews::Whole(map) => self.adopt(map, local),
             // The first core sends every epoch to its siblings, in order.
-            MapNews::Changes(changes) => self.take(changes).expect("changes of the map that this core has"),
+            MapNews::Changes(changes) => {
+                self.take(changes, local).expect("changes of the map that this core has")
+            }
         }
         if self.map.epoch > former {
             self.peers.pass_epoch_on(self.map.epoch);
@@ -344,12 +349,12 @@ impl Core {
     }
 
     /// Follows the log of the meta shard: `map` is its newest map, and `changes` led there.
-    pub(super) fn follow_log(&mut self, map: &Arc<ClusterMap>, changes: &[Change]) {
+    pub(super) fn follow_log(&mut self, map: &Arc<ClusterMap>, changes: &[Change], local: &mut Local<'_>) {
         let former = self.map.epoch;
         // If the changes do not apply, the whole map is used.
-        let fits = former != CONFIGURED && self.take(changes).is_ok();
+        let fits = former != CONFIGURED && self.take(changes, local).is_ok();
         if !fits || self.map.epoch < map.epoch {
-            self.adopt(map);
+            self.adopt(map, local);
         }
         if self.map.epoch > former {
             self.peers.send_epoch_to_all(self.map.epoch);
@@ -357,40 +362,50 @@ impl Core {
     }
 
     /// Handles map changes from another node.
-    pub(super) fn on_map_changes(&mut self, node: u64, sent: &[MapChange]) {
+    pub(super) fn on_map_changes(&mut self, node: u64, sent: &[MapChange], local: &mut Local<'_>) {
         let former = self.map.epoch;
-        let result = self.map_sync.lacking(sent, former, self.config.level).and_then(|changes| {
+        let result = self.map_sync.lacking(sent, former, local.config.level).and_then(|changes| {
             let unfit = Objection::Unfit("a received change does not apply to the cluster map of this node");
-            self.take(&changes).map_err(|_| unfit)
+            self.take(&changes, local).map_err(|_| unfit)
         });
         let own = self.map.epoch;
-        self.counters.map_changes_received += own - former;
+        local.counters.map_changes_received += own - former;
         match result {
             Ok(()) => self.peers.pass_epoch_on(own),
             Err(Objection::Known) => {}
-            Err(Objection::Gap) => self.map_sync.ask_if_behind(own, &mut self.peers, self.now),
+            Err(Objection::Gap) => self.map_sync.ask_if_behind(own, &mut self.peers, local.now),
             Err(Objection::Invalid(why)) => {
-                self.suspect(node, META_SHARD, &format_args!("an invalid change of the cluster map: {why}"));
+                self.suspect(
+                    node,
+                    META_SHARD,
+                    &format_args!("an invalid change of the cluster map: {why}"),
+                    local,
+                );
             }
             Err(Objection::Unfit(why)) => {
-                self.counters.map_changes_refused += 1;
-                self.map_sync.ask_for_all(node, why, own, &mut self.peers, self.now);
+                local.counters.map_changes_refused += 1;
+                self.map_sync.ask_for_all(node, why, own, &mut self.peers, local.now);
             }
         }
     }
 
     /// Handles a whole map from another node.
-    pub(super) fn on_map(&mut self, node: u64, map: &[u8]) {
+    pub(super) fn on_map(&mut self, node: u64, map: &[u8], local: &mut Local<'_>) {
         match decode_map(map) {
             Ok(map) if map.epoch > self.map.epoch => {
-                if let Err(why) = check_map(&map, &self.map, self.config.level) {
-                    return self.suspect(node, META_SHARD, &format_args!("an invalid cluster map: {why}"));
+                if let Err(why) = check_map(&map, &self.map, local.config.level) {
+                    return self.suspect(
+                        node,
+                        META_SHARD,
+                        &format_args!("an invalid cluster map: {why}"),
+                        local,
+                    );
                 }
                 // A voter of the meta shard that has a leader gets the map from the log. A halted one may need the map for its repair.
-                let has_log = self.shards.get(META_SHARD).is_some_and(|it| {
+                let has_log = local.shards.get(META_SHARD).is_some_and(|it| {
                     it.members.is_voter() && it.raft.leader().is_some() && !it.apply.awaits_repair()
                 });
-                let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+                let facts = self.facts(local.config, local.now);
                 let is_proven = !has_log && self.map_sync.is_confirmed(node, map.epoch, facts);
                 if !is_proven && !Mutation::BelieveAnyMap.is_active() {
                     tracing::debug!(
@@ -400,13 +415,13 @@ impl Core {
                     );
                     return;
                 }
-                self.adopt(&Arc::new(map));
-                self.counters.maps_received += 1;
+                self.adopt(&Arc::new(map), local);
+                local.counters.maps_received += 1;
                 self.peers.pass_epoch_on(self.map.epoch);
             }
             Ok(_) => {}
             Err(error) => {
-                self.suspect(node, META_SHARD, &format_args!("an undecodable cluster map: {error}"))
+                self.suspect(node, META_SHARD, &format_args!("an undecodable cluster map: {error}"), local)
             }
         }
     }

@@ -6,7 +6,10 @@ use net::peer::GroupBody;
 use raft::mutation::Mutation;
 use raft::{ConfState, Entry, EntryKind};
 
+use super::cluster_state::ClusterState;
+use super::condition::conditions;
 use super::leaders::Reason;
+use super::local::{Local, local};
 use super::{Core, healing, usize_of};
 use crate::cluster::{placement, replica_id};
 
@@ -14,47 +17,12 @@ use crate::cluster::{placement, replica_id};
 const ROUND_TICKS: u32 = 5;
 
 impl Core {
-    /// Applies the committed configuration changes among `entries` at once; the state machine gets them
-    /// later, in log order.
-    pub(super) fn apply_conf_changes(&mut self, shard: u32, entries: &[Entry]) {
-        let Some(last) = entries.last() else { return };
-        // A replica gets the entries that it has previewed a second time.
-        let members = &mut self.shards.replica_mut(shard).members;
-        let known = members.index;
-        members.index = known.max(last.index);
-        for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange && entry.index > known)
-        {
-            let replica = self.shards.replica_mut(shard);
-            if !replica.members.is_voter() {
-                replica.members.promoted_at = entry.index;
-            }
-            let members = replica.raft.apply_conf_change(entry);
-            tracing::info!(shard, index = entry.index.0, members = %nodes_in(&members), "the membership of the shard changed");
-            self.follow_membership(shard);
-        }
-    }
-
-    /// Updates the cluster map, the preferred leader and this replica's priority from the group's
-    /// configuration.
-    pub(super) fn follow_membership(&mut self, shard: u32) {
-        let replica = self.shards.replica_mut(shard);
-        // The replica may have been created before its node's map listed the shard.
-        let listed = self.map.shard(shard).and_then(|info| info.slots);
-        replica.slots = replica.slots.or(listed);
-        replica.members.follow(replica.id.shard, &replica.raft, placed(&self.map, shard));
-        replica.repair.copies.follow_placement(self.map.shard(shard).map_or(0, |info| info.plan.epoch));
-        self.shard_reports.due |= replica.raft.is_leader();
-        self.follow_priority(shard);
-        self.follow_group(shard);
-        self.siblings.need_status = true;
-    }
-
     /// Runs a leader's round for the groups that are awake.
     pub(super) fn tick_membership(&mut self) {
-        if !self.clocks.every(ROUND_TICKS) {
+        if !self.cluster.clocks.every(ROUND_TICKS) {
             return;
         }
-        let is_troubled = self.has_bad_disk() || self.has_no_room();
+        let is_troubled = self.disks.has_fault(&self.log) || self.disks.has_no_room(&self.log);
         // Nodes of earlier releases do not answer. Then this leader, or its successor, must be the intact member.
         let verifies = !Mutation::RemoveUnverified.is_active();
         if verifies {
@@ -66,25 +34,62 @@ impl Core {
                 continue;
             }
             // The members whose replicas make the child shard stay until it has a leader.
-            let is_splitting = self.shard_reports.is_splitting(replica, &self.map);
-            let placed = if is_splitting { &[] } else { placed(&self.map, shard) };
-            let answers = |node: &&u64| **node == self.config.node || !self.peers.is_silent(**node);
+            let is_splitting = self.cluster.shard_reports.is_splitting(replica, &self.cluster.map);
+            let placed = if is_splitting { &[] } else { placed(&self.cluster.map, shard) };
+            let answers = |node: &&u64| **node == self.config.node || !self.cluster.peers.is_silent(**node);
             let answering = placed.iter().filter(answers).count();
             let troubled = |node: &u64| match *node == self.config.node {
                 true => is_troubled,
-                false => self.peers.condition_of(*node, shard, self.now).is_troubled(),
+                false => self.cluster.peers.condition_of(*node, shard, self.now).is_troubled(),
             };
             let troubled: Vec<u64> = placed.iter().copied().filter(troubled).collect();
             let awaits_intact = verifies && !replica.health().has_intact(placed, self.now);
             for node in replica.reconcile_members(placed, answering, &troubled, awaits_intact, self.now) {
                 // A node that has its replica ignores this.
-                self.peers.push(node, replica.message(node, GroupBody::Invite));
+                self.cluster.peers.push(node, replica.message(node, GroupBody::Invite));
             }
             if replica.health().must_leave(placed, &troubled, self.now) {
-                self.hand_over(shard, Reason::Removal);
+                conditions!(self).hand_over(shard, Reason::Removal, &mut local!(self));
             }
             self.shards.touch(shard);
         }
+    }
+}
+
+impl ClusterState {
+    /// Applies the committed configuration changes among `entries` at once; the state machine gets them
+    /// later, in log order.
+    pub(super) fn apply_conf_changes(&mut self, shard: u32, entries: &[Entry], local: &mut Local<'_>) {
+        let Some(last) = entries.last() else { return };
+        // A replica gets the entries that it has previewed a second time.
+        let members = &mut local.shards.replica_mut(shard).members;
+        let known = members.index;
+        members.index = known.max(last.index);
+        for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange && entry.index > known)
+        {
+            let replica = local.shards.replica_mut(shard);
+            if !replica.members.is_voter() {
+                replica.members.promoted_at = entry.index;
+            }
+            let members = replica.raft.apply_conf_change(entry);
+            tracing::info!(shard, index = entry.index.0, members = %nodes_in(&members), "the membership of the shard changed");
+            self.follow_membership(shard, local);
+        }
+    }
+
+    /// Updates the cluster map, the preferred leader and this replica's priority from the group's
+    /// configuration.
+    pub(super) fn follow_membership(&mut self, shard: u32, local: &mut Local<'_>) {
+        let replica = local.shards.replica_mut(shard);
+        // The replica may have been created before its node's map listed the shard.
+        let listed = self.map.shard(shard).and_then(|info| info.slots);
+        replica.slots = replica.slots.or(listed);
+        replica.members.follow(replica.id.shard, &replica.raft, placed(&self.map, shard));
+        replica.repair.copies.follow_placement(self.map.shard(shard).map_or(0, |info| info.plan.epoch));
+        self.shard_reports.due |= replica.raft.is_leader();
+        self.follow_priority(shard, local);
+        self.follow_group(shard, local);
+        self.siblings.need_status = true;
     }
 }
 

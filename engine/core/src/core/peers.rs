@@ -10,6 +10,8 @@ use net::map::{ClusterMap, META_SHARD, ShardInfo};
 use net::peer::{Condition, GroupBody, GroupMessage};
 use raft::{Entry, Message, MessageBody, Nanos, NodeId};
 
+use super::cluster_state::ClusterState;
+use super::local::{Local, local};
 use super::replicas::reply_removed;
 use super::{Core, Effect, Pressure, usize_of};
 use crate::cluster::level::Level;
@@ -325,40 +327,64 @@ impl Peers {
         }
         found
     }
+
+    /// Handles a node that cannot be reached, or did not get all that was sent: the leaders of all groups
+    /// probe its replicas again.
+    pub(super) fn on_lost(&mut self, node: u64, is_connected: bool, local: &mut Local<'_>) {
+        if let Some(process) = self.processes.get_mut(&node) {
+            process.is_connected = is_connected;
+        }
+        for shard in local.shards.numbers() {
+            let Some(replica) = local.shards.get_mut(shard) else { continue };
+            replica.members.on_node(node).for_each(|id| replica.raft.report_unreachable(id));
+            local.shards.note_awake(shard, local.now);
+        }
+    }
 }
 
 impl Core {
     /// Handles messages from a peer. Messages that no replica here can take are dropped: Raft tolerates loss.
     pub(super) fn on_peer(&mut self, node: u64, core: u32, messages: Vec<GroupMessage>) {
-        self.peers.heard(node, core, self.now);
+        self.cluster.peers.heard(node, core, self.now);
         for message in messages {
             let shard = message.group;
             if let GroupBody::Condition(condition) = message.body {
-                self.peers.note_condition(node, core, condition, Pressure::of_level(message.term), self.now);
+                self.cluster.peers.note_condition(
+                    node,
+                    core,
+                    condition,
+                    Pressure::of_level(message.term),
+                    self.now,
+                );
                 continue;
             }
             // A node may send messages only for its own replicas.
             if replica_id::node_of(message.from) != node {
-                self.suspect(
+                self.cluster.suspect(
                     node,
                     shard,
                     &format_args!("a message with the wrong sender replica {}", message.from),
+                    &mut local!(self),
                 );
                 continue;
             }
-            let Some(message) = self.on_first_core_message(node, message) else { continue };
+            let Some(message) = self.cluster.on_first_core_message(node, message, &mut local!(self)) else {
+                continue;
+            };
             let placed = placement::core_of(shard, self.config.cores) == self.config.core;
             // A new shard's replica on another node may be ready before this node's.
             if !self.shards.numbers().contains(&shard) {
                 continue;
             }
             if !placed || replica_id::node_of(message.to) != self.config.node {
-                self.suspect(node, shard, &"a message for another core or node");
+                self.cluster.suspect(node, shard, &"a message for another core or node", &mut local!(self));
                 continue;
             }
             match message.body {
-                GroupBody::Join => self.on_join(shard, message.from),
-                GroupBody::Invite => self.create_replica(shard, None),
+                GroupBody::Join => self.cluster.on_join(shard, message.from, &mut local!(self)),
+                GroupBody::Invite => {
+                    self.creation.create(shard, None, self.shutdown.is_some(), &mut local!(self))
+                }
                 GroupBody::Digest { index, hash } => {
                     if let Some(replica) =
                         self.shards.get_mut(shard).filter(|it| it.raft.id().0 == message.to)
@@ -376,7 +402,7 @@ impl Core {
         let shard = message.group;
         let Some(replica) = self.shards.get(shard) else { return };
         let asks_for_votes = matches!(message.body, GroupBody::PreVote { .. } | GroupBody::Vote { .. });
-        if asks_for_votes && reply_removed(replica, message.from, &mut self.peers) {
+        if asks_for_votes && reply_removed(replica, message.from, &mut self.cluster.peers) {
             return;
         }
         // A replica whose log cannot grow cannot store its vote. A candidate that counted on its vote would
@@ -410,51 +436,55 @@ impl Core {
             MessageBody::Append { entries, .. } => entries.iter().map(Entry::size_bytes).sum(),
             _ => 0,
         };
-        if appended > 0 && !self.takes_entries(appended) {
+        if appended > 0 && !self.log.takes_entries(appended, self.lane.queued_bytes, &self.config) {
             self.counters.appends_dropped += 1;
             return;
         }
         self.log.accept(appended);
-        self.step(shard, message, time_ms);
+        self.cluster.step(shard, message, time_ms, &mut local!(self));
     }
 
-    /// Returns true if a follower may take this many more bytes of entries. One that applies them more slowly than it
-    /// receives them leaves them in its log, so that commits do not wait for it. It refuses entries only when that has no
-    /// room. So the leader's window closes, and memory stays bounded.
-    fn takes_entries(&self, bytes: u64) -> bool {
-        let queued_bytes = self.lane.queued_bytes.max(self.log.wal.borrow().queued_bytes());
-        queued_bytes <= 2 * self.config.inflight_bytes_max
-            && !self.log.is_backed_up
-            && self.log.has_room_for(bytes)
+    /// Returns the time for which replicas of this core vote for no other candidate after they have heard
+    /// from a leader. Leases of other leaders rely on it.
+    pub fn vote_hold(&self) -> Nanos {
+        self.config.raft.election_timeout()
     }
+}
 
+impl ClusterState {
     /// Hands a message to its replica. `time_ms` is the shard's time as the sender knew it.
-    pub(super) fn step(&mut self, shard: u32, message: Message, time_ms: Option<u64>) {
+    pub(super) fn step(&mut self, shard: u32, message: Message, time_ms: Option<u64>, local: &mut Local<'_>) {
         let from = replica_id::node_of(message.from.0);
-        if let Err(error) = self.shards.replica_mut(shard).step(message, time_ms, self.now) {
-            self.suspect(from, shard, &error);
+        if let Err(error) = local.shards.replica_mut(shard).step(message, time_ms, local.now) {
+            self.suspect(from, shard, &error, local);
         }
-        self.suspicion.check_log(shard, &self.shards.replica(shard).raft);
-        if self.shards.replica(shard).raft.is_dormant() {
-            self.shards.check_leader_core(shard, &self.peers, self.now);
+        self.suspicion.check_log(shard, &local.shards.replica(shard).raft);
+        if local.shards.replica(shard).raft.is_dormant() {
+            local.shards.check_leader_core(shard, &self.peers, local.now);
         }
-        self.shards.note_activity(shard, self.now);
+        local.shards.note_activity(shard, local.now);
     }
 
     /// Handles a new connection to a node, and limits leader leases to the time for which its replicas keep
     /// their votes.
-    pub(super) fn on_peer_linked(&mut self, node: u64, vote_hold: Nanos, store: u64, level: Level) {
+    pub(super) fn on_peer_linked(
+        &mut self,
+        node: u64,
+        vote_hold: Nanos,
+        store: u64,
+        level: Level,
+        local: &mut Local<'_>,
+    ) {
         // Earlier messages to the node may be lost.
         self.shard_reports.due = true;
         self.peers.send_epoch(node, self.map.epoch, true);
-        self.sending.on_peer_linked(node, self.now);
         let before =
             self.peers.processes.insert(node, Process { vote_hold, store, level, is_connected: true });
         if before.is_some_and(|before| before.vote_hold == vote_hold) {
             return;
         }
-        let own = self.config.raft.election_timeout();
-        if self.config.raft.lease && vote_hold < own {
+        let own = local.config.raft.election_timeout();
+        if local.config.raft.lease && vote_hold < own {
             tracing::warn!(
                 node,
                 its_ms = vote_hold.0 / 1_000_000,
@@ -463,28 +493,19 @@ impl Core {
                  disabled; use the same [raft] settings on all nodes"
             );
         }
-        let limit = self.peers.lease_limit(&self.config.raft);
-        for replica in self.shards.hosted_mut() {
+        let limit = self.peers.lease_limit(&local.config.raft);
+        for replica in local.shards.hosted_mut() {
             replica.raft.limit_lease(limit);
         }
     }
 
-    /// Returns the time for which replicas of this core vote for no other candidate after they have heard
-    /// from a leader. Leases of other leaders rely on it.
-    pub fn vote_hold(&self) -> Nanos {
-        self.config.raft.election_timeout()
-    }
-
-    /// Handles a node that cannot be reached, or did not get all that was sent: the leaders of all groups
-    /// probe its replicas again.
-    pub(super) fn on_peer_lost(&mut self, node: u64, is_connected: bool) {
-        if let Some(process) = self.peers.processes.get_mut(&node) {
-            process.is_connected = is_connected;
+    /// Queues the messages of a replica, together with the shard's time.
+    pub fn send(&mut self, shard: u32, messages: Vec<raft::Message>, local: &mut Local<'_>) {
+        if messages.is_empty() {
+            return;
         }
-        for shard in self.shards.numbers() {
-            let Some(replica) = self.shards.get_mut(shard) else { continue };
-            replica.members.on_node(node).for_each(|id| replica.raft.report_unreachable(id));
-            self.shards.note_awake(shard, self.now);
-        }
+        let clock = self.clock(local.config, local.now);
+        let time_ms = local.shards.replica_mut(shard).clock.known(clock);
+        self.peers.extend(shard, time_ms, messages);
     }
 }

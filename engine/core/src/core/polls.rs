@@ -100,7 +100,7 @@ impl Core {
     ) -> Result<(), Refusal> {
         let replica = self.shards.replica(request.shard);
         if !replica.raft.is_leader() {
-            return Err(replica.not_leader(self.map.epoch));
+            return Err(replica.not_leader(self.cluster.map.epoch));
         }
         if self.shutdown.is_some() {
             return Err(Refusal::Unavailable { why: "this node is shutting down".to_owned() });

@@ -8,10 +8,10 @@ use net::protocol::{
 };
 use raft::mutation::Mutation;
 
+use super::checks::{Checks, check_session, len64};
 use super::condition::adds_data;
 use super::polls::is_long_poll;
 use super::replica::{Change, Query, Scan};
-use super::requests::{check_session, len64};
 use super::{Core, CoreConfig, Origin};
 use crate::cluster::level::{self, Level};
 use crate::convert::SEVERAL_SHARDS;
@@ -75,16 +75,16 @@ impl Core {
         if may_write && !(is_step && Step::releases(&request.op)) {
             self.admit_write()?;
         }
-        let is_light = self.check_program(request.shard, program, may_write)?;
+        let is_light = self.checks().check_program(request.shard, program, may_write)?;
         match access {
             _ if is_step => self.write(
                 origin,
                 request,
-                Change::Program { program, value_bytes_max: self.stamped_limits() },
+                Change::Program { program, value_bytes_max: self.checks().stamped_limits() },
             ),
             _ if is_long_poll(&request.op) => self.hold(origin, request, program),
             Access::Read(consistency) if keys::arguments(program, LIST).is_some() => {
-                let query = list_query(program, self.slots(request.shard)?)?;
+                let query = list_query(program, self.checks().slots(request.shard)?)?;
                 self.read(origin, request, query, consistency)
             }
             Access::Write(_) if early::is_in(program) => {
@@ -133,11 +133,26 @@ impl Core {
                 (self.shards.replica_mut(request.shard), self.bundles.take_fetch(request.shard));
             computed = self.recent.compute(replica, program, fetch, clock, value_bytes_max);
         }
-        let program =
-            computed.as_ref().filter(|it| request_bytes(it) <= self.entry_bytes_max()).unwrap_or(program);
-        self.write(origin, request, Change::Program { program, value_bytes_max: self.stamped_limits() })
+        let program = computed
+            .as_ref()
+            .filter(|it| request_bytes(it) <= self.config.entry_bytes_max())
+            .unwrap_or(program);
+        self.write(
+            origin,
+            request,
+            Change::Program { program, value_bytes_max: self.checks().stamped_limits() },
+        )
     }
+}
 
+impl CoreConfig {
+    /// Returns the limit on the size of a program's entry.
+    pub(super) fn entry_bytes_max(&self) -> usize {
+        usize_of(self.value_bytes_max + self.key_bytes_max + ENTRY_RESERVE_BYTES)
+    }
+}
+
+impl Checks<'_> {
     /// Returns the limits that this leader writes into the entry of a program.
     pub(super) fn stamped_limits(&self) -> u32 {
         let value_bytes_max = u32::try_from(self.config.value_bytes_max).unwrap_or(u32::MAX);
@@ -148,11 +163,10 @@ impl Core {
     /// and that it fits into one entry. Returns true if it takes little time.
     fn check_program(&self, shard: u32, program: &Program, may_write: bool) -> Result<bool, Refusal> {
         let (directives, commands) = directive::split(program);
-        let checks = Checks { config: &self.config, level: self.map.level };
-        checks.check_directives(program, directives)?;
+        self.check_directives(program, directives)?;
         let is_trial = polls::is_trial(program);
         if is_trial {
-            checks.check_level(level::TRIALS, "RINGKV.TRY")?;
+            self.check_level(level::TRIALS, "RINGKV.TRY")?;
             if may_write {
                 return Err(invalid("only a read may have the directive RINGKV.TRY".to_owned()));
             }
@@ -177,7 +191,7 @@ impl Core {
         let mut are_light = true;
         let mut args = program.watched.len();
         for command in commands {
-            let spec = checks.check_command(command, space, may_write || is_trial)?;
+            let spec = self.check_command(command, space, may_write || is_trial)?;
             if spec.name == "ringkv.if" && Step::of(program).is_none() {
                 return Err(invalid(format!(
                     "{IF} guards other commands only in a transaction; add the directive RINGKV.TRANSACTION"
@@ -188,7 +202,7 @@ impl Core {
             let keys = table::keys(spec, &command.args).map_err(|error| invalid(error.to_string()))?;
             let mut keys = keys.peekable();
             if keys.peek().is_none() {
-                checks.check_keyless(spec, space)?;
+                self.check_keyless(spec, space)?;
                 if spec.name == "ringkv.flush" && !is_flush(program) {
                     return Err(invalid(format!(
                         "{FLUSH} must be alone in a program on a database, in capitals"
@@ -207,27 +221,14 @@ impl Core {
         Ok(are_light && args <= LIGHT_ARGS_MAX)
     }
 
-    /// Returns the limit on the size of a program's entry.
-    pub(super) fn entry_bytes_max(&self) -> usize {
-        usize_of(self.config.value_bytes_max + self.config.key_bytes_max + ENTRY_RESERVE_BYTES)
-    }
-
     pub(super) fn check_program_size(&self, bytes: usize) -> Result<(), Refusal> {
-        if bytes > self.entry_bytes_max() {
+        if bytes > self.config.entry_bytes_max() {
             let limit = self.config.value_bytes_max + self.config.key_bytes_max;
             return Err(Refusal::TooLarge { what: Oversize::Request, limit });
         }
         Ok(())
     }
-}
 
-/// The checks that depend on nothing but the limits of the node and the feature level.
-struct Checks<'a> {
-    config: &'a CoreConfig,
-    level: Level,
-}
-
-impl Checks<'_> {
     fn check_directives(&self, program: &Program, directives: &[ProgramCommand]) -> Result<(), Refusal> {
         // There are only a few directives, so a repeated one ends this loop early.
         for (position, ProgramCommand { args, .. }) in directives.iter().enumerate() {
@@ -316,7 +317,7 @@ impl Checks<'_> {
 
     /// Refuses what needs a higher feature level. The client may have a newer map than this node, so it may try again.
     fn check_level(&self, needed: Level, what: &str) -> Result<(), Refusal> {
-        let level = self.level;
+        let level = self.map.level;
         if level < needed {
             let why = format!(
                 "'{what}' needs feature level {needed}, but the cluster has {level}; start or upgrade all nodes"

@@ -54,7 +54,7 @@ impl Core {
     /// Returns the part of the cluster that this core reaches. `is_linked` is true for the nodes to which it has a
     /// connection.
     pub fn reach(&self, is_linked: impl Fn(u64) -> bool) -> Reach {
-        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+        let facts = self.cluster.facts(&self.config, self.now);
         facts.reach(&self.shards, is_linked)
     }
 }

@@ -21,7 +21,9 @@ use net::peer::GroupBody;
 use raft::{Index, NodeId, Term};
 use wal::{StreamId, StreamState};
 
-use super::creation::Opening;
+use super::cluster_state::ClusterState;
+use super::creation::{Creation, Opening};
+use super::local::{Local, local};
 use super::peers::Peers;
 use super::replica::Replica;
 use super::split::forget_founding_stream;
@@ -43,27 +45,14 @@ impl Core {
         // A replica holds its vote as if all leaders had leases, so nodes may differ in whether they use them.
         let holding = raft::Config { lease: true, host_mask: replica_id::PLACE_MAX, ..raft.clone() };
         let mut replica = Replica::start(id, seed, *node, &holding, &self.log.wal, random, self.now)?;
-        replica.raft.limit_lease(self.peers.lease_limit(raft));
+        replica.raft.limit_lease(self.cluster.peers.lease_limit(raft));
         if self.startup.doubts_logs() {
             replica.raft.doubt_log();
         }
         self.shards.insert(replica);
-        self.follow_membership(shard);
+        self.cluster.follow_membership(shard, &mut local!(self));
         self.shards.wake(shard, self.now);
         Ok(())
-    }
-
-    /// Creates an empty replica, unless the node has one. It gets a new generation if none is given.
-    pub(super) fn create_replica(&mut self, shard: u32, generation: Option<u64>) {
-        let is_coming = self.creation.is_opening(shard) || self.creation.is_expected(shard);
-        if is_coming || self.shutdown.is_some() || self.shards.get(shard).is_some() {
-            return;
-        }
-        let generation = generation.unwrap_or_else(|| replica_id::generation_from(self.creation.random()));
-        let replica = self.creation.next_id(shard);
-        tracing::info!(shard, generation, "creating a replica on request of the shard's leader");
-        self.creation.open(Opening { id: replica, generation, leads: false, time: None });
-        self.effects.push(Effect::CreateReplica { replica, generation });
     }
 
     /// Starts a new replica, whose state machine is now open. A replica that has run without one only gets its engine.
@@ -81,35 +70,12 @@ impl Core {
             engine: engine.0,
             applied: Index::ZERO,
             applied_term: Term::ZERO,
-            conf_state: placement::founders(&self.map, id.shard),
+            conf_state: placement::founders(&self.cluster.map, id.shard),
             topology: None,
             domain: None,
         };
         self.start_replica(id, seed).expect("the state of an empty replica is consistent");
         forget_founding_stream(id.shard, &self.shards, &self.log);
-    }
-
-    /// Handles a replica's request to join. The leader of its group adds it if it replaces a lost replica of
-    /// its node, or if a replica is wanted on that node.
-    pub(super) fn on_join(&mut self, shard: u32, from: u64) {
-        let Some(replica) = self.shards.get(shard) else { return };
-        if replica.members.iter().any(|id| id.0 == from) {
-            return;
-        }
-        // The group may hibernate while its leader's disks were replaced: then the leader's node runs,
-        // but the leader does not.
-        self.shards.wake(shard, self.now);
-        let replica = self.shards.replica_mut(shard);
-        if !replica.raft.is_leader() {
-            return;
-        }
-        let node = replica_id::node_of(from);
-        let takes_a_place = replica.members.on_node(node).next().is_some();
-        if !takes_a_place && !replica.members.invited.contains(&node) {
-            reply_removed(replica, from, &mut self.peers);
-        } else if replica.add_learner(NodeId(from)) {
-            self.shards.touch(shard);
-        }
     }
 
     /// Handles a leader's message that this node's replica was removed from the group.
@@ -128,14 +94,14 @@ impl Core {
 
     /// Destroys a replica of this node.
     pub(super) fn destroy(&mut self, shard: u32, why: &'static str) {
-        let epoch = self.map.epoch;
+        let epoch = self.cluster.map.epoch;
         let Some(mut replica) = self.shards.remove(shard) else { return };
         let raft_id = replica.raft.id().0;
         tracing::info!(shard, raft_id, why, "removing this node's replica of the shard");
         self.lane.proposed_bytes -= replica.abandon(epoch, &mut self.outputs);
         self.pass_outputs();
         for into in replica.splits.abandoned_children(&replica.apply) {
-            self.send_split_message(into, SplitMessage::ChildNotMade { into });
+            self.creation.send_split_message(into, SplitMessage::ChildNotMade { into }, &mut local!(self));
         }
         self.lane.queued_bytes -= replica.apply.clear();
         if let Some(snapshot) = replica.snapshots.take_waiting() {
@@ -146,15 +112,61 @@ impl Core {
         let engine = Engine(replica.engine.clone());
         self.log.delete_after(lsn, Effect::DestroyReplica { replica: replica.id, generation, engine });
         let node = self.config.node;
-        if let Some(info) = self.map.shards.get_mut(usize_of(shard)) {
+        if let Some(info) = self.cluster.map.shards.get_mut(usize_of(shard)) {
             info.replicas.retain(|replica| replica.node != node);
         }
-        self.follow_group(shard);
-        self.siblings.need_status = true;
+        self.cluster.follow_group(shard, &mut local!(self));
+        self.cluster.siblings.need_status = true;
         if self.lost.contains(shard) {
             self.lost.forget(shard, &self.shards, &mut self.log, &mut self.effects);
         }
         self.effects.extend(self.log.due_deletions());
+    }
+}
+
+impl Creation {
+    /// Creates an empty replica, unless the node has one. It gets a new generation if none is given.
+    pub(super) fn create(
+        &mut self,
+        shard: u32,
+        generation: Option<u64>,
+        is_stopping: bool,
+        local: &mut Local<'_>,
+    ) {
+        let is_coming = self.is_opening(shard) || self.is_expected(shard);
+        if is_coming || is_stopping || local.shards.get(shard).is_some() {
+            return;
+        }
+        let generation = generation.unwrap_or_else(|| replica_id::generation_from(self.random()));
+        let replica = self.next_id(shard);
+        tracing::info!(shard, generation, "creating a replica on request of the shard's leader");
+        self.open(Opening { id: replica, generation, leads: false, time: None });
+        local.effects.push(Effect::CreateReplica { replica, generation });
+    }
+}
+
+impl ClusterState {
+    /// Handles a replica's request to join. The leader of its group adds it if it replaces a lost replica of
+    /// its node, or if a replica is wanted on that node.
+    pub(super) fn on_join(&mut self, shard: u32, from: u64, local: &mut Local<'_>) {
+        let Some(replica) = local.shards.get(shard) else { return };
+        if replica.members.iter().any(|id| id.0 == from) {
+            return;
+        }
+        // The group may hibernate while its leader's disks were replaced: then the leader's node runs,
+        // but the leader does not.
+        local.shards.wake(shard, local.now);
+        let replica = local.shards.replica_mut(shard);
+        if !replica.raft.is_leader() {
+            return;
+        }
+        let node = replica_id::node_of(from);
+        let takes_a_place = replica.members.on_node(node).next().is_some();
+        if !takes_a_place && !replica.members.invited.contains(&node) {
+            reply_removed(replica, from, &mut self.peers);
+        } else if replica.add_learner(NodeId(from)) {
+            local.shards.touch(shard);
+        }
     }
 }
 

@@ -41,10 +41,10 @@ use net::types::RequestId;
 use raft::Nanos;
 
 use super::bundles::ROUND_WAIT_MAX;
+use super::checks::{Checks, check_session};
 use super::log::Log;
 use super::programs::{invalid, is_flush};
 use super::replica::{Clock, Replica};
-use super::requests::check_session;
 use super::shards::Shards;
 use super::throttle::wait_max;
 use super::{Busy, Core, CoreConfig, Effect, Origin};
@@ -89,7 +89,8 @@ struct Turn<'a> {
 
 impl Turn<'_> {
     fn split(core: &mut Core) -> (&mut Scripts, Turn<'_>) {
-        let (clock, deadline, entry_bytes_max) = (core.clock(), core.deadline(), core.entry_bytes_max());
+        let (clock, deadline, entry_bytes_max) =
+            (core.clock(), core.config.deadline(core.now), core.config.entry_bytes_max());
         let Core { scripts, config, shards, log, effects, counters, .. } = core;
         let refused = &mut counters.refused;
         (scripts, Turn { config, clock, deadline, entry_bytes_max, shards, log, effects, refused })
@@ -125,12 +126,13 @@ impl Core {
     /// Takes a request for which [`Scripts::concerns`] is true. The commands of a script are checked when they run.
     pub(super) fn add_to_scripts(&mut self, origin: Origin, request: Request) {
         let check = |program: &Program| {
-            let replica = self.shards.get(request.shard).ok_or_else(|| self.not_here(request.shard))?;
+            let replica =
+                self.shards.get(request.shard).ok_or_else(|| self.checks().not_here(request.shard))?;
             check_stamp(program)?;
             check_leader(replica, program, self.clock())?;
-            check_slots(self, request.shard, program)?;
-            self.check_program_size(program.payload_bytes())?;
-            program.watched.iter().try_for_each(|watched| self.check_key_size(&watched.key))?;
+            self.checks().check_slots(request.shard, program)?;
+            self.checks().check_program_size(program.payload_bytes())?;
+            program.watched.iter().try_for_each(|watched| self.checks().check_key_size(&watched.key))?;
             check_own_slot(program)
         };
         let checked = match &request.op {
@@ -151,7 +153,7 @@ impl Core {
         let mut latches = std::mem::take(&mut self.scripts.latches);
         results::take_failed_scripts(&mut latches, &mut self.effects);
         for (shard, latch) in &mut latches {
-            let not_here = self.not_here(*shard);
+            let not_here = self.checks().not_here(*shard);
             latch.follow_leadership(&not_here, &mut Turn::of(self));
         }
         let mut done = std::mem::take(&mut self.scripts.done);
@@ -196,7 +198,7 @@ impl Core {
                 }
             }
             let Some((job, version, ran)) = results.next() else { break };
-            let routed = check_slots(self, shard, &job.program);
+            let routed = self.checks().check_slots(shard, &job.program);
             again.extend(latch.finish_job(job, version, ran, routed, &mut Turn::of(self)));
         }
         latch.requeue(again);
@@ -209,8 +211,8 @@ impl Core {
             self.admit_data(request)?;
         }
         if proposal.is_large {
-            check_slots(self, shard, &job.program)?;
-            let limits = self.stamped_limits();
+            self.checks().check_slots(shard, &job.program)?;
+            let limits = self.checks().stamped_limits();
             let staging =
                 staging.get_or_insert_with(|| Staging::of(&mut request.op, limits, &Turn::of(self)));
             while staging.has_parts() {
@@ -224,6 +226,17 @@ impl Core {
         let Op::Execute { program, .. } = &request.op else { unreachable!("a script becomes a program") };
         self.admit_write()?;
         self.write_program(job.origin, request, program)
+    }
+}
+
+impl Checks<'_> {
+    /// Checks that a shard has all slots of a program with scripts. If it has only the first, no other shard would accept the program either.
+    fn check_slots(&self, shard: u32, program: &Program) -> Result<(), Refusal> {
+        self.check_slot(shard, program.slot)?;
+        request::slots(program).skip(1).try_for_each(|slot| match self.check_slot(shard, slot) {
+            Err(Refusal::WrongShard { .. }) => Err(Refusal::Conflict { why: SEVERAL_SHARDS.to_owned() }),
+            checked => checked,
+        })
     }
 }
 
@@ -369,15 +382,6 @@ fn check_leader(replica: &Replica, program: &Program, clock: Clock) -> Result<()
     check_session(program.stamp().as_ref())?;
     // If only its entry were refused, the script would run a second time.
     replica.writes.check_position(&replica.raft, program.stamp())
-}
-
-/// Checks that a shard has all slots of a program with scripts. If it has only the first, no other shard would accept the program either.
-fn check_slots(core: &Core, shard: u32, program: &Program) -> Result<(), Refusal> {
-    core.check_slot(shard, program.slot)?;
-    request::slots(program).skip(1).try_for_each(|slot| match core.check_slot(shard, slot) {
-        Err(Refusal::WrongShard { .. }) => Err(Refusal::Conflict { why: SEVERAL_SHARDS.to_owned() }),
-        checked => checked,
-    })
 }
 
 fn check_own_slot(program: &Program) -> Result<(), Refusal> {

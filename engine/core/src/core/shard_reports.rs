@@ -14,13 +14,15 @@ use net::map::{ClusterMap, META_SHARD};
 use net::peer::{GroupBody, GroupMessage, ShardReport};
 use raft::{Index, Nanos};
 
+use super::cluster_state::ClusterState;
+use super::local::Local;
 use super::map_sync::is_implausible;
 use super::membership::{list_replicas, placed};
 use super::peers::Peers;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::status::Siblings;
-use super::{Core, Effect, usize_of};
+use super::{Effect, usize_of};
 use crate::cluster::replica_id;
 
 /// Time after which an unchanged report is repeated, because messages may be lost.
@@ -177,60 +179,71 @@ fn has_lagging_voter(shards: &Shards) -> bool {
     })
 }
 
-impl Core {
+impl ClusterState {
     /// Handles a message between first cores. Returns any other message.
-    pub(super) fn on_first_core_message(&mut self, node: u64, message: GroupMessage) -> Option<GroupMessage> {
+    pub(super) fn on_first_core_message(
+        &mut self,
+        node: u64,
+        message: GroupMessage,
+        local: &mut Local<'_>,
+    ) -> Option<GroupMessage> {
         match message.body {
-            GroupBody::Reports(reports) => match reports
-                .iter()
-                .find(|it| !self.shard_reports.is_sound(it, node, &self.map))
-            {
-                Some(odd) => self.suspect(node, odd.shard, &"a report of a shard that the node cannot lead"),
-                None => {
-                    if let [report] = &reports[..] {
-                        self.control.on_split_request(&self.map, report, message.term, self.now);
+            GroupBody::Reports(reports) => {
+                match reports.iter().find(|it| !self.shard_reports.is_sound(it, node, &self.map)) {
+                    Some(odd) => {
+                        self.suspect(node, odd.shard, &"a report of a shard that the node cannot lead", local)
                     }
-                    self.on_reports(reports);
+                    None => {
+                        if let [report] = &reports[..] {
+                            self.control.on_split_request(&self.map, report, message.term, local.now);
+                        }
+                        self.on_reports(reports, local);
+                    }
                 }
-            },
+            }
             GroupBody::MapEpoch { epoch, .. } if is_implausible(epoch, &self.map) => {
-                self.suspect(node, META_SHARD, &format_args!("the implausible cluster map epoch {epoch}"));
+                self.suspect(
+                    node,
+                    META_SHARD,
+                    &format_args!("the implausible cluster map epoch {epoch}"),
+                    local,
+                );
             }
             GroupBody::MapEpoch { epoch, takes_changes } => {
                 self.control.revocations.on_report(node, epoch);
-                self.map_sync.on_epoch(node, epoch, takes_changes, &self.map, &mut self.peers, self.now);
+                self.map_sync.on_epoch(node, epoch, takes_changes, &self.map, &mut self.peers, local.now);
             }
-            GroupBody::MapChanges(changes) => self.on_map_changes(node, &changes),
-            GroupBody::Map { map } => self.on_map(node, &map),
+            GroupBody::MapChanges(changes) => self.on_map_changes(node, &changes, local),
+            GroupBody::Map { map } => self.on_map(node, &map, local),
             _ => return Some(message),
         }
         None
     }
 
     /// Handles reports of leaders.
-    pub(super) fn on_reports(&mut self, mut reports: Vec<ShardReport>) {
-        reports.retain(|report| !self.shard_reports.is_outdated(report, self.now));
+    pub(super) fn on_reports(&mut self, mut reports: Vec<ShardReport>, local: &mut Local<'_>) {
+        reports.retain(|report| !self.shard_reports.is_outdated(report, local.now));
         let new: Vec<&ShardReport> =
-            reports.iter().filter(|report| self.shard_reports.learn(report, self.now)).collect();
+            reports.iter().filter(|report| self.shard_reports.learn(report, local.now)).collect();
         if !new.is_empty() {
-            new.iter().for_each(|report| self.follow_group(report.shard));
+            new.iter().for_each(|report| self.follow_group(report.shard, local));
             self.control.note_reports(&self.map);
         }
         // The other cores need the repetitions too, or they would forget the leaders.
-        if self.config.core == 0 && self.config.cores > 1 && !reports.is_empty() {
-            self.effects.push(Effect::Report(reports));
+        if local.config.core == 0 && local.config.cores > 1 && !reports.is_empty() {
+            local.effects.push(Effect::Report(reports));
         }
     }
 
     /// Updates the leader and the members of a shard: from this node's replica if it takes part in the group, and
     /// otherwise from the leader's report. Call it whenever one of the two has changed.
-    pub(super) fn follow_group(&mut self, shard: u32) {
-        if !self.shards.numbers().contains(&shard) {
+    pub(super) fn follow_group(&mut self, shard: u32, local: &mut Local<'_>) {
+        if !local.shards.numbers().contains(&shard) {
             return;
         }
-        let node = self.config.node;
-        let own = Own::of(shard, &self.shards, &self.siblings, self.config.cores);
-        let has_lapsed = self.shard_reports.has_lapsed(shard, self.now);
+        let node = local.config.node;
+        let own = Own::of(shard, local.shards, &self.siblings, local.config.cores);
+        let has_lapsed = self.shard_reports.has_lapsed(shard, local.now);
         let (leader, mut members) = match (own, self.shard_reports.get(shard)) {
             (Some(own), None) => (own.leader, own.members),
             (Some(own), Some(report)) if own.outweighs(report, node) => (own.leader, own.members),
@@ -249,19 +262,19 @@ impl Core {
                 members.push(leader);
             }
         }
-        self.shards.set_leader(shard, leader);
+        local.shards.set_leader(shard, leader);
         list_replicas(&mut self.map, shard, &members);
     }
 
     /// Reports the groups that this core leads, and forgets the leaders that no longer report.
-    pub(super) fn tick_reports(&mut self) {
-        self.map_sync.ask_if_behind(self.map.epoch, &mut self.peers, self.now);
-        self.shard_reports.follow_replay(&self.shards, !self.has_no_room());
-        if self.clocks.every(self.config.raft.election_ticks) {
-            self.shard_reports.due |= has_lagging_voter(&self.shards);
-            for shard in self.shards.numbers() {
-                if self.shards.leader(shard).is_some() && self.shard_reports.has_lapsed(shard, self.now) {
-                    self.follow_group(shard);
+    pub(super) fn tick_reports(&mut self, has_room: bool, local: &mut Local<'_>) {
+        self.map_sync.ask_if_behind(self.map.epoch, &mut self.peers, local.now);
+        self.shard_reports.follow_replay(local.shards, has_room);
+        if self.clocks.every(local.config.raft.election_ticks) {
+            self.shard_reports.due |= has_lagging_voter(local.shards);
+            for shard in local.shards.numbers() {
+                if local.shards.leader(shard).is_some() && self.shard_reports.has_lapsed(shard, local.now) {
+                    self.follow_group(shard, local);
                 }
             }
         }
@@ -269,19 +282,19 @@ impl Core {
         let is_unlisted = |shard| self.map.shard(shard).is_none();
         let has_begun =
             |it: &Replica| it.raft.is_leader() && it.raft.has_entry(it.raft.committed(), it.raft.term());
-        let is_founding = |shard| is_unlisted(shard) && !self.shards.get(shard).is_some_and(has_begun);
-        let mut children = self.shards.numbers().skip(self.map.shards.len());
+        let is_founding = |shard| is_unlisted(shard) && !local.shards.get(shard).is_some_and(has_begun);
+        let mut children = local.shards.numbers().skip(self.map.shards.len());
         self.shard_reports.due |= children.any(|it| !is_founding(it) && self.shard_reports.get(it).is_none());
         let mut reports =
-            self.shard_reports.take_due(&self.shards, self.map.epoch, &mut self.peers, self.now);
+            self.shard_reports.take_due(local.shards, self.map.epoch, &mut self.peers, local.now);
         reports.retain(|report| !is_founding(report.shard));
         if reports.is_empty() {
             return;
         }
         self.peers.send_to_all(&GroupBody::Reports(reports.clone()));
-        if self.config.core != 0 {
-            self.effects.push(Effect::Report(reports.clone()));
+        if local.config.core != 0 {
+            local.effects.push(Effect::Report(reports.clone()));
         }
-        self.on_reports(reports);
+        self.on_reports(reports, local);
     }
 }

@@ -30,7 +30,7 @@ impl Core {
     /// Returns the reply to a command and its size, if this core has the shard's only voter or its lease, and all that the
     /// command reads is in memory. It has no effects. After `None`, send the command as a program, which also reports any error.
     ///
-    /// `time` is as for [`Self::read_now`].
+    /// `time` is as for [`Self::start_read`].
     pub fn read_command(
         &mut self,
         time: impl FnOnce() -> (Nanos, u64),
@@ -38,12 +38,15 @@ impl Core {
         read: &ShortRead<'_>,
     ) -> Option<(Value, usize)> {
         let ShortRead { space, namespace, spec, args } = *read;
-        if self.map.level < spec.level.max(level::REDIS_TYPES) || !self.leads_between_turns(time, shard) {
+        if self.cluster.map.level < spec.level.max(level::REDIS_TYPES)
+            || !self.leads_between_turns(time, shard)
+        {
             return None;
         }
         for key in table::keys(spec, args).ok()?.filter(|_| !Mutation::ShortReadIgnoresSplit.is_active()) {
-            self.check_key_size(key)
-                .and_then(|()| self.check_slot(shard, space.owner_slot(namespace, key)))
+            self.checks()
+                .check_key_size(key)
+                .and_then(|()| self.checks().check_slot(shard, space.owner_slot(namespace, key)))
                 .ok()?;
         }
         let (clock, value_bytes_max) = (self.clock(), usize_of(self.config.value_bytes_max));

@@ -15,6 +15,8 @@ use raft::Nanos;
 use raft::mutation::Mutation;
 use serde::Serialize;
 
+use super::cluster_state::ClusterState;
+use super::local::Local;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::{Core, Engine, ReplicaId};
@@ -108,12 +110,42 @@ impl Sizes {
         let due = shards.hosted().filter(|replica| is_large(replica) && due_at(replica) <= now);
         due.min_by_key(|replica| due_at(replica))
     }
+
+    /// Asks the controller to split the node's large shards. A split needs space, so it does not ask while a disk is full.
+    pub(super) fn request_splits(
+        &mut self,
+        is_some_disk_full: bool,
+        cluster: &mut ClusterState,
+        local: &mut Local<'_>,
+    ) {
+        if local.config.core != 0 || local.now < self.requests_at || is_some_disk_full {
+            return;
+        }
+        self.requests_at = local.now.saturating_add(REQUEST_PAUSE);
+        let (from, Some(to)) = (local.config.node, local.shards.leader(META_SHARD)) else { return };
+        let own = self.oversized(&cluster.map, local.shards);
+        for Oversized { shard, split_at, size, .. } in own.into_iter().chain(cluster.siblings.oversized()) {
+            let report = cluster
+                .shard_reports
+                .get(shard)
+                .filter(|it| it.leader == from && it.slots == Some(size.slots));
+            let (Some(report), Some(at)) = (report, split_at) else { continue };
+            if to == from {
+                cluster.control.on_split_request(&cluster.map, report, at.into(), local.now);
+            } else {
+                let (body, term) = (GroupBody::Reports(vec![report.clone()]), at.into());
+                cluster
+                    .peers
+                    .push(to, GroupMessage { group: META_SHARD, from, to, term, body, time_ms: None });
+            }
+        }
+    }
 }
 
 impl Core {
     /// Returns the survey that the driver should run now, if any. `estimate` is the size of a shard according to its engine.
     pub fn next_survey(&mut self, estimate: impl Fn(u32) -> u64) -> Option<(ReplicaId, Engine, Survey)> {
-        let replica = self.sizes.next(&self.map, &self.shards, estimate, self.now)?;
+        let replica = self.sizes.next(&self.cluster.map, &self.shards, estimate, self.now)?;
         Some((replica.id, Engine(replica.engine.clone()), Survey::new(replica.slots?)))
     }
 
@@ -121,28 +153,7 @@ impl Core {
     pub fn on_survey(&mut self, replica: ReplicaId, size: Option<ShardSize>) {
         let earlier = self.sizes.surveyed.get(&replica.shard).and_then(|earlier| earlier.size);
         let is_repeated =
-            earlier.zip(SPLIT_BYTES.get(&self.map)).is_some_and(|(size, limit)| size.bytes > limit);
+            earlier.zip(SPLIT_BYTES.get(&self.cluster.map)).is_some_and(|(size, limit)| size.bytes > limit);
         self.sizes.surveyed.insert(replica.shard, Surveyed { replica, size, at: self.now, is_repeated });
-    }
-
-    /// Asks the controller to split the node's large shards. A split needs space, so it does not ask while a disk is full.
-    pub(super) fn request_splits(&mut self) {
-        if self.config.core != 0 || self.now < self.sizes.requests_at || self.disks.some_are_full {
-            return;
-        }
-        self.sizes.requests_at = self.now.saturating_add(REQUEST_PAUSE);
-        let (from, Some(to)) = (self.config.node, self.shards.leader(META_SHARD)) else { return };
-        let own = self.sizes.oversized(&self.map, &self.shards);
-        for Oversized { shard, split_at, size, .. } in own.into_iter().chain(self.siblings.oversized()) {
-            let report =
-                self.shard_reports.get(shard).filter(|it| it.leader == from && it.slots == Some(size.slots));
-            let (Some(report), Some(at)) = (report, split_at) else { continue };
-            if to == from {
-                self.control.on_split_request(&self.map, report, at.into(), self.now);
-            } else {
-                let (body, term) = (GroupBody::Reports(vec![report.clone()]), at.into());
-                self.peers.push(to, GroupMessage { group: META_SHARD, from, to, term, body, time_ms: None });
-            }
-        }
     }
 }

@@ -20,7 +20,9 @@ use net::map::ClusterMap;
 use raft::mutation::Mutation;
 use raft::{Index, LogStorage, Message, MessageBody, Nanos, NodeId, PeerState, PeerStatus, Term};
 
+use super::cluster_state::ClusterState;
 use super::history::History;
+use super::local::Local;
 use super::replica::Replica;
 use super::shards::Shards;
 use super::{
@@ -240,46 +242,52 @@ impl Core {
             report(&mut self.shards, id, NodeId(to), true, self.now);
             self.shards.current_mut(id).into_iter().for_each(|replica| replica.digests.note_copied(to));
         }
-        self.sending.send(&self.shards, &self.map, &self.config, self.now, &mut self.effects);
+        self.sending.send(&self.shards, &self.cluster.map, &self.config, self.now, &mut self.effects);
     }
+}
 
+impl ClusterState {
     /// Offers a received snapshot to Raft, which decides whether it is needed.
-    pub(super) fn on_snapshot_received(&mut self, from: u64, to: u64, term: u64, snapshot: ReceivedSnapshot) {
+    pub(super) fn on_snapshot_received(
+        &mut self,
+        from: u64,
+        to: u64,
+        term: u64,
+        snapshot: ReceivedSnapshot,
+        local: &mut Local<'_>,
+    ) {
         let (shard, to) = (snapshot.shard, NodeId(to));
-        let replica = self.shards.get_mut(shard);
+        let replica = local.shards.get_mut(shard);
         match replica.filter(|replica| replica.raft.id() == to && !replica.snapshots.is_receiving()) {
             Some(replica) => {
                 let body = MessageBody::Snapshot { meta: snapshot.meta.clone() };
                 replica.snapshots.offer(snapshot);
-                self.step(shard, Message { from: NodeId(from), to, term: Term(term), body }, None);
+                self.step(shard, Message { from: NodeId(from), to, term: Term(term), body }, None, local);
             }
-            None => self.effects.push(Effect::DropSnapshot { snapshot }),
+            None => local.effects.push(Effect::DropSnapshot { snapshot }),
         }
     }
 
     /// Handles the result of installing a snapshot: either the state machine's data were replaced, or nothing
     /// changed.
-    pub(super) fn on_snapshot_installed(&mut self, id: ReplicaId, mut result: Result<Installed, ()>) {
-        let Some(replica) = self.shards.current_mut(id) else { return };
+    pub(super) fn on_snapshot_installed(
+        &mut self,
+        id: ReplicaId,
+        mut result: Result<Installed, ()>,
+        local: &mut Local<'_>,
+    ) {
+        let Some(replica) = local.shards.current_mut(id) else { return };
         let topology = result.as_mut().ok().and_then(|installed| installed.topology.take());
         let is_installed = result.is_ok();
-        replica.on_snapshot_installed(result, self.now);
+        replica.on_snapshot_installed(result, local.now);
         if is_installed {
-            self.counters.snapshots_installed += 1;
-            self.follow_membership(id.shard);
+            local.counters.snapshots_installed += 1;
+            self.follow_membership(id.shard, local);
         }
         if let Some(topology) = topology {
-            self.follow_topology(*topology);
+            self.follow_topology(*topology, local);
         }
-        self.shards.note_activity(id.shard, self.now);
-    }
-
-    /// Handles the result of taking a snapshot.
-    pub(super) fn on_snapshot_taken(&mut self, id: ReplicaId, snapshot: Option<TakenSnapshot>) {
-        let Some(replica) = self.shards.current_mut(id) else { return };
-        replica.snapshots.on_taken(snapshot);
-        // Taking it may have made the state machine durable.
-        replica.retention.query_soon(self.now);
+        local.shards.note_activity(id.shard, local.now);
     }
 }
 
@@ -312,6 +320,14 @@ impl Shards {
             short_bytes,
             history.data_bytes.get(&shard).copied().unwrap_or(0),
         );
+    }
+
+    /// Handles the result of taking a snapshot.
+    pub(super) fn on_taken(&mut self, id: ReplicaId, snapshot: Option<TakenSnapshot>, now: Nanos) {
+        let Some(replica) = self.current_mut(id) else { return };
+        replica.snapshots.on_taken(snapshot);
+        // Taking it may have made the state machine durable.
+        replica.retention.query_soon(now);
     }
 }
 

@@ -51,15 +51,16 @@
 
 use net::map::{ClusterMap, SlotRange};
 use net::peer::repair::Body;
+use raft::Nanos;
 use raft::mutation::Mutation;
-use raft::{Entry, Nanos};
 use wal::{StreamId, StreamState};
 
 use super::clocks::Clocks;
-use super::creation::Opening;
+use super::creation::{Creation, Opening};
 use super::facts::Facts;
+use super::local::Local;
 use super::log::Log;
-use super::replica::{Child, Replica};
+use super::replica::{Child, Clock, Replica};
 use super::shard_reports::ShardReports;
 use super::shards::Shards;
 use super::{Core, Effect, OpenedChild, ReplicaId, ReplicaSeed, SplitMessage, usize_of};
@@ -125,94 +126,6 @@ impl ShardReports {
 }
 
 impl Core {
-    /// Prepares the streams of the child shards that committed entries will create.
-    pub(super) fn prepare_children(&mut self, shard: u32, committed: &[Entry]) {
-        for into in self.shards.replica_mut(shard).splits.expect(committed) {
-            self.send_split_message(into, SplitMessage::Prepare { into, of: shard });
-        }
-    }
-
-    /// Sends a message to the core of a shard, which may be this one.
-    pub(super) fn send_split_message(&mut self, shard: u32, message: SplitMessage) {
-        let core = core_of(shard, self.config.cores);
-        if core == self.config.core {
-            self.on_split_message(message);
-        } else {
-            self.effects.push(Effect::SendSplitMessage { core, message });
-        }
-    }
-
-    /// Handles a message about a split from another core of this node, or from this one.
-    pub(super) fn on_split_message(&mut self, message: SplitMessage) {
-        match message {
-            SplitMessage::Prepare { into, of } => self.prepare(into, of),
-            SplitMessage::Prepared { into, of, make } => {
-                let parent = self.shards.get_mut(of);
-                let is_awaited = parent.map(|replica| replica.splits.prepare(into, make));
-                // The parent's replica may have been removed in the meantime: it will create no child.
-                if make && is_awaited != Some(true) {
-                    self.send_split_message(into, SplitMessage::ChildNotMade { into });
-                }
-                if is_awaited.is_some() {
-                    self.shards.touch(of);
-                }
-            }
-            SplitMessage::ChildReady { into, leads, time_ms } => {
-                self.open_child(into, leads, time_ms);
-                self.prepare_postponed(into);
-            }
-            SplitMessage::ChildNotMade { into } => {
-                self.creation.expect_no_more(into);
-                forget_founding_stream(into, &self.shards, &self.log);
-                self.prepare_postponed(into);
-            }
-        }
-    }
-
-    fn prepare(&mut self, into: u32, of: u32) {
-        self.shards.grow_to(usize_of(into) + 1);
-        if self.creation.is_expected(into) {
-            // An earlier split entry is waiting for this child. It may have no effect, because the members
-            // were changing. Its result must be known first.
-            return self.creation.postpone(into, of);
-        }
-        if self.shards.get(into).is_some() || self.creation.is_opening(into) {
-            return self.send_split_message(of, SplitMessage::Prepared { into, of, make: false });
-        }
-        let stream = founding_stream(into);
-        let mut wal = self.log.wal.borrow_mut();
-        if !wal.contains(stream) {
-            wal.set_state(stream, StreamState::default());
-        }
-        let lsn = wal.end_lsn();
-        drop(wal);
-        self.creation.expect(into, of, lsn);
-        self.report_prepared();
-    }
-
-    /// Continues the split entries that waited for the result of an earlier one.
-    fn prepare_postponed(&mut self, into: u32) {
-        for of in self.creation.take_postponed(into) {
-            self.prepare(into, of);
-        }
-    }
-
-    /// Reports the streams that are durable by now.
-    pub(super) fn report_prepared(&mut self) {
-        let flushed = self.log.wal.borrow().flushed_lsn();
-        while let Some((into, of)) = self.creation.next_durable(flushed) {
-            self.send_split_message(of, SplitMessage::Prepared { into, of, make: true });
-        }
-    }
-
-    fn open_child(&mut self, into: u32, leads: bool, time_ms: Option<u64>) {
-        let replica = self.creation.next_id(into);
-        // The boot clocks of two cores start at different times.
-        let time = time_ms.map(|time_ms| (time_ms, self.now));
-        self.creation.open(Opening { id: replica, generation: FOUNDING, leads, time });
-        self.effects.push(Effect::OpenReplica { replica });
-    }
-
     /// Starts the replica of a child shard, whose state machine is now open.
     pub(super) fn on_replica_opened(&mut self, id: ReplicaId, opened: OpenedChild) {
         let Some(Opening { leads, time, .. }) = self.creation.opened(id) else { return };
@@ -241,18 +154,129 @@ impl Core {
         }
         self.shards.touch(id.shard);
     }
+}
+
+impl Creation {
+    /// Sends a message to the core of a shard, which may be this one.
+    pub(super) fn send_split_message(&mut self, shard: u32, message: SplitMessage, local: &mut Local<'_>) {
+        let core = core_of(shard, local.config.cores);
+        if core == local.config.core {
+            self.on_split_message(message, local);
+        } else {
+            local.effects.push(Effect::SendSplitMessage { core, message });
+        }
+    }
+
+    /// Handles a message about a split from another core of this node, or from this one.
+    pub(super) fn on_split_message(&mut self, message: SplitMessage, local: &mut Local<'_>) {
+        match message {
+            SplitMessage::Prepare { into, of } => self.prepare(into, of, local),
+            SplitMessage::Prepared { into, of, make } => {
+                let parent = local.shards.get_mut(of);
+                let is_awaited = parent.map(|replica| replica.splits.prepare(into, make));
+                // The parent's replica may have been removed in the meantime: it will create no child.
+                if make && is_awaited != Some(true) {
+                    self.send_split_message(into, SplitMessage::ChildNotMade { into }, local);
+                }
+                if is_awaited.is_some() {
+                    local.shards.touch(of);
+                }
+            }
+            SplitMessage::ChildReady { into, leads, time_ms } => {
+                self.open_child(into, leads, time_ms, local);
+                self.prepare_postponed(into, local);
+            }
+            SplitMessage::ChildNotMade { into } => {
+                self.expect_no_more(into);
+                forget_founding_stream(into, local.shards, local.log);
+                self.prepare_postponed(into, local);
+            }
+        }
+    }
+
+    fn prepare(&mut self, into: u32, of: u32, local: &mut Local<'_>) {
+        local.shards.grow_to(usize_of(into) + 1);
+        if self.is_expected(into) {
+            // An earlier split entry is waiting for this child. It may have no effect, because the members
+            // were changing. Its result must be known first.
+            return self.postpone(into, of);
+        }
+        if local.shards.get(into).is_some() || self.is_opening(into) {
+            return self.send_split_message(of, SplitMessage::Prepared { into, of, make: false }, local);
+        }
+        let stream = founding_stream(into);
+        let mut wal = local.log.wal.borrow_mut();
+        if !wal.contains(stream) {
+            wal.set_state(stream, StreamState::default());
+        }
+        let lsn = wal.end_lsn();
+        drop(wal);
+        self.expect(into, of, lsn);
+        self.report_prepared(local);
+    }
+
+    /// Continues the split entries that waited for the result of an earlier one.
+    fn prepare_postponed(&mut self, into: u32, local: &mut Local<'_>) {
+        for of in self.take_postponed(into) {
+            self.prepare(into, of, local);
+        }
+    }
+
+    /// Reports the streams that are durable by now.
+    pub(super) fn report_prepared(&mut self, local: &mut Local<'_>) {
+        let flushed = local.log.wal.borrow().flushed_lsn();
+        while let Some((into, of)) = self.next_durable(flushed) {
+            self.send_split_message(of, SplitMessage::Prepared { into, of, make: true }, local);
+        }
+    }
+
+    fn open_child(&mut self, into: u32, leads: bool, time_ms: Option<u64>, local: &mut Local<'_>) {
+        let replica = self.next_id(into);
+        // The boot clocks of two cores start at different times.
+        let time = time_ms.map(|time_ms| (time_ms, local.now));
+        self.open(Opening { id: replica, generation: FOUNDING, leads, time });
+        local.effects.push(Effect::OpenReplica { replica });
+    }
 
     /// Reports to the child's core whether the split created a replica.
-    pub(super) fn on_split(&mut self, parent: u32, into: u32, order: bool, made: bool) {
+    pub(super) fn on_split(
+        &mut self,
+        parent: u32,
+        into: u32,
+        order: bool,
+        made: bool,
+        clock: Clock,
+        local: &mut Local<'_>,
+    ) {
         match (order, made) {
             (_, true) => {
-                let replica = self.shards.get(parent);
+                let replica = local.shards.get(parent);
                 let leads = replica.is_some_and(|replica| replica.raft.is_leader());
-                let time_ms = replica.and_then(|replica| replica.clock.known(self.clock()));
-                self.send_split_message(into, SplitMessage::ChildReady { into, leads, time_ms });
+                let time_ms = replica.and_then(|replica| replica.clock.known(clock));
+                self.send_split_message(into, SplitMessage::ChildReady { into, leads, time_ms }, local);
             }
-            (true, false) => self.send_split_message(into, SplitMessage::ChildNotMade { into }),
+            (true, false) => self.send_split_message(into, SplitMessage::ChildNotMade { into }, local),
             (false, false) => {}
+        }
+    }
+
+    /// Gives the child of a halted replica its vote, if it needs that.
+    pub(super) fn found_without_data(
+        &mut self,
+        shard: u32,
+        clock: Clock,
+        is_stopping: bool,
+        local: &mut Local<'_>,
+    ) {
+        let Some((into, child)) = local.shards.get_mut(shard).and_then(|it| it.leave_child(local.now)) else {
+            return;
+        };
+        self.on_split(shard, into, child == Child::Prepared, child == Child::Made, clock, local);
+        if child != Child::Made {
+            match core_of(into, local.config.cores) {
+                own if own == local.config.core => self.create(into, Some(FOUNDING), is_stopping, local),
+                other => local.late_effects.push(Effect::FoundEmpty { core: other, shard: into }),
+            }
         }
     }
 }
@@ -263,20 +287,6 @@ pub(super) fn awaited(replica: &Replica, facts: Facts<'_>) -> Option<Body> {
     let is_applied = replica.slots.is_some_and(|slots| slots.last + 1 == split.at);
     (is_applied && !Mutation::ChildAwaitsHalted.is_active() && facts.reports.is_splitting(replica, facts.map))
         .then_some(Body::HasSplit { at: split.at.into(), into: split.into.into() })
-}
-
-/// Gives the child of a halted replica its vote, if it needs that.
-pub(super) fn found_without_data(core: &mut Core, shard: u32) {
-    let Some((into, child)) = core.shards.get_mut(shard).and_then(|it| it.leave_child(core.now)) else {
-        return;
-    };
-    core.on_split(shard, into, child == Child::Prepared, child == Child::Made);
-    if child != Child::Made {
-        match core_of(into, core.config.cores) {
-            own if own == core.config.core => core.create_replica(into, Some(FOUNDING)),
-            other => core.late_effects.push(Effect::FoundEmpty { core: other, shard: into }),
-        }
-    }
 }
 
 /// Removes the stream of a founding replica that never started, if there is one: another replica takes

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::facts::Facts;
+use super::cluster_state::ClusterState;
+use super::local::Local;
 use super::membership::placed;
 use super::replica::Replica;
 use super::sizes::Oversized;
@@ -232,13 +233,13 @@ impl Core {
         let is_sealed = |it: &ShardStatus| {
             self.lost.contains(it.shard)
                 && it.last_index == 0
-                && placed(&self.map, it.shard) == [self.config.node]
+                && placed(&self.cluster.map, it.shard) == [self.config.node]
         };
         let with_damage = |it: ShardStatus| ShardStatus {
             damaged: it.damaged || self.scrub.is_releasing || is_sealed(&it),
             ..it
         };
-        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
+        let facts = self.cluster.facts(&self.config, self.now);
         let soundness = |replica: &Replica| {
             let mut it = replica.engine.soundness();
             it.is_scrubbing |= self.scrub.is_busy();
@@ -255,8 +256,8 @@ impl Core {
             wal_disk_bytes: wal.disk_bytes(),
             wal_queued_bytes: wal.queued_bytes(),
             log_is_slow: self.log.is_disk_slow,
-            disk_is_full: self.has_no_room(),
-            clock_skew_ms: self.clocks.skew_ms(),
+            disk_is_full: self.disks.has_no_room(&self.log),
+            clock_skew_ms: self.cluster.clocks.skew_ms(),
             soundness: self.shards.hosted().map(soundness).collect(),
             expired_keys: self.lane.expired_keys,
             voting_shards: self
@@ -269,7 +270,7 @@ impl Core {
             backlog: self.lag.backlog(self.throttle.causes(self.now).map(Cause::name)),
             is_unready: self.lag.is_unready,
             partners: lag::partners(facts, &self.shards),
-            oversized: self.sizes.oversized(&self.map, &self.shards),
+            oversized: self.sizes.oversized(&self.cluster.map, &self.shards),
             catch_ups: self.history.progress.nodes(),
             backup_reported: self.backups.reported,
             locks: ShardLocks::of_core(self),
@@ -280,10 +281,14 @@ impl Core {
     /// the start, it returns how far the node is behind, if clients should use other nodes.
     pub fn catching_up(&self) -> Option<String> {
         let own = self.startup.pending.map(|pending| (self.config.core, pending.to_string()));
-        let others =
-            self.siblings.statuses.iter().filter_map(|(core, it)| Some((*core, it.catching_up.clone()?)));
+        let others = self
+            .cluster
+            .siblings
+            .statuses
+            .iter()
+            .filter_map(|(core, it)| Some((*core, it.catching_up.clone()?)));
         others.chain(own).min().map(|(_, why)| why).or_else(|| {
-            let siblings = self.siblings.statuses.values();
+            let siblings = self.cluster.siblings.statuses.values();
             if !self.lag.is_unready && !siblings.clone().any(|it| it.is_unready) {
                 return None;
             }
@@ -294,29 +299,23 @@ impl Core {
 
     /// Returns the number of expired keys that the node's replicas have removed as leaders.
     pub fn expired_keys(&self) -> u64 {
-        self.lane.expired_keys + self.siblings.statuses.values().map(|it| it.expired_keys).sum::<u64>()
+        self.lane.expired_keys
+            + self.cluster.siblings.statuses.values().map(|it| it.expired_keys).sum::<u64>()
     }
 
     /// Returns `None` if the cluster has no backup.
     pub fn backup_status(&self) -> Option<BackupStatus> {
-        let reported = self.siblings.statuses.values().map(|it| it.backup_reported);
-        BackupStatus::of(&self.map, reported.chain([self.backups.reported]), self.clocks.wall_ms())
-    }
-
-    pub(super) fn on_sibling(&mut self, status: Arc<CoreStatus>) {
-        let mut shards: BTreeSet<u32> = status.shards.iter().map(|it| it.shard).collect();
-        if let Some(before) = self.siblings.statuses.insert(status.core, status) {
-            shards.extend(before.shards.iter().map(|it| it.shard));
-        }
-        for shard in shards {
-            self.shards.grow_to(usize_of(shard) + 1);
-            self.follow_group(shard);
-        }
+        let reported = self.cluster.siblings.statuses.values().map(|it| it.backup_reported);
+        BackupStatus::of(
+            &self.cluster.map,
+            reported.chain([self.backups.reported]),
+            self.cluster.clocks.wall_ms(),
+        )
     }
 
     /// Returns the status of all cores of the node, in order; that of the siblings as last received.
     pub fn statuses(&self) -> Vec<CoreStatus> {
-        self.siblings.with(self.status()).into_values().map(Arc::unwrap_or_clone).collect()
+        self.cluster.siblings.with(self.status()).into_values().map(Arc::unwrap_or_clone).collect()
     }
 
     /// Sets the load that the status of the node reports, and the number of its recent `CROSSSLOT` errors.
@@ -326,19 +325,20 @@ impl Core {
 
     /// Returns the status of the node.
     pub fn status_json(&self) -> Bytes {
-        let all = self.siblings.with(self.status());
-        let led = self.shard_reports.reports.values().filter(|report| report.leader == self.config.node);
+        let all = self.cluster.siblings.with(self.status());
+        let led =
+            self.cluster.shard_reports.reports.values().filter(|report| report.leader == self.config.node);
         let status = NodeStatus {
             node: self.config.node,
-            epoch: self.map.epoch,
+            epoch: self.cluster.map.epoch,
             version: env!("CARGO_PKG_VERSION"),
             commit: crate::host::commit(),
-            level: self.map.level,
+            level: self.cluster.map.level,
             level_supported: self.config.level,
             has_overview: true,
             backlog: all.values().fold(Backlog::default(), |all, it| all.join(&it.backlog)),
             backup: self.backup_status(),
-            links: &self.links,
+            links: &self.cluster.links,
             voters: led.map(|report| (report.shard, &report.voters[..])).collect(),
             oversized: all.values().flat_map(|it| it.oversized.iter().copied()).collect(),
             cores: all.values().map(|it| CoreJson::new(it)).collect(),
@@ -347,5 +347,18 @@ impl Core {
             transactions: all.values().flat_map(|it| &it.locks).filter(|it| it.is_active()).collect(),
         };
         Bytes::from(serde_json::to_vec(&status).expect("plain numbers and names serialize"))
+    }
+}
+
+impl ClusterState {
+    pub(super) fn on_sibling(&mut self, status: Arc<CoreStatus>, local: &mut Local<'_>) {
+        let mut shards: BTreeSet<u32> = status.shards.iter().map(|it| it.shard).collect();
+        if let Some(before) = self.siblings.statuses.insert(status.core, status) {
+            shards.extend(before.shards.iter().map(|it| it.shard));
+        }
+        for shard in shards {
+            local.shards.grow_to(usize_of(shard) + 1);
+            self.follow_group(shard, local);
+        }
     }
 }

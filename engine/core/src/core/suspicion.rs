@@ -6,8 +6,10 @@ use std::fmt::Display;
 
 use raft::{Index, Nanos, RawNode};
 
+use super::cluster_state::ClusterState;
+use super::local::Local;
 use super::replica::WalLog;
-use super::{Core, Counters};
+use crate::width::u64_of;
 
 /// Time between two log messages about refused messages.
 const LOG_PAUSE: Nanos = Nanos::from_millis(10_000);
@@ -24,16 +26,16 @@ pub(super) struct Suspicion {
 
 impl Suspicion {
     /// Counts refused messages, and logs them if the last log message is old enough.
-    pub fn refuse(
+    fn refuse(
         &mut self,
         node: u64,
         shard: Option<u32>,
         count: u64,
         why: &dyn Display,
-        now: Nanos,
-        counters: &mut Counters,
+        local: &mut Local<'_>,
     ) {
-        counters.peer_messages_refused += count;
+        let now = local.now;
+        local.counters.peer_messages_refused += count;
         self.unlogged += count;
         if now < self.log_at {
             return;
@@ -78,9 +80,15 @@ impl Suspicion {
     }
 }
 
-impl Core {
+impl ClusterState {
     /// Refuses and counts a message of a node.
-    pub(super) fn suspect(&mut self, node: u64, shard: u32, why: &dyn Display) {
-        self.suspicion.refuse(node, Some(shard), 1, why, self.now, &mut self.counters);
+    pub(super) fn suspect(&mut self, node: u64, shard: u32, why: &dyn Display, local: &mut Local<'_>) {
+        self.suspicion.refuse(node, Some(shard), 1, why, local);
+    }
+
+    /// Counts messages of a node that the driver has discarded.
+    pub fn on_refused(&mut self, node: u64, count: usize, local: &mut Local<'_>) {
+        let why = "unknown, or with a position past all logs";
+        self.suspicion.refuse(node, None, u64_of(count), &why, local);
     }
 }

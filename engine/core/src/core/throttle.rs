@@ -24,8 +24,10 @@ use std::collections::BTreeMap;
 use net::protocol::{Access, Op, Request};
 use raft::Nanos;
 
-use super::condition::adds_data;
+use super::condition::{Conditions, adds_data};
+use super::facts::Facts;
 use super::scripts::bytes_of;
+use super::shards::Shards;
 use super::{Busy, Core, OVERLOADED, Origin, STALLED, is_long_poll};
 use crate::machine::transaction::Step;
 use crate::scripting::{self, request};
@@ -179,6 +181,25 @@ impl Throttle {
     pub fn waiting_bytes(&self) -> u64 {
         self.gates.waiting_bytes()
     }
+
+    /// Updates the pressures. A shard that this core no longer leads has no pressure.
+    pub(super) fn tick(&mut self, conditions: &Conditions<'_>, asked: Pressure, shards: &Shards) {
+        let Facts { config, peers, now, .. } = conditions.facts;
+        let has_reports = self.own().0 > Pressure::NONE || peers.has_some_pressure(now);
+        let of_majority = |replica| conditions.pressure_of_majority(replica, self.own());
+        let led = shards.hosted().filter(|replica| replica.raft.is_leader() && conditions.shutdown.is_none());
+        let pressures = led.filter_map(|replica| {
+            let of_cores = if has_reports { of_majority(replica) } else { Default::default() };
+            let highest = of_cores
+                .max((asked.max(Pressure::of_level(replica.pacing.asked(now))), Cause::CatchUp))
+                .max((expiry_pressure(replica.clock.expiry_excess), Cause::Expiry));
+            (highest.0 > Pressure::NONE).then_some((replica.id.shard, highest))
+        });
+        self.pressures = pressures.collect();
+        let Throttle { gates, pressures, .. } = self;
+        gates.follow(pressures.iter().map(|(shard, (pressure, _))| (*shard, *pressure)), config.raft.tick);
+        self.warn_if_due(now);
+    }
 }
 
 impl Core {
@@ -250,31 +271,6 @@ impl Core {
                 self.carry_out(verdict);
             }
         }
-    }
-
-    /// Updates the pressures. A shard that this core no longer leads has no pressure.
-    pub(super) fn tick_throttle(&mut self) {
-        let has_reports = self.throttle.own().0 > Pressure::NONE || self.peers.has_some_pressure(self.now);
-        let conditions = self.conditions();
-        let of_majority = |replica| conditions.pressure_of_majority(replica, self.throttle.own());
-        let led = self.shards.hosted().filter(|replica| replica.raft.is_leader() && self.shutdown.is_none());
-        let pressures = led.filter_map(|replica| {
-            let of_cores = if has_reports { of_majority(replica) } else { Default::default() };
-            let highest = of_cores
-                .max((
-                    self.backlogs.asked.max(Pressure::of_level(replica.pacing.asked(self.now))),
-                    Cause::CatchUp,
-                ))
-                .max((expiry_pressure(replica.clock.expiry_excess), Cause::Expiry));
-            (highest.0 > Pressure::NONE).then_some((replica.id.shard, highest))
-        });
-        self.throttle.pressures = pressures.collect();
-        let Throttle { gates, pressures, .. } = &mut self.throttle;
-        gates.follow(
-            pressures.iter().map(|(shard, (pressure, _))| (*shard, *pressure)),
-            self.config.raft.tick,
-        );
-        self.throttle.warn_if_due(self.now);
     }
 
     fn carry_out(&mut self, verdict: Verdict<(Origin, Request, Cause)>) {

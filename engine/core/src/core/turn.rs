@@ -5,10 +5,15 @@ use std::sync::Arc;
 use raft::{Entry, FetchId, LogReadError, Nanos, Ready, Role};
 use wal::BatchId;
 
+use super::cluster_state::ClusterState;
+use super::condition::conditions;
 use super::facts::Facts;
+use super::local::local;
 use super::log::Unflushed;
 use super::replica::Output;
-use super::{Core, Effect, ReplicaId, backup, expiry, lock_waits, lost, snapshots, split, stuck};
+use super::{
+    Core, Effect, ReplicaId, SplitMessage, backup, expiry, lock_waits, lost, snapshots, split, stuck,
+};
 use crate::cluster::replica_id;
 
 /// Ticks without use of spare log segments after which most of them are released, unless the disk has ample space.
@@ -29,15 +34,15 @@ impl Core {
             self.log.note_stall(pause, now);
             // Messages that arrived meanwhile are handled only after this, so the peers must not look silent.
             if pause >= self.config.raft.election_timeout() {
-                self.peers.excuse(pause);
+                self.cluster.peers.excuse(pause);
             }
         }
         self.now = self.now.max(now);
         // The two clocks are compared as they were read together, even if `now` is older than the time before.
-        if self.clocks.observe(now, wall_ms) {
+        if self.cluster.clocks.observe(now, wall_ms) {
             self.shards.hosted_mut().for_each(|replica| replica.raft.renew_lease());
         }
-        if self.clocks.tick(self.now, self.config.raft.tick) {
+        if self.cluster.clocks.tick(self.now, self.config.raft.tick) {
             self.tick();
         }
     }
@@ -45,66 +50,63 @@ impl Core {
     /// Runs all periodic work. Every read passes through [`Core::on_time`], which must stay small.
     #[inline(never)]
     fn tick(&mut self) {
-        self.tick_clocks();
-        self.watch_peers();
+        self.cluster.tick_clocks(&mut local!(self));
+        self.cluster.watch_peers(&mut local!(self));
+        self.polls.wake_isolated(&mut self.shards, &self.cluster.peers, self.now);
         self.tick_replicas();
         self.sending.tick(&mut self.shards, self.config.log_bytes_kept(), self.now);
         self.tick_membership();
-        self.tick_reports();
-        self.request_splits();
+        self.cluster.tick_reports(!self.disks.has_no_room(&self.log), &mut local!(self));
+        self.sizes.request_splits(self.disks.some_are_full, &mut self.cluster, &mut local!(self));
         let (clock, is_stopping) = (self.clock(), self.shutdown.is_some());
-        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
-        self.control.tick(facts, &self.clocks, is_stopping, &mut self.shards, &mut self.effects);
+        let ClusterState { control, map, peers, shard_reports, clocks, .. } = &mut self.cluster;
+        let facts = Facts { config: &self.config, map, peers, reports: shard_reports, now: self.now };
+        control.tick(facts, clocks, is_stopping, &mut self.shards, &mut self.effects);
         expiry::tick(&mut self.shards, clock);
         lock_waits::tick(&mut self.shards, self.now, &mut self.late_effects);
         self.collection.tick(&mut self.shards, clock, self.disks.some_are_full, &mut self.effects);
         self.polls.forget_messages(&mut self.shards, self.now);
-        split::tick(facts, &self.clocks, &mut self.shards);
-        let is_room_wanted = self.history.is_room_wanted || self.has_no_room();
-        self.lost.tick(
-            &self.config,
-            &self.clocks,
-            is_room_wanted,
-            &self.shards,
-            &mut self.log,
-            &mut self.effects,
-        );
-        self.scrub.tick(facts, &self.clocks, self.log.is_confined, &mut self.shards, &mut self.effects);
+        split::tick(facts, clocks, &mut self.shards);
+        let is_room_wanted = self.history.is_room_wanted || self.disks.has_no_room(&self.log);
+        self.lost.tick(clocks, is_room_wanted, &mut local!(self));
+        self.scrub.tick(facts, clocks, self.log.is_confined, &mut self.shards, &mut self.effects);
         self.tick_refilling(is_room_wanted);
         self.tick_compaction();
-        let is_short = self.has_no_room() || self.log.is_confined;
+        let is_short = self.disks.has_no_room(&self.log) || self.log.is_confined;
         let bytes_max = (!is_short).then_some(self.config.wal_retain_bytes);
-        if let Some(stream) = self.stuck.choose(&self.clocks, bytes_max, &self.lost, &self.shards, &self.log)
+        if let Some(stream) =
+            self.stuck.choose(&self.cluster.clocks, bytes_max, &self.lost, &self.shards, &self.log)
         {
             self.stuck.begin(stream, self.now, &mut self.shards, &self.log, &mut self.effects);
         }
         self.fetches.tick(&self.shards, self.config.raft.tick);
         self.backlogs.tick(
             &mut self.shards,
-            &self.peers,
+            &self.cluster.peers,
             (self.now, self.config.raft.tick),
             self.lane.queued_bytes > self.config.inflight_bytes_max,
             &mut self.late_effects,
         );
-        self.tick_balance();
+        conditions!(self).balance(self.disks.has_fault(&self.log), &self.sending, &mut local!(self));
         self.tick_handover();
         self.tick_condition();
         self.tick_healing();
-        let facts = Facts::new(&self.config, &self.map, &self.peers, &self.shard_reports, self.now);
-        self.comparison.tick(facts, &self.clocks, &mut self.shards, &mut self.counters);
+        let ClusterState { map, map_sync, peers, shard_reports, siblings, clocks, .. } = &mut self.cluster;
+        let facts = Facts { config: &self.config, map, peers, reports: shard_reports, now: self.now };
+        self.comparison.tick(facts, clocks, &mut self.shards, &mut self.counters);
         self.views.tick(self.now);
         self.log.wal.borrow_mut().release_replay_memory(REPLAY_BYTES_PER_TICK);
         self.log.seal_if_idle();
         self.log.prepare_if_idle(self.now, self.config.wal_retain_bytes);
-        if self.clocks.every(SPARES_TICKS) && !self.log.has_ample_space {
+        if clocks.every(SPARES_TICKS) && !self.log.has_ample_space {
             self.log.wal.borrow_mut().release_spares();
         }
-        self.lack.tick(facts, &self.clocks, &self.shards);
-        self.startup.tick(facts, &self.shards, &mut self.siblings, &self.map_sync);
+        self.lack.tick(facts, clocks, &self.shards);
+        self.startup.tick(facts, &self.shards, siblings, map_sync);
         let refusals = (self.counters.appends_dropped, self.log.is_full());
-        self.lag.tick(facts, &self.shards, &mut self.siblings, refusals, self.startup.pending.is_some());
-        if self.config.cores > 1 && (self.siblings.need_status || self.clocks.every(STATUS_TICKS)) {
-            self.siblings.need_status = false;
+        self.lag.tick(facts, &self.shards, siblings, refusals, self.startup.pending.is_some());
+        if self.config.cores > 1 && (siblings.need_status || clocks.every(STATUS_TICKS)) {
+            siblings.need_status = false;
             self.late_effects.push(Effect::Publish(Arc::new(self.status())));
         }
     }
@@ -119,7 +121,7 @@ impl Core {
             self.persisted(waiting);
         }
         self.effects.extend(self.log.due_deletions());
-        self.report_prepared();
+        self.creation.report_prepared(&mut local!(self));
     }
 
     /// Passes entries from the disk to the part that has asked for them.
@@ -132,9 +134,9 @@ impl Core {
         if id == stuck::READER {
             self.stuck.on_read(result, &self.shards, &self.log, &mut self.effects);
         } else if id.incarnation == backup::READER {
-            self.effects.extend(self.backups.on_read(id.shard, result, self.map.epoch));
+            self.effects.extend(self.backups.on_read(id.shard, result, self.cluster.map.epoch));
         } else if id.incarnation == lost::READER {
-            self.on_wanted_entry_read(id.shard, result);
+            self.lost.refilling.on_read(id.shard, result, &self.cluster.map, &mut local!(self));
         } else {
             self.fetches.end(id, fetch, result.as_deref().unwrap_or_default());
             if let Some(current) = self.shards.current_mut(id) {
@@ -153,18 +155,8 @@ impl Core {
         let shard = waiting.replica.shard;
         let Some(replica) = self.shards.current_mut(waiting.replica) else { return };
         replica.raft.on_persisted(waiting.ready);
-        self.send(shard, waiting.messages);
+        self.cluster.send(shard, waiting.messages, &mut local!(self));
         self.shards.touch(shard);
-    }
-
-    /// Queues the messages of a replica, together with the shard's time.
-    fn send(&mut self, shard: u32, messages: Vec<raft::Message>) {
-        if messages.is_empty() {
-            return;
-        }
-        let clock = self.clock();
-        let time_ms = self.shards.replica_mut(shard).clock.known(clock);
-        self.peers.extend(shard, time_ms, messages);
     }
 
     /// Ends the turn: collects the work of every touched replica, and feeds the apply lane and the log.
@@ -172,7 +164,7 @@ impl Core {
     pub fn settle(&mut self) -> std::vec::Drain<'_, Effect> {
         self.counters.turns += 1;
         if self.lock_waits.is_active() {
-            lock_waits::release_all(self);
+            self.lock_waits.shards().into_iter().for_each(|shard| self.release_unlocked(shard, true));
         }
         self.release_writes();
         if self.scripts.are_active() {
@@ -198,7 +190,7 @@ impl Core {
         self.outputs.end_turn();
         self.feed_lane();
         self.fetches.begin(&mut self.shards, &mut self.effects);
-        self.peers.drain_into(self.now, &mut self.effects);
+        self.cluster.peers.drain_into(self.now, &mut self.effects);
         self.log.write(self.now, &mut self.effects);
         if let Some(delay) = self.log.pacing.take_alarm(self.now) {
             self.late_effects.push(Effect::Alarm(delay));
@@ -266,27 +258,38 @@ impl Core {
             replica.active_at = self.now;
         }
         let lsn = self.log.append(replica.log().stream(), &mut ready);
-        self.apply_conf_changes(shard, &ready.committed);
-        self.send(shard, ready.messages);
+        self.cluster.apply_conf_changes(shard, &ready.committed, &mut local!(self));
+        self.cluster.send(shard, ready.messages, &mut local!(self));
         if let Some(soft_state) = ready.soft_state {
             let leader = soft_state.leader.map_or(0, |leader| replica_id::node_of(leader.0));
-            self.follow_group(shard);
-            self.siblings.need_status = true;
-            self.shard_reports.due |= soft_state.role == Role::Leader;
+            self.cluster.follow_group(shard, &mut local!(self));
+            self.cluster.siblings.need_status = true;
+            self.cluster.shard_reports.due |= soft_state.role == Role::Leader;
             tracing::info!(shard, role = ?soft_state.role, term = soft_state.term.0, leader, "the Raft role of this replica changed");
             self.counters.leader_changes += u64::from(soft_state.role == Role::Leader);
         }
         let replica = self.shards.replica_mut(shard);
         self.fetches.add(replica, &ready.fetches, &mut self.effects);
         replica.reads.on_confirmed(&ready.read_states, &mut self.outputs);
-        replica.reads.on_dropped(&replica.raft, &ready.reads_dropped, self.map.epoch, &mut self.outputs);
+        replica.reads.on_dropped(
+            &replica.raft,
+            &ready.reads_dropped,
+            self.cluster.map.epoch,
+            &mut self.outputs,
+        );
         replica.locks.on_committed(&ready.committed, self.now);
         let (id, is_preview) = (replica.id, replica.apply.awaits_repair());
         self.pass_outputs();
         if is_preview {
             self.shards.replica_mut(shard).splits.preview(&ready.committed);
         } else if !ready.committed.is_empty() {
-            self.prepare_children(shard, &ready.committed);
+            for into in self.shards.replica_mut(shard).splits.expect(&ready.committed) {
+                self.creation.send_split_message(
+                    into,
+                    SplitMessage::Prepare { into, of: shard },
+                    &mut local!(self),
+                );
+            }
             self.lane.queued_bytes += self.shards.replica_mut(shard).apply.push(ready.committed, self.now);
         }
         let waiting =
@@ -299,7 +302,7 @@ impl Core {
         }
         if !ready.snapshots_needed.is_empty() {
             ready.snapshots_needed.iter().for_each(|follower| self.sending.enqueue(id, *follower));
-            self.sending.send(&self.shards, &self.map, &self.config, self.now, &mut self.effects);
+            self.sending.send(&self.shards, &self.cluster.map, &self.config, self.now, &mut self.effects);
         }
     }
 }

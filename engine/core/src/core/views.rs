@@ -20,15 +20,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use net::protocol::{Answer, Op, Refusal, Request};
+use net::protocol::{Answer, Op, Refusal, Reply, Request};
 use raft::Nanos;
 
 pub use super::replica::{Export, Position, opening};
 pub use super::replica::{OfflineView, opening_at_cut};
 
-use super::replica::{PageStart, ShardView};
-use super::{Busy, Core, Effect, Origin};
-use crate::cluster::level;
+use super::local::Local;
+use super::replica::{Clock, PageStart, ShardView};
+use super::{Busy, Effect, Origin};
+use crate::cluster::level::{self, Level};
 
 /// Number of views for which a core always has room. Further ones must stay within the next two limits.
 const VIEWS_MIN: usize = 2;
@@ -83,6 +84,52 @@ impl Views {
     fn count(&self) -> usize {
         count(self.open.values().map(|(view, _)| view.cut))
     }
+
+    /// Keeps a view that a reader thread has opened, and returns the answer for its client.
+    pub(super) fn keep(
+        &mut self,
+        view: ShardView,
+        namespace: u8,
+        node: u64,
+        clock: Clock,
+    ) -> Result<Answer, Refusal> {
+        let unnumbered = view.start(node, namespace);
+        let id = self.insert(view, clock.now, clock.wall_ms);
+        let start = Position { view: id.ok_or(Busy::Occupied.refusal())?, ..unnumbered };
+        Ok(Answer::Scan { items: Vec::new(), next: Some(start.wire()), freshness: None })
+    }
+
+    /// Lets a reader thread read a page of a view. A limit of 0 closes the view.
+    pub(super) fn read(
+        &mut self,
+        origin: Origin,
+        request: &Request,
+        mut at: PageStart,
+        limit: u32,
+        level: Level,
+        local: &mut Local<'_>,
+    ) {
+        let Position { node, view: id, .. } = *at.position();
+        let is_named = |(view, _): &&mut (ShardView, Nanos)| node == local.config.node && view.shows(&at);
+        let Some((view, used)) = self.open.get_mut(&id).filter(is_named) else {
+            let why = "the view has ended, because it was idle or the node was restarted".to_owned();
+            let reply = Reply { id: request.id, result: Err(Refusal::Conflict { why }) };
+            return local.effects.push(Effect::Reply { origin, reply });
+        };
+        *used = local.now;
+        // Permissions were checked for the namespace of the request.
+        at.position_mut().namespace = request.namespace;
+        // The nodes of a restored cluster must know stand-ins.
+        let may_pass = !matches!(at, PageStart::Rows(_)) || level >= level::INTACT_COPIES;
+        let beyond =
+            local.shards.current(view.replica).filter(|_| may_pass).map(|it| it.health().beyond_repair());
+        let task = view.page(origin, request.id, at, limit, beyond.unwrap_or_default());
+        if limit == 0 {
+            // The task has the last reference, so the reader thread frees the memory.
+            self.open.remove(&id);
+        }
+        local.effects.push(Effect::Read(task));
+    }
 }
 
 /// Like [`Views::count`], for views with these cuts.
@@ -102,39 +149,6 @@ fn has_room(open: &[(Option<u64>, u64)], (cut, bytes): (Option<u64>, u64)) -> bo
 pub(super) fn page_of(request: &Request) -> Option<(PageStart, u32)> {
     let Op::Scan { start, limit, keys_only: false, .. } = &request.op else { return None };
     Some((PageStart::of_wire(start)?, *limit))
-}
-
-impl Core {
-    /// Keeps a view that a reader thread has opened, and returns the answer for its client.
-    pub(super) fn keep_view(&mut self, view: ShardView, namespace: u8) -> Result<Answer, Refusal> {
-        let unnumbered = view.start(self.config.node, namespace);
-        let id = self.views.insert(view, self.now, self.clocks.wall_ms());
-        let start = Position { view: id.ok_or(Busy::Occupied.refusal())?, ..unnumbered };
-        Ok(Answer::Scan { items: Vec::new(), next: Some(start.wire()), freshness: None })
-    }
-
-    /// Lets a reader thread read a page of a view. A limit of 0 closes the view.
-    pub(super) fn read_view(&mut self, origin: Origin, request: &Request, mut at: PageStart, limit: u32) {
-        let Position { node, view: id, .. } = *at.position();
-        let is_named = |(view, _): &&mut (ShardView, Nanos)| node == self.config.node && view.shows(&at);
-        let Some((view, used)) = self.views.open.get_mut(&id).filter(is_named) else {
-            let why = "the view has ended, because it was idle or the node was restarted".to_owned();
-            return self.answer(origin, request, Err(Refusal::Conflict { why }));
-        };
-        *used = self.now;
-        // Permissions were checked for the namespace of the request.
-        at.position_mut().namespace = request.namespace;
-        // The nodes of a restored cluster must know stand-ins.
-        let may_pass = !matches!(at, PageStart::Rows(_)) || self.map.level >= level::INTACT_COPIES;
-        let beyond =
-            self.shards.current(view.replica).filter(|_| may_pass).map(|it| it.health().beyond_repair());
-        let task = view.page(origin, request.id, at, limit, beyond.unwrap_or_default());
-        if limit == 0 {
-            // The task has the last reference, so the reader thread frees the memory.
-            self.views.open.remove(&id);
-        }
-        self.effects.push(Effect::Read(task));
-    }
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub(super) fn answer(
     if meta.reads.unconfirmed_answers() >= UNCONFIRMED_MAX {
         return Err(Busy::Map.refusal());
     }
-    let deadline = facts.now.saturating_add(facts.config.tuning.request_timeout);
+    let deadline = facts.config.deadline(facts.now);
     let reply =
         meta.reads.confirm_answer(&mut meta.raft, (origin, reply), deadline, facts.now, facts.map.epoch);
     effects.extend(reply.map(|reply| Effect::Reply { origin, reply }));

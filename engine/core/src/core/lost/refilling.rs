@@ -14,13 +14,16 @@
 
 use std::collections::{BTreeMap, btree_map};
 
+use net::map::ClusterMap;
 use net::peer::repair::{Body, Repair};
 use raft::{Entry, EntryKind, Fetch, FetchId, Index, LogReadError, LogStorage, Nanos, Term};
 use wal::{Checksum, Lsn, Remains, StreamId};
 
 use crate::cluster::{placement, replica_id};
 use crate::convert;
+use crate::core::cluster_state::ClusterState;
 use crate::core::creation::Opening;
+use crate::core::local::{Local, local};
 use crate::core::{Core, Effect, ReplicaId, ReplicaSeed, usize_of};
 
 /// The incarnation in reads of the log for other nodes. No replica has it.
@@ -32,7 +35,7 @@ const PATIENCE: Nanos = Nanos::from_millis(60_000);
 
 /// The replicas of a core that refill their logs, and its reads for those of other nodes.
 #[derive(Default)]
-pub(super) struct Refilling {
+pub(in crate::core) struct Refilling {
     replicas: BTreeMap<u32, Refill>,
     /// By shard: the node that waits for a read, the `next_term` of its request, and the answer if the read fails.
     reading: BTreeMap<u32, (u64, u64, Option<Body>)>,
@@ -55,6 +58,124 @@ struct Refill {
 impl Refilling {
     pub fn is_empty(&self) -> bool {
         self.replicas.is_empty()
+    }
+
+    /// Does what is due for one replica. Returns it when it may start.
+    fn advance(
+        &mut self,
+        shard: u32,
+        is_room_wanted: bool,
+        cluster: &ClusterState,
+        local: &mut Local<'_>,
+    ) -> Option<Refill> {
+        let refill = self.replicas.get_mut(&shard).expect("just listed");
+        if let Some(lsn) = refill.written_at {
+            // Raft takes all of its log for durable.
+            let is_flushed = lsn <= local.log.wal.borrow().flushed_lsn();
+            return if is_flushed { self.replicas.remove(&shard) } else { None };
+        }
+        let Some(request) = refill.request().filter(|_| !refill.gives_up(is_room_wanted, local.now)) else {
+            let stream = StreamId(replica_id::stream_id(shard, refill.seed.generation));
+            // Large entries may leave half of each segment unused.
+            let has_room = local.log.has_room_for(2 * refill.remains.bytes());
+            let mut wal = local.log.wal.borrow_mut();
+            refill.written_at = (has_room && wal.restore(stream, &refill.remains)).then(|| wal.end_lsn());
+            return None;
+        };
+        if local.now >= refill.ask_at {
+            refill.ask_at = local.now.saturating_add(ASK_PAUSE);
+            // The members may have changed since the state machine's position.
+            for node in Vec::from_iter(cluster.peers.nodes()) {
+                send(node, shard, request.clone(), &cluster.map, local);
+            }
+        }
+        None
+    }
+
+    /// Handles a message that [is about a log](is_about_log). Returns true if a running replica has got an entry.
+    pub(in crate::core) fn on_message(
+        &mut self,
+        node: u64,
+        Repair { shard, body, .. }: Repair,
+        map: &ClusterMap,
+        local: &mut Local<'_>,
+    ) -> bool {
+        let refill = self.replicas.get_mut(&shard);
+        let answer = match (body, refill) {
+            (Body::WantedEntry { index, next_term, .. }, Some(Refill { remains, .. })) => {
+                let has_term = |index| remains.entry(index).is_some_and(|entry| entry.term == next_term);
+                let entry = remains.entry(index).filter(|it| has_term(it.index) || has_term(it.index + 1));
+                entry.map(|entry| supply(entry.clone(), next_term))
+            }
+            (Body::WantedEntry { index, next_term, end }, None) => {
+                self.look_up_entry((node, shard), (Index(index), next_term), end, local)
+            }
+            (body, Some(refill)) => {
+                (refill.written_at.is_none() && refill.take(body)).then(|| refill.request()).flatten()
+            }
+            (Body::Entry { index, term, kind, data, .. }, None) => {
+                if let (Some(replica), Ok(kind)) = (local.shards.get_mut(shard), EntryKind::try_from(kind)) {
+                    let checksum = Checksum::of(&data);
+                    replica.fill_gap(&Entry { index: Index(index), term: Term(term), kind, data, checksum });
+                    return true;
+                }
+                None
+            }
+            (_, None) => None,
+        };
+        if let Some(answer) = answer {
+            send(node, shard, answer, map, local);
+        }
+        false
+    }
+
+    /// Returns the answer of a running replica, unless it has none, or must read the disk for it.
+    fn look_up_entry(
+        &mut self,
+        (node, shard): (u64, u32),
+        (low, next_term): (Index, u64),
+        end: (u64, u64),
+        local: &mut Local<'_>,
+    ) -> Option<Body> {
+        let log = local.shards.get(shard)?.log();
+        let has_term = |index| log.term(index) == Ok(Term(next_term));
+        let own_end = (log.term(log.last_index()).ok()?.0, log.last_index().0);
+        let refusal = (own_end >= end).then_some(Body::NewerLog { end: end.1 });
+        let is_kept = (log.first_index()..=log.last_index()).contains(&low);
+        if !(is_kept && (has_term(low) || has_term(low.next()))) {
+            return refusal;
+        }
+        if let Ok(entries) = log.entries(low, low.next(), 0) {
+            return entries.into_iter().next().map(|entry| supply(convert::wal_entry(entry), next_term));
+        }
+        if let btree_map::Entry::Vacant(reading) = self.reading.entry(shard) {
+            let fetch = Fetch { id: FetchId::default(), low, high: low.next(), bytes_max: 0 };
+            let plan = log.plan_read(&fetch)?;
+            reading.insert((node, next_term, refusal));
+            let replica = ReplicaId { shard, incarnation: READER };
+            local.effects.push(Effect::ReadWal { replica, fetch: fetch.id, plan });
+        }
+        None
+    }
+
+    /// Handles the result of a read for [`READER`].
+    pub(in crate::core) fn on_read(
+        &mut self,
+        shard: u32,
+        result: Result<Vec<Entry>, LogReadError>,
+        map: &ClusterMap,
+        local: &mut Local<'_>,
+    ) {
+        let Some((node, next_term, refusal)) = self.reading.remove(&shard) else { return };
+        let answer = match result {
+            Ok(entries) => {
+                entries.into_iter().next().map(|entry| supply(convert::wal_entry(entry), next_term))
+            }
+            Err(_) => refusal,
+        };
+        if let Some(answer) = answer {
+            send(node, shard, answer, map, local);
+        }
     }
 }
 
@@ -129,139 +250,36 @@ impl Core {
         }
     }
 
+    /// Continues the refilling, and starts the replicas whose logs are ready.
     pub(in crate::core) fn tick_refilling(&mut self, is_room_wanted: bool) {
         for shard in Vec::from_iter(self.lost.refilling.replicas.keys().copied()) {
-            let refill = self.lost.refilling.replicas.get_mut(&shard).expect("just listed");
-            if let Some(lsn) = refill.written_at {
-                // Raft takes all of its log for durable.
-                if lsn <= self.log.wal.borrow().flushed_lsn() {
-                    self.start_refilled(shard);
-                }
-                continue;
+            let ready = self.lost.refilling.advance(shard, is_room_wanted, &self.cluster, &mut local!(self));
+            let Some(Refill { id, mut seed, remains, .. }) = ready else { continue };
+            match remains.missing() {
+                None => tracing::info!(shard, "the damaged log of this replica is complete again"),
+                Some((index, _)) => tracing::warn!(
+                    shard,
+                    index,
+                    "no other node has supplied an entry that the log has lost; the replica continues from before the damage"
+                ),
             }
-            let Some(request) = refill.request().filter(|_| !refill.gives_up(is_room_wanted, self.now))
-            else {
-                let stream = StreamId(replica_id::stream_id(shard, refill.seed.generation));
-                // Large entries may leave half of each segment unused.
-                let has_room = self.log.has_room_for(2 * refill.remains.bytes());
-                let mut wal = self.log.wal.borrow_mut();
-                refill.written_at = (has_room && wal.restore(stream, &refill.remains)).then(|| wal.end_lsn());
-                continue;
-            };
-            if self.now >= refill.ask_at {
-                refill.ask_at = self.now.saturating_add(ASK_PAUSE);
-                // The members may have changed since the state machine's position.
-                for node in Vec::from_iter(self.peers.nodes()) {
-                    self.send_about_log(node, shard, request.clone());
-                }
+            self.creation.opened(id);
+            let newer = seed.topology.take();
+            self.start_replica(id, seed).expect("a refilled log continues its state machine");
+            if let Some(topology) = newer {
+                self.cluster.follow_topology(topology, &mut local!(self));
             }
+            self.cluster.shard_reports.begin_replay(&self.shards);
+            self.lost.resolve_log_damage(&self.shards, &self.log);
         }
     }
+}
 
-    fn start_refilled(&mut self, shard: u32) {
-        let Some(Refill { id, mut seed, remains, .. }) = self.lost.refilling.replicas.remove(&shard) else {
-            return;
-        };
-        match remains.missing() {
-            None => tracing::info!(shard, "the damaged log of this replica is complete again"),
-            Some((index, _)) => tracing::warn!(
-                shard,
-                index,
-                "no other node has supplied an entry that the log has lost; the replica continues from before the damage"
-            ),
-        }
-        self.creation.opened(id);
-        let newer = seed.topology.take();
-        self.start_replica(id, seed).expect("a refilled log continues its state machine");
-        if let Some(topology) = newer {
-            self.follow_topology(topology);
-        }
-        self.shard_reports.begin_replay(&self.shards);
-        self.lost.resolve_log_damage(&self.shards, &self.log);
-    }
-
-    /// Handles a message that [is about a log](is_about_log).
-    pub(in crate::core) fn on_log_repair(&mut self, node: u64, Repair { shard, body, .. }: Repair) {
-        let refill = self.lost.refilling.replicas.get_mut(&shard);
-        let answer = match (body, refill) {
-            (Body::WantedEntry { index, next_term, .. }, Some(Refill { remains, .. })) => {
-                let has_term = |index| remains.entry(index).is_some_and(|entry| entry.term == next_term);
-                let entry = remains.entry(index).filter(|it| has_term(it.index) || has_term(it.index + 1));
-                entry.map(|entry| supply(entry.clone(), next_term))
-            }
-            (Body::WantedEntry { index, next_term, end }, None) => {
-                self.look_up_entry((node, shard), (Index(index), next_term), end)
-            }
-            (body, Some(refill)) => {
-                (refill.written_at.is_none() && refill.take(body)).then(|| refill.request()).flatten()
-            }
-            (Body::Entry { index, term, kind, data, .. }, None) => {
-                if let (Some(replica), Ok(kind)) = (self.shards.get_mut(shard), EntryKind::try_from(kind)) {
-                    let checksum = Checksum::of(&data);
-                    replica.fill_gap(&Entry { index: Index(index), term: Term(term), kind, data, checksum });
-                    // A parked replica would only preview the entry.
-                    self.heal(|healer, shards, parts| healer.advance(shard, shards, parts));
-                }
-                None
-            }
-            (_, None) => None,
-        };
-        if let Some(answer) = answer {
-            self.send_about_log(node, shard, answer);
-        }
-    }
-
-    /// Returns the answer of a running replica, unless it has none, or must read the disk for it.
-    fn look_up_entry(
-        &mut self,
-        (node, shard): (u64, u32),
-        (low, next_term): (Index, u64),
-        end: (u64, u64),
-    ) -> Option<Body> {
-        let log = self.shards.get(shard)?.log();
-        let has_term = |index| log.term(index) == Ok(Term(next_term));
-        let own_end = (log.term(log.last_index()).ok()?.0, log.last_index().0);
-        let refusal = (own_end >= end).then_some(Body::NewerLog { end: end.1 });
-        let is_kept = (log.first_index()..=log.last_index()).contains(&low);
-        if !(is_kept && (has_term(low) || has_term(low.next()))) {
-            return refusal;
-        }
-        if let Ok(entries) = log.entries(low, low.next(), 0) {
-            return entries.into_iter().next().map(|entry| supply(convert::wal_entry(entry), next_term));
-        }
-        if let btree_map::Entry::Vacant(reading) = self.lost.refilling.reading.entry(shard) {
-            let fetch = Fetch { id: FetchId::default(), low, high: low.next(), bytes_max: 0 };
-            let plan = log.plan_read(&fetch)?;
-            reading.insert((node, next_term, refusal));
-            let replica = ReplicaId { shard, incarnation: READER };
-            self.effects.push(Effect::ReadWal { replica, fetch: fetch.id, plan });
-        }
-        None
-    }
-
-    /// Handles the result of a read for [`READER`].
-    pub(in crate::core) fn on_wanted_entry_read(
-        &mut self,
-        shard: u32,
-        result: Result<Vec<Entry>, LogReadError>,
-    ) {
-        let Some((node, next_term, refusal)) = self.lost.refilling.reading.remove(&shard) else { return };
-        let answer = match result {
-            Ok(entries) => {
-                entries.into_iter().next().map(|entry| supply(convert::wal_entry(entry), next_term))
-            }
-            Err(_) => refusal,
-        };
-        if let Some(answer) = answer {
-            self.send_about_log(node, shard, answer);
-        }
-    }
-
-    fn send_about_log(&mut self, node: u64, shard: u32, body: Body) {
-        let Some(info) = self.map.node(node).filter(|_| node != self.config.node) else { return };
-        // Entries belong to the group, whichever replica has them.
-        let repair = Box::new(Repair { shard, from: self.config.node, body });
-        let core = placement::core_of(shard, info.cores);
-        self.late_effects.push(Effect::SendRepair { node, core, repair });
-    }
+/// Sends a message about the log of a shard to another node.
+fn send(node: u64, shard: u32, body: Body, map: &ClusterMap, local: &mut Local<'_>) {
+    let Some(info) = map.node(node).filter(|_| node != local.config.node) else { return };
+    // Entries belong to the group, whichever replica has them.
+    let repair = Box::new(Repair { shard, from: local.config.node, body });
+    let core = placement::core_of(shard, info.cores);
+    local.late_effects.push(Effect::SendRepair { node, core, repair });
 }

@@ -31,7 +31,7 @@ impl ShardLocks {
 
     /// Returns those of all replicas of the core's node; those of the siblings as last received.
     pub fn of_node(core: &Core) -> Vec<ShardLocks> {
-        let others = core.siblings.statuses.values().flat_map(|it| it.locks.iter().cloned());
+        let others = core.cluster.siblings.statuses.values().flat_map(|it| it.locks.iter().cloned());
         let mut all = Vec::from_iter(others.chain(ShardLocks::of_core(core)));
         all.sort_unstable_by_key(|it| it.shard);
         all

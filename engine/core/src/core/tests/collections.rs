@@ -210,7 +210,7 @@ fn requests_for_strings_fail_at_a_collection() {
     assert!(is_wrong_type(&cluster.do_at_leader("k", get("k", consistency))));
     let (leader, now) = (cluster.leader_of("k"), cluster.now);
     let core = &mut cluster.node(leader).core;
-    let wall_ms = core.clocks.wall_ms();
+    let wall_ms = core.cluster.clocks.wall_ms();
     assert!(core.read_now(|| (now, wall_ms), shard_of("k"), 0, &get("{k}s", consistency)).is_some());
     assert_eq!(core.read_now(|| (now, wall_ms), shard_of("k"), 0, &get("k", consistency)), None);
     let swap = Mutation::CompareAndSwap { key: bytes("k"), expected: Expected::Value(bytes("v")), new: None };

@@ -8,7 +8,6 @@ use net::resp::Value;
 use super::programs::{WRITE, execute, replies};
 use super::*;
 use crate::cluster::level::FUTURE;
-use crate::core::facts::Facts;
 use crate::core::usize_of;
 use crate::machine::Machine;
 use crate::store::{Applied, MemEngine, StorageEngine, Write, WriteSet};
@@ -42,10 +41,7 @@ fn the_level_rises_when_all_nodes_support_a_higher_one() {
     cluster.node(meta).events.push_back(Event::PeerLost { node: down, is_connected: true });
     cluster.settle();
     let core = &cluster.node(meta).core;
-    assert_eq!(
-        Facts::new(&core.config, &core.map, &core.peers, &core.shard_reports, core.now).levels().len(),
-        3
-    );
+    assert_eq!(core.cluster.facts(&core.config, core.now).levels().len(), 3);
     cluster.cut.push(down);
     cluster.support(3, FUTURE);
     cluster.node(meta).events.push_back(Event::PeerLost { node: down, is_connected: false });

@@ -11,6 +11,7 @@ use super::cluster::{Settings, TICK, core_config};
 use crate::cluster::level::Level;
 use crate::cluster::topology::samples::{founding, node, whats};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, decided};
+use crate::core::local::local;
 use crate::core::{Core, CoreConfig, Effect, Event, MapNews};
 
 /// A message between two nodes.
@@ -79,7 +80,8 @@ impl World {
         }
         let change = Change { epoch: self.topology.map().epoch + 1, what };
         if self.topology.apply(&change).is_ok() {
-            self.cores[0].follow_log(self.topology.map(), &[change]);
+            let core = &mut self.cores[0];
+            core.cluster.follow_log(self.topology.map(), &[change], &mut local!(core));
             self.settle(0);
         }
     }
@@ -126,7 +128,8 @@ impl World {
         self.copies[at] = map;
         self.cores[at].handle(Event::Tick { now: self.now, wall_ms: 1 });
         if at == 0 {
-            self.cores[0].follow_log(self.topology.map(), &[]);
+            let core = &mut self.cores[0];
+            core.cluster.follow_log(self.topology.map(), &[], &mut local!(core));
         }
         self.settle(at);
         for other in (0..3).filter(|other| *other != at) {
@@ -147,7 +150,7 @@ impl World {
             if self.flying.is_empty() {
                 self.pass(TICK);
                 let newest = self.topology.map().epoch;
-                if self.flying.is_empty() && self.cores.iter().all(|core| core.map.epoch == newest) {
+                if self.flying.is_empty() && self.cores.iter().all(|core| core.cluster.map.epoch == newest) {
                     return;
                 }
             }
@@ -155,7 +158,7 @@ impl World {
                 self.deliver(flying);
             }
         }
-        let epochs: Vec<u64> = self.cores.iter().map(|core| core.map.epoch).collect();
+        let epochs: Vec<u64> = self.cores.iter().map(|core| core.cluster.map.epoch).collect();
         panic!("the nodes stay at epochs {epochs:?}, the log is at {}", self.topology.map().epoch);
     }
 
@@ -214,7 +217,7 @@ proptest! {
                 Step::Lose(index) if flying > 0 => drop(world.flying.remove(index.index(flying))),
                 Step::Pass => world.pass(TICK),
                 Step::Restart(at, epoch) => {
-                    let known = world.cores[at].map.epoch;
+                    let known = world.cores[at].cluster.map.epoch;
                     let epoch = 1 + u64::try_from(epoch.index(usize::try_from(known).unwrap())).unwrap();
                     let map = world.topology.at(epoch).unwrap();
                     world.restart(at, map);
@@ -286,7 +289,7 @@ fn changes_that_cannot_be_decoded_or_do_not_apply_are_refused() {
             time_ms: None,
         };
         world.deliver(Flying { from: 1, to: 2, message });
-        assert_eq!(world.cores[1].map.epoch, before);
+        assert_eq!(world.cores[1].cluster.map.epoch, before);
         world.heal();
         assert_eq!(world.received(1), (2, 0, 1));
     }
@@ -360,7 +363,7 @@ fn a_whole_map_from_one_node_needs_confirmation() {
     let report =
         ShardReport { term: 2, index: 1, leader: 1, voters: vec![1, 2, 3], ..ShardReport::default() };
     world.cores[1].handle(Event::Reports(vec![report]));
-    let before = world.cores[1].map.epoch;
+    let before = world.cores[1].cluster.map.epoch;
     let later = ClusterMap { epoch: 1 << 30, ..(**world.topology.map()).clone() };
     let say = |world: &mut World, from, body| {
         let message = GroupMessage { group: 0, from, to: 2, term: 0, body, time_ms: None };
@@ -370,12 +373,15 @@ fn a_whole_map_from_one_node_needs_confirmation() {
     let map = || GroupBody::Map { map: encode_map(&later) };
     say(&mut world, 3, GroupBody::MapEpoch { epoch: 1 << 30, takes_changes: true });
     say(&mut world, 3, map());
-    assert_eq!(world.cores[1].map.epoch, before);
+    assert_eq!(world.cores[1].cluster.map.epoch, before);
     // An invalid map is refused, whichever node confirms it.
     say(&mut world, 1, GroupBody::MapEpoch { epoch: 1 << 30, takes_changes: true });
     let truncated = ClusterMap { nodes: Vec::new(), ..later.clone() };
     say(&mut world, 3, GroupBody::Map { map: encode_map(&truncated) });
-    assert_eq!((world.cores[1].map.epoch, world.cores[1].counters.peer_messages_refused), (before, 1));
+    assert_eq!(
+        (world.cores[1].cluster.map.epoch, world.cores[1].counters.peer_messages_refused),
+        (before, 1)
+    );
     say(&mut world, 3, map());
-    assert_eq!(world.cores[1].map.epoch, 1 << 30, "two nodes have it");
+    assert_eq!(world.cores[1].cluster.map.epoch, 1 << 30, "two nodes have it");
 }

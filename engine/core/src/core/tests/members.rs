@@ -13,6 +13,7 @@ use super::{get, put, value};
 use crate::cluster::level::Level;
 use crate::cluster::replica_id;
 use crate::core::Event;
+use crate::core::local::local;
 
 fn admin(cluster: &mut Cluster, shard: u32, op: AdminOp) -> Result<Answer, Refusal> {
     cluster.do_at_shard(shard, Op::Admin(op))
@@ -117,10 +118,13 @@ fn a_node_wiped_again_before_it_was_rebuilt_is_rebuilt_all_the_same() {
 fn replica_without_members_lists_the_other_placed_nodes() {
     let mut cluster = Cluster::idle(Settings::default());
     let core = &mut cluster.node(2).core;
-    core.shard_reports.reports.clear();
+    core.cluster.shard_reports.reports.clear();
     core.shards.replica_mut(1).members.conf = raft::ConfState::default();
-    core.follow_group(1);
-    assert_eq!(Vec::from_iter(core.map.shards[1].replicas.iter().map(|replica| replica.node)), [1, 3]);
+    core.cluster.follow_group(1, &mut local!(core));
+    assert_eq!(
+        Vec::from_iter(core.cluster.map.shards[1].replicas.iter().map(|replica| replica.node)),
+        [1, 3]
+    );
 }
 
 /// Node 2 has set replicas of these shards aside, which knew these commit indexes.

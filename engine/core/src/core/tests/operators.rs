@@ -125,7 +125,7 @@ fn a_replica_that_does_not_know_its_slots_yet_refuses_and_learns_them_from_the_m
         cluster.answer(other, asked).expect("answered")
     };
     assert!(matches!(read(&mut cluster), Err(Refusal::NotLeader { .. })));
-    let mut map = cluster.node(other).core.map.clone();
+    let mut map = cluster.node(other).core.cluster.map.clone();
     map.epoch += 1_000;
     map.shards[usize_of(shard)].plan.epoch = map.epoch;
     cluster.node(other).events.push_back(Event::Map(MapNews::Whole(Arc::new(map))));

@@ -17,8 +17,16 @@ fn longest_outage_ms(cluster: &mut Cluster, key: &str) -> u64 {
             let has_key = |info: &&net::map::ShardInfo| {
                 info.slots.is_some_and(|it| it.contains(slot_of(key.as_bytes())))
             };
-            let shard =
-                cluster.node(node).core.map.shards.iter().find(has_key).expect("each slot has a shard").id;
+            let shard = cluster
+                .node(node)
+                .core
+                .cluster
+                .map
+                .shards
+                .iter()
+                .find(has_key)
+                .expect("each slot has a shard")
+                .id;
             asked.push((node, cluster.ask_shard(node, put(key, "v"), shard)));
         }
         cluster.pass(50);

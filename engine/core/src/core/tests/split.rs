@@ -23,7 +23,7 @@ const CHILD: u32 = SHARDS + 1;
 /// Gives every node a changed map.
 fn change_map(cluster: &mut Cluster, change: impl Fn(&mut ClusterMap)) {
     for node in &mut cluster.nodes {
-        let mut map = node.core.map.clone();
+        let mut map = node.core.cluster.map.clone();
         // This epoch is higher than any that the controller creates by itself.
         map.epoch += 1_000;
         change(&mut map);

@@ -1,0 +1,62 @@
+//! What a core knows about its cluster: the map, the other nodes and cores, the groups of all shards, and the time.
+//!
+//! These depend on each other. A new map changes the peers and the members of groups, and a report changes the map's
+//! lists of replicas. [`ClusterState`] keeps them in step; its methods lie in the module of their subject.
+
+use net::map::ClusterMap;
+use raft::Nanos;
+
+use super::CoreConfig;
+use super::clocks::Clocks;
+use super::control::Control;
+use super::facts::Facts;
+use super::map_sync::MapSync;
+use super::peers::Peers;
+use super::replica::Clock;
+use super::shard_reports::ShardReports;
+use super::status::Siblings;
+use super::suspicion::Suspicion;
+use crate::cluster::routes::Link;
+use crate::machine::command::compress;
+
+/// The cluster as one core knows it.
+pub(super) struct ClusterState {
+    pub map: ClusterMap,
+    pub map_sync: MapSync,
+    pub control: Control,
+    pub shard_reports: ShardReports,
+    pub peers: Peers,
+    pub suspicion: Suspicion,
+    /// The driver's links to the other nodes, for the status.
+    pub links: Vec<Link>,
+    pub siblings: Siblings,
+    pub clocks: Clocks,
+}
+
+impl ClusterState {
+    pub fn new(map: ClusterMap, config: &CoreConfig) -> ClusterState {
+        ClusterState {
+            map_sync: MapSync::of(&map),
+            control: Control::default(),
+            shard_reports: ShardReports::default(),
+            peers: Peers::new(&map, config.node, config.core, config.cores),
+            suspicion: Suspicion::default(),
+            links: Vec::new(),
+            siblings: Siblings::default(),
+            clocks: Clocks::default(),
+            map,
+        }
+    }
+
+    pub fn facts<'a>(&'a self, config: &'a CoreConfig, now: Nanos) -> Facts<'a> {
+        Facts { config, map: &self.map, peers: &self.peers, reports: &self.shard_reports, now }
+    }
+
+    /// Returns the time and the map epoch of a turn.
+    #[inline]
+    pub fn clock(&self, config: &CoreConfig, now: Nanos) -> Clock {
+        let (epoch, level) = (self.map.epoch, self.map.level);
+        let compresses = config.compresses && compress::is_allowed(level);
+        Clock { now, wall_ms: self.clocks.wall_ms(), epoch, level, compresses }
+    }
+}
