@@ -12,7 +12,7 @@ use net::keys::list::List;
 use net::protocol::{AddedOp, AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
 
 use super::rules::{KeyUse, User};
-use crate::cluster::backup;
+use crate::cluster::backup::{self, wire::Sender};
 use crate::cluster::settings::Assignment;
 use crate::machine::directive;
 use crate::machine::names::{CHANGES, LIST, OVERVIEW};
@@ -264,10 +264,11 @@ impl User {
             Op::Scan { start, .. } if start.starts_with(&LIBRARY_EXPORT) => {
                 self.check("function|dump").and_then(|()| self.check_scan(database, b"", true))
             }
-            Op::Scan { start, .. } if start.starts_with(&[backup::wire::MARKER]) => self.check_backup(),
-            // A load raises the versions of the shard (`Ask::Raise`).
-            Op::Scan { start, .. } if start.starts_with(&[0x42, 5]) => self.check("set"),
-            Op::Scan { keys_only, .. } => self.check_scan(database, b"", !keys_only),
+            Op::Scan { start, keys_only, .. } => match Sender::of_wire(start) {
+                Some(Sender::Backup) => self.check_backup(),
+                Some(Sender::Load) => self.check("set"),
+                None => self.check_scan(database, b"", !keys_only),
+            },
             Op::Count { .. } => self.check("dbsize").and_then(|()| self.check_database(database)),
             Op::Write { mutations, .. } => {
                 mutations.iter().try_for_each(|it| self.check_mutation(it, database))

@@ -17,6 +17,8 @@ use raft::{Checksum, Entry, EntryKind, Index, Term};
 pub const MARKER: u8 = 0x41;
 /// The same for the requests of dumps and loads, which need fewer permissions. From level 9 on.
 const READER_MARKER: u8 = 0x42;
+/// The kind of [`Ask::Raise`].
+const RAISE: u8 = 5;
 /// Limit on a hold, which delays all writes of a shard.
 pub const HOLD_MS_MAX: u64 = 400;
 /// The `after` of a request for no entries.
@@ -60,6 +62,26 @@ pub enum Told {
     },
 }
 
+/// The tool that has sent a scan, if that decides which permission the scan needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sender {
+    /// A backup, which may read all logs and rows.
+    Backup,
+    /// A load, which raises the versions.
+    Load,
+}
+
+impl Sender {
+    /// Looks only at the first bytes of `start`, so that malformed requests need the permission too.
+    pub fn of_wire(start: &[u8]) -> Option<Sender> {
+        match start {
+            [MARKER, ..] => Some(Sender::Backup),
+            [READER_MARKER, RAISE, ..] => Some(Sender::Load),
+            _ => None,
+        }
+    }
+}
+
 impl Ask {
     pub fn op(self, shard: u32) -> Op {
         self.marked(MARKER, shard)
@@ -74,7 +96,7 @@ impl Ask {
         let (kind, numbers) = match self {
             Ask::Hold { ms } => (1, [ms, 0, 0, 0]),
             Ask::Confirm { index } => (2, [index, 0, 0, 0]),
-            Ask::Raise { ms } => (5, [ms, 0, 0, 0]),
+            Ask::Raise { ms } => (RAISE, [ms, 0, 0, 0]),
             Ask::Log { after, stored, owner, restorable_ms } => {
                 (if stored.is_some() { 3 } else { 4 }, [after, stored.unwrap_or(0), owner, restorable_ms])
             }
@@ -97,7 +119,7 @@ impl Ask {
             (3 | 4, [after, stored, owner, restorable_ms]) if marker == MARKER => {
                 Ask::Log { after, stored: (kind == 3).then_some(stored), owner, restorable_ms }
             }
-            (5, [ms, ..]) => Ask::Raise { ms },
+            (RAISE, [ms, ..]) => Ask::Raise { ms },
             _ => return None,
         };
         Some((shard, ask))
