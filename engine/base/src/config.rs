@@ -14,12 +14,10 @@ use toml::de::{DeTable, DeValue};
 
 use crate::width::usize_of;
 
-mod added;
 mod address;
 mod changes;
 mod cluster;
 mod data_dir;
-mod file;
 pub mod own_dir;
 mod sections;
 mod security;
@@ -27,7 +25,6 @@ mod storage;
 mod units;
 mod variables;
 
-pub use added::AddedKeys;
 pub use address::Address;
 pub use changes::{Changes, Origin};
 pub use cluster::{Cluster, ClusterNode};
@@ -51,7 +48,7 @@ const LEASE_REMARK: &str = "raft.lease has no effect and can be removed: a major
 
 /// The whole configuration of one node.
 #[derive(Clone, Debug, Deserialize)]
-#[serde(from = "file::Config")]
+#[serde(deny_unknown_fields)]
 pub struct Config {
     /// Identity, data directory and cores of this node.
     pub node: Node,
@@ -60,22 +57,31 @@ pub struct Config {
     /// The cluster of this node.
     pub cluster: Cluster,
     /// Access to the ports.
+    #[serde(default)]
     pub security: Security,
     /// The Redis protocol.
+    #[serde(default)]
     pub resp: Resp,
     /// Raft timing and flow control.
+    #[serde(default)]
     pub raft: RaftSection,
     /// The write-ahead log of each core.
+    #[serde(default)]
     pub wal: WalSection,
     /// The storage engine of the state machine.
+    #[serde(default)]
     pub storage: Storage,
     /// Snapshots of the state machine, and their transfer.
+    #[serde(default)]
     pub snapshot: Snapshot,
     /// Limits on sizes and queues.
+    #[serde(default)]
     pub limits: Limits,
     /// Logging.
+    #[serde(default)]
     pub log: Log,
-    /// The file of the configuration, and the keys of [`Config::added`].
+    /// The file of the configuration.
+    #[serde(skip)]
     pub origin: Origin,
 }
 
@@ -140,6 +146,11 @@ impl Config {
         Ok(config)
     }
 
+    /// Returns the `[listen]` section, for the test of recorded releases.
+    pub fn added(&self) -> &Listen {
+        &self.listen
+    }
+
     /// Returns what the operator should change in the file, although the node can run with it.
     pub fn remarks(&self) -> &[String] {
         &self.origin.remarks
@@ -158,8 +169,7 @@ impl Config {
         config.cluster.nodes.sort_by_key(|node| node.id);
         config.cluster.nodes.iter_mut().for_each(ClusterNode::trim);
         let Security { ca_file, certificate_file, key_file, secret_file, .. } = &mut config.security;
-        let files =
-            [ca_file, certificate_file, key_file, secret_file, &mut config.origin.added.password_file];
+        let files = [ca_file, certificate_file, key_file, secret_file, &mut config.resp.password_file];
         for file in files.into_iter().flatten() {
             if let Some(moved) = own_dir::follow(text, path, file).filter(|moved| moved.exists()) {
                 *file = moved;
@@ -169,13 +179,13 @@ impl Config {
         config.read_password(dir)?;
         config.validate()?;
         let node = config.this_node().clone();
-        config.security.load(dir, &node, &config.origin.added.node_names)?;
+        config.security.load(dir, &node)?;
         Ok(config)
     }
 
     fn read_password(&mut self, dir: &Path) -> Result<(), ConfigError> {
         const KEY: &str = "resp.password_file";
-        let Some(file) = &self.origin.added.password_file else { return Ok(()) };
+        let Some(file) = &self.resp.password_file else { return Ok(()) };
         if self.resp.password.reveal().is_some() {
             return invalid(KEY, "resp.password is set too; remove one of them");
         }
@@ -234,7 +244,8 @@ impl Config {
         self.wal.validate()?;
         self.storage.validate()?;
         self.limits.validate()?;
-        self.added().validate(&self.listen, &self.limits)?;
+        self.listen.validate()?;
+        self.resp.validate()?;
         self.snapshot.validate()?;
         let Some(this) = self.cluster.node(self.node.id) else {
             return invalid(

@@ -387,13 +387,13 @@ fn open_shared(config: &Config, files: Option<&Division>) -> Result<Option<Rocks
         ..RocksConfig::default()
     };
     let values = ValuesConfig {
-        space_percent: config.added().space_percent,
+        space_percent: config.storage.space_percent,
         segment_bytes: config.wal.segment_bytes,
-        logged_bytes: usize_of(config.added().replay_bytes.saturating_mul(u64::from(config.cores()))),
+        logged_bytes: usize_of(config.storage.replay_bytes.saturating_mul(u64::from(config.cores()))),
         open_files_max: files.map_or(ValuesConfig::default().open_files_max, |files| files.value_files),
     };
     let shared = RocksShared::with_threads(rocks, values, config.store_threads());
-    shared.iter().for_each(|shared| shared.set_scrub_interval_s(config.added().scrub_interval_s));
+    shared.iter().for_each(|shared| shared.set_scrub_interval_s(config.storage.scrub_interval_s));
     shared.map(Some).map_err(|error| ServeError::Store { shard: META_SHARD, detail: error.to_string() })
 }
 
@@ -559,8 +559,8 @@ impl CoreSetup {
             reads_bytes_max: (limits.inflight_bytes_max / shards).max(READS_BYTES_MIN),
             tuning: driver::tuning(&self.config),
             wal_retain_bytes: self.config.wal.retain_bytes,
-            replay_bytes: if self.shared.is_some() { self.config.added().replay_bytes } else { u64::MAX },
-            compresses: self.config.added().compression,
+            replay_bytes: if self.shared.is_some() { self.config.storage.replay_bytes } else { u64::MAX },
+            compresses: self.config.storage.compression,
             log_bytes_max: raft.log_bytes_max,
             snapshots_sending_max: usize_of(self.config.snapshot.concurrent_max),
             hibernate: raft.hibernate,

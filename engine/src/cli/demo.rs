@@ -195,7 +195,7 @@ fn check_one_shard_port(config: &mut Config) {
     let is_used = |address: &mut Address| {
         TcpListener::bind(address.to_string()).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
     };
-    if let Some(address) = config.added_mut().resp_one_shard.take_if(is_used) {
+    if let Some(address) = config.listen.resp_one_shard.take_if(is_used) {
         say(&format!(
             "Another process listens on {address}, so node {} has no one-shard port.",
             config.node.id

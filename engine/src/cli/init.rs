@@ -188,7 +188,7 @@ mod tests {
         assert_eq!((made.node.id, made.node.cores, made.cluster.shards), (2, 4, 64));
         assert_eq!(made.listen.binary.to_string(), "0.0.0.0:7000");
         assert_eq!(made.listen.peer.to_string(), "0.0.0.0:7010");
-        assert_eq!(made.added().resp_one_shard.as_ref().unwrap().to_string(), "0.0.0.0:62740");
+        assert_eq!(made.listen.resp_one_shard.as_ref().unwrap().to_string(), "0.0.0.0:62740");
         let addresses: Vec<_> = made.cluster.nodes.iter().map(|node| node.binary.as_str()).collect();
         assert_eq!(addresses, ["10.0.0.1:7051", "10.0.0.2:7000"]);
         let text = text(&all).unwrap();
@@ -211,7 +211,7 @@ mod tests {
     fn one_shard_port_yields_to_the_ports_of_other_nodes() {
         let port = |second: &str| {
             let made = config(&["--id", "2", "--node", "1=10.0.0.1:6051", "--node", second]);
-            made.added().resp_one_shard.as_ref().map(Address::port)
+            made.listen.resp_one_shard.as_ref().map(Address::port)
         };
         assert_eq!((port("2=10.0.0.1"), port("2=10.0.0.2")), (None, Some(62791)));
     }

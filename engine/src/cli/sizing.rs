@@ -168,7 +168,7 @@ pub fn size_joining(base: &Config, request: &Request) -> Sizing {
 fn finish(mut config: Config, request: &Request, why_cores: &str, why_shards: Option<&str>) -> Sizing {
     let cores = config.node.cores;
     let (pin, why_pin) = choose_pin(&config, request);
-    config.added_mut().pin = pin;
+    config.node.pin = pin;
     let shards = why_shards.map_or(KEPT_SHARDS.to_owned(), |why| format!("{}: {why}", config.cluster.shards));
     let (config, mut why_memory) = fit_memory(config, request);
     if let Some((given, usable)) = request.memory_bytes.zip(request.machine.and_then(|it| it.memory_bytes))
@@ -336,7 +336,7 @@ fn fit_memory(mut config: Config, request: &Request) -> (Config, String) {
         // The write buffer counts several times. With a smaller one, a node with four peers fits into 1 GiB too.
         let mut least = shrunk(&config, 1);
         least.storage.write_buffer_bytes = least.storage.write_buffer_bytes / 8 * 5;
-        least.added_mut().replay_bytes = least.added().replay_bytes / 8 * 5;
+        least.storage.replay_bytes = least.storage.replay_bytes / 8 * 5;
         return match (1..PARTS).rev().map(|parts| shrunk(&config, parts)).chain([least.clone()]).find(fits) {
             Some(config) => (config, format!("caches, queues and connections are reduced to fit {there}")),
             None => (
@@ -371,8 +371,8 @@ fn shrunk(config: &Config, parts: u64) -> Config {
     shrink(&mut config.storage.cache_bytes);
     shrink(&mut config.storage.write_buffer_bytes);
     shrink(&mut config.wal.cache_bytes);
-    shrink(&mut config.added_mut().replay_bytes);
-    shrink(&mut config.added_mut().client_bytes_max);
+    shrink(&mut config.storage.replay_bytes);
+    shrink(&mut config.limits.client_bytes_max);
     let limits = &mut config.limits;
     for bytes in [&mut limits.inflight_bytes_max, &mut limits.peer_bytes_max] {
         *bytes = (*bytes / PARTS * parts).max(QUEUE_BYTES_MIN);
@@ -391,18 +391,17 @@ impl Sizing {
     /// Writes the sizes into a configuration.
     pub fn fill(&self, document: &mut DocumentMut) {
         let Config { node, cluster, storage, wal, limits, .. } = &self.config;
-        let added = self.config.added();
         set_cores(document, node.cores);
-        set(document, "node", "pin", added.pin);
+        set(document, "node", "pin", node.pin);
         for (section, key, number) in [
             ("cluster", "shards", u64::from(cluster.shards)),
             ("wal", "cache_bytes", wal.cache_bytes),
             ("storage", "cache_bytes", storage.cache_bytes),
             ("storage", "write_buffer_bytes", storage.write_buffer_bytes),
-            ("storage", "replay_bytes", added.replay_bytes),
+            ("storage", "replay_bytes", storage.replay_bytes),
             ("storage", "background_threads", u64::from(storage.background_threads)),
             ("limits", "inflight_bytes_max", limits.inflight_bytes_max),
-            ("limits", "client_bytes_max", added.client_bytes_max),
+            ("limits", "client_bytes_max", limits.client_bytes_max),
             ("limits", "peer_bytes_max", limits.peer_bytes_max),
             ("limits", "connections_max", u64_of(limits.connections_max)),
         ] {

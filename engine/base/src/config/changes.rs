@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use toml::{Table, Value};
 
-use super::{AddedKeys, Config, Snapshot};
+use super::{Config, Snapshot};
 
 /// Keys that take effect when the configuration is reloaded; all others need a restart.
 const LIVE: &[&str] = &[
@@ -30,12 +30,11 @@ pub struct Origin {
     pub path: PathBuf,
     pub(super) table: Table,
     pub(super) remarks: Vec<String>,
-    pub(super) added: AddedKeys,
 }
 
 impl fmt::Debug for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Origin").field("path", &self.path).field("added", &self.added).finish_non_exhaustive()
+        f.debug_struct("Origin").field("path", &self.path).finish_non_exhaustive()
     }
 }
 

@@ -28,6 +28,9 @@ pub struct Node {
     /// that load balancers switch to other nodes.
     #[serde(default, deserialize_with = "units::ms")]
     pub drain_ms: u64,
+    /// True if the node pins its executors where it has its CPUs to itself.
+    #[serde(default)]
+    pub pin: bool,
 }
 
 impl Node {
@@ -69,16 +72,64 @@ pub struct Listen {
     pub resp_cluster: Option<Address>,
     /// Address of the HTTP interface and the status page; disabled if absent.
     pub http: Option<Address>,
+    /// Address for Redis clients of the databases that are in one shard each; disabled if absent.
+    pub resp_one_shard: Option<Address>,
+}
+
+impl Listen {
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        // Clients must be able to tell this port from the plain one by its number: the two have different keys.
+        let is_distinct =
+            |own: &Address| own.port() != 0 && self.resp.as_ref().is_none_or(|it| it.port() != own.port());
+        require(
+            self.resp_one_shard.as_ref().is_none_or(is_distinct),
+            "listen.resp_one_shard",
+            "give a port other than 0 and that of listen.resp",
+        )
+    }
 }
 
 /// `[resp]`: the Redis protocol.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Resp {
     /// Password for AUTH; empty if none is required.
     pub password: Password,
     /// Allows the command DEBUG, which is meant for tests.
     pub debug_commands: bool,
+    /// A file with the password, which is read into `password`.
+    pub(super) password_file: Option<PathBuf>,
+    /// The name of the master for the clients of Redis Sentinel.
+    pub sentinel_name: String,
+    /// Only checked: the shipped files of earlier releases have it as `false`.
+    #[serde(rename = "split_transactions", deserialize_with = "without_splitting")]
+    _split_transactions: (),
+}
+
+fn without_splitting<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
+    const WHY: &str =
+        "resp.split_transactions no longer exists, because every transaction is atomic; remove this key";
+    if bool::deserialize(deserializer)? { Err(serde::de::Error::custom(WHY)) } else { Ok(()) }
+}
+
+impl Default for Resp {
+    fn default() -> Self {
+        Self {
+            password: Password::default(),
+            debug_commands: false,
+            password_file: None,
+            sentinel_name: "mymaster".to_owned(),
+            _split_transactions: (),
+        }
+    }
+}
+
+impl Resp {
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        let is_word =
+            !self.sentinel_name.is_empty() && self.sentinel_name.bytes().all(|it| it.is_ascii_graphic());
+        require(is_word, "resp.sentinel_name", "give a name of ASCII characters without spaces")
+    }
 }
 
 /// A password. It is never shown.
@@ -322,7 +373,7 @@ impl Snapshot {
 }
 
 /// `[limits]`: limits on sizes and queues. A request that exceeds a size limit is refused as too large; one
-/// that exceeds a queue limit, as busy. Further keys are in [`AddedKeys`](super::AddedKeys).
+/// that exceeds a queue limit, as busy.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
@@ -346,6 +397,10 @@ pub struct Limits {
     /// Time after which the server answers a waiting request with a timeout.
     #[serde(deserialize_with = "units::ms")]
     pub request_timeout_ms: u64,
+    /// Maximum bytes of unread replies and unfinished requests, over all client connections of the node. Beyond this
+    /// limit, the connections that hold most are closed.
+    #[serde(deserialize_with = "units::bytes")]
+    pub client_bytes_max: u64,
 }
 
 impl Default for Limits {
@@ -358,6 +413,7 @@ impl Default for Limits {
             peer_bytes_max: 64 * MIB,
             connections_max: 20_000,
             request_timeout_ms: 5_000,
+            client_bytes_max: 512 * MIB,
         }
     }
 }
@@ -385,6 +441,11 @@ impl Limits {
             self.connections_max >= 1 && self.request_timeout_ms >= 1,
             "limits.connections_max",
             "connections_max and request_timeout_ms must be at least 1",
+        )?;
+        require(
+            self.client_bytes_max >= (4 * self.value_bytes_max).max(16 * MIB),
+            "limits.client_bytes_max",
+            "must be at least 16 MiB, and four times limits.value_bytes_max",
         )
     }
 }

@@ -25,6 +25,8 @@ pub struct Security {
     pub key_file: Option<PathBuf>,
     /// The cluster secret, with which nodes without TLS authenticate each other.
     pub secret_file: Option<PathBuf>,
+    /// Entries `ID=NAME`. A certificate with that alternative name belongs to the node.
+    pub node_names: Vec<String>,
     /// The contents of these files.
     #[serde(skip)]
     pub credentials: Credentials,
@@ -61,13 +63,8 @@ impl Security {
     }
 
     /// Reads the credentials of `node`. Relative paths begin at `dir`, so that a node's directory can be copied anywhere.
-    pub(super) fn load(
-        &mut self,
-        dir: &Path,
-        node: &ClusterNode,
-        names: &[String],
-    ) -> Result<(), ConfigError> {
-        let names = node_names(names).or_else(|why| invalid("security.node_names", why))?;
+    pub(super) fn load(&mut self, dir: &Path, node: &ClusterNode) -> Result<(), ConfigError> {
+        let names = node_names(&self.node_names).or_else(|why| invalid("security.node_names", why))?;
         let mut files =
             [&mut self.ca_file, &mut self.certificate_file, &mut self.key_file, &mut self.secret_file];
         for file in files.iter_mut().filter_map(|file| file.as_mut()) {

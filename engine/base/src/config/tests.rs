@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::{AddedKeys, Address, Config, ConfigError};
+use super::{Address, Config, ConfigError};
 
 const EXAMPLE: &str = include_str!("../../../../ringkv.toml");
 
@@ -41,9 +41,7 @@ fn the_example_shows_the_defaults() {
     assert_eq!(format!("{:?}", example.log), format!("{:?}", smallest.log));
     assert_eq!(format!("{:?}", example.resp), format!("{:?}", smallest.resp));
     assert_eq!(format!("{:?}", example.security), format!("{:?}", smallest.security));
-    // Ports have no default.
-    let added = AddedKeys { resp_one_shard: None, ..example.added().clone() };
-    assert_eq!(format!("{added:?}"), format!("{:?}", smallest.added()));
+    assert_eq!(example.node.pin, smallest.node.pin);
     assert_eq!(example.cluster.shards, smallest.cluster.shards);
     let elastic = |config: &Config| (config.cluster.replace_after_s, config.cluster.moves_max);
     assert_eq!(elastic(&example), elastic(&smallest));
@@ -64,14 +62,14 @@ fn the_example_names_every_key() {
         format!("{:?}", smallest.log),
         format!("{:?}", smallest.resp),
         format!("{:?}", smallest.security),
-        format!("{:?}", smallest.added()),
     ];
     for section in &sections {
         // The credentials are not a key, but the contents of the files.
         let section = section.split_once("credentials: ").map_or(section.as_str(), |(keys, _)| keys);
         let fields = section.split(['{', ',', '}']).filter_map(|part| part.split_once(": "));
-        // Only files of earlier releases have `lease`.
-        for key in fields.map(|(key, _)| key.trim()).filter(|key| *key != "lease") {
+        // Only files of earlier releases have these two.
+        let is_retired = |key: &str| ["lease", "_split_transactions"].contains(&key);
+        for key in fields.map(|(key, _)| key.trim()).filter(|key| !is_retired(key)) {
             assert!(
                 EXAMPLE.lines().any(|line| line.trim_start_matches("# ").starts_with(&format!("{key} = "))),
                 "{key} is not in ringkv.toml"
@@ -96,22 +94,25 @@ fn an_unknown_key_is_named_with_its_place() {
 }
 
 #[test]
-fn added_keys_are_read_from_their_sections() {
+fn keys_are_read_from_their_sections() {
     let text = format!(
         "{SMALLEST}[storage]\nreplay_bytes = 2000000\nspace_percent = 150\ncompression = false\ncache_bytes = 7\n\
          [limits]\nclient_bytes_max = 40000000\n"
     );
     for config in [parse(&text).unwrap(), toml::from_str(&text).unwrap()] {
-        let added = config.added();
-        assert_eq!((added.replay_bytes, added.space_percent, added.compression), (2_000_000, 150, false));
-        assert_eq!((added.client_bytes_max, config.storage.cache_bytes), (40_000_000, 7));
+        let Config { storage, limits, .. } = config;
+        assert_eq!(
+            (storage.replay_bytes, storage.space_percent, storage.compression),
+            (2_000_000, 150, false)
+        );
+        assert_eq!((limits.client_bytes_max, storage.cache_bytes), (40_000_000, 7));
     }
     let changes = parse(SMALLEST).unwrap().changes(&parse(&text).unwrap());
     assert!(changes.restart.iter().any(|key| key == "storage.compression"), "{changes:?}");
 }
 
 #[test]
-fn errors_in_a_section_with_added_keys_have_their_place_and_all_keys() {
+fn errors_in_a_section_have_their_place_and_all_keys() {
     let cases = [
         ("[storage]\nclient_bytes_max = 1", ["line 15, column 1\n", "`cache_bytes`", "`replay_bytes`"]),
         ("[limits]\ncompression = true", ["line 15, column 1\n", "`key_bytes_max`", "`client_bytes_max`"]),

@@ -17,7 +17,7 @@ pub(super) fn check(
     is_set: impl Fn(&str) -> bool,
 ) -> Result<Vec<String>, ConfigError> {
     let password = config.resp.password.reveal();
-    if let Some(text) = password.filter(|_| config.added().password_file.is_none())
+    if let Some(text) = password.filter(|_| config.resp.password_file.is_none())
         && let Some(name) = variable(text)
         // `$NAME` may well be a password, and the clients of a running node may use any text.
         && !has_data

@@ -453,7 +453,7 @@ fn ports(config: &Config) -> Vec<Finding> {
         ("peer", Some(&listen.peer)),
         ("resp", listen.resp.as_ref()),
         ("resp_cluster", listen.resp_cluster.as_ref()),
-        ("resp_one_shard", config.added().resp_one_shard.as_ref()),
+        ("resp_one_shard", listen.resp_one_shard.as_ref()),
         ("http", listen.http.as_ref()),
     ];
     let (mut findings, mut open, mut in_use) = (Vec::new(), Vec::new(), Vec::new());

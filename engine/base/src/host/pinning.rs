@@ -115,7 +115,7 @@ fn choose_here(config: &Config, claimed: Vec<usize>) -> Choice {
     if !config.node.cpus.is_empty() {
         return Choice::Listed(config.node.cpus.clone());
     }
-    if !config.added().pin {
+    if !config.node.pin {
         return Choice::Unpinned(Unpinned::NotAsked);
     }
     let locate = |id| read_cpu(Path::new(CPUS), id);

@@ -241,7 +241,7 @@ impl Space {
     /// to a snapshot, unless that could not fit anyway.
     pub fn history_bytes_max(&self, config: &Config, wanted_bytes: u64) -> u64 {
         let room = self.room_bytes().min(self.log_free_bytes().saturating_sub(self.free_bytes_min()));
-        let percent = config.added().history_percent;
+        let percent = config.storage.history_percent;
         let share = |room: u64| (room / (100 - percent.min(99))).saturating_mul(percent);
         let could_fit = wanted_bytes <= room.saturating_add(share(room));
         share(if could_fit { room.saturating_sub(wanted_bytes) } else { room }) / u64::from(config.cores())

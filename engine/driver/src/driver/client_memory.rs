@@ -154,7 +154,7 @@ pub struct Budget {
 
 impl Budget {
     pub fn new(node: &NodeState, config: &Config) -> Budget {
-        Budget { memory: node.client_memory.clone(), bytes_max: usize_of(config.added().client_bytes_max) }
+        Budget { memory: node.client_memory.clone(), bytes_max: usize_of(config.limits.client_bytes_max) }
     }
 
     /// Returns the limit on a frame that a connection can hold without being closed.

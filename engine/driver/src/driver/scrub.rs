@@ -67,7 +67,7 @@ impl Driver {
 
     /// Returns the number of the current half of the interval.
     fn scrub_period(&self) -> Option<u64> {
-        let half_s = self.config.added().scrub_interval_s.div_ceil(2);
+        let half_s = self.config.storage.scrub_interval_s.div_ceil(2);
         let phase = (self.config.node.id % PHASES * 23 + u64::from(self.mesh.core)) % PHASES;
         let now_s = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
         (now_s + half_s / PHASES * phase).checked_div(half_s)
@@ -82,7 +82,7 @@ impl Driver {
     /// Pauses after a read, so that `all_bytes` take a quarter of the interval. For an operator, the pause is as long as the read.
     async fn pause_scrub(&self, begun: Instant, bytes: u64, all_bytes: u64) {
         self.mesh.node.scrubs.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let quarter_s = (self.config.added().scrub_interval_s / 4).max(1);
+        let quarter_s = (self.config.storage.scrub_interval_s / 4).max(1);
         let bytes_per_s = (all_bytes / quarter_s).max(BYTES_PER_S_MIN);
         let due = begun + Duration::from_millis(bytes * 1000 / bytes_per_s);
         glommio::timer::sleep(READ_REST.after(begun.elapsed())).await;

@@ -63,7 +63,7 @@ impl Frontends {
         drop(self.sockets.early);
         for (service, listener) in self.sockets.all {
             if service == Service::Redis(Port::OneShard)
-                && let Some(address) = &serving.gateway.config().added().resp_one_shard
+                && let Some(address) = &serving.gateway.config().listen.resp_one_shard
             {
                 serving.registry.open_one_shard(address);
             }

@@ -73,7 +73,7 @@ pub(super) fn refuse_clients(
 /// Binds the one-shard port, unless it is in use. `init`, `serve --data` and `demo` open it without being asked, so a
 /// process that has always used its number must not keep the node from starting.
 fn bind_one_shard(config: &Config) -> Result<Vec<TcpListener>, ServeError> {
-    let Some(address) = &config.added().resp_one_shard else { return Ok(Vec::new()) };
+    let Some(address) = &config.listen.resp_one_shard else { return Ok(Vec::new()) };
     match bind(address, "listen.resp_one_shard") {
         Err(ServeError::Listen { source, .. }) if source.kind() == io::ErrorKind::AddrInUse => {
             tracing::warn!(
@@ -187,10 +187,7 @@ fn with_full_backlog(listener: TcpListener) -> io::Result<TcpListener> {
 /// Returns the listen addresses of the optional protocols.
 pub(super) fn others_of(config: &Config) -> Vec<&Address> {
     let listen = &config.listen;
-    [&listen.resp, &listen.resp_cluster, &config.added().resp_one_shard, &listen.http]
-        .into_iter()
-        .flatten()
-        .collect()
+    [&listen.resp, &listen.resp_cluster, &listen.resp_one_shard, &listen.http].into_iter().flatten().collect()
 }
 
 /// Says which URL each kind of client needs.
@@ -198,7 +195,7 @@ pub(super) fn uses_of(config: &Config) -> impl Iterator<Item = String> {
     let (listen, tls) = (&config.listen, if config.security.credentials.tls.is_some() { "s" } else { "" });
     let uses = [
         (
-            &config.added().resp_one_shard,
+            &config.listen.resp_one_shard,
             "redis",
             "Redis applications with scripts, queues or locks (one-shard port, separate keys)",
         ),

@@ -35,7 +35,7 @@ pub fn text(nodes: &[(&Config, u32)], keeps_data: bool, has_other_cluster: bool)
             pid.to_string(),
         ]));
     }
-    let one_shard = nodes.iter().filter_map(|(config, _)| config.added().resp_one_shard.as_ref());
+    let one_shard = nodes.iter().filter_map(|(config, _)| config.listen.resp_one_shard.as_ref());
     let urls: Vec<String> = one_shard.map(|address| format!("redis://{address}")).collect();
     if !urls.is_empty() {
         lines.push(format!(

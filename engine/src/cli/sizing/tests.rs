@@ -70,20 +70,17 @@ fn nodes_on_one_host_divide_it() {
 
 #[test]
 fn only_a_node_with_its_own_host_asks_for_pinning() {
-    let pins = |nodes, request| sized(nodes, request).0.added().pin;
+    let pins = |nodes, request| sized(nodes, request).0.node.pin;
     let alone = on(8, 16 * GIB);
     assert!(pins(1, alone) && !pins(1, Request { machine: None, ..alone }));
     let container = alone.machine.map(|machine| Machine { is_container: true, ..machine });
     assert!(!pins(1, Request { machine: container, ..alone }));
-    assert!(sized_by(size_joining, 1, alone).0.added().pin);
+    assert!(sized_by(size_joining, 1, alone).0.node.pin);
     assert!(!pins(3, alone) && !pins(1, Request { sharers: 2, ..alone }));
     assert!(!pins(1, Request { no_pin: true, ..alone }));
     assert!(pins(1, Request { cores: Some(8), ..alone }));
     let (config, report) = sized(1, Request { cores: Some(9), ..alone });
-    assert!(
-        !config.added().pin && report.contains("pin     false: there are more cores than CPUs"),
-        "{report}"
-    );
+    assert!(!config.node.pin && report.contains("pin     false: there are more cores than CPUs"), "{report}");
 }
 
 #[test]
@@ -214,7 +211,7 @@ fn every_node_fits_its_memory() {
             assert!((memory_bytes / 8 * 5..=memory_bytes).contains(&needed), "{memory_bytes}: {report}");
             let storage = &config.storage;
             assert!(
-                storage.write_buffer_bytes > u64::from(config.cores()) * config.added().replay_bytes,
+                storage.write_buffer_bytes > u64::from(config.cores()) * config.storage.replay_bytes,
                 "{report}"
             );
         }

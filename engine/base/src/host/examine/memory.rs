@@ -35,12 +35,12 @@ impl Config {
     /// must hold two values.
     pub fn command_memory_bytes(&self) -> usize {
         let least = usize_of(8 * self.limits.value_bytes_max.max(8 * MIB)).div_ceil(STEP_BYTES);
-        (usize_of(self.added().client_bytes_max) / STEP_BYTES).max(least).min(STEPS_MAX) * STEP_BYTES
+        (usize_of(self.limits.client_bytes_max) / STEP_BYTES).max(least).min(STEPS_MAX) * STEP_BYTES
     }
 
     /// Returns the limit on the memory for the keys that Redis clients cache.
     pub fn tracking_bytes_max(&self) -> u64 {
-        self.added().client_bytes_max / 16
+        self.limits.client_bytes_max / 16
     }
 
     /// Returns the limit on the memory of one running script. It shrinks with the queues of a small node.
@@ -112,7 +112,7 @@ impl Needs {
 fn client_bytes(config: &Config) -> u64 {
     let connections = u64_of(config.limits.connections_max).saturating_mul(CONNECTION_BYTES);
     // The allocator rounds sizes up by as much as a quarter. With `ALLOCATOR_PART`, this fifth makes over a third.
-    let counted = config.added().client_bytes_max;
+    let counted = config.limits.client_bytes_max;
     let counted = counted.saturating_add(counted / 5).saturating_add(config.tracking_bytes_max());
     counted.saturating_add(connections).saturating_add(in_transit_bytes(config))
 }
@@ -247,8 +247,7 @@ mod tests {
         for (client, value, expected) in
             [(32, 8, 64), (32, 1, 64), (300, 8, 288), (256, 64, 512), (9000, 8, 992)]
         {
-            (config.added_mut().client_bytes_max, config.limits.value_bytes_max) =
-                (client * MIB, value * MIB);
+            (config.limits.client_bytes_max, config.limits.value_bytes_max) = (client * MIB, value * MIB);
             assert_eq!(u64_of(config.command_memory_bytes()), expected * MIB);
             assert!(command_bytes(&config) > expected * MIB);
         }

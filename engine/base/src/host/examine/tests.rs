@@ -8,7 +8,7 @@ fn config(folder: &Path) -> Config {
     // With port 0 the system picks a free port.
     (listen.binary, listen.peer) = ("127.0.0.1:0".parse().unwrap(), "127.0.0.1:0".parse().unwrap());
     (listen.resp, listen.resp_cluster, listen.http) = (None, None, None);
-    config.added_mut().resp_one_shard = None;
+    config.listen.resp_one_shard = None;
     config
 }
 

@@ -96,9 +96,9 @@ impl Sentinel {
         let listed = entry.and_then(|it| host_and_port(it.resp.as_deref()?));
         let listed = listed.map(|(host, port)| (host.to_owned(), port));
         self.settings.get_or_init(|| Settings {
-            name: config.added().sentinel_name.clone(),
+            name: config.resp.sentinel_name.clone(),
             plain: listed.or_else(|| config.listen.resp.as_ref().map(endpoint)),
-            one_shard: config.added().resp_one_shard.as_ref().map(endpoint),
+            one_shard: config.listen.resp_one_shard.as_ref().map(endpoint),
         });
     }
 

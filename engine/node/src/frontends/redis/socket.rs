@@ -177,7 +177,7 @@ impl Node for RedisServer {
     }
 
     fn client_bytes_max(&self) -> usize {
-        usize_of(self.gateway.config().added().client_bytes_max)
+        usize_of(self.gateway.config().limits.client_bytes_max)
     }
 
     fn registry(&self) -> &Registry {

@@ -31,7 +31,7 @@ impl Database<'_> {
     pub fn hint(self) -> Option<&'static str> {
         let has_twin = self.space == Space::Sharded
             && self.namespace < net::protocol::NAMESPACES
-            && self.gateway.config().added().resp_one_shard.is_some();
+            && self.gateway.config().listen.resp_one_shard.is_some();
         has_twin.then_some("the keys of the one-shard Redis port are separate, and need one_shard=true")
     }
 
