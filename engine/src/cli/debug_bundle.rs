@@ -138,7 +138,7 @@ async fn collect(access: ClientConfig, listed: Vec<NodeInfo>, interval: Duration
 
 /// The users' rules contain password hashes and key patterns.
 fn without_users(map: ClusterMap) -> ClusterMap {
-    ClusterMap { users: Default::default(), ..map }
+    ClusterMap { users: Default::default(), settings: Default::default(), ..map }
 }
 
 /// Returns the moves and silent nodes, as the leader of the meta shard sees them.
