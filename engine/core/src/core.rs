@@ -104,6 +104,7 @@ pub use status::{CoreStatus, Counters, ShardLoad, ShardLocks};
 pub use throttle::{Cause, Pressure, compaction_pressure, wait_max};
 
 use crate::cluster::level::Level;
+use crate::cluster::placement::core_of;
 use crate::cluster::replica_id::FOUNDING;
 
 use crate::config::Protection;
@@ -165,6 +166,11 @@ impl CoreConfig {
     /// to there can continue from it for a while.
     fn log_bytes_kept(&self) -> u64 {
         self.log_bytes_max / 2
+    }
+
+    /// True if the node's replica of a shard belongs on this core.
+    fn hosts(&self, shard: u32) -> bool {
+        core_of(shard, self.cores) == self.core
     }
 
     /// Returns the time limit of a request that arrives now.
@@ -249,6 +255,7 @@ impl Core {
         seeds: Vec<ReplicaSeed>,
         seed: u64,
     ) -> Result<Core, raft::ConfigError> {
+        assert!(config.core < config.cores, "a core is one of its node's cores");
         let log = Log::new(wal);
         let mut core = Core {
             bundles: bundles::Bundles::default(),

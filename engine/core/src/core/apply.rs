@@ -96,6 +96,22 @@ impl Lane {
         self.queued_bytes < GATHERED_BYTES_MAX.min(config.inflight_bytes_max / GATHERED_PART)
             && shards.hosted().any(|replica| replica.raft.last_index() > replica.raft.committed())
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, shards: &Shards) {
+        assert!(
+            self.tasks.is_sorted_by_key(|task| (task.begun, task.number)),
+            "the oldest task is the first"
+        );
+        assert!(self.tasks.iter().all(|task| task.batches > 0), "a task ends with its last batch");
+        let busy = shards.hosted().filter(|replica| replica.apply.is_busy()).count();
+        assert!(
+            busy <= self.tasks.iter().map(|task| task.batches).sum(),
+            "a busy replica has a batch in flight"
+        );
+        let has_work = shards.hosted().any(|replica| replica.apply.is_ready());
+        assert!(self.queued_bytes > 0 || !has_work, "the lane knows of all entries that wait for it");
+    }
 }
 
 /// Time after which the entries of other shards no longer wait for a task.
@@ -147,6 +163,7 @@ impl Core {
     /// Handles the completion of a task that the driver has run itself. The core's time stands still during a turn, so
     /// the core cannot measure such a task.
     pub fn handle_applied(&mut self, event: Event, took: Nanos) {
+        assert!(matches!(event, Event::Applied(_)), "the duration belongs to a task of the lane");
         self.lane.took = Some(took);
         self.handle(event);
     }
@@ -158,6 +175,7 @@ impl Core {
             if let Some(begun) = self.lane.end_batch(applied.task) {
                 self.stages.apply.record(begun, took.map_or(self.now, |took| begun.saturating_add(took)));
             }
+            assert!(self.lane.queued_bytes >= applied.bytes, "a batch counts until it is applied");
             self.lane.queued_bytes -= applied.bytes;
             let shard = applied.replica.shard;
             if let Some((split, made)) = applied.has_split {

@@ -21,6 +21,7 @@ use crate::cluster::recovery::first_index;
 
 /// The incarnation in these reads of the log. No replica has it.
 pub(super) const READER: u64 = u64::MAX;
+const _: () = assert!(READER != super::lost::READER, "the incarnation tells whose read has ended");
 /// Limits on one answer. Each small entry on disk may need a block of its own.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 const ANSWER_ENTRIES_MAX: u64 = 1024;
@@ -157,6 +158,8 @@ fn reply(
     read: Result<Vec<Entry>, LogReadError>,
     epoch: u64,
 ) -> Effect {
+    let last = read.as_ref().ok().and_then(|entries| entries.last());
+    assert!(last.is_none_or(|entry| entry.index <= committed), "only applied entries leave a node");
     let result = match read {
         Ok(_) | Err(LogReadError::Compacted) => {
             Ok(Told::Log { entries: read.ok(), committed: committed.0, epoch }.answer())

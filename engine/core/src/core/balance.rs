@@ -28,7 +28,7 @@ impl Conditions<'_> {
         }
         let mut handed_over = self.shutdown.is_some() || has_bad_disk;
         let is_due = |replica: &Replica| {
-            hibernates_misplaced(replica, self) && !is_history_awaited(replica, &self.facts.peers, local.now)
+            hibernates_misplaced(replica, self) && !is_history_awaited(replica, self.facts.peers, local.now)
         };
         for shard in local.shards.matching(is_due) {
             local.shards.wake(shard, local.now);
@@ -40,7 +40,7 @@ impl Conditions<'_> {
                 && self.may_follow(preferred, replica, Reason::Preference)
                 && !replica.pacing.outpaces(&replica.apply.backlog, preferred)
                 // The preferred node may lack the history, and would begin the transfer of a snapshot again.
-                && !is_history_awaited(replica, &self.facts.peers, local.now)
+                && !is_history_awaited(replica, self.facts.peers, local.now)
                 && !sending.is_awaited(replica.id, local.now);
             let checks = local.shards.healthy_checks(shard);
             *checks = if is_healthy { *checks + 1 } else { 0 };

@@ -98,6 +98,7 @@ impl Bundles {
     pub fn on_fetched(&mut self, number: u64, found: Option<(Bytes, Bytes)>) {
         let at = number.checked_sub(self.first).map(usize_of);
         let Some(Deferred { fetch, .. }) = at.and_then(|at| self.deferred.get_mut(at)) else { return };
+        assert!(fetch.reads > 0, "each read of a deferred write ends once");
         fetch.reads -= 1;
         if let Some((key, record)) = found.filter(|_| self.fetched_bytes < FETCHED_BYTES_MAX) {
             self.fetched_bytes += record.len();
@@ -153,6 +154,7 @@ impl Bundles {
             unreachable!("only writes are bundled")
         };
         let (place, put) = (KeyPlace { namespace, slot }, mutations.pop().expect("it has one put"));
+        assert!(mutations.is_empty(), "only single puts are bundled");
         let put = WaitingPut { origin, request: id, place, session, consistency, put, deadline };
         self.puts += 1;
         self.bytes += put.bytes();
@@ -162,6 +164,25 @@ impl Bundles {
             self.shards.push(shard);
         }
         waiting.push(put);
+    }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, shards: &Shards) {
+        assert!(self.released.is_none(), "a round is proposed in the turn of its release");
+        assert!(self.rounds.iter().is_sorted_by_key(|round| round.at), "the oldest round is the first");
+        let bytes = |count| self.deferred.iter().take(count).map(|it| it.bytes).sum::<u64>();
+        assert!(self.ready <= self.deferred.len(), "only deferred writes are ready");
+        assert_eq!(self.ready_bytes, bytes(self.ready), "the ready writes are the first ones");
+        assert_eq!(self.deferred_bytes, bytes(usize::MAX), "all deferred writes are counted");
+        let fetched_bytes: usize = self.deferred.iter().map(|it| bytes_in(&it.fetch)).sum();
+        assert_eq!(self.fetched_bytes, fetched_bytes, "all fetched records are counted");
+        let mut waiting_bytes = 0;
+        for replica in shards.hosted().filter(|it| !it.waiting_puts.is_empty()) {
+            assert!(self.shards.contains(&replica.id.shard), "the next round proposes all waiting puts");
+            waiting_bytes += replica.waiting_puts.iter().map(WaitingPut::bytes).sum::<u64>();
+        }
+        // Those of a removed replica count until the end of their round.
+        assert!(self.bytes >= waiting_bytes, "waiting puts count as in flight");
     }
 }
 
@@ -217,6 +238,7 @@ impl Core {
     /// Handles the deferred writes that are ready, unless they should wait for more. [`Self::propose_round`] must follow in this
     /// turn.
     pub(super) fn release_writes(&mut self) {
+        assert!(self.bundles.releasing.is_none(), "a released write releases no others");
         let (bundles, is_ending) = (&mut self.bundles, self.shutdown.is_some());
         bundles.find_ready(self.now, is_ending);
         let is_due = is_ending || bundles.released.is_some();
@@ -282,6 +304,7 @@ impl Core {
         while !rest.is_empty() {
             let replica = self.shards.replica_mut(shard);
             let (count, proposed) = replica.propose_puts(rest, bytes_max, clock, &mut self.outputs);
+            assert!(count > 0, "each attempt takes at least one put");
             match proposed {
                 Ok(bytes) => {
                     self.recent.note(replica, rest[..count].iter().map(|it| it.put.key()), self.now);

@@ -20,6 +20,9 @@ const ASKING: Nanos = Nanos::from_millis(20_000);
 const HELPED_PERCENT: std::ops::Range<u64> = 67..120;
 /// The rate that a core asks for, in percent of its own. That is at least half of the present one.
 const OF_OWN_PERCENT: u64 = 75;
+const _: () =
+    assert!(HELPED_PERCENT.start * OF_OWN_PERCENT >= 50 * 100, "a core asks for at least half the rate");
+const _: () = assert!(HELPED_PERCENT.end * OF_OWN_PERCENT < 100 * 100, "a core asks for a lower rate");
 
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {

@@ -34,6 +34,7 @@ const SILENCE_MAX: Nanos = Nanos::from_millis(15_000);
 /// Time after which a clock that is off counts as wrong. If the clocks of all nodes are set at once, each
 /// node still has old readings of the others until these expire.
 const WRONG_AFTER: Nanos = Nanos::from_millis(12_000);
+const _: () = assert!(WRONG_AFTER.0 > 2 * READINGS_KEPT.0, "old readings expire before a clock is wrong");
 
 /// The clocks of this node and of the others.
 #[derive(Debug, Default)]

@@ -59,4 +59,19 @@ impl ClusterState {
         let compresses = config.compresses && compress::is_allowed(level);
         Clock { now, wall_ms: self.clocks.wall_ms(), epoch, level, compresses }
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, shards: &super::Shards) {
+        assert!(
+            self.map.shards.iter().zip(0..).all(|(it, id)| it.id == id),
+            "the map lists its shards in order"
+        );
+        assert!(
+            shards.numbers().len() >= self.map.shards.len(),
+            "the core has room for all shards of the map"
+        );
+        self.map_sync.check_invariants(&self.map);
+        self.shard_reports.check_invariants();
+        self.peers.check_invariants(&self.map);
+    }
 }

@@ -39,6 +39,7 @@ const LONG_LOG_BYTES: u64 = 1 << 20;
 const LONG_LOG_ENTRIES_MIN: u64 = 8;
 /// The same for entries that the followers keep as history for a backup.
 const KEPT_ENTRIES_MIN: u64 = 2;
+const _: () = assert!(LONG_LOG_ENTRIES_MIN > 1 && KEPT_ENTRIES_MIN > 1, "no compaction causes another");
 /// A shard is nearly idle if its log is smaller than the limit on the core's log divided by this.
 const IDLE_PART: u64 = 1024;
 /// While the collector slows writes down, a log of this many segments is long: it keeps files that could be freed.

@@ -213,6 +213,7 @@ impl Control {
         shards: &mut Shards,
     ) -> bool {
         assert!(self.under_way.is_none(), "only one change of the map is in progress at a time");
+        assert!(self.led.is_some(), "only the leader of the meta shard changes the map");
         let epoch = self.topology.as_ref().map_or(facts.map.epoch, |topology| topology.map().epoch + 1);
         let is_of_user = matches!(&what, ChangeKind::SetUser { .. });
         let payload = Change { epoch, what }.encode();

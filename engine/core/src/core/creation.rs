@@ -78,6 +78,7 @@ impl Creation {
 
     /// Expects that a split makes a replica of `child`, for which the log has a stream at `lsn`.
     pub fn expect(&mut self, child: u32, parent: u32, lsn: Lsn) {
+        assert!(!self.is_expected(child), "one split at a time makes a replica of shard {child}");
         self.expected.push(Expected { child, parent, lsn, is_reported: false });
     }
 
@@ -107,5 +108,18 @@ impl Creation {
     /// Returns the parents whose splits into this child waited.
     pub fn take_postponed(&mut self, child: u32) -> Vec<u32> {
         self.postponed.extract_if(.., |(other, _)| *other == child).map(|(_, parent)| parent).collect()
+    }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, flushed: Lsn) {
+        for Expected { child, lsn, is_reported, .. } in &self.expected {
+            assert!(
+                !self.is_opening(*child),
+                "a split makes no replica of shard {child} beside another new one"
+            );
+            assert!(!is_reported || *lsn <= flushed, "a split waits until its child's stream is durable");
+        }
+        let is_awaiting = |(child, _): &(u32, u32)| self.is_expected(*child);
+        assert!(self.postponed.iter().all(is_awaiting), "a postponed split waits for an earlier one");
     }
 }

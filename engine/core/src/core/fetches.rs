@@ -25,6 +25,7 @@ const USUAL_COMMITS: u64 = 1024;
 /// What reads get while most commits are slow: a percentage of their shards' writes, but at least this rate. Under a steady
 /// load, a follower then needs at most twice the time for which it was away.
 const OF_WRITES_PERCENT: u64 = 150;
+const _: () = assert!(OF_WRITES_PERCENT > 100, "followers gain on the writes");
 const BYTES_PER_MS_MIN: u64 = 20_000;
 
 #[derive(Default)]
@@ -147,6 +148,11 @@ impl Fetches {
             }
             !may_begin
         });
+    }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        assert!(self.reading.len() <= READS_MAX, "the reads for followers are bounded in number");
     }
 }
 

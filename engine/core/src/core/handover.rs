@@ -52,12 +52,13 @@ impl Core {
     /// Starts the shutdown: hands over all leaderships.
     pub(super) fn on_shutdown(&mut self) {
         let deadline = self.now.saturating_add(LEAVING_MAX);
-        let led = self
+        let led: Vec<_> = self
             .shards
             .led()
             .into_iter()
             .map(|shard| (shard, self.shards.replica(shard).raft.term()))
             .collect();
+        assert!(led.is_sorted(), "the shards are searched by bisection");
         self.shutdown.get_or_insert(Shutdown { deadline, led, is_complete: false });
         self.cluster.peers.send_condition(
             self.condition(),
@@ -76,10 +77,10 @@ impl Core {
         self.disks.full_ticks = if is_full { self.disks.full_ticks.saturating_add(1) } else { 0 };
         if self.shutdown.is_some() {
             let has_left = conditions!(self).leave(&mut local!(self));
-            return self
-                .shutdown
-                .iter_mut()
-                .for_each(|it| it.complete_if_due(has_left, self.now, &mut self.effects));
+            if let Some(shutdown) = &mut self.shutdown {
+                shutdown.complete_if_due(has_left, self.now, &mut self.effects);
+            }
+            return;
         }
         // A backlog covers only the apply lane, not the entries that wait in the log.
         let leads_late = self.lack.is_lacking

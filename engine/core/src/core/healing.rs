@@ -381,6 +381,7 @@ impl Healer {
         if facts.now >= self.send_at.saturating_add(FAILURES_MAX.1) {
             self.failures = 0;
         }
+        assert!(index_min >= position, "a copy never takes a replica back to an earlier entry");
         let offer = SnapshotOffer { shard, from, to, node, core, term, index_min };
         parts.effects.push(Effect::SendSnapshot {
             replica: replica.id,

@@ -63,7 +63,7 @@ impl Conditions<'_> {
         let preferred =
             self.preferred(replica).filter(|it| self.may_follow(*it, replica, Reason::Preference));
         let own = preferred.is_none_or(|preferred| preferred == replica.raft.id());
-        let settled = members.are_settled(placed(&self.facts.map, shard));
+        let settled = members.are_settled(placed(self.facts.map, shard));
         let busy = replica.snapshots.is_taking || sending.is_for(replica.id);
         if own && settled && !busy && replica.is_quiet() {
             local.shards.replica_mut(shard).raft.hibernate();

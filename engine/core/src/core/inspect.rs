@@ -30,6 +30,22 @@ impl Core {
         let proposed_bytes: u64 = self.shards.hosted().map(Replica::check_invariants).sum();
         let inflight_bytes = self.throttle.waiting_bytes() + proposed_bytes;
         assert_eq!(self.lane.proposed_bytes, inflight_bytes, "proposed and slowed writes count as in flight");
+        assert!(
+            self.shards.hosted().all(|it| self.config.hosts(it.id.shard)),
+            "a replica runs on the core of its shard"
+        );
+        assert!(self.effects.is_empty() && self.late_effects.is_empty(), "a turn returns all its effects");
+        self.shards.check_invariants();
+        self.cluster.check_invariants(&self.shards);
+        self.log.check_invariants();
+        self.creation.check_invariants(self.log.wal.borrow().flushed_lsn());
+        self.bundles.check_invariants(&self.shards);
+        self.lane.check_invariants(&self.shards);
+        self.backlogs.check_invariants(&self.shards);
+        self.lock_waits.check_invariants();
+        self.scripts.check_invariants();
         self.polls.check_invariants(&self.shards);
+        self.sending.check_invariants(&self.config);
+        self.fetches.check_invariants();
     }
 }

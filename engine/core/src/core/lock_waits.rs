@@ -157,12 +157,23 @@ impl LockWaits {
     pub fn shards(&self) -> Vec<u32> {
         self.queues.keys().copied().collect()
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        assert!(
+            self.queues.values().all(|queue| !queue.waiting.is_empty()),
+            "a queue ends with its last request"
+        );
+        let bytes: u64 = self.queues.values().flat_map(|queue| &queue.waiting).map(|it| it.bytes).sum();
+        assert_eq!(self.bytes, bytes, "all requests that wait for locks are counted");
+    }
 }
 
 impl Core {
     /// Handles a request again, which waits for no lock now.
     fn on_unlocked(&mut self, origin: Origin, request: Request) {
         self.counters.requests -= 1;
+        assert!(!self.lock_waits.is_passing, "one request at a time passes the locks");
         self.lock_waits.is_passing = true;
         self.on_request(origin, request);
         self.lock_waits.is_passing = false;
@@ -241,7 +252,8 @@ impl Core {
             }
         }
         if !rest.waiting.is_empty() {
-            self.lock_waits.queues.insert(shard, rest);
+            let other = self.lock_waits.queues.insert(shard, rest);
+            assert!(other.is_none(), "a request that has passed does not wait again");
         }
     }
 }

@@ -331,6 +331,22 @@ impl Log {
         let queued_bytes = unapplied_bytes.max(self.wal.borrow().queued_bytes());
         queued_bytes <= 2 * config.inflight_bytes_max && !self.is_backed_up && self.has_room_for(bytes)
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        assert!(
+            self.unflushed.iter().is_sorted_by_key(|(lsn, _)| *lsn),
+            "promises wait in the order of the log"
+        );
+        assert_eq!(self.accepted_bytes, 0, "a turn appends the entries that it has accepted");
+        assert!(self.is_slow || !self.is_disk_slow, "a slow disk makes the log slow");
+        let WriteWatch { under_way, stalls, .. } = &self.watch;
+        assert!(under_way.iter().is_sorted_by_key(|(_, begun)| *begun), "the oldest write is the first");
+        assert!(
+            stalls.len() <= STALLS_MAX && stalls.iter().is_sorted(),
+            "the latest stalls are kept, in order"
+        );
+    }
 }
 
 /// The result of a check of the log's speed.

@@ -34,6 +34,7 @@ use crate::cluster::replica_id;
 const ROUND_TICKS: u32 = 5;
 /// Ticks between two warnings.
 const WARNING_TICKS: u32 = 240 * ROUND_TICKS;
+const _: () = assert!(WARNING_TICKS.is_multiple_of(ROUND_TICKS), "warnings are logged in rounds");
 
 /// The shards for which this node still keeps the data of a lost replica.
 #[derive(Default)]

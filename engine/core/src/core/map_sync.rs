@@ -57,6 +57,7 @@ const UNSUPPORTED_LEVEL: &str =
     "its feature level is higher than this version of RingKV supports; upgrade this node";
 /// Every node reports its epoch at shorter intervals than this.
 const HEARD_WITHIN: Nanos = Nanos::from_millis(25_000);
+const _: () = assert!(HEARD_WITHIN.0 > super::shard_reports::REPORT_PAUSE.0, "epochs follow the reports");
 
 /// State of this core's exchange of cluster maps.
 pub(super) struct MapSync {
@@ -223,6 +224,15 @@ impl MapSync {
         report.whole.1 += 1;
         (report.whole.1 <= WHOLE_MAX).then(|| GroupBody::Map { map: encode_map(map) })
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, map: &ClusterMap) {
+        assert_eq!(
+            self.recent.digest(),
+            Recent::of(map).digest(),
+            "only its changes alter the decisions of a map"
+        );
+    }
 }
 
 impl ClusterState {
@@ -318,6 +328,7 @@ impl ClusterState {
         local: &mut Local<'_>,
     ) {
         let (epoch, after) = (self.map.epoch, &*self.map.users);
+        assert!(epoch > former, "a map is replaced only by one with a higher epoch");
         let narrows = (before != after || *settings != *self.map.settings)
             .then(|| users::narrows(before, after, local.config.protection));
         // A whole map does not show what has happened since the former one.

@@ -30,6 +30,7 @@ const LATE_AGE: Nanos = Nanos::from_millis(750);
 /// the other cores are behind too.
 const BEHIND_AFTER: Nanos = Nanos::from_millis(250);
 const HAND_OVER_AFTER: Nanos = Nanos::from_millis(1_000);
+const _: () = assert!(BEHIND_AFTER.0 < HAND_OVER_AFTER.0, "a core first learns whether others are behind");
 /// Time for which a core that was behind gets no leadership. So the first to finish a long command does not get all.
 const BEHIND_STAYS: Nanos = Nanos::from_millis(5_000);
 
@@ -188,6 +189,20 @@ impl Backlogs {
         if self.late_for >= BEHIND_AFTER {
             self.behind_until = now.saturating_add(BEHIND_STAYS);
         }
+    }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, shards: &Shards) {
+        // Removed replicas count until the next tick.
+        let sum = |part: fn(&Load) -> u64| shards.hosted().map(|replica| part(&replica.load)).sum::<u64>();
+        assert!(
+            self.total.backlog >= sum(|it| it.backlog),
+            "the core's backlog includes that of each replica"
+        );
+        assert!(
+            self.total.uncommitted_bytes >= sum(|it| it.uncommitted_bytes),
+            "all uncommitted bytes are counted"
+        );
     }
 }
 

@@ -340,6 +340,17 @@ impl Peers {
             local.shards.note_awake(shard, local.now);
         }
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, map: &ClusterMap) {
+        assert!(self.links.iter().all(|link| link.parcel.is_empty()), "a turn sends all its messages");
+        let others = map.nodes.iter().filter(|node| node.id != self.here.0);
+        let cores = others.flat_map(|node| (0..node.cores).map(|core| (node.id, core)));
+        assert!(
+            cores.eq(self.links.iter().map(|it| (it.node, it.core))),
+            "the links follow the nodes of the map"
+        );
+    }
 }
 
 impl Core {
@@ -371,7 +382,7 @@ impl Core {
             let Some(message) = self.cluster.on_first_core_message(node, message, &mut local!(self)) else {
                 continue;
             };
-            let placed = placement::core_of(shard, self.config.cores) == self.config.core;
+            let placed = self.config.hosts(shard);
             // A new shard's replica on another node may be ready before this node's.
             if !self.shards.numbers().contains(&shard) {
                 continue;

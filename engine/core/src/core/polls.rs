@@ -253,6 +253,7 @@ impl Polls {
         now: Nanos,
     ) {
         let replica = shards.replica_mut(id.shard);
+        assert!(replica.id == id, "a replica keeps only its own changes");
         replica.changes.extend(changes, |bytes| {
             self.chunks.push_back((id, bytes));
             self.chunk_bytes += bytes;
@@ -306,6 +307,7 @@ impl Polls {
     ) {
         let Some(last_index) = messages.last().map(|(index, _)| *index) else { return };
         let replica = shards.replica_mut(id.shard);
+        assert!(replica.id == id, "a replica keeps only its own messages");
         let bytes = replica.messages.extend(messages);
         replica.messages.answer(replica.raft.applied().0, now, outputs);
         self.kept.push_back(Kept { replica: id, last_index, bytes, at: now });
@@ -321,6 +323,11 @@ impl Polls {
             holders.all(|replica| self.shards.contains(&replica.id.shard)),
             "a held request is not watched"
         );
+        assert_eq!(self.beats.len(), self.watching.len(), "each connection with watchers awaits one beat");
+        assert!(self.beats.iter().is_sorted_by_key(|(at, _)| *at), "the next beat is the first");
+        let chunk_bytes: usize = self.chunks.iter().map(|(_, bytes)| bytes).sum();
+        assert_eq!(self.chunk_bytes, chunk_bytes, "all kept changes are counted");
+        assert!(self.kept.iter().is_sorted_by_key(|batch| batch.at), "the oldest messages are the first");
         let bytes: u64 = self.kept.iter().map(|batch| batch.bytes).sum();
         assert!(
             bytes == self.kept_bytes && (bytes <= KEPT_BYTES_MAX || self.kept.len() == 1),

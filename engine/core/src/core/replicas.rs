@@ -133,6 +133,7 @@ impl Creation {
         is_stopping: bool,
         local: &mut Local<'_>,
     ) {
+        assert!(local.config.hosts(shard), "a replica is created on the core of its shard");
         let is_coming = self.is_opening(shard) || self.is_expected(shard);
         if is_coming || is_stopping || local.shards.get(shard).is_some() {
             return;

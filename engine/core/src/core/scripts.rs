@@ -344,6 +344,14 @@ impl Scripts {
             false => format!("-{NOT_BUSY}\r\n").into(),
         })
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        for (shard, latch) in &self.latches {
+            assert_eq!(latch.replica.shard, *shard, "a latch stays with its shard");
+            latch.check_invariants();
+        }
+    }
 }
 
 /// True if the queued scripts should wait for more, like the writes of a [round](super::bundles). Each batch costs a wake-up of a

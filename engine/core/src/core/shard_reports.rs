@@ -32,6 +32,7 @@ const BEHIND_MAX: u64 = 1024;
 /// Time after which a report that was not repeated names no leader any more, and is replaced by any other. A leader that
 /// steps down sends no message, and may have no successor. One repetition may be lost.
 const REPORT_LASTS: Nanos = Nanos::from_millis(25_000);
+const _: () = assert!(REPORT_LASTS.0 > 2 * REPORT_PAUSE.0, "one repetition of a report may be lost");
 /// Shards beyond those in the map that may be reported: they are new children of splits.
 const NEWER_SHARDS_MAX: usize = 1024;
 /// Largest accepted increase of a term between two reports.
@@ -167,6 +168,15 @@ impl ShardReports {
         let led =
             shards.hosted().filter(|it| it.raft.is_leader() && !self.replaying.contains_key(&it.id.shard));
         led.map(Replica::report).collect()
+    }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        assert!(
+            self.reports.iter().all(|(shard, it)| it.shard == *shard),
+            "a report lies at its shard's number"
+        );
+        assert!(self.reports.keys().all(|shard| self.heard.contains_key(shard)), "every report lapses");
     }
 }
 

@@ -122,6 +122,7 @@ impl Shards {
     /// Adds a replica, which hibernates.
     pub fn insert(&mut self, replica: Replica) {
         let shard = usize_of(replica.id.shard);
+        assert!(self.shards[shard].replica.is_none(), "a core has one replica of shard {shard}");
         self.shards[shard].replica = Some(replica);
     }
 
@@ -230,5 +231,25 @@ impl Shards {
         let shard = self.touched.pop_front()?;
         self.shards[usize_of(shard)].is_touched = false;
         Some(shard)
+    }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        let is_set = |list: &[u32], is_listed: fn(&Shard) -> bool| {
+            let mut sorted = list.to_vec();
+            sorted.sort_unstable();
+            self.numbers().filter(|shard| is_listed(&self.shards[usize_of(*shard)])).eq(sorted)
+        };
+        let (touched, is_awake) = (Vec::from_iter(self.touched.clone()), |it: &Shard| {
+            it.replica.as_ref().is_some_and(|it| it.is_awake)
+        });
+        assert!(is_set(&touched, |it| it.is_touched), "each touched shard is listed once");
+        assert!(is_set(&self.awake, is_awake), "each awake replica is listed once");
+        for shard in self.numbers() {
+            assert!(
+                self.get(shard).is_none_or(|it| it.id.shard == shard),
+                "a replica lies at its shard's number"
+            );
+        }
     }
 }

@@ -37,6 +37,7 @@ const RETRY_PAUSE_MAX: Nanos = Nanos::from_millis(60_000);
 /// Time for which the log keeps entries for a follower that was sent a snapshot, or a part of one, and makes
 /// no progress.
 const AWAITED_FOR: Nanos = Nanos::from_millis(300_000);
+const _: () = assert!(AWAITED_FOR.0 > RETRY_PAUSE_MAX.0, "the log is kept until the next attempt");
 
 /// Snapshots to send to followers, at most one for each follower, in the order in which they are to be sent.
 #[derive(Default)]
@@ -230,6 +231,16 @@ impl Sending {
                 (*due, pending.pause) = ((*due).min(now), RETRY_PAUSE_MIN);
             }
         }
+    }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, config: &CoreConfig) {
+        for PendingSnapshot { replica, to, .. } in &self.pending {
+            let count = self.pending.iter().filter(|it| it.is_of(*replica, *to)).count();
+            assert_eq!(count, 1, "a follower gets one snapshot at a time");
+        }
+        let under_way = self.pending.iter().filter(|it| it.stage == Stage::UnderWay).count();
+        assert!(under_way <= config.snapshots_sending_max, "the transfers are bounded in number");
     }
 }
 

@@ -169,6 +169,11 @@ impl Creation {
 
     /// Handles a message about a split from another core of this node, or from this one.
     pub(super) fn on_split_message(&mut self, message: SplitMessage, local: &mut Local<'_>) {
+        let (SplitMessage::Prepared { of: shard, .. }
+        | SplitMessage::Prepare { into: shard, .. }
+        | SplitMessage::ChildReady { into: shard, .. }
+        | SplitMessage::ChildNotMade { into: shard }) = message;
+        assert!(local.config.hosts(shard), "a message about a split goes to the core of its shard");
         match message {
             SplitMessage::Prepare { into, of } => self.prepare(into, of, local),
             SplitMessage::Prepared { into, of, make } => {

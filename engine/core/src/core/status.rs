@@ -352,6 +352,11 @@ impl Core {
 
 impl ClusterState {
     pub(super) fn on_sibling(&mut self, status: Arc<CoreStatus>, local: &mut Local<'_>) {
+        assert!(
+            status.core != local.config.core && status.core < local.config.cores,
+            "a sibling is another core of the node"
+        );
+        assert!(status.shards.is_sorted_by_key(|it| it.shard), "a status lists its shards in order");
         let mut shards: BTreeSet<u32> = status.shards.iter().map(|it| it.shard).collect();
         if let Some(before) = self.siblings.statuses.insert(status.core, status) {
             shards.extend(before.shards.iter().map(|it| it.shard));

@@ -107,6 +107,7 @@ impl Stuck {
         log: &Log,
         effects: &mut Vec<Effect>,
     ) {
+        assert!(self.reading.is_none(), "one stream at a time is rewritten");
         let mut wal = log.wal.borrow_mut();
         if !fits_in_memory(stream, &wal) {
             return;

@@ -257,6 +257,11 @@ impl Core {
         if !ready.entries.is_empty() {
             replica.active_at = self.now;
         }
+        let last = ready.committed.last();
+        assert!(
+            last.is_none_or(|it| it.index <= replica.raft.committed()),
+            "only committed entries are applied"
+        );
         let lsn = self.log.append(replica.log().stream(), &mut ready);
         self.cluster.apply_conf_changes(shard, &ready.committed, &mut local!(self));
         self.cluster.send(shard, ready.messages, &mut local!(self));

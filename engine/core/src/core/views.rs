@@ -35,6 +35,7 @@ use crate::cluster::level::{self, Level};
 const VIEWS_MIN: usize = 2;
 /// Limits on the open views of a core, and on the young values that they hold.
 const VIEWS_MAX: usize = 8;
+const _: () = assert!(VIEWS_MIN <= VIEWS_MAX, "the views that always have room are within the limit");
 const HELD_BYTES_MAX: u64 = 32 << 20;
 /// Idle time after which a view ends. Until then, the engine cannot free the disk space of its values.
 const IDLE_MAX: Nanos = Nanos::from_millis(300_000);

@@ -246,7 +246,8 @@ impl Core {
                 is_overtaken: false,
                 written_at: None,
             };
-            self.lost.refilling.replicas.insert(id.shard, refill);
+            let other = self.lost.refilling.replicas.insert(id.shard, refill);
+            assert!(other.is_none(), "a node refills one log of a shard");
         }
     }
 
@@ -263,7 +264,8 @@ impl Core {
                     "no other node has supplied an entry that the log has lost; the replica continues from before the damage"
                 ),
             }
-            self.creation.opened(id);
+            let opening = self.creation.opened(id);
+            assert!(opening.is_some(), "no other replica of a shard is created while one refills its log");
             let newer = seed.topology.take();
             self.start_replica(id, seed).expect("a refilled log continues its state machine");
             if let Some(topology) = newer {

@@ -262,4 +262,19 @@ impl Latch {
         self.has_other_writes &= !moves;
         moves
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        let logged = self.proposed.iter().map(|it| &it.job).chain(self.proposal.iter().map(|it| &it.job));
+        let jobs = self.queue.iter().chain(&self.batch).chain(logged).map(|job| job.bytes);
+        let bytes: u64 = jobs.chain(self.held.iter().map(|(_, _, bytes)| *bytes)).sum();
+        assert_eq!(self.bytes, bytes, "all scripts and held writes are counted");
+        assert!(self.running.is_none() || !self.batch.is_empty(), "jobs stay in their batch while it runs");
+        assert!(self.batch.len() <= if self.is_alone { 1 } else { BATCH_MAX }, "a batch is bounded");
+        let holds = self.holds_flush || !self.held_slots.is_empty();
+        assert!(
+            !holds || !self.held.is_empty(),
+            "a write waits only behind other held writes, or for a chain"
+        );
+    }
 }

@@ -82,6 +82,7 @@ impl Latch {
 
     /// Lets the batch wait for the end of the log. A job that runs alone becomes the batch if the leader can stop the time.
     pub fn set_barrier(&mut self, turn: &mut Turn<'_>) {
+        assert!(!self.is_busy(), "the barrier stays while a batch runs");
         let (shard, now) = (self.replica.shard, turn.clock.now);
         let replica = turn.shards.replica_mut(shard);
         if !self.batch.is_empty() {

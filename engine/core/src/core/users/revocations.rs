@@ -86,6 +86,7 @@ impl Revocations {
 
     /// Sends the answers that are due. They do not depend on the leadership.
     pub fn tick(&mut self, facts: Facts<'_>, effects: &mut Vec<Effect>) {
+        assert!(self.waiting.len() <= WAITING_MAX, "the waiting answers are bounded in number");
         // A node that forwards the request waits for half of the request timeout.
         let limit = WAIT_MAX.min(Nanos(facts.config.tuning.request_timeout.0 / 3));
         for waiting in std::mem::take(&mut self.waiting) {
