@@ -77,6 +77,26 @@ conda_install() {
     return 1
 }
 
+# pip_install VENV PACKAGE...: creates a virtual environment with these pinned packages, unless it has them.
+pip_install() {
+    [[ ! -x $1/bin/python || $(cat "$1/packages" 2>/dev/null) != "${*:2}" ]] || return 0
+    say "installing ${*:2} into $1"
+    python3 -m venv --clear "$1" || die "python3 cannot create virtual environments; run tools/setup"
+    "$1/bin/pip" install -q --disable-pip-version-check --retries 2 "${@:2}" >&2 || die "cannot install ${*:2}; check that PyPI is reachable"
+    printf '%s' "${*:2}" >"$1/packages"
+}
+
+# npm_install PREFIX PACKAGE...: the same for npm, but returns its failure.
+npm_install() {
+    [[ $(cat "$1/packages" 2>/dev/null) != "${*:2}" ]] || return 0
+    have npm || { say "npm is missing; install it with tools/setup"; return 1; }
+    say "installing ${*:2} into $1"
+    mkdir -p "$1"
+    timeout 300 npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$@" >&2 ||
+        { say "cannot install ${*:2}; check that the npm registry is reachable"; return 1; }
+    printf '%s' "${*:2}" >"$1/packages"
+}
+
 # io_uring's buffers are locked memory, and each connection is an open file, so raise both limits as far as possible.
 raise_limits() {
     ulimit -l unlimited 2>/dev/null || ulimit -S -l "$(ulimit -H -l)" 2>/dev/null || true

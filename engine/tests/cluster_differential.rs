@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::harness::{Cluster, Settings};
 
-const TOOL: &str = "../tools/redis-differential";
+const TOOL: &str = "../tools/verify/redis-differential";
 
 #[test]
 fn every_answer_is_that_of_redis() {

@@ -1,7 +1,7 @@
 //! Replaces three nodes by six and then by the three new ones, under load: nothing is lost or stale, writes
 //! never stop, little more data move than necessary, and the old nodes end up empty.
 //!
-//! `tools/elastic` runs a longer form of this test and shows the results. Environment variables:
+//! `tools/verify/elastic` runs a longer form of this test and shows the results. Environment variables:
 //! `RINGKV_ELASTIC_SECONDS` for the duration of the quiet periods between changes, `RINGKV_ELASTIC_KEYS` for
 //! the number of keys written first, and `RINGKV_ELASTIC_JSON` for the path of the results.
 

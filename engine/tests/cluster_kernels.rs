@@ -1,4 +1,4 @@
-//! One case of `tools/kernels`: three nodes on Debian 12's kernel, in QEMU.
+//! One case of `tools/verify/kernels`: three nodes on Debian 12's kernel, in QEMU.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,12 +7,12 @@ use std::process::Command;
 fn nodes_on_debian_12_restart_and_survive_a_kill_of_the_machine() {
     let repository = Path::new(&std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("..");
     let kernels = |option: &str| {
-        let mut command = Command::new(repository.join("tools/kernels"));
+        let mut command = Command::new(repository.join("tools/verify/kernels"));
         command.args(["--only", "bookworm,virtio,xfs,kill", option]);
         command
     };
     if !kernels("--install").status().expect("the script starts").success() {
-        return eprintln!("SKIPPED: tools/kernels cannot get QEMU and the kernel");
+        return eprintln!("SKIPPED: tools/verify/kernels cannot get QEMU and the kernel");
     }
     let programs = Path::new(env!("CARGO_BIN_EXE_ringkv")).parent().expect("the program is in a directory");
     let output = kernels("--programs").arg(programs).output().expect("the script starts");

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use crate::harness::{Cluster, Node, Settings};
 
-const TOOL: &str = "../tools/redis-clients";
+const TOOL: &str = "../tools/verify/redis-clients";
 
 /// Runs the clients, and stops and starts nodes on their request. Returns their other output, which lists the
 /// differences.

@@ -1,5 +1,5 @@
 //! Unmodified libraries for locks, rate limits, job queues and messaging run on the one-shard port, and a
-//! queue loses no job when nodes are killed. `tools/redis-libraries` has the applications and their checks.
+//! queue loses no job when nodes are killed. `tools/verify/redis-libraries` has the applications and their checks.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use net::resp::Value;
 
 use crate::harness::{Cluster, Hosts, Node, Redis, Settings, Signal, until};
 
-const TOOL: &str = "../tools/redis-libraries";
+const TOOL: &str = "../tools/verify/redis-libraries";
 
 /// The host of the tool, if the nodes have hosts of their own.
 const CLIENT_HOST: u64 = 4;

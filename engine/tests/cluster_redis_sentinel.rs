@@ -1,4 +1,4 @@
-//! The clients of Redis Sentinel find a node that serves, and learn of its failure. `tools/redis-libraries` runs real ones.
+//! The clients of Redis Sentinel find a node that serves, and learn of its failure. `tools/verify/redis-libraries` runs real ones.
 
 use std::net::SocketAddr;
 use std::time::Duration;

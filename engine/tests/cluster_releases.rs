@@ -1,6 +1,6 @@
 //! Commands, configurations, programs and data of earlier releases keep working.
 //!
-//! `tools/record-release` writes a directory under `releases/` with the binaries of a release. The tests of `interface`
+//! `tools/release/record-release` writes a directory under `releases/` with the binaries of a release. The tests of `interface`
 //! and `stored` go through all of them.
 
 use std::fs;

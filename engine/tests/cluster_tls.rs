@@ -36,7 +36,8 @@ fn documented(language: &str) -> Vec<&'static str> {
 
 #[test]
 fn the_commands_of_the_documentation_work() {
-    let mut install = Command::new(format!("{root}/tools/redis-clients", root = crate::harness::checkout()));
+    let mut install =
+        Command::new(format!("{root}/tools/verify/redis-clients", root = crate::harness::checkout()));
     assert!(install.args(["--install", "--only", "redis-py"]).status().expect("the tool starts").success());
     let [init, add_users, clients, certificate, change_users, renew, add_node] = documented("sh")[..] else {
         panic!("the documentation has other commands now")

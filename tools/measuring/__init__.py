@@ -1,1 +1,1 @@
-"""Parts of tools/large-data and tools/compare."""
+"""The modules of tools/compare, tools/measure and tools/performance."""

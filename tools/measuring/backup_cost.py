@@ -1,4 +1,21 @@
-"""Measures backups and restores; called by tools/backup-cost."""
+"""Measures what a continuous backup costs a cluster under full load, and a restore beside `ringkv load` of a dump.
+
+usage: tools/measure backup-cost [--keys N] [--nodes N] [--seconds N] [--runs N] [--overwrites X] [--store DIR] [PART...]
+  --keys N        keys of 4 KiB (default 1000000)
+  --nodes N       nodes, each with all shards (default 3). They share the disk
+  --seconds N     the length of each load (default 60)
+  --runs N        measure N times, alternating, and report medians (default 3)
+  --overwrites X  before the loads, overwrite X times the data, so that collection is steady (default 2)
+  --store DIR     the backup goes below DIR, which should be off the nodes' disk (default /dev/shm)
+
+  restore  `backup create`, and `backup get` of one key; then a restore of all nodes at once, and a load into new nodes
+  writes   overwrites without a backup, while it copies the shards, and while it follows; then a restore of the last one
+  (both when none is named)
+
+The load is 16 clients with 32 requests in flight each. CPU time is that of the whole machine, so run nothing else. The default
+needs 40 GB of disk, 12 GB in the store, and 20 minutes. Writes
+target/backup-cost/backup-cost.json. Exit 0 only if no request failed, and all restored clusters had all keys.
+"""
 
 import argparse
 import contextlib
@@ -6,8 +23,6 @@ import json
 import os
 import re
 import shutil
-import socket
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -16,18 +31,19 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-import proc
-from large_data_cluster import ENDLESS_S, Cluster, Failure, Figures, Load, Setup, delete, page, say
-from machine import Machine
+from verify.redis.reference import Raw
+
+from measuring import command, proc
+from measuring.cluster import ENDLESS_S, Failure, Figures, Load, delete, page, say
+from measuring.side_by_side import medians
 
 RESTORABLE = re.compile(r"^ringkv_backup_restorable_timestamp_seconds\S* (\S+)$", re.MULTILINE)
 
 
 class Experiment:
     def __init__(self, options: argparse.Namespace, scratch: Path) -> None:
-        self.options, self.machine = options, Machine(options.out)
-        logs = os.path.join(options.out, "logs")
-        self.cluster = Cluster(self.machine, options.ringkv, options.bench, logs, Setup(nodes=options.nodes))
+        self.options, self.cluster = options, command.new_cluster(options, nodes=options.nodes)
+        self.machine = self.cluster.machine
         self.store, self.key, self.plan = (str(scratch / name) for name in ("store", "key", "plan"))
         self.dump, self.log = os.path.join(options.out, "dump"), Path(options.out, "commands.log")
         self.rows: dict[str, list[Figures]] = defaultdict(list)
@@ -38,7 +54,7 @@ class Experiment:
         say(line(row, figures))
 
     def variables(self) -> dict[str, str]:
-        return os.environ | {"RINGKV_PROFILE": "none", "RINGKV_ENDPOINTS": self.cluster.tool("endpoints")}
+        return os.environ | {"RINGKV_PROFILE": "none", "RINGKV_ENDPOINTS": self.cluster.endpoints}
 
     @contextlib.contextmanager
     def commands(self, *lines: list[str]) -> Iterator[Figures]:
@@ -78,10 +94,9 @@ class Experiment:
         self.note(row, {"seconds": change.seconds, **change.per_request(self.options.keys), **figures})
 
     def check_keys(self) -> None:
-        with socket.create_connection(self.cluster.address(1, "resp"), 300) as connection:
-            connection.sendall(b"DBSIZE\r\n")
-            reply = connection.makefile().readline().strip()
-        if reply != f":{self.options.keys}":
+        with Raw(self.cluster.address(1, "resp"), 300) as raw:
+            reply = raw.call(b"DBSIZE")
+        if reply.value != self.options.keys:
             raise Failure(f"DBSIZE answers {reply} instead of {self.options.keys}")
 
     def fill(self) -> None:
@@ -159,33 +174,23 @@ def line(row: str, figures: Figures) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser("tools/backup-cost")
-    for name in ("ringkv", "bench", "out"):
-        parser.add_argument(f"--{name}", required=True, help=argparse.SUPPRESS)
-    for name, default in (("keys", 1_000_000), ("nodes", 3), ("seconds", 60), ("runs", 3)):
-        parser.add_argument(f"--{name}", type=int, default=default)
+    parts = {"restore": Experiment.compare_restores, "writes": Experiment.compare_writes}
+    parser = command.Parser(__doc__, keys=1_000_000, nodes=3, seconds=60, runs=3)
     parser.add_argument("--overwrites", type=float, default=2)
     parser.add_argument("--store", default="/dev/shm")
-    parser.add_argument("parts", nargs="*", metavar="PART")
-    options = parser.parse_args()
-    parts = {"restore": Experiment.compare_restores, "writes": Experiment.compare_writes}
-    if not set(options.parts) <= parts.keys() or min(options.keys, options.nodes, options.seconds, options.runs) < 1:
-        parser.error("the parts are `restore` and `writes`, and the numbers must be positive")
-    os.makedirs(options.out, exist_ok=True)
-    try:
-        with tempfile.TemporaryDirectory(dir=options.store, prefix="ringkv-backup-cost-") as scratch:
-            experiment = Experiment(options, Path(scratch))
-            for name, part in parts.items():
-                if name in options.parts or not options.parts:
-                    part(experiment)
-    except (Failure, OSError, LookupError) as error:
-        sys.exit(f"backup-cost: {error}")
+    parser.add_parts(*parts)
+    options = parser.options()
+    with tempfile.TemporaryDirectory(dir=options.store, prefix="ringkv-backup-cost-") as scratch:
+        experiment = Experiment(options, Path(scratch))
+        for name, part in parts.items():
+            if name in options.parts or not options.parts:
+                part(experiment)
     Path(options.out, "backup-cost.json").write_text(json.dumps(experiment.rows, indent=1))
     for row, runs in experiment.rows.items():
-        print(line(row, {name: statistics.median(run[name] for run in runs if name in run) for name in runs[0]}))
+        print(line(row, medians(runs)))
     if experiment.cluster.errors:
         sys.exit(f"backup-cost: {experiment.cluster.errors} requests have failed")
 
 
 if __name__ == "__main__":
-    main()
+    command.run(main)

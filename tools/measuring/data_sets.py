@@ -1,4 +1,4 @@
-"""The data sets of tools/large-data that are written once per build, and their rows.
+"""The data sets of tools/measure large-data that are written once per build, and their rows.
 
 A data set has steps, in a fixed order. All builds prepare a step, and then measure its rows in turns.
 """
@@ -8,14 +8,13 @@ import contextlib
 import functools
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-
-from large_data_cluster import ENDLESS_S, VALUE_BYTES, Failure, Figures, Load, Setup, say
-from machine import Machine
-from side_by_side import Report, Rows
+from dataclasses import dataclass
 
 from measuring import memory, pairs
+from measuring.cluster import ENDLESS_S, VALUE_BYTES, Figures, Load, Setup, say
 from measuring.kept import PAGE_CACHE_BYTES, KeptCluster, Sides
+from measuring.machine import Machine
+from measuring.side_by_side import Report, Rows
 
 KEY_BYTES = 16
 # The capped rows. A node uses the free part of its write buffer as a cache, so that shrinks too.
@@ -52,30 +51,15 @@ class Subject:
         return {**figures, "disk_to_live_ratio": figures["node_disk_mb"] * 1e6 / (self.keys * self.value_bytes)}
 
 
-def fill(cluster: KeptCluster, keys: int, value_bytes: int, *more: str) -> Load:
-    """Writes all keys in order. The last second writes some of the first keys again."""
-    load = cluster.load(f"load-{value_bytes}", "write", keys, ENDLESS_S, "--distribution", "sequential", *more,
-                        value_bytes=value_bytes, until=lambda load: load.completed >= keys)
-    if load.report["errors"]:
-        raise Failure(f"{load.report['errors']} keys could not be written; see {cluster.logs}")
-    return load
-
-
-def overwrite(subject: Subject, row: str, times: float) -> Rows:
-    """Overwrites the live data so many times. `steady` is 0 if the time has ended before."""
-    wanted = times * subject.keys
-    load = subject.cluster.load(row.replace(", ", "-").replace(" ", "-"), "write", subject.keys,
-                                subject.options.seconds["steady"], until=lambda load: load.completed >= wanted)
-    yield row, {**subject.with_space(load.figures()), "seconds": load.report["seconds"], "steady": int(load.completed >= wanted)}
-
-
-def until_steady(row: str) -> Callable[[Subject], Rows]:
-    return lambda subject: overwrite(subject, f"{row}, until steady", subject.options.overwrites)
-
-
-def add_small_keys(subject: Subject) -> Rows:
-    yield "beside, load", fill(subject.cluster, 10 * subject.keys, 16, "--namespace", "16").figures()
-    yield from overwrite(subject, "beside, until steady", min(1, subject.options.overwrites))
+def until_steady(name: str) -> Callable[[Subject], Rows]:
+    """Overwrites the live data --overwrites times. `steady` is 0 if the time has ended before."""
+    def rows(subject: Subject) -> Rows:
+        wanted = subject.options.overwrites * subject.keys
+        load = subject.cluster.load(f"{name}-until-steady", "write", subject.keys, subject.options.seconds["steady"],
+                                    until=lambda load: load.completed >= wanted)
+        yield f"{name}, until steady", {**subject.with_space(load.figures()), "seconds": load.report["seconds"],
+                                        "steady": int(load.completed >= wanted)}
+    return rows
 
 
 def warm_caches(subject: Subject) -> Rows:
@@ -110,14 +94,6 @@ def plain(op: str, length: str) -> Callable[[Subject, str], Rows]:
     return rows
 
 
-def small(subject: Subject, row: str) -> Rows:
-    seconds = subject.options.seconds["small"]
-    yield f"{row}, write", subject.cost("write", seconds)
-    yield f"{row}, read", subject.cost("read", seconds)
-    for op in ("write", "read"):
-        yield f"{row}, one client, {op}", subject.cost(op, seconds / 4, clients=1, pipeline=1)
-
-
 def unpipelined(subject: Subject, row: str) -> Rows:
     for op in ("read", "write"):
         yield f"{row}, {op}", subject.cost(op, subject.options.seconds["small"] / 2, clients=100, pipeline=1)
@@ -145,9 +121,8 @@ def restart(subject: Subject, row: str) -> Rows:
 @dataclass(frozen=True)
 class Step:
     rows: dict[str, Callable[[Subject, str], Rows]]
-    # Runs once, if a row of this step is selected, or one of `needed_by`.
+    # Runs once, if a row of this step is selected.
     prepare: Callable[[Subject], Rows] | None = None
-    needed_by: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -173,30 +148,24 @@ class DataSet:
 
 
 DATA_SETS = (
-    DataSet("load-tenth", (Step({"memory": plain("read", "small")}, warm_caches), Step({"low": unpipelined, "small": small})),
+    DataSet("load-tenth", (Step({"memory": plain("read", "small")}, warm_caches), Step({"low": unpipelined})),
             keys=0.1),
     DataSet("load-256", (Step({"read-256": plain("read", "read")}, warm_caches), Step({"read-256-capped": capped_reads}, cap)),
             keys=4, value_bytes=256),
     DataSet("load-long", (Step({"read-capped": capped_reads}, cap),), long_keys=True),
     DataSet("load", (
         Step({"read": plain("read", "read")}, warm_caches),
-        Step({"overwrite": plain("write", "overwrite"), "mixed": plain("mixed", "mixed")}, until_steady("overwrite"),
-             ("beside",)),
+        Step({"overwrite": plain("write", "overwrite"), "mixed": plain("mixed", "mixed")}, until_steady("overwrite")),
         Step({"restart": restart}),
-        Step({"beside": plain("write", "overwrite")}, add_small_keys),
     )),
     DataSet("load-single", (Step({"single": plain("write", "overwrite")}, until_steady("single")),), nodes=1),
 )
 
 
-def setup_of(options: argparse.Namespace, build: str, setup: Setup) -> Setup:
-    """Each build has a loopback address and settings of its own."""
-    settings = setup.settings | (pairs.SETTINGS if len(options.builds) > 1 else {}) | options.set[build]
-    return replace(setup, host=f"127.0.8.{list(options.builds).index(build) + 1}", settings=settings)
-
-
 def new_cluster(machine: Machine, options: argparse.Namespace, build: str, logs: str, nodes: int = 3) -> KeptCluster:
-    setup = setup_of(options, build, Setup(nodes=nodes, settings=SMALL_RESERVE))
+    """Each build has a loopback address and settings of its own."""
+    settings = SMALL_RESERVE | (pairs.SETTINGS if len(options.builds) > 1 else {}) | options.set[build]
+    setup = Setup(nodes=nodes, host=f"127.0.8.{list(options.builds).index(build) + 1}", settings=settings)
     return KeptCluster(machine, options.builds[build], options.bench, logs, setup)
 
 
@@ -204,7 +173,7 @@ def measure_together(machine: Machine, options: argparse.Namespace, report: Repo
     subjects: dict[str, Subject] = {}
 
     def write(subject: Subject) -> Rows:
-        yield data.name, subject.with_space(fill(subject.cluster, subject.keys, data.value_bytes, *subject.key_option).figures())
+        yield data.name, subject.with_space(subject.cluster.fill(subject.keys, data.value_bytes, *subject.key_option).figures())
 
     def prepare(rows: Callable[[Subject], Rows], build: str) -> Rows:
         return rows(subjects[build])
@@ -220,9 +189,9 @@ def measure_together(machine: Machine, options: argparse.Namespace, report: Repo
             subjects[build] = Subject(cluster, options, round(data.keys * options.keys), data.value_bytes, key_bytes, undo)
             sides.start(build, cluster, write(subjects[build]))
         for step in data.steps:
-            if step.prepare and {*step.rows, *step.needed_by}.intersection(options.rows):
-                sides.measure(1, functools.partial(prepare, step.prepare))
             if set(step.rows).intersection(options.rows):
+                if step.prepare:
+                    sides.measure(1, functools.partial(prepare, step.prepare))
                 sides.measure(options.runs, functools.partial(selected, step))
 
 

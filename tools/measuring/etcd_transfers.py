@@ -5,8 +5,8 @@ import selectors
 import time
 from collections.abc import Generator, Iterable, Iterator
 
-from etcd_load import SILENCE_S_MAX, Call, Connection
-from etcd_load import protobuf_field as field
+from measuring.etcd_load import SILENCE_S_MAX, Call, Connection
+from measuring.etcd_load import protobuf_field as field
 
 # A client yields the request of a transaction, and gets its answer.
 Client = Generator[bytes, bytes, None]

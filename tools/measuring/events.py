@@ -10,9 +10,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-import etcd_load as grpc
-from large_data_cluster import Failure, Figures
-
+from measuring import etcd_load as grpc
+from measuring.cluster import Failure, Figures
 from measuring.kept import thread_times
 
 Address = tuple[str, int]

@@ -1,27 +1,19 @@
 """A cluster that keeps its data for several measurements, and stands still while another build is measured."""
 
 import contextlib
-import os
 import pathlib
 import re
 import signal
-import subprocess
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-import proc
-from large_data_cluster import START_S_MAX, Cluster, Failure, Figures, Load, Setup, is_ready, page, with_settings
-from machine import Machine
-from side_by_side import Report, Rows
-
-from measuring import memory
+from measuring import memory, proc
+from measuring.cluster import Cluster, Failure, Figures, Load, Setup
+from measuring.machine import Machine
 from measuring.pairs import in_turns
+from measuring.side_by_side import Report, Rows
 
-LEADS = re.compile(r'^ringkv_shard_is_leader\{core="(\d+)",shard="[1-9]\d*"\} 1$', re.MULTILINE)
-# Leaderships move to their preferred nodes 3 s or more after an election.
-LEADERS_UNCHANGED_S = 5
 PAGE_CACHE_BYTES = 16 << 20
 # Threads that take less per request count as `other`.
 THREAD_US_MIN = 0.05
@@ -53,68 +45,27 @@ def thread_figures(before: Counter[str], after: Counter[str], requests: int) -> 
 class KeptCluster(Cluster):
     def __init__(self, machine: Machine, ringkv: str, bench: str, logs: str, setup: Setup) -> None:
         super().__init__(machine, ringkv, bench, logs, setup)
-        self.dir = os.path.join(machine.directory, f"cluster-{setup.host}")
-        # One for each node, if the page cache is capped.
-        self.groups: list[memory.Group] = []
         # The times of the threads, after the seconds of a load that `cost` asks for.
         self.times: dict[int, Counter[str]] = {}
         self.loads = 0
 
-    def spawn(self, node: int) -> subprocess.Popen[bytes]:
-        process = super().spawn(node)
-        if self.groups:
-            self.groups[node - 1].add(process.pid)
-        return process
-
-    def signal(self, number: int) -> None:
-        for process in self.nodes:
-            process.send_signal(number)
-
     @contextlib.contextmanager
     def turn(self) -> Iterator[None]:
         """Lets the nodes run. Afterwards they keep their caches and their collection, but use neither CPU nor disk."""
-        self.signal(signal.SIGCONT)
+        self.send(signal.SIGCONT)
         try:
             self.await_leaders()
             yield
         finally:
-            self.signal(signal.SIGSTOP)
+            self.send(signal.SIGSTOP)
         if errors := self.errors:
             self.errors = 0
             raise Failure(f"{errors} requests have failed; see {self.logs}")
 
-    def leaders(self) -> list[list[int]]:
-        """Returns the number of shards that each core of each node leads, without the meta shard."""
-        led = (list(map(int, LEADS.findall(page(self.address(node, "http"), "/metrics")))) for node in self.ids)
-        return [[cores.count(core) for core in range(max([self.setup.cores - 1, *cores]) + 1)] for cores in led]
-
-    def await_leaders(self, unchanged_s: float = LEADERS_UNCHANGED_S) -> list[list[int]]:
-        """Waits until each shard has one leader, and the leaders are spread evenly or have not moved for that time."""
-        addresses = [self.address(node, "http") for node in self.ids]
-        known, since = None, time.monotonic()
-        deadline = since + START_S_MAX
-        while time.monotonic() < deadline:
-            self.check_nodes()
-            if (counts := self.leaders()) != known:
-                known, since = counts, time.monotonic()
-            is_settled = time.monotonic() > since + (1 if max(map(max, counts)) - min(map(min, counts)) <= 1 else unchanged_s)
-            if sum(map(sum, counts)) == self.setup.shards and is_settled and all(map(is_ready, addresses)):
-                return counts
-            time.sleep(0.25)
-        raise Failure(f"the leaders have not settled after {START_S_MAX} s: {known}; see {self.logs}")
-
-    def stop(self) -> None:
-        """Stops the nodes cleanly. They flush their write buffers, and leave no log to replay."""
-        self.signal(signal.SIGTERM)
-        for process in self.nodes:
-            process.wait()
-
     def restart_cold(self, settings: dict[str, str], groups: list[memory.Group]) -> None:
         """Restarts the nodes with these changes, and with empty caches."""
         self.stop()
-        for node in self.ids:
-            path = pathlib.Path(self.path(node, "ringkv.toml"))
-            path.write_text(with_settings(path.read_text(encoding="utf-8"), settings), encoding="utf-8")
+        self.change(settings)
         memory.evict(self.dir)
         self.groups = groups
         self.start()

@@ -13,26 +13,21 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import proc
-from large_data_cluster import say
-from machine import Machine
-from report import cpu_model
-
-from measuring import chart, memory
+from measuring import chart, memory, proc
+from measuring.cluster import ROOT, say
+from measuring.machine import Machine
 from measuring.performance_page import PORTS, REDIS_LOADS, Records, render
+from measuring.report import cpu_model
 
-ROOT = Path(__file__).resolve().parents[2]
 # The text of the page, with a marked region for each table.
 TEMPLATE = Path(__file__).with_name("performance.md.in")
 # The options that make each tool work below a directory, and the file that it then writes there.
 OUTPUTS = {
-    "large-data": ("--out {out}", "large-data.json"),
-    "compare": ("--etcd {etcd} --data {out}/data --html {out}/report.html --json {out}/rows.json", "rows.json"),
-    "transfer-cost": ("--etcd {etcd} --data {out}/data --json {out}/runs.json", "runs.json"),
-    "backup-cost": ("--out {out}", "backup-cost.json"),
-    "recovery": ("--out {out}", "recovery.json"),
-    "security-cost": ("--json {out}/rows.json", "rows.json"),
-    "watch-cost": ("--etcd {etcd} --out {out}", "events.json"),
+    "measure large-data": ("--out {out}", "large-data.json"),
+    "compare": ("--etcd {etcd} --data {out}/data --json {out}/rows.json", "rows.json"),
+    "measure backup-cost": ("--out {out}", "backup-cost.json"),
+    "measure recovery": ("--out {out}", "recovery.json"),
+    "measure watch-cost": ("--etcd {etcd} --out {out}", "events.json"),
 }
 
 
@@ -68,13 +63,14 @@ def plan(is_trial: bool) -> Iterator[Measurement]:
     runs, keys = size(3), size(1_000_000, 10_000)
     new, read, overwrite, mixed, small = map(size, (15, 8, 20, 100, 6))
     yield Measurement(
-        "sustained", f"large-data --rows new,memory,low,read,overwrite,mixed,restart --keys {keys} --runs {runs} --seconds "
-        f"new={new},read={read},overwrite={overwrite},mixed={mixed},small={small},restart={small},warm={size(10)},steady={size(240)}",
+        "sustained", f"measure large-data --rows new,memory,low,read,overwrite,mixed,restart --keys {keys} --runs {runs} "
+        f"--seconds new={new},read={read},overwrite={overwrite},mixed={mixed},small={small},restart={small},"
+        f"warm={size(10)},steady={size(240)}",
         f"Each figure is the median of {runs} runs.")
 
     yield Measurement(
-        "beyond-memory", f"large-data --rows read-256,read-256-capped,read-capped --keys {keys} --key-size 768 --runs {runs} "
-        f"--seconds read={read},warm={size(10)}", f"Each figure is the median of {runs} runs of {read} s.")
+        "beyond-memory", f"measure large-data --rows read-256,read-256-capped,read-capped --keys {keys} --key-size 768 "
+        f"--runs {runs} --seconds read={read},warm={size(10)}", f"Each figure is the median of {runs} runs of {read} s.")
 
     # Besides its caches, a node of RingKV needs about 250 MB under this load, so less memory would not suffice.
     keys, seconds = size(400_000, 5000), size(4)
@@ -102,25 +98,25 @@ def plan(is_trial: bool) -> Iterator[Measurement]:
 
     keys, seconds = size(100_000, 1000), size(3)
     yield Measurement(
-        "transfers", f"transfer-cost --accounts {keys} --clients 100 --runs {runs} --seconds {seconds}",
+        "transfers", f"compare --table transfer-cost --keys {keys} --runs {runs} --seconds {seconds}",
         f"100 clients transfer between {keys:,} accounts. Each figure is the median of {runs} runs of {seconds} s.")
 
     keys, seconds = size(200_000, 5000), size(10, 2)
     yield Measurement(
-        "backup", f"backup-cost --keys {keys} --runs {size(2)} --seconds {seconds} --overwrites {size(2)}",
+        "backup", f"measure backup-cost --keys {keys} --runs {size(2)} --seconds {seconds} --overwrites {size(2)}",
         f"The cluster has {keys:,} keys. Each figure is the median of its runs.")
 
     # With fewer keys, the values would still be in the log, where `damage` flips no bits.
     keys, seconds = 300_000, size(20, 2)
     yield Measurement(
-        "recovery", f"recovery --keys {keys} --seconds {size(5, 2)} --down {seconds} damage empty away long rebuild",
+        "recovery", f"measure recovery --keys {keys} --seconds {size(5, 2)} --down {seconds} damage empty away long rebuild",
         f"Each node has {keys:,} keys. The short outage lasts {seconds} s, and the long one {5 * seconds} s. "
         "Each row is one run.")
 
     seconds = size(2)
-    yield Measurement("security", f"security-cost --rounds {size(5, 2)} --seconds {seconds}",
+    yield Measurement("security", f"compare --table security-cost --runs {size(5, 2)} --seconds {seconds}",
                       f"Each rate is the median of {size(5, 2)} runs. The two clusters take turns.")
-    yield Measurement("watches", f"watch-cost --runs {runs} --seconds {seconds} events",
+    yield Measurement("watches", f"measure watch-cost --runs {runs} --seconds {seconds} events",
                       f"Each figure is the median of {runs} runs of {seconds} s.")
 
 
@@ -140,13 +136,14 @@ def stored(out: Path) -> Records:
 
 def measure(measurement: Measurement, out: Path, etcd: str, setup: dict[str, str]) -> bool:
     """Runs a tool. Its result replaces the stored one only if the tool succeeds."""
-    tool, *words = measurement.command.split()
+    tool = next(tool for tool in OUTPUTS if measurement.command.startswith(tool))
     directory, (options, name) = out / measurement.name, OUTPUTS[tool]
     directory.mkdir(exist_ok=True)
+    script, *words = measurement.command.replace(tool, f"{tool} {options}", 1).split()
     machine, log = Machine(str(out)), directory / "log"
     before = machine.counters()
     with log.open("w") as file, subprocess.Popen(
-            [ROOT / "tools" / tool, *(word.format(out=directory, etcd=etcd) for word in options.split()), *words],
+            [ROOT / "tools" / script, *(word.format(out=directory, etcd=etcd) for word in words)],
             stdout=file, stderr=file, start_new_session=True) as process:
         try:
             process.wait()
@@ -181,8 +178,6 @@ def measure_sections(sections: list[str], measurements: list[Measurement], out: 
 
 
 def main() -> None:
-    # Messages begin with this name.
-    sys.argv[0] = "performance"
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     parser = argparse.ArgumentParser("tools/performance")
     parser.add_argument("--out", type=Path, required=True)

@@ -5,9 +5,8 @@ import textwrap
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from side_by_side import medians, shown, span
-
 from measuring import chart
+from measuring.side_by_side import medians, shown, span
 
 # The stored measurements by name. Each has the raw `result` of its tool.
 Records = dict[str, dict[str, Any]]
@@ -99,8 +98,11 @@ def redis(results: dict[str, Any]) -> str:
 
 
 def transfers(result: Any) -> str:
-    return table(["", "transfers/s (P99)", "range of the runs"],
-                 ([name, rate(medians(runs)), span([run["qps"] for run in runs])] for name, runs in result.items()))
+    titles = {"redis transfer": "across shards", "redis transfer-slot": "within one shard",
+              "redis transfer-hot": "one hot account"}
+    return table(["", "transfers/s (P99)", "range of the runs"], (
+        [f"etcd {row['version']}" if row["system"] == "etcd" else titles[row["workload"]], rate(row), span(row["qps_range"])]
+        for row in result))
 
 
 def backup(result: Any) -> str:
@@ -129,11 +131,12 @@ def recovery(result: Any) -> str:
 
 
 def security(result: Any) -> str:
-    titles = {"write-4KiB-16x32": "writes", "read-4KiB-16x32": "reads from memory",
-              "SET-3B-50x1": "SET of 3 bytes, by 50 clients of redis-benchmark"}
+    titles = {"write": "writes", "read": "reads from memory",
+              "redis-benchmark": "SET of 3 bytes, by 50 clients of redis-benchmark"}
+    found = {(row["workload"].split()[0], row["system"]): row for row in result}
     return table(["requests/s", "without", "with TLS and users", "ratio"], (
-        [title, *(shown(result[row][side]["qps"]) for side in ("off", "on")), interval(result[row]["on"])]
-        for row, title in titles.items()))
+        [title, *(shown(found[load, system]["qps"]) for system in ("ringkv", "ringkv-users")),
+         interval(found[load, "ringkv"]["comparison"]["ratios"]["qps"])] for load, title in titles.items()))
 
 
 def watches(result: Any) -> str:

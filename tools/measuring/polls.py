@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import ringkv
-from large_data_cluster import Cluster, Failure, Figures
 from ringkv import _messages as messages
 from ringkv._frames import Frame, FrameDecoder, FrameKind
 from ringkv._listing import Database
@@ -20,6 +19,7 @@ from ringkv._routing import slot_of
 from ringkv._tables import U8, Table
 
 from measuring import events
+from measuring.cluster import Cluster, Failure, Figures
 
 REFUSED = 7
 HOLD_MS = 300_000

@@ -1,4 +1,29 @@
-"""Measures watches and listings; called by tools/watch-cost."""
+"""Measures watches beside those of etcd, the cost of idle and of stalled watchers, and that of a listing among many keys.
+
+usage: tools/measure watch-cost [--etcd PATH] [--runs N] [--seconds N] [--rate N] [--watchers N] [--idle N] [--stalled N]
+                        [--keys N] [PART...]
+  --etcd PATH   the program of etcd (default: etcd, if it is installed; otherwise `events` measures only RingKV)
+  --runs N      measure N times, alternating, and report medians (default 3)
+  --seconds N   the length of each load (default 10); `stalled` takes twice as long
+  --rate N      writes per second while the latency is measured (default 500)
+  --watchers N  watchers of one prefix in `events` (default 100)
+  --idle N      watchers of distinct prefixes in `idle` (default 10000)
+  --stalled N   watchers in `stalled` (default 1000)
+  --keys N      keys of 4 KiB in `listing`, beside a tenth as many, and keys in `sorted` (default 1000000)
+
+  events   the time from sending a write to its event, at one watcher on each node; then events per second, under 256 and 2,048
+           writes in flight. Values have 32 bytes. Writes go to the leaders. Watchers use gRPC, the binary protocol, or HTTP
+  idle     writes of 4 KiB without and with watchers that get no event. They use the binary protocol, 100 to a client.
+           Their polls are held for 300 s and end evenly spread, as after a long time. Each load has a new cluster
+  stalled  the peak memory of the nodes beside what `ringkv doctor` states, while watchers never read the writes of 4 KiB
+  listing  `ringkv scan --values` of ten keys, on one node. Reads from the disk are those of the first listing after a start
+  sorted   the node's CPU time for the first tenth of the keys in byte order, and for all keys unsorted. Values have 100 bytes
+  (all when none is named)
+
+The clusters have three nodes on loopback. Some counters are those of the whole machine, so run nothing else. The default needs
+12 GB of disk and about 12 minutes. Writes target/watch-cost/PART.json. Exit 0 only if no
+measurement failed.
+"""
 
 import argparse
 import contextlib
@@ -13,17 +38,16 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 
-import proc
 import ringkv
-from compare_systems import Etcd
-from large_data_cluster import START_S_MAX, VALUE_BYTES, Failure, Figures, Load, Setup, page, say
-from machine import Machine
-from redis_reference import free_ports, until
-from side_by_side import Report, Rows, medians, reported, served
+from verify.redis.reference import until
 
-from measuring import events, polls
+from measuring import command, events, polls, proc
+from measuring.cluster import START_S_MAX, VALUE_BYTES, Failure, Figures, Load, Setup, page, say
 from measuring.kept import KeptCluster
+from measuring.machine import Machine
 from measuring.pairs import in_turns
+from measuring.side_by_side import Report, Rows, medians, reported, served
+from measuring.systems import Etcd
 
 WRITTEN_KEYS = 100_000
 WARMUP_S = 3
@@ -37,16 +61,8 @@ class Members(Etcd):
     """Three members of etcd 3.4 or later, with their default settings."""
 
     def start(self) -> None:
-        ports = free_ports(6)
-        self.addresses = [("127.0.0.1", port) for port in ports[:3]]
-        clients, peers = ([f"http://127.0.0.1:{port}" for port in part] for part in (ports[:3], ports[3:]))
-        members = ",".join(f"n{number}={peer}" for number, peer in enumerate(peers))
-        for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
-            self.spawn(f"n{number}", [self.program(), "--name", f"n{number}", "--data-dir", f"{self.directory}/n{number}",
-                                      "--listen-client-urls", client, "--advertise-client-urls", client,
-                                      "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-                                      "--initial-cluster", members])
-        self.clients = clients
+        self.clients = self.launch(lambda _: [], {})
+        self.addresses = [("127.0.0.1", int(url.rpartition(":")[2])) for url in self.clients]
         self.leader_port()
 
     def leader_port(self) -> int:
@@ -214,22 +230,15 @@ def measure(machine: Machine, report: Report) -> None:
 
 
 def main() -> None:
-    # Messages begin with this name.
-    sys.argv[0] = "watch-cost"
-    parser = argparse.ArgumentParser("tools/watch-cost")
-    for name in ("ringkv", "bench", "out"):
-        parser.add_argument(f"--{name}", required=True, help=argparse.SUPPRESS)
-    numbers = {"runs": 3, "seconds": 10, "rate": 500, "watchers": 100, "idle": 10_000, "stalled": 1000, "keys": 1_000_000}
-    for name, default in numbers.items():
-        parser.add_argument(f"--{name}", type=int, default=default)
+    parser = command.Parser(__doc__, runs=3, seconds=10, rate=500, watchers=100, idle=10_000, stalled=1000, keys=1_000_000)
     parser.add_argument("--etcd", default=shutil.which("etcd"))
-    parser.add_argument("parts", nargs="*", metavar="PART")
-    options = parser.parse_args()
+    parser.add_parts("events", "idle", "stalled", "listing", "sorted")
+    options = parser.options()
     columns = {"events": ["etcd", "binary", "http"][not options.etcd:], "idle": ["without", "with"],
                "stalled": ["binary", "http"], "listing": [f"{options.keys // 10} keys", f"{options.keys} keys"],
                "sorted": ["all", "a tenth, sorted"]}
-    if not set(options.parts) <= columns.keys() or min(getattr(options, name) for name in numbers) < 1 or options.keys < 10:
-        parser.error(f"the parts are {', '.join(columns)}; the numbers must be positive, and --keys at least 10")
+    if options.keys < 10:
+        parser.error("--keys must be at least 10")
     if options.rate * (options.seconds + events.WARMUP_S) > events.KEYS:
         parser.error(f"the latency is measured with at most {events.KEYS} writes; lower --rate or --seconds")
     if options.etcd and not shutil.which(options.etcd):
@@ -246,4 +255,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    command.run(main)

@@ -5,7 +5,6 @@ import itertools
 import json
 import os
 import subprocess
-import sys
 import tempfile
 import unittest
 from collections import Counter
@@ -14,14 +13,10 @@ from types import SimpleNamespace
 from unittest import mock
 from xml.etree import ElementTree
 
-sys.path.insert(0, str(Path(__file__).parent.parent))
-
-import compare
-import etcd_load
-from compare_loads import Generator, Load, Measured, RedisBench, RingkvBench
-from compare_report import WORKLOAD, Report, comparison
-from compare_systems import System, new_system, started
-from measuring import chart, ycsb
+from measuring import chart, compare, etcd_load, tables, ycsb
+from measuring.compare_report import WORKLOAD, Report, comparison
+from measuring.loads import Generator, Load, Measured, RedisBench, RingkvBench
+from measuring.systems import System, new_system, started
 
 
 def row(system, qps, **more):
@@ -31,7 +26,7 @@ def row(system, qps, **more):
 
 def options_of(**more):
     return argparse.Namespace(**{"data": "", "sizes": [4096, 256], "loads": [(1, 1)], "keys": [10], "rounds": 1, "load": [],
-                                 **more})
+                                 "table": None, **more})
 
 
 def stages(name, **more):
@@ -125,7 +120,7 @@ class Sides(unittest.TestCase):
     def test_load_reaches_ringkv_bench_and_only_writes_wait_for_valkey(self):
         for name, more in (("hset", ["--no-load", "--waitaof"]), ("get", ["--no-load"])):
             bench = RedisBench("bench", [1], "", waitaof=True)
-            with mock.patch("compare_loads.run") as run, mock.patch.object(bench, "results"):
+            with mock.patch("measuring.loads.run") as run, mock.patch.object(bench, "results"):
                 bench.measure(Load("title", 0, 3, 4, words=("redis", name, "--keys", "7")), 0.5)
             self.assertEqual(run.call_args.args[0], ["bench", "redis", name, "--keys", "7", "--endpoints", "127.0.0.1:1",
                                                      *"--profile none --clients 3 --pipeline 4 --seconds 0.5".split(),
@@ -156,19 +151,37 @@ class Sides(unittest.TestCase):
         self.assertEqual([system.running() for system in systems], [[], []])
 
 
+class Tables(unittest.TestCase):
+    def test_each_table_is_in_the_help_and_has_defaults(self):
+        script = (Path(__file__).parents[1] / "compare").read_text()
+        for name in tables.TABLES:
+            self.assertRegex(script, rf"(?s)\n# +{name} .*\n +{name}\) defaults=")
+
+    def test_a_load_keeps_its_own_keys(self):
+        self.assertEqual([load.words[-1] for load in tables.loads_of("request-cost", 7, None)], "7 7 5000 5000 7 7".split())
+
+    def test_etcd_gets_only_the_transfers_across_shards_and_takes_no_turns(self):
+        more = {"table": "transfer-cost", "table_keys": 7, "table_clients": 0, "keys": None, "other": ""}
+        self.assertEqual(stages("etcd", **more), [[("redis transfer", 0)]])
+        self.assertEqual(compare.groups_of(options_of(systems=["ringkv-plain", "etcd"], **more)), [["ringkv-plain"], ["etcd"]])
+        self.assertEqual(len(compare.groups_of(options_of(systems=["ringkv-plain", "ringkv-one-shard"], **more))), 1)
+
+
 class Mistakes(unittest.TestCase):
     def test_bad_options_are_refused_before_anything_runs(self):
-        cases = [("--svg .", "0", "--svg must name a file"), ("--html new/", "0", "--html must name a file"),
+        cases = [("--svg .", "0", "--svg must name a file"), ("--json new/", "0", "--json must name a file"),
                  ("--json /dev/null/rows", "0", "--json: cannot write"), ("", "737", "from 0 to 736"),
                  ("--large --systems valkey", "736", "some of fio,ringkv,"), ("--large --operations ycsb-d", "0", "ycsb-c,hset"),
                  ("--large --memory 3GiB", "0", "MiB without a unit"), ("-- write", "0", "two different sides"),
                  ("-- redis set", "0", "is for ringkv-redis,"), ("--other a -- read --json=b", "0", "leave --json out"),
-                 ("--sizes 1 -- write", "0", "describe the load after --"), ("--precision 2", "0", "need a load")]
+                 ("--sizes 1 -- write", "0", "describe the load after --"), ("--precision 2", "0", "need a load"),
+                 ("--runs 2", "0", "need --table"), ("--table none", "0", "--table must be"),
+                 ("--table transfer-cost", "0", "some of ringkv-plain,"), ("--table request-cost -- read", "0", "its own loads")]
         for words, offset, message in cases:
             # If the mistake is not noticed, the missing program ends the run.
             environment = {**os.environ, "RINGKV_PORT_OFFSET": offset, "RINGKV_BIN": "/dev/null"}
             with tempfile.TemporaryDirectory() as directory:
-                done = subprocess.run([Path(compare.__file__).resolve().with_suffix(""), "--systems", "ringkv", *words.split()],
+                done = subprocess.run([Path(__file__).resolve().parents[1] / "compare", "--systems", "ringkv", *words.split()],
                                       cwd=directory, env=environment, capture_output=True, text=True, check=False)
             self.assertEqual(done.returncode, 1)
             self.assertIn(message, done.stderr)
@@ -180,9 +193,9 @@ class Mistakes(unittest.TestCase):
                 program = Path(directory, "baseline")
                 program.write_text(f"#!/bin/sh\nwhile read -r load; do echo '{answer}'; done\n")
                 program.chmod(0o700)
-                options = options_of(data=directory, keys=None, baseline=program, warmup=None)
+                options = options_of(data=directory, keys=None, baseline=program, warmup=None, seconds=1)
                 loads = [Load("write", 1, 1, 1)] * 2
-                (failure,) = compare.measure_group(["rocksdb"], loads, options, None, compare.Pace(1, None, 2), [], [])
+                (failure,) = compare.measure_group(["rocksdb"], loads, options, None, [], [])
             self.assertIn(message, failure)
 
     def test_a_program_that_cannot_run_has_no_version(self):

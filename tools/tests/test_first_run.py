@@ -1,6 +1,6 @@
 import unittest
 
-from first_run.costs import Reading, costs
+from measuring.quickstart_costs import Reading, costs
 
 
 def used(own=19.0, busy=19.5, idle=0.5, stolen=0.0, disk_busy=9.0, disk_bytes=3e9):

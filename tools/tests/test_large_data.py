@@ -1,24 +1,17 @@
 import argparse
-import socket
-import sys
 import tempfile
 import unittest
 from collections import Counter
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent.parent))
-
-import large_data
-from large_data_cluster import Failure
-from measuring import commands, data_sets, kept, memory
-from redis_reference import Raw
+from measuring import data_sets, kept, large_data, memory
 
 
 class Options(unittest.TestCase):
     def test_the_help_lists_every_row_and_length(self):
-        text = (Path(__file__).parent.parent / "large-data").read_text()
+        text = large_data.__doc__
         for row in large_data.ROWS:
-            self.assertRegex(text, rf"(?m)^# +{row} ")
+            self.assertRegex(text, rf"(?m)^ +{row} ")
         for length, seconds in large_data.SECONDS.items():
             self.assertRegex(text, rf"{length}(=|` \(){seconds}\b")
 
@@ -39,16 +32,6 @@ class Threads(unittest.TestCase):
         before, after = Counter(all=1000, core=1000), Counter(all=101_000, core=61_000, idle=10)
         self.assertEqual(kept.thread_figures(before, after, 10), {"nodes_cpu_us": 10, "thread_core_us": 6, "thread_other_us": 4})
         self.assertEqual({kept.thread_group(name) for name in ("read-0-1\n", "read-12-3\n")}, {"read"})
-
-
-class Commands(unittest.TestCase):
-    def test_a_missing_key_fails_the_row(self):
-        (requests, expected), = commands.batches("EXISTS", range(2))
-        with socket.create_server(("127.0.0.1", 0)) as server, Raw(server.getsockname()) as raw, server.accept()[0] as peer:
-            peer.sendall(b":1\r\n:1\r\n")
-            commands.exchange(raw, requests, expected)
-            peer.sendall(b":0\r\n")
-            self.assertRaises(Failure, commands.exchange, raw, requests, expected)
 
 
 class Memory(unittest.TestCase):

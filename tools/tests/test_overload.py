@@ -1,11 +1,7 @@
-import sys
 import unittest
-from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent.parent))
-
-from overload_steps import plan
-from overload_steps.backlog import Backlog
+from measuring.overload_steps import plan
+from measuring.overload_steps.backlog import Backlog
 
 
 def add(backlog, second, committed, applied):

@@ -1,24 +1,21 @@
 import contextlib
 import io
 import json
-import sys
 import tempfile
 import unittest
 from pathlib import Path
 from unittest import mock
 
-sys.path.insert(0, str(Path(__file__).parent.parent))
-
-from machine import Counters
 from measuring import performance
+from measuring.machine import Counters
 from measuring.performance import Measurement
 from measuring.performance_page import REGION, TABLES, render
 
 PAGE = performance.TEMPLATE.read_text()
 SETUP = {"machine": "2 CPUs", "version": "1.0", "digest": "a"}
-# Stands in for tools/transfer-cost. It writes a result even if it fails, as the real one does.
+# Stands in for tools/compare. It writes a result even if it fails, as the real one does.
 TOOL = """#!/bin/sh
-echo '{"across shards": [{"qps": 1500, "p99_us": 2000}]}' >"$6"
+echo '[{"system": "ringkv-plain", "workload": "redis transfer", "qps": 1500, "p99_us": 2000, "qps_range": [1500]}]' >"$6"
 exit "$7"
 """
 
@@ -58,7 +55,7 @@ class Sections(unittest.TestCase):
         stack = contextlib.ExitStack()
         self.addCleanup(stack.close)
         self.out = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        tool = self.out / "tools/transfer-cost"
+        tool = self.out / "tools/compare"
         tool.parent.mkdir()
         tool.write_text(TOOL)
         tool.chmod(0o755)
@@ -67,7 +64,7 @@ class Sections(unittest.TestCase):
         stack.enter_context(contextlib.redirect_stderr(io.StringIO()))
 
     def measure(self, *sections):
-        plan = [Measurement("backup", "transfer-cost 1", ""), Measurement("transfers", "transfer-cost 0", "")]
+        plan = [Measurement("backup", "compare 1", ""), Measurement("transfers", "compare 0", "")]
         return performance.measure_sections(list(sections), plan, self.out, "etcd")
 
     def test_a_failure_is_not_stored_and_the_others_go_on(self):

@@ -1,14 +1,10 @@
 import socket
-import sys
 import unittest
 from collections import Counter
-from pathlib import Path
 from unittest import mock
 
-sys.path.insert(0, str(Path(__file__).parent.parent))
-
-from large_data_cluster import Failure
 from measuring import events
+from measuring.cluster import Failure
 
 
 class Server:

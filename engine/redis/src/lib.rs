@@ -20,7 +20,7 @@
 //!   resp2      commands reply in RESP3; this gives the shape of RESP2
 //! ```
 //!
-//! Replies and errors equal those of Redis 7.0.15 byte for byte; `tools/redis-differential` compares them with
+//! Replies and errors equal those of Redis 7.0.15 byte for byte; `tools/verify/redis-differential` compares them with
 //! a real server. Newer commands and options follow Valkey 9.1. Intended differences (`docs/redis-types.md` lists those of each type):
 //!
 //! - Blocking commands do not wait, and PUBLISH counts no subscribers. The gateway does both.

@@ -1,7 +1,7 @@
 //! The table of commands: their names, arity, and key positions.
 //!
 //! `table/commands.json` holds, for every command of every protocol, the data that Redis 7.0.15 (for newer ones, Valkey 9.1) returns for
-//! `COMMAND INFO` and `COMMAND DOCS` (`tools/redis-differential` compares the two, apart from prose), and
+//! `COMMAND INFO` and `COMMAND DOCS` (`tools/verify/redis-differential` compares the two, apart from prose), and
 //! `whole_value`, which is RingKV's own: see [`WholeValue`]. It is loaded at the first use. [`command`] implements
 //! `COMMAND`. [`resolve`] rejects unknown commands and wrong numbers of arguments, with Redis' error texts.
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::turn::{SLOTS, slot};
 
-/// The ports below are for the real Redis servers of tests (`tools/redis_reference.py`), and for `tests/cli.rs`.
+/// The ports below are for the real Redis servers of tests (`tools/verify/redis/reference.py`), and for `tests/cli.rs`.
 const FIRST: u16 = 13_000;
 /// Limit on the ports tried.
 const LOOKS_MAX: u16 = 1_000;

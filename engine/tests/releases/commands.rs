@@ -87,14 +87,6 @@ fn the_check_script_calls_doctor() {
 }
 
 #[test]
-fn the_script_for_http_routes_passes() {
-    let cluster = Cluster::start(Settings { shards: 2, ..Settings::default() });
-    let url = format!("http://{}", cluster.node(1).http);
-    let ran = run(Command::new(repository().join("tools/http-routes")).args(["--url", &url]));
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-}
-
-#[test]
 fn commands_use_all_256_namespaces() {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
     for namespace in ["--namespace 16", "--namespace 255"] {

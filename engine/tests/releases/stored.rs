@@ -23,7 +23,7 @@ const SOON: Duration = Duration::from_secs(60);
 /// Limit on the change of an expiry time. A dump derives it from the time to live.
 const EXPIRY_ERROR_MAX_MS: u64 = 60_000;
 
-/// The contents of an archive or a dump, according to `tools/record-release`.
+/// The contents of an archive or a dump, according to `tools/release/record-release`.
 #[derive(Deserialize)]
 struct Listing {
     keys: Vec<Key>,

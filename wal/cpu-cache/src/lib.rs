@@ -70,7 +70,7 @@ pub fn copy_uncached(target: &mut [u8], source: &[u8]) {
     target.copy_from_slice(source);
 }
 
-/// Writes the whole lines of `target` past the cache, and its ends as usual. `tools/profile` finds this function by its name.
+/// Writes the whole lines of `target` past the cache, and its ends as usual. `tools/measure profile` finds this function by its name.
 #[cfg(target_arch = "x86_64")]
 #[inline(never)]
 fn stream(target: &mut [u8], source: &[u8]) {

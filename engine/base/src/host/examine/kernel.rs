@@ -7,7 +7,7 @@ use super::Finding;
 
 /// Minimum version for the io_uring runtime.
 const NEEDED: (u32, u32) = (5, 8);
-/// The oldest version that `tools/kernels` tests.
+/// The oldest version that `tools/verify/kernels` tests.
 const TESTED: (u32, u32) = (5, 10);
 /// From this version on, rings do not count towards the limit on locked memory.
 const BETTER: (u32, u32) = (5, 12);

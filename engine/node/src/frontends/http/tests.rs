@@ -345,7 +345,7 @@ fn shards_without_a_leader_are_named() {
 #[path = "../../../../../net/fuzz/http_target.rs"]
 mod http_target;
 
-/// Runs the fuzzer's corpus, including inputs that once caused a failure (tools/fuzz).
+/// Runs the fuzzer's corpus, including inputs that once caused a failure (tools/verify/fuzz).
 #[test]
 fn the_fuzzing_corpus_passes() {
     let folder = std::path::Path::new("../../net/fuzz/corpus/http_requests");

@@ -1,1 +1,0 @@
-"""The part of tools/quickstart that explains its figures."""

@@ -1,5 +1,0 @@
-"""The program of tools/kernels."""
-
-
-class Failure(Exception):
-    """A case has failed, or cannot run. The message is for the user."""

@@ -1,1 +1,0 @@
-"""The differential test against a current Valkey: newer commands and options, and keyspace notifications."""

@@ -1,0 +1,1 @@
+"""Checks with real nodes, clients and kernels."""

@@ -1,0 +1,1 @@
+"""Compares RingKV with Redis, and runs its clients and libraries."""
