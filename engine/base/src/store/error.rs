@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use thiserror::Error;
 
 use crate::host::files;
@@ -17,6 +18,8 @@ pub enum StoreError {
         path: PathBuf,
         /// The engine's message.
         detail: String,
+        /// The stored key, if the damage lies in its value and a repair of that value may help. The box keeps results small.
+        key: Option<Box<Bytes>>,
     },
     /// The disk is full. Nothing was changed, reads continue to work, and the same call succeeds once there
     /// is space.
@@ -41,6 +44,18 @@ pub enum StoreError {
         /// The engine's directory.
         path: PathBuf,
     },
+}
+
+impl StoreError {
+    /// Returns the error for damage that belongs to no single value.
+    pub fn corrupt(path: impl Into<PathBuf>, detail: impl Into<String>) -> StoreError {
+        StoreError::Corrupt { path: path.into(), detail: detail.into(), key: None }
+    }
+
+    /// Returns the stored key whose value could not be read.
+    pub fn damaged_key(&self) -> Option<&Bytes> {
+        if let StoreError::Corrupt { key, .. } = self { key.as_deref() } else { None }
+    }
 }
 
 /// Error of opening an engine or installing a checkpoint.

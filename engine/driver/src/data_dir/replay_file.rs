@@ -66,7 +66,7 @@ impl ReplayFile {
             );
         }
         let detail = format!("entry {index} has ended the process repeatedly");
-        StoreError::Corrupt { path: self.path.clone(), detail }.into()
+        StoreError::corrupt(&self.path, detail).into()
     }
 }
 

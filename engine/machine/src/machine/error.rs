@@ -54,6 +54,11 @@ pub enum ApplyError {
 }
 
 impl ApplyError {
+    /// Returns the stored key whose value the entry needs, and cannot read.
+    pub fn damaged_key(&self) -> Option<&bytes::Bytes> {
+        if let ApplyError::Store(error) = self { error.damaged_key() } else { None }
+    }
+
     /// Returns the error for a read of the entry `index`.
     pub(super) fn of_read(index: u64, error: ReadError) -> ApplyError {
         match error {

@@ -123,7 +123,7 @@ impl Machine {
         let fresh = Machine::open_with_limits(Arc::clone(&self.engine), founders, limits);
         let fresh = fresh.map_err(|error| match error {
             MachineOpenError::Store(error) => error,
-            error => StoreError::Corrupt { path: Default::default(), detail: error.to_string() },
+            error => StoreError::corrupt("", error.to_string()),
         })?;
         let drops_part = self.drops_part;
         let Machine {

@@ -37,7 +37,6 @@ use super::redis::NAMESPACES;
 use super::{ApplyError, Machine, Outcome, membership};
 use crate::cluster::placement::voter_nodes;
 use crate::cluster::replica_id::{FOUNDING, raft_id};
-use crate::store::values::findings;
 use crate::store::{
     Applied, Lookup, ROW_TAG, ReadTier, StorageEngine, StoreError, VERSION_LEAD_KEY, Write, WriteSet,
     lead_record, version_lead,
@@ -191,10 +190,7 @@ fn trim<'a>(
     let mut remove = |start: &[u8], end: &[u8]| -> Result<(), StoreError> {
         // The damage of keys that are about to go must not halt the shard.
         let has_keys = || match engine.scan_headers(start, end, 1, 1) {
-            Err(StoreError::Corrupt { .. }) => {
-                findings::take_needed();
-                Ok(true)
-            }
+            Err(StoreError::Corrupt { .. }) => Ok(true),
             page => page.map(|page| !page.items.is_empty()),
         };
         if start < end && has_keys()? {

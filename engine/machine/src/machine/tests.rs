@@ -456,7 +456,7 @@ struct Refuses(u64);
 impl ReplayGuard for Refuses {
     fn run(&mut self, entries: &[MachineEntry], apply: &mut ApplyRun<'_>) -> Result<usize, ApplyError> {
         if entries[0].index == self.0 {
-            return Err(StoreError::Corrupt { path: Default::default(), detail: String::new() }.into());
+            return Err(StoreError::corrupt("", "").into());
         }
         apply(&entries[..1])
     }

@@ -388,7 +388,7 @@ impl StorageEngine for RocksEngine {
             error => {
                 // The copy shares its files.
                 live.suspect(&error.to_string());
-                StoreError::Corrupt { path: path.to_owned(), detail: error.to_string() }
+                StoreError::corrupt(path, error.to_string())
             }
         });
         peeked.map(|(applied, _)| applied)

@@ -1,7 +1,6 @@
 //! The damaged values of one replica that wait for their [repair](super::repair). The list is in memory only: after a start,
 //! the scrubber finds them again.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -11,16 +10,6 @@ use bytes::Bytes;
 const BYTES_MAX: usize = 1 << 20;
 /// After so many keys, the log names only those whose repair makes no progress.
 const NAMED_MAX: usize = 100;
-
-thread_local! {
-    static NEEDED: Cell<Option<Bytes>> = const { Cell::new(None) };
-}
-
-/// Takes the key of the last urgent finding of this thread. [`StoreError`](crate::store::StoreError) is released, and has no
-/// place for it.
-pub fn take_needed() -> Option<Bytes> {
-    NEEDED.take()
-}
 
 /// A key whose value cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,9 +61,6 @@ impl Findings {
             repaired: None,
         });
         list.bytes += finding.bytes();
-        if is_urgent {
-            NEEDED.set(Some(finding.key.clone()));
-        }
         match is_urgent {
             true => list.findings.push_front(finding),
             false => list.findings.push_back(finding),

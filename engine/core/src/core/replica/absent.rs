@@ -6,7 +6,7 @@
 //!
 //! Invariant: until then the log drops nothing. The fault may lie in the host, and the database may open at the next start.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -27,7 +27,7 @@ pub(crate) struct Absent {
 }
 
 fn fail<T>() -> Result<T, StoreError> {
-    Err(StoreError::Corrupt { path: PathBuf::new(), detail: WHY.to_owned() })
+    Err(StoreError::corrupt("", WHY))
 }
 
 fn refuse<T>(path: &Path) -> Result<T, OpenError> {

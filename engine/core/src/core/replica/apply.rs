@@ -22,7 +22,6 @@ use crate::machine::{
     self, AppliedBatch, ApplyError, Bare, Domain, Machine, MachineEntry, Outcome, Partial, Place, Recall,
     Report, SplitPlan, Times,
 };
-use crate::store::values::findings;
 use crate::store::{Applied as Position, StorageEngine, StoreError};
 
 /// Limits on the entries that a replica gathers for one task.
@@ -180,7 +179,6 @@ impl ApplyBatch {
         }
         machine.engine().expect_reads(self.is_leader);
         machine.report_writes(self.reports_writes);
-        findings::take_needed();
         let (result, has_failed) = match (prepared, self.mode) {
             (Err(error), _) => ((nothing(machine.applied()), Some(error.into())), false),
             (Ok(()), Mode::GivesUp { may_fail }) => {
@@ -209,7 +207,7 @@ impl ApplyBatch {
             Some(error) => {
                 let entries =
                     self.entries.iter().filter(|entry| entry.index > result.applied.index).cloned().collect();
-                let (why, needed) = (error.to_string(), findings::take_needed());
+                let (why, needed) = (error.to_string(), error.damaged_key().cloned());
                 Some(Box::new(Halted { entries, why, needed, is_child_made: made }))
             }
             None => None,

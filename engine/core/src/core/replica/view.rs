@@ -21,7 +21,6 @@ use crate::cluster::backup::wire::Told;
 use crate::machine::command::{DATA_RANGE, StoredKey, StoredKeyBuf, slot_range_end, slot_range_start};
 use crate::machine::transaction::Prepared;
 use crate::machine::{self, ReadError, ScanPosition};
-use crate::store::values::findings;
 use crate::store::values::stand_in::Beyond;
 use crate::store::{ScanPage, StorageEngine, StoreError};
 use crate::width::usize_of;
@@ -151,9 +150,8 @@ impl ShardView {
         limit: usize,
         bytes_max: usize,
     ) -> Result<ScanPage, StoreError> {
-        findings::take_needed();
         self.state.scan_beyond(start, end, limit, bytes_max, &self.beyond).map_err(|mut error| {
-            let owner = findings::take_needed().and_then(|key| machine::owner_of(self.engine.as_ref(), &key));
+            let owner = error.damaged_key().and_then(|key| machine::owner_of(self.engine.as_ref(), key));
             if let (StoreError::Corrupt { detail, .. }, Some(name)) =
                 (&mut error, owner.and_then(|it| machine::key_name(&it)))
             {

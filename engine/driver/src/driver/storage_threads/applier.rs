@@ -283,11 +283,13 @@ impl Applier {
             found.map_err(|error| {
                 let detail = format!("cannot create shard {} from it: {error}", plan.into);
                 match error {
-                    SplitCopyError::Store(StoreError::Corrupt { path, .. })
-                    // This process has just written the copy, so only damage makes it unreadable.
-                    | SplitCopyError::Open(OpenError::Corrupt { path, .. } | OpenError::Unreadable { path, .. }) => {
-                        StoreError::Corrupt { path, detail }
+                    SplitCopyError::Store(StoreError::Corrupt { path, key, .. }) => {
+                        StoreError::Corrupt { path, detail, key }
                     }
+                    // This process has just written the copy, so only damage makes it unreadable.
+                    SplitCopyError::Open(
+                        OpenError::Corrupt { path, .. } | OpenError::Unreadable { path, .. },
+                    ) => StoreError::corrupt(path, detail),
                     _ => fatal::abort(Reason::Apply { shard, detail }),
                 }
             })

@@ -101,10 +101,8 @@ impl Transactions {
         loop {
             let page = engine.scan(&from, &[META_TAG, KIND + 1], usize::MAX, PAGE_BYTES)?;
             for (key, record) in &page.items {
-                all.read(key, record).ok_or_else(|| StoreError::Corrupt {
-                    path: Default::default(),
-                    detail: "the record of an open transaction is damaged".to_owned(),
-                })?;
+                all.read(key, record)
+                    .ok_or_else(|| StoreError::corrupt("", "the record of an open transaction is damaged"))?;
             }
             match page.items.last().filter(|_| page.more) {
                 Some((last, _)) => from = net::keys::after(last),

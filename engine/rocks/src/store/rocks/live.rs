@@ -276,7 +276,7 @@ impl Live {
             None => Ok(Applied::default()),
             Some(record) => decode_applied(&record)
                 .inspect(|applied| self.note_flushed(applied.index, 0))
-                .map_err(|detail| StoreError::Corrupt { path: self.folder.clone(), detail }),
+                .map_err(|detail| StoreError::corrupt(&self.folder, detail)),
         }
     }
 
@@ -440,7 +440,7 @@ impl Live {
         match () {
             () if damage::is_reported(&detail) => {
                 self.suspect(&detail);
-                StoreError::Corrupt { path, detail }
+                StoreError::corrupt(path, detail)
             }
             () if detail.contains("No space left on device") => StoreError::NoSpace { path, detail },
             // After this error RocksDB rejects all writes until the database is reopened, so waiting for

@@ -40,12 +40,13 @@ impl Rot {
     fn read_block(&self, needed: impl FnOnce(&Range<Bytes>) -> bool) -> Result<(), StoreError> {
         let Some((_, is_found)) = self.block.as_ref().filter(|(keys, _)| needed(keys)) else { return Ok(()) };
         is_found.store(true, Ordering::Relaxed);
-        Err(corrupt())
+        Err(corrupt(None))
     }
 }
 
-fn corrupt() -> StoreError {
-    StoreError::Corrupt { path: PathBuf::new(), detail: "simulated".to_owned() }
+fn corrupt(key: Option<&[u8]>) -> StoreError {
+    let key = key.map(|key| Box::new(Bytes::copy_from_slice(key)));
+    StoreError::Corrupt { path: PathBuf::new(), detail: "simulated".to_owned(), key }
 }
 
 impl Content {
@@ -66,7 +67,7 @@ impl Content {
             return Ok(());
         }
         self.findings.note(key, item.stored(), true);
-        Err(corrupt())
+        Err(corrupt(Some(key)))
     }
 }
 

@@ -51,7 +51,7 @@ impl StorageEngine for OnDisk {
                 return Ok(Lookup::NotInMemory);
             }
             if key.ends_with(b"bad") {
-                return Err(StoreError::Corrupt { path: "disk".into(), detail: "a bad block".to_owned() });
+                return Err(StoreError::corrupt("disk", "a bad block"));
             }
             self.single_reads.fetch_add(1, Ordering::Relaxed);
             cached.insert(key.to_vec());

@@ -121,7 +121,7 @@ impl Live {
         let is_new = self.findings.note(key, stored, is_urgent);
         self.damage().is_suspect |= (is_new && is_urgent) | self.findings.take_overflow();
         self.leave_note(&detail);
-        StoreError::Corrupt { path, detail }
+        StoreError::Corrupt { path, detail, key: Some(Box::new(bytes::Bytes::copy_from_slice(key))) }
     }
 
     /// Notes the keys that a routine pass is verifying. Waits for a flush, so that its renames and their check see the same keys.

@@ -151,7 +151,7 @@ fn a_damaged_value_is_repaired_wherever_its_new_header_is() {
         flip(&files(&RocksEngine::first_database(folders[0].path()), "val")[0]);
         set_header(&damaged);
         set_header(&other);
-        assert!(matches!(damaged.get(KEY, ReadTier::All), Err(StoreError::Corrupt { .. })));
+        assert_eq!(damaged.get(KEY, ReadTier::All).unwrap_err().damaged_key().map(|key| &key[..]), Some(KEY));
         for (engine, flushes) in [(&damaged, flushes_damaged), (&other, flushes_other)] {
             if flushes {
                 engine.flush().expect("flush");
