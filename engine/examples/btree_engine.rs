@@ -17,8 +17,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, BufMut, Bytes};
 use engine_node::store::{
-    Applied, Look, Lookup, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats, Write,
-    WriteSet,
+    Applied, EngineRepair, EngineValueFiles, Look, Lookup, OpenError, ReadTier, ScanPage, StorageEngine,
+    StoreError, StoreStats, Write, WriteSet,
 };
 
 const IMAGE: &str = "image";
@@ -155,6 +155,10 @@ impl StorageEngine for BTreeEngine {
         Ok(StoreStats { memtable_bytes, keys_estimate, ..StoreStats::default() })
     }
 }
+
+impl EngineValueFiles for BTreeEngine {}
+
+impl EngineRepair for BTreeEngine {}
 
 /// Writes the whole map: position, count, lengths and bytes, and a checksum over everything.
 fn save(folder: &Path, map: &Map, applied: Applied) -> io::Result<()> {

@@ -2,7 +2,8 @@
 //!
 //! The semantics of commands (compare-and-swap, sessions, expiry) belong to `machine`. An engine
 //! only writes a set of keys atomically *together with the applied position*, reads them back, and makes
-//! checkpoints. That makes it easy to add another engine: implement [`StorageEngine`] and pass the
+//! checkpoints. That makes it easy to add another engine: implement [`StorageEngine`], take the
+//! defaults of [`EngineValueFiles`] and [`EngineRepair`], and pass the
 //! `conformance` suite (a feature of this crate). `examples/btree_engine.rs` is a small example.
 //! ARCHITECTURE.md describes how to make an engine selectable in the configuration.
 //!
@@ -23,8 +24,10 @@ mod error;
 mod figures;
 pub mod mem;
 pub mod parts;
+mod repair;
 mod skip;
 pub mod tally;
+mod value_files;
 pub mod values;
 mod view;
 pub mod young;
@@ -40,12 +43,10 @@ use crate::host::space;
 pub use error::{OpenError, StoreError, open_io, open_read};
 pub use figures::{Soundness, StoreStats};
 pub use mem::MemEngine;
+pub use repair::EngineRepair;
 pub use skip::{Skip, skipping};
-use values::repair::{Held, Rebuild, Span, Wanted};
-use values::{Located, Logged};
+pub use value_files::EngineValueFiles;
 pub use view::{APPLIED_KEY, IDENTITY_KEY, StateView};
-use young::Key;
-use young::headers::NewHeader;
 
 /// Start of the name of a RocksDB database's directory.
 pub const DATABASE_PREFIX: &str = "db-";
@@ -196,7 +197,7 @@ pub enum Lookup {
     NotInMemory,
 }
 
-/// How much of a value the caller of [`StorageEngine::get_many`] needs.
+/// How much of a value the caller of [`EngineValueFiles::get_many`] needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Need {
     /// Its [start](start_bytes).
@@ -206,7 +207,7 @@ pub enum Need {
     Whole,
 }
 
-/// Receives the position of a key in a list, and what [`StorageEngine::get_start`] returns for it.
+/// Receives the position of a key in a list, and what [`EngineValueFiles::get_start`] returns for it.
 pub type Answers<'a> = dyn FnMut(usize, (Lookup, usize)) + 'a;
 /// A lookup in one consistent view of an engine; see [`StorageEngine::read_consistently`].
 pub type Look<'a> = dyn Fn(&[u8], ReadTier) -> Result<Lookup, StoreError> + 'a;
@@ -261,48 +262,16 @@ const VISITED_BYTES: usize = 4 << 20;
 
 /// An ordered map of bytes with an applied position. The module's documentation lists the invariants of every
 /// engine and the threads that may call each method.
-pub trait StorageEngine: Send + Sync {
+///
+/// This trait has the data. The methods of its two parts all have defaults, which suit an engine that keeps its values with their
+/// keys and reads everything when it is opened.
+pub trait StorageEngine: EngineValueFiles + EngineRepair + Send + Sync {
     /// Writes `writes` and the position atomically. The writes become durable with the next [`Self::flush`],
     /// or earlier. Waits while the disk is full, because the caller cannot undo a committed entry.
     ///
     /// # Panics
     /// If the position does not grow: the caller applied an entry twice.
     fn apply(&self, writes: &WriteSet<'_>) -> Result<(), StoreError>;
-
-    /// Like [`Self::apply`], and allows the engine to use [value files](values) from now on. `logged` are the values that
-    /// are durable in the log, in the order of the writes. The log keeps them until this write set is durable.
-    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
-        let _ = logged;
-        self.apply(writes)
-    }
-
-    /// True if the next write set may give the key's string a [new header](young::headers) without its data; and, if it
-    /// `is_renamed`, [another key](young::renames). May block.
-    fn takes_header(&self, _key: &[u8], _is_renamed: bool) -> Result<bool, StoreError> {
-        Ok(false)
-    }
-
-    /// Like [`Self::apply_logged`], or [`Self::apply`] without `logged`. Atomically with `writes`, and after them, it writes
-    /// the keys of `headers`. Their origins are keys for which [`Self::takes_header`] is true. `writes` remove no range.
-    fn apply_with_headers(
-        &self,
-        _writes: &WriteSet<'_>,
-        _logged: Option<&[Logged]>,
-        _headers: &[NewHeader],
-    ) -> Result<(), StoreError> {
-        unreachable!("this engine takes no headers")
-    }
-
-    /// Says whether the replica leads, so that the values that it stores are likely to be read. An engine may cache them
-    /// then. Cheap.
-    fn expect_reads(&self, is_expected: bool) {
-        let _ = is_expected;
-    }
-
-    /// True if the key was written so recently that it is in the memory of every replica, or if the engine does not know that.
-    fn is_young(&self, _key: &[u8]) -> bool {
-        true
-    }
 
     /// True if [`Self::apply`] never waits for a disk unless it removes a range. Then an executor may call it.
     fn applies_in_memory(&self) -> bool {
@@ -319,54 +288,6 @@ pub trait StorageEngine: Send + Sync {
     /// Looks `key` up.
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError>;
 
-    /// Like [`Self::get`], but may return only the [start](start_bytes) of a value, and the number of bytes that it leaves out.
-    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
-        Ok((self.get(key, tier)?, 0))
-    }
-
-    /// Like [`Self::get`] in memory, but may return where the value is, so that the caller can read it without a thread.
-    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
-        self.get(key, ReadTier::Memory).map(Located::Known)
-    }
-
-    /// Announces that [`Self::get`] will be called for these keys. An engine may then read their values from the disk side by
-    /// side. It reports no error: the lookups will.
-    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
-        let _ = keys;
-    }
-
-    /// Looks keys up, and reads those that are not in memory side by side. It may leave out any key, and does so after any
-    /// error: a single lookup reports that. May block.
-    fn get_many(&self, keys: &[(Key, Need)], answers: &mut Answers<'_>) {
-        self.prefetch(&mut keys.iter().map(|(key, _)| key.to_vec()));
-        for (position, (key, need)) in keys.iter().enumerate() {
-            let found = match need {
-                Need::Start => self.get_start(key, ReadTier::Memory),
-                Need::Head | Need::Whole => self.get(key, ReadTier::Memory).map(|found| (found, 0)),
-            };
-            if let Ok(found) = found {
-                answers(position, found);
-            }
-        }
-    }
-
-    /// Like [`Self::locate`] for each of the keys, in one consistent view. Returns `None` if the engine has no value files.
-    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
-        let _ = keys;
-        Ok(None)
-    }
-
-    /// Like [`Self::locate`], but may also return the read of a block in which the lookup [continues](values::ValueRead::resume).
-    /// Its result is still that of the state as of this call.
-    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
-        self.locate(key)
-    }
-
-    /// Like [`Self::seek`] for each of the keys, in one consistent view; `None` if the engine never returns reads.
-    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
-        self.locate_all(keys)
-    }
-
     /// Calls `read` once, with lookups in one consistent view: they see each `apply` completely or not at
     /// all. The view keeps old data from being freed, so `read` should be short.
     fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError>;
@@ -375,17 +296,6 @@ pub trait StorageEngine: Send + Sync {
     /// items and about `bytes_max` bytes of keys and values, but at least one item if there is any and
     /// `limit` is not 0. May block.
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
-
-    /// Like [`Self::scan`], but may return an [emptied] record in place of one in a value file.
-    fn scan_headers(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<ScanPage, StoreError> {
-        self.scan(start, end, limit, bytes_max)
-    }
 
     /// Returns the state as of this call, which any thread can scan later; `None` if the engine cannot keep one. Old data
     /// are not freed until it is dropped. Does not block. Consistent dumps need it.
@@ -449,92 +359,6 @@ pub trait StorageEngine: Send + Sync {
     /// the checkpoint, and does not verify all of it. May block.
     fn read_checkpoint(&self, path: &Path, key: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError>;
 
-    /// Reads everything in the checkpoint at `path`, and fails if any of it is damaged. Calls `pace` with the number of
-    /// bytes after each read. May block for long. Like the next four methods, it has nothing to do for engines that
-    /// read all data when they are opened.
-    fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
-        let _ = (path, pace);
-        Ok(())
-    }
-
-    /// Prepares the checkpoint at `path` for being sent, if its files contain data that is not its own. The engine
-    /// may replace files with lists of their [parts], which it puts into the new directory `parts`; it returns these files.
-    /// The checkpoint is complete again when they were gathered into it. All changes are durable, and need little disk
-    /// space. After an error the checkpoint must be deleted. Calls `pace` like [`Self::verify_checkpoint`].
-    ///
-    /// If it returns any file, the caller may skip that method: so verify the rest, and derive these files' checksums from
-    /// stored ones.
-    fn pack_checkpoint(
-        &self,
-        path: &Path,
-        parts: &Path,
-        pace: &dyn Fn(usize),
-    ) -> Result<Vec<parts::PackedFile>, StoreError> {
-        let _ = (path, parts, pace);
-        Ok(Vec::new())
-    }
-
-    /// True if damage of the data was found, even before a restart, until it is repaired and all data is verified. Cheap.
-    fn is_damaged(&self) -> bool {
-        false
-    }
-
-    /// Returns what is known of damage. Cheap.
-    fn soundness(&self) -> Soundness {
-        Soundness::default()
-    }
-
-    /// Begins to verify all data in the background. Cheap.
-    fn scrub(&self) {}
-
-    /// See [`values::repair::wanted`].
-    fn wanted_values(&self) -> Result<Wanted, StoreError> {
-        Ok(Wanted::default())
-    }
-
-    /// See [`values::repair::supply`].
-    fn supply_values(&self, _wanted: &[Held]) -> Result<Vec<Held>, StoreError> {
-        Ok(Vec::new())
-    }
-
-    /// See [`values::repair::restore`].
-    fn restore_values(&self, _values: &[Held]) -> Result<usize, StoreError> {
-        Ok(0)
-    }
-
-    /// See [`values::lost::renounce`].
-    fn renounce_value(&self, _wanted: &Held) -> Result<Option<Held>, StoreError> {
-        Ok(None)
-    }
-
-    /// Takes the next step in rebuilding damaged tables, which changes neither the contents nor the position. The last step
-    /// needs a replica that `is_parked`. One that `is_halted` may never apply another entry. May block for long.
-    fn rebuild(&self, _is_halted: bool, _is_parked: bool) -> Result<Rebuild, StoreError> {
-        Ok(Rebuild::Waits)
-    }
-
-    /// Answers another replica's [`Rebuild::Wants`], if this one can.
-    fn supply_span(&self, _wanted: &Span) -> Result<Option<Span>, StoreError> {
-        Ok(None)
-    }
-
-    /// Takes such an answer.
-    fn take_span(&self, _span: &Span) -> Result<Rebuild, StoreError> {
-        Ok(Rebuild::Waits)
-    }
-
-    /// Reads everything, and fails if any of it is damaged. May block for long.
-    fn verify(&self) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    /// Reads all data, and returns the number of damaged parts. If `copy` is given, also makes a checkpoint there of
-    /// everything that can be read. May block for long.
-    fn salvage(&self, copy: Option<&Path>) -> Result<u64, StoreError> {
-        copy.map_or(Ok(()), |copy| self.create_checkpoint(copy).map(drop))?;
-        Ok(0)
-    }
-
     /// Replaces the whole content with the checkpoint at `path`, whose files must be durable. The checkpoint
     /// is consumed on success. After a crash the engine holds either the old or the new state. After an error
     /// other than [`OpenError::Io`] the old state is unchanged.
@@ -570,4 +394,15 @@ pub trait StorageEngine: Send + Sync {
     /// Returns statistics for metrics and admission control. Cheap enough for one call per second, but not
     /// for one per request.
     fn stats(&self) -> Result<StoreStats, StoreError>;
+}
+
+/// Gives the defaults of an engine's parts its data. Every engine has this trait.
+pub trait HasData {
+    fn data(&self) -> &dyn StorageEngine;
+}
+
+impl<T: StorageEngine> HasData for T {
+    fn data(&self) -> &dyn StorageEngine {
+        self
+    }
 }

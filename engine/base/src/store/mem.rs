@@ -23,8 +23,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 use bytes::Bytes;
 
 use super::{
-    Applied, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError, StoreStats,
-    Write, WriteSet, open_io,
+    Applied, EngineRepair, EngineValueFiles, Look, Lookup, OpenError, ReadTier, ScanPage, StateView,
+    StorageEngine, StoreError, StoreStats, Write, WriteSet, open_io,
 };
 use crate::host::files;
 use cow_map::CowMap;
@@ -246,6 +246,10 @@ impl StorageEngine for MemEngine {
         Ok(StoreStats { memtable_bytes, keys_estimate, ..StoreStats::default() })
     }
 }
+
+impl EngineValueFiles for MemEngine {}
+
+impl EngineRepair for MemEngine {}
 
 fn no_image(path: &Path) -> OpenError {
     OpenError::Foreign { path: path.to_owned(), detail: "the directory contains no image".to_owned() }

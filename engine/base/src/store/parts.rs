@@ -35,7 +35,7 @@ const OPEN_FILES_MAX: usize = 32;
 const GAP_BYTES_MAX: u64 = 4 << 10;
 const JOINED_BYTES_MAX: usize = 128 << 10;
 
-/// A file of a checkpoint that exists only as a list of parts: see [`super::StorageEngine::pack_checkpoint`].
+/// A file of a checkpoint that exists only as a list of parts: see [`crate::store::EngineValueFiles::pack_checkpoint`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PackedFile {
     /// Its name in the checkpoint.

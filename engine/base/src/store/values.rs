@@ -55,7 +55,7 @@ pub const LOGGED_BYTES_MIN: usize = 512;
 /// collections, which change often.
 pub const COPIED_BYTES_MIN: usize = 1024;
 
-/// A value of a write set whose end is on disk, in the log: see [`super::StorageEngine::apply_logged`].
+/// A value of a write set whose end is on disk, in the log: see [`crate::store::EngineValueFiles::apply_logged`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Logged {
     /// The position of its put among the writes.
@@ -64,7 +64,7 @@ pub struct Logged {
     pub extent: Extent,
 }
 
-/// The result of a lookup that never waits for a disk: see [`super::StorageEngine::locate`].
+/// The result of a lookup that never waits for a disk: see [`crate::store::EngineValueFiles::locate`].
 pub enum Located {
     /// The same result as that of [`super::StorageEngine::get`] in memory.
     Known(Lookup),
@@ -89,7 +89,7 @@ pub trait ValueRead: Send {
     /// with [`super::ReadTier::All`] then finds out whether that is damage. Does not block.
     fn finish(&self, data: &[u8]) -> Option<Bytes>;
 
-    /// False if this reads a block of keys: see [`super::StorageEngine::seek`].
+    /// False if this reads a block of keys: see [`crate::store::EngineValueFiles::seek`].
     fn is_value(&self) -> bool {
         true
     }

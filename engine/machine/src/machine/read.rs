@@ -234,7 +234,7 @@ pub fn header_of(
     engine.get_start(key, tier).map(header_in)
 }
 
-/// Converts a result of [`StorageEngine::get_start`] to that of [`header_of`].
+/// Converts a result of [`crate::store::EngineValueFiles::get_start`] to that of [`header_of`].
 pub(super) fn header_in(found: (Lookup, usize)) -> (Lookup, Option<Lengths>) {
     let (start, left_out) = match found {
         (Lookup::Found(start), left_out @ 1..) => (start, left_out),

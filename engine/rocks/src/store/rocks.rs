@@ -67,8 +67,8 @@ use super::values::{Located, Logged};
 use super::young::Key;
 use super::young::headers::{self, NewHeader};
 use super::{
-    Answers, Applied, KeyVisitor, Look, Lookup, Need, OpenError, ReadTier, ScanPage, Soundness, StateView,
-    StorageEngine, StoreError, StoreStats, WriteSet,
+    Answers, Applied, EngineRepair, EngineValueFiles, KeyVisitor, Look, Lookup, Need, OpenError, ReadTier,
+    ScanPage, Soundness, StateView, StorageEngine, StoreError, StoreStats, WriteSet,
 };
 use crate::host::{files, space};
 use folder::Folder;
@@ -241,37 +241,6 @@ impl StorageEngine for RocksEngine {
         space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, None)))
     }
 
-    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
-        space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, Some(logged))))
-    }
-
-    fn takes_header(&self, key: &[u8], is_renamed: bool) -> Result<bool, StoreError> {
-        let live = self.live()?;
-        Ok(live.has_pointers() && headers::takes_header(&*live, key, is_renamed)?)
-    }
-
-    fn apply_with_headers(
-        &self,
-        writes: &WriteSet<'_>,
-        logged: Option<&[Logged]>,
-        headers: &[NewHeader],
-    ) -> Result<(), StoreError> {
-        // Only the removal of a range needs disk space.
-        self.with_live(|live| live.apply_with_headers(writes, logged, headers))
-    }
-
-    fn expect_reads(&self, is_expected: bool) {
-        // A database that is gone caches nothing.
-        let _ = self.with_live(|live| {
-            live.expect_reads(is_expected);
-            Ok(())
-        });
-    }
-
-    fn is_young(&self, key: &[u8]) -> bool {
-        self.live().ok().is_none_or(|live| live.is_young(key))
-    }
-
     fn applies_in_memory(&self) -> bool {
         true
     }
@@ -291,43 +260,6 @@ impl StorageEngine for RocksEngine {
         }
     }
 
-    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
-        match tier {
-            ReadTier::Memory => self.with_live(|live| Live::get_start(live, key, tier)),
-            ReadTier::All => Live::get_start(&self.live()?, key, tier),
-        }
-    }
-
-    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
-        self.with_live(|live| Live::locate(live, key, false))
-    }
-
-    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
-        self.with_live(|live| Live::locate(live, key, live.finds_blocks()))
-    }
-
-    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
-        let live = self.live()?;
-        Live::locate_all(&live, keys, live.finds_blocks()).map(Some)
-    }
-
-    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
-        if let Some(live) = self.live().ok().filter(|live| live.has_pointers()) {
-            Live::prefetch(&live, keys);
-        }
-    }
-
-    fn get_many(&self, keys: &[(Key, Need)], answers: &mut Answers<'_>) {
-        if let Ok(live) = self.live() {
-            Live::get_many(&live, keys, answers);
-        }
-    }
-
-    fn locate_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
-        let live = self.live()?;
-        live.has_pointers().then(|| Live::locate_all(&live, keys, false)).transpose()
-    }
-
     fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError> {
         Live::read_consistently(&self.live()?, read);
         Ok(())
@@ -335,16 +267,6 @@ impl StorageEngine for RocksEngine {
 
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
         View::new(&self.live()?).scan(start, end, limit, bytes_max)
-    }
-
-    fn scan_headers(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<ScanPage, StoreError> {
-        View::new(&self.live()?).without_strings().scan(start, end, limit, bytes_max)
     }
 
     fn view(&self) -> Result<Option<Arc<dyn StateView>>, StoreError> {
@@ -398,8 +320,113 @@ impl StorageEngine for RocksEngine {
         Live::peek(path, key, &self.shared)
     }
 
-    fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
-        self.live()?.verify_checkpoint(path, pace)
+    fn install_checkpoint(&self, path: &Path) -> Result<Applied, OpenError> {
+        let _replacing = tidy::lock(&self.replacing);
+        self.replace_if(path, &|_| true)
+    }
+
+    fn flush(&self) -> Result<(), StoreError> {
+        self.live()?.flush()
+    }
+
+    fn reclaim(&self) -> Result<(), StoreError> {
+        self.live()?.reclaim()
+    }
+
+    fn reclaim_removed(&self) -> Result<(), StoreError> {
+        self.live()?.reclaim_removed()
+    }
+
+    fn destroy(&self) -> Result<(), StoreError> {
+        let _replacing = tidy::lock(&self.replacing);
+        let state = self.state.write().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(State { live, folder }) = state else {
+            return Err(StoreError::Destroyed { path: self.root.clone() });
+        };
+        live.mark_retired();
+        live.stop_background_work();
+        let remains = folder.retire(live.generation())?;
+        Live::retire(live, remains);
+        Ok(())
+    }
+
+    fn stats(&self) -> Result<StoreStats, StoreError> {
+        self.live()?.stats()
+    }
+}
+
+impl EngineValueFiles for RocksEngine {
+    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
+        space::wait_for_room("applying entries", || self.with_live(|live| live.apply(writes, Some(logged))))
+    }
+
+    fn takes_header(&self, key: &[u8], is_renamed: bool) -> Result<bool, StoreError> {
+        let live = self.live()?;
+        Ok(live.has_pointers() && headers::takes_header(&*live, key, is_renamed)?)
+    }
+
+    fn apply_with_headers(
+        &self,
+        writes: &WriteSet<'_>,
+        logged: Option<&[Logged]>,
+        headers: &[NewHeader],
+    ) -> Result<(), StoreError> {
+        // Only the removal of a range needs disk space.
+        self.with_live(|live| live.apply_with_headers(writes, logged, headers))
+    }
+
+    fn expect_reads(&self, is_expected: bool) {
+        // A database that is gone caches nothing.
+        let _ = self.with_live(|live| {
+            live.expect_reads(is_expected);
+            Ok(())
+        });
+    }
+
+    fn is_young(&self, key: &[u8]) -> bool {
+        self.live().ok().is_none_or(|live| live.is_young(key))
+    }
+
+    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
+        match tier {
+            ReadTier::Memory => self.with_live(|live| Live::get_start(live, key, tier)),
+            ReadTier::All => Live::get_start(&self.live()?, key, tier),
+        }
+    }
+
+    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
+        self.with_live(|live| Live::locate(live, key, false))
+    }
+
+    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
+        self.with_live(|live| Live::locate(live, key, live.finds_blocks()))
+    }
+
+    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        let live = self.live()?;
+        Live::locate_all(&live, keys, live.finds_blocks()).map(Some)
+    }
+
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        if let Some(live) = self.live().ok().filter(|live| live.has_pointers()) {
+            Live::prefetch(&live, keys);
+        }
+    }
+
+    fn get_many(&self, keys: &[(Key, Need)], answers: &mut Answers<'_>) {
+        if let Ok(live) = self.live() {
+            Live::get_many(&live, keys, answers);
+        }
+    }
+
+    fn scan_headers(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<ScanPage, StoreError> {
+        View::new(&self.live()?).without_strings().scan(start, end, limit, bytes_max)
     }
 
     fn pack_checkpoint(
@@ -410,6 +437,12 @@ impl StorageEngine for RocksEngine {
     ) -> Result<Vec<super::parts::PackedFile>, StoreError> {
         let live = self.live()?;
         pack::pack(path, parts, &self.shared, pack::FILE_BYTES, pace).map_err(|detail| live.failure(detail))
+    }
+}
+
+impl EngineRepair for RocksEngine {
+    fn verify_checkpoint(&self, path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError> {
+        self.live()?.verify_checkpoint(path, pace)
     }
 
     fn is_damaged(&self) -> bool {
@@ -469,40 +502,6 @@ impl StorageEngine for RocksEngine {
             Some(copy) => salvage::copy(&live, copy, &self.shared).map(|losses| losses.parts),
             None => salvage::count(&live, &self.shared),
         }
-    }
-
-    fn install_checkpoint(&self, path: &Path) -> Result<Applied, OpenError> {
-        let _replacing = tidy::lock(&self.replacing);
-        self.replace_if(path, &|_| true)
-    }
-
-    fn flush(&self) -> Result<(), StoreError> {
-        self.live()?.flush()
-    }
-
-    fn reclaim(&self) -> Result<(), StoreError> {
-        self.live()?.reclaim()
-    }
-
-    fn reclaim_removed(&self) -> Result<(), StoreError> {
-        self.live()?.reclaim_removed()
-    }
-
-    fn destroy(&self) -> Result<(), StoreError> {
-        let _replacing = tidy::lock(&self.replacing);
-        let state = self.state.write().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(State { live, folder }) = state else {
-            return Err(StoreError::Destroyed { path: self.root.clone() });
-        };
-        live.mark_retired();
-        live.stop_background_work();
-        let remains = folder.retire(live.generation())?;
-        Live::retire(live, remains);
-        Ok(())
-    }
-
-    fn stats(&self) -> Result<StoreStats, StoreError> {
-        self.live()?.stats()
     }
 }
 

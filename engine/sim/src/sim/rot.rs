@@ -21,9 +21,9 @@ use super::trace::note;
 use super::world::{Place, World, index_of};
 use crate::cluster::replica_id;
 use crate::core::{Event, ReplicaId};
-use crate::store::StorageEngine;
 use crate::store::values::ValueStore;
 use crate::store::values::repair::{Held, find};
+use crate::store::{EngineRepair, StorageEngine};
 
 /// Chance, in parts per million, that the damage is in the tables, and that the scrubber verifies a replica in a step.
 const IN_TABLES: u64 = 30_000;

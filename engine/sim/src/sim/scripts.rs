@@ -13,8 +13,8 @@ use super::plan::MS;
 use super::world::{Happening, Place, World};
 use crate::scripting::{self, Done, Runner};
 use crate::store::{
-    Applied, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError, StoreStats,
-    WriteSet,
+    Applied, EngineRepair, EngineValueFiles, Look, Lookup, OpenError, ReadTier, ScanPage, StateView,
+    StorageEngine, StoreError, StoreStats, WriteSet,
 };
 
 /// Greatest duration of each of the two stages.
@@ -85,10 +85,6 @@ impl StorageEngine for Changing {
         self.early(key).unwrap_or_else(|| self.engine.get(key, tier))
     }
 
-    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
-        self.early(key).map_or_else(|| self.engine.get_start(key, tier), |found| Ok((found?, 0)))
-    }
-
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
         match self.is_early() {
             true => self.start.scan(start, end, limit, bytes_max),
@@ -136,5 +132,13 @@ impl StorageEngine for Changing {
         unreachable!("{ONLY_READS}")
     }
 }
+
+impl EngineValueFiles for Changing {
+    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
+        self.early(key).map_or_else(|| self.engine.get_start(key, tier), |found| Ok((found?, 0)))
+    }
+}
+
+impl EngineRepair for Changing {}
 
 const ONLY_READS: &str = "a script only looks keys up, and lists them";

@@ -42,8 +42,8 @@ use crate::store::young::Young;
 use crate::store::young::headers::{self, NewHeader, with_header};
 use crate::store::young::renames::Renamed;
 use crate::store::{
-    Applied, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness, StateView, StorageEngine,
-    StoreError, StoreStats, Write, WriteSet,
+    Applied, EngineRepair, EngineValueFiles, KeyVisitor, Look, Lookup, OpenError, ReadTier, ScanPage,
+    Soundness, StateView, StorageEngine, StoreError, StoreStats, Write, WriteSet,
 };
 use crate::width::{u64_of, usize_of};
 
@@ -407,27 +407,6 @@ impl StorageEngine for SimEngine {
         Ok(())
     }
 
-    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
-        self.apply_with_headers(writes, Some(logged), &[])
-    }
-
-    fn takes_header(&self, key: &[u8], is_renamed: bool) -> Result<bool, StoreError> {
-        headers::takes_header(self, key, is_renamed)
-    }
-
-    fn apply_with_headers(
-        &self,
-        writes: &WriteSet<'_>,
-        logged: Option<&[Logged]>,
-        headers: &[NewHeader],
-    ) -> Result<(), StoreError> {
-        let pointers = headers::pointers_of(self, headers)?;
-        let mut state = self.live()?;
-        state.separates |= logged.is_some();
-        state.apply(writes, logged.unwrap_or_default(), headers, pointers);
-        Ok(())
-    }
-
     fn applied(&self) -> Result<Applied, StoreError> {
         Ok(self.live()?.applied)
     }
@@ -447,72 +426,6 @@ impl StorageEngine for SimEngine {
         content.verify_lookup(key)?;
         let item = content.behind_pointer(key);
         item.map_or_else(|| Ok(content.peek(key)), |item| content.load(key, &item).map(Lookup::Found))
-    }
-
-    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
-        let start = |content: &Content| {
-            let item = content.behind_pointer(key).filter(|_| content.verify_lookup(key).is_ok())?;
-            let pointer = item.pointer(key).filter(|pointer| pointer.has_start(key))?;
-            let start = content.young.update(key, Bytes::copy_from_slice(pointer.head));
-            Some((Lookup::Found(start), usize_of(pointer.extent.bytes)))
-        };
-        let start = start(&self.live()?.content);
-        start.map_or_else(|| Ok((self.get(key, tier)?, 0)), Ok)
-    }
-
-    fn is_young(&self, _: &[u8]) -> bool {
-        let state = &mut *self.state();
-        !state.rng.chance(state.settings.cold_keys)
-    }
-
-    fn is_damaged(&self) -> bool {
-        self.findings.count() > 0 || self.soundness().needs_copy
-    }
-
-    fn soundness(&self) -> Soundness {
-        let (state, damaged_values) = (self.state(), u64_of(self.findings.count()));
-        let (needs_copy, is_scrubbing) = (state.content.rot.needs_copy(), state.is_scrubbing);
-        Soundness { needs_copy, damaged_values, is_scrubbing, ..Soundness::default() }
-    }
-
-    fn scrub(&self) {
-        self.state().is_scrubbing = true;
-    }
-
-    fn rebuild(&self, _: bool, is_parked: bool) -> Result<repair::Rebuild, StoreError> {
-        Ok(self.rebuild_tables(is_parked))
-    }
-
-    fn wanted_values(&self) -> Result<Wanted, StoreError> {
-        self.store_renames()?;
-        repair::wanted(self)
-    }
-
-    fn supply_values(&self, wanted: &[Held]) -> Result<Vec<Held>, StoreError> {
-        repair::supply(self, wanted)
-    }
-
-    fn restore_values(&self, values: &[Held]) -> Result<usize, StoreError> {
-        repair::restore(self, values)
-    }
-
-    fn renounce_value(&self, wanted: &Held) -> Result<Option<Held>, StoreError> {
-        crate::store::values::lost::renounce(self, wanted)
-    }
-
-    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
-        let mut state = self.live()?;
-        let cold = state.cold;
-        Ok(state.locate(key, &self.leases, cold))
-    }
-
-    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
-        Ok(self.live()?.seek(key, &self.leases))
-    }
-
-    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
-        let mut state = self.live()?;
-        Ok(Some(keys.iter().map(|key| state.seek(key, &self.leases)).collect()))
     }
 
     /// Nothing is applied in the meantime, because there is only one thread.
@@ -572,6 +485,97 @@ impl StorageEngine for SimEngine {
 
     fn stats(&self) -> Result<StoreStats, StoreError> {
         Ok(StoreStats::default())
+    }
+}
+
+impl EngineValueFiles for SimEngine {
+    fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
+        self.apply_with_headers(writes, Some(logged), &[])
+    }
+
+    fn takes_header(&self, key: &[u8], is_renamed: bool) -> Result<bool, StoreError> {
+        headers::takes_header(self, key, is_renamed)
+    }
+
+    fn apply_with_headers(
+        &self,
+        writes: &WriteSet<'_>,
+        logged: Option<&[Logged]>,
+        headers: &[NewHeader],
+    ) -> Result<(), StoreError> {
+        let pointers = headers::pointers_of(self, headers)?;
+        let mut state = self.live()?;
+        state.separates |= logged.is_some();
+        state.apply(writes, logged.unwrap_or_default(), headers, pointers);
+        Ok(())
+    }
+
+    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
+        let start = |content: &Content| {
+            let item = content.behind_pointer(key).filter(|_| content.verify_lookup(key).is_ok())?;
+            let pointer = item.pointer(key).filter(|pointer| pointer.has_start(key))?;
+            let start = content.young.update(key, Bytes::copy_from_slice(pointer.head));
+            Some((Lookup::Found(start), usize_of(pointer.extent.bytes)))
+        };
+        let start = start(&self.live()?.content);
+        start.map_or_else(|| Ok((self.get(key, tier)?, 0)), Ok)
+    }
+
+    fn is_young(&self, _: &[u8]) -> bool {
+        let state = &mut *self.state();
+        !state.rng.chance(state.settings.cold_keys)
+    }
+
+    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
+        let mut state = self.live()?;
+        let cold = state.cold;
+        Ok(state.locate(key, &self.leases, cold))
+    }
+
+    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
+        Ok(self.live()?.seek(key, &self.leases))
+    }
+
+    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        let mut state = self.live()?;
+        Ok(Some(keys.iter().map(|key| state.seek(key, &self.leases)).collect()))
+    }
+}
+
+impl EngineRepair for SimEngine {
+    fn is_damaged(&self) -> bool {
+        self.findings.count() > 0 || self.soundness().needs_copy
+    }
+
+    fn soundness(&self) -> Soundness {
+        let (state, damaged_values) = (self.state(), u64_of(self.findings.count()));
+        let (needs_copy, is_scrubbing) = (state.content.rot.needs_copy(), state.is_scrubbing);
+        Soundness { needs_copy, damaged_values, is_scrubbing, ..Soundness::default() }
+    }
+
+    fn scrub(&self) {
+        self.state().is_scrubbing = true;
+    }
+
+    fn rebuild(&self, _: bool, is_parked: bool) -> Result<repair::Rebuild, StoreError> {
+        Ok(self.rebuild_tables(is_parked))
+    }
+
+    fn wanted_values(&self) -> Result<Wanted, StoreError> {
+        self.store_renames()?;
+        repair::wanted(self)
+    }
+
+    fn supply_values(&self, wanted: &[Held]) -> Result<Vec<Held>, StoreError> {
+        repair::supply(self, wanted)
+    }
+
+    fn restore_values(&self, values: &[Held]) -> Result<usize, StoreError> {
+        repair::restore(self, values)
+    }
+
+    fn renounce_value(&self, wanted: &Held) -> Result<Option<Held>, StoreError> {
+        crate::store::values::lost::renounce(self, wanted)
     }
 }
 

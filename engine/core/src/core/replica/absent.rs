@@ -14,8 +14,8 @@ use raft::{LogStorage, Nanos};
 
 use super::Replica;
 use crate::store::{
-    Applied, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness, StorageEngine, StoreError, StoreStats,
-    WriteSet,
+    Applied, EngineRepair, EngineValueFiles, Look, Lookup, OpenError, ReadTier, ScanPage, Soundness,
+    StorageEngine, StoreError, StoreStats, WriteSet,
 };
 
 const WHY: &str = "the database of this replica cannot be opened, and no other replica has sent a copy yet";
@@ -71,18 +71,6 @@ impl StorageEngine for Absent {
         refuse(path)
     }
 
-    fn is_damaged(&self) -> bool {
-        true
-    }
-
-    fn soundness(&self) -> Soundness {
-        Soundness { needs_copy: true, ..Soundness::default() }
-    }
-
-    fn verify(&self) -> Result<(), StoreError> {
-        fail()
-    }
-
     fn flush(&self) -> Result<(), StoreError> {
         Ok(())
     }
@@ -93,6 +81,22 @@ impl StorageEngine for Absent {
 
     fn stats(&self) -> Result<StoreStats, StoreError> {
         Ok(StoreStats::default())
+    }
+}
+
+impl EngineValueFiles for Absent {}
+
+impl EngineRepair for Absent {
+    fn is_damaged(&self) -> bool {
+        true
+    }
+
+    fn soundness(&self) -> Soundness {
+        Soundness { needs_copy: true, ..Soundness::default() }
+    }
+
+    fn verify(&self) -> Result<(), StoreError> {
+        fail()
     }
 }
 

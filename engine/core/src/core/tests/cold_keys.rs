@@ -13,8 +13,8 @@ use crate::cluster::level;
 use crate::core::{ConnectionId, Effect, Origin, Pressure};
 use crate::machine::command::{COMPARED_RANGE, decode};
 use crate::store::{
-    Applied, Look, Lookup, META_TAG, OpenError, ReadTier, ScanPage, StorageEngine, StoreError, StoreStats,
-    WriteSet,
+    Applied, EngineRepair, EngineValueFiles, Look, Lookup, META_TAG, OpenError, ReadTier, ScanPage,
+    StorageEngine, StoreError, StoreStats, WriteSet,
 };
 
 /// Keys of one slot.
@@ -28,10 +28,6 @@ struct Cold {
 }
 
 impl StorageEngine for Cold {
-    fn is_young(&self, _: &[u8]) -> bool {
-        false
-    }
-
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
         let mut cached = self.cached.lock().unwrap();
         if tier == ReadTier::All {
@@ -88,6 +84,14 @@ impl StorageEngine for Cold {
         self.inner.stats()
     }
 }
+
+impl EngineValueFiles for Cold {
+    fn is_young(&self, _: &[u8]) -> bool {
+        false
+    }
+}
+
+impl EngineRepair for Cold {}
 
 /// Returns a cluster in which [`A`] is 1, and all keys of its shard are cold.
 fn start(level: Level) -> Cluster {

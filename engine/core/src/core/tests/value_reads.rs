@@ -16,8 +16,8 @@ use crate::core::{ConnectionId, Effect, End, Origin, ReadDone, ReadStart, ReadTa
 use crate::host::ring::OpenFile;
 use crate::store::values::{Extent, FileId, Located, ValueRead};
 use crate::store::{
-    Applied, Look, Lookup, META_TAG, OpenError, ROW_TAG, ReadTier, ScanPage, StorageEngine, StoreError,
-    StoreStats, WriteSet,
+    Applied, EngineRepair, EngineValueFiles, Look, Lookup, META_TAG, OpenError, ROW_TAG, ReadTier, ScanPage,
+    StorageEngine, StoreError, StoreStats, WriteSet,
 };
 
 const ORIGIN: Origin = Origin { core: 0, connection: ConnectionId(1) };
@@ -83,53 +83,6 @@ impl ValueRead for Stored {
 }
 
 impl StorageEngine for InFiles {
-    fn is_young(&self, _: &[u8]) -> bool {
-        false
-    }
-
-    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
-        self.lookups.fetch_add(1, Ordering::Relaxed);
-        Ok(match self.inner.get(key, ReadTier::All)? {
-            _ if key == [META_TAG, b'h'] && self.is_destroyed.load(Ordering::Relaxed) => {
-                return Err(StoreError::Destroyed { path: "state".into() });
-            }
-            _ if key == [META_TAG, b'h'] && self.is_trimmed.load(Ordering::Relaxed) => {
-                Located::Known(Lookup::Found(Bytes::from_static(&[1, 0, 0, 0, 0, 1])))
-            }
-            _ if key.ends_with(b"list-hot") && self.is_trimmed.load(Ordering::Relaxed) => {
-                Located::Known(Lookup::Missing)
-            }
-            row if key[0] == ROW_TAG => {
-                let is_cached = self.cached.lock().unwrap().iter().any(|it| it == key);
-                Located::Known(if is_cached { row } else { Lookup::NotInMemory })
-            }
-            _ if key.ends_with(b"cold") || key.ends_with(b"far") => Located::Known(Lookup::NotInMemory),
-            Lookup::Found(record) if key[0] != META_TAG && !key.ends_with(b"hot") => {
-                Located::InFile(Box::new(Stored(record)))
-            }
-            lookup => Located::Known(lookup),
-        })
-    }
-
-    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
-        if key[0] == ROW_TAG {
-            self.cached.lock().unwrap().push(key.to_vec());
-            return self.locate(key).map(after_block);
-        }
-        if !key.ends_with(b"far") {
-            return self.locate(key);
-        }
-        self.cached.lock().unwrap().push(key.to_vec());
-        Ok(after_block(after_block(match self.inner.get(key, ReadTier::All)? {
-            Lookup::Found(record) => Located::InFile(Box::new(Stored(record))),
-            missing => Located::Known(missing),
-        })))
-    }
-
-    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
-        keys.iter().map(|key| self.seek(key).map(Some)).collect()
-    }
-
     fn get(&self, key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError> {
         match self.locate(key)? {
             Located::Known(own) if key[0] == META_TAG => Ok(own),
@@ -137,11 +90,6 @@ impl StorageEngine for InFiles {
             Located::Known(lookup) => Ok(lookup),
             Located::InFile(_) => Ok(Lookup::NotInMemory),
         }
-    }
-
-    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
-        let has_pointer = self.cached.lock().unwrap().iter().any(|it| it == key);
-        Ok((if has_pointer { self.inner.get(key, tier)? } else { self.get(key, tier)? }, 0))
     }
 
     fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError> {
@@ -189,6 +137,62 @@ impl StorageEngine for InFiles {
         self.inner.stats()
     }
 }
+
+impl EngineValueFiles for InFiles {
+    fn is_young(&self, _: &[u8]) -> bool {
+        false
+    }
+
+    fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        Ok(match self.inner.get(key, ReadTier::All)? {
+            _ if key == [META_TAG, b'h'] && self.is_destroyed.load(Ordering::Relaxed) => {
+                return Err(StoreError::Destroyed { path: "state".into() });
+            }
+            _ if key == [META_TAG, b'h'] && self.is_trimmed.load(Ordering::Relaxed) => {
+                Located::Known(Lookup::Found(Bytes::from_static(&[1, 0, 0, 0, 0, 1])))
+            }
+            _ if key.ends_with(b"list-hot") && self.is_trimmed.load(Ordering::Relaxed) => {
+                Located::Known(Lookup::Missing)
+            }
+            row if key[0] == ROW_TAG => {
+                let is_cached = self.cached.lock().unwrap().iter().any(|it| it == key);
+                Located::Known(if is_cached { row } else { Lookup::NotInMemory })
+            }
+            _ if key.ends_with(b"cold") || key.ends_with(b"far") => Located::Known(Lookup::NotInMemory),
+            Lookup::Found(record) if key[0] != META_TAG && !key.ends_with(b"hot") => {
+                Located::InFile(Box::new(Stored(record)))
+            }
+            lookup => Located::Known(lookup),
+        })
+    }
+
+    fn seek(&self, key: &[u8]) -> Result<Located, StoreError> {
+        if key[0] == ROW_TAG {
+            self.cached.lock().unwrap().push(key.to_vec());
+            return self.locate(key).map(after_block);
+        }
+        if !key.ends_with(b"far") {
+            return self.locate(key);
+        }
+        self.cached.lock().unwrap().push(key.to_vec());
+        Ok(after_block(after_block(match self.inner.get(key, ReadTier::All)? {
+            Lookup::Found(record) => Located::InFile(Box::new(Stored(record))),
+            missing => Located::Known(missing),
+        })))
+    }
+
+    fn seek_all(&self, keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError> {
+        keys.iter().map(|key| self.seek(key).map(Some)).collect()
+    }
+
+    fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
+        let has_pointer = self.cached.lock().unwrap().iter().any(|it| it == key);
+        Ok((if has_pointer { self.inner.get(key, tier)? } else { self.get(key, tier)? }, 0))
+    }
+}
+
+impl EngineRepair for InFiles {}
 
 /// A cluster in which the leader of the keys `{k}…` reads from files.
 struct Fixture {

@@ -24,7 +24,7 @@ pub trait Source {
     }
 
     /// True if a change of the key's string may leave its data out: see
-    /// [`StorageEngine::takes_header`](crate::store::StorageEngine::takes_header).
+    /// [`crate::store::EngineValueFiles::takes_header`].
     fn takes_header(&mut self, _key: &[u8], _is_renamed: bool) -> Result<bool, Self::Error> {
         Ok(false)
     }
@@ -57,7 +57,7 @@ pub trait Source {
         Ok(())
     }
 
-    /// See [`StorageEngine::prefetch`](crate::store::StorageEngine::prefetch).
+    /// See [`crate::store::EngineValueFiles::prefetch`].
     fn prefetch(&mut self, _keys: &mut dyn Iterator<Item = Vec<u8>>) {}
 }
 

@@ -49,7 +49,7 @@ pub(in crate::machine) struct Fetched<'a> {
     upcoming: Option<Upcoming<'a>>,
     /// The index of the first entry whose keys the windows have not covered completely.
     pub end_index: u64,
-    /// The keys of the window, sorted, and their results in the form of [`StorageEngine::get_start`].
+    /// The keys of the window, sorted, and their results in the form of [`crate::store::EngineValueFiles::get_start`].
     keys: Vec<(Key, Need)>,
     results: Vec<(Lookup, usize)>,
 }

@@ -172,8 +172,8 @@ pub(super) fn damaged_values(reader: &Reader, extents: &[Extent]) -> Result<Vec<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::StorageEngine;
     use crate::store::rocks::logging::Logging;
+    use crate::store::{EngineRepair, StorageEngine};
 
     #[test]
     fn only_damage_of_a_live_value_is_noted() {

@@ -132,7 +132,7 @@ impl View {
             .map_err(|detail| self.live.table_failure(detail))
     }
 
-    /// See [`StorageEngine::scan_headers`](crate::store::StorageEngine::scan_headers).
+    /// See [`crate::store::EngineValueFiles::scan_headers`].
     pub(super) fn without_strings(mut self) -> View {
         self.reads_strings = false;
         self

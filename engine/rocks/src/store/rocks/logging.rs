@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use super::{RocksConfig, RocksEngine, RocksShared};
 use crate::store::values::{Extent, FileId, Logged};
-use crate::store::{Applied, StorageEngine, Write, WriteSet};
+use crate::store::{Applied, EngineValueFiles, StorageEngine, Write, WriteSet};
 
 /// A value consists of a head, which the pointer contains, and these bytes in the segment.
 const BYTES: u32 = 3000;

@@ -29,7 +29,7 @@ const READ_BYTES: usize = 1 << 20;
 /// RocksDB leaves this file in a database that it has opened for writing.
 const LOCK: &str = "LOCK";
 
-/// See [`crate::store::StorageEngine::pack_checkpoint`]. Returns an error as a message for `Live::failure`.
+/// See [`crate::store::EngineValueFiles::pack_checkpoint`]. Returns an error as a message for `Live::failure`.
 pub(super) fn pack(
     data: &Path,
     parts: &Path,

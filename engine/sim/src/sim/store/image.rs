@@ -10,7 +10,7 @@ use crate::sim::files::Names;
 use crate::sim::open_machine;
 use crate::store::values::checkpoint;
 use crate::store::young::Young;
-use crate::store::{Applied, StorageEngine, Write, WriteSet};
+use crate::store::{Applied, EngineValueFiles, StorageEngine, Write, WriteSet};
 use crate::width::u64_of;
 
 /// Complete content of a state machine at one position.

@@ -294,7 +294,7 @@ mod tests {
     use super::*;
     use crate::sim::plan::Values;
     use crate::store::values::pass::{Pass, Stride};
-    use crate::store::{Applied, StorageEngine, Write, WriteSet};
+    use crate::store::{Applied, EngineValueFiles, StorageEngine, Write, WriteSet};
 
     #[test]
     fn a_pass_scans_if_the_catalog_is_damaged() {

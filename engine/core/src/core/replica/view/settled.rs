@@ -19,8 +19,8 @@ use crate::machine::transaction::{Open, Prepared};
 use crate::machine::{Machine, ReadError};
 use crate::store::values::stand_in::Beyond;
 use crate::store::{
-    Applied, Look, Lookup, OpenError, ReadTier, ScanPage, StateView, StorageEngine, StoreError, StoreStats,
-    Write, WriteSet,
+    Applied, EngineRepair, EngineValueFiles, Look, Lookup, OpenError, ReadTier, ScanPage, StateView,
+    StorageEngine, StoreError, StoreStats, Write, WriteSet,
 };
 use crate::width::u64_of;
 
@@ -188,6 +188,10 @@ impl StorageEngine for Settled {
         Ok(StoreStats::default())
     }
 }
+
+impl EngineValueFiles for Settled {}
+
+impl EngineRepair for Settled {}
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::*;
 use crate::machine::command::Parts;
 use crate::scripting::{Conditions, PROVISIONAL, Ran, Runner, Task};
-use crate::store::{Look, OpenError, ScanPage, StoreStats};
+use crate::store::{EngineRepair, EngineValueFiles, Look, OpenError, ScanPage, StoreStats};
 
 /// An engine whose rows are not in memory until they have been read. A key that ends with `bad` is damaged.
 #[derive(Default)]
@@ -59,11 +59,6 @@ impl StorageEngine for OnDisk {
         self.inner.get(key, tier)
     }
 
-    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
-        self.rounds.fetch_add(1, Ordering::Relaxed);
-        self.cached.lock().unwrap().extend(keys.filter(|key| self.stores(key) && !key.ends_with(b"bad")));
-    }
-
     fn read_consistently(&self, read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError> {
         self.inner.read_consistently(read)
     }
@@ -111,6 +106,15 @@ impl StorageEngine for OnDisk {
         unreachable!()
     }
 }
+
+impl EngineValueFiles for OnDisk {
+    fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        self.rounds.fetch_add(1, Ordering::Relaxed);
+        self.cached.lock().unwrap().extend(keys.filter(|key| self.stores(key) && !key.ends_with(b"bad")));
+    }
+}
+
+impl EngineRepair for OnDisk {}
 
 #[test]
 fn pages_are_read_ahead_and_nothing_else_changes() {

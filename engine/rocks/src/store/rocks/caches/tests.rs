@@ -10,7 +10,7 @@ use crate::store::rocks::logging::Logging;
 use crate::store::rocks::{RocksEngine, RocksShared};
 use crate::store::values::Located;
 use crate::store::values::cache::KeyCache;
-use crate::store::{Applied, Lookup, ReadTier, StorageEngine, Write, WriteSet};
+use crate::store::{Applied, EngineValueFiles, Lookup, ReadTier, StorageEngine, Write, WriteSet};
 use crate::width::usize_of;
 
 const MIB: usize = 1 << 20;

@@ -37,7 +37,7 @@ impl Live {
         self.apply_with_headers(set, logged, &[])
     }
 
-    /// See [`StorageEngine::apply_with_headers`](crate::store::StorageEngine::apply_with_headers).
+    /// See [`crate::store::EngineValueFiles::apply_with_headers`].
     pub fn apply_with_headers(
         &self,
         set: &WriteSet<'_>,
@@ -70,7 +70,7 @@ impl Live {
         Ok(())
     }
 
-    /// See [`StorageEngine::expect_reads`](crate::store::StorageEngine::expect_reads).
+    /// See [`crate::store::EngineValueFiles::expect_reads`].
     pub fn expect_reads(&self, is_expected: bool) {
         self.expects_reads.store(is_expected, Ordering::Relaxed);
     }

@@ -8,7 +8,7 @@ use super::*;
 use crate::store::conformance::contents;
 use crate::store::parts::Gatherer;
 use crate::store::rocks::logging::Logging;
-use crate::store::{RocksEngine, StorageEngine};
+use crate::store::{EngineValueFiles, RocksEngine, StorageEngine};
 
 /// Returns the contents of the files with this suffix, by name.
 fn files_in(folder: &Path, suffix: &str) -> BTreeMap<String, Vec<u8>> {

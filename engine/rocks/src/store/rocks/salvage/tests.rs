@@ -14,7 +14,7 @@ use crate::store::rocks::{RocksConfig, RocksEngine, rebuild};
 use crate::store::values::repair::Rebuild;
 use crate::store::young::Key;
 use crate::store::young::headers::NewHeader;
-use crate::store::{Applied, StorageEngine, Write, WriteSet};
+use crate::store::{Applied, EngineRepair, EngineValueFiles, StorageEngine, Write, WriteSet};
 
 type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 

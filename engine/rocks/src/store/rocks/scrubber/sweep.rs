@@ -127,7 +127,7 @@ impl Sweep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::StorageEngine;
+    use crate::store::EngineRepair;
     use crate::store::rocks::logging::Logging;
 
     #[test]

@@ -11,7 +11,9 @@ use crate::store::rocks::logging::Logging;
 use crate::store::values::pointer::Pointer;
 use crate::store::values::repair::Held;
 use crate::store::values::{Extent, FileId, Logged};
-use crate::store::{Applied, Lookup, ReadTier, StorageEngine, Write, WriteSet};
+use crate::store::{
+    Applied, EngineRepair, EngineValueFiles, Lookup, ReadTier, StorageEngine, Write, WriteSet,
+};
 
 const STRING: &[u8] = b"\x01key";
 const ROW: &[u8] = b"\x04row";

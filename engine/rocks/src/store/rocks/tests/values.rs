@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::*;
 use crate::store::values::{Extent, FileId, LOGGED_BYTES_MIN, ValueRead, ValueStore};
+use crate::store::{EngineRepair, EngineValueFiles};
 use crate::width::{u64_of, usize_of};
 
 const SEGMENT_BYTES: u32 = 256 << 10;
@@ -177,12 +178,6 @@ impl StorageEngine for Logging {
         applied() -> Result<Applied, StoreError>;
         applied_durable() -> Result<Applied, StoreError>;
         get(key: &[u8], tier: ReadTier) -> Result<Lookup, StoreError>;
-        locate(key: &[u8]) -> Result<Located, StoreError>;
-        get_start(key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError>;
-        get_many(keys: &[(crate::store::young::Key, crate::store::Need)], answers: &mut crate::store::Answers<'_>) -> ();
-        seek(key: &[u8]) -> Result<Located, StoreError>;
-        seek_all(keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError>;
-        scan_headers(start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
         visit_some(start: &[u8], end: &[u8], skip: &crate::store::Skip<'_>, visit: &mut KeyVisitor<'_>) -> Result<(), StoreError>;
         read_consistently(read: &mut dyn FnMut(&Look<'_>)) -> Result<(), StoreError>;
         scan(start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
@@ -190,13 +185,29 @@ impl StorageEngine for Logging {
         visit_keys(start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), StoreError>;
         create_checkpoint(path: &Path) -> Result<Applied, StoreError>;
         read_checkpoint(path: &Path, key: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError>;
-        verify_checkpoint(path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError>;
         install_checkpoint(path: &Path) -> Result<Applied, OpenError>;
         flush() -> Result<(), StoreError>;
         reclaim() -> Result<(), StoreError>;
         reclaim_removed() -> Result<(), StoreError>;
         destroy() -> Result<(), StoreError>;
         stats() -> Result<StoreStats, StoreError>;
+    }
+}
+
+impl EngineValueFiles for Logging {
+    forward! {
+        locate(key: &[u8]) -> Result<Located, StoreError>;
+        get_start(key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError>;
+        get_many(keys: &[(crate::store::young::Key, crate::store::Need)], answers: &mut crate::store::Answers<'_>) -> ();
+        seek(key: &[u8]) -> Result<Located, StoreError>;
+        seek_all(keys: &[&[u8]]) -> Result<Option<Vec<Located>>, StoreError>;
+        scan_headers(start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError>;
+    }
+}
+
+impl EngineRepair for Logging {
+    forward! {
+        verify_checkpoint(path: &Path, pace: &dyn Fn(usize)) -> Result<(), StoreError>;
     }
 }
 

@@ -38,7 +38,7 @@ struct Lookups<'a, 'f> {
 }
 
 impl Live {
-    /// See [`StorageEngine::get_many`](crate::store::StorageEngine::get_many).
+    /// See [`crate::store::EngineValueFiles::get_many`].
     pub fn get_many(this: &Arc<Self>, keys: &[(Key, Need)], answers: &mut Answers<'_>) {
         Lookups::run(this, keys, answers, ALL_BYTES_MAX);
     }
