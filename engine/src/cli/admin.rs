@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use clap::{Args, Subcommand};
-use engine_node::cluster::settings::{Assignment, REPLICAS};
+use engine_node::cluster::settings::REPLICAS;
 use net::ClientError;
-use net::protocol::{ClusterOp, Refusal};
+use net::protocol::{Assignment, ClusterOp, Refusal};
 
 use super::{Cluster, Output, UNKNOWN};
 use shard::Action;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use net::blocking::Client;
 use net::map::ClusterMap;
-use net::protocol::{AddedOp, ClusterOp};
+use net::protocol::{Assignment, ClusterOp};
 
 use super::journal::Journal;
 use super::load::spawn;
@@ -56,9 +56,7 @@ pub fn start_replicas(operator: &Client, journal: &Arc<Journal>, counts: [usize;
     let (operator, journal) = (operator.clone(), Arc::clone(journal));
     spawn("operator", move || {
         for count in counts {
-            let (name, value) = ("replicas".to_owned(), count.to_string());
-            let op = AddedOp::Set { name, value, dry_run: false, may_reduce: true }.op();
-            change_replicas(&operator, &journal, vec![op], count);
+            change_replicas(&operator, &journal, vec![Assignment::new("replicas", count).op()], count);
         }
     })
 }

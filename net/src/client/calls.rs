@@ -5,8 +5,8 @@ use super::ClientError;
 use super::core::Target;
 use crate::map::{ClusterMap, META_SHARD, SlotRange};
 use crate::protocol::{
-    Access, AddedOp, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterOp, Expected, Freshness,
-    Mutation, MutationOutcome, Op, Program, ReadConsistency, ScanItem, ShardDescription, WriteConsistency,
+    Access, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterOp, Expected, Freshness, Mutation,
+    MutationOutcome, Op, Program, ReadConsistency, ScanItem, ShardDescription, WriteConsistency,
 };
 use crate::types::Value;
 use bytes::Bytes;
@@ -210,7 +210,7 @@ pub(crate) fn cluster(op: ClusterOp) -> Call<impl Read<ClusterAccount>> {
 }
 
 pub(crate) fn scrub(shard: u32) -> Call<impl Read<ClusterAccount>> {
-    Call { target: Target::Shard(shard), ..cluster(AddedOp::Scrub {}.op()) }
+    Call { target: Target::Shard(shard), ..cluster(ClusterOp::Scrub {}) }
 }
 
 fn write_one<T>(

@@ -69,6 +69,27 @@ pub enum ClusterOp {
         /// The user.
         name: String,
     },
+    /// Changes a setting of the cluster, or the number of replicas.
+    Set(Assignment),
+    /// Lets all replicas of the request's shard verify their data. It goes to the leader of that shard.
+    // With braces, unknown fields are refused.
+    Scrub {},
+    /// A [`ClusterOp::Move`] that may lower the number of replicas.
+    ConfirmedMove {
+        /// The shard.
+        shard: u32,
+        /// The nodes, first the preferred leader.
+        nodes: Vec<u64>,
+        /// Only returns what would happen.
+        dry_run: bool,
+    },
+    /// A [`ClusterOp::Leave`] that may lower the number of replicas.
+    ConfirmedLeave {
+        /// The node.
+        node: u64,
+        /// Only returns what would happen.
+        dry_run: bool,
+    },
 }
 
 impl ClusterOp {
@@ -77,16 +98,14 @@ impl ClusterOp {
     pub fn is_change(&self) -> bool {
         match self {
             ClusterOp::Map { .. } | ClusterOp::Users => false,
-            ClusterOp::Join { .. } | ClusterOp::RemoveUser { .. } => true,
-            ClusterOp::SetUser { .. } => match AddedOp::of(self) {
-                Some(
-                    AddedOp::Set { dry_run, .. }
-                    | AddedOp::ConfirmedMove { dry_run, .. }
-                    | AddedOp::ConfirmedLeave { dry_run, .. },
-                ) => !dry_run,
-                Some(AddedOp::Scrub {}) | None => true,
-            },
-            ClusterOp::Leave { dry_run, .. }
+            ClusterOp::Join { .. }
+            | ClusterOp::SetUser { .. }
+            | ClusterOp::RemoveUser { .. }
+            | ClusterOp::Scrub {} => true,
+            ClusterOp::Set(Assignment { dry_run, .. })
+            | ClusterOp::Leave { dry_run, .. }
+            | ClusterOp::ConfirmedLeave { dry_run, .. }
+            | ClusterOp::ConfirmedMove { dry_run, .. }
             | ClusterOp::Move { dry_run, .. }
             | ClusterOp::Rebalance { dry_run }
             | ClusterOp::Split { dry_run, .. } => !dry_run,
@@ -98,83 +117,48 @@ impl ClusterOp {
     #[must_use]
     pub fn confirmed(self) -> ClusterOp {
         match self {
-            ClusterOp::Move { shard, nodes, dry_run } => {
-                AddedOp::ConfirmedMove { shard, nodes, dry_run }.op()
-            }
-            ClusterOp::Leave { node, stay: false, dry_run } => AddedOp::ConfirmedLeave { node, dry_run }.op(),
+            ClusterOp::Move { shard, nodes, dry_run } => ClusterOp::ConfirmedMove { shard, nodes, dry_run },
+            ClusterOp::Leave { node, stay: false, dry_run } => ClusterOp::ConfirmedLeave { node, dry_run },
             other => other,
         }
     }
-
-    /// Returns the operation from which [`ClusterOp::confirmed`] has made this one, if any.
-    #[doc(hidden)] // Internal.
-    #[must_use]
-    pub fn unconfirmed(&self) -> Option<ClusterOp> {
-        match AddedOp::of(self)? {
-            AddedOp::ConfirmedMove { shard, nodes, dry_run } => {
-                Some(ClusterOp::Move { shard, nodes, dry_run })
-            }
-            AddedOp::ConfirmedLeave { node, dry_run } => {
-                Some(ClusterOp::Leave { node, stay: false, dry_run })
-            }
-            AddedOp::Set { .. } | AddedOp::Scrub {} => None,
-        }
-    }
 }
 
-/// The name in a [`ClusterOp::SetUser`] that holds an [`AddedOp`]. No user can have it.
-const CARRIER: &str = ":";
-
-/// Further operations. [`ClusterOp`] is released and cannot grow, so each new one belongs here.
-///
-/// On the wire they look like the others, and an earlier release refuses them as invalid. Only in memory does a `ClusterOp`
-/// carry them.
-#[doc(hidden)] // Internal.
+/// An operator's request to change a setting of the cluster, or the number of replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
-pub enum AddedOp {
-    /// Changes a setting of the cluster, or the number of replicas.
-    Set {
-        name: String,
-        value: String,
-        /// Only returns what would happen.
-        dry_run: bool,
-        /// True if the operator has confirmed that shards lose replicas.
-        may_reduce: bool,
-    },
-    /// Lets all replicas of the request's shard verify their data. It goes to the leader of that shard.
-    Scrub {},
-    /// A [`ClusterOp::Move`] that may lower the number of replicas.
-    ConfirmedMove { shard: u32, nodes: Vec<u64>, dry_run: bool },
-    /// A [`ClusterOp::Leave`] that may lower the number of replicas.
-    ConfirmedLeave { node: u64, dry_run: bool },
+#[serde(deny_unknown_fields)]
+pub struct Assignment {
+    /// The setting.
+    pub name: String,
+    /// Its new value, as the operator wrote it.
+    pub value: String,
+    /// Only returns what would happen.
+    pub dry_run: bool,
+    /// True if the operator has confirmed that shards lose replicas.
+    pub may_reduce: bool,
 }
 
-impl AddedOp {
-    /// Returns the operation that carries this one. `ACL SETUSER` cannot produce it, because it leaves `exists` open.
+impl Assignment {
+    /// Returns a request that is carried out, and may lower the number of replicas.
     #[must_use]
-    pub fn op(&self) -> ClusterOp {
-        let json = serde_json::to_string(self).expect("plain data can be written");
-        ClusterOp::SetUser { name: CARRIER.to_owned(), rules: vec![json], exists: Some(true) }
+    pub fn new(name: &str, value: impl std::fmt::Display) -> Assignment {
+        Assignment { name: name.to_owned(), value: value.to_string(), dry_run: false, may_reduce: true }
     }
 
-    /// Returns the operation that `op` carries, if any.
+    /// Returns the request as an operation.
     #[must_use]
-    pub fn of(op: &ClusterOp) -> Option<AddedOp> {
-        let ClusterOp::SetUser { name, rules, exists: Some(true) } = op else { return None };
-        serde_json::from_str(rules.first().filter(|_| name == CARRIER)?).ok()
+    pub fn op(self) -> ClusterOp {
+        ClusterOp::Set(self)
     }
 }
 
 /// Returns the payload of a request.
 pub(super) fn encode_op(op: &ClusterOp) -> Vec<u8> {
-    let json = AddedOp::of(op).map_or_else(|| serde_json::to_vec(op), |added| serde_json::to_vec(&added));
-    json.expect("plain data can be written")
+    serde_json::to_vec(op).expect("plain data can be written")
 }
 
 pub(super) fn decode_op(json: &[u8]) -> Option<ClusterOp> {
-    let added = || serde_json::from_slice::<AddedOp>(json).ok().map(|added| added.op());
-    serde_json::from_slice(json).ok().or_else(added)
+    serde_json::from_slice(json).ok()
 }
 
 /// A planned move of a shard.
@@ -232,14 +216,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn added_operations_look_like_the_others_on_the_wire() {
+    fn operations_keep_their_form_on_the_wire() {
         let set = r#"{"op":"set","name":"replicas","value":"3","dry_run":true,"may_reduce":false}"#;
-        for (json, is_change) in [(r#"{"op":"scrub"}"#, true), (set, false)] {
+        let leave = r#"{"op":"confirmed_leave","node":2,"dry_run":false}"#;
+        let place = r#"{"op":"confirmed_move","shard":1,"nodes":[2],"dry_run":true}"#;
+        for (json, is_change) in [(r#"{"op":"scrub"}"#, true), (set, false), (leave, true), (place, false)] {
             let op = decode_op(json.as_bytes()).unwrap();
-            assert!(AddedOp::of(&op).is_some());
             assert_eq!((encode_op(&op), op.is_change()), (json.as_bytes().to_vec(), is_change));
         }
         assert_eq!(decode_op(br#"{"op":"later"}"#), None);
         assert_eq!(decode_op(br#"{"op":"scrub","later":true}"#), None);
+        assert_eq!(decode_op(set.replace('}', r#","later":true}"#).as_bytes()), None);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use net::map::{ClusterMap, META_SHARD, NodeInfo, Split};
 use net::peer::ShardReport;
-use net::protocol::{AddedOp, Answer, ClusterAccount, ClusterOp, Refusal, Reply, Request};
+use net::protocol::{Answer, ClusterAccount, ClusterOp, Refusal, Reply, Request};
 use net::types::RequestId;
 use raft::{Index, Nanos, Term};
 
@@ -22,7 +22,7 @@ use super::{Busy, Core, Effect, Origin, healing};
 use crate::access::users;
 use crate::cluster::controller::{self, Controller, View};
 use crate::cluster::level::GROWING_REPLICAS;
-use crate::cluster::settings::{Assignment, REMOVE_AFTER};
+use crate::cluster::settings::{self, REMOVE_AFTER};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, sound};
 use crate::cluster::{removed, replicas};
 use summary::summary;
@@ -67,7 +67,7 @@ impl Core {
         request: &Request,
         op: &ClusterOp,
     ) -> Result<(), Refusal> {
-        if AddedOp::of(op) == Some(AddedOp::Scrub {}) {
+        if matches!(op, ClusterOp::Scrub {}) {
             let (replica, epoch) = (self.shards.replica(request.shard), self.cluster.map.epoch);
             if !replica.raft.is_leader() {
                 return Err(replica.not_leader(epoch));
@@ -325,8 +325,7 @@ impl Control {
             let users = users::all(facts.map, facts.config.protection);
             return Ok(Some(ClusterAccount { epoch, users, ..ClusterAccount::default() }));
         }
-        let plain = op.unconfirmed();
-        let what = facts.wanted(plain.as_ref().unwrap_or(op), plain.is_some())?;
+        let what = facts.wanted(op)?;
         if facts.has_no_effect(&what) {
             return Ok(Some(self.account(facts, shards)));
         }
@@ -337,7 +336,10 @@ impl Control {
             why: format!("the change would make the cluster map invalid: {why}"),
         })?;
         // An assignment carries its own confirmation.
-        let is_confirmed = plain.is_some() || Assignment::of(op).is_some();
+        let is_confirmed = matches!(
+            op,
+            ClusterOp::ConfirmedMove { .. } | ClusterOp::ConfirmedLeave { .. } | ClusterOp::Set(_)
+        );
         if let Some(loss) = replicas::reduction(facts.map, &changed).filter(|_| !is_confirmed) {
             return conflict(format!("{loss}; to confirm it, add --yes"));
         }
@@ -391,9 +393,9 @@ impl Facts<'_> {
     }
 
     /// Returns the change that an operation requires.
-    fn wanted(&self, op: &ClusterOp, is_confirmed: bool) -> Result<ChangeKind, Refusal> {
+    fn wanted(&self, op: &ClusterOp) -> Result<ChangeKind, Refusal> {
         match op {
-            ClusterOp::Map { .. } | ClusterOp::Users => unreachable!("answered before"),
+            ClusterOp::Map { .. } | ClusterOp::Users | ClusterOp::Scrub {} => unreachable!("answered before"),
             ClusterOp::Join { node } => {
                 self.check_id_is_free(node)?;
                 let known = self.map.node(node.id);
@@ -402,24 +404,27 @@ impl Facts<'_> {
                 let store = if node.store == 0 { known.map_or(0, |known| known.store) } else { node.store };
                 Ok(ChangeKind::PutNode(NodeInfo { leaving, store, ..node.clone() }))
             }
-            ClusterOp::Leave { node, stay, .. } => {
+            ClusterOp::Leave { node, stay: true, .. } => {
+                Ok(ChangeKind::SetLeaving { node: *node, leaving: false })
+            }
+            ClusterOp::Leave { node, .. } | ClusterOp::ConfirmedLeave { node, .. } => {
+                let is_confirmed = matches!(op, ClusterOp::ConfirmedLeave { .. });
                 let others_stay = self.map.nodes.iter().any(|other| other.id != *node && !other.leaving);
                 let may_shrink = is_confirmed && others_stay && self.map.level >= GROWING_REPLICAS;
-                if !stay && !may_shrink {
+                if !may_shrink {
                     controller::may_leave(self.map, *node).or_else(conflict)?;
                 }
-                Ok(ChangeKind::SetLeaving { node: *node, leaving: !stay })
+                Ok(ChangeKind::SetLeaving { node: *node, leaving: true })
             }
-            ClusterOp::Move { shard, nodes, .. } => {
+            ClusterOp::Move { shard, nodes, .. } | ClusterOp::ConfirmedMove { shard, nodes, .. } => {
                 self.may_take(*shard, nodes)?;
                 Ok(ChangeKind::Place(vec![Place { shard: *shard, nodes: nodes.clone(), pinned: true }]))
             }
-            ClusterOp::SetUser { name, rules, exists } => match Assignment::of(op) {
-                Some(assignment) => Ok(assignment
-                    .change(self.map, self.answering())?
-                    .unwrap_or(ChangeKind::Place(Vec::new()))),
-                None => users::set(self.map, self.config.protection, name, rules, *exists),
-            },
+            ClusterOp::Set(assignment) => Ok(settings::change(assignment, self.map, self.answering())?
+                .unwrap_or(ChangeKind::Place(Vec::new()))),
+            ClusterOp::SetUser { name, rules, exists } => {
+                users::set(self.map, self.config.protection, name, rules, *exists)
+            }
             ClusterOp::RemoveUser { name } => users::remove(self.map, self.config.protection, name),
             ClusterOp::Rebalance { .. } => {
                 Ok(controller::rebalance(self.map).unwrap_or(ChangeKind::Place(Vec::new())))

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use net::protocol::{AddedOp, AdminOp, ClusterOp, Op};
+use net::protocol::{AdminOp, ClusterOp, Op};
 use serde_json::{Value, json};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
@@ -183,22 +183,18 @@ pub fn action_of_op(op: &Op, shard: u32) -> Option<String> {
         },
         Op::Cluster(op) if op.is_change() => match op {
             ClusterOp::Join { node } => line_of(&format!("join node {} at", node.id), [&node.peer_addr]),
-            ClusterOp::Leave { node, stay: false, .. } => format!("remove node {node}"),
+            ClusterOp::Leave { node, stay: false, .. } | ClusterOp::ConfirmedLeave { node, .. } => {
+                format!("remove node {node}")
+            }
             ClusterOp::Leave { node, .. } => format!("cancel the removal of node {node}"),
-            ClusterOp::Move { shard, nodes, .. } => {
+            ClusterOp::Move { shard, nodes, .. } | ClusterOp::ConfirmedMove { shard, nodes, .. } => {
                 line_of(&format!("move shard {shard} to nodes"), nodes.iter().map(u64::to_string))
             }
             ClusterOp::Rebalance { .. } => "rebalance".to_owned(),
             ClusterOp::Split { shard, .. } => format!("split shard {shard}"),
-            ClusterOp::SetUser { name, rules, .. } => match AddedOp::of(op) {
-                Some(AddedOp::Set { name, value, .. }) => line_of("set", [name, value]),
-                Some(AddedOp::Scrub {}) => format!("scrub shard {shard}"),
-                Some(AddedOp::ConfirmedMove { shard, nodes, .. }) => {
-                    line_of(&format!("move shard {shard} to nodes"), nodes.iter().map(u64::to_string))
-                }
-                Some(AddedOp::ConfirmedLeave { node, .. }) => format!("remove node {node}"),
-                None => set_user(name, rules),
-            },
+            ClusterOp::Set(assignment) => line_of("set", [&assignment.name, &assignment.value]),
+            ClusterOp::Scrub {} => format!("scrub shard {shard}"),
+            ClusterOp::SetUser { name, rules, .. } => set_user(name, rules),
             ClusterOp::RemoveUser { name } => line_of("remove user", [name]),
             ClusterOp::Map { .. } | ClusterOp::Users => return None,
         },

@@ -9,11 +9,10 @@ use bytes::Bytes;
 use net::keys::Range;
 use net::keys::changes::Poll;
 use net::keys::list::List;
-use net::protocol::{AddedOp, AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
+use net::protocol::{AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
 
 use super::rules::{KeyUse, User};
 use crate::cluster::backup::{self, wire::Sender};
-use crate::cluster::settings::Assignment;
 use crate::machine::directive;
 use crate::machine::names::{CHANGES, LIST, OVERVIEW};
 use crate::machine::redis::glob;
@@ -280,10 +279,7 @@ impl User {
             Op::Status | Op::Admin(AdminOp::Describe) | Op::Cluster(ClusterOp::Map { .. }) => {
                 self.check(METRICS)
             }
-            Op::Cluster(op) if Assignment::of(op).is_some_and(|it| it.name == backup::NAME) => {
-                self.check_backup()
-            }
-            Op::Cluster(op) if AddedOp::of(op).is_some() => self.check(MANAGE),
+            Op::Cluster(ClusterOp::Set(assignment)) if assignment.name == backup::NAME => self.check_backup(),
             Op::Cluster(ClusterOp::Users) => self.check("acl|list"),
             Op::Cluster(ClusterOp::SetUser { .. }) => self.check("acl|setuser"),
             Op::Cluster(ClusterOp::RemoveUser { .. }) => self.check("acl|deluser"),

@@ -6,10 +6,9 @@
 pub mod wire;
 
 use net::map::{BackupRecord, ClusterMap, SettingChange};
-use net::protocol::{ClusterOp, Refusal};
+use net::protocol::{Assignment, ClusterOp, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::settings::Assignment;
 use super::topology::ChangeKind;
 
 /// The name under which a registration is assigned.
@@ -143,7 +142,7 @@ impl BackupStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::settings::LEVEL;
+    use crate::cluster::settings::{self, LEVEL};
     use crate::cluster::topology::Change;
     use crate::cluster::topology::samples::founding;
 
@@ -157,8 +156,8 @@ mod tests {
     }
 
     fn send(map: &mut ClusterMap, op: &ClusterOp) -> Result<Option<u64>, String> {
-        let request = Assignment::of(op).unwrap();
-        if let Some(what) = request.change(map, 3).map_err(|refusal| refusal.to_string())? {
+        let ClusterOp::Set(request) = op else { panic!("an assignment") };
+        if let Some(what) = settings::change(request, map, 3).map_err(|refusal| refusal.to_string())? {
             Change { epoch: map.epoch + 1, what }.apply(map).unwrap();
         }
         Ok(Registration::owner(map).map(|owner| owner - founding().epoch))

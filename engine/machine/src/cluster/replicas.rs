@@ -102,11 +102,13 @@ pub fn reduction(before: &ClusterMap, after: &ClusterMap) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use net::protocol::Assignment;
+
     use net::map::ShardPlan;
 
     use super::*;
     use crate::cluster::level::Level;
-    use crate::cluster::settings::{Assignment, REPLICAS};
+    use crate::cluster::settings::{self, REPLICAS};
     use crate::cluster::topology::samples::{founding, node};
     use crate::cluster::topology::{Change, Place, Recent, decided, digest};
 
@@ -148,7 +150,7 @@ mod tests {
         }
 
         fn set(&mut self, count: u32) -> Vec<usize> {
-            let what = Assignment::new(REPLICAS, count).change(self.0.map(), usize::MAX);
+            let what = settings::change(&Assignment::new(REPLICAS, count), self.0.map(), usize::MAX);
             self.change(what.unwrap().expect("it has an effect"))
         }
 

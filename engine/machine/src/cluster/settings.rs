@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use net::map::{ClusterMap, META_SHARD, SettingChange, ShardInfo};
 use net::notation;
-use net::protocol::{AddedOp, ClusterOp, Refusal};
+use net::protocol::{Assignment, Refusal};
 use raft::mutation::Mutation;
 
 use super::backup;
@@ -151,93 +151,69 @@ impl Setting {
     }
 }
 
-/// An operator's request to change a setting, or the number of replicas.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Assignment {
-    pub name: String,
-    pub value: String,
-    /// Only returns what would happen.
-    pub dry_run: bool,
-    /// True if the operator has confirmed that shards lose replicas.
-    pub may_reduce: bool,
+/// Returns the change of the map; `None` if it would have no effect. `answering` is the number of nodes that could take
+/// a replica now.
+pub fn change(
+    request: &Assignment,
+    map: &ClusterMap,
+    answering: usize,
+) -> Result<Option<ChangeKind>, Refusal> {
+    let text = request.value.trim();
+    if request.name == REPLICAS {
+        check_level(map, LEVEL)?;
+        return change_replicas(request, map, answering);
+    }
+    if request.name == backup::NAME {
+        check_level(map, LEVEL)?;
+        return backup::change(map, text);
+    }
+    let Some(setting) = ALL.into_iter().find(|setting| setting.name == request.name) else {
+        let names = ALL.map(|setting| setting.name).join(", ");
+        return Err(Refusal::Invalid { why: format!("there is no such setting; choose one of: {names}") });
+    };
+    check_level(map, setting.level)?;
+    let value = Some(text).filter(|value| *value != setting.default);
+    if let Some(Err(why)) = value.map(|value| setting.check(value)) {
+        return Err(Refusal::Invalid { why: format!("{}: {why}", setting.name) });
+    }
+    let is_missing = |zone: &&str| !map.nodes.iter().any(|node| node.zone.as_deref() == Some(zone.trim()));
+    let zones = value.filter(|_| setting.name == LEADER_ZONES.name);
+    if let Some(zone) = zones.and_then(|zones| zones.split(',').find(is_missing)) {
+        let why = format!("no node has the zone `{zone}`; `ringkv admin map` shows the zones");
+        return Err(Refusal::Invalid { why });
+    }
+    let change = SettingChange::Value { name: setting.name.to_owned(), text: value.map(str::to_owned) };
+    Ok((setting.text(map) != text).then_some(ChangeKind::Set(change)))
 }
 
-impl Assignment {
-    /// Returns a request that is carried out, and may lower the number of replicas.
-    pub fn new(name: &str, value: impl ToString) -> Assignment {
-        Assignment { name: name.to_owned(), value: value.to_string(), dry_run: false, may_reduce: true }
+fn change_replicas(
+    request: &Assignment,
+    map: &ClusterMap,
+    answering: usize,
+) -> Result<Option<ChangeKind>, Refusal> {
+    let Some(count) = request.value.trim().parse::<u32>().ok().filter(|count| *count > 0) else {
+        return Err(Refusal::Invalid { why: "the number of replicas must be 1 or more".to_owned() });
+    };
+    let wanted = usize_of(count);
+    if map.shards.iter().all(|shard| shard.plan.copies == count && copies(&shard.plan) == wanted) {
+        // The choice keeps the number from rising when nodes join.
+        let is_new = map.level >= level::GROWING_REPLICAS && map.settings.replicas != Some(count);
+        return Ok(is_new.then(|| ChangeKind::Set(SettingChange::Replicas(count))));
     }
-
-    /// Returns the request as an operation.
-    pub fn op(&self) -> ClusterOp {
-        let Assignment { name, value, dry_run, may_reduce } = self.clone();
-        AddedOp::Set { name, value, dry_run, may_reduce }.op()
+    if answering < wanted {
+        let why = format!(
+            "{count} replicas need {count} nodes, but only {answering} answer and are not leaving; start or add nodes first"
+        );
+        return Err(Refusal::Conflict { why });
     }
-
-    /// Returns the request in an operation; `None` for any other operation.
-    pub fn of(op: &ClusterOp) -> Option<Assignment> {
-        let AddedOp::Set { name, value, dry_run, may_reduce } = AddedOp::of(op)? else { return None };
-        Some(Assignment { name, value: value.trim().to_owned(), dry_run, may_reduce })
+    let most = map.shards.iter().map(|shard| copies(&shard.plan)).max().unwrap_or(0);
+    if most > wanted && !request.may_reduce && !request.dry_run {
+        let why = format!(
+            "this deletes replicas: shards that have {most} would keep {count}; to confirm it, add --yes"
+        );
+        return Err(Refusal::Conflict { why });
     }
-
-    /// Returns the change of the map; `None` if it would have no effect. `answering` is the number of nodes that could take
-    /// a replica now.
-    pub fn change(&self, map: &ClusterMap, answering: usize) -> Result<Option<ChangeKind>, Refusal> {
-        if self.name == REPLICAS {
-            check_level(map, LEVEL)?;
-            return self.change_replicas(map, answering);
-        }
-        if self.name == backup::NAME {
-            check_level(map, LEVEL)?;
-            return backup::change(map, &self.value);
-        }
-        let Some(setting) = ALL.into_iter().find(|setting| setting.name == self.name) else {
-            let names = ALL.map(|setting| setting.name).join(", ");
-            return Err(Refusal::Invalid {
-                why: format!("there is no such setting; choose one of: {names}"),
-            });
-        };
-        check_level(map, setting.level)?;
-        let value = Some(&*self.value).filter(|value| *value != setting.default);
-        if let Some(Err(why)) = value.map(|value| setting.check(value)) {
-            return Err(Refusal::Invalid { why: format!("{}: {why}", setting.name) });
-        }
-        let is_missing =
-            |zone: &&str| !map.nodes.iter().any(|node| node.zone.as_deref() == Some(zone.trim()));
-        let zones = value.filter(|_| setting.name == LEADER_ZONES.name);
-        if let Some(zone) = zones.and_then(|zones| zones.split(',').find(is_missing)) {
-            let why = format!("no node has the zone `{zone}`; `ringkv admin map` shows the zones");
-            return Err(Refusal::Invalid { why });
-        }
-        let change = SettingChange::Value { name: setting.name.to_owned(), text: value.map(str::to_owned) };
-        Ok((setting.text(map) != self.value).then_some(ChangeKind::Set(change)))
-    }
-
-    fn change_replicas(&self, map: &ClusterMap, answering: usize) -> Result<Option<ChangeKind>, Refusal> {
-        let Some(count) = self.value.parse::<u32>().ok().filter(|count| *count > 0) else {
-            return Err(Refusal::Invalid { why: "the number of replicas must be 1 or more".to_owned() });
-        };
-        let wanted = usize_of(count);
-        if map.shards.iter().all(|shard| shard.plan.copies == count && copies(&shard.plan) == wanted) {
-            // The choice keeps the number from rising when nodes join.
-            let is_new = map.level >= level::GROWING_REPLICAS && map.settings.replicas != Some(count);
-            return Ok(is_new.then(|| ChangeKind::Set(SettingChange::Replicas(count))));
-        }
-        if answering < wanted {
-            let why = format!(
-                "{count} replicas need {count} nodes, but only {answering} answer and are not leaving; start or add nodes first"
-            );
-            return Err(Refusal::Conflict { why });
-        }
-        let most = map.shards.iter().map(|shard| copies(&shard.plan)).max().unwrap_or(0);
-        if most > wanted && !self.may_reduce && !self.dry_run {
-            let why = format!(
-                "this deletes replicas: shards that have {most} would keep {count}; to confirm it, add --yes"
-            );
-            return Err(Refusal::Conflict { why });
-        }
-        Ok(Some(ChangeKind::Set(SettingChange::Replicas(count))))
-    }
+    Ok(Some(ChangeKind::Set(SettingChange::Replicas(count))))
 }
 
 /// Refuses a setting that a node of the cluster may not know.
@@ -269,6 +245,8 @@ pub(super) fn set_replicas(map: &mut ClusterMap, count: u32) -> Result<(), Chang
 
 #[cfg(test)]
 mod tests {
+    use net::protocol::ClusterOp;
+
     use super::*;
     use crate::cluster::topology::samples::founding;
     use crate::cluster::topology::{Change, Recent, digest};
@@ -279,8 +257,7 @@ mod tests {
 
     /// Carries out a request with three answering nodes. Returns whether it has changed the map.
     fn assign(map: &mut ClusterMap, request: &Assignment) -> Result<bool, String> {
-        let received = Assignment::of(&request.op()).unwrap();
-        let Some(what) = received.change(map, 3).map_err(|refusal| refusal.to_string())? else {
+        let Some(what) = change(request, map, 3).map_err(|refusal| refusal.to_string())? else {
             return Ok(false);
         };
         let change = Change::decode(&Change { epoch: map.epoch + 1, what }.encode()).unwrap();
@@ -347,9 +324,8 @@ mod tests {
     }
 
     #[test]
-    fn added_operations_need_the_permission_to_manage() {
-        for op in [Assignment::new(REPLICAS, 1).op(), AddedOp::Scrub {}.op()].map(net::protocol::Op::Cluster)
-        {
+    fn settings_and_scrubs_need_the_permission_to_manage() {
+        for op in [Assignment::new(REPLICAS, 1).op(), ClusterOp::Scrub {}].map(net::protocol::Op::Cluster) {
             let may = |rules| crate::access::rules::User::parse(rules).unwrap().check_op(&op, 0).is_ok();
             assert_eq!([may("on +manage"), may("on +acl|setuser +metrics")], [true, false]);
         }
@@ -361,8 +337,7 @@ mod tests {
         use crate::config::Protection;
         let mut map = map();
         assign(&mut map, &Assignment::new("remove-after", "1h")).unwrap();
-        let (name, rules) = (":remove-after", vec!["1s".to_owned()]);
-        assert_eq!(Assignment::of(&ClusterOp::SetUser { name: name.into(), rules, exists: None }), None);
+        let name = ":remove-after";
         assert!(users::set(&map, Protection::None, name, &[], None).is_err());
         assert!(users::remove(&map, Protection::None, name).is_err());
         assert_eq!(Vec::from_iter(users::all(&map, Protection::None).into_keys()), ["default"]);

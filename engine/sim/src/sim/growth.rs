@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use net::map::{ShardInfo, SlotRange};
-use net::protocol::ClusterOp;
+use net::protocol::{Assignment, ClusterOp};
 use raft::mutation::Mutation;
 
 use super::oracle::{Verdict, violated};
@@ -17,7 +17,7 @@ use super::world::{Place, World, index_of};
 use crate::cluster::level::GROWING_REPLICAS;
 use crate::cluster::placement::{copies, voter_nodes};
 use crate::cluster::replica_id::node_of;
-use crate::cluster::settings::{Assignment, REMOVE_AFTER, REPLICAS, SPLIT_BYTES, SPLIT_INTERVAL, Setting};
+use crate::cluster::settings::{REMOVE_AFTER, REPLICAS, SPLIT_BYTES, SPLIT_INTERVAL, Setting};
 use crate::machine::command::{COMPARED_RANGE, StoredKeyBuf};
 use crate::machine::survey::{ShardSize, owner_slot};
 use crate::store::mem::MemEngine;

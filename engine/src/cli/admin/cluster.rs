@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use engine_node::cluster::level::GROWING_REPLICAS;
 use engine_node::cluster::placement;
-use engine_node::cluster::settings::{Assignment, LEVEL, check_level};
+use engine_node::cluster::settings::{LEVEL, check_level};
 use engine_node::config::Config;
 use net::ClientError;
 use net::map::{META_SHARD, NodeInfo};
@@ -129,7 +129,8 @@ async fn submit(client: &Client, op: &ClusterOp, is_confirmed: bool) -> Result<C
     }
     let result = client.cluster(op.clone()).await;
     // An earlier release cannot decode a setting.
-    if matches!(result, Err(ClientError::Refused(Refusal::Invalid { .. }))) && Assignment::of(op).is_some() {
+    if matches!(result, Err(ClientError::Refused(Refusal::Invalid { .. }))) && matches!(op, ClusterOp::Set(_))
+    {
         check_level(&client.cluster_map(), LEVEL).map_err(ClientError::Refused)?;
     }
     result

@@ -2,7 +2,7 @@
 //! number of the attempt, so a late reply to an earlier attempt, or to an ended request, finds nothing.
 
 use super::ConnectionId;
-use crate::protocol::{Access, AddedOp, ClusterOp, Op, ReadConsistency, Request};
+use crate::protocol::{Access, ClusterOp, Op, ReadConsistency, Request};
 use crate::types::{Nanos, RequestId, wide};
 use std::sync::Arc;
 use std::time::Duration;
@@ -141,10 +141,10 @@ impl Operation {
             Op::Execute { consistency, program } => {
                 matches!(consistency, Access::Read(_)) || program.stamp().is_some()
             }
-            Op::Cluster(op) if !op.is_change() || AddedOp::of(op) == Some(AddedOp::Scrub {}) => true,
-            Op::Cluster(op) if op.unconfirmed().is_some() => true,
             // A retry could undo what another administrator has done in between.
-            Op::Cluster(ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. }) => false,
+            Op::Cluster(
+                op @ (ClusterOp::Set(_) | ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. }),
+            ) => !op.is_change(),
             _ => true,
         }
     }

@@ -1,11 +1,11 @@
 //! Tests of shards that get more replicas, and of requests for splits and scrubs.
 
-use net::protocol::{AddedOp, Answer, ClusterOp, Op, Refusal};
+use net::protocol::{Answer, Assignment, ClusterOp, Op, Refusal};
 
 use super::cluster::{Cluster, SHARDS, Settings, shard_of};
 use super::operators::operate;
 use super::put;
-use crate::cluster::settings::{Assignment, LEVEL, REPLICAS};
+use crate::cluster::settings::{LEVEL, REPLICAS};
 
 /// Returns the number of voters of each shard, according to its leader.
 fn voters(cluster: &mut Cluster) -> Vec<usize> {
@@ -35,7 +35,7 @@ fn single_voter_gets_two_more_at_once() {
 fn scrub_is_for_the_leader_of_its_shard() {
     let mut cluster = Cluster::at_level(LEVEL);
     let shard = (1..=SHARDS).find(|shard| cluster.leader(*shard) != cluster.leader(0)).unwrap();
-    let (scrub, other) = (Op::Cluster(AddedOp::Scrub {}.op()), cluster.leader(0).unwrap());
+    let (scrub, other) = (Op::Cluster(ClusterOp::Scrub {}), cluster.leader(0).unwrap());
     assert!(matches!(cluster.do_at_shard(shard, scrub.clone()), Ok(Answer::Cluster(_))));
     let asked = cluster.ask_shard(other, scrub, shard);
     cluster.settle();

@@ -1,11 +1,10 @@
 //! Tests of the choice of a successor.
 
-use net::protocol::{AdminOp, ClusterOp};
+use net::protocol::{AdminOp, Assignment, ClusterOp};
 
 use super::operators::operate;
 use super::*;
 use crate::cluster::level;
-use crate::cluster::settings::Assignment;
 
 fn elections(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| node.core.counters.leader_changes).sum()

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
 
 use bytes::Bytes;
+use net::protocol::{Assignment, ClusterOp};
 use net::resp::Value;
 
 use super::Port;
@@ -14,7 +15,7 @@ use super::values::help;
 use super::{Action, Registry, Task, info, slow_log};
 use crate::cluster::level;
 use crate::cluster::notifications::Flags;
-use crate::cluster::settings::{self, Assignment, IDLE_TIMEOUT, NOTIFICATIONS};
+use crate::cluster::settings::{self, IDLE_TIMEOUT, NOTIFICATIONS};
 use crate::config::Address;
 use crate::lock;
 use crate::machine::redis::{NAMESPACES, glob};
@@ -163,7 +164,7 @@ pub(super) fn set_in_cluster(args: &[Bytes], port: Port, node: &dyn Node) -> Opt
     }
     (!assignments.is_empty()).then(|| match set(&others, &parameters(port, node), node.registry()) {
         error @ Value::Error(_) => error.into(),
-        _ => Action::Task(Task::Users(assignments.iter().map(Assignment::op).collect())),
+        _ => Action::Task(Task::Users(assignments.into_iter().map(ClusterOp::Set).collect())),
     })
 }
 

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use engine_node::cluster::settings::Assignment;
 use engine_node::cluster::topology::{Change, ChangeKind};
 use net::map::{ClusterMap, NodeInfo, ShardInfo};
-use net::protocol::{ClusterAccount, ClusterOp, PlannedMove, StuckShard};
+use net::protocol::{Assignment, ClusterAccount, ClusterOp, PlannedMove, StuckShard};
 use serde_json::{Value, json};
 
 use super::load::{Load, Loads};
@@ -168,21 +167,18 @@ pub fn change_text(op: &ClusterOp, account: &ClusterAccount, dry_run: bool) -> S
     let split = |shard| account.map.as_ref().and_then(|map| map.shard(shard)?.plan.split);
     let pinned = account.map.iter().flat_map(|map| &map.shards).filter(|shard| shard.plan.pinned).count();
     let what = match op {
-        ClusterOp::Users | ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. } => {
-            match Assignment::of(op) {
-                Some(Assignment { name, value, .. }) => {
-                    format!("{name} {} {value}", if dry_run { "would be set to" } else { "set to" })
-                }
-                None => "the users".to_owned(),
-            }
+        ClusterOp::Users | ClusterOp::SetUser { .. } | ClusterOp::RemoveUser { .. } => "the users".to_owned(),
+        ClusterOp::Set(Assignment { name, value, .. }) => {
+            format!("{name} {} {}", if dry_run { "would be set to" } else { "set to" }, value.trim())
         }
+        ClusterOp::Scrub {} => "the data are verified".to_owned(),
         ClusterOp::Map { .. } => "the cluster map".to_owned(),
         ClusterOp::Join { node } => format!("node {} is in the cluster map", node.id),
         ClusterOp::Leave { node, stay: true, .. } => format!("node {node} {would}stay{s}"),
-        ClusterOp::Leave { node, .. } => {
+        ClusterOp::Leave { node, .. } | ClusterOp::ConfirmedLeave { node, .. } => {
             format!("node {node} {would}move{s} its replicas to other nodes and {would}leave{s}")
         }
-        ClusterOp::Move { shard, nodes: to, .. } => {
+        ClusterOp::Move { shard, nodes: to, .. } | ClusterOp::ConfirmedMove { shard, nodes: to, .. } => {
             format!("shard {shard} {would}belong{s} on nodes {}", nodes(to.clone()))
         }
         ClusterOp::Rebalance { .. } if pinned > 0 => {

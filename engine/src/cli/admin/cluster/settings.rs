@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
-use engine_node::cluster::settings::{ALL, Assignment, REPLICAS};
+use engine_node::cluster::settings::{ALL, REPLICAS};
 use net::map::{ClusterMap, META_SHARD};
 use net::protocol::ClusterOp;
 use serde_json::Value;
@@ -36,7 +36,7 @@ pub fn json(map: &ClusterMap) -> Value {
 
 /// Returns the warnings for an operation that sets the number of replicas, from the maps before and after it.
 pub fn notes(op: &ClusterOp, before: &ClusterMap, after: &ClusterMap) -> Vec<String> {
-    if Assignment::of(op).is_none_or(|assignment| assignment.name != REPLICAS) {
+    if !matches!(op, ClusterOp::Set(assignment) if assignment.name == REPLICAS) {
         return Vec::new();
     }
     let mut notes = Vec::new();
@@ -57,6 +57,8 @@ pub fn notes(op: &ClusterOp, before: &ClusterMap, after: &ClusterMap) -> Vec<Str
 
 #[cfg(test)]
 mod tests {
+    use net::protocol::Assignment;
+
     use super::super::account::tests::account;
     use super::*;
 

@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use engine_node::cluster::removed;
-use engine_node::cluster::settings::{Assignment, REPLICAS};
+use engine_node::cluster::settings::REPLICAS;
 use net::map::ClusterMap;
-use net::protocol::{ClusterAccount, ClusterOp};
+use net::protocol::{Assignment, ClusterAccount, ClusterOp};
 
 use super::super::super::progress::{Unit, bar};
 use super::super::{GivenUp, LOOK_EVERY, Patience};
@@ -98,7 +98,8 @@ pub fn unmet(op: &ClusterOp, map: &ClusterMap) -> Option<String> {
             |placed: &[u64]| placed.len() == nodes.len() && placed.iter().all(|it| nodes.contains(it));
         map.shard(*shard).filter(|it| !is_there(&it.plan.placed))?
     } else {
-        let count = Assignment::of(op).filter(|it| it.name == REPLICAS)?.value;
+        let ClusterOp::Set(Assignment { name, value, .. }) = op else { return None };
+        let count = (name == REPLICAS).then(|| value.trim())?;
         map.shards.iter().find(|it| it.plan.placed.len().to_string() != count)?
     };
     Some(format!(

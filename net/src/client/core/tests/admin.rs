@@ -1,7 +1,7 @@
 //! Administrative requests: they go to the leader wherever it is, and changes are never sent twice.
 
 use super::*;
-use crate::protocol::{AddedOp, AdminAccepted, AdminOp};
+use crate::protocol::{AdminAccepted, AdminOp, Assignment, ClusterOp};
 
 fn admin(script: &mut Script, op: AdminOp) {
     script.core.submit(Target::Shard(1), 0, Op::Admin(op), 1, script.now).unwrap();
@@ -85,16 +85,16 @@ fn a_question_is_asked_again_when_its_answer_is_lost() {
 
 #[test]
 fn scrub_and_dry_run_are_sent_again_but_a_setting_is_not() {
-    let set = |dry_run| AddedOp::Set { name: "a".into(), value: "b".into(), dry_run, may_reduce: false };
-    for (added, is_repeated) in [(AddedOp::Scrub {}, true), (set(true), true), (set(false), false)] {
-        let ((mut script, one, _), op) = (Script::connected(config()), Op::Cluster(added.op()));
+    let set = |dry_run| Assignment { dry_run, ..Assignment::new("a", "b") }.op();
+    for (op, is_repeated) in [(ClusterOp::Scrub {}, true), (set(true), true), (set(false), false)] {
+        let ((mut script, one, _), op) = (Script::connected(config()), Op::Cluster(op));
         script.core.submit(Target::Shard(1), 0, op.clone(), 1, script.now).unwrap();
         script.look();
         let at = script.sent.iter().position(|(_, it)| it.op == op).expect("it was sent");
         let (_, request) = script.sent.remove(at);
         script.reply(one, &request, Err(Refusal::Timeout));
         script.pass(Duration::from_secs(1));
-        assert_eq!(script.sent.iter().any(|(_, it)| it.op == op), is_repeated, "{added:?}");
+        assert_eq!(script.sent.iter().any(|(_, it)| it.op == op), is_repeated, "{op:?}");
     }
 }
 

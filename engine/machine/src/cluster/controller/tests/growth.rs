@@ -1,7 +1,8 @@
 //! The number of replicas, the removal of dead nodes, and automatic splits.
 
 use super::*;
-use crate::cluster::settings::{Assignment, LEVEL, REPLICAS};
+use crate::cluster::settings::{self, LEVEL, REPLICAS};
+use net::protocol::Assignment;
 
 fn seconds(count: u64) -> Nanos {
     Nanos::from_millis(count * 1_000)
@@ -17,7 +18,7 @@ impl World {
     }
 
     fn set(&mut self, name: &str, value: &str) {
-        let what = Assignment::new(name, value).change(self.topology.map(), usize::MAX);
+        let what = settings::change(&Assignment::new(name, value), self.topology.map(), usize::MAX);
         self.change(what.unwrap().expect("it has an effect"));
     }
 
@@ -90,7 +91,9 @@ fn nodes_of_the_leader_zones_share_the_leaders() {
     for (id, zone) in [(1, "near"), (2, "far"), (3, "near")] {
         world.change(ChangeKind::PutNode(NodeInfo { zone: Some(zone.to_owned()), ..node(id) }));
     }
-    assert!(Assignment::new("leader-zones", "naer").change(world.topology.map(), usize::MAX).is_err());
+    assert!(
+        settings::change(&Assignment::new("leader-zones", "naer"), world.topology.map(), usize::MAX).is_err()
+    );
     for (zones, wanted) in [("near", [6, 0, 6]), ("far", [0, 12, 0]), ("off", [4, 4, 4])] {
         world.set("leader-zones", zones);
         world.settle();

@@ -25,7 +25,6 @@ use net::slot::{SLOT_COUNT, slot_of};
 use super::RedisServer;
 use super::answers::{failed, unexpected};
 use crate::access::users;
-use crate::cluster::settings::Assignment;
 use crate::core::users::revocations::unconfirmed_in;
 use crate::driver::executor;
 use crate::driver::gateway::{GatewayError, Mode};
@@ -381,7 +380,7 @@ impl Tasks {
             self.confirm_user(&name).await?;
         }
         let removes = matches!(ops[0], ClusterOp::RemoveUser { .. });
-        let is_setting = Assignment::of(&ops[0]).is_some();
+        let is_setting = matches!(ops[0], ClusterOp::Set(_));
         let (mut changed, mut epoch, mut unconfirmed) = (0, 0, None);
         for op in ops {
             match gateway.call(Mode::Proxy, 0, META_SHARD, Op::Cluster(op)).await {
