@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::host::files::stop;
+use crate::store::EngineRepair;
 use crate::store::conformance::contents;
 use crate::store::rocks::logging::Logging;
 
