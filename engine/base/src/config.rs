@@ -146,11 +146,6 @@ impl Config {
         Ok(config)
     }
 
-    /// Returns the `[listen]` section, for the test of recorded releases.
-    pub fn added(&self) -> &Listen {
-        &self.listen
-    }
-
     /// Returns what the operator should change in the file, although the node can run with it.
     pub fn remarks(&self) -> &[String] {
         &self.origin.remarks

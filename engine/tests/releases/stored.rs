@@ -97,11 +97,11 @@ fn start(archive: &Path) -> (Cluster, Listing) {
         let dir = directory_of(&cluster, id);
         let node = cluster.node_mut(id);
         let config = Config::load(&node.config_path()).expect("a valid configuration");
-        let (one_shard, listen) = (config.added().resp_one_shard.clone(), config.listen);
+        let listen = config.listen;
         let mut addresses = node.addresses();
         addresses.binary = listen.binary.to_string().parse().expect("an IP address");
         addresses.resp = listen.resp.expect("a Redis port").to_string().parse().expect("an IP address");
-        if let Some(address) = one_shard {
+        if let Some(address) = listen.resp_one_shard {
             addresses.resp_one_shard = address.to_string().parse().expect("an IP address");
         }
         node.set_addresses(addresses);
