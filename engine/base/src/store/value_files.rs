@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+#[cfg(doc)]
+use super::StorageEngine;
 use super::values::{Located, Logged};
 use super::young::Key;
 use super::young::headers::NewHeader;
@@ -9,7 +11,7 @@ use super::{Answers, HasData, Lookup, Need, ReadTier, ScanPage, StoreError, Writ
 
 /// Cheaper forms of an engine's reads and writes. The defaults use the plain ones.
 pub trait EngineValueFiles: HasData {
-    /// Like [`StorageEngine::apply`](super::StorageEngine::apply), and allows the engine to use [value files](super::values) from now on. `logged` are the values that
+    /// Like [`StorageEngine::apply`], and allows the engine to use [value files](super::values) from now on. `logged` are the values that
     /// are durable in the log, in the order of the writes. The log keeps them until this write set is durable.
     fn apply_logged(&self, writes: &WriteSet<'_>, logged: &[Logged]) -> Result<(), StoreError> {
         let _ = logged;
@@ -22,7 +24,7 @@ pub trait EngineValueFiles: HasData {
         Ok(false)
     }
 
-    /// Like [`Self::apply_logged`], or [`StorageEngine::apply`](super::StorageEngine::apply) without `logged`. Atomically with `writes`, and after them, it writes
+    /// Like [`Self::apply_logged`], or [`StorageEngine::apply`] without `logged`. Atomically with `writes`, and after them, it writes
     /// the keys of `headers`. Their origins are keys for which [`Self::takes_header`] is true. `writes` remove no range.
     fn apply_with_headers(
         &self,
@@ -44,17 +46,17 @@ pub trait EngineValueFiles: HasData {
         true
     }
 
-    /// Like [`StorageEngine::get`](super::StorageEngine::get), but may return only the [start](super::start_bytes) of a value, and the number of bytes that it leaves out.
+    /// Like [`StorageEngine::get`], but may return only the [start](super::start_bytes) of a value, and the number of bytes that it leaves out.
     fn get_start(&self, key: &[u8], tier: ReadTier) -> Result<(Lookup, usize), StoreError> {
         Ok((self.data().get(key, tier)?, 0))
     }
 
-    /// Like [`StorageEngine::get`](super::StorageEngine::get) in memory, but may return where the value is, so that the caller can read it without a thread.
+    /// Like [`StorageEngine::get`] in memory, but may return where the value is, so that the caller can read it without a thread.
     fn locate(&self, key: &[u8]) -> Result<Located, StoreError> {
         self.data().get(key, ReadTier::Memory).map(Located::Known)
     }
 
-    /// Announces that [`StorageEngine::get`](super::StorageEngine::get) will be called for these keys. An engine may then read their values from the disk side by
+    /// Announces that [`StorageEngine::get`] will be called for these keys. An engine may then read their values from the disk side by
     /// side. It reports no error: the lookups will.
     fn prefetch(&self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
         let _ = keys;
@@ -87,7 +89,7 @@ pub trait EngineValueFiles: HasData {
         Ok(None)
     }
 
-    /// Like [`StorageEngine::scan`](super::StorageEngine::scan), but may return an [emptied](super::emptied) record in place of one in a value file.
+    /// Like [`StorageEngine::scan`], but may return an [emptied](super::emptied) record in place of one in a value file.
     fn scan_headers(
         &self,
         start: &[u8],

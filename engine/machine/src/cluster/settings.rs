@@ -198,7 +198,7 @@ fn change_replicas(
     if map.shards.iter().all(|shard| shard.plan.copies == count && copies(&shard.plan) == wanted) {
         // The choice keeps the number from rising when nodes join.
         let is_new = map.level >= level::GROWING_REPLICAS && map.settings.replicas != Some(count);
-        return Ok(is_new.then(|| ChangeKind::Set(SettingChange::Replicas(count))));
+        return Ok(is_new.then_some(ChangeKind::Set(SettingChange::Replicas(count))));
     }
     if answering < wanted {
         let why = format!(
