@@ -2,7 +2,8 @@
 //!
 //! `table/commands.json` holds, for every command of every protocol, the data that Redis 7.0.15 (for newer ones, Valkey 9.1) returns for
 //! `COMMAND INFO` and `COMMAND DOCS` (`tools/verify/redis-differential` compares the two, apart from prose), and
-//! `whole_value`, which is RingKV's own: see [`WholeValue`]. It is loaded at the first use. [`command`] implements
+//! `whole_value` and `program`, which are RingKV's own: see [`WholeValue`] and [`ProgramRules`].
+//! It is loaded at the first use. [`command`] implements
 //! `COMMAND`. [`resolve`] rejects unknown commands and wrong numbers of arguments, with Redis' error texts.
 
 mod introspect;
@@ -74,6 +75,29 @@ bitflags::bitflags! {
     }
 }
 
+bitflags::bitflags! {
+    /// How a shard admits a command in a program, beyond what its flags say.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct ProgramRules: u32 {
+        /// Is not fast, but its work is in proportion to the rows that it reads. The executor starts it, and leaves it to a
+        /// reader thread if the rows are many.
+        const BOUNDED_BY_ROWS = 1;
+        /// Changes no key, but needs a log entry.
+        const PUBLISHES = 1 << 1;
+        /// Is allowed although it neither reads nor writes.
+        const WITHOUT_DATA = 1 << 2;
+        /// Is refused: every replica would keep a change for each key in memory, and again after each restart.
+        const TOO_LARGE = 1 << 3;
+        /// Is allowed only in a step of a transaction across shards.
+        const ONLY_IN_STEP = 1 << 4;
+        /// Is allowed only as the one command of a program that empties a database.
+        const ONLY_AS_FLUSH = 1 << 5;
+        /// Goes to the slot of its program, also in a one-shard database: a watcher must hear from a shard that a split
+        /// has taken that database away.
+        const IGNORES_DATABASE_SLOT = 1 << 6;
+    }
+}
+
 /// One command, or one subcommand of a command.
 #[derive(Debug)]
 pub struct CommandSpec {
@@ -92,6 +116,8 @@ pub struct CommandSpec {
     /// The steps that involve a whole value; `None` if the cost of the command has no known limit. Such a
     /// command is never batched.
     pub whole_value: Option<WholeValue>,
+    /// The rules for the command in a program.
+    pub program: ProgramRules,
     /// The access control categories, with their `@`.
     pub acl_categories: Vec<String>,
     /// Hints for cluster clients.

@@ -21,7 +21,7 @@ use crate::machine::directive::{self, Space};
 use crate::machine::early::{self, Reduced};
 use crate::machine::names::{FLUSH, IF, LIST};
 use crate::machine::redis::NAMESPACES;
-use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
+use crate::machine::redis::table::{self, CommandFlags, CommandSpec, ProgramRules};
 use crate::machine::replay::Replay;
 use crate::machine::transaction::Step;
 use crate::machine::{LISTED_SLOTS_MAX, StampedLimits, polls};
@@ -32,33 +32,9 @@ pub(super) const LIGHT_ARGS_MAX: usize = 64;
 /// Size reserved in an entry in addition to one key and one value of the largest size.
 const ENTRY_RESERVE_BYTES: u64 = 4096;
 
-/// Slow commands whose work is in proportion to the rows that they read. The executor starts them, and leaves them to a
-/// reader thread if the rows are many.
-const BOUNDED_BY_ROWS: [&str; 19] = [
-    "del",
-    "hgetall",
-    "hkeys",
-    "hvals",
-    "lindex",
-    "lmove",
-    "lrange",
-    "rpoplpush",
-    "set",
-    "smembers",
-    "xpending",
-    "xrange",
-    "xread",
-    "xreadgroup",
-    "xrevrange",
-    "zrange",
-    "zrangebyscore",
-    "zrevrange",
-    "zrevrangebyscore",
-];
-
 /// True for a command that the executor may start.
 pub(super) fn is_light(spec: &CommandSpec) -> bool {
-    spec.flags.contains(CommandFlags::FAST) || BOUNDED_BY_ROWS.contains(&spec.name.as_str())
+    spec.flags.contains(CommandFlags::FAST) || spec.program.contains(ProgramRules::BOUNDED_BY_ROWS)
 }
 
 impl Core {
@@ -192,7 +168,7 @@ impl Checks<'_> {
         let mut args = program.watched.len();
         for command in commands {
             let spec = self.check_command(command, space, may_write || is_trial)?;
-            if spec.name == "ringkv.if" && Step::of(program).is_none() {
+            if spec.program.contains(ProgramRules::ONLY_IN_STEP) && Step::of(program).is_none() {
                 return Err(invalid(format!(
                     "{IF} guards other commands only in a transaction; add the directive RINGKV.TRANSACTION"
                 )));
@@ -203,13 +179,13 @@ impl Checks<'_> {
             let mut keys = keys.peekable();
             if keys.peek().is_none() {
                 self.check_keyless(spec, space)?;
-                if spec.name == "ringkv.flush" && !is_flush(program) {
+                if spec.program.contains(ProgramRules::ONLY_AS_FLUSH) && !is_flush(program) {
                     return Err(invalid(format!(
                         "{FLUSH} must be alone in a program on a database, in capitals"
                     )));
                 }
-                // A watcher must hear from a shard that a split has taken its one-shard database away.
-                let fixed = space.fixed_slot(command.namespace).filter(|_| spec.name != "ringkv.changes");
+                let follows_database = !spec.program.contains(ProgramRules::IGNORES_DATABASE_SLOT);
+                let fixed = space.fixed_slot(command.namespace).filter(|_| follows_database);
                 check_slot(fixed.unwrap_or(program.slot))?;
             }
             keys.try_for_each(|key| check_key(command.namespace, key))?;
@@ -286,7 +262,9 @@ impl Checks<'_> {
         if spec.level >= level::REDIS_TYPES {
             self.check_level(spec.level, &spec.name)?;
         }
-        if !may_write && (spec.flags.contains(CommandFlags::WRITE) || is_publish(spec)) {
+        let writes =
+            spec.flags.contains(CommandFlags::WRITE) || spec.program.contains(ProgramRules::PUBLISHES);
+        if writes && !may_write {
             return Err(invalid(format!("'{}' writes, but the program is read-only", spec.name)));
         }
         let longest = command.args.iter().map(|arg| len64(arg)).max().unwrap_or(0);
@@ -298,11 +276,9 @@ impl Checks<'_> {
 
     /// Checks a command without keys. In a sharded database, it must not be about all keys: a shard has only some.
     fn check_keyless(&self, spec: &CommandSpec, space: Space) -> Result<(), Refusal> {
-        // Every replica would keep a change for each key in memory, and again after each restart.
-        if spec.name == "flushdb" {
-            return Err(invalid(
-                "'flushdb' does not fit into one program; delete the keys in pages".to_owned(),
-            ));
+        if spec.program.contains(ProgramRules::TOO_LARGE) {
+            let name = &spec.name;
+            return Err(invalid(format!("'{name}' does not fit into one program; delete the keys in pages")));
         }
         // A command whose list of keys is malformed replies with an error of its own.
         let is_allowed = space != Space::Sharded
@@ -373,15 +349,12 @@ fn spec_of(args: &[Bytes]) -> Result<&'static CommandSpec, Refusal> {
         _ => table::resolve(args).map_err(invalid)?,
     };
     let is_on_keys = spec.flags.intersects(CommandFlags::READONLY | CommandFlags::WRITE);
+    let is_excepted = spec.program.intersects(ProgramRules::PUBLISHES | ProgramRules::WITHOUT_DATA);
     // A program with scripts has the directive `CALLER`, and does not come here.
-    if !(is_on_keys || is_publish(spec) || spec.name == "time") || spec.group == "scripting" {
+    if !(is_on_keys || is_excepted) || spec.group == "scripting" {
         return Err(invalid(format!("'{}' is not a command on keys", spec.name)));
     }
     Ok(spec)
-}
-
-fn is_publish(spec: &CommandSpec) -> bool {
-    matches!(spec.name.as_str(), "publish" | "spublish")
 }
 
 /// Copies a program with a single allocation for all its bytes, so that it does not keep the receive buffer

@@ -3,7 +3,7 @@
 use bitflags::Flags;
 use serde_json::Value as Json;
 
-use super::{CommandFlags, CommandSpec};
+use super::{CommandFlags, CommandSpec, ProgramRules};
 use feature_level::Level;
 
 const COMMANDS: &str = include_str!("commands.json");
@@ -28,6 +28,7 @@ fn spec(entry: &Json) -> CommandSpec {
         last_key: number(&entry["keys"][1]).unwrap_or(0),
         step: number(&entry["keys"][2]).unwrap_or(0),
         whole_value: flags(&entry["whole_value"]),
+        program: flags(&entry["program"]).unwrap_or(ProgramRules::empty()),
         acl_categories: texts(&entry["acl"]),
         tips: texts(&entry["tips"]),
         group: text(&docs["group"]),
