@@ -29,7 +29,7 @@ use raft::{Nanos, NodeId, PeerState};
 use super::facts::Facts;
 use super::local::local;
 use super::lost::is_about_log;
-use super::replica::healing::{Done, Fitness, Job};
+use super::replica::healing::{Done, Fitness, Job, Stage};
 use super::replica::{Clock, Outputs, Replica};
 use super::shards::Shards;
 use super::{Core, Effect, Engine, ReplicaId, Scrub, SnapshotOffer, Transfer, split, usize_of};
@@ -52,7 +52,7 @@ const FAILURES_MAX: (u32, Nanos) = (5, Nanos::from_millis(15_000));
 /// The repairs of a core.
 #[derive(Default)]
 pub(super) struct Healer {
-    /// The replicas with [`is_active`](super::replica::healing::Healing::is_active), as of the last check.
+    /// The replicas whose [`Stage`] is active, as of the last check.
     active: Vec<u32>,
     /// The one replica that is paused, so that the node needs room for one copy per core.
     paused: Option<ReplicaId>,
@@ -158,7 +158,9 @@ impl Healer {
                 replica.repair.healing.can_fetch = is_allowed && replica.members.has_others();
                 replica.repair.healing.forget_old_reports(parts.facts.now);
                 let is_damaged = replica.engine.is_damaged();
-                replica.repair.healing.is_active |= is_damaged || replica.repair.copies.is_disputed;
+                if is_damaged || replica.repair.copies.is_disputed {
+                    replica.repair.healing.stage.notice();
+                }
                 let needs_restart = is_damaged && !is_allowed && replica.members.has_others();
                 if needs_restart && !replica.repair.healing.needs_restart {
                     tracing::warn!(
@@ -168,7 +170,7 @@ impl Healer {
                 }
                 replica.repair.healing.needs_restart = needs_restart;
             }
-            self.active = shards.matching(|replica| replica.repair.healing.is_active);
+            self.active = shards.matching(|replica| replica.repair.healing.stage.is_active());
         }
         self.has_halted_leader = false;
         for shard in self.active.clone() {
@@ -178,50 +180,20 @@ impl Healer {
 
     /// Does what is due for one replica.
     pub fn advance(&mut self, shard: u32, shards: &mut Shards, parts: &mut Parts<'_>) {
-        self.paused =
-            self.paused.filter(|id| shards.current(*id).is_some_and(|it| it.repair.healing.is_paused));
+        let is_paused = |it: &Replica| it.repair.healing.stage == Stage::Paused;
+        self.paused = self.paused.filter(|id| shards.current(*id).is_some_and(is_paused));
         let (Some(replica), now) = (shards.get_mut(shard), parts.facts.now) else { return };
-        let id = replica.id;
-        let mut read = |fetch, plan| parts.effects.push(Effect::ReadWal { replica: id, fetch, plan });
-        for request in replica.continue_gaps(now, &mut read) {
-            if parts.facts.map.level >= level::INTACT_COPIES {
-                parts.send_to_others(replica, &request);
-            }
-        }
-        let (is_damaged, halted) = (replica.engine.is_damaged(), replica.apply.halted_for(now));
-        let soundness = replica.engine.soundness();
-        replica.repair.healing.needs_copy = soundness.needs_copy;
-        replica.repair.healing.note_values(is_damaged, soundness.damaged_values > 0, now);
-        if is_damaged && now >= replica.repair.healing.ask_at {
-            let pause = if replica.repair.healing.asks < FIRST_ASKS.1 { FIRST_ASKS.0 } else { PAUSE };
-            replica.repair.healing.ask_at = now.saturating_add(pause);
-            replica.begin_repair_job(Job::Survey, parts.clock, parts.outputs);
-        }
-        let source = copy_source(replica, now);
-        let may_pause = halted.is_some() || self.paused.is_none_or(|id| id == replica.id);
-        let source = source.filter(|_| may_pause);
-        let is_paused = source.is_some() && replica.repair.healing.needs_copy;
-        if is_paused && !replica.repair.healing.is_paused {
-            tracing::warn!(shard, "the tables of this replica are damaged, so it waits for a snapshot");
-            (self.paused, replica.repair.healing.report_at) = (self.paused.or(Some(replica.id)), now);
-        }
-        replica.repair.healing.is_paused = is_paused;
-        replica.repair.follow_room(&replica.raft, &replica.apply);
-        let waits = is_paused
-            || replica.repair.gaps.ahead(&replica.raft).is_some()
-            || replica.health().is_to_discard(now);
-        if replica.continue_rebuild(parts.clock, parts.outputs) || waits {
-            *parts.queued_bytes -= replica.apply.park();
-        } else if replica.apply.is_parked()
-            && !replica.snapshots.is_receiving()
-            && (halted.is_none() || now >= replica.repair.healing.retry_at)
-        {
-            replica.repair.healing.retry_at = now.saturating_add(PAUSE);
-            *parts.queued_bytes += replica.apply.unpark(now);
-        }
+        replica.repair.healing.stage.notice();
+        continue_gaps(replica, parts);
+        let (is_damaged, is_halted) = (replica.engine.is_damaged(), replica.apply.halted_for(now).is_some());
+        survey(replica, is_damaged, parts);
+        let may_pause = is_halted || self.paused.is_none_or(|id| id == replica.id);
+        let source = copy_source(replica, now).filter(|_| may_pause);
+        self.follow_pause(replica, source.is_some() && replica.repair.healing.needs_copy, now);
+        park_or_resume(replica, is_halted, parts);
         if replica.may_discard(now) {
             let engine = Engine(replica.discard_data(now));
-            parts.late.push(Effect::DiscardData { replica: id, engine });
+            parts.late.push(Effect::DiscardData { replica: replica.id, engine });
             (replica.repair.healing.refusals, replica.repair.healing.copy_at) =
                 (0, now.saturating_add(PAUSE));
         }
@@ -231,17 +203,31 @@ impl Healer {
         }
         let fitness = replica.health().fitness_of(replica.raft.id(), now);
         self.has_halted_leader |= replica.raft.is_leader() && fitness == Fitness::Halted;
-        let is_active = is_damaged
-            || halted.is_some()
-            || replica.apply.is_parked()
-            || replica.repair.copies.is_disputed
-            || replica.repair.has_gap();
+        let has_work =
+            is_damaged || is_halted || replica.repair.copies.is_disputed || replica.repair.has_gap();
         let healing = &mut replica.repair.healing;
-        if !is_active {
+        if healing.stage == Stage::Repairing && !has_work {
+            healing.stage.enter(Stage::Healthy);
             (healing.asks, healing.refusals, healing.wants) = Default::default();
         }
-        healing.is_active = is_active;
         shards.touch(shard);
+    }
+
+    /// Begins or ends the wait of a replica for a copy.
+    fn follow_pause(&mut self, replica: &mut Replica, awaits_copy: bool, now: Nanos) {
+        let (id, healing) = (replica.id, &mut replica.repair.healing);
+        match (healing.stage, awaits_copy) {
+            (Stage::Paused, false) => healing.stage.enter(Stage::Parked),
+            (Stage::Paused, true) | (_, false) => {}
+            (_, true) => {
+                tracing::warn!(
+                    shard = id.shard,
+                    "the tables of this replica are damaged, so it waits for a snapshot"
+                );
+                (self.paused, healing.report_at) = (self.paused.or(Some(id)), now);
+                healing.stage.enter(Stage::Paused);
+            }
+        }
     }
 
     /// Handles the result of a job.
@@ -311,7 +297,7 @@ impl Healer {
                 replica.repair.healing.wants.note_other(NodeId(from), &wanted);
                 replica.begin_repair_job(Job::Supply(node, wanted), parts.clock, parts.outputs)
             }
-            Body::Values(values) if replica.repair.healing.is_active => {
+            Body::Values(values) if replica.repair.healing.stage.is_active() => {
                 replica.repair.loss.note_markers(&replica.raft, &replica.apply, &values);
                 replica.begin_repair_job(Job::Restore(values), parts.clock, parts.outputs);
             }
@@ -410,6 +396,55 @@ impl Healer {
         if let Some(replica) = shards.current(sent.0).filter(is_final) {
             parts.send(replica, replica_id::node_of(sent.1), Body::NoCopy);
         }
+    }
+}
+
+/// Reads the damaged entries of a replica's log again, or asks the other members for them.
+fn continue_gaps(replica: &mut Replica, parts: &mut Parts<'_>) {
+    let (id, now) = (replica.id, parts.facts.now);
+    let mut read = |fetch, plan| parts.effects.push(Effect::ReadWal { replica: id, fetch, plan });
+    for request in replica.continue_gaps(now, &mut read) {
+        if parts.facts.map.level >= level::INTACT_COPIES {
+            parts.send_to_others(replica, &request);
+        }
+    }
+}
+
+/// Takes note of the damage in a replica's data, and lists its damaged values if it is time to ask for them.
+fn survey(replica: &mut Replica, is_damaged: bool, parts: &mut Parts<'_>) {
+    let (healing, now) = (&mut replica.repair.healing, parts.facts.now);
+    let soundness = replica.engine.soundness();
+    healing.needs_copy = soundness.needs_copy;
+    healing.note_values(is_damaged, soundness.damaged_values > 0, now);
+    if is_damaged && now >= healing.ask_at {
+        let pause = if healing.asks < FIRST_ASKS.1 { FIRST_ASKS.0 } else { PAUSE };
+        healing.ask_at = now.saturating_add(pause);
+        replica.begin_repair_job(Job::Survey, parts.clock, parts.outputs);
+    }
+}
+
+/// Holds the entries of a replica back while its repair needs that, and lets them be tried again afterwards.
+fn park_or_resume(replica: &mut Replica, is_halted: bool, parts: &mut Parts<'_>) {
+    let (is_paused, now) = (replica.repair.healing.stage == Stage::Paused, parts.facts.now);
+    replica.repair.follow_room(&replica.raft, &replica.apply);
+    let waits = is_paused
+        || replica.repair.gaps.ahead(&replica.raft).is_some()
+        || replica.health().is_to_discard(now);
+    if replica.continue_rebuild(parts.clock, parts.outputs) || waits {
+        *parts.queued_bytes -= replica.apply.park();
+    } else if replica.apply.is_parked()
+        && !replica.snapshots.is_receiving()
+        && (!is_halted || now >= replica.repair.healing.retry_at)
+    {
+        replica.repair.healing.retry_at = now.saturating_add(PAUSE);
+        *parts.queued_bytes += replica.apply.unpark(now);
+    }
+    if !is_paused {
+        replica.repair.healing.stage.enter(if replica.apply.is_parked() {
+            Stage::Parked
+        } else {
+            Stage::Repairing
+        });
     }
 }
 

@@ -44,7 +44,7 @@ pub(super) fn on_message(replica: &mut Replica, node: u64, body: Body, parts: &m
             replica.repair.healing.asking_child = Some(node);
             Job::Supply(node, wanted)
         }
-        Body::Values(values) if replica.repair.healing.is_active => Job::Restore(values),
+        Body::Values(values) if replica.repair.healing.stage.is_active() => Job::Restore(values),
         _ => return,
     };
     replica.begin_repair_job(job, parts.clock, parts.outputs);

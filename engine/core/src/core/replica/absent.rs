@@ -108,7 +108,8 @@ impl Replica {
         self.apply.lacks_data = true;
         self.apply.halt = Some((self.apply.position(&self.raft).next(), now));
         self.apply.park();
-        (self.repair.healing.is_active, self.repair.healing.needs_copy) = (true, true);
+        self.repair.healing.needs_copy = true;
+        self.repair.healing.stage.notice();
     }
 
     /// Continues without the database of this parked replica. Returns its engine, which the driver must delete.

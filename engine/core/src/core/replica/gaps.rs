@@ -127,7 +127,7 @@ impl Repair {
             }
             (Some(_), Ok(term)) => {
                 self.gaps.open.push(Gap { fetch, term, ask_at: Nanos::ZERO, asks: 0 });
-                self.healing.is_active = true;
+                self.healing.stage.notice();
             }
             // The log has changed meanwhile, so Raft must look again.
             _ => self.gaps.end_read(raft, apply, fetch.id, Err(LogReadError::Unavailable)),

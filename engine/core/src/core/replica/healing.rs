@@ -1,10 +1,13 @@
 //! One replica's part in the repair of damaged data: see `core::healing`.
 
+mod stage;
+
 use bytes::Bytes;
 use net::peer::repair::{Held, Span, Unfit};
 use net::protocol::Refusal;
 use raft::{Nanos, NodeId, PeerState, PeerStatus};
 
+pub use self::stage::Stage;
 use super::apply::{Halted, Mode};
 use super::loss::Wants;
 use super::read_task::Query;
@@ -54,11 +57,9 @@ pub struct Healing {
     pub can_fetch: bool,
     /// True if the data is damaged, and only the cluster's level prevents the repair.
     pub needs_restart: bool,
-    /// True while the data is damaged, or entries wait because of that.
-    pub is_active: bool,
-    /// True if only a snapshot can repair the data, and true while the replica applies nothing in order to get one.
+    pub stage: Stage,
+    /// True if only a snapshot can repair the data.
     pub needs_copy: bool,
-    pub is_paused: bool,
     /// The times of the next request for values, the next attempt to apply, the next report, and the next request for a snapshot.
     pub ask_at: Nanos,
     pub retry_at: Nanos,
@@ -236,7 +237,7 @@ impl Health<'_> {
 
     /// Returns what is wrong with this replica.
     pub fn unfitness(&self, now: Nanos) -> Option<Unfit> {
-        let Healing { is_paused, is_rebuild_ready, needs_copy, lacks_values, .. } = self.repair.healing;
+        let Healing { stage, is_rebuild_ready, needs_copy, lacks_values, .. } = self.repair.healing;
         if self.apply.halted_for(now).is_some_and(|time| time >= BRIEF_HALT) {
             return Some(Unfit::Halted {
                 position: self.data_position(),
@@ -244,7 +245,7 @@ impl Health<'_> {
             });
         }
         // The leader must know that a replica which seeks room still has data: see `can_spare`.
-        let is_paused = is_paused && !self.repair.seeks_room(self.apply);
+        let is_paused = stage == Stage::Paused && !self.repair.seeks_room(self.apply);
         // A follower does not say that it rebuilds, or its leader would rebuild too.
         if self.apply.meets_unknown_entry() || is_paused || (is_rebuild_ready && self.raft.is_leader()) {
             return Some(Unfit::Halted { position: 0, replayed: 0 });

@@ -32,8 +32,11 @@ impl Repair {
     /// Panics unless the parts are consistent, and the healer follows what waits for it.
     #[cfg(feature = "sim")]
     pub(super) fn check(&self, apply: &ApplyQueue) {
-        let waits = apply.is_parked() || self.healing.is_paused || self.has_gap();
-        assert!(self.healing.is_active || !waits, "the healer follows each replica that waits for a repair");
+        let waits = apply.is_parked() || self.has_gap();
+        assert!(
+            self.healing.stage.is_active() || !waits,
+            "the healer follows each replica that waits for a repair"
+        );
         self.healing.check();
         self.healing.wants.check();
         self.copies.check();
