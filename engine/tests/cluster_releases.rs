@@ -11,6 +11,8 @@ use std::process::Command;
 mod commands;
 #[path = "releases/interface.rs"]
 mod interface;
+#[path = "releases/levels.rs"]
+mod levels;
 #[path = "releases/programs.rs"]
 mod programs;
 #[path = "releases/stored.rs"]

@@ -73,7 +73,7 @@ fn listing(path: &Path) -> Listing {
     listing
 }
 
-fn unpack(archive: &Path, into: &Path) {
+pub(super) fn unpack(archive: &Path, into: &Path) {
     eprintln!("opening {}", archive.display());
     let ran = run(Command::new("tar").args(["--no-same-owner", "-mxJf"]).arg(archive).arg("-C").arg(into));
     assert_eq!(ran.code, Some(0), "{ran:?}");
