@@ -165,11 +165,15 @@ class Nodes:
         setup = self.setup
         if setup.tls:
             nodes = (f"--node={node}={address}" for node, address in enumerate(self.endpoints.split(","), 1))
-            self.run(self.ringkv, "init", "--out", self.dir, "--tls", "--no-sizing", *nodes)
+            # Otherwise `init` would install a profile of this cluster for the user.
+            self.run("env", f"XDG_CONFIG_HOME={self.dir}", self.ringkv, "init", "--out", self.dir, "--tls", "--no-sizing",
+                     *nodes)
         else:
             self.tool("configure", "--nodes", str(setup.nodes), "--shards", str(setup.shards),
                       "--replicas", str(setup.replicas or setup.nodes))
         self.change(setup.settings | ({"node.data_dir": '"data"'} if setup.tls else {}))
+        if setup.tls:
+            self.run(self.ringkv, "found", "--config", self.path(1, "ringkv.toml"))
 
     def change(self, settings: dict[str, str]) -> None:
         for node in self.ids:
