@@ -158,8 +158,11 @@ fn reply(
     read: Result<Vec<Entry>, LogReadError>,
     epoch: u64,
 ) -> Effect {
-    let last = read.as_ref().ok().and_then(|entries| entries.last());
-    assert!(last.is_none_or(|entry| entry.index <= committed), "only applied entries leave a node");
+    // A read of the history has no upper bound, but only applied entries may leave a node.
+    let read = read.map(|mut entries| {
+        entries.retain(|entry| entry.index <= committed);
+        entries
+    });
     let result = match read {
         Ok(_) | Err(LogReadError::Compacted) => {
             Ok(Told::Log { entries: read.ok(), committed: committed.0, epoch }.answer())

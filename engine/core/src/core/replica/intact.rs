@@ -266,7 +266,8 @@ impl Replica {
     /// Ends that search if the answer allows it, and nothing uses the database. Returns true if it did.
     pub(crate) fn may_discard(&mut self, now: Nanos) -> bool {
         let is_idle = self.apply.is_parked() && self.apply.is_drained() && !self.snapshots.is_receiving();
-        let may_discard = self.health().is_to_discard(now) && is_idle && self.snapshots.arrivals.is_empty();
+        let is_unneeded = is_idle && !self.raft.is_leader() && self.snapshots.arrivals.is_empty();
+        let may_discard = self.health().is_to_discard(now) && is_unneeded;
         self.repair.copies.has_discarded |= may_discard;
         self.repair.copies.no_room.take_if(|_| may_discard).is_some()
     }

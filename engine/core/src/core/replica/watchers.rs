@@ -264,6 +264,10 @@ impl Replica {
 
     /// Answers or holds the ready polls. Returns true if some must wait for the next turn.
     pub fn serve_watchers(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
+        // A follower can be elected while a copy replaces its engine. The polls wait for the end of that.
+        if self.snapshots.is_installing() {
+            return false;
+        }
         let (applied, mut steps) = (self.clock.reached(&self.raft), TURN_CHANGES_MAX);
         for _ in 0..TURN_POLLS_MAX {
             let has_room = steps > 0 && !outputs.are_full();
