@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn blanks_around_a_secret_are_ignored_by_all_releases() {
+    fn blanks_around_a_secret_are_ignored() {
         let plain = "a".repeat(32);
         let [saved, plain] = [format!(" {plain} \r\n"), plain].map(|text| Secret::new(&text).unwrap());
         let (client, challenge) = saved.challenge();

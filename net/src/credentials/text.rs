@@ -24,7 +24,8 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
         Some(at) => {
             Err(format!("line {} is not UTF-8; save the file as UTF-8", line_at(text.as_bytes(), at)))
         }
-        None => Ok(text.into_owned()),
+        // An editor may have added a second mark.
+        None => Ok(text.trim_start_matches('\u{feff}').to_owned()),
     }
 }
 

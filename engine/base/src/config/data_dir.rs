@@ -3,6 +3,7 @@
 //! A relative path begins at the directory of the configuration, so that it does not matter where the node is started. Earlier
 //! releases could keep the data under the working directory instead. Such a node must not begin empty.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use net::credentials::meant_path;
@@ -10,14 +11,32 @@ use net::credentials::meant_path;
 /// Returns the directory for `typed`, or what to correct. `base` is the directory of the configuration, and `working` that of
 /// the process; both are absolute.
 pub(super) fn find(typed: &Path, base: &Path, working: &Path) -> Result<PathBuf, String> {
-    let (beside, other) = (base.join(typed), working.join(typed));
+    let beside = base.join(typed);
     // The path of existing data may look like a mistake.
     let meant =
         meant_path(base, typed).or_else(|why| if has_data(&beside) { Ok(beside) } else { Err(why) })?;
-    if has_data(&other) && other.canonicalize().ok() != meant.canonicalize().ok() {
+    // The node may have been started elsewhere before, most likely above its configuration.
+    let former = base.ancestors().filter(|_| !meant.exists());
+    let is_other = |dir: &PathBuf| has_data(dir) && dir.canonicalize().ok() != meant.canonicalize().ok();
+    if let Some(other) = std::iter::once(working).chain(former).map(|dir| dir.join(typed)).find(is_other) {
         let (meant, other) = (meant.display(), other.display());
         return Err(format!(
             "{typed:?} may mean {meant} or {other}, which has data of a node; write the whole path of the right one"
+        ));
+    }
+    // The working directory may be the new volume of a container, whose other files do not last.
+    let device = |dir: &Path| dir.metadata().map(|about| about.dev()).ok();
+    let is_volume = working.parent().is_some_and(|parent| device(parent) != device(working));
+    if is_volume
+        && typed.is_relative()
+        && !typed.starts_with("~")
+        && !meant.exists()
+        && device(working) != device(base)
+    {
+        return Err(format!(
+            "{typed:?} means {}, which is not on the volume {} in which the node is started; write the whole path",
+            meant.display(),
+            working.display()
         ));
     }
     Ok(meant)
@@ -58,6 +77,19 @@ mod tests {
     fn a_strange_path_is_accepted_only_with_data() {
         assert_eq!(choice("$A/d", "etc", &["etc/$A/d/core-0"]), Ok("etc/$A/d".into()));
         assert!(choice("$A/d", "etc", &["etc/$A/d"]).unwrap_err().contains("variable"));
+    }
+
+    #[test]
+    fn a_new_node_that_is_started_in_another_volume_needs_a_whole_path() {
+        // This is a mount point on every Linux host.
+        assert!(choice("d", "/proc", &[]).unwrap_err().contains("not on the volume /proc"));
+        assert_eq!(choice("d", "/proc", &["etc/d"]), Ok("etc/d".into()));
+    }
+
+    #[test]
+    fn data_above_the_configuration_stop_the_start() {
+        assert!(choice("d", "work", &["d/core-0"]).unwrap_err().contains("which has data of a node"));
+        assert_eq!(choice("d", "work", &["d/core-0", "etc/d"]), Ok("etc/d".into()));
     }
 
     #[test]
