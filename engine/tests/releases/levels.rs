@@ -43,6 +43,7 @@ fn recorded_logs_lead_to_their_recorded_states() {
     for level in 0..=NEWEST.0 {
         let dir = dir.path().join(level.to_string());
         let log = entries(fs::read(dir.join("log")).expect("each level has a log").into());
+        fs::remove_file(dir.join("log")).expect("the engine accepts only its own files");
         let recorded = records(&MemEngine::open(&dir).expect("a recorded state"));
         for batch_entries in [1, log.len()] {
             let founders = ConfState { voters: vec![NodeId(1)], ..ConfState::default() };
