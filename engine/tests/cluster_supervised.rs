@@ -420,6 +420,11 @@ fn a_node_finds_its_data_from_every_working_directory() {
     cluster.node_mut(1).start_with(|command| {
         command.current_dir(&elsewhere).env("HOME", &home);
     });
+    assert!(!cluster.node_mut(1).wait_exit(SOON).success());
+    assert!(cluster.node(1).says("which has data of a node; write the whole path") > 0 && !absolute.exists());
+    let config = config.replace(&format!("{absolute:?}"), &format!("{:?}", elsewhere.join("~/data")));
+    fs::write(cluster.node(1).config_path(), config).expect("the test folder is writable");
+    cluster.node_mut(1).start_with(|_| {});
     wait_for(http, "/v1/kv/key", 200, "value");
 }
 

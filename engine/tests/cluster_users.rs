@@ -9,7 +9,7 @@ use engine_node::data_dir::map_file;
 use engine_node::frontends::http::route;
 use net::map::{NodeInfo, SlotRange};
 use net::protocol::{
-    Access, AdminOp, Answer, ClientHello, ClusterOp, Encoder, ErrorCode, Expected, Mutation, Op,
+    Access, AdminOp, Answer, Assignment, ClientHello, ClusterOp, Encoder, ErrorCode, Expected, Mutation, Op,
     PROTOCOL_VERSIONS, Program, ProgramCommand, ReadConsistency, Refusal, Request, WriteConsistency,
     decode_error, decode_hello_reply, decode_reply,
 };
@@ -180,6 +180,7 @@ fn binary_requests() -> Vec<(&'static str, Op)> {
     };
     let commands = vec![ProgramCommand { namespace: 0, args: vec!["GET".into(), key()] }];
     let program = Program { slot: 0, watched: Vec::new(), commands };
+    let setting = Assignment { name: "replicas".into(), value: "1".into(), dry_run: true, may_reduce: false };
     vec![
         ("Get", Op::Get { key: key(), consistency }),
         ("Exists", Op::Exists { key: key(), consistency }),
@@ -203,6 +204,13 @@ fn binary_requests() -> Vec<(&'static str, Op)> {
         ("split", Op::Cluster(ClusterOp::Split { shard: 9, at: None, dry_run: false })),
         ("users", Op::Cluster(ClusterOp::Users)),
         ("set_user", Op::Cluster(ClusterOp::SetUser { name: "x".into(), rules: Vec::new(), exists: None })),
+        ("set", Op::Cluster(ClusterOp::Set(setting))),
+        ("scrub", Op::Cluster(ClusterOp::Scrub {})),
+        (
+            "confirmed_move",
+            Op::Cluster(ClusterOp::ConfirmedMove { shard: 9, nodes: vec![1], dry_run: false }),
+        ),
+        ("confirmed_leave", Op::Cluster(ClusterOp::ConfirmedLeave { node: 9, dry_run: false })),
         ("remove_user", Op::Cluster(ClusterOp::RemoveUser { name: "x".into() })),
     ]
 }
