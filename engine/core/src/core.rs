@@ -7,8 +7,8 @@
 //! share one frame per peer core, and their committed entries share one task of the apply lane.
 //!
 //! [`Core`] routes events to its parts. A part owns its state, never sees the core, and gets what else it reads or changes
-//! as arguments: [`Facts`](facts::Facts), [`Conditions`](condition::Conditions) and [`Checks`](checks::Checks) to read, and
-//! [`Local`](local::Local) to change replicas and the log, and to cause effects.
+//! as arguments: `Facts`, `Conditions` and `Checks` to read, and
+//! `Local` to change replicas and the log, and to cause effects.
 //!
 //! Invariants:
 //! - a promise (vote, append acknowledgement, own vote toward commit) is sent only after the log position it

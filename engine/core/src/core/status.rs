@@ -24,7 +24,7 @@ use crate::store::Soundness;
 pub(super) use lag::Lag;
 pub use locks::ShardLocks;
 
-/// Status of one core. [`CoreJson`] and [`NodeStatus`] present the fields that are not serialized here.
+/// Status of one core. `CoreJson` and `NodeStatus` present the fields that are not serialized here.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct CoreStatus {
     /// Number of the core.

@@ -74,7 +74,7 @@ impl Stop {
     }
 }
 
-/// Refuses all clients of the binary port after [`GRACE`].
+/// Refuses all clients of the binary port after `GRACE`.
 pub fn refuse_binary(listeners: &Listeners, config: Arc<Config>) -> io::Result<EarlyPort> {
     let sockets = listeners.binary.iter().map(TcpListener::try_clone).collect::<io::Result<Vec<_>>>()?;
     let progress = listeners.progress.clone();

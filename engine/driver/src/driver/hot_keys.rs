@@ -3,7 +3,7 @@
 //! The distance between two samples is random, so that no pattern of a client hides a key. Its mean follows the load: a
 //! quiet core looks at every request, and a busy one at a few hundred per second. The samples go into a table of fixed size,
 //! by the Space-Saving algorithm: a new key replaces the lightest one and inherits its weight. So a key stays in the table
-//! if it has more than one in [`TABLE_KEYS`] of the requests.
+//! if it has more than one in `TABLE_KEYS` of the requests.
 
 use std::time::Duration;
 

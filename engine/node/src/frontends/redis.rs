@@ -5,9 +5,9 @@
 //!                                                                               replies, in order ──▶ bytes
 //! ```
 //!
-//! A [`Session`] holds the state of a connection: its namespace, transaction and watched keys. It answers
+//! A `Session` holds the state of a connection: its namespace, transaction and watched keys. It answers
 //! commands about the connection or the node itself. For all other commands it returns the requests to the
-//! shards, and how to combine their responses into one reply. It has no clock and no socket; [`Node`] is its
+//! shards, and how to combine their responses into one reply. It has no clock and no socket; `Node` is its
 //! only access to the node.
 
 mod acl;
