@@ -150,8 +150,10 @@ impl World {
         self.rush();
         self.set_replicas(1)?;
         self.await_replicas(1, |_| Ok(()))?;
-        self.set_replicas(3)?;
-        self.await_replicas(3, |world| {
+        // With fewer replicas, an operator may have let all but two nodes leave.
+        let goal = self.newest_map().nodes.len().min(3);
+        self.set_replicas(goal)?;
+        self.await_replicas(goal, |world| {
             let is_pair =
                 |shard: &ShardInfo| shard.plan.placed.len() == 3 && world.voters(shard.id).len() == 2;
             world.forbid("a single voter gets two more at once", is_pair)
