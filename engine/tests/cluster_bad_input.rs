@@ -425,61 +425,9 @@ fn marker() -> Bytes {
     marker.freeze()
 }
 
-/// From feature level 8, most damaged replicas are repaired instead of replaced.
-fn replacing() -> Settings {
-    Settings { level_max: Some(7), ..Settings::default() }
-}
-
 #[test]
-fn a_flipped_byte_in_the_log_is_found_and_healed_by_the_others() {
-    let mut cluster = Cluster::start(replacing());
-    let written = write_marked(&cluster, &marker());
-    cluster.wait_until_all_caught_up(Duration::from_secs(10));
-    let (name, _) = damage_log(&mut cluster, 2, &marker());
-    cluster.node_mut(2).start();
-    // The node starts, reports exactly what it found, and replaces the damaged replica by a new one.
-    let groups = Groups::at(cluster.endpoints());
-    let all = (1..=3).collect();
-    let healed = groups.wait("the damaged replica to be replaced", 1, Duration::from_secs(30), |shard| {
-        voters(shard).get(&2).copied().filter(|raft_id| *raft_id != 2 && !shard.joint)
-    });
-    println!("node 2 is {healed} in shard 1");
-    for shard in 0..=cluster.settings.shards {
-        // A lost replica stays a voter until it is replaced, but it does not answer.
-        groups.wait("all members to answer", shard, Duration::from_secs(30), |group| {
-            group.members.iter().all(|member| member.is_active && member.lag == 0).then_some(())
-        });
-        groups.wait_for_voters(shard, &all, Duration::from_secs(30));
-    }
-    let log = cluster.node(2).log();
-    let said = log.lines().find(|line| line.contains("ERROR") && line.contains("the log is damaged"));
-    let said = said.unwrap_or_else(|| panic!("the damage was not reported:\n{log}"));
-    for word in [&*name, "offset=", "shards=[", "the other nodes"] {
-        assert!(said.contains(word), "`{word}` is not in {said}");
-    }
-    cluster.wait_until_caught_up(2, Duration::from_secs(20));
-    // The node has recovered the lost data: they are complete even without another node.
-    cluster.node_mut(3).kill();
-    cluster.wait_until_all_shards_have_leaders();
-    let lost = read_back(cluster.endpoints(), written.clone());
-    assert!(lost.is_empty(), "{lost:?}");
-    // The next start finds no damage, or at least replaces nothing again.
-    let replaced = cluster.node(2).says("creating a new replica, which gets its data from the other nodes");
-    cluster.node_mut(3).start();
-    cluster.node_mut(2).kill();
-    cluster.node_mut(2).start();
-    cluster.wait_until_caught_up(2, Duration::from_secs(20));
-    assert_eq!(
-        cluster.node(2).says("creating a new replica, which gets its data from the other nodes"),
-        replaced
-    );
-    let lost = read_back(cluster.endpoints(), written);
-    assert!(lost.is_empty(), "{lost:?}");
-}
-
-#[test]
-fn a_damaged_database_is_replaced_and_healed_by_the_others() {
-    let mut cluster = Cluster::start(replacing());
+fn a_damaged_database_without_a_roster_is_replaced_and_healed_by_the_others() {
+    let mut cluster = Cluster::start(Settings::default());
     let written = write_marked(&cluster, &marker());
     cluster.wait_until_all_caught_up(Duration::from_secs(10));
     cluster.node(2).signal(Signal::Terminate);
@@ -491,6 +439,7 @@ fn a_damaged_database_is_replaced_and_healed_by_the_others() {
     let manifest =
         manifest.map(|entry| entry.path()).find(|path| path.to_string_lossy().contains("MANIFEST"));
     flip(&manifest.expect("a database has a manifest"), 12);
+    crate::cluster_start::remove_roster(store.parent().expect("a replica"));
     cluster.node_mut(2).start();
     let groups = Groups::at(cluster.endpoints());
     groups.wait("the damaged replica to be replaced", 1, Duration::from_secs(30), |shard| {

@@ -5,15 +5,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_node::cluster::level::{COMPRESSION, VALUE_FILES};
 use net::protocol::Expected;
 use net::resp::Value;
 
 use crate::client::Http;
 use crate::cluster_dump::{parse, succeeded};
-use crate::harness::{
-    Cluster, Groups, Node, Redis, Settings, Signal, Wire, noise, until, voters, with_client, within,
-};
+use crate::harness::{Cluster, Groups, Node, Redis, Settings, noise, until, voters, with_client, within};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -119,18 +116,9 @@ fn assert_all_compressed(cluster: &Cluster, written: &Written) {
     assert!(after < before / 2, "{after} of {before} bytes");
 }
 
-fn restart(cluster: &mut Cluster, id: u64) {
-    cluster.node(id).signal(Signal::Terminate);
-    cluster.node_mut(id).wait_exit(SOON);
-    cluster.configure(id, &[1, 2, 3]);
-    cluster.node_mut(id).start();
-    cluster.wait_until_caught_up(id, SOON);
-}
-
 #[test]
 fn compressed_values_survive_restarts_and_snapshots() {
     let mut cluster = Cluster::start(settings());
-    wait_for_level(&cluster);
     let mut written = write(&cluster, 1);
     assert_all_compressed(&cluster, &written);
     check(&cluster, &written);
@@ -180,32 +168,4 @@ fn compressed_values_survive_restarts_and_snapshots() {
     written.extend(write(&cluster, 3));
     assert_eq!(compressed_bytes(&cluster), [0, 0]);
     check(&cluster, &written);
-}
-
-#[test]
-fn compression_begins_when_all_nodes_are_upgraded() {
-    let mut cluster = Cluster::start(Settings { level_max: Some(VALUE_FILES.0), ..settings() });
-    cluster.settings.level_max = None;
-    restart(&mut cluster, 1);
-    restart(&mut cluster, 2);
-    assert_eq!(cluster.wait_for_preferred_leaders()[&1], 2, "an upgraded node leads");
-    let mut written = write(&cluster, 1);
-    assert_eq!(compressed_bytes(&cluster), [0, 0]);
-    restart(&mut cluster, 3);
-    wait_for_level(&cluster);
-    cluster.wait_for_preferred_leaders();
-    let later = write(&cluster, 2);
-    assert_all_compressed(&cluster, &later);
-    written.extend(later);
-    check(&cluster, &written);
-}
-
-/// Waits until all nodes know the feature level: each leader uses that of its own map.
-fn wait_for_level(cluster: &Cluster) {
-    for node in cluster.nodes() {
-        until("the feature level to rise", SOON, || {
-            let (_, hello) = Wire::connect(node.binary, None).map_err(|error| error.to_string())?;
-            if hello.map.level >= COMPRESSION { Ok(()) } else { Err(format!("{:?}", hello.map.level)) }
-        });
-    }
 }

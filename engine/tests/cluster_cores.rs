@@ -129,10 +129,6 @@ fn long_command_delays_only_its_shard() {
     let cluster = Cluster::start(settings);
     // The tags `a` and `b` belong to different shards.
     let [mut long, mut short] = [(); 2].map(|()| Redis::connect(cluster.node(1).resp));
-    until("the feature level of collections", SOON, || match long.ask("ZADD {a}all 0 member-0") {
-        Integer(_) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
     for first in (0..MEMBERS).step_by(2_000) {
         let members: String = (first..first + 2_000).map(|it| format!(" {it} member-{it}")).collect();
         assert!(matches!(long.ask(&format!("ZADD {{a}}all{members}")), Integer(_)));

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Buf;
-use engine_node::cluster::level::WHOLE_DUMPS;
 use net::resp::Value;
 use net::slot::slot_of;
 use serde_json::json;
@@ -172,17 +171,10 @@ fn a_dump_under_writes_has_one_state_of_each_shard() {
     }
 }
 
-pub fn await_whole_dumps(cluster: &Cluster) {
-    until("the feature level to rise", LIMIT, || {
-        (cluster.map().level >= WHOLE_DUMPS).then_some(()).ok_or_else(|| "it is lower".to_owned())
-    });
-}
-
 #[test]
 fn dumps_during_transfers_have_the_sum() {
     // The core has more shards than room for single views.
     let cluster = Cluster::start(Settings { nodes: 1, shards: 10, cores: 1, ..Settings::steady() });
-    await_whole_dumps(&cluster);
     let load = TransactionLoad::start(&[cluster.node(1).resp], 4);
     for _ in 0..10 {
         load.wait_for_transfers(5);
@@ -195,7 +187,6 @@ fn dumps_during_transfers_have_the_sum() {
 #[test]
 fn reader_dumps_several_shards() {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
-    await_whole_dumps(&cluster);
     fill(&cluster, |number| format!("key{number}"), 10, 1);
     assert_eq!(Redis::connect(cluster.node(1).resp).ask("ACL SETUSER app on >secret ~* +@read"), Value::OK);
     let mut as_app = Command::new(env!("CARGO_BIN_EXE_ringkv"));

@@ -5,7 +5,6 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use engine_node::cluster::level::NEWEST;
 use serde_json::Value;
 
 use crate::client::Http;
@@ -213,9 +212,6 @@ fn chosen_number_of_replicas_stays_when_nodes_join() {
     for replicas in [0, 1] {
         let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, replicas, ..Settings::default() });
         ringkv(&cluster, "set key value", 0);
-        until("the newest level", SOON, || {
-            (cluster.map().level >= NEWEST).then_some(()).ok_or("a lower one".to_owned())
-        });
         if replicas == 0 {
             ringkv(&cluster, "admin replicas 1", 0);
         }

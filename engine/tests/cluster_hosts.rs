@@ -209,12 +209,7 @@ fn pinning_restricts_only_the_executor() {
     serves(&mut cluster, |_| {});
     let node = cluster.node(1);
     // The executor starts a script thread after it was pinned.
-    until("the feature level to allow scripts", SOON, || {
-        match Redis::connect(node.resp).ask("EVAL return(1) 0") {
-            Value::Integer(1) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    assert_eq!(Redis::connect(node.resp).ask("EVAL return(1) 0"), Value::Integer(1));
     let line = doctor(node, "pinning", |_| {});
     let (_, choice) = line.split_once("the running node are ").expect(&line);
     assert_eq!(node.wait_to_say(&format!("the executors are {choice}"), 1), 1);

@@ -9,13 +9,13 @@ use net::resp::Value;
 use ringkv::{Client, Command, Config};
 use tokio::runtime::Runtime;
 
-use crate::cluster_watch::{ringkv, start};
+use crate::cluster_watch::ringkv;
 use crate::harness::{Cluster, Redis, Settings, until};
 
 const SOON: Duration = Duration::from_secs(60);
 
 fn alone() -> Cluster {
-    start(Settings { nodes: 1, shards: 1, ..Settings::default() })
+    Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() })
 }
 
 /// A `ringkv lock` with a shell script, in a process group of its own.

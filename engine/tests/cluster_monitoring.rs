@@ -300,8 +300,7 @@ fn overview_shows_the_keys_of_other_nodes_only_to_users_who_may_list_them() {
 #[test]
 fn event_source_survives_ten_restarts() {
     let Some(program) = find_program("chromium") else { return };
-    let mut cluster =
-        crate::cluster_watch::start(Settings { request_timeout_ms: 1_000, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings { request_timeout_ms: 1_000, ..Settings::default() });
     let mut page = Browser::open(&program, &format!("http://{}/health", cluster.node(1).http));
     let wait_for = |page: &mut Browser, condition: &str| {
         until(condition, SOON, || {

@@ -228,11 +228,7 @@ fn client_refuses_only_the_collections_that_it_is_asked_to_read() {
     let (cluster, runtime) =
         (Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() }), runtime());
     let client = connect(&runtime, &cluster);
-    until("the feature level of collections", SOON, || {
-        runtime
-            .block_on(client.execute::<i64>(command("HSET {a}hash f v")))
-            .map_err(|error| error.to_string())
-    });
+    assert_eq!(runtime.block_on(client.execute::<i64>(command("HSET {a}hash f v"))), Ok(1));
     runtime.block_on(async {
         // The hash lies between strings of its slot.
         let keys = ["user:1", "user:2", "user:3", "user:{a}", "{a}string"];

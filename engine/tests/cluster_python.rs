@@ -30,7 +30,7 @@ fn unittest(tests: &[&str]) -> Command {
 /// Runs tests against a new cluster, and carries out the orders that they print.
 fn passes_with_cluster(tests: &[&str]) {
     let mut command = unittest(tests);
-    let mut cluster = crate::cluster_watch::start(Settings { cores: 2, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
     command.env("RINGKV_ENDPOINTS", cluster.endpoints().join(","));
     command.env("RINGKV_BIN", env!("CARGO_BIN_EXE_ringkv"));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Python starts");

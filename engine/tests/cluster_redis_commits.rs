@@ -1,12 +1,9 @@
 //! What Redis commands cost in log entries: pipelines share them, and polls need none.
 
-use std::time::Duration;
-
 use net::resp::Value;
 
-use crate::harness::{Cluster, Groups, Redis, Settings, cut_at, until};
+use crate::harness::{Cluster, Groups, Redis, Settings, cut_at};
 
-const SOON: Duration = Duration::from_secs(60);
 const CALLS: usize = 100;
 const LIMITER: &str = "EVAL return(redis.call('incr',KEYS[1])) 1";
 
@@ -15,15 +12,6 @@ fn start() -> Cluster {
     // Comparisons of replicas take entries too, whenever they are due.
     let cluster = Cluster::start(Settings { compare_interval_s: Some(0), ..settings });
     cluster.wait_for_preferred_leaders();
-    for node in cluster.nodes() {
-        // Only feature level 8 has such offsets.
-        until("the newest feature level", SOON, || {
-            match Redis::connect(node.resp).ask("SETBIT bits 999999999 1") {
-                Value::Integer(_) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        });
-    }
     cluster
 }
 

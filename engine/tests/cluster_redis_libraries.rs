@@ -24,7 +24,7 @@ fn start() -> Cluster {
     }))
 }
 
-/// Waits until every node has the feature level of the one-shard port.
+/// Waits until every node serves its one-shard port.
 fn when_serving(cluster: Cluster) -> Cluster {
     for node in cluster.nodes() {
         let mut client = Redis::connect(node.resp_one_shard);

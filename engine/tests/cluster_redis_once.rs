@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use engine_node::cluster::level::NEWEST;
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, Settings, Signal, Wire, extent, read_log, until};
+use crate::harness::{Cluster, Redis, Settings, Signal, extent, read_log, until};
 
 const SHARD: u32 = 1;
 const WORKERS: usize = 12;
@@ -110,12 +109,6 @@ fn update_all(cluster: &Cluster, round: i64) {
 fn computed_updates_survive_restarts_and_a_crash_of_all_nodes() {
     let settings = Settings { shards: 1, request_timeout_ms: 15_000, ..Settings::default() };
     let mut cluster = Cluster::start(Settings { compare_interval_s: Some(1), ..settings });
-    for node in cluster.nodes() {
-        until("the feature level", SOON, || {
-            let (_, hello) = Wire::connect(node.binary, None).map_err(|error| error.to_string())?;
-            if hello.map.level >= NEWEST { Ok(()) } else { Err(hello.map.level.to_string()) }
-        });
-    }
     update_all(&cluster, 1);
     // An orderly stop stores all young values, and the caches begin empty.
     for node in 1..=3 {

@@ -15,7 +15,7 @@ fn settings() -> Settings {
     Settings { shards: 2, one_shard: true, request_timeout_ms: 15_000, ..Settings::steady() }
 }
 
-/// Connects as soon as the node takes the commands of the newest feature level.
+/// Connects as soon as the port serves.
 fn connect(address: SocketAddr) -> Redis {
     until("the port to serve collections", SOON, || {
         std::net::TcpStream::connect(address).map_err(|error| error.to_string())?;

@@ -204,7 +204,7 @@ fn reads_between_writes_share_entries_whatever_their_length() {
         client.ask_all(&["SET short 1", &format!("SET long {long}"), "DEL count"]);
         let mixed: Vec<String> =
             (0..500).flat_map(|key| [format!("SET key{key} 1"), "GET short".to_owned()]).collect();
-        until("the feature level of batches", SOON, || {
+        until("the writes to share entries", SOON, || {
             assert!(ask_all(&mut client, &mixed).chunks(2).all(|pair| pair == [Value::OK, bulk("1")]));
             let entries = version("key499") - version("key0");
             if entries < 100 { Ok(()) } else { Err(format!("{entries} entries")) }
@@ -303,7 +303,7 @@ fn start_all_ports() -> (Cluster, [SocketAddr; 5]) {
     let [leader, other] = leader_and_other(&cluster);
     let ports = [leader.resp, other.resp, leader.resp_cluster, leader.resp_one_shard, other.resp_one_shard];
     for address in ports {
-        until("the feature level of the port", SOON, || match Redis::connect(address).ask("LLEN absent") {
+        until("the port to serve", SOON, || match Redis::connect(address).ask("LLEN absent") {
             Value::Integer(0) => Ok(()),
             reply => Err(format!("{reply:?}")),
         });

@@ -26,7 +26,7 @@ fn assert_error(reply: Value, words: &str) {
     assert!(matches!(&reply, Value::Error(text) if text.contains(words)), "{reply:?} lacks {words}");
 }
 
-/// Connects, and waits until the node has the feature level of scripts.
+/// Connects, and waits until the node runs scripts.
 fn connect(address: SocketAddr) -> Redis {
     let mut redis = Redis::connect(address);
     until("scripts to run", Duration::from_secs(20), || {

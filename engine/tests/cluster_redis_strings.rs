@@ -1,14 +1,12 @@
 //! Strings that Redis commands have stored in pages, as all other readers see them.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use net::protocol::{
     Answer, Expected, Mutation, MutationOutcome, Op, ReadConsistency, Refusal, WriteConsistency,
 };
 use net::resp::Value;
 
-use crate::harness::{Cluster, Operator, Process, Redis, Said, Settings, Wire, until};
+use crate::harness::{Cluster, Operator, Process, Redis, Said, Settings, Wire};
 
 const LONG_BYTES: usize = 12_500_001;
 
@@ -17,12 +15,7 @@ fn start() -> (Cluster, Redis, String) {
     let cluster =
         Cluster::start(Settings { nodes: 1, shards: 1, request_timeout_ms: 15_000, ..Settings::steady() });
     let mut client = Redis::connect(cluster.node(1).resp);
-    until("the newest feature level", Duration::from_secs(60), || {
-        match client.ask("SETBIT huge 4294967295 1") {
-            Value::Integer(_) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    assert_eq!(client.ask("SETBIT huge 4294967295 1"), Value::Integer(0));
     let text = "0123456789".repeat(10_000);
     client.ask_all(&[
         "SETBIT long 100000001 1",

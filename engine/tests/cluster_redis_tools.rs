@@ -8,17 +8,6 @@ use crate::harness::{Cluster, Redis, Settings, until};
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Starts a cluster, and waits until its first node has the feature level of scripts and messages.
-fn start(settings: Settings) -> Cluster {
-    let cluster = Cluster::start(settings);
-    let mut redis = Redis::connect(cluster.node(1).resp);
-    until("the node to serve collections", SOON, || match redis.ask("LLEN absent") {
-        Value::Integer(0) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
-    cluster
-}
-
 /// Returns the command in the next line of a monitor.
 fn next_command(monitor: &mut Redis) -> String {
     let Some(Value::Simple(line)) = monitor.read() else { panic!("no line") };
@@ -27,7 +16,7 @@ fn next_command(monitor: &mut Redis) -> String {
 
 #[test]
 fn monitor_follows_all_cores_and_ports_until_it_is_reset_or_loses_its_permission() {
-    let cluster = start(Settings { nodes: 1, cores: 2, one_shard: true, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, cores: 2, one_shard: true, ..Settings::default() });
     let node = cluster.node(1);
     let mut clients = [node.resp, node.resp, node.resp_cluster, node.resp_one_shard].map(Redis::connect);
     assert_eq!(clients[0].ask("ACL SETUSER ops on >secret +monitor"), Value::OK);
@@ -50,7 +39,7 @@ fn monitor_follows_all_cores_and_ports_until_it_is_reset_or_loses_its_permission
 
 #[test]
 fn monitor_that_does_not_read_is_closed() {
-    let cluster = start(Settings { nodes: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
     let [mut monitor, mut client] = [cluster.node(1).resp; 2].map(Redis::connect);
     assert_eq!(monitor.ask("MONITOR"), Value::OK);
     let command = format!("COMMAND INFO{}", format!(" {}", "\x01".repeat(128)).repeat(30));
@@ -63,7 +52,7 @@ fn monitor_that_does_not_read_is_closed() {
 
 #[test]
 fn waitaof_counts_the_disks_that_have_the_writes() {
-    let mut cluster = start(Settings::default());
+    let mut cluster = Cluster::start(Settings::default());
     let mut redis = Redis::connect(cluster.node(1).resp);
     let counts = |local, replicas| Value::Array(vec![Value::Integer(local), Value::Integer(replicas)]);
     assert_eq!(redis.ask_all(&["SET k 1", "WAITAOF 1 2 0"]), [Value::OK, counts(1, 2)]);
@@ -77,7 +66,7 @@ fn waitaof_counts_the_disks_that_have_the_writes() {
 
 #[test]
 fn tools_and_scripts_learn_about_the_cluster() {
-    let cluster = start(Settings::default());
+    let cluster = Cluster::start(Settings::default());
     let mut subscriber = Redis::connect(cluster.node(2).resp);
     let mut redis = Redis::connect(cluster.node(1).resp);
     until("a subscription", SOON, || match subscriber.ask("SUBSCRIBE news") {

@@ -47,18 +47,9 @@ fn wait_for(client: &mut Redis, command: &str, part: &str) {
     });
 }
 
-/// Connects as soon as the node takes the commands of the newest feature level.
-fn connect(address: SocketAddr) -> Redis {
-    let mut client = Redis::connect(address);
-    until("the newest feature level", SOON, || {
-        (matches!(client.ask("PUBSUB NUMPAT"), Value::Integer(_))).then_some(()).ok_or_else(String::new)
-    });
-    client
-}
-
 /// Sends a command on a new connection, and waits until it has blocked. Returns the connection and its id.
 fn blocked(address: SocketAddr, command: &str) -> (Redis, String) {
-    let mut client = connect(address);
+    let mut client = Redis::connect(address);
     let id = ask(&mut client, "CLIENT ID");
     client.send(&[command]);
     wait_for(&mut Redis::connect(address), &format!("CLIENT LIST ID {id}"), "flags=b");
@@ -66,7 +57,7 @@ fn blocked(address: SocketAddr, command: &str) -> (Redis, String) {
 }
 
 fn subscriber(address: SocketAddr, command: &str) -> Redis {
-    let mut client = connect(address);
+    let mut client = Redis::connect(address);
     assert_eq!(ask(&mut client, command), format!("{} 1", command.to_lowercase()));
     client
 }
@@ -83,7 +74,7 @@ fn blocked_clients_are_served_in_order_and_can_be_interrupted() {
     let cluster = Cluster::start(settings());
     let nodes = leader_first(&cluster, "q");
     let (home, away) = (cluster.node(nodes[0]), cluster.node(nodes[1]));
-    let (mut producer, mut admin) = (connect(home.resp), connect(away.resp));
+    let (mut producer, mut admin) = (Redis::connect(home.resp), Redis::connect(away.resp));
     let shard = shard_of(&cluster.map(), b"q");
     let committed = || home.status().unwrap().shard(shard).unwrap().committed;
 
@@ -106,7 +97,7 @@ fn blocked_clients_are_served_in_order_and_can_be_interrupted() {
     let mut workers = [(); 4].map(|()| blocked(home.resp, "BLMPOP 0 1 q LEFT COUNT 2").0);
     producer.ask("RPUSH q 1 2 3 4 5 6 7");
     assert_eq!(workers.each_mut().map(read), ["q 1 2", "q 3 4", "q 5 6", "q 7"]);
-    assert!(ask(&mut connect(away.resp_cluster), "BLPOP q 0").starts_with("MOVED"));
+    assert!(ask(&mut Redis::connect(away.resp_cluster), "BLPOP q 0").starts_with("MOVED"));
 
     for (command, expected) in
         [("UNBLOCK {}", "NullArray"), ("UNBLOCK {} ERROR", "UNBLOCKED"), ("KILL ID {}", "closed")]
@@ -116,7 +107,7 @@ fn blocked_clients_are_served_in_order_and_can_be_interrupted() {
         assert!(read(&mut worker).starts_with(expected), "{command}");
     }
 
-    let mut producer = connect(home.resp_one_shard);
+    let mut producer = Redis::connect(home.resp_one_shard);
     producer.ask("XGROUP CREATE s g $ MKSTREAM");
     let commands = [
         "XREAD BLOCK 0 STREAMS t s $ $",
@@ -134,7 +125,7 @@ fn blocked_clients_are_served_in_order_and_can_be_interrupted() {
 fn idle_consumers_cost_no_log_entries() {
     let cluster = Cluster::start(Settings { nodes: 1, ..settings() });
     let (node, shard) = (cluster.node(1), shard_of(&cluster.map(), b"s"));
-    let mut producer = connect(node.resp);
+    let mut producer = Redis::connect(node.resp);
     producer.ask("XGROUP CREATE s g $ MKSTREAM");
     let consume =
         |name| blocked(node.resp, &format!("XREADGROUP GROUP g {name} COUNT 1 BLOCK 0 STREAMS s >")).0;
@@ -170,7 +161,7 @@ fn workers_and_subscribers_outlive_a_leader_and_a_split() {
         })
     };
     let workers = [near, near, far].map(work);
-    let mut producer = connect(near);
+    let mut producer = Redis::connect(near);
     for job in 0..JOBS {
         producer.send(&["MULTI", &format!("RPUSH a {job}"), &format!("PUBLISH a {job}"), "EXEC"]);
         match job {
@@ -202,8 +193,8 @@ fn pops_across_shards_keep_the_order_of_keys_and_can_be_interrupted() {
     let cluster = Cluster::start(settings());
     assert_ne!(shard_of(&cluster.map(), b"a"), shard_of(&cluster.map(), b"b"));
     let (node, other) = (cluster.node(1), cluster.node(2));
-    let (mut client, mut producer) = (connect(node.resp), connect(other.resp));
-    assert!(ask(&mut connect(node.resp_cluster), "BLPOP a b 0").starts_with("CROSSSLOT"));
+    let (mut client, mut producer) = (Redis::connect(node.resp), Redis::connect(other.resp));
+    assert!(ask(&mut Redis::connect(node.resp_cluster), "BLPOP a b 0").starts_with("CROSSSLOT"));
     assert!(ask(&mut client, "BLMOVE a b LEFT LEFT 0").starts_with("CROSSSLOT"));
     producer.ask_all(&["RPUSH a 1 2 3", "RPUSH b 4", "ZADD z 1.5 x 2 y"]);
     for (command, expected) in [
@@ -264,7 +255,7 @@ fn pops_across_shards_outlive_a_leader_and_a_split() {
     };
     let workers =
         [(near, "BLPOP a b d 0"), (near, "BLMPOP 0 3 d b a LEFT"), (far, "BLPOP b d a 0")].map(work);
-    let (mut producer, mut expected) = (connect(near), vec!["b end".to_owned(); 3]);
+    let (mut producer, mut expected) = (Redis::connect(near), vec!["b end".to_owned(); 3]);
     for number in 0..60 {
         let jobs = ["a", "b", "d"].map(|key| format!("{key} job{number}"));
         jobs.iter().for_each(|job| producer.send(&[&format!("RPUSH {job}")]));
@@ -303,7 +294,7 @@ fn messages_and_counts_reach_all_nodes() {
     let holders = cluster.map().shard(shard_of(&cluster.map(), b"news")).unwrap().plan.placed.clone();
     let away = cluster.nodes().iter().find(|node| !holders.contains(&node.id)).unwrap();
     let home = cluster.node(*holders.first().unwrap());
-    let mut publisher = connect(home.resp);
+    let mut publisher = Redis::connect(home.resp);
     assert_eq!(ask(&mut publisher, "PUBLISH news early"), "0");
     let mut plain =
         [away.resp, away.resp_one_shard, home.resp].map(|port| subscriber(port, "SUBSCRIBE news"));
@@ -338,7 +329,8 @@ fn messages_and_counts_reach_all_nodes() {
 #[test]
 fn pipelined_subscriptions_take_effect_together() {
     let cluster = Cluster::start(settings());
-    let (mut client, mut publisher) = (connect(cluster.node(1).resp), connect(cluster.node(2).resp));
+    let (mut client, mut publisher) =
+        (Redis::connect(cluster.node(1).resp), Redis::connect(cluster.node(2).resp));
     let mut lines: Vec<String> = (0..400).map(|number| format!("SUBSCRIBE c{number}")).collect();
     lines.extend(["UNSUBSCRIBE c0", "SUBSCRIBE last", "PING"].map(str::to_owned));
     client.send(&lines.iter().map(String::as_str).collect::<Vec<_>>());
@@ -357,7 +349,7 @@ fn pipelined_subscriptions_take_effect_together() {
 fn slow_subscriber_and_user_without_permission_are_cut_off() {
     let cluster = Cluster::start(Settings { nodes: 1, ..settings() });
     let address = cluster.node(1).resp;
-    let mut admin = connect(address);
+    let mut admin = Redis::connect(address);
     let (slow, mut fast) = (subscriber(address, "SUBSCRIBE big"), subscriber(address, "SUBSCRIBE big"));
     let publish = format!("PUBLISH big {}", "x".repeat(512 << 10));
     let mut sent = 0;
@@ -399,7 +391,7 @@ fn slow_subscriber_and_user_without_permission_are_cut_off() {
 #[test]
 fn new_command_without_a_majority_gets_the_reason() {
     let mut cluster = Cluster::start(Settings { request_timeout_ms: 4_000, ..settings() });
-    let mut client = connect(cluster.node(1).resp);
+    let mut client = Redis::connect(cluster.node(1).resp);
     wait_for(&mut client, "ACL SETUSER app on >secret", "OK");
     wait_for(&mut client, "ACL USERS", "app");
     cluster.node_mut(2).kill();
@@ -415,7 +407,7 @@ fn new_command_without_a_majority_gets_the_reason() {
 #[test]
 fn pop_that_no_leader_has_got_ends_at_the_request_timeout() {
     let mut cluster = Cluster::start(Settings { request_timeout_ms: 4_000, ..settings() });
-    let mut client = connect(cluster.node(1).resp);
+    let mut client = Redis::connect(cluster.node(1).resp);
     cluster.node_mut(2).kill();
     cluster.node_mut(3).kill();
     // If the node leads the shard, it steps down during these reads.
@@ -434,7 +426,7 @@ fn pop_in_doubt_outlasts_unconfirmed_users() {
     let is_apart = |key: &&str| leaders[&shard_of(&map, key.as_bytes())] != leaders[&META_SHARD];
     let key = ["a", "b"].into_iter().find(is_apart).expect("the leaders are spread");
     let (nodes, shard) = (leader_first(&cluster, key), shard_of(&map, key.as_bytes()));
-    let [mut worker, mut other] = [(); 2].map(|()| connect(cluster.node(nodes[0]).resp));
+    let [mut worker, mut other] = [(); 2].map(|()| Redis::connect(cluster.node(nodes[0]).resp));
     wait_for(&mut other, "ACL SETUSER app on >secret", "OK");
     wait_for(&mut other, "ACL USERS", "app");
     assert_eq!(ask(&mut worker, &format!("RPUSH {key} v w x y")), "4");

@@ -11,8 +11,8 @@ use net::protocol::ClusterOp;
 use net::slot::slot_of;
 
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, bytes_below, is_soak, read_back, time_limit, until,
-    wait_for_quiet_disk, with_client,
+    Cluster, Load, LoadConfig, Settings, is_soak, read_back, time_limit, until, wait_for_quiet_disk,
+    with_client,
 };
 
 /// Time within which a split is complete.
@@ -138,52 +138,4 @@ fn both_halves_serve_and_nothing_is_lost() {
         (shard, count) = (into, count + 1);
     }
     check(&cluster, load);
-}
-
-/// The same for value files, which the halves share, is in `values/copies.rs`.
-#[test]
-fn each_half_is_finally_in_blob_files_once() {
-    const KEYS: u32 = 6_000;
-    let settings =
-        Settings { shards: 1, request_timeout_ms: 1_000, level_max: Some(3), ..Settings::default() };
-    let cluster = Cluster::start(settings);
-    let fill = |endpoints| {
-        with_client(endpoints, async move |client| {
-            let mut under_way = Vec::new();
-            for number in 0..KEYS {
-                let client = client.clone();
-                let write = async move { client.put(format!("key-{number}"), vec![7; 4096]).await };
-                under_way.push(glommio::spawn_local(write));
-                if under_way.len() == 64 {
-                    for write in under_way.drain(..) {
-                        write.await.expect("a write");
-                    }
-                }
-            }
-        });
-    };
-    fill(cluster.endpoints());
-    let all = u64::from(KEYS) * 4096;
-    let into = ask_for_split(&cluster, 1);
-    wait_until_split(&cluster, 1, into);
-    for node in cluster.nodes() {
-        for shard in [1, into] {
-            let folder = node.data_dir().join("core-0").join(format!("shard-{shard}")).join("store");
-            until("a half to give the other's space back", SOON, || {
-                match bytes_below(std::slice::from_ref(&folder)) {
-                    bytes if bytes < all * 6 / 10 && bytes > all * 4 / 10 => Ok(()),
-                    bytes => Err(format!("{} holds {bytes} of {all} bytes", folder.display())),
-                }
-            });
-        }
-    }
-    let written = (0..KEYS).map(|number| format!("key-{number}"));
-    let missing = with_client(cluster.endpoints(), async move |client| {
-        let mut missing = 0;
-        for key in written.step_by(17) {
-            missing += u32::from(client.get(key).await.expect("a read").is_none());
-        }
-        missing
-    });
-    assert_eq!(missing, 0);
 }

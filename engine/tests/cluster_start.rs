@@ -212,14 +212,15 @@ fn flip_manifest(replica: &Path) {
 }
 
 /// Every node considers its replica of a shard damaged, as after a release that cannot read the files of
-/// another. At this feature level, such replicas are sealed.
+/// another. Without a roster, such replicas are sealed.
 #[test]
 fn data_that_all_nodes_consider_damaged_are_used_again_after_the_cause_is_fixed() {
-    let mut cluster = Cluster::start(Settings { level_max: Some(7), ..Settings::default() });
+    let mut cluster = Cluster::start(Settings::default());
     let mut written = write(&cluster);
     stop(&mut cluster, &ALL);
     let replica = |cluster: &Cluster, node, name| cluster.node(node).data_dir().join("core-0").join(name);
     ALL.iter().for_each(|node| flip_manifest(&replica(&cluster, *node, "shard-1")));
+    ALL.iter().for_each(|node| remove_roster(&replica(&cluster, *node, "shard-1")));
     cluster.start_all();
     for node in ALL {
         until("a node to find its replica damaged", SOON, || {
@@ -302,6 +303,13 @@ fn replicas_without_databases_keep_their_votes_and_get_copies_from_the_last_one(
         }
         starts_with_all(&mut cluster, nodes, &written);
         assert_eq!(cluster.node(1).says("creating a new replica"), 0);
+    }
+}
+
+/// Leaves the directory of a replica like one of a release without rosters.
+pub fn remove_roster(replica: &std::path::Path) {
+    for name in engine_node::data_dir::roster::ROSTERS {
+        fs::remove_file(replica.join(name)).expect("the replica has a roster");
     }
 }
 

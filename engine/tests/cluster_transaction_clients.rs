@@ -10,7 +10,7 @@ use ringkv::{Client, Command, Comparison, Error, Transaction};
 use serde_json::{Value, json};
 
 use crate::client::{Checked, Http};
-use crate::cluster_watch::{connect, start};
+use crate::cluster_watch::connect;
 use crate::harness::{Cluster, MIB, Redis, Secured, Settings, exchange, until};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -26,7 +26,7 @@ fn transaction(lines: &[&str]) -> Transaction {
 
 #[test]
 fn rust_client_spans_shards() {
-    let cluster = start(Settings::default());
+    let cluster = Cluster::start(Settings::default());
     let (runtime, client) = connect(&cluster);
     runtime.block_on(async {
         commands_span_shards(&client.with_namespace(200)).await;
@@ -76,24 +76,9 @@ async fn conditions_decide(client: &Client) {
 }
 
 #[test]
-fn older_cluster_keeps_transactions_of_one_shard() {
-    let cluster = start(Settings { nodes: 1, level_max: Some(7), ..Settings::default() });
-    let (runtime, client) = connect(&cluster);
-    let run = |transaction| runtime.block_on(client.transaction::<Vec<i64>>(transaction));
-    assert_eq!(run(transaction(&["INCR a", "INCR {a}2"])), Ok(Some(vec![1, 1])));
-    assert!(matches!(run(transaction(&["INCR a", "INCR b"])), Err(Error::SpansShards(_))));
-    let refused = run(transaction(&["INCR a"]).if_version("a", Comparison::Greater, 0));
-    assert!(matches!(&refused, Err(Error::Refused(why)) if why.contains("feature level 8")), "{refused:?}");
-
-    let mut http = Http::connect(cluster.node(1).http, SOON);
-    let mut post = |body: Value| http.request("POST", "/v1/transaction", &[], body.to_string().as_bytes());
-    assert_eq!(post(json!({"then": [["INCR", "a"]]})).json(), json!({"replies": [2]}));
-    assert_eq!(post(json!({"then": [["INCR", "a"], ["INCR", "b"]]})).status, 409);
-}
-
-#[test]
 fn http_delivers_the_replies_of_a_write_at_the_memory_limit() {
-    let cluster = start(Settings { nodes: 1, cores: 1, inflight_bytes_max: 4 * MIB, ..Settings::default() });
+    let cluster =
+        Cluster::start(Settings { nodes: 1, cores: 1, inflight_bytes_max: 4 * MIB, ..Settings::default() });
     let open = || Http::connect(cluster.node(1).http, SOON);
     let value = vec![b'v'; 1 << 20];
     assert_eq!(open().request("PUT", "/v1/kv/long", &[], &value).status, 200);
@@ -117,7 +102,7 @@ fn http_delivers_the_replies_of_a_write_at_the_memory_limit() {
 
 #[test]
 fn http_spans_shards() {
-    let cluster = start(Settings::default());
+    let cluster = Cluster::start(Settings::default());
     let mut http = Http::connect(cluster.node(2).http, SOON);
     let mut checked = Checked::new(&http.get("/openapi.json").json());
     let mut post = |query: &str, body: Value| {
@@ -198,7 +183,7 @@ fn ringkv(cluster: &Cluster, arguments: &str, input: &str) -> (i32, String) {
 
 #[test]
 fn command_line_spans_shards() {
-    let cluster = start(Settings::default());
+    let cluster = Cluster::start(Settings::default());
     let at_limit = format!("DEL a\nSET b {}\nLCS b b", "x".repeat(4000));
     for (arguments, input, code, begins) in [
         (r#"--if-version|a|=|0|SET a -5|SET b "x y\xff""#, "", 0, "OK\nOK\n"),
@@ -228,7 +213,7 @@ fn command_line_spans_shards() {
 
 #[test]
 fn publish_counts_the_subscribers() {
-    let cluster = start(Settings { nodes: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
     let (runtime, client) = connect(&cluster);
     let mut subscriber = Redis::connect(cluster.node(1).resp);
     subscriber.ask("SUBSCRIBE news");
@@ -242,7 +227,7 @@ fn publish_counts_the_subscribers() {
 
 #[test]
 fn counting_subscribers_changes_no_other_reply_of_a_forwarded_pipeline() {
-    let cluster = start(Settings { nodes: 3, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 3, ..Settings::default() });
     let mut subscriber = Redis::connect(cluster.node(1).resp);
     subscriber.ask("SUBSCRIBE news");
     for node in 1..=3 {

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_node::cluster::level::TRANSACTIONS;
 use engine_node::machine::transaction::{Attempt, Kind, Prepared, Step};
 use net::ClientConfig;
 use net::blocking::Client;
@@ -47,9 +46,6 @@ fn start(settings: Settings) -> (Cluster, Operator, Client) {
         fs::write(node.config_path(), config).expect("it is ours");
     }
     let cluster = Cluster::start_prepared(cluster);
-    until("the level of transactions", SOON, || {
-        (cluster.map().level >= TRANSACTIONS).then_some(()).ok_or_else(|| "it is lower".to_owned())
-    });
     let (operator, client) = (Operator::of(&cluster), client_as_node(&cluster));
     (cluster, operator, client)
 }
@@ -128,7 +124,6 @@ fn status_and_metrics_show_a_lock_whose_home_is_down() {
 #[test]
 fn dump_finishes_committed_parts_and_drops_the_others() {
     let (cluster, operator, client) = start(Settings { nodes: 1, shards: 2, ..Settings::steady() });
-    cluster_dump::await_whole_dumps(&cluster);
     let home = key_in(&cluster.map(), 1, "home");
     let keys = ["committed", "undecided"].map(|name| key_in(&cluster.map(), 2, name));
     let [(attempt, parts), _] = [(1, &keys[0]), (2, &keys[1])].map(|(id, key)| {

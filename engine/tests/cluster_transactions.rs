@@ -22,7 +22,7 @@ fn start(settings: Settings) -> Cluster {
     let cluster = Cluster::start(settings);
     for port in ports(&cluster) {
         let mut client = Transactor::new(vec![port], 0);
-        insist(|| client.audit()).expect("the feature level rises");
+        insist(|| client.audit()).expect("the port serves");
     }
     cluster
 }

@@ -7,12 +7,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use engine_node::cluster::level::{NEWEST, REMOVALS};
+use engine_node::cluster::level::{FLOOR, Level, NEWEST};
+use net::peer::PeerHello;
 use net::protocol::ClusterOp;
 use net::resp::Value;
 
 use crate::harness::{
-    Cluster, Load, LoadConfig, Redis, Settings, Signal, Topology, TransactionLoad, Wire, read_back, until,
+    Cluster, FakePeer, Load, LoadConfig, Redis, Settings, Signal, Topology, TransactionLoad, Wire, read_back,
+    until,
 };
 
 const SHARDS: u32 = 4;
@@ -145,14 +147,20 @@ fn configure(cluster: &mut Cluster, id: u64, version: &Version) {
     cluster.node_mut(id).program = version.binary.clone().unwrap_or(own);
 }
 
+/// Returns the last release, or this build in its place.
+fn previous() -> Version {
+    match std::env::var_os("RINGKV_OLD_BIN") {
+        Some(binary) => Version { binary: Some(binary.into()), level_max: None },
+        None => Version { binary: None, level_max: Some(FLOOR.0) },
+    }
+}
+
 #[test]
 fn a_cluster_is_upgraded_under_load_and_back() {
-    let old = match std::env::var_os("RINGKV_OLD_BIN") {
-        Some(binary) => Version { binary: Some(binary.into()), level_max: None },
-        None => Version { binary: None, level_max: Some(0) },
-    };
+    let old = previous();
     let new = Version { binary: None, level_max: None };
     let mut upgrade = Upgrade::begin(&old);
+    upgrade.wait_for_level(FLOOR.0);
     for id in [1, 2] {
         upgrade.restart(id, &new);
     }
@@ -162,12 +170,7 @@ fn a_cluster_is_upgraded_under_load_and_back() {
     for id in [2, 1] {
         upgrade.restart(id, &old);
     }
-    if upgrade.cluster.map().level < engine_node::cluster::level::TRANSACTIONS {
-        assert!(upgrade.transactions.errors("CROSSSLOT") > 0, "transactions across shards are refused");
-        assert_eq!(upgrade.transactions.transfers(), 0, "an old node could not apply them");
-    } else {
-        assert!(upgrade.transactions.transfers() > 0, "both releases execute transactions across shards");
-    }
+    assert!(upgrade.transactions.transfers() > 0, "both releases execute transactions across shards");
     for id in [3, 1, 2] {
         upgrade.restart(id, &new);
     }
@@ -177,54 +180,41 @@ fn a_cluster_is_upgraded_under_load_and_back() {
     upgrade.end();
 }
 
-/// Returns false if `EXEC` fails because `between` ran after the `WATCH` of an absent key.
-fn commits_after(redis: &mut Redis, between: &[&str]) -> bool {
-    until("a transaction to end", SOON, || {
-        let commands =
-            [&["UNWATCH", "DEL job", "WATCH job"], between, &["MULTI", "DEL job", "EXEC"]].concat();
-        let replies: Vec<Value> = commands.iter().map(|command| redis.ask(command)).collect();
-        match replies.iter().find(|reply| matches!(reply, Value::Error(_))) {
-            Some(error) => Err(format!("{error:?}")),
-            None => Ok(matches!(replies.last(), Some(Value::Array(_)))),
+#[test]
+fn new_cluster_begins_at_the_level_that_all_founders_support() {
+    let (old, new) = (previous(), Version { binary: None, level_max: None });
+    for (third, level) in [(&new, NEWEST), (&old, FLOOR)] {
+        let mut cluster = Cluster::prepare(Settings { shards: SHARDS, ..Settings::default() });
+        for (id, version) in [(1, &new), (2, &new), (3, third)] {
+            configure(&mut cluster, id, version);
         }
-    })
+        cluster.start_all();
+        cluster.wait_until_all_shards_have_leaders();
+        let topology = Topology::at(cluster.endpoints());
+        let first = until("the first map", SOON, || {
+            topology.ask(ClusterOp::Map { epoch: Some(1) }).map_err(|error| error.to_string())
+        });
+        assert_eq!(first.map.expect("a map").level_in_use(), level);
+        (1..=3).for_each(|id| cluster.wait_until_caught_up(id, SOON));
+        assert_eq!(cluster.map().level_in_use(), level);
+    }
 }
 
 #[test]
-fn watch_info_and_flushall_work_before_and_after_removals_are_recorded() {
-    // Later releases record removals, so they too must behave like an earlier one.
-    let old = Version {
-        binary: std::env::var_os("RINGKV_OLD_BIN").map(Into::into),
-        level_max: Some(REMOVALS.0 - 1),
-    };
-    let new = Version { binary: None, level_max: None };
-    let mut cluster = Cluster::prepare(Settings { shards: SHARDS, ..Settings::default() });
-    for (id, version) in [(1, &new), (2, &new), (3, &old)] {
-        configure(&mut cluster, id, version);
-    }
-    cluster.start_all();
-    cluster.wait_for_preferred_leaders();
-    let pairs: Vec<String> = (0..40).map(|number| format!("key{number} v")).collect();
-    let mut redis = Redis::connect(cluster.node(1).resp);
-    assert!(commits_after(&mut redis, &[]) && !commits_after(&mut redis, &["SET job 1"]));
-    redis.ask("DEL job");
-    for (command, expected) in [(format!("MSET {}", pairs.join(" ")), true), ("FLUSHALL".to_owned(), false)] {
-        until(&command, SOON, || {
-            let found = format!("{:?}", redis.ask_all(&[&command, "INFO keyspace"]));
-            let is_counted = if expected { found.contains("db0:keys=40,") } else { !found.contains("db0") };
-            if is_counted && !found.contains("Error") { Ok(()) } else { Err(found) }
-        });
-    }
-    cluster.node_mut(3).kill();
-    configure(&mut cluster, 3, &new);
-    cluster.node_mut(3).start();
-    until("WATCH to notice a removal", SOON, || match commits_after(&mut redis, &["SET job 1", "DEL job"]) {
-        true => Err(format!("the feature level is {}", cluster.map().level)),
-        false => Ok(()),
-    });
-    until("an untouched key to pass", SOON, || {
-        commits_after(&mut redis, &[]).then_some(()).ok_or_else(String::new)
-    });
+fn peer_below_the_floor_is_refused_with_the_steps() {
+    let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
+    let hello = PeerHello { level: Level(FLOOR.0 - 1), ..FakePeer::hello(2, "tested") };
+    let mut old = FakePeer::dial(cluster.node(1).peer, &hello).expect("the node takes connections");
+    assert!(old.wait_accepted().is_err());
+    cluster.node(1).wait_to_say("Stop all nodes and start them with this version", 1);
+}
+
+#[test]
+fn level_max_below_the_floor_is_refused() {
+    let mut cluster = Cluster::prepare(Settings { level_max: Some(FLOOR.0 - 1), ..Settings::default() });
+    cluster.node_mut(1).start();
+    let status = cluster.node_mut(1).wait_exit(SOON);
+    assert!(!status.success() && cluster.node(1).says("docs/upgrades.md") == 1, "{status}");
 }
 
 /// The next version changes the meaning of INCR: see `engine_node::cluster::level::FUTURE`.

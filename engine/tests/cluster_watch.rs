@@ -17,19 +17,6 @@ use crate::harness::{Cluster, Redis, Settings, Signal, cut_at, keys_of, until};
 
 pub(crate) const SOON: Duration = Duration::from_secs(40);
 
-/// A new cluster takes a moment to raise its feature level.
-pub(crate) fn start(settings: Settings) -> Cluster {
-    let cluster = Cluster::start(settings);
-    for node in cluster.nodes() {
-        let mut redis = Redis::connect(node.resp);
-        until("the level of watches", SOON, || match redis.ask("DELIFEQ none none") {
-            Value::Error(why) => Err(why),
-            _ => Ok(()),
-        });
-    }
-    cluster
-}
-
 pub(crate) fn connect(cluster: &Cluster) -> (Runtime, Client) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let config = Config::from(cluster.endpoints().join(",").as_str()).timeout(Duration::from_secs(20));
@@ -98,7 +85,8 @@ pub(crate) fn sorted(mut keys: Vec<String>) -> Vec<String> {
 
 #[test]
 fn ranges_are_listed_in_order_and_deleted() {
-    let mut cluster = start(Settings { nodes: 1, shards: 3, one_shard: true, ..Settings::default() });
+    let mut cluster =
+        Cluster::start(Settings { nodes: 1, shards: 3, one_shard: true, ..Settings::default() });
     let ports = [cluster.node(1).resp, cluster.node(1).addresses().resp_one_shard];
     let [all, _] = ports.map(fill);
     // The restart moves the keys to tables; some of them get a young state on top.
@@ -161,57 +149,8 @@ fn ranges_are_listed_in_order_and_deleted() {
 }
 
 #[test]
-fn cluster_of_an_earlier_level_lists_but_cannot_watch() {
-    let cluster =
-        Cluster::start(Settings { nodes: 1, one_shard: true, level_max: Some(6), ..Settings::default() });
-    until("level 6", SOON, || (cluster.map().level.0 == 6).then_some(()).ok_or_else(String::new));
-    let [all, _] = [cluster.node(1).resp, cluster.node(1).addresses().resp_one_shard].map(fill);
-    let mut http = Http::connect(cluster.node(1).http, SOON);
-    for (option, parameter) in [("", ""), (" --one-shard", "&one_shard=true")] {
-        assert_eq!(sorted(pages(&mut http, &format!("prefix=a:&limit=70{parameter}"))), all);
-        let listed = run(&cluster, &format!("scan a:15 --to a:152 --values{option}")).1;
-        assert_eq!(sorted(listed.lines().map(str::to_owned).collect()), ["a:150\t(hash)", "a:151\tv"]);
-        assert_eq!(run(&cluster, &format!("del a: --prefix{option}")).1, "deleted 300 keys\n");
-    }
-    for line in ["watch a", "scan --sorted", "lock a true"] {
-        assert!(run(&cluster, line).2.contains("upgrade all nodes"), "{line}");
-    }
-}
-
-#[test]
-fn lock_and_watches_wait_while_the_cluster_has_its_first_level() {
-    let mut cluster = Cluster::prepare(Settings::default());
-    cluster.settings.level_max = Some(0);
-    cluster.configure(3, &[1, 2, 3]);
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
-    cluster.node_mut(3).kill();
-    cluster.settings.level_max = None;
-    cluster.configure(3, &[1, 2, 3]);
-    until("a leader of the map", SOON, || {
-        let leader = cluster.map().shards[0].leader;
-        leader.filter(|node| *node != 3).ok_or_else(String::new)
-    });
-    let (address, (runtime, client)) = (cluster.node(1).http, connect(&cluster));
-    let mut lock = ringkv(&cluster, &["lock", "--wait", "1", "l", "true"]).spawn().unwrap();
-    std::thread::scope(|scope| {
-        let http = scope.spawn(|| Events::open(address, "key=a", ""));
-        let binary = scope.spawn(|| runtime.block_on(client.watch("a").start()).unwrap());
-        // Each of the three asks for the map ten times a second, so 45 requests outlast `--wait`.
-        let requests = || [1, 2].map(|id| cluster.node(id).metric("ringkv_requests_total").unwrap());
-        let enough = requests().iter().sum::<u64>() + 45;
-        until("repeated requests for the map", SOON, || {
-            (requests().iter().sum::<u64>() >= enough).then_some(()).ok_or_else(String::new)
-        });
-        assert!(!http.is_finished() && !binary.is_finished());
-        cluster.node_mut(3).start();
-    });
-    assert!(lock.wait().unwrap().success());
-}
-
-#[test]
 fn watch_reports_each_kind_of_change_and_resumes() {
-    let cluster = start(Settings::default());
+    let cluster = Cluster::start(Settings::default());
     let (runtime, client) = connect(&cluster);
     let mut redis = Redis::connect(cluster.node(2).resp);
     redis.ask("SET {w}old 0");
@@ -271,7 +210,7 @@ async fn mirror(mut watch: Watch, copy: Arc<Mutex<(BTreeMap<Bytes, ringkv::Value
 
 #[test]
 fn mirror_follows_through_failures_and_is_reset_only_after_a_gap() {
-    let mut cluster = start(Settings { cores: 2, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
     let (runtime, client) = connect(&cluster);
     let copy = Arc::new(Mutex::default());
     let watch = runtime.block_on(client.watch_prefix("m").start()).unwrap();
@@ -350,7 +289,7 @@ impl Events {
 
 #[test]
 fn server_sent_events_resume_on_another_node_and_follow_permissions() {
-    let cluster = start(Settings::default());
+    let cluster = Cluster::start(Settings::default());
     let mut redis = Redis::connect(cluster.node(1).resp);
     assert_eq!(redis.ask("ACL SETUSER app on >a-long-enough-password ~cfg/* +get +scan"), Value::OK);
     let login = "authorization: Bearer app:a-long-enough-password\r\n";
@@ -400,7 +339,7 @@ fn server_sent_events_resume_on_another_node_and_follow_permissions() {
 
 #[test]
 fn each_event_of_a_watch_over_many_shards_has_its_position() {
-    let cluster = start(Settings { nodes: 1, shards: 65, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 65, ..Settings::default() });
     let mut events = Events::open(cluster.node(1).http, "prefix=k", "");
     assert_eq!(Redis::connect(cluster.node(1).resp).ask("MSET k{a}1 1 k{a}2 2 k{a}3 3"), Value::OK);
     events.next();
@@ -411,7 +350,7 @@ fn each_event_of_a_watch_over_many_shards_has_its_position() {
 
 #[test]
 fn browser_gets_a_passing_refusal_as_an_event() {
-    let mut cluster = start(Settings { request_timeout_ms: 500, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings { request_timeout_ms: 500, ..Settings::default() });
     let mut http = Http::connect(cluster.node(1).http, SOON);
     let accept = [("accept", "text/event-stream")];
     assert_eq!(http.request("GET", "/v1/watch?key=a&position=x", &accept, b"").status, 400);
@@ -427,7 +366,7 @@ fn browser_gets_a_passing_refusal_as_an_event() {
 
 #[test]
 fn holders_of_a_lock_take_turns_with_growing_tokens() {
-    let mut cluster = start(Settings::default());
+    let mut cluster = Cluster::start(Settings::default());
     let (runtime, client) = connect(&cluster);
     let (tokens, ttl) = (Arc::new(Mutex::new(Vec::new())), Duration::from_secs(60));
     let holder = |_| {
@@ -458,7 +397,7 @@ fn holders_of_a_lock_take_turns_with_growing_tokens() {
 
 #[test]
 fn lock_command_renews_passes_its_token_and_stops_when_the_lock_is_lost() {
-    let cluster = start(Settings { nodes: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
     let mut redis = Redis::connect(cluster.node(1).resp);
     let script = "echo $RINGKV_LOCK_TOKEN; sleep 100; echo late";
     let mut first = ringkv(&cluster, &["lock", "--ttl", "8", "job", "sh", "-c", script])
@@ -499,7 +438,7 @@ pub(crate) fn messages(subscriber: &mut Redis, count: usize) -> Vec<String> {
 
 #[test]
 fn keyspace_notifications_reach_the_subscribers_of_their_port() {
-    let cluster = start(Settings { one_shard: true, ..Settings::default() });
+    let cluster = Cluster::start(Settings { one_shard: true, ..Settings::default() });
     let ports =
         |node| [cluster.node(node).resp, cluster.node(node).addresses().resp_one_shard].map(Redis::connect);
     let (mut subscribers, [mut plain, mut one_shard]) = (ports(1), ports(1));

@@ -7,12 +7,12 @@ use std::process::Command;
 use net::resp::Value;
 use ringkv::{Client, Config, Error};
 
-use crate::cluster_watch::{SOON, connect, messages, next, ringkv, run, sorted, start, text};
-use crate::harness::{Redis, Settings, until};
+use crate::cluster_watch::{SOON, connect, messages, next, ringkv, run, sorted, text};
+use crate::harness::{Cluster, Redis, Settings, until};
 
 #[test]
 fn watch_reports_each_write_of_a_pipeline() {
-    let cluster = start(Settings { nodes: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
     let (runtime, client) = connect(&cluster);
     let mut redis = Redis::connect(cluster.node(1).resp);
     let mut watch = runtime.block_on(client.watch("n").keys_only().start()).unwrap();
@@ -27,7 +27,7 @@ fn watch_reports_each_write_of_a_pipeline() {
 #[test]
 fn slow_reader_gets_one_listing_despite_writes_of_other_keys() {
     let small = Settings { value_bytes_max: 16 << 10, inflight_bytes_max: 1 << 20, ..Settings::default() };
-    let cluster = start(Settings { nodes: 1, shards: 2, ..small });
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..small });
     let (runtime, client) = connect(&cluster);
     let mut redis = Redis::connect(cluster.node(1).resp);
     redis.ask_all(&["SET cfg/{t}a 1", "SET cfg/{t}b 2"]);
@@ -41,7 +41,7 @@ fn slow_reader_gets_one_listing_despite_writes_of_other_keys() {
 
 #[test]
 fn change_of_the_notified_classes_loses_and_repeats_nothing() {
-    let cluster = start(Settings { nodes: 1, shards: 3, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 3, ..Settings::default() });
     let [mut subscriber, mut writer, mut admin] = [(); 3].map(|()| Redis::connect(cluster.node(1).resp));
     subscriber.ask("PSUBSCRIBE __keyevent@0__:*");
     assert_eq!(admin.ask("CONFIG SET notify-keyspace-events E$"), Value::OK);
@@ -72,7 +72,7 @@ fn change_of_the_notified_classes_loses_and_repeats_nothing() {
 
 #[test]
 fn watch_command_ends_at_a_signal_while_its_output_blocks() {
-    let cluster = start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
     let (runtime, client) = connect(&cluster);
     let first = runtime.block_on(client.watch_prefix("k").start()).unwrap().position();
     let keys = Vec::from_iter((0..300).map(|number| format!("k{number:0500}")));
@@ -116,7 +116,7 @@ fn watch_command_ends_at_a_signal_while_its_output_blocks() {
 
 #[test]
 fn deletion_that_is_partly_denied_deletes_nothing() {
-    let cluster = start(Settings { nodes: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
     let mut redis = Redis::connect(cluster.node(1).resp);
     assert_eq!(redis.ask("ACL SETUSER app on >a-long-enough-password ~app:* +del +scan"), Value::OK);
     redis.ask_all(&["SET app:1 v", "SET app:2 v", "SET app:3 v", "SET apple v"]);

@@ -26,7 +26,7 @@ pub struct ClusterMap {
     pub nodes: Vec<NodeInfo>,
     /// All shards, the meta shard among them.
     pub shards: Vec<ShardInfo>,
-    /// The feature level: no node uses anything that nodes of this level do not know. It never falls.
+    /// The feature level as it is replicated and stored. It never falls. See [`ClusterMap::level_in_use`].
     pub level: Level,
     /// The users, by name. A client gets them only if it may list the users.
     pub users: Arc<BTreeMap<String, UserInfo>>,
@@ -177,6 +177,14 @@ pub enum MapError {
 }
 
 impl ClusterMap {
+    /// Returns the feature level that the nodes use: no node uses anything that nodes of this level do not know. A map of an
+    /// earlier release is below the floor until the controller has raised it.
+    #[inline]
+    #[must_use]
+    pub fn level_in_use(&self) -> Level {
+        self.level.max(crate::version::FLOOR)
+    }
+
     /// Returns the node with this id.
     #[must_use]
     pub fn node(&self, id: u64) -> Option<&NodeInfo> {

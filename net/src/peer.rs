@@ -289,7 +289,7 @@ pub enum GroupBody {
     /// of life, and are repeated as long as they last. The `term` of this message says how much the core wants writes
     /// to be slowed down: from 0, not at all, to 63.
     Condition(Condition),
-    /// The digest of a part of the shard's data, for the leader. Nodes below feature level 1 do not know it.
+    /// The digest of a part of the shard's data, for the leader.
     Digest {
         /// The entry after which the data were as described.
         index: u64,

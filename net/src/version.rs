@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-pub use feature_level::Level;
+pub use feature_level::{FLOOR, Level};
 
 /// The versions of a protocol that one side of a connection supports. Both sides use the newest common one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

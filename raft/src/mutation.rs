@@ -132,8 +132,6 @@ mutations! {
     BundleWrongChecksum,
     /// Compression: a compare-and-swap by value, or a program, sees the stored instead of the original bytes.
     CompareCompressed,
-    /// Compression: a leader compresses values although the feature level of the cluster is too low.
-    CompressBelowLevel,
     /// The state machine: executes the retry of a program again.
     RetryPopsTwice,
     /// The state machine: a collect entry deletes a body although its head points to it.

@@ -46,8 +46,7 @@ pub use request::has_scripts;
 pub use runner::{Receivers, Runner, Subscriptions};
 pub use view::Overlay;
 
-use crate::cluster::level::{self, Level};
-use crate::host::command_memory;
+use crate::cluster::level::Level;
 use crate::machine;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::resp2;
@@ -133,20 +132,6 @@ impl Conditions {
     /// Returns the length of replies for which a node plans as for any answer.
     fn usual_replies_bytes(&self) -> usize {
         2 * self.value_bytes_max
-    }
-
-    /// Returns the limit on the replies of a program. Below level 7, other nodes may refuse a longer frame.
-    fn replies_bytes_max(&self) -> usize {
-        match self.level >= level::REDIS_LIMITS {
-            true => command_memory::limit() / command_memory::REPLIES_PART,
-            false => self.usual_replies_bytes(),
-        }
-    }
-
-    /// Returns the error for a program of this size, if it neither fits into an entry nor can be staged in parts.
-    fn check_entry(&self, bytes: usize) -> Result<(), Value> {
-        let fits = bytes <= self.entry_bytes_max || self.level >= level::REDIS_LIMITS;
-        if fits { Ok(()) } else { Err(too_large(self.entry_bytes_max)) }
     }
 }
 
@@ -306,12 +291,4 @@ impl Executed {
         let writes = self.writes.iter().map(|it| host::logged_bytes(&it.args)).sum::<usize>();
         host::ENTRY_HEAD_BYTES + watched + writes + self.replies.as_ref().map_or(0, Bytes::len)
     }
-}
-
-/// Returns the error for a script whose entry would exceed `bytes_max`, below feature level 7.
-pub fn too_large(bytes_max: usize) -> Value {
-    Value::error(format!(
-        "ERR the script had no effect: its writes, its reply and the names of its keys may have at most {bytes_max} \
-         bytes in total (limits.value_bytes_max) until all nodes are upgraded"
-    ))
 }

@@ -98,6 +98,9 @@ pub enum ServeError {
         /// The highest level of this node.
         supported: Level,
     },
+    /// The cluster is below the floor of feature levels, and one of its nodes still runs an earlier release.
+    #[error("cannot start in this cluster: {0}")]
+    Earlier(String),
     /// The node founded a cluster alone, so it cannot join another.
     #[error(
         "the data directory {path} belongs to a cluster that this node created alone, so it cannot join another cluster; to keep using its data, start without --join; to join, use an empty node.data_dir"

@@ -1,7 +1,6 @@
 //! Commands without keys, for scripts and transactions: those on a whole one-shard database, PUBLISH, TIME, PING and ECHO.
 
 use bytes::Bytes;
-use feature_level as level;
 use resp::Value;
 
 use crate::arguments::{Halt, complaint, is_word, syntax};
@@ -32,7 +31,7 @@ pub(crate) fn run(context: &mut Context<'_>) -> Option<Outcome> {
         _ => return None,
     };
     // The table has most of them at lower levels too, but there only the front end runs them.
-    (context.keyspace.level() >= level::REDIS_TYPES).then(|| command(context))
+    context.keyspace.level().has_redis_types().then(|| command(context))
 }
 
 /// PUBLISH and SPUBLISH. The gateway puts the number of subscribers into the reply.
@@ -119,7 +118,7 @@ fn candidates(context: &mut Context<'_>, cursor: u64) -> Result<Vec<Bytes>, Halt
 
 fn randomkey(context: &mut Context<'_>) -> Outcome {
     let mut keys = candidates(context, 0)?;
-    if keys.len() == RANDOM_KEYS_MAX && context.keyspace.level() >= level::ANY_RANDOM_KEY {
+    if keys.len() == RANDOM_KEYS_MAX && context.keyspace.level().picks_any_random_key() {
         let cursor = context.collections()?.entropy() % CURSOR_END;
         // After the last key, the search continues with the first.
         keys.splice(..0, candidates(context, cursor)?);

@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::ops::ControlFlow;
 
-use feature_level as level;
 use resp::Value;
 
 use crate::arguments::{Halt, complaint, integer_argument, is_word, syntax};
@@ -149,7 +148,7 @@ fn restore(context: &mut Context<'_>) -> Outcome {
     }
     let payload = &context.args[3];
     let (mut data, mut collection) = (Default::default(), None);
-    let has_types = context.keyspace.level() >= level::REDIS_TYPES;
+    let has_types = context.keyspace.level().has_redis_types();
     // Replicas store the reply, so below that level it must be that of earlier releases.
     let refuse = |error: RdbError| match error {
         RdbError::Unsupported(_) if !has_types => refusal(RdbError::Format),

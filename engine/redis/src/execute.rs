@@ -50,7 +50,7 @@ impl<'a> Context<'a> {
 
     /// True if the command may have the options that are newer than Redis 7.0.
     pub(crate) fn has_newer_options(&self) -> bool {
-        self.keyspace.level() >= feature_level::REDIS_LIMITS
+        self.keyspace.level().has_newer_options()
     }
 
     pub(crate) fn notify(&mut self, key: &[u8], event: Event) {
@@ -67,7 +67,7 @@ impl<'a> Context<'a> {
     /// True from feature level 7 on, where commands read less and build other rows. Below it, each read counts against a
     /// limit, so an entry must read exactly what it did in earlier releases.
     pub(crate) fn is_economical(&self) -> bool {
-        self.keyspace.level() >= feature_level::REDIS_LIMITS
+        self.keyspace.level().is_economical()
     }
 
     /// Returns a string. A key of another type is the client's mistake.

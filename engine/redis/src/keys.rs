@@ -55,10 +55,10 @@ fn exists(context: &mut Context<'_>) -> Outcome {
 }
 
 fn type_of(context: &mut Context<'_>) -> Outcome {
-    let kind = match context.keyspace.level() < feature_level::REDIS_TYPES {
+    let kind = match context.keyspace.level().has_redis_types() {
         // `exists` costs a program less than `describe`, and entries of these levels must keep their cost.
-        true => context.exists(&context.args[1])?.then_some(Kind::String),
-        false => context.describe(&context.args[1])?.map(|(_, entry)| entry.kind()),
+        false => context.exists(&context.args[1])?.then_some(Kind::String),
+        true => context.describe(&context.args[1])?.map(|(_, entry)| entry.kind()),
     };
     let name = kind.map_or("none", Kind::name);
     Ok(Value::Simple(name.into()))

@@ -80,7 +80,7 @@ pub(crate) fn whole(context: &mut Context<'_>, head: &Entry) -> Result<Entry, Ha
 
 /// True if the command may make paged strings.
 pub(crate) fn is_possible(context: &mut Context<'_>) -> bool {
-    context.keyspace.level() >= feature_level::PAGED_STRINGS && context.keyspace.collections().is_some()
+    context.keyspace.level().has_paged_strings() && context.keyspace.collections().is_some()
 }
 
 fn trimmed(bytes: &[u8]) -> &[u8] {

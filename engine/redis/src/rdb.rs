@@ -24,7 +24,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Table};
-use feature_level::{self as level, Level};
+use feature_level::Level;
 
 use self::input::Input;
 pub use self::snapshot::read_snapshot_with;
@@ -59,7 +59,7 @@ enum Dialect {
 
 impl Dialect {
     fn of_payloads(level: Level) -> Dialect {
-        if level >= level::REDIS_LIMITS { Dialect::Redis } else { Dialect::Level6 }
+        if level.restores_newer_encodings() { Dialect::Redis } else { Dialect::Level6 }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! `table/commands.json` holds, for every command of every protocol, the data that Redis 7.0.15 (for newer ones, Valkey 9.1) returns for
 //! `COMMAND INFO` and `COMMAND DOCS` (`tools/verify/redis-differential` compares the two, apart from prose), and
-//! `whole_value` and `program`, which are RingKV's own: see [`WholeValue`] and [`ProgramRules`].
+//! `short_reply` and `program` ([`ProgramRules`]), which are RingKV's own.
 //! It is loaded at the first use. [`command`] implements
 //! `COMMAND`. [`resolve`] rejects unknown commands and wrong numbers of arguments, with Redis' error texts.
 
@@ -61,21 +61,6 @@ bitflags::bitflags! {
 }
 
 bitflags::bitflags! {
-    /// Steps of a command that involve a whole value, whose size the command's arguments do not limit.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct WholeValue: u32 {
-        /// Returns it.
-        const REPLY = 1;
-        /// Returns it if the option GET is given.
-        const REPLY_WITH_GET = 1 << 1;
-        /// Writes it, with another expiry or partly changed bytes.
-        const WRITE = 1 << 2;
-        /// Processes it.
-        const WORK = 1 << 3;
-    }
-}
-
-bitflags::bitflags! {
     /// How a shard admits a command in a program, beyond what its flags say.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct ProgramRules: u32 {
@@ -113,11 +98,10 @@ pub struct CommandSpec {
     pub last_key: i32,
     /// Distance between two keys.
     pub step: i32,
-    /// The steps that involve a whole value; `None` if the cost of the command has no known limit. Such a
-    /// command is never batched.
-    pub whole_value: Option<WholeValue>,
     /// The rules for the command in a program.
     pub program: ProgramRules,
+    /// True if the reply never has a value or an element.
+    pub has_short_reply: bool,
     /// The access control categories, with their `@`.
     pub acl_categories: Vec<String>,
     /// Hints for cluster clients.

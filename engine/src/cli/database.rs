@@ -1,7 +1,8 @@
 //! Databases, and Redis commands on them. Only commands reach collections and the one-shard databases.
 
+use std::time::{Duration, Instant};
+
 use std::fmt;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
@@ -119,11 +120,7 @@ impl Database {
         };
         let (twin, access) = (Database { space, ..self }, Access::Read(consistency));
         let question = match key {
-            _ if self.namespace >= NAMESPACES
-                || client.cluster_map().level < engine_node::cluster::level::REDIS_TYPES =>
-            {
-                return;
-            }
+            _ if self.namespace >= NAMESPACES => return,
             Some(key) => command("GET", [key.clone()]),
             None if space == Space::OneShard => command("SCAN", ["0".into(), "COUNT".into(), "1".into()]),
             None => return,
@@ -199,4 +196,19 @@ pub(super) fn is_wrong_type(error: &anyhow::Error) -> bool {
         _ => return false,
     };
     text.starts_with("WRONGTYPE")
+}
+
+/// Fails unless the cluster soon has a feature level. It may be about to raise it.
+pub(super) async fn require_level(client: &Client, needed: net::version::Level, what: &str) -> Result<()> {
+    const WAIT: Duration = Duration::from_secs(10);
+    let (begun, mut level) = (Instant::now(), client.cluster_map().level);
+    while level < needed {
+        anyhow::ensure!(
+            begun.elapsed() < WAIT,
+            "{what} need feature level {needed}, but the cluster has {level}; start or upgrade all nodes"
+        );
+        super::executor::pause(Duration::from_millis(100)).await;
+        level = client.fetch_cluster_map().await?.level;
+    }
+    Ok(())
 }

@@ -4,7 +4,6 @@
 //!
 //! Invariant: a dump gets its end block only after all its views were read completely.
 
-mod by_key;
 mod cut;
 pub mod format;
 pub mod intact;
@@ -20,21 +19,21 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use engine_node::access::users;
+use engine_node::cluster::level::FLOOR;
 use engine_node::config::Protection;
 use engine_node::core::views::Export;
 use engine_node::machine::redis::Kind;
 use engine_node::width::u64_of;
 use indicatif::ProgressBar;
-use net::client::cursor::Cursor;
-use net::protocol::{ClusterOp, NAMESPACES, ReadConsistency, Refusal, ScanItem};
+use net::ClusterMap;
+use net::protocol::{ClusterOp, ReadConsistency};
 use net::slot::{SLOT_COUNT, slot_of};
-use net::{ClientError, ClusterMap};
 use serde_json::json;
 
-use super::database::{Database, Space};
+use super::database::{Database, Space, require_level};
 use super::files::Sink;
 use super::progress::{Unit, bar};
-use super::{Client, Cluster, Output, ReadLevel, scan, text};
+use super::{Client, Cluster, Output, ReadLevel, text};
 use format::{Header, Origin, Record, SCRIPTS, Writer};
 use intact::Intact;
 use view::{View, has_ended};
@@ -97,6 +96,7 @@ impl Dump {
             );
         }
         let client = cluster.connect().await?;
+        require_level(&client, FLOOR, "dumps").await?;
         let header = Header { created_ms: now_ms(), keeps_expiry: !without_expiry };
         let mut dumping = Dumping {
             writer: Writer::new(BufWriter::new(sink.writer()?), header)?,
@@ -105,7 +105,7 @@ impl Dump {
             takes_cut,
             keeps_expiry: header.keeps_expiry,
             consistency,
-            summary: Summary { is_consistent: true, has_all_namespaces: true, ..Summary::default() },
+            summary: Summary::default(),
             intact: Intact::default(),
             bar: bar("dumped", Some(u64::from(SLOT_COUNT)), Unit::Slots),
         };
@@ -130,9 +130,9 @@ impl Dump {
         if part.is_none() {
             summary.users_left_out = Some(may_have_users(&client).await);
         }
-        summary.is_consistent &= takes_cut || summary.shards == 1;
+        summary.is_consistent = takes_cut || summary.shards == 1;
         summary.print(output, header, &destination, part, &lost);
-        Ok(ExitCode::from(u8::from(!lost.is_empty() || !summary.has_all_namespaces)))
+        Ok(ExitCode::from(u8::from(!lost.is_empty())))
     }
 }
 
@@ -152,8 +152,6 @@ struct Summary {
     shards: u32,
     /// True if the dump is of one instant.
     is_consistent: bool,
-    /// True as long as every shard could be read in all wanted databases.
-    has_all_namespaces: bool,
     /// True if the cluster may have users of its own. Only a dump of all databases asks.
     users_left_out: Option<bool>,
 }
@@ -161,12 +159,11 @@ struct Summary {
 impl Summary {
     /// Prints the result. `part` names the databases that the options have selected.
     fn print(self, output: Output, header: Header, destination: &str, part: Option<String>, lost: &[String]) {
-        let Summary { keys, scripts, libraries, shards, is_consistent, has_all_namespaces, users_left_out } =
-            self;
+        let Summary { keys, scripts, libraries, shards, is_consistent, users_left_out } = self;
         if output == Output::Json {
             let report = json!({
                 "keys": keys, "scripts": scripts, "libraries": libraries, "keeps_expiry": header.keeps_expiry,
-                "consistent": is_consistent, "all_namespaces": has_all_namespaces,
+                "consistent": is_consistent, "all_namespaces": true,
                 "left_out": part.map(|part| format!("all but {part}")), "users_left_out": users_left_out, "lost": lost,
                 "shards": shards,
             });
@@ -190,12 +187,6 @@ impl Summary {
             eprintln!(
                 "ringkv: the keys were read at different moments, so the dump may have a part of a transaction that ran \
                  meanwhile"
-            );
-        }
-        if !has_all_namespaces {
-            eprintln!(
-                "ringkv: some nodes cannot read the namespaces {NAMESPACES} to 255, so the dump lacks keys of those, if \
-                 there are any; dump again when all nodes are upgraded"
             );
         }
     }
@@ -239,8 +230,7 @@ impl Dumping<'_> {
             views.extend(cut::open_views(client, &self.databases, self.consistency).await?);
         } else {
             let opened = View::open(client, first, &self.databases, self.consistency, None).await;
-            let Some(view) = opened.map_err(ended)? else { return self.by_key(client, first).await };
-            views.push_back(view);
+            views.push_back(opened.map_err(ended)?);
         }
         let last = views.back().context("the cluster has no shards")?.last_slot();
         let read = self.read(&mut views).await;
@@ -263,49 +253,6 @@ impl Dumping<'_> {
                 views.iter().skip(1).for_each(View::keep_open);
                 kept_open = Instant::now();
             }
-        }
-        Ok(())
-    }
-
-    /// Like [`Self::shards`], without a view.
-    async fn by_key(&mut self, client: &Client, first: u16) -> Result<u16> {
-        (self.summary.is_consistent, self.summary.shards) = (false, self.summary.shards + 1);
-        let last = scan::shard_of(client, first)?.1.last;
-        // Such nodes have only sharded databases.
-        let databases = self.databases.clone();
-        for namespace in (0..=u8::MAX).filter(|namespace| databases.contains(&Database::sharded(*namespace)))
-        {
-            let Err(error) = self.slots_by_key(&client.with_namespace(namespace), (first, last)).await else {
-                continue;
-            };
-            // Some versions without views also serve only the first namespaces.
-            let is_unknown = matches!(
-                error.downcast_ref(),
-                Some(ClientError::Refused(Refusal::Invalid { .. } | Refusal::Denied { .. }))
-            );
-            if is_unknown && namespace == NAMESPACES && databases.contains(&Database::sharded(0)) {
-                self.summary.has_all_namespaces = false;
-                break;
-            }
-            return Err(error);
-        }
-        Ok(last)
-    }
-
-    /// Writes the keys of the client's namespace in these slots.
-    async fn slots_by_key(&mut self, client: &Client, slots: (u16, u16)) -> Result<()> {
-        let (mut cursor, database) = (Cursor::of_slots(slots), Database::sharded(client.namespace()));
-        while let Some(items) =
-            client.next_page(&mut cursor, scan::PAGE_ITEMS, self.consistency, false).await?
-        {
-            let record = |item: ScanItem| Record::string(database, 0, item.key, item.value.data);
-            let records = match self.keeps_expiry {
-                true => by_key::with_expiry(client, items, self.consistency).await.context(
-                    "cannot read the keys with their expiry times; --without-expiry leaves the times out",
-                )?,
-                false => items.into_iter().map(record).collect(),
-            };
-            self.push(records)?;
         }
         Ok(())
     }

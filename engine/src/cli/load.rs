@@ -221,6 +221,7 @@ impl Load {
             return self.describe(input);
         }
         let client = self.cluster.clone().connect().await?;
+        super::database::require_level(&client, level::FLOOR, "loads").await?;
         let limits = Limits::of(&client)?;
         let now_ms = versions::checked_time(&client).await?;
         let mut writer = Writer::new(client.clone(), self.consistency, limits, self.keep_existing);
@@ -340,12 +341,6 @@ impl Load {
             return Ok(ExitCode::from(1));
         }
         loading.notes.fresh.left_out_under = (findings.problems > 0).then_some(snapshot.rules.limits);
-        if findings.needs_pages {
-            loading.writer.require_pages().await?;
-        }
-        if findings.needs_commands {
-            loading.writer.require_types().await?;
-        }
         let space = snapshot.rules.redirection.space.unwrap_or(Space::OneShard);
         // The decoder pushes its items, so it needs a thread. It is at most two blocks ahead.
         let (sender, blocks) = flume::bounded(1);

@@ -17,6 +17,7 @@ use engine_node::cluster::stop_check::{self, StopCheck};
 use futures_lite::future;
 use net::map::{ClusterMap, META_SHARD};
 use net::protocol::Refusal;
+use net::version::FLOOR;
 use net::{ClientError, ConnectError};
 use serde_json::{Value, json};
 
@@ -340,6 +341,9 @@ impl Report {
         };
         let behind: Vec<String> = self.nodes.iter().filter_map(behind).collect();
         match newest <= level || behind.is_empty() {
+            _ if (1..u64::from(FLOOR.0)).contains(&level) => format!(
+                "feature level {level}; this version can replace such nodes only if all of them are stopped: see docs/upgrades.md"
+            ),
             true => format!("feature level {level}"),
             false => format!(
                 "feature level {level}; it rises to {newest} when these nodes are upgraded, running, and not limited by cluster.level_max: {}",

@@ -49,8 +49,6 @@ pub struct Block {
     pub slot: u16,
     /// True if its keys have several slots. It then needs a [`Spread`] instead of a [`Waiter`].
     pub is_spread: bool,
-    /// True if all leaders can tell the consumer groups of a stream apart.
-    knows_groups: bool,
 }
 
 impl Block {
@@ -81,22 +79,12 @@ impl Block {
         // A command that waits must not keep the receive buffer, which may hold mostly data of other connections.
         let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
         let timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
-        Ok(Some(Block {
-            spec,
-            args,
-            keys,
-            timeout,
-            space,
-            namespace,
-            slot: 0,
-            is_spread: false,
-            knows_groups: true,
-        }))
+        Ok(Some(Block { spec, args, keys, timeout, space, namespace, slot: 0, is_spread: false }))
     }
 
-    /// Sets the slot, and whether all leaders can tell consumer groups apart.
-    pub fn at(self, slot: u16, knows_groups: bool) -> Block {
-        Block { slot, knows_groups, ..self }
+    /// Sets the slot.
+    pub fn at(self, slot: u16) -> Block {
+        Block { slot, ..self }
     }
 
     /// True if the command uses only one of its keys in the end, so that they may have several slots.

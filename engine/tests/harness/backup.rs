@@ -8,7 +8,6 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use engine_node::cluster::level::REDIS_TYPES;
 use net::ClientConfig;
 use net::blocking::Client;
 use serde_json::Value;
@@ -20,7 +19,6 @@ use super::node::Node;
 use super::process::Process;
 use super::s3::{self, S3_SECRET};
 use super::settings::Settings;
-use super::wire::Wire;
 
 const SOON: Duration = Duration::from_secs(60);
 /// The time of a cut is at most this much after its instant.
@@ -46,14 +44,8 @@ pub struct Said {
 }
 
 impl Operator {
-    /// Waits until the cluster has the feature level of backups, and writes a key file.
+    /// Writes a key file.
     pub fn of(cluster: &Cluster) -> Operator {
-        for node in cluster.nodes() {
-            until("the feature level to rise", SOON, || {
-                let (_, hello) = Wire::connect(node.binary, None).map_err(|error| error.to_string())?;
-                if hello.map.level > REDIS_TYPES { Ok(()) } else { Err(hello.map.level.to_string()) }
-            });
-        }
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the test folder is writable");
         let variables =
             vec![("RINGKV_PROFILE", "none".to_owned()), ("RINGKV_ENDPOINTS", cluster.endpoints().join(","))];

@@ -58,11 +58,6 @@ impl TransactionLoad {
         self.shared.transfers.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of errors with this code.
-    pub fn errors(&self, code: &str) -> u64 {
-        self.shared.failures.lock().expect("not poisoned").get(code).copied().unwrap_or(0)
-    }
-
     /// Waits until so many more transfers are committed.
     #[track_caller]
     pub fn wait_for_transfers(&self, count: u64) {

@@ -7,15 +7,11 @@ use net::resp::Value;
 
 use super::{SOON, is_error};
 use crate::client::Http;
-use crate::harness::{Cluster, Redis, Secured, Settings, Wire, files_below, until};
+use crate::harness::{Cluster, Redis, Secured, Settings, Wire, files_below};
 
 /// Starts a single node, and waits until it supports all features.
 fn start() -> (Cluster, Redis) {
     let cluster = Cluster::start(Settings { nodes: 1, shards: 1, engine: "memory", ..Settings::default() });
-    until("the newest level", SOON, || {
-        let level = cluster.map().level;
-        (level == engine_node::cluster::level::NEWEST).then_some(()).ok_or(format!("level {level}"))
-    });
     let admin = Redis::connect(cluster.node(1).resp);
     (cluster, admin)
 }

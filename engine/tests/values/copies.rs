@@ -1,18 +1,12 @@
 //! Everything that copies or compares a replica resolves its pointers.
 
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use super::data::{
-    Data, MOVED_BYTES, SOON, alone, crash, files, key, resume, start, stop, value_file_bytes, wait_for,
-    wait_for_value_files,
+    Data, MOVED_BYTES, SOON, alone, crash, key, resume, start, stop, value_file_bytes, wait_for,
 };
 use crate::cluster_dump;
-use crate::harness::{
-    Cluster, Load, LoadConfig, MIB, Settings, Topology, cut_at, read_back, shard_of, until,
-};
-
-const INSTALLED: &str = "installed a snapshot";
+use crate::harness::{Cluster, MIB, Settings, Topology, cut_at, shard_of, until};
 
 fn three_nodes() -> Settings {
     Settings { shards: 1, raft: "slow_write_ms = 0\nlog_bytes_max = 2097152", ..Settings::small_files() }
@@ -157,65 +151,4 @@ fn recover_keeps_the_values_of_the_last_disk() {
     stop(&mut cluster, 1);
     resume(&mut cluster, 1);
     data.check();
-}
-
-/// Writes the configuration of a node, with which it is of the level before value files, or of the newest one.
-fn configure(cluster: &mut Cluster, node: u64, is_old: bool) {
-    let old_binary = std::env::var_os("RINGKV_OLD_BIN").filter(|_| is_old).map(PathBuf::from);
-    cluster.settings.level_max = is_old.then_some(3);
-    cluster.settings.compression = old_binary.is_none().then_some(false);
-    cluster.settings.storage = if is_old { "" } else { Settings::small_files().storage };
-    cluster.configure(node, &[1, 2, 3]);
-    cluster.node_mut(node).program = old_binary.unwrap_or_else(|| env!("CARGO_BIN_EXE_ringkv").into());
-}
-
-/// Restarts a node after so many writes that a snapshot is cheaper.
-fn miss_writes(cluster: &mut Cluster, data: &mut Data, node: u64, keys: std::ops::Range<u64>) {
-    let installed = cluster.node(node).says(INSTALLED);
-    let last = data.client.describe_shard(1).expect("the shard is led").last_index;
-    data.put(keys.clone());
-    until("the leader to drop the entries that the node needs", SOON, || {
-        data.put(keys.clone());
-        let first = data.client.describe_shard(1).map_err(|error| error.to_string())?.first_index;
-        if first > last + 1 { Ok(()) } else { Err(format!("its log begins at {first}")) }
-    });
-    resume(cluster, node);
-    cluster.node(node).wait_to_say(INSTALLED, installed + 1);
-}
-
-/// `RINGKV_OLD_BIN` names the binary of an earlier version, as in `cluster_upgrade.rs`.
-#[test]
-fn a_cluster_with_blob_files_is_upgraded_node_by_node() {
-    let mut cluster = Cluster::prepare(three_nodes());
-    (1..=3).for_each(|node| configure(&mut cluster, node, true));
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
-    let (mut data, load) = (Data::of(&cluster), Load::start(cluster.endpoints(), LoadConfig::default()));
-    data.put(0..500);
-    for node in [1, 2] {
-        stop(&mut cluster, node);
-        configure(&mut cluster, node, false);
-        data.overwrite_some(500);
-        resume(&mut cluster, node);
-    }
-    stop(&mut cluster, 3);
-    miss_writes(&mut cluster, &mut data, 3, 0..200);
-    for node in cluster.nodes() {
-        assert!(files(node, "val").is_empty() && !files(node, "blob").is_empty(), "node 3 is old");
-    }
-
-    stop(&mut cluster, 3);
-    configure(&mut cluster, 3, false);
-    resume(&mut cluster, 3);
-    wait_for_value_files(&cluster);
-    // This snapshot has values of both kinds. The node that gets it leads the shard again, and serves the last check.
-    stop(&mut cluster, 2);
-    miss_writes(&mut cluster, &mut data, 2, 0..200);
-    cluster.nodes().iter().for_each(|node| wait_for("value files", 1.., || value_file_bytes(node)));
-    let result = load.finish();
-    crash(&mut cluster);
-    assert_eq!(cluster.wait_for_preferred_leaders()[&1], 2);
-    data.check();
-    assert_eq!(read_back(cluster.endpoints(), result.written), [""; 0]);
-    result.history.check().unwrap_or_else(|violation| panic!("{violation}"));
 }

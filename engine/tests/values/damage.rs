@@ -8,7 +8,7 @@ use net::resp::Value;
 
 use super::data::{Data, SOON, VALUE_BYTES, alone, files, key, pipeline, start, stop, wait_for};
 use crate::cluster_dump;
-use crate::harness::{Cluster, Groups, Node, Redis, Settings, Wire, until, voters};
+use crate::harness::{Cluster, Groups, Node, Redis, Settings, until, voters};
 
 const KEYS: u64 = 60;
 const COPIED: &str = "installed a snapshot";
@@ -29,10 +29,6 @@ pub(super) fn stopped(nodes: u64) -> (Cluster, Data) {
 pub(super) fn stopped_after(settings: Settings, first: impl FnOnce(&Cluster, &mut Data)) -> (Cluster, Data) {
     let nodes = settings.nodes;
     let (mut cluster, mut data) = start(settings);
-    for node in cluster.nodes() {
-        let level = || Wire::connect(node.binary, None).map_or(0, |(_, hello)| u64::from(hello.map.level.0));
-        wait_for("the feature level of repairs", 7.., level);
-    }
     first(&cluster, &mut data);
     data.put(0..KEYS);
     let compressed =
@@ -230,7 +226,7 @@ fn tables_that_are_damaged_on_all_nodes_are_rebuilt() {
     }
     is_healed(&mut cluster, &data);
     for node in cluster.nodes() {
-        assert_eq!([node.says("are not verified yet"), node.says("below feature level 7")], [0, 0]);
+        assert_eq!(node.says("are not verified yet"), 0);
     }
     let gets = small.iter().map(|(key, _)| vec![&b"GET"[..], key.as_bytes()]);
     let expected = small.iter().map(|(_, value)| Value::Bulk(value.clone().into()));

@@ -11,12 +11,11 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_node::cluster::level::VALUE_FILES;
 use net::ClientConfig;
 use net::blocking::Client;
 use net::resp::Value;
 
-use crate::harness::{Cluster, Node, Redis, Settings, Signal, Wire, files_below, noise, until};
+use crate::harness::{Cluster, Node, Redis, Settings, Signal, files_below, noise, until};
 
 /// Size of each value.
 pub const VALUE_BYTES: u64 = 16 << 10;
@@ -33,19 +32,8 @@ pub fn alone() -> Settings {
 /// Starts a cluster, and waits until it uses value files.
 pub fn start(settings: Settings) -> (Cluster, Data) {
     let cluster = Cluster::start(settings);
-    wait_for_value_files(&cluster);
     let data = Data::of(&cluster);
     (cluster, data)
-}
-
-/// Waits until all nodes know the feature level of value files.
-pub fn wait_for_value_files(cluster: &Cluster) {
-    for node in cluster.nodes() {
-        until("the feature level to rise", SOON, || {
-            let (_, hello) = Wire::connect(node.binary, None).map_err(|error| error.to_string())?;
-            if hello.map.level >= VALUE_FILES { Ok(()) } else { Err(hello.map.level.to_string()) }
-        });
-    }
 }
 
 /// Stops a node in an orderly way, which flushes all values.

@@ -5,7 +5,6 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use engine_node::data_dir::map_file;
 use net::protocol::{Op, ReadConsistency, Refusal};
 
 use super::data::{Data, SOON, alone, crash, files, key, resume, start, stop, wait_for};
@@ -137,10 +136,7 @@ fn each_start_names_the_shard_of_a_damaged_log() {
 /// shard are only in the log. Returns the stopped node, and the place of the damage in the kept log.
 fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {
     let (mut cluster, mut data) = start(Settings { retained_segments: 4, ..alone() });
-    wait_for("the feature level of kept logs", 7.., || {
-        let saved = map_file::read(&cluster.node(1).data_dir()).expect("a map");
-        saved.map_or(0, |map| u64::from(map.level.0))
-    });
+    wait_for_saved_level(cluster.node(1));
     let map = cluster.map();
     let shard = shard_of(&map, key(RARE).as_bytes());
     let (own, others): (Vec<u64>, Vec<u64>) =

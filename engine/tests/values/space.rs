@@ -11,7 +11,7 @@ use net::resp::Value;
 use super::damage::{append, flip, is_healed, settings};
 use super::data::{
     Data, SOON, VALUE_BYTES, alone, crash, files, inodes, key, pipeline, resume, start, stop,
-    value_file_bytes, wait_for, wait_for_value_files,
+    value_file_bytes, wait_for,
 };
 use crate::harness::{Cluster, MIB, Redis, Settings, SmallDisk, bytes_below, noise, until};
 
@@ -33,7 +33,6 @@ fn start_on_disk(settings: Settings, place: &str, bytes: u64) -> Option<(Cluster
     cluster.start_all();
     cluster.wait_until_all_shards_have_leaders();
     cluster.wait_until_all_caught_up(SOON);
-    wait_for_value_files(&cluster);
     let data = Data::of(&cluster);
     Some((cluster, data, disk))
 }

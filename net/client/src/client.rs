@@ -172,8 +172,7 @@ impl Client {
 
     /// Runs a Redis command, and converts its reply into `T`. A command such as `BLPOP` waits for its own timeout.
     ///
-    /// Like other writes, a command that writes is repeated if its answer is lost, and takes effect once. On a cluster below
-    /// feature level 6 it fails with [`Indeterminate`](crate::Error::Indeterminate) instead.
+    /// Like other writes, a command that writes is repeated if its answer is lost, and takes effect once.
     pub async fn execute<T: FromReply>(&self, command: Command) -> Result<T> {
         T::from_reply(crate::blocking::execute(self, command).await?)
     }
@@ -181,7 +180,7 @@ impl Client {
     /// Runs Redis commands as one atomic step, and converts their replies into a tuple, a `Vec` or `()`. Returns `None` if a
     /// condition is false or a watched key has changed; then no command was executed.
     ///
-    /// Conditions and keys of several shards need feature level 8, and exclude scripts. A lost answer is handled as in [`Client::execute`].
+    /// Conditions and keys of several shards exclude scripts. A lost answer is handled as in [`Client::execute`].
     pub async fn transaction<T: FromReply>(&self, transaction: Transaction) -> Result<Option<T>> {
         if transaction.has_scripts() {
             return self.in_one_shard(transaction).await;

@@ -38,7 +38,7 @@ pub enum Error {
     /// A key, a value or the whole request exceeds a limit of the cluster.
     #[error("{0}")]
     TooLarge(String),
-    /// The keys of a batch or a command are in several shards; or those of a transaction below feature level 8.
+    /// The keys of a batch or a command are in several shards.
     #[error("{0}; give them the same {{hash tag}}")]
     SpansShards(String),
     /// The request was refused for another reason, such as an unknown command or a key of another type. It had no effect.

@@ -227,17 +227,10 @@ class Methods(unittest.TestCase):
             self.assertEqual(list(client.scan_keys(sorted=True)), sorted([*keys, b"set"]))
         found = client.scan("b:", sorted=True, start="b:010", limit=5)
         self.assertEqual([item[:2] for item in found], [(key, key) for key in keys[110:115]])
-        for level in 7, 6:
-            with mock.patch.object(client, "_level", return_value=level):
-                self.assertEqual(sorted(item.value for item in client.scan("a:", start="a:090", end="b:010")), keys[90:100])
-                self.assertEqual([len(list(client.scan_keys("{t}", limit=limit))) for limit in (0, 7, 200)], [0, 7, 100])
-                self.assertRaisesRegex(ringkv.InvalidRequestError, "WRONGTYPE", list, client.scan("s"))
-                self.assertEqual(client.delete_prefix(f"b:0{level}"), 10)
-        with mock.patch.object(client, "_level", return_value=6):
-            for needs_level in client.watch, client.lock, lambda prefix: client.scan_keys(prefix, sorted=True):
-                self.assertRaisesRegex(ringkv.InvalidRequestError, "needs feature level 7", needs_level, "k")
-        with mock.patch.object(client, "_level", side_effect=itertools.chain([0] * 6, itertools.repeat(7))):
-            self.assertEqual(list(client.scan_keys("set", sorted=True)), [b"set"])
+        self.assertEqual(sorted(item.value for item in client.scan("a:", start="a:090", end="b:010")), keys[90:100])
+        self.assertEqual([len(list(client.scan_keys("{t}", limit=limit))) for limit in (0, 7, 200)], [0, 7, 100])
+        self.assertRaisesRegex(ringkv.InvalidRequestError, "WRONGTYPE", list, client.scan("s"))
+        self.assertEqual([client.delete_prefix(prefix) for prefix in ("b:06", "b:07")], [10, 10])
         self.assertRaises(ValueError, client.delete_prefix, "")
         initials = {key[:1] for key in client.scan_keys()}
         self.assertEqual((sum(map(client.delete_prefix, initials)), list(client.scan_keys())), (281, []))

@@ -16,7 +16,6 @@ from ringkv._listing import Database, Listing
 from ringkv._messages import RefusalKind, Refused
 from ringkv._pool import Pool
 from ringkv._routing import SLOTS, Relation, Target, View, slot_of
-from ringkv._scan import Cursor
 from ringkv._window import REQUESTS_MAX, Request, Window
 
 LINEARIZABLE = ringkv.ReadConsistency.LINEARIZABLE
@@ -61,15 +60,13 @@ class Retries(unittest.TestCase):
         self.view.note_position(2, 60, 0)
         self.assertEqual(self.write_in_doubt()[0].attempt(UPPER, 0).since, 0)
 
-    def test_lost_attempt_without_position_counts_only_at_level_0(self):
-        for level, error in (1, ringkv.UnavailableError), (0, ringkv.OutcomeUnknownError):
-            self.view.map = MAP._replace(level=level)
-            call = self.call(put())
-            self.assertEqual(call.attempt(UPPER, 0).since, 0)
-            call.on_lost("lost", 0)
-            self.assertFalse(call.attempt(UPPER, 0).session[3])
-            call.fail(ringkv.UnavailableError())
-            self.assertIsInstance(call.result, error)
+    def test_lost_attempt_without_position_is_not_in_doubt(self):
+        call = self.call(put())
+        self.assertEqual(call.attempt(UPPER, 0).since, 0)
+        call.on_lost("lost", 0)
+        self.assertFalse(call.attempt(UPPER, 0).session[3])
+        call.fail(ringkv.UnavailableError())
+        self.assertIsInstance(call.result, ringkv.UnavailableError)
 
     def test_doubt_outlasts_refusals(self):
         for refusal in Refused(RefusalKind.INVALID), Refused(RefusalKind.SESSION_EXPIRED), Refused(RefusalKind.KEY_TOO_LARGE):
@@ -233,23 +230,6 @@ class Order(unittest.TestCase):
         self.assertEqual(self.finish([0], ringkv.OutcomeUnknownError()), [1])
         self.assertEqual(self.finish([1]), [])
         self.assertIsInstance(self.calls[2].result, ringkv.UnavailableError)
-
-
-class Scans(unittest.TestCase):
-    def test_cursor_returns_each_key_once_during_splits(self):
-        chance = random.Random(1)
-        keys = [b"%s%d" % (prefix, number) for prefix in (b"", b"a", b"{t}", b"{t}\xff", b"{u}a") for number in range(60)]
-        stored = sorted((slot_of(key).to_bytes(2, "big") + key, key) for key in [b"", b"{t}", *keys])
-        for prefix in b"", b"a", b"a1", b"{t", b"{t}", b"{t}\xff", b"{u}a", b"z":
-            cursor, found, last_slots = Cursor(prefix), [], [SLOTS - 1]
-            while cursor.start is not None:
-                last_slots.append(chance.randrange(SLOTS))
-                last = min(slot for slot in last_slots if slot >= int.from_bytes(cursor.start[:2], "big"))
-                # The replica lags behind all splits, so it also returns the keys of other shards.
-                rest = [it for it in stored if cursor.start <= it[0] < (cursor.end or b"\xff")]
-                page = m.Page([m.Item(key, b"", 1) for _, key in rest[:7]], rest[6][0] + b"\0" if len(rest) > 7 else None)
-                found += [item.key for item in cursor.advance(page, last)]
-            self.assertEqual(found, [key for _, key in stored if key.startswith(prefix)])
 
 
 class Listings(unittest.TestCase):

@@ -1,7 +1,6 @@
 """Transactions over several shards. Of four shards, the key `b` is in the first, and `a` in the last."""
 
 import unittest
-from unittest import mock
 
 import ringkv
 from real_cluster import connect
@@ -47,14 +46,6 @@ class Transactions(unittest.TestCase):
         with replies_get_lost(1):
             self.assertEqual(self.client.transaction(["EVAL", "return redis.call('INCR', KEYS[1])", 1, "b"]), [2])
         self.assertEqual((self.client.get("a"), self.client.get("b")), (b"2", b"2"))
-
-    def test_older_cluster_gets_no_directive(self):
-        run = self.client.transaction
-        with mock.patch.object(self.client, "_level", return_value=7):
-            self.assertEqual(run(["INCR", "a"], ["INCR", "{a}2"]), [1, 1])
-            self.assertRaisesRegex(ValueError, "hash tag", run, ["INCR", "a"], ["INCR", "b"])
-            self.assertRaisesRegex(ringkv.InvalidRequestError, "different shards", run, ["DEL", "a", "b"])
-            self.assertRaisesRegex(ringkv.InvalidRequestError, "level 8", run, ["INCR", "a"], if_value=[("a", "=", "1")])
 
     def test_wrong_arguments_get_advice(self):
         script = ["EVAL", "return 1", 1, "a"]

@@ -384,19 +384,13 @@ impl ClientCore {
         match op {
             Op::Write { session, .. } if !self.config.sessions => return *session = None,
             Op::Write { .. } => {}
-            Op::Execute { consistency: Access::Write(_), .. } if self.stamps_programs() => {}
+            Op::Execute { consistency: Access::Write(_), .. } if self.config.sessions => {}
             _ => return,
         }
         if self.session.is_full() {
             self.session = Session::new(self.random.next_u64());
         }
         op.set_stamp(self.session.stamp());
-    }
-
-    /// True if programs that write get a session stamp.
-    fn stamps_programs(&self) -> bool {
-        self.config.sessions
-            && self.table.as_ref().is_some_and(|it| it.map().level >= feature_level::REDIS_TYPES)
     }
 
     /// Cancels a request whose result is no longer needed. A write may still take effect.
@@ -515,7 +509,7 @@ impl ClientCore {
             Op::Scan { start, end, .. } => start.len() + end.as_ref().map_or(0, bytes::Bytes::len),
             Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Cluster(_) | Op::Count { .. } => 0,
             Op::Execute { program, .. } => {
-                let gets_stamp = op.is_write() && self.stamps_programs() && program.stamp().is_none();
+                let gets_stamp = op.is_write() && self.config.sessions && program.stamp().is_none();
                 let mut bytes = if gets_stamp { STAMP_BYTES } else { 0 };
                 for piece in program.pieces() {
                     bytes += PIECE_META_BYTES + within(Oversize::Value, piece, key_max.max(value_max))?;

@@ -149,8 +149,8 @@ macro_rules! typed_methods {
         /// replica that the consistency allows). Returns the commands' replies as RESP3 values, one after the
         /// other; `None` if a watched key has changed and nothing was done.
         ///
-        /// A write whose answer is lost is repeated with its session stamp, and takes effect once. Without sessions, or
-        /// below feature level 6, it is sent again only while no attempt can have been executed.
+        /// A write whose answer is lost is repeated with its session stamp, and takes effect once. Without sessions,
+        /// it is sent again only while no attempt can have been executed.
         ///
         /// # Errors
         /// [`ClientError`]

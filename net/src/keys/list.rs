@@ -28,7 +28,7 @@ pub struct List {
     pub is_sorted: bool,
     /// True to return the values of strings.
     pub has_values: bool,
-    /// True to refuse a user that may not delete the whole range. Needs [`feature_level::CHECKED_DELETION`].
+    /// True to refuse a user that may not delete the whole range.
     pub is_for_deletion: bool,
 }
 

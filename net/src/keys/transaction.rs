@@ -61,7 +61,7 @@ impl Transaction {
         first != last && first_slots().iter().any(|slot| (first + 1..=last).contains(slot))
     }
 
-    /// Returns the request for one shard, which clusters of all feature levels understand.
+    /// Returns the request for one shard.
     #[must_use]
     pub fn plain(&self) -> Op {
         Op::Execute { program: self.program.clone(), consistency: self.access }

@@ -1,5 +1,5 @@
 //! The session stamp of a write. Mutations have it in a field. A program has it as its first command, the directive
-//! `RINGKV.SESSION`, which clusters understand from feature level 6 on.
+//! `RINGKV.SESSION`.
 
 use bytes::Bytes;
 

@@ -126,12 +126,6 @@ impl Client {
         self.driver.act(|state, now| state.core.close_address(address, now));
     }
 
-    /// Takes over the map of the node in which the client runs, if it has a higher feature level.
-    #[doc(hidden)] // Internal.
-    pub fn follow_level(&self, level: feature_level::Level, map: impl FnOnce() -> ClusterMap) {
-        self.driver.act(|state, now| state.core.follow_level(level, map, now));
-    }
-
     /// Sends any request. The session of a write is stamped on the way.
     ///
     /// # Errors

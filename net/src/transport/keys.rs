@@ -1,11 +1,6 @@
 //! Internal: sends the requests of listings, watches and transactions ([`crate::keys`]) through any client, on any runtime.
 
-mod earlier;
-
-use std::time::Duration;
-
 use bytes::Bytes;
-use feature_level::{self as level, Level};
 use futures_util::StreamExt;
 use futures_util::future::{Join, Ready, join, ready};
 use futures_util::stream::FuturesUnordered;
@@ -23,9 +18,6 @@ use crate::slot::slot_of;
 
 /// Limit on the keys of one `DEL`, in bytes.
 const DELETED_BYTES_MAX: u32 = 256 << 10;
-/// A new cluster has the lowest feature level until its nodes have met. A caller waits for that with so many pauses.
-const LEVEL_PAUSES: u32 = 100;
-const LEVEL_PAUSE: Duration = Duration::from_millis(100);
 
 /// The way to a cluster.
 pub trait Caller {
@@ -34,38 +26,12 @@ pub trait Caller {
 
     /// Sends a request to the shard of its slot or key.
     fn send(&self, namespace: u8, op: Op) -> Self::Call;
-    /// Waits.
-    fn pause(&self, time: Duration) -> impl Future<Output = ()>;
-    /// Returns the feature level of the cluster.
-    fn level(&self) -> Level;
     /// Returns the first slots of the shards, in ascending order.
     fn first_slots(&self) -> Vec<u16>;
     /// Returns the identity of the cluster.
     fn identity(&self) -> Option<ClusterIdentity>;
     /// Returns a number that changes with the timeline of that identity. Cheap.
     fn timeline(&self) -> u64;
-}
-
-/// Fails unless all nodes have listings and watches.
-pub(crate) async fn check_level(caller: &impl Caller, what: &str) -> Result<(), ClientError> {
-    require_level(caller, level::WATCH, what).await
-}
-
-/// Fails unless the cluster has this level. The caller's map may be from before the last upgrade.
-async fn require_level(caller: &impl Caller, needs: Level, what: &str) -> Result<(), ClientError> {
-    for _ in 0..LEVEL_PAUSES {
-        if caller.level() < needs {
-            caller.send(0, Op::ClusterMap).await?;
-        }
-        if !caller.level().is_lowest() {
-            break;
-        }
-        caller.pause(LEVEL_PAUSE).await;
-    }
-    let has = caller.level();
-    let why =
-        format!("{what} needs feature level {needs}, but the cluster has {has}; start or upgrade all nodes");
-    if has < needs { Err(ClientError::Refused(Refusal::Invalid { why })) } else { Ok(()) }
 }
 
 /// Runs commands on the shard of a key, and returns their replies. An error reply is a conflict.
@@ -86,22 +52,19 @@ pub(crate) async fn execute(
 }
 
 /// Runs a transaction, and returns its replies; `None` if a condition or a watch has failed. Only conditions and keys of
-/// several shards need the directive, so other transactions also work in older clusters.
+/// several shards need the directive.
 ///
 /// # Errors
-/// [`ClientError`]. A cluster without the directive refuses keys of several shards with a conflict.
+/// [`ClientError`]
 pub async fn transact(
     caller: &impl Caller,
     transaction: Transaction,
 ) -> Result<Option<Vec<Value>>, ClientError> {
-    if transaction.has_conditions() {
-        require_level(caller, level::TRANSACTIONS, "a condition").await?;
-    } else if caller.level() < level::TRANSACTIONS || !transaction.spans_shards(|| caller.first_slots()) {
+    if !transaction.has_conditions() && !transaction.spans_shards(|| caller.first_slots()) {
         match execute_op(caller, transaction.plain()).await {
-            // The caller may not know all keys, and its map may be from before a split or an upgrade.
-            Err(ClientError::Refused(Refusal::Conflict { why }))
-                if why.starts_with(keys::SEVERAL_SHARDS)
-                    && require_level(caller, level::TRANSACTIONS, "").await.is_ok() => {}
+            // The caller may not know all keys, and its map may be from before a split.
+            Err(ClientError::Refused(Refusal::Conflict { why })) if why.starts_with(keys::SEVERAL_SHARDS) => {
+            }
             done => return done,
         }
     }
@@ -153,15 +116,8 @@ impl<C: Caller> Lister<C> {
     pub async fn step(&mut self) -> Result<bool, ClientError> {
         let Lister { caller, database, consistency, listing } = self;
         let Some(list) = listing.request() else { return Ok(false) };
-        if list.is_sorted {
-            check_level(caller, "a sorted listing").await?;
-        }
-        listing.on_page(if caller.level() < level::WATCH {
-            earlier::page(caller, *database, &list, *consistency).await?
-        } else {
-            let answer = caller.send(database.namespace, list.op(*database, *consistency)).await?;
-            Page::decode(answer).ok_or(ClientError::UnexpectedAnswer)?
-        });
+        let answer = caller.send(database.namespace, list.op(*database, *consistency)).await?;
+        listing.on_page(Page::decode(answer).ok_or(ClientError::UnexpectedAnswer)?);
         Ok(true)
     }
 
@@ -175,7 +131,7 @@ impl<C: Caller> Lister<C> {
     }
 }
 
-/// Fails if the user may not delete all keys of a range. Below [`level::CHECKED_DELETION`], only the deletions are checked.
+/// Fails if the user may not delete all keys of a range.
 ///
 /// # Errors
 /// [`ClientError`]
@@ -184,11 +140,9 @@ pub async fn check_deletion(
     database: Database,
     range: Range,
 ) -> Result<(), ClientError> {
-    if caller.level() >= level::CHECKED_DELETION {
-        let slot = range.slots().first;
-        let list = List { slots: (slot, slot).into(), limit: 1, is_for_deletion: true, ..List::of(range) };
-        caller.send(database.namespace, list.op(database, ReadConsistency::Linearizable)).await?;
-    }
+    let slot = range.slots().first;
+    let list = List { slots: (slot, slot).into(), limit: 1, is_for_deletion: true, ..List::of(range) };
+    caller.send(database.namespace, list.op(database, ReadConsistency::Linearizable)).await?;
     Ok(())
 }
 
@@ -251,7 +205,6 @@ impl<C: Caller> Watcher<C> {
         filter: Filter,
         start: &Start,
     ) -> Result<Self, ClientError> {
-        check_level(&caller, "a watch").await?;
         let (timeline, identity) =
             (caller.timeline(), caller.identity().ok_or(ClientError::UnexpectedAnswer)?);
         let watch = Watch::new(database, filter, start, &identity, &caller.first_slots())?;

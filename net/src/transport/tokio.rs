@@ -142,15 +142,6 @@ impl Caller for Client {
         Box::pin(async move { client.call_in(namespace, Target::Key, op).await })
     }
 
-    async fn pause(&self, time: std::time::Duration) {
-        // The caller may be outside of a runtime. If ours has ended, the next request says so.
-        let _ = self.driver.runtime.spawn(async move { ::tokio::time::sleep(time).await }).await;
-    }
-
-    fn level(&self) -> feature_level::Level {
-        self.driver.with(|state| state.core.cluster_map().map(|map| map.level).unwrap_or_default())
-    }
-
     fn first_slots(&self) -> Vec<u16> {
         self.driver.with(|state| state.core.cluster_map().map(crate::keys::first_slots).unwrap_or_default())
     }

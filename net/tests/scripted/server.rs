@@ -255,7 +255,7 @@ impl Server {
                 Ok(Answer::Cluster(Box::new(account)))
             }
             Op::Execute { program, consistency: Access::Write(_) } => {
-                let replies = Some(program.commands[0].args.concat().into());
+                let replies = Some(program.commands.last().expect("a command").args.concat().into());
                 Ok(Answer::Executed { index: 1, replies, freshness: None })
             }
             Op::Execute { .. } => Ok(Answer::Executed { index: 1, replies: None, freshness: None }),

@@ -1,5 +1,6 @@
 //! `[cluster]` and `[[cluster.nodes]]`: the nodes of the cluster, with their addresses, and its shards.
 
+use net::version::FLOOR;
 use serde::Deserialize;
 
 use super::sections::one;
@@ -69,6 +70,13 @@ impl Cluster {
             (1..=4096).contains(&self.shards),
             "cluster.shards",
             format!("{} shards; give 1 to 4096", self.shards),
+        )?;
+        require(
+            self.level_max.is_none_or(|max| max >= FLOOR.0),
+            "cluster.level_max",
+            format!(
+                "this version needs at least {FLOOR}; set that or remove the key, and see docs/upgrades.md"
+            ),
         )?;
         require(!self.nodes.is_empty(), "cluster.nodes", "list every node in a [[cluster.nodes]] table")?;
         let nodes = self.nodes.len();

@@ -12,7 +12,6 @@ use super::pace::Backlogs;
 use super::replica::LargeValues;
 use super::shards::Shards;
 use super::{Applied, ApplyBatch, Core, CoreConfig, Effect, Engine, Event, Stages, levels};
-use crate::cluster::level;
 
 /// The state of the apply lane.
 #[derive(Debug, Default)]
@@ -134,10 +133,9 @@ impl Core {
     pub(super) fn feed_lane(&mut self) {
         // An idle core must not check a thousand replicas in every turn.
         while self.lane.queued_bytes > 0 && self.lane.has_room(self.now) {
-            let large = match self.cluster.map.level >= level::VALUE_FILES {
-                false => LargeValues::InEngine,
-                true if self.log.is_confined || self.disks.has_no_room(&self.log) => LargeValues::Copied,
-                true => LargeValues::InLog,
+            let large = match self.log.is_confined || self.disks.has_no_room(&self.log) {
+                true => LargeValues::Copied,
+                false => LargeValues::InLog,
             };
             let may_gather = self.shutdown.is_none() && self.lane.may_gather(&self.shards, &self.config);
             let mut batches = self.lane.collect_batches(

@@ -20,7 +20,6 @@ use super::log::Log;
 use super::replica::{Fetch, ReplicaId, WaitingPut};
 use super::scripts::bytes_of;
 use super::{Core, CoreConfig, Event, Origin, Shards};
-use crate::cluster::level;
 use crate::machine::command::KeyPlace;
 use crate::scripting::has_scripts;
 use crate::width::{u64_of, usize_of};
@@ -336,8 +335,7 @@ fn bundle_bytes_max(log: &Log, config: &CoreConfig) -> u64 {
 impl Checks<'_> {
     /// True if the request is a put that may wait for others.
     pub(super) fn may_bundle(&self, request: &Request) -> bool {
-        self.map.level >= level::BUNDLES
-            && matches!(&request.op, Op::Write { mutations, .. } if WaitingPut::fits(mutations))
+        matches!(&request.op, Op::Write { mutations, .. } if WaitingPut::fits(mutations))
             && self.shards.get(request.shard).is_some_and(|replica| replica.raft.is_leader())
     }
 }

@@ -17,7 +17,6 @@ use super::shard_reports::ShardReports;
 use super::status::Siblings;
 use super::suspicion::Suspicion;
 use crate::cluster::routes::Link;
-use crate::machine::command::compress;
 
 /// The cluster as one core knows it.
 pub(super) struct ClusterState {
@@ -55,9 +54,8 @@ impl ClusterState {
     /// Returns the time and the map epoch of a turn.
     #[inline]
     pub fn clock(&self, config: &CoreConfig, now: Nanos) -> Clock {
-        let (epoch, level) = (self.map.epoch, self.map.level);
-        let compresses = config.compresses && compress::is_allowed(level);
-        Clock { now, wall_ms: self.clocks.wall_ms(), epoch, level, compresses }
+        let (epoch, level) = (self.map.epoch, self.map.level_in_use());
+        Clock { now, wall_ms: self.clocks.wall_ms(), epoch, level, compresses: config.compresses }
     }
 
     #[cfg(feature = "sim")]

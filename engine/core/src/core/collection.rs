@@ -7,7 +7,6 @@ use raft::Nanos;
 use super::Effect;
 use super::replica::Clock;
 use super::shards::Shards;
-use crate::cluster::level;
 
 /// Time between the starts of two walks of a shard, and that time while a disk is nearly full.
 const WALK_PAUSE: Nanos = Nanos::from_millis(60_000);
@@ -29,9 +28,6 @@ impl Collection {
         is_some_disk_full: bool,
         effects: &mut Vec<Effect>,
     ) {
-        if clock.level < level::REDIS_TYPES {
-            return;
-        }
         let pause = if is_some_disk_full { WALK_PAUSE_WHEN_FULL } else { WALK_PAUSE };
         let (first, mut steps) = (self.next_walked, 0);
         for shard in (first..shards.numbers().end).chain(0..first).filter(|shard| *shard != META_SHARD) {
@@ -42,7 +38,7 @@ impl Collection {
                 (steps, self.next_walked) = (steps + 1, shard + 1);
                 effects.push(Effect::Read(task));
             }
-            if replica.garbage.propose_collection(&mut replica.raft, clock) {
+            if replica.garbage.propose_collection(&mut replica.raft) {
                 shards.note_activity(shard, clock.now);
             }
         }

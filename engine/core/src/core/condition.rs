@@ -22,7 +22,7 @@ use super::log::Log;
 use super::replica::Replica;
 use super::replica::healing::Fitness;
 use super::{Cause, Core, Pressure};
-use crate::cluster::{level, replica_id};
+use crate::cluster::replica_id;
 use crate::machine::directive;
 use crate::machine::redis::table;
 
@@ -30,17 +30,11 @@ use crate::machine::redis::table;
 pub(crate) const DISK_FULL: &str = "the disks of the shard's replicas are nearly full; delete keys, free disk space on the \
      nodes, or add nodes (reads and deletes still work)";
 
-/// Ticks between two checks for damaged data: a second by default.
-const DAMAGE_TICKS: u32 = 10;
-
 /// State of a core's disks.
 #[derive(Default)]
 pub(super) struct Disks {
     /// True if the file systems of this node are nearly full.
     pub are_full: bool,
-    /// True if a state machine of this core has found damage in its data, and the feature level allows no repair. The node
-    /// should not lead then: it cannot read all keys, or send snapshots.
-    are_damaged: bool,
     /// True if those of any node were nearly full at the last check.
     pub some_are_full: bool,
     /// True if that is so, or a leader of this core is halted.
@@ -67,7 +61,7 @@ pub(super) use conditions;
 impl Core {
     /// Returns the condition that this core reports.
     pub(super) fn condition(&self) -> Condition {
-        let log_is_slow = self.disks.has_fault(&self.log)
+        let log_is_slow = self.log.is_slow
             || self.log.is_full()
             || self.backlogs.is_behind(self.now)
             || self.throttle.compaction > Pressure::NONE
@@ -77,10 +71,6 @@ impl Core {
     }
 
     pub(super) fn tick_condition(&mut self) {
-        if self.cluster.clocks.every(DAMAGE_TICKS) {
-            self.disks.are_damaged = self.cluster.map.level < level::REDIS_LIMITS
-                && self.shards.hosted().any(|replica| replica.engine.is_damaged());
-        }
         let condition = self.condition();
         self.disks.some_are_full = condition.disk_is_full || self.cluster.peers.is_some_disk_full(self.now);
         self.disks.refuse_some = self.disks.some_are_full || self.healer.has_halted_leader;
@@ -133,11 +123,6 @@ impl Core {
 }
 
 impl Disks {
-    /// True if this core's log is slow, or its data is damaged.
-    pub(super) fn has_fault(&self, log: &Log) -> bool {
-        log.is_slow || self.are_damaged
-    }
-
     /// True if this node has no room for more data.
     pub(super) fn has_no_room(&self, log: &Log) -> bool {
         self.are_full || log.is_full()

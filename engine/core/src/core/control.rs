@@ -21,7 +21,7 @@ use super::users::revocations::Revocations;
 use super::{Busy, Core, Effect, Origin, healing};
 use crate::access::users;
 use crate::cluster::controller::{self, Controller, View};
-use crate::cluster::level::GROWING_REPLICAS;
+use crate::cluster::level::{FLOOR, GROWING_REPLICAS};
 use crate::cluster::settings::{self, REMOVE_AFTER};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, sound};
 use crate::cluster::{removed, replicas};
@@ -126,9 +126,8 @@ impl Control {
             return self.reset(facts, shards, effects);
         }
         effects.extend(self.settle_change(facts, shards));
-        // A new cluster begins at level 0, and its first writes should have all features.
-        let is_new = facts.map.level.is_lowest() && facts.next_level(None).is_some();
-        let due = self.due || is_new || clocks.every(LOOK_TICKS);
+        let due =
+            self.due || facts.map.level < FLOOR || is_unpublished(facts.map) || clocks.every(LOOK_TICKS);
         if !due || self.under_way.is_some() || is_stopping {
             return;
         }
@@ -136,6 +135,7 @@ impl Control {
         let what = match &self.topology {
             // The first leader founds the cluster with the map from its configuration.
             None => Some(ChangeKind::Found(Box::new(facts.map.clone()))),
+            Some(topology) if is_unpublished(topology.map()) => Some(ChangeKind::Place(Vec::new())),
             Some(topology) => facts
                 .next_level(Some(topology))
                 .or_else(|| removed::record_earlier(topology))
@@ -373,6 +373,12 @@ impl Control {
             Controller::default().progress(&View { map: &map, ..self.view(facts, &silent) });
         ClusterAccount { epoch: map.epoch, moving, waiting, map: Some(map), ..ClusterAccount::default() }
     }
+}
+
+/// True for a first map that no rise of the level will follow. Nodes save and exchange maps only from the second epoch on, and one
+/// that replaces a lost disk could not derive the level from its configuration. So an empty change follows the founding.
+fn is_unpublished(map: &ClusterMap) -> bool {
+    map.epoch == 1 && map.level > FLOOR
 }
 
 pub(super) fn conflict<T>(why: String) -> Result<T, Refusal> {

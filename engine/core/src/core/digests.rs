@@ -13,7 +13,7 @@ use super::facts::Facts;
 use super::peers::Peers;
 use super::replica::{Digest, Replica};
 use super::shards::Shards;
-use crate::cluster::{level, replica_id};
+use crate::cluster::replica_id;
 use crate::machine::directive;
 use crate::machine::names::{BATCH, MULTI};
 use crate::width::u64_of;
@@ -78,7 +78,7 @@ impl Comparison {
     /// Compares the digests that have arrived, and proposes the next part of the next shard.
     pub fn tick(&mut self, facts: Facts<'_>, clocks: &Clocks, shards: &mut Shards, counters: &mut Counters) {
         let interval = facts.config.tuning.compare_interval;
-        if facts.map.level < level::DIGESTS || interval == Nanos::ZERO || !clocks.every(ROUND_TICKS) {
+        if interval == Nanos::ZERO || !clocks.every(ROUND_TICKS) {
             return;
         }
         // The meta shard has no keys.

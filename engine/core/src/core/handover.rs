@@ -85,7 +85,7 @@ impl Core {
         // A backlog covers only the apply lane, not the entries that wait in the log.
         let leads_late = self.lack.is_lacking
             && self.shards.hosted().any(|it| it.leads_late(self.config.inflight_bytes_max));
-        let has_bad_disk = is_slow || self.disks.has_fault(&self.log) || self.disks.full_ticks > FULL_TICKS;
+        let has_bad_disk = is_slow || self.log.is_slow || self.disks.full_ticks > FULL_TICKS;
         let (conditions, local) = (conditions!(self), &mut local!(self));
         if has_bad_disk {
             conditions.hand_over_all(Reason::Disk, local, |_| true);

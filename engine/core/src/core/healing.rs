@@ -33,7 +33,7 @@ use super::replica::healing::{Done, Fitness, Job, Stage};
 use super::replica::{Clock, Outputs, Replica};
 use super::shards::Shards;
 use super::{Core, Effect, Engine, ReplicaId, Scrub, SnapshotOffer, Transfer, split, usize_of};
-use crate::cluster::{level, replica_id};
+use crate::cluster::replica_id;
 
 /// Ticks between two checks of all replicas for damage, and between two messages to a disputed member.
 const CHECK_TICKS: u32 = 4;
@@ -153,22 +153,13 @@ impl Healer {
 
     fn tick(&mut self, checks: bool, shards: &mut Shards, parts: &mut Parts<'_>) {
         if checks {
-            let is_allowed = parts.facts.map.level >= level::REDIS_LIMITS;
             for replica in shards.hosted_mut() {
-                replica.repair.healing.can_fetch = is_allowed && replica.members.has_others();
+                replica.repair.healing.can_fetch = replica.members.has_others();
                 replica.repair.healing.forget_old_reports(parts.facts.now);
                 let is_damaged = replica.engine.is_damaged();
                 if is_damaged || replica.repair.copies.is_disputed {
                     replica.repair.healing.stage.notice();
                 }
-                let needs_restart = is_damaged && !is_allowed && replica.members.has_others();
-                if needs_restart && !replica.repair.healing.needs_restart {
-                    tracing::warn!(
-                        shard = replica.id.shard,
-                        "damaged data is not repaired below feature level 7; restart the node, which replaces the replica"
-                    );
-                }
-                replica.repair.healing.needs_restart = needs_restart;
             }
             self.active = shards.matching(|replica| replica.repair.healing.stage.is_active());
         }
@@ -198,7 +189,7 @@ impl Healer {
                 (0, now.saturating_add(PAUSE));
         }
         report(replica, source, parts);
-        if parts.facts.map.level >= level::INTACT_COPIES && !Mutation::AwaitLostValue.is_active() {
+        if !Mutation::AwaitLostValue.is_active() {
             replica.continue_loss(parts.clock, parts.outputs);
         }
         let fitness = replica.health().fitness_of(replica.raft.id(), now);
@@ -244,9 +235,7 @@ impl Healer {
                 // The others keep the value that an entry has replaced only until their next flush.
                 let count = if replica.apply.is_halted() { others.len() } else { 1 };
                 let asked = others.iter().cycle().skip(turn % others.len().max(1)).take(count);
-                for other in
-                    asked.filter(|_| parts.facts.map.level >= level::REDIS_LIMITS).collect::<Vec<_>>()
-                {
+                for other in asked.collect::<Vec<_>>() {
                     parts.send(replica, replica_id::node_of(other.0), Body::Wanted(values.clone()));
                 }
             }
@@ -404,9 +393,7 @@ fn continue_gaps(replica: &mut Replica, parts: &mut Parts<'_>) {
     let (id, now) = (replica.id, parts.facts.now);
     let mut read = |fetch, plan| parts.effects.push(Effect::ReadWal { replica: id, fetch, plan });
     for request in replica.continue_gaps(now, &mut read) {
-        if parts.facts.map.level >= level::INTACT_COPIES {
-            parts.send_to_others(replica, &request);
-        }
+        parts.send_to_others(replica, &request);
     }
 }
 
@@ -519,7 +506,6 @@ fn report(replica: &mut Replica, source: Option<NodeId>, parts: &mut Parts<'_>) 
     parts.send_to_others(replica, &Body::Unfit(unfit));
     if let Some((leader, request)) =
         replica.raft.leader().zip(replica.repair.ask_for_room(&replica.raft, &replica.apply))
-        && parts.facts.map.level >= level::INTACT_COPIES
     {
         parts.send(replica, replica_id::node_of(leader.0), request);
     }

@@ -10,7 +10,7 @@ use raft::mutation::Mutation;
 
 use super::facts::Facts;
 use super::replica::Replica;
-use crate::cluster::level::{GROWING_REPLICAS, Level};
+use crate::cluster::level::{FLOOR, GROWING_REPLICAS, Level};
 use crate::cluster::replicas;
 use crate::cluster::topology::{ChangeKind, Topology};
 
@@ -36,8 +36,14 @@ impl Facts<'_> {
             true => levels.values().max(),
             false => levels.values().min(),
         };
-        let level = lowest.copied().filter(|level| knows_all && *level > self.map.level)?;
-        let begins_growth = self.map.level < GROWING_REPLICAS && level >= GROWING_REPLICAS;
+        // No node below the floor is admitted, so an absent one cannot keep the map there.
+        let level = lowest.copied().filter(|_| knows_all).unwrap_or(FLOOR).max(FLOOR);
+        // The first map of this node may differ from that in the log.
+        let present = topology.map_or(self.map.level, |topology| topology.map().level);
+        if level <= present {
+            return None;
+        }
+        let begins_growth = present < GROWING_REPLICAS && level >= GROWING_REPLICAS;
         let chosen = |topology| replicas::chosen_earlier(topology, self.config.tuning.replicas);
         Some(ChangeKind::RaiseLevel { level, replicas: topology.filter(|_| begins_growth).and_then(chosen) })
     }

@@ -22,8 +22,7 @@ impl Core {
         if !self.cluster.clocks.every(ROUND_TICKS) {
             return;
         }
-        let is_troubled = self.disks.has_fault(&self.log) || self.disks.has_no_room(&self.log);
-        // Nodes of earlier releases do not answer. Then this leader, or its successor, must be the intact member.
+        let is_troubled = self.log.is_slow || self.disks.has_no_room(&self.log);
         let verifies = !Mutation::RemoveUnverified.is_active();
         if verifies {
             self.heal(|_, shards, parts| healing::ask_for_intact(shards, parts));

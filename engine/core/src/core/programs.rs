@@ -13,7 +13,7 @@ use super::condition::adds_data;
 use super::polls::is_long_poll;
 use super::replica::{Change, Query, Scan};
 use super::{Core, CoreConfig, Origin};
-use crate::cluster::level::{self, Level};
+use crate::cluster::level::Level;
 use crate::convert::SEVERAL_SHARDS;
 use crate::host::command_memory;
 use crate::machine::command::request_bytes;
@@ -132,7 +132,8 @@ impl Checks<'_> {
     /// Returns the limits that this leader writes into the entry of a program.
     pub(super) fn stamped_limits(&self) -> u32 {
         let value_bytes_max = u32::try_from(self.config.value_bytes_max).unwrap_or(u32::MAX);
-        StampedLimits { value_bytes_max, memory_bytes_max: command_memory::limit() }.encode(self.map.level)
+        StampedLimits { value_bytes_max, memory_bytes_max: command_memory::limit() }
+            .encode(self.map.level_in_use())
     }
 
     /// Checks that every key of a program is in the shard, that all its commands match the requested access,
@@ -141,11 +142,8 @@ impl Checks<'_> {
         let (directives, commands) = directive::split(program);
         self.check_directives(program, directives)?;
         let is_trial = polls::is_trial(program);
-        if is_trial {
-            self.check_level(level::TRIALS, "RINGKV.TRY")?;
-            if may_write {
-                return Err(invalid("only a read may have the directive RINGKV.TRY".to_owned()));
-            }
+        if is_trial && may_write {
+            return Err(invalid("only a read may have the directive RINGKV.TRY".to_owned()));
         }
         self.check_program_size(request_bytes(program))?;
         let space = Space::of(program);
@@ -210,7 +208,6 @@ impl Checks<'_> {
         for (position, ProgramCommand { args, .. }) in directives.iter().enumerate() {
             let name = &args[0][..];
             let text = || String::from_utf8_lossy(name);
-            self.check_level(level::REDIS_TYPES, &text())?;
             let is_space = |name: &[u8]| Space::named(name).is_some();
             let is_same = |other: &ProgramCommand| {
                 other.args[0] == name || (is_space(name) && is_space(&other.args[0]))
@@ -220,16 +217,11 @@ impl Checks<'_> {
                 directive::SCRIPTED | directive::COMPUTED => {
                     return Err(invalid(format!("only a shard's leader may add {}", text())));
                 }
-                directive::EARLY => {
-                    self.check_level(level::REDIS_LIMITS, &text())?;
-                    args.len() <= 2
-                }
+                directive::EARLY => args.len() <= 2,
                 directive::REPLAY => {
-                    self.check_level(level::REPLAYS, &text())?;
                     Replay::decode(0, args).is_some() && Space::of(program) != Space::Library
                 }
                 directive::STEP => {
-                    self.check_level(level::TRANSACTIONS, &text())?;
                     let is_plain = |it: &ProgramCommand| it.args[0] == directive::ONE_SHARD;
                     position == 1
                         && program.stamp().is_some()
@@ -258,10 +250,7 @@ impl Checks<'_> {
     ) -> Result<&'static CommandSpec, Refusal> {
         let spec = spec_of(&command.args)?;
         check_namespace(space, command.namespace)?;
-        // The state machine refuses the commands of lower levels by itself.
-        if spec.level >= level::REDIS_TYPES {
-            self.check_level(spec.level, &spec.name)?;
-        }
+        self.check_level(spec.level, &spec.name)?;
         let writes =
             spec.flags.contains(CommandFlags::WRITE) || spec.program.contains(ProgramRules::PUBLISHES);
         if writes && !may_write {
@@ -288,12 +277,12 @@ impl Checks<'_> {
         if !is_allowed {
             return Err(invalid(format!("'{}' has no keys", spec.name)));
         }
-        self.check_level(level::REDIS_TYPES, &spec.name)
+        Ok(())
     }
 
     /// Refuses what needs a higher feature level. The client may have a newer map than this node, so it may try again.
     fn check_level(&self, needed: Level, what: &str) -> Result<(), Refusal> {
-        let level = self.map.level;
+        let level = self.map.level_in_use();
         if level < needed {
             let why = format!(
                 "'{what}' needs feature level {needed}, but the cluster has {level}; start or upgrade all nodes"

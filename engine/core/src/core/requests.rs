@@ -48,7 +48,7 @@ impl Core {
         }
         self.comparison.note_request(&request.op);
         if let Some((at, limit)) = page {
-            return self.views.read(origin, &request, at, limit, self.cluster.map.level, &mut local!(self));
+            return self.views.read(origin, &request, at, limit, &mut local!(self));
         }
         if self.lock_waits.concerns(&request, &self.shards) {
             return self.await_locks(origin, request);

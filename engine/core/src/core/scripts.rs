@@ -48,7 +48,6 @@ use super::replica::{Clock, Replica};
 use super::shards::Shards;
 use super::throttle::wait_max;
 use super::{Busy, Core, CoreConfig, Effect, Origin};
-use crate::cluster::level;
 use crate::convert::SEVERAL_SHARDS;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::{NAMESPACES, table};
@@ -382,10 +381,6 @@ fn check_stamp(program: &Program) -> Result<(), Refusal> {
 fn check_leader(replica: &Replica, program: &Program, clock: Clock) -> Result<(), Refusal> {
     if !replica.raft.is_leader() {
         return Err(replica.not_leader(clock.epoch));
-    }
-    if clock.level < level::REDIS_TYPES {
-        let why = format!("scripts need feature level {}; start or upgrade all nodes", level::REDIS_TYPES);
-        return Err(Refusal::Unavailable { why });
     }
     check_session(program.stamp().as_ref())?;
     // If only its entry were refused, the script would run a second time.

@@ -11,7 +11,6 @@ use raft::mutation::Mutation;
 use super::Core;
 use super::programs::{LIGHT_ARGS_MAX, is_light};
 use super::replica::ShortRead;
-use crate::cluster::level;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::width::usize_of;
 
@@ -38,9 +37,7 @@ impl Core {
         read: &ShortRead<'_>,
     ) -> Option<(Value, usize)> {
         let ShortRead { space, namespace, spec, args } = *read;
-        if self.cluster.map.level < spec.level.max(level::REDIS_TYPES)
-            || !self.leads_between_turns(time, shard)
-        {
+        if self.cluster.map.level_in_use() < spec.level || !self.leads_between_turns(time, shard) {
             return None;
         }
         for key in table::keys(spec, args).ok()?.filter(|_| !Mutation::ShortReadIgnoresSplit.is_active()) {

@@ -85,7 +85,7 @@ pub(super) fn tick(facts: Facts<'_>, clocks: &Clocks, shards: &mut Shards) {
             continue;
         }
         shards.wake(shard, now);
-        let is_verified = shards.replica(shard).health().may_spread(map.level, now);
+        let is_verified = shards.replica(shard).health().may_spread(now);
         // The child would copy a prepared part.
         let replica = shards.replica_mut(shard);
         if is_verified && replica.locks.drain(now) && replica.propose_split(split.at, split.into) {

@@ -230,13 +230,11 @@ impl Startup {
             return None;
         }
         let levels = facts.levels();
-        // The founders of a new cluster may not all be connected yet.
-        let is_new = facts.map.level.is_lowest() && levels.values().all(|level| !level.is_lowest());
         let is_unknown_to = |node: &u64| {
             let raised = self.raised_epoch;
             *node != facts.config.node && raised.is_some_and(|epoch| map_sync.epoch_of(*node) < epoch)
         };
-        if !is_new && facts.next_level(None).is_none() && !levels.keys().any(is_unknown_to) {
+        if facts.next_level(None).is_none() && !levels.keys().any(is_unknown_to) {
             return None;
         }
         let since = *self.level_awaited_since.get_or_insert(facts.now);

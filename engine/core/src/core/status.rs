@@ -333,7 +333,7 @@ impl Core {
             epoch: self.cluster.map.epoch,
             version: env!("CARGO_PKG_VERSION"),
             commit: crate::host::commit(),
-            level: self.cluster.map.level,
+            level: self.cluster.map.level_in_use(),
             level_supported: self.config.level,
             has_overview: true,
             backlog: all.values().fold(Backlog::default(), |all, it| all.join(&it.backlog)),

@@ -269,7 +269,7 @@ fn a_leader_whose_peer_promises_no_votes_reads_by_quorum_alone() {
             node,
             vote_hold,
             store: 0,
-            level: Level(0),
+            level: Level(8),
         });
         cluster.settle();
     };

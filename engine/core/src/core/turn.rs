@@ -87,7 +87,7 @@ impl Core {
             self.lane.queued_bytes > self.config.inflight_bytes_max,
             &mut self.late_effects,
         );
-        conditions!(self).balance(self.disks.has_fault(&self.log), &self.sending, &mut local!(self));
+        conditions!(self).balance(self.log.is_slow, &self.sending, &mut local!(self));
         self.tick_handover();
         self.tick_condition();
         self.tick_healing();

@@ -29,7 +29,6 @@ pub use super::replica::{OfflineView, opening_at_cut};
 use super::local::Local;
 use super::replica::{Clock, PageStart, ShardView};
 use super::{Busy, Effect, Origin};
-use crate::cluster::level::{self, Level};
 
 /// Number of views for which a core always has room. Further ones must stay within the next two limits.
 const VIEWS_MIN: usize = 2;
@@ -107,7 +106,6 @@ impl Views {
         request: &Request,
         mut at: PageStart,
         limit: u32,
-        level: Level,
         local: &mut Local<'_>,
     ) {
         let Position { node, view: id, .. } = *at.position();
@@ -120,10 +118,7 @@ impl Views {
         *used = local.now;
         // Permissions were checked for the namespace of the request.
         at.position_mut().namespace = request.namespace;
-        // The nodes of a restored cluster must know stand-ins.
-        let may_pass = !matches!(at, PageStart::Rows(_)) || level >= level::INTACT_COPIES;
-        let beyond =
-            local.shards.current(view.replica).filter(|_| may_pass).map(|it| it.health().beyond_repair());
+        let beyond = local.shards.current(view.replica).map(|it| it.health().beyond_repair());
         let task = view.page(origin, request.id, at, limit, beyond.unwrap_or_default());
         if limit == 0 {
             // The task has the last reference, so the reader thread frees the memory.

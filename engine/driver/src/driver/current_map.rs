@@ -94,7 +94,7 @@ impl CurrentMap {
 
     /// Returns the feature level of the cluster.
     pub fn level(&self) -> Level {
-        self.0.borrow().map.level
+        self.0.borrow().map.level_in_use()
     }
 
     /// Returns a node of the cluster.

@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 
 use super::presence::roll_call::{self, Reception};
 use super::{Progress, executor};
+use crate::cluster::level::{Level, supported};
 use crate::config::Config;
 use crate::convert;
-use crate::data_dir::founding::{Decision, decide};
+use crate::data_dir::founding::{Decision, decide, first_level};
 use crate::data_dir::identity::DirStatus;
 use crate::data_dir::permission;
 use crate::data_dir::standing::Card;
@@ -29,8 +30,8 @@ const LOG_PAUSE: Duration = Duration::from_secs(3);
 
 /// The end of the wait.
 pub enum Outcome {
-    /// The nodes of the configuration have decided; never [`Decision::Wait`].
-    Decided(Decision),
+    /// The nodes of the configuration have decided; never [`Decision::Wait`]. A founder begins at this level.
+    Decided(Decision, Level),
     /// A cluster whose other members have these binary addresses expects this node.
     Claimed(Vec<String>),
 }
@@ -40,6 +41,8 @@ struct Inquiry {
     config: Arc<Config>,
     dir_status: DirStatus,
     answers: RefCell<BTreeMap<u64, DirStatus>>,
+    /// See [`first_level`].
+    offers: RefCell<BTreeMap<u64, Level>>,
     /// The reason why a node has not answered.
     silence: RefCell<BTreeMap<u64, String>>,
 }
@@ -52,8 +55,8 @@ pub fn run(
     progress: Progress,
 ) -> io::Result<Outcome> {
     executor::run_client(move || async move {
-        let inquiry =
-            Rc::new(Inquiry { config, dir_status, answers: RefCell::default(), silence: RefCell::default() });
+        let (answers, offers, silence) = Default::default();
+        let inquiry = Rc::new(Inquiry { config, dir_status, answers, offers, silence });
         inquiry.work(peer, progress).await
     })
 }
@@ -76,7 +79,16 @@ impl Inquiry {
             let may_found = endpoints.is_empty() && listen.is_some_and(|listen| begun.elapsed() >= listen);
             let missing = match decide(node, store, &others, &answers, may_found) {
                 Decision::Wait { missing } => missing,
-                decision => return Outcome::Decided(decision),
+                decision => {
+                    let mut offers = self.offers.take();
+                    offers.extend(
+                        reception.claims().iter().map(|(_, card)| (card.node, card.history.first_level)),
+                    );
+                    return Outcome::Decided(
+                        decision,
+                        first_level(supported(&self.config), offers.into_values()),
+                    );
+                }
             };
             // The answer of a listed node is enough even while the cluster has no leader, so each gets its turn first.
             if !endpoints.is_empty() && missing.iter().all(|node| self.silence.borrow().contains_key(node)) {
@@ -143,9 +155,13 @@ impl Inquiry {
                     self.answers.borrow_mut().remove(&node);
                     self.silence.borrow_mut().insert(node, why.to_owned());
                 }
-                Ok((store, _)) => {
+                Ok((reply, card)) => {
+                    let first = card.unwrap_or_default().history.first_level;
+                    self.offers
+                        .borrow_mut()
+                        .insert(node, if reply.store.settled { first } else { reply.level });
                     self.silence.borrow_mut().remove(&node);
-                    self.answers.borrow_mut().insert(node, convert::dir_status(store));
+                    self.answers.borrow_mut().insert(node, convert::dir_status(reply.store));
                 }
                 Err(why) => {
                     self.silence.borrow_mut().insert(node, why.to_string());

@@ -448,7 +448,7 @@ impl Gateway {
                 State::Here(calls.open_slot())
             }
             ReadStart::NeedsTurn if self.answers(shard, &op) => {
-                let stamp = calls.sessions.borrow_mut().stamp(shard, &mut op, self.level());
+                let stamp = calls.sessions.borrow_mut().stamp(shard, &mut op);
                 let timeout = Nanos::from_millis(self.config().limits.request_timeout_ms);
                 call.stamped =
                     stamp.map(|stamp| (stamp, time.read(&self.driver.clock).0.saturating_add(timeout)));

@@ -17,6 +17,7 @@ use thiserror::Error;
 use super::authenticate::{Proof, unauthenticated};
 use super::clients::report;
 use super::executor::within;
+use super::listeners::unsupported;
 use crate::cluster::level;
 use crate::cluster::timeline::{self, Timeline};
 use crate::config::Config;
@@ -139,6 +140,9 @@ pub(super) async fn greet(
                     hello.wants_core, reply.node, reply.core
                 );
                 return Err(HandshakeError::Failed(why));
+            }
+            if reply.level < level::FLOOR {
+                return Err(HandshakeError::Refused(unsupported(node, reply.level, level::FLOOR)));
             }
             if hello.purpose != Purpose::Identity
                 && let Some(why) = conflict((hello.node, &hello.store), (node, &reply.store))

@@ -100,6 +100,17 @@ pub fn running(config: Arc<Config>, own: NodeInfo, map: &ClusterMap) -> io::Resu
     })
 }
 
+/// Returns why a running node of `map` cannot work with the version of this one, if there is such a node.
+pub fn incompatible(config: Arc<Config>, own: NodeInfo, map: &ClusterMap) -> io::Result<Option<String>> {
+    let (applicant, map) = (Applicant { config, own, held: None, endpoints: Vec::new() }, map.clone());
+    executor::run_client(move || async move {
+        applicant.ask_all(&map).await.into_iter().find_map(|(_, answer)| match answer {
+            Err(HandshakeError::Refused(it)) if it.code == ErrorCode::UnsupportedVersion => Some(it.message),
+            _ => None,
+        })
+    })
+}
+
 /// Returns what an answer says about a node; `None` if the node does not run, or has no data of the cluster.
 fn state_of(node: &NodeInfo, answer: Result<PeerHelloReply, HandshakeError>) -> Option<Running> {
     let why = match answer {

@@ -18,7 +18,7 @@ use net::protocol::{
     is_node_hello,
 };
 use net::transport::{Connection, ConnectionConfig, Detached, Handoff, Listener};
-use net::version::Level;
+use net::version::{FLOOR, Level};
 
 use super::authenticate::{Port, read_hello};
 use super::clients::{greeting, report};
@@ -336,9 +336,15 @@ pub(super) async fn read_peer_hello(
 
 /// Returns the reason for refusing a node that supports a lower feature level than the cluster uses.
 pub(super) fn unsupported(node: u64, supported: Level, used: Level) -> ErrorReport {
+    let remedy = match supported < FLOOR {
+        true => {
+            "a rolling upgrade from there is not possible. Stop all nodes and start them with this version, or first upgrade \
+                 all nodes to release e22ae1d0; remove any cluster.level_max below 8. See docs/upgrades.md"
+        }
+        false => "start a newer version of RingKV there",
+    };
     let why = format!(
-        "node {node} supports feature levels up to {supported}, but the cluster uses level {used}; start a newer version \
-         of RingKV there"
+        "node {node} supports feature levels up to {supported}, but this node uses level {used}; {remedy}"
     );
     report(ErrorCode::UnsupportedVersion, why)
 }

@@ -168,7 +168,7 @@ impl Peers {
                 // Queued messages are still sent: they may contain the map that informs the node of its
                 // removal.
                 link.sender.close();
-            } else if link.greeting.level < map.level {
+            } else if link.greeting.level < map.level_in_use() {
                 // It must not get anything of the new level.
                 link.sender.abort();
             }
@@ -321,7 +321,12 @@ impl Peers {
                 Err(error) => {
                     tracing::debug!(node, core, address, %error, "cannot connect to another node");
                     if let HandshakeError::Refused(report) = &error
-                        && matches!(report.code, ErrorCode::WrongCluster | ErrorCode::Unauthenticated)
+                        && matches!(
+                            report.code,
+                            ErrorCode::WrongCluster
+                                | ErrorCode::Unauthenticated
+                                | ErrorCode::UnsupportedVersion
+                        )
                     {
                         self.refusals.log(report);
                     }
@@ -347,9 +352,7 @@ impl Peers {
         let (reply, run) = &connected.2;
         let (supported, used) = (reply.level, self.map.level());
         if supported < used {
-            let refusal = unsupported(node, supported, used);
-            self.refusals.log(&refusal);
-            return Err(HandshakeError::Refused(refusal));
+            return Err(HandshakeError::Refused(unsupported(node, supported, used)));
         }
         self.admit(node, reply.store.store, run.clone()).await.map_err(HandshakeError::Refused)?;
         Ok(connected)

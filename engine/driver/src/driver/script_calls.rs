@@ -23,7 +23,6 @@ use script::Sha;
 use super::clock::wall_ms;
 use super::executor;
 use super::gateway::{Gateway, GatewayError, Mode};
-use crate::cluster::level;
 use crate::lock;
 use crate::machine::directive::{self, LIBRARY};
 use crate::scripting::library::{self, CHANGES, FLUSHED, FUNCTIONS, LIBRARIES, SCRIPTS};
@@ -220,9 +219,6 @@ impl Gateway {
             let mut end = Instant::now() + timeout + timeout / PROBES;
             while let Some(left) = end.checked_duration_since(Instant::now()) {
                 executor::pause(left.min(timeout / PROBES)).await;
-                if self.level() < level::REDIS_LIMITS {
-                    continue;
-                }
                 let consistency = Access::Read(ReadConsistency::Linearizable);
                 let probe =
                     client.call(Target::Key, Op::Execute { program: request::progress(slot), consistency });

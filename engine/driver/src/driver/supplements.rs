@@ -27,7 +27,6 @@ use net::peer::{PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloRe
 use net::protocol::ErrorCode;
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender};
 use net::types::RequestId;
-use net::version::Level;
 use serde::{Deserialize, Serialize};
 
 use super::clients::report;
@@ -239,7 +238,7 @@ impl Inbox {
     async fn answer(self: Rc<Self>, mut connection: Connection) {
         let cores_of = |_| Some(u32::MAX);
         let hello =
-            listeners::read_peer_hello(&self.config, Level(0), &self.store, cores_of, &mut connection);
+            listeners::read_peer_hello(&self.config, level::FLOOR, &self.store, cores_of, &mut connection);
         let hello = match self.pending.hear(hello).await {
             Some(Ok(Some((hello, ..)))) => hello,
             Some(Err(refusal)) => return listeners::refuse(connection, &refusal).await,

@@ -58,7 +58,7 @@ impl Triage<'_> {
 
     /// An earlier release does not keep a roster up to date. It may even have changed the members and changed them back.
     fn trusts_rosters(self) -> bool {
-        self.map.level >= level::INTACT_COPIES
+        self.map.level >= level::FLOOR
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
         ClusterMap {
             nodes: (1..=nodes).map(|id| NodeInfo { id, ..NodeInfo::default() }).collect(),
             shards: (0..=shards).map(shard).collect(),
-            level: level::INTACT_COPIES,
+            level: level::FLOOR,
             ..ClusterMap::default()
         }
     }
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(on(&map).remedy(HELD, &wal, None), Remedy::Replace);
         assert_eq!(on(&map).remedy(HELD, &wal, Some(roster(5, &[1]))), Remedy::Replace);
         assert_eq!(on(&map).remedy((2, 0), &wal, Some(group())), Remedy::Replace, "it has no log");
-        let earlier = ClusterMap { level: level::REDIS_LIMITS, ..map };
+        let earlier = ClusterMap { level: level::Level(7), ..map };
         assert_eq!(on(&earlier).remedy(HELD, &wal, Some(group())), Remedy::Replace);
     }
 
@@ -152,7 +152,7 @@ mod tests {
         let (map, actual) = (cluster(3, 1), roster(5, &[1, 2]));
         let saved = [roster(4, &[1, 2]), roster(5, &[1, 2]), roster(6, &[1, 2]), roster(4, &[1])];
         assert_eq!(saved.map(|saved| on(&map).is_current(&saved, &actual)), [true, true, false, false]);
-        assert!(!on(&ClusterMap { level: level::REDIS_LIMITS, ..map }).is_current(&actual, &actual));
+        assert!(!on(&ClusterMap { level: level::Level(7), ..map }).is_current(&actual, &actual));
     }
 
     #[test]

@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::identity::{DirStatus, StoreId};
+use crate::cluster::level::{FLOOR, Level};
 use crate::cluster::timeline::Timeline;
 
 /// Next step of an unsettled node.
@@ -82,9 +83,25 @@ pub fn decide(
     Decision::Founder { founders }
 }
 
+/// Returns the feature level of a founder's first map. Each new node offers the highest level that it supports, and each settled
+/// one that of its own first map. So a founder that has not heard all nodes follows one that has.
+///
+/// A founder that supports only the floor may be of an earlier release, whose first map has level 0 whatever the others offer.
+/// All founders then begin with that map. They use the floor nevertheless.
+pub fn first_level(supported: Level, offers: impl IntoIterator<Item = Level>) -> Level {
+    Some(offers.into_iter().fold(supported, Level::min)).filter(|level| *level > FLOOR).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn founders_begin_at_the_level_that_all_offer() {
+        let first = |own, offers: &[u16]| first_level(Level(own), offers.iter().copied().map(Level)).0;
+        assert_eq!([first(9, &[]), first(10, &[9, 10]), first(9, &[10, 10])], [9; 3]);
+        assert_eq!([first(8, &[9, 9]), first(9, &[8, 9]), first(9, &[0])], [0; 3]);
+    }
 
     const MINE: StoreId = StoreId(10);
 

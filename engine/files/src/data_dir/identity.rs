@@ -17,6 +17,7 @@ use thiserror::Error;
 
 mod compare;
 mod fork;
+mod format;
 mod history;
 mod privacy;
 mod scrub;
@@ -26,6 +27,7 @@ pub use fork::{Forked, fork};
 use super::map_file::{self, MapFileError};
 use super::standing::Superseded;
 use super::{contents, log_owner, replica_owner};
+use crate::cluster::level::Level;
 use crate::cluster::timeline::Timeline;
 use crate::config::{Config, EngineKind};
 use crate::host::files;
@@ -35,6 +37,8 @@ use compare::compare;
 const FORMAT: u32 = 3;
 /// The same layout, but log segments may also be value files. Releases of format 3 would overwrite these.
 const FORMAT_LINKED: u32 = 4;
+/// The same layout, but the logs may have entries above the feature level of the saved map.
+const FORMAT_RAISED: u32 = 5;
 /// The same layout, but with logs and state machines of releases that would treat those of this release as
 /// damaged.
 const FORMAT_BEFORE: u32 = 2;
@@ -146,6 +150,9 @@ struct Identity {
     forked_from: Option<String>,
     /// The wall clock when the directory founded or joined its cluster.
     settled_ms: Option<u64>,
+    /// See [`History::first_level`](super::standing::History::first_level).
+    #[serde(default, skip_serializing_if = "Level::is_lowest")]
+    first_level: Level,
     /// Why the directory must not serve.
     superseded: Option<Superseded>,
     /// See [`DataDir::home`].
@@ -357,15 +364,21 @@ impl DataDir {
         self.change(|identity| identity.timeline = timeline)
     }
 
-    /// Records durably that the node founds the cluster or replaces a lost directory, and the directories of
-    /// the founders.
+    /// Records durably that the node founds the cluster or replaces a lost directory, the directories of
+    /// the founders, and the feature level of its first map.
     ///
     /// # Panics
     /// If this was decided before.
-    pub fn settle(&self, stage: Stage, founders: &BTreeMap<u64, StoreId>) -> Result<(), DataDirError> {
+    pub fn settle(
+        &self,
+        stage: Stage,
+        founders: &BTreeMap<u64, StoreId>,
+        level: Level,
+    ) -> Result<(), DataDirError> {
         assert!(self.stage() == Stage::New && stage != Stage::New, "a directory settles once");
         self.change(|identity| {
-            (identity.stage, identity.settled_ms) = (Some(stage), history::now_ms());
+            (identity.stage, identity.settled_ms, identity.first_level) =
+                (Some(stage), history::now_ms(), level);
             identity.founders = founders.iter().map(|(node, store)| (node.to_string(), *store)).collect();
         })
     }
@@ -406,13 +419,6 @@ impl DataDir {
             return Ok(());
         }
         self.change(|identity| identity.logs.iter_mut().for_each(|logs| logs.extend([core])))
-    }
-
-    /// Records durably that log segments are about to become value files. From now on, earlier releases refuse the
-    /// directory. The saved map would not ensure that: it may be damaged, or behind the map that the first core uses.
-    pub fn note_links(&self) -> Result<(), DataDirError> {
-        let is_noted = self.identity().format == FORMAT_LINKED;
-        if is_noted { Ok(()) } else { self.change(|identity| identity.format = FORMAT_LINKED) }
     }
 
     /// True if ports without authentication need a permission in the configuration. A node that had such ports before
@@ -475,6 +481,7 @@ impl Identity {
             access_checked: true,
             forked_from: None,
             settled_ms: None,
+            first_level: Level(0),
             superseded: None,
             home: None,
         }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::identity::{DirStatus, StoreId};
 use super::lineage;
+use crate::cluster::level::Level;
 use crate::cluster::timeline::Timeline;
 
 /// What a data directory knows about its past.
@@ -29,6 +30,8 @@ pub struct History {
     pub settled_ms: u64,
     /// True if an operator has confirmed a move of the directory in its present timeline: it is no exercise on a copy.
     pub has_moved: bool,
+    /// The feature level of the first map, if the directory has founded its cluster; otherwise 0.
+    pub first_level: Level,
 }
 
 /// What a node tells one other node about its cluster.

@@ -14,7 +14,7 @@ use super::audit::{self, Audit, Source};
 use super::permission::{Checked, Denial, check_internal};
 use super::rules::{Presented, User, password_rule};
 use super::users::{self, DEFAULT};
-use crate::cluster::{level, removed};
+use crate::cluster::removed;
 use crate::config::Protection;
 
 /// The users of a node, for all its cores. There are none before the first call of [`Guard::follow`].
@@ -31,8 +31,6 @@ pub struct Guard {
     outdated: AtomicU64,
     /// True once this process knows that its users are no older than those of the cluster at its start.
     is_confirmed: AtomicBool,
-    /// True while the cluster may have nodes that do not say in their hello that they are nodes.
-    has_unmarked_nodes: AtomicBool,
     /// The node's audit log.
     pub audit: Audit,
 }
@@ -88,7 +86,6 @@ impl Guard {
             let mut table = self.table();
             (table.stored, table.accounts) = (Some(map.users.clone()), accounts);
         }
-        self.has_unmarked_nodes.store(map.level < level::TRANSACTIONS, Ordering::Relaxed);
         self.epoch.store(map.epoch, Ordering::Release);
     }
 
@@ -322,11 +319,7 @@ impl Caller {
     pub fn check_op(&mut self, op: &Op, shard: u32, database: u8) -> Checked {
         let mut checked = self.check(|user| user.check_op(op, database));
         if let (Ok(()), Op::Execute { program, .. }) = (&checked, op) {
-            // Without credentials, the nodes of old releases forward requests as `default`, which may do everything.
-            let may_be_node = self.guard.protection == Protection::None
-                && self.guard.has_unmarked_nodes.load(Ordering::Relaxed)
-                && self.user().is_some_and(User::is_unrestricted);
-            checked = check_internal(program, self.is_node() || may_be_node);
+            checked = check_internal(program, self.is_node());
         }
         let joins = matches!(op, Op::Cluster(ClusterOp::Join { .. }));
         // If no login is required, any client could give itself `manage`. So a join needs a node's credentials.

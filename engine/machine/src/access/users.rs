@@ -66,15 +66,6 @@ pub fn set(
     exists: Option<bool>,
 ) -> Result<ChangeKind, Refusal> {
     check_name(name).map_err(invalid)?;
-    if map.level < level::USERS {
-        let why = format!(
-            "users need feature level {}, but the cluster is at level {}; all nodes must run this version, and \
-             cluster.level_max must allow the level (see `ringkv status`)",
-            level::USERS,
-            map.level
-        );
-        return Err(Refusal::Unavailable { why });
-    }
     let former = find(map, protection, name);
     match (exists, &former) {
         (Some(true), None) => return Err(no_user(name)),

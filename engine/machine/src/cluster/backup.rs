@@ -142,7 +142,8 @@ impl BackupStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::settings::{self, LEVEL};
+    use crate::cluster::level::FLOOR;
+    use crate::cluster::settings;
     use crate::cluster::topology::Change;
     use crate::cluster::topology::samples::founding;
 
@@ -165,7 +166,7 @@ mod tests {
 
     #[test]
     fn continuous_backup_gives_way_only_to_its_own_successor() {
-        let map = &mut ClusterMap { level: LEVEL, ..founding() };
+        let map = &mut ClusterMap { level: FLOOR, ..founding() };
         assert_eq!(register(map, process(Mode::Continuous, 1, 10)), Ok(Some(1)));
         assert_eq!(register(map, process(Mode::Continuous, 1, 10)), Ok(Some(1)), "a retry");
         assert_eq!(register(map, process(Mode::Continuous, 1, 11)), Ok(Some(2)));
@@ -181,7 +182,7 @@ mod tests {
 
     #[test]
     fn ended_backup_keeps_no_log_but_has_an_age() {
-        let map = &mut ClusterMap { level: LEVEL, ..founding() };
+        let map = &mut ClusterMap { level: FLOOR, ..founding() };
         let age = |map: &ClusterMap, reported| BackupStatus::of(map, [reported].into_iter(), 900)?.age_ms;
         assert_eq!(age(map, (0, 0)), None);
         assert_eq!(register(map, process(Mode::Once, 1, 10)), Ok(Some(1)));

@@ -431,8 +431,7 @@ fn ended_split(view: &View<'_>) -> Option<ChangeKind> {
         let split = shard.plan.split?;
         let (lower, upper) = (view.reports.get(&shard.id)?, view.reports.get(&split.into)?);
         let done = lower.slots?.last < split.at && upper.slots?.first == split.at;
-        let nodes = if view.map.level.is_lowest() { shard.plan.placed.clone() } else { Vec::new() };
-        done.then_some(ChangeKind::EndSplit { shard: shard.id, nodes })
+        done.then_some(ChangeKind::EndSplit { shard: shard.id, nodes: Vec::new() })
     })
 }
 

@@ -10,7 +10,8 @@
 use net::map::{ClusterMap, META_SHARD, NodeInfo, ReplicaInfo, ShardInfo, ShardPlan, SlotRange};
 use net::slot::SLOT_COUNT;
 
-use super::replica_id;
+use super::level::Level;
+use super::{replica_id, replicas};
 use crate::config::{ClusterNode, Config};
 use crate::width::usize_of;
 
@@ -97,6 +98,14 @@ pub fn cluster_map(config: &Config) -> ClusterMap {
     let shards = (META_SHARD..=config.cluster.shards).map(shard).collect();
     let mut map = ClusterMap { epoch: 1, nodes, shards, ..ClusterMap::default() };
     place_founders(&mut map);
+    map
+}
+
+/// Returns the first map of a cluster that was founded at this feature level.
+pub fn first_map(config: &Config, level: Level) -> ClusterMap {
+    let mut map = ClusterMap { level, ..cluster_map(config) };
+    let chosen = Some(config.cluster.replicas).filter(|count| (1..replicas::DEFAULT).contains(count));
+    replicas::choose(&mut map, chosen);
     map
 }
 

@@ -1,6 +1,6 @@
 //! Settings of the whole cluster, which operators change while it runs.
 //!
-//! To add a setting, add it to [`ALL`] with the next feature level. A setting at its default has no entry. So a default must
+//! To add a setting, add it to [`ALL`], and refuse it below the next feature level. A setting at its default has no entry. So a default must
 //! keep the behaviour of earlier releases, and must never change.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use net::protocol::{Assignment, Refusal};
 use raft::mutation::Mutation;
 
 use super::backup;
-use super::level::{self, Level};
+use super::level;
 use super::notifications::Flags;
 use super::placement::copies;
 use super::replicas;
@@ -21,9 +21,6 @@ use crate::width::usize_of;
 pub const OFF: &str = "off";
 /// Limit on the length of a value.
 const VALUE_BYTES_MAX: usize = 256;
-
-/// The feature level from which a map may have settings.
-pub const LEVEL: Level = level::REDIS_LIMITS;
 
 /// The name under which the number of replicas is set. The plan of each shard has that number.
 pub const REPLICAS: &str = "replicas";
@@ -35,8 +32,6 @@ pub struct Setting {
     pub about: &'static str,
     default: &'static str,
     least: &'static str,
-    /// The lowest feature level at which all nodes follow it.
-    level: Level,
     parse: fn(&str) -> Result<u64, String>,
 }
 
@@ -47,7 +42,6 @@ pub const REMOVE_AFTER: Setting = Setting {
     default: OFF,
     // A healthy node must never be silent for so long.
     least: "10s",
-    level: LEVEL,
     parse: nanoseconds,
 };
 
@@ -56,7 +50,6 @@ pub const SPLIT_BYTES: Setting = Setting {
     about: "size above which a shard is split",
     default: OFF,
     least: "1B",
-    level: LEVEL,
     parse: notation::size_bytes,
 };
 
@@ -66,7 +59,6 @@ pub const SPLIT_INTERVAL: Setting = Setting {
     about: "least time between two automatic splits",
     default: "10m",
     least: "1s",
-    level: LEVEL,
     parse: nanoseconds,
 };
 
@@ -76,7 +68,6 @@ pub const NOTIFICATIONS: Setting = Setting {
     about: "the keyspace notifications of Redis, in its letters",
     default: OFF,
     least: "",
-    level: level::WATCH,
     parse: |text| Flags::parse(text).map(|flags| flags.0),
 };
 
@@ -86,7 +77,6 @@ pub const IDLE_TIMEOUT: Setting = Setting {
     about: "time without a command after which a Redis connection is closed",
     default: OFF,
     least: "1s",
-    level: level::ZONE_AND_TIMEOUT,
     parse: nanoseconds,
 };
 
@@ -96,7 +86,6 @@ const LEADER_ZONES: Setting = Setting {
     about: "the zones whose nodes lead the shards, separated by commas",
     default: OFF,
     least: "",
-    level: level::ZONE_AND_TIMEOUT,
     parse: |_| Ok(0),
 };
 
@@ -160,18 +149,15 @@ pub fn change(
 ) -> Result<Option<ChangeKind>, Refusal> {
     let text = request.value.trim();
     if request.name == REPLICAS {
-        check_level(map, LEVEL)?;
         return change_replicas(request, map, answering);
     }
     if request.name == backup::NAME {
-        check_level(map, LEVEL)?;
         return backup::change(map, text);
     }
     let Some(setting) = ALL.into_iter().find(|setting| setting.name == request.name) else {
         let names = ALL.map(|setting| setting.name).join(", ");
         return Err(Refusal::Invalid { why: format!("there is no such setting; choose one of: {names}") });
     };
-    check_level(map, setting.level)?;
     let value = Some(text).filter(|value| *value != setting.default);
     if let Some(Err(why)) = value.map(|value| setting.check(value)) {
         return Err(Refusal::Invalid { why: format!("{}: {why}", setting.name) });
@@ -216,18 +202,6 @@ fn change_replicas(
     Ok(Some(ChangeKind::Set(SettingChange::Replicas(count))))
 }
 
-/// Refuses a setting that a node of the cluster may not know.
-pub fn check_level(map: &ClusterMap, needed: Level) -> Result<(), Refusal> {
-    if map.level >= needed {
-        return Ok(());
-    }
-    let why = format!(
-        "this needs feature level {needed}, but the cluster has {}; start or upgrade all nodes (see `ringkv status`)",
-        map.level
-    );
-    Err(Refusal::Conflict { why })
-}
-
 /// Sets the number of replicas of all shards, and removes the pins to another number of nodes.
 pub(super) fn set_replicas(map: &mut ClusterMap, count: u32) -> Result<(), ChangeError> {
     if count == 0 {
@@ -252,7 +226,7 @@ mod tests {
     use crate::cluster::topology::{Change, Recent, digest};
 
     fn map() -> ClusterMap {
-        ClusterMap { level: LEVEL, ..founding() }
+        ClusterMap { level: level::FLOOR, ..founding() }
     }
 
     /// Carries out a request with three answering nodes. Returns whether it has changed the map.
@@ -261,7 +235,7 @@ mod tests {
             return Ok(false);
         };
         let change = Change::decode(&Change { epoch: map.epoch + 1, what }.encode()).unwrap();
-        assert_eq!(change.level(), LEVEL);
+        assert_eq!(change.level(), level::FLOOR);
         let mut recent = Recent::of(map);
         recent.apply(map, &change).unwrap();
         assert_eq!(recent.digest(), digest(map));
@@ -297,10 +271,6 @@ mod tests {
         ] {
             let why = assign(&mut map(), &Assignment::new(name, value)).unwrap_err();
             assert!(why.contains(advice), "{name} {value}: {why}");
-        }
-        for request in [Assignment::new(REPLICAS, 1), Assignment::new("remove-after", "1h")] {
-            let why = assign(&mut ClusterMap { level: Level(6), ..map() }, &request).unwrap_err();
-            assert!(why.contains("upgrade all nodes"), "{why}");
         }
     }
 

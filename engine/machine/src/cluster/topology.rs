@@ -107,7 +107,7 @@ pub enum ChangeKind {
     EndSplit {
         /// The shard.
         shard: u32,
-        /// The nodes of the shard. Only versions without feature levels read this field, and they need it.
+        /// The nodes of the shard. Only entries of earlier releases have them.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         nodes: Vec<u64>,
     },
@@ -186,9 +186,7 @@ impl Change {
         match &self.what {
             ChangeKind::RaiseLevel { level, .. } => *level,
             ChangeKind::Found(map) => map.level,
-            ChangeKind::Set(_) => settings::LEVEL,
-            ChangeKind::SetUser { .. } => level::USERS,
-            _ => Level(0),
+            _ => level::FLOOR,
         }
     }
 

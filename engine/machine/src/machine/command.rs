@@ -17,7 +17,7 @@
 //!          | stored key | expected | record
 //! ```
 //!
-//! Mutations carry their level from [`REMOVALS`](crate::cluster::level::REMOVALS) on, and 0 before: earlier versions refuse
+//! Mutations carry their level from level 3 on, and 0 before: earlier versions refuse
 //! any other number there.
 //!
 //! A payload that is only a header lets the state machine remove values that have expired by its time

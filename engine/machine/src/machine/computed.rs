@@ -27,7 +27,6 @@ use super::overlay::Overlay;
 use super::redis::Event;
 use super::redis::table::{self, CommandFlags, CommandSpec};
 use super::{Machine, Outcome, ReadError, Replies, early};
-use crate::cluster::level;
 use crate::store::{KeyVisitor, Lookup, ReadTier, StorageEngine, Write};
 
 /// The commands that change the value of their first argument, in a time that the size of both limits. That is not so for
@@ -97,7 +96,7 @@ pub fn compute(
         Replies::default(),
     );
     let (directives, commands) = directive::split(program);
-    (keys.records_removals, keys.reports_each_change) = (true, terms.level >= level::EACH_CHANGE);
+    (keys.records_removals, keys.reports_each_change) = (true, terms.level.reports_each_change());
     for command in commands {
         replies.run(&mut keys, command.namespace, &command.args).ok()?;
         if commands[0].args[0] == BATCH {

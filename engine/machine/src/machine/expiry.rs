@@ -40,7 +40,7 @@ use super::overlay::Overlay;
 use super::redis::{self, BodyId, Kind};
 use super::replay::{Held, POSTPONED_MS};
 use super::{ApplyError, MachineEntry, puts_in};
-use crate::cluster::level::{self, Level};
+use crate::cluster::level::Level;
 use crate::store::{Need, ScanPage, StorageEngine, StoreError, Write};
 use crate::width::u64_of;
 
@@ -155,7 +155,7 @@ impl Expiries {
         field_ms: Option<u64>,
         clock_ms: u64,
     ) {
-        let flag = if field_ms.is_some() && self.level >= level::ROUNDED_FIELDS { OF_FIELDS } else { 0 };
+        let flag = if field_ms.is_some() && self.level.rounds_field_times() { OF_FIELDS } else { 0 };
         // If both records have the same time, that of the key wins. Its step contains the earlier of the two expiries.
         match field_ms.map(|field_ms| (field_ms, step_bits(field_ms, clock_ms))) {
             Some((field_ms, _)) if flag == 0 => self.add(key, field_ms, None),
@@ -169,7 +169,7 @@ impl Expiries {
             return;
         }
         match step_bits(expiry_ms, clock_ms) {
-            bits @ EARLY_BITS_MIN.. if self.level >= level::WATCH => {
+            bits @ EARLY_BITS_MIN.. if self.level.has_early_due_records() => {
                 self.add(key, expiry_ms >> bits << bits, Some(bits | flag))
             }
             _ => self.add(key, due_ms(expiry_ms, clock_ms), None),
@@ -282,7 +282,7 @@ impl Expiries {
                     }
                     match field_ms {
                         Some(field_ms) if field_ms <= clock_ms => {
-                            let level = if of_fields { level::ROUNDED_FIELDS } else { level::WATCH };
+                            let level = Level(if of_fields { 8 } else { 7 });
                             keys.push(Swept { key, due: Due::Fields { clock_ms, level } });
                         }
                         Some(field_ms) if of_fields && is_in_step(field_ms) => {
@@ -350,7 +350,7 @@ pub(crate) fn field_expiry(kind: Kind, head: &[u8]) -> Option<u64> {
 /// mutations, puts or Redis commands. Below level 7, only the puts of a bundle count. Part of the state machine.
 pub(super) fn writes_in(entry: &MachineEntry) -> usize {
     match command::count_of(&entry.payload).filter(|_| entry.kind == EntryKind::Normal) {
-        Some((level, count)) if level >= level::REDIS_LIMITS => count.clamp(1, WRITES_MAX),
+        Some((level, count)) if level.sweeps_by_writes() => count.clamp(1, WRITES_MAX),
         _ => puts_in(entry),
     }
 }

@@ -21,7 +21,6 @@ use super::overlay::Overlay;
 use super::program::Directives;
 use super::replay::{Hold, NOT_HELD, Replay};
 use super::{Machine, MachineEntry, Outcome, removals};
-use crate::cluster::level;
 use crate::store::{ROW_TAG, StorageEngine, StoreError};
 
 /// A database, and where its flush was sent.
@@ -45,8 +44,7 @@ impl Flush {
 
     /// Returns `None` for other programs.
     pub(super) fn of(entry: &MachineEntry, program: &Program<'_>) -> Option<Flush> {
-        let route =
-            program.route.filter(|_| Flush::may_be_in(entry) && program.level >= level::REDIS_LIMITS)?;
+        let route = program.route.filter(|_| Flush::may_be_in(entry) && program.level.flushes_ranges())?;
         let mut commands = program.commands_in(&entry.payload).peekable();
         let Directives { space, replay, .. } = Directives::take(program, &mut commands);
         let (namespace, args) = commands.next()?;

@@ -26,7 +26,7 @@ use super::directive::Space;
 use super::read::{LazyValue, visible};
 use super::redis::{self, Collections, Entry, Keyspace};
 use super::removals::History;
-use crate::cluster::level::{self, Level};
+use crate::cluster::level::Level;
 use crate::host::command_memory::Lease;
 use crate::store::values::{LOGGED_BYTES_MIN, stand_in};
 use crate::store::young::Key;
@@ -63,7 +63,7 @@ pub struct Keys<S: Source> {
     pub(super) went_outside: bool,
     /// True to note the versions of deleted values.
     pub(super) records_removals: bool,
-    /// True to note what [`level::EACH_CHANGE`] reports.
+    /// True to note what [`Level::reports_each_change`] adds.
     pub(super) reports_each_change: bool,
     /// The program's compressed arguments, in the order of their addresses.
     pub(super) compressed_args: Vec<Bytes>,
@@ -201,7 +201,7 @@ impl<S: Source> Keys<S> {
             return Ok(true);
         }
         Ok(match found {
-            None if self.terms.level >= level::REMOVALS && History::is_mark(version) => {
+            None if self.terms.level.records_removals() && History::is_mark(version) => {
                 self.history(key)?.is_unchanged_since(version)
             }
             found => found.unwrap_or(0) == version,

@@ -10,7 +10,6 @@ use super::overlay::Overlay;
 use super::redis::Kind;
 use super::whole;
 use super::{ApplyError, Machine, MutationOutcome, Outcome};
-use crate::cluster::level;
 use crate::store::{StoreError, Write};
 
 impl Machine {
@@ -143,7 +142,7 @@ impl Machine {
         self.report.garbage.extend(record.and_then(Record::body_id));
         match new {
             Some(new) => {
-                if record.is_some() && visible.is_none() && self.expiries.level >= level::EACH_CHANGE {
+                if record.is_some() && visible.is_none() && self.expiries.level.reports_each_change() {
                     self.report.changes.add_removal(key.as_bytes(), false);
                 }
                 self.put(overlay, key, new);

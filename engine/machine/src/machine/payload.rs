@@ -16,12 +16,12 @@ use super::command::{self, ClockOffset, SplitEntry};
 use super::overlay::Overlay;
 use super::redis::BodyId;
 use super::{ApplyError, Machine, MachineEntry, Outcome, topology};
-use crate::cluster::level::{self, Level};
+use crate::cluster::level::Level;
 use crate::cluster::tag;
 use crate::cluster::topology::Change;
 
 /// The payload of an entry that does not change the members of its group.
-enum Payload<'a> {
+enum Payload {
     Empty,
     /// Mutations, a bundle or a program. Only the code that applies them decodes the rest.
     Command,
@@ -29,22 +29,22 @@ enum Payload<'a> {
     Part,
     /// A [`SplitEntry`], which is applied alone.
     Split,
-    Bare(Bare<'a>),
+    Bare,
     ClockOffset(ClockOffset),
     Collect(Vec<BodyId>),
     MapChange(Change),
 }
 
-impl Payload<'_> {
+impl Payload {
     /// Returns `None` for a payload that this version does not write.
     #[inline]
-    fn decode(payload: &[u8]) -> Option<Payload<'_>> {
+    fn decode(payload: &[u8]) -> Option<Payload> {
         let Some(&first) = payload.first() else { return Some(Payload::Empty) };
         match first {
             tag::COMMAND => Some(Payload::Command),
             tag::PART => command::decode_part(payload).map(|_| Payload::Part),
             tag::SPLIT | tag::TRIM => SplitEntry::decode(payload).map(|_| Payload::Split),
-            tag::COMPACTION | tag::DIGEST => Bare::decode(payload).map(Payload::Bare),
+            tag::COMPACTION | tag::DIGEST => Bare::decode(payload).map(|_| Payload::Bare),
             tag::CLOCK_OFFSET => ClockOffset::decode(payload).map(Payload::ClockOffset),
             tag::COLLECT => command::decode_collect(payload).map(Payload::Collect),
             tag::MAP_CHANGE => Change::decode(payload).map(Payload::MapChange),
@@ -89,13 +89,13 @@ impl Bare<'_> {
 pub fn is_known(payload: &[u8], supported: Level) -> bool {
     Payload::decode(payload).is_some_and(|decoded| match decoded {
         Payload::Command => command::level_of(payload).flatten().is_some_and(|level| level <= supported),
-        Payload::Empty | Payload::Split | Payload::ClockOffset(_) | Payload::Bare(Bare::Compaction(_)) => {
-            true
-        }
-        Payload::Bare(Bare::Digest(_)) => supported >= level::DIGESTS,
-        Payload::Collect(_) => supported >= level::REDIS_TYPES,
-        Payload::Part => supported >= level::REDIS_LIMITS,
         Payload::MapChange(change) => change.level() <= supported,
+        Payload::Empty
+        | Payload::Split
+        | Payload::ClockOffset(_)
+        | Payload::Bare
+        | Payload::Collect(_)
+        | Payload::Part => true,
     })
 }
 
@@ -130,7 +130,7 @@ impl Machine {
                 self.collect(overlay, &bodies).map_err(|error| ApplyError::of_read(index, error))?;
             }
             // Only commands belong here. For the others, the decoder of commands returns the error.
-            Some(Payload::Command | Payload::Split | Payload::Bare(_)) | None => {
+            Some(Payload::Command | Payload::Split | Payload::Bare) | None => {
                 return self.apply_command(overlay, arena, entry);
             }
         }
@@ -172,24 +172,23 @@ mod tests {
             Bare::Digest(b"k").encode(),
             encode(1, 2, None, &[]),
             program(Level(0)),
-            program(Level(1)),
+            program(Level(8)),
             change(ChangeKind::Unpin),
-            raise(1),
+            raise(8),
+            command::encode_collect(&[]),
+            command::DISCARD_PARTS.into(),
             SplitEntry::Trim.encode(),
             SplitEntry::Split { at: 3, into: 2, slots }.encode(),
             ClockOffset { ahead_ms: -1 }.encode(),
         ];
         for payload in known {
-            assert!(is_known(&payload, Level(1)), "{payload:?}");
+            assert!(is_known(&payload, Level(8)), "{payload:?}");
         }
-        assert!(!is_known(&Bare::Digest(b"k").encode(), Level(0)));
         let tag = change(ChangeKind::Unpin)[0];
         let newer_field = br#"{"epoch":2,"what":{"set_leaving":{"node":1,"leaving":true,"why":"x"}}}"#;
         let unknown = [
-            program(Level(2)),
-            raise(2),
-            command::encode_collect(&[]),
-            command::DISCARD_PARTS.into(),
+            program(Level(9)),
+            raise(9),
             [&[tag][..], &br#"{"epoch":2,"what":"merge"}"#[..]].concat().into(),
             [&[tag][..], &newer_field[..]].concat().into(),
             [&[1, 0x40, 0, 0][..], &[0; 20]].concat().into(),
@@ -199,7 +198,7 @@ mod tests {
             vec![0xcf, 1].into(),
         ];
         for payload in unknown {
-            assert!(!is_known(&payload, Level(1)), "{payload:?}");
+            assert!(!is_known(&payload, Level(8)), "{payload:?}");
         }
     }
 }

@@ -8,6 +8,7 @@
 //! - A program is bounded: see `keys::budget`. From level 6 on, a command whose reply does not fit is undone, so that no
 //!   popped element is lost. From level 7 on, a transaction that meets a limit has no effect at all.
 
+mod earlier;
 mod kind;
 mod limits;
 mod replies;
@@ -31,7 +32,7 @@ use super::replay::Replay;
 use super::session::Admission;
 use super::transaction::Transactions;
 use super::{Machine, MachineEntry, Outcome, ReadError, pipeline};
-use crate::cluster::level;
+use crate::cluster::level::Level;
 use crate::host::command_memory::REPLIES_PART;
 use crate::store::young::headers::NewHeader;
 use crate::store::{KeyVisitor, REDIS_TYPES_KEY, ROW_TAG, StorageEngine, StoreError, Write};
@@ -41,13 +42,12 @@ pub(super) use kind::Directives;
 use kind::{Fate, ProgramKind, Script};
 pub use limits::StampedLimits;
 pub use replies::Replies;
-use replies::payload_bytes;
 
-/// Limit on the bytes of a program's replies below level 7, as a multiple of the value size limit.
-const EARLIER_REPLIES_MAX: usize = 2;
 /// Room that the reply of one command of a batch needs in addition to one value.
 const BATCH_MARGIN_BYTES: usize = 512;
 
+/// The level whose meaning applies to the removal of expired fields.
+const PURGE_LEVEL: Level = Level(7);
 /// The highest limit on values that a node can have.
 const PURGED_BYTES_MAX: usize = 64 << 20;
 
@@ -75,7 +75,7 @@ impl Machine {
         if let Some(call) = &mut self.before_program {
             call();
         }
-        if program.level >= level::REDIS_TYPES && !self.has_redis_types {
+        if program.level.has_redis_types() && !self.has_redis_types {
             self.has_redis_types = true;
             overlay.push(Write::Put { key: &REDIS_TYPES_KEY, value: &[] });
         }
@@ -119,7 +119,7 @@ impl Machine {
             self.add_changes(overlay, arena, entry.index, changes)?;
             if let Some(stamp) = session {
                 // Long replies must not displace each other before their clients can ask again.
-                let has_long = program.level >= level::REDIS_LIMITS;
+                let has_long = program.level.limits_memory();
                 let room = if has_long { 2 * (program.memory_bytes_max / REPLIES_PART) } else { 0 };
                 self.sessions.remember_replies(stamp, replies, room);
             }
@@ -168,7 +168,7 @@ impl Machine {
                 // The session must not keep the whole entry alive.
                 Some(Bytes::copy_from_slice(&replies))
             }
-            None if program.level >= level::REDIS_LIMITS => {
+            None if program.level.limits_memory() => {
                 match run_commands(&mut keys, commands.take(commands_max))? {
                     Ended::Replies(replies) => Some(replies),
                     // The earlier steps have the same results again. Such a rerun is rare, and makes an undo log unnecessary.
@@ -178,7 +178,7 @@ impl Machine {
                     }
                 }
             }
-            None => Some(run_earlier_commands(&mut keys, commands, entry.want_outcome)?),
+            None => Some(earlier::run_commands(&mut keys, commands, entry.want_outcome)?),
         };
         let outcome = if keys.went_outside { Outcome::WrongShard } else { Outcome::Executed(replies) };
         keys.source.overlay.lease = keys.take_lease();
@@ -203,7 +203,7 @@ impl Machine {
         keys.budget.limit_memory(program.memory_bytes_max);
         (keys.recorded_slots, keys.version) = (self.slots(), self.version_at(entry.index));
         keys.records_removals = self.removals.is_recording();
-        keys.reports_each_change = program.level >= level::EACH_CHANGE;
+        keys.reports_each_change = program.level.reports_each_change();
         keys.compressed_args =
             program.compressed_args().iter().map(|arg| entry.payload.slice_ref(arg)).collect();
     }
@@ -217,7 +217,7 @@ impl Machine {
         key: StoredKey<'_>,
         now_ms: u64,
     ) -> Result<(), ReadError> {
-        let (space, ahead_ms, level) = (key.space(), self.clock.ahead_ms, level::WATCH);
+        let (space, ahead_ms, level) = (key.space(), self.clock.ahead_ms, PURGE_LEVEL);
         let terms =
             Terms { space, slots: None, index, now_ms, ahead_ms, level, value_bytes_max: PURGED_BYTES_MAX };
         let mut keys = Keys::new(
@@ -344,7 +344,7 @@ fn run_commands(
         }
         if let Some(length) = pipeline::transaction_length(&args)
             && is_batch
-            && keys.terms.level >= level::SHARED_COMMITS
+            && keys.terms.level.batches_transactions()
         {
             let (transaction, before) = (commands.by_ref().take(length).map(|(_, it)| it), replies.bytes());
             let Some(error) = run_transaction(keys, &mut replies, &Vec::from_iter(transaction))? else {
@@ -395,49 +395,6 @@ fn run_transaction(
     }
     keys.end_transaction(Some(changed));
     Ok(None)
-}
-
-/// Like [`run_commands`], below level 7: a limit fails only its command. Below level 6, the replies are empty unless they
-/// are `wanted`.
-fn run_earlier_commands(
-    keys: &mut Keys<Batch<'_, '_>>,
-    commands: impl Iterator<Item = (u8, Vec<Bytes>)>,
-    wanted: bool,
-) -> Result<Bytes, ReadError> {
-    let Terms { level, value_bytes_max, .. } = keys.terms;
-    let (mut replies, undoes) = (Replies::default(), level >= level::REDIS_TYPES);
-    let bytes_max = value_bytes_max.saturating_mul(EARLIER_REPLIES_MAX);
-    let (mut is_batch, mut reply_bytes) = (false, 0_usize);
-    for (position, (namespace, args)) in commands.enumerate() {
-        is_batch |= position == 0 && level >= level::BATCHES && args[0] == BATCH;
-        let may_end = is_batch && position > 1;
-        if may_end && reply_bytes + BATCH_MARGIN_BYTES > value_bytes_max {
-            break;
-        }
-        let reply = match keys.try_run(namespace, &args) {
-            Ok(reply) => reply,
-            Err(Halt::WritesTooMuch | Halt::WorksTooMuch) if may_end && undoes => break,
-            Err(halt) => keys.reply_to(halt)?,
-        };
-        let fits = replies.bytes().saturating_add(payload_bytes(&reply)) <= bytes_max;
-        if undoes && !fits {
-            keys.undo_command();
-            if may_end {
-                break;
-            }
-        }
-        // Replicas that keep no replies must end at the same command.
-        if is_batch {
-            reply_bytes = reply_bytes.saturating_add(payload_bytes(&reply));
-        }
-        if (wanted || undoes) && fits {
-            replies.add(keys, &reply).or_else(|halt| keys.reply_to(halt).map(drop))?;
-        } else if wanted || undoes {
-            replies
-                .push(&Value::Error(format!("ERR the replies are longer than {bytes_max} bytes in total")));
-        }
-    }
-    Ok(replies.finish())
 }
 
 /// Runs the writes of a script. Its replies are fixed, so it takes effect completely or not at all. From level 8 on,

@@ -19,7 +19,7 @@
 //! and a put never touches them.
 //!
 //! Invariants:
-//! - Recording begins with the first command of level [`REMOVALS`](crate::cluster::level::REMOVALS) in the log, and never
+//! - Recording begins with the first command of level 3 or higher in the log, and never
 //!   ends. So the records are a function of the log, whichever version applied the entries before.
 //! - All replicas use the same hash and the same sizes: a change needs a new feature level.
 

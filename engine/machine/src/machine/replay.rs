@@ -29,7 +29,6 @@ use super::command::{META_TAG, StoredKey};
 use super::directive::{REPLAY, Space};
 use super::garbage::stored;
 use super::keys::{Keys, Source};
-use crate::cluster::level;
 use crate::store::young::Key;
 use crate::store::{StorageEngine, StoreError};
 
@@ -114,7 +113,7 @@ impl Replay {
             if self.replaces(&hold) {
                 let until_ms = now_ms + u64::from(self.hold_ms);
                 keys.put_meta(Key::from_slice(&key), record([self.epoch, self.copy, until_ms], &self.data));
-                if keys.terms.level >= level::EXCLUSIVE_MOVES {
+                if keys.terms.level.closes_followed_databases() {
                     closed::set(keys, self.namespace, self.hold_ms > 0)?;
                 }
             }

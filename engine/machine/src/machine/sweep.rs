@@ -8,14 +8,13 @@ use super::expiry::{Due, Swept, writes_in};
 use super::flush::Flush;
 use super::overlay::Overlay;
 use super::{ApplyError, Machine, MachineEntry, ReadError, SWEEP_EVERY, split_entry_in};
-use crate::cluster::level::{self, Level};
 use crate::store::{StoreError, Write};
 use crate::width::u64_of;
 
-/// True if a sweep happens just before the entry `index` when something is due. The entry is a program of this level, with this
+/// True if a sweep happens just before the entry `index` when something is due. The entry is a new program with this
 /// number of commands and logged directives.
-pub fn may_sweep_before(index: u64, level: Level, commands: usize) -> bool {
-    is_turn(SWEEP_EVERY, if level >= level::REDIS_LIMITS { commands } else { 1 }, index - 1, index)
+pub fn may_sweep_before(index: u64, commands: usize) -> bool {
+    is_turn(SWEEP_EVERY, commands, index - 1, index)
 }
 
 /// True if an entry with this many `writes` follows a sweep, which comes once in `every` writes.

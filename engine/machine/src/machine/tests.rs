@@ -17,7 +17,7 @@ use super::command::{
     Expected, KeyPlace, META_TAG, Mutation, NewValue, Record, Session, StoredKeyBuf, encode, encode_removal,
 };
 use super::*;
-use crate::cluster::level::{self, Level};
+use crate::cluster::level::Level;
 use crate::store::{Lookup, MemEngine, ReadTier};
 
 const PLACE: KeyPlace = KeyPlace { namespace: 0, slot: 42 };

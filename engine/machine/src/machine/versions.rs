@@ -10,7 +10,7 @@
 
 use super::overlay::Overlay;
 use super::{ApplyError, Machine};
-use crate::cluster::level::{self, Level};
+use crate::cluster::level::Level;
 
 impl Machine {
     /// Returns the version of the values that the entry `index` writes.
@@ -36,7 +36,7 @@ impl Machine {
         self.clock_stored &= self.clock.ms >= time_ms;
         self.clock.ms = self.clock.ms.max(time_ms);
         self.expiries.level = level;
-        if level >= level::REMOVALS {
+        if level.records_removals() {
             self.removals.start(overlay);
         }
         Ok(())

@@ -13,6 +13,7 @@ use script::{Abort, Stop};
 use super::view::View;
 use super::{Conditions, Receivers, Subscriptions};
 use crate::access::{Denial, User};
+use crate::host::command_memory;
 use crate::machine::directive::Space;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::machine::redis::{NAMESPACES, in_known_version};
@@ -98,7 +99,7 @@ impl Host<'_> {
 
     /// Counts the replies, which have at least this length by now.
     pub fn count_replies(&mut self, bytes: usize) -> Result<(), Cut> {
-        let bytes_max = self.conditions.replies_bytes_max();
+        let bytes_max = command_memory::limit() / command_memory::REPLIES_PART;
         if bytes > bytes_max {
             let text = format!("ERR the script had no effect: its reply is longer than {bytes_max} bytes");
             return Err(Cut::error(text));
@@ -180,7 +181,6 @@ impl Host<'_> {
         if self.keys.has_written() {
             let bytes = logged_bytes(args);
             self.written_bytes += bytes;
-            self.conditions.check_entry(self.written_bytes).map_err(Cut::Stopped)?;
             self.keys.source.hold(bytes + args.len() * HELD_ARGUMENT_BYTES)?;
             self.writes.push(ProgramCommand { namespace: self.namespace, args: args.to_vec() });
         }

@@ -17,7 +17,6 @@ use super::texts::Texts;
 use super::view::{Reads, View, not_short};
 use super::{Conditions, Control, Done, Executed, Ran, Task, library};
 use crate::access::User;
-use crate::cluster::level;
 use crate::host::command_memory::large_script_bytes;
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive::{self, Space};
@@ -260,9 +259,6 @@ impl Runner {
             entry_ms: view.entry_ms,
             purge_ms: view.purge_ms,
         };
-        if !executed.writes.is_empty() {
-            conditions.check_entry(executed.entry_bytes()).map_err(|why| Failure::Stopped(position, why))?;
-        }
         Ok((executed, (changes, view.reads)))
     }
 }
@@ -336,10 +332,7 @@ fn run_commands(
             )?);
             host.count_replies(replies.bytes())?;
         }
-        if run.caller.is_pipeline
-            && (1..host.writes.len()).contains(&first_write)
-            && host.conditions.level >= level::EACH_CHANGE
-        {
+        if run.caller.is_pipeline && (1..host.writes.len()).contains(&first_write) {
             let boundary = ProgramCommand { namespace: 0, args: vec![BATCH.into(), Bytes::new()] };
             host.written_bytes += logged_bytes(&boundary.args);
             host.writes.insert(first_write, boundary);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use net::map::ClusterMap;
 
 use super::{ServeError, start_failed};
+use crate::cluster::level::{FLOOR, Level};
 use crate::cluster::placement;
 use crate::cluster::timeline::Timeline;
 use crate::config::Config;
@@ -29,6 +30,9 @@ pub(super) fn enter(
 ) -> Result<ClusterMap, ServeError> {
     let (dir, was_new) = (&config.node.data_dir, data.stage() == Stage::New);
     let map = find_map(config, data, listeners, join)?;
+    if !was_new && map.level < FLOOR {
+        rise_to_floor(config, data, &map)?;
+    }
     // The node with the permission calls the other founders. It is busy by now, and would let their calls wait.
     let follows = was_new && data.stage() == Stage::Founding && permission::read(dir).is_none();
     permission::remove(dir).map_err(|error| start_failed("the node", &error))?;
@@ -39,6 +43,17 @@ pub(super) fn enter(
             .map_err(|error| start_failed("the node", &error))?;
     }
     Ok(map)
+}
+
+/// Closes a directory to the releases that could not apply the entries of this node. While such a release runs on another node,
+/// this one could not serve anyway, so it refuses to start and keeps the way back.
+fn rise_to_floor(config: &Arc<Config>, data: &DataDir, map: &ClusterMap) -> Result<(), ServeError> {
+    let own = placement::own_entry(config, data.dir_status().store.0);
+    let found = driver::join::incompatible(config.clone(), own, map);
+    match found.map_err(|error| start_failed("an executor", &error))? {
+        Some(why) => Err(ServeError::Earlier(why)),
+        None => Ok(data.note_floor()?),
+    }
 }
 
 fn find_map(
@@ -79,7 +94,7 @@ fn find_map(
         }
         Some(_) if join.is_empty() => Err(ServeError::Left { node }),
         None if join.is_empty() && is_new => find_cluster(config, data, listeners),
-        None if join.is_empty() => Ok(placement::cluster_map(config)),
+        None if join.is_empty() => Ok(placement::first_map(config, data.history().first_level)),
         None if !is_new && !is_lost && config.cluster.nodes.len() == 1 => Err(alone()),
         _ => join_cluster(config, data, listeners, Through::Given(join)),
     }
@@ -137,8 +152,8 @@ fn find_cluster(
 ) -> Result<ClusterMap, ServeError> {
     let (peer, progress) = (copy(&listeners.peer)?, listeners.progress.clone());
     let outcome = driver::founding::run(config.clone(), data.dir_status(), peer, progress);
-    let decision = match outcome.map_err(|error| start_failed("an executor", &error))? {
-        Outcome::Decided(decision) => decision,
+    let (decision, level) = match outcome.map_err(|error| start_failed("an executor", &error))? {
+        Outcome::Decided(decision, level) => (decision, level),
         Outcome::Claimed(endpoints) => {
             // The cluster exists, even if it is down at the next start.
             permission::remove(&config.node.data_dir).map_err(|error| start_failed("the node", &error))?;
@@ -162,6 +177,8 @@ fn find_cluster(
         Decision::Wait { .. } => unreachable!("asked until it is decided"),
     };
     data.enter_timeline(timeline)?;
-    data.settle(stage, &founders)?;
-    Ok(placement::cluster_map(config))
+    // A replacement learns the level from the cluster's map.
+    let level = if stage == Stage::Founding { level } else { Level(0) };
+    data.settle(stage, &founders, level)?;
+    Ok(placement::first_map(config, level))
 }

@@ -16,7 +16,7 @@ use wal::{Recovered, Remains, StreamState, Wal};
 
 use super::waits::DISK;
 use super::{CoreSetup, ServeError, random_seed};
-use crate::cluster::{level, placement, replica_id};
+use crate::cluster::{placement, replica_id};
 use crate::convert;
 use crate::core::ReplicaSeed;
 use crate::data_dir::damage::{self, Remedy, Triage, stream_of};
@@ -91,7 +91,7 @@ impl CoreSetup {
             found.seal((shard, generation));
         }
         self.adopt_kept(&mut found, &mut wal, &disk).await.map_err(begin)?;
-        let restored = self.look_again(&mut found, &mut wal, &disk).await?;
+        self.look_again(&mut found, &mut wal, &disk).await?;
         let mut plan = Plan::of(&found);
         if let Some(&(shard, generation)) = plan.missing.first() {
             let path = self.replica_dirs.replica(shard, generation);
@@ -99,7 +99,7 @@ impl CoreSetup {
         }
         self.clear_folders(&plan)?;
         self.replica_dirs.clear_drafts().map_err(begin)?;
-        let mut opened = self.open_held(&mut plan, &restored, &wal)?;
+        let mut opened = self.open_held(&mut plan, &wal)?;
         found.damaged.extend(remains.keys()); // Some of them may have been sealed just now.
         self.keep_log(&segments, &found, &mut wal);
         self.open_fresh(&plan, &wal, &mut opened)?;
@@ -156,24 +156,12 @@ impl CoreSetup {
     }
 
     /// Opens the replicas that the core holds. Damaged ones start without their data if they can. The others are set aside, and
-    /// their shards get empty replicas. `restored` are the shards whose damaged replicas are needed.
-    fn open_held(
-        &self,
-        plan: &mut Plan,
-        restored: &BTreeSet<u32>,
-        wal: &Wal,
-    ) -> Result<Replicas, ServeError> {
+    /// their shards get empty replicas.
+    fn open_held(&self, plan: &mut Plan, wal: &Wal) -> Result<Replicas, ServeError> {
         let core = self.mesh.core;
         let mut opened = Replicas::default();
         for ((shard, generation), machine) in self.open_machines(std::mem::take(&mut plan.held)) {
-            let replica = machine.and_then(|machine| {
-                let replica = self.replica_of(machine, shard, generation, wal)?;
-                // A restored replica is checked at the next start.
-                if !restored.contains(&shard) {
-                    self.check_data(shard, &replica.1.machine)?;
-                }
-                Ok(replica)
-            });
+            let replica = machine.and_then(|machine| self.replica_of(machine, shard, generation, wal));
             let detail = match replica {
                 Ok(replica) => {
                     opened.push(replica);
@@ -303,17 +291,10 @@ impl CoreSetup {
     }
 
     /// Restores lost replicas that turn out to be intact: the program or the host was at fault, not the data.
-    /// Returns their shards.
     ///
     /// This includes replicas with damaged blocks of data, because their logs and votes are intact: if their successors got
     /// nothing, the group has probably lost its majority, and needs them to rebuild its other replicas first.
-    async fn look_again(
-        &self,
-        found: &mut Found,
-        wal: &mut Wal,
-        disk: &RealDisk,
-    ) -> Result<BTreeSet<u32>, ServeError> {
-        let mut restored = BTreeSet::new();
+    async fn look_again(&self, found: &mut Found, wal: &mut Wal, disk: &RealDisk) -> Result<(), ServeError> {
         for look in found.second_looks() {
             // Whatever the error is, the replica stays sealed and loses nothing.
             let examine = |held: Held| self.examine(held, wal).ok();
@@ -327,14 +308,13 @@ impl CoreSetup {
                 .take_back(&aside::name(shard, generation))
                 .map_err(|error| failed(shard, &error))?;
             found.take_back((shard, generation), &look.successors);
-            restored.insert(shard);
             tracing::warn!(
                 shard,
                 generation,
                 "the log of a replica that was set aside as damaged is intact; using it again, with its log and its vote"
             );
         }
-        Ok(restored)
+        Ok(())
     }
 
     /// Checks whether a sealed replica is intact, without restoring it.
@@ -346,24 +326,6 @@ impl CoreSetup {
             self.replica_dirs.open_sealed(shard, generation, placement::founders(&self.map, shard))?;
         follows(wal, shard, generation, machine.applied().index)?;
         Ok(Whole::of(self.config.node.id, (shard, generation), wal, machine.applied(), machine.conf_state()))
-    }
-
-    /// Reads all data of a replica if damage was found in it before this start, and the feature level allows no repair. The
-    /// only replica of a shard is used nevertheless.
-    fn check_data(&self, shard: u32, machine: &Machine) -> Result<(), ReplicaDirError> {
-        if self.map.level >= level::REDIS_LIMITS || !machine.engine().is_damaged() {
-            return Ok(());
-        }
-        tracing::warn!(shard, "damage was found in the data of this shard earlier; reading all of it");
-        let Err(error) = machine.engine().verify() else { return Ok(()) };
-        match self.map.shard(shard) {
-            Some(info) if info.plan.placed.len() > 1 => Err(ReplicaDirError::Damaged(error.to_string())),
-            _ => {
-                tracing::error!(shard, %error, "this node has the only replica of the shard, so it uses the damaged data; \
-                    see docs/recovery.md");
-                Ok(())
-            }
-        }
     }
 
     fn clear_folders(&self, plan: &Plan) -> Result<(), ServeError> {

@@ -10,7 +10,7 @@ use wal::{Entry, ReadPlan, Recovered, Remains, StreamId, Wal};
 use super::open::flush;
 use super::recover::logs::Log;
 use super::{CoreSetup, ServeError};
-use crate::cluster::{level, placement, replica_id};
+use crate::cluster::{placement, replica_id};
 use crate::data_dir::damage::stream_of;
 use crate::data_dir::kept_log::{self, KeptLog, Segments};
 use crate::data_dir::offline;
@@ -72,7 +72,7 @@ impl CoreSetup {
             plan.decode(&read.collect::<Result<Vec<_>, _>>().ok()?).ok()
         };
         let mut all = BTreeMap::new();
-        for held in found.refillable().into_iter().filter(|_| self.map.level >= level::INTACT_COPIES) {
+        for held in found.refillable() {
             // Whatever the error is, the replica is sealed and loses nothing.
             let founders = placement::founders(&self.map, held.0);
             let Ok(machine) = self.replica_dirs.open_without_log(held.0, held.1, founders) else { continue };
@@ -91,8 +91,7 @@ impl CoreSetup {
 
     /// Keeps the `segments` of a damaged log for the sealed replicas that it has lost, and allows it to give these up.
     pub(super) fn keep_log(&self, segments: &Segments, found: &Found, wal: &mut Wal) {
-        // An earlier release would restore a replica without deleting its kept log.
-        if !wal.is_damaged() || self.map.level < level::REDIS_LIMITS {
+        if !wal.is_damaged() {
             return;
         }
         let kept = self.replica_dirs.sealed().and_then(|sealed| {

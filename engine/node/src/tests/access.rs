@@ -304,8 +304,6 @@ fn invalid_changes_are_refused() {
     {
         assert!(matches!(cluster.set(name, rules), Err(Refusal::Invalid { .. })), "{name} {rules}");
     }
-    cluster.map.level = level::DIGESTS;
-    assert!(cluster.set("a", "on").is_err(), "older nodes cannot apply the change");
 }
 
 #[test]

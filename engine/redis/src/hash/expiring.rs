@@ -149,7 +149,7 @@ fn getdel(context: &mut Context<'_>) -> Outcome {
 fn setex(context: &mut Context<'_>) -> Outcome {
     let (options, rest) = split(&context.args[2..])?;
     let known = ["fnx", "fxx", "keepttl", "nx", "xx"];
-    let has_key_conditions = context.keyspace.level() >= feature_level::HSETEX_KEY_CONDITIONS;
+    let has_key_conditions = context.keyspace.level().has_hsetex_key_conditions();
     let options = Options::parse(options, if has_key_conditions { &known } else { &known[..3] })?;
     let (pairs, _) = counted(rest, 2, WRONG_COUNT)?.as_chunks();
     let mut hash = open(context, pairs.iter().map(|[field, _]| field))?;

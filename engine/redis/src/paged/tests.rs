@@ -30,7 +30,7 @@ impl Keyspace for Earlier {
     }
 
     fn level(&self) -> feature_level::Level {
-        feature_level::REDIS_LIMITS
+        feature_level::Level(7)
     }
 
     fn value_bytes_max(&self) -> usize {

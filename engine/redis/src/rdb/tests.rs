@@ -93,11 +93,16 @@ fn decoder_asks_for_memory_before_it_expands() {
     let payload = with_footer(hex("0101c30a40c802616261e0ba01016162").to_vec());
     for (bytes_max, expected) in [(200, (true, 1)), (199, (false, 0))] {
         let mut pieces = 0;
-        let decoded =
-            decode_collection(&payload, level::NEWEST, 1000, &|bytes| bytes <= bytes_max, &mut |_| {
+        let decoded = decode_collection(
+            &payload,
+            feature_level::NEWEST,
+            1000,
+            &|bytes| bytes <= bytes_max,
+            &mut |_| {
                 pieces += 1;
                 ControlFlow::Continue(())
-            });
+            },
+        );
         assert_eq!((decoded.is_ok(), pieces), expected);
     }
 }
@@ -113,7 +118,8 @@ fn decoder_counts_the_fields_of_wide_entries_once() {
         held.set(held.get() + bytes);
         true
     };
-    let decoded = decode_collection(&payload, level::NEWEST, 1000, &hold, &mut |_| ControlFlow::Continue(()));
+    let decoded =
+        decode_collection(&payload, feature_level::NEWEST, 1000, &hold, &mut |_| ControlFlow::Continue(()));
     assert_eq!(decoded, Ok(()));
     let of_fields = held.get() - 3 * payload.len();
     assert!((100_000..1_000_000).contains(&of_fields), "{of_fields} bytes");

@@ -27,7 +27,7 @@ fn spec(entry: &Json) -> CommandSpec {
         first_key: number(&entry["keys"][0]).unwrap_or(0),
         last_key: number(&entry["keys"][1]).unwrap_or(0),
         step: number(&entry["keys"][2]).unwrap_or(0),
-        whole_value: flags(&entry["whole_value"]),
+        has_short_reply: entry["short_reply"] == true,
         program: flags(&entry["program"]).unwrap_or(ProgramRules::empty()),
         acl_categories: texts(&entry["acl"]),
         tips: texts(&entry["tips"]),

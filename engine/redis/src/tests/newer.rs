@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use feature_level::{self as level, Level};
+use feature_level::Level;
 use resp::Value;
 
 use super::collections::check;
@@ -69,7 +69,7 @@ impl Keyspace for Older {
     }
 
     fn level(&self) -> Level {
-        level::REDIS_TYPES
+        Level(6)
     }
 
     fn value_bytes_max(&self) -> usize {

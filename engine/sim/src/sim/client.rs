@@ -20,7 +20,6 @@ use super::rng::Rng;
 use super::trace::note;
 use super::workload::{Asked, Kind, Operation, check_bytes, ends};
 use super::world::{Happening, World};
-use crate::cluster::level;
 use crate::convert::SEVERAL_SHARDS;
 use crate::core::{ConnectionId, is_long_poll};
 use crate::width::usize_of;
@@ -213,12 +212,8 @@ impl World {
     }
 
     fn begin(&mut self, client: usize, slot: usize, operation: Operation, delay: Option<u64>) {
-        let may_have_session = match &operation.op {
-            Op::Execute { .. } => operation.op.is_write() && self.newest_map().level >= level::REDIS_TYPES,
-            op => op.is_write(),
-        };
         let of = &mut self.workload.clients[client];
-        let sequence = (may_have_session && operation.has_session).then(|| of.next_stamp());
+        let sequence = (operation.op.is_write() && operation.has_session).then(|| of.next_stamp());
         sequence.into_iter().for_each(|stamp| self.queues.on_stamp(client, stamp));
         if let Op::Execute { program, consistency: Access::Write(_) } = &operation.op {
             self.oracle.note_program(sequence, program);

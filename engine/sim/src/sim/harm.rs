@@ -19,7 +19,7 @@ use super::oracle::value_files;
 use super::rng::Rng;
 use super::trace::note;
 use super::world::World;
-use crate::cluster::level::{self, Level};
+use crate::cluster::level;
 use crate::cluster::replica_id;
 use crate::data_dir::identity::Stage;
 use crate::data_dir::start_plan::Held;
@@ -44,8 +44,6 @@ pub struct Losses {
     /// True if the next full disk, and the next cut of a single link, last as long as the other faults.
     pub has_lasting_full_disk: bool,
     pub has_lasting_cut: bool,
-    /// The feature level of the programs before an upgrade.
-    pub old_level: Level,
     pub old_disks: OldDisks,
     /// The nodes whose replicas may have lost their votes.
     harmed: BTreeSet<u64>,
@@ -63,11 +61,8 @@ impl Losses {
         let mut sector_rng = Rng::new(seed, "sectors");
         let is_reckless = rng.chance(200_000);
         let unopenable = if rng.chance(250_000) { unopenable } else { 0 };
-        let mut old_level = Level(u16::try_from(rng.below(level::NEWEST.0.into())).expect("below a level"));
-        // A backup can run during few of the upgrades.
-        if super::Feature::Backup.is_in(seed) && Rng::new(seed, "last release").below(4) != 0 {
-            old_level = Level(level::NEWEST.0 - 1);
-        }
+        // This draw once chose a feature level. The recorded seeds need it.
+        rng.below(9);
         Losses {
             sectors: *sector_rng.pick(&[0, 0, 0, 0, 1_000, 20_000]),
             has_small_disks: sector_rng.chance(250_000),
@@ -79,7 +74,6 @@ impl Losses {
             is_reckless,
             damage,
             unopenable,
-            old_level,
             old_disks: OldDisks::draw(seed),
             harmed: BTreeSet::new(),
             is_at_risk: false,
@@ -223,8 +217,8 @@ impl World {
         note!(self.now, node.id, core, "damage a database", shard = held.0);
         slot.unopenable.insert(held);
         losses.is_at_risk = true;
-        // Below this level, and without other members, the replica is sealed.
-        let is_old = node.map.as_ref().is_none_or(|map| map.level < level::INTACT_COPIES);
+        // With a saved map below the floor, and without other members, the replica is sealed.
+        let is_old = node.map.as_ref().is_none_or(|map| map.level < level::FLOOR);
         if is_old || !slot.rosters.get(&held).is_some_and(|roster| roster.has_others(node.id)) {
             losses.harmed.insert(node.id);
         }

@@ -390,7 +390,7 @@ impl Node {
         self.life += 1;
         // A rolling upgrade: the program is replaced at the first restart. Only new programs can join.
         let is_old = setup.plan.upgrades && self.life == 1 && self.id <= setup.plan.nodes;
-        self.level = if is_old { setup.losses.old_level } else { level::NEWEST };
+        self.level = if is_old { level::FLOOR } else { level::NEWEST };
         self.clock.start(now);
         // A new disk has only the map of the configuration. In a restored cluster, its shards may have other slots.
         let map =

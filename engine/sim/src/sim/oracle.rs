@@ -66,8 +66,8 @@ pub struct Tally {
     pub bundled_puts: u64,
     /// Compressed values.
     pub compressed: u64,
-    /// Programs of feature level 6, and collect entries.
-    pub of_redis_types: u64,
+    /// The highest feature level of any entry.
+    pub level: Level,
     /// Programs that a leader has computed.
     pub computed: u64,
 }
@@ -213,11 +213,7 @@ impl Oracle {
     /// Checks that the logs contain nothing that a node of the cluster's feature level could not read.
     fn check_level(&self) -> Verdict {
         let (tally, level) = (self.shared.tally, self.level);
-        if (tally.bundles > 0 && level < level::BUNDLES)
-            || (tally.compressed > 0 && level < level::COMPRESSION)
-            || (tally.of_redis_types > 0 && level < level::REDIS_TYPES)
-            || (tally.computed > 0 && level < level::REDIS_LIMITS)
-        {
+        if tally.level > level.max(level::FLOOR) {
             let detail = format!("the cluster has level {level}, and its logs have {tally:?}");
             return violated("entries belong to the feature level of the cluster", detail);
         }

@@ -1,4 +1,4 @@
-//! Applications of Redis: collections, scripts and blocking pops, from feature level 7 on.
+//! Applications of Redis: collections, scripts and blocking pops.
 //!
 //! An application has a few keys in one slot, sharded or in a one-shard database. Its *workers* send the commands of
 //! the table: alone, in transactions, in pipelines and in scripts. Its *consumers* block. Pipelines and consumers use the code of
@@ -28,7 +28,6 @@ use super::trace::note;
 use super::workload::{Kind, Operation};
 use super::world::World;
 use crate::blocking::{Habit, Interruption, Next, Waiter};
-use crate::cluster::level;
 use crate::width::u64_of;
 use crate::{convert, scripting};
 use jobs::{Application, Job};
@@ -225,8 +224,7 @@ impl Queues {
                 Next::Reply(_) | Next::Leave => return None,
             },
         };
-        let may_try =
-            application.shares_commits && !*is_ending && member.consumer.is_none() && !job.is_read();
+        let may_try = !*is_ending && member.consumer.is_none() && !job.is_read();
         if let Some(trial) = job.trial().filter(|_| may_try && rng.coin()) {
             member.job = Some(job);
             return Some(operation(trial, Kind::Other));
@@ -324,11 +322,9 @@ impl World {
     /// Returns the next operation of an application's client, if it has one now.
     pub(super) fn next_of_queues(&mut self, client: usize) -> Option<Operation> {
         let rests = self.workload.resting && !self.queues.is_ending;
-        if rests || self.newest_map().level < level::REDIS_LIMITS {
+        if rests {
             return None;
         }
-        let shares_commits = self.newest_map().level >= level::SHARED_COMMITS;
-        self.queues.applications.iter_mut().for_each(|it| it.shares_commits = shares_commits);
         if self.queues.poppers.has(client) {
             let map = self.newest_map().clone();
             self.queues.poppers.follow(&map);

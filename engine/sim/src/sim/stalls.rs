@@ -15,7 +15,6 @@ use super::client::shard_of;
 use super::oracle::{Verdict, violated};
 use super::plan::{Plan, SECOND};
 use super::world::{Place, World};
-use crate::cluster::level;
 use crate::core::{ConnectionId, Event, Origin};
 use crate::machine::command::StoredKeyBuf;
 use crate::store::{Lookup, ReadTier, StorageEngine};
@@ -46,7 +45,7 @@ pub fn draw(seed: u64, plan: &mut Plan) -> bool {
 impl World {
     /// Lets a core that wakes up create, read or delete one of the lists, if it leads its shard.
     pub(super) fn use_lists(&mut self, place: Place) {
-        if !self.setup.has_stalls || self.newest_map().level < level::REDIS_TYPES {
+        if !self.setup.has_stalls {
             return;
         }
         let (key, may_write) = (*self.streams.values.pick(&KEYS), self.streams.values.chance(WRITES));

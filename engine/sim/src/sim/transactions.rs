@@ -20,7 +20,6 @@ use super::plan::{MS, Plan, SECOND};
 use super::rng::Rng;
 use super::world::{Happening, World};
 use super::{Feature, cycles};
-use crate::cluster::level;
 use crate::core::ConnectionId;
 use crate::core::replica::Replica;
 use crate::machine::transaction::{Attempt, Open};
@@ -135,7 +134,7 @@ impl World {
         self.transactions.runs = runs;
         let (own, is_resting) = (&self.transactions, self.workload.resting);
         let room = if is_resting { usize::from(own.needs_audit) } else { JOBS_MAX };
-        if own.jobs_in_progress() >= room || self.newest_map().level < level::TRANSACTIONS {
+        if own.jobs_in_progress() >= room {
             return Ok(());
         }
         check_sum(self.oracle.states())?;

@@ -60,7 +60,7 @@ pub struct Operation {
     pub actions: Vec<(Bytes, Action)>,
     /// Kind of the operation.
     pub kind: Kind,
-    /// True if a write has a session and may be repeated. A program gets one only from feature level 6 on.
+    /// True if a write has a session and may be repeated.
     pub has_session: bool,
 }
 

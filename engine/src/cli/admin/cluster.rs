@@ -14,7 +14,6 @@ use std::process::ExitCode;
 use anyhow::Result;
 use engine_node::cluster::level::GROWING_REPLICAS;
 use engine_node::cluster::placement;
-use engine_node::cluster::settings::{LEVEL, check_level};
 use engine_node::config::Config;
 use net::ClientError;
 use net::map::{META_SHARD, NodeInfo};
@@ -127,13 +126,7 @@ async fn submit(client: &Client, op: &ClusterOp, is_confirmed: bool) -> Result<C
             return Err(ClientError::Refused(Refusal::Conflict { why }));
         }
     }
-    let result = client.cluster(op.clone()).await;
-    // An earlier release cannot decode a setting.
-    if matches!(result, Err(ClientError::Refused(Refusal::Invalid { .. }))) && matches!(op, ClusterOp::Set(_))
-    {
-        check_level(&client.cluster_map(), LEVEL).map_err(ClientError::Refused)?;
-    }
-    result
+    client.cluster(op.clone()).await
 }
 
 fn report(op: &ClusterOp, account: &ClusterAccount, dry_run: bool, output: Output) {

@@ -10,7 +10,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use engine_backup::seal::random;
 use engine_node::cluster::backup::wire::{Ask, HOLD_MS_MAX, Told};
 use engine_node::cluster::level;
@@ -102,7 +102,7 @@ async fn attempt(
     for opened in executor::together(shards.iter().map(open)).await {
         let view = opened.and_then(|(confirm, view)| {
             confirms.extend(confirm);
-            view?.context(OLD_NODES)
+            view
         });
         match view {
             Ok(view) => views.push(view),

@@ -95,6 +95,7 @@ pub struct Record {
     pub value: Bytes,
 }
 
+#[cfg(test)]
 impl Record {
     /// Returns the record of a string.
     pub fn string(database: Database, expiry_ms: u64, key: Bytes, value: Bytes) -> Record {

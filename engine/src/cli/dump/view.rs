@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use engine_node::cluster::level;
 use engine_node::core::views::{self, Export, Position};
 use engine_node::machine::ScanPosition;
 use engine_node::machine::transaction::Prepared;
@@ -13,7 +12,7 @@ use net::ClientError;
 use net::client::Target;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal, ScanItem};
 
-use super::format::{LIBRARIES, Record, SCRIPTS};
+use super::format::{LIBRARIES, SCRIPTS};
 use super::intact::Found;
 use crate::cli::database::{Database, Space};
 use crate::cli::scan::{PAGE_ITEMS, shard_of};
@@ -33,39 +32,33 @@ pub(super) struct View {
     first: Export,
     next: Option<Export>,
     last_database: Database,
-    /// False if the cluster has only strings in sharded databases. Its nodes may not know exports.
-    has_types: bool,
 }
 
 impl View {
-    /// Opens a view from slot `first` to the end of its shard, perhaps as a part of a cut. Returns `None` if the node that
-    /// answers has no views.
+    /// Opens a view from slot `first` to the end of its shard, perhaps as a part of a cut.
     pub async fn open(
         client: &Client,
         first: u16,
         databases: &RangeInclusive<Database>,
         consistency: ReadConsistency,
         cut: Option<u64>,
-    ) -> Result<Option<View>> {
+    ) -> Result<View> {
         let Database { space, namespace } = *databases.start();
         let client = client.with_namespace(namespace);
         let (shard, _) = shard_of(&client, first)?;
         let start = cut.map_or_else(|| views::opening(first), |cut| views::opening_at_cut(first, cut));
-        let opened = match client.scan(shard, start, None, 0, consistency).await {
-            Err(ClientError::Refused(Refusal::Invalid { .. })) => return Ok(None),
-            opened => opened?,
-        };
+        let opened = client.scan(shard, start, None, 0, consistency).await?;
         let first =
             opened.next.and_then(|next| Position::of_wire(&next)).ok_or(ClientError::UnexpectedAnswer)?;
         let map = client.cluster_map();
         let node = map.node(first.node).context("the node that answered has left the cluster")?;
         let holder = Target::Endpoint(node.binary_addr.as_str().into());
-        let (first, has_types) = (Export::start(first), cut.is_some() || map.level >= level::REDIS_TYPES);
+        let first = Export::start(first);
         let next = match space {
-            Space::Sharded => Some(first.clone()),
-            _ => has_types.then(|| first.at_start_of(space as u8, namespace)),
+            Space::Sharded => first.clone(),
+            _ => first.at_start_of(space as u8, namespace),
         };
-        Ok(Some(View { client, holder, first, next, last_database: *databases.end(), has_types }))
+        Ok(View { client, holder, first, next: Some(next), last_database: *databases.end() })
     }
 
     /// Returns the last slot of the view.
@@ -87,12 +80,7 @@ impl View {
         self.next = next.map(|next| position(next).ok_or(ClientError::UnexpectedAnswer)).transpose()?;
         // The other keys of the library are derived from these.
         items.retain(|item| space != Space::Library || item.key == SCRIPTS || item.key == LIBRARIES);
-        let record = |item: ScanItem| match self.has_types {
-            true => Found::exported(database, item),
-            false => {
-                Some(Found::Record(Record::string(database, item.value.version, item.key, item.value.data)))
-            }
-        };
+        let record = |item| Found::exported(database, item);
         items.into_iter().map(record).collect::<Option<_>>().ok_or(ClientError::UnexpectedAnswer).map(Some)
     }
 
@@ -123,11 +111,7 @@ impl View {
     }
 
     fn ask(&self, at: &Export, limit: u32) -> impl Future<Output = Result<Page, ClientError>> + use<> {
-        self.request(
-            if self.has_types { at.wire() } else { at.position.wire() },
-            at.position.namespace,
-            limit,
-        )
+        self.request(at.wire(), at.position.namespace, limit)
     }
 
     fn request(

@@ -38,13 +38,6 @@ pub(super) enum Part {
     Library(Bytes),
 }
 
-impl Part {
-    /// True for a piece of a string that exceeds the limit on values.
-    pub fn needs_pages(&self) -> bool {
-        matches!(self, Part::Elements(command) if command[0] == "SETRANGE")
-    }
-}
-
 /// Parts that are in memory together.
 #[derive(Debug, Default)]
 pub(super) struct Block {

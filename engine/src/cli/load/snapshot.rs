@@ -47,10 +47,6 @@ pub(super) struct Rules {
 pub(super) struct Findings {
     /// Number of keys, libraries and modules that cannot be imported.
     pub problems: u64,
-    /// True if there is anything but strings for sharded databases.
-    pub needs_commands: bool,
-    /// True if a string exceeds the limit on values.
-    pub needs_pages: bool,
     /// The numbers of the first databases that have keys to import.
     pub databases: BTreeSet<u64>,
     pub contents: Contents,
@@ -79,19 +75,13 @@ impl Snapshot {
         self.rules.read(bar.wrap_read(&self.file), &mut |found| {
             if let Found::Part(part) = &found {
                 findings.contents.count(part);
-                findings.needs_pages |= part.needs_pages();
             }
             match found {
                 Found::Time(seconds) => findings.contents.created_ms = seconds.checked_mul(1000),
-                Found::Part(Part::String(key, _)) if key.database.space == Space::Sharded => {}
                 Found::Database(number) if findings.databases.len() < NAMED_DATABASES_MAX => {
                     findings.databases.insert(number);
                 }
-                Found::Part(Part::Abandon | Part::Unselected)
-                | Found::Database(_)
-                | Found::KeyEnd
-                | Found::Selected(_) => {}
-                Found::Part(_) => findings.needs_commands = true,
+                Found::Part(_) | Found::Database(_) | Found::KeyEnd | Found::Selected(_) => {}
                 Found::Problem(problem) => {
                     findings.problems += 1;
                     bar.suspend(|| list(&problem));
@@ -409,8 +399,8 @@ mod tests {
         ]);
         let mut listed = Vec::new();
         let findings = snapshot.check(&mut |problem| listed.push(problem.to_owned())).unwrap();
-        let Findings { problems, needs_commands, databases, .. } = findings;
-        assert_eq!((problems, needs_commands, databases), (5, true, BTreeSet::from([0])), "{listed:#?}");
+        let Findings { problems, databases, .. } = findings;
+        assert_eq!((problems, databases), (5, BTreeSet::from([0])), "{listed:#?}");
         let words = ["#!js", "key_bytes_max", "value_bytes_max is 30", "module", "database 16"];
         assert!(listed.iter().zip(words).all(|(problem, word)| problem.contains(word)), "{listed:#?}");
         let all = parts(&snapshot, 0);

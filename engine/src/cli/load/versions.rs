@@ -13,8 +13,7 @@ use net::client::Target;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
 use net::slot::{SLOT_COUNT, slot_of};
 
-use super::writer::require;
-use crate::cli::database::command;
+use crate::cli::database::{command, require_level};
 use crate::cli::dump::now_ms;
 use crate::cli::scan::shard_of;
 use crate::cli::{Client, executor};
@@ -50,7 +49,7 @@ pub(super) async fn raise(client: &Client, created_ms: u64, now_ms: u64) -> Resu
     if client.cluster_map().level < level::WHOLE_DUMPS && is_restored_after(client, created_ms).await {
         return Ok(());
     }
-    require(client, level::WHOLE_DUMPS, "versions above those of another cluster").await?;
+    require_level(client, level::WHOLE_DUMPS, "versions above those of another cluster").await?;
     let ask = Ask::Raise { ms: created_ms.clamp(now_ms, now_ms.saturating_add(DUMP_LEAD_MS_MAX)) };
     let (mut slot, mut waits) = (0, 0..SPLIT_WAITS_MAX);
     while slot < SLOT_COUNT {

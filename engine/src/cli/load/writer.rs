@@ -10,11 +10,10 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
-use engine_node::cluster::level;
 use engine_node::machine::redis::rdb::{HRESTORE, PURGE};
 use engine_node::scripting::library;
 use net::protocol::{Oversize, Program, Refusal, Watched};
@@ -35,8 +34,6 @@ const TEMPORARY_MS: &str = "900000";
 /// A temporary key begins with up to this many bytes of its final name, so that the user's key patterns cover it.
 const KEPT_NAME_BYTES: usize = 200;
 const TEMPORARY_MARK: &str = ":ringkv-load:";
-/// Time that a new cluster may take to reach its feature level.
-const LEVEL_WAIT: Duration = Duration::from_secs(10);
 /// Time after which no node runs a replaced function any more. It exceeds the lease in `driver/script_calls.rs`.
 const FUNCTIONS_WAIT: Duration = Duration::from_millis(100);
 
@@ -69,8 +66,6 @@ pub(super) struct Writer {
     keeps_existing: bool,
     /// True if a library may replace one with the same name and other code.
     pub replaces_libraries: bool,
-    /// True once the cluster is known to have collections and one-shard databases.
-    has_types: bool,
     /// The collection that has begun, unless it has expired.
     open: Option<Collection>,
     /// The transactions that are being filled, by database and slot.
@@ -107,7 +102,6 @@ impl Writer {
             limits,
             keeps_existing,
             replaces_libraries: false,
-            has_types: false,
             open: None,
             batches,
             requests,
@@ -115,33 +109,9 @@ impl Writer {
         }
     }
 
-    /// Fails if the cluster has only strings in sharded databases.
-    pub async fn require_types(&mut self) -> Result<()> {
-        if !self.has_types {
-            require(
-                &self.client,
-                level::REDIS_TYPES,
-                "collections, scripts, one-shard databases and --keep-existing",
-            )
-            .await?;
-        }
-        self.has_types = true;
-        Ok(())
-    }
-
-    /// Fails if the cluster cannot store a string above its limit on values.
-    pub async fn require_pages(&self) -> Result<()> {
-        require(&self.client, level::PAGED_STRINGS, "strings above limits.value_bytes_max").await
-    }
-
     /// Writes a block. Afterwards only the end of a collection that continues in the next block is not written.
     pub async fn write(&mut self, parts: Vec<Part>) -> Written {
         let now_ms = now_ms();
-        self.has_types |= self.client.cluster_map().level >= level::REDIS_TYPES;
-        if self.client.cluster_map().level < level::PAGED_STRINGS && parts.iter().any(Part::needs_pages) {
-            let unwritten = |error| Unwritten { what: "a long string".into(), error };
-            self.require_pages().await.map_err(unwritten)?;
-        }
         let libraries = self.done.libraries;
         for part in parts {
             self.add(part, now_ms).await?;
@@ -176,20 +146,18 @@ impl Writer {
             }
             // A put has only a time to live, which begins when it arrives. A command has the time of the expiry.
             Part::String(key, value)
-                if key.database.space == Space::Sharded
-                    && (key.expiry_ms == 0 || !self.has_types)
-                    && !self.keeps_existing =>
+                if key.database.space == Space::Sharded && key.expiry_ms == 0 && !self.keeps_existing =>
             {
-                self.put(key, value, now_ms);
+                self.put(key, value);
             }
             Part::String(key, value) => {
-                self.prepare(&key).await?;
+                self.prepare(&key)?;
                 let mut set = command("SET", [key.name.clone(), value]);
                 set.extend(expiry(&key).into_iter().flat_map(|at| ["PXAT".into(), at]));
                 self.batch(&key, vec![set]);
             }
             Part::Begin(key) => {
-                self.prepare(&key).await?;
+                self.prepare(&key)?;
                 self.open = Some(Collection {
                     key,
                     commands: Vec::new(),
@@ -212,21 +180,18 @@ impl Writer {
     }
 
     /// Checks that commands can write a key.
-    async fn prepare(&mut self, key: &Key) -> Written {
+    fn prepare(&self, key: &Key) -> Written {
         let (actual, limit) = (key.name.len() as u64, self.limits.key_bytes_max as u64);
-        let checked = match self.require_types().await {
-            Ok(()) if actual > limit => {
-                Err(ClientError::TooLarge { what: Oversize::Key, actual, limit }.into())
-            }
-            checked => checked.and_then(|()| key.database.checked().map(drop)),
+        let checked = match actual > limit {
+            true => Err(ClientError::TooLarge { what: Oversize::Key, actual, limit }.into()),
+            false => key.database.checked().map(drop),
         };
         checked.map_err(|error| Unwritten::key(key.database, &key.name, error))
     }
 
-    fn put(&mut self, Key { database, name, expiry_ms }: Key, value: Bytes, now_ms: u64) {
+    fn put(&mut self, Key { database, name, .. }: Key, value: Bytes) {
         let client = self.client.with_namespace(database.namespace);
-        let ttl = (expiry_ms != 0).then(|| Duration::from_millis(expiry_ms - now_ms));
-        let options = PutOptions { ttl, consistency: self.level.into() };
+        let options = PutOptions { ttl: None, consistency: self.level.into() };
         self.done.loaded += 1;
         self.requests.push(Box::pin(async move {
             let written = client.put_with(name.clone(), value, options).await;
@@ -238,7 +203,6 @@ impl Writer {
     async fn store(&mut self, what: &str, command: Command) -> Written {
         let what = format!("{what} that begins with {}", shown(command.last().expect("it has a text")));
         let stored = async {
-            self.require_types().await?;
             let replies = database::execute(&self.client, library::program(command), WRITE).await?;
             database::first_error(&replies.unwrap_or_default()).map_or(Ok(()), |(_, error)| Err(error.into()))
         };
@@ -368,18 +332,6 @@ impl Writer {
         self.open = None;
         Ok(())
     }
-}
-
-/// Fails unless the cluster soon has a feature level.
-pub(super) async fn require(client: &Client, needed: level::Level, what: &str) -> Result<()> {
-    let begun = Instant::now();
-    while client.fetch_cluster_map().await?.level < needed {
-        if begun.elapsed() > LEVEL_WAIT {
-            bail!("{what} need feature level {needed}; start or upgrade all nodes");
-        }
-        executor::pause(Duration::from_millis(100)).await;
-    }
-    Ok(())
 }
 
 impl Collection {

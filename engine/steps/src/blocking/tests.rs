@@ -233,20 +233,16 @@ fn known_consumer_waits_without_a_write() {
 }
 
 #[test]
-fn consumer_concerns_only_its_own_group_unless_the_leader_may_be_older() {
+fn consumer_concerns_only_its_own_group() {
     let line = "XREADGROUP GROUP g c BLOCK 0 STREAMS s >";
-    for (knows_groups, mode, look) in [(true, "group:", "RINGKV.GROUP"), (false, "all", "XINFO")] {
-        let mut scene = Scene::new(&["XGROUP CREATE s g $ MKSTREAM", "XGROUP CREATE s other $"], line);
-        scene.waiter =
-            Waiter::new(Block { knows_groups, ..block(line).unwrap().unwrap() }, Habit::default(), 7);
-        assert_eq!(scene.run(), None);
-        let Next::Read(wait) = scene.waiter.next(100) else { panic!("no wait") };
-        assert!(wait.commands[0].args[3].starts_with(mode.as_bytes()));
-        scene.waiter.on_replies(None);
-        assert!(matches!(scene.waiter.next(100), Next::Read(it) if it.commands[0].args[0] == look));
-        scene.others(&["XADD s 1 f v"]);
-        assert!(matches!(scene.run(), Some(Next::Reply(Value::Map(_)))));
-    }
+    let mut scene = Scene::new(&["XGROUP CREATE s g $ MKSTREAM", "XGROUP CREATE s other $"], line);
+    assert_eq!(scene.run(), None);
+    let Next::Read(wait) = scene.waiter.next(100) else { panic!("no wait") };
+    assert!(wait.commands[0].args[3].starts_with(b"group:"));
+    scene.waiter.on_replies(None);
+    assert!(matches!(scene.waiter.next(100), Next::Read(it) if it.commands[0].args[0] == "RINGKV.GROUP"));
+    scene.others(&["XADD s 1 f v"]);
+    assert!(matches!(scene.run(), Some(Next::Reply(Value::Map(_)))));
 }
 
 #[test]

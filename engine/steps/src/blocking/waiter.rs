@@ -312,14 +312,12 @@ impl Waiter {
         let mut commands: Vec<Vec<Bytes>> = match self.kind {
             Kind::Pop(_) => self.of_each_key(&["TYPE"]).collect(),
             Kind::Read => vec![self.block.args.clone()],
-            Kind::ReadGroup => match self.group().filter(|_| self.block.knows_groups) {
-                Some(group) => self
-                    .keys()
-                    .iter()
-                    .map(|key| vec![names::GROUP.into(), key.clone(), group.clone()])
-                    .collect(),
-                None => self.of_each_key(&["XINFO", "GROUPS"]).collect(),
-            },
+            Kind::ReadGroup => {
+                let look = |key: &Bytes| {
+                    [names::GROUP.into(), key.clone()].into_iter().chain(self.group().cloned()).collect()
+                };
+                self.keys().iter().map(look).collect()
+            }
         };
         if self.kind == Kind::ReadGroup || self.kind == Kind::Read && !self.has_blocked() {
             commands.extend(self.of_each_key(&[names::LAST_ID]));
@@ -331,7 +329,7 @@ impl Waiter {
     fn wait(&self, hold_ms: u64) -> Program {
         let wakes = match (self.kind, self.group()) {
             (Kind::Pop(_), _) => "one".to_owned(),
-            (_, Some(group)) if self.block.knows_groups => {
+            (_, Some(group)) => {
                 let mut hasher = DefaultHasher::new();
                 hasher.write(group);
                 format!("group:{}", hasher.finish())

@@ -98,7 +98,6 @@ class Call:
         self._immediate_retries = 0
         self._in_doubt = False
         self._has_met_overload = False
-        self._was_lost_at_level_0 = False
         self._number: tuple[int, int, int] | None = None
         self._since = 0
 
@@ -139,9 +138,8 @@ class Call:
             self.fail(UnavailableError(problem))
             return
         if self._has_session:
-            # An attempt without a position is never executed, except by the nodes of a cluster at level 0.
+            # An attempt without a position is never executed.
             self._in_doubt |= self._since != 0
-            self._was_lost_at_level_0 |= self._view.map.level == 0
         self._retry_after_pause(now)
 
     def on_answer(self, answer: Answer, node: int, now: float) -> None:
@@ -161,7 +159,7 @@ class Call:
         self.fail(ServerError(problem))
 
     def fail(self, error: Error) -> None:
-        if self._in_doubt or self._was_lost_at_level_0:
+        if self._in_doubt:
             cause, error = error, OutcomeUnknownError(f"the write may or may not take effect: {error}")
             error.__cause__ = cause
         self._finish(error)
@@ -208,7 +206,7 @@ class Call:
 
     def _on_session_expired(self, shard: int, now: float) -> None:
         self._view.note_position(shard, 0, now)
-        if self._in_doubt or self._was_lost_at_level_0:
+        if self._in_doubt:
             self.fail(UnavailableError(f"shard {shard} no longer remembers whether it has executed the write"))
             return
         if self._number is not None and self._number[0] == self._session.id:

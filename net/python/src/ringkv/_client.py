@@ -8,7 +8,7 @@ import ssl
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any, TypeVar, Union
 
 from . import _blocking as blocking
@@ -18,14 +18,13 @@ from ._commands import Argument, Batch, Command, Data, Duration
 from ._connection import split_address
 from ._driver import Settings
 from ._errors import Error, InvalidRequestError, OutcomeUnknownError, PipelineError
-from ._listing import DELETION_LEVEL, LEVEL, Database, Event, Listing
+from ._listing import Database, Event, Listing
 from ._lock import Claim, Lock
-from ._messages import Count, Execute, Item, MapQuery, Op, ReadConsistency, Scan, WriteConsistency
+from ._messages import Count, Execute, Item, MapQuery, Op, ReadConsistency, WriteConsistency
 from ._pool import Pool
 from ._programs import adapt, checked
 from ._routing import SLOTS
-from ._scan import Cursor
-from ._transaction import SESSION_LEVEL, Transaction, conditions
+from ._transaction import Transaction, conditions
 from ._watch import Watch
 from ._window import Request
 
@@ -35,7 +34,6 @@ T = TypeVar("T")
 _LINEARIZABLE = ReadConsistency.LINEARIZABLE
 _STRONG = WriteConsistency.STRONG
 _PAGE_ITEMS = 2000
-_VALUES_AT_ONCE = 64
 _ONE_SHARD_DATABASES = 16
 _SLOTS_PER_COUNT = 128
 """A node counts by reading every key. With a whole large shard, it would be silent for longer than `socket_timeout`."""
@@ -192,8 +190,8 @@ class Client:
         """Runs Redis commands on any keys as one atomic step. It is repeated if its reply is lost, and takes effect once.
 
         Returns their replies, with a `CommandError` in place of each command that failed; the others still take effect. Returns
-        None, and changes nothing, unless `watch` and all conditions hold. Conditions and keys of several hash tags need feature
-        level 8, and exclude scripts. Below level 6, it is retried only as `execute_command` is.
+        None, and changes nothing, unless `watch` and all conditions hold. Conditions and keys of several hash tags exclude
+        scripts.
 
         Args:
             watch: The version that each of these keys must have; 0 if it must not exist.
@@ -202,10 +200,7 @@ class Client:
             if_value: The same for values, in byte order. All are false for a key that is missing or holds no string.
         """
         transaction = Transaction(redis_commands, watch or {}, conditions(if_version, if_value), read_only, self._one_shard)
-        if not read_only and self._level() < SESSION_LEVEL:
-            # The map may be from before the last upgrade.
-            self.ping()
-        return transaction.run(self._run, lambda: self._pool.known()[1], self._current_level)
+        return transaction.run(self._run, lambda: self._pool.known()[1])
 
     def scan_keys(
         self,
@@ -252,7 +247,7 @@ class Client:
         if prefix in ("", b""):
             raise ValueError("the prefix is empty; to delete all keys, use `ringkv del '' --prefix --all`")
         listing = Listing.of(self._database, commands.to_bytes(prefix))
-        keys, deleted = self._keys(listing._replace(is_for_deletion=self._level() >= DELETION_LEVEL)), 0
+        keys, deleted = self._keys(listing._replace(is_for_deletion=True)), 0
         try:
             while page := list(islice(keys, _PAGE_ITEMS)):
                 results = self._run_all([adapt(commands.write(Batch().delete(it), commands.existed), self._slot) for it in page])
@@ -273,12 +268,10 @@ class Client:
             initial: Begins with `reset`, a `put` for each present key, and `synced`.
             position: Continues at the position of an earlier watch of the same keys, also one of `ringkv watch`.
         """
-        self._check_level("a watch")
         return Watch(self._pool, Subject(self._database, commands.to_bytes(key), False, bool(values)), initial, position)
 
     def watch_prefix(self, prefix: Data, *, values: bool = True, initial: bool = False, position: str | None = None) -> Watch:
         """Like `watch`, for all keys that begin with the prefix."""
-        self._check_level("a watch")
         return Watch(self._pool, Subject(self._database, commands.to_bytes(prefix), True, bool(values)), initial, position)
 
     def lock(self, key: Data, *, ttl: Duration = 10.0, wait: Duration | None = None) -> Lock:
@@ -291,7 +284,6 @@ class Client:
         """
         claim = Claim(self._run, commands.to_bytes(key), commands.to_seconds(ttl))
         until = math.inf if wait is None else monotonic() + commands.to_seconds(wait)
-        self._check_level("a lock")
         return claim.acquire(lambda: self.watch(key, values=False), until)
 
     def count(self, *, consistency: ReadConsistency = _LINEARIZABLE) -> int:
@@ -309,32 +301,11 @@ class Client:
         """Returns a pipeline, which sends many requests without waiting for each reply."""
         return Pipeline(self)
 
-    def _level(self) -> int:
-        return self._pool.known()[1].level
-
-    def _current_level(self, needed: int) -> int:
-        for _ in range(100):
-            if self._level() < needed:
-                # The map may be from before the last upgrade.
-                self.ping()
-            # A new cluster has level 0 until its nodes have met.
-            if self._level() > 0:
-                break
-            sleep(0.1)
-        return self._level()
-
-    def _check_level(self, what: str) -> None:
-        if (level := self._current_level(LEVEL)) < LEVEL:
-            why = f"{what} needs feature level {LEVEL}, but the cluster has {level}"
-            raise InvalidRequestError(f"{why}; start or upgrade all nodes")
-
     def _listing(
         self, prefix: Data, is_sorted: bool, start: Data, end: Data, limit: int | None, consistency: ReadConsistency
     ) -> Listing:
         if limit is not None and (not isinstance(limit, int) or limit < 0):
             raise ValueError(f"limit must be a number of keys, not {limit!r}")
-        if is_sorted:
-            self._check_level("a sorted scan")
         listing = Listing.of(self._database, *map(commands.to_bytes, (prefix, start, end)))
         page_items = min(limit or _PAGE_ITEMS, _PAGE_ITEMS)
         return listing._replace(is_sorted=bool(is_sorted), consistency=ReadConsistency(consistency), page_items=page_items)
@@ -343,57 +314,21 @@ class Client:
         shards = len(self._pool.known()[1].shards)
         return listing.items(lambda op: checked(self._ask(op, op.slot)[0].replies)[0], shards)
 
-    def _unfiltered(self, listing: Listing, keys_only: bool) -> Iterator[Item]:
-        """Lists with the requests of clusters below feature level 7, which send the other keys too."""
-        pages = self._pages(listing.prefix, listing.consistency, keys_only)
-        return (item for page in pages for item in page if listing.contains(item.key))
-
     def _keys(self, listing: Listing) -> Iterator[bytes]:
-        for item in self._list(listing) if self._level() >= LEVEL else self._unfiltered(listing, keys_only=True):
+        for item in self._list(listing):
             yield item.key
 
     def _items(self, listing: Listing) -> Iterator[Item]:
-        if self._level() >= LEVEL:
-            lost = []
-            for it in self._list(listing._replace(has_values=True)):
-                if it.collection == "lost":
-                    lost.append(it.key)
-                    continue
-                if it.value is None:
-                    raise InvalidRequestError(f"WRONGTYPE the key {it.key!r} holds a Redis {it.collection}; use scan_keys")
-                yield Item(it.key, it.value, it.version)
-            if lost:
-                raise InvalidRequestError(f"the values of the keys {lost!r} are lost; overwrite or delete the keys")
-            return
-        if not listing.prefix and not self._one_shard:
-            yield from self._unfiltered(listing, keys_only=False)
-            return
-        keys = self._keys(listing)
-        while reads := [commands.get_item(key, listing.consistency) for key in islice(keys, _VALUES_AT_ONCE)]:
-            for item in self._run_all([adapt(read, self._slot) for read in reads]):
-                if isinstance(item, Error):
-                    raise item
-                if item is not None:
-                    yield item
-
-    def _pages(self, prefix: bytes, consistency: ReadConsistency, keys_only: bool) -> Iterator[list[Item]]:
-        if self._one_shard:
-            yield from self._one_shard_pages(prefix, consistency)
-            return
-        cursor = Cursor(prefix)
-        while cursor.start is not None:
-            op = Scan(cursor.start, cursor.end, _PAGE_ITEMS, ReadConsistency(consistency), keys_only)
-            page, shard = self._ask(op, int.from_bytes(cursor.start[:2], "big"))
-            yield cursor.advance(page, shard.last_slot)
-
-    def _one_shard_pages(self, prefix: bytes, consistency: ReadConsistency) -> Iterator[list[Item]]:
-        """Yields items that have only their keys."""
-        cursor = b"0"
-        while True:
-            cursor, keys = self._ask_database([b"SCAN", cursor, b"COUNT", b"%d" % _PAGE_ITEMS], consistency)
-            yield [Item(key, b"", 0) for key in keys if key.startswith(prefix)]
-            if cursor == b"0":
-                return
+        lost = []
+        for it in self._list(listing._replace(has_values=True)):
+            if it.collection == "lost":
+                lost.append(it.key)
+                continue
+            if it.value is None:
+                raise InvalidRequestError(f"WRONGTYPE the key {it.key!r} holds a Redis {it.collection}; use scan_keys")
+            yield Item(it.key, it.value, it.version)
+        if lost:
+            raise InvalidRequestError(f"the values of the keys {lost!r} are lost; overwrite or delete the keys")
 
     def _ask_database(self, command: list[bytes], consistency: ReadConsistency) -> Any:
         """Returns the reply of a command that reads the whole one-shard database."""

@@ -13,10 +13,6 @@ from typing import Any, Literal, NamedTuple
 from ._messages import Execute, ReadConsistency, SimpleString
 from ._routing import SLOTS, hash_tag, slot_of
 
-LEVEL = 7
-"""The feature level of listings, watches and locks."""
-DELETION_LEVEL = 8
-"""The feature level of `Listing.is_for_deletion`."""
 _PAGE_BYTES = 1 << 20
 _MERGED_BYTES_MAX = 32 << 20
 _SPARE_KEYS = 16

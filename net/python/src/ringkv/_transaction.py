@@ -11,8 +11,6 @@ from ._errors import InvalidRequestError
 from ._messages import ClusterMap, Execute, WriteConsistency
 from ._routing import slot_of
 
-SESSION_LEVEL = 6
-LEVEL = 8
 _OPERATORS = ("=", "!=", "<", ">")
 
 Replies = Optional[list[Any]]
@@ -49,24 +47,16 @@ class Transaction:
         if self._has_scripts and conditions:
             raise ValueError("a transaction with a script cannot have conditions; use watch, or compare in the script")
 
-    def run(
-        self, run: Callable[[Command[Replies]], Replies], known: Callable[[], ClusterMap], level: Callable[[int], int]
-    ) -> Replies:
-        """`level` returns the level of the cluster, and asks again if the known one is below its argument."""
+    def run(self, run: Callable[[Command[Replies]], Replies], known: Callable[[], ClusterMap]) -> Replies:
         first, last = min(self._slots), max(self._slots)
-        if self._op.conditions:
-            if (has := level(LEVEL)) < LEVEL:
-                why = f"a condition needs feature level {LEVEL}, but the cluster has {has}"
-                raise InvalidRequestError(f"{why}; start or upgrade all nodes")
-        elif first != last and (self._has_scripts or level(LEVEL) < LEVEL):
-            raise ValueError(f"with a script, or below feature level {LEVEL}, all keys need the same {{hash tag}}")
-        elif not any(first < shard.first_slot <= last for shard in known().shards):
-            has_session = self._op.is_write and known().level >= SESSION_LEVEL
+        if first != last and self._has_scripts:
+            raise ValueError("with a script, all keys need the same {hash tag}")
+        if not self._op.conditions and not any(first < shard.first_slot <= last for shard in known().shards):
             try:
-                return run(self._as(self._op._replace(slot=last, has_session=has_session)))
+                return run(self._as(self._op._replace(slot=last, has_session=self._op.is_write)))
             except InvalidRequestError as error:
                 # The client knows only the first key of each command, and its map may be from before a split.
-                if not str(error).startswith("the keys are in different shards") or self._has_scripts or level(LEVEL) < LEVEL:
+                if not str(error).startswith("the keys are in different shards") or self._has_scripts:
                     raise
         op = self._op._replace(slot=last, is_write=True, consistency=WriteConsistency.STRONG, has_session=True)
         return run(self._as(op._replace(directives=([b"RINGKV.TRANSACTION"],))))

@@ -126,21 +126,6 @@ impl ClientCore {
         }
     }
 
-    /// Installs the map of the node in which this client runs, if it has a higher feature level. Otherwise only a refusal or
-    /// a new connection would bring that level, and with it the sessions of programs.
-    #[cfg(any(test, feature = "glommio"))]
-    pub(crate) fn follow_level(
-        &mut self,
-        level: feature_level::Level,
-        map: impl FnOnce() -> ClusterMap,
-        now: Nanos,
-    ) {
-        if self.cluster_map().is_some_and(|known| known.level < level) {
-            self.leaders.clear();
-            self.install_map(map(), None, now);
-        }
-    }
-
     /// Installs a map that came from the node `from`, if it is valid and not older than ours.
     pub(super) fn install_map(&mut self, map: ClusterMap, from: Option<u64>, now: Nanos) {
         let known = self.table.as_ref().map(|table| table.epoch());

@@ -26,7 +26,7 @@ use crate::keys::changes::{Event, Filter};
 use crate::keys::watch::Start;
 use crate::protocol::{Access, ReadConsistency, Refusal, WriteConsistency};
 use crate::resp::Value;
-use crate::transport::keys::{Watcher, check_level, execute};
+use crate::transport::keys::{Watcher, execute};
 
 /// The shortest and the longest time to live. A lock must outlast an election.
 const TTL_MIN: Duration = Duration::from_secs(2);
@@ -83,7 +83,6 @@ impl Claim {
     /// # Errors
     /// [`ClientError`]; the lock may then stay taken for its time to live.
     pub async fn try_acquire(&self) -> Result<Option<Lock>, ClientError> {
-        check_level(&self.client, "a lock").await?;
         loop {
             let sent = Instant::now();
             let version = vec!["RINGKV.VERSION".into(), self.key.clone()];
@@ -125,7 +124,6 @@ impl Claim {
     /// # Errors
     /// As for [`Claim::try_acquire`].
     pub async fn wait(&self) -> Result<Lock, ClientError> {
-        check_level(&self.client, "a lock").await?;
         // The read also gives the waiters a lead over a holder that comes back at once.
         let (version, read) =
             (vec!["RINGKV.VERSION".into(), self.key.clone()], Access::Read(ReadConsistency::Linearizable));

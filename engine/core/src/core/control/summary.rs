@@ -17,6 +17,7 @@ pub(super) fn summary(change: &ChangeKind) -> String {
         ChangeKind::SetLeaving { node, leaving: true } => format!("move all replicas away from node {node}"),
         ChangeKind::SetLeaving { node, .. } => format!("cancel the removal of node {node}"),
         ChangeKind::RemoveNode { node } => format!("remove node {node}"),
+        ChangeKind::Place(places) if places.is_empty() => "publish the first map".to_owned(),
         ChangeKind::Place(places) => {
             let named: Vec<String> = places.iter().take(PLACES_MAX).map(placement).collect();
             match places.len() - named.len() {

@@ -41,8 +41,8 @@ pub struct ApplyBatch {
     pub replica: ReplicaId,
     /// The entries, in index order; an empty payload changes only the applied position.
     pub entries: Vec<MachineEntry>,
-    /// The places of the large entries in the log; `None` if the cluster does not use value files yet.
-    places: Option<Vec<Place>>,
+    /// The places of the large entries in the log.
+    places: Vec<Place>,
     pub is_leader: bool,
     /// The number of the lane's task.
     pub(crate) task: u64,
@@ -77,8 +77,6 @@ pub(crate) enum Mode {
 /// Where the large values of a batch are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LargeValues {
-    /// In the engine's own way, as nodes without value files expect in a snapshot.
-    InEngine,
     /// In new value files: on a full disk, the log must be able to use its segments again.
     Copied,
     /// In the log.
@@ -182,9 +180,9 @@ impl ApplyBatch {
         let (result, has_failed) = match (prepared, self.mode) {
             (Err(error), _) => ((nothing(machine.applied()), Some(error.into())), false),
             (Ok(()), Mode::GivesUp { may_fail }) => {
-                machine.give_up(&self.entries[0], self.places.as_deref(), may_fail)
+                machine.give_up(&self.entries[0], Some(&self.places), may_fail)
             }
-            (Ok(()), _) => (machine.apply_some(&self.entries, self.places.as_deref()), false),
+            (Ok(()), _) => (machine.apply_some(&self.entries, Some(&self.places)), false),
         };
         let is_durable = must_be_durable && result.1.is_none();
         if is_durable {
@@ -346,14 +344,14 @@ impl Replica {
     }
 
     /// Returns a batch for the next entries; `None` if there are none.
-    fn empty_batch(&self, large: LargeValues) -> Option<ApplyBatch> {
+    fn empty_batch(&self) -> Option<ApplyBatch> {
         assert!(!self.apply.is_busy, "the next entries leave the queue when those before are applied");
         assert!(!self.apply.is_parked(), "a parked queue applies nothing");
         assert!(!self.snapshots.is_installing(), "nothing is applied while a snapshot is installed");
         Some(ApplyBatch {
             replica: self.id,
             entries: Vec::with_capacity(self.apply.entries.len().min(256)),
-            places: (large != LargeValues::InEngine).then(Vec::new),
+            places: Vec::new(),
             is_leader: self.raft.is_leader(),
             task: 0,
             reports_writes: !self.waiters.is_empty(),
@@ -376,7 +374,7 @@ impl Replica {
         large: LargeValues,
         now: Nanos,
     ) -> Option<ApplyBatch> {
-        let mut batch = self.empty_batch(large)?;
+        let mut batch = self.empty_batch()?;
         self.apply.prefetch();
         let work_max = self.apply.backlog.work_within(time_max);
         // A split entry is applied alone, and an entry whose digest is wanted last.
@@ -411,8 +409,8 @@ impl Replica {
                 }
                 _ => {}
             }
-            if let Some(places) = batch.places.as_mut().filter(|_| large == LargeValues::InLog) {
-                places.extend(self.log().place(&entry));
+            if large == LargeValues::InLog {
+                batch.places.extend(self.log().place(&entry));
             }
             let wanted = self.writes.want_outcome(entry.index);
             let entry = machine_entry(entry, wanted);
@@ -443,7 +441,7 @@ impl Replica {
         }
         let slots = self.slots;
         self.follow_domain(done.domain);
-        self.garbage.continue_collection(&mut self.raft, done.report.garbage, clock);
+        self.garbage.continue_collection(&mut self.raft, done.report.garbage);
         if done.report.has_flushed {
             self.garbage.walk_again();
         }

@@ -9,7 +9,6 @@ use raft::Index;
 
 use super::read_task::{End, Finding, Query, ReadDone};
 use super::{Clock, Output, Outputs, Replica};
-use crate::cluster::level;
 use crate::machine::computed::{self, Records};
 
 /// A cold key raises the score by this much, and a young one lowers it by 1. So a shard computes if over a quarter of its updates
@@ -70,7 +69,7 @@ impl Replica {
         }
         self.coldness.to_skip = SAMPLE_EVERY - 1;
         let mut fetch = Fetch { shard: self.id.shard, index: self.raft.applied(), ..Fetch::default() };
-        for key in computed::updated_keys(program).filter(|_| clock.level >= level::REDIS_LIMITS)? {
+        for key in computed::updated_keys(program)? {
             if self.engine.is_young(key.as_bytes()) {
                 self.coldness.score = self.coldness.score.saturating_sub(1);
                 continue;

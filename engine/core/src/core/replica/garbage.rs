@@ -12,7 +12,6 @@ use raft::{Index, Nanos, Term};
 
 use super::read_task::{Finding, Query};
 use super::{Clock, Raft, ReadTask, Replica};
-use crate::cluster::level;
 use crate::machine::redis::BodyId;
 use crate::machine::{self, command};
 
@@ -66,26 +65,26 @@ impl Garbage {
     }
 
     /// Takes note of the candidates of a batch. The rest of a long body does not wait for the next tick.
-    pub(super) fn continue_collection(&mut self, raft: &mut Raft, bodies: Vec<BodyId>, clock: Clock) {
+    pub(super) fn continue_collection(&mut self, raft: &mut Raft, bodies: Vec<BodyId>) {
         if !bodies.is_empty() && raft.is_leader() {
             self.add(bodies);
         }
         let (_, asked) = self.asked;
         if asked != Index::ZERO && asked <= raft.applied() {
             self.asked.1 = Index::ZERO;
-            self.propose_collection(raft, clock);
+            self.propose_collection(raft);
         }
     }
 
     /// Proposes collect entries for all candidates, unless some are in flight. With only one at a time, pipelines would
     /// leave bodies faster than they are deleted. Returns true if it did.
-    pub fn propose_collection(&mut self, raft: &mut Raft, clock: Clock) -> bool {
+    pub fn propose_collection(&mut self, raft: &mut Raft) -> bool {
         let Garbage { candidates, asked: (term, asked), .. } = self;
         if !raft.is_leader() {
             candidates.clear();
         }
         let is_under_way = *term == raft.term() && *asked > raft.applied();
-        if candidates.is_empty() || is_under_way || clock.level < level::REDIS_TYPES {
+        if candidates.is_empty() || is_under_way {
             return false;
         }
         let before = candidates.len();

@@ -53,10 +53,8 @@ pub enum Fitness {
 /// The state of a replica's repair.
 #[derive(Debug, Default)]
 pub struct Healing {
-    /// True if there are other members, and the cluster's level allows to ask them.
+    /// True if there are other members.
     pub can_fetch: bool,
-    /// True if the data is damaged, and only the cluster's level prevents the repair.
-    pub needs_restart: bool,
     pub stage: Stage,
     /// True if only a snapshot can repair the data.
     pub needs_copy: bool,

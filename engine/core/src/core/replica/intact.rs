@@ -14,15 +14,13 @@
 //! (`super::absent`).
 //!
 //! Invariant: a voter is removed from a node only while a member that stays is intact. A shard is split only
-//! while a majority is, because the child can repair nothing from the replicas of its parent. Nodes below feature level 8 may not
-//! answer, so there the leader alone suffices.
+//! while a majority is, because the child can repair nothing from the replicas of its parent.
 
 use net::peer::repair::{Body, Unfit};
 use raft::{Index, Nanos, NodeId, Term};
 
 use super::healing::{Fitness, Job, REFUSALS_MAX};
 use super::{ApplyQueue, Clock, Health, Outputs, Raft, Repair, Replica};
-use crate::cluster::level::{self, Level};
 use crate::cluster::replica_id::node_of;
 use crate::store::StorageEngine;
 
@@ -222,10 +220,9 @@ impl Health<'_> {
 
     /// True if this leader may let the voters copy their data: a majority is intact, or no wait would help. A single replica has
     /// no other copy, and a value that all of them have long been missing is lost.
-    pub(crate) fn may_spread(&self, level: Level, now: Nanos) -> bool {
+    pub(crate) fn may_spread(&self, now: Nanos) -> bool {
         let voters = &self.members.conf.voters;
         voters.len() == 1
-            || (level < level::INTACT_COPIES && self.is_intact(self.raft.id(), now))
             || 2 * voters.iter().filter(|id| self.is_intact(**id, now)).count() > voters.len()
             || (voters.iter().all(|id| self.fitness_of(*id, now) == Fitness::Repairing)
                 && self.repair.healing.is_futile())
@@ -292,7 +289,7 @@ impl Replica {
         });
         self.repair.copies.wait.take_if(|_| !is_same_term);
         let shrinks = !placed.is_empty() && self.members.conf.voters.iter().any(goes);
-        let awaits_split = is_to_split && !self.health().may_spread(clock.level, now);
+        let awaits_split = is_to_split && !self.health().may_spread(now);
         if !shrinks && !is_to_split {
             self.repair.copies.wait = None;
             return None;

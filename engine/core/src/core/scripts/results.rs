@@ -11,11 +11,10 @@ use script::Stop;
 use super::Turn;
 use super::latch::{Job, Large, Latch, Proposed, Version};
 use super::staging::{Staging, discard_parts};
-use crate::cluster::level;
 use crate::core::Effect;
 use crate::core::replica::Clock;
 use crate::machine::{ReadError, may_sweep_before};
-use crate::scripting::{Done, Executed, PROVISIONAL, Ran, too_large};
+use crate::scripting::{Done, Executed, PROVISIONAL, Ran};
 use crate::store::StoreError;
 
 /// A job that has run, until its last entry is proposed.
@@ -193,10 +192,6 @@ impl Latch {
         mut executed: Executed,
         turn: &Turn<'_>,
     ) -> Option<Job> {
-        if turn.clock.level < level::REDIS_LIMITS {
-            let stopped = Executed::stopped(&job.program, &too_large(turn.entry_bytes_max));
-            return self.propose(job, version, stopped, turn);
-        }
         let Some(permit) = self.permit.take_if(|permit| permit.take()) else {
             return Some(job.after_lost_run(true));
         };
@@ -234,8 +229,6 @@ impl Latch {
         let (commands, op) = (program.commands.len(), Op::Execute { program, consistency });
         let request =
             Request { id: job.id, shard: self.replica.shard, epoch: turn.clock.epoch, namespace: 0, op };
-        // Below level 7, a refusal has an error for each command. It can exceed an entry, but must not be staged.
-        let is_large = is_large && self.large.is_some();
         let proposal =
             Proposal { job, request, adds_data, is_large, staging: None, version, commands, entry_ms };
         let earlier = self.proposal.replace(proposal);
@@ -260,7 +253,7 @@ impl Latch {
                     self.versions.last().is_none_or(|last| last.provisional < version),
                     "versions ascend"
                 );
-                let follows_sweep = may_sweep_before(index.0, turn.clock.level, proposal.commands);
+                let follows_sweep = may_sweep_before(index.0, proposal.commands);
                 self.versions.push(Version { provisional: version, index, follows_sweep });
                 self.proposed.push_back(Proposed {
                     index,

@@ -3,11 +3,11 @@
 use net::protocol::SessionStamp;
 
 use super::*;
-use crate::cluster::level::{BUNDLES, VALUE_FILES};
+use crate::cluster::level::FLOOR;
 
 /// Returns a cluster whose leaders stay, and the leader of the keys `{k}…`.
-fn settled(level: Level) -> (Cluster, u64) {
-    let mut cluster = Cluster::at_level(level);
+fn settled() -> (Cluster, u64) {
+    let mut cluster = Cluster::at_level(FLOOR);
     cluster.pass(20_000);
     assert!(cluster.do_at_leader("k", put("k", "first")).is_ok());
     let leader = cluster.leader_of("k");
@@ -39,17 +39,15 @@ fn read(cluster: &mut Cluster, key: &str) -> Option<String> {
 }
 
 #[test]
-fn the_puts_of_a_turn_share_an_entry_from_their_level_on() {
-    for (level, expected) in [(VALUE_FILES, [0, 1, 2]), (BUNDLES, [0, 0, 0])] {
-        let (mut cluster, leader) = settled(level);
-        assert_eq!(offsets(&mut cluster, leader, (0..3).map(numbered)), expected);
-        assert_eq!(read(&mut cluster, "{k}2").as_deref(), Some("2"));
-    }
+fn the_puts_of_a_turn_share_an_entry() {
+    let (mut cluster, leader) = settled();
+    assert_eq!(offsets(&mut cluster, leader, (0..3).map(numbered)), [0; 3]);
+    assert_eq!(read(&mut cluster, "{k}2").as_deref(), Some("2"));
 }
 
 #[test]
 fn writes_keep_their_order_and_versions_rise() {
-    let (mut cluster, leader) = settled(BUNDLES);
+    let (mut cluster, leader) = settled();
     let delete = write(vec![Mutation::Delete { key: bytes("{k}1") }]);
     let ops = [numbered(0), numbered(1), put("{k}0", "later"), numbered(2), delete, numbered(3)];
     assert_eq!(offsets(&mut cluster, leader, ops), [0, 0, 1, 1, 2, 3]);
@@ -58,7 +56,7 @@ fn writes_keep_their_order_and_versions_rise() {
 
 #[test]
 fn a_bundle_is_limited_in_puts_and_bytes() {
-    let (mut cluster, leader) = settled(BUNDLES);
+    let (mut cluster, leader) = settled();
     assert_eq!(offsets(&mut cluster, leader, (0..130).map(numbered))[127..], [0, 1, 1]);
     let large = (0..20).map(|number| put(&format!("{{k}}{number}"), &"v".repeat(30 << 10)));
     let found = offsets(&mut cluster, leader, large);
@@ -67,7 +65,7 @@ fn a_bundle_is_limited_in_puts_and_bytes() {
 
 #[test]
 fn the_retry_of_a_bundled_put_returns_the_first_version() {
-    let (mut cluster, leader) = settled(BUNDLES);
+    let (mut cluster, leader) = settled();
     let stamped = |client, retry| {
         let Op::Write { consistency, mutations, .. } = numbered(client) else { unreachable!() };
         let client = u64::try_from(client).expect("small");
@@ -106,7 +104,7 @@ fn resume(cluster: &mut Cluster) {
 
 #[test]
 fn puts_wait_while_more_are_uncommitted() {
-    let (mut cluster, leader) = settled(BUNDLES);
+    let (mut cluster, leader) = settled();
     let asked = in_turns(&mut cluster, leader, &[0..1, 1..2, 2..3, 3..4, 4..5, 5..6]);
     resume(&mut cluster);
     assert_eq!(offsets_of(&mut cluster, leader, &asked), [0, 1, 2, 2, 3, 3]);
@@ -114,7 +112,7 @@ fn puts_wait_while_more_are_uncommitted() {
 
 #[test]
 fn other_writes_wait_for_the_round_too_and_keep_their_order() {
-    let (mut cluster, leader) = settled(BUNDLES);
+    let (mut cluster, leader) = settled();
     let last_index =
         |cluster: &mut Cluster| cluster.node(leader).shard(shard_of("k")).expect("a replica").last_index;
     in_turns(&mut cluster, leader, &[0..3, 3..3]);
@@ -133,7 +131,7 @@ fn other_writes_wait_for_the_round_too_and_keep_their_order() {
 
 #[test]
 fn a_full_round_is_not_left_for_the_end_of_the_turn() {
-    let (mut cluster, leader) = settled(BUNDLES);
+    let (mut cluster, leader) = settled();
     let large = put("k", &"v".repeat(60 << 10));
     let asked = Vec::from_iter((0..19).map(|_| cluster.ask(leader, large.clone(), "k")));
     let node = cluster.node(leader);
@@ -149,7 +147,7 @@ fn a_full_round_is_not_left_for_the_end_of_the_turn() {
 
 #[test]
 fn a_round_without_a_majority_delays_puts_only_briefly() {
-    let (mut cluster, leader) = settled(BUNDLES);
+    let (mut cluster, leader) = settled();
     let mut asked = in_turns(&mut cluster, leader, &[0..4, 4..5]);
     cluster.pass(50);
     asked.extend(in_turns(&mut cluster, leader, &[5..6, 6..6]));
@@ -160,7 +158,7 @@ fn a_round_without_a_majority_delays_puts_only_briefly() {
 #[test]
 fn puts_are_gathered_until_a_read_the_last_commit_or_a_time_limit() {
     for end in ["read", "commit", "time"] {
-        let (mut cluster, leader) = settled(BUNDLES);
+        let (mut cluster, leader) = settled();
         let lag = |cluster: &mut Cluster| {
             let status = cluster.node(leader).shard(shard_of("k")).expect("a replica");
             status.committed - status.applied

@@ -13,7 +13,7 @@ use net::types::RequestId;
 use raft::{ConfState, Index, Nanos, SnapshotMeta, Term};
 use wal::{Recovered, Wal, WalConfig};
 
-use crate::cluster::level::Level;
+use crate::cluster::level::{FLOOR, Level};
 use crate::cluster::{placement, replica_id};
 use crate::config::Config;
 use crate::core::{
@@ -180,19 +180,20 @@ pub fn core_config(id: u64, settings: &Settings) -> CoreConfig {
         wal_retain_bytes: settings.wal_retain_bytes,
         log_bytes_max: settings.log_bytes_max,
         replay_bytes: u64::MAX,
-        compresses: true,
+        // Many tests count the bytes of values that would compress well.
+        compresses: false,
         snapshots_sending_max: 2,
         hibernate: settings.hibernate,
         clock_skew_max_ms: 10_000,
         protection: Default::default(),
-        level: Level(0),
+        level: FLOOR,
     }
 }
 
 impl Node {
     /// Creates a founding node, or a node that has lost its disk and has new replicas.
     pub fn new(id: u64, settings: Settings, generation: u64) -> Node {
-        let map = placement::cluster_map(&config(&settings));
+        let map = placement::first_map(&config(&settings), FLOOR);
         let folder = tempfile::tempdir().unwrap();
         let mut seeds = Vec::new();
         let mut machines = HashMap::new();
@@ -416,7 +417,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a cluster with a feature level. Other clusters have level 0, so they make no bundles and compress nothing.
+    /// Starts a cluster with a feature level. Other clusters have the floor, and compress nothing.
     pub fn at_level(level: Level) -> Cluster {
         let mut cluster = Cluster::new();
         cluster.raise_level(level);
@@ -433,7 +434,8 @@ impl Cluster {
 
     /// Restarts a node with a version that supports a feature level, as far as the other nodes can see.
     pub fn support(&mut self, node: u64, level: Level) {
-        self.node(node).core.config.level = level;
+        let config = &mut self.node(node).core.config;
+        (config.level, config.compresses) = (level, true);
         let (vote_hold, store) = (Nanos::from_millis(5_000), store_of(node));
         for other in self.nodes.iter_mut().filter(|other| other.id != node) {
             other.events.push_back(Event::PeerLinked { node, vote_hold, store, level });

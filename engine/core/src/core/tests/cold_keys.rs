@@ -94,8 +94,8 @@ impl EngineValueFiles for Cold {
 impl EngineRepair for Cold {}
 
 /// Returns a cluster in which [`A`] is 1, and all keys of its shard are cold.
-fn start(level: Level) -> Cluster {
-    let mut cluster = Cluster::at_level(level);
+fn start() -> Cluster {
+    let mut cluster = Cluster::at_level(level::FLOOR);
     cluster.pass(20_000);
     cluster.do_at_leader(A, put(A, "1")).unwrap();
     evict(&mut cluster);
@@ -117,7 +117,7 @@ fn raise_score(cluster: &mut Cluster) {
 }
 
 fn computing() -> Cluster {
-    let mut cluster = start(level::REDIS_LIMITS);
+    let mut cluster = start();
     raise_score(&mut cluster);
     cluster
 }
@@ -166,7 +166,7 @@ fn hold_fetch(cluster: &mut Cluster, id: RequestId, key: &str) -> Effect {
 
 #[test]
 fn results_are_logged_once_many_keys_were_cold() {
-    let mut cluster = start(level::REDIS_LIMITS);
+    let mut cluster = start();
     assert_eq!(run(&mut cluster, increment(A)), (2, false));
     raise_score(&mut cluster);
     assert_eq!(run(&mut cluster, increment(A)), (3, true));
@@ -181,13 +181,11 @@ fn results_are_logged_once_many_keys_were_cold() {
 }
 
 #[test]
-fn programs_are_logged_for_young_keys_and_below_level_7() {
-    let mut young = Cluster::at_level(level::REDIS_LIMITS);
-    young.pass(20_000);
-    for mut cluster in [young, start(level::REDIS_TYPES)] {
-        raise_score(&mut cluster);
-        assert_eq!(run(&mut cluster, increment(B)), (1, false));
-    }
+fn programs_are_logged_for_young_keys() {
+    let mut cluster = Cluster::at_level(level::FLOOR);
+    cluster.pass(20_000);
+    raise_score(&mut cluster);
+    assert_eq!(run(&mut cluster, increment(B)), (1, false));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests of feature level 6 on a whole cluster: directives, sessions of programs, collections and their garbage.
+//! Tests on a whole cluster: directives, sessions of programs, collections and their garbage.
 
 use std::ops::ControlFlow;
 
@@ -20,7 +20,7 @@ pub const SHARD: u32 = 2;
 
 pub fn cluster_with(settings: Settings) -> Cluster {
     let mut cluster = Cluster::with(settings);
-    cluster.raise_level(level::REDIS_TYPES);
+    cluster.raise_level(level::FLOOR);
     cluster.pass(20_000);
     cluster
 }
@@ -83,19 +83,6 @@ fn scan(start: Bytes, end: Option<&str>, limit: u32, keys_only: bool) -> Op {
 }
 
 #[test]
-fn new_programs_are_refused_below_their_level() {
-    let mut cluster = Cluster::at_level(level::BUNDLES);
-    let new = [(Space::OneShard, "SET k v"), (Space::Sharded, "LPUSH k v"), (Space::Sharded, "TIME")];
-    for (space, line) in new {
-        let refused = send(&mut cluster, program(space, &[line]), WRITE);
-        assert!(
-            matches!(&refused, Err(Refusal::Unavailable { why }) if why.contains("level 6")),
-            "{refused:?}"
-        );
-    }
-}
-
-#[test]
 fn malformed_programs_are_refused() {
     let mut cluster = cluster();
     let directives = [
@@ -127,10 +114,7 @@ fn malformed_programs_are_refused() {
 #[test]
 fn flush_is_alone_in_its_program_and_frees_rows_beside_other_keys() {
     let flush = |cluster: &mut Cluster, lines: &[&str]| send(cluster, program(Space::OneShard, lines), WRITE);
-    let refused = flush(&mut cluster(), &["RINGKV.FLUSH"]);
-    assert!(matches!(refused, Err(Refusal::Unavailable { .. })), "{refused:?}");
-    let mut cluster = Cluster::at_level(level::REDIS_LIMITS);
-    cluster.pass(20_000);
+    let mut cluster = cluster();
     for lines in [&["ringkv.flush"][..], &["RINGKV.FLUSH x"], &["SET k v", "RINGKV.FLUSH"]] {
         let refused = flush(&mut cluster, lines);
         assert!(matches!(refused, Err(Refusal::Invalid { .. })), "{lines:?}: {refused:?}");

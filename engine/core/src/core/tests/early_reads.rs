@@ -14,7 +14,7 @@ const B: &str = "{k}b";
 const C: &str = "{k}c";
 
 fn start() -> Cluster {
-    let mut cluster = Cluster::at_level(level::REDIS_LIMITS);
+    let mut cluster = Cluster::at_level(level::FLOOR);
     cluster.pass(20_000);
     for key in [A, B] {
         cluster.do_at_leader(A, put(key, "0")).unwrap();

@@ -3,7 +3,7 @@
 use raft::{Entry, LogReadError};
 
 use super::*;
-use crate::cluster::level::{INTACT_COPIES, Level, REDIS_LIMITS};
+use crate::cluster::level::FLOOR;
 
 const MARK: &str = "on a bad sector";
 
@@ -14,16 +14,16 @@ pub(super) fn verify(entries: Vec<Entry>, text: Option<&str>) -> Result<Vec<Entr
     if entries.iter().any(is_lost) { Err(LogReadError::Compacted) } else { Ok(entries) }
 }
 
-fn uncached(nodes: u64, level: Level) -> Cluster {
+fn uncached(nodes: u64) -> Cluster {
     let mut cluster = Cluster::with(Settings { nodes, caches_entries: false, ..Settings::default() });
-    cluster.raise_level(level);
+    cluster.raise_level(FLOOR);
     cluster.pass(20_000);
     cluster
 }
 
 /// Damages an entry on a follower, which must pass it while the writes continue. Returns the snapshots that this takes.
-fn snapshots_for_a_gap(level: Level) -> u64 {
-    let mut cluster = uncached(3, level);
+fn snapshots_for_a_gap() -> u64 {
+    let mut cluster = uncached(3);
     let (shard, follower) = (shard_of("k"), cluster.leader_of("k") % 3 + 1);
     cluster.node(follower).unreadable = Some(MARK);
     cluster.do_at_leader("k", put("k", MARK)).unwrap();
@@ -43,17 +43,12 @@ fn snapshots_for_a_gap(level: Level) -> u64 {
 
 #[test]
 fn follower_fetches_a_damaged_entry_under_load() {
-    assert_eq!(snapshots_for_a_gap(INTACT_COPIES), 0);
-}
-
-#[test]
-fn follower_skips_a_damaged_entry_with_a_copy() {
-    assert_eq!(snapshots_for_a_gap(REDIS_LIMITS), 1);
+    assert_eq!(snapshots_for_a_gap(), 0);
 }
 
 #[test]
 fn leader_with_the_only_copy_of_a_damaged_entry_resigns() {
-    let mut cluster = uncached(3, INTACT_COPIES);
+    let mut cluster = uncached(3);
     let leader = cluster.leader_of("k");
     cluster.node(leader).unreadable = Some(MARK);
     cluster.mute = Some(shard_of("k"));
@@ -67,7 +62,7 @@ fn leader_with_the_only_copy_of_a_damaged_entry_resigns() {
 
 #[test]
 fn single_replica_halts_until_its_disk_returns_the_entry() {
-    let mut cluster = uncached(1, INTACT_COPIES);
+    let mut cluster = uncached(1);
     cluster.node(1).unreadable = Some(MARK);
     cluster.ask(1, put("k", MARK), "k");
     cluster.pass(10_000);

@@ -5,7 +5,8 @@ use net::protocol::{Answer, Assignment, ClusterOp, Op, Refusal};
 use super::cluster::{Cluster, SHARDS, Settings, shard_of};
 use super::operators::operate;
 use super::put;
-use crate::cluster::settings::{LEVEL, REPLICAS};
+use crate::cluster::level::FLOOR;
+use crate::cluster::settings::REPLICAS;
 
 /// Returns the number of voters of each shard, according to its leader.
 fn voters(cluster: &mut Cluster) -> Vec<usize> {
@@ -19,7 +20,7 @@ fn voters(cluster: &mut Cluster) -> Vec<usize> {
 #[test]
 fn single_voter_gets_two_more_at_once() {
     let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
-    cluster.raise_level(LEVEL);
+    cluster.raise_level(FLOOR);
     let dry_run = Assignment { dry_run: true, ..Assignment::new(REPLICAS, 3) };
     assert_eq!(operate(&mut cluster, &dry_run.op()).unwrap().waiting.len(), 5);
     assert_eq!(cluster.node(1).core.known_map().shards[0].plan.copies, 1);
@@ -33,7 +34,7 @@ fn single_voter_gets_two_more_at_once() {
 
 #[test]
 fn scrub_is_for_the_leader_of_its_shard() {
-    let mut cluster = Cluster::at_level(LEVEL);
+    let mut cluster = Cluster::at_level(FLOOR);
     let shard = (1..=SHARDS).find(|shard| cluster.leader(*shard) != cluster.leader(0)).unwrap();
     let (scrub, other) = (Op::Cluster(ClusterOp::Scrub {}), cluster.leader(0).unwrap());
     assert!(matches!(cluster.do_at_shard(shard, scrub.clone()), Ok(Answer::Cluster(_))));
@@ -44,7 +45,7 @@ fn scrub_is_for_the_leader_of_its_shard() {
 
 #[test]
 fn large_shard_is_split_unless_a_disk_is_full() {
-    let mut cluster = Cluster::at_level(LEVEL);
+    let mut cluster = Cluster::at_level(FLOOR);
     let shard = (1..=SHARDS).find(|shard| cluster.leader(*shard) != cluster.leader(0)).unwrap();
     for key in (0..).map(|number| format!("key{number}")).filter(|key| shard_of(key) == shard).take(20) {
         cluster.do_at_leader(&key, put(&key, &"x".repeat(100))).unwrap();
@@ -74,7 +75,7 @@ fn large_shard_is_split_unless_a_disk_is_full() {
 #[test]
 fn single_voter_does_not_wait_for_ever() {
     let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
-    cluster.raise_level(LEVEL);
+    cluster.raise_level(FLOOR);
     let leaders = [0, 1].map(|shard| cluster.leader(shard).unwrap());
     // This node answers, but its learner acknowledges nothing.
     let stalled = (1..=3).find(|node| !leaders.contains(node)).unwrap();
@@ -91,7 +92,7 @@ fn single_voter_does_not_wait_for_ever() {
 
 #[test]
 fn shard_does_not_shrink_onto_a_troubled_node() {
-    let mut cluster = Cluster::at_level(LEVEL);
+    let mut cluster = Cluster::at_level(FLOOR);
     let kept = cluster.leader(1).unwrap() % 3 + 1;
     cluster.node(kept).events.push_back(super::Event::DiskFull(true));
     cluster.pass(1_000);
@@ -104,7 +105,7 @@ fn shard_does_not_shrink_onto_a_troubled_node() {
 
 #[test]
 fn shard_does_not_shrink_onto_a_log_that_is_damaged_after_its_verification() {
-    let mut cluster = Cluster::at_level(crate::cluster::level::INTACT_COPIES);
+    let mut cluster = Cluster::at_level(FLOOR);
     let kept = cluster.leader(1).unwrap() % 3 + 1;
     // The full disk delays the change beyond the verification.
     cluster.node(kept).events.push_back(super::Event::DiskFull(true));

@@ -9,7 +9,7 @@ use super::operators::operate;
 use super::*;
 use crate::cluster::backup::wire::{Ask, Told};
 use crate::cluster::backup::{Mode, Registration};
-use crate::cluster::level::REDIS_LIMITS;
+use crate::cluster::level::FLOOR;
 use crate::cluster::stop_check::replicas_in;
 use crate::core::{ShardStatus, Transfer};
 use crate::machine::command::StoredKeyBuf;
@@ -62,7 +62,7 @@ fn single_replica_acknowledges_no_write_that_it_gives_up_on() {
 #[test]
 fn halted_single_voter_removes_a_learner_without_data() {
     let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
-    cluster.raise_level(REDIS_LIMITS);
+    cluster.raise_level(FLOOR);
     let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
     cluster.holds_offers = true;
     cluster.do_at_leader("k", put("k", "v")).unwrap();
@@ -99,7 +99,7 @@ fn halted_follower_leaves_entries_in_the_log() {
 #[test]
 fn halted_single_voter_gives_up_when_its_silent_learner_is_moved_away() {
     let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
-    cluster.raise_level(REDIS_LIMITS);
+    cluster.raise_level(FLOOR);
     let process = Registration::new(Mode::Continuous, 1, 1);
     let owner = operate(&mut cluster, &Registration::op(Some(process))).unwrap().epoch;
     let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
@@ -132,7 +132,7 @@ fn halted_single_voter_gives_up_when_its_silent_learner_is_moved_away() {
 
 #[test]
 fn halted_followers_found_the_child_without_data() {
-    let mut cluster = Cluster::at_level(REDIS_LIMITS);
+    let mut cluster = Cluster::at_level(FLOOR);
     cluster.pass(20_000);
     let (shard, leader, child) = (shard_of("k"), cluster.leader_of("k"), SHARDS + 1);
     let followers = Vec::from_iter((1..=3).filter(|node| *node != leader));
@@ -153,6 +153,7 @@ fn halted_followers_found_the_child_without_data() {
     };
     cluster.pass_until("the leader has a child", 20_000, |cluster| {
         followers.iter().for_each(|node| pass_others(cluster, *node));
+        super::split::report_intact(cluster, shard);
         cluster.node(leader).shard(child).is_some()
     });
     for node in &followers {

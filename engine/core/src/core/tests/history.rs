@@ -288,7 +288,7 @@ fn follower_that_applies_nothing_keeps_logging_up_to_a_limit() {
 
 /// Registers a backup that has stored all entries of a key's shard. Returns its request for further ones.
 fn follow(cluster: &mut Cluster, key: &str) -> impl Fn(u64) -> Ask + use<> {
-    cluster.raise_level(level::REDIS_LIMITS);
+    cluster.raise_level(level::FLOOR);
     let process = Registration::new(Mode::Continuous, 1, 1);
     let owner = operate(cluster, &Registration::op(Some(process))).unwrap().epoch;
     cluster.pass(500);

@@ -65,7 +65,7 @@ fn operator_who_names_no_node_gets_the_best_voter() {
 #[test]
 fn pinned_leader_outside_the_leader_zones_keeps_its_shard() {
     let mut cluster = Cluster::with(Settings { has_zones: true, ..Settings::default() });
-    cluster.raise_level(level::ZONE_AND_TIMEOUT);
+    cluster.raise_level(level::FLOOR);
     operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes: vec![3, 1, 2], dry_run: false }).unwrap();
     operate(&mut cluster, &Assignment::new("leader-zones", "z1").op()).unwrap();
     cluster.pass(60_000);

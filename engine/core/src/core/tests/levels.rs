@@ -7,7 +7,7 @@ use net::resp::Value;
 
 use super::programs::{WRITE, execute, replies};
 use super::*;
-use crate::cluster::level::FUTURE;
+use crate::cluster::level::{FLOOR, FUTURE, Level, NEWEST};
 use crate::core::usize_of;
 use crate::machine::Machine;
 use crate::store::{Applied, MemEngine, StorageEngine, Write, WriteSet};
@@ -29,11 +29,11 @@ fn the_level_rises_when_all_nodes_support_a_higher_one() {
     cluster.support(1, FUTURE);
     cluster.support(2, FUTURE);
     cluster.pass(3_000);
-    assert_eq!(levels(&cluster), [0; 3], "node 3 has an earlier version");
+    assert_eq!(levels(&cluster), [FLOOR.0; 3], "node 3 has an earlier version");
     assert_eq!(increase(&mut cluster), 1);
-    cluster.support(3, Level(1));
+    cluster.support(3, NEWEST);
     cluster.pass(3_000);
-    assert_eq!(levels(&cluster), [1; 3]);
+    assert_eq!(levels(&cluster), [NEWEST.0; 3]);
     assert_eq!(increase(&mut cluster), 2);
     let meta = cluster.leader(META_SHARD).unwrap();
     let down = meta % 3 + 1;
@@ -54,8 +54,17 @@ fn the_level_rises_when_all_nodes_support_a_higher_one() {
 }
 
 #[test]
+fn map_below_the_floor_is_raised_although_a_node_is_down() {
+    let mut cluster = Cluster::idle(Settings::default());
+    cluster.nodes.iter_mut().for_each(|node| node.core.cluster.map.level = Level(2));
+    assert_eq!(cluster.node(1).core.clock().level, FLOOR);
+    cluster.cut.push(3);
+    cluster.pass_until("the level rises", 10_000, |cluster| levels(cluster) == [FLOOR.0, FLOOR.0, 2]);
+}
+
+#[test]
 fn a_replica_stops_before_an_entry_that_its_version_does_not_know() {
-    let mut cluster = Cluster::at_level(Level(1));
+    let mut cluster = Cluster::at_level(FLOOR);
     // From now on no leadership moves.
     cluster.pass(20_000);
     assert_eq!(increase(&mut cluster), 1);
@@ -63,10 +72,10 @@ fn a_replica_stops_before_an_entry_that_its_version_does_not_know() {
     let old = (1..=3).find(|node| !leaders.contains(node)).unwrap();
     (1..=3).for_each(|node| cluster.support(node, FUTURE));
     // The node has returned to an earlier version, and the others have not noticed yet.
-    cluster.node(old).core.config.level = Level(1);
+    cluster.node(old).core.config.level = FLOOR;
     cluster.pass(2_000);
     let mut expected = vec![FUTURE.0; 3];
-    expected[usize_of(u32::try_from(old).unwrap()) - 1] = 1;
+    expected[usize_of(u32::try_from(old).unwrap()) - 1] = FLOOR.0;
     assert_eq!(levels(&cluster), expected);
     assert_eq!((increase(&mut cluster), increase(&mut cluster)), (3, 5), "the others continue");
     cluster.pass(500);
@@ -99,7 +108,7 @@ fn damage(cluster: &mut Cluster, node: u64, shard: u32, tag: u8) {
 
 #[test]
 fn replicas_are_compared_after_changes_and_a_difference_is_reported() {
-    let mut cluster = Cluster::at_level(Level(1));
+    let mut cluster = Cluster::at_level(FLOOR);
     compare_every(&mut cluster, 5_000);
     for number in 0..50 {
         let key = format!("key{number}");
@@ -123,7 +132,7 @@ fn replicas_are_compared_after_changes_and_a_difference_is_reported() {
 
 #[test]
 fn leader_with_wrong_data_hands_over_and_is_not_the_replica_that_stays() {
-    let mut cluster = Cluster::at_level(crate::cluster::level::INTACT_COPIES);
+    let mut cluster = Cluster::at_level(FLOOR);
     compare_every(&mut cluster, 5_000);
     cluster.pass(20_000);
     let (shard, wrong) = (shard_of("k"), cluster.leader_of("k"));
@@ -143,7 +152,7 @@ fn leader_with_wrong_data_hands_over_and_is_not_the_replica_that_stays() {
 fn comparisons_cover_one_shard_databases_scripts_and_collections() {
     // The tags of one-shard databases, stored scripts, rows and owner rows.
     for tag in 2..=5 {
-        let mut cluster = Cluster::at_level(Level(1));
+        let mut cluster = Cluster::at_level(FLOOR);
         compare_every(&mut cluster, 5_000);
         assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
         cluster.pass(60_000);
@@ -159,7 +168,7 @@ fn comparisons_cover_one_shard_databases_scripts_and_collections() {
 
 #[test]
 fn new_leader_continues_the_comparison() {
-    let mut cluster = Cluster::at_level(Level(1));
+    let mut cluster = Cluster::at_level(FLOOR);
     // Values that do not compress, so that the shard has several parts.
     let value: String =
         (0..8_000u32).map(|it| format!("{:08x}", crc32c::crc32c(&it.to_le_bytes()))).collect();
@@ -184,7 +193,7 @@ fn compare_every(cluster: &mut Cluster, ms: u64) {
 
 #[test]
 fn comparisons_do_not_wait_for_a_node_that_is_down_and_it_skips_old_ones_later() {
-    let mut cluster = Cluster::at_level(Level(1));
+    let mut cluster = Cluster::at_level(FLOOR);
     compare_every(&mut cluster, 1_000);
     let down = cluster.leader_of("k") % 3 + 1;
     cluster.cut.push(down);
@@ -205,7 +214,7 @@ fn comparisons_do_not_wait_for_a_node_that_is_down_and_it_skips_old_ones_later()
 
 #[test]
 fn a_core_computes_few_digests_at_the_same_time() {
-    let mut cluster = Cluster::at_level(Level(1));
+    let mut cluster = Cluster::at_level(FLOOR);
     compare_every(&mut cluster, 1_000);
     cluster.node(2).holds_digests = true;
     cluster.pass(60_000);
@@ -222,9 +231,8 @@ fn a_core_computes_few_digests_at_the_same_time() {
 #[test]
 fn a_single_replica_is_not_compared() {
     let mut cluster = Cluster::with(Settings { nodes: 1, ..Settings::default() });
-    cluster.node(1).core.config.level = Level(1);
     compare_every(&mut cluster, 1_000);
     assert!(cluster.do_at_leader("k", put("k", "v")).is_ok());
     cluster.pass(10_000);
-    assert_eq!((levels(&cluster), cluster.node(1).digests), (vec![1], 0));
+    assert_eq!((levels(&cluster), cluster.node(1).digests), (vec![FLOOR.0], 0));
 }

@@ -35,7 +35,7 @@ struct World {
 
 /// Creates a core that knows the first node as the only member of the meta shard.
 fn core(id: u64, map: ClusterMap) -> Core {
-    let config = CoreConfig { cores: 2, level: Level(2), ..core_config(id, &Settings::default()) };
+    let config = CoreConfig { cores: 2, level: Level(8), ..core_config(id, &Settings::default()) };
     let wal = Wal::new(WalConfig::new(id, 0), Recovered::empty(id));
     let mut core = Core::new(config, map, wal, Vec::new(), id).unwrap();
     let report = ShardReport { term: 1, index: 1, leader: 1, voters: vec![1], ..ShardReport::default() };
@@ -138,7 +138,7 @@ impl World {
                 node,
                 store: super::cluster::store_of(node),
                 vote_hold: Nanos(u64::MAX),
-                level: Level(2),
+                level: Level(8),
             });
             self.settle(other);
         }

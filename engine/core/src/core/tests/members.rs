@@ -396,7 +396,7 @@ fn a_name_that_is_in_use_is_given_to_nobody_else() {
         other => panic!("{other:?}"),
     };
     let vote_hold = Nanos::from_millis(500);
-    let linked = Event::PeerLinked { node: other, vote_hold, store: store_of(other), level: Level(0) };
+    let linked = Event::PeerLinked { node: other, vote_hold, store: store_of(other), level: Level(8) };
     cluster.node(leader).events.push_back(linked);
     cluster.settle();
     refused(join(&mut cluster, other, 7));

@@ -84,7 +84,7 @@ fn the_oldest_waiters_are_woken_one_per_element() {
 
 #[test]
 fn flush_ends_the_waits_of_its_shard() {
-    let mut cluster = Cluster::at_level(level::REDIS_LIMITS);
+    let mut cluster = Cluster::at_level(level::FLOOR);
     cluster.pass(20_000);
     run(&mut cluster, WRITE, "XADD q 1-1 field value");
     let consumer = consume(&mut cluster, 1, 7);

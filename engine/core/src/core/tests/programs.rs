@@ -78,7 +78,7 @@ fn programs_of_other_shards_and_beyond_limits_are_refused_with_the_reason() {
     let refused =
         cluster.do_at_leader("k", execute("k", WRITE, &[&["SET", "k", &half], &["SET", "k", &half]]));
     assert!(matches!(refused, Err(Refusal::TooLarge { what: Oversize::Request, .. })), "{refused:?}");
-    for commands in [&["SET", "k"][..], &["NONSENSE", "k"], &["PING"], &["DBSIZE"]] {
+    for commands in [&["SET", "k"][..], &["NONSENSE", "k"], &["DBSIZE"]] {
         let refused = cluster.do_at_leader("k", execute("k", WRITE, &[commands]));
         assert!(matches!(refused, Err(Refusal::Invalid { .. })), "{commands:?}: {refused:?}");
     }

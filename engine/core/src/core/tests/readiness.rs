@@ -183,7 +183,7 @@ fn level_when_ready(supported: [Level; 3]) -> Level {
 
 #[test]
 fn a_new_cluster_is_ready_when_it_has_the_level_that_all_nodes_support() {
-    for lowest in [6, 2, 0].map(Level) {
-        assert_eq!(level_when_ready([Level(6), lowest, Level(6)]), lowest);
+    for lowest in [9, 8].map(Level) {
+        assert_eq!(level_when_ready([Level(9), lowest, Level(9)]), lowest);
     }
 }

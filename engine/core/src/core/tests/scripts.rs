@@ -59,7 +59,7 @@ fn is_error(reply: &Value, words: &str) -> bool {
 impl Scene {
     fn new() -> Scene {
         let runner = Runner::new(Duration::from_millis(200), 32 << 20, Box::new(|_, _| 3));
-        Scene { runner, ..Scene::at_level(level::REDIS_TYPES) }
+        Scene { runner, ..Scene::at_level(level::FLOOR) }
     }
 
     fn at_level(level: Level) -> Scene {
@@ -127,7 +127,7 @@ impl Scene {
 
 #[test]
 fn flush_waits_for_a_running_script() {
-    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let mut scene = Scene::at_level(level::FLOOR);
     let script = scene.ask(eval(COUNT));
     let flush =
         scene.ask(Program { slot: 1, watched: Vec::new(), commands: vec![command(&["RINGKV.FLUSH"])] });
@@ -139,7 +139,7 @@ fn flush_waits_for_a_running_script() {
 
 #[test]
 fn later_writes_do_not_overtake_a_waiting_flush() {
-    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let mut scene = Scene::at_level(level::FLOOR);
     let key = key_of_other_slot();
     let slot = net::slot::slot_of(key.as_bytes());
     let sharded = |args: &[&str]| Program { slot, watched: Vec::new(), commands: vec![command(args)] };

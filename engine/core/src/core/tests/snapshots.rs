@@ -115,7 +115,7 @@ fn refused_snapshots_are_repeated_at_growing_intervals_until_the_node_reconnects
     let (from, replica, offer) = needed;
     cluster.end_transfer(from, replica, offer, Transfer::Refused);
     cluster.pass(1_000);
-    let linked = Event::PeerLinked { node: 3, vote_hold: Nanos::from_millis(500), store: 0, level: Level(0) };
+    let linked = Event::PeerLinked { node: 3, vote_hold: Nanos::from_millis(500), store: 0, level: Level(8) };
     cluster.node(from).events.push_back(linked);
     next_offer(&mut cluster, 500);
 }

@@ -70,6 +70,8 @@ fn halted_replica_keeps_its_entries_but_not_the_log() {
     let follower = cluster.leader_of("k") % 3 + 1;
     cluster.do_at_leader("k", put("{k}other", "applied")).unwrap();
     cluster.pass(500);
+    // A copy would repair the replica.
+    cluster.holds_offers = true;
     damage(&mut cluster, follower);
     cluster.do_at_leader("k", swap(WriteConsistency::Strong)).unwrap();
     cluster.do_at_leader("k", put("{k}other", "waiting")).unwrap();

@@ -10,7 +10,6 @@ use net::resp::Value;
 
 use super::programs::{WRITE, execute, replies};
 use super::*;
-use crate::cluster::level;
 use crate::core::replica::Outputs;
 use crate::core::{ConnectionId, Effect, End, Origin, ReadDone, ReadStart, ReadTask};
 use crate::host::ring::OpenFile;
@@ -413,8 +412,7 @@ fn fetch_skips_a_value_that_is_too_long_to_compute() {
     let long = Vec::from_iter((0..1500).map(digits)).concat();
     it.cluster.do_at_leader("k", put("{k}long", &long)).unwrap();
     let core = &mut it.cluster.node(it.leader).core;
-    let mut clock = core.clock();
-    clock.level = level::REDIS_LIMITS;
+    let clock = core.clock();
     let replica = core.shards.replica_mut(shard_of("k"));
     let mut reads = |key: &str| {
         let Op::Execute { program, .. } = execute("k", WRITE, &[&["APPEND", key, "x"]]) else {

@@ -7,7 +7,6 @@ use net::protocol::{Answer, ClusterIdentity, Op, Refusal};
 use net::transport::keys::Caller;
 
 use super::{Gateway, GatewayError, Mode, needs_patience};
-use crate::cluster::level::Level;
 
 impl Gateway {
     /// Returns the value of a setting of the cluster.
@@ -39,14 +38,6 @@ impl Caller for Gateway {
                 }
             })
         })
-    }
-
-    async fn pause(&self, time: std::time::Duration) {
-        glommio::timer::sleep(time).await;
-    }
-
-    fn level(&self) -> Level {
-        Gateway::level(self)
     }
 
     fn first_slots(&self) -> Vec<u16> {

@@ -6,8 +6,6 @@ use net::client::core::Session;
 use net::credentials::random_bytes;
 use net::protocol::{Access, Answer, Op, SessionStamp, WriteConsistency};
 
-use crate::cluster::level::{self, Level};
-
 /// The session of a core's own calls.
 pub(super) struct Sessions {
     session: Session,
@@ -27,10 +25,10 @@ impl Default for Sessions {
 
 impl Sessions {
     /// Stamps a write that waits for its commit. Weaker writes promise nothing after a change of the leader.
-    pub(super) fn stamp(&mut self, shard: u32, op: &mut Op, level: Level) -> Option<SessionStamp> {
+    pub(super) fn stamp(&mut self, shard: u32, op: &mut Op) -> Option<SessionStamp> {
         match op {
-            Op::Write { consistency: WriteConsistency::Strong, .. } => {}
-            Op::Execute { consistency: Access::Write(_), .. } if level >= level::REDIS_TYPES => {}
+            Op::Write { consistency: WriteConsistency::Strong, .. }
+            | Op::Execute { consistency: Access::Write(_), .. } => {}
             _ => return None,
         }
         if self.session.is_full() {

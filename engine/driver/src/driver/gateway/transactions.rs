@@ -119,13 +119,6 @@ impl Gateway {
                 why: "a transaction across shards must be sent as a write".to_owned(),
             });
         };
-        if self.level() < level::TRANSACTIONS {
-            let why = format!(
-                "transactions across shards need feature level {}; start or upgrade all nodes",
-                level::TRANSACTIONS
-            );
-            return Err(Refusal::Unavailable { why });
-        }
         if self.exceeds_limit(0) {
             return Err(Busy::Memory.refusal());
         }

@@ -16,7 +16,7 @@ use net::resp::{Value, decode_value};
 use super::notifications::Notifier;
 use super::{Hub, Mailbox};
 use crate::cluster::notifications::Flags;
-use crate::cluster::{level, settings};
+use crate::cluster::settings;
 use crate::driver::gateway::{Gateway, Mode};
 use crate::driver::{Driver, executor};
 use crate::machine::names::MESSAGES;
@@ -209,7 +209,7 @@ impl Cursor {
 
     /// Asks for the messages after an index, or for the present position, until a leader answers.
     async fn fetch(&self, after: Option<u64>, hold_ms: u64) -> Fetched {
-        let is_partial = after.is_some() && self.gateway.level() >= level::REDIS_LIMITS;
+        let is_partial = after.is_some();
         let after = after.map_or_else(|| NOW.to_owned(), |index| index.to_string());
         let hold_ms = hold_ms.min(self.gateway.config().limits.request_timeout_ms / 2);
         let args = [MESSAGES.to_owned(), after, hold_ms.to_string()].map(Bytes::from);

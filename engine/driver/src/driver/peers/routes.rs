@@ -37,9 +37,6 @@ impl Driver {
                     .for_each(|it| self.reroute(it));
                 self.inbox.push(Event::Links(links));
             }
-            // Forwarded programs survive a new route only with a session.
-            self.calls
-                .each_client(|client| client.follow_level(self.map.level(), || self.core.borrow().map()));
             glommio::timer::sleep(Duration::from_millis(TICK_MS)).await;
         }
     }

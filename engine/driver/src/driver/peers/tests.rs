@@ -60,12 +60,12 @@ impl Node {
 #[test]
 fn a_node_is_connected_as_long_as_it_has_any_connection() {
     LocalExecutor::default().run(async {
-        let node = Node::new(Level(0));
-        let (first, _) = node.connect(0, Level(0)).await;
-        let (second, _) = node.connect(0, Level(0)).await;
+        let node = Node::new(Level(8));
+        let (first, _) = node.connect(0, Level(8)).await;
+        let (second, _) = node.connect(0, Level(8)).await;
         assert!(node.lost().await, "a newer connection has replaced the first one");
         drop(first);
-        let (other, _) = node.connect(1, Level(0)).await;
+        let (other, _) = node.connect(1, Level(8)).await;
         drop(second);
         assert!(node.lost().await, "the other core is still connected");
         drop(other);
@@ -76,10 +76,10 @@ fn a_node_is_connected_as_long_as_it_has_any_connection() {
 #[test]
 fn a_node_whose_level_is_too_low_by_now_is_refused() {
     LocalExecutor::default().run(async {
-        let node = Node::new(Level(1));
-        let (_old, answer) = node.connect(0, Level(0)).await;
+        let node = Node::new(Level(9));
+        let (_old, answer) = node.connect(0, Level(8)).await;
         assert_eq!((answer, node.peers.is_linked(2)), (FrameKind::Error, false));
-        let (_new, answer) = node.connect(0, Level(1)).await;
+        let (_new, answer) = node.connect(0, Level(9)).await;
         assert!(answer != FrameKind::Error && node.peers.is_linked(2), "{answer:?}");
     });
 }
@@ -87,8 +87,8 @@ fn a_node_whose_level_is_too_low_by_now_is_refused() {
 #[test]
 fn a_commit_index_travels_with_the_next_message_or_alone_after_a_delay() {
     LocalExecutor::default().run(async {
-        let node = Node::new(Level(0));
-        let (mut theirs, _) = node.connect(0, Level(0)).await;
+        let node = Node::new(Level(8));
+        let (mut theirs, _) = node.connect(0, Level(8)).await;
         let message = |body| GroupMessage { group: 1, from: 1, to: 2, term: 1, body, time_ms: None };
         let commit = |commit| message(GroupBody::Heartbeat { commit, round: 0 });
         let read = message(GroupBody::ReadIndexResponse { context: 1, index: Some(9) });

@@ -22,12 +22,12 @@ use std::time::{Duration, Instant};
 
 use net::frame::{FrameKind, FrameWriter};
 use net::map::{ClusterMap, NodeInfo};
-use net::peer::{PeerHello, Run, StoreInfo};
+use net::peer::{PeerHello, PeerHelloReply, Run, StoreInfo};
 use net::protocol::ErrorCode;
 use net::transport::{Connection, FrameReader, FrameSender};
 use net::types::RequestId;
 
-use crate::cluster::level::Level;
+use crate::cluster::level::{FLOOR, Level};
 use crate::cluster::removed;
 use crate::config::Config;
 use crate::data_dir::identity::{DataDir, Stage};
@@ -92,8 +92,8 @@ impl Caller {
     }
 
     async fn call(&self, node: u64, address: &str, card: &Card) -> Option<Met> {
-        let (store, theirs) = exchange(&self.config, self.store.clone(), (node, address), card).await.ok()?;
-        Some((store, theirs.unwrap_or_else(|| Card { node, ..Card::default() })))
+        let (reply, theirs) = exchange(&self.config, self.store.clone(), (node, address), card).await.ok()?;
+        Some((reply.store, theirs.unwrap_or_else(|| Card { node, ..Card::default() })))
     }
 
     fn is_outdated_by(&self, theirs: &Card) -> bool {
@@ -197,14 +197,14 @@ impl Caller {
     }
 }
 
-/// Sends a card to a node. Returns the identity of that node, and its card. A new directory has none, and neither has an
+/// Sends a card to a node. Returns the reply of that node, and its card. A new directory has none, and neither has an
 /// earlier release.
 pub(in crate::driver) async fn exchange(
     config: &Config,
     own: StoreInfo,
     (node, address): (u64, &str),
     card: &Card,
-) -> Result<(StoreInfo, Option<Card>), HandshakeError> {
+) -> Result<(PeerHelloReply, Option<Card>), HandshakeError> {
     let greeted = handshake::dial_identity(config, config.node.id, (own, None), node, address).await;
     let (mut reader, sender, (reply, _)) = greeted?;
     send_card(&sender, card);
@@ -213,7 +213,7 @@ pub(in crate::driver) async fn exchange(
     if theirs.is_none() && reply.store.settled && reply.level >= CARDS_LEVEL {
         return Err(HandshakeError::Failed("it is starting or stopping".to_owned()));
     }
-    Ok((reply.store, theirs))
+    Ok((reply, theirs))
 }
 
 /// Records that the data directory is superseded, and returns the message for the operator.
@@ -332,7 +332,7 @@ impl Reception {
     }
 
     async fn hear(&self, mut connection: Connection) {
-        let (level, cores_of) = (Level(0), |_| Some(u32::MAX));
+        let (level, cores_of) = (FLOOR, |_| Some(u32::MAX));
         let read = listeners::read_peer_hello(&self.config, level, &self.store, cores_of, &mut connection);
         let hello = match read.await {
             Ok(Some((hello, None, _))) if hello.purpose == net::peer::Purpose::Identity => hello,

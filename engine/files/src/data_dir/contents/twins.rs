@@ -55,7 +55,7 @@ pub fn repair(dir: &Path) {
     if super::is_underway(dir) {
         return;
     }
-    let is_new = |bytes: &[u8]| map_file::decode(bytes).is_ok_and(|map| map.level >= level::INTACT_COPIES);
+    let is_new = |bytes: &[u8]| map_file::decode(bytes).is_ok_and(|map| map.level >= level::FLOOR);
     let path = dir.join(map_file::NAME);
     repair_file(&path, is_new, |bytes, _| map_file::decode(bytes).is_ok());
     let counts = fs::read(&path).is_ok_and(|bytes| is_new(&bytes));
@@ -106,8 +106,7 @@ mod tests {
     fn identity_that_is_cut_anywhere_is_repaired() {
         let (dir, whole) = (tempfile::tempdir().unwrap(), b"format = 4\nnode = 12\ncores = 4\n");
         let path = dir.path().join(identity::NAME);
-        map_file::write(dir.path(), &ClusterMap { level: level::INTACT_COPIES, ..ClusterMap::default() })
-            .unwrap();
+        map_file::write(dir.path(), &ClusterMap { level: level::FLOOR, ..ClusterMap::default() }).unwrap();
         replace(&path, whole).unwrap();
         for length in 0..whole.len() {
             fs::write(&path, &whole[..length]).unwrap();

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use super::{DataDirError, FORMAT_BEFORE, FORMAT_LINKED, FORMAT_UNNAMED, Identity, Stage, damaged};
+use super::{
+    DataDirError, FORMAT_BEFORE, FORMAT_LINKED, FORMAT_RAISED, FORMAT_UNNAMED, Identity, Stage, damaged,
+};
 use crate::data_dir::listing;
 
 pub(super) fn compare(
@@ -19,7 +21,7 @@ pub(super) fn compare(
         Err(DataDirError::Foreign { path: dir.to_owned(), key, found, wanted, remedy })
     };
     if found.format != FORMAT_UNNAMED {
-        if !matches!(found.format, FORMAT_BEFORE | FORMAT_LINKED) {
+        if !matches!(found.format, FORMAT_BEFORE | FORMAT_LINKED | FORMAT_RAISED) {
             let remedy = "a newer version of RingKV has written it; start that version";
             differs("format", found.format.to_string(), wanted.format.to_string(), remedy)?;
         }

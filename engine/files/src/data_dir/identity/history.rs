@@ -17,7 +17,13 @@ impl DataDir {
         let has_moved = self.moved_to().is_some();
         let identity = self.identity();
         let settled_ms = identity.settled_ms.unwrap_or(0);
-        History { former_ids: identity.former_ids.clone(), undone, settled_ms, has_moved }
+        History {
+            former_ids: identity.former_ids.clone(),
+            undone,
+            settled_ms,
+            has_moved,
+            first_level: identity.first_level,
+        }
     }
 
     /// Records durably that the node has moved to this peer address, and that no original of it will start again.

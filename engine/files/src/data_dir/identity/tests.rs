@@ -32,7 +32,7 @@ fn a_directory_keeps_its_identity_and_its_stage() {
     drop(second);
 
     let second = DataDir::claim(&config).unwrap();
-    second.settle(Stage::Founding, &founders).unwrap();
+    second.settle(Stage::Founding, &founders, Level(0)).unwrap();
     drop(second);
 
     let third = DataDir::claim(&config).unwrap();
@@ -80,7 +80,7 @@ fn an_unreadable_identity_is_an_error() {
         let claimed = DataDir::claim(&config(dir.path()));
         assert!(matches!(claimed, Err(DataDirError::Damaged { .. })), "{damaged:?}: {claimed:?}");
     }
-    fs::write(&path, whole.replace("format = 3", "format = 5")).unwrap();
+    fs::write(&path, whole.replace("format = 3", "format = 6")).unwrap();
     assert!(matches!(DataDir::claim(&config(dir.path())), Err(DataDirError::Foreign { key: "format", .. })));
 }
 
@@ -102,13 +102,16 @@ fn the_format_rises_with_the_first_link_and_stays() {
     let format =
         || fs::read_to_string(dir.path().join("IDENTITY")).unwrap().lines().next().unwrap().to_owned();
     let first = DataDir::claim(&config).unwrap();
-    first.settle(Stage::Founding, &BTreeMap::new()).unwrap();
+    first.settle(Stage::Founding, &BTreeMap::new(), Level(0)).unwrap();
     assert_eq!(format(), "format = 3", "the earlier release may still return");
     first.note_links().unwrap();
     assert_eq!(format(), "format = 4");
     drop(first);
     DataDir::claim(&config).unwrap().begun().unwrap();
     assert_eq!(format(), "format = 4");
+    DataDir::claim(&config).unwrap().note_floor().unwrap();
+    DataDir::claim(&config).unwrap().note_links().unwrap();
+    assert_eq!(format(), "format = 5");
 }
 
 #[test]
@@ -120,7 +123,7 @@ fn a_saved_map_takes_the_place_of_the_list_of_nodes() {
     config.cluster.nodes.truncate(1);
     drop(first);
     let second = DataDir::claim(&config).unwrap();
-    second.settle(Stage::Founding, &BTreeMap::new()).unwrap();
+    second.settle(Stage::Founding, &BTreeMap::new(), Level(0)).unwrap();
     assert!(second.map().unwrap().is_none());
     drop(second);
     let mut longer = config.clone();
@@ -172,7 +175,7 @@ fn another_engine_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let data = DataDir::claim(&config).unwrap();
-    data.settle(Stage::Founding, &BTreeMap::new()).unwrap();
+    data.settle(Stage::Founding, &BTreeMap::new(), Level(0)).unwrap();
     drop(data);
     let mut other = config.clone();
     other.storage.engine = EngineKind::Memory;
@@ -194,7 +197,7 @@ fn a_directory_remembers_which_cores_have_logs() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let data = DataDir::claim(&config).unwrap();
-    data.settle(Stage::Founding, &BTreeMap::new()).unwrap();
+    data.settle(Stage::Founding, &BTreeMap::new(), Level(0)).unwrap();
     assert_eq!(data.has_log(0), Some(false));
     data.note_log(0).unwrap();
     drop(data);
@@ -234,7 +237,7 @@ fn access_is_checked_unless_the_directory_is_older_than_the_check() {
     let config = config(dir.path());
     let new = DataDir::claim(&config).unwrap();
     assert!(new.is_access_checked());
-    new.settle(Stage::Founding, &BTreeMap::new()).unwrap();
+    new.settle(Stage::Founding, &BTreeMap::new(), Level(0)).unwrap();
     drop(new);
     let path = dir.path().join("IDENTITY");
     let older = fs::read_to_string(&path).unwrap().replace("access_checked = true\n", "");

@@ -227,7 +227,7 @@ mod tests {
 
     use super::super::{decode, level_of, time_of};
     use super::*;
-    use crate::cluster::level::BUNDLES;
+    use crate::cluster::level::Level;
 
     type Parts = (Option<(u64, Option<u64>)>, Vec<u8>, Vec<u8>, u64);
 
@@ -255,9 +255,9 @@ mod tests {
         #[test]
         fn a_bundle_is_decoded_as_it_was_encoded(parts in parts()) {
             let puts = puts(&parts);
-            let (payload, checksum) = encode_bundle(7, 9, BUNDLES, false, &puts);
+            let (payload, checksum) = encode_bundle(7, 9, Level(5), false, &puts);
             prop_assert_eq!(checksum.0, Checksum::of(&payload).0);
-            prop_assert_eq!((time_of(&payload), level_of(&payload)), (Some(7), Some(Some(BUNDLES))));
+            prop_assert_eq!((time_of(&payload), level_of(&payload)), (Some(7), Some(Some(Level(5)))));
             prop_assert!(decode(&payload).is_err());
             let bundle = decode_bundle(&payload).expect("a bundle").expect("an encoder's payload");
             prop_assert_eq!((bundle.time_ms, bundle.version, bundle.puts().len()), (7, 9, puts.len()));
@@ -271,7 +271,7 @@ mod tests {
 
         #[test]
         fn a_damaged_bundle_never_panics(parts in parts(), at: prop::sample::Index, flip in 1..=u8::MAX) {
-            let mut payload = encode_bundle(7, 9, BUNDLES, false, &puts(&parts)).0.to_vec();
+            let mut payload = encode_bundle(7, 9, Level(5), false, &puts(&parts)).0.to_vec();
             let at = at.index(payload.len());
             prop_assert!(!matches!(decode_bundle(&payload[..at]), Some(Ok(_))));
             payload[at] ^= flip;

@@ -14,11 +14,9 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use lz4_flex::block;
-use raft::mutation::Mutation;
 
 use super::decode::u32_at;
 use super::encode::length;
-use crate::cluster::level::{COMPRESSION, Level};
 use crate::host::striped::Striped;
 use crate::width::{u64_of, usize_of};
 
@@ -41,11 +39,6 @@ const _: () = assert!(WINDOWS * WINDOW_BYTES <= VALUE_BYTES_MIN);
 
 /// The bytes before and after compression.
 static TOTALS: LazyLock<Striped<[AtomicU64; 2]>> = LazyLock::new(Striped::default);
-
-/// True if leaders may compress in a cluster of this level.
-pub fn is_allowed(level: Level) -> bool {
-    level >= COMPRESSION || Mutation::CompressBelowLevel.is_active()
-}
 
 /// Returns the bytes that stand for `value` after the header of a compressed record, if they save an eighth of it.
 pub fn compressed(value: &[u8]) -> Option<Vec<u8>> {

@@ -10,7 +10,6 @@ use super::{
     FLAG_PROGRAM, FLAG_ROUTE, FLAG_SESSION, FLAG_SINCE, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES,
     KIND_COMPARE_AND_SWAP, KIND_DELETE, KIND_PUT, OP_HEADER_BYTES, Op, SESSION_BYTES, SINCE_BYTES, Session,
 };
-use crate::cluster::level::REMOVALS;
 use crate::width::usize_of;
 
 /// The flag combinations of commands and programs that this or an earlier version writes.
@@ -158,7 +157,7 @@ pub fn decode(payload: &[u8]) -> Result<Command<'_>, DecodeError> {
     }
     let is_program = header[1] & FLAG_PROGRAM != 0;
     let level = Level(u16::from_le_bytes([header[2], header[3]]));
-    if level != Level(0) && level < REMOVALS && !is_program {
+    if level != Level(0) && !level.records_removals() && !is_program {
         return Err(DecodeError::Reserved { at: 2 });
     }
     let count = u32_at(header, 4);

@@ -11,7 +11,7 @@ use super::{
     FORMAT, HEADER_BYTES, KIND_COMPARE_AND_SWAP, KIND_DELETE, KIND_PUT, KeyPlace, Mutation, NewValue,
     OP_HEADER_BYTES, SESSION_BYTES, SINCE_BYTES, Session,
 };
-use crate::cluster::level::{Level, REMOVALS};
+use crate::cluster::level::Level;
 
 /// Encodes a command of level 0; see [`encode_at_level`].
 pub fn encode(time_ms: u64, version: u64, session: Option<Session>, mutations: &[Mutation<'_>]) -> Bytes {
@@ -55,7 +55,7 @@ pub fn encode_mutations(
         Some(Session { since: None, .. }) => FLAG_SESSION,
         Some(Session { since: Some(_), .. }) => FLAG_SESSION | FLAG_SINCE,
     });
-    payload.put_u16_le(if level >= REMOVALS { level.0 } else { 0 });
+    payload.put_u16_le(if level.records_removals() { level.0 } else { 0 });
     payload.put_u32_le(length(mutations.len()));
     payload.put_u64_le(time_ms);
     payload.put_u64_le(version);

@@ -25,7 +25,6 @@ use super::{
     FLAG_PROGRAM, FLAG_ROUTE, FLAG_SESSION, FLAG_SINCE, FLAG_STEP, FLAG_WORK_BOUND, FORMAT, HEADER_BYTES,
     KeyPlace, SESSION_BYTES, SINCE_BYTES, Session,
 };
-use crate::cluster::level::{REDIS_LIMITS, REDIS_TYPES};
 use crate::machine::directive::{self, Space};
 use crate::machine::program::StampedLimits;
 use crate::machine::transaction::Step;
@@ -156,7 +155,7 @@ impl<'a> Program<'a> {
     /// Returns the length of the staged payload for which this program stands, if it is the last entry of a large script.
     pub(in crate::machine) fn staged_bytes(&self) -> Option<usize> {
         let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
-        let is_last = self.level >= REDIS_LIMITS
+        let is_last = self.level.stages_scripts()
             && self.commands == 1
             && cursor.take_command_header().ok()?.1 == 2
             && cursor.take_arg().ok()?.0 == directive::SCRIPTED;
@@ -167,7 +166,7 @@ impl<'a> Program<'a> {
     /// True if the program has the results of one that the leader has [computed](crate::machine::computed).
     pub fn is_computed(&self) -> bool {
         let mut cursor = Cursor { payload: self.payload, at: self.commands_at };
-        self.level >= REDIS_LIMITS
+        self.level.has_computed_programs()
             && self.commands > 0
             && cursor.take_command_header().is_ok()
             && cursor.take_arg().is_ok_and(|(name, _)| name == directive::COMPUTED)
@@ -250,7 +249,7 @@ pub fn encode_request(
     slots: SlotRange,
     program: &net::protocol::Program,
 ) -> Bytes {
-    let extras = match stamp.level >= REDIS_TYPES {
+    let extras = match stamp.level.has_redis_types() {
         true => {
             let is_step = session.is_some() && Step::of(program).is_some();
             Extras {

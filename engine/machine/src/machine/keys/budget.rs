@@ -22,7 +22,6 @@
 use net::resp::Value;
 
 use super::Terms;
-use crate::cluster::level;
 use crate::host::command_memory::{self, REPLIES_PART};
 use crate::width::u64_of;
 
@@ -90,7 +89,7 @@ pub(in crate::machine) struct Budget {
 impl Budget {
     /// Returns a budget with this node's limit on memory.
     pub(super) fn new(terms: &Terms) -> Budget {
-        let limits_memory = terms.level >= level::REDIS_LIMITS;
+        let limits_memory = terms.level.limits_memory();
         let strings_max =
             if limits_memory { u64::MAX } else { u64_of(terms.value_bytes_max).saturating_mul(VALUES_MAX) };
         Budget {

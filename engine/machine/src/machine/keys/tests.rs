@@ -8,6 +8,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::*;
+use crate::cluster::level::NEWEST;
 use crate::machine::Replies;
 use crate::machine::redis::table::{self, CommandFlags};
 use crate::store::KeyVisitor;
@@ -130,7 +131,7 @@ impl Disk {
     }
 
     fn write(&mut self, line: &str) {
-        let changes = self.run(level::NEWEST, &words(line)).changes;
+        let changes = self.run(NEWEST, &words(line)).changes;
         self.store(changes);
     }
 
@@ -252,12 +253,12 @@ fn arguments(template: &str, payload: &Bytes, random: &mut SplitMix64) -> Vec<By
 fn run_all(templates: &str, seed: u64, check: impl Fn(&Ran) -> bool) {
     let mut random = SplitMix64::seed_from_u64(seed);
     let (disk, mut failures) = (Disk::filled(&mut random), Vec::new());
-    let dumped = net::resp::decode_value(&mut disk.run(level::NEWEST, &words("DUMP zset")).reply);
+    let dumped = net::resp::decode_value(&mut disk.run(NEWEST, &words("DUMP zset")).reply);
     let Ok(Some(Value::Bulk(payload))) = dumped else { panic!("{dumped:?}") };
     for template in templates.split("; ") {
         let args = arguments(template, &payload, &mut random);
-        let lowest = table::lookup(&args[0]).expect("a command").level.max(level::REDIS_TYPES);
-        let [earlier, newest] = [lowest, level::NEWEST].map(|level| disk.run(level, &args));
+        let lowest = table::lookup(&args[0]).expect("a command").level.max(Level(6));
+        let [earlier, newest] = [lowest, NEWEST].map(|level| disk.run(level, &args));
         // From `ANY_RANDOM_KEY` on, RANDOMKEY looks beyond the first keys.
         let is_same = earlier.reply == newest.reply;
         assert_eq!(is_same, template != "RANDOMKEY", "{template}: whether the levels have the same reply");
@@ -328,12 +329,12 @@ fn collections_that_are_built_at_once_equal_those_of_level_6() {
         ("SORT long ALPHA STORE to", list),
         ("SORT small STORE to", list),
     ] {
-        let replies = [level::REDIS_TYPES, level::NEWEST].map(|level| {
+        let replies = [Level(6), NEWEST].map(|level| {
             let changes = disk.run(level, &words(store)).changes;
             disk.store(changes);
             let members = (reads != list).then_some("ZINTERCARD 2 to to");
             let reads = reads.split("; ").chain(["OBJECT ENCODING to", "COPY to copy"]).chain(members);
-            reads.map(|read| disk.run(level::NEWEST, &words(read)).reply).collect::<Vec<_>>()
+            reads.map(|read| disk.run(NEWEST, &words(read)).reply).collect::<Vec<_>>()
         });
         assert!(replies[0] == replies[1], "{store}");
     }
@@ -343,7 +344,7 @@ fn collections_that_are_built_at_once_equal_those_of_level_6() {
 fn members_that_are_removed_in_batches_equal_those_of_level_6() {
     // The sorted set needs two sorts. Some members are too long for a patch, or have a row.
     let member = |it: usize| format!("{it:0width$}", width = [9, 9, 9, 9, 9, 9, 100, 1500][it % 8]);
-    let [earlier, newest] = [level::REDIS_TYPES, level::NEWEST].map(|level| {
+    let [earlier, newest] = [Level(6), NEWEST].map(|level| {
         let (mut disk, mut replies) = (Disk::default(), Vec::new());
         disk.write(&(0..3000).fold("SADD s".to_owned(), |line, it| line + " " + &member(it)));
         disk.write(&(0..16_000).fold("ZADD z".to_owned(), |line, it| line + " 1 " + &member(it)));
@@ -352,7 +353,7 @@ fn members_that_are_removed_in_batches_equal_those_of_level_6() {
             let Ran { reply, changes, .. } = disk.run(level, &words(line));
             disk.store(changes);
             let read = if line.starts_with('S') { "SMEMBERS s" } else { "ZSCAN z 0 COUNT 9999" };
-            replies.push((reply, disk.run(level::NEWEST, &words(read)).reply));
+            replies.push((reply, disk.run(NEWEST, &words(read)).reply));
         }
         replies
     });
@@ -367,7 +368,7 @@ fn pending_entries_that_change_in_batches_equal_those_of_level_6() {
          XAUTOCLAIM s g b 300 0 COUNT 1500 JUSTID; XGROUP DELCONSUMER s g a; XGROUP DELCONSUMER s g {long}; \
          XAUTOCLAIM s g d 0 0 COUNT 9999; XGROUP DELCONSUMER s g d"
     );
-    let [earlier, newest] = [level::REDIS_TYPES, level::NEWEST].map(|level| {
+    let [earlier, newest] = [Level(6), NEWEST].map(|level| {
         let (mut disk, mut replies) = (Disk::default(), Vec::new());
         let all = |element: fn(usize) -> String| (1..=4000).map(element).collect::<String>();
         disk.write(&format!("RINGKV.XRESTORE s ENTRIES{}", all(|id| format!(" {id} 1 f v"))));
@@ -391,7 +392,7 @@ fn pending_entries_that_change_in_batches_equal_those_of_level_6() {
 fn dump_keeps_no_elements() {
     let mut disk = Disk::default();
     disk.write(&format!("RPUSH list{}", " abc".repeat(100_000)));
-    let Ran { reply, allocated_bytes, .. } = disk.run(level::NEWEST, &words("DUMP list"));
+    let Ran { reply, allocated_bytes, .. } = disk.run(NEWEST, &words("DUMP list"));
     assert!(allocated_bytes <= 8 * reply.len(), "{allocated_bytes} used, {} sent", reply.len());
 }
 
@@ -404,7 +405,7 @@ fn a_reply_far_beyond_the_limit_is_refused_early() {
     for (line, reads_max) in
         [("LRANGE many 0 -1", 1000), ("RPOP long 1000", 500), ("DUMP many", 1000), ("DUMP long", 500)]
     {
-        let mut keys = disk.keys(level::NEWEST);
+        let mut keys = disk.keys(NEWEST);
         keys.budget.limit_memory(64 << 20);
         disk.reads.set(0);
         let result = Replies::default().run(&mut keys, 0, &words(line));

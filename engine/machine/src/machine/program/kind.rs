@@ -5,7 +5,6 @@ use std::iter::Peekable;
 use bytes::Bytes;
 
 use super::NEVER;
-use crate::cluster::level;
 use crate::machine::MachineEntry;
 use crate::machine::command::Program;
 use crate::machine::directive::{self, Space};
@@ -56,7 +55,7 @@ impl Directives {
     ) -> Directives {
         let (mut space, mut script, mut replay) = (Space::Sharded, None, None);
         let leads = |(_, args): &(u8, Vec<Bytes>)| {
-            program.level >= level::REDIS_TYPES && directive::is_directive(&args[0])
+            program.level.has_redis_types() && directive::is_directive(&args[0])
         };
         while let Some((namespace, args)) = commands.next_if(leads) {
             space = Space::named(&args[0]).unwrap_or(space);
@@ -95,7 +94,7 @@ impl Fate {
             Directives::take(program, &mut program.commands_in(&entry.payload).peekable()).script.is_some();
         if is_script && !watches(NEVER) {
             Fate::RunsAgain
-        } else if program.level >= level::FAILED_WATCHES && !program.is_step() && watches(0) {
+        } else if program.level.remembers_failed_watches() && !program.is_step() && watches(0) {
             Fate::Remember
         } else {
             Fate::Settled

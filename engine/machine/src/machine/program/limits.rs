@@ -5,7 +5,7 @@
 //!   from level 7 on  steps of memory_bytes_max u5 | value_bytes_max u27          0 steps: the default
 //! ```
 
-use crate::cluster::level::{self, Level};
+use crate::cluster::level::Level;
 use crate::host::command_memory::{DEFAULT_BYTES, STEP_BYTES, STEPS_MAX};
 use crate::width::usize_of;
 
@@ -23,7 +23,7 @@ pub struct StampedLimits {
 
 impl StampedLimits {
     pub fn encode(self, level: Level) -> u32 {
-        if level < level::REDIS_LIMITS {
+        if !level.limits_memory() {
             return self.value_bytes_max;
         }
         let steps = u32::try_from((self.memory_bytes_max / STEP_BYTES).min(STEPS_MAX)).expect("few steps");
@@ -32,7 +32,7 @@ impl StampedLimits {
 
     pub fn decode(word: u32, level: Level) -> StampedLimits {
         let (steps, value_bytes_max) =
-            if level < level::REDIS_LIMITS { (0, word) } else { (word >> VALUE_BITS, word & VALUE_MASK) };
+            if level.limits_memory() { (word >> VALUE_BITS, word & VALUE_MASK) } else { (0, word) };
         let memory_bytes_max = if steps == 0 { DEFAULT_BYTES } else { usize_of(steps) * STEP_BYTES };
         StampedLimits { value_bytes_max, memory_bytes_max }
     }

@@ -50,7 +50,7 @@ impl Request {
             slots: ALL_SLOTS,
             time_ms: 1,
             value_bytes_max: 1 << 20,
-            level: level::REDIS_TYPES,
+            level: Level(6),
         }
     }
 
@@ -394,8 +394,8 @@ fn a_repair_replaces_lost_owner_rows_and_due_records() {
 #[test]
 fn hsetex_has_conditions_on_its_key_from_level_8_on() {
     let reply = |level| Request { level, ..sharded("HSETEX h NX FIELDS 1 f 1") }.replies(&mut machine());
-    assert_eq!(reply(level::REDIS_LIMITS), [Value::error("ERR syntax error")]);
-    assert_eq!(reply(level::HSETEX_KEY_CONDITIONS), [Value::Integer(1)]);
+    assert_eq!(reply(Level(7)), [Value::error("ERR syntax error")]);
+    assert_eq!(reply(Level(8)), [Value::Integer(1)]);
 }
 
 #[test]
@@ -410,6 +410,6 @@ fn randomkey_reaches_beyond_the_first_keys_from_level_8_on() {
             .collect::<std::collections::BTreeSet<_>>()
             .len()
     };
-    assert!(distinct(level::REDIS_LIMITS) <= 128);
-    assert!(distinct(level::ANY_RANDOM_KEY) > 300);
+    assert!(distinct(Level(7)) <= 128);
+    assert!(distinct(Level(8)) > 300);
 }

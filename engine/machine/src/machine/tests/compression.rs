@@ -6,7 +6,7 @@ use net::slot::slot_of;
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::level::COMPRESSION;
+use crate::cluster::level::Level;
 use crate::machine::command::compress::compressed;
 use crate::machine::command::compress::samples::json;
 use crate::machine::command::{RecordError, Stamp, decode, encode_mutations, encode_request};
@@ -74,18 +74,11 @@ impl Shard {
     }
 
     fn mutate(&mut self, mutations: &[Mutation<'_>]) -> Result<Outcome, ApplyError> {
-        self.apply(encode_mutations(
-            self.index(),
-            self.index(),
-            COMPRESSION,
-            self.compresses,
-            None,
-            mutations,
-        ))
+        self.apply(encode_mutations(self.index(), self.index(), Level(5), self.compresses, None, mutations))
     }
 
     fn program(&self, commands: &[Vec<Bytes>]) -> Bytes {
-        let (index, level, compresses) = (self.index(), COMPRESSION, self.compresses);
+        let (index, level, compresses) = (self.index(), Level(5), self.compresses);
         let stamp =
             Stamp { time_ms: index, version: index, level, compresses, value_bytes_max: VALUE_BYTES_MAX };
         let command = |args: &Vec<Bytes>| ProgramCommand { namespace: 0, args: args.clone() };

@@ -31,7 +31,7 @@ fn stored(machine: &Machine) -> u64 {
 #[test]
 fn programs_and_batches_remove_as_many_values_as_they_write_from_level_7() {
     for (is_program, count) in [(true, 10), (true, 200), (false, 200)] {
-        let [before, now] = [level::REDIS_TYPES, level::REDIS_LIMITS].map(|level| {
+        let [before, now] = [Level(6), Level(7)].map(|level| {
             let mut machine = machine();
             (0..70).for_each(|_| write_expiring(&mut machine, level, is_program, count));
             stored(&machine)
@@ -48,8 +48,8 @@ fn only_writes_that_outrun_the_removal_are_an_excess() {
         run(machine, 10_000, None, &[]);
         machine.expiry_excess()
     };
-    write_expiring(&mut machine, level::REDIS_TYPES, false, 1000);
+    write_expiring(&mut machine, Level(6), false, 1000);
     assert_eq!(remove(&mut machine), 0, "many values have expired at once");
-    write_expiring(&mut machine, level::REDIS_TYPES, false, 300);
+    write_expiring(&mut machine, Level(6), false, 300);
     assert_eq!([(); 3].map(|()| remove(&mut machine)), [172, 44, 0]);
 }

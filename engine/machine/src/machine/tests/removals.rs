@@ -5,7 +5,7 @@ use net::resp::{self, Value};
 use net::slot::slot_of;
 
 use super::*;
-use crate::cluster::level::{Level, REMOVALS};
+use crate::cluster::level::Level;
 use crate::machine::command::{NewCommand, NewWatched, encode_at_level, encode_program};
 
 /// A machine, and all entries that it has applied.
@@ -30,7 +30,7 @@ fn del(key: &str) -> Mutation<'_> {
 
 impl Shard {
     fn new() -> Shard {
-        Shard { machine: machine(), log: Vec::new(), level: REMOVALS, time_ms: 1 }
+        Shard { machine: machine(), log: Vec::new(), level: Level(3), time_ms: 1 }
     }
 
     fn index(&self) -> u64 {

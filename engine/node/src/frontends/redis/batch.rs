@@ -4,14 +4,10 @@
 //! round trip per command, those that have gathered become one write, or one program whose commands the shard
 //! executes in order.
 //!
-//! **Each command gets the same reply as on its own.** In a program, large replies or writes of one command could
-//! make a later one fail. So a batch with writes stays far below the limits of a program, and contains no command
-//! whose cost has no known limit. A batch of reads needs no such care, because reads that fail can be sent again.
-//! A *marked* batch may contain many commands that return a value: the shard ends it before the first reply that may not fit.
-//! From feature level 6 on, the shard undoes a command that exceeds a limit and ends the batch there, so a marked batch may
-//! contain any command. From level 7 on, a batch of more than two reads is marked too, which keeps its replies short,
-//! and reads between writes stay out of the log (`machine/early.rs`). From level 8 on, every program with writes is marked, and may
-//! contain transactions (`machine/pipeline.rs`).
+//! **Each command gets the same reply as on its own.** In a program, large replies or writes of one command could make a later
+//! one fail. So a program with writes is *marked*: the shard undoes a command that exceeds a limit, and ends the batch there.
+//! A marked batch may contain any command, and transactions (`machine/pipeline.rs`). A batch of more than two reads is marked
+//! too, which keeps its replies short. Reads between writes stay out of the log (`machine/early.rs`).
 //!
 //! Calls with a read between writes become a [`MixedBatch`]. Other reads and writes take separate requests, which are as many as
 //! a mixed batch needs, and cost less: a single put may then share its entry with those of other connections.
@@ -19,15 +15,14 @@
 use bytes::Bytes;
 use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, WriteConsistency};
 
-use super::action::{Call, Slots};
+use super::action::Call;
 use super::scripts;
-use crate::cluster::level::{self, Level};
 use crate::driver::gateway::{Mode, POPS};
 use crate::machine::directive::{self, Space};
 use crate::machine::early::MixedBatch;
 use crate::machine::names::{BATCH, MULTI};
 use crate::machine::pipeline;
-use crate::machine::redis::table::{self, WholeValue};
+use crate::machine::redis::table;
 use crate::scripting::has_scripts;
 
 /// Limit on the arguments of a batch. A batch is one log entry, and must not delay the entries of others.
@@ -35,16 +30,6 @@ const ARG_BYTES_MAX: usize = 256 << 10;
 /// Overhead of an argument in addition to its bytes.
 const ARG_BYTES: usize = 16;
 pub(crate) const COMMANDS_MAX: usize = 256;
-/// Maximum length of an error, or of a reply that contains no value.
-const SHORT_REPLY_BYTES: usize = 512;
-/// Maximum size of a number stored as a value.
-const NUMBER_BYTES: usize = 32;
-/// Limits on the replies and writes of a batch, as multiples of the value size limit. They are below those of
-/// a program (`machine/keys/budget.rs`).
-const REPLIES_MAX: usize = 2;
-const WRITES_MAX: usize = 7;
-/// Limit on the work of a batch, in bytes; below that of a program.
-const WORK_BYTES_MAX: usize = 512 << 20;
 /// Reads join scripts only if their replies are expected to be this short, because those enter the log.
 const SCRIPTED_REPLY_BYTES_MAX: usize = 1024;
 
@@ -83,7 +68,6 @@ pub enum Plan {
 #[derive(Clone, Copy)]
 pub struct Planner {
     pub longest: Longest,
-    pub level: Level,
     /// Number of reads whose replies have room. One read is sent in any case.
     pub reads_max: usize,
     /// Expected length of the reply to a read.
@@ -100,8 +84,8 @@ impl Planner {
         {
             return plan;
         }
-        let mut may_mix = self.level < level::REDIS_LIMITS;
-        if !may_mix && let count @ 1.. = self.mixed(calls.clone()) {
+        let mut may_mix = false;
+        if let count @ 1.. = self.mixed(calls.clone()) {
             let mut op = combine(calls.clone().take(count));
             mark(&mut op);
             let Op::Execute { program, .. } = op else { unreachable!("a marked batch is a program") };
@@ -121,38 +105,30 @@ impl Planner {
             true => !has_command(&call.op, &POPS),
             false => self.reply_bytes <= SCRIPTED_REPLY_BYTES_MAX,
         };
-        if let count @ 2.. = scripts::count(calls.clone(), self.level, may_join) {
+        if let count @ 2.. = scripts::count(calls.clone(), may_join) {
             return Some(Plan::Request(count, Form::Scripts));
         }
         let transaction = calls.clone().take(COMMANDS_MAX).position(is_transaction)?;
-        let count = self.stoppable(calls, self.level >= level::SHARED_COMMITS);
+        let count = self.stoppable(calls, true);
         (count > transaction.max(1)).then_some(Plan::Request(count, Form::Marked))
     }
 
     /// Plans a request of single commands.
     fn of_commands<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> Plan {
-        let request =
-            |count, is_marked| Plan::Request(count, if is_marked { Form::Marked } else { Form::Whole });
-        let plain = match self.affordable(calls.clone(), false) {
-            0 => self.reads(calls.clone()).max(1),
-            count => count,
-        };
-        // Reads at the start need not go through the log if the shard answers them in a request of their own.
-        if !calls.clone().take(plain).any(|call| call.touches.write) {
+        let first = calls.clone().next().expect("a request is for at least one call");
+        if !first.touches.write {
             // Their replies may be far longer than expected, and must not get the room of a transaction.
-            return request(plain, plain > 2 && self.level >= level::REDIS_LIMITS);
+            let count = self.reads(calls).max(1);
+            return Plan::Request(count, if count > 2 { Form::Marked } else { Form::Whole });
         }
-        if self.level >= level::BATCHES && calls.clone().nth(plain).is_some() {
-            let marked = match self.level >= level::REDIS_TYPES {
-                true => self.stoppable(calls.clone(), false),
-                false => self.affordable(calls.clone(), true),
-            };
-            if marked > plain {
-                return request(marked, true);
-            }
+        let is_mutation = |call: &Call| mutation_of(call).is_some() && call.namespace == first.namespace;
+        let mutations =
+            self.fitting(calls.clone(), |call| arg_bytes(call).filter(|_| is_mutation(call))).count();
+        match self.stoppable(calls, false) {
+            // Without the mark, watchers would get the events of a transaction: one for each key.
+            count if count > mutations.max(1) => Plan::Request(count, Form::Marked),
+            _ => Plan::Request(mutations.max(1), Form::Whole),
         }
-        // Without the mark, watchers would get the events of a transaction: one for each key.
-        request(plain, plain > 1 && self.level >= level::EACH_CHANGE && !are_mutations(calls.take(plain)))
     }
 
     /// Returns the first calls, as far as each has a `size` and all fit into one request.
@@ -197,7 +173,7 @@ impl Planner {
         if is_mixed(count) { count } else { 0 }
     }
 
-    /// Counts the calls of a marked program up to its last write, for a shard that ends a batch at any of its limits.
+    /// Counts the calls of a marked program up to its last write. Reads behind it need not go through the log.
     fn stoppable<'a>(&self, calls: impl Iterator<Item = &'a Call>, takes_transactions: bool) -> usize {
         let size = |call: &Call| step_bytes(call).filter(|_| takes_transactions || !is_transaction(call));
         let (mut is_program, mut namespace, mut count) = (false, None, 0);
@@ -206,27 +182,6 @@ impl Planner {
                 || !matches!(call.op, Op::Write { .. });
             if call.touches.write && is_program {
                 count = position + 1;
-            }
-        }
-        count
-    }
-
-    /// Counts the calls up to the last write whose [`Cost`] is within the limits. Reads behind it need not go through the log.
-    fn affordable<'a>(&self, calls: impl Iterator<Item = &'a Call>, is_marked: bool) -> usize {
-        let longest = self.longest;
-        let (mut total, mut previous, mut count) = (Cost::default(), None, 0);
-        for call in calls {
-            let Some(mut cost) = Cost::after(call, previous, longest) else { break };
-            // Before each command of a marked batch, the shard checks that there is room for one value.
-            if is_marked && cost.reply_bytes <= SHORT_REPLY_BYTES + longest.value_bytes {
-                cost.reply_bytes = 0;
-            } else if is_marked {
-                break;
-            }
-            let Some(sum) = total.and(cost, longest) else { break };
-            (total, previous) = (sum, Some(call));
-            if call.touches.write && (total.is_program || !is_marked) {
-                count = total.commands;
             }
         }
         count
@@ -248,73 +203,6 @@ pub fn mark(batch: &mut Op) {
     let key = key.or(args.get(1)).unwrap_or(&args[0]).clone();
     let mark = ProgramCommand { namespace: *namespace, args: vec![Bytes::from(BATCH), key] };
     program.commands.insert(first, mark);
-}
-
-/// The maximum cost of the commands in a batch with writes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Cost {
-    commands: usize,
-    /// True if the batch becomes a program. A write of puts and deletes has no limit on its work.
-    is_program: bool,
-    arg_bytes: usize,
-    reply_bytes: usize,
-    written_bytes: usize,
-    work_bytes: usize,
-}
-
-impl Cost {
-    /// Returns the cost of a command that comes after `previous`, or `None` if it cannot be batched.
-    fn after(call: &Call, previous: Option<&Call>, longest: Longest) -> Option<Cost> {
-        let arg_bytes = arg_bytes(call)?;
-        if is_follower_read(call) {
-            return None;
-        }
-        let (whole, keys) = match &call.op {
-            Op::Get { .. } => (WholeValue::REPLY, 1),
-            Op::Execute { program, .. } => steps_of(&only_command(program)?.args)?,
-            _ => (WholeValue::empty(), 1),
-        };
-        let values_if = |steps| if whole.intersects(steps) { keys * longest.value_bytes } else { 0 };
-        let is_other_namespace = previous.is_some_and(|previous| previous.namespace != call.namespace);
-        // A program keeps the last value that it has looked up.
-        let is_same_key = matches!(call.touches.slots, Slots::Key(..))
-            && previous.is_some_and(|previous| previous.touches.slots == call.touches.slots);
-        let lookups = if is_same_key && !is_other_namespace { 0 } else { keys };
-        let value_bytes = match (&call.op, previous.map(|previous| &previous.op)) {
-            // The value is the one that the previous command has written.
-            (Op::Get { .. }, Some(Op::Write { mutations, .. })) if lookups == 0 => match &mutations[0] {
-                Mutation::Put { value, .. } => value.len(),
-                _ => 0,
-            },
-            _ => values_if(WholeValue::REPLY),
-        };
-        Some(Cost {
-            commands: 1,
-            is_program: is_other_namespace || !matches!(call.op, Op::Write { .. }),
-            arg_bytes,
-            reply_bytes: SHORT_REPLY_BYTES + value_bytes,
-            written_bytes: arg_bytes + NUMBER_BYTES + values_if(WholeValue::WRITE),
-            work_bytes: lookups * longest.value_bytes + values_if(WholeValue::WORK | WholeValue::WRITE),
-        })
-    }
-
-    /// Returns the total cost, or `None` if it is too high for one batch.
-    fn and(self, other: Cost, longest: Longest) -> Option<Cost> {
-        let both = Cost {
-            commands: self.commands + other.commands,
-            is_program: self.is_program || other.is_program,
-            arg_bytes: self.arg_bytes + other.arg_bytes,
-            reply_bytes: self.reply_bytes + other.reply_bytes,
-            written_bytes: self.written_bytes + other.written_bytes,
-            work_bytes: self.work_bytes + other.work_bytes,
-        };
-        let fits = both.commands <= COMMANDS_MAX
-            && both.arg_bytes <= ARG_BYTES_MAX.min(longest.value_bytes)
-            && both.reply_bytes <= REPLIES_MAX * longest.value_bytes
-            && both.written_bytes <= WRITES_MAX * longest.value_bytes
-            && (both.work_bytes <= WORK_BYTES_MAX || !both.is_program);
-        fits.then_some(both)
-    }
 }
 
 /// Returns the size of a call's arguments, or `None` if it is not a single command that a batch can contain.
@@ -388,22 +276,6 @@ fn read_consistency(call: &Call) -> Option<ReadConsistency> {
         | Op::Execute { consistency: Access::Read(consistency), .. } => Some(*consistency),
         _ => None,
     }
-}
-
-/// Returns the steps of a command that involve a whole value, and the number of keys that it may look up; `None`
-/// if its cost is unknown.
-fn steps_of(args: &[Bytes]) -> Option<(WholeValue, usize)> {
-    if args[0].eq_ignore_ascii_case(b"mset") {
-        return Some((WholeValue::empty(), 0));
-    }
-    // What a command reads and writes of a collection depends on its size.
-    let spec = table::lookup(&args[0]).filter(|spec| spec.level < level::REDIS_TYPES)?;
-    let (steps, keys) = (spec.whole_value?, table::keys(spec, args).ok()?.count());
-    let gets = || args.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"get"));
-    if steps.contains(WholeValue::REPLY_WITH_GET) && gets() {
-        return Some((steps | WholeValue::REPLY, keys));
-    }
-    Some((steps, keys))
 }
 
 /// Combines commands, in order, into one operation in the namespace of the first. A [`Planner`] must allow it.

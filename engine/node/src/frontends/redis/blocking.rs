@@ -6,7 +6,6 @@ use net::resp::Value;
 use super::Action;
 use super::session::{NOT_AN_INTEGER, Node, Session, integer};
 use crate::blocking::{Block, Interruption};
-use crate::cluster::level;
 use crate::machine::redis::table::CommandSpec;
 
 impl Session {
@@ -17,9 +16,8 @@ impl Session {
             Ok(None) => return self.data(spec, args, node),
             Err(error) => return error.into(),
         };
-        let knows_groups = spec.name == "xreadgroup" && node.registry().has_level(node, level::REDIS_LIMITS);
         match self.slot_of_keys(spec.keys_at(&args).into_iter().flatten().map(|at| &args[at])) {
-            Ok(slot) => Action::Block(block.at(slot.unwrap_or(0), knows_groups)),
+            Ok(slot) => Action::Block(block.at(slot.unwrap_or(0))),
             Err(_) if !self.is_cluster() && block.may_spread() => {
                 block.spread().map_or_else(Action::from, Action::Block)
             }

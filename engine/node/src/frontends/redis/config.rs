@@ -13,7 +13,6 @@ use super::Port;
 use super::session::{Node, integer};
 use super::values::help;
 use super::{Action, Registry, Task, info, slow_log};
-use crate::cluster::level;
 use crate::cluster::notifications::Flags;
 use crate::cluster::settings::{self, IDLE_TIMEOUT, NOTIFICATIONS};
 use crate::config::Address;
@@ -128,38 +127,29 @@ pub(super) fn set_in_cluster(args: &[Bytes], port: Port, node: &dyn Node) -> Opt
     let (mut assignments, mut others) = (Vec::<Assignment>::new(), Vec::new());
     for [name, value] in pairs {
         let name_text = String::from_utf8_lossy(name).to_ascii_lowercase();
-        let (setting, level, parsed) = match &name_text[..] {
+        let (setting, parsed) = match &name_text[..] {
             TIMEOUT => {
                 let seconds =
                     integer(value).filter(|it| *it >= 0).ok_or("argument must be a number of seconds".into());
-                (
-                    IDLE_TIMEOUT.name,
-                    level::ZONE_AND_TIMEOUT,
-                    seconds.map(|it| (it > 0).then(|| format!("{it}s"))),
-                )
+                (IDLE_TIMEOUT.name, seconds.map(|it| (it > 0).then(|| format!("{it}s"))))
             }
             name if name == NOTIFICATIONS.name => {
                 let flags = Flags::parse(&String::from_utf8_lossy(value));
-                (NOTIFICATIONS.name, level::WATCH, flags.map(|it| (it.0 != 0).then(|| it.to_string())))
+                (NOTIFICATIONS.name, flags.map(|it| (it.0 != 0).then(|| it.to_string())))
             }
             _ => {
                 others.extend([name.clone(), value.clone()]);
                 continue;
             }
         };
-        match (parsed, node.registry().has_level(node, level)) {
+        match parsed {
             _ if assignments.iter().any(|it| it.name == setting) => {
                 return Some(failed(&name_text, "duplicate parameter").into());
             }
-            (Ok(value), true) => {
+            Ok(value) => {
                 assignments.push(Assignment::new(setting, value.as_deref().unwrap_or(settings::OFF)))
             }
-            // Below its level, the cluster refuses even the default.
-            (Ok(None), false) => others.extend([name.clone(), value.clone()]),
-            (Ok(_), false) => {
-                return Some(Value::Error(super::server_commands::needs_level(&name_text, node)).into());
-            }
-            (Err(why), _) => return Some(failed(&name_text, &why).into()),
+            Err(why) => return Some(failed(&name_text, &why).into()),
         }
     }
     (!assignments.is_empty()).then(|| match set(&others, &parameters(port, node), node.registry()) {

@@ -10,7 +10,6 @@ use super::action::{Action, Amendment, Call, Merge, Scan, Shape, SlotSet, Slots,
 use super::cluster::moved;
 use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
 use super::{info, pubsub};
-use crate::cluster::level;
 use crate::machine::HashPosition;
 use crate::machine::directive::Space;
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
@@ -138,8 +137,8 @@ impl Session {
             return Some(Amendment::Receivers(pubsub::receivers(node, &args[1], spec.name == "spublish")));
         }
         let has_score = args.len() > 3 && spec.name.ends_with("rank");
-        let is_short = spec.whole_value.is_some_and(|whole| whole.is_empty()) && !has_score;
-        let may_differ = spec.level >= level::REDIS_TYPES && !is_short && !is_about_scripts(spec);
+        let is_short = spec.has_short_reply && !has_score;
+        let may_differ = spec.level.has_redis_types() && !is_short && !is_about_scripts(spec);
         (may_differ && self.version == Version::Resp2).then(|| Amendment::Reshape(args.to_vec()))
     }
 
@@ -215,8 +214,7 @@ impl Session {
         let (namespace, consistency) = (self.namespace, self.consistency());
         let task = match &spec.name[..] {
             "scan" if self.space == Space::OneShard => {
-                let scan =
-                    self.parse_scan(args).ok().filter(|_| node.registry().has_level(node, level::WATCH))?;
+                let scan = self.parse_scan(args).ok()?;
                 let has_prefix = !glob::literal_prefix(scan.pattern.as_ref()?).is_empty();
                 return (has_prefix && HashPosition::of_cursor(scan.cursor).is_some())
                     .then_some(Action::Task(Task::Scan { scan, any: true }));
@@ -233,7 +231,7 @@ impl Session {
                 }
                 _ => return Some(Value::error(SYNTAX).into()),
             },
-            "scan" => match self.scan(args, node) {
+            "scan" => match self.scan(args) {
                 Ok(task) => task,
                 Err(error) => return Some(Value::error(error).into()),
             },
@@ -277,10 +275,10 @@ impl Session {
         Ok(Scan { namespace, is_one_shard, cursor, pattern, count, kind, consistency })
     }
 
-    fn scan(&self, args: &[Bytes], node: &dyn Node) -> Result<Task, &'static str> {
+    fn scan(&self, args: &[Bytes]) -> Result<Task, &'static str> {
         let mut scan = self.parse_scan(args)?;
         let is_known = |name: &Bytes| Kind::ALL.iter().any(|kind| name == kind.name());
-        if scan.kind.as_ref().is_some_and(is_known) && node.registry().has_level(node, level::REDIS_TYPES) {
+        if scan.kind.as_ref().is_some_and(is_known) {
             return Ok(Task::Scan { scan, any: true });
         }
         let any = scan.kind.take().is_none_or(|name| name == "string");

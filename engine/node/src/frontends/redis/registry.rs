@@ -3,18 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Instant;
-
-use net::version::Level;
 
 use super::command_stats::CommandStats;
 use super::config::Settings;
 use super::key_counts::KeyCounts;
 use super::monitor::Monitors;
 use super::sentinel::Sentinel;
-use super::session::Node;
 use super::slow_log::SlowLog;
 use super::tracking::{self, Notice, Notices};
 use super::vitals::Vitals;
@@ -57,8 +54,6 @@ pub struct Registry {
     pub(super) monitors: Monitors,
     pub(super) sentinel: Sentinel,
     pub(super) tracking: tracking::Table,
-    /// The highest feature level that the cluster map was seen at. Levels never fall.
-    level: AtomicU16,
     /// Number of error replies since then, by the first word of the error.
     errors: Striped<Mutex<BTreeMap<String, u64>>>,
     /// Number of connections whose command waits for an element.
@@ -148,14 +143,6 @@ pub struct Detail {
 }
 
 impl Registry {
-    /// True if the cluster has reached a feature level. The answer is kept, because the map is copied for each look at it.
-    pub(super) fn has_level(&self, node: &dyn Node, level: Level) -> bool {
-        if self.level.load(Ordering::Relaxed) < level.0 {
-            self.level.fetch_max(node.map().level.0, Ordering::Relaxed);
-        }
-        self.level.load(Ordering::Relaxed) >= level.0
-    }
-
     /// Adds a connection.
     pub fn enter(&self, peer: String, local: String, fd: i32, now_ms: u64) -> Arc<Row> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed) + 1;

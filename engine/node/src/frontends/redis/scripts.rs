@@ -8,7 +8,6 @@ use super::action::{self, Action, Call, Slots};
 use super::batch;
 use super::session::{Node, Session};
 use super::values::help;
-use crate::cluster::level::{self, Level};
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::scripting::has_scripts;
@@ -115,11 +114,10 @@ fn program_of(call: &Call) -> Option<&Program> {
     if let Op::Execute { program, .. } = &call.op { Some(program) } else { None }
 }
 
-/// Returns how many of the first calls may share a request with scripts; 0 if none of these has one. Unless the shard has
-/// [`level::SHARED_COMMITS`], they are single scripts of one slot. `may_join` chooses among the calls without scripts.
+/// Returns how many of the first calls may share a request with scripts; 0 if none of these has one.
+/// `may_join` chooses among the calls without scripts.
 pub(super) fn count<'a>(
     calls: impl Iterator<Item = &'a Call> + Clone,
-    level: Level,
     may_join: impl Fn(&Call) -> bool,
 ) -> usize {
     let scripted = |call: &'a Call| program_of(call).filter(|_| has_scripts(&call.op));
@@ -135,13 +133,10 @@ pub(super) fn count<'a>(
                 let own = Caller::of(program);
                 let is_alike =
                     (own.rules, own.version) == (caller.rules, caller.version) && program.watched.is_empty();
-                let is_possible =
-                    level >= level::SHARED_COMMITS || (own.is_pipeline && call.slot == first.slot);
-                ((is_alike && is_possible).then(|| program.payload_bytes()), directive::split(program).1)
+                (is_alike.then(|| program.payload_bytes()), directive::split(program).1)
             }
             None => (
-                batch::step_bytes(call)
-                    .filter(|it| *it <= PLAIN_BYTES_MAX && level >= level::SHARED_COMMITS && may_join(call)),
+                batch::step_bytes(call).filter(|it| *it <= PLAIN_BYTES_MAX && may_join(call)),
                 program_of(call).map_or(&[][..], |program| directive::split(program).1),
             ),
         };

@@ -284,13 +284,6 @@ const CLIENT_HELP: &[&str] = &[
     "    Return the options of tracking.",
 ];
 
-/// Returns the error for what needs a higher feature level. A new cluster has the lowest one in its first seconds, and clients try
-/// again after `LOADING`.
-pub(super) fn needs_level(what: &str, node: &dyn Node) -> String {
-    let word = if node.map().level.is_lowest() { "LOADING" } else { "ERR" };
-    format!("{word} {what} is available as soon as all nodes of the cluster are running and upgraded")
-}
-
 /// Returns a text for human readers.
 pub(super) fn text(text: String) -> Value {
     Value::Verbatim { format: *b"txt", text: text.into() }
@@ -338,15 +331,9 @@ fn ping(args: &[Bytes], node: &dyn Node) -> Value {
     match (args, node.registry().vitals.down()) {
         ([_, _, _, ..], _) => Value::error("ERR wrong number of arguments for 'ping' command"),
         (_, Some(why)) => Value::error(format!("CLUSTERDOWN {why}")),
-        _ if is_loading(node) => Value::error("LOADING the nodes of the new cluster have not met yet"),
         ([_, text], None) => Value::Bulk(text.clone()),
         (_, None) => Value::Simple("PONG".into()),
     }
-}
-
-/// True while most commands get `LOADING`. A cluster with a node of the first release keeps that level, but serves strings.
-fn is_loading(node: &dyn Node) -> bool {
-    !node.registry().has_level(node, crate::cluster::level::DIGESTS) && node.facts(false).uptime_s < 10
 }
 
 fn time(node: &dyn Node) -> Value {

@@ -16,7 +16,6 @@ use super::tracking::Tracking;
 use super::transaction::Transaction;
 use super::{Port, pubsub, slow_log, substitutes};
 use crate::access::{Caller, Denial, Guard, User, audit};
-use crate::cluster::level;
 use crate::config::Address;
 use crate::core::ShortRead;
 use crate::machine::directive::Space;
@@ -257,9 +256,6 @@ impl Session {
         {
             return self.reject(error);
         }
-        if let Some(error) = self.lacks_level(spec, node) {
-            return self.reject(error);
-        }
         let args = if spec.name == "restore" { restorable(args) } else { args };
         if let Some(tracking) = &mut self.tracking {
             tracking.note(spec, &args, self.transaction.is_some());
@@ -271,19 +267,6 @@ impl Session {
             }
         }
         self.run_traced(command, spec, args, node)
-    }
-
-    /// Returns the error for a command that not all nodes can execute yet.
-    fn lacks_level(&self, spec: &CommandSpec, node: &dyn Node) -> Option<String> {
-        let uses_keys =
-            spec.has_keys() || spec.flags.intersects(CommandFlags::WRITE | CommandFlags::READONLY);
-        let is_new = spec.level >= level::REDIS_TYPES;
-        let needs_level = is_new || (self.space == Space::OneShard && uses_keys);
-        (needs_level && !node.registry().has_level(node, level::REDIS_TYPES)).then(|| {
-            let what =
-                if is_new { spec.name.replace('|', " ").to_uppercase() } else { "this port".to_owned() };
-            super::server_commands::needs_level(&what, node)
-        })
     }
 
     fn run_traced(
@@ -357,8 +340,6 @@ impl Session {
                 reply => reply.into(),
             },
             "acl|setuser" | "acl|deluser" => super::acl::change(&spec.name, &args, &mut self.caller),
-            // Below this level, there are no functions.
-            "function|flush" if !node.registry().has_level(node, level::REDIS_TYPES) => Value::OK.into(),
             _ if is_about_scripts(spec) => self.script(spec, args, node),
             _ if spec.has_keys() && spec.flags.contains(CommandFlags::BLOCKING) => {
                 self.block(spec, args, node)

@@ -13,7 +13,6 @@ use net::resp::Value;
 
 use super::session::{NOT_AN_INTEGER, Node, SYNTAX, Session, integer, is_about_scripts};
 use super::values::{bulk, number};
-use crate::cluster::level;
 use crate::machine::redis::table::{self as commands, CommandFlags, CommandSpec};
 pub(super) use table::{Notice, Notices, Table};
 
@@ -196,9 +195,6 @@ impl Session {
         let options = Options::parse(&args[3..], node)?;
         match &args[2].to_ascii_lowercase()[..] {
             b"off" => self.stop_tracking(node),
-            b"on" if !node.registry().has_level(node, level::TRACKING) => {
-                return Err(super::server_commands::needs_level("CLIENT TRACKING", node));
-            }
             b"on" => {
                 let options = options.after(self.tracking.as_ref().map(|it| &it.options))?;
                 node.registry().tracking.enter(&self.row, self.space, &options);

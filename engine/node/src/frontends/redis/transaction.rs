@@ -16,7 +16,6 @@ use super::session::{Node, Session, integer, is_about_scripts, is_subscription};
 use super::values::value_bytes;
 use crate::access::User;
 use crate::access::permission::Checked;
-use crate::cluster::level;
 use crate::machine::directive::{self, Space};
 use crate::machine::redis::NAMESPACES;
 use crate::machine::redis::table::CommandSpec;
@@ -122,10 +121,9 @@ impl Session {
         if keys.is_empty() {
             return Action::Reply(Value::OK);
         }
-        let name =
-            if node.registry().has_level(node, level::REMOVALS) { names::WATCH } else { names::VERSION };
         let calls = keys.iter().map(|key| {
-            let commands = vec![ProgramCommand { namespace, args: vec![Bytes::from(name), key.clone()] }];
+            let commands =
+                vec![ProgramCommand { namespace, args: vec![Bytes::from(names::WATCH), key.clone()] }];
             let slot = self.owner_slot(key);
             self.program(commands, Vec::new(), false, slot, Slots::Key(slot, key.clone()), node)
         });
@@ -200,10 +198,9 @@ impl Session {
             Some((spec, _)) => {
                 format!("'{}' needs its keys in one slot; give them a common {{hash tag}}", spec.name)
             }
-            None if node.registry().has_level(node, level::TRANSACTIONS) => {
+            None => {
                 return self.execute(transaction, watched, Some(Slots::Many(SlotSet::new(slots))), node);
             }
-            None => "start or upgrade all nodes to allow that, or give them a common {hash tag}".to_owned(),
         };
         Value::error(format!("{SEVERAL_SLOTS}; {why}. Or use {}", self.one_shard_advice())).into()
     }

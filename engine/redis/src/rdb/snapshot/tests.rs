@@ -2,7 +2,7 @@
 //! also given a library of functions, and in database 1 two hashes with an expiring field. `redis-8.8-own.rdb` is
 //! the result of `own-commands.txt`.
 
-use feature_level::{self as level, Level};
+use feature_level::Level;
 use proptest::prelude::*;
 use resp::Value;
 
@@ -181,11 +181,11 @@ fn new_streams_and_wrong_counters_are_restored_only_above_level_6() {
         collection_kind(payload, level).ok_or(RdbError::Format)?;
         decode_collection(payload, level, 100, &|_| true, &mut |_| ControlFlow::Continue(()))
     };
-    assert_eq!(at(level::REDIS_TYPES, &with_footer(stream(21, 1, 1))), Ok(()));
+    assert_eq!(at(Level(6), &with_footer(stream(21, 1, 1))), Ok(()));
     for value in [stream(26, 1, 1), stream(27, 1, 1), stream(21, 3, 1), stream(21, 1, 0)] {
         let file = file_of("REDIS0014", &[&value[..1], b"\x01k", &value[1..]].concat());
         let (payload, mut restored) = (with_footer(value), Memory::new());
-        assert_eq!(at(level::REDIS_TYPES, &payload), Err(RdbError::Format));
+        assert_eq!(at(Level(6), &payload), Err(RdbError::Format));
         assert_eq!(restore(&mut restored, &"k".into(), payload), Value::OK);
         for mut memory in [restored, load(&items(&file, 100).unwrap())] {
             assert_eq!(memory.line("XLEN k"), Value::Integer(1));
@@ -268,8 +268,7 @@ fn restore_says_why_it_refuses_a_value() {
 fn expiring_fields_are_restored_from_level_7_on() {
     for value in [&b"\x18\x07\0\0\0\0\0\0\0\x01\x03\x01f\x01v"[..], b"\x16\x01\x01f\x01v\x09\0\0\0\0\0\0\0"] {
         let (mut memory, payload) = (Memory::new(), with_footer(value.to_vec()));
-        let older =
-            decode_collection(&payload, level::REDIS_TYPES, 9, &|_| true, &mut |_| ControlFlow::Continue(()));
+        let older = decode_collection(&payload, Level(6), 9, &|_| true, &mut |_| ControlFlow::Continue(()));
         assert_eq!(older, Err(RdbError::Unsupported(Unsupported::FieldExpiry)));
         assert_eq!(restore(&mut memory, &Bytes::from("k"), payload), Value::OK);
         assert_eq!(memory.line("HPEXPIRETIME k FIELDS 1 f"), Value::Array(vec![Value::Integer(9)]));

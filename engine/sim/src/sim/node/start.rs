@@ -134,9 +134,7 @@ impl CoreSlot {
             let read = |plan: &ReadPlan| plan.decode(&self.disk.read(plan)).ok();
             Some((held, start_plan::remains(recovered, (starting.node, held), &machine, read)?))
         };
-        let refillable =
-            found.refillable().into_iter().filter(|_| starting.map.level >= level::INTACT_COPIES);
-        let all: BTreeMap<Held, Remains> = refillable.filter_map(remains).collect();
+        let all: BTreeMap<Held, Remains> = found.refillable().into_iter().filter_map(remains).collect();
         all.keys().for_each(|held| found.refill(*held));
         all
     }
@@ -184,9 +182,8 @@ impl CoreSlot {
             let first = wal.first_index(stream(shard, generation));
             let applied = self.engines.get(&held).map_or(0, |it| it.applied().expect("a live engine").index);
             let is_damaged = applied > 0 && (starting.misread || self.unopenable.contains(&held));
-            let is_usable = |roster: &&Roster| {
-                starting.map.level >= level::INTACT_COPIES && roster.has_others(starting.node)
-            };
+            let is_usable =
+                |roster: &&Roster| starting.map.level >= level::FLOOR && roster.has_others(starting.node);
             if applied + 1 >= first && !is_damaged {
                 seeds.push(self.open(setup, seeds.len(), held, rng));
             } else if let Some(roster) = self.rosters.get(&held).filter(is_usable) {

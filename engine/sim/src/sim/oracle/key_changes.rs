@@ -9,7 +9,6 @@ use raft::Entry;
 
 use super::reference::is_visible;
 use super::writes::Writes;
-use crate::cluster::level;
 use crate::machine::command::{KEYS_RANGE, STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::directive::{COMPUTED, Space};
 use crate::machine::names::{BATCH, RECORD};
@@ -130,8 +129,7 @@ impl KeyChanges {
         let writes = Writes::of(part.map_or(&entry.data, |it| &it.payload));
         let commands = Vec::from_iter(writes.program.into_iter().flat_map(|program| program.commands()));
         let is_pipeline = |(_, args): &(u8, Vec<&[u8]>)| args[0] == BATCH.as_bytes() || args[0] == COMPUTED;
-        let has_steps = writes.program.is_some_and(|it| it.level >= level::EACH_CHANGE)
-            && commands.iter().any(is_pipeline);
+        let has_steps = commands.iter().any(is_pipeline);
         let pairs = writes.all.iter().flat_map(|write| {
             let keys = Vec::from_iter(write.ops.iter().map(|op| op.key().user_key()));
             (1..keys.len()).filter_map(move |at| keys[..at].contains(&keys[at]).then_some(keys[at]))

@@ -18,7 +18,7 @@ use super::unique_versions::{UniqueVersions, Writer};
 use super::writes::{Write, Writes, record_of, stage};
 use super::{Records, Shared, Verdict, violated};
 use crate::core::machine_entry;
-use crate::machine::command::{Expected, Op, Record, decode_collect};
+use crate::machine::command::{Expected, Op, Record, level_of};
 use crate::machine::{Machine, MachineEntry, MutationOutcome, Outcome, SessionLimits, split};
 use crate::store::{Applied, Lookup, ReadTier, StateView, StorageEngine};
 use crate::width::usize_of;
@@ -139,8 +139,7 @@ impl Reference {
         })?;
         self.past.hashes.push(self.engine.hash());
         self.check_lead(index)?;
-        shared.tally.of_redis_types +=
-            u64::from(writes.needs_redis_types() || decode_collect(&payload).is_some());
+        shared.tally.level = shared.tally.level.max(level_of(&payload).flatten().unwrap_or_default());
         if writes.all.is_empty() {
             return Ok(());
         }

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use crate::cluster::level;
 use crate::machine::command::{self, Op, Program, Record, Session};
 use crate::machine::directive;
 
@@ -47,11 +46,6 @@ impl<'a> Writes<'a> {
         let records = self.all.iter().flat_map(|write| &write.ops).filter_map(|op| record_of(*op));
         let args = self.program.map_or(0, |program| program.compressed_args().len());
         records.filter(|record| record.is_compressed()).count() + args
-    }
-
-    /// True if the entry has a program of feature level 6.
-    pub fn needs_redis_types(&self) -> bool {
-        self.program.is_some_and(|program| program.level >= level::REDIS_TYPES)
     }
 
     /// Returns the program if a leader has computed it. Unlike [`Program::is_computed`], this ignores its feature level.

@@ -94,8 +94,6 @@ pub struct Application {
     /// Shares of the jobs with scripts, and of those that a leader may compute, in parts per million.
     scripts: u64,
     updates: u64,
-    /// True if pipelines may have transactions, and those with scripts several slots.
-    pub shares_commits: bool,
     /// True if it only has `w`, from which pops across slots take.
     pub is_spread: bool,
     /// Number of pushes to `w`.
@@ -123,7 +121,6 @@ impl Application {
             tag,
             scripts: *rng.pick(&[200_000, 500_000, 900_000]),
             updates: plan.workload.updates,
-            shares_commits: false,
             is_spread: false,
             pushes: 0,
         }
@@ -160,7 +157,7 @@ impl Application {
             (_, 0) if owns_database => vec![self.line(FLUSH)],
             (_, 1..=15) if self.model.length(&self.key("w")) == 0 => vec![self.push(1)],
             (_, 16) if self.model.length(&self.key("w")) < 4 => vec![self.push(2)],
-            (_, 17..=19) if self.shares_commits => vec![self.line(rng.pick::<&str>(&LONG_EDITS))],
+            (_, 17..=19) => vec![self.line(rng.pick::<&str>(&LONG_EDITS))],
             _ if self.commands.has_one_type => self.scripts(rng),
             _ if rng.chance(self.updates) => self.updates(rng),
             _ if rng.chance(self.scripts) => self.scripts(rng),
@@ -172,8 +169,7 @@ impl Application {
         let has_key = |it: &ProgramCommand| {
             request::slot_of_step(self.space, std::slice::from_ref(it), u16::MAX) == program.slot
         };
-        if self.shares_commits
-            && Caller::of(&program).is_pipeline
+        if Caller::of(&program).is_pipeline
             && directive::split(&program).1.iter().all(|it| it.args[0] == MULTI || has_key(it))
             && rng.coin()
         {
@@ -205,7 +201,7 @@ impl Application {
 
     /// Sometimes makes a transaction of some commands of a pipeline.
     fn with_transaction(&self, commands: &[ProgramCommand], rng: &mut Rng) -> Vec<ProgramCommand> {
-        if !self.shares_commits || commands.len() < 3 || rng.coin() {
+        if commands.len() < 3 || rng.coin() {
             return commands.to_vec();
         }
         let (before, rest) = commands.split_at(usize::from(rng.coin()));
@@ -237,7 +233,7 @@ impl Application {
         };
         let mut commands: Vec<_> = (0..4).map(command).collect();
         // Few drawn commands meet a limit. LCS does so for a long string.
-        if self.shares_commits && rng.chance(150_000) {
+        if rng.chance(150_000) {
             commands.splice(1..3, [LONG_EDITS[0], "LCS d d"].map(|line| self.line(line)));
         }
         let steps = self.with_transaction(&commands, rng);

@@ -178,23 +178,13 @@ fn difference(
             calls.unwrap_or_else(|| vec![args]).into_iter().for_each(|call| drop(keys.run(*namespace, call)));
             None
         }
-        (None, reply) if is_too_new(args, &reply) => None,
         (None, reply) => compare(args, reply, keys.run(*namespace, args)),
-        (Some(calls), Value::Array(replies)) if calls.len() == replies.len() => {
-            let calls = calls.into_iter().zip(replies);
-            calls.filter(|(call, reply)| !is_too_new(call, reply)).find_map(|(call, reply)| {
-                compare(call, reply, scripted_reply(call, keys.run(*namespace, call)))
-            })
-        }
+        (Some(calls), Value::Array(replies)) if calls.len() == replies.len() => calls
+            .into_iter()
+            .zip(replies)
+            .find_map(|(call, reply)| compare(call, reply, scripted_reply(call, keys.run(*namespace, call)))),
         (Some(calls), reply) => Some(format!("a script of {} calls replies {reply:?}", calls.len())),
     })
-}
-
-/// True if a command or an option was refused for its feature level. A leader may hear of a new level later than the client.
-fn is_too_new(args: &[Bytes], reply: &Value) -> bool {
-    let has_new_option = args[0] == "HSETEX" && args.iter().any(|arg| arg == "NX" || arg == "XX");
-    matches!(reply, Value::Error(text)
-        if text.ends_with("of the cluster are upgraded") || (has_new_option && text.contains("syntax error")))
 }
 
 /// A keyspace whose time is ahead of the wall clocks.

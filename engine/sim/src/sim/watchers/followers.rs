@@ -8,7 +8,6 @@ use net::resp::Value;
 use net::slot::slot_of;
 
 use super::calls::Caller;
-use crate::cluster::level;
 use crate::machine::directive::Space;
 use crate::machine::replay::{Position, Replay, closed};
 use crate::sim::oracle::{Verdict, violated};
@@ -42,7 +41,6 @@ pub(super) type Followers = [Follower; DATABASES.len()];
 impl World {
     pub(super) fn tick_followers(&mut self) {
         for (number, (namespace, is_one_shard)) in DATABASES.into_iter().enumerate() {
-            let is_possible = self.newest_map().level >= level::REPLAYS;
             // Such an application moves and copies keys to this database, which a hold would close.
             let is_in_use = is_one_shard && self.queues.use_one_shard();
             let (follower, rng) = (&mut self.watchers.followers[number], &mut self.watchers.rng);
@@ -53,7 +51,7 @@ impl World {
                 _ => {}
             }
             let is_due = self.healed || (!self.workload.resting && rng.chance(100_000));
-            if follower.phase == Phase::Ended || !is_possible || !is_due {
+            if follower.phase == Phase::Ended || !is_due {
                 continue;
             }
             let (database, key) =

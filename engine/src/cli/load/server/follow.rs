@@ -30,8 +30,9 @@ use super::note::{ABANDONED, End, Note, Progress, epoch_after};
 use super::steps::{Diverged, Step};
 use super::target::{self, Lanes, Target};
 use super::{Options, Scope, declined, late};
+use crate::cli::database::require_level;
 use crate::cli::database::{Command, Database};
-use crate::cli::load::{shown, whereabouts, writer};
+use crate::cli::load::{shown, whereabouts};
 use crate::cli::{Client, Output, executor};
 
 /// Time for which a move can be continued without a follower and without a new copy. Expired keys keep their space for so long.
@@ -75,7 +76,7 @@ pub(super) async fn run(
     options: &Options,
     output: Output,
 ) -> Result<ExitCode> {
-    writer::require(&client, level::REPLAYS, "the writes of a running server").await?;
+    require_level(&client, level::FLOOR, "moves from a running server").await?;
     let target = Target::new(client, scope)?;
     let (mut follower, mut said) =
         (Follower { source, options, output, target, note: None, copies: 0 }, String::new());
@@ -247,7 +248,7 @@ impl Follower<'_> {
                  such as --sharded"
             )));
         }
-        writer::require(&self.target.client, level::EXCLUSIVE_MOVES, "moves from a running server").await?;
+        require_level(&self.target.client, level::EXCLUSIVE_MOVES, "moves from a running server").await?;
         let (databases, replaces) = (self.scope().databases(), self.options.replace && self.note.is_none());
         // A move of all databases has its note in the first.
         for namespace in BTreeSet::from_iter(databases.iter().map(|it| it.namespace).chain([0])) {

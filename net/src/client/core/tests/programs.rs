@@ -18,17 +18,8 @@ fn executed() -> Result<Answer, Refusal> {
 }
 
 #[test]
-fn programs_get_sessions_when_the_own_node_has_their_level() {
-    let (mut script, ..) = Script::connected(config());
-    let level = feature_level::REDIS_TYPES;
-    script.core.follow_level(level, || ClusterMap { level, ..test_map(2) }, script.now);
-    script.submit(program(WRITE), 1);
-    assert!(script.take_sent().1.op.stamp().is_some());
-}
-
-#[test]
-fn a_refused_program_is_sent_again_and_a_lost_one_is_indeterminate() {
-    let (mut script, one, _) = Script::connected(config());
+fn a_refused_program_is_sent_again_and_a_lost_one_without_a_session_is_indeterminate() {
+    let (mut script, one, _) = Script::connected(ClientConfig { sessions: false, ..config() });
     script.submit(program(WRITE), 1);
     for refusal in [
         Refusal::Busy { retry_after_ms: 1 },
@@ -73,7 +64,7 @@ fn a_lost_program_that_only_reads_is_sent_again() {
 #[test]
 fn size_of_a_program_includes_the_stamp_that_it_will_get() {
     let mut script = Script::new(config());
-    let map = ClusterMap { level: feature_level::REDIS_TYPES, ..test_map(1) };
+    let map = test_map(1);
     let connection = script.take_dialled().0;
     script.event(Event::Connected { connection, hello: hello(1, map) });
     let size = |op: &Op| script.core.checked_size(op).unwrap();

@@ -10,8 +10,8 @@ const DELETE_KEYS: &str = "local n = 0
 
 impl Scene {
     /// Returns a scene in which a key expires every 25 ms, for five seconds.
-    fn with_expiring_keys(level: Level) -> Scene {
-        let mut scene = Scene::at_level(level);
+    fn with_expiring_keys() -> Scene {
+        let mut scene = Scene::at_level(level::FLOOR);
         scene.call(eval(KEYS));
         scene
     }
@@ -38,9 +38,8 @@ impl Scene {
 #[test]
 fn script_over_expiring_keys_needs_three_runs_at_most() {
     let large = format!("for i = 1, 9 do redis.call('set', i, ('x'):rep(5e4)) end {COUNT_KEYS}");
-    let (old, new) = (level::REDIS_TYPES, level::REDIS_LIMITS);
-    for (level, text) in [(old, COUNT_KEYS), (old, DELETE_KEYS), (new, DELETE_KEYS), (new, &large)] {
-        let mut scene = Scene::with_expiring_keys(level);
+    for text in [COUNT_KEYS, DELETE_KEYS, &large] {
+        let mut scene = Scene::with_expiring_keys();
         let (id, mut runs) = (scene.ask(eval(text)), 0);
         while let Some(done) = scene.run() {
             runs += 1;
@@ -54,7 +53,7 @@ fn script_over_expiring_keys_needs_three_runs_at_most() {
 
 #[test]
 fn script_does_not_revive_a_field() {
-    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let mut scene = Scene::at_level(level::FLOOR);
     scene.plain(&["HSET", "h", "f", "1", "other", "2"]);
     scene.plain(&["HPEXPIRE", "h", "10", "FIELDS", "1", "f"]);
     let id = scene.ask(eval("redis.call('hpersist', 'h', 'fields', 1, 'f')"));
@@ -76,7 +75,7 @@ fn script_does_not_take_a_purge_for_the_write_of_a_failed_one() {
     // This one fails through another hash, and does not read the one that it replaces.
     let replace = ("redis.call('exists', 'g') redis.call('set', 'h', 1)", "redis.pcall('get', 'h')");
     for (write, read) in [add, replace] {
-        let mut scene = Scene::at_level(level::REDIS_LIMITS);
+        let mut scene = Scene::at_level(level::FLOOR);
         for key in ["g", "h"] {
             scene.plain(&["HSET", key, "n", "0"]);
             scene.plain(&["HSETEX", key, "PX", "10", "FIELDS", "1", "f", "1"]);
@@ -115,7 +114,7 @@ fn script_runs_again_if_a_purge_removes_rows_that_it_reads() {
         ("redis.call('hlen', 'h') redis.call('time') return #redis.call('hvals', 'h')", 0);
     // The purge comes when the runner reads the time, once at each such place. One of them is `TIME`.
     for moment in 0.. {
-        let mut scene = Scene::at_level(level::REDIS_LIMITS);
+        let mut scene = Scene::at_level(level::FLOOR);
         scene.plain(&["HSET", "h", "stays", "1"]);
         scene.plain(&["HSETEX", "h", "PX", "10", "FIELDS", "1", "f", &"x".repeat(2_000)]);
         scene.cluster.now = scene.cluster.now.saturating_add(Nanos::from_millis(20));
@@ -141,7 +140,7 @@ fn script_runs_again_if_a_purge_removes_rows_that_it_reads() {
 
 #[test]
 fn script_needs_four_runs_at_most_behind_many_expired_fields() {
-    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let mut scene = Scene::at_level(level::FLOOR);
     scene.call(eval(
         "for i = 1, 9000 do redis.call('hsetex', 'h', 'px', i == 1 and 50 or 150, 'fields', 1, i, i) end
          redis.call('hset', 'h', 'stays', 1)",
@@ -160,7 +159,7 @@ fn script_needs_four_runs_at_most_behind_many_expired_fields() {
 
 #[test]
 fn no_client_sees_an_expiry_before_a_script_that_runs_alone() {
-    let mut scene = Scene::with_expiring_keys(level::REDIS_LIMITS);
+    let mut scene = Scene::with_expiring_keys();
     let (id, task) = scene.lose_a_run(&format!("redis.call('set', 'n', 1) {COUNT_KEYS}"));
     scene.cluster.pass(500);
     let key = key_of_other_slot();
@@ -191,7 +190,7 @@ fn time_passes_again_however_a_script_ends() {
         scene.cluster.pass(3_000);
     };
     for end in [abandon, depose] {
-        let mut scene = Scene::with_expiring_keys(level::REDIS_LIMITS);
+        let mut scene = Scene::with_expiring_keys();
         let (_, task) = scene.lose_a_run(COUNT_KEYS);
         end(&mut scene, task);
         scene.plain(&["SET", "n", "1", "PX", "40"]);

@@ -29,7 +29,7 @@ fn in_other_shard(mut program: Program) -> Op {
 
 impl Scene {
     fn with_due_jobs() -> Scene {
-        let mut scene = Scene::at_level(level::REDIS_LIMITS);
+        let mut scene = Scene::at_level(level::FLOOR);
         assert_eq!(scene.call(eval(FILL)), [Value::Integer(1)]);
         scene
     }
@@ -112,7 +112,7 @@ fn large_script_takes_effect_at_once_and_only_once() {
 
 #[test]
 fn large_script_may_have_many_keys_one_long_command_and_a_long_reply() {
-    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let mut scene = Scene::at_level(level::FLOOR);
     let add = "for i = 1, 2000 do redis.call('hset', 'job:' .. i, 'data', i) end";
     let drain =
         "local n = 0 for i = 1, 2000 do n = n + redis.call('del', 'job:' .. i, 'logs:' .. i) end return n";
@@ -160,7 +160,7 @@ fn staged_script_reports_progress_and_answers_its_retry() {
 
 #[test]
 fn reply_counts_with_the_writes_and_not_with_the_values() {
-    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let mut scene = Scene::at_level(level::FLOOR);
     scene.runner = Runner::new(Duration::from_secs(60), 1 << 20, Box::new(|_, _| 0));
     let fill = "local t = {} for i = 1, 70 do t[i] = ('x'):rep(1e4) .. i end";
     let reply = scene.call(eval(&format!("{fill} return t")));
@@ -228,7 +228,7 @@ fn next_leader_discards_the_parts() {
 
 #[test]
 fn split_ends_a_large_script_and_leaves_no_parts() {
-    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let mut scene = Scene::at_level(level::FLOOR);
     scene.leader = scene.cluster.leader(OTHER.0).expect("a leader");
     let id = scene.cluster.ask_shard(scene.leader, in_other_shard(eval(FILL)), OTHER.0);
     scene.cluster.settle();
@@ -263,7 +263,7 @@ fn large_script_waits_for_the_permit_of_its_core() {
 
 #[test]
 fn script_beyond_its_memory_has_no_effect() {
-    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let mut scene = Scene::at_level(level::FLOOR);
     scene.runner = Runner::new(Duration::from_secs(60), 1 << 20, Box::new(|_, _| 0));
     let log_end = scene.log_end();
     for body in ["redis.call('hset', 'h', 'f', ('x'):rep(1000) .. i)", "redis.call('exists', i)"] {
@@ -275,7 +275,7 @@ fn script_beyond_its_memory_has_no_effect() {
 
 #[test]
 fn trial_runs_a_short_script_and_returns_any_other_without_effect() {
-    let mut scene = Scene::at_level(level::REDIS_LIMITS);
+    let mut scene = Scene::at_level(level::FLOOR);
     let (mut trials, many_signs) = (Runner::for_trials(Box::new(|_, _| 0)), "x = x + 1 ".repeat(3000));
     let long = [
         "for i = 1, 3000 do redis.call('exists', i) end".to_owned(),

@@ -1,7 +1,8 @@
 //! The number of replicas, the removal of dead nodes, and automatic splits.
 
 use super::*;
-use crate::cluster::settings::{self, LEVEL, REPLICAS};
+use crate::cluster::level::FLOOR;
+use crate::cluster::settings::{self, REPLICAS};
 use net::protocol::Assignment;
 
 fn seconds(count: u64) -> Nanos {
@@ -12,7 +13,7 @@ impl World {
     /// Creates a settled cluster with settings, in which no node counts as dead.
     fn growing(nodes: u64, shards: u32) -> World {
         let mut world = World { replace_after: Nanos::ZERO, led_for: FOR_EVER, ..World::new(nodes, shards) };
-        world.change(ChangeKind::RaiseLevel { level: LEVEL, replicas: None });
+        world.change(ChangeKind::RaiseLevel { level: FLOOR, replicas: None });
         world.settle();
         world
     }
@@ -87,7 +88,7 @@ fn dead_node_is_removed_only_if_that_is_set_and_it_is_replaced() {
 #[test]
 fn nodes_of_the_leader_zones_share_the_leaders() {
     let mut world = World::growing(3, 12);
-    world.change(ChangeKind::RaiseLevel { level: crate::cluster::level::ZONE_AND_TIMEOUT, replicas: None });
+    world.change(ChangeKind::RaiseLevel { level: crate::cluster::level::FLOOR, replicas: None });
     for (id, zone) in [(1, "near"), (2, "far"), (3, "near")] {
         world.change(ChangeKind::PutNode(NodeInfo { zone: Some(zone.to_owned()), ..node(id) }));
     }

@@ -36,7 +36,7 @@ const PROGRAMS: [&str; 24] = [
 ];
 
 fn request(space: Space, time_ms: u64, lines: &str) -> Request {
-    Request { time_ms, level: level::REDIS_LIMITS, ..Request::new(space, 3, lines) }
+    Request { time_ms, level: Level(7), ..Request::new(space, 3, lines) }
 }
 
 /// Returns the request that a leader would log next instead of this one.
@@ -230,8 +230,7 @@ fn results_with_a_key_that_a_split_gave_away_have_no_effect() {
 
 #[test]
 fn results_report_the_changes_of_their_program() {
-    let request =
-        |time_ms, lines| Request { level: level::EACH_CHANGE, ..request(Space::Sharded, time_ms, lines) };
+    let request = |time_ms, lines| Request { level: Level(8), ..request(Space::Sharded, time_ms, lines) };
     let pipeline = "RINGKV.BATCH k; INCR {k}n; INCR k; GET k; INCR {k}n; HSET {k}h f 1";
     for lines in PROGRAMS.into_iter().chain([pipeline]) {
         let [mut executed, mut stored] = [(); 2].map(|()| machine_after(Space::Sharded, "SET {k}n 1"));

@@ -7,7 +7,7 @@ use crate::machine::command::{StoredKey, encode_at_level};
 const HOUR_MS: u64 = 3_600_000;
 
 fn write(machine: &mut Machine, time_ms: u64, lines: &str) {
-    let replies = Request { time_ms, level: level::WATCH, ..one_shard(lines) }.replies(machine);
+    let replies = Request { time_ms, level: Level(7), ..one_shard(lines) }.replies(machine);
     assert!(!replies.iter().any(|reply| is_error(reply, "")), "{replies:?}");
     machine.take_report();
 }
@@ -65,7 +65,7 @@ fn fields_that_are_due_at_a_flush_expire_after_it() {
         machine.sweep_every = 1;
         write(&mut machine, 1, "HSET h a 1 b 2; HPEXPIREAT h 100 FIELDS 1 a");
         machine.clock.ms = 200;
-        Request { level: level::WATCH, ..Request::new(Space::OneShard, flushed, "RINGKV.FLUSH") }
+        Request { level: Level(7), ..Request::new(Space::OneShard, flushed, "RINGKV.FLUSH") }
             .apply(&mut machine);
         assert_eq!(expire_all(&mut machine), expected);
     }
@@ -96,9 +96,9 @@ fn pipeline_reports_each_command_and_a_transaction_each_key() {
     let commands = "INCR n; HSET a f 1; INCR n; GET n; SETNX n 0; DEL a; MSET a 1 a 2";
     let (pipeline, of_keys) = (format!("RINGKV.BATCH n; {commands}"), "string n, string a");
     for (level, lines, effects) in [
-        (level::EACH_CHANGE, &pipeline[..], "string n, hash a, string n, Delete a, string a"),
-        (level::EACH_CHANGE, commands, of_keys),
-        (level::WATCH, &pipeline[..], of_keys),
+        (Level(8), &pipeline[..], "string n, hash a, string n, Delete a, string a"),
+        (Level(8), commands, of_keys),
+        (Level(7), &pipeline[..], of_keys),
     ] {
         let notifications = "incrby n, hset a, incrby n, del a, set a, set a";
         assert_eq!(
@@ -125,10 +125,10 @@ fn write_reports_the_expired_value_that_it_finds() {
     ] {
         let (mut machine, mut earlier) = (machine(), machine());
         write(&mut machine, 1, state);
-        assert_eq!(report_of(&mut machine, level::EACH_CHANGE, 10, lines), [effects, notifications]);
+        assert_eq!(report_of(&mut machine, Level(8), 10, lines), [effects, notifications]);
         assert_eq!(expire_all(&mut machine), [""; 0], "{lines}");
         write(&mut earlier, 1, state);
-        assert!(!report_of(&mut earlier, level::WATCH, 10, lines)[0].contains("Expired"), "{lines}");
+        assert!(!report_of(&mut earlier, Level(7), 10, lines)[0].contains("Expired"), "{lines}");
     }
 }
 
@@ -136,13 +136,13 @@ fn write_reports_the_expired_value_that_it_finds() {
 fn expired_value_that_is_only_read_is_left_to_the_sweep() {
     let mut machine = machine();
     write(&mut machine, 1, "SET k 1 PX 9");
-    assert_eq!(report_of(&mut machine, level::EACH_CHANGE, 10, "GET k; INCR n")[0], "string n");
+    assert_eq!(report_of(&mut machine, Level(8), 10, "GET k; INCR n")[0], "string n");
     assert_eq!(expire_all(&mut machine), ["10 expired k"]);
 }
 
 #[test]
 fn swap_reports_the_expired_value_that_it_replaces() {
-    for (level, effects) in [(level::EACH_CHANGE, "Expired k, string k"), (level::WATCH, "string k")] {
+    for (level, effects) in [(Level(8), "Expired k, string k"), (Level(7), "string k")] {
         let mut machine = machine();
         sharded("SET k 1 PX 9").apply(&mut machine);
         let (expected, new) = (Expected::Absent, Some(NewValue { data: b"2", flags: 0, expiry_ms: 0 }));
@@ -155,11 +155,9 @@ fn swap_reports_the_expired_value_that_it_replaces() {
 #[test]
 fn field_that_is_refreshed_has_few_due_records_and_expires_in_time() {
     // A field with a short life lets purges write the hash too.
-    for (level, extra, is_few) in [
-        (level::ROUNDED_FIELDS, "", true),
-        (level::ROUNDED_FIELDS, "; HSETEX h PX 5 FIELDS 1 brief 1", true),
-        (level::WATCH, "", false),
-    ] {
+    for (level, extra, is_few) in
+        [(Level(8), "", true), (Level(8), "; HSETEX h PX 5 FIELDS 1 brief 1", true), (Level(7), "", false)]
+    {
         let mut machine = machine();
         machine.sweep_every = 1;
         let lines = format!("HSET h kept 1; HSETEX h PX {HOUR_MS} FIELDS 1 f 1{extra}");

@@ -4,7 +4,7 @@ use super::*;
 use crate::machine::command::{COMPARED_RANGE, KEYS_RANGE};
 
 fn flush(space: Space, namespace: u8) -> Request {
-    Request { level: level::REDIS_LIMITS, ..Request::new(space, namespace, "RINGKV.FLUSH") }
+    Request { level: Level(7), ..Request::new(space, namespace, "RINGKV.FLUSH") }
 }
 
 /// Returns the number of stored keys.
@@ -46,7 +46,7 @@ fn flush_in_a_batch_equals_one_alone() {
         one_shard(&push("k", 500)),
         one_shard("SET s v PX 100000"),
         // Its entry ends like that of a flush.
-        Request { level: level::REDIS_LIMITS, ..one_shard("SET s RINGKV.FLUSH") },
+        Request { level: Level(7), ..one_shard("SET s RINGKV.FLUSH") },
         flush(Space::OneShard, 0),
         one_shard("RPUSH k new; EXISTS s"),
     ];

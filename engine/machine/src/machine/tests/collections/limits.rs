@@ -9,11 +9,7 @@ const SMALL: usize = 64 * MIB;
 /// Returns a program of level 7 with this limit on memory.
 fn limited(memory_bytes_max: usize, lines: &str) -> Request {
     let limits = StampedLimits { value_bytes_max: 2 << 20, memory_bytes_max };
-    Request {
-        level: level::REDIS_LIMITS,
-        value_bytes_max: limits.encode(level::REDIS_LIMITS),
-        ..one_shard(lines)
-    }
+    Request { level: Level(7), value_bytes_max: limits.encode(Level(7)), ..one_shard(lines) }
 }
 
 fn small(lines: &str) -> Request {
@@ -161,7 +157,7 @@ fn a_consumer_gets_a_long_backlog_in_parts() {
 #[test]
 fn entries_carry_their_limits() {
     for (level, value_bytes_max, memory_bytes_max) in
-        [(level::REDIS_TYPES, u32::MAX, 512 * MIB), (level::REDIS_LIMITS, 64 << 20, 992 * MIB)]
+        [(Level(6), u32::MAX, 512 * MIB), (Level(7), 64 << 20, 992 * MIB)]
     {
         let limits = StampedLimits { value_bytes_max, memory_bytes_max };
         let entry = Request { level, value_bytes_max: limits.encode(level), ..sharded("GET k") }.entry(1);

@@ -262,7 +262,7 @@ fn one_entry_with_many_watches_takes_several_windows() {
 
 #[test]
 fn keys_of_a_staged_script_are_read_together() {
-    let mut script = Request { level: level::REDIS_LIMITS, ..one_shard(&lines("INCR n#", 300)) };
+    let mut script = Request { level: Level(7), ..one_shard(&lines("INCR n#", 300)) };
     script.program.commands.insert(1, scripted((1, 0, "+OK\r\n".into())));
     // The first key has the version of an earlier entry of the same run.
     let watch = |number: u64| Watched {
@@ -355,7 +355,7 @@ fn declared_keys_of_scripts_are_read_together() {
         rest_us: 0,
         applied_ms: 1,
         is_time_stopped: false,
-        level: level::REDIS_TYPES,
+        level: Level(6),
         key_bytes_max: 1 << 10,
         value_bytes_max: 1 << 20,
         entry_bytes_max: 1 << 20,

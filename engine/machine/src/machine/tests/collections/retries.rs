@@ -58,7 +58,7 @@ fn a_late_copy_of_a_failed_watch_for_absence_has_no_effect() {
         request.program.commands.splice(..0, is_script.then(|| scripted((1, 0, "+OK\r\n".into()))));
         let watched = |&version: &u64| Watched { namespace: 0, key: "k".into(), version };
         request.program.watched = versions.iter().map(watched).collect();
-        Request { level: level::FAILED_WATCHES, ..request }
+        Request { level: Level(8), ..request }
     };
     let after = |first: Request, late: Request| {
         let mut machine = machine();
@@ -72,7 +72,7 @@ fn a_late_copy_of_a_failed_watch_for_absence_has_no_effect() {
     let refused = watching(true, &[0, crate::machine::NEVER]);
     assert_eq!(after(refused, watching(true, &[0])), (Outcome::SessionExpired, false));
     assert!(after(watching(true, &[0]), watching(true, &[0])).1, "the leader runs a script again");
-    let released = || Request { level: level::REDIS_LIMITS, ..watching(false, &[0]) };
+    let released = || Request { level: Level(7), ..watching(false, &[0]) };
     assert!(after(released(), released()).1, "an entry of a released level keeps its meaning");
 }
 

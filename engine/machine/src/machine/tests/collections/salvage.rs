@@ -16,7 +16,7 @@ fn stored_key(key: &str) -> Vec<u8> {
 }
 
 fn request(lines: &str) -> Request {
-    Request { level: level::TRANSACTIONS, ..one_shard(lines) }
+    Request { level: Level(8), ..one_shard(lines) }
 }
 
 /// Returns a state after these programs.

@@ -9,10 +9,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flume::r#async::RecvStream;
 use futures_lite::FutureExt;
-use net::ClientError;
 use net::keys::changes::Filter;
 use net::keys::watch::Start;
-use net::protocol::Refusal;
 use net::transport::keys::Watcher;
 
 use super::authorize::denied;
@@ -51,13 +49,8 @@ pub(super) async fn open(
     line: &Line,
 ) -> Result<(Reply, Events), Problem> {
     let (gateway, memory) = (database.gateway.clone(), line.memory.clone());
-    let watcher = match Watcher::start(gateway.clone(), database.keys(), filter.clone(), start).await {
-        // A new cluster raises its level when its last node has started.
-        Err(ClientError::Refused(Refusal::Invalid { why })) if gateway.level().is_lowest() => {
-            return Err(Problem::refused(&Refusal::Unavailable { why }));
-        }
-        watcher => watcher.map_err(failed)?,
-    };
+    let watcher =
+        Watcher::start(gateway.clone(), database.keys(), filter.clone(), start).await.map_err(failed)?;
     let start = format!("{RETRY}id: {}\n\n", watcher.watch.position());
     // The last header keeps nginx from collecting the events.
     let reply = Reply::new(200, CONTENT_TYPE, start).with("x-accel-buffering", "no");

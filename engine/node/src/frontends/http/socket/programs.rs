@@ -7,7 +7,6 @@ use net::protocol::{
 use net::resp::{self, Value};
 
 use super::handle::{Done, call, unexpected};
-use crate::cluster::level;
 use crate::driver::gateway::Gateway;
 use crate::frontends::http::reply::Problem;
 use crate::frontends::http::route::Read;
@@ -135,13 +134,6 @@ impl Database<'_> {
         program: Program,
         consistency: Access,
     ) -> Result<Option<(Vec<Value>, Option<Freshness>)>, Problem> {
-        if self.space != Space::Sharded && self.gateway.level() < level::REDIS_TYPES {
-            let message = format!(
-                "one-shard databases need feature level {}; start or upgrade all nodes",
-                level::REDIS_TYPES
-            );
-            return Err(Problem::new(503, "unavailable", message).with("retry-after", "1"));
-        }
         let shard = self.gateway.shard_of_slot(program.slot);
         let answer = call(self.gateway, self.namespace, shard, Op::Execute { program, consistency }).await?;
         let Answer::Executed { replies, freshness, .. } = answer else { return Err(unexpected()) };

@@ -1,5 +1,5 @@
 use super::*;
-use crate::frontends::redis::action::{Shape, Touches};
+use crate::frontends::redis::action::{Shape, Slots, Touches};
 
 const LONGEST: Longest = Longest { key_bytes: 100, value_bytes: 10_000 };
 const LINEARIZABLE: ReadConsistency = ReadConsistency::Linearizable;
@@ -37,9 +37,7 @@ fn program(line: &str) -> Call {
     call(Op::Execute { program: Program::single(7, 0, args), consistency }, Shape::Program, "k")
 }
 
-/// Its level has no marks.
-const PLAIN: Planner =
-    Planner { longest: LONGEST, level: level::USERS, reads_max: usize::MAX, reply_bytes: 1 };
+const PLAIN: Planner = Planner { longest: LONGEST, reads_max: usize::MAX, reply_bytes: 1 };
 
 /// Returns the number of calls in the first request, and its form.
 fn plan(planner: Planner, calls: &[Call]) -> (usize, Form) {
@@ -111,60 +109,19 @@ fn reads_of_one_consistency_become_a_program_that_only_reads() {
 }
 
 #[test]
-fn a_batch_respects_the_limit_on_replies() {
-    assert_eq!(first(&[put("1", None), get("k"), program("TTL k"), program("INCR k")]), 4);
-    // Two values of the maximum size, plus overhead, exceed the reply limit of a program.
-    for second in [get("j"), program("GETDEL k"), program("GETRANGE k 0 -1"), program("SET k v GET")] {
-        assert_eq!(first(&[get("k"), put("1", None), second, delete()]), 2);
-    }
-    assert_eq!(first(&[put("1", None), program("MGET a b"), delete()]), 1);
-    let read_back: Vec<Call> = (0..10).flat_map(|_| [put("1", None), get("k")]).collect();
-    assert_eq!(first(&read_back), 19, "the length of a value that was just written is known");
-    assert_eq!(first(&times(50, "INCR k")), 39, "short replies add up");
-}
-
-#[test]
-fn a_batch_respects_the_limit_on_writes() {
-    for line in ["APPEND k x", "SETBIT k 1 1", "EXPIRE k 10", "SETRANGE k 1 x"] {
-        assert_eq!(first(&times(7, line)), 6, "{line}");
-    }
+fn a_batch_respects_the_limits_on_its_size() {
     let long = "v".repeat(3_000);
     assert_eq!(first(&[put(&long, None), put(&long, None), put(&long, None), put(&long, None)]), 3);
-}
-
-#[test]
-fn a_program_respects_the_limit_on_lookups() {
-    let longest = Longest { key_bytes: 100, value_bytes: 8 << 20 };
-    let of_key = |mut call: Call, key: usize| {
-        call.touches.slots = Slots::Key(7, key.to_string().into());
-        call
-    };
-    let first = |calls: Vec<Call>| plan(Planner { longest, ..PLAIN }, &calls).0;
-    assert_eq!(first((0..300).map(|key| of_key(program("INCR k"), key)).collect()), 64);
-    assert_eq!(first(times(300, "INCR k")), COMMANDS_MAX, "one key is read once");
-    assert_eq!(first((0..300).map(|key| of_key(put("1", None), key)).collect()), COMMANDS_MAX);
-    assert_eq!(first(times(300, "MSET a 1 b 2")), COMMANDS_MAX);
-}
-
-#[test]
-fn commands_without_a_known_cost_join_no_writes() {
     assert_eq!(first(&[put(&"v".repeat(10_001), None), delete()]), 1);
-    for line in ["BITFIELD k SET u8 0 1", "DUMP k", "RESTORE k 0 x", "LCS k k"] {
-        assert_eq!(first(&[program(line), delete()]), 1, "{line}");
-        assert_eq!(first(&[delete(), program(line), delete()]), 1, "{line}");
-    }
+    assert_eq!(first(&times(300, "INCR k")), COMMANDS_MAX);
+    assert_eq!(first(&Vec::from_iter((0..300).map(|_| put("1", None)))), COMMANDS_MAX);
 }
 
 #[test]
-fn a_marked_batch_takes_many_reads_between_writes() {
-    let mixed: Vec<Call> = (0..10).flat_map(|_| [get("j"), put("1", None)]).collect();
-    let marking = Planner { level: level::BATCHES, ..PLAIN };
-    assert_eq!((first(&mixed), plan(marking, &mixed)), (2, (20, Form::Marked)));
-    let mut merged = combine(mixed[..2].iter());
+fn mark_names_the_first_key() {
+    let mut merged = combine([get("j"), put("1", None)].iter());
     mark(&mut merged);
     assert_eq!(lines(merged), ["RINGKV.BATCH j", "GET j", "SET k 1"]);
-    assert_eq!(plan(marking, &[put("1", None), delete()]), (2, Form::Whole), "a plain write has no mark");
-    assert_eq!(plan(marking, &[get("j"), delete(), program("MGET a b"), delete()]), (2, Form::Whole));
 }
 
 #[test]
@@ -180,7 +137,7 @@ fn mixed_batch_has_a_read_between_writes() {
 
 #[test]
 fn form_follows_the_kinds_of_calls() {
-    let plan = |calls: &[Call]| plan(Planner { level: level::NEWEST, ..PLAIN }, calls);
+    let plan = |calls: &[Call]| plan(PLAIN, calls);
     assert_eq!(plan(&[put("1", None), delete(), get("a")]), (2, Form::Whole));
     assert_eq!(plan(&[get("a"), get("b"), delete()]), (2, Form::Whole));
     assert_eq!(plan(&[get("a"), get("b"), get("c"), delete()]), (3, Form::Marked));

@@ -15,7 +15,6 @@ use crate::frontends::redis::{Call, Merge, Shape};
 struct Fake {
     password: Option<&'static str>,
     leaders_known: bool,
-    level: level::Level,
     uptime_s: u64,
     registry: Registry,
     guard: Arc<Guard>,
@@ -65,13 +64,7 @@ impl Node for Fake {
             ..ShardInfo::default()
         };
         let shards = vec![shard(1, 0, 8191), shard(2, 8192, 16383)];
-        ClusterMap {
-            epoch: 4,
-            nodes: vec![node(1), node(2)],
-            shards,
-            level: self.level,
-            ..ClusterMap::default()
-        }
+        ClusterMap { epoch: 4, nodes: vec![node(1), node(2)], shards, ..ClusterMap::default() }
     }
 
     fn guard(&self) -> &Arc<Guard> {
@@ -117,7 +110,6 @@ impl Client {
         let node = Fake {
             password,
             leaders_known: true,
-            level: level::Level::default(),
             uptime_s: 30,
             registry: Registry::default(),
             guard: Arc::default(),
@@ -236,8 +228,7 @@ fn an_invalid_command_aborts_the_transaction() {
     client.reply("MULTI");
     assert_eq!(client.error("MULTI"), "ERR MULTI calls can not be nested");
     assert_eq!(client.error("WATCH a"), "ERR WATCH inside MULTI is not allowed");
-    client.reply("SET foo 1");
-    client.reply("SET bar 1");
+    client.reply("RENAME foo bar");
     assert!(client.error("EXEC").starts_with("CROSSSLOT"));
     client.reply("MULTI");
     for _ in 0..9 {
@@ -270,9 +261,6 @@ fn a_transaction_over_several_shards_is_coordinated() {
         }
         client.say("EXEC")
     };
-    let Action::Reply(Value::Error(error)) = execute(&mut client) else { panic!() };
-    assert!(error.starts_with("CROSSSLOT ") && error.contains("upgrade all nodes"), "{error}");
-    client.node.level = level::TRANSACTIONS;
     let Action::Execute(Some(call), _, _) = execute(&mut client) else { panic!() };
     assert!(crate::machine::directive::is_transaction(&call.op));
     // No transaction can rename a key across shards.
@@ -297,7 +285,6 @@ fn every_command_is_accepted_or_refused_with_any_number_of_arguments() {
                 let mut client = Client::new(cluster, None);
                 client.say(&line);
                 let mut client = Client::new(cluster, None);
-                client.node.level = level::TRANSACTIONS;
                 for line in ["MULTI", "GET foo", &line, "EXEC"] {
                     client.say(line);
                 }
@@ -326,7 +313,6 @@ fn each_shard_gets_one_piece_or_the_command_is_refused() {
 #[test]
 fn tracking_counts_its_keys_and_keeps_none_of_a_failed_transaction() {
     let (mut client, long) = (Client::plain(), "k".repeat(60_000));
-    client.node.level = level::TRACKING;
     let bytes = |client: &Client| client.session.tracking.as_ref().expect("it is on").bytes();
     client.say("CLIENT TRACKING ON");
     client.say("MULTI");
@@ -345,7 +331,6 @@ fn tracking_counts_its_keys_and_keeps_none_of_a_failed_transaction() {
 #[test]
 fn subscriptions_that_cannot_fit_are_refused_before_they_take_memory() {
     let mut client = Client::plain();
-    client.node.level = level::REDIS_TYPES;
     for command in ["SUBSCRIBE", "PSUBSCRIBE", "UNSUBSCRIBE"] {
         assert!(client.error(&format!("{command}{}", " a".repeat(40_000))).contains("client_bytes_max"));
     }
@@ -456,7 +441,6 @@ fn commands_about_the_connection_answer_as_redis_does() {
         Action::Task(Task::Wait { local: None, replicas: 2, timeout_ms: Some(5) })
     ));
     assert_eq!(client.error("WAIT 1 -1"), "ERR timeout is negative");
-    assert_eq!(client.reply("FUNCTION FLUSH"), Value::OK);
     assert_eq!(client.reply("CONFIG RESETSTAT"), Value::OK);
     let maxmemory = vec![(Value::bulk("maxmemory"), Value::bulk("0"))];
     assert_eq!(client.reply("CONFIG GET MAXmemory"), Value::Map(maxmemory));
@@ -525,7 +509,7 @@ fn a_port_that_serves_all_keys_is_no_cluster() {
 fn invalid_scans_are_refused() {
     let mut client = Client::plain();
     let Action::Task(Task::Scan { scan: Scan { cursor: 9, count: 5, .. }, any: false }) =
-        client.say("SCAN 9 COUNT 5 MATCH a* TYPE list")
+        client.say("SCAN 9 COUNT 5 MATCH a* TYPE nosuch")
     else {
         panic!()
     };

@@ -27,7 +27,6 @@ use net::resp::Value;
 
 use super::RedisServer;
 use super::answers::{Answered, answered, each, failed, of_transaction, refused, unexpected};
-use crate::cluster::level;
 use crate::convert::LONG_STRING;
 use crate::core::ReadStart;
 use crate::driver::BatchTime;
@@ -373,7 +372,7 @@ impl Lane {
         }
         let reads = self.queue.range(..count).filter(|(_, call)| !call.touches.write).count();
         let (first, mode) = (&self.queue[0].1, mode_for(&op, mode));
-        let is_poll = polls::is_poll(&op) && server.gateway.level() >= level::TRIALS;
+        let is_poll = polls::is_poll(&op);
         if let Some(trial) = is_poll.then(|| polls.trial(first.namespace, first.slot, &op)).flatten() {
             self.tried = Some(Box::new((std::mem::replace(&mut op, trial), mode)));
         }

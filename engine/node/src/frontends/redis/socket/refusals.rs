@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn limits_of_scripts_are_recognized_and_mistakes_are_not() {
         let is_limit = |reply: Value| matches!(reply, Value::Error(text) if is_limit(text.as_bytes()));
-        let limits = [Stop::Time.reply(), Stop::Memory.reply(), crate::scripting::too_large(1)];
+        let limits = [Stop::Time.reply(), Stop::Memory.reply()];
         assert!(limits.into_iter().chain([Replies::discarded("get", "why")]).all(is_limit));
         let others =
             ["EXECABORT Transaction discarded because of previous errors.", "OOM command not allowed: full"];

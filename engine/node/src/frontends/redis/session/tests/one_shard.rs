@@ -8,7 +8,6 @@ use crate::frontends::redis::batch::{self, Form, Longest, Plan, Planner};
 
 fn on(port: Port) -> Client {
     let mut client = Client::plain();
-    client.node.level = level::REDIS_TYPES;
     client.node.registry.open_one_shard(&"127.0.0.1:62791".parse().unwrap());
     client.session = Session::new(port, client.session.row.clone(), &client.node);
     client
@@ -82,27 +81,12 @@ fn replies_are_amended_also_in_a_transaction() {
 }
 
 #[test]
-fn nothing_new_leaves_the_node_below_its_level() {
-    let mut client = Client::plain();
-    for line in ["LPUSH list 1", "CONFIG SET notify-keyspace-events Ex"] {
-        assert!(client.error(line).starts_with("LOADING "), "{line}");
-    }
-    client.node.level = level::Level(2);
-    assert!(client.error("LPUSH list 1").starts_with("ERR LPUSH is available as soon as"));
-    client.session = Session::new(Port::OneShard, client.session.row.clone(), &client.node);
-    for line in ["GET foo", "WATCH foo", "FLUSHALL", "DBSIZE"] {
-        assert!(client.error(line).starts_with("ERR this port is available as soon as"), "{line}");
-    }
-    assert_eq!(client.reply("PING"), Value::Simple("PONG".into()));
-}
-
-#[test]
 fn commands_that_arrive_together_become_one_program() {
     let mut client = on(Port::OneShard);
     let lines = ["PUBLISH news hi", "LPOP a 10", "HGETALL b", "SET c 1", "SORT a STORE d", "GET c"];
     let calls = lines.map(|line| call(&mut client, line));
     let longest = Longest { key_bytes: 1 << 10, value_bytes: 1 << 20 };
-    let planner = Planner { longest, level: level::REDIS_TYPES, reads_max: 9, reply_bytes: 1 };
+    let planner = Planner { longest, reads_max: 9, reply_bytes: 1 };
     let Plan::Request(count, Form::Marked) = planner.plan(calls.iter()) else { panic!() };
     let mut op = batch::combine(calls[..count].iter());
     batch::mark(&mut op);

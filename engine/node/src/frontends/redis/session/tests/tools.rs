@@ -60,13 +60,6 @@ fn monitors_keep_a_limited_queue_and_none_when_they_have_left() {
 }
 
 #[test]
-fn ping_waits_for_the_first_feature_level_of_a_new_cluster() {
-    let mut client = Client::plain();
-    client.node.uptime_s = 1;
-    assert!(client.error("PING").starts_with("LOADING "));
-}
-
-#[test]
 fn commands_that_are_not_offered_say_what_to_do() {
     let mut client = Client::plain();
     for (line, advice) in [

@@ -39,8 +39,7 @@ impl Lane {
         if self.alone > 0 || self.queue.len() == 1 {
             return self.send(server, time, mode, (1, Form::Whole), reply_bytes, polls);
         }
-        let planner =
-            Planner { longest: server.longest, level: server.gateway.level(), reads_max, reply_bytes };
+        let planner = Planner { longest: server.longest, reads_max, reply_bytes };
         match planner.plan(self.joinable()) {
             Plan::Request(count, form) => self.send(server, time, mode, (count, form), reply_bytes, polls),
             Plan::Mixed(combined, mixed, op) => {

@@ -11,7 +11,6 @@ use net::resp::{Value, decode_value};
 use super::flush::{Pages, reply_of_all};
 use super::keyspace::rows_of;
 use super::{Tasks, Walk, unexpected};
-use crate::cluster::level;
 use crate::frontends::redis::key_counts::Censuses;
 use crate::machine::Census;
 use crate::machine::directive::Space;
@@ -54,8 +53,8 @@ impl Tasks {
         database: u8,
         consistency: ReadConsistency,
     ) -> Result<u64, Value> {
-        let keys_max = if self.server.gateway.level() >= level::TALLIES { 0 } else { u64::MAX };
-        Ok(self.database_census(database, keys_max, consistency).await?.keys)
+        // With the limit 0, the shard returns only the number of keys.
+        Ok(self.database_census(database, 0, consistency).await?.keys)
     }
 
     async fn database_census(

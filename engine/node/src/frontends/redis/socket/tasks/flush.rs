@@ -1,6 +1,6 @@
 //! `FLUSHALL` and `FLUSHDB`: all shards in parallel, each with one entry per database (`machine/flush.rs`).
 //!
-//! Few keys are deleted one by one, as are all keys below feature level 7. That spares the shard a flush of its young values,
+//! Few keys are deleted one by one. That spares the shard a flush of its young values,
 //! its cache and a compaction, and `WATCH` stays exact. But it would cause keyspace notifications, and a flush has none.
 //!
 //! Deleting a key looks it up, maybe on the disk, on every replica, and the shards of a core wait for each other. So the
@@ -18,7 +18,6 @@ use net::resp::Value;
 
 use super::databases::{command, reply_of};
 use super::{PAGE_KEYS, Tasks, Walk, unexpected};
-use crate::cluster::level;
 use crate::cluster::notifications::Flags;
 use crate::cluster::settings::NOTIFICATIONS;
 use crate::convert::SEVERAL_SHARDS;
@@ -103,20 +102,17 @@ impl Tasks {
         id: u32,
         pages: &Pages,
     ) -> Result<(), Value> {
-        if self.server.gateway.level() >= level::REDIS_LIMITS {
-            let mut rest = walk.clone();
-            let first =
-                self.next_keys(namespace, &mut rest, PAGE_KEYS, ReadConsistency::Linearizable).await?;
-            let first = first.unwrap_or_default();
-            if rest.is_over() && first.is_empty() {
-                return Ok(());
-            }
-            let flags = Flags(NOTIFICATIONS.get(&self.server.gateway.map()).unwrap_or(0));
-            // The limit may have been lowered, and no command can name such a key.
-            let is_too_long = first.iter().any(|key| key.len() > self.server.longest.key_bytes);
-            if !rest.is_over() || is_too_long || (flags.are_on() && flags.has(b'g')) {
-                return self.flush_ranges(namespace, walk).await;
-            }
+        let mut rest = walk.clone();
+        let first = self.next_keys(namespace, &mut rest, PAGE_KEYS, ReadConsistency::Linearizable).await?;
+        let first = first.unwrap_or_default();
+        if rest.is_over() && first.is_empty() {
+            return Ok(());
+        }
+        let flags = Flags(NOTIFICATIONS.get(&self.server.gateway.map()).unwrap_or(0));
+        // The limit may have been lowered, and no command can name such a key.
+        let is_too_long = first.iter().any(|key| key.len() > self.server.longest.key_bytes);
+        if !rest.is_over() || is_too_long || (flags.are_on() && flags.has(b'g')) {
+            return self.flush_ranges(namespace, walk).await;
         }
         let mut keys = PAGE_KEYS_MIN;
         while !walk.is_over() {

@@ -15,7 +15,6 @@ use crate::frontends::redis::key_counts::{CHECK_PAUSE, Censuses, KeyCounts};
 use crate::frontends::redis::{Node, info};
 use crate::machine::Census;
 use crate::machine::directive::Space;
-use crate::machine::redis::NAMESPACES;
 
 impl Tasks {
     /// Completes the reply to `INFO` with the section about keys.
@@ -46,8 +45,6 @@ impl Tasks {
     pub(super) async fn used_namespaces(&self, shard: u32, slots: SlotRange) -> Result<Vec<u8>, Value> {
         match self.census(shard, slots, 1, ReadConsistency::Linearizable).await {
             Ok(found) => Ok(found.into_iter().map(|(namespace, _)| namespace).collect()),
-            // The leader has an earlier version, which also refuses requests for all further namespaces.
-            Err(GatewayError::Refused(Refusal::Invalid { .. })) => Ok((0..NAMESPACES).collect()),
             // The shard was split.
             Err(GatewayError::Refused(Refusal::Conflict { .. })) => Ok((0..=u8::MAX).collect()),
             Err(error) => Err(failed(&error, slots.first, &self.server)),
@@ -71,11 +68,7 @@ impl Tasks {
         let counts: Vec<_> = self.shards().into_iter().map(count).collect();
         let mut keys = Censuses::default();
         for count in counts {
-            match count.await {
-                Ok(found) => keys.iter_mut().zip(found).for_each(|(sum, census)| sum.add(census)),
-                Err(GatewayError::Refused(Refusal::Invalid { .. })) => return self.count_keys_only().await,
-                Err(_) => return None,
-            }
+            keys.iter_mut().zip(count.await.ok()?).for_each(|(sum, census)| sum.add(census));
         }
         Some(keys)
     }
@@ -90,15 +83,6 @@ impl Tasks {
             }
         }
         Ok(keys)
-    }
-
-    /// Counts with the requests that nodes of earlier versions know, which say nothing about expiry.
-    async fn count_keys_only(&self) -> Option<Censuses> {
-        let mut keys = Censuses::default();
-        for (namespace, census) in (0..).zip(&mut keys) {
-            census.keys = self.size(namespace, ReadConsistency::Stale).await.ok()?;
-        }
-        Some(keys)
     }
 
     /// Returns the number of keys as estimated by the storage engines, which do not know the namespaces.

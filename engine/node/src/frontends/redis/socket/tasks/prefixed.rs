@@ -11,7 +11,6 @@ use net::resp::Value;
 use net::slot::slot_of;
 
 use super::{Filter, PAGE_KEYS, Tasks, unexpected};
-use crate::cluster::level;
 use crate::frontends::redis::action::Scan;
 use crate::machine::HashPosition;
 use crate::machine::redis::glob;
@@ -26,8 +25,7 @@ impl Tasks {
         let gateway = &self.server.gateway;
         let fits =
             (1..=crate::width::usize_of(gateway.config().limits.key_bytes_max)).contains(&prefix.len());
-        (fits && gateway.level() >= level::WATCH)
-            .then(|| List::of(Range::of_prefix(Bytes::copy_from_slice(prefix))))
+        fits.then(|| List::of(Range::of_prefix(Bytes::copy_from_slice(prefix))))
     }
 
     /// Reads a page, and moves `list` behind it; `None` at the end. In cluster mode, skips the shards that other nodes lead.
