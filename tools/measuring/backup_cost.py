@@ -31,7 +31,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-from verify.redis.reference import Raw
+from verify.redis.reference import ask
 
 from measuring import command, proc
 from measuring.cluster import ENDLESS_S, Failure, Figures, Load, delete, page, say
@@ -94,8 +94,7 @@ class Experiment:
         self.note(row, {"seconds": change.seconds, **change.per_request(self.options.keys), **figures})
 
     def check_keys(self) -> None:
-        with Raw(self.cluster.address(1, "resp"), 300) as raw:
-            reply = raw.call(b"DBSIZE")
+        reply = ask(self.cluster.address(1, "resp"), b"DBSIZE", timeout=300)
         if reply.value != self.options.keys:
             raise Failure(f"DBSIZE answers {reply} instead of {self.options.keys}")
 

@@ -19,7 +19,7 @@ import urllib.request
 from measuring.loads import UPDATES, Baseline, EtcdLoad, EtcdTransfers, Fio, H2load, RedisBench, RingkvBench, run
 from measuring.cluster import ROOT, Nodes, Setup
 from measuring import memory, pairs
-from verify.redis.reference import START_SECONDS, Raw, Redis, end_with_parent, free_ports, until
+from verify.redis.reference import START_SECONDS, Raw, Redis, answers_ping, end_with_parent, free_ports, until
 
 ON_MAJORITY = "synced on 2 of 3 servers"
 # The end of the name of a system that runs the build of --other.
@@ -341,12 +341,7 @@ class Kvrocks(System):
         words = [word for key, value in settings.items() for word in (f"--rocksdb.{key}", str(value))]
         self.server = self.spawn("kvrocks", [self.program(), "--bind", "127.0.0.1", "--port", str(port), "--dir", self.directory,
                                              "--log-dir", "stdout", *words])
-
-        def answers():
-            with Raw(("127.0.0.1", port)) as raw:
-                return raw.call(b"PING").raw == b"+PONG\r\n"
-
-        until("Kvrocks", START_SECONDS, answers)
+        until("Kvrocks", START_SECONDS, lambda: answers_ping(("127.0.0.1", port)))
         self.generator = RedisBench(self.options.bench, [port], self.directory)
 
 

@@ -9,6 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from verify.redis.reference import Raw
+
 from . import Failure
 from .guest import Guest
 
@@ -241,7 +243,7 @@ class Run:
                 waiting.append(key)
                 # The replies that came before a kill still count.
                 with suppress(ConnectionError):
-                    port.socket.sendall(b"*%d\r\n" % len(command) + b"".join(b"$%d\r\n%s\r\n" % (len(it), it) for it in command))
+                    port.socket.sendall(Raw.pack(command))
             if not waiting:
                 break
             reply = port.line().rstrip()

@@ -2,8 +2,7 @@
 """Runs redis-py, its cluster client, coredis and clients of other languages against RingKV and real Redis servers, and
 compares the results.
 
-usage: clients.py --plain HOST:PORT[,...] --cluster HOST:PORT[,...] [--control PATH | --control-pipe]
-                        [--only redis-py|coredis|others]
+tools/verify/redis-clients describes the options.
 
 Calls every supported command with both kinds of clients and both versions of the protocol, pipelined and in transactions.
 If nodes can be killed and started, clients then increment counters while a node is down: no acknowledged increment may be
@@ -15,6 +14,7 @@ Exit 0 only if there was no difference.
 """
 
 import argparse
+import asyncio
 import functools
 import sys
 import time
@@ -24,18 +24,11 @@ from redis.cluster import ClusterNode, RedisCluster
 from redis.retry import Retry
 from redis.backoff import NoBackoff
 
-from verify.redis import clients_others as redis_clients_others
-from verify.redis import clients_steps as steps
-from verify.redis import clients_types as redis_clients_types
+from verify.redis import clients_others, clients_steps as steps, clients_types
+from verify.redis.clients_comparison import TRY_AGAIN, Comparison, say
 from verify.redis.control import act, addresses
-from verify.redis.reference import Redis as RealRedis, RedisCluster as RealCluster
+from verify.redis.reference import Redis, redis_cluster
 from verify.redis.supported import SUPPORTED
-
-COUNTERS = 40
-# Limit on the time without a successful increment.
-PATIENCE_SECONDS = 30
-# INDETERMINATE means that the command may or may not have been executed, as after a lost connection.
-TRY_AGAIN = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY", "UNBLOCKED", "INDETERMINATE")
 
 
 def act_on_real(cluster, action, nodes):
@@ -43,9 +36,9 @@ def act_on_real(cluster, action, nodes):
     for node in nodes:
         if action == "kill":
             time.sleep(0.5)  # Redis replicates asynchronously; its losses are not the subject of the test.
-            cluster.nodes[node - 1].kill()
+            cluster[node - 1].kill()
         else:
-            cluster.nodes[node - 1].start()
+            cluster[node - 1].start()
 
 
 def plain_client(address, version, namespace=0):
@@ -56,72 +49,15 @@ def cluster_client(nodes, version):
     return RedisCluster(startup_nodes=[ClusterNode(*address) for address in nodes], protocol=version, socket_timeout=20)
 
 
-class Differences:
-    def __init__(self):
-        self.count = 0
-
-    def compare(self, title, expected, got):
-        """Returns lists of (name, outcome) for the real server and for RingKV."""
-        found = 0
-        for one, other in zip(expected, got):
-            if one != other:
-                found += 1
-                print(f"DIFFERENCE ({title}): {one[0]}\n  redis:  {str(one[1])[:600]}\n  ringkv: {str(other[1])[:600]}")
-        if len(expected) != len(got):
-            found += 1
-            print(f"DIFFERENCE ({title}): {len(expected)} outcomes and {len(got)}")
-        self.count += found
-        say(f"{title}: {len(expected)} calls compared, {found} differences")
-        for what, outcome in expected:
-            if outcome is False and what.startswith("check: "):
-                raise SystemExit(f"the test is wrong: {what} fails at the real Redis ({title})")
-
-
-def say(text):
-    print(f"redis_clients: {text}", file=sys.stderr, flush=True)
-
-
 def retriable(error):
     if isinstance(error, (redis.ConnectionError, redis.TimeoutError)):
         return True
-    return isinstance(error, redis.ResponseError) and str(error).startswith(TRY_AGAIN) or isinstance(
+    return isinstance(error, redis.ResponseError) and str(error).startswith((*TRY_AGAIN, "UNBLOCKED")) or isinstance(
         error, (redis.exceptions.ClusterDownError, redis.exceptions.TryAgainError))
 
 
-def leader_change(title, client, control, node, differences):
-    """Increments counters while a node is killed and restarted."""
-    names = [f"counter:{number}" for number in range(COUNTERS)]
-    client.delete(*names)
-    acknowledged, attempts, errors = dict.fromkeys(names, 0), dict.fromkeys(names, 0), {}
-    for action in steps.rounds():
-        if action:
-            control(action, [node])
-        for name in names:
-            deadline = time.monotonic() + PATIENCE_SECONDS
-            while True:
-                attempts[name] += 1
-                try:
-                    count = client.incr(name)
-                    if not acknowledged[name] < count <= attempts[name]:
-                        differences.count += 1
-                        print(f"DIFFERENCE ({title}): {name} is {count} after {acknowledged[name]} acknowledged, "
-                              f"{attempts[name]} tried")
-                    acknowledged[name] = count
-                    break
-                except redis.RedisError as error:
-                    kind = f"{type(error).__name__}: {str(error)[:60]}"
-                    errors[kind] = errors.get(kind, 0) + 1
-                    if not retriable(error) or time.monotonic() > deadline:
-                        differences.count += 1
-                        print(f"DIFFERENCE ({title}): a permanent error, or a temporary error for too long: {kind}")
-                        return
-                    time.sleep(0.05)
-    for name in names:
-        value = int(client.get(name))
-        if not acknowledged[name] <= value <= attempts[name]:
-            differences.count += 1
-            print(f"DIFFERENCE ({title}): {name} ended as {value}, {acknowledged[name]} acknowledged, {attempts[name]} tried")
-    say(f"{title}: a node died and returned; {sum(acknowledged.values())} increments, temporary errors: {errors or 'none'}")
+def count_during_crash(comparison, title, client, node):
+    comparison.count_during_crash(title, node, lambda name, *args: getattr(client, name)(*args), redis.RedisError, retriable)
 
 
 def check_coverage(servers):
@@ -141,30 +77,26 @@ def check_coverage(servers):
         raise SystemExit(f"the test does not call these supported commands: {missing}")
 
 
-def compare_redis_py(differences, real, real_cluster, options, control):
-    plain, cluster = options.plain or [real.address], options.cluster or real_cluster.addresses
+def compare_redis_py(comparison, is_self_test):
     for version in (2, 3):
-        for title, run, one, other in (
-                ("redis-py", steps.plain, plain_client(real.address, version), plain_client(plain[0], version)),
-                ("redis-py cluster", steps.cluster, cluster_client(real_cluster.addresses, version), cluster_client(cluster, version))):
+        for title, run, clients in (
+                ("redis-py", steps.plain, [plain_client(nodes[0], version) for nodes in comparison.plain]),
+                ("redis-py cluster", steps.cluster, [cluster_client(nodes, version) for nodes in comparison.cluster])):
             outcomes = []
-            for client in (one, other):
+            for client in clients:
                 client.flushall()
                 strings = run(client)
                 client.flushall()
-                outcomes.append(strings + redis_clients_types.run(client))
+                outcomes.append(strings + clients_types.run(client))
                 client.close()
-            differences.compare(f"{title}, RESP{version}", *outcomes)
-        pairs = [steps.namespaces(lambda number, at=address: plain_client(at, version, number))
-                 for address in (real.address, plain[0])]
-        differences.compare(f"redis-py namespaces, RESP{version}", *pairs)
-    check_coverage([real.address, *real_cluster.addresses])
-    if not control:
-        return
-    if options.plain:
-        client = redis.Redis(*plain[0], socket_timeout=20, retry=Retry(NoBackoff(), 0))
-        leader_change("redis-py", client, control, 2, differences)
-    leader_change("redis-py cluster", cluster_client(cluster, 3), control, 2 if options.plain else 1, differences)
+            comparison.compare(f"{title}, RESP{version}", *outcomes)
+        pairs = [steps.namespaces(functools.partial(plain_client, nodes[0], version)) for nodes in comparison.plain]
+        comparison.compare(f"redis-py namespaces, RESP{version}", *pairs)
+    check_coverage(comparison.plain[0] + comparison.cluster[0])
+    if not is_self_test:
+        client = redis.Redis(*comparison.plain[1][0], socket_timeout=20, retry=Retry(NoBackoff(), 0))
+        count_during_crash(comparison, "redis-py", client, 2)
+    count_during_crash(comparison, "redis-py cluster", cluster_client(comparison.cluster[1], 3), 1 if is_self_test else 2)
 
 
 def remove_all_keys(mode, nodes):
@@ -173,7 +105,7 @@ def remove_all_keys(mode, nodes):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(prog="tools/verify/redis-clients", usage="see --help")
     parser.add_argument("--plain", type=addresses)
     parser.add_argument("--cluster", type=addresses)
     parser.add_argument("--control")
@@ -182,22 +114,23 @@ def main():
     options = parser.parse_args()
     if bool(options.plain) != bool(options.cluster):
         parser.error("--plain and --cluster go together")
-    differences = Differences()
     # Redis ends the waits of clients at its next tick.
     debug = ("--enable-debug-command", "yes", "--hz", "100")
-    with RealRedis(*debug) as real, RealCluster(*debug, replicas=0 if options.plain else 1) as real_cluster:
+    with Redis(*debug) as real, redis_cluster(*debug, replicas=0 if options.plain else 1) as real_cluster:
         control = functools.partial(act, options) if options.plain else functools.partial(act_on_real, real_cluster)
         if options.plain and not (options.control or options.control_pipe):
             control = None
+        plain, cluster = [real.address], [node.address for node in real_cluster]
+        comparison = Comparison((plain, options.plain or plain), (cluster, options.cluster or cluster), control)
         if options.only in (None, "redis-py"):
-            compare_redis_py(differences, real, real_cluster, options, control)
+            compare_redis_py(comparison, is_self_test=not options.plain)
         if options.only in (None, "coredis"):
-            from verify.redis import clients_coredis as redis_clients_coredis
-            redis_clients_coredis.compare(differences, real, real_cluster, options, control, say)
+            from verify.redis import clients_coredis
+            asyncio.run(clients_coredis.compare(comparison))
         if options.only in (None, "others"):
-            redis_clients_others.compare(differences, real, real_cluster, options, remove_all_keys, say)
-    say(f"{differences.count} differences")
-    sys.exit(1 if differences.count else 0)
+            clients_others.compare(comparison, remove_all_keys)
+    say(f"{comparison.differences} differences")
+    sys.exit(1 if comparison.differences else 0)
 
 
 if __name__ == "__main__":

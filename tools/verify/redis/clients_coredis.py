@@ -1,12 +1,12 @@
 """Calls the supported commands through coredis, an asynchronous client that is independent of redis-py."""
 
 import asyncio
-import time
 
 import coredis
 from coredis.exceptions import ConnectionError as Lost, RedisError, TryAgainError, ClusterDownError, TimeoutError as Late
 
-from verify.redis.clients_steps import FAR, described, rounds
+from verify.redis.clients_comparison import TRY_AGAIN
+from verify.redis.clients_steps import FAR, described
 
 CALLS = [
     ("set", "s", "v"), ("get", "s"), ("set", "s", "w", dict(condition=coredis.PureToken.NX)),
@@ -31,8 +31,6 @@ PLAIN_CALLS = [
     ("delete", ["a", "b", "c"]), ("client_id",), ("config_resetstat",), ("config_get", ["nosuch"]), ("function_flush",),
     ("command_getkeys", "MSET", ["a", "1", "b", "2"]),
 ]
-# INDETERMINATE means that the command may or may not have been executed, as after a lost connection.
-TRY_AGAIN = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "READONLY", "INDETERMINATE")
 
 
 def outcome_of(value):
@@ -98,62 +96,26 @@ async def run(client, is_cluster):
     return results
 
 
-def make(address, version, is_cluster):
+def make(nodes, version, is_cluster):
     if is_cluster:
-        return coredis.RedisCluster(startup_nodes=[{"host": host, "port": port} for host, port in address],
+        return coredis.RedisCluster(startup_nodes=[{"host": host, "port": port} for host, port in nodes],
                                     protocol_version=version, stream_timeout=20)
-    return coredis.Redis(host=address[0], port=address[1], protocol_version=version, stream_timeout=20)
+    return coredis.Redis(host=nodes[0][0], port=nodes[0][1], protocol_version=version, stream_timeout=20)
 
 
 def retriable(error):
     return isinstance(error, (Lost, Late, TryAgainError, ClusterDownError, OSError)) or str(error).startswith(TRY_AGAIN)
 
 
-async def leader_change(nodes, control, node, differences, say):
-    """Increments counters through the cluster client while a node is killed and restarted."""
-    client = make(nodes, 3, True)
-    names = [f"coredis:{number}" for number in range(40)]
-    for name in names:
-        await client.delete([name])
-    acknowledged, attempts, errors = dict.fromkeys(names, 0), dict.fromkeys(names, 0), {}
-    for action in rounds():
-        if action:
-            await asyncio.to_thread(control, action, [node])
-        for name in names:
-            deadline = time.monotonic() + 30
-            while True:
-                attempts[name] += 1
-                try:
-                    acknowledged[name] = await client.incr(name)
-                    break
-                except (RedisError, OSError) as error:
-                    kind = f"{type(error).__name__}: {str(error)[:60]}"
-                    errors[kind] = errors.get(kind, 0) + 1
-                    if not retriable(error) or time.monotonic() > deadline:
-                        differences.count += 1
-                        print(f"DIFFERENCE (coredis cluster): a permanent error, or a temporary error for too long: {kind}")
-                        return
-                    await asyncio.sleep(0.05)
-    for name in names:
-        value = int(await client.get(name))
-        if not acknowledged[name] <= value <= attempts[name]:
-            differences.count += 1
-            print(f"DIFFERENCE (coredis cluster): {name} ended as {value}, {acknowledged[name]} acknowledged, {attempts[name]} tried")
-    say(f"coredis cluster: a node died and returned; {sum(acknowledged.values())} increments, "
-        f"temporary errors: {errors or 'none'}")
+async def compare(comparison):
+    for version in (2, 3):
+        for title, is_cluster, sides in (("coredis", False, comparison.plain), ("coredis cluster", True, comparison.cluster)):
+            outcomes = [await run(make(nodes, version, is_cluster), is_cluster) for nodes in sides]
+            comparison.compare(f"{title}, RESP{version}", *outcomes)
+    client, loop = make(comparison.cluster[1], 3, True), asyncio.get_running_loop()
 
+    def call_in_loop(name, key):
+        return asyncio.run_coroutine_threadsafe(getattr(client, name)(key), loop).result()
 
-def compare(differences, real, real_cluster, options, control, say):
-    plain = (options.plain or [real.address])[0]
-    cluster = options.cluster or real_cluster.addresses
-
-    async def all_of_it():
-        for version in (2, 3):
-            for title, is_cluster, one, other in (("coredis", False, real.address, plain),
-                                                  ("coredis cluster", True, real_cluster.addresses, cluster)):
-                outcomes = [await run(make(address, version, is_cluster), is_cluster) for address in (one, other)]
-                differences.compare(f"{title}, RESP{version}", *outcomes)
-        if control:
-            await leader_change(cluster, control, 3, differences, say)
-
-    asyncio.run(all_of_it())
+    # The loop goes on while the node is killed, as in an application.
+    await asyncio.to_thread(comparison.count_during_crash, "coredis cluster", 3, call_in_loop, RedisError, retriable)

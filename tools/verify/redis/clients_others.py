@@ -6,6 +6,8 @@ Clients that are not installed are skipped.
 import os
 import subprocess
 
+from verify.redis.clients_comparison import say
+
 FOLDER = os.path.dirname(os.path.abspath(__file__))
 PROGRAMS = {
     "ioredis": ["node", os.path.join(FOLDER, "clients.js"), "ioredis"],
@@ -36,18 +38,16 @@ def outcomes(program, mode, addresses):
     return lines if done.returncode == 0 else [*lines, ("the end", f"{done.returncode}: {done.stderr}")]
 
 
-def compare(differences, real, real_cluster, options, flush, say):
-    sides = [("plain", [real.address], options.plain or [real.address]),
-             ("cluster", real_cluster.addresses, options.cluster or real_cluster.addresses)]
+def compare(comparison, flush):
     for name, program in PROGRAMS.items():
         if not is_installed(name):
             say(f"{name}: SKIPPED, because it is not installed; run tools/setup and tools/verify/redis-clients --install")
             continue
-        for mode, one, other in sides:
+        for mode, sides in (("plain", comparison.plain), ("cluster", comparison.cluster)):
             pair = []
-            for addresses in (one, other):
+            for addresses in sides:
                 flush(mode, addresses)
                 pair.append(outcomes(program, mode, addresses))
             if pair[0] and pair[0][-1][0] == "the end":
                 raise SystemExit(f"{name} does not work with a real Redis: {pair[0][-1][1]}")
-            differences.compare(f"{name}, {mode} port", *pair)
+            comparison.compare(f"{name}, {mode} port", *pair)

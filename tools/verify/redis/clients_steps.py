@@ -4,22 +4,7 @@ The same steps run against a real Redis and against RingKV, and the results are 
 each call: `same` the whole result, `shape` only its kind, if two servers cannot return the same.
 """
 
-import time
-
 import redis
-
-# What happens to a node while a client counts, and for how many seconds the client goes on. The last phase lasts until the
-# node has its leaderships back.
-PHASES = ((None, 0.5), ("kill", 1), ("restart", 5))
-
-
-def rounds():
-    """Yields what must happen to the node before each round of increments. Every phase has a whole round, however slow."""
-    for action, seconds in PHASES:
-        yield action
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
-            yield None
 
 
 def described(outcome):

@@ -7,8 +7,13 @@ import sys
 Address = tuple[str, int]
 
 
+def address(text: str) -> Address:
+    host, port = text.rsplit(":", 1)
+    return host, int(port)
+
+
 def addresses(text: str) -> list[Address]:
-    return [(host, int(port)) for host, port in (part.rsplit(":", 1) for part in text.split(","))]
+    return [address(part) for part in text.split(",")]
 
 
 def act(options: argparse.Namespace, action: str, nodes: list[int]) -> None:

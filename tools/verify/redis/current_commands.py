@@ -1,6 +1,7 @@
 """Generates the commands and options that are newer than Redis 7.0, among all others."""
 
-from verify.redis.types_commands import UNSPECIFIED, Collections, Command, line
+from verify.redis.pair import Command
+from verify.redis.types_commands import UNSPECIFIED, Collections, line
 
 FAR_SECONDS = 4102444800
 SCRIPT_CALLS = (b"EVAL", b"FCALL")

@@ -2,8 +2,8 @@
 
 import re
 
-from verify.redis.types_commands import Command
-from verify.redis.types_differential import Tree, leaves, normal
+from verify.redis.pair import Command, Tree
+from verify.redis.types_differential import leaves, normal
 
 # A time that has passed deletes a key. Redis reports that as `del`, and Valkey as `expired`.
 EVENTS = {b"expired": b"del"}

@@ -2,26 +2,28 @@
 
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 
 from verify.redis import current_differences as differences
 from verify.redis.commands import may_block
-from verify.redis.current_commands import FIELD_TIMES, unscripted
-from verify.redis.reference import Raw
-from verify.redis.types_commands import Command, line
-from verify.redis.types_differential import Address, Difference, Result, Servers, Tree, call, leaves
+from verify.redis.control import Address
+from verify.redis.current_commands import FIELD_TIMES, CurrentCollections, unscripted
+from verify.redis.pair import Command, Difference, Result, Tree
+from verify.redis.reference import Raw, ask
+from verify.redis.types_commands import line
+from verify.redis.types_differential import CLOCK_SLACK_SECONDS, Types, leaves
 
 EVENTS_SECONDS = 5
 QUIET_SECONDS = 0.2
-CLOCK_SLACK_SECONDS = 30
 
 
 class Subscriber:
     """Collects the events of two databases, by channel."""
 
-    def __init__(self, address: Address, database: int) -> None:
+    def __init__(self, address: Address, databases: Sequence[int]) -> None:
         self.raw = Raw(address)
         self.events: dict[bytes, list[bytes]] = defaultdict(list)
-        for number in (database, database + 1):
+        for number in databases:
             self.raw.call(b"PSUBSCRIBE", b"__keyspace@%d__:*" % number)
 
     def receive(self, seconds: float) -> bool:
@@ -43,14 +45,16 @@ class Subscriber:
             pass
 
 
-class CurrentServers(Servers):
-    def __init__(self, reference: Address, subject: Address, database: int, one_shard: bool, result: Result) -> None:
-        super().__init__(reference, subject, database, one_shard, result)
-        for side in self.sides:
-            if (reply := call(side, line("CONFIG SET notify-keyspace-events KEA"))) != [(b"+", b"OK")]:
+class CurrentTypes(Types):
+    GENERATOR = CurrentCollections
+
+    def play_all(self, seeds: Sequence[int]) -> Result:
+        for address in self.addresses:
+            if (reply := ask(address, *line("CONFIG SET notify-keyspace-events KEA"))).raw != b"+OK\r\n":
                 raise RuntimeError(f"cannot switch notifications on: {reply}")
-        self.expected, self.got = Subscriber(reference, database), Subscriber(subject, database)
+        self.expected, self.got = (Subscriber(address, self.databases) for address in self.addresses)
         self.are_events_pending = False
+        return super().play_all(seeds)
 
     def fresh(self, version: int) -> None:
         super().fresh(version)
@@ -61,7 +65,7 @@ class CurrentServers(Servers):
         return super().ends_pipeline(command) or may_block(command)
 
     def same(self, command: Command, one: Tree, other: Tree) -> bool:
-        if command[0] in FIELD_TIMES and one[0] == other[0] == b"*" and len(one[1]) == len(other[1]):
+        if command[0] in FIELD_TIMES and one[0] == other[0] == b"*" and len(leaves(one)) == len(leaves(other)):
             slack = CLOCK_SLACK_SECONDS * (1000 if command[0].startswith(b"HP") else 1)
             pairs = zip(leaves(one), leaves(other), strict=True)
             return all(a == b or a.isdigit() and b.isdigit() and abs(int(a) - int(b)) <= slack for a, b in pairs)
@@ -91,9 +95,9 @@ class CurrentServers(Servers):
         return None
 
     def compare_keys(self) -> Difference | None:
-        keys = leaves(call(self.sides[0], line("KEYS *hash*"))[0])
+        keys = leaves(self.ask_redis(line("KEYS *hash*"))[0])
         reads = []
-        for key, (kind, fields) in zip(keys, call(self.sides[0], *([b"HKEYS", key] for key in keys)), strict=True):
+        for key, (kind, fields) in zip(keys, self.ask_redis(*([b"HKEYS", key] for key in keys)), strict=True):
             if kind != b"-":
                 reads.append([b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(fields), *(name for _, name in fields)])
         # The second reads see what each server has restored.
@@ -105,6 +109,8 @@ class CurrentServers(Servers):
             pass
         self.expected.events.clear()
         self.got.events.clear()
+        # They stay pending if a server falls silent.
+        self.are_events_pending = True
         found = super().run(version, commands, together)
         self.are_events_pending = found is not None
         return found

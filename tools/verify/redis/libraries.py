@@ -24,7 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from verify.redis.control import Address, act, addresses
-from verify.redis.reference import Raw, Redis, end_with_parent, until
+from verify.redis.reference import Raw, Redis, ask, end_with_parent, until
 
 FOLDER = pathlib.Path(__file__).resolve().parent / "applications"
 APPLICATION_SECONDS = 120
@@ -180,8 +180,7 @@ def leader_of_slot_0(cluster_ports: list[Address]) -> int:
     """Returns the number of the node that leads database 0, as soon as all nodes agree on it."""
 
     def port_named_by(address: Address) -> int | None:
-        with Raw(address) as raw:
-            reply = raw.call(b"CLUSTER", b"SLOTS")
+        reply = ask(address, b"CLUSTER", b"SLOTS")
         ranges = [] if reply.is_error else reply.value
         return next((int(leader[1][1]) for _, ((_, first), _, (_, leader), *_) in ranges if first == 0), None)
 
@@ -194,8 +193,7 @@ def leader_of_slot_0(cluster_ports: list[Address]) -> int:
 
 
 def accepts_writes(node: Address) -> bool:
-    with Raw(node) as raw:
-        return not raw.call(b"INCR", b"probe").is_error
+    return not ask(node, b"INCR", b"probe").is_error
 
 
 def wait_for_count(what: str, count: Callable[[], int], wanted: int, processes: list[Process]) -> None:
@@ -245,15 +243,13 @@ def run_crashes(nodes: list[Address], control: Control, jobs: int, kills: int) -
 
 
 def names_itself(node: Address) -> bool:
-    with Raw(node) as raw:
-        reply = raw.call(b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", b"mymaster")
+    reply = ask(node, b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", b"mymaster")
     return not reply.is_error and reply.value is not None
 
 
 def stored_numbers(node: Address, key: str) -> set[int]:
     """Returns the numbers in a list, or in its jobs of Sidekiq; none after an error."""
-    with Raw(node) as raw:
-        reply = raw.call(b"LRANGE", key.encode(), b"0", b"-1")
+    reply = ask(node, b"LRANGE", key.encode(), b"0", b"-1")
     items = [] if reply.is_error else [json.loads(item) for _, item in reply.value]
     return {item["args"][0] if isinstance(item, dict) else item for item in items}
 

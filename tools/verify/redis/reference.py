@@ -4,6 +4,7 @@ The servers are children of this process, store their files in a temporary direc
 free ports below the range that the kernel uses for outgoing connections.
 """
 
+import contextlib
 import ctypes
 import os
 import random
@@ -15,8 +16,6 @@ import tempfile
 import time
 
 START_SECONDS = 30
-
-
 PR_SET_PDEATHSIG = 1
 
 
@@ -69,7 +68,6 @@ class Redis:
         self.port = port or free_ports(1)[0]
         self.folder = folder or tempfile.mkdtemp(prefix="reference-redis-")
         self.options = options
-        self.process = None
         self.start()
 
     def start(self):
@@ -83,18 +81,11 @@ class Redis:
     def answers(self):
         if self.process.poll() is not None:
             raise SystemExit(f"redis-server stopped unexpectedly; its log is in {self.folder}")
-        with Raw(("127.0.0.1", self.port)) as raw:
-            return raw.call(b"PING").raw == b"+PONG\r\n"
+        return answers_ping(self.address)
 
     def kill(self):
-        self.process.send_signal(signal.SIGKILL)
+        self.process.kill()
         self.process.wait()
-
-    def stop(self):
-        if self.process.poll() is None:
-            self.process.kill()
-            self.process.wait()
-        shutil.rmtree(self.folder, ignore_errors=True)
 
     @property
     def address(self):
@@ -104,58 +95,41 @@ class Redis:
         return self
 
     def __exit__(self, *_):
-        self.stop()
+        self.kill()
+        shutil.rmtree(self.folder, ignore_errors=True)
 
 
-class RedisCluster:
-    """A real Redis Cluster: three masters, each with an optional replica."""
+@contextlib.contextmanager
+def redis_cluster(*options, replicas=0):
+    """Yields the nodes of a real Redis Cluster: three masters, each with an optional replica."""
 
-    def __init__(self, *options, replicas=0):
-        count = 3 * (1 + replicas)
-        self.replicas = replicas
-        self.nodes = []
-        try:
-            for port in free_ports(count):
-                self.nodes.append(Redis(
-                    "--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf",
-                    "--cluster-node-timeout", "1000", "--repl-diskless-sync-delay", "0", *options, port=port))
-            subprocess.run(
-                ["redis-cli", "--cluster", "create", *(f"127.0.0.1:{node.port}" for node in self.nodes),
-                 "--cluster-replicas", str(replicas), "--cluster-yes"],
-                check=True, stdout=subprocess.DEVNULL)
-            until("the real cluster to be well", START_SECONDS, self.well)
-        except BaseException:
-            self.stop()
-            raise
+    def is_well(node):
+        info, role = ask(node.address, b"CLUSTER", b"INFO").raw, ask(node.address, b"INFO", b"replication").raw
+        return (b"cluster_state:ok" in info and b"cluster_slots_ok:16384" in info
+                and (b"role:slave" not in role or b"master_link_status:up" in role))
 
-    def well(self):
-        for node in self.nodes:
-            with Raw(node.address) as raw:
-                info = raw.call(b"CLUSTER", b"INFO").raw
-                if b"cluster_state:ok" not in info or b"cluster_slots_ok:16384" not in info:
-                    return False
-                role = raw.call(b"INFO", b"replication").raw
-                if b"role:slave" in role and b"master_link_status:up" not in role:
-                    return False
-        return True
+    options = ("--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf", "--cluster-node-timeout", "1000",
+               "--repl-diskless-sync-delay", "0", *options)
+    with contextlib.ExitStack() as stack:
+        nodes = [stack.enter_context(Redis(*options, port=port)) for port in free_ports(3 * (1 + replicas))]
+        subprocess.run(["redis-cli", "--cluster", "create", *(f"127.0.0.1:{node.port}" for node in nodes),
+                        "--cluster-replicas", str(replicas), "--cluster-yes"], check=True, stdout=subprocess.DEVNULL)
+        until("the real cluster to be well", START_SECONDS, lambda: all(map(is_well, nodes)))
+        yield nodes
 
-    def stop(self):
-        for node in self.nodes:
-            node.stop()
 
-    @property
-    def addresses(self):
-        return [node.address for node in self.nodes]
+def ask(address, *words, timeout=20):
+    """Sends one command on a connection of its own."""
+    with Raw(address, timeout) as raw:
+        return raw.call(*words)
 
-    def __enter__(self):
-        return self
 
-    def __exit__(self, *_):
-        self.stop()
+def answers_ping(address):
+    return ask(address, b"PING").raw == b"+PONG\r\n"
 
 
 class Reply:
-    """A reply: its bytes and its value."""
+    """A reply: its bytes and its value. The items of a list are pairs (kind, value); a map is a flat list, as in RESP2."""
 
     __slots__ = ("raw", "kind", "value")
 
@@ -168,6 +142,10 @@ class Reply:
     @property
     def is_error(self):
         return self.kind in b"-!"
+
+    @property
+    def tree(self):
+        return self.kind, self.value
 
 
 class Raw:
@@ -198,30 +176,17 @@ class Raw:
         self.socket.sendall(data)
 
     def call(self, *args):
-        self.send(self.pack(args))
-        return self.reply()
+        return self.pipeline(args)[0]
+
+    def pipeline(self, *commands):
+        self.send(b"".join(map(self.pack, commands)))
+        return [self.reply() for _ in commands]
 
     def more(self):
         data = self.socket.recv(1 << 16)
         if not data:
             raise EOFError("the server closed the connection")
         self.buffer += data
-
-    def line(self):
-        while True:
-            end = self.buffer.find(b"\r\n", self.at)
-            if end >= 0:
-                line = self.buffer[self.at:end]
-                self.at = end + 2
-                return line
-            self.more()
-
-    def take(self, count):
-        while len(self.buffer) < self.at + count:
-            self.more()
-        data = self.buffer[self.at:self.at + count]
-        self.at += count
-        return data
 
     def reply(self):
         """Returns the next reply; raises EOFError if the server has closed the connection."""
@@ -230,23 +195,23 @@ class Raw:
         return Reply(self.buffer[:self.at], kind, value)
 
     def parse(self):
-        line = self.line()
-        kind, rest = line[:1], line[1:]
-        if kind in (b"+", b"-", b":", b",", b"#", b"_", b"("):
+        while (end := self.buffer.find(b"\r\n", self.at)) < 0:
+            self.more()
+        kind, rest = self.buffer[self.at:self.at + 1], self.buffer[self.at + 1:end]
+        self.at = end + 2
+        if kind in b"+-:,#_(":
             return kind, int(rest) if kind == b":" else rest
-        if kind in (b"$", b"=", b"!"):
-            length = int(rest)
-            if length < 0:
-                return kind, None
-            data = self.take(length)
-            self.take(2)
-            return kind, data
-        if kind in (b"*", b"~", b">"):
-            length = int(rest)
-            return kind, None if length < 0 else [self.parse() for _ in range(length)]
-        if kind == b"%":
-            return kind, [(self.parse(), self.parse()) for _ in range(int(rest))]
-        raise ValueError(f"invalid start of a RESP reply: {line[:80]!r}")
+        if kind not in b"$=!*~>%":
+            raise ValueError(f"invalid start of a RESP reply: {kind + rest[:80]!r}")
+        length = int(rest)
+        if length < 0:
+            return kind, None
+        if kind in b"*~>%":
+            return kind, [self.parse() for _ in range(length * (2 if kind == b"%" else 1))]
+        self.at += length + 2
+        while len(self.buffer) < self.at:
+            self.more()
+        return kind, self.buffer[end + 2:self.at - 2]
 
     def rest_until_closed(self, seconds):
         """Returns everything until the server closes, and whether it closed in time."""
@@ -254,9 +219,7 @@ class Raw:
         try:
             while True:
                 self.more()
-        except EOFError:
-            closed = True
-        except ConnectionError:
+        except (EOFError, ConnectionError):
             closed = True
         except TimeoutError:
             closed = False

@@ -3,7 +3,11 @@
 import random
 import time
 
+from verify.redis.pair import scan
 from verify.redis.reference import Raw
+from verify.redis.strings_differential import compare_counts
+from verify.redis.supported import EXTENDED, SUPPORTED, TYPES
+from verify.redis.types_commands import line
 
 SHORT_MS = 60
 # For the commands of feature level 6, and for these, RingKV has its own summaries, and none of the other texts.
@@ -11,26 +15,12 @@ OWN_PROSE = ("client|caching", "client|tracking", "lastsave")
 PROSE = (b"summary", b"complexity", b"history")
 
 
-def compare(pair, report, title, commands, check=None, connection=0):
-    """Sends commands one by one; the replies must be equal, or accepted by `check`."""
-    for command in commands:
-        ((one, other),) = pair.batch(connection, [command])
-        same = one.raw == other.raw if check is None else check(command, one, other)
-        if not same:
-            report.add(title, [" ".join(repr(part)[1:] for part in command)], one, other)
-    return len(commands)
-
-
-def words(*lines):
-    return [line.encode().split() for line in lines]
-
-
-def handshakes(pair, report):
+def handshakes(pair):
     """HELLO, AUTH, RESET, CLIENT REPLY, SELECT: commands about the connection itself.
 
     Not tested, because RingKV differs on purpose: READONLY, which a Redis without cluster support refuses, and a WAIT
     that succeeds, which counts replicas."""
-    done = compare(pair, report, "handshake", words(
+    pair.check("handshake",
         "HELLO 4", "HELLO 1", "HELLO abc", "HELLO 3 BAD", "HELLO 3 AUTH", "HELLO 3 AUTH default", "HELLO 2 SETNAME",
         "AUTH", "AUTH x", "AUTH default x", "AUTH other x", "AUTH a b c", "HELLO 3 AUTH other x",
         "PING", "RESET", "PING", "MULTI", "RESET", "EXEC", "SELECT 3", "SET k three", "RESET", "GET k", "SELECT 3",
@@ -48,89 +38,62 @@ def handshakes(pair, report):
         "SLOWLOG GET", "CONFIG SET slowlog-log-slower-than 10000", "CLIENT KILL", "CLIENT KILL x", "CLIENT KILL ID 0",
         "CLIENT KILL ID x", "CLIENT KILL ID 999999999", "CLIENT KILL ID 1 ID", "CLIENT KILL TYPE x", "CLIENT KILL TYPE pubsub",
         "CLIENT KILL USER nosuch", "CLIENT KILL SKIPME x", "CLIENT KILL ADDR x LADDR y", "CLIENT KILL NOSUCH 1",
-        "OBJECT", "OBJECT HELP x", "QUIT"))
+        "OBJECT", "OBJECT HELP x", "QUIT")
     pair.open()
-    done += compare(pair, report, "values as RESP3 returns them", words(
-        "SET k v", "MSET a 1 b 2"))
-    skipped = b"".join(Raw.pack(command) for command in words(
-        "CLIENT REPLY SKIP", "SET skipped 1", "CLIENT REPLY OFF", "SET off 1", "GET off", "CLIENT REPLY ON", "GET skipped"))
-    for side in pair.sides:
-        side[0].send(skipped)
-    for expected in ("CLIENT REPLY ON", "GET skipped"):
-        one, other = (side[0].reply() for side in pair.sides)
-        if one.raw != other.raw:
-            report.add("CLIENT REPLY", [expected], one, other)
-    return done + 9
+    pair.check("values as RESP3 returns them", "SET k v", "MSET a 1 b 2")
+
+    def with_skipped_replies(raw):
+        raw.send(b"".join(Raw.pack(line(text)) for text in (
+            "CLIENT REPLY SKIP", "SET skipped 1", "CLIENT REPLY OFF", "SET off 1", "GET off", "CLIENT REPLY ON", "GET skipped")))
+        return raw.reply().raw + raw.reply().raw
+
+    pair.agree("CLIENT REPLY", with_skipped_replies)
 
 
-def queues(pair, report):
+def queues(pair):
     """Transactions, step by step."""
-    done = compare(pair, report, "transactions", words(
+    pair.check("transactions",
         "EXEC", "DISCARD", "UNWATCH", "WATCH", "MULTI x", "MULTI", "MULTI", "WATCH {a}k", "SET {a}k 1", "INCR {a}k",
         "EXEC", "MULTI", "NOSUCH", "SET {a}k 2", "EXEC", "GET {a}k", "MULTI", "SET {a}k", "EXEC", "MULTI",
         "SET {a}k text", "INCR {a}k", "SET {a}k 5", "EXEC", "GET {a}k", "MULTI", "EXEC", "MULTI", "PING", "ECHO x",
         "EXEC", "MULTI", "GET {a}k", "DISCARD", "WATCH {a}k", "SET {a}k 6", "MULTI", "GET {a}k", "EXEC",
         "WATCH {a}k {a}none", "UNWATCH", "SET {a}k 7", "MULTI", "GET {a}k", "EXEC",
-        "WATCH {a}k", "SET {a}k 9", "MULTI", "EXEC"))
+        "WATCH {a}k", "SET {a}k 9", "MULTI", "EXEC")
     for touch in ("SET {a}k 8", "APPEND {a}k 1", "DEL {a}k", "SET {a}none 1", "EXPIRE {a}k 100", "PERSIST {a}k",
                   "RENAME {a}k {a}other", "GET {a}k", "GETRANGE {a}k 0 1", "TYPE {a}k", "DEL {a}missing",
                   "SETNX {a}k 2", "SETRANGE {a}k 0 x", "GETDEL {a}k", "COPY {a}none {a}k REPLACE", "INCR {a}none",
                   "FLUSHDB", "FLUSHALL"):
-        done += compare(pair, report, "a watched key", words("SET {a}k 8", "DEL {a}none", "WATCH {a}k {a}none"))
-        done += compare(pair, report, "a watched key, changed meanwhile", words(touch), connection=1)
-        done += compare(pair, report, f"a watched key after {touch}", words("MULTI", "SET {a}z 1", "EXEC"))
-    return done
+        pair.check("a watched key", "SET {a}k 8", "DEL {a}none", "WATCH {a}k {a}none")
+        pair.check("a watched key, changed meanwhile", touch, connection=1)
+        pair.check(f"a watched key after {touch}", "MULTI", "SET {a}z 1", "EXEC")
 
 
-def expiry(pair, report):
+def expiry(pair):
     """Keys that expire."""
-    done = compare(pair, report, "expiry", words(
+    pair.check("expiry",
         f"SET a 1 PX {SHORT_MS}", f"PSETEX b {SHORT_MS} 1", "SET c 1", f"PEXPIRE c {SHORT_MS}", "SET d 1",
         "SET e 1 EX 100", f"SET {{a}}1 x PX {SHORT_MS}", f"GETEX d PX {SHORT_MS}", "SET f 1", "PEXPIREAT f 1", "GET f",
-        "SET g 1 PXAT 1", "EXISTS g", "SETEX h 0 v", "SET i 1 EX 0", "GETEX e EXAT 1", "GET e"))
+        "SET g 1 PXAT 1", "EXISTS g", "SETEX h 0 v", "SET i 1 EX 0", "GETEX e EXAT 1", "GET e")
     time.sleep(0.2)
-    done += compare(pair, report, "expired keys", words(
+    pair.check("expired keys",
         "GET a", "STRLEN b", "EXISTS c d", "TYPE c", "TTL d", "PTTL a", "EXPIRETIME b", "PERSIST a", "DEL a", "UNLINK b",
         "TOUCH c", "GETDEL d", "OBJECT ENCODING c", "RENAME {a}1 {a}2", "COPY {a}1 {a}2", "SETNX a again", "INCR b", "APPEND c x",
-        "SET d v XX", "SET d v NX", "KEYS *[efgh]", "DUMP none"))
-    found = pair.counts_differ()
-    if found:
-        report.add("expired keys still count after a while", ["DBSIZE"], *found[1:])
-    return done
+        "SET d v XX", "SET d v NX", "KEYS *[efgh]", "DUMP none")
+    if found := compare_counts(pair):
+        pair.result.report("expired keys still count after a while", ["DBSIZE"], found.redis, found.ringkv)
 
 
-def scan_all(raw, *options):
-    cursor, found = b"0", []
-    while True:
-        reply = raw.call(b"SCAN", cursor, *options)
-        if reply.is_error:
-            return reply.raw
-        (_, cursor), (_, keys) = reply.value
-        found += [key for _, key in keys]
-        if cursor == b"0":
-            return sorted(set(found))
-
-
-def scans(pair, report):
+def scans(pair):
     """SCAN finds all keys, with every option."""
     keys = [b"k%d" % number for number in range(300)] + [b"{a}%d" % number for number in range(100)] + [b""]
-    for side in pair.sides:
-        for key in keys:
-            side[0].send(Raw.pack([b"SET", key, b"v"]))
-        for _ in keys:
-            side[0].reply()
-    for options in ([], [b"COUNT", b"1"], [b"COUNT", b"1000"], [b"MATCH", b"k1*"], [b"MATCH", b"{a}[0-4]*", b"COUNT", b"7"],
-                    [b"TYPE", b"string"], [b"TYPE", b"list"], [b"TYPE", b"STRING", b"MATCH", b"k?"], [b"MATCH", b"none"],
-                    [b"COUNT", b"0"], [b"COUNT", b"abc"], [b"BAD"], [b"MATCH"], [b"BAD", b"x"], [b"TYPE", b"nosuch"]):
-        one, other = (scan_all(side[0], *options) for side in pair.sides)
-        if one != other:
-            missing = [key for key in one if key not in other] if isinstance(one, list) and isinstance(other, list) else ""
-            report.add("SCAN " + repr(options), [f"missing: {missing[:10]}"], one[:200], other[:200])
-    compare(pair, report, "SCAN", words("SCAN", "SCAN abc", "SCAN 1.5", "SCAN 18446744073709551616"))
-    return 800
+    pair.batch([[b"SET", key, b"v"] for key in keys])
+    for options in ("", "COUNT 1", "COUNT 1000", "MATCH k1*", "MATCH {a}[0-4]* COUNT 7", "TYPE string", "TYPE list",
+                    "TYPE STRING MATCH k?", "MATCH none", "COUNT 0", "COUNT abc", "BAD", "MATCH", "BAD x", "TYPE nosuch"):
+        pair.agree("a scan", scan, "SCAN", options)
+    pair.check("SCAN", "SCAN", "SCAN abc", "SCAN 1.5", "SCAN 18446744073709551616")
 
 
-def dumps(pair, report):
+def dumps(pair):
     """Each server restores the dumps of the other, and rejects damaged ones."""
     values = [b"", b"1", b"-12345678901", b"text", b"x" * 5000, bytes(range(256)) * 40, b"9" * 30, b"128", b"40000", b"2147483648"]
     rnd = random.Random(11)
@@ -145,9 +108,9 @@ def dumps(pair, report):
             restored = target.call(b"RESTORE", key, b"0", payload or b"")
             got = target.call(b"GET", key)
             if restored.raw != b"+OK\r\n" or got.value != value:
-                report.add(f"{way} of {value[:40]!r} restored by the other", [repr(payload)], restored, got)
+                pair.result.report(f"{way} of {value[:40]!r} restored by the other", [repr(payload)], restored, got)
     payload = reference.call(b"DUMP", b"dump3").value
-    compare(pair, report, "RESTORE", [
+    pair.check("RESTORE",
         [b"RESTORE", b"dump3", b"0", payload], [b"RESTORE", b"dump3", b"0", payload, b"REPLACE"],
         [b"RESTORE", b"r", b"0", payload[:-1]], [b"RESTORE", b"r", b"0", payload[:-1] + b"\x00"], [b"RESTORE", b"r", b"0", b""],
         [b"RESTORE", b"r", b"abc", payload], [b"RESTORE", b"r", b"-1", payload], [b"RESTORE", b"r", b"0", payload, b"BAD"],
@@ -155,11 +118,10 @@ def dumps(pair, report):
         [b"RESTORE", b"r3", b"0", payload, b"IDLETIME", b"-5"], [b"RESTORE", b"r3", b"0", payload, b"FREQ", b"500"],
         [b"RESTORE", b"r3", b"1000", payload, b"ABSTTL"], [b"EXISTS", b"r3"], [b"RESTORE", b"r4", b"100000", payload],
         [b"RESTORE", b"r5", b"4102444800000", payload, b"ABSTTL"], [b"PEXPIRETIME", b"r5"], [b"GET", b"r5"],
-        [b"RESTORE", b"r"], [b"DUMP", b"none"], [b"DUMP"]])
-    return 4 * len(values) + 21
+        [b"RESTORE", b"r"], [b"DUMP", b"none"], [b"DUMP"])
 
 
-def sums(pair, report):
+def sums(pair):
     """INCRBYFLOAT: sums of any two numbers have the same digits."""
     rnd = random.Random(7)
 
@@ -174,44 +136,39 @@ def sums(pair, report):
 
     for _ in range(50):
         commands = [command for _ in range(100) for command in ([b"SET", b"a", number()], [b"INCRBYFLOAT", b"a", number()])]
-        answers = pair.batch(0, commands)
+        answers = pair.batch(commands)
         for at, (one, other) in enumerate(answers):
             if one.raw != other.raw:
-                report.add("a sum", [b" ".join(command).decode() for command in commands[at - 1:at + 1]], one, other)
-    return 10000
+                pair.result.report("a sum", [b" ".join(command).decode() for command in commands[at - 1:at + 1]], one, other)
 
 
-def patterns(pair, report):
+def patterns(pair):
     """KEYS: any pattern matches the same keys."""
     rnd = random.Random(13)
 
     def text(letters, length_max):
         return bytes(rnd.choice(letters) for _ in range(rnd.randrange(length_max)))
 
-    pair.batch(0, [[b"SET", text(b"abcA-]^[\\*", 6), b""] for _ in range(300)])
-    asked = [[b"KEYS", text(b"ab*?[]^-\\", 9)] for _ in range(1000)]
-    for command, (one, other) in zip(asked, pair.batch(0, asked)):
-        if sorted(one.value) != sorted(other.value):
-            report.add("a pattern", [repr(command[1])], one, other)
-    return 1300
+    pair.batch([[b"SET", text(b"abcA-]^[\\*", 6), b""] for _ in range(300)])
+    pair.check("a pattern", *([b"KEYS", text(b"ab*?[]^-\\", 9)] for _ in range(1000)), together=True,
+               same=lambda _, one, other: sorted(one.value) == sorted(other.value))
 
 
-def limits(pair, report):
+def limits(pair):
     """Strings that are stored in pages: up to the limit on values, beyond it, and up to that of Redis."""
     _, subject = (side[0] for side in pair.sides)
     most = int(subject.call(b"CONFIG", b"GET", b"proto-max-bulk-len").value[1][1])
-    return compare(pair, report, "the greatest length", words(
+    pair.check("the greatest length",
         f"SETRANGE {{a}}a {most - 1} x", f"SETRANGE {{a}}a {most} x", f"SETRANGE {{a}}a {most - 1} xy",
         "SETRANGE {a}a 9223372036854775807 x", "APPEND {a}a x", "STRLEN {a}a", f"SETBIT {{a}}b {most * 8 - 1} 1",
         f"SETBIT {{a}}b {most * 8} 1", f"GETBIT {{a}}b {most * 8}", "BITCOUNT {a}b", "BITPOS {a}b 1",
         "BITOP NOT {a}c {a}b", "BITPOS {a}c 0", "BITPOS {a}c 0 0 -2", "BITOP XOR {a}d {a}a {a}b {a}c", "BITCOUNT {a}d",
         "LCS {a}a {a}b", f"GETRANGE {{a}}d {most - 2} -1", "SETBIT {a}b 4294967296 1", "SETRANGE {a}a 536870912 x",
-        "BITFIELD {a}d INCRBY i13 100000 -9 GET u8 100004", "TYPE {a}d", "OBJECT ENCODING {a}d", "GET {a}a"))
+        "BITFIELD {a}d INCRBY i13 100000 -9 GET u8 100004", "TYPE {a}d", "OBJECT ENCODING {a}d", "GET {a}a")
 
 
-def command_info(pair, report):
+def command_info(pair):
     """COMMAND: the information about every supported command and subcommand, and the positions of its keys."""
-    from verify.redis.supported import EXTENDED, SUPPORTED, TYPES
 
     def normalized(command, one, other):
         first = 2 if command[2] in (b"zrank", b"zrevrank") else 0  # WITHSCORE has changed their arity.
@@ -239,9 +196,9 @@ def command_info(pair, report):
         _, (_, entry) = reply.value
         return {name: value for (_, name), value in zip(entry[::2], entry[1::2]) if name not in ignored}
 
-    done = compare(pair, report, "COMMAND INFO", [[b"COMMAND", b"INFO", name.encode()] for name in SUPPORTED], normalized)
-    done += compare(pair, report, "COMMAND DOCS", [[b"COMMAND", b"DOCS", name.encode()] for name in SUPPORTED], documented)
-    return done + compare(pair, report, "COMMAND", words(
+    pair.check("COMMAND INFO", *(f"COMMAND INFO {name}" for name in SUPPORTED), same=normalized)
+    pair.check("COMMAND DOCS", *(f"COMMAND DOCS {name}" for name in SUPPORTED), same=documented)
+    pair.check("COMMAND",
         "COMMAND INFO nosuch", "COMMAND DOCS nosuch", "COMMAND INFO nope ringkv.version object|nope", "COMMAND HELP",
         "COMMAND GETKEYS GET", "COMMAND GETKEYS NOPE a", "COMMAND GETKEYS RINGKV.VERSION a", "COMMAND GETKEYS OBJECT NOPE a",
         "COMMAND GETKEYSANDFLAGS SET a 1", "COMMAND GETKEYSANDFLAGS SET a 1 GET", "COMMAND GETKEYSANDFLAGS BITFIELD a GET u8 0",
@@ -249,7 +206,7 @@ def command_info(pair, report):
         "COMMAND GETKEYSANDFLAGS BITFIELD a junk", "COMMAND GETKEYSANDFLAGS BITOP AND d a b", "COMMAND GETKEYSANDFLAGS COPY a b",
         "COMMAND LIST FILTERBY NOPE a", "COMMAND LIST FILTERBY ACLCAT", "COMMAND LIST FILTERBY ACLCAT nope",
         "COMMAND LIST FILTERBY MODULE nope", "COMMAND LIST FILTERBY PATTERN psete?", "COMMAND LIST FILTERBY PATTERN PSETE[w-y]",
-        "RINGKV.VERSION a", "NOPE " + "argument " * 40, "n" * 300))
+        "RINGKV.VERSION a", "NOPE " + "argument " * 40, "n" * 300)
 
 
 # Without NUL, which ends a line in Redis but not in RingKV, and without bytes that are not valid text, which RingKV's
@@ -266,7 +223,7 @@ BYTES = [
 ]
 
 
-def abuse(pair, report):
+def abuse(pair):
     """Invalid bytes, then the end of the stream: both servers must send the same answers and close."""
     rnd = random.Random(7)
     good = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5\r\nvalue\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*1\r\n$4\r\nPING\r\n"
@@ -279,8 +236,7 @@ def abuse(pair, report):
     for data in inputs:
         answers = [after_end(address, data) for address in pair.addresses]
         if answers[0] != answers[1]:
-            report.add("bytes", [repr(data if len(data) < 200 else data[:80] + b"...%d bytes" % len(data))], *answers)
-    return len(inputs)
+            pair.result.report("bytes", [repr(data if len(data) < 200 else data[:80] + b"...%d bytes" % len(data))], *answers)
 
 
 def after_end(address, data):

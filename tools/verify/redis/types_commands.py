@@ -9,8 +9,7 @@ import random
 from collections.abc import Callable, Sequence
 
 from verify.redis.commands import Commands, may_block
-
-Command = list[bytes]
+from verify.redis.pair import Command
 
 CALLS = [
     b"return redis.call(unpack(ARGV))",

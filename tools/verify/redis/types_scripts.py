@@ -2,13 +2,10 @@
 
 import hashlib
 import random
-import shlex
 import time
-from collections.abc import Callable
-from typing import Any
 
+from verify.redis.pair import Command, Pair, scan
 from verify.redis.reference import Raw, until
-from verify.redis.types_commands import Command
 
 # Values in both directions between Lua and RESP, and the libraries of scripts.
 LUA = [
@@ -53,19 +50,14 @@ redis.register_function{function_name = 'echo', callback = function(keys, args) 
                         flags = {'no-writes'}, description = 'says it again'}"""
 
 
-def check(pair: Any, report: Any, title: str, *lines: str | Command) -> int:
-    commands = [[word.encode() for word in shlex.split(text)] if isinstance(text, str) else text for text in lines]
-    for command, (one, other) in zip(commands, pair.batch(0, commands), strict=True):
-        if one.raw != other.raw:
-            report.add(title, [repr(command)], one, other)
-    return len(commands)
+def check(pair: Pair, title: str, *lines: str | Command) -> None:
+    pair.check(title, *lines, together=True)
 
 
-def lua(pair: Any, report: Any) -> int:
+def lua(pair: Pair) -> None:
     sha = hashlib.sha1(b"return 7").hexdigest()
-    return check(
+    check(
         pair,
-        report,
         "scripts",
         *([b"EVAL", text.encode(), b"1", b"key", b"argument"] for text in LUA),
         "SCRIPT FLUSH",
@@ -87,11 +79,10 @@ def lua(pair: Any, report: Any) -> int:
     )
 
 
-def functions(pair: Any, report: Any) -> int:
+def functions(pair: Pair) -> None:
     load = [b"FUNCTION", b"LOAD", LIBRARY.encode()]
-    done = check(
+    check(
         pair,
-        report,
         "functions",
         "FUNCTION FLUSH",
         "FUNCTION LIST",
@@ -119,12 +110,11 @@ def functions(pair: Any, report: Any) -> int:
         "FUNCTION DELETE two",
         "FUNCTION RESTORE junk",
     )
-    ((one, other),) = pair.batch(0, [[b"FUNCTION", b"DUMP"]])
+    ((one, other),) = pair.batch([[b"FUNCTION", b"DUMP"]])
     for dump in (one.value, other.value):
         restore = [b"FUNCTION", b"RESTORE", dump]
-        done += check(
+        check(
             pair,
-            report,
             "a dump of functions",
             restore,
             [*restore, b"REPLACE"],
@@ -135,14 +125,12 @@ def functions(pair: Any, report: Any) -> int:
             restore,
             "FUNCTION LIST WITHCODE",
         )
-    return done
 
 
-def leftovers(pair: Any, report: Any) -> int:
+def leftovers(pair: Pair) -> None:
     """Commands and forms that random episodes leave out."""
-    done = check(
+    check(
         pair,
-        report,
         "other commands",
         "PFADD hll a b c",
         "GET hll",
@@ -173,38 +161,23 @@ def leftovers(pair: Any, report: Any) -> int:
         *(f"OBJECT ENCODING {key}" for key in "hiz"),
     )
     # Sizes and these texts of help are RingKV's own.
-    for command in ([b"MEMORY", b"USAGE", b"s"], [b"MEMORY", b"HELP"], [b"SCRIPT", b"HELP"], [b"PUBSUB", b"HELP"]):
-        ((one, other),) = pair.batch(0, [command])
-        if one.kind != other.kind:
-            report.add("other commands", [repr(command)], one, other)
-    return done + 4
+    own = "MEMORY USAGE s", "MEMORY HELP", "SCRIPT HELP", "PUBSUB HELP"
+    pair.check("other commands", *own, same=lambda _, one, other: one.kind == other.kind)
 
 
-def cursors(pair: Any, report: Any) -> int:
+def cursors(pair: Pair) -> None:
     """Scans in small steps find the same elements, and the same keys of each type."""
     pairs = [part for number in range(700) for part in (b"%d" % number, b"member %d" % number)]
-    pair.batch(0, [[name, key, *pairs] for name, key in ((b"HSET", b"h"), (b"SADD", b"s"), (b"ZADD", b"z"), (b"RPUSH", b"l"))])
-
-    def found(raw: Any, before: str, after: str) -> list[bytes]:
-        cursor, elements = b"0", set[bytes]()
-        while True:
-            (_, cursor), (_, page) = raw.call(*before.encode().split(), cursor, *after.encode().split()).value
-            elements.update(element for _, element in page)
-            if cursor == b"0":
-                return sorted(elements)
-
+    pair.batch([[name, key, *pairs] for name, key in ((b"HSET", b"h"), (b"SADD", b"s"), (b"ZADD", b"z"), (b"RPUSH", b"l"))])
     scans = [(start, options) for start in ("HSCAN h", "SSCAN s", "ZSCAN z") for options in ("COUNT 40", "MATCH *7 COUNT 99")]
     scans += [("SCAN", f"TYPE {kind} COUNT 100") for kind in ("hash", "set", "zset", "list", "stream")]
-    for scan in scans:
-        one, other = (found(side[0], *scan) for side in pair.sides)
-        if one != other:
-            report.add("a scan", list(scan), sorted(set(one) - set(other))[:10], sorted(set(other) - set(one))[:10])
-    return len(scans)
+    for before, after in scans:
+        pair.agree("a scan", scan, before, after)
 
 
-def waiting(pair: Any, report: Any) -> int:
+def waiting(pair: Pair) -> None:
     """A client that waits gets the same reply when another one writes, or unblocks it."""
-    check(pair, report, "a group", "XGROUP CREATE {w}s g $ MKSTREAM")
+    check(pair, "a group", "XGROUP CREATE {w}s g $ MKSTREAM")
     cases = [
         ("BLPOP {w}a {w}b 0", "RPUSH {w}b 1"),
         ("BRPOP {w}a 0", "RPUSH {w}a 1"),
@@ -230,12 +203,11 @@ def waiting(pair: Any, report: Any) -> int:
                 until(wait, 20, lambda writer=writer: b"blocked_clients:0" not in writer.call(b"INFO", b"clients").raw)
             replies.append(writer.call(*wake.replace("ID", str(waiter_id)).encode().split()).raw + waiter.reply().raw)
         if replies[0] != replies[1]:
-            report.add("a waiting client", [wait, wake], *replies)
-    pair.answered.add(b"CLIENT|UNBLOCK")
-    return 2 * len(cases)
+            pair.result.report("a waiting client", [wait, wake], *replies)
+    pair.result.answered.add(b"CLIENT|UNBLOCK")
 
 
-def messages(pair: Any, report: Any) -> int:
+def messages(pair: Pair) -> None:
     """Random subscriptions get the same confirmations and messages."""
     rnd, channels, patterns = random.Random(5), [b"{m}a", b"{m}b", b"{m}ab"], [b"*", b"{m}a*", b"{m}[b-c]"]
     for _ in range(150):
@@ -246,26 +218,22 @@ def messages(pair: Any, report: Any) -> int:
             for _, subscriber in pair.sides:
                 subscriber.send(Raw.pack(command))
             replies = [[subscriber.reply().raw for _ in names] for _, subscriber in pair.sides]
-            pair.answered.add(command[0])
+            pair.result.answered.add(command[0])
         else:
             command = [b"SPUBLISH" if prefix == b"S" else b"PUBLISH", rnd.choice(channels), b"%d" % rnd.randrange(1000)]
-            ((one, other),) = pair.batch(0, [command])
+            ((one, other),) = pair.batch([command])
             if one.raw != other.raw:
-                report.add("a count of receivers", [repr(command)], one, other)
+                pair.result.report("a count of receivers", [repr(command)], one, other)
                 break
             # Patterns have no order. A message without a receiver must be gone before the next subscription.
             replies = [sorted(subscriber.reply().raw for _ in range(one.value)) for _, subscriber in pair.sides]
             time.sleep(0 if one.value else 0.1)
         if replies[0] != replies[1]:
-            report.add("subscriptions", [repr(command)], *replies)
+            pair.result.report("subscriptions", [repr(command)], *replies)
             break
-    for command in ([b"PING"], [b"PING", b"x"], [b"GET", b"a"]):
-        ((one, other),) = pair.batch(1, [command])
-        if one.raw != other.raw:
-            report.add("a command of a subscriber", [repr(command)], one, other)
-    return 153 + check(
+    pair.check("a command of a subscriber", "PING", "PING x", "GET a", connection=1)
+    check(
         pair,
-        report,
         "PUBSUB",
         "PUBSUB NUMPAT",
         "PUBSUB NUMSUB {m}a {m}b none",
@@ -276,4 +244,4 @@ def messages(pair: Any, report: Any) -> int:
     )
 
 
-SCRIPTS: list[Callable[[Any, Any], int]] = [lua, functions, leftovers, cursors, waiting, messages]
+SCRIPTS = [lua, functions, leftovers, cursors, waiting, messages]
