@@ -253,8 +253,7 @@ class Cluster:
 
     def add_user(self) -> None:
         (self.root / "password").write_text(PASSWORD)
-        words = ("user", "add", USER, "--can", "read", "--password-file", str(self.root / "password"))
-        wait("the feature level for users", lambda: self.attempt(*words).returncode == 0)
+        self.run("user", "add", USER, "--can", "read", "--password-file", self.root / "password")
         self.users.append({"name": USER, "password": PASSWORD})
 
     def listing(self, is_included: Callable[[int], bool] = lambda _: True) -> bytes:
