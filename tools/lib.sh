@@ -40,6 +40,43 @@ need_value() { [[ $# -ge 2 ]] || die "$1 needs a value (see --help)"; printf '%s
 # need_number NAME VALUE: checks that the value is a whole number of at least one.
 need_number() { [[ $2 =~ ^[1-9][0-9]{0,8}$ ]] || die "$1 must be a whole number of at least 1, not '$2'"; }
 
+# parse_options 'OPTION...' "$@": handles --help, and sets the variable of each given option, with _ in place of -. An OPTION is:
+#   name=      takes a value          name=N     takes a whole number of at least 1
+#   name       sets name to true      no-name    sets name to false
+#   ...        allows arguments that are not options, and collects them in `words`
+declare -A given=()
+words=() arguments=()
+parse_options() {
+    local known=$1 option variable value
+    shift
+    while [[ $# -gt 0 ]]; do
+        [[ $1 != -h && $1 != --help ]] || { usage; exit 0; }
+        for option in $known ''; do [[ $1 != "--${option%=*}" ]] || break; done
+        variable=${option%=*}
+        case $option in
+            '' | ...)
+                [[ $1 != -* && $known == *...* ]] || die "unknown option '$1' (see --help)"
+                words+=("$1"); shift; continue ;;
+            *=*)
+                value=$(need_value "$@")
+                [[ $option != *=N ]] || need_number "$1" "$value"
+                given[$1]="=$value"; shift ;;
+            no-*) variable=${option#no-} value=false given[$1]='' ;;
+            *) value=true given[$1]='' ;;
+        esac
+        printf -v "${variable//-/_}" %s "$value"
+        shift
+    done
+}
+
+# pass_on OPTION...: adds those of these options that were given to `arguments`, with their values.
+pass_on() {
+    local option
+    for option; do
+        [[ ! -v given[$option] ]] || arguments+=("$option" ${given[$option]:+"${given[$option]#=}"})
+    done
+}
+
 # need_output OPTION FILE: creates the directory of the file, and checks that the file can be written.
 need_output() {
     [[ $2 != */ && ! -d $2 ]] || die "$1 must name a file, not the directory '$2'"
@@ -75,6 +112,14 @@ conda_install() {
         timeout 600 "$conda" create --yes --quiet --prefix "$1" --override-channels --channel conda-forge "$2" >&2 && return
     done
     return 1
+}
+
+# lock FILE: waits until no other script holds this lock, and holds it until descriptor 9 is closed. Several tests may run a
+# script at once, which must not install into the same directory together.
+lock() {
+    mkdir -p "${1%/*}"
+    exec 9>"$1"
+    flock 9
 }
 
 # pip_install VENV PACKAGE...: creates a virtual environment with these pinned packages, unless it has them.
@@ -134,6 +179,21 @@ build_release() {
 build_quickly() {
     say "building (the first time takes 7 to 18 minutes on two CPUs, and 30 more if RocksDB must be compiled)"
     (cd "$ringkv_root" && cargo build "${quick_profile[@]}" --bin ringkv --bin ringkv-bench)
+}
+
+# run_long_test MODULE FILE VARIABLE: runs the long form of the tests in a module of engine/tests/cluster.rs. The variable of the
+# environment tells them the file for their findings.
+run_long_test() {
+    local json=$2 status=0
+    [[ $json == /* ]] || json=$PWD/$json
+    need_output --json "$json"
+    rm -f "$json"
+    raise_limits
+    cd "$ringkv_root" || exit
+    env "$3=$json" RINGKV_SOAK=1 cargo test "${test_build[@]}" --test cluster -- --nocapture "$1::" || status=$?
+    [[ ! -f $json ]] || say "findings: $json"
+    [[ $status -eq 0 ]] || die "FAILED"
+    say "no errors were found"
 }
 
 ringkv_binary() { printf '%s' "${RINGKV_BIN:-$build_dir/release/ringkv}"; }
