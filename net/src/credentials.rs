@@ -82,13 +82,26 @@ impl FileError {
 /// Reads a file with a password or another secret. A byte order mark, and a line break at the end, are not part of the secret.
 ///
 /// # Errors
-/// [`FileError`] if the file cannot be read, or is empty.
+/// [`FileError`] if the file cannot be read, is empty, or has CRLF between its lines.
 pub fn read_secret(path: &Path) -> Result<String, FileError> {
     let text = read_text(path).map_err(|error| FileError::new(path, error))?;
     match text.trim_end_matches(['\r', '\n']) {
         "" => Err(FileError::new(path, "the file is empty")),
-        secret => Ok(secret.to_owned()),
+        secret => {
+            let remedy = "save the file with LF or as one line. That changes the password, so if it is in use, set it again \
+                          wherever it is checked, as with `ringkv user passwd`";
+            check_line_ends(path, &text, secret, remedy).map(|()| secret.to_owned())
+        }
     }
+}
+
+/// Refuses a `secret` in the `text` of a file if it would be another one with LF. Its line ends cannot be converted: stored
+/// hashes and nodes of earlier releases have them as they were.
+fn check_line_ends(path: &Path, text: &str, secret: &str, remedy: &str) -> Result<(), FileError> {
+    let Some((start, at)) = text.find(secret).zip(secret.find("\r\n")) else { return Ok(()) };
+    let line = line_at(text.as_bytes(), start + at);
+    let cause = "ends with CRLF and is not the last one, so the same text with LF would be another secret";
+    Err(FileError::new(path, format!("line {line} {cause}; {remedy}")))
 }
 
 /// Returns unpredictable bytes from the operating system.

@@ -158,6 +158,15 @@ impl Config {
             message: error.to_string(),
         };
         let mut config: Config = toml::from_str(text).map_err(syntax)?;
+        // TOML keeps the line ends in a string of several lines.
+        if let Some(password) = config.resp.password.reveal().filter(|it| it.contains("\r\n")) {
+            let with_lf: Config = toml::from_str(&text.replace("\r\n", "\n")).map_err(syntax)?;
+            if with_lf.resp.password.reveal() != Some(password) {
+                let why = "it has several lines with CRLF, so the same file with LF would have another password; \
+                           write it as one line in double quotes, with \\r\\n for each line end";
+                return invalid("resp.password", why);
+            }
+        }
         config.origin.path = path.to_owned();
         config.origin.table = text.parse().map_err(syntax)?;
         // All nodes must have the same order, because it determines the preferred leaders.

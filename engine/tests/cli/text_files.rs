@@ -129,6 +129,36 @@ fn secrets_passwords_and_backup_keys_mean_the_same() {
 }
 
 #[test]
+fn secrets_of_several_lines_are_refused_with_crlf() {
+    let folder = Folder::init("ringkv.toml");
+    let (path, lines) = (folder.path("secret"), format!("{0}\n{0}", "0123abcd".repeat(4)));
+    fs::write(&path, format!("{lines}\r\n")).expect("it is written");
+    assert_eq!(read_secret(&path), Ok(lines.clone()));
+    assert!(Secret::load(&path).is_ok());
+    for form in &FORMS[1..] {
+        fs::write(&path, form(&format!("\n{lines}\n"))).expect("it is written");
+        let why = read_secret(&path).expect_err("it is refused").why;
+        assert!(why.starts_with("line 1 ends with CRLF") && why.contains("ringkv user passwd"), "{why}");
+        // Blanks before a cluster secret are not a part of it.
+        let why = Secret::load(&path).expect_err("it is refused").why;
+        assert!(why.starts_with("line 2 ends with CRLF") && why.contains("stop all nodes"), "{why}");
+        assert!(!why.contains("0123abcd"), "{why}");
+    }
+
+    let path = folder.path("ringkv.toml");
+    let text = fs::read_to_string(&path).expect("a text");
+    let password = |written: &str, line_end: &str| {
+        let text = text.replace("\npassword = \"\"", &format!("\npassword = {written}"));
+        let config =
+            Config::parse(&text.replace('\n', line_end), &path).map_err(|error| error.to_string())?;
+        Ok::<_, String>(config.resp.password.reveal().map(str::to_owned))
+    };
+    assert_eq!(password("'''a\nb'''", "\n"), Ok(Some("a\nb".to_owned())));
+    assert!(password("'''a\nb'''", "\r\n").is_err_and(|why| why.contains("CRLF")));
+    assert_eq!(password(r#""a\r\nb""#, "\r\n"), Ok(Some("a\r\nb".to_owned())));
+}
+
+#[test]
 fn plans_and_reports_mean_the_same() {
     let folder = Folder::init("ringkv.toml --data-dir data");
     let restore = |_: &Path| {

@@ -16,7 +16,7 @@ use std::path::Path;
 use aws_lc_rs::hmac;
 use bytes::BytesMut;
 
-use super::{FileError, random_bytes, read_text};
+use super::{FileError, check_line_ends, random_bytes, read_text};
 use crate::frame::{Frame, FrameKind, FrameWriter};
 use crate::types::RequestId;
 
@@ -70,6 +70,9 @@ impl Secret {
         let why =
             "a cluster secret needs at least 32 random characters; make one with `openssl rand -hex 32`";
         let text = read_text(path).map_err(|error| FileError::new(path, error))?;
+        let remedy = "save the file with LF or as one line. That changes the cluster secret, so stop all nodes, and give the \
+                      new file to all nodes and profiles";
+        check_line_ends(path, &text, text.trim(), remedy)?;
         Secret::new(&text).ok_or_else(|| FileError::new(path, why))
     }
 
