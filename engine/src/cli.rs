@@ -35,6 +35,7 @@ mod dump;
 mod executor;
 mod files;
 mod found;
+mod http;
 mod init;
 mod keys;
 mod load;

@@ -7,7 +7,6 @@
 //! are not collected.
 
 mod configuration;
-mod http;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -27,7 +26,7 @@ use net::{ClientConfig, ClusterMap, NodeInfo};
 use serde::Serialize;
 
 use super::files::Sink;
-use super::{Cluster, executor, text};
+use super::{Cluster, executor, http, text};
 use configuration::Configuration;
 
 #[derive(Debug, Args)]

@@ -1,8 +1,7 @@
 //! The processes of a demo. None of them outlives the demo, even if that is killed.
 
 use std::fs::{self, OpenOptions};
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::io;
 use std::os::unix::process::{CommandExt, parent_id};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -12,10 +11,11 @@ use anyhow::{Context, Result, bail, ensure};
 use engine_node::config::{ClusterNode, Config};
 use engine_node::data_dir::{map_file, permission};
 use engine_node::host::signals::Blocked;
+use net::ClientConfig;
 use serde_json::Value;
 
 use super::say;
-use crate::cli::FAILURE;
+use crate::cli::{FAILURE, executor, http};
 
 /// Time between two looks at the nodes.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
@@ -149,12 +149,10 @@ impl Node {
     /// Asks `/ready`, which needs no login even if the user has set one up.
     fn check_ready(&self) -> Result<()> {
         let address = self.config.listen.http.as_ref().context("it has no HTTP port")?;
-        let mut stream = TcpStream::connect(address.to_string())?;
-        stream.set_read_timeout(Some(Duration::from_secs(1)))?;
-        stream.write_all(b"GET /ready HTTP/1.0\r\n\r\n")?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        let body: Value = serde_json::from_str(response.split("\r\n\r\n").nth(1).unwrap_or_default())?;
+        let access =
+            ClientConfig { request_timeout: Duration::from_secs(1), ..ClientConfig::new(Vec::new()) };
+        let response = executor::run(http::get(&address.to_string(), "/ready", &access))??;
+        let body: Value = serde_json::from_slice(&response.body)?;
         ensure!(body["ready"] == true && body["shards_without_leader"][0].is_null(), "{body}");
         // After a start at other ports, the map sends clients to the old ones for a moment.
         let map = map_file::read(&self.config.node.data_dir)?.context("it has no cluster map")?;
