@@ -8,7 +8,7 @@ mod settings;
 pub use settings::{BackupRecord, SettingChange, Settings};
 
 pub use crate::protocol::{decode_map, encode_map};
-use crate::slot::{SLOT_COUNT, slot_of};
+use crate::slot::SLOT_COUNT;
 use crate::version::Level;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -277,12 +277,6 @@ impl RoutingTable {
         let after = self.ranges.partition_point(|(range, _)| range.first <= slot);
         let (range, position) = self.ranges.get(after.checked_sub(1)?)?;
         range.contains(slot).then(|| &self.map.shards[*position])
-    }
-
-    /// Returns the shard that owns `key`; `None` if no shard does.
-    #[must_use]
-    pub fn shard_of_key(&self, key: &[u8]) -> Option<&ShardInfo> {
-        self.shard_of_slot(slot_of(key))
     }
 
     /// Sets the leader of a shard; ignored unless it is a node of the map. Returns true if the known leader

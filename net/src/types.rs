@@ -44,55 +44,24 @@ pub struct Limits {
     pub value_bytes_max: u32,
     /// Limit on the mutations in one atomic batch.
     pub mutations_max: u32,
-    /// Limit on the items of one scan reply; the server reduces a larger `limit`.
-    pub scan_items_max: u32,
-    /// Longest frame body (metadata and payload). Must hold a value and its key: see [`Limits::check`].
+    /// Longest frame body (metadata and payload).
     pub frame_bytes_max: u32,
 }
 
-/// Room for the metadata of a frame, besides the longest key and value.
-const METADATA_RESERVE_BYTES: u32 = 64 * 1024;
-
 impl Limits {
-    /// The defaults: 64 KiB keys, 8 MiB values, 1024 mutations, 10 000 items, 32 MiB frames.
+    /// The defaults: 64 KiB keys, 8 MiB values, 1024 mutations, 32 MiB frames.
     pub const DEFAULT: Limits = Limits {
         key_bytes_max: 64 * 1024,
         value_bytes_max: 8 * 1024 * 1024,
         mutations_max: 1024,
-        scan_items_max: 10_000,
         frame_bytes_max: 32 * 1024 * 1024,
     };
-
-    /// Checks that the limits fit together: a frame must hold a compare-and-swap of the longest key with two
-    /// of the longest values (the expected and the new one).
-    ///
-    /// # Errors
-    /// [`LimitsError`] with the frame length that must be allowed.
-    pub fn check(&self) -> Result<(), LimitsError> {
-        let needed = 2 * u64::from(self.value_bytes_max)
-            + u64::from(self.key_bytes_max)
-            + u64::from(METADATA_RESERVE_BYTES);
-        if u64::from(self.frame_bytes_max) < needed {
-            return Err(LimitsError { frame_bytes_max: self.frame_bytes_max, needed });
-        }
-        Ok(())
-    }
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         Limits::DEFAULT
     }
-}
-
-/// `frame_bytes_max` is too small for the other limits: raise it, or lower them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("frame_bytes_max is {frame_bytes_max}, but keys and values of maximum length need {needed}")]
-pub struct LimitsError {
-    /// The configured limit.
-    pub frame_bytes_max: u32,
-    /// The length that the key and value limits need.
-    pub needed: u64,
 }
 
 // Lengths cross the wire as u32; every supported target can index that much.
@@ -107,17 +76,6 @@ pub(crate) const fn wide(length: u32) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn default_limits_fit_together() {
-        assert_eq!(Limits::DEFAULT.check(), Ok(()));
-    }
-
-    #[test]
-    fn a_frame_too_small_for_its_values_is_an_error() {
-        let limits = Limits { frame_bytes_max: 16 * 1024 * 1024, ..Limits::DEFAULT };
-        assert_eq!(limits.check().unwrap_err().needed, 16 * 1024 * 1024 + 128 * 1024);
-    }
 
     #[test]
     fn time_saturates_instead_of_wrapping() {

@@ -389,14 +389,8 @@ impl<S: LogStorage> RawNode<S> {
         self.raft.can_hibernate()
     }
 
-    /// Returns the best voter to hand the leadership to; `None` unless this node leads and another voter is
-    /// healthy.
-    pub fn best_successor(&self) -> Option<NodeId> {
-        self.best_successor_of(|_| true)
-    }
-
-    /// Like [`best_successor`](RawNode::best_successor), among the nodes that the caller considers `fit` to
-    /// lead.
+    /// Returns the best voter to hand the leadership to, among the nodes that the caller considers `fit` to lead; `None`
+    /// unless this node leads and such a voter is healthy.
     pub fn best_successor_of(&self, fit: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         self.raft.best_successor(fit)
     }

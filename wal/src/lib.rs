@@ -33,7 +33,6 @@ pub use checksum::crc;
 pub use config::{ConfigError, RecoveryMode, WalConfig};
 pub use error::{CorruptRecord, ReadError, RecoveryError};
 pub use pool::SegmentTask;
-pub use purge::StreamPin;
 pub use read::{PayloadPlace, ReadExtent, ReadPlan};
 pub use record::Change;
 pub use recovery::{Damage, ReadRequest, Recovered, Recovery, SegmentFile, TornTail};

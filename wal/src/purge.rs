@@ -33,40 +33,12 @@ pub(crate) struct PendingPurge {
     stamped_by: Option<BatchId>,
 }
 
-/// The stream whose entries keep the oldest segment in use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StreamPin {
-    /// The stream to compact.
-    pub stream: StreamId,
-    /// The segment that it keeps in use.
-    pub segment: SegmentId,
-    /// First entry in that segment.
-    pub first_index: u64,
-    /// Compacting up to this index frees the segment, unless other streams need it.
-    pub last_index_pinned: u64,
-}
-
 /// Limit on the bytes of a state and a base that are written again.
 const PINS_BYTES: u64 = 2 * (RECORD_HEADER_BYTES as u64) + 8;
 /// Size of the segments from which their purge is worth a batch of its own.
 const HASTENED_BYTES_MIN: u64 = 4 << 20;
 
 impl Wal {
-    /// Returns the stream whose entries keep the oldest segment in use, if entries do: flush its state
-    /// machine and compact it to free the segment. If there are several, returns the one with the most such
-    /// entries. The segment being written does not count. O(streams and entries).
-    pub fn pinned_by(&self) -> Option<StreamPin> {
-        let oldest = self.ledger.oldest().filter(|oldest| Some(oldest.id) != self.active_segment())?;
-        if oldest.live_entries == 0 {
-            return None;
-        }
-        let pins = self.streams.iter().filter_map(|(stream, log)| {
-            let (first_index, last_index_pinned) = log.range_in(oldest.id)?;
-            Some(StreamPin { stream: *stream, segment: oldest.id, first_index, last_index_pinned })
-        });
-        pins.max_by_key(|pin| pin.last_index_pinned - pin.first_index)
-    }
-
     /// Returns the last entry of a stream in the oldest segments that must go for the log to be smaller than `bytes`, or
     /// at least in the oldest one. The segment being written does not count. O(segments and entries of the stream).
     pub fn last_index_beyond(&self, stream: StreamId, bytes: u64) -> Option<u64> {
@@ -77,7 +49,7 @@ impl Wal {
                 break;
             }
         }
-        Some(self.streams.get(&stream)?.range_in(last?)?.1)
+        self.streams.get(&stream)?.last_index_in(last?)
     }
 
     /// Requests an empty batch if much disk space waits for the next one. Call this when idle: no record may follow.

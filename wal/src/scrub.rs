@@ -149,7 +149,7 @@ impl Wal {
 
     /// Returns the last entry of a stream that must be dropped for a segment to be freed.
     pub fn last_index_through(&self, stream: StreamId, segment: SegmentId) -> Option<u64> {
-        Some(self.streams.get(&stream)?.range_in(segment)?.1)
+        self.streams.get(&stream)?.last_index_in(segment)
     }
 
     /// Continues in a spare if the segment being written is damaged, and frees what can be freed. Call it at intervals while

@@ -336,13 +336,10 @@ impl StreamLog {
         self.base_pin.set(Pin::Nowhere, ledger);
     }
 
-    /// Returns the first and the last entry whose record lies in `segment` or before it.
-    pub(crate) fn range_in(&self, segment: SegmentId) -> Option<(u64, u64)> {
+    /// Returns the last entry whose record lies in `segment` or before it.
+    pub(crate) fn last_index_in(&self, segment: SegmentId) -> Option<u64> {
         let within = |location: &Location| location.segment().is_some_and(|id| id <= segment);
-        let first = self.locations.iter().position(within)?;
-        let last = self.locations.iter().rposition(within)?;
-        let index = |at: usize| self.base_index + 1 + crate::width::to_u64(at);
-        Some((index(first), index(last)))
+        Some(self.base_index + 1 + crate::width::to_u64(self.locations.iter().rposition(within)?))
     }
 
     /// Panics if the cursors contradict each other.

@@ -48,6 +48,11 @@ fn a_busy_stream_runs_on_few_segments_forever_while_idle_ones_keep_their_state()
     node.restart();
 }
 
+/// Returns the last entries of streams 1 and 2 that keep the oldest segment in use.
+fn pins(node: &Node) -> [Option<u64>; 2] {
+    [1, 2].map(|stream| node.wal.last_index_beyond(StreamId(stream), u64::MAX))
+}
+
 #[test]
 fn the_stream_that_pins_the_oldest_segment_is_named_and_compacting_it_frees_the_segment() {
     let mut node = Node::new(tiny(8 * BLOCK), 2);
@@ -58,15 +63,14 @@ fn the_stream_that_pins_the_oldest_segment_is_named_and_compacting_it_frees_the_
         node.give(1, Command::Compact { index, term: 1 });
         node.settle();
     }
-    let pin = node.wal.pinned_by().expect("stream 2 holds the oldest segment");
-    assert_eq!((pin.stream, pin.first_index, pin.last_index_pinned), (StreamId(2), 1, 2));
+    assert_eq!(pins(&node), [None, Some(2)]);
     let before = node.wal.disk_bytes();
     node.give(2, Command::Compact { index: 2, term: 1 });
     node.settle();
     node.give(1, append(1, 60, 10));
     node.settle();
     assert!(node.wal.disk_bytes() < before, "{} of {before} bytes", node.wal.disk_bytes());
-    assert_eq!(node.wal.pinned_by(), None);
+    assert_eq!(pins(&node), [None, None]);
     node.assert_holds_model();
     node.restart();
 }
@@ -114,7 +118,7 @@ fn a_reset_stream_keeps_no_segment_and_counts_only_its_new_entries() {
             node.give(1, Command::Compact { index, term: 1 });
             node.settle();
         }
-        assert_eq!(node.wal.pinned_by().map(|pin| pin.stream), Some(StreamId(2)));
+        assert!(matches!(pins(&node), [None, Some(_)]));
         let before = node.wal.disk_bytes();
         let index = if ahead { 5000 } else { 3 };
         node.give(2, Command::Reset { index, term: 7 });
@@ -123,7 +127,7 @@ fn a_reset_stream_keeps_no_segment_and_counts_only_its_new_entries() {
         node.give(1, append(1, 40, 10));
         node.settle();
         assert!(node.wal.disk_bytes() < before, "{} of {before} bytes", node.wal.disk_bytes());
-        assert_ne!(node.wal.pinned_by().map(|pin| pin.stream), Some(StreamId(2)));
+        assert_eq!(pins(&node)[1], None);
         let entry = Entry {
             index: index + 1,
             term: 7,

@@ -1,7 +1,7 @@
 //! Checks that the decoders make beyond the FlatBuffers verifier: variants, limits, and that the payload is
 //! exactly as long as the metadata says.
 
-use super::{NAMESPACES, Oversize, Refusal};
+use super::{Oversize, Refusal};
 use crate::frame::{Frame, FrameKind};
 use crate::types::wide;
 use bytes::Bytes;
@@ -37,12 +37,6 @@ pub enum DecodeError {
     Inconsistent {
         /// The contradiction.
         why: &'static str,
-    },
-    /// Not returned: every namespace exists. Kept for programs that match it.
-    #[error("there is no namespace {found}; they are numbered from 0 to {}", NAMESPACES - 1)]
-    UnknownNamespace {
-        /// The value received.
-        found: u8,
     },
     /// The length of the payload differs from what the metadata describes.
     #[error("payload of {actual} bytes, metadata describes {described}")]

@@ -63,22 +63,11 @@ impl Client {
     /// # Errors
     /// [`ConnectError`] if none did within `config.request_timeout`.
     pub async fn connect(config: ClientConfig) -> Result<Client, ConnectError> {
-        Client::connect_within(config, None).await
+        Client::connect_with_detours(config, None, None).await
     }
 
-    /// Like [`Client::connect`]. With an identity, the client uses only nodes of that cluster and timeline, even at its
-    /// first connection, and does not follow a recovery.
-    ///
-    /// # Errors
-    /// [`ConnectError`] if no such node answered within `config.request_timeout`.
-    pub async fn connect_within(
-        config: ClientConfig,
-        only: Option<ClusterIdentity>,
-    ) -> Result<Client, ConnectError> {
-        Client::connect_with_detours(config, only, None).await
-    }
-
-    /// Like [`Client::connect_within`], for a node.
+    /// Like [`Client::connect`], for a node. With an identity, the client uses only nodes of that cluster and timeline, even at
+    /// its first connection, and does not follow a recovery.
     #[doc(hidden)] // Internal.
     pub async fn connect_with_detours(
         config: ClientConfig,

@@ -309,12 +309,6 @@ impl FrameReader {
     pub fn set_frame_bytes_max(&mut self, frame_bytes_max: u32) {
         self.decoder.set_frame_bytes_max(frame_bytes_max);
     }
-
-    /// Returns the number of received bytes that make no complete frame yet.
-    #[must_use]
-    pub fn buffered_bytes(&self) -> usize {
-        self.decoder.buffered_bytes()
-    }
 }
 
 /// The sending half; clones share it. Dropping the last clone closes the connection like
