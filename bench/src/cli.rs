@@ -28,8 +28,6 @@ use parse::{
 
 /// Number of decimal digits in a key, and with it the size of the largest key space.
 const KEYS_MAX: u64 = 1_000_000_000_000;
-/// The first node of `ringkv demo`, and the node of `ringkv serve --data`.
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:7051";
 
 /// Load generator for a RingKV cluster.
 #[derive(Debug, Parser)]
@@ -568,7 +566,7 @@ fn or_default(
     if !given.is_empty() || profile.is_some_and(|name| name != Path::new("none")) {
         return Ok(given);
     }
-    let list = variable.filter(|list| !list.is_empty()).unwrap_or(DEFAULT_ENDPOINT);
+    let list = variable.filter(|list| !list.is_empty()).unwrap_or(notation::DEFAULT_ENDPOINT);
     Ok(notation::endpoint_list(&[parse_endpoints(list).map_err(PlanError::Variable)?]))
 }
 

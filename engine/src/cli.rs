@@ -393,7 +393,7 @@ impl Cluster {
         let timeout = Duration::from_secs(self.timeout);
         let mut profile = Profile::find(self.profile.as_deref(), self.endpoints)?;
         if profile.endpoints.is_empty() {
-            profile.endpoints.push("127.0.0.1:7051".to_owned());
+            profile.endpoints.push(notation::DEFAULT_ENDPOINT.to_owned());
         }
         let warn = |why: &str| eprintln!("ringkv: warning: {why}");
         profile.endpoints = notation::usable_endpoints(&profile.endpoints, warn).map_err(Usage)?;

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// The usual port of the binary protocol.
 pub const PORT: u16 = 7051;
+/// The address that programs use if none is given: the first node of `ringkv demo`, and the node of `ringkv serve --data`.
+pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7051";
 
 const TIME_UNITS: [(&str, Duration); 7] = [
     ("us", Duration::from_micros(1)),

@@ -14,7 +14,7 @@ use std::io::{BufWriter, Write};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -30,6 +30,7 @@ use net::protocol::{ClusterOp, ReadConsistency};
 use net::slot::{SLOT_COUNT, slot_of};
 use serde_json::json;
 
+use super::backup::time::now_ms;
 use super::database::{Database, Space, require_level};
 use super::files::Sink;
 use super::progress::{Unit, bar};
@@ -287,9 +288,4 @@ struct Ended;
 
 fn ended(error: anyhow::Error) -> anyhow::Error {
     if has_ended(&error) { error.context(Ended) } else { error }
-}
-
-pub(super) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

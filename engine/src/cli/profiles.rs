@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use engine_node::config::Config;
 use engine_node::host::files;
 use net::Profile;
-use net::credentials::{existing_path, read_text};
+use net::credentials::read_text;
 use net::map::ClusterMap;
 use net::notation::endpoint_list;
 use toml_edit::{DocumentMut, Value};
@@ -95,17 +95,10 @@ fn endpoints(dir: &Path) -> Vec<String> {
 
 /// Returns the directory of the profile that [`Profile::find`] has chosen.
 fn in_use(cluster: &Cluster) -> Option<PathBuf> {
-    let has_profile = |dir: &PathBuf| dir.join(Profile::FILE).exists();
     let Some(name) = &cluster.profile else {
         let given = endpoint_list(&cluster.endpoints);
         let is_meant = |dir: &PathBuf| given.is_empty() || endpoints(dir).iter().any(|it| given.contains(it));
         return Profile::installed().into_iter().find(is_meant);
     };
-    if name == Path::new("none") {
-        return None;
-    }
-    let is_name = !name.as_os_str().as_encoded_bytes().contains(&b'/');
-    let installed = Profile::home().map(|home| home.join(name)).filter(|dir| is_name && has_profile(dir));
-    let dir = installed.or_else(|| existing_path(Path::new(""), name).ok())?;
-    Some(if dir.ends_with(Profile::FILE) { dir.with_file_name("") } else { dir })
+    Profile::dir_of(name).ok()?
 }

@@ -10,10 +10,7 @@ use super::{
     Credentials, FileError, Login, Secret, Tls, TlsFiles, existing_path, line_at, read_secret, read_text,
 };
 use crate::client::ClientConfig;
-use crate::notation::endpoint_list;
-
-/// The address that the command line uses without a profile.
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:7051";
+use crate::notation::{DEFAULT_ENDPOINT, endpoint_list};
 
 /// The addresses of a cluster and the credentials for it.
 #[derive(Clone, Debug, Default)]
@@ -76,22 +73,9 @@ impl Profile {
     /// # Errors
     /// [`ProfileError`]
     pub fn find(name: Option<&Path>, endpoints: Vec<String>) -> Result<Profile, ProfileError> {
-        // No shell has expanded a path from a variable in a service file, or in `--profile=~/…`.
-        let expand =
-            |path: &Path| existing_path(Path::new(""), path).map_err(|why| FileError::new(path, why));
-        let is_installed = |name: &Path| Profile::home().is_some_and(|home| home.join(name).exists());
-        let name = name
-            .map(|name| if is_installed(name) { Ok(name.to_owned()) } else { expand(name) })
-            .transpose()?;
-        let mut settings = match name.as_deref() {
-            Some(name) if name == Path::new("none") => Settings::default(),
-            Some(name) if name.ends_with(Profile::FILE) => Settings::read(&name.with_file_name(""))?,
-            Some(name) => {
-                let installed = Profile::home().map(|home| home.join(name));
-                let is_name = !name.as_os_str().as_encoded_bytes().contains(&b'/');
-                let installed = installed.filter(|dir| is_name && dir.join(Profile::FILE).exists());
-                Settings::read(installed.as_deref().unwrap_or(name))?
-            }
+        let mut settings = match name.map(Profile::dir_of).transpose()? {
+            Some(Some(dir)) => Settings::read(&dir)?,
+            Some(None) => Settings::default(),
             None => Settings::installed_for(&endpoints)?,
         };
         if !endpoints.is_empty() {
@@ -101,6 +85,19 @@ impl Profile {
         settings.ca_file =
             variable("RINGKV_CA_FILE").map(|path| expand(Path::new(&path))).transpose()?.or(settings.ca_file);
         settings.open(variable("RINGKV_PASSWORD"))
+    }
+
+    /// Returns the directory of the profile with this name on a command line; `None` for `none`.
+    #[doc(hidden)] // Internal.
+    pub fn dir_of(name: &Path) -> Result<Option<PathBuf>, FileError> {
+        let installed = Profile::home().map(|home| home.join(name)).filter(|dir| dir.exists());
+        let name = if installed.is_some() { name.to_owned() } else { expand(name)? };
+        if name.ends_with(Profile::FILE) {
+            return Ok(Some(name.with_file_name("")));
+        }
+        let is_name = !name.as_os_str().as_encoded_bytes().contains(&b'/');
+        let installed = installed.filter(|dir| is_name && dir.join(Profile::FILE).exists());
+        Ok((name != Path::new("none")).then(|| installed.unwrap_or(name)))
     }
 
     /// Returns the directory of the installed profiles, usually `~/.config/ringkv`.
@@ -186,6 +183,11 @@ impl Settings {
         let secret = self.secret_file.as_deref().map(Secret::load).transpose()?;
         Ok(Profile { endpoints: self.endpoints, credentials: Credentials { tls, secret, login } })
     }
+}
+
+/// No shell has expanded a path from a variable in a service file, or in `--profile=~/…`.
+fn expand(path: &Path) -> Result<PathBuf, FileError> {
+    existing_path(Path::new(""), path).map_err(|why| FileError::new(path, why))
 }
 
 fn variable(name: &str) -> Option<String> {

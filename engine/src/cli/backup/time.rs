@@ -31,7 +31,7 @@ pub(super) fn ahead(ms: u64) -> Duration {
     Duration::from_millis(ms.saturating_sub(now_ms()))
 }
 
-pub(super) fn now_ms() -> u64 {
+pub(in crate::cli) fn now_ms() -> u64 {
     Utc::now().timestamp_millis().try_into().unwrap_or(0)
 }
 

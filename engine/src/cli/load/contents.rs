@@ -6,9 +6,9 @@ use anyhow::Result;
 use serde_json::json;
 
 use super::part::Part;
+use crate::cli::backup::time::now_ms;
 use crate::cli::database::{Database, Space};
 use crate::cli::dump::format::Origin;
-use crate::cli::dump::now_ms;
 use crate::cli::{Output, text};
 
 #[derive(Debug, Default)]

@@ -15,9 +15,9 @@ use super::contents::Contents;
 use super::part::{Block, Key, Limits, Part, Redirection, size};
 use super::selection::Selection;
 use super::shown;
+use crate::cli::backup::time::now_ms;
 use crate::cli::database::{Database, Space};
 use crate::cli::dump::format::{self, FormatError};
-use crate::cli::dump::now_ms;
 use crate::cli::progress::{Unit, bar};
 
 /// A block ends when it has reached this size. Each part counts [`PART_BYTES`] more, for the request that it becomes.

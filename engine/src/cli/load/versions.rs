@@ -13,8 +13,8 @@ use net::client::Target;
 use net::protocol::{Access, Answer, Op, Program, ReadConsistency};
 use net::slot::{SLOT_COUNT, slot_of};
 
+use crate::cli::backup::time::now_ms;
 use crate::cli::database::{command, require_level};
-use crate::cli::dump::now_ms;
 use crate::cli::scan::shard_of;
 use crate::cli::{Client, executor};
 

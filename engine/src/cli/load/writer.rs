@@ -23,8 +23,8 @@ use net::{ClientError, PutOptions};
 
 use super::part::{Key, Limits, Part, size, split};
 use super::shown;
+use crate::cli::backup::time::now_ms;
 use crate::cli::database::{self, Command, Database, Space, WRITE, command};
-use crate::cli::dump::now_ms;
 use crate::cli::{Client, Declined, WriteLevel, executor};
 
 /// Size of a transaction. A larger one would delay the other requests of its shard for long.

@@ -21,8 +21,8 @@ use super::libraries::Libraries;
 use super::masters::Masters;
 use super::target::{LAPSED, Target};
 use super::{Scope, declined};
+use crate::cli::backup::time::now_ms;
 use crate::cli::database::Database;
-use crate::cli::dump::now_ms;
 use crate::cli::{Client, Output};
 
 /// Takes the place of the note of an abandoned move. A finished move leaves nothing.

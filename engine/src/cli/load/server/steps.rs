@@ -12,8 +12,8 @@ use engine_node::machine::replay::Position;
 use engine_node::machine::replay::stream::{Place, Write};
 
 use super::Scope;
+use crate::cli::backup::time::now_ms;
 use crate::cli::database::{Command, Database, command};
-use crate::cli::dump::now_ms;
 use crate::cli::load::part::{Key, Limits, Part, size, split};
 use crate::cli::load::shown;
 use crate::cli::load::snapshot::{Found, Rules};
