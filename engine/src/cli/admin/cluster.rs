@@ -102,7 +102,7 @@ pub async fn run(op: ClusterOp, is_confirmed: bool, change: Change) -> Result<Ex
     }
 }
 
-/// Sends a change. A leader of an earlier release would remove replicas in a `rebalance`, so that is tried first.
+/// Sends a change.
 async fn submit(client: &Client, op: &ClusterOp, is_confirmed: bool) -> Result<ClusterAccount, ClientError> {
     // A leader of an earlier release neither knows the confirmation, nor asks for it.
     let map = client.cluster_map();
@@ -114,17 +114,6 @@ async fn submit(client: &Client, op: &ClusterOp, is_confirmed: bool) -> Result<C
         }
     } else if let Some(why) = account::lost_replicas(op, &map).filter(|_| may_be_earlier) {
         return Err(ClientError::Refused(Refusal::Conflict { why }));
-    }
-    if *op == (ClusterOp::Rebalance { dry_run: false }) {
-        let tried = client.cluster(ClusterOp::Rebalance { dry_run: true }).await?;
-        if let Some(shrinks) = tried.waiting.iter().find(|it| it.to.len() < it.from.len()) {
-            let why = format!(
-                "this cluster would remove replicas of shard {}; upgrade all nodes first, or place the shards with \
-                 `ringkv admin move`",
-                shrinks.shard
-            );
-            return Err(ClientError::Refused(Refusal::Conflict { why }));
-        }
     }
     client.cluster(op.clone()).await
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use engine_node::cluster::stop_check::replicas_in;
 use net::ClientError;
 use net::protocol::Refusal;
@@ -151,9 +151,6 @@ async fn look(client: &Client, silent: &mut Silent) -> Result<Replicas> {
         replicas.extend(
             replicas_in(&serde_json::from_slice(&status)?).map(|(shard, it)| ((node.id, shard), it.clone())),
         );
-    }
-    if let Some(((node, _), _)) = replicas.iter().find(|(_, it)| it.get("soundness").is_none()) {
-        bail!("node {node} has a version without a scrubber; upgrade it");
     }
     Ok(replicas)
 }
