@@ -127,7 +127,7 @@ pub async fn sleep(time: Duration) {
 pub async fn wait_directly() {
     if Runtime::current() == Runtime::Glommio {
         // After an error, the executor sleeps in its usual way.
-        let _ = readiness::wait_directly(PREEMPT, || true).await;
+        let _ = readiness::wait_directly(PREEMPT, Duration::ZERO, || true).await;
     }
 }
 

@@ -135,7 +135,7 @@ fn a_connection_moves_to_another_executor_with_its_unread_data() {
             })
             .unwrap();
         assert_eq!(accepted.read_frame().await.unwrap().unwrap().id, RequestId(1));
-        let handoff = accepted.into_handoff().unwrap();
+        let handoff = accepted.into_handoff();
         let other = std::thread::spawn(move || {
             run(async move {
                 let connection = Connection::from_handoff(handoff, ConnectionConfig::default()).unwrap();

@@ -318,7 +318,7 @@ impl Driver {
         glommio::spawn_local(self.clone().publish_load()).detach();
         let (disk, spin) = (self.disk.clone(), Duration::from_micros(self.config.node.spin_us));
         let is_allowed = move || !disk.needs_glommio();
-        glommio::spawn_local(readiness::spin_and_wait(executor::PREEMPT, spin, is_allowed)).detach();
+        glommio::spawn_local(readiness::wait_directly(executor::PREEMPT, spin, is_allowed)).detach();
         if self.mesh.core == 0 {
             glommio::spawn_local(self.clone().register_own_entry()).detach();
             self.watch_for_copies();

@@ -194,15 +194,10 @@ impl Connection {
     }
 
     /// Gives the connection up for another executor.
-    ///
-    /// # Errors
-    /// None at present.
-    pub fn into_handoff(self) -> io::Result<Handoff> {
+    #[must_use]
+    pub fn into_handoff(self) -> Handoff {
         let shared = Rc::into_inner(self.reader.shared).expect("not split yet");
-        Ok(Handoff {
-            socket: shared.stream.into_inner().release(),
-            unread: self.reader.decoder.into_unread(),
-        })
+        Handoff { socket: shared.stream.into_inner().release(), unread: self.reader.decoder.into_unread() }
     }
 
     /// Returns the socket, for the address and certificate of the other end.

@@ -24,8 +24,6 @@ use glommio::net::TcpStream;
 
 use super::signal::Signal;
 
-#[doc(hidden)] // Internal.
-pub use direct::spin_and_wait;
 pub use direct::wait_directly;
 pub use notifier::Notifier;
 

@@ -105,7 +105,7 @@ async fn admit_client(
             return refuse(connection, &error).await;
         }
     };
-    let Ok(handoff) = connection.into_handoff() else { return };
+    let handoff = connection.into_handoff();
     match core {
         core if core == driver.mesh.core => serve_client(&driver, handoff, caller, slot),
         core => driver.mesh.send(core, MeshMessage::Client(handoff, caller, slot)),
@@ -166,7 +166,7 @@ async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut con
         driver.peers.refusals.log(&refusal);
         return refuse(connection, &refusal).await;
     }
-    let Ok(handoff) = connection.into_handoff() else { return };
+    let handoff = connection.into_handoff();
     match (hello.wants_core, target) {
         (core, Some(target)) => driver.mesh.send(core, MeshMessage::Relay(handoff, target)),
         (core, None) if core == driver.mesh.core => serve_peer(&driver, handoff, hello),

@@ -25,18 +25,11 @@ const WAIT_PERIODS: u32 = 3;
 /// apart, and `is_allowed` returns true. `preempt` must be the executor's preemption period: its timers and its own I/O are
 /// late by up to that time meanwhile. No other task may read the executor's statistics, because that resets them.
 ///
-/// # Errors
-/// Those of epoll_create(2). Otherwise it never returns.
-pub async fn wait_directly(preempt: Duration, is_allowed: impl Fn() -> bool) -> io::Result<()> {
-    spin_and_wait(preempt, Duration::ZERO, is_allowed).await
-}
-
-/// Like [`wait_directly`]. When the work of an event is done, polls for the next event for `spin` before it blocks.
+/// When the work of an event is done, it polls for the next event for `spin` before it blocks.
 ///
 /// # Errors
-/// Those of [`wait_directly`].
-#[doc(hidden)] // Internal.
-pub async fn spin_and_wait(
+/// Those of epoll_create(2). Otherwise it never returns.
+pub async fn wait_directly(
     preempt: Duration,
     spin: Duration,
     is_allowed: impl Fn() -> bool,

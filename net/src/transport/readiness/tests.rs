@@ -73,7 +73,7 @@ fn count_waits(preempt: Duration, spin: Duration, check: impl Fn() + 'static) ->
         counted.update(|count| count + 1);
         true
     };
-    glommio::spawn_local(spin_and_wait(preempt, spin, is_allowed)).detach();
+    glommio::spawn_local(wait_directly(preempt, spin, is_allowed)).detach();
     waits
 }
 

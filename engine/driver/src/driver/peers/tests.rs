@@ -38,7 +38,7 @@ impl Node {
         let mut theirs = Connection::connect(self.listener.local_addr(), SOON, config).await.unwrap();
         let ours = Connection::from_fd(self.listener.accept().await.unwrap(), config).unwrap();
         let hello = PeerHello { node: 2, core, level, ..self.peers.hello(0, Purpose::Messages) };
-        glommio::spawn_local(self.peers.clone().accept(ours.into_handoff().unwrap(), hello)).detach();
+        glommio::spawn_local(self.peers.clone().accept(ours.into_handoff(), hello)).detach();
         let answer = theirs.read_frame().await.unwrap().unwrap();
         (theirs, answer.kind)
     }
