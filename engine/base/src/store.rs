@@ -18,6 +18,7 @@
 //! them. Any thread may call the other methods. `locate`, `seek`, their forms for several keys, and `get` and
 //! `read_consistently` with [`ReadTier::Memory`] never wait for a disk, so an executor may call them; all other methods may block.
 
+mod absent;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 mod error;
@@ -40,6 +41,7 @@ use bytes::Bytes;
 
 use crate::host::space;
 
+pub use absent::Absent;
 pub use error::{OpenError, StoreError, open_io, open_read};
 pub use figures::{Soundness, StoreStats};
 pub use mem::MemEngine;

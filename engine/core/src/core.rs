@@ -80,7 +80,6 @@ mod stuck;
 mod suspicion;
 mod throttle;
 mod turn;
-pub mod users;
 pub mod views;
 
 pub use apply::APPLY_PATIENCE;
@@ -94,8 +93,8 @@ pub use replica::ShortRead;
 pub use replica::busy::{Busy, OVERLOADED, STALLED};
 pub use replica::is_unbounded;
 pub use replica::{
-    Applied, ApplyBatch, Arrival, ConnectionId, Digest, DigestTask, End, Installed, Origin, ReadDone,
-    ReadStart, ReadTask, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
+    Applied, ApplyBatch, Arrival, ConnectionId, End, Installed, Origin, ReadDone, ReadStart, ReadTask,
+    ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
 };
 pub use replica::{is_known, machine_entry};
 pub use scrub::Scrub;
@@ -108,6 +107,7 @@ use crate::cluster::placement::core_of;
 use crate::cluster::replica_id::FOUNDING;
 
 use crate::config::Protection;
+pub use crate::machine::digest::{Digest, DigestTask};
 use crate::width::usize_of;
 
 use cluster_state::ClusterState;

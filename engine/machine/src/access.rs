@@ -5,6 +5,7 @@
 //!   permission    what each request needs, and whether a user has it
 //!   users         the users of the cluster map, and changes to them
 //!   guard         the users of a running node, and the identity of each connection
+//!   watch         whether those users are current
 //!   audit         the audit log, and ACL LOG
 //!   authority     issues certificates
 //! ```
@@ -18,6 +19,7 @@ mod guard;
 pub mod permission;
 pub mod rules;
 pub mod users;
+pub mod watch;
 
 pub use guard::{Caller, Guard};
 pub use permission::Denial;

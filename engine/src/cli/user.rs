@@ -8,7 +8,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use engine_node::access::User;
 use engine_node::access::rules::password_rule;
 use engine_node::access::users::DEFAULT;
-use engine_node::core::users::revocations::unconfirmed_in;
+use engine_node::access::watch::unconfirmed_in;
 use net::ClientError;
 use net::credentials::{random_bytes, read_secret};
 use net::protocol::{ClusterOp, Refusal};

@@ -14,7 +14,8 @@ use crate::data_dir::identity::{DirStatus, StoreId};
 use crate::data_dir::snapshot::{Manifest, SnapshotFile};
 use crate::machine::command::{self, KeyPlace, NewValue};
 use crate::machine::redis::WRONG_TYPE;
-use crate::machine::{MutationOutcome, Outcome};
+use crate::machine::{MutationOutcome, Outcome, ReadError};
+use crate::store::StoreError;
 
 /// Converts the method of writing the log.
 pub fn wal_io(io: WalIo) -> wal::disk::Io {
@@ -354,5 +355,29 @@ fn mutation_outcome(outcome: &MutationOutcome) -> protocol::MutationOutcome {
         MutationOutcome::Swapped { version } => protocol::MutationOutcome::Swapped { version },
         MutationOutcome::NotSwapped { current } => protocol::MutationOutcome::NotSwapped { current },
         MutationOutcome::NotApplied => protocol::MutationOutcome::NotApplied,
+    }
+}
+
+/// The end of the refusal of a read that has found damage.
+const IF_IT_STAYS: &str =
+    "if a value stays damaged, overwrite its key with a put or SET; see docs/recovery.md#damage-that-stays";
+
+/// Returns the refusal of a read that the state machine could not answer. If the replica `expects_repair`, damage lets the
+/// client try again.
+pub fn failed(error: &ReadError, expects_repair: bool) -> Refusal {
+    let why = error.to_string();
+    match error {
+        // A snapshot has replaced the data in the meantime, or the replica was removed: another attempt will
+        // succeed or be redirected.
+        ReadError::Store(StoreError::Destroyed { .. }) => Refusal::Unavailable { why },
+        // The replica cannot tell a lost value from one that is about to arrive.
+        ReadError::Store(StoreError::Corrupt { .. }) if expects_repair => Refusal::Unavailable {
+            why: format!("{DAMAGED}, and no reachable replica has supplied it so far: {why}; {IF_IT_STAYS}"),
+        },
+        ReadError::Store(StoreError::Corrupt { .. }) => {
+            Refusal::Internal { why: format!("{DAMAGED}: {why}; {IF_IT_STAYS}") }
+        }
+        ReadError::Record(command::LOST) => lost_value(),
+        _ => Refusal::Internal { why },
     }
 }

@@ -1,4 +1,5 @@
-//! The steps of blocking commands and of transactions across shards, and the conversions that they share with a core.
+//! What takes several requests: blocking commands, transactions across shards, and the reading of views. Also the
+//! conversions that they share with a core.
 //!
 //! **Internal:** any release may change this crate.
 
@@ -8,9 +9,8 @@
 pub mod blocking;
 pub mod convert;
 pub mod transaction;
+pub mod view;
 
-#[cfg(test)]
-use engine_base::store;
-use engine_base::{config, width};
+use engine_base::{config, store, width};
 use engine_files::data_dir;
 use engine_machine::{cluster, machine};

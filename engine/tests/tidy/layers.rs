@@ -8,7 +8,7 @@ use super::{
 };
 
 /// The modules of the engine. Each uses only those that stand behind it here, so there is no cycle between them.
-const LAYERS: [&str; 17] = [
+const LAYERS: [&str; 18] = [
     "sim",
     "server",
     "frontends",
@@ -16,6 +16,7 @@ const LAYERS: [&str; 17] = [
     "core",
     "blocking",
     "transaction",
+    "view",
     "scripting",
     "convert",
     "access",

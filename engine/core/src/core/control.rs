@@ -10,6 +10,7 @@ use net::types::RequestId;
 use raft::{Index, Nanos, Term};
 
 mod confirm;
+mod revocations;
 mod summary;
 
 use super::clocks::Clocks;
@@ -17,7 +18,6 @@ use super::cluster_state::ClusterState;
 use super::facts::Facts;
 use super::local::Local;
 use super::shards::Shards;
-use super::users::revocations::Revocations;
 use super::{Busy, Core, Effect, Origin, healing};
 use crate::access::users;
 use crate::cluster::controller::{self, Controller, View};
@@ -25,6 +25,7 @@ use crate::cluster::level::{FLOOR, GROWING_REPLICAS};
 use crate::cluster::settings::{self, REMOVE_AFTER};
 use crate::cluster::topology::{Change, ChangeKind, Place, Topology, sound};
 use crate::cluster::{removed, replicas};
+use revocations::Revocations;
 use summary::summary;
 
 /// Ticks between two runs of the controller if nothing has changed.

@@ -7,12 +7,12 @@ use net::peer::GroupBody;
 use net::protocol::Op;
 use raft::Nanos;
 
-use super::Counters;
 use super::clocks::Clocks;
 use super::facts::Facts;
 use super::peers::Peers;
-use super::replica::{Digest, Replica};
+use super::replica::Replica;
 use super::shards::Shards;
+use super::{Counters, Digest};
 use crate::cluster::replica_id;
 use crate::machine::directive;
 use crate::machine::names::{BATCH, MULTI};

@@ -29,11 +29,12 @@ use raft::{Nanos, NodeId, PeerState};
 use super::facts::Facts;
 use super::local::local;
 use super::lost::is_about_log;
-use super::replica::healing::{Done, Fitness, Job, Stage};
+use super::replica::healing::{Fitness, Stage};
 use super::replica::{Clock, Outputs, Replica};
 use super::shards::Shards;
 use super::{Core, Effect, Engine, ReplicaId, Scrub, SnapshotOffer, Transfer, split, usize_of};
 use crate::cluster::replica_id;
+use crate::machine::healing::{Done, Job};
 
 /// Ticks between two checks of all replicas for damage, and between two messages to a disputed member.
 const CHECK_TICKS: u32 = 4;

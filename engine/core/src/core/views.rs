@@ -23,12 +23,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use net::protocol::{Answer, Op, Refusal, Reply, Request};
 use raft::Nanos;
 
-pub use super::replica::{Export, Position, opening};
-pub use super::replica::{OfflineView, opening_at_cut};
-
 use super::local::Local;
-use super::replica::{Clock, PageStart, ShardView};
+use super::replica::{Clock, ShardView};
 use super::{Busy, Effect, Origin};
+use crate::view::PageStart;
+pub use crate::view::{Export, OfflineView, Position, opening, opening_at_cut};
 
 /// Number of views for which a core always has room. Further ones must stay within the next two limits.
 const VIEWS_MIN: usize = 2;
@@ -76,8 +75,8 @@ impl Views {
     }
 
     fn has_room_for(&self, new: &ShardView) -> bool {
-        let open = self.open.values().map(|(view, _)| (view.cut, view.held_bytes()));
-        has_room(&Vec::from_iter(open), (new.cut, new.held_bytes()))
+        let open = self.open.values().map(|(view, _)| (view.cut, view.state.held_bytes()));
+        has_room(&Vec::from_iter(open), (new.cut, new.state.held_bytes()))
     }
 
     /// Returns the number of cuts and single views.
@@ -93,7 +92,7 @@ impl Views {
         node: u64,
         clock: Clock,
     ) -> Result<Answer, Refusal> {
-        let unnumbered = view.start(node, namespace);
+        let unnumbered = view.state.start(node, view.replica.shard, namespace);
         let id = self.insert(view, clock.now, clock.wall_ms);
         let start = Position { view: id.ok_or(Busy::Occupied.refusal())?, ..unnumbered };
         Ok(Answer::Scan { items: Vec::new(), next: Some(start.wire()), freshness: None })

@@ -9,10 +9,10 @@ use net::transport::{Connection, ReadError};
 
 use super::clients::report;
 use crate::access::users::DEFAULT;
+use crate::access::watch::STARTING;
 use crate::access::{Caller, audit};
 use crate::cluster::level::{self, Level};
 use crate::config::{Config, Protection};
-use crate::core::users::STARTING;
 
 /// Time limit for the handshakes and the hello of a new connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

@@ -35,9 +35,9 @@ use super::inbox::Inbox;
 use super::mesh::Mesh;
 use super::meter::{Meter, Operation, Reason, micros};
 use super::{BatchTime, NodeState, Protocol};
+use crate::access::watch::{STARTING, is_about_cluster};
 use crate::access::{Caller, Guard};
 use crate::cluster::placement::core_of;
-use crate::core::users::{STARTING, is_about_cluster};
 use crate::core::{Busy, ConnectionId, Event, Origin, ReadStart, is_long_poll};
 
 /// Number of unanswered requests at which the node pauses reading from a connection.

@@ -1,4 +1,4 @@
-//! Runs the watch over the users of a node ([`crate::core::users`]), and lets requests wait for it.
+//! Runs the watch over the users of a node ([`crate::access::watch`]), and lets requests wait for it.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -9,8 +9,8 @@ use net::protocol::{Answer, ClusterOp, Op, Refusal};
 
 use super::gateway::{Gateway, GatewayError, Mode, OVERLOADED};
 use super::{Driver, executor};
-use crate::core::users::{LOOK_MS, Next, UserWatch, doubt};
-pub(super) use crate::core::users::{is_about_cluster, needs_current_users, unconfirmed};
+use crate::access::watch::{LOOK_MS, Next, UserWatch, doubt};
+pub(super) use crate::access::watch::{is_about_cluster, needs_current_users, unconfirmed};
 
 const HAS_LEFT: &str = "this node has left the cluster; use another node";
 

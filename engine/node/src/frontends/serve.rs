@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use super::http::requests::Requests;
 use super::http::socket as http_socket;
 use super::redis::{Registry, socket as redis_socket};
-use crate::core::users::STARTING;
+use crate::access::watch::STARTING;
 use crate::driver::early::EarlyPort;
 use crate::driver::gateway::Gateway;
 use crate::driver::listeners::accept_sockets;

@@ -16,9 +16,9 @@ use super::rng::Rng;
 use super::trace::note;
 use super::world::{Place, World};
 use crate::access::Guard;
+use crate::access::watch::STORED;
+use crate::access::watch::{LEADER_WAIT_MS_MAX, Next, UserWatch, doubt};
 use crate::config::Protection;
-use crate::core::users::revocations::STORED;
-use crate::core::users::{LEADER_WAIT_MS_MAX, Next, UserWatch, doubt};
 use crate::core::{ConnectionId, Event, Origin};
 use crate::width::usize_of;
 

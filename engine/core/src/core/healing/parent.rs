@@ -8,7 +8,7 @@ use net::peer::repair::{Body, Held, Repair};
 use super::{FIRST_ASKS, Parts};
 use crate::cluster::replica_id;
 use crate::core::replica::Replica;
-use crate::core::replica::healing::Job;
+use crate::machine::healing::Job;
 
 /// The sender of these messages. No replica has this id, so they count for no agreement on a lost value.
 pub(super) const RELATIVE: u64 = 0;

@@ -6,10 +6,10 @@ use raft::{Index, Term};
 use wal::{StreamId, Wal};
 
 use crate::cluster::replica_id;
-use crate::core::replica::{Absent, ReplicaSeed};
+use crate::core::replica::ReplicaSeed;
 use crate::core::{Engine, OpenedChild};
 use crate::data_dir::roster::Roster;
-use crate::store::Applied;
+use crate::store::{Absent, Applied};
 
 impl ReplicaSeed {
     /// Returns the seed of a replica without data, whose stream is in `wal`.

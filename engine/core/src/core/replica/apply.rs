@@ -11,11 +11,11 @@ use raft::{Entry, EntryKind, Index, Nanos, NodeId};
 pub use self::queue::ApplyQueue;
 use self::queue::entry_bytes;
 use super::backlog::{Backlog, work_of};
-use super::digest::DigestTask;
 use super::{Clock, Outputs, Raft, Replica, ReplicaId, messages};
 use crate::cluster::level::Level;
 use crate::cluster::topology::Change;
 use crate::machine::command::{bundled_puts, count_of, decode, only_puts};
+use crate::machine::digest::DigestTask;
 use crate::machine::replay::closed::{self, Databases};
 use crate::machine::transaction::Open;
 use crate::machine::{

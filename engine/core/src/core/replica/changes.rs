@@ -14,8 +14,9 @@ use net::protocol::Answer;
 use raft::Nanos;
 use raft::mutation::Mutation;
 
-use super::read_task::{ReadTask, Unread, failed};
+use super::read_task::{ReadTask, Unread};
 use super::spared::Spared;
+use crate::convert::failed;
 use crate::machine::changes::{ALL_CHANGES, ChangeList, Effect, KeyChange, changes_in};
 use crate::machine::command::{STORED_KEY_PREFIX_BYTES, StoredKey};
 use crate::machine::directive::Space;

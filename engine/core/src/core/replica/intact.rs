@@ -19,9 +19,10 @@
 use net::peer::repair::{Body, Unfit};
 use raft::{Index, Nanos, NodeId, Term};
 
-use super::healing::{Fitness, Job, REFUSALS_MAX};
+use super::healing::{Fitness, REFUSALS_MAX};
 use super::{ApplyQueue, Clock, Health, Outputs, Raft, Repair, Replica};
 use crate::cluster::replica_id::node_of;
+use crate::machine::healing::Job;
 use crate::store::StorageEngine;
 
 /// Time for which a verification counts.

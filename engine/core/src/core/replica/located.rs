@@ -9,7 +9,8 @@ use bytes::Bytes;
 use net::protocol::{Answer, Program, ProgramCommand};
 use raft::mutation::Mutation;
 
-use super::read_task::{Query, ReadDone, ReadTask, Unread, failed, program_keys};
+use super::read_task::{Query, ReadDone, ReadTask, Unread, program_keys};
+use crate::convert::failed;
 use crate::machine::command::{StoredKey, StoredKeyBuf};
 use crate::machine::computed::RECORD_BYTES_MAX;
 use crate::machine::directive::{self, Space};
@@ -208,24 +209,11 @@ impl ReadTask {
         read: Box<dyn ValueRead>,
         empty: std::sync::Arc<dyn StorageEngine>,
     ) -> ReadTask {
-        ReadTask {
-            replica: super::ReplicaId { shard: 1, incarnation: 0 },
-            engine: empty,
-            origin: super::Origin { core: 0, connection: super::ConnectionId(1) },
-            request: net::types::RequestId(request),
-            now_ms: 1,
-            seen_ms: 1,
-            ahead_ms: 0,
-            deadline: raft::Nanos::ZERO,
-            applied_index: 0,
-            freshness: None,
-            slots: None,
-            query: Query::Get { namespace: 0, slot: 0, key: Bytes::new() },
-            values: Values::One(read),
-            expects_repair: false,
-            beyond: Default::default(),
-            unlocked: None,
-        }
+        let asker =
+            (super::Origin { core: 0, connection: super::ConnectionId(1) }, net::types::RequestId(request));
+        let query = Query::Get { namespace: 0, slot: 0, key: Bytes::new() };
+        let task = ReadTask::without_time(super::ReplicaId { shard: 1, incarnation: 0 }, empty, asker, query);
+        ReadTask { values: Values::One(read), ..task }
     }
 }
 

@@ -22,9 +22,9 @@ use bytes::Bytes;
 use net::peer::repair::{Body, Held, Unfit};
 use raft::{Index, Nanos, NodeId, PeerState, PeerStatus};
 
-use super::healing::Job;
 use super::{ApplyQueue, Clock, Health, Outputs, Raft, Replica};
 use crate::cluster::replica_id::node_of;
+use crate::machine::healing::Job;
 use crate::store::values::lost;
 use crate::store::values::stand_in::Beyond;
 

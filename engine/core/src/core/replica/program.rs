@@ -197,7 +197,7 @@ fn run_over(stored: Stored<'_>, program: &Program) -> Result<Option<Bytes>, Read
 }
 
 /// The stored state as a read sees it.
-pub(super) struct Stored<'e> {
+struct Stored<'e> {
     task: &'e ProgramTask<'e>,
     look: &'e Look<'e>,
     /// True if `look` is no consistent view, so that only one record may be read; and whether one was.
@@ -212,7 +212,7 @@ pub(super) struct Stored<'e> {
 
 impl<'e> Stored<'e> {
     /// Returns the state in a consistent view.
-    pub fn new(task: &'e ProgramTask<'e>, look: &'e Look<'e>) -> Stored<'e> {
+    fn new(task: &'e ProgramTask<'e>, look: &'e Look<'e>) -> Stored<'e> {
         let limit = |bytes| if task.is_brief { bytes } else { usize::MAX };
         Stored {
             task,
@@ -227,7 +227,7 @@ impl<'e> Stored<'e> {
     }
 
     /// Returns the keyspace of one program. The slots of its keys are checked by [`super::ReadTask`].
-    pub fn into_keys(self, space: Space) -> Keys<Self> {
+    fn into_keys(self, space: Space) -> Keys<Self> {
         let ProgramTask { now_ms, ahead_ms, value_bytes_max, seed, .. } = *self.task;
         // No other replica repeats a read, so it need not wait for the level of the cluster.
         let level = level::NEWEST;

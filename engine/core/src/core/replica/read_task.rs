@@ -13,26 +13,23 @@ use net::types::{RequestId, Value};
 use raft::Nanos;
 
 use super::changes::Selected;
-use super::healing::{Done, Job};
 use super::located::Values;
 use super::locks::Unlocked;
 use super::program::{self, ProgramTask, ReadHalt};
 use super::waiters::{self, WaiterId};
-use super::{Origin, PageStart, ReplicaId, Scan, ShardView};
-use crate::convert::{DAMAGED, LOCKED, LONG_STRING, SPLITTING, wrong_type};
+use super::{Origin, ReplicaId, Scan, ShardView};
+use crate::convert::{LOCKED, LONG_STRING, SPLITTING, failed, wrong_type};
 use crate::machine::command::StoredKeyBuf;
 use crate::machine::computed::RECORD_BYTES_MAX;
 use crate::machine::directive::{self, Space};
+use crate::machine::healing::{Done, Job};
 use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 use crate::machine::redis::{BodyId, Kind, paged};
 use crate::machine::{self, names, split, whole};
 use crate::store::values::stand_in::Beyond;
 use crate::store::{Look, Lookup, ReadTier, StorageEngine, StoreError};
+use crate::view::{PageStart, View};
 use crate::width::u64_of;
-
-/// The end of the refusal of a read that has found damage.
-const IF_IT_STAYS: &str =
-    "if a value stays damaged, overwrite its key with a put or SET; see docs/recovery.md#damage-that-stays";
 
 /// Limits on a program, and on a page of a scan, that may be tried beside the long reads of other shards.
 const TRIED_BYTES_MAX: u64 = 32 << 10;
@@ -69,7 +66,7 @@ pub enum Query {
         limit: u32,
     },
     /// A page of a view: its start, and the limit on its items.
-    Page(Box<(ShardView, PageStart, u32)>),
+    Page(Box<(View, PageStart, u32)>),
     /// The check of a waiter: stored keys, and the versions that it saw.
     Versions(WaiterId, Vec<(Bytes, u64)>),
     /// A step of the search for bodies without a head.
@@ -249,6 +246,33 @@ impl From<Refusal> for Unread {
 }
 
 impl ReadTask {
+    /// Returns a task whose query depends on neither the time nor the slots of the shard.
+    pub(super) fn without_time(
+        replica: ReplicaId,
+        engine: Arc<dyn StorageEngine>,
+        (origin, request): (Origin, RequestId),
+        query: Query,
+    ) -> ReadTask {
+        ReadTask {
+            replica,
+            engine,
+            origin,
+            request,
+            now_ms: 0,
+            seen_ms: 0,
+            ahead_ms: 0,
+            deadline: Nanos::ZERO,
+            applied_index: 0,
+            freshness: None,
+            slots: None,
+            query,
+            values: Values::Unknown,
+            expects_repair: false,
+            beyond: Beyond::None,
+            unlocked: None,
+        }
+    }
+
     /// Reads from memory alone, or from disk too. Returns `None` if the data are not in memory. A reader
     /// thread calls this with [`ReadTier::All`], which always returns an answer.
     pub fn run(&self, tier: ReadTier) -> Option<ReadDone> {
@@ -293,7 +317,7 @@ impl ReadTask {
             Query::Program { program, .. } => directive::split(program).1.iter().any(is_slow),
             Query::Scan { .. } | Query::Count { .. } | Query::Page(_) | Query::Garbage { .. } => true,
             // A halted replica waits for the other jobs.
-            Query::Repair(job) => matches!(job, super::healing::Job::Rebuild { .. }),
+            Query::Repair(job) => matches!(job, Job::Rebuild { .. }),
         }
     }
 
@@ -519,25 +543,5 @@ fn refusal_of_head(mut head: machine::LazyValue) -> Option<Refusal> {
         Ok(head) if paged::is_large(&head) => Some(Refusal::Conflict { why: LONG_STRING.to_owned() }),
         Ok(head) if head.kind() == Kind::Paged => None,
         _ => Some(wrong_type()),
-    }
-}
-
-/// Returns the refusal of a read that the state machine could not answer. If the replica `expects_repair`, damage lets the
-/// client try again.
-pub(super) fn failed(error: &machine::ReadError, expects_repair: bool) -> Refusal {
-    let why = error.to_string();
-    match error {
-        // A snapshot has replaced the data in the meantime, or the replica was removed: another attempt will
-        // succeed or be redirected.
-        machine::ReadError::Store(StoreError::Destroyed { .. }) => Refusal::Unavailable { why },
-        // The replica cannot tell a lost value from one that is about to arrive.
-        machine::ReadError::Store(StoreError::Corrupt { .. }) if expects_repair => Refusal::Unavailable {
-            why: format!("{DAMAGED}, and no reachable replica has supplied it so far: {why}; {IF_IT_STAYS}"),
-        },
-        machine::ReadError::Store(StoreError::Corrupt { .. }) => {
-            Refusal::Internal { why: format!("{DAMAGED}: {why}; {IF_IT_STAYS}") }
-        }
-        machine::ReadError::Record(machine::command::LOST) => crate::convert::lost_value(),
-        _ => Refusal::Internal { why },
     }
 }

@@ -6,20 +6,17 @@ use net::map::SlotRange;
 use net::protocol::{self, Answer, Refusal};
 use net::types::Value;
 
-use super::read_task::{ReadTask, Unread, failed, is_string};
-use super::view::position::opened;
+use super::read_task::{ReadTask, Unread};
 use crate::cluster::backup::wire::Told;
+use crate::convert::failed;
 use crate::machine::command::{LOST_VALUE, Record, StoredKeyBuf, slot_range_end};
 use crate::machine::directive::Space;
 use crate::machine::redis::Kind;
 use crate::machine::{self, HashPosition, ScanPosition, ScanValues, whole};
 use crate::store::values::stand_in;
 use crate::store::{ScanPage, emptied};
+use crate::view::{SCAN_BYTES_MAX, SCAN_ITEMS_MAX, check_strings, opened};
 use crate::width::usize_of;
-
-/// Limits on the items and, approximately, on the bytes of one answer, whatever limit the client gives.
-pub(super) const SCAN_ITEMS_MAX: u32 = 10_000;
-pub(super) const SCAN_BYTES_MAX: usize = 4 << 20;
 
 /// The operations that a scan request stands for, besides the pages of views (`core::views`). Its `start` says which.
 #[derive(Clone, Debug)]
@@ -89,6 +86,7 @@ impl ReadTask {
                 return Err(Unread::Viewed(Box::new(view), namespace));
             }
         };
+        assert!(self.is_within(slots), "a scan reads only slots that the replica has");
         if start.iter().chain(end).any(|position| !slots.contains(position.slot)) {
             return Err(outside_of_shard().into());
         }
@@ -101,9 +99,8 @@ impl ReadTask {
         if page.items.iter().any(|item| self.is_due(item.value.expiry_ms)) {
             return Err(Unread::Due);
         }
-        // Otherwise a client that copies all keys would leave the collections out without notice.
-        if let Some(item) = page.items.iter().find(|item| !keys_only && !is_string(item.value.flags)) {
-            return Err(met_collection(&item.key).into());
+        if !keys_only {
+            check_strings(&page.items)?;
         }
         let items = page
             .items
@@ -122,6 +119,11 @@ impl ReadTask {
             .collect();
         let next = page.next.map(|next| [&next.slot.to_be_bytes(), next.key.as_ref()].concat().into());
         Ok(Answer::Scan { items, next, freshness: self.freshness })
+    }
+
+    /// True if the shard had all these slots when the task was created. Others may hold keys that a split has given away.
+    pub(super) fn is_within(&self, slots: SlotRange) -> bool {
+        self.slots.is_some_and(|own| own.contains(slots.first) && own.contains(slots.last))
     }
 
     /// Reads a page in the stored order. With values, it ends before a lost one, and fails if it begins with one.
@@ -168,6 +170,7 @@ impl ReadTask {
         wanted: Option<Option<Kind>>,
         limit: u32,
     ) -> Result<Answer, Refusal> {
+        assert!(self.is_within(slots), "a scan by hash reads only slots that the replica has");
         if !slots.contains(from.slot) {
             return Err(outside_of_shard());
         }
@@ -196,16 +199,6 @@ fn position(wire: &[u8]) -> Result<ScanPosition, Refusal> {
     Ok(ScanPosition { slot: u16::from_be_bytes(*slot), key: Bytes::copy_from_slice(key) })
 }
 
-/// Returns the refusal of a scan with values that has come to a collection.
-pub(super) fn met_collection(key: &[u8]) -> Refusal {
-    let key = key[..key.len().min(128)].escape_ascii();
-    let why = format!(
-        "WRONGTYPE the key '{key}' holds a Redis collection or a very long string, which a scan with values cannot return; scan only the keys, or \
-         use a current 'ringkv dump'"
-    );
-    Refusal::Conflict { why }
-}
-
 fn outside_of_shard() -> Refusal {
     Refusal::Invalid { why: "the scan position is outside the shard's slots".to_owned() }
 }
@@ -213,7 +206,7 @@ fn outside_of_shard() -> Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::views::opening;
+    use crate::view::opening;
 
     #[test]
     fn start_of_a_request_selects_the_operation() {

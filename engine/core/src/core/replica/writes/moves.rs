@@ -134,9 +134,7 @@ mod tests {
     use net::protocol::WriteConsistency;
 
     use super::*;
-    use crate::core::replica::absent::Absent;
-    use crate::store::Applied;
-    use crate::store::mem::MemEngine;
+    use crate::store::{Absent, Applied, MemEngine};
 
     #[test]
     fn writes_are_refused_until_the_closed_databases_are_read() {

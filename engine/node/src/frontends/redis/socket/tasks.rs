@@ -25,7 +25,7 @@ use net::slot::{SLOT_COUNT, slot_of};
 use super::RedisServer;
 use super::answers::{failed, unexpected};
 use crate::access::users;
-use crate::core::users::revocations::unconfirmed_in;
+use crate::access::watch::unconfirmed_in;
 use crate::driver::executor;
 use crate::driver::gateway::{GatewayError, Mode};
 use crate::frontends::redis::action::Scan;

@@ -11,15 +11,10 @@ use std::collections::BTreeMap;
 use net::protocol::{Refusal, Reply};
 use raft::Nanos;
 
+use crate::access::watch::{STORED, UNKNOWN_USER};
 use crate::core::facts::Facts;
 use crate::core::{Effect, Origin};
 
-/// The start of the error if nodes have not confirmed in time. The change is in the map nevertheless.
-pub const STORED: &str = "the change of the users is stored, but is not confirmed by ";
-/// The same for the removal of a user that this node does not know. Such a removal stores nothing, and the user may still
-/// exist: this node may be a deposed leader, or be about to add that user.
-const UNKNOWN_USER: &str =
-    "the leader knows no such user, but its last change of the users is not confirmed by ";
 /// Time for which an answer waits. A client closes a connection that is silent for two seconds.
 const WAIT_MAX: Nanos = Nanos::from_millis(1_500);
 /// Limit on the waiting answers; each may contain the whole map. Further ones fail at once.
@@ -122,9 +117,4 @@ impl Waiting {
         }
         Effect::Reply { origin, reply }
     }
-}
-
-/// Returns the reason if the text of an error says that nodes have not confirmed a change.
-pub fn unconfirmed_in(error: &str) -> Option<&str> {
-    error.find(STORED).or_else(|| error.find(UNKNOWN_USER)).map(|start| &error[start..])
 }

@@ -11,14 +11,13 @@ use net::protocol::{Answer, Refusal, ScanItem};
 use net::resp::{self, Value, Version};
 use net::slot::SLOT_COUNT;
 
-use super::program::{ProgramTask, ReadHalt, Stored};
-use super::scan::SCAN_BYTES_MAX;
-use super::{Export, Position, ShardView};
+use super::{Export, Position, SCAN_BYTES_MAX, View};
+use crate::cluster::level;
 use crate::machine::command::{LOST_VALUE, StoredKey, namespace_range};
 use crate::machine::directive::Space;
 use crate::machine::redis::Kind;
-use crate::machine::{self, ReadError, ScanPosition, names};
-use crate::store::{Lookup, ReadTier};
+use crate::machine::{self, Keys, ReadError, ScanPosition, Source, Terms, names};
+use crate::store::{KeyVisitor, Lookup, ReadTier};
 
 /// The cursor of `RINGKV.EXPORT` before the first piece and after the last one.
 const ENDS: Bytes = Bytes::from_static(b"0");
@@ -29,9 +28,10 @@ const LOST: Piece = (Export::LOST, Bytes::new(), Bytes::new());
 /// The kind of an item, its string or its commands, and the cursor of the next piece.
 type Piece = (u8, Bytes, Bytes);
 
-impl ShardView {
+impl View {
     /// Reads a page of at most `limit` items, which must not be 0.
     pub(super) fn export(&self, at: &Export, limit: usize) -> Result<Result<Answer, Refusal>, ReadError> {
+        assert!(limit > 0, "a page without items could not be continued");
         let (space, namespace) = (Space::ALL[usize::from(at.space)], at.position.namespace);
         let (first, end) = self.range_of(space, namespace);
         let ScanPosition { slot, key } = &at.position.start;
@@ -118,26 +118,13 @@ impl ShardView {
         key: &Bytes,
         cursor: &Bytes,
     ) -> Result<Result<Option<Piece>, Refusal>, ReadError> {
-        let look = |key: &[u8], _| Ok(self.get(key)?.map_or(Lookup::Missing, Lookup::Found));
-        let task = ProgramTask {
-            engine: self.engine.as_ref(),
-            tier: ReadTier::All,
-            is_brief: false,
-            located: None,
-            applied_index: 0,
-            now_ms: self.now_ms,
-            ahead_ms: self.ahead_ms,
-            seen_ms: self.now_ms,
-            value_bytes_max: VALUE_BYTES_MAX,
-            seed: 0,
-        };
+        let View { now_ms, ahead_ms, .. } = *self;
+        // No other replica repeats a read, so it need not wait for the level of the cluster.
+        let (level, value_bytes_max) = (level::NEWEST, VALUE_BYTES_MAX);
+        let terms = Terms { space, slots: None, index: 0, now_ms, ahead_ms, level, value_bytes_max };
         let cursor = if cursor.is_empty() { ENDS } else { cursor.clone() };
         let args = [Bytes::from(names::EXPORT), key.clone(), cursor];
-        let reply = match Stored::new(&task, &look).into_keys(space).run(namespace, &args) {
-            Ok(reply) => reply,
-            Err(ReadHalt::Failed(error)) => return Err(error),
-            Err(halt) => return Ok(Err(Refusal::Internal { why: format!("cannot export a key: {halt:?}") })),
-        };
+        let reply = Keys::new(Viewed { view: self, clock_ms: None }, terms).run(namespace, &args)?;
         if let Value::Array(parts) = &reply
             && let [Value::Bulk(next), _, _, commands] = &parts[..]
         {
@@ -151,6 +138,39 @@ impl ShardView {
             Value::Error(text) if text.ends_with(LOST_VALUE) => Ok(Some(LOST)),
             other => Err(Refusal::Invalid { why: format!("cannot export a key: {other:?}") }),
         })
+    }
+}
+
+/// A view as commands read it.
+struct Viewed<'v> {
+    view: &'v View,
+    clock_ms: Option<u64>,
+}
+
+impl Source for Viewed<'_> {
+    type Error = ReadError;
+
+    fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        Ok(self.view.get(key)?)
+    }
+
+    fn visit(&mut self, start: &[u8], end: &[u8], visit: &mut KeyVisitor<'_>) -> Result<(), ReadError> {
+        Ok(self.view.engine.visit_keys(start, end, visit)?)
+    }
+
+    /// The clock of the viewed state may be ahead of the time at which the view was opened. Data written after a key had
+    /// expired must not be visible together with that key.
+    fn has_expired(&mut self, expiry_ms: u64, now_ms: u64) -> Result<bool, ReadError> {
+        let view = self.view;
+        if expiry_ms > now_ms && self.clock_ms.is_none() {
+            let look = |key: &[u8], _| Ok(view.get(key)?.map_or(Lookup::Missing, Lookup::Found));
+            self.clock_ms = machine::clock_in(&look, ReadTier::All)?;
+        }
+        Ok(expiry_ms <= now_ms.max(self.clock_ms.unwrap_or(0)))
+    }
+
+    fn prefetch(&mut self, keys: &mut dyn Iterator<Item = Vec<u8>>) {
+        self.view.engine.prefetch(keys);
     }
 }
 

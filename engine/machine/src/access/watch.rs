@@ -8,14 +8,12 @@
 //!
 //! If the meta shard has no leader, the users count as current again after some seconds, so that the other shards serve. But a
 //! starting node accepts no login before its first confirmation: it only executes what other nodes have checked. A running node
-//! that misses a removal makes that removal fail (`revocations`).
+//! that misses a removal makes that removal fail (`Revocations` in the core).
 //!
 //! ```text
 //!   start ─▶ unconfirmed ── confirmed, and no user has lost anything ──────────▶ current ─▶ no contact: unconfirmed
 //!                        └─ confirmed, with changes ─▶ waiting requests refused ─▶ current
 //! ```
-
-pub mod revocations;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +22,8 @@ use net::map::{ClusterMap, UserInfo};
 use net::protocol::{Access, AdminOp, ClusterOp, Op, ReadConsistency, Refusal};
 use raft::mutation::Mutation;
 
-use crate::access::Guard;
-use crate::access::users::{ADMIN, DEFAULT};
+use super::Guard;
+use super::users::{ADMIN, DEFAULT};
 use crate::config::Protection;
 
 /// Time for which the users stay current without a check. It ends by itself if the process stands still.
@@ -202,6 +200,18 @@ pub fn unconfirmed() -> Refusal {
 /// The reason why a node refuses a login before its users are confirmed.
 pub const STARTING: &str = "the node is starting, and accepts no login until a majority of the replicas of shard 0 has \
                             confirmed its users";
+
+/// The start of the error if nodes have not confirmed in time. The change is in the map nevertheless.
+pub const STORED: &str = "the change of the users is stored, but is not confirmed by ";
+/// The same for the removal of a user that this node does not know. Such a removal stores nothing, and the user may still
+/// exist: this node may be a deposed leader, or be about to add that user.
+pub const UNKNOWN_USER: &str =
+    "the leader knows no such user, but its last change of the users is not confirmed by ";
+
+/// Returns the reason if the text of an error says that nodes have not confirmed a change.
+pub fn unconfirmed_in(error: &str) -> Option<&str> {
+    error.find(STORED).or_else(|| error.find(UNKNOWN_USER)).map(|start| &error[start..])
+}
 
 #[cfg(test)]
 mod tests;

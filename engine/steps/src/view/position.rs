@@ -38,7 +38,7 @@ pub fn opening_at_cut(first: u16, cut: u64) -> Bytes {
 }
 
 /// Returns the first slot of the view that this position opens, and its cut; `None` for any other position.
-pub(crate) fn opened(wire: &[u8]) -> Option<(u16, Option<u64>)> {
+pub fn opened(wire: &[u8]) -> Option<(u16, Option<u64>)> {
     let (marker, rest) = wire.split_first_chunk::<2>()?;
     let (first, rest) = rest.split_first_chunk::<2>()?;
     let cut = match *marker {
