@@ -87,16 +87,12 @@ pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer}
 pub use event::{Event, OpenedChild};
 pub use polls::is_long_poll;
 pub use reach::Reach;
-pub use replica::APPLY_LONG;
-pub use replica::LockStatus;
-pub use replica::ShortRead;
 pub use replica::busy::{Busy, OVERLOADED, STALLED};
-pub use replica::is_unbounded;
 pub use replica::{
-    Applied, ApplyBatch, Arrival, ConnectionId, End, Installed, Origin, ReadDone, ReadStart, ReadTask,
-    ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, TakenSnapshot,
+    APPLY_LONG, Applied, ApplyBatch, Arrival, ConnectionId, End, Installed, LockStatus, Origin, ReadDone,
+    ReadStart, ReadTask, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, ShortRead, TakenSnapshot,
+    is_known, is_unbounded, machine_entry,
 };
-pub use replica::{is_known, machine_entry};
 pub use scrub::Scrub;
 pub use stages::{BUCKETS, Durations, Stages};
 pub use status::{CoreStatus, Counters, ShardLoad, ShardLocks};

@@ -22,9 +22,10 @@ use wal::Wal;
 use super::CoreConfig;
 use super::peers::Peers;
 use super::replica::Replica;
+use super::replica::members::is_replaced;
 use super::shards::Shards;
 use super::snapshots::Sending;
-use crate::cluster::replica_id::node_of;
+
 pub(super) use progress::Progress;
 pub(super) use transfers::Transfers;
 
@@ -128,8 +129,7 @@ impl Policy<'_> {
         if let Some(index) = self.sending.kept_after(leader.id, peer.node, self.now) {
             return Some(index.max(peer.match_index));
         }
-        let is_successor = |other: PeerStatus| other.active && node_of(other.node.0) == node_of(peer.node.0);
-        if peer.state == PeerState::Snapshot || (!peer.active && leader.raft.peers().any(is_successor)) {
+        if peer.state == PeerState::Snapshot || is_replaced(&leader.raft, peer) {
             return None;
         }
         // A new leader does not know how far an absent member has come.

@@ -114,7 +114,7 @@ use writes::Writes;
 
 /// Id of a replica within this process. The incarnation distinguishes a re-created replica from its
 /// predecessor, so that a late completion never reaches the wrong one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ReplicaId {
     /// The shard; 0 is the meta shard.
     pub shard: u32,

@@ -20,6 +20,7 @@ use super::map_sync::is_implausible;
 use super::membership::{list_replicas, placed};
 use super::peers::Peers;
 use super::replica::Replica;
+use super::replica::members::BEHIND_MAX;
 use super::shards::Shards;
 use super::status::Siblings;
 use super::{Effect, usize_of};
@@ -27,8 +28,6 @@ use crate::cluster::replica_id;
 
 /// Time after which an unchanged report is repeated, because messages may be lost.
 pub(super) const REPORT_PAUSE: Nanos = Nanos::from_millis(10_000);
-/// Number of entries by which a voter may lag before its leader reports more often.
-const BEHIND_MAX: u64 = 1024;
 /// Time after which a report that was not repeated names no leader any more, and is replaced by any other. A leader that
 /// steps down sends no message, and may have no successor. One repetition may be lost.
 const REPORT_LASTS: Nanos = Nanos::from_millis(25_000);

@@ -1,6 +1,7 @@
 //! Tests of three cores in one thread, without a driver. The network and the disks carry out every request at
 //! once.
 
+mod actions;
 mod apply;
 mod bundles;
 mod clocks;
@@ -41,20 +42,39 @@ mod views;
 mod watches;
 
 use bytes::Bytes;
+use net::map::META_SHARD;
 use net::protocol::{
-    Answer, Expected, Mutation, MutationOutcome, Op, ReadConsistency, Refusal, WriteConsistency,
+    Access, AdminOp, Answer, ClusterOp, Expected, Mutation, MutationOutcome, Op, Program, ProgramCommand,
+    ReadConsistency, Refusal, SessionStamp, WriteConsistency,
 };
+use net::resp::Value;
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::Nanos;
 
-use super::Event;
-use crate::cluster::level::Level;
-use crate::cluster::placement;
-use cluster::{Cluster, SHARDS, Settings, shard_of};
+use super::{Effect, Event};
+use crate::cluster::level::{self, FLOOR, Level};
+use crate::cluster::{placement, replica_id};
+use crate::machine::directive::Space;
+use cluster::{Cluster, ORIGIN, SHARDS, Settings, shard_of};
+use operators::operate;
+use programs::{READ, WRITE, execute, replies};
 
 fn put(key: &str, value: &str) -> Op {
     write(vec![Mutation::Put { key: bytes(key), value: bytes(value), ttl_ms: None }])
+}
+
+fn put_for(key: &str, ttl_ms: u64) -> Op {
+    write(vec![Mutation::Put { key: bytes(key), value: bytes("v"), ttl_ms: Some(ttl_ms) }])
+}
+
+fn scan(start: Bytes, end: Option<&str>, limit: u32, keys_only: bool) -> Op {
+    Op::Scan { start, end: end.map(bytes), limit, consistency: ReadConsistency::Linearizable, keys_only }
+}
+
+/// Returns a key of a shard.
+fn key_in(shard: u32) -> String {
+    (0..).map(|number| format!("k{number}")).find(|key| shard_of(key) == shard).unwrap()
 }
 
 fn write(mutations: Vec<Mutation>) -> Op {
@@ -69,6 +89,11 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
+#[track_caller]
+fn assert_written(answer: Result<Answer, Refusal>) {
+    assert!(matches!(answer, Ok(Answer::Written { .. })), "{answer:?}");
+}
+
 fn value(answer: Result<Answer, Refusal>) -> Option<String> {
     match answer.expect("an answer") {
         Answer::Value { value, .. } => value.map(|value| String::from_utf8(value.data.to_vec()).unwrap()),
@@ -78,8 +103,7 @@ fn value(answer: Result<Answer, Refusal>) -> Option<String> {
 
 #[test]
 fn leaders_spread_as_preferred() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let cluster = Cluster::new().settled();
     for shard in 0..=SHARDS {
         assert_eq!(
             cluster.leader(shard),
@@ -96,16 +120,12 @@ fn a_write_is_read_back_from_every_replica() {
     cluster.pass(20_000);
     for number in 0..50 {
         let key = format!("key{number}");
-        let done = cluster.do_at_leader(&key, put(&key, "v"));
-        assert!(matches!(done, Ok(Answer::Written { .. })), "{done:?}");
+        assert_written(cluster.do_at_leader(&key, put(&key, "v")));
     }
     for number in 0..50 {
         let key = format!("key{number}");
         for node in 1..=3 {
-            let id = cluster.ask(node, get(&key, ReadConsistency::Follower), &key);
-            cluster.pass(200);
-            let answer = cluster.answer(node, id).expect("answered");
-            assert_eq!(value(answer).as_deref(), Some("v"), "{key} at node {node}");
+            assert_eq!(cluster.read_at(node, &key, 200).as_deref(), Some("v"), "{key} at node {node}");
         }
     }
 }
@@ -126,10 +146,7 @@ fn compare_and_swap_returns_the_value_that_it_found() {
     assert_eq!(again, MutationOutcome::NotSwapped { current: Some(version) });
     let right = outcome(cluster.do_at_leader("k", swap(Expected::Version(version), "two")));
     assert!(matches!(right, MutationOutcome::Swapped { .. }));
-    assert_eq!(
-        value(cluster.do_at_leader("k", get("k", ReadConsistency::Linearizable))).as_deref(),
-        Some("two")
-    );
+    assert_eq!(cluster.read("k").as_deref(), Some("two"));
 }
 
 #[test]
@@ -180,17 +197,12 @@ fn an_isolated_leader_serves_no_reads_and_its_writes_time_out() {
     }
     assert_ne!(cluster.leader_of("k"), old);
     assert!(cluster.do_at_leader("k", put("k", "after")).is_ok());
-    let stale = cluster.ask(old, get("k", ReadConsistency::Linearizable), "k");
-    cluster.pass(3_000);
-    let refused = cluster.answer(old, stale).expect("answered");
+    let refused = cluster.call((old, shard_of("k")), get("k", ReadConsistency::Linearizable), 3_000);
     assert!(refused.is_err(), "a deposed leader must not answer: {refused:?}");
     assert_eq!(cluster.answer(old, lost), Some(Err(Refusal::Timeout)));
     cluster.cut.clear();
     cluster.pass(2_000);
-    assert_eq!(
-        value(cluster.do_at_leader("k", get("k", ReadConsistency::Linearizable))).as_deref(),
-        Some("after")
-    );
+    assert_eq!(cluster.read("k").as_deref(), Some("after"));
 }
 
 #[test]
@@ -198,9 +210,7 @@ fn overload_is_refused_as_busy_and_passes() {
     let mut cluster = Cluster::idle(Settings { inflight_bytes_max: 64 << 10, ..Settings::default() });
     cluster.elect();
     let leader = cluster.leader_of("k");
-    for id in 1..=3 {
-        cluster.node(id).disk_works = false;
-    }
+    cluster.stop_disks();
     let value = "x".repeat(8 << 10);
     let asked: Vec<RequestId> = (0..40).map(|_| cluster.ask(leader, put("k", &value), "k")).collect();
     cluster.settle();
@@ -208,10 +218,7 @@ fn overload_is_refused_as_busy_and_passes() {
     assert!(refused.len() >= 30, "{} of 40 refused", refused.len());
     assert!(refused.iter().all(|answer| matches!(answer, Err(Refusal::Busy { .. }))));
     for id in 1..=3 {
-        let node = cluster.node(id);
-        node.disk_works = true;
-        let held = std::mem::take(&mut node.held_writes);
-        node.events.extend(held.into_iter().map(|batch| Event::WalWritten { batch }));
+        cluster.node(id).release_writes();
     }
     cluster.settle();
     assert!(cluster.do_at_leader("k", put("k", "small")).is_ok());

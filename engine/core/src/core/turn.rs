@@ -216,7 +216,7 @@ impl Core {
             self.take_ready(shard, ready);
         }
         let replica = self.shards.replica_mut(shard);
-        if replica.snapshots.has_incoming() {
+        if replica.snapshots.is_receiving() {
             replica.snapshots.consider_copy(&replica.raft, &replica.apply);
             snapshots::advance_snapshot(replica, &mut self.effects);
         }

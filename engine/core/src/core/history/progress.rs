@@ -8,10 +8,9 @@ use super::Policy;
 use crate::cluster::backlog::CatchUp;
 use crate::cluster::replica_id::node_of;
 use crate::core::replica::Replica;
+use crate::core::replica::members::BEHIND_MAX;
 use crate::core::shards::Shards;
 
-/// Number of entries by which a member may lag without being listed.
-const BEHIND_MAX: u64 = 1024;
 /// Number of measurements over which a rate is averaged.
 const AVERAGED: i64 = 10;
 

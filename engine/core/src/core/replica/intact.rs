@@ -41,8 +41,9 @@ const NO_ROOM_MIN: u32 = 2;
 const NO_ROOM_FOR_TABLES_MIN: u32 = REFUSALS_MAX + 1;
 
 /// How far a replica is with verifying its data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Verification {
+    #[default]
     Unasked,
     /// It begins when this entry is applied, but not before this time.
     Due(Index, Nanos),
@@ -51,7 +52,7 @@ enum Verification {
 }
 
 /// What a replica knows of its own copy, and as the leader of the others.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Copies {
     /// The epoch of the shard's placement for which the rest holds; `None` until the first one is known.
     placement: Option<u64>,
@@ -73,17 +74,7 @@ pub struct Copies {
 impl Copies {
     pub fn new(is_empty: bool, now: Nanos) -> Copies {
         let own = if is_empty { Verification::EndedAt(now) } else { Verification::Unasked };
-        Copies {
-            placement: None,
-            own,
-            scrubbed_after: 0,
-            no_room: None,
-            has_discarded: false,
-            is_disputed: false,
-            answers: Vec::new(),
-            asked_in: Term::ZERO,
-            wait: None,
-        }
+        Copies { own, ..Copies::default() }
     }
 
     /// Forgets what was known before the placement of this epoch.

@@ -5,7 +5,6 @@
 //! read, and its slots need no further check. The exception is a program that needs rows of collections: they are read into
 //! the cache, and it runs again on the present state.
 
-use bytes::Bytes;
 use net::protocol::{Answer, Program, ProgramCommand};
 use raft::mutation::Mutation;
 
@@ -126,7 +125,7 @@ impl ReadTask {
         (!has_moved).then(|| self.end(result))
     }
 
-    /// Returns the reads of files that [`Self::complete`] needs. A task without any needs a reader thread: see
+    /// Returns the reads of files that [`Self::resume`] needs. A task without any needs a reader thread: see
     /// [`Self::run`].
     pub fn reads(&self) -> impl Iterator<Item = &dyn ValueRead> {
         let one = if let Values::One(read) = &self.values { Some(&**read) } else { None };
@@ -136,16 +135,8 @@ impl ReadTask {
         }))
     }
 
-    /// Makes the answer from the results of [`ValueRead::finish`], in the order of [`Self::reads`]. Returns `None` if one
-    /// is missing, or if a program needs another record: a reader thread must then repeat the task. Does not block.
-    pub fn complete(&mut self, values: impl IntoIterator<Item = Option<Bytes>>) -> Option<ReadDone> {
-        let known = |value: Option<Bytes>| Located::Known(value.map_or(Lookup::NotInMemory, Lookup::Found));
-        let done = self.resume(values.into_iter().map(known));
-        self.forget_values();
-        done
-    }
-
-    /// Like [`Self::complete`], with the results of [`ValueRead::resume`]. After `None`, the task may have further reads.
+    /// Makes the answer from the results of [`ValueRead::resume`], in the order of [`Self::reads`]. Does not block. After
+    /// `None`, the task has further reads, or a reader thread must repeat it.
     pub fn resume(&mut self, results: impl IntoIterator<Item = Located>) -> Option<ReadDone> {
         let mut results = results.into_iter();
         let mut program = match std::mem::take(&mut self.values) {
@@ -211,7 +202,7 @@ impl ReadTask {
     ) -> ReadTask {
         let asker =
             (super::Origin { core: 0, connection: super::ConnectionId(1) }, net::types::RequestId(request));
-        let query = Query::Get { namespace: 0, slot: 0, key: Bytes::new() };
+        let query = Query::Get { namespace: 0, slot: 0, key: bytes::Bytes::new() };
         let task = ReadTask::without_time(super::ReplicaId { shard: 1, incarnation: 0 }, empty, asker, query);
         ReadTask { values: Values::One(read), ..task }
     }

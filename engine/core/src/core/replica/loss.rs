@@ -20,8 +20,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use net::peer::repair::{Body, Held, Unfit};
-use raft::{Index, Nanos, NodeId, PeerState, PeerStatus};
+use raft::{Index, Nanos, NodeId, PeerState};
 
+use super::members::is_replaced;
 use super::{ApplyQueue, Clock, Health, Outputs, Raft, Replica};
 use crate::cluster::replica_id::node_of;
 use crate::machine::healing::Job;
@@ -174,15 +175,12 @@ impl Health<'_> {
             (self.apply.position(self.raft).0, self.apply.halt.filter(|_| self.raft.is_leader())?.0);
         // Only this leader could have answered an entry of its term.
         let is_own = self.raft.has_entry(entry, self.raft.term());
-        let is_replaced = |peer: &PeerStatus| {
-            let succeeds = |other: PeerStatus| other.active && node_of(other.node.0) == node_of(peer.node.0);
-            !peer.active && self.raft.peers().any(succeeds)
-        };
         let mut stuck = Vec::new();
         for peer in self.raft.peers() {
             match self.repair.healing.report_of(peer.node) {
-                _ if is_own && (is_replaced(&peer) || (peer.active && peer.state == PeerState::Snapshot)) => {
-                }
+                _ if is_own
+                    && (is_replaced(self.raft, peer)
+                        || (peer.active && peer.state == PeerState::Snapshot)) => {}
                 Some(Unfit::Halted { position: at @ 1.., replayed })
                     if at <= position && (is_own || replayed <= position) =>
                 {

@@ -5,7 +5,7 @@
 //! the other replica of its node (the one it replaces). A node is invited to create a replica if its own is
 //! silent for long, or if one is wanted there. One change is in flight at a time.
 
-use raft::{ConfChange, ConfChangeStep, ConfState, Index, Nanos, NodeId, PeerState};
+use raft::{ConfChange, ConfChangeStep, ConfState, Index, Nanos, NodeId, PeerState, PeerStatus};
 
 use super::healing::Fitness;
 use super::{Health, Raft, Replica};
@@ -99,9 +99,8 @@ impl Members {
     /// True if no change is in progress or wanted: there are only voters, on the nodes where the group is
     /// placed.
     pub fn are_settled(&self, placed: &[u64]) -> bool {
-        let voters = placement::voter_nodes(&self.conf);
-        let are_placed = placed.is_empty()
-            || (voters.len() == placed.len() && placed.iter().all(|node| voters.contains(node)));
+        let voters = placement::voter_nodes(&self.conf).len();
+        let are_placed = placed.is_empty() || (voters == placed.len() && self.vote_on(placed));
         are_placed && self.conf.learners.is_empty() && !self.is_joint() && self.invited.is_empty()
     }
 
@@ -446,6 +445,11 @@ fn removal(members: impl Iterator<Item = NodeId>) -> Option<Vec<ConfChangeStep>>
     (!steps.is_empty()).then_some(steps)
 }
 
+/// True if a member is silent, and its node has another one that is active.
+pub fn is_replaced(raft: &Raft, peer: PeerStatus) -> bool {
+    !peer.active && raft.peers().any(|other| other.active && node_of(other.node) == node_of(peer.node))
+}
+
 /// Returns the node of a replica.
 fn node_of(id: NodeId) -> u64 {
     replica_id::node_of(id.0)
@@ -458,8 +462,5 @@ fn summary(change: &ConfChange) -> String {
         ConfChangeStep::AddVoter(id) => format!("add a voter on node {}", node_of(id)),
         ConfChangeStep::Remove(id) => format!("remove a replica on node {}", node_of(id)),
     };
-    match change.steps.is_empty() {
-        true => "end the joint configuration".to_owned(),
-        false => change.steps.iter().map(step).collect::<Vec<_>>().join(", "),
-    }
+    change.steps.iter().map(step).collect::<Vec<_>>().join(", ")
 }

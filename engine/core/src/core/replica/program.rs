@@ -332,35 +332,49 @@ mod tests {
     use crate::machine::command::compress::compressed;
     use crate::store::{Applied, MemEngine, StoreError, Write, WriteSet};
 
-    #[test]
-    fn a_batch_of_reads_ends_after_long_replies_and_a_transaction_does_not() {
-        let body = Body::Plain(vec![b'x'; 600].into());
-        let (header, data) = body.record(0, 0, 1);
-        let (engine, record) = (MemEngine::new(), [&header, data].concat());
-        let key = StoredKeyBuf::new(0, slot_of(b"a"), b"a");
-        let writes = [Write::Put { key: key.as_bytes(), value: &record }];
-        let applied = Applied { index: 1, term: 1 };
+    fn record(body: Body, version: u64) -> Bytes {
+        let (header, data) = body.record(0, 0, version);
+        [&header, data].concat().into()
+    }
+
+    /// Returns an engine in which these keys have one record.
+    fn engine(keys: &[&[u8]], record: &[u8]) -> MemEngine {
+        let keys = Vec::from_iter(keys.iter().map(|key| StoredKeyBuf::new(0, slot_of(key), key)));
+        let writes = Vec::from_iter(keys.iter().map(|key| Write::Put { key: key.as_bytes(), value: record }));
+        let (engine, applied) = (MemEngine::new(), Applied { index: 2, term: 1 });
         engine.apply(&WriteSet { applied, writes: &writes, shared: &[] }).expect("written");
-        let task = ProgramTask {
-            engine: &engine,
-            tier: ReadTier::All,
-            is_brief: false,
+        engine
+    }
+
+    fn task(engine: &MemEngine, tier: ReadTier, value_bytes_max: usize) -> ProgramTask<'_> {
+        ProgramTask {
+            engine,
+            tier,
+            is_brief: tier == ReadTier::Memory,
             located: None,
-            applied_index: 1,
+            applied_index: 2,
             now_ms: 1,
             ahead_ms: 0,
             seen_ms: 1,
-            value_bytes_max: 1000,
+            value_bytes_max,
             seed: 0,
-        };
-        let replies = |first: &'static str| {
-            let command = |name: &'static str| ProgramCommand {
-                namespace: 0,
-                args: vec![Bytes::from(name), Bytes::from("a")],
-            };
-            let commands = [first, "GET", "GET", "GET"].map(command).into();
-            let program = Program { slot: 0, watched: Vec::new(), commands };
-            run(&task, &program).expect("readable").expect("nothing is watched")
+        }
+    }
+
+    fn execute(task: &ProgramTask<'_>, lines: &[&str]) -> Result<Bytes, ReadHalt> {
+        let word = |word: &str| Bytes::copy_from_slice(word.as_bytes());
+        let command =
+            |line: &&str| ProgramCommand { namespace: 0, args: line.split(' ').map(word).collect() };
+        let program = Program { slot: 0, watched: Vec::new(), commands: lines.iter().map(command).collect() };
+        run(task, &program).map(|replies| replies.expect("nothing is watched"))
+    }
+
+    #[test]
+    fn a_batch_of_reads_ends_after_long_replies_and_a_transaction_does_not() {
+        let engine = engine(&[b"a"], &record(Body::Plain(vec![b'x'; 600].into()), 1));
+        let task = task(&engine, ReadTier::All, 1000);
+        let replies = |first: &str| {
+            execute(&task, &[&format!("{first} a"), "GET a", "GET a", "GET a"]).expect("readable")
         };
         let value = format!("$600\r\n{}\r\n", "x".repeat(600));
         assert_eq!(replies(names::BATCH), format!("+OK\r\n{}", value.repeat(2)));
@@ -370,33 +384,8 @@ mod tests {
     #[test]
     fn executor_leaves_long_expansions_to_a_reader_thread() {
         let stored = compressed(&vec![0; EXPANDED_BYTES_MAX]).expect("it compresses");
-        let body = Body::compressed(stored.into()).expect("intact");
-        let (header, data) = body.record(0, 0, 1);
-        let (engine, record) = (MemEngine::new(), [&header, data].concat());
-        let keys = [b"a", b"b"].map(|key| StoredKeyBuf::new(0, slot_of(key), key));
-        let writes = keys.each_ref().map(|key| Write::Put { key: key.as_bytes(), value: &record });
-        let applied = Applied { index: 1, term: 1 };
-        engine.apply(&WriteSet { applied, writes: &writes, shared: &[] }).expect("written");
-        let replies = |tier, lines: [&'static str; 2]| {
-            let command = |line: &'static str| ProgramCommand {
-                namespace: 0,
-                args: line.split(' ').map(Bytes::from).collect(),
-            };
-            let program = Program { slot: 0, watched: Vec::new(), commands: lines.map(command).into() };
-            let task = ProgramTask {
-                engine: &engine,
-                tier,
-                is_brief: tier == ReadTier::Memory,
-                located: None,
-                applied_index: 1,
-                now_ms: 1,
-                ahead_ms: 0,
-                seen_ms: 1,
-                value_bytes_max: 1 << 20,
-                seed: 0,
-            };
-            run(&task, &program).map(|replies| replies.expect("nothing is watched"))
-        };
+        let engine = engine(&[b"a", b"b"], &record(Body::compressed(stored.into()).expect("intact"), 1));
+        let replies = |tier, lines: [&str; 2]| execute(&task(&engine, tier, 1 << 20), &lines);
         let lengths = format!(":{EXPANDED_BYTES_MAX}\r\n").repeat(2);
         assert_eq!(
             replies(ReadTier::Memory, ["EXISTS a", "EXISTS b"]).expect("no expansion"),
@@ -411,36 +400,15 @@ mod tests {
 
     #[test]
     fn header_comes_from_the_view_if_the_key_was_written_since() {
-        let record = |data: &'static str, version| {
-            let body = Body::Plain(data.into());
-            let (header, data) = body.record(0, 0, version);
-            Bytes::from([&header, data].concat())
-        };
-        let (engine, key, newer) =
-            (MemEngine::new(), StoredKeyBuf::new(0, slot_of(b"a"), b"a"), record("newer", 2));
-        let writes = [Write::Put { key: key.as_bytes(), value: &newer }];
-        let applied = Applied { index: 2, term: 1 };
-        engine.apply(&WriteSet { applied, writes: &writes, shared: &[] }).expect("written");
+        let engine = engine(&[b"a"], &record(Body::Plain("newer".into()), 2));
+        let old = record(Body::Plain("old".into()), 1);
         let look = |_: &[u8], tier: ReadTier| -> Result<Lookup, StoreError> {
-            Ok(if tier == ReadTier::All { Lookup::Found(record("old", 1)) } else { Lookup::NotInMemory })
+            Ok(if tier == ReadTier::All { Lookup::Found(old.clone()) } else { Lookup::NotInMemory })
         };
         let length = |applied_index| {
-            let task = ProgramTask {
-                engine: &engine,
-                tier: ReadTier::All,
-                is_brief: false,
-                located: Some(&look),
-                applied_index,
-                now_ms: 1,
-                ahead_ms: 0,
-                seen_ms: 1,
-                value_bytes_max: 1000,
-                seed: 0,
-            };
-            let command =
-                ProgramCommand { namespace: 0, args: vec![Bytes::from("STRLEN"), Bytes::from("a")] };
-            let program = Program { slot: 0, watched: Vec::new(), commands: vec![command] };
-            run(&task, &program).expect("readable").expect("nothing is watched")
+            let task =
+                ProgramTask { located: Some(&look), applied_index, ..task(&engine, ReadTier::All, 1000) };
+            execute(&task, &["STRLEN a"]).expect("readable")
         };
         assert_eq!(length(1), ":3\r\n");
         assert_eq!(length(2), ":5\r\n", "the value is not read from the view");

@@ -121,11 +121,6 @@ impl Snapshots {
         };
     }
 
-    /// True from the arrival of a snapshot until it is installed or dropped.
-    pub fn has_incoming(&self) -> bool {
-        self.incoming.is_some()
-    }
-
     /// Takes a snapshot that Raft does not want: it has seen the offer by now.
     pub fn take_refused(&mut self) -> Option<ReceivedSnapshot> {
         self.incoming

@@ -4,12 +4,11 @@ use net::map::SlotRange;
 use net::peer::repair::Unfit;
 use raft::{Entry, EntryKind, Index, Nanos, Term};
 
+use super::members::BEHIND_MAX;
 use super::{ApplyQueue, Raft, Replica};
 use crate::machine::Domain;
 use crate::machine::command::SplitEntry;
 
-/// Number of entries by which a voter may lag when its shard is to be split.
-const FOUNDER_BEHIND_MAX: u64 = 1024;
 /// Time for which a halted replica hopes to make its replica of the child in the usual way.
 const MAKES_WITHIN: Nanos = Nanos::from_millis(2_000);
 
@@ -185,7 +184,7 @@ impl Replica {
         let mut others = self.members.conf.voters.iter().copied().filter(|id| *id != own);
         // A lost value must not keep a shard from being split.
         let is_fit = |id| self.repair.healing.report_of(id).is_none_or(|report| report == Unfit::Repairing);
-        others.all(|id| fed(id) && is_fit(id) && self.health().is_healthy(id, FOUNDER_BEHIND_MAX))
+        others.all(|id| fed(id) && is_fit(id) && self.health().is_healthy(id, BEHIND_MAX))
     }
 
     /// Stops waiting to make the replica of a child that has no leader, if this one is a founder of it and halted before the

@@ -80,6 +80,7 @@ pub(super) struct Large {
 }
 
 /// The scripts of one shard.
+#[derive(Default)]
 pub(super) struct Latch {
     /// The leadership for which the scripts were admitted.
     pub replica: ReplicaId,
@@ -121,29 +122,7 @@ pub(super) struct Latch {
 
 impl Latch {
     pub fn new(replica: ReplicaId, term: Term) -> Latch {
-        Latch {
-            replica,
-            term,
-            queue: VecDeque::new(),
-            batch: Vec::new(),
-            barrier: Index::ZERO,
-            running: None,
-            proposal: None,
-            large: None,
-            permit: None,
-            is_alone: false,
-            proposed: VecDeque::new(),
-            slots: BTreeSet::new(),
-            overlay: Overlay::default(),
-            versions: Vec::new(),
-            is_spoiled: false,
-            has_other_writes: true,
-            held: Vec::new(),
-            held_slots: BTreeSet::new(),
-            holds_flush: false,
-            bytes: 0,
-            steps: 0,
-        }
+        Latch { replica, term, has_other_writes: true, ..Latch::default() }
     }
 
     pub fn is_idle(&self) -> bool {

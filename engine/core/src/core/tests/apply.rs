@@ -1,14 +1,7 @@
 //! Tests of the apply lane, with tasks that take long.
 
-use net::resp::Value;
-
-use super::programs::{WRITE, execute, replies};
 use super::*;
-use crate::core::{ApplyBatch, Effect, Event, STALLED};
-
-fn key_in(shard: u32) -> String {
-    (0..).map(|number| format!("k{number}")).find(|key| shard_of(key) == shard).unwrap()
-}
+use crate::core::{ApplyBatch, STALLED};
 
 /// Returns a program that increments a key of a shard so many times.
 fn increments(shard: u32, count: usize) -> Op {
@@ -20,7 +13,7 @@ fn increments(shard: u32, count: usize) -> Op {
 /// Sends a program to a shard's leader. On one node it becomes a long command, which runs until the test applies its batch.
 fn begin_long(cluster: &mut Cluster, node: u64, shard: u32) -> Vec<ApplyBatch> {
     let leader = cluster.leader(shard).unwrap();
-    cluster.node(node).held_batches = Some(Vec::new());
+    cluster.hold_batches(&[node]);
     cluster.ask_shard(leader, increments(shard, 1000), shard);
     cluster.pass(100);
     let held = cluster.node(node).held_batches.take().unwrap();
@@ -31,28 +24,12 @@ fn begin_long(cluster: &mut Cluster, node: u64, shard: u32) -> Vec<ApplyBatch> {
     batches
 }
 
-/// Runs the only node until it has nothing left to do, and returns the batches that it wants applied.
-fn batches_of(cluster: &mut Cluster) -> Vec<ApplyBatch> {
-    let (node, mut taken) = (cluster.node(1), Vec::new());
-    while let Some(event) = node.events.pop_front() {
-        node.core.handle(event);
-        for effect in node.core.settle() {
-            match effect {
-                Effect::WriteWal(batch) => node.events.push_back(Event::WalWritten { batch: batch.id }),
-                Effect::Apply(batches) => taken.extend(batches),
-                other => panic!("{other:?}"),
-            }
-        }
-    }
-    taken
-}
-
 #[test]
 fn entry_of_several_puts_counts_by_its_size_if_that_is_more() {
     let writes = [(1, 20 << 10), (2, 1), (2, 20 << 10)].map(|(count, length)| {
         let mut cluster = Cluster::with(Settings { nodes: 1, ..Settings::default() });
         let one = Mutation::Put { key: bytes("k"), value: bytes(&"v".repeat(length)), ttl_ms: None };
-        cluster.node(1).held_batches = Some(Vec::new());
+        cluster.hold_batches(&[1]);
         cluster.ask(1, write(vec![one; count]), "k");
         cluster.settle();
         cluster.node(1).held_batches.iter().flatten().map(ApplyBatch::writes).sum::<usize>()
@@ -67,9 +44,9 @@ fn long_tasks_do_not_stop_other_shards() {
         let key = key_in(shard);
         cluster.ask(1, execute(&key, WRITE, &[&["INCR", &key]]), &key)
     };
-    let long = [1, 2].map(|shard| (increment(&mut cluster, shard), batches_of(&mut cluster)));
+    let long = [1, 2].map(|shard| (increment(&mut cluster, shard), cluster.run_until_apply()));
     let short = increment(&mut cluster, 3);
-    assert!(batches_of(&mut cluster).is_empty(), "entries gather behind two young tasks");
+    assert!(cluster.run_until_apply().is_empty(), "entries gather behind two young tasks");
     cluster.pass(100);
     assert_eq!(replies(cluster.answer(1, short).expect("answered")), [Value::Integer(1)]);
 
@@ -83,17 +60,15 @@ fn long_tasks_do_not_stop_other_shards() {
 
 #[test]
 fn long_commands_close_only_the_gates_of_their_shards() {
-    let mut cluster = Cluster::with(Settings { nodes: 1, ..Settings::default() });
-    cluster.pass(20_000);
+    let mut cluster = Cluster::with(Settings { nodes: 1, ..Settings::default() }).settled();
     let long = [1, 2, 3].map(|shard| begin_long(&mut cluster, 1, shard));
     // These fit into a leader's backlog, but not together with the long commands.
-    cluster.node(1).held_batches = Some(Vec::new());
+    cluster.hold_batches(&[1]);
     let short = [(); 4].map(|()| cluster.ask_shard(1, increments(4, 1000), 4));
     cluster.settle();
     let status = cluster.node(1).shard(4).unwrap();
     assert_eq!(status.last_index - status.applied, 4);
-    let batches = cluster.node(1).held_batches.take().unwrap();
-    cluster.node(1).perform(Effect::Apply(batches));
+    cluster.apply_held(&[1]);
 
     let late = cluster.ask_shard(1, increments(1, 1), 1);
     cluster.pass(600);
@@ -106,8 +81,7 @@ fn long_commands_close_only_the_gates_of_their_shards() {
 
 #[test]
 fn long_commands_cost_a_node_neither_the_room_nor_the_leadership_of_another_shard() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     let node = cluster.leader(4).unwrap();
     let long = [1, 2, 3].map(|shard| begin_long(&mut cluster, node, shard));
     cluster.pass(5_000);

@@ -1,14 +1,10 @@
 //! Tests of puts that share an entry.
 
-use net::protocol::SessionStamp;
-
 use super::*;
-use crate::cluster::level::FLOOR;
 
 /// Returns a cluster whose leaders stay, and the leader of the keys `{k}…`.
 fn settled() -> (Cluster, u64) {
-    let mut cluster = Cluster::at_level(FLOOR);
-    cluster.pass(20_000);
+    let mut cluster = Cluster::at_level(FLOOR).settled();
     assert!(cluster.do_at_leader("k", put("k", "first")).is_ok());
     let leader = cluster.leader_of("k");
     (cluster, leader)
@@ -34,15 +30,11 @@ fn offsets_of(cluster: &mut Cluster, leader: u64, asked: &[RequestId]) -> Vec<u6
     indexes.iter().map(|index| index - indexes[0]).collect()
 }
 
-fn read(cluster: &mut Cluster, key: &str) -> Option<String> {
-    value(cluster.do_at_leader(key, get(key, ReadConsistency::Linearizable)))
-}
-
 #[test]
 fn the_puts_of_a_turn_share_an_entry() {
     let (mut cluster, leader) = settled();
     assert_eq!(offsets(&mut cluster, leader, (0..3).map(numbered)), [0; 3]);
-    assert_eq!(read(&mut cluster, "{k}2").as_deref(), Some("2"));
+    assert_eq!(cluster.read("{k}2").as_deref(), Some("2"));
 }
 
 #[test]
@@ -51,7 +43,7 @@ fn writes_keep_their_order_and_versions_rise() {
     let delete = write(vec![Mutation::Delete { key: bytes("{k}1") }]);
     let ops = [numbered(0), numbered(1), put("{k}0", "later"), numbered(2), delete, numbered(3)];
     assert_eq!(offsets(&mut cluster, leader, ops), [0, 0, 1, 1, 2, 3]);
-    assert_eq!((read(&mut cluster, "{k}0").as_deref(), read(&mut cluster, "{k}1")), (Some("later"), None));
+    assert_eq!((cluster.read("{k}0").as_deref(), cluster.read("{k}1")), (Some("later"), None));
 }
 
 #[test]
@@ -83,12 +75,12 @@ fn the_retry_of_a_bundled_put_returns_the_first_version() {
     });
     let MutationOutcome::Put { version } = fresh else { panic!("{fresh:?}") };
     assert_eq!(retried, MutationOutcome::Put { version: version - 2 });
-    assert_eq!(read(&mut cluster, "{k}2").as_deref(), Some("later"));
+    assert_eq!(cluster.read("{k}2").as_deref(), Some("later"));
 }
 
 /// Stops all disks, and sends each range of puts in a turn of its own.
 fn in_turns(cluster: &mut Cluster, leader: u64, turns: &[std::ops::Range<usize>]) -> Vec<RequestId> {
-    cluster.nodes.iter_mut().for_each(|node| node.disk_works = false);
+    cluster.stop_disks();
     let mut asked = Vec::new();
     for turn in turns {
         asked.extend(turn.clone().map(|number| cluster.ask(leader, numbered(number), "k")));
@@ -97,16 +89,11 @@ fn in_turns(cluster: &mut Cluster, leader: u64, turns: &[std::ops::Range<usize>]
     asked
 }
 
-fn resume(cluster: &mut Cluster) {
-    cluster.nodes.iter_mut().for_each(|node| node.release_writes());
-    cluster.settle();
-}
-
 #[test]
 fn puts_wait_while_more_are_uncommitted() {
     let (mut cluster, leader) = settled();
     let asked = in_turns(&mut cluster, leader, &[0..1, 1..2, 2..3, 3..4, 4..5, 5..6]);
-    resume(&mut cluster);
+    cluster.start_disks();
     assert_eq!(offsets_of(&mut cluster, leader, &asked), [0, 1, 2, 2, 3, 3]);
 }
 
@@ -124,9 +111,9 @@ fn other_writes_wait_for_the_round_too_and_keep_their_order() {
         added.push(last_index(&mut cluster) - before);
     }
     assert_eq!(added, [0, 0, 3]);
-    resume(&mut cluster);
+    cluster.start_disks();
     assert_eq!(offsets_of(&mut cluster, leader, &asked), [0, 1, 2]);
-    assert_eq!((read(&mut cluster, "{k}0").as_deref(), read(&mut cluster, "{k}1")), (Some("later"), None));
+    assert_eq!((cluster.read("{k}0").as_deref(), cluster.read("{k}1")), (Some("later"), None));
 }
 
 #[test]
@@ -151,7 +138,7 @@ fn a_round_without_a_majority_delays_puts_only_briefly() {
     let mut asked = in_turns(&mut cluster, leader, &[0..4, 4..5]);
     cluster.pass(50);
     asked.extend(in_turns(&mut cluster, leader, &[5..6, 6..6]));
-    resume(&mut cluster);
+    cluster.start_disks();
     assert_eq!(offsets_of(&mut cluster, leader, &asked), [0, 0, 0, 0, 1, 2]);
 }
 
@@ -178,7 +165,7 @@ fn puts_are_gathered_until_a_read_the_last_commit_or_a_time_limit() {
                     Some("0")
                 );
             }
-            "commit" => resume(&mut cluster),
+            "commit" => cluster.start_disks(),
             _ => cluster.pass(50),
         }
         assert_eq!(lag(&mut cluster), 0, "{end}");

@@ -1,19 +1,8 @@
 //! Tests with clocks that stand still or are set: leases, and keys with a time to live.
 
-use net::protocol::AdminOp;
-
 use super::*;
-use crate::cluster::replica_id;
 
 const DAY: i64 = 86_400_000;
-
-fn put_for(key: &str, ttl_ms: u64) -> Op {
-    write(vec![Mutation::Put { key: bytes(key), value: bytes("v"), ttl_ms: Some(ttl_ms) }])
-}
-
-fn read(cluster: &mut Cluster, key: &str) -> Option<String> {
-    value(cluster.do_at_leader(key, get(key, ReadConsistency::Linearizable)))
-}
 
 #[test]
 fn a_leader_whose_boot_clock_stopped_does_not_use_its_lease() {
@@ -28,11 +17,10 @@ fn a_leader_whose_clocks_all_stopped_answers_only_with_a_lease() {
 
 /// True if a leader answers a read after a pause, in which its successor has overwritten the key.
 fn answers_after_pause(lease: bool, stops_wall_clock: bool) -> bool {
-    let mut cluster = Cluster::with(Settings { lease, ..Settings::default() });
-    cluster.pass(20_000);
+    let mut cluster = Cluster::with(Settings { lease, ..Settings::default() }).settled();
     assert!(cluster.do_at_leader("k", put("k", "before")).is_ok());
     let old = cluster.leader_of("k");
-    assert_eq!(read(&mut cluster, "k").as_deref(), Some("before"));
+    assert_eq!(cluster.read("k").as_deref(), Some("before"));
     cluster.cut = vec![old];
     cluster.node(old).asleep = true;
     let slept = cluster.now;
@@ -51,47 +39,42 @@ fn answers_after_pause(lease: bool, stops_wall_clock: bool) -> bool {
 
 #[test]
 fn clocks_that_are_set_change_no_time_to_live() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     for by_ms in [DAY, -DAY, 3 * DAY] {
         assert_eq!(cluster.do_at_leader("k", put_for("k", 3_600_000)).err(), None, "{by_ms}");
         (1..=3).for_each(|node| cluster.node(node).ahead_ms += by_ms);
         assert_eq!(cluster.do_at_leader("lock", put_for("lock", 2_000)).err(), None, "{by_ms}");
         cluster.pass(1_900);
         let here = |found: Option<String>| found.is_some();
-        assert!(here(read(&mut cluster, "lock")) && here(read(&mut cluster, "k")), "{by_ms}");
+        assert!(here(cluster.read("lock")) && here(cluster.read("k")), "{by_ms}");
         cluster.pass(200);
-        assert!(!here(read(&mut cluster, "lock")) && here(read(&mut cluster, "k")), "{by_ms}");
+        assert!(!here(cluster.read("lock")) && here(cluster.read("k")), "{by_ms}");
         // The expiry goes into the log in the meantime, and nothing changes.
         cluster.pass(10_000);
-        assert!(here(read(&mut cluster, "k")));
+        assert!(here(cluster.read("k")));
     }
 }
 
 #[test]
 fn values_read_as_expired_do_not_return() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     assert!(cluster.do_at_leader("k", put_for("k", 60_000)).is_ok());
     let old = cluster.leader_of("k");
     cluster.pass(60_000);
-    assert_eq!(read(&mut cluster, "k"), None);
+    assert_eq!(cluster.read("k"), None);
     // The clocks of the other nodes are behind, so the key would still be valid by them.
     for node in (1..=3).filter(|node| *node != old) {
         cluster.node(node).ahead_ms = -DAY;
-        let id = cluster.ask(node, get("k", ReadConsistency::Follower), "k");
-        cluster.pass(100);
-        assert_eq!(value(cluster.answer(node, id).expect("answered")), None, "at follower {node}");
+        assert_eq!(cluster.read_at(node, "k", 100), None, "at follower {node}");
     }
     cluster.cut = vec![old];
     cluster.pass_until("another leader", 5_000, |cluster| cluster.leader(shard_of("k")).is_some());
-    assert_eq!(read(&mut cluster, "k"), None);
+    assert_eq!(cluster.read("k"), None);
 }
 
 #[test]
 fn a_new_replica_continues_the_shards_time() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     assert!(cluster.do_at_leader("k", put_for("k", 3_600_000)).is_ok());
     let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
     let new = (1..=3).find(|node| *node != leader).unwrap();
@@ -108,7 +91,7 @@ fn a_new_replica_continues_the_shards_time() {
     let transfer = Op::Admin(AdminOp::TransferLeader { node: Some(new) });
     assert!(cluster.do_at_shard(shard, transfer).is_ok());
     cluster.pass_until("it leads", 2_000, |cluster| cluster.leader(shard) == Some(new));
-    assert!(read(&mut cluster, "k").is_some(), "it expired a day early");
+    assert!(cluster.read("k").is_some(), "it expired a day early");
 }
 
 #[test]
@@ -131,15 +114,14 @@ fn a_leader_that_may_not_know_the_time_takes_no_writes() {
 
 #[test]
 fn a_hibernating_leader_with_a_wrong_clock_gets_ticks_for_its_transfer() {
-    let mut cluster = Cluster::with(Settings { hibernate: true, ..Settings::default() });
-    cluster.pass(20_000);
+    let mut cluster = Cluster::with(Settings { hibernate: true, ..Settings::default() }).settled();
     // Any other shard would wake earlier, to write the change of the clocks to its log.
     let shard = net::map::META_SHARD;
     let leader = cluster.leader(shard).expect("the shard has a leader");
     // The messages of the transfer are lost, so no answer wakes the replica.
     cluster.cut = vec![leader];
     for second in 0..20 {
-        let raft = &cluster.node(leader).core.shards.replica(shard).raft;
+        let raft = &cluster.replica(leader, shard).raft;
         assert!(second > 10 || raft.is_dormant(), "it hibernates until its clock counts as wrong");
         for node in (1..=3).filter(|node| *node != leader) {
             let wall_ms = 1 << 50;
@@ -147,5 +129,5 @@ fn a_hibernating_leader_with_a_wrong_clock_gets_ticks_for_its_transfer() {
         }
         cluster.pass(1_000);
     }
-    assert!(!cluster.node(leader).core.shards.replica(shard).raft.is_leader(), "it misses its majority");
+    assert!(!cluster.replica(leader, shard).raft.is_leader(), "it misses its majority");
 }

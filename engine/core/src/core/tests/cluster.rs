@@ -26,6 +26,7 @@ use crate::store::{Applied, MemEngine, OpenError, ReadTier, StorageEngine};
 
 pub const TICK: Nanos = Nanos::from_millis(50);
 pub const SHARDS: u32 = 4;
+pub const ORIGIN: Origin = Origin { core: 0, connection: ConnectionId(1) };
 /// Time of the wall clocks when a cluster begins.
 const FOUNDED_MS: u64 = 1_700_000_000_000;
 
@@ -419,9 +420,7 @@ impl Cluster {
 
     /// Starts a cluster with a feature level. Other clusters have the floor, and compress nothing.
     pub fn at_level(level: Level) -> Cluster {
-        let mut cluster = Cluster::new();
-        cluster.raise_level(level);
-        cluster
+        Cluster::new().with_level(level)
     }
 
     /// Lets all nodes support a feature level, and waits until they use it.
@@ -567,9 +566,8 @@ impl Cluster {
     pub fn ask_shard(&mut self, node: u64, op: Op, shard: u32) -> RequestId {
         let id = RequestId(self.next_request);
         self.next_request += 1;
-        let origin = Origin { core: 0, connection: ConnectionId(1) };
         let request = Request { id, shard, epoch: 1, namespace: 0, op };
-        self.node(node).events.push_back(Event::Request { origin, request });
+        self.node(node).events.push_back(Event::Request { origin: ORIGIN, request });
         id
     }
 

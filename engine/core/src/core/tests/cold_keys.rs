@@ -4,13 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use net::protocol::{Request, SessionStamp};
-use net::resp::Value;
+use net::protocol::Request;
 
-use super::programs::{WRITE, execute, replies};
 use super::*;
-use crate::cluster::level;
-use crate::core::{ConnectionId, Effect, Origin, Pressure};
+use crate::core::Pressure;
 use crate::machine::command::{COMPARED_RANGE, decode};
 use crate::store::{
     Applied, EngineRepair, EngineValueFiles, Look, Lookup, META_TAG, OpenError, ReadTier, ScanPage,
@@ -20,6 +17,58 @@ use crate::store::{
 /// Keys of one slot.
 const A: &str = "{k}a";
 const B: &str = "{k}b";
+
+/// Implements the other methods of an engine that replaces only the lookups of its `inner` one.
+macro_rules! only_reads {
+    () => {
+        fn apply(&self, _: &WriteSet<'_>) -> Result<(), StoreError> {
+            unreachable!("the state machine has the inner engine")
+        }
+
+        fn applied(&self) -> Result<Applied, StoreError> {
+            self.inner.applied()
+        }
+
+        fn applied_durable(&self) -> Result<Applied, StoreError> {
+            self.inner.applied_durable()
+        }
+
+        fn scan(
+            &self,
+            start: &[u8],
+            end: &[u8],
+            limit: usize,
+            bytes_max: usize,
+        ) -> Result<ScanPage, StoreError> {
+            self.inner.scan(start, end, limit, bytes_max)
+        }
+
+        fn create_checkpoint(&self, _: &Path) -> Result<Applied, StoreError> {
+            unreachable!()
+        }
+
+        fn read_checkpoint(&self, _: &Path, _: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError> {
+            unreachable!()
+        }
+
+        fn install_checkpoint(&self, _: &Path) -> Result<Applied, OpenError> {
+            unreachable!()
+        }
+
+        fn flush(&self) -> Result<(), StoreError> {
+            self.inner.flush()
+        }
+
+        fn destroy(&self) -> Result<(), StoreError> {
+            unreachable!()
+        }
+
+        fn stats(&self) -> Result<StoreStats, StoreError> {
+            self.inner.stats()
+        }
+    };
+}
+pub(super) use only_reads;
 
 /// An engine without young values. A user's key is in memory once a reader thread has looked it up.
 struct Cold {
@@ -44,45 +93,7 @@ impl StorageEngine for Cold {
         self.inner.read_consistently(read)
     }
 
-    fn apply(&self, _: &WriteSet<'_>) -> Result<(), StoreError> {
-        unreachable!("the state machine has the inner engine")
-    }
-
-    fn applied(&self) -> Result<Applied, StoreError> {
-        self.inner.applied()
-    }
-
-    fn applied_durable(&self) -> Result<Applied, StoreError> {
-        self.inner.applied_durable()
-    }
-
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, bytes_max: usize) -> Result<ScanPage, StoreError> {
-        self.inner.scan(start, end, limit, bytes_max)
-    }
-
-    fn create_checkpoint(&self, _: &Path) -> Result<Applied, StoreError> {
-        unreachable!()
-    }
-
-    fn read_checkpoint(&self, _: &Path, _: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError> {
-        unreachable!()
-    }
-
-    fn install_checkpoint(&self, _: &Path) -> Result<Applied, OpenError> {
-        unreachable!()
-    }
-
-    fn flush(&self) -> Result<(), StoreError> {
-        self.inner.flush()
-    }
-
-    fn destroy(&self) -> Result<(), StoreError> {
-        unreachable!()
-    }
-
-    fn stats(&self) -> Result<StoreStats, StoreError> {
-        self.inner.stats()
-    }
+    only_reads!();
 }
 
 impl EngineValueFiles for Cold {
@@ -95,8 +106,7 @@ impl EngineRepair for Cold {}
 
 /// Returns a cluster in which [`A`] is 1, and all keys of its shard are cold.
 fn start() -> Cluster {
-    let mut cluster = Cluster::at_level(level::FLOOR);
-    cluster.pass(20_000);
+    let mut cluster = Cluster::at_level(FLOOR).settled();
     cluster.do_at_leader(A, put(A, "1")).unwrap();
     evict(&mut cluster);
     cluster
@@ -148,16 +158,12 @@ fn outcome_of(cluster: &mut Cluster, id: RequestId) -> (i64, bool) {
     outcome(cluster, answer)
 }
 
-fn stored(cluster: &mut Cluster, key: &str) -> Option<String> {
-    value(cluster.do_at_leader(key, get(key, ReadConsistency::Linearizable)))
-}
-
 /// Sends an increment to the leader, and returns the read of its key instead of performing it.
 fn hold_fetch(cluster: &mut Cluster, id: RequestId, key: &str) -> Effect {
     let leader = cluster.leader_of(key);
     let core = &mut cluster.node(leader).core;
     let request = Request { id, shard: shard_of(key), epoch: 1, namespace: 0, op: increment(key) };
-    core.handle(Event::Request { origin: Origin { core: 0, connection: ConnectionId(1) }, request });
+    core.handle(Event::Request { origin: ORIGIN, request });
     match <[Effect; 1]>::try_from(core.settle().collect::<Vec<_>>()) {
         Ok([read @ Effect::Read(_)]) => read,
         other => panic!("{other:?}"),
@@ -173,17 +179,16 @@ fn results_are_logged_once_many_keys_were_cold() {
     assert_eq!(run(&mut cluster, execute(B, WRITE, &[&["HSET", B, "f", "1", "g", "2"]])), (2, true));
     cluster.pass(200);
     let data = [1, 2, 3].map(|node| {
-        let engine = &cluster.node(node).core.shards.replica(shard_of(A)).engine;
+        let engine = &cluster.replica(node, shard_of(A)).engine;
         engine.scan(&COMPARED_RANGE.0, &COMPARED_RANGE.1, usize::MAX, usize::MAX).unwrap().items
     });
     assert!(data[0].len() == 2 && data[0] == data[1] && data[0] == data[2], "{data:?}");
-    assert_eq!(stored(&mut cluster, A).as_deref(), Some("3"));
+    assert_eq!(cluster.read(A).as_deref(), Some("3"));
 }
 
 #[test]
 fn programs_are_logged_for_young_keys() {
-    let mut cluster = Cluster::at_level(level::FLOOR);
-    cluster.pass(20_000);
+    let mut cluster = Cluster::at_level(FLOOR).settled();
     raise_score(&mut cluster);
     assert_eq!(run(&mut cluster, increment(B)), (1, false));
 }
@@ -228,7 +233,7 @@ fn waiting_writes_keep_4_mib_of_records() {
     for (first, are_in_memory) in [(1 << 40, false), (1 << 41, true), (1 << 42, false)] {
         keys.iter().for_each(|key| _ = cluster.do_at_leader(key, put(key, &text)).unwrap());
         evict(&mut cluster);
-        keys.iter().filter(|_| are_in_memory).for_each(|key| _ = stored(&mut cluster, key));
+        keys.iter().filter(|_| are_in_memory).for_each(|key| _ = cluster.read(key));
         let fetch = hold_fetch(&mut cluster, RequestId(first), A);
         let append = |key: &String| cluster.ask(leader, execute(key, WRITE, &[&["APPEND", key, "v"]]), key);
         let ids = Vec::from_iter(keys.iter().map(append));
@@ -248,12 +253,11 @@ fn waiting_writes_keep_4_mib_of_records() {
 fn fetched_record_of_a_key_that_was_written_since_is_dropped() {
     let (mut cluster, id) = (computing(), RequestId(1 << 40));
     let leader = cluster.leader_of(A);
-    cluster.node(leader).held_batches = Some(Vec::new());
+    cluster.hold_batches(&[leader]);
     cluster.ask(leader, put(A, "5"), A);
     cluster.settle();
     let record = hold_record(&mut cluster, id);
-    let batches = cluster.node(leader).held_batches.take().unwrap();
-    cluster.node(leader).perform(Effect::Apply(batches));
+    cluster.apply_held(&[leader]);
     cluster.settle();
     cluster.node(leader).events.push_back(record);
     cluster.settle();
@@ -292,15 +296,14 @@ fn key_with_an_unapplied_write_is_not_computed() {
         let leader = cluster.leader_of(A);
         // A key that is in memory needs no turn for its fetch, so a put still waits for its bundle.
         assert_eq!(run(&mut cluster, execute(A, WRITE, &[&["INCRBY", A, "0"]])), (1, true));
-        cluster.node(leader).held_batches = Some(Vec::new());
+        cluster.hold_batches(&[leader]);
         cluster.ask(leader, rival.clone(), A);
         if !is_same_turn {
             cluster.settle();
         }
         let id = cluster.ask(leader, increment(A), A);
         cluster.settle();
-        let batches = cluster.node(leader).held_batches.take().unwrap();
-        cluster.node(leader).perform(Effect::Apply(batches));
+        cluster.apply_held(&[leader]);
         cluster.settle();
         assert_eq!(outcome_of(&mut cluster, id), *expected, "after {rival:?}");
     }
@@ -311,13 +314,12 @@ fn unapplied_write_from_before_the_recording_is_not_missed() {
     let mut cluster = computing();
     cluster.pass(1_100);
     let leader = cluster.leader_of(A);
-    cluster.node(leader).held_batches = Some(Vec::new());
+    cluster.hold_batches(&[leader]);
     cluster.ask(leader, put(A, "5"), A);
     cluster.settle();
     let id = cluster.ask(leader, increment(A), A);
     cluster.settle();
-    let batches = cluster.node(leader).held_batches.take().unwrap();
-    cluster.node(leader).perform(Effect::Apply(batches));
+    cluster.apply_held(&[leader]);
     cluster.settle();
     assert_eq!(outcome_of(&mut cluster, id), (6, false));
 }
@@ -329,7 +331,7 @@ fn results_keep_the_session_of_their_program() {
         op.set_stamp(SessionStamp { client: 7, sequence: 1, acked_below: 1, retry, since: Some(1) });
         assert_eq!(run(&mut cluster, op.clone()), (2, true));
     }
-    assert_eq!(stored(&mut cluster, A).as_deref(), Some("2"));
+    assert_eq!(cluster.read(A).as_deref(), Some("2"));
 }
 
 /// The results would take far more of the disks' reserve than the command.
@@ -374,5 +376,5 @@ fn requests_with_results_or_malformed_updates_are_refused() {
     }
     let long = cluster.do_at_shard(shard_of(A), increment(&format!("{A}{}", "k".repeat(2000))));
     assert!(matches!(long, Err(Refusal::TooLarge { .. })), "{long:?}");
-    assert_eq!(stored(&mut cluster, A).as_deref(), Some("1"));
+    assert_eq!(cluster.read(A).as_deref(), Some("1"));
 }

@@ -2,27 +2,19 @@
 
 use std::ops::ControlFlow;
 
-use net::protocol::{Access, AdminOp, Program, ProgramCommand, SessionStamp};
-use net::resp::{Value, decode_value};
+use net::resp::decode_value;
 
-use super::programs::{WRITE, replies};
 use super::*;
-use crate::cluster::level;
 use crate::core::views::{Export, Position, opening};
 use crate::machine::command::{COMPARED_RANGE, StoredKey};
-use crate::machine::directive::{self, Space};
-use crate::machine::{HashPosition, scripted};
+use crate::machine::{HashPosition, directive, scripted};
 
-pub const READ: Access = Access::Read(ReadConsistency::Linearizable);
 /// A one-shard database, and the shard that has it.
 pub const DATABASE: u8 = 6;
 pub const SHARD: u32 = 2;
 
 pub fn cluster_with(settings: Settings) -> Cluster {
-    let mut cluster = Cluster::with(settings);
-    cluster.raise_level(level::FLOOR);
-    cluster.pass(20_000);
-    cluster
+    Cluster::with(settings).with_level(FLOOR).settled()
 }
 
 pub fn cluster() -> Cluster {
@@ -38,13 +30,8 @@ pub fn program(space: Space, lines: &[&str]) -> Program {
 }
 
 pub fn send(cluster: &mut Cluster, program: Program, consistency: Access) -> Result<Answer, Refusal> {
-    let shard = cluster.nodes[0]
-        .core
-        .known_map()
-        .shards
-        .iter()
-        .find(|shard| shard.slots.is_some_and(|slots| slots.contains(program.slot)));
-    cluster.do_at_shard(shard.expect("each slot has a shard").id, Op::Execute { program, consistency })
+    let shard = cluster.nodes[0].shard_with(program.slot).id;
+    cluster.do_at_shard(shard, Op::Execute { program, consistency })
 }
 
 /// Runs a command in [`DATABASE`].
@@ -76,10 +63,6 @@ fn rows(cluster: &Cluster) -> usize {
 
 fn is_wrong_type(answer: &Result<Answer, Refusal>) -> bool {
     matches!(answer, Err(Refusal::Conflict { why }) if why.starts_with("WRONGTYPE"))
-}
-
-fn scan(start: Bytes, end: Option<&str>, limit: u32, keys_only: bool) -> Op {
-    Op::Scan { start, end: end.map(bytes), limit, consistency: ReadConsistency::Linearizable, keys_only }
 }
 
 #[test]
@@ -119,7 +102,7 @@ fn flush_is_alone_in_its_program_and_frees_rows_beside_other_keys() {
         let refused = flush(&mut cluster, lines);
         assert!(matches!(refused, Err(Refusal::Invalid { .. })), "{lines:?}: {refused:?}");
     }
-    let key = (0..).map(|number| format!("k{number}")).find(|key| shard_of(key) == SHARD).expect("a key");
+    let key = key_in(SHARD);
     let mut other = program(Space::Sharded, &[&format!("SET {key} v")]);
     other.slot = slot_of(key.as_bytes());
     replies(send(&mut cluster, other, WRITE));
@@ -140,7 +123,7 @@ fn a_one_shard_database_has_keys_of_all_slots() {
     assert_eq!(run(&mut cluster, READ, "KEYS c*"), Value::Array(vec![Value::bulk("c")]));
     let counted = Value::Array([6, 4, 0, 0].map(Value::Integer).into());
     assert_eq!(run(&mut cluster, READ, "RINGKV.KEYSPACE x x 100"), counted);
-    assert_eq!(value(cluster.do_at_leader("k", get("k", ReadConsistency::Linearizable))), None);
+    assert_eq!(cluster.read("k"), None);
 }
 
 #[test]
@@ -157,9 +140,7 @@ fn a_retried_pop_gets_its_first_reply_from_the_next_leader() {
         panic!("no position")
     };
     assert_eq!(replies(pop(&mut cluster, position, false)), [Value::Bulk(bytes(&long))]);
-    let successor = cluster.leader(SHARD).map(|leader| leader % 3 + 1);
-    cluster.do_at_shard(SHARD, Op::Admin(AdminOp::TransferLeader { node: successor })).unwrap();
-    cluster.pass_until("a new leader", 300, |cluster| cluster.leader(SHARD) == successor);
+    cluster.transfer(SHARD, cluster.leader(SHARD).unwrap() % 3 + 1);
     assert_eq!(replies(pop(&mut cluster, position, true)), [Value::Bulk(bytes(&long))]);
     assert_eq!(run(&mut cluster, READ, "LLEN q"), Value::Integer(1));
 }
@@ -177,7 +158,7 @@ fn long_collections_are_read_by_threads_and_short_ranges_by_the_executor() {
         );
         let node = cluster.node(leader);
         node.core.handle(node.events.pop_back().expect("the request"));
-        let is_read = |effect: &crate::core::Effect| matches!(effect, crate::core::Effect::Read(_));
+        let is_read = |effect: &crate::core::Effect| matches!(effect, Effect::Read(_));
         assert_eq!(node.core.effects.iter().any(is_read), needs_thread, "{line}");
         cluster.settle();
         assert!(cluster.answer(leader, id).expect("answered").is_ok());

@@ -1,7 +1,6 @@
 //! Tests of the length of the log.
 
-use super::cluster::{Cluster, Settings, shard_of};
-use super::put;
+use super::*;
 
 #[test]
 fn a_long_log_shrinks_soon_after_a_flush() {

@@ -1,10 +1,6 @@
 //! Tests of batches with early reads: which reads stay out of the log, and that all replies are those of the entry.
 
-use net::protocol::{AdminOp, SessionStamp};
-
-use super::programs::{WRITE, execute};
 use super::*;
-use crate::cluster::level;
 use crate::machine::early::MixedBatch;
 use crate::machine::names::BATCH;
 
@@ -14,8 +10,7 @@ const B: &str = "{k}b";
 const C: &str = "{k}c";
 
 fn start() -> Cluster {
-    let mut cluster = Cluster::at_level(level::FLOOR);
-    cluster.pass(20_000);
+    let mut cluster = Cluster::at_level(FLOOR).settled();
     for key in [A, B] {
         cluster.do_at_leader(A, put(key, "0")).unwrap();
     }
@@ -30,12 +25,6 @@ fn read_early(cluster: &mut Cluster, commands: &[&[&str]]) -> (MixedBatch, Op) {
     let (mut mixed, read) = MixedBatch::plan(program).expect("it is mixed");
     let second = mixed.on_reads(&cluster.do_at_leader(A, read).unwrap());
     (mixed, second)
-}
-
-fn transfer(cluster: &mut Cluster, successor: u64) {
-    let (shard, node) = (shard_of(A), Some(successor));
-    cluster.do_at_shard(shard, Op::Admin(AdminOp::TransferLeader { node })).unwrap();
-    cluster.pass_until("a new leader", 300, |cluster| cluster.leader(shard) == node);
 }
 
 fn text(replies: &[u8]) -> String {
@@ -117,9 +106,9 @@ fn write_that_the_record_lacks_is_seen() {
     };
     let by_another_leader = |cluster: &mut Cluster| {
         let leader = cluster.leader_of(A);
-        transfer(cluster, leader % 3 + 1);
+        cluster.transfer(shard_of(A), leader % 3 + 1);
         cluster.do_at_leader(A, put(B, "1")).unwrap();
-        transfer(cluster, leader);
+        cluster.transfer(shard_of(A), leader);
     };
     let rivals: [fn(&mut Cluster); 3] = [beyond_the_limit, while_idle, by_another_leader];
     for (rival, has_other_batch) in rivals.into_iter().flat_map(|it| [(it, false), (it, true)]) {
@@ -145,7 +134,7 @@ fn retry_at_the_next_leader_sees_no_later_write_of_its_batch() {
         }
         cluster.do_at_leader(A, put(B, "1")).unwrap();
         let successor = cluster.leader_of(A) % 3 + 1;
-        transfer(&mut cluster, successor);
+        cluster.transfer(shard_of(A), successor);
         // Another client makes the new leader record its writes.
         read_early(&mut cluster, &[&["GET", C], &["DEL", C]]);
         second.set_stamp(SessionStamp { retry: true, ..stamp });

@@ -1,23 +1,14 @@
 //! Tests with full disks: logs that cannot grow, and nodes without room for more data.
 
 use net::peer::{Condition, GroupBody, GroupMessage};
-use net::protocol::{
-    Access, Mutation, Op, Program, ProgramCommand, ReadConsistency, Refusal, WriteConsistency,
-};
-use net::slot::slot_of;
-use raft::Nanos;
 
-use super::cluster::{Cluster, SHARDS, Settings, shard_of};
-use super::{bytes, get, put, value, write};
-use crate::core::Event;
+use super::*;
 
 const KEY: &str = "k";
 
 fn cluster() -> Cluster {
     let slow_write = Nanos::from_millis(300);
-    let mut cluster = Cluster::with(Settings { slow_write, ..Settings::default() });
-    cluster.pass(20_000);
-    cluster
+    Cluster::with(Settings { slow_write, ..Settings::default() }).settled()
 }
 
 /// Writes more to the shard of [`KEY`] than the spare segments of a log can hold, as far as its leader
@@ -46,12 +37,6 @@ fn is_refused(cluster: &mut Cluster, op: Op) -> bool {
     matches!(cluster.do_at_leader(KEY, op), Err(Refusal::DiskFull { .. }))
 }
 
-fn program(args: &[&str]) -> Op {
-    let command = ProgramCommand { namespace: 0, args: args.iter().map(|arg| bytes(arg)).collect() };
-    let program = Program { slot: slot_of(KEY.as_bytes()), watched: Vec::new(), commands: vec![command] };
-    Op::Execute { program, consistency: Access::Write(WriteConsistency::Strong) }
-}
-
 #[test]
 fn a_leader_whose_log_cannot_grow_hands_over_within_a_second() {
     let mut cluster = cluster();
@@ -62,7 +47,7 @@ fn a_leader_whose_log_cannot_grow_hands_over_within_a_second() {
         (0..=SHARDS).all(|shard| cluster.leader(shard).is_some_and(|it| it != leader))
     });
     assert!(cluster.do_at_leader(KEY, put(KEY, "new")).is_ok());
-    assert_eq!(value(cluster.do_at_leader(KEY, get(KEY, ReadConsistency::Linearizable))).unwrap(), "new");
+    assert_eq!(cluster.read(KEY).unwrap(), "new");
     // The node has nothing to write now, but the leaderships do not return.
     for _ in 0..100 {
         cluster.pass(100);
@@ -75,8 +60,7 @@ fn a_leader_whose_log_cannot_grow_hands_over_within_a_second() {
 #[test]
 fn a_leader_whose_log_cannot_grow_hands_over_to_a_slow_log() {
     // That must not depend on the watch for slow writes, which is off here.
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     let leader = cluster.leader_of(KEY);
     cluster.node(leader).disk_has_room = false;
     use_up_segments(&mut cluster);
@@ -162,9 +146,9 @@ fn only_data_are_refused_while_a_majority_has_no_room() {
     let full = [2, 3];
     tell_full(&mut cluster, &full, true);
     assert!(is_refused(&mut cluster, put(KEY, "w")));
-    assert!(is_refused(&mut cluster, program(&["APPEND", KEY, "w"])));
-    assert_eq!(value(cluster.do_at_leader(KEY, get(KEY, ReadConsistency::Linearizable))).unwrap(), "v");
-    assert!(cluster.do_at_leader(KEY, program(&["PEXPIRE", KEY, "100000"])).is_ok());
+    assert!(is_refused(&mut cluster, execute(KEY, WRITE, &[&["APPEND", KEY, "w"]])));
+    assert_eq!(cluster.read(KEY).unwrap(), "v");
+    assert!(cluster.do_at_leader(KEY, execute(KEY, WRITE, &[&["PEXPIRE", KEY, "100000"]])).is_ok());
     assert!(cluster.do_at_leader(KEY, write(vec![Mutation::Delete { key: bytes(KEY) }])).is_ok());
     tell_full(&mut cluster, &full, false);
     cluster.pass(1_000);
@@ -219,8 +203,8 @@ fn spare_segments_are_prepared_only_when_idle_and_with_ample_space() {
 
 #[test]
 fn the_disk_is_not_blamed_while_the_core_does_not_run() {
-    let mut cluster = Cluster::with(Settings { slow_write: Nanos::from_millis(300), ..Settings::default() });
-    cluster.pass(20_000);
+    let mut cluster =
+        Cluster::with(Settings { slow_write: Nanos::from_millis(300), ..Settings::default() }).settled();
     let leader = cluster.leader_of("k");
     let mut write_for_400_ms = |stands_still: bool| {
         let before_us = cluster.node(leader).core.status().stages.wal.sum_us;

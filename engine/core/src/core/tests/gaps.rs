@@ -3,7 +3,6 @@
 use raft::{Entry, LogReadError};
 
 use super::*;
-use crate::cluster::level::FLOOR;
 
 const MARK: &str = "on a bad sector";
 
@@ -15,14 +14,13 @@ pub(super) fn verify(entries: Vec<Entry>, text: Option<&str>) -> Result<Vec<Entr
 }
 
 fn uncached(nodes: u64) -> Cluster {
-    let mut cluster = Cluster::with(Settings { nodes, caches_entries: false, ..Settings::default() });
-    cluster.raise_level(FLOOR);
-    cluster.pass(20_000);
-    cluster
+    Cluster::with(Settings { nodes, caches_entries: false, ..Settings::default() })
+        .with_level(FLOOR)
+        .settled()
 }
 
-/// Damages an entry on a follower, which must pass it while the writes continue. Returns the snapshots that this takes.
-fn snapshots_for_a_gap() -> u64 {
+#[test]
+fn follower_fetches_a_damaged_entry_under_load() {
     let mut cluster = uncached(3);
     let (shard, follower) = (shard_of("k"), cluster.leader_of("k") % 3 + 1);
     cluster.node(follower).unreadable = Some(MARK);
@@ -31,19 +29,15 @@ fn snapshots_for_a_gap() -> u64 {
     let mut had_gap = false;
     cluster.pass_until("the follower applies later entries", 10_000, |cluster| {
         (0..3).for_each(|_| drop(cluster.do_at_leader("k", put("{k}other", "v")).unwrap()));
-        had_gap |= cluster.node(follower).core.shards.replica(shard).repair.has_gap();
+        had_gap |= cluster.replica(follower, shard).repair.has_gap();
         cluster.node(follower).shard(shard).unwrap().applied > index + 20
     });
     assert!(had_gap);
-    let id = cluster.ask(follower, get("k", ReadConsistency::Stale), "k");
-    cluster.pass(100);
-    assert_eq!(value(cluster.answer(follower, id).unwrap()).unwrap(), MARK);
-    cluster.node(follower).core.counters.snapshots_installed
-}
-
-#[test]
-fn follower_fetches_a_damaged_entry_under_load() {
-    assert_eq!(snapshots_for_a_gap(), 0);
+    assert_eq!(
+        value(cluster.call((follower, shard_of("k")), get("k", ReadConsistency::Stale), 100)).unwrap(),
+        MARK
+    );
+    assert_eq!(cluster.node(follower).core.counters.snapshots_installed, 0);
 }
 
 #[test]
@@ -57,7 +51,7 @@ fn leader_with_the_only_copy_of_a_damaged_entry_resigns() {
     cluster.mute = None;
     cluster.pass(30_000);
     cluster.do_at_leader("k", put("{k}other", "v")).unwrap();
-    assert_eq!(value(cluster.do_at_leader("k", get("k", ReadConsistency::Linearizable))), None);
+    assert_eq!(cluster.read("k"), None);
 }
 
 #[test]
@@ -69,5 +63,5 @@ fn single_replica_halts_until_its_disk_returns_the_entry() {
     assert!(cluster.node(1).shard(shard_of("k")).unwrap().halted);
     cluster.node(1).unreadable = None;
     cluster.pass(10_000);
-    assert_eq!(value(cluster.do_at_leader("k", get("k", ReadConsistency::Linearizable))).unwrap(), MARK);
+    assert_eq!(cluster.read("k").unwrap(), MARK);
 }

@@ -1,26 +1,22 @@
 //! Tests of shards that get more replicas, and of requests for splits and scrubs.
 
-use net::protocol::{Answer, Assignment, ClusterOp, Op, Refusal};
+use net::protocol::Assignment;
 
-use super::cluster::{Cluster, SHARDS, Settings, shard_of};
-use super::operators::operate;
-use super::put;
-use crate::cluster::level::FLOOR;
+use super::*;
 use crate::cluster::settings::REPLICAS;
 
 /// Returns the number of voters of each shard, according to its leader.
 fn voters(cluster: &mut Cluster) -> Vec<usize> {
     let of_shard = |shard| {
         let leader = cluster.leader(shard)?;
-        Some(cluster.node(leader).core.shards.replica(shard).members.conf.voters.len())
+        Some(cluster.replica(leader, shard).members.conf.voters.len())
     };
     (0..=SHARDS).filter_map(of_shard).collect()
 }
 
 #[test]
 fn single_voter_gets_two_more_at_once() {
-    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
-    cluster.raise_level(FLOOR);
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() }).with_level(FLOOR);
     let dry_run = Assignment { dry_run: true, ..Assignment::new(REPLICAS, 3) };
     assert_eq!(operate(&mut cluster, &dry_run.op()).unwrap().waiting.len(), 5);
     assert_eq!(cluster.node(1).core.known_map().shards[0].plan.copies, 1);
@@ -66,25 +62,23 @@ fn large_shard_is_split_unless_a_disk_is_full() {
         cluster.node(1).core.known_map().shards.len() - 5
     };
     let other = cluster.leader(shard).unwrap() % 3 + 1;
-    cluster.node(other).events.push_back(super::Event::DiskFull(true));
+    cluster.node(other).events.push_back(Event::DiskFull(true));
     assert_eq!(splits(&mut cluster), 0);
-    cluster.node(other).events.push_back(super::Event::DiskFull(false));
+    cluster.node(other).events.push_back(Event::DiskFull(false));
     assert_eq!(splits(&mut cluster), 1);
 }
 
 #[test]
 fn single_voter_does_not_wait_for_ever() {
-    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
-    cluster.raise_level(FLOOR);
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() }).with_level(FLOOR);
     let leaders = [0, 1].map(|shard| cluster.leader(shard).unwrap());
     // This node answers, but its learner acknowledges nothing.
     let stalled = (1..=3).find(|node| !leaders.contains(node)).unwrap();
     cluster.node(stalled).disk_works = false;
-    cluster.node(stalled).events.push_back(super::Event::DiskFull(true));
+    cluster.node(stalled).events.push_back(Event::DiskFull(true));
     let nodes = vec![leaders[1], stalled, 6 - leaders[1] - stalled];
     operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes, dry_run: false }).unwrap();
-    let count =
-        |cluster: &mut Cluster| cluster.node(leaders[1]).core.shards.replica(1).members.conf.voters.len();
+    let count = |cluster: &mut Cluster| cluster.replica(leaders[1], 1).members.conf.voters.len();
     cluster.pass(30_000);
     assert_eq!(count(&mut cluster), 1);
     cluster.pass_until("the other learner votes", 60_000, |cluster| count(cluster) == 2);
@@ -94,12 +88,12 @@ fn single_voter_does_not_wait_for_ever() {
 fn shard_does_not_shrink_onto_a_troubled_node() {
     let mut cluster = Cluster::at_level(FLOOR);
     let kept = cluster.leader(1).unwrap() % 3 + 1;
-    cluster.node(kept).events.push_back(super::Event::DiskFull(true));
+    cluster.node(kept).events.push_back(Event::DiskFull(true));
     cluster.pass(1_000);
     operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes: vec![kept], dry_run: false }).unwrap();
     cluster.pass(10_000);
     assert_eq!(voters(&mut cluster), [3; 5]);
-    cluster.node(kept).events.push_back(super::Event::DiskFull(false));
+    cluster.node(kept).events.push_back(Event::DiskFull(false));
     cluster.pass_until("the shard shrinks", 20_000, |cluster| voters(cluster) == [3, 1, 3, 3, 3]);
 }
 
@@ -108,7 +102,7 @@ fn shard_does_not_shrink_onto_a_log_that_is_damaged_after_its_verification() {
     let mut cluster = Cluster::at_level(FLOOR);
     let kept = cluster.leader(1).unwrap() % 3 + 1;
     // The full disk delays the change beyond the verification.
-    cluster.node(kept).events.push_back(super::Event::DiskFull(true));
+    cluster.node(kept).events.push_back(Event::DiskFull(true));
     cluster.pass(1_000);
     operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes: vec![kept], dry_run: false }).unwrap();
     cluster.pass(10_000);
@@ -118,16 +112,15 @@ fn shard_does_not_shrink_onto_a_log_that_is_damaged_after_its_verification() {
         shard != 1 && cluster.leader(shard) != Some(kept)
     });
     let key = key.unwrap();
-    cluster.node(kept).held_batches = Some(Vec::new());
+    cluster.hold_batches(&[kept]);
     cluster.do_at_leader(key, put(key, "v")).unwrap();
     cluster.pass(500);
     cluster.node(kept).core.scrub.note_damaged(wal::SegmentId(1));
     cluster.pass(1_000);
-    cluster.node(kept).events.push_back(super::Event::DiskFull(false));
+    cluster.node(kept).events.push_back(Event::DiskFull(false));
     cluster.pass(10_000);
     assert_eq!(voters(&mut cluster), [3; 5]);
-    let held = cluster.node(kept).held_batches.take().unwrap();
-    cluster.node(kept).perform(crate::core::Effect::Apply(held));
+    cluster.apply_held(&[kept]);
     cluster.pass_until("the shard shrinks", 20_000, |cluster| voters(cluster) == [3, 1, 3, 3, 3]);
 }
 

@@ -1,15 +1,10 @@
 //! Tests of replicas that cannot apply an entry. The simulator tests their repair.
 
-use net::map::META_SHARD;
 use net::peer::repair::{Body, Repair};
-use net::protocol::ClusterOp;
 
-use super::cluster::SHARDS;
-use super::operators::operate;
 use super::*;
 use crate::cluster::backup::wire::{Ask, Told};
 use crate::cluster::backup::{Mode, Registration};
-use crate::cluster::level::FLOOR;
 use crate::cluster::stop_check::replicas_in;
 use crate::core::{ShardStatus, Transfer};
 use crate::machine::command::StoredKeyBuf;
@@ -17,7 +12,7 @@ use crate::store::{MemEngine, StorageEngine, Write, WriteSet};
 
 /// Makes the record of the key `k` unreadable on a node.
 pub(super) fn damage(cluster: &mut Cluster, node: u64) {
-    let engine = &cluster.node(node).core.shards.replica(shard_of("k")).engine;
+    let engine = &cluster.replica(node, shard_of("k")).engine;
     let key = StoredKeyBuf::new(0, slot_of(b"k"), b"k");
     let items = engine.scan(&[], &[0xff], usize::MAX, usize::MAX).unwrap().items;
     let mut writes: Vec<_> = items.iter().map(|(key, value)| Write::Put { key, value }).collect();
@@ -47,9 +42,9 @@ fn gives_up(cluster: &mut Cluster, consistency: WriteConsistency) {
     cluster.pass(5_000);
     let answer = cluster.answer(leader, id);
     assert!(matches!(answer, Some(Err(Refusal::Conflict { .. }))), "{answer:?}");
-    assert_eq!(value(cluster.do_at_leader("k", get("{k}other", ReadConsistency::Linearizable))), None);
+    assert_eq!(cluster.read("{k}other"), None);
     cluster.do_at_leader("k", put("k", "new")).unwrap();
-    assert_eq!(value(cluster.do_at_leader("k", get("k", ReadConsistency::Linearizable))).unwrap(), "new");
+    assert_eq!(cluster.read("k").unwrap(), "new");
 }
 
 #[test]
@@ -61,14 +56,13 @@ fn single_replica_acknowledges_no_write_that_it_gives_up_on() {
 
 #[test]
 fn halted_single_voter_removes_a_learner_without_data() {
-    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
-    cluster.raise_level(FLOOR);
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() }).with_level(FLOOR);
     let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
     cluster.holds_offers = true;
     cluster.do_at_leader("k", put("k", "v")).unwrap();
     cluster.pass(1_000);
     let now = cluster.now;
-    let replica = cluster.node(leader).core.shards.replica_mut(shard);
+    let replica = cluster.replica(leader, shard);
     replica.engine.flush().unwrap();
     replica.on_durable(replica.raft.applied(), now);
     replica.compact_to(replica.raft.applied());
@@ -79,8 +73,7 @@ fn halted_single_voter_removes_a_learner_without_data() {
 
 #[test]
 fn halted_follower_leaves_entries_in_the_log() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     let follower = cluster.leader_of("k") % 3 + 1;
     damage(&mut cluster, follower);
     cluster.do_at_leader("k", swap(WriteConsistency::Strong)).unwrap();
@@ -90,7 +83,7 @@ fn halted_follower_leaves_entries_in_the_log() {
         cluster.pass(200);
     }
     cluster.pass(500);
-    let replica = cluster.node(follower).core.shards.replica(shard_of("k"));
+    let replica = cluster.replica(follower, shard_of("k"));
     assert!(replica.apply.is_halted());
     assert!(replica.raft.committed().distance_from(replica.apply.entries.back().unwrap().index) >= 20);
     assert_eq!(replica.members.index, replica.raft.committed(), "it follows the changes of members");
@@ -98,8 +91,7 @@ fn halted_follower_leaves_entries_in_the_log() {
 
 #[test]
 fn halted_single_voter_gives_up_when_its_silent_learner_is_moved_away() {
-    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() });
-    cluster.raise_level(FLOOR);
+    let mut cluster = Cluster::with(Settings { replicas: 1, ..Settings::default() }).with_level(FLOOR);
     let process = Registration::new(Mode::Continuous, 1, 1);
     let owner = operate(&mut cluster, &Registration::op(Some(process))).unwrap().epoch;
     let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
@@ -107,10 +99,10 @@ fn halted_single_voter_gives_up_when_its_silent_learner_is_moved_away() {
     cluster.do_at_leader("k", put("k", "v")).unwrap();
     operate(&mut cluster, &ClusterOp::Move { shard, nodes: vec![learner], dry_run: false }).unwrap();
     cluster.pass_until("the shard has a learner", 30_000, |cluster| {
-        !cluster.node(leader).core.shards.replica(shard).members.conf.learners.is_empty()
+        !cluster.replica(leader, shard).members.conf.learners.is_empty()
     });
     cluster.cut = vec![learner];
-    let after = cluster.node(leader).core.shards.replica(shard).raft.committed().0;
+    let after = cluster.replica(leader, shard).raft.committed().0;
     let shipped = |cluster: &mut Cluster| {
         let ask = Ask::Log { after, stored: Some(after), owner, restorable_ms: 0 };
         match Told::of(cluster.do_at_shard(shard, ask.op(shard)).unwrap()) {
@@ -121,24 +113,23 @@ fn halted_single_voter_gives_up_when_its_silent_learner_is_moved_away() {
     damage(&mut cluster, leader);
     cluster.ask(leader, swap(WriteConsistency::Strong), "k");
     cluster.pass(5_000);
-    let is_halted = |cluster: &mut Cluster| cluster.node(leader).core.shards.replica(shard).apply.is_halted();
+    let is_halted = |cluster: &mut Cluster| cluster.replica(leader, shard).apply.is_halted();
     assert!(is_halted(&mut cluster), "the learner may still have the value");
     assert_eq!(shipped(&mut cluster), Some(Vec::new()), "a restore would execute the entry");
     operate(&mut cluster, &ClusterOp::Move { shard, nodes: vec![leader], dry_run: false }).unwrap();
     cluster.pass_until("the replica gives up", 30_000, |cluster| !is_halted(cluster));
     assert_eq!(shipped(&mut cluster), None, "the backup needs a new base");
-    assert_eq!(value(cluster.do_at_leader("k", get("{k}other", ReadConsistency::Linearizable))), None);
+    assert_eq!(cluster.read("{k}other"), None);
 }
 
 #[test]
 fn halted_followers_found_the_child_without_data() {
-    let mut cluster = Cluster::at_level(FLOOR);
-    cluster.pass(20_000);
+    let mut cluster = Cluster::at_level(FLOOR).settled();
     let (shard, leader, child) = (shard_of("k"), cluster.leader_of("k"), SHARDS + 1);
     let followers = Vec::from_iter((1..=3).filter(|node| *node != leader));
     for node in &followers {
         damage(&mut cluster, *node);
-        cluster.node(*node).held_batches = Some(Vec::new());
+        cluster.hold_batches(&[*node]);
     }
     cluster.do_at_leader("k", swap(WriteConsistency::Strong)).unwrap();
     let meta_leader = cluster.leader(META_SHARD).unwrap();
@@ -149,7 +140,7 @@ fn halted_followers_found_the_child_without_data() {
         let held = cluster.node(node).held_batches.take().unwrap_or_default();
         let (own, others): (Vec<_>, Vec<_>) = held.into_iter().partition(|it| it.replica.shard == shard);
         cluster.node(node).held_batches = Some(own);
-        cluster.node(node).perform(crate::core::Effect::Apply(others));
+        cluster.node(node).perform(Effect::Apply(others));
     };
     cluster.pass_until("the leader has a child", 20_000, |cluster| {
         followers.iter().for_each(|node| pass_others(cluster, *node));
@@ -157,8 +148,7 @@ fn halted_followers_found_the_child_without_data() {
         cluster.node(leader).shard(child).is_some()
     });
     for node in &followers {
-        let held = cluster.node(*node).held_batches.take().unwrap();
-        cluster.node(*node).perform(crate::core::Effect::Apply(held));
+        cluster.apply_held(&[*node]);
     }
     cluster.pass_until("all replicas of both shards apply", 60_000, |cluster| {
         let follows =
@@ -177,8 +167,8 @@ fn status_shows_a_copy_as_a_repair_until_several_have_failed() {
     cluster.pass(20_000);
     let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
     let follower = leader % 3 + 1;
-    let from = cluster.node(follower).core.shards.replica(shard).raft.id().0;
-    let id = cluster.node(leader).core.shards.replica(shard).id;
+    let from = cluster.replica(follower, shard).raft.id().0;
+    let id = cluster.replica(leader, shard).id;
     let is_repairing = |core: &crate::core::Core| {
         let status: serde_json::Value = serde_json::from_slice(&core.status_json()).unwrap();
         replicas_in(&status).any(|(_, it)| it["soundness"]["is_repairing"] == true)

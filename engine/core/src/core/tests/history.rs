@@ -1,16 +1,12 @@
 //! Tests of what is kept for a node that is absent, and of its return.
 
-use net::protocol::{AdminOp, Op, ReadConsistency};
 use raft::LogStorage;
 
-use super::cluster::{Cluster, SHARDS, Settings, shard_of};
-use super::operators::operate;
-use super::{get, put, value};
+use super::*;
 use crate::cluster::backlog::CatchUp;
 use crate::cluster::backup::wire::{Ask, Told};
 use crate::cluster::backup::{Mode, Registration};
-use crate::cluster::level;
-use crate::core::{Arrival, Event, ReceivedSnapshot};
+use crate::core::{Arrival, ReceivedSnapshot};
 use crate::width::usize_of;
 
 const KEY: &str = "k";
@@ -47,13 +43,6 @@ fn started(data_bytes: u64) -> Cluster {
     cluster
 }
 
-fn lose(cluster: &mut Cluster, node: u64) {
-    cluster.cut.push(node);
-    cluster.pass_until("new leaders", 10_000, |cluster| {
-        (0..=SHARDS).all(|shard| cluster.leader(shard).is_some())
-    });
-}
-
 /// Writes about so many MiB to one shard.
 fn write(cluster: &mut Cluster, mib: u64) {
     for round in 0..mib * 128 {
@@ -74,9 +63,7 @@ fn sizes(cluster: &Cluster) -> (u64, u64) {
 fn bring_back(cluster: &mut Cluster, node: u64) -> u64 {
     cluster.cut.clear();
     cluster.pass(5_000);
-    let id = cluster.ask(node, get(KEY, ReadConsistency::Follower), KEY);
-    cluster.pass(200);
-    assert!(value(cluster.answer(node, id).expect("it has caught up")).is_some());
+    assert!(cluster.read_at(node, KEY, 200).is_some());
     assert!(sizes(cluster).1 <= MIB, "only followers of idle shards still keep a segment");
     cluster.pass(30_000);
     assert_eq!(sizes(cluster).1, 0);
@@ -98,7 +85,7 @@ fn node_that_returns_gets_only_entries() {
         let mut cluster = started(100 * MIB);
         let leader = cluster.leader_of(KEY);
         let away = if was_leader { leader } else { leader % 3 + 1 };
-        lose(&mut cluster, away);
+        cluster.lose(away);
         write(&mut cluster, 10);
         let (log, history) = sizes(&cluster);
         assert!(log <= 5 * MIB && history >= 8 * MIB, "{log} and {history} bytes");
@@ -111,7 +98,7 @@ fn follower_that_becomes_the_leader_has_the_history_too() {
     let mut cluster = started(100 * MIB);
     let leader = cluster.leader_of(KEY);
     let (away, next) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    lose(&mut cluster, away);
+    cluster.lose(away);
     write(&mut cluster, 8);
     cluster.node(leader).events.push_back(Event::Shutdown);
     cluster.pass_until("the next leader", 3_000, |cluster| cluster.leader(shard_of(KEY)) == Some(next));
@@ -127,7 +114,7 @@ fn history_keeps_a_leadership_only_until_its_member_seems_dead() {
     let mut cluster = started(100 * MIB);
     let (shard, preferred) = (shard_of(KEY), cluster.leader_of(KEY));
     let (away, other) = (preferred % 3 + 1, (preferred + 1) % 3 + 1);
-    lose(&mut cluster, away);
+    cluster.lose(away);
     write(&mut cluster, 8);
     cluster.do_at_shard(shard, Op::Admin(AdminOp::TransferLeader { node: Some(other) })).unwrap();
     cluster.pass(300_000);
@@ -142,7 +129,7 @@ fn history_ends_when_a_snapshot_is_cheaper() {
         let mut cluster = started(6 * MIB);
         let leader = cluster.leader_of(KEY);
         let away = if was_leader { leader } else { leader % 3 + 1 };
-        lose(&mut cluster, away);
+        cluster.lose(away);
         write(&mut cluster, 12);
         // Idle shards keep the one segment with their entries.
         assert!(sizes(&cluster).1 <= MIB, "{:?}", sizes(&cluster));
@@ -154,14 +141,14 @@ fn history_ends_when_a_snapshot_is_cheaper() {
 fn history_gives_way_to_its_budget_and_to_a_full_disk() {
     let mut cluster = started(100 * MIB);
     let away = cluster.leader_of(KEY) % 3 + 1;
-    lose(&mut cluster, away);
+    cluster.lose(away);
     write(&mut cluster, 10);
     cluster.nodes.iter_mut().for_each(|node| node.core.history_mut().bytes_max = 3 * MIB);
     cluster.pass(250);
     assert!(sizes(&cluster).1 <= 3 * MIB);
 
     let mut cluster = started(100 * MIB);
-    lose(&mut cluster, away);
+    cluster.lose(away);
     write(&mut cluster, 10);
     cluster.nodes.iter_mut().for_each(|node| node.events.push_back(Event::DiskFull(true)));
     cluster.pass(300);
@@ -174,7 +161,7 @@ fn node_that_waits_for_a_snapshot_is_listed_and_gets_no_leadership() {
     let preferred = Vec::from_iter((0..=SHARDS).map(|shard| cluster.leader(shard).unwrap()));
     let busy = cluster.leader_of(KEY);
     let away = *preferred.iter().find(|node| **node != busy).unwrap();
-    lose(&mut cluster, away);
+    cluster.lose(away);
     write(&mut cluster, 4);
     (cluster.holds_offers, cluster.cut) = (true, Vec::new());
     cluster.pass(15_000);
@@ -206,7 +193,7 @@ fn transfer_outlasts_a_change_of_the_leader() {
         let mut cluster = started(4 * MIB);
         let (sender, shard) = (cluster.leader_of(KEY), shard_of(KEY));
         let (away, next) = (sender % 3 + 1, (sender + 1) % 3 + 1);
-        lose(&mut cluster, away);
+        cluster.lose(away);
         write(&mut cluster, 8);
         (cluster.holds_offers, cluster.cut) = (true, Vec::new());
         cluster.pass(15_000);
@@ -240,7 +227,7 @@ fn writes_slow_down_for_a_snapshot_only_while_it_moves() {
     let mut cluster = started(MIB);
     let sender = cluster.leader_of(KEY);
     let (away, other) = (sender % 3 + 1, (sender + 1) % 3 + 1);
-    lose(&mut cluster, away);
+    cluster.lose(away);
     write(&mut cluster, 4);
     (cluster.holds_offers, cluster.cut) = (true, Vec::new());
     cluster.pass(15_000);
@@ -257,7 +244,7 @@ fn writes_slow_down_for_a_snapshot_only_while_it_moves() {
         }
         cluster.pass(50);
     }
-    let first = cluster.node(sender).core.shards.replica_mut(offer.shard).log().first_index();
+    let first = cluster.replica(sender, offer.shard).log().first_index();
     assert!(first.0 <= offer.index_min + 1, "the log continues from the snapshot");
     let slowing =
         |cluster: &mut Cluster| [sender, other].map(|it| cluster.node(it).core.throttle.is_active());
@@ -268,11 +255,10 @@ fn writes_slow_down_for_a_snapshot_only_while_it_moves() {
 
 #[test]
 fn follower_that_applies_nothing_keeps_logging_up_to_a_limit() {
-    let mut cluster = Cluster::with(Settings { wal_retain_bytes: 6 * MIB, ..Settings::default() });
-    cluster.pass(20_000);
+    let mut cluster = Cluster::with(Settings { wal_retain_bytes: 6 * MIB, ..Settings::default() }).settled();
     let leader = cluster.leader_of(KEY);
     let (slow, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    cluster.node(slow).held_batches = Some(Vec::new());
+    cluster.hold_batches(&[slow]);
     write(&mut cluster, 4);
     cluster.cut.push(other);
     assert!(cluster.do_at_leader(KEY, put(KEY, "commits need it now")).is_ok());
@@ -280,15 +266,13 @@ fn follower_that_applies_nothing_keeps_logging_up_to_a_limit() {
     cluster.cut.clear();
     write(&mut cluster, 4);
     assert!(cluster.node(slow).core.counters.appends_dropped > 0);
-    let node = cluster.node(slow);
-    let held = node.held_batches.take().unwrap();
-    node.perform(crate::core::Effect::Apply(held));
+    cluster.apply_held(&[slow]);
     bring_back(&mut cluster, slow);
 }
 
 /// Registers a backup that has stored all entries of a key's shard. Returns its request for further ones.
 fn follow(cluster: &mut Cluster, key: &str) -> impl Fn(u64) -> Ask + use<> {
-    cluster.raise_level(level::FLOOR);
+    cluster.raise_level(FLOOR);
     let process = Registration::new(Mode::Continuous, 1, 1);
     let owner = operate(cluster, &Registration::op(Some(process))).unwrap().epoch;
     cluster.pass(500);
@@ -300,7 +284,7 @@ fn follow(cluster: &mut Cluster, key: &str) -> impl Fn(u64) -> Ask + use<> {
 
 fn committed(cluster: &mut Cluster, key: &str) -> u64 {
     let leader = cluster.leader_of(key);
-    cluster.node(leader).core.shards.replica(shard_of(key)).raft.committed().0
+    cluster.replica(leader, shard_of(key)).raft.committed().0
 }
 
 #[test]
@@ -317,7 +301,7 @@ fn new_leader_of_a_quiet_shard_has_the_entries_of_the_backup() {
             write(&mut cluster, 1);
         }
         let old = cluster.leader_of(&quiet);
-        lose(&mut cluster, old);
+        cluster.lose(old);
         cluster.pass(6_000);
         let told = Told::of(cluster.do_at_shard(shard, ask(stored).op(shard)).unwrap());
         assert!(matches!(told, Some(Told::Log { entries: Some(entries), .. }) if !entries.is_empty()));

@@ -1,10 +1,8 @@
 //! Tests of the choice of a successor.
 
-use net::protocol::{AdminOp, Assignment, ClusterOp};
+use net::protocol::Assignment;
 
-use super::operators::operate;
 use super::*;
-use crate::cluster::level;
 
 fn elections(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| node.core.counters.leader_changes).sum()
@@ -12,8 +10,7 @@ fn elections(cluster: &Cluster) -> u64 {
 
 #[test]
 fn nodes_that_all_stop_pass_each_leadership_at_most_once() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     let before = elections(&cluster);
     cluster.nodes.iter_mut().for_each(|node| node.events.push_back(Event::Shutdown));
     cluster.pass_until("all have stopped", 500, |cluster| cluster.nodes.iter().all(|node| node.stopped));
@@ -23,8 +20,7 @@ fn nodes_that_all_stop_pass_each_leadership_at_most_once() {
 
 #[test]
 fn leaderships_of_stopping_nodes_reach_the_one_that_stays() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     [1, 2].into_iter().for_each(|node| cluster.node(node).events.push_back(Event::Shutdown));
     cluster
         .pass_until("both have stopped", 1_000, |cluster| cluster.node(1).stopped && cluster.node(2).stopped);
@@ -33,8 +29,7 @@ fn leaderships_of_stopping_nodes_reach_the_one_that_stays() {
 
 #[test]
 fn leader_that_is_removed_passes_over_a_full_disk() {
-    let mut cluster = Cluster::with(Settings { nodes: 4, replicas: 3, ..Settings::default() });
-    cluster.pass(20_000);
+    let mut cluster = Cluster::with(Settings { nodes: 4, replicas: 3, ..Settings::default() }).settled();
     let (shard, leader) = (shard_of("k"), cluster.leader_of("k"));
     let mut nodes = Vec::from_iter((1..=4).filter(|node| *node != leader));
     // The first node of a move is the preferred leader.
@@ -51,8 +46,7 @@ fn leader_that_is_removed_passes_over_a_full_disk() {
 #[test]
 fn operator_who_names_no_node_gets_the_best_voter() {
     for position in 0..2 {
-        let mut cluster = Cluster::new();
-        cluster.pass(20_000);
+        let mut cluster = Cluster::new().settled();
         let leader = cluster.leader_of("k");
         let mut others = Vec::from_iter((1..=3).filter(|node| *node != leader));
         cluster.node(others.remove(position)).events.push_back(Event::DiskFull(true));
@@ -64,8 +58,7 @@ fn operator_who_names_no_node_gets_the_best_voter() {
 
 #[test]
 fn pinned_leader_outside_the_leader_zones_keeps_its_shard() {
-    let mut cluster = Cluster::with(Settings { has_zones: true, ..Settings::default() });
-    cluster.raise_level(level::FLOOR);
+    let mut cluster = Cluster::with(Settings { has_zones: true, ..Settings::default() }).with_level(FLOOR);
     operate(&mut cluster, &ClusterOp::Move { shard: 1, nodes: vec![3, 1, 2], dry_run: false }).unwrap();
     operate(&mut cluster, &Assignment::new("leader-zones", "z1").op()).unwrap();
     cluster.pass(60_000);

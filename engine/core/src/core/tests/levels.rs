@@ -2,12 +2,8 @@
 
 use std::sync::Arc;
 
-use net::map::META_SHARD;
-use net::resp::Value;
-
-use super::programs::{WRITE, execute, replies};
 use super::*;
-use crate::cluster::level::{FLOOR, FUTURE, Level, NEWEST};
+use crate::cluster::level::{FUTURE, NEWEST};
 use crate::core::usize_of;
 use crate::machine::Machine;
 use crate::store::{Applied, MemEngine, StorageEngine, Write, WriteSet};
@@ -145,7 +141,7 @@ fn leader_with_wrong_data_hands_over_and_is_not_the_replica_that_stays() {
     let leader = cluster.leader_of("k");
     assert_ne!(leader, wrong, "the leadership does not return");
     assert_eq!(cluster.node(leader).shard(shard).unwrap().differing, [wrong]);
-    assert_eq!(cluster.node(leader).core.shards.replica(shard).members.conf.voters.len(), 3);
+    assert_eq!(cluster.replica(leader, shard).members.conf.voters.len(), 3);
 }
 
 #[test]
@@ -179,7 +175,7 @@ fn new_leader_continues_the_comparison() {
     compare_every(&mut cluster, 600_000);
     let follower = cluster.leader_of("k") % 3 + 1;
     cluster.pass_until("a follower would begin after the first part", 30_000, |it| {
-        let replica = it.node(follower).core.shards.replica(shard_of("k"));
+        let replica = it.replica(follower, shard_of("k"));
         let first = replica.digests.next_part(&replica.raft, &replica.members, Nanos::ZERO);
         first.is_some_and(|key| !key.is_empty())
     });

@@ -1,20 +1,15 @@
 //! Tests of requests that meet the locks of transactions across shards.
 
 use net::keys::ALL_SLOTS;
-use net::protocol::{Access, SessionStamp};
 use raft::{Checksum, Entry, EntryKind, Index, Term};
 
-use super::programs::{WRITE, execute, replies};
 use super::*;
 use crate::cluster::level::NEWEST;
 use crate::machine::command::{Stamp, encode_request};
 use crate::machine::transaction::{Attempt, Kind, Prepared, Step};
 
-const READ: Access = Access::Read(ReadConsistency::Linearizable);
-
 fn settled() -> (Cluster, u64) {
-    let mut cluster = Cluster::at_level(NEWEST);
-    cluster.pass(20_000);
+    let mut cluster = Cluster::at_level(NEWEST).settled();
     assert!(cluster.do_at_leader("k", put("{k}locked", "old")).is_ok());
     let leader = cluster.leader_of("k");
     (cluster, leader)
@@ -87,14 +82,13 @@ fn sort_with_a_pattern_waits_for_the_locks_of_its_slot() {
 #[test]
 fn put_that_waits_for_its_round_is_refused_if_a_lock_appears() {
     let (mut cluster, leader) = settled();
-    cluster.nodes.iter_mut().for_each(|node| node.disk_works = false);
+    cluster.stop_disks();
     (0..3).for_each(|number| _ = cluster.ask(leader, put(&format!("{{k}}{number}"), "v"), "k"));
     cluster.settle();
     let waiting = cluster.ask(leader, put("{k}locked", "lost"), "k");
     cluster.settle();
     announce(&mut cluster, leader, 1_000);
-    cluster.nodes.iter_mut().for_each(|node| node.release_writes());
-    cluster.settle();
+    cluster.start_disks();
     assert!(matches!(cluster.answer(leader, waiting), Some(Err(Refusal::Unavailable { .. }))));
 }
 
@@ -104,5 +98,5 @@ fn stored_lock_survives_a_second_commit_of_its_prepare() {
     let index = prepare(&mut cluster).index;
     announce(&mut cluster, leader, index);
     assert!(cluster.do_at_leader("k", put("{k}other", "v")).is_ok());
-    assert!(cluster.node(leader).core.shards.replica(shard_of("k")).locks.has_key(b"{k}locked"));
+    assert!(cluster.replica(leader, shard_of("k")).locks.has_key(b"{k}locked"));
 }

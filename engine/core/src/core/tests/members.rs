@@ -3,31 +3,19 @@
 
 use std::collections::BTreeMap;
 
-use net::map::{META_SHARD, NodeInfo};
-use net::protocol::{AdminOp, Answer, ClusterOp, MemberRole, Op, ReadConsistency, Refusal, ShardDescription};
-use raft::Nanos;
+use net::map::NodeInfo;
+use net::protocol::MemberRole;
 
-use super::cluster::{Cluster, SHARDS, Settings, shard_of, store_of};
-use super::operators::operate;
-use super::{get, put, value};
-use crate::cluster::level::Level;
-use crate::cluster::replica_id;
-use crate::core::Event;
+use super::cluster::store_of;
+use super::*;
 use crate::core::local::local;
 
 fn admin(cluster: &mut Cluster, shard: u32, op: AdminOp) -> Result<Answer, Refusal> {
     cluster.do_at_shard(shard, Op::Admin(op))
 }
 
-fn describe(cluster: &mut Cluster, shard: u32) -> ShardDescription {
-    match admin(cluster, shard, AdminOp::Describe) {
-        Ok(Answer::Shard(description)) => description,
-        other => panic!("not a description: {other:?}"),
-    }
-}
-
 fn voters(cluster: &mut Cluster, shard: u32) -> Vec<u64> {
-    let description = describe(cluster, shard);
+    let description = cluster.describe(shard);
     let voters = description.members.iter().filter(|member| member.role == MemberRole::Voter);
     let mut nodes: Vec<u64> = voters.map(|member| member.node).collect();
     nodes.sort_unstable();
@@ -39,7 +27,7 @@ fn settled(cluster: &mut Cluster, shard: u32, wanted: &[u64]) -> bool {
     if cluster.leader(shard).is_none() {
         return false;
     }
-    let description = describe(cluster, shard);
+    let description = cluster.describe(shard);
     let mut nodes: Vec<u64> = description.members.iter().map(|member| member.node).collect();
     nodes.sort_unstable();
     !description.joint
@@ -50,18 +38,18 @@ fn settled(cluster: &mut Cluster, shard: u32, wanted: &[u64]) -> bool {
 fn fill(cluster: &mut Cluster, from: usize, count: usize) {
     for number in from..from + count {
         let key = format!("key{number}");
-        let done = cluster.do_at_leader(&key, put(&key, &format!("value{number}")));
-        assert!(matches!(done, Ok(Answer::Written { .. })), "{key}: {done:?}");
+        assert_written(cluster.do_at_leader(&key, put(&key, &format!("value{number}"))));
     }
 }
 
 fn read_all(cluster: &mut Cluster, node: u64, count: usize) {
     for number in 0..count {
         let key = format!("key{number}");
-        let id = cluster.ask(node, get(&key, ReadConsistency::Follower), &key);
-        cluster.pass(100);
-        let answer = cluster.answer(node, id).expect("answered");
-        assert_eq!(value(answer).as_deref(), Some(format!("value{number}").as_str()), "{key} at node {node}");
+        assert_eq!(
+            cluster.read_at(node, &key, 100).as_deref(),
+            Some(format!("value{number}").as_str()),
+            "{key} at node {node}"
+        );
     }
 }
 
@@ -81,7 +69,7 @@ fn a_node_that_lost_its_disk_is_rebuilt_while_the_shards_serve() {
     cluster.pass_until("every shard has three voters", 30_000, |cluster| {
         (0..=SHARDS).all(|shard| {
             settled(cluster, shard, &[1, 2, 3])
-                && describe(cluster, shard).members.iter().any(|member| {
+                && cluster.describe(shard).members.iter().any(|member| {
                     member.raft_id == replica_id::raft_id(2, 77) && member.is_active && member.lag == 0
                 })
         })
@@ -89,10 +77,7 @@ fn a_node_that_lost_its_disk_is_rebuilt_while_the_shards_serve() {
     cluster.pass(10_000);
     read_all(&mut cluster, 2, 60);
     // Without node 1, the majority includes the new replica.
-    cluster.cut.push(1);
-    cluster.pass_until("leaders without node 1", 10_000, |cluster| {
-        (0..=SHARDS).all(|shard| cluster.leader(shard).is_some())
-    });
+    cluster.lose(1);
     fill(&mut cluster, 60, 10);
 }
 
@@ -106,7 +91,8 @@ fn a_node_wiped_again_before_it_was_rebuilt_is_rebuilt_all_the_same() {
     cluster.pass_until("every shard has three voters", 60_000, |cluster| {
         (0..=SHARDS).all(|shard| {
             settled(cluster, shard, &[1, 2, 3])
-                && describe(cluster, shard)
+                && cluster
+                    .describe(shard)
                     .members
                     .iter()
                     .any(|member| member.raft_id == replica_id::raft_id(3, 6))
@@ -141,7 +127,7 @@ fn set_aside(cluster: &mut Cluster, replicas: BTreeMap<u32, u64>) {
 fn a_replica_that_is_set_aside_stays_until_another_one_knows_as_much() {
     let mut cluster = Cluster::new();
     let shard = shard_of("key0");
-    let commit = describe(&mut cluster, shard).committed + 10;
+    let commit = cluster.describe(shard).committed + 10;
     set_aside(&mut cluster, [(shard, commit)].into());
     cluster.pass(5_000);
     assert!(cluster.node(2).forgotten.is_empty());
@@ -169,13 +155,13 @@ fn a_member_that_is_set_aside_stays_while_a_former_one_speaks_for_its_node() {
     fill(&mut cluster, 0, 20);
     let is_member = |cluster: &mut Cluster, shard: u32| {
         let id = replica_id::raft_id(2, 77);
-        describe(cluster, shard).members.iter().any(|member| member.raft_id == id)
+        cluster.describe(shard).members.iter().any(|member| member.raft_id == id)
     };
     cluster.wipe(2, 77);
     cluster.pass_until("node 2 has other replicas", 60_000, |cluster| {
         (0..=SHARDS).all(|shard| settled(cluster, shard, &[1, 2, 3]) && is_member(cluster, shard))
     });
-    let committed: Vec<u64> = (0..=SHARDS).map(|shard| describe(&mut cluster, shard).committed).collect();
+    let committed: Vec<u64> = (0..=SHARDS).map(|shard| cluster.describe(shard).committed).collect();
     // The node takes them for damaged, and runs the ones that they had replaced.
     cluster.wipe(2, replica_id::FOUNDING);
     set_aside(&mut cluster, (0..).zip(committed).collect());
@@ -191,12 +177,8 @@ fn a_member_that_is_set_aside_stays_while_a_former_one_speaks_for_its_node() {
 
 #[test]
 fn a_follower_whose_entries_are_gone_gets_a_snapshot_and_follows_again() {
-    let mut cluster = Cluster::with(Settings { log_bytes_max: 64 << 10, ..Settings::default() });
-    cluster.pass(20_000);
-    cluster.cut.push(3);
-    cluster.pass_until("leaders without node 3", 10_000, |cluster| {
-        (0..=SHARDS).all(|shard| cluster.leader(shard).is_some())
-    });
+    let mut cluster = Cluster::with(Settings { log_bytes_max: 64 << 10, ..Settings::default() }).settled();
+    cluster.lose(3);
     let large = "x".repeat(1000);
     for round in 0..300 {
         for number in 0..20 {
@@ -207,19 +189,17 @@ fn a_follower_whose_entries_are_gone_gets_a_snapshot_and_follows_again() {
         cluster.pass(50);
     }
     for shard in 1..=SHARDS {
-        let description = describe(&mut cluster, shard);
+        let description = cluster.describe(shard);
         assert!(description.log_bytes < 6 * (64 << 10), "{description:?}");
         assert!(description.first_index > 1);
     }
     cluster.cut.clear();
     cluster.pass_until("node 3 follows", 20_000, |cluster| {
-        (1..=SHARDS).all(|shard| describe(cluster, shard).members.iter().all(|member| member.lag == 0))
+        (1..=SHARDS).all(|shard| cluster.describe(shard).members.iter().all(|member| member.lag == 0))
     });
     assert!(cluster.node(3).core.status().counters.snapshots_installed > 0);
     cluster.pass(5_000);
-    let id = cluster.ask(3, get("key7", ReadConsistency::Follower), "key7");
-    cluster.pass(200);
-    let read = value(cluster.answer(3, id).expect("answered"));
+    let read = cluster.read_at(3, "key7", 200);
     assert_eq!(read, Some(format!("299{large}")));
 }
 
@@ -227,10 +207,7 @@ fn a_follower_whose_entries_are_gone_gets_a_snapshot_and_follows_again() {
 fn a_dead_follower_never_pins_the_disk() {
     let settings = Settings { log_bytes_max: 128 << 10, wal_retain_bytes: 6 << 20, ..Settings::default() };
     let mut cluster = Cluster::with(settings);
-    cluster.cut.push(2);
-    cluster.pass_until("leaders without node 2", 10_000, |cluster| {
-        (0..=SHARDS).all(|shard| cluster.leader(shard).is_some())
-    });
+    cluster.lose(2);
     let large = "x".repeat(8000);
     // The oldest segment contains one entry of each shard; afterwards only one shard writes.
     fill(&mut cluster, 0, 30);
@@ -287,7 +264,7 @@ fn a_replica_moves_to_another_node_and_the_old_one_goes() {
 fn a_group_shrinks_to_two_only_after_its_new_voter_votes() {
     let (mut cluster, shard) = (Cluster::new(), 1);
     let voters = |cluster: &mut Cluster| {
-        let conf = &cluster.node(1).core.shards.replica_mut(shard).members.conf;
+        let conf = &cluster.replica(1, shard).members.conf;
         crate::cluster::placement::voter_nodes(conf)
     };
     place(&mut cluster, shard, &[1, 3]);
@@ -343,7 +320,7 @@ fn what_the_group_does_not_allow_is_refused_with_the_reason() {
     cluster.pass_until("it leads", 2_000, |cluster| cluster.leader(shard) == Some(follower));
     let snapshot = admin(&mut cluster, shard, AdminOp::TakeSnapshot);
     assert!(matches!(snapshot, Ok(Answer::AdminAccepted(_))), "{snapshot:?}");
-    assert!(describe(&mut cluster, shard).snapshot.is_some());
+    assert!(cluster.describe(shard).snapshot.is_some());
     assert!(admin(&mut cluster, shard, AdminOp::Compact).is_ok());
 }
 
@@ -357,7 +334,7 @@ fn an_invitation_of_nobody_leaves_no_replica_behind() {
     let body = net::peer::GroupBody::Invite;
     let message =
         net::peer::GroupMessage { group: shard, from: members[0], to: outside, term: 1, body, time_ms: None };
-    let event = super::Event::Peer { node: members[0], core: 0, messages: vec![message] };
+    let event = Event::Peer { node: members[0], core: 0, messages: vec![message] };
     cluster.node(outside).events.push_back(event);
     cluster.pass(100);
     assert!(cluster.node(outside).shard(shard).is_some(), "it was made");

@@ -2,22 +2,18 @@
 
 use std::sync::Arc;
 
-use net::map::{META_SHARD, NodeInfo};
-use net::protocol::{Answer, ClusterAccount, ClusterOp, Op, ReadConsistency, Refusal};
-use raft::Nanos;
+use net::map::NodeInfo;
+use net::protocol::ClusterAccount;
 
-use super::cluster::{Cluster, shard_of};
-use super::{get, put, value};
-use crate::core::{Event, MapNews, usize_of};
+use super::*;
+use crate::core::{MapNews, usize_of};
 
 /// Repeats a request to the leader of the meta shard until that is not busy. A move may lower the number of replicas.
 pub fn operate(cluster: &mut Cluster, op: &ClusterOp) -> Result<ClusterAccount, Refusal> {
     let op = if matches!(op, ClusterOp::Move { .. }) { op.clone().confirmed() } else { op.clone() };
     for _ in 0..50 {
         let leader = cluster.leader(META_SHARD).expect("the meta shard has a leader");
-        let asked = cluster.ask_shard(leader, Op::Cluster(op.clone()), META_SHARD);
-        cluster.pass(200);
-        match cluster.answer(leader, asked).expect("answered") {
+        match cluster.call((leader, META_SHARD), Op::Cluster(op.clone()), 200) {
             Err(Refusal::Busy { .. }) => {}
             answer => {
                 return answer.map(|answer| match answer {
@@ -113,16 +109,13 @@ fn every_shard_is_placed_from_the_first_epoch() {
 #[test]
 fn a_replica_that_does_not_know_its_slots_yet_refuses_and_learns_them_from_the_map() {
     let mut cluster = Cluster::new();
-    let written = cluster.do_at_leader("key", put("key", "v"));
-    assert!(matches!(written, Ok(Answer::Written { .. })), "{written:?}");
+    assert_written(cluster.do_at_leader("key", put("key", "v")));
     cluster.pass(200);
     let shard = shard_of("key");
     let other = cluster.leader(shard).unwrap() % 3 + 1;
-    cluster.node(other).core.shards.replica_mut(shard).slots = None;
+    cluster.replica(other, shard).slots = None;
     let read = |cluster: &mut Cluster| {
-        let asked = cluster.ask(other, get("key", ReadConsistency::Follower), "key");
-        cluster.pass(100);
-        cluster.answer(other, asked).expect("answered")
+        cluster.call((other, shard_of("key")), get("key", ReadConsistency::Follower), 100)
     };
     assert!(matches!(read(&mut cluster), Err(Refusal::NotLeader { .. })));
     let mut map = cluster.node(other).core.cluster.map.clone();
@@ -135,8 +128,7 @@ fn a_replica_that_does_not_know_its_slots_yet_refuses_and_learns_them_from_the_m
 
 #[test]
 fn a_leader_that_is_cut_off_answers_no_cluster_operation_from_its_own_map() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     let leader = cluster.leader(META_SHARD).unwrap();
     // Its process stands still while the others elect a successor, which adds a node.
     cluster.cut.extend([leader, 9]);
@@ -157,11 +149,9 @@ fn a_leader_that_is_cut_off_answers_no_cluster_operation_from_its_own_map() {
 
 #[test]
 fn cluster_operation_is_confirmed_without_an_entry_or_a_tick() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     let leader = cluster.leader(META_SHARD).unwrap();
-    let log_end =
-        |cluster: &mut Cluster| cluster.node(leader).core.shards.replica(META_SHARD).raft.last_index();
+    let log_end = |cluster: &mut Cluster| cluster.replica(leader, META_SHARD).raft.last_index();
     let before = log_end(&mut cluster);
     assert!(matches!(cluster.do_at_shard(META_SHARD, Op::Cluster(ClusterOp::Users)), Ok(Answer::Cluster(_))));
     cluster.cut.push(leader);

@@ -1,9 +1,6 @@
 //! The documented limits on the time without writes, in simulated time and with the shipped timeouts. Real nodes can show them
 //! only on an idle machine.
 
-use net::protocol::ClusterOp;
-
-use super::operators::operate;
 use super::*;
 
 const KEY: &str = "k";
@@ -14,19 +11,7 @@ fn longest_outage_ms(cluster: &mut Cluster, key: &str) -> u64 {
     for _ in 0..200 {
         for node in Vec::from_iter((1..).take(cluster.nodes.len()).filter(|node| !cluster.cut.contains(node)))
         {
-            let has_key = |info: &&net::map::ShardInfo| {
-                info.slots.is_some_and(|it| it.contains(slot_of(key.as_bytes())))
-            };
-            let shard = cluster
-                .node(node)
-                .core
-                .cluster
-                .map
-                .shards
-                .iter()
-                .find(has_key)
-                .expect("each slot has a shard")
-                .id;
+            let shard = cluster.node(node).shard_with(slot_of(key.as_bytes())).id;
             asked.push((node, cluster.ask_shard(node, put(key, "v"), shard)));
         }
         cluster.pass(50);
@@ -42,17 +27,11 @@ fn longest_outage_ms(cluster: &mut Cluster, key: &str) -> u64 {
     longest.0 / 1_000_000
 }
 
-fn settled(settings: Settings) -> Cluster {
-    let mut cluster = Cluster::with(settings);
-    cluster.pass(20_000);
-    cluster
-}
-
 #[test]
 fn shard_takes_writes_two_seconds_after_its_leader_dies() {
     for (hibernate, key) in [false, true].into_iter().flat_map(|it| ["a", "b", "c", "d"].map(|key| (it, key)))
     {
-        let mut cluster = settled(Settings { hibernate, ..Settings::default() });
+        let mut cluster = Cluster::with(Settings { hibernate, ..Settings::default() }).settled();
         let leader = cluster.leader_of(key);
         cluster.cut.push(leader);
         let outage_ms = longest_outage_ms(&mut cluster, key);
@@ -62,7 +41,7 @@ fn shard_takes_writes_two_seconds_after_its_leader_dies() {
 
 #[test]
 fn shutdown_costs_no_election_timeout() {
-    let mut cluster = settled(Settings::default());
+    let mut cluster = Cluster::new().settled();
     let leader = cluster.leader_of(KEY);
     cluster.node(leader).events.push_back(Event::Shutdown);
     cluster.pass_until("it has stopped", 200, |cluster| cluster.node(leader).stopped);
@@ -72,7 +51,7 @@ fn shutdown_costs_no_election_timeout() {
 
 #[test]
 fn move_of_the_leader_pauses_writes_briefly() {
-    let mut cluster = settled(Settings { nodes: 4, replicas: 3, ..Settings::default() });
+    let mut cluster = Cluster::with(Settings { nodes: 4, replicas: 3, ..Settings::default() }).settled();
     let leader = cluster.leader_of(KEY);
     let nodes = (1..=4).filter(|node| *node != leader).collect();
     operate(&mut cluster, &ClusterOp::Move { shard: shard_of(KEY), nodes, dry_run: false }).unwrap();
@@ -87,7 +66,7 @@ fn both_halves_take_writes_a_second_after_a_split() {
     for slots in [4096..AT, AT..8192] {
         let key =
             (0..).map(|it| format!("k{it}")).find(|key| slots.contains(&slot_of(key.as_bytes()))).unwrap();
-        let mut cluster = settled(Settings::default());
+        let mut cluster = Cluster::new().settled();
         let (leader, split) =
             (cluster.leader(0).unwrap(), ClusterOp::Split { shard: 2, at: Some(AT), dry_run: false });
         cluster.ask_shard(leader, Op::Cluster(split), 0);

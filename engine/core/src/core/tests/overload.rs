@@ -1,31 +1,16 @@
 //! Tests of writes that arrive faster than replicas commit or apply them.
 
-use net::resp::Value;
-
 use super::collections::{self, SHARD};
-use super::programs::WRITE;
 use super::*;
+use crate::core::STALLED;
 use crate::core::pace::Backlogs;
 use crate::core::replica::Load;
-use crate::core::{Effect, STALLED};
-use crate::machine::directive::Space;
 
 /// Returns a settled cluster, the leader of [`SHARD`], and the other two nodes.
 fn cluster() -> (Cluster, u64, [u64; 2]) {
     let cluster = collections::cluster_with(Settings { inflight_bytes_max: 64 << 20, ..Settings::default() });
     let leader = cluster.leader(SHARD).unwrap();
     (cluster, leader, [leader % 3 + 1, (leader + 1) % 3 + 1])
-}
-
-fn stop_applying(cluster: &mut Cluster, nodes: &[u64]) {
-    nodes.iter().for_each(|node| cluster.node(*node).held_batches = Some(Vec::new()));
-}
-
-fn resume_applying(cluster: &mut Cluster, nodes: &[u64]) {
-    for node in nodes {
-        let batches = cluster.node(*node).held_batches.take().unwrap();
-        cluster.node(*node).perform(Effect::Apply(batches));
-    }
 }
 
 /// Sends programs of these commands at once.
@@ -53,14 +38,14 @@ fn unapplied(cluster: &mut Cluster, node: u64) -> u64 {
 #[test]
 fn leader_logs_only_what_it_can_apply_in_time_and_other_shards_continue() {
     let (mut cluster, leader, _) = cluster();
-    stop_applying(&mut cluster, &[leader]);
+    cluster.hold_batches(&[leader]);
     let asked = ask_large(&mut cluster, leader, 14);
     assert_eq!(unapplied(&mut cluster, leader), 5);
     let core = &cluster.node(leader).core;
     assert_eq!(core.shards.matching(|replica| core.backlogs.obstacle(replica).is_some()), [SHARD]);
     let batches = cluster.node(leader).held_batches.as_ref().unwrap();
     assert!(batches.iter().all(|batch| batch.entries.len() <= 4), "a batch is a slice of the backlog");
-    resume_applying(&mut cluster, &[leader]);
+    cluster.apply_held(&[leader]);
     cluster.settle();
     assert_eq!(successes(&mut cluster, leader, &asked), 14);
 }
@@ -68,7 +53,7 @@ fn leader_logs_only_what_it_can_apply_in_time_and_other_shards_continue() {
 #[test]
 fn replica_whose_clients_have_waited_long_gets_a_larger_slice() {
     let (mut cluster, leader, [follower, _]) = cluster();
-    stop_applying(&mut cluster, &[leader, follower]);
+    cluster.hold_batches(&[leader, follower]);
     ask_large(&mut cluster, leader, 2);
     cluster.pass(150);
     let slices = [leader, follower].map(|node| {
@@ -90,13 +75,13 @@ fn replica_whose_clients_have_waited_long_gets_a_larger_slice() {
 fn commands_of_unknown_duration_enter_the_log_a_few_at_a_time() {
     let (mut cluster, leader, _) = cluster();
     for line in ["SUnionStore a b", "GEORADIUS a 0 0 1 km StoreDist b"] {
-        stop_applying(&mut cluster, &[leader]);
+        cluster.hold_batches(&[leader]);
         ask(&mut cluster, leader, &[line], 99);
         assert_eq!(unapplied(&mut cluster, leader), 4, "{line}");
-        resume_applying(&mut cluster, &[leader]);
+        cluster.apply_held(&[leader]);
         cluster.pass(50);
     }
-    stop_applying(&mut cluster, &[leader]);
+    cluster.hold_batches(&[leader]);
     ask(&mut cluster, leader, &["RESTORE a 0 value"], 99);
     assert_eq!(unapplied(&mut cluster, leader), 99);
 }
@@ -104,7 +89,7 @@ fn commands_of_unknown_duration_enter_the_log_a_few_at_a_time() {
 #[test]
 fn leader_waits_for_a_majority_to_apply_and_refuses_before_the_log() {
     let (mut cluster, leader, followers) = cluster();
-    stop_applying(&mut cluster, &followers);
+    cluster.hold_batches(&followers);
     let asked = ask_large(&mut cluster, leader, 6);
     assert_eq!(successes(&mut cluster, leader, &asked), 6);
     cluster.pass(150);
@@ -112,25 +97,22 @@ fn leader_waits_for_a_majority_to_apply_and_refuses_before_the_log() {
     let asked = ask_large(&mut cluster, leader, 2);
     cluster.pass(1_000);
     assert_eq!(cluster.answer(leader, asked[1]), Some(Err(STALLED)));
-    assert_eq!(collections::run(&mut cluster, collections::READ, "GET k"), Value::Bulk(bytes("7000")));
+    assert_eq!(collections::run(&mut cluster, READ, "GET k"), Value::Bulk(bytes("7000")));
 
     let asked = ask_large(&mut cluster, leader, 2);
-    resume_applying(&mut cluster, &followers[..1]);
+    cluster.apply_held(&followers[..1]);
     cluster.pass(300);
     assert_eq!(successes(&mut cluster, leader, &asked), 2, "one slow follower does not set the pace");
     cluster.cut.push(followers[0]);
     ask_large(&mut cluster, leader, 1);
     cluster.pass(1_100);
-    assert!(
-        cluster.node(leader).core.shards.replica(SHARD).pacing.is_paced(),
-        "unless the other one is down"
-    );
+    assert!(cluster.replica(leader, SHARD).pacing.is_paced(), "unless the other one is down");
 }
 
 #[test]
 fn uncommitted_log_is_bounded_by_what_was_committed_lately() {
     let (mut cluster, leader, _) = cluster();
-    (1..=3).for_each(|node| cluster.node(node).disk_works = false);
+    cluster.stop_disks();
     let asked = ask(&mut cluster, leader, &[&format!("SET k {}", random_text(60 << 10))], 100);
     assert!((60..80).contains(&unapplied(&mut cluster, leader)), "about 4 MiB");
     (1..=3).for_each(|node| cluster.node(node).release_writes());
@@ -151,10 +133,9 @@ fn state_machine_is_flushed_before_a_restart_would_take_long() {
     let (mut cluster, leader, _) = cluster();
     let unflushed = [9_000, 11_000].map(|replay_ms| {
         ask(&mut cluster, leader, &["INCR k"], 1);
-        cluster.node(leader).core.shards.replica_mut(SHARD).apply.backlog.replay =
-            Nanos::from_millis(replay_ms);
+        cluster.replica(leader, SHARD).apply.backlog.replay = Nanos::from_millis(replay_ms);
         cluster.pass(300);
-        let replica = cluster.node(leader).core.shards.replica(SHARD);
+        let replica = cluster.replica(leader, SHARD);
         (replica.retention.durable < replica.raft.applied(), replica.apply.backlog.replay > Nanos::ZERO)
     });
     assert_eq!(unflushed, [(true, true), (false, false)]);
@@ -163,15 +144,15 @@ fn state_machine_is_flushed_before_a_restart_would_take_long() {
 #[test]
 fn core_that_alone_is_behind_hands_over_and_gets_its_shards_back_later() {
     let (mut cluster, leader, followers) = cluster();
-    stop_applying(&mut cluster, &[1, 2, 3]);
+    cluster.hold_batches(&[1, 2, 3]);
     ask_large(&mut cluster, leader, 1);
     cluster.pass(3_000);
-    resume_applying(&mut cluster, &followers);
+    cluster.apply_held(&followers);
     cluster.pass(3_000);
     assert_eq!(cluster.leader(SHARD), Some(leader), "all were behind, as after a long command");
     cluster.pass(4_000);
     assert!(cluster.node(leader).core.shards.led().is_empty());
-    resume_applying(&mut cluster, &[leader]);
+    cluster.apply_held(&[leader]);
     cluster.pass(4_000);
     assert!(cluster.node(leader).core.shards.led().is_empty());
     cluster.pass_until("the leadership returns", 20_000, |cluster| cluster.leader(SHARD) == Some(leader));

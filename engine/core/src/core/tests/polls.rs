@@ -1,14 +1,9 @@
 //! Tests of the requests that a leader holds: waits for keys, and polls for messages.
 
-use net::protocol::{AdminOp, Watched};
-use net::resp::Value;
+use net::protocol::Watched;
 
-use super::collections::{DATABASE, READ, SHARD, cluster, cluster_with, program, run, send};
-use super::programs::{WRITE, replies};
+use super::collections::{DATABASE, SHARD, cluster, cluster_with, program, run, send};
 use super::*;
-use crate::cluster::level;
-use crate::core::Effect;
-use crate::machine::directive::Space;
 
 /// A request, and the node that has it.
 type Held = (u64, RequestId);
@@ -58,12 +53,6 @@ fn position(cluster: &mut Cluster) -> i64 {
     messages(Some(run(cluster, READ, "RINGKV.MESSAGES $ 0"))).0
 }
 
-fn transfer(cluster: &mut Cluster) {
-    let successor = cluster.leader(SHARD).map(|leader| leader % 3 + 1);
-    cluster.do_at_shard(SHARD, Op::Admin(AdminOp::TransferLeader { node: successor })).unwrap();
-    cluster.pass_until("a new leader", 300, |cluster| cluster.leader(SHARD) == successor);
-}
-
 #[test]
 fn the_oldest_waiters_are_woken_one_per_element() {
     let mut cluster = cluster();
@@ -84,8 +73,7 @@ fn the_oldest_waiters_are_woken_one_per_element() {
 
 #[test]
 fn flush_ends_the_waits_of_its_shard() {
-    let mut cluster = Cluster::at_level(level::FLOOR);
-    cluster.pass(20_000);
+    let mut cluster = Cluster::at_level(FLOOR).settled();
     run(&mut cluster, WRITE, "XADD q 1-1 field value");
     let consumer = consume(&mut cluster, 1, 7);
     assert_eq!(reply(&mut cluster, consumer), None);
@@ -142,21 +130,11 @@ fn a_write_that_is_being_applied_wakes_a_new_waiter() {
     let mut cluster = cluster_with(Settings { nodes: 1, ..Settings::default() });
     let push = Op::Execute { program: program(Space::OneShard, &["RPUSH q a"]), consistency: WRITE };
     cluster.ask_shard(1, push, SHARD);
-    let node = cluster.node(1);
-    let mut taken = None;
-    while let Some(event) = node.events.pop_front() {
-        node.core.handle(event);
-        for effect in node.core.settle() {
-            match effect {
-                Effect::WriteWal(batch) => node.events.push_back(Event::WalWritten { batch: batch.id }),
-                Effect::Apply(_) => taken = Some(effect),
-                other => panic!("{other:?}"),
-            }
-        }
-    }
+    let taken = cluster.run_until_apply();
+    assert!(!taken.is_empty(), "the push is committed");
     let waiter = wait(&mut cluster, 1);
     assert_eq!(woken(&mut cluster, [waiter]), [false]);
-    cluster.node(1).perform(taken.expect("the push is committed"));
+    cluster.node(1).perform(Effect::Apply(taken));
     cluster.settle();
     assert_eq!(woken(&mut cluster, [waiter]), [true]);
 }
@@ -209,7 +187,7 @@ fn held_requests_end_with_the_leadership() {
         let (node, poll) = hold(&mut cluster, "RINGKV.MESSAGES 0 60000", &[]);
         match shuts_down {
             true => cluster.node(node).events.push_back(Event::Shutdown),
-            false => transfer(&mut cluster),
+            false => cluster.transfer(SHARD, node % 3 + 1),
         }
         cluster.pass(50);
         assert_eq!(reply(&mut cluster, waiter), Some(Value::Simple("TIMEOUT".into())), "no key has changed");
@@ -228,7 +206,7 @@ fn a_poll_continues_with_the_next_leader() {
     let (after, first) = messages(reply(&mut cluster, poll));
     assert_eq!(first, [Value::bulk("1"), Value::bulk("2")]);
     send(&mut cluster, program(Space::Sharded, &["PUBLISH c 3"]), WRITE).unwrap();
-    transfer(&mut cluster);
+    cluster.transfer(SHARD, poll.0 % 3 + 1);
     let poll = format!("RINGKV.MESSAGES {after} 0");
     let (next, second) = messages(Some(run(&mut cluster, READ, &poll)));
     assert_eq!(second, [Value::bulk("3")]);

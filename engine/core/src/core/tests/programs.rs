@@ -1,10 +1,11 @@
 //! Tests of programs on a whole cluster: where they are refused, and that all replicas get the same state.
 
-use net::protocol::{Access, AdminOp, Oversize, Program, ProgramCommand, Watched};
-use net::resp::{Value, decode_value};
+use net::protocol::{Oversize, Watched};
+use net::resp::decode_value;
 
 use super::*;
 
+pub const READ: Access = Access::Read(ReadConsistency::Linearizable);
 pub const WRITE: Access = Access::Write(WriteConsistency::Strong);
 
 pub fn execute(key: &str, consistency: Access, commands: &[&[&str]]) -> Op {
@@ -25,17 +26,17 @@ pub fn replies(answer: Result<Answer, Refusal>) -> Vec<Value> {
 
 #[test]
 fn every_replica_reads_what_a_program_wrote() {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
+    let mut cluster = Cluster::new().settled();
     let made = cluster.do_at_leader("n", execute("n", WRITE, &[&["INCRBY", "n", "7"], &["INCR", "n"]]));
     assert_eq!(replies(made), [Value::Integer(7), Value::Integer(8)]);
     for node in 1..=3 {
         for commands in [&[&["GET", "n"][..]][..], &[&["GETRANGE", "n", "0", "-1"]]] {
             let read = execute("n", Access::Read(ReadConsistency::Follower), commands);
-            let id = cluster.ask(node, read, "n");
-            cluster.pass(200);
-            let answer = cluster.answer(node, id).expect("answered");
-            assert_eq!(replies(answer), [Value::bulk("8")], "at node {node}");
+            assert_eq!(
+                replies(cluster.call((node, shard_of("n")), read, 200)),
+                [Value::bulk("8")],
+                "at node {node}"
+            );
         }
     }
     let leader = cluster.leader_of("n");
@@ -82,10 +83,9 @@ fn programs_of_other_shards_and_beyond_limits_are_refused_with_the_reason() {
         let refused = cluster.do_at_leader("k", execute("k", WRITE, &[commands]));
         assert!(matches!(refused, Err(Refusal::Invalid { .. })), "{commands:?}: {refused:?}");
     }
-    let read = Access::Read(ReadConsistency::Linearizable);
-    let refused = cluster.do_at_leader("k", execute("k", read, &[&["GET", "k"], &["GETDEL", "k"]]));
+    let refused = cluster.do_at_leader("k", execute("k", READ, &[&["GET", "k"], &["GETDEL", "k"]]));
     assert!(matches!(refused, Err(Refusal::Invalid { .. })), "{refused:?}");
-    assert_eq!(value(cluster.do_at_leader("k", get("k", ReadConsistency::Linearizable))), None);
+    assert_eq!(cluster.read("k"), None);
 }
 
 #[test]
@@ -114,9 +114,7 @@ fn writes_in_progress_are_answered_after_a_leadership_transfer() {
         (1..=3).for_each(|node| cluster.node(node).asleep = node != leader);
         cluster.settle();
         (1..=3).for_each(|node| cluster.node(node).asleep = false);
-        let successor = Some(leader % 3 + 1);
-        assert!(cluster.do_at_shard(shard, Op::Admin(AdminOp::TransferLeader { node: successor })).is_ok());
-        cluster.pass_until("a new leader", 300, |cluster| cluster.leader(shard) == successor);
+        cluster.transfer(shard, leader % 3 + 1);
         if disk_returns {
             cluster.node(leader).release_writes();
         }

@@ -1,12 +1,8 @@
 //! Tests of hibernating groups, slow disks and processes that shut down.
 
 use net::map::SlotRange;
-use net::protocol::{Answer, Mutation, Op, ReadConsistency};
-use raft::Nanos;
 
-use super::cluster::{Cluster, SHARDS, Settings, shard_of};
-use super::{bytes, get, put, value, write};
-use crate::core::Event;
+use super::*;
 
 fn sleeping() -> Cluster {
     let mut cluster = Cluster::with(Settings { hibernate: true, ..Settings::default() });
@@ -51,8 +47,7 @@ fn idle_groups_send_nothing_and_wake_for_a_request() {
 fn expired_values_are_removed_without_writes_and_wake_their_group_once() {
     let mut cluster = sleeping();
     let key = "k";
-    let passing = Mutation::Put { key: bytes(key), value: bytes("v"), ttl_ms: Some(60_000) };
-    assert!(cluster.do_at_leader(key, write(vec![passing])).is_ok());
+    assert!(cluster.do_at_leader(key, put_for(key, 60_000)).is_ok());
     let count = |cluster: &mut Cluster| {
         let consistency = ReadConsistency::Stale;
         let count = Op::Count { slots: SlotRange { first: 0, last: 16383 }, consistency };
@@ -85,9 +80,7 @@ fn a_hibernating_group_answers_reads_at_every_replica() {
     cluster.pass_until("all groups sleep", 30_000, |cluster| all(cluster, |hibernates| hibernates));
     cluster.pass(10_000);
     for node in 1..=3 {
-        let stale = cluster.ask(node, get("k", ReadConsistency::Stale), "k");
-        cluster.settle();
-        let answer = cluster.answer(node, stale).expect("answered at once");
+        let answer = cluster.call((node, shard_of("k")), get("k", ReadConsistency::Stale), 0);
         let Ok(net::protocol::Answer::Value { value: Some(_), freshness: Some(freshness) }) = answer else {
             panic!("{answer:?}")
         };
@@ -95,9 +88,7 @@ fn a_hibernating_group_answers_reads_at_every_replica() {
     }
     assert!(all(&mut cluster, |hibernates| hibernates), "stale reads wake no group");
     for node in 1..=3 {
-        let read = cluster.ask(node, get("k", ReadConsistency::Follower), "k");
-        cluster.pass(500);
-        assert_eq!(value(cluster.answer(node, read).expect("answered")).as_deref(), Some("v"));
+        assert_eq!(cluster.read_at(node, "k", 500).as_deref(), Some("v"));
     }
 }
 
@@ -139,8 +130,7 @@ fn a_group_with_a_member_away_stays_awake() {
 #[test]
 fn a_core_with_a_slow_log_hands_its_groups_over_within_a_second() {
     let slow_write = Nanos::from_millis(300);
-    let mut cluster = Cluster::with(Settings { slow_write, ..Settings::default() });
-    cluster.pass(20_000);
+    let mut cluster = Cluster::with(Settings { slow_write, ..Settings::default() }).settled();
     let leader = cluster.leader_of("k");
     let shard = shard_of("k");
     cluster.node(leader).disk_works = false;
@@ -166,8 +156,8 @@ fn a_core_whose_log_falls_behind_hands_over_although_each_write_is_in_time() {
         slow_write: Nanos::from_millis(300),
         inflight_bytes_max: 64 << 20,
         ..Settings::default()
-    });
-    cluster.pass(20_000);
+    })
+    .settled();
     let leader = cluster.leader_of("k");
     let config = cluster.node(leader).core.log.wal.borrow().config().clone();
     let large = "x".repeat(60 << 10);

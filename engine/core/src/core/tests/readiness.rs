@@ -1,13 +1,7 @@
 //! Tests of what a node knows about its readiness.
 
-use net::protocol::ClusterOp;
-use raft::Nanos;
-
-use super::cluster::{Cluster, SHARDS, Settings};
-use super::operators::operate;
-use super::put;
+use super::*;
 use crate::cluster::backlog::Backlog;
-use crate::cluster::level::Level;
 use crate::core::startup::Startup;
 use crate::core::{Cause, Reach};
 

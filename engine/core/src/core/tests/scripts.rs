@@ -6,14 +6,11 @@ mod reads;
 
 use std::time::Duration;
 
-use net::protocol::{Access, Program, ProgramCommand, SessionStamp, Watched};
-use net::resp::{Value, Version};
+use net::protocol::Watched;
+use net::resp::Version;
 
-use super::programs::{WRITE, execute, replies};
 use super::*;
 use crate::access::User;
-use crate::cluster::level;
-use crate::machine::directive::Space;
 use crate::scripting::request::{self, LACKS_TEXT};
 use crate::scripting::{Done, Runner, Task, library};
 
@@ -48,10 +45,6 @@ fn eval(text: &str) -> Program {
     scripts(false, &[&["EVAL", text, "0"]])
 }
 
-fn key_of_other_slot() -> String {
-    (0..).map(|number| format!("k{number}")).find(|key| shard_of(key) == SHARD).expect("a key")
-}
-
 fn is_error(reply: &Value, words: &str) -> bool {
     matches!(reply, Value::Error(text) if text.contains(words))
 }
@@ -59,12 +52,11 @@ fn is_error(reply: &Value, words: &str) -> bool {
 impl Scene {
     fn new() -> Scene {
         let runner = Runner::new(Duration::from_millis(200), 32 << 20, Box::new(|_, _| 3));
-        Scene { runner, ..Scene::at_level(level::FLOOR) }
+        Scene { runner, ..Scene::at_level(FLOOR) }
     }
 
     fn at_level(level: Level) -> Scene {
-        let mut cluster = Cluster::at_level(level);
-        cluster.pass(20_000);
+        let cluster = Cluster::at_level(level).settled();
         let leader = cluster.leader(SHARD).expect("a leader");
         Scene { cluster, leader, runner: Runner::new(Duration::from_secs(60), 32 << 20, Box::new(|_, _| 3)) }
     }
@@ -112,22 +104,13 @@ impl Scene {
     }
 
     fn log_end(&mut self) -> u64 {
-        self.cluster.node(self.leader).core.shards.replica(SHARD).raft.last_index().0
-    }
-
-    fn stop_disks(&mut self) {
-        self.cluster.nodes.iter_mut().for_each(|node| node.disk_works = false);
-    }
-
-    fn start_disks(&mut self) {
-        self.cluster.nodes.iter_mut().for_each(|node| node.release_writes());
-        self.cluster.settle();
+        self.cluster.replica(self.leader, SHARD).raft.last_index().0
     }
 }
 
 #[test]
 fn flush_waits_for_a_running_script() {
-    let mut scene = Scene::at_level(level::FLOOR);
+    let mut scene = Scene::at_level(FLOOR);
     let script = scene.ask(eval(COUNT));
     let flush =
         scene.ask(Program { slot: 1, watched: Vec::new(), commands: vec![command(&["RINGKV.FLUSH"])] });
@@ -139,8 +122,8 @@ fn flush_waits_for_a_running_script() {
 
 #[test]
 fn later_writes_do_not_overtake_a_waiting_flush() {
-    let mut scene = Scene::at_level(level::FLOOR);
-    let key = key_of_other_slot();
+    let mut scene = Scene::at_level(FLOOR);
+    let key = key_in(SHARD);
     let slot = net::slot::slot_of(key.as_bytes());
     let sharded = |args: &[&str]| Program { slot, watched: Vec::new(), commands: vec![command(args)] };
     scene.ask(eval(COUNT));
@@ -156,7 +139,7 @@ fn later_writes_do_not_overtake_a_waiting_flush() {
 #[test]
 fn scripts_build_on_uncommitted_ones_and_answer_after_the_commit() {
     let mut scene = Scene::new();
-    scene.stop_disks();
+    scene.cluster.stop_disks();
     let push =
         "for i = 1, 300 do redis.call('rpush', 'list', i) end; return redis.call('lindex', 'list', -301)";
     let ids = [COUNT, COUNT, READ, push, push].map(|text| {
@@ -166,7 +149,7 @@ fn scripts_build_on_uncommitted_ones_and_answer_after_the_commit() {
         id
     });
     assert!(ids.iter().all(|id| scene.answer(*id).is_none()));
-    scene.start_disks();
+    scene.cluster.start_disks();
     assert_eq!(scene.run_all(), 0, "no watch has failed");
     let expected = [Value::Integer(1), Value::Integer(2), Value::bulk("2"), Value::Null, Value::bulk("300")];
     assert_eq!(ids.map(|id| scene.replies(id).remove(0)), expected);
@@ -176,7 +159,7 @@ fn scripts_build_on_uncommitted_ones_and_answer_after_the_commit() {
 #[test]
 fn scripts_gather_while_more_of_them_wait_for_their_commit() {
     let mut scene = Scene::new();
-    scene.stop_disks();
+    scene.cluster.stop_disks();
     let runs = [(); 8].map(|()| {
         scene.ask(eval(COUNT));
         scene.run_all()
@@ -185,7 +168,7 @@ fn scripts_gather_while_more_of_them_wait_for_their_commit() {
     let id = scene.ask(eval(COUNT));
     scene.cluster.pass(100);
     assert_eq!(scene.run_all(), 1, "a slow commit delays them only briefly");
-    scene.start_disks();
+    scene.cluster.start_disks();
     assert_eq!(scene.replies(id), [Value::Integer(9)]);
 }
 
@@ -195,7 +178,7 @@ fn plain_write_waits_for_the_running_batch_only() {
     let first = scene.ask(eval(COUNT));
     let done = scene.run().expect("a task");
     let (later, held) = (scene.ask(eval(COUNT)), scene.ask(program(None, &[&["INCRBY", "n", "10"]])));
-    let other = key_of_other_slot();
+    let other = key_in(SHARD);
     assert_eq!(
         replies(scene.cluster.do_at_shard(SHARD, execute(&other, WRITE, &[&["INCR", &other]]))).len(),
         1
@@ -209,11 +192,11 @@ fn plain_write_waits_for_the_running_batch_only() {
 #[test]
 fn script_waits_for_earlier_writes() {
     let mut scene = Scene::new();
-    scene.stop_disks();
+    scene.cluster.stop_disks();
     scene.ask(program(None, &[&["SET", "n", "7"]]));
     let id = scene.ask(eval(READ));
     assert!(scene.task().is_none());
-    scene.start_disks();
+    scene.cluster.start_disks();
     let log_end = scene.log_end();
     scene.run_all();
     assert_eq!(
@@ -250,13 +233,13 @@ fn retry_gets_the_first_reply_and_spoils_no_later_script() {
     assert_eq!(scene.call(stamped(lock, 1, false)), [Value::OK]);
     assert_eq!(scene.call(stamped(lock, 1, true)), [Value::OK], "although it writes nothing this time");
     assert_eq!(scene.call(stamped(COUNT, 2, false)), [Value::Integer(1)]);
-    scene.stop_disks();
+    scene.cluster.stop_disks();
     let ids = [stamped(COUNT, 2, true), eval(READ), stamped(COUNT, 3, false)].map(|program| {
         let id = scene.ask(program);
         scene.run_all();
         id
     });
-    scene.start_disks();
+    scene.cluster.start_disks();
     scene.run_all();
     assert_eq!(
         ids.map(|id| scene.replies(id).remove(0)),
@@ -286,11 +269,11 @@ fn deposed_leader_does_not_answer_a_read_from_its_old_state() {
 #[test]
 fn set_of_keys_is_read_only_from_the_applied_state() {
     let mut scene = Scene::new();
-    scene.stop_disks();
+    scene.cluster.stop_disks();
     scene.ask(eval(COUNT));
     let id = scene.ask(eval("redis.call('set', 'own', 1); return redis.call('dbsize')"));
     scene.run_all();
-    scene.start_disks();
+    scene.cluster.start_disks();
     assert_eq!(scene.run_all(), 1);
     assert_eq!(scene.replies(id), [Value::Integer(2)]);
 }
@@ -347,10 +330,10 @@ fn failed_script_keeps_its_writes_but_a_stopped_one_does_not() {
 #[test]
 fn abandoned_task_fails_one_script_and_repeats_the_others() {
     let mut scene = Scene::new();
-    scene.stop_disks();
+    scene.cluster.stop_disks();
     scene.ask(program(None, &[&["SET", "n", "0"]]));
     let ids = [COUNT, ENDLESS, COUNT].map(|text| scene.ask(eval(text)));
-    scene.start_disks();
+    scene.cluster.start_disks();
     let task = scene.task().expect("a task");
     scene.finish(Done::abandoned(SHARD, task.first_version, 1, Value::error("ERR stuck")));
     let late = scene.runner.run(task, &|| Duration::ZERO);

@@ -1,12 +1,8 @@
 //! Commands that are answered between two turns.
 
-use net::resp::Value;
-
 use super::collections::{DATABASE, SHARD, cluster_with, run};
-use super::programs::WRITE;
 use super::*;
 use crate::core::ShortRead;
-use crate::machine::directive::Space;
 use crate::machine::redis::table;
 
 fn cluster() -> Cluster {

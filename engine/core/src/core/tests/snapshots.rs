@@ -1,33 +1,21 @@
 //! Tests of followers that get snapshots during steady writes, and of followers that refuse them.
 
-use net::protocol::{AdminOp, Answer, Op};
-use raft::Nanos;
-
-use super::cluster::{Cluster, SHARDS, Settings, shard_of};
-use super::put;
-use crate::cluster::level::Level;
-use crate::core::{Event, ReplicaId, SnapshotOffer, Transfer};
+use super::*;
+use crate::core::{ReplicaId, SnapshotOffer, Transfer};
 
 const KEY: &str = "k";
 const LOG_BYTES_MAX: u64 = 64 << 10;
 
 /// Creates a cluster where node 3 needs a snapshot of the shard of [`KEY`], which waits to be sent.
 fn behind() -> (Cluster, (u64, ReplicaId, SnapshotOffer)) {
-    let mut cluster = Cluster::with(Settings { log_bytes_max: LOG_BYTES_MAX, ..Settings::default() });
-    cluster.pass(20_000);
-    lose_node_3(&mut cluster);
+    let mut cluster =
+        Cluster::with(Settings { log_bytes_max: LOG_BYTES_MAX, ..Settings::default() }).settled();
+    cluster.lose(3);
     write(&mut cluster, 4 * LOG_BYTES_MAX);
     cluster.holds_offers = true;
     cluster.cut.clear();
     let offer = next_offer(&mut cluster, 10_000);
     (cluster, offer)
-}
-
-fn lose_node_3(cluster: &mut Cluster) {
-    cluster.cut.push(3);
-    cluster.pass_until("leaders without node 3", 10_000, |cluster| {
-        (0..=SHARDS).all(|shard| cluster.leader(shard).is_some())
-    });
 }
 
 /// Writes `bytes` bytes to one shard, slowly.
@@ -46,12 +34,9 @@ fn next_offer(cluster: &mut Cluster, millis: u64) -> (u64, ReplicaId, SnapshotOf
 }
 
 fn lag(cluster: &mut Cluster) -> u64 {
-    let leader = cluster.leader_of(KEY);
-    let (shard, applied) = (shard_of(KEY), |cluster: &mut Cluster, node| {
-        cluster.node(node).shard(shard_of(KEY)).unwrap().applied
-    });
-    assert!(cluster.node(leader).shard(shard).is_some());
-    applied(cluster, leader) - applied(cluster, 3)
+    let nodes = [cluster.leader_of(KEY), 3];
+    let [leader, follower] = nodes.map(|node| cluster.node(node).shard(shard_of(KEY)).unwrap().applied);
+    leader - follower
 }
 
 #[test]
@@ -69,7 +54,7 @@ fn one_snapshot_is_enough_even_if_its_installation_takes_long() {
     assert_eq!(cluster.node(3).core.status().counters.snapshots_installed, 1);
     // From now on the follower is like any other: the log no longer keeps more entries for it.
     cluster.pass(5_000);
-    lose_node_3(&mut cluster);
+    cluster.lose(3);
     write(&mut cluster, 2 * LOG_BYTES_MAX);
     cluster.cut.clear();
     next_offer(&mut cluster, 5_000);
@@ -95,8 +80,7 @@ fn the_log_is_kept_for_a_limited_time() {
     cluster.cut.push(3);
     cluster.pass(301_000);
     write(&mut cluster, 2 * LOG_BYTES_MAX);
-    let described = cluster.do_at_shard(offer.shard, Op::Admin(AdminOp::Describe));
-    let Ok(Answer::Shard(described)) = described else { panic!("{described:?}") };
+    let described = cluster.describe(offer.shard);
     assert!(described.log_bytes < LOG_BYTES_MAX * 3 / 2, "no more than for those that lag: {described:?}");
 }
 

@@ -3,15 +3,12 @@
 use std::sync::Arc;
 
 use net::map::{ClusterMap, Split};
-use net::protocol::{AdminOp, Answer, MemberRole, Op, ReadConsistency, Refusal, ShardDescription};
-use net::slot::slot_of;
-use raft::Nanos;
+use net::protocol::{MemberRole, ShardDescription};
 use wal::StreamId;
 
-use super::cluster::{Cluster, SHARDS, Settings};
-use super::{get, put, value};
-use crate::cluster::replica_id::{self, FOUNDING};
-use crate::core::{Event, MapNews, usize_of};
+use super::*;
+use crate::cluster::replica_id::FOUNDING;
+use crate::core::{MapNews, usize_of};
 use crate::machine::command::StoredKeyBuf;
 use crate::store::{Lookup, ReadTier};
 
@@ -77,9 +74,16 @@ fn keys() -> (Vec<String>, Vec<String>) {
 
 fn fill(cluster: &mut Cluster, keys: &[String]) {
     for key in keys {
-        let done = cluster.do_at_leader(key, put(key, "v"));
-        assert!(matches!(done, Ok(Answer::Written { .. })), "{key}: {done:?}");
+        assert_written(cluster.do_at_leader(key, put(key, "v")));
     }
+}
+
+/// Writes all of [`keys`], and returns them.
+fn fill_both(cluster: &mut Cluster) -> (Vec<String>, Vec<String>) {
+    let (low, high) = keys();
+    fill(cluster, &low);
+    fill(cluster, &high);
+    (low, high)
 }
 
 fn read(cluster: &mut Cluster, shard: u32, key: &str) -> Result<Answer, Refusal> {
@@ -93,10 +97,8 @@ fn child_leads(cluster: &mut Cluster) -> bool {
 #[test]
 fn both_halves_serve_what_they_held_and_nothing_else() {
     let mut cluster = Cluster::new();
-    let (low, high) = keys();
+    let (low, high) = fill_both(&mut cluster);
     assert!(low.len() > 5 && high.len() > 5);
-    fill(&mut cluster, &low);
-    fill(&mut cluster, &high);
     want_split(&mut cluster);
     cluster.pass_until("the new shard has a leader", 600, child_leads);
     assert_eq!(cluster.leader(CHILD), cluster.leader(PARENT), "it is led where its parent is");
@@ -110,8 +112,7 @@ fn both_halves_serve_what_they_held_and_nothing_else() {
     for (shard, own, other) in [(PARENT, &low, &high), (CHILD, &high, &low)] {
         for key in own {
             assert_eq!(value(read(&mut cluster, shard, key)).as_deref(), Some("v"), "{key} of {shard}");
-            let done = cluster.do_at_shard(shard, put(key, "w"));
-            assert!(matches!(done, Ok(Answer::Written { .. })), "{key} of {shard}: {done:?}");
+            assert_written(cluster.do_at_shard(shard, put(key, "w")));
             assert_eq!(value(read(&mut cluster, shard, key)).as_deref(), Some("w"), "{key} of {shard}");
         }
         for key in other {
@@ -206,9 +207,7 @@ fn nothing_of_the_new_shard_begins_before_its_stream_is_durable() {
 #[test]
 fn a_replica_that_was_away_makes_its_part_when_it_comes_back() {
     let mut cluster = Cluster::new();
-    let (low, high) = keys();
-    fill(&mut cluster, &low);
-    fill(&mut cluster, &high);
+    let (low, high) = fill_both(&mut cluster);
     cluster.pass(20_000);
     let leader = cluster.leader(PARENT).unwrap();
     let away = (1..=3).find(|id| *id != leader).unwrap();
@@ -216,15 +215,15 @@ fn a_replica_that_was_away_makes_its_part_when_it_comes_back() {
     want_split(&mut cluster);
     cluster.pass_until("the new shard has a leader", 2_000, child_leads);
     list_child(&mut cluster);
-    let done = cluster.do_at_shard(CHILD, put(&high[0], "w"));
-    assert!(matches!(done, Ok(Answer::Written { .. })), "{done:?}");
+    assert_written(cluster.do_at_shard(CHILD, put(&high[0], "w")));
     cluster.cut.clear();
     cluster.pass(5_000);
     for (shard, key, expected) in [(CHILD, &high[0], "w"), (CHILD, &high[1], "v"), (PARENT, &low[0], "v")] {
-        let id = cluster.ask_shard(away, get(key, ReadConsistency::Follower), shard);
-        cluster.pass(200);
-        let answer = cluster.answer(away, id).expect("answered");
-        assert_eq!(value(answer).as_deref(), Some(expected), "{key} of {shard}");
+        assert_eq!(
+            value(cluster.call((away, shard), get(key, ReadConsistency::Follower), 200)).as_deref(),
+            Some(expected),
+            "{key} of {shard}"
+        );
     }
 }
 
@@ -232,9 +231,7 @@ fn a_replica_that_was_away_makes_its_part_when_it_comes_back() {
 /// cluster and that follower.
 fn cut_without_one(mute: Option<u32>) -> (Cluster, u64) {
     let mut cluster = Cluster::with(Settings { log_bytes_max: 64 << 10, ..Settings::default() });
-    let (low, high) = keys();
-    fill(&mut cluster, &low);
-    fill(&mut cluster, &high);
+    fill_both(&mut cluster);
     cluster.pass(20_000);
     cluster.mute = mute;
     let leader = cluster.leader(PARENT).unwrap();
@@ -245,21 +242,13 @@ fn cut_without_one(mute: Option<u32>) -> (Cluster, u64) {
     (cluster, away)
 }
 
-fn describe(cluster: &mut Cluster, shard: u32) -> ShardDescription {
-    match cluster.do_at_shard(shard, Op::Admin(AdminOp::Describe)) {
-        Ok(Answer::Shard(description)) => description,
-        other => panic!("no description: {other:?}"),
-    }
-}
-
 /// Writes far more than a log may contain. Returns the description of the shard afterwards.
 fn overrun(cluster: &mut Cluster, shard: u32, key: &str) -> ShardDescription {
     for round in 0..300 {
-        let done = cluster.do_at_shard(shard, put(key, &format!("{round}{}", "x".repeat(2_000))));
-        assert!(matches!(done, Ok(Answer::Written { .. })), "{done:?}");
+        assert_written(cluster.do_at_shard(shard, put(key, &format!("{round}{}", "x".repeat(2_000)))));
         cluster.pass(50);
     }
-    describe(cluster, shard)
+    cluster.describe(shard)
 }
 
 fn stream_of(cluster: &mut Cluster, node: u64, shard: u32) -> Option<StreamId> {
@@ -270,7 +259,7 @@ fn stream_of(cluster: &mut Cluster, node: u64, shard: u32) -> Option<StreamId> {
 fn the_log_stays_until_the_new_shard_has_a_leader_so_that_all_of_its_founders_begin() {
     let (mut cluster, away) = cut_without_one(Some(CHILD));
     let (low, _) = keys();
-    let before = describe(&mut cluster, PARENT);
+    let before = cluster.describe(PARENT);
     let place = |cluster: &mut Cluster, nodes: &[u64]| {
         change_map(cluster, |map| map.shards[usize_of(PARENT)].plan.placed = nodes.to_vec());
     };
@@ -296,7 +285,7 @@ fn a_founder_that_was_given_a_snapshot_instead_is_replaced_as_one_that_is_lost()
     let (low, high) = keys();
     cluster.pass_until("the new shard has a leader", 2_000, child_leads);
     list_child(&mut cluster);
-    let cut = describe(&mut cluster, CHILD).first_index;
+    let cut = cluster.describe(CHILD).first_index;
     let after = overrun(&mut cluster, PARENT, &low[0]);
     assert!(after.first_index > cut, "the log starts after the split: {after:?}");
     cluster.cut.clear();
@@ -306,30 +295,27 @@ fn a_founder_that_was_given_a_snapshot_instead_is_replaced_as_one_that_is_lost()
     let founding = Some(StreamId(replica_id::stream_id(CHILD, FOUNDING)));
     assert_ne!(stream_of(&mut cluster, away, CHILD), founding, "nobody can make that one any more");
     cluster.pass_until("it votes, and the other one is gone", 20_000, |cluster| {
-        let members = describe(cluster, CHILD).members;
+        let members = cluster.describe(CHILD).members;
         let votes = |node: u64| {
             let voters = members.iter().filter(|member| member.role == MemberRole::Voter && member.lag == 0);
             voters.filter(|member| member.node == node).count() == 1
         };
         members.len() == 3 && (1..=3).all(votes)
     });
-    let id = cluster.ask_shard(away, get(&high[0], ReadConsistency::Follower), CHILD);
-    cluster.pass(200);
-    let read = cluster.answer(away, id).expect("answered");
-    assert_eq!(value(read).as_deref(), Some("v"));
+    assert_eq!(
+        value(cluster.call((away, CHILD), get(&high[0], ReadConsistency::Follower), 200)).as_deref(),
+        Some("v")
+    );
 }
 
 #[test]
 fn a_node_that_lost_its_disk_does_not_found_the_new_shard_again() {
     let mut cluster = Cluster::new();
-    let (low, high) = keys();
-    fill(&mut cluster, &low);
-    fill(&mut cluster, &high);
+    let (_, high) = fill_both(&mut cluster);
     want_split(&mut cluster);
     cluster.pass_until("the new shard has a leader", 2_000, child_leads);
     list_child(&mut cluster);
-    let done = cluster.do_at_shard(CHILD, put(&high[0], "w"));
-    assert!(matches!(done, Ok(Answer::Written { .. })), "{done:?}");
+    assert_written(cluster.do_at_shard(CHILD, put(&high[0], "w")));
     let leads = [PARENT, CHILD].map(|shard| cluster.leader(shard).unwrap());
     let lost = (1..=3).find(|id| !leads.contains(id)).unwrap();
     // The node's new replica of the parent reads the log from the first entry on, including the split.
@@ -340,16 +326,13 @@ fn a_node_that_lost_its_disk_does_not_found_the_new_shard_again() {
     let founding = Some(StreamId(replica_id::stream_id(CHILD, FOUNDING)));
     assert_ne!(stream_of(&mut cluster, lost, CHILD), founding, "it had voted under this name");
     cluster.pass(10_000);
-    let done = cluster.do_at_shard(CHILD, put(&high[0], "x"));
-    assert!(matches!(done, Ok(Answer::Written { .. })), "{done:?}");
+    assert_written(cluster.do_at_shard(CHILD, put(&high[0], "x")));
 }
 
 #[test]
 fn what_went_to_the_other_shard_is_removed_later() {
     let mut cluster = Cluster::new();
-    let (low, high) = keys();
-    fill(&mut cluster, &low);
-    fill(&mut cluster, &high);
+    let (low, high) = fill_both(&mut cluster);
     want_split(&mut cluster);
     cluster.pass_until("the new shard has a leader", 600, child_leads);
     let trimmed = |cluster: &mut Cluster, shard: u32| -> Vec<bool> {
@@ -386,7 +369,7 @@ fn no_trim_is_proposed_behind_a_split_that_is_not_applied() {
     cluster.pass_until("the new shard has a leader", 2_000, child_leads);
     list_child(&mut cluster);
     let (leader, now) = (cluster.leader(PARENT).unwrap(), cluster.now);
-    let replica = cluster.node(leader).core.shards.replica_mut(PARENT);
+    let replica = cluster.replica(leader, PARENT);
     let listed = replica.slots;
     assert!(replica.splits.is_untrimmed && replica.propose_split(AT - 1, CHILD + 1));
     assert!(!replica.propose_trim(listed, Nanos::from_millis(0), now));

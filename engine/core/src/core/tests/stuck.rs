@@ -1,23 +1,17 @@
 //! Tests of the length of a log with streams whose entries cannot be dropped.
 
-use bytes::Bytes;
-use net::protocol::WriteConsistency;
-use raft::{EntryKind, Index, LogStorage, Nanos, ReadyId};
+use raft::{EntryKind, Index, LogStorage, ReadyId};
 use wal::{Checksum, Recovered, StreamId, StreamState, Wal, WalConfig};
 
-use super::cluster::{Cluster, Settings, shard_of};
 use super::healing::{damage, swap};
-use super::put;
-use crate::cluster::replica_id;
+use super::*;
 use crate::core::log::{Log, Unflushed};
 use crate::core::stuck::READER;
 
 const MIB: u64 = 1 << 20;
 
 fn started() -> Cluster {
-    let mut cluster = Cluster::with(Settings { wal_retain_bytes: 4 * MIB, ..Settings::default() });
-    cluster.pass(20_000);
-    cluster
+    Cluster::with(Settings { wal_retain_bytes: 4 * MIB, ..Settings::default() }).settled()
 }
 
 fn entries(count: u64, payload: impl Fn(u64) -> Bytes) -> Vec<wal::Entry> {
@@ -77,7 +71,7 @@ fn halted_replica_keeps_its_entries_but_not_the_log() {
     cluster.do_at_leader("k", put("{k}other", "waiting")).unwrap();
     cluster.pass(500);
     let waiting = |cluster: &mut Cluster| {
-        let replica = cluster.node(follower).core.shards.replica(shard);
+        let replica = cluster.replica(follower, shard);
         assert!(replica.apply.is_halted());
         let next = replica.raft.applied().next();
         let entries = replica.log().entries(next, next.next().next(), u64::MAX).unwrap();
@@ -95,12 +89,12 @@ fn history_waits_for_a_rewrite() {
     cluster.do_at_leader("k", put("k", "v")).unwrap();
     cluster.pass(500);
     let wal = cluster.node(leader).core.log.wal.clone();
-    let stream = cluster.node(leader).core.shards.replica(shard).log().stream();
+    let stream = cluster.replica(leader, shard).log().stream();
     let (first, last) = (wal.borrow().first_index(stream), wal.borrow().last_index(stream));
     let held = wal.borrow().entries(stream, first, last + 1, u64::MAX).unwrap();
     assert!(wal.borrow_mut().rewrite(stream, &held));
     let compact = |cluster: &mut Cluster| {
-        cluster.node(leader).core.shards.replica(shard).log().compact_to(Index(last), Some(Index::ZERO))
+        cluster.replica(leader, shard).log().compact_to(Index(last), Some(Index::ZERO))
     };
     assert!(!compact(&mut cluster));
     cluster.pass(500);

@@ -1,11 +1,9 @@
 //! Tests of work in the background that falls behind the writes.
 
 use super::collections::{self, SHARD};
-use super::programs::WRITE;
 use super::*;
 use crate::core::throttle::Slowed;
 use crate::core::{Pressure, compaction_pressure};
-use crate::machine::directive::Space;
 
 const KEY: &str = "k";
 
@@ -77,7 +75,7 @@ fn writes_wait_for_a_majority_under_pressure_and_are_refused_before_the_log() {
     let asked = ask_puts(&mut cluster, leader, 12);
     assert_eq!(answers(&mut cluster, leader, &asked), (1, 2), "half of the bytes in flight may wait");
     assert!(cluster.do_at_leader(KEY, write(vec![Mutation::Delete { key: bytes(KEY) }])).is_ok());
-    assert_eq!(value(cluster.do_at_leader(KEY, get(KEY, ReadConsistency::Linearizable))), None);
+    assert_eq!(cluster.read(KEY), None);
     cluster.pass(1_000);
     assert_eq!(answers(&mut cluster, leader, &asked), (4, 5), "the others have waited for too long");
     assert_eq!(last_index(&mut cluster), before + 6);
@@ -116,7 +114,7 @@ fn waiting_writes_are_answered_when_the_leader_stops() {
 #[test]
 fn writes_wait_for_expiry() {
     let (mut cluster, leader, _) = cluster();
-    cluster.node(leader).core.shards.replica_mut(shard_of(KEY)).clock.expiry_excess = 1 << 20;
+    cluster.replica(leader, shard_of(KEY)).clock.expiry_excess = 1 << 20;
     cluster.pass(50);
     let asked = ask_puts(&mut cluster, leader, 3);
     assert_eq!(answers(&mut cluster, leader, &asked), (1, 0));
@@ -137,7 +135,7 @@ fn the_bodies_of_many_deleted_collections_are_collected_together() {
     // The log is compacted first, so that the only later entries are collect entries.
     cluster.pass(1_000);
     collections::send(&mut cluster, delete, WRITE).unwrap();
-    (1..=3).for_each(|node| cluster.node(node).disk_works = false);
+    cluster.stop_disks();
     cluster.pass(50);
     let leader = cluster.leader(SHARD).unwrap();
     let status = cluster.node(leader).shard(SHARD).unwrap();

@@ -5,13 +5,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use net::protocol::{Access, Request, Watched};
-use net::resp::Value;
+use net::protocol::{Request, Watched};
 
-use super::programs::{WRITE, execute, replies};
+use super::cold_keys::only_reads;
 use super::*;
 use crate::core::replica::Outputs;
-use crate::core::{ConnectionId, Effect, End, Origin, ReadDone, ReadStart, ReadTask};
+use crate::core::{End, ReadDone, ReadStart, ReadTask};
 use crate::host::ring::OpenFile;
 use crate::store::values::{Extent, FileId, Located, ValueRead};
 use crate::store::{
@@ -19,9 +18,9 @@ use crate::store::{
     StorageEngine, StoreError, StoreStats, WriteSet,
 };
 
-const ORIGIN: Origin = Origin { core: 0, connection: ConnectionId(1) };
 const ID: RequestId = RequestId(1 << 40);
-const READ: Access = Access::Read(ReadConsistency::Linearizable);
+/// The result of a read that has failed.
+const UNREADABLE: Located = Located::Known(Lookup::NotInMemory);
 
 /// An engine with the value of each user key in a file, except for keys that end in "hot" (in memory), "far" (the
 /// pointer is two blocks away) or "cold" (only a thread can find it). Only reads work.
@@ -96,45 +95,7 @@ impl StorageEngine for InFiles {
         Ok(())
     }
 
-    fn apply(&self, _: &WriteSet<'_>) -> Result<(), StoreError> {
-        unreachable!()
-    }
-
-    fn applied(&self) -> Result<Applied, StoreError> {
-        self.inner.applied()
-    }
-
-    fn applied_durable(&self) -> Result<Applied, StoreError> {
-        self.inner.applied_durable()
-    }
-
-    fn scan(&self, _: &[u8], _: &[u8], _: usize, _: usize) -> Result<ScanPage, StoreError> {
-        unreachable!()
-    }
-
-    fn create_checkpoint(&self, _: &Path) -> Result<Applied, StoreError> {
-        unreachable!()
-    }
-
-    fn read_checkpoint(&self, _: &Path, _: &[u8]) -> Result<(Applied, Option<Bytes>), OpenError> {
-        unreachable!()
-    }
-
-    fn install_checkpoint(&self, _: &Path) -> Result<Applied, OpenError> {
-        unreachable!()
-    }
-
-    fn flush(&self) -> Result<(), StoreError> {
-        self.inner.flush()
-    }
-
-    fn destroy(&self) -> Result<(), StoreError> {
-        unreachable!()
-    }
-
-    fn stats(&self) -> Result<StoreStats, StoreError> {
-        self.inner.stats()
-    }
+    only_reads!();
 }
 
 impl EngineValueFiles for InFiles {
@@ -212,7 +173,7 @@ impl Fixture {
             cluster.do_at_leader("k", execute("k", WRITE, &[&push.collect::<Vec<_>>()])).unwrap();
         }
         let leader = cluster.leader_of("k");
-        let replica = cluster.node(leader).core.shards.replica_mut(shard_of("k"));
+        let replica = cluster.replica(leader, shard_of("k"));
         let (lookups, cached, is_trimmed, is_destroyed) = Default::default();
         let inner = replica.engine.clone();
         let engine = Arc::new(InFiles { inner, lookups, cached, is_trimmed, is_destroyed });
@@ -248,18 +209,18 @@ impl Fixture {
     }
 }
 
+/// Does one round of the reads of a task.
 fn complete(task: &mut ReadTask) -> Option<ReadDone> {
-    let values: Vec<_> = task.reads().map(|read| read.finish(&[])).collect();
-    task.complete(values)
+    let results: Vec<_> = task.reads().map(|read| read.resume(&[])).collect();
+    task.resume(results)
 }
 
 /// Does the reads of a task until it has none. Returns its result, and the number of reads of each round.
 fn resume(task: &mut ReadTask) -> (Option<ReadDone>, Vec<usize>) {
     let (mut done, mut rounds) = (None, Vec::new());
     while task.reads().next().is_some() {
-        let results: Vec<_> = task.reads().map(|read| read.resume(&[])).collect();
-        rounds.push(results.len());
-        done = task.resume(results);
+        rounds.push(task.reads().count());
+        done = complete(task);
     }
     (done, rounds)
 }
@@ -296,7 +257,7 @@ fn a_thread_repeats_a_get_without_a_pointer_or_an_intact_value() {
         assert!(matches!(it.start(key, 0), ReadStart::Pending));
         let mut task = it.task();
         assert_eq!(task.reads().count(), reads);
-        assert!(task.complete([None]).is_none() && task.reads().count() == 0);
+        assert!(task.resume([UNREADABLE]).is_none() && task.reads().count() == 0);
         assert_eq!(value(answer(task.run(ReadTier::All))).unwrap(), &key[3..]);
     }
 }
@@ -385,8 +346,8 @@ fn a_thread_runs_a_program_that_needs_more_than_its_values() {
         assert_eq!(it.ask(execute("k", READ, &[command])).reads().count(), 0, "{command:?}");
     }
     let mut damaged = it.ask(execute("k", READ, &[&["MGET", "{k}a", "{k}b"]]));
-    let first = damaged.reads().next().unwrap().finish(&[]);
-    assert!(damaged.complete([first, None]).is_none());
+    let first = damaged.reads().next().unwrap().resume(&[]);
+    assert!(damaged.resume([first, UNREADABLE]).is_none());
     // The history of an absent key is in a record of its own.
     let mut op = execute("k", READ, &[&["GET", "{k}a"]]);
     let Op::Execute { program, .. } = &mut op else { unreachable!() };

@@ -3,12 +3,8 @@
 use super::*;
 use crate::core::views::{Position, opening};
 
-fn scan(start: Bytes, limit: u32, keys_only: bool) -> Op {
-    Op::Scan { start, end: None, limit, consistency: ReadConsistency::Linearizable, keys_only }
-}
-
 fn open(cluster: &mut Cluster) -> Result<Position, Refusal> {
-    match cluster.do_at_leader("k", scan(opening(slot_of(b"k")), 0, false))? {
+    match cluster.do_at_leader("k", scan(opening(slot_of(b"k")), None, 0, false))? {
         Answer::Scan { next: Some(next), .. } => Ok(Position::of_wire(&next).expect("a position")),
         other => panic!("{other:?}"),
     }
@@ -16,7 +12,7 @@ fn open(cluster: &mut Cluster) -> Result<Position, Refusal> {
 
 /// Returns the values of a page and the next position. Like a client, it names no shard in the request.
 fn page(cluster: &mut Cluster, at: &Position, limit: u32) -> Result<(Vec<Bytes>, Option<Position>), Refusal> {
-    let id = cluster.ask_shard(at.node, scan(at.wire(), limit, false), 0);
+    let id = cluster.ask_shard(at.node, scan(at.wire(), None, limit, false), 0);
     cluster.settle();
     let Answer::Scan { items, next, .. } = cluster.answer(at.node, id).expect("answered")? else { panic!() };
     Ok((
@@ -25,15 +21,9 @@ fn page(cluster: &mut Cluster, at: &Position, limit: u32) -> Result<(Vec<Bytes>,
     ))
 }
 
-fn settled() -> Cluster {
-    let mut cluster = Cluster::new();
-    cluster.pass(20_000);
-    cluster
-}
-
 #[test]
 fn pages_show_the_state_in_which_the_view_was_opened() {
-    let mut cluster = settled();
+    let mut cluster = Cluster::new().settled();
     for key in ["{k}a", "{k}c"] {
         cluster.do_at_leader("k", put(key, "old")).unwrap();
     }
@@ -49,16 +39,19 @@ fn pages_show_the_state_in_which_the_view_was_opened() {
 
 #[test]
 fn a_scan_without_values_cannot_use_views() {
-    let mut cluster = settled();
+    let mut cluster = Cluster::new().settled();
     let at = open(&mut cluster).unwrap();
     for start in [opening(slot_of(b"k")), at.wire()] {
-        assert!(matches!(cluster.do_at_leader("k", scan(start, 1, true)), Err(Refusal::Invalid { .. })));
+        assert!(matches!(
+            cluster.do_at_leader("k", scan(start, None, 1, true)),
+            Err(Refusal::Invalid { .. })
+        ));
     }
 }
 
 #[test]
 fn idle_views_make_room_and_end() {
-    let mut cluster = settled();
+    let mut cluster = Cluster::new().settled();
     let views: Vec<Position> = std::iter::from_fn(|| open(&mut cluster).ok()).take(100).collect();
     assert_eq!(views.len(), 8);
     cluster.pass(6_000);

@@ -2,24 +2,17 @@
 
 use net::keys::Database;
 use net::keys::changes::{Changes, Event, Filter, Mark, Poll};
-use net::protocol::Mutation;
 
 use super::*;
-use crate::cluster::level;
 
 /// The shard of all keys with the tag `{k}`, and its first slot.
 fn place(cluster: &Cluster) -> (u32, u16) {
-    let map = cluster.nodes[0].core.known_map();
-    let mut shards = map.shards.iter().filter_map(|shard| Some((shard.id, shard.slots?)));
-    let (shard, slots) = shards.find(|(_, slots)| slots.contains(slot_of(b"k"))).expect("a shard");
-    (shard, slots.first)
+    let shard = cluster.nodes[0].shard_with(slot_of(b"k"));
+    (shard.id, shard.slots.expect("it has keys").first)
 }
 
 fn cluster(settings: Settings) -> Cluster {
-    let mut cluster = Cluster::with(Settings { nodes: 1, ..settings });
-    cluster.raise_level(level::NEWEST);
-    cluster.pass(20_000);
-    cluster
+    Cluster::with(Settings { nodes: 1, ..settings }).with_level(level::NEWEST).settled()
 }
 
 /// Puts values in one entry.

@@ -11,7 +11,7 @@ const DELETE_KEYS: &str = "local n = 0
 impl Scene {
     /// Returns a scene in which a key expires every 25 ms, for five seconds.
     fn with_expiring_keys() -> Scene {
-        let mut scene = Scene::at_level(level::FLOOR);
+        let mut scene = Scene::at_level(FLOOR);
         scene.call(eval(KEYS));
         scene
     }
@@ -53,14 +53,14 @@ fn script_over_expiring_keys_needs_three_runs_at_most() {
 
 #[test]
 fn script_does_not_revive_a_field() {
-    let mut scene = Scene::at_level(level::FLOOR);
+    let mut scene = Scene::at_level(FLOOR);
     scene.plain(&["HSET", "h", "f", "1", "other", "2"]);
     scene.plain(&["HPEXPIRE", "h", "10", "FIELDS", "1", "f"]);
     let id = scene.ask(eval("redis.call('hpersist', 'h', 'fields', 1, 'f')"));
     let done = scene.run().expect("a task");
     // The field expires between two ticks, so no purge changes the version of its hash.
     scene.cluster.now = scene.cluster.now.saturating_add(Nanos::from_millis(20));
-    let key = key_of_other_slot();
+    let key = key_in(SHARD);
     scene.cluster.do_at_shard(SHARD, execute(&key, WRITE, &[&["INCR", &key]])).unwrap();
     scene.finish(done);
     scene.run_all();
@@ -75,17 +75,17 @@ fn script_does_not_take_a_purge_for_the_write_of_a_failed_one() {
     // This one fails through another hash, and does not read the one that it replaces.
     let replace = ("redis.call('exists', 'g') redis.call('set', 'h', 1)", "redis.pcall('get', 'h')");
     for (write, read) in [add, replace] {
-        let mut scene = Scene::at_level(level::FLOOR);
+        let mut scene = Scene::at_level(FLOOR);
         for key in ["g", "h"] {
             scene.plain(&["HSET", key, "n", "0"]);
             scene.plain(&["HSETEX", key, "PX", "10", "FIELDS", "1", "f", "1"]);
         }
         scene.cluster.now = scene.cluster.now.saturating_add(Nanos::from_millis(20));
-        scene.stop_disks();
+        scene.cluster.stop_disks();
         scene.ask(program(None, &[&["SET", "n", "0"]]));
         scene.ask(eval(&format!("{busy} {write}")));
         let id = scene.ask(eval(&format!("redis.call('set', 'mark', 1) return {read} == '1'")));
-        scene.start_disks();
+        scene.cluster.start_disks();
         scene.run_all();
         let has_seen_write = scene.replies(id) == [Value::Integer(1)];
         let [Value::Integer(written), Value::Integer(marked)] =
@@ -114,7 +114,7 @@ fn script_runs_again_if_a_purge_removes_rows_that_it_reads() {
         ("redis.call('hlen', 'h') redis.call('time') return #redis.call('hvals', 'h')", 0);
     // The purge comes when the runner reads the time, once at each such place. One of them is `TIME`.
     for moment in 0.. {
-        let mut scene = Scene::at_level(level::FLOOR);
+        let mut scene = Scene::at_level(FLOOR);
         scene.plain(&["HSET", "h", "stays", "1"]);
         scene.plain(&["HSETEX", "h", "PX", "10", "FIELDS", "1", "f", &"x".repeat(2_000)]);
         scene.cluster.now = scene.cluster.now.saturating_add(Nanos::from_millis(20));
@@ -140,7 +140,7 @@ fn script_runs_again_if_a_purge_removes_rows_that_it_reads() {
 
 #[test]
 fn script_needs_four_runs_at_most_behind_many_expired_fields() {
-    let mut scene = Scene::at_level(level::FLOOR);
+    let mut scene = Scene::at_level(FLOOR);
     scene.call(eval(
         "for i = 1, 9000 do redis.call('hsetex', 'h', 'px', i == 1 and 50 or 150, 'fields', 1, i, i) end
          redis.call('hset', 'h', 'stays', 1)",
@@ -149,10 +149,10 @@ fn script_needs_four_runs_at_most_behind_many_expired_fields() {
     let (id, mut runs) = (scene.ask(eval(count)), 0);
     while let Some(done) = scene.run() {
         runs += 1;
-        scene.stop_disks();
+        scene.cluster.stop_disks();
         scene.cluster.pass(100);
         scene.finish(done);
-        scene.start_disks();
+        scene.cluster.start_disks();
     }
     assert_eq!((runs, scene.replies(id)), (4, vec![Value::Integer(1)]));
 }
@@ -162,7 +162,7 @@ fn no_client_sees_an_expiry_before_a_script_that_runs_alone() {
     let mut scene = Scene::with_expiring_keys();
     let (id, task) = scene.lose_a_run(&format!("redis.call('set', 'n', 1) {COUNT_KEYS}"));
     scene.cluster.pass(500);
-    let key = key_of_other_slot();
+    let key = key_in(SHARD);
     let lock =
         scene.cluster.ask(scene.leader, execute(&key, WRITE, &[&["SET", &key, "1", "PX", "300"]]), &key);
     let (expired, alive) = (scene.ask_exists("p:1"), scene.ask_exists("p:200"));

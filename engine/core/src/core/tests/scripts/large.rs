@@ -29,7 +29,7 @@ fn in_other_shard(mut program: Program) -> Op {
 
 impl Scene {
     fn with_due_jobs() -> Scene {
-        let mut scene = Scene::at_level(level::FLOOR);
+        let mut scene = Scene::at_level(FLOOR);
         assert_eq!(scene.call(eval(FILL)), [Value::Integer(1)]);
         scene
     }
@@ -51,7 +51,7 @@ impl Scene {
     /// Runs the next task, and lets the log take only the first of its parts. The disks stay stopped.
     fn stage_some(&mut self) {
         let done = self.run().expect("a task");
-        self.stop_disks();
+        self.cluster.stop_disks();
         self.finish(done);
         for node in &mut self.cluster.nodes {
             node.release_writes();
@@ -98,11 +98,11 @@ fn large_script_takes_effect_at_once_and_only_once() {
     scene.stage_some();
     assert_eq!(scene.lengths_at(scene.leader), [JOBS, 0].map(Value::Integer));
     let held = scene.ask(program(None, &[&["LINDEX", "queue", "-1"]]));
-    let (log_end, key) = (scene.log_end(), key_of_other_slot());
+    let (log_end, key) = (scene.log_end(), key_in(SHARD));
     scene.cluster.ask(scene.leader, execute(&key, WRITE, &[&["INCR", &key]]), &key);
     scene.cluster.settle();
     assert_eq!(scene.log_end(), log_end + 1, "other slots go on");
-    scene.start_disks();
+    scene.cluster.start_disks();
     assert_eq!(scene.run_all(), 0);
     assert_eq!(scene.replies(id), [Value::Integer(JOBS)]);
     assert_eq!(scene.replies(held), [Value::bulk(format!("{}{JOBS}", "x".repeat(1000)))]);
@@ -112,7 +112,7 @@ fn large_script_takes_effect_at_once_and_only_once() {
 
 #[test]
 fn large_script_may_have_many_keys_one_long_command_and_a_long_reply() {
-    let mut scene = Scene::at_level(level::FLOOR);
+    let mut scene = Scene::at_level(FLOOR);
     let add = "for i = 1, 2000 do redis.call('hset', 'job:' .. i, 'data', i) end";
     let drain =
         "local n = 0 for i = 1, 2000 do n = n + redis.call('del', 'job:' .. i, 'logs:' .. i) end return n";
@@ -151,7 +151,7 @@ fn staged_script_reports_progress_and_answers_its_retry() {
     assert_eq!(scene.progress(), [Value::Integer(1)]);
     let retry = scene.ask(retry);
     assert_eq!(scene.answer(first), Some(Err(Refusal::Timeout)));
-    scene.start_disks();
+    scene.cluster.start_disks();
     assert_eq!((scene.run_all(), scene.progress()), (0, vec![Value::Integer(0)]));
     let jobs = (1..=JOBS).map(|job| Value::bulk(format!("{}{job}", "x".repeat(1000))));
     assert_eq!(scene.replies(retry), [Value::Array(jobs.collect())]);
@@ -160,7 +160,7 @@ fn staged_script_reports_progress_and_answers_its_retry() {
 
 #[test]
 fn reply_counts_with_the_writes_and_not_with_the_values() {
-    let mut scene = Scene::at_level(level::FLOOR);
+    let mut scene = Scene::at_level(FLOOR);
     scene.runner = Runner::new(Duration::from_secs(60), 1 << 20, Box::new(|_, _| 0));
     let fill = "local t = {} for i = 1, 70 do t[i] = ('x'):rep(1e4) .. i end";
     let reply = scene.call(eval(&format!("{fill} return t")));
@@ -174,12 +174,12 @@ fn reply_counts_with_the_writes_and_not_with_the_values() {
 #[test]
 fn large_script_builds_on_uncommitted_ones() {
     let mut scene = Scene::with_due_jobs();
-    scene.stop_disks();
+    scene.cluster.stop_disks();
     let ids =
         ["return redis.call('zadd', 'delayed', 0, 'first')", MIGRATE, "return redis.call('lpop', 'queue')"]
             .map(|text| scene.ask(eval(text)));
     scene.run_all();
-    scene.start_disks();
+    scene.cluster.start_disks();
     assert_eq!(scene.run_all(), 1, "only the last one is left");
     let expected = [Value::Integer(1), Value::Integer(JOBS + 1), Value::bulk("first")];
     assert_eq!(ids.map(|id| scene.replies(id).remove(0)), expected);
@@ -191,8 +191,7 @@ fn parts_survive_restarts_and_snapshots() {
     let mut scene = Scene::with_due_jobs();
     let id = scene.ask(eval(MIGRATE));
     scene.stage_some();
-    let (replica, place) =
-        (scene.cluster.node(scene.leader).core.shards.replica(SHARD).id, tempfile::tempdir().unwrap());
+    let (replica, place) = (scene.cluster.replica(scene.leader, SHARD).id, tempfile::tempdir().unwrap());
     for (number, node) in scene.cluster.nodes.iter_mut().enumerate() {
         let engine = Arc::clone(node.machines[&replica].engine());
         let path = place.path().join(number.to_string());
@@ -200,7 +199,7 @@ fn parts_survive_restarts_and_snapshots() {
         engine.install_checkpoint(&path).unwrap();
         node.machines.insert(replica, Machine::open(engine, ConfState::default()).unwrap());
     }
-    scene.start_disks();
+    scene.cluster.start_disks();
     assert_eq!((scene.run_all(), scene.replies(id)), (0, vec![Value::Integer(JOBS)]));
     scene.assert_all_moved();
 }
@@ -212,7 +211,7 @@ fn next_leader_discards_the_parts() {
     let id = scene.ask(first);
     scene.stage_some();
     scene.cluster.cut.push(scene.leader);
-    scene.start_disks();
+    scene.cluster.start_disks();
     scene.cluster.pass(1_500);
     scene.cluster.cut.clear();
     scene.cluster.pass(20_000);
@@ -228,14 +227,14 @@ fn next_leader_discards_the_parts() {
 
 #[test]
 fn split_ends_a_large_script_and_leaves_no_parts() {
-    let mut scene = Scene::at_level(level::FLOOR);
+    let mut scene = Scene::at_level(FLOOR);
     scene.leader = scene.cluster.leader(OTHER.0).expect("a leader");
     let id = scene.cluster.ask_shard(scene.leader, in_other_shard(eval(FILL)), OTHER.0);
     scene.cluster.settle();
     scene.stage_some();
     want_split(&mut scene.cluster);
     scene.cluster.pass(100);
-    scene.start_disks();
+    scene.cluster.start_disks();
     scene.cluster.pass(2_000);
     list_child(&mut scene.cluster);
     scene.cluster.pass(2_000);
@@ -263,7 +262,7 @@ fn large_script_waits_for_the_permit_of_its_core() {
 
 #[test]
 fn script_beyond_its_memory_has_no_effect() {
-    let mut scene = Scene::at_level(level::FLOOR);
+    let mut scene = Scene::at_level(FLOOR);
     scene.runner = Runner::new(Duration::from_secs(60), 1 << 20, Box::new(|_, _| 0));
     let log_end = scene.log_end();
     for body in ["redis.call('hset', 'h', 'f', ('x'):rep(1000) .. i)", "redis.call('exists', i)"] {
@@ -275,7 +274,7 @@ fn script_beyond_its_memory_has_no_effect() {
 
 #[test]
 fn trial_runs_a_short_script_and_returns_any_other_without_effect() {
-    let mut scene = Scene::at_level(level::FLOOR);
+    let mut scene = Scene::at_level(FLOOR);
     let (mut trials, many_signs) = (Runner::for_trials(Box::new(|_, _| 0)), "x = x + 1 ".repeat(3000));
     let long = [
         "for i = 1, 3000 do redis.call('exists', i) end".to_owned(),
