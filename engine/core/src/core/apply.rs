@@ -110,6 +110,9 @@ impl Lane {
         );
         let has_work = shards.hosted().any(|replica| replica.apply.is_ready());
         assert!(self.queued_bytes > 0 || !has_work, "the lane knows of all entries that wait for it");
+        let counted = shards.hosted().filter(|it| !it.apply.is_parked()).flat_map(|it| &it.apply.entries);
+        let bytes: usize = counted.map(|entry| entry.data.len()).sum();
+        assert!(self.queued_bytes >= crate::width::u64_of(bytes), "queued entries count for the limit");
     }
 }
 

@@ -168,6 +168,7 @@ impl Bundles {
     #[cfg(feature = "sim")]
     pub fn check_invariants(&self, shards: &Shards) {
         assert!(self.released.is_none(), "a round is proposed in the turn of its release");
+        assert!(self.deferred.iter().is_sorted_by_key(|it| it.at), "deferred writes keep their order");
         assert!(self.rounds.iter().is_sorted_by_key(|round| round.at), "the oldest round is the first");
         let bytes = |count| self.deferred.iter().take(count).map(|it| it.bytes).sum::<u64>();
         assert!(self.ready <= self.deferred.len(), "only deferred writes are ready");
@@ -182,6 +183,8 @@ impl Bundles {
         }
         // Those of a removed replica count until the end of their round.
         assert!(self.bytes >= waiting_bytes, "waiting puts count as in flight");
+        let puts: usize = shards.hosted().map(|it| it.waiting_puts.len()).sum();
+        assert!(self.puts >= puts, "waiting puts count for their round");
     }
 }
 

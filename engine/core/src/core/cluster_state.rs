@@ -71,5 +71,6 @@ impl ClusterState {
         self.map_sync.check_invariants(&self.map);
         self.shard_reports.check_invariants();
         self.peers.check_invariants(&self.map);
+        self.control.check_invariants(&self.map);
     }
 }

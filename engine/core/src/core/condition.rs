@@ -127,6 +127,11 @@ impl Disks {
     pub(super) fn has_no_room(&self, log: &Log) -> bool {
         self.are_full || log.is_full()
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        assert!(self.refuse_some || !self.some_are_full, "writes are checked while a disk is full");
+    }
 }
 
 /// The basis on which a core chooses among the replicas of a group.

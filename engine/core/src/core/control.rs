@@ -374,6 +374,17 @@ impl Control {
             Controller::default().progress(&View { map: &map, ..self.view(facts, &silent) });
         ClusterAccount { epoch: map.epoch, moving, waiting, map: Some(map), ..ClusterAccount::default() }
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, map: &ClusterMap) {
+        assert!(
+            self.led.is_some() || self.under_way.is_none(),
+            "a change is awaited only during its leadership"
+        );
+        let logged = self.topology.as_ref().map_or(0, |topology| topology.map().epoch);
+        assert!(logged <= map.epoch, "the map of a core is not older than that of its log");
+        self.revocations.check_invariants(map.epoch);
+    }
 }
 
 /// True for a first map that no rise of the level will follow. Nodes save and exchange maps only from the second epoch on, and one

@@ -111,11 +111,20 @@ impl Creation {
     }
 
     #[cfg(feature = "sim")]
-    pub fn check_invariants(&self, flushed: Lsn) {
+    pub fn check_invariants(&self, flushed: Lsn, shards: &super::Shards) {
+        for Opening { id, .. } in &self.opening {
+            assert!(shards.get(id.shard).is_none(), "no replica is opened beside a running one");
+            let count = self.opening.iter().filter(|it| it.id.shard == id.shard).count();
+            assert_eq!(count, 1, "one replica of a shard is opened at a time");
+        }
         for Expected { child, lsn, is_reported, .. } in &self.expected {
             assert!(
                 !self.is_opening(*child),
                 "a split makes no replica of shard {child} beside another new one"
+            );
+            assert!(
+                shards.get(*child).is_none(),
+                "a split makes no replica of shard {child} beside a running one"
             );
             assert!(!is_reported || *lsn <= flushed, "a split waits until its child's stream is durable");
         }

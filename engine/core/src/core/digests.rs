@@ -123,6 +123,15 @@ impl Comparison {
         let body = GroupBody::Digest { index: digest.index.0, hash: digest.hash };
         peers.push(replica_id::node_of(leader.0), replica.message(leader.0, body));
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, requests: u64, cores: u32) {
+        assert!(self.digests <= DIGESTS_MAX, "few digests keep old data from being freed");
+        assert!(
+            self.requests <= (requests + self.batched) / u64::from(cores),
+            "the count of requests never falls"
+        );
+    }
 }
 
 fn compare(replica: &mut Replica, now: Nanos, counters: &mut Counters) {

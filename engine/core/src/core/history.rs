@@ -100,6 +100,7 @@ impl Policy<'_> {
     }
 
     fn needed_by_peers(self, leader: &mut Replica) -> Option<Index> {
+        assert!(leader.raft.is_leader(), "only a leader knows how far the members have come");
         let is_lost = |peer: PeerStatus| {
             peer.match_index == Index::ZERO
                 && !peer.active

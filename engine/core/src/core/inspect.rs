@@ -38,14 +38,20 @@ impl Core {
         self.shards.check_invariants();
         self.cluster.check_invariants(&self.shards);
         self.log.check_invariants();
-        self.creation.check_invariants(self.log.wal.borrow().flushed_lsn());
+        self.creation.check_invariants(self.log.wal.borrow().flushed_lsn(), &self.shards);
+        self.lost.refilling.check_invariants(&self.creation);
         self.bundles.check_invariants(&self.shards);
         self.lane.check_invariants(&self.shards);
         self.backlogs.check_invariants(&self.shards);
         self.lock_waits.check_invariants();
-        self.scripts.check_invariants();
+        self.scripts.check_invariants(&self.shards);
         self.polls.check_invariants(&self.shards);
         self.sending.check_invariants(&self.config);
         self.fetches.check_invariants();
+        self.views.check_invariants(&self.config);
+        self.recent.check_invariants();
+        self.throttle.check_invariants();
+        self.disks.check_invariants();
+        self.comparison.check_invariants(self.counters.requests, self.config.cores);
     }
 }

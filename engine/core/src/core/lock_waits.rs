@@ -166,6 +166,17 @@ impl LockWaits {
         );
         let bytes: u64 = self.queues.values().flat_map(|queue| &queue.waiting).map(|it| it.bytes).sum();
         assert_eq!(self.bytes, bytes, "all requests that wait for locks are counted");
+        assert!(!self.is_passing, "no later request passes the locks unchecked");
+        for Queue { waiting, ahead, prepared_slots, .. } in self.queues.values() {
+            let is_known =
+                |it: &Waiting| it.needs.keys.is_subset(&ahead.keys) && it.needs.slots.is_subset(&ahead.slots);
+            assert!(waiting.iter().all(is_known), "a prepare sees the needs of all requests before it");
+            let mut prepared = waiting.iter().filter(|it| it.is_prepare()).flat_map(|it| &it.needs.keys);
+            assert!(
+                prepared.all(|key| prepared_slots.contains(&slot_of(key))),
+                "a script sees the prepares before it"
+            );
+        }
     }
 }
 

@@ -346,6 +346,12 @@ impl Log {
             stalls.len() <= STALLS_MAX && stalls.iter().is_sorted(),
             "the latest stalls are kept, in order"
         );
+        let wal = self.wal.borrow();
+        assert!(self.sealed <= wal.flushed_lsn(), "a seal covers only what is flushed");
+        assert!(
+            self.removals.iter().all(|(lsn, _)| *lsn <= wal.end_lsn()),
+            "a deletion waits for a record that exists"
+        );
     }
 }
 

@@ -203,6 +203,11 @@ impl Backlogs {
             self.total.uncommitted_bytes >= sum(|it| it.uncommitted_bytes),
             "all uncommitted bytes are counted"
         );
+        assert!(
+            self.total.replicas >= sum(|it| it.replicas),
+            "each replica with a backlog gets its part of a round"
+        );
+        assert!(self.slow_for <= self.late_for, "a slow core is late");
     }
 }
 

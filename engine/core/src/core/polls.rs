@@ -333,6 +333,15 @@ impl Polls {
             bytes == self.kept_bytes && (bytes <= KEPT_BYTES_MAX || self.kept.len() == 1),
             "{bytes} bytes of messages"
         );
+        for Replica { id, changes, .. } in shards.hosted() {
+            let chunks = self.chunks.iter().filter(|(owner, _)| owner == id).count();
+            assert_eq!(chunks, changes.chunk_count(), "the core knows each chunk that it may have to drop");
+            let is_counted = self.sparing.contains(&id.shard);
+            assert!(
+                is_counted || changes.spared.bytes() == 0,
+                "spared changes are dropped when they are idle"
+            );
+        }
     }
 
     /// Drops the messages that exceed the limits.

@@ -152,4 +152,9 @@ impl RecentWrites {
         let seen = self.items.iter().rposition(|item| item.shard == shard && item.index <= index)?;
         Some(self.items.range(seen + 1..).filter(move |item| item.shard == shard).map(|item| item.hash))
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        assert!(self.items.len() <= ITEMS_MAX, "the recorded keys are bounded in number");
+    }
 }

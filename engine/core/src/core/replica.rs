@@ -255,6 +255,7 @@ impl Replica {
             raft.is_leader() || self.held_bytes() == 0,
             "shard {shard} holds requests, but does not lead"
         );
+        assert!(shard != net::map::META_SHARD || self.slots.is_none(), "the meta shard has no keys");
         self.members.check(raft);
         self.reads.check();
         self.freshness.check();

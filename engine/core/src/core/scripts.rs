@@ -345,10 +345,22 @@ impl Scripts {
     }
 
     #[cfg(feature = "sim")]
-    pub fn check_invariants(&self) {
+    pub fn check_invariants(&self, shards: &Shards) {
+        for replica in shards.hosted().filter(|it| it.clock.stopped_ms.is_some()) {
+            let latch = self.latches.get(&replica.id.shard);
+            assert!(
+                latch.is_some_and(|it| it.is_alone),
+                "the time of a log stops only while a script runs alone"
+            );
+        }
         for (shard, latch) in &self.latches {
             assert_eq!(latch.replica.shard, *shard, "a latch stays with its shard");
             latch.check_invariants();
+            for (_, request, _) in &latch.held {
+                for_each_slot(&request.op, |slot| {
+                    assert!(latch.holds(slot), "no write overtakes a held one")
+                });
+            }
         }
     }
 }

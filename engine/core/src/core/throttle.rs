@@ -182,6 +182,12 @@ impl Throttle {
         self.gates.waiting_bytes()
     }
 
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self) {
+        assert!(self.is_active() || self.pressures.is_empty(), "writes under pressure go through a gate");
+        self.gates.check_invariants(|shard| self.pressures.get(&shard).map_or(Pressure::NONE, |it| it.0));
+    }
+
     /// Updates the pressures. A shard that this core no longer leads has no pressure.
     pub(super) fn tick(&mut self, conditions: &Conditions<'_>, asked: Pressure, shards: &Shards) {
         let Facts { config, peers, now, .. } = conditions.facts;

@@ -125,6 +125,18 @@ impl Views {
         }
         local.effects.push(Effect::Read(task));
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, config: &super::CoreConfig) {
+        assert!(self.open.keys().all(|id| *id <= self.last_id), "a new view gets an id that no client holds");
+        let shards = || self.open.values().map(|(view, _)| (view.cut, view.replica.shard));
+        assert!(
+            shards().all(|(_, shard)| config.hosts(shard)),
+            "a view lies on the core that gets its requests"
+        );
+        let of_cuts = || shards().filter(|(cut, _)| cut.is_some());
+        assert_eq!(BTreeSet::from_iter(of_cuts()).len(), of_cuts().count(), "a cut has one view of a shard");
+    }
 }
 
 /// Like [`Views::count`], for views with these cuts.

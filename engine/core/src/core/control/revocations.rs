@@ -99,6 +99,13 @@ impl Revocations {
         let others = facts.map.nodes.iter().map(|node| node.id).filter(|node| *node != facts.config.node);
         others.filter(|node| self.reported.get(node).is_none_or(|reported| *reported < epoch)).collect()
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, epoch: u64) {
+        assert!(self.narrowed <= Some(epoch), "nodes confirm only an epoch that exists");
+        let is_last = |it: &Waiting| self.narrowed.is_none_or(|narrowed| it.epoch <= narrowed);
+        assert!(self.waiting.iter().all(is_last), "the last narrowing never goes back");
+    }
 }
 
 impl Waiting {

@@ -57,6 +57,7 @@ impl Course {
     /// Returns the seconds until the snapshot is installed; `None` if it does not move.
     fn seconds_left(self, now: Nanos) -> Option<u64> {
         let Course { first, latest, .. } = self;
+        assert!(latest.0 <= first.0, "a transfer that begins again gets a new course");
         let millis = latest.1.since(first.1).0 / 1_000_000;
         let bytes_per_s = (first.0 - latest.0).saturating_mul(1_000).checked_div(millis)?;
         (now.since(latest.1) < STALLED_AFTER).then_some(latest.0.checked_div(bytes_per_s)? + INSTALL_S)

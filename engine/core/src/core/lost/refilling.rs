@@ -177,6 +177,15 @@ impl Refilling {
             send(node, shard, answer, map, local);
         }
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, creation: &crate::core::creation::Creation) {
+        let is_reserved = |shard: &u32| creation.is_opening(*shard);
+        assert!(
+            self.replicas.keys().all(is_reserved),
+            "no leader and no split creates a replica beside a refilled one"
+        );
+    }
 }
 
 impl Refill {

@@ -55,6 +55,7 @@ impl Backup {
 impl Replica {
     /// Ends the hold, and fails unless this leader's commit index is `index`. The caller must then confirm the leadership.
     pub(crate) fn end_hold(&mut self, index: Index) -> Result<(), Refusal> {
+        assert!(self.raft.is_leader(), "only a leader confirms a cut");
         // The commit index of a new leader may be behind that of its predecessor.
         let is_unchanged = self.raft.committed() == index && self.knows_its_log();
         self.backup.release(&mut self.raft);

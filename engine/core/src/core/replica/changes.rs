@@ -146,6 +146,11 @@ impl ChangeLog {
         Some(found)
     }
 
+    #[cfg(feature = "sim")]
+    pub fn chunk_count(&self) -> usize {
+        self.chunks.len()
+    }
+
     /// Panics unless the chunks are in order.
     #[cfg(feature = "sim")]
     pub(super) fn check(&self) {

@@ -96,6 +96,7 @@ impl Replica {
 
     /// Returns a leader's report about its group.
     pub fn report(&self) -> ShardReport {
+        assert!(self.raft.is_leader(), "a node reports only the groups that it leads");
         let conf = &self.members.conf;
         ShardReport {
             shard: self.id.shard,

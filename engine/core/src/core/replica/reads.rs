@@ -496,6 +496,7 @@ impl Reads {
             self.unconfirmed.values().all(|reads| !reads.is_empty()),
             "a context ends with its last read"
         );
+        assert!(self.open_context.is_none(), "a read of a later turn needs a new confirmation");
         assert!(self.locked.iter().all(|it| !it.2.stale), "a stale read waits for no lock");
         self.answers.check();
     }

@@ -255,5 +255,8 @@ impl Latch {
             !holds || !self.held.is_empty(),
             "a write waits only behind other held writes, or for a chain"
         );
+        assert!(self.versions.is_sorted_by_key(|it| it.index), "a chain enters the log in its order");
+        let is_logged = self.proposal.is_some() || !self.proposed.is_empty();
+        assert!(self.large.is_none() || is_logged, "a large job frees the permit when it has ended");
     }
 }

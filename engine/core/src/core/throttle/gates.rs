@@ -169,6 +169,19 @@ impl<T> Gates<T> {
             false => Verdict::Refuse(write),
         })
     }
+
+    #[cfg(feature = "sim")]
+    pub fn check_invariants(&self, pressure_of: impl Fn(u32) -> Pressure) {
+        let tickets = self.gates.values().flat_map(|gate| &gate.queue).map(|(_, ticket, _)| ticket.bytes);
+        assert_eq!(self.waiting_bytes, tickets.sum::<u64>(), "each waiting write counts for the limit");
+        for (shard, gate) in &self.gates {
+            assert_eq!(gate.pressure, pressure_of(*shard), "a gate has the pressure of its shard");
+            assert!(
+                gate.queue.iter().is_sorted_by_key(|it| it.2),
+                "writes wait in the order of their arrival"
+            );
+        }
+    }
 }
 
 impl<T> Gate<T> {
