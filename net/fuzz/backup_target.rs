@@ -7,8 +7,8 @@ use engine_backup::header::Header;
 use engine_backup::names::{LogName, Mark};
 use engine_backup::seal::{Descriptor, Key};
 use engine_backup::section::{self, Section};
-use engine_machine::cluster::backup::wire::Ask;
 use net::protocol::ClusterIdentity;
+use net::protocol::backup::BackupOp;
 
 pub fn backup_objects(data: &[u8]) {
     object(data);
@@ -23,9 +23,8 @@ pub fn backup_objects(data: &[u8]) {
     if let Ok(descriptor) = serde_json::from_slice::<Descriptor>(data) {
         assert_eq!(descriptor.seal(None).is_ok(), !descriptor.is_encrypted());
     }
-    if let Some((shard, ask)) = Ask::of_wire(data) {
-        let net::protocol::Op::Scan { start, .. } = ask.op(shard) else { panic!("{ask:?} is no scan") };
-        assert_eq!(Ask::of_wire(&start), Some((shard, ask)));
+    if let Some(op) = BackupOp::of_wire(data) {
+        assert_eq!(BackupOp::of_wire(&op.wire()), Some(op));
     }
     let text = String::from_utf8_lossy(data);
     if let Some(key) = Key::parse(&text) {

@@ -8,6 +8,7 @@
 //! both are pure, and the decoders verify everything they are given.
 
 mod admin;
+pub mod backup;
 mod checks;
 mod cluster;
 mod decode;
@@ -229,6 +230,8 @@ pub enum Op {
         /// The required consistency.
         consistency: ReadConsistency,
     },
+    /// A request of RingKV's own tools for backups, dumps and loads. Answer: [`Answer::Scan`].
+    Backup(backup::BackupOp),
 }
 
 impl Op {

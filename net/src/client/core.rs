@@ -474,6 +474,7 @@ impl ClientCore {
                 Op::Cluster(_) => Ok(Route::Shard(crate::map::META_SHARD)),
                 Op::Execute { program, .. } => Ok(Route::Slot(program.slot)),
                 Op::Count { slots, .. } => Ok(Route::Slot(slots.first)),
+                Op::Backup(op) => Ok(Route::Shard(op.shard)),
                 // An administrative request has no key: it needs a shard as its target.
                 Op::Admin(_) => Err(ClientError::NoSuchShard),
             },
@@ -508,6 +509,7 @@ impl ClientCore {
             Op::Get { key, .. } | Op::Exists { key, .. } => within(Oversize::Key, key, key_max)?,
             Op::Scan { start, end, .. } => start.len() + end.as_ref().map_or(0, bytes::Bytes::len),
             Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Cluster(_) | Op::Count { .. } => 0,
+            Op::Backup(_) => crate::protocol::backup::START_BYTES,
             Op::Execute { program, .. } => {
                 let gets_stamp = op.is_write() && self.config.sessions && program.stamp().is_none();
                 let mut bytes = if gets_stamp { STAMP_BYTES } else { 0 };

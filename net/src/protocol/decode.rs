@@ -1,6 +1,7 @@
 //! Decodes frames into plain types. Pure, and safe on any input: everything is verified before it is used,
 //! and memory is allocated only for data that was received.
 
+use super::backup::BackupOp;
 use super::checks::{DecodeError, Payload, expect_kind, length64, verified, within};
 use super::{
     AdminAccepted, Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, HelloReply, Mutation,
@@ -145,12 +146,10 @@ fn op(request: &wire::Request<'_>, payload: &mut Payload, limits: &Limits) -> Re
             within(Oversize::Key, u64::from(length), position_max)?;
             payload.take(length)
         });
-        return Ok(Op::Scan {
-            start,
-            end: end.transpose()?,
-            limit: scan.limit(),
-            consistency,
-            keys_only: scan.keys_only(),
+        let (end, keys_only) = (end.transpose()?, scan.keys_only());
+        return Ok(match BackupOp::of_wire(&start) {
+            Some(op) if !keys_only => Op::Backup(op),
+            _ => Op::Scan { start, end, limit: scan.limit(), consistency, keys_only },
         });
     }
     if let Some(op) = admin::decode_op(request) {

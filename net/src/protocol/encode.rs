@@ -5,7 +5,8 @@
 
 use super::{
     Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, Mutation, MutationOutcome, Op,
-    Oversize, Refusal, Reply, Request, ScanItem, SessionStamp, admin, cluster, fixed, program,
+    Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp, admin, cluster, fixed,
+    program,
 };
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, SendBuffer, write_shared};
 use crate::generated::{client as wire, frame as wire_frame};
@@ -121,6 +122,7 @@ impl Encoder {
             }
             Op::Execute { program, .. } => program.pieces().for_each(|piece| frame.put(piece)),
             Op::Cluster(op) => frame.put(&cluster::encode_op(op)),
+            Op::Backup(op) => frame.put(&op.wire()),
             Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Count { .. } => {}
         })
     }
@@ -221,6 +223,10 @@ fn op(builder: &mut Builder, op: &Op) -> (Tagged<wire::Op>, usize) {
             };
             let bytes = start.len() + end.as_ref().map_or(0, bytes::Bytes::len);
             (tagged!(builder, Op::Scan, args), bytes)
+        }
+        Op::Backup(backup) => {
+            let (start, consistency) = (backup.wire().into(), ReadConsistency::Linearizable);
+            self::op(builder, &Op::Scan { start, end: None, limit: 0, consistency, keys_only: false })
         }
         Op::Write { session, consistency, mutations } => {
             let bytes = mutations

@@ -98,6 +98,7 @@ fn ops() -> impl Strategy<Value = Op> {
             .prop_map(|(session, consistency, mutations)| Op::Write { session, consistency, mutations }),
         Just(Op::ClusterMap),
         Just(Op::Status),
+        any::<(u32, u64)>().prop_map(|(shard, ms)| backup::Ask::Hold { ms }.op(shard)),
         cluster_ops().prop_map(Op::Cluster),
         admin_ops().prop_map(Op::Admin),
     ]
@@ -555,4 +556,17 @@ fn an_encoder_refuses_what_no_frame_may_hold() {
     assert!(out.is_empty());
     encoder.request(&request(write(vec![put(b"k", &[0; 500])])), &mut out).unwrap();
     assert!(decode_request(&decode_one(&out), &Limits::DEFAULT).is_ok(), "the encoder is usable after");
+}
+
+#[test]
+fn backup_request_has_the_bytes_of_a_scan() {
+    let start = Bytes::from([&[0x41, 2, 0, 0, 0, 9][..], &7u64.to_be_bytes(), &[0; 24]].concat());
+    let consistency = ReadConsistency::Linearizable;
+    let scan = |keys_only| Op::Scan { start: start.clone(), end: None, limit: 0, consistency, keys_only };
+    let [op, with_values, keys_only] =
+        [backup::Ask::Confirm { index: 7 }.op(9), scan(false), scan(true)].map(request);
+    let (frame, expected) = (request_frame(&op), request_frame(&with_values));
+    assert_eq!((&frame.meta, &frame.payload), (&expected.meta, &expected.payload));
+    let decoded = |request| decode_request(&request_frame(request), &Limits::DEFAULT).unwrap();
+    assert_eq!((decoded(&with_values), decoded(&keys_only)), (op, keys_only.clone()));
 }

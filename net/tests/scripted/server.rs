@@ -263,7 +263,7 @@ impl Server {
             Op::Scan { keys_only: true, .. } => {
                 Ok(Answer::Scan { items: vec![], next: Some("b".into()), freshness: None })
             }
-            Op::Scan { .. } => Err(Refusal::Invalid { why: "no scans here".into() }),
+            Op::Scan { .. } | Op::Backup(_) => Err(Refusal::Invalid { why: "no scans here".into() }),
         }
     }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use net::map::ClusterMap;
+use net::protocol::backup::BackupOp;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply, Request};
 use net::types::RequestId;
 use raft::mutation::Mutation;
@@ -43,10 +44,6 @@ impl Core {
     /// Handles a request for a shard with a replica on this core.
     pub(super) fn on_backup(&mut self, origin: Origin, request: &Request, ask: Ask) -> Result<(), Refusal> {
         let (shard, epoch, wall_ms) = (request.shard, self.cluster.map.epoch, self.cluster.clocks.wall_ms());
-        // A scan without values needs too few permissions.
-        if matches!(request.op, Op::Scan { keys_only: true, .. }) {
-            return Err(Refusal::Invalid { why: "this scan position needs a scan with values".to_owned() });
-        }
         let replica = self.shards.replica_mut(shard);
         match ask {
             Ask::Log { after, stored, owner, restorable_ms } => {
@@ -148,8 +145,7 @@ impl Backups {
 /// Returns the answer of a node without a replica of the shard, if a backup asks that very node for entries. The lists of
 /// replicas in a map may be outdated, and the backup would take a refusal for silence, and wait.
 pub(super) fn without_replica(op: &Op, epoch: u64) -> Option<Answer> {
-    let Op::Scan { start, .. } = op else { return None };
-    matches!(Ask::of_wire(start), Some((_, Ask::Log { stored: None, .. })))
+    matches!(op, Op::Backup(BackupOp { ask: Ask::Log { stored: None, .. }, .. }))
         .then(|| Told::Log { entries: None, committed: 0, epoch }.answer())
 }
 

@@ -13,7 +13,6 @@ use super::history::Policy;
 use super::local::local;
 use super::replica::{Admit, Change, Clock, End, Finding, Query, ReadDone, ReadRequest, ReadStart, Scan};
 use super::{Busy, Core, Effect, Origin, admin, backup, views};
-use crate::cluster::backup::wire::Ask;
 use crate::cluster::placement::core_of;
 
 impl Core {
@@ -23,10 +22,7 @@ impl Core {
         match &request.op {
             Op::ClusterMap => return self.answer(origin, &request, Ok(Answer::ClusterMap(self.map()))),
             Op::Status => return self.answer(origin, &request, Ok(Answer::Status(self.status_json()))),
-            // A backup may ask a certain node, and then only its request names the shard.
-            Op::Scan { start, .. } => {
-                request.shard = Ask::of_wire(start).map_or(request.shard, |(shard, _)| shard)
-            }
+            Op::Backup(op) => request.shard = op.shard,
             _ => {}
         }
         let is_admin = matches!(request.op, Op::Admin(_) | Op::Cluster(_));
@@ -176,9 +172,6 @@ impl Core {
                 (Query::Exists { namespace, slot, key: copy(key) }, *consistency)
             }
             Op::Scan { start, end, limit, consistency, keys_only } => {
-                if let Some((_, ask)) = Ask::of_wire(start) {
-                    return self.on_backup(origin, request, ask);
-                }
                 let slots = self.checks().listed_slots(request)?;
                 let scan = Box::new(Scan::decode(start, end.as_deref(), *keys_only)?);
                 (Query::Scan { namespace, slots, scan, limit: *limit }, *consistency)
@@ -202,6 +195,7 @@ impl Core {
                 self.answer(origin, request, Ok(answer));
                 return Ok(());
             }
+            Op::Backup(op) => return self.on_backup(origin, request, op.ask),
             Op::Cluster(op) => return self.administer_cluster(origin, request, op),
             Op::ClusterMap | Op::Status => unreachable!("answered before"),
         };

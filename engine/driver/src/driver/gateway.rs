@@ -540,7 +540,7 @@ impl Gateway {
             | Op::Count { consistency, .. }
             | Op::Execute { consistency: Access::Read(consistency), .. } => *consistency,
             Op::ClusterMap | Op::Status => return true,
-            Op::Write { .. } | Op::Execute { .. } | Op::Admin(_) | Op::Cluster(_) => {
+            Op::Write { .. } | Op::Execute { .. } | Op::Admin(_) | Op::Cluster(_) | Op::Backup(_) => {
                 ReadConsistency::Linearizable
             }
         };
@@ -563,7 +563,7 @@ fn bytes_of(op: &Op) -> usize {
         Op::Scan { start, end, .. } => start.len() + end.as_ref().map_or(0, Bytes::len),
         Op::Write { mutations, .. } => mutations.iter().map(bytes_of_mutation).sum(),
         Op::Execute { program, .. } => program.payload_bytes(),
-        Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Cluster(_) | Op::Count { .. } => 0,
+        Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Cluster(_) | Op::Count { .. } | Op::Backup(_) => 0,
     }
 }
 

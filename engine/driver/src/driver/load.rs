@@ -167,7 +167,7 @@ impl Load {
                     count_command((*namespace, args), space, writes, shard, counts, sampler);
                 }
             }
-            Op::Scan { .. } | Op::Count { .. } => counts.reads += 1,
+            Op::Scan { .. } | Op::Count { .. } | Op::Backup(_) => counts.reads += 1,
             Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Cluster(_) => {}
         }
     }

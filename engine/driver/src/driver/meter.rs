@@ -68,7 +68,7 @@ impl Operation {
             }
             Op::Exists { .. } | Op::Execute { consistency: Access::Read(_), .. } => Operation::Read,
             Op::Execute { .. } => Operation::Write,
-            Op::Scan { .. } | Op::Count { .. } => Operation::Scan,
+            Op::Scan { .. } | Op::Count { .. } | Op::Backup(_) => Operation::Scan,
             Op::ClusterMap | Op::Status | Op::Admin(_) | Op::Cluster(_) => Operation::Other,
         }
     }

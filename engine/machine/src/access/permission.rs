@@ -9,10 +9,11 @@ use bytes::Bytes;
 use net::keys::Range;
 use net::keys::changes::Poll;
 use net::keys::list::List;
+use net::protocol::backup::{Ask, MARKER};
 use net::protocol::{AdminOp, ClusterOp, Mutation, NAMESPACES, Op, Program};
 
 use super::rules::{KeyUse, User};
-use crate::cluster::backup::{self, wire::Sender};
+use crate::cluster::backup;
 use crate::machine::directive;
 use crate::machine::names::{CHANGES, LIST, OVERVIEW};
 use crate::machine::redis::glob;
@@ -263,10 +264,13 @@ impl User {
             Op::Scan { start, .. } if start.starts_with(&LIBRARY_EXPORT) => {
                 self.check("function|dump").and_then(|()| self.check_scan(database, b"", true))
             }
-            Op::Scan { start, keys_only, .. } => match Sender::of_wire(start) {
-                Some(Sender::Backup) => self.check_backup(),
-                Some(Sender::Load) => self.check("set"),
-                None => self.check_scan(database, b"", !keys_only),
+            // A page of stored rows.
+            Op::Scan { start, .. } if start.first() == Some(&MARKER) => self.check_backup(),
+            Op::Scan { keys_only, .. } => self.check_scan(database, b"", !keys_only),
+            Op::Backup(op) => match (op.is_reader, op.ask) {
+                (false, _) | (_, Ask::Log { .. }) => self.check_backup(),
+                (true, Ask::Raise { .. }) => self.check("set"),
+                (true, Ask::Hold { .. } | Ask::Confirm { .. }) => self.check_scan(database, b"", true),
             },
             Op::Count { .. } => self.check("dbsize").and_then(|()| self.check_database(database)),
             Op::Write { mutations, .. } => {

@@ -166,6 +166,7 @@ impl Operation {
             Op::Write { .. }
             | Op::Admin(_)
             | Op::Cluster(_)
+            | Op::Backup(_)
             | Op::Execute { consistency: Access::Write(_), .. } => true,
             Op::ClusterMap | Op::Status => false,
         }

@@ -1,41 +1,18 @@
-//! The requests of a backup process. They travel as scans, whose `start` and `next` have these forms:
+//! The answers to a backup's requests. They travel as those of scans, whose `next` is `kind u8 | three numbers u64`, big-endian.
 //!
-//! ```text
-//! start  = 0x41 | kind u8 | shard u32 | four numbers u64          big-endian; kind 0 is a page of a view
-//! next   = kind u8 | three numbers u64
-//! ```
-//!
-//! No slot begins with that byte, so a version without backups refuses them as invalid. A dump begins its requests with 0x42.
+//! A scan position can have the same bytes, so only the sender of the request can decode them.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{BufMut, Bytes};
 use net::map::SlotRange;
-use net::protocol::{Answer, Op, ReadConsistency, ScanItem};
+pub use net::protocol::backup::{Ask, MARKER};
+use net::protocol::{Answer, ScanItem};
 use net::types::Value;
 use raft::{Checksum, Entry, EntryKind, Index, Term};
 
-/// The first byte of the `start` of all these requests.
-pub const MARKER: u8 = 0x41;
-/// The same for the requests of dumps and loads, which need fewer permissions. From level 9 on.
-const READER_MARKER: u8 = 0x42;
-/// The kind of [`Ask::Raise`].
-const RAISE: u8 = 5;
 /// Limit on a hold, which delays all writes of a shard.
 pub const HOLD_MS_MAX: u64 = 400;
 /// The `after` of a request for no entries.
 pub const AFTER_ALL: u64 = u64::MAX;
-
-/// A request to one shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// The leader commits nothing more until [`Ask::Confirm`], or for this time.
-    Hold { ms: u64 },
-    /// Ends the hold. It succeeds only if no entry after `index` was committed before the request.
-    Confirm { index: u64 },
-    /// Returns committed entries. The leader keeps those after `stored`; without it, any replica answers.
-    Log { after: u64, stored: Option<u64>, owner: u64, restorable_ms: u64 },
-    /// Raises the versions above those that any cluster had at this time. It is refused until they are, and then confirmed.
-    Raise { ms: u64 },
-}
 
 /// The answer to an [`Ask`], or to the request for a page of rows. Times are the median of the nodes' wall clocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,70 +37,6 @@ pub enum Told {
         index: u64,
         more: bool,
     },
-}
-
-/// The tool that has sent a scan, if that decides which permission the scan needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sender {
-    /// A backup, which may read all logs and rows.
-    Backup,
-    /// A load, which raises the versions.
-    Load,
-}
-
-impl Sender {
-    /// Looks only at the first bytes of `start`, so that malformed requests need the permission too.
-    pub fn of_wire(start: &[u8]) -> Option<Sender> {
-        match start {
-            [MARKER, ..] => Some(Sender::Backup),
-            [READER_MARKER, RAISE, ..] => Some(Sender::Load),
-            _ => None,
-        }
-    }
-}
-
-impl Ask {
-    pub fn op(self, shard: u32) -> Op {
-        self.marked(MARKER, shard)
-    }
-
-    /// Like [`Self::op`], for a user who may dump or load keys, but not make backups.
-    pub fn reader_op(self, shard: u32) -> Op {
-        self.marked(READER_MARKER, shard)
-    }
-
-    fn marked(self, marker: u8, shard: u32) -> Op {
-        let (kind, numbers) = match self {
-            Ask::Hold { ms } => (1, [ms, 0, 0, 0]),
-            Ask::Confirm { index } => (2, [index, 0, 0, 0]),
-            Ask::Raise { ms } => (RAISE, [ms, 0, 0, 0]),
-            Ask::Log { after, stored, owner, restorable_ms } => {
-                (if stored.is_some() { 3 } else { 4 }, [after, stored.unwrap_or(0), owner, restorable_ms])
-            }
-        };
-        let mut start = vec![marker, kind];
-        start.put_u32(shard);
-        numbers.into_iter().for_each(|number| start.put_u64(number));
-        // Clients send linearizable reads to the leader.
-        let consistency = ReadConsistency::Linearizable;
-        Op::Scan { start: start.into(), end: None, limit: 0, consistency, keys_only: false }
-    }
-
-    /// Decodes the `start` of a scan, and returns the shard with the request; `None` for any other scan.
-    pub fn of_wire(start: &[u8]) -> Option<(u32, Ask)> {
-        let (&marker, mut rest) = start.split_first().filter(|it| [MARKER, READER_MARKER].contains(it.0))?;
-        let (kind, shard) = (rest.try_get_u8().ok()?, rest.try_get_u32().ok()?);
-        let ask = match (kind, numbers::<4>(rest)?) {
-            (1, [ms, ..]) => Ask::Hold { ms },
-            (2, [index, ..]) => Ask::Confirm { index },
-            (3 | 4, [after, stored, owner, restorable_ms]) if marker == MARKER => {
-                Ask::Log { after, stored: (kind == 3).then_some(stored), owner, restorable_ms }
-            }
-            (RAISE, [ms, ..]) => Ask::Raise { ms },
-            _ => return None,
-        };
-        Some((shard, ask))
-    }
 }
 
 impl Told {
@@ -195,29 +108,6 @@ fn numbers<const N: usize>(bytes: &[u8]) -> Option<[u64; N]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn requests_are_read_back_and_cut_ones_are_refused() {
-        let log = |stored| Ask::Log { after: 1, stored, owner: 3, restorable_ms: 4 };
-        for ask in
-            [Ask::Hold { ms: 100 }, Ask::Confirm { index: 7 }, log(Some(2)), log(None), Ask::Raise { ms: 5 }]
-        {
-            let Op::Scan { start, .. } = ask.op(9) else { panic!("a scan") };
-            assert_eq!(Ask::of_wire(&start), Some((9, ask)));
-            assert!((0..start.len()).all(|length| Ask::of_wire(&start[..length]).is_none()));
-        }
-    }
-
-    #[test]
-    fn reader_may_take_a_cut_but_not_read_the_log() {
-        let log = Ask::Log { after: 1, stored: None, owner: 3, restorable_ms: 4 };
-        for (ask, is_allowed) in
-            [(Ask::Hold { ms: 1 }, true), (Ask::Confirm { index: 7 }, true), (log, false)]
-        {
-            let Op::Scan { start, .. } = ask.reader_op(9) else { panic!("a scan") };
-            assert_eq!(Ask::of_wire(&start), is_allowed.then_some((9, ask)));
-        }
-    }
 
     #[test]
     fn answers_are_read_back() {

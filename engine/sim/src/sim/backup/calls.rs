@@ -81,8 +81,8 @@ impl Pending {
 }
 
 pub(super) fn ask_in(op: &Op) -> Option<(u32, Ask)> {
-    let Op::Scan { start, .. } = op else { return None };
-    Ask::of_wire(start)
+    let Op::Backup(op) = op else { return None };
+    Some((op.shard, op.ask))
 }
 
 impl World {
