@@ -8,7 +8,6 @@ macro_rules! events {
         /// What a command has done to a key. Log entries contain the [codes](Event::code), so add new events at the end.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[allow(missing_docs)]
-        #[non_exhaustive]
         pub enum Event { $($($variant,)+)+ }
 
         const ALL: &[(Event, &str, u8)] = &[$($((Event::$variant, $name, $class),)+)+];

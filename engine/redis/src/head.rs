@@ -31,13 +31,13 @@ pub fn body_in(mut head: &[u8]) -> Option<BodyId> {
     parse_prefix(&mut head)?.1.map(|(id, _)| id)
 }
 
-/// Internal to RingKV. Returns the earliest expiry of a field in the head of a hash; 0 for none.
+/// Returns the earliest expiry of a field in the head of a hash; 0 for none.
 #[inline]
 pub fn field_expiry_in(data: &[u8]) -> u64 {
     summary_in(data).map_or(0, |summary| summary.earliest_ms)
 }
 
-/// Internal to RingKV. Returns the expiry of the key itself. [`Entry::expiry_ms`] is earlier if all fields of a hash expire
+/// Returns the expiry of the key itself. [`Entry::expiry_ms`] is earlier if all fields of a hash expire
 /// before it.
 pub fn key_expiry(entry: &Entry) -> u64 {
     let summary = if entry.kind() == Kind::Hash { summary_in(&entry.data) } else { None };

@@ -42,7 +42,6 @@ impl Entry {
 
 /// The type of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Kind {
     /// Bytes.
     String,
@@ -56,7 +55,7 @@ pub enum Kind {
     SortedSet,
     /// Entries with ids, and consumer groups.
     Stream,
-    /// Internal to RingKV. A long string that is stored like a collection. Clients see a string.
+    /// A long string that is stored like a collection. Clients see a string.
     Paged,
 }
 
@@ -70,13 +69,13 @@ impl Kind {
         Kind::numbered(flags >> 4).unwrap_or(Kind::String)
     }
 
-    /// Internal to RingKV. Returns the type with this stored number.
+    /// Returns the type with this stored number.
     #[inline]
     pub fn numbered(number: u8) -> Option<Kind> {
         Kind::ALL.get(usize::from(number)).copied().or((number == Kind::Paged as u8).then_some(Kind::Paged))
     }
 
-    /// Internal to RingKV. Returns the type that clients see.
+    /// Returns the type that clients see.
     #[inline]
     pub fn shown(self) -> Kind {
         if self == Kind::Paged { Kind::String } else { self }
@@ -139,7 +138,7 @@ pub trait Collections {
     /// Returns a row of a body.
     fn row(&mut self, body: BodyId, row: u64) -> Result<Option<Bytes>, Self::Error>;
 
-    /// Internal to RingKV. Announces that these rows will be looked up. It changes no result, and counts against no limit.
+    /// Announces that these rows will be looked up. It changes no result, and counts against no limit.
     fn prefetch_rows(&mut self, _body: BodyId, _rows: &mut dyn Iterator<Item = u64>) {}
 
     /// Stores a row, and replaces an existing one. It begins with [`ROW_FORMAT`].
@@ -180,7 +179,7 @@ pub trait Keyspace {
         Ok(self.get(namespace, key)?.is_some())
     }
 
-    /// Internal to RingKV. Like [`Self::get`], but may leave [`Entry::data`] out. Also returns their length.
+    /// Like [`Self::get`], but may leave [`Entry::data`] out. Also returns their length.
     fn describe(&mut self, namespace: u8, key: &[u8]) -> Result<Option<(usize, Entry)>, Self::Error> {
         Ok(self.get(namespace, key)?.map(|entry| (entry.data.len(), entry)))
     }
@@ -192,19 +191,19 @@ pub trait Keyspace {
     /// stored too, but is never visible.
     fn put(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error>;
 
-    /// Internal to RingKV. Like [`Self::put`], for what [`Self::get`] or [`Self::describe`] has just returned for this key,
+    /// Like [`Self::put`], for what [`Self::get`] or [`Self::describe`] has just returned for this key,
     /// with another expiry.
     fn put_expiry(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
         self.put(namespace, key, value)
     }
 
-    /// Internal to RingKV. True if the key has a string that [`Self::put_renamed`] can store without its data. It changes
+    /// True if the key has a string that [`Self::put_renamed`] can store without its data. It changes
     /// no result.
     fn renames_unread(&mut self, _namespace: u8, _key: &[u8]) -> Result<bool, Self::Error> {
         Ok(false)
     }
 
-    /// Internal to RingKV. Like [`Self::put`], for what [`Self::describe`] has just returned for another namespace and key.
+    /// Like [`Self::put`], for what [`Self::describe`] has just returned for another namespace and key.
     fn put_renamed(
         &mut self,
         _from: (u8, &[u8]),
@@ -221,31 +220,31 @@ pub trait Keyspace {
         Ok(())
     }
 
-    /// Internal to RingKV. Returns the limit that [`Self::reserve`] enforces in place of
+    /// Returns the limit that [`Self::reserve`] enforces in place of
     /// [`REPLY_BYTES_MAX`](crate::REPLY_BYTES_MAX), if it does.
     fn memory_bytes_max(&self) -> Option<usize> {
         None
     }
 
-    /// Internal to RingKV. Reports the memory that the current command needs now, apart from what it has stored.
+    /// Reports the memory that the current command needs now, apart from what it has stored.
     fn reserve(&mut self, _bytes: usize) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    /// Internal to RingKV. Reports that the reply of the current command will have at least this size.
+    /// Reports that the reply of the current command will have at least this size.
     fn expect_reply(&mut self, _bytes: usize) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    /// Internal to RingKV. Called before a command replies with this error because of a size that Redis would accept.
+    /// Called before a command replies with this error because of a size that Redis would accept.
     fn exceeds(&mut self, _error: &str) -> Result<(), Self::Error> {
         Ok(())
     }
 
-    /// Internal to RingKV. Reports a keyspace notification. It changes no result, and counts against no limit.
+    /// Reports a keyspace notification. It changes no result, and counts against no limit.
     fn notify(&mut self, _namespace: u8, _key: &[u8], _event: crate::Event) {}
 
-    /// Internal to RingKV. True if a part of a value with this expiry, which is not 0, is no longer visible.
+    /// True if a part of a value with this expiry, which is not 0, is no longer visible.
     fn has_expired(&mut self, expiry_ms: u64) -> Result<bool, Self::Error> {
         Ok(expiry_ms <= self.now_ms())
     }
@@ -264,7 +263,7 @@ pub trait Keyspace {
     /// It advances with real time, even if wall clocks are changed.
     fn now_ms(&self) -> u64;
 
-    /// Internal to RingKV. The time for everything but the question whether a value has expired.
+    /// The time for everything but the question whether a value has expired.
     fn clock_ms(&self) -> u64 {
         self.now_ms()
     }

@@ -50,7 +50,7 @@ pub struct Memory {
     pub is_one_shard: bool,
     /// The published messages, oldest first.
     pub messages: Vec<Message>,
-    /// Internal to RingKV. Unless this is `None`, it collects the notifications.
+    /// Unless this is `None`, it collects the notifications.
     pub events: Option<Vec<(u8, Bytes, Event)>>,
     entries: BTreeMap<Place, Entry>,
     pub(crate) rows: BTreeMap<(BodyId, u64), Bytes>,

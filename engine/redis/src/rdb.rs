@@ -34,9 +34,9 @@ pub use self::value::Piece;
 use crate::arguments::integer;
 use crate::{Kind, REPLY_BYTES_MAX};
 
-/// Internal to RingKV. The command that adds fields with their expiry times to a hash.
+/// The command that adds fields with their expiry times to a hash.
 pub const HRESTORE: &str = "RINGKV.HRESTORE";
-/// Internal to RingKV. The command that removes expired fields. It must follow the last [`HRESTORE`] of a key.
+/// The command that removes expired fields. It must follow the last [`HRESTORE`] of a key.
 pub const PURGE: &str = "RINGKV.PURGE";
 
 static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);

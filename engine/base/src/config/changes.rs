@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use toml::{Table, Value};
 
-use super::{Config, Snapshot};
+use super::Config;
 
 /// Keys that take effect when the configuration is reloaded; all others need a restart.
 const LIVE: &[&str] = &[
@@ -56,15 +56,11 @@ impl Config {
         Changes { live, restart }
     }
 
-    /// Returns whether the file or a program has chosen the rate for sending snapshots, and that for receiving them.
+    /// Returns whether the file has chosen the rate for sending snapshots, and that for receiving them.
     pub fn has_snapshot_rates(&self) -> (bool, bool) {
         let is_written =
             |key: &str| self.origin.table.get("snapshot").is_some_and(|it| it.get(key).is_some());
-        let (own, default) = (&self.snapshot, Snapshot::default());
-        (
-            is_written("send_bytes_per_s") || own.send_bytes_per_s != default.send_bytes_per_s,
-            is_written("receive_bytes_per_s") || own.receive_bytes_per_s != default.receive_bytes_per_s,
-        )
+        (is_written("send_bytes_per_s"), is_written("receive_bytes_per_s"))
     }
 }
 

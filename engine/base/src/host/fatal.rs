@@ -22,14 +22,6 @@ pub enum Reason {
         /// The system's error.
         source: std::io::Error,
     },
-    /// A written record cannot be read back.
-    #[error(
-        "the write-ahead log is damaged: {detail}; check the disk, then restart: damaged replicas are rebuilt from the other nodes"
-    )]
-    WalCorrupt {
-        /// File, offset and reason.
-        detail: String,
-    },
     /// The state machine could not apply committed entries.
     #[error(
         "shard {shard} could not apply committed entries: {detail}; check the disk, then restart: the log replays them"

@@ -459,7 +459,7 @@ impl Gateway {
                 Some(leader) if mode == Mode::LocalOnly => {
                     State::Ended(Err(GatewayError::NotHere { shard, leader: Some(leader) }))
                 }
-                _ => self.send_on(call.purpose, namespace, shard, op),
+                _ => self.forward(call.purpose, namespace, shard, op, false),
             },
         };
         call

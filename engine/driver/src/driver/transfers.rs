@@ -243,7 +243,8 @@ mod tests {
     fn default_rate_holds_only_on_a_busy_node() {
         let shipped = include_str!("../../../../ringkv.toml");
         let text = shipped.replace("# receive_bytes_per_s", "receive_bytes_per_s");
-        let mut config = Config::parse(&text, std::path::Path::new("ringkv.toml")).unwrap();
+        let parse = |text: &str| Config::parse(text, std::path::Path::new("ringkv.toml")).unwrap();
+        let config = parse(&text);
         let (transfers, start) = (Transfers::new(&config.snapshot, 0), Instant::now());
         let limited = |now: Instant| {
             [&transfers.sent, &transfers.received].map(|it| !it.lock().unwrap().pause(1 << 30, now).is_zero())
@@ -252,9 +253,8 @@ mod tests {
         assert_eq!(limited(start), [false, true], "the file states one rate");
         transfers.note_busy(start, false);
         assert_eq!([limited(start), limited(start + BUSY_STAYS)], [[true, true], [false, true]]);
-        config.snapshot.send_bytes_per_s = 1 << 20;
-        transfers.set_rates(&config);
-        assert_eq!(limited(start + BUSY_STAYS), [true, true], "a program has set the other");
+        transfers.set_rates(&parse(&text.replace("# send_bytes_per_s", "send_bytes_per_s")));
+        assert_eq!(limited(start + BUSY_STAYS), [true, true], "a reload has set the other");
     }
 
     #[test]

@@ -228,11 +228,6 @@ impl Caller {
         self.new_password = Some(Presented::of(password));
     }
 
-    /// Forgets the user.
-    pub fn log_out(&mut self) {
-        self.account = None;
-    }
-
     /// Writes a failed login to the audit log.
     pub fn note_failed_login(&self, user: &str) {
         self.guard.audit.failed_login(Source { user, ..self.source() });

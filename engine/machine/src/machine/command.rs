@@ -53,7 +53,7 @@ pub(crate) use bundle::{Bundle, BundledPut, bundled_clients};
 pub use clock::ClockOffset;
 pub use decode::{DecodeError, Ops, count_of, decode, level_of, only_puts, removal_time, time_of};
 pub use encode::encode_mutations;
-pub use encode::{encode, encode_at_level, encode_removal};
+pub use encode::{encode, encode_removal};
 pub(super) use key::HEADS_RANGE;
 pub use key::SESSION_RANGE;
 pub use key::{COMPARED_RANGE, DATA_RANGE, KEYS_RANGE, SLOT_LAST, namespace_range, slot_range_start};

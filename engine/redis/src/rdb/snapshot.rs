@@ -39,7 +39,6 @@ const END_MARK_BYTES: usize = 40;
 
 /// A part of a snapshot, in the order of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Item {
     /// A property of the file, such as `redis-ver` or `ctime`.
     Property {
@@ -71,7 +70,6 @@ pub enum Item {
 
 /// Reason why a valid key cannot be imported.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Unsupported {
     /// The value has a type that RingKV lacks, with this name; usually that of a module.
     #[error("the value has the type {0}, which belongs to a module or to a newer Redis")]
@@ -89,7 +87,6 @@ pub enum Unsupported {
 
 /// Reason why a snapshot cannot be read to its end.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SnapshotError {
     /// The reader failed.
     #[error("cannot read the snapshot: {0}")]

@@ -52,7 +52,6 @@ const PIECE_ELEMENTS: usize = 1024;
 
 /// A command that adds a part of a value to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Piece {
     /// `SET`, `RPUSH`, `SADD`, `HSET`, `ZADD`, `RINGKV.XRESTORE` or `RINGKV.HRESTORE`. The fields that the last one adds
     /// begin to expire with `RINGKV.PURGE key`.

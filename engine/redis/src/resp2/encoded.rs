@@ -9,9 +9,8 @@ use crate::table::lookup;
 /// The nesting that a decoder accepts.
 const DEPTH_MAX: usize = 32;
 
-/// Internal to RingKV. The changes that [`reshape`](super::reshape) makes to a long reply.
+/// The changes that [`reshape`](super::reshape) makes to a long reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Form {
     /// None.
     Plain,
@@ -82,7 +81,7 @@ impl Form {
     }
 }
 
-/// Internal to RingKV. Returns the length of the first of these replies; `None` if it is incomplete or malformed.
+/// Returns the length of the first of these replies; `None` if it is incomplete or malformed.
 pub fn encoded_bytes(replies: &[u8]) -> Option<usize> {
     let (mut rest, mut missing) = (replies, 1_usize);
     while missing > 0 {

@@ -57,7 +57,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-pub use config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
+pub use config::{RocksConfig, ValueFileStats, ValuesConfig};
 pub use library::RocksLibrary;
 pub use salvage::Losses;
 pub use shared::RocksShared;

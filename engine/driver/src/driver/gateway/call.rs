@@ -74,7 +74,7 @@ impl Call {
             _ => false,
         };
         if moved && let Some((namespace, op)) = self.again.take() {
-            return self.gateway.send_on(self.purpose, namespace, self.shard, op);
+            return self.gateway.forward(self.purpose, namespace, self.shard, op, false);
         }
         State::Ended(Err(match refusal {
             Refusal::NotLeader { leader, .. } if self.mode == Mode::LocalOnly => {

@@ -122,10 +122,6 @@ pub(super) struct Dialing {
 }
 
 impl Gateway {
-    pub(super) fn send_on(&self, purpose: Purpose, namespace: u8, shard: u32, op: Op) -> State {
-        self.forward(purpose, namespace, shard, op, false)
-    }
-
     /// Forwards a request. `is_admitted`: this node's core has accepted it while the users were current, and may have
     /// executed it. It does not wait for current users again, because giving up would lose its reply.
     pub(super) fn forward(

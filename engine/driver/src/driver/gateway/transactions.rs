@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use flume::Sender;
 use net::credentials::random_bytes;
@@ -254,11 +254,10 @@ impl Gateway {
     ) {
         let (mut deadline, mut pause, is_long) = (terms.deadline, MAP_PAUSE, coordinator.is_long());
         loop {
-            let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             let next = coordinator.next(&Outlook {
                 shard_of: &|slot| self.shard_of_slot(slot),
                 new_id: &|| u128::from_le_bytes(random_bytes()),
-                wall_ms: u64::try_from(wall.as_millis()).unwrap_or(0),
+                wall_ms: crate::driver::clock::wall_ms(),
                 is_late: Instant::now() >= deadline,
             });
             coordinator.take_outcome().into_iter().for_each(&mut on_outcome);

@@ -58,11 +58,6 @@ pub struct PlacedShard {
 /// Limit on the repetitions of the steps. Most plans need one or two.
 const ROUNDS_MAX: usize = 8;
 
-/// Like [`plan_on_cores`], for nodes with one core each.
-pub fn plan(nodes: &[PlacedNode], shards: &[PlacedShard]) -> Vec<Vec<u64>> {
-    plan_on_cores(nodes, &BTreeMap::new(), shards)
-}
-
 /// Returns the nodes of each shard, in the order of `shards`: first the preferred leader, then the others by
 /// rank. `cores` has the number of cores of each node; a node that it lacks has one.
 ///
@@ -82,17 +77,6 @@ pub fn plan_on_cores(
         current = next;
     }
     current
-}
-
-/// Counts the replicas of `after` that are not in `before`: each means copying a shard's data.
-///
-/// # Panics
-/// If the two have different numbers of shards.
-pub fn movement(before: &[Vec<u64>], after: &[Vec<u64>]) -> usize {
-    assert_eq!(before.len(), after.len(), "two placements of the same shards");
-    let copied =
-        |(before, after): (&Vec<u64>, &Vec<u64>)| after.iter().filter(|node| !before.contains(*node)).count();
-    before.iter().zip(after).map(copied).sum()
 }
 
 fn plan_once(mut layout: Layout) -> Vec<Vec<u64>> {

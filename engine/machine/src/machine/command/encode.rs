@@ -13,28 +13,17 @@ use super::{
 };
 use crate::cluster::level::Level;
 
-/// Encodes a command of level 0; see [`encode_at_level`].
+/// Encodes a command of level 0; see [`encode_mutations`].
 pub fn encode(time_ms: u64, version: u64, session: Option<Session>, mutations: &[Mutation<'_>]) -> Bytes {
-    encode_at_level(time_ms, version, Level(0), session, mutations)
+    encode_mutations(time_ms, version, Level(0), false, session, mutations)
 }
 
-/// Encodes a command. `time_ms` is the leader's clock (milliseconds since the Unix epoch), `version` the
-/// index that the entry will get, `level` the feature level of the cluster. No value is compressed.
+/// Encodes a command. `time_ms` is the leader's clock (milliseconds since the Unix epoch), `version` the index that the entry
+/// will get, `level` the feature level of the cluster. If it `compresses`, the values that gain from that are compressed.
 ///
 /// # Panics
 /// If a key, a value or the number of mutations does not fit 32 bits, or a slot does not exist. The servers'
 /// limits on requests are far lower.
-pub fn encode_at_level(
-    time_ms: u64,
-    version: u64,
-    level: Level,
-    session: Option<Session>,
-    mutations: &[Mutation<'_>],
-) -> Bytes {
-    encode_mutations(time_ms, version, level, false, session, mutations)
-}
-
-/// Like [`encode_at_level`]. If it `compresses`, the values that gain from that are compressed.
 pub fn encode_mutations(
     time_ms: u64,
     version: u64,

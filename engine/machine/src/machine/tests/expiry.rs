@@ -3,7 +3,7 @@
 use net::slot::slot_of;
 
 use super::*;
-use crate::machine::command::{NewCommand, encode_at_level, encode_program};
+use crate::machine::command::{NewCommand, encode_mutations, encode_program};
 
 /// Applies an entry that writes new keys, which have expired at the next one.
 fn write_expiring(machine: &mut Machine, level: Level, is_program: bool, count: u64) {
@@ -18,7 +18,7 @@ fn write_expiring(machine: &mut Machine, level: Level, is_program: bool, count: 
     } else {
         let value = NewValue { expiry_ms: time_ms + 1, ..NewValue::plain(b"v") };
         let puts = Vec::from_iter(keys.iter().map(|key| Mutation::Put { place, key: key.as_bytes(), value }));
-        encode_at_level(time_ms, index, level, None, &puts)
+        encode_mutations(time_ms, index, level, false, None, &puts)
     };
     let entry = MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: false };
     machine.apply(&[entry]).expect("apply");

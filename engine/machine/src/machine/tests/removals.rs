@@ -6,7 +6,7 @@ use net::slot::slot_of;
 
 use super::*;
 use crate::cluster::level::Level;
-use crate::machine::command::{NewCommand, NewWatched, encode_at_level, encode_program};
+use crate::machine::command::{NewCommand, NewWatched, encode_mutations, encode_program};
 
 /// A machine, and all entries that it has applied.
 struct Shard {
@@ -50,7 +50,7 @@ impl Shard {
     }
 
     fn mutate(&mut self, mutations: &[Mutation<'_>]) {
-        self.apply(encode_at_level(self.time_ms, self.index(), self.level, None, mutations));
+        self.apply(encode_mutations(self.time_ms, self.index(), self.level, false, None, mutations));
     }
 
     /// Returns the first reply of a program; `None` if the key `k` has changed since it had `mark`.

@@ -27,14 +27,8 @@ pub struct Registry {
     rows: Mutex<BTreeMap<u64, Arc<Row>>>,
     /// Number of connections since the start or the last `CONFIG RESETSTAT`.
     pub received: AtomicU64,
-    /// What the connections have counted since then. It adds to the next three numbers.
+    /// What the connections have counted since then.
     pub(super) traffic: Striped<Traffic>,
-    /// Number of commands since then.
-    pub commands: AtomicU64,
-    /// Number of bytes received since then.
-    pub bytes_in: AtomicU64,
-    /// Number of bytes sent since then.
-    pub bytes_out: AtomicU64,
     /// Number of connections since then that were refused at the limit.
     pub(crate) rejected: AtomicU64,
     /// Number of expired keys that the shards have removed since then, while this node led them.
@@ -219,8 +213,7 @@ impl Registry {
 
     /// Returns the bytes that were received, and those that were sent.
     pub(super) fn all_bytes(&self) -> [u64; 2] {
-        let own = [&self.bytes_in, &self.bytes_out].map(|it| it.load(Ordering::Relaxed));
-        [own[0] + self.traffic.sum(|it| &it.bytes_in), own[1] + self.traffic.sum(|it| &it.bytes_out)]
+        [self.traffic.sum(|it| &it.bytes_in), self.traffic.sum(|it| &it.bytes_out)]
     }
 
     /// Tells the connections that have had no command since `before_ms`.
@@ -316,13 +309,12 @@ impl Registry {
     }
 
     pub(super) fn all_commands(&self) -> u64 {
-        self.commands.load(Ordering::Relaxed) + self.traffic.sum(|it| &it.commands)
+        self.traffic.sum(|it| &it.commands)
     }
 
     /// Resets the statistics.
     pub fn reset(&self) {
-        let own =
-            [&self.received, &self.commands, &self.bytes_in, &self.bytes_out, &self.rejected, &self.expired];
+        let own = [&self.received, &self.rejected, &self.expired];
         for counter in
             self.traffic.all().flat_map(|it| [&it.commands, &it.bytes_in, &it.bytes_out]).chain(own)
         {

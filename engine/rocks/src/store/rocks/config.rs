@@ -1,18 +1,5 @@
 //! Configurable options of RocksDB, with the reasons for their defaults.
 
-/// Compression of values in blob files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum BlobCompression {
-    /// No compression: lowest CPU usage. Values that are already compressed or encrypted gain nothing from
-    /// it.
-    #[default]
-    None,
-    /// LZ4: cheap; suits text.
-    Lz4,
-    /// Zstandard: compresses better, at several times the cost of LZ4.
-    Zstd,
-}
-
 /// Options of all RocksDB engines of a node, which share the budgets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RocksConfig {
@@ -29,16 +16,6 @@ pub struct RocksConfig {
     /// Values of at least this many bytes, including their header, are stored in value files or blob files
     /// instead of tables. Those that can stay in the log do so from a smaller size on.
     pub blob_min_bytes: u64,
-    /// Compression of values in blob files.
-    pub blob_compression: BlobCompression,
-    /// Maximum size of a blob file.
-    pub blob_file_bytes: u64,
-    /// Percentage of the blob files, oldest first, from which every regular compaction moves the values that are
-    /// still in use, even if the files have no garbage. With 0, files are rewritten only because of their garbage.
-    pub blob_gc_age_percent: u8,
-    /// Percentage of garbage in those oldest blob files at which RocksDB starts a compaction just to rewrite
-    /// them; 100 disables this.
-    pub blob_gc_force_percent: u8,
     /// Maximum number of concurrent flushes and compactions in the process. A quarter of them, at least one,
     /// are flushes.
     pub background_jobs: u16,
@@ -59,10 +36,6 @@ impl Default for RocksConfig {
             memtables_bytes: 512 << 20,
             memtable_bytes: 64 << 20,
             blob_min_bytes: crate::width::u64_of(crate::store::values::COPIED_BYTES_MIN),
-            blob_compression: BlobCompression::None,
-            blob_file_bytes: 256 << 20,
-            blob_gc_age_percent: 0,
-            blob_gc_force_percent: 50,
             background_jobs: 3,
             direct_writes: true,
             open_tables_max: None,

@@ -16,7 +16,7 @@ use super::block_cache::{BlockCache, Purpose};
 use super::budget::Budget;
 use super::caches::Caches;
 use super::collector::{Collector, Occasion};
-use super::config::{BlobCompression, RocksConfig, ValueFileStats, ValuesConfig};
+use super::config::{RocksConfig, ValueFileStats, ValuesConfig};
 use super::levels::{Levels, MERGED_FLUSHES};
 use super::live::Live;
 use super::members::Members;
@@ -49,6 +49,7 @@ const INFO_LOG_BYTES: usize = 4 << 20;
 const INFO_LOGS_KEPT: usize = 2;
 /// Pointers are shorter than this. They must stay next to their keys, where a scan of the keys finds them.
 const BLOB_BYTES_MIN: u64 = 64;
+const BLOB_FILE_BYTES: u64 = 256 << 20;
 /// Size of each read when garbage collection reads a blob file.
 const BLOB_READAHEAD_BYTES: u64 = 1 << 20;
 /// With buffered writes, the kernel is asked to start writing after this many bytes, so that the sync at the
@@ -87,15 +88,11 @@ struct Parts {
 impl RocksShared {
     /// Creates caches and threads. A process normally has one instance; several work too.
     pub fn new(config: RocksConfig) -> Result<Self, OpenError> {
-        Self::with_values(config, ValuesConfig::default())
+        Self::with_threads(config, ValuesConfig::default(), 1)
     }
 
-    /// Like [`Self::new`], with options for the value files.
-    pub fn with_values(config: RocksConfig, values: ValuesConfig) -> Result<Self, OpenError> {
-        Self::with_threads(config, values, 1)
-    }
-
-    /// Like [`Self::with_values`]. Up to `threads` databases are flushed at the same time, and as many are collected.
+    /// Like [`Self::new`], with options for the value files. Up to `threads` databases are flushed at the same time,
+    /// and as many are collected.
     pub fn with_threads(
         config: RocksConfig,
         values: ValuesConfig,
@@ -334,18 +331,15 @@ fn set_no_stalls(options: &mut Options) {
 fn set_blobs(options: &mut Options, config: &RocksConfig, cache: &Cache) {
     options.set_enable_blob_files(true);
     options.set_min_blob_size(config.blob_min_bytes.max(BLOB_BYTES_MIN));
-    options.set_blob_file_size(config.blob_file_bytes);
-    options.set_blob_compression_type(match config.blob_compression {
-        BlobCompression::None => DBCompressionType::None,
-        BlobCompression::Lz4 => DBCompressionType::Lz4,
-        BlobCompression::Zstd => DBCompressionType::Zstd,
-    });
+    options.set_blob_file_size(BLOB_FILE_BYTES);
+    options.set_blob_compression_type(DBCompressionType::None);
     options.set_enable_blob_gc(true);
     // Otherwise garbage collection would read each value separately and bypass the page cache, with one disk
     // access per value.
     options.set_blob_compaction_readahead_size(BLOB_READAHEAD_BYTES);
-    options.set_blob_gc_age_cutoff(f64::from(config.blob_gc_age_percent.min(100)) / 100.0);
-    options.set_blob_gc_force_threshold(f64::from(config.blob_gc_force_percent.min(100)) / 100.0);
+    // No compaction moves values only because their file is old.
+    options.set_blob_gc_age_cutoff(0.0);
+    options.set_blob_gc_force_threshold(0.5);
     options.set_blob_cache(cache);
 }
 

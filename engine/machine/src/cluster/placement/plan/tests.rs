@@ -6,6 +6,19 @@ use super::*;
 
 type Lists = Vec<Vec<u64>>;
 
+/// Plans for nodes with one core each.
+fn plan(nodes: &[PlacedNode], shards: &[PlacedShard]) -> Lists {
+    plan_on_cores(nodes, &BTreeMap::new(), shards)
+}
+
+/// Counts the replicas of `after` that are not in `before`: each means copying a shard's data.
+pub(super) fn movement(before: &[Vec<u64>], after: &[Vec<u64>]) -> usize {
+    assert_eq!(before.len(), after.len(), "two placements of the same shards");
+    let copied =
+        |(before, after): (&Vec<u64>, &Vec<u64>)| after.iter().filter(|node| !before.contains(*node)).count();
+    before.iter().zip(after).map(copied).sum()
+}
+
 fn node(id: u64) -> PlacedNode {
     PlacedNode { id, zone: String::new(), weight: 1, available: true }
 }

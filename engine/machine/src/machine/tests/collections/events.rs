@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::machine::changes::{Effect, changes_in};
-use crate::machine::command::{StoredKey, encode_at_level};
+use crate::machine::command::{StoredKey, encode_mutations};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -147,7 +147,7 @@ fn swap_reports_the_expired_value_that_it_replaces() {
         sharded("SET k 1 PX 9").apply(&mut machine);
         let (expected, new) = (Expected::Absent, Some(NewValue { data: b"2", flags: 0, expiry_ms: 0 }));
         let swap = [Mutation::CompareAndSwap { place: place_of("k"), key: b"k", expected, new }];
-        next(&mut machine, |index| normal(index, encode_at_level(10, index, level, None, &swap)));
+        next(&mut machine, |index| normal(index, encode_mutations(10, index, level, false, None, &swap)));
         assert_eq!(reported(&mut machine)[0], effects);
     }
 }

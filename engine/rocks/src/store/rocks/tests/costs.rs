@@ -309,8 +309,7 @@ fn indexes_and_filters_stay_within_the_cache() {
 
 /// Returns a database with 60 blob files, and a limit of 20 open files.
 fn with_more_files_than_may_be_open() -> (RocksEngine, tempfile::TempDir) {
-    // Compactions that move values would merge the files.
-    let config = RocksConfig { open_tables_max: Some(20), blob_gc_age_percent: 0, ..RocksConfig::default() };
+    let config = RocksConfig { open_tables_max: Some(20), ..RocksConfig::default() };
     let (engine, folder) = open_new(config);
     load(&engine, 0..600, 10);
     (engine, folder)

@@ -36,7 +36,7 @@ pub(super) fn shared(blob_cache_bytes: usize) -> RocksShared {
     };
     let values =
         ValuesConfig { space_percent: 200, segment_bytes: SEGMENT_BYTES.into(), ..ValuesConfig::default() };
-    RocksShared::with_values(config, values).expect("the shared parts")
+    RocksShared::with_threads(config, values, 1).expect("the shared parts")
 }
 
 /// Returns the files in a directory that have this extension.

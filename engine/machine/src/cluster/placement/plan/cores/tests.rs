@@ -1,6 +1,6 @@
 use net::map::{ClusterMap, NodeInfo, ShardInfo, ShardPlan};
 
-use crate::cluster::placement::plan::movement;
+use crate::cluster::placement::plan::tests::movement;
 use crate::cluster::placement::{core_of, founding_nodes, place_founders, planned};
 use crate::width::usize_of;
 

@@ -96,7 +96,7 @@ fn values_are_not_reported_as_garbage_after_a_start() {
 fn many_young_values_that_are_stored_for_a_count_are_also_flushed() {
     // With these limits, the budget flushes nothing.
     let values = ValuesConfig { segment_bytes: SEGMENT_BYTES.into(), ..ValuesConfig::default() };
-    let shared = RocksShared::with_values(RocksConfig::default(), values).expect("the shared parts");
+    let shared = RocksShared::with_threads(RocksConfig::default(), values, 1).expect("the shared parts");
     let folder = tempfile::tempdir().expect("a temporary folder");
     let store = Logging::open(folder.path(), &shared);
     store.put(0..1, 1);
