@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use feature_level::{Level, NEWEST};
 use resp::Value;
 
 use crate::tree::hash;
@@ -42,6 +43,8 @@ enum Undo {
 pub struct Memory {
     /// The time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
+    /// The feature level of the commands.
+    pub level: Level,
     /// Size limit for values and elements.
     pub value_bytes_max: usize,
     /// Limit on [`Keyspace::work`] between two commits.
@@ -65,6 +68,7 @@ impl Default for Memory {
     fn default() -> Memory {
         Memory {
             now_ms: 1,
+            level: NEWEST,
             value_bytes_max: 512 << 20,
             work_bytes_max: usize::MAX,
             is_one_shard: true,
@@ -223,6 +227,10 @@ impl Keyspace for Memory {
 
     fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    fn level(&self) -> Level {
+        self.level
     }
 
     fn value_bytes_max(&self) -> usize {

@@ -8,7 +8,7 @@ use resp::{Value, Version, decode_value, encode};
 
 use crate::*;
 
-mod collections;
+pub(crate) mod collections;
 mod fields;
 mod newer;
 

@@ -481,4 +481,4 @@ fn random(context: &mut Context<'_>) -> Outcome {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

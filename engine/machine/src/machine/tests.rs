@@ -54,8 +54,25 @@ fn stamp(client: u64, sequence: u64, acked_below: u64) -> Option<Session> {
 }
 
 fn entry(index: u64, time_ms: u64, session: Option<Session>, mutations: &[Mutation<'_>]) -> MachineEntry {
-    let payload = encode(time_ms, index, session, mutations);
+    normal(index, encode(time_ms, index, session, mutations))
+}
+
+fn normal(index: u64, payload: Bytes) -> MachineEntry {
     MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true }
+}
+
+/// Applies the entry with the next index, and returns its outcome.
+fn next(machine: &mut Machine, entry: impl FnOnce(u64) -> MachineEntry) -> Outcome {
+    let entry = entry(machine.applied().index + 1);
+    machine.apply(&[entry]).expect("apply").outcomes.remove(0).1
+}
+
+fn place_of(key: &str) -> KeyPlace {
+    KeyPlace { namespace: 0, slot: net::slot::slot_of(key.as_bytes()) }
+}
+
+fn records(machine: &Machine, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
+    machine.engine().scan(start, end, usize::MAX, usize::MAX).expect("scan").items
 }
 
 /// Applies one command and returns its outcome.

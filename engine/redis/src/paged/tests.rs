@@ -7,37 +7,6 @@ use crate::head;
 use crate::memory::Memory;
 use crate::tree::use_tiny_pages;
 
-/// A keyspace of the level before paged strings.
-struct Earlier(Memory);
-
-impl Keyspace for Earlier {
-    type Error = crate::memory::MemoryError;
-
-    fn get(&mut self, namespace: u8, key: &[u8]) -> Result<Option<Entry>, Self::Error> {
-        self.0.get(namespace, key)
-    }
-
-    fn put(&mut self, namespace: u8, key: &[u8], value: Entry) -> Result<(), Self::Error> {
-        self.0.put(namespace, key, value)
-    }
-
-    fn delete(&mut self, namespace: u8, key: &[u8]) -> Result<(), Self::Error> {
-        self.0.delete(namespace, key)
-    }
-
-    fn now_ms(&self) -> u64 {
-        self.0.now_ms
-    }
-
-    fn level(&self) -> feature_level::Level {
-        feature_level::Level(7)
-    }
-
-    fn value_bytes_max(&self) -> usize {
-        1 << 20
-    }
-}
-
 fn args(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| word.replace('~', "\0").into()).collect()
 }
@@ -86,12 +55,13 @@ fn paged_strings_reply_as_whole_ones_do() {
             use_tiny_pages();
         }
         let (mut random, mut whole, mut paged) =
-            (SplitMix64::seed_from_u64(seed), Earlier(Memory::new()), Memory::new());
+            (SplitMix64::seed_from_u64(seed), Memory::new(), Memory::new());
+        (whole.level, whole.value_bytes_max) = (feature_level::Level(7), 1 << 20);
         paged.value_bytes_max = 2000;
         for _ in 0..1500 {
             let line = random_line(&mut |bound| (random.next_u64() % bound) as i64);
             let expected = crate::execute(&mut whole, 0, &args(&line)).unwrap();
-            whole.0.commit();
+            whole.commit();
             assert_eq!(paged.run(0, &args(&line)), expected, "seed {seed}: {line}");
         }
         paged.collect();

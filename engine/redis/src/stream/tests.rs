@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::memory::Memory;
+use crate::tests::collections::check;
 use crate::tree::use_tiny_pages;
-use crate::zset::tests::check;
 
 fn filled(count: usize) -> Memory {
     let mut memory = Memory::new();

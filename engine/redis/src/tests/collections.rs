@@ -8,7 +8,7 @@ use crate::tree::use_tiny_pages;
 use crate::{Keyspace, head, resp2};
 
 /// Runs lines of the form `command => reply`. The reply is in RESP2, without the lengths of strings.
-pub(super) fn check(memory: &mut Memory, script: &str) {
+pub(crate) fn check(memory: &mut Memory, script: &str) {
     for (line, expected) in script.lines().map(|line| line.trim().split_once(" => ").unwrap()) {
         let args: Vec<Bytes> = line.split(' ').map(|word| word.to_owned().into()).collect();
         let mut out = BytesMut::new();

@@ -1,14 +1,10 @@
 //! The commands and options that are newer than Redis 7.0, and keyspace notifications.
 
-use std::convert::Infallible;
-
-use bytes::Bytes;
 use feature_level::Level;
 use resp::Value;
 
 use super::collections::check;
 use crate::memory::Memory;
-use crate::{Entry, Keyspace, execute};
 
 #[test]
 fn replies_are_those_of_valkey() {
@@ -46,47 +42,17 @@ fn replies_are_those_of_valkey() {
     );
 }
 
-/// An empty shard at feature level 6.
-struct Older;
-
-impl Keyspace for Older {
-    type Error = Infallible;
-
-    fn get(&mut self, _: u8, _: &[u8]) -> Result<Option<Entry>, Infallible> {
-        Ok(None)
-    }
-
-    fn put(&mut self, _: u8, _: &[u8], _: Entry) -> Result<(), Infallible> {
-        Ok(())
-    }
-
-    fn delete(&mut self, _: u8, _: &[u8]) -> Result<(), Infallible> {
-        Ok(())
-    }
-
-    fn now_ms(&self) -> u64 {
-        1
-    }
-
-    fn level(&self) -> Level {
-        Level(6)
-    }
-
-    fn value_bytes_max(&self) -> usize {
-        100
-    }
-}
-
 #[test]
 fn older_entries_keep_their_errors() {
+    let mut memory = Memory::new();
+    memory.level = Level(6);
     for (line, error) in [
         ("SET s 1 IFEQ 1", "ERR syntax error"),
         ("ZRANK z a WITHSCORE", "ERR wrong number of arguments for 'zrank' command"),
         ("XREAD STREAMS x +", "ERR Invalid stream ID specified as stream command argument"),
         ("DELIFEQ s 1", "ERR DELIFEQ is available as soon as all nodes of the cluster are upgraded"),
     ] {
-        let args: Vec<Bytes> = line.split(' ').map(Bytes::from).collect();
-        assert_eq!(execute(&mut Older, 0, &args), Ok(Value::error(error)));
+        assert_eq!(memory.line(line), Value::error(error));
     }
 }
 

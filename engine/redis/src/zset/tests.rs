@@ -2,26 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BytesMut;
 use proptest::prelude::*;
-use resp::{Version, encode};
 
 use super::*;
 use crate::memory::Memory;
-use crate::resp2::reshape;
+use crate::tests::collections::check;
 use crate::tree::use_tiny_pages;
-
-/// Runs lines of the form `command => reply`. The reply is in RESP2, without the lengths of strings.
-pub(crate) fn check(memory: &mut Memory, script: &str) {
-    for (line, expected) in script.lines().map(|line| line.trim().split_once(" => ").unwrap()) {
-        let args: Vec<Bytes> = line.split(' ').map(|word| word.to_owned().into()).collect();
-        let mut out = BytesMut::new();
-        encode(&reshape(&args, memory.run(0, &args)), Version::Resp2, &mut out);
-        let parts =
-            str::from_utf8(&out).unwrap().lines().filter(|part| !part.starts_with('$') || *part == "$-1");
-        assert_eq!(parts.collect::<Vec<_>>().join(" "), expected, "{line}");
-    }
-}
 
 #[test]
 fn sorted_set_replies_are_those_of_redis() {

@@ -156,12 +156,15 @@ fn sample() -> Vec<u8> {
 
 #[test]
 fn truncated_and_longer_payloads_are_refused() {
-    let payload = sample();
+    refuses_other_lengths(&sample());
+}
+
+pub(super) fn refuses_other_lengths(payload: &[u8]) {
     for cut in 0..payload.len() {
         let error = decode(&payload[..cut]).expect_err("a cut payload");
         assert!(matches!(error, DecodeError::Truncated { .. }), "cut at {cut}: {error}");
     }
-    let longer = [&payload[..], &[0]].concat();
+    let longer = [payload, &[0]].concat();
     assert_eq!(decode(&longer).expect_err("a longer payload"), DecodeError::Trailing { bytes: 1 });
 }
 

@@ -11,8 +11,7 @@ fn new_put(key: &str, session: Option<Session>) -> NewPut<'_> {
 }
 
 fn bundle(index: u64, puts: &[NewPut<'_>]) -> MachineEntry {
-    let (payload, _) = encode_bundle(1, index, Level(5), false, puts);
-    MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true }
+    normal(index, encode_bundle(1, index, Level(5), false, puts).0)
 }
 
 fn run_bundle(machine: &mut Machine, puts: &[NewPut<'_>]) -> Vec<Outcome> {

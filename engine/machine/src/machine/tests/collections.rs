@@ -79,26 +79,9 @@ fn one_shard(lines: &str) -> Request {
     Request::new(Space::OneShard, 0, lines)
 }
 
-fn normal(index: u64, payload: Bytes) -> MachineEntry {
-    MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true }
-}
-
-fn next(machine: &mut Machine, entry: impl FnOnce(u64) -> MachineEntry) -> Outcome {
-    let entry = entry(machine.applied().index + 1);
-    machine.apply(&[entry]).expect("apply").outcomes.remove(0).1
-}
-
 /// Returns an RPUSH of `count` elements of 100 bytes.
 fn push(key: &str, count: usize) -> String {
     (0..count).fold(format!("RPUSH {key}"), |line, number| format!("{line} {number:0100}"))
-}
-
-fn place_of(key: &str) -> KeyPlace {
-    KeyPlace { namespace: 0, slot: slot_of(key.as_bytes()) }
-}
-
-fn records(machine: &Machine, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
-    machine.engine().scan(start, end, usize::MAX, usize::MAX).expect("scan").items
 }
 
 /// Returns the number of rows and owner rows.

@@ -2,7 +2,6 @@
 
 use net::map::SlotRange;
 use net::protocol::{Program, ProgramCommand};
-use net::slot::slot_of;
 use proptest::prelude::*;
 
 use super::*;
@@ -27,12 +26,8 @@ struct Shard {
     compresses: bool,
 }
 
-fn place() -> KeyPlace {
-    KeyPlace { namespace: 0, slot: slot_of(b"t") }
-}
-
 fn stored_key(key: &str) -> StoredKeyBuf {
-    StoredKeyBuf::new(0, place().slot, key.as_bytes())
+    StoredKeyBuf::new(0, place_of("t").slot, key.as_bytes())
 }
 
 /// Returns a test value: 0 is short, 1 to 3 compress, 4 is too long, and 5 looks like the compressed form of value 1.
@@ -69,8 +64,7 @@ impl Shard {
     }
 
     fn apply(&mut self, payload: Bytes) -> Result<Outcome, ApplyError> {
-        let entry = MachineEntry { payload, ..entry(self.index(), 0, None, &[]) };
-        Ok(self.machine.apply(&[entry])?.outcomes.remove(0).1)
+        Ok(self.machine.apply(&[normal(self.index(), payload)])?.outcomes.remove(0).1)
     }
 
     fn mutate(&mut self, mutations: &[Mutation<'_>]) -> Result<Outcome, ApplyError> {
@@ -92,7 +86,14 @@ impl Shard {
     }
 
     fn read(&self, key: &str) -> Result<ReadValue, ReadError> {
-        read_value(&**self.machine.engine(), 0, place().slot, key.as_bytes(), self.index(), ReadTier::All)
+        read_value(
+            &**self.machine.engine(),
+            0,
+            place_of("t").slot,
+            key.as_bytes(),
+            self.index(),
+            ReadTier::All,
+        )
     }
 
     fn record(&self, key: &str) -> Bytes {
@@ -124,7 +125,7 @@ proptest! {
             let commands: Vec<_> = parts.iter().map(|(line, key, values)| args(lines[line.index(lines.len())], *key, *values)).collect();
             let values: Vec<_> = parts.iter().map(|(_, key, values)| (KEYS[*key].as_bytes(), values.map(value))).collect();
             let mutations: Vec<_> = values.iter().map(|(key, [new, old])| {
-                let (place, value) = (place(), NewValue::plain(new));
+                let (place, value) = (place_of("t"), NewValue::plain(new));
                 match kind {
                     0 => Mutation::Put { place, key, value },
                     _ => Mutation::CompareAndSwap { place, key, expected: Expected::Value(old), new: Some(value) },
@@ -159,7 +160,7 @@ fn value_stays_compressed_until_a_command_computes_another() {
     let mut shard = Shard::new(true);
     let (key, data) = (KEYS[0].as_bytes(), value(1));
     let new = Some(NewValue::plain(&data));
-    let swap = |expected| [Mutation::CompareAndSwap { place: place(), key, expected, new }];
+    let swap = |expected| [Mutation::CompareAndSwap { place: place_of("t"), key, expected, new }];
     for (expected, version) in [(Expected::Absent, 1), (Expected::Value(&data), 2)] {
         let outcome = shard.mutate(&swap(expected)).expect("apply");
         assert_eq!(outcome, Outcome::One(MutationOutcome::Swapped { version }));
@@ -178,12 +179,12 @@ fn page_of_a_scan_counts_original_bytes() {
     let keys: Vec<String> = (10..30).map(|number| number.to_string()).collect();
     for key in &keys {
         let value = NewValue::plain(&[0; 4_000]);
-        shard.mutate(&[Mutation::Put { place: place(), key: key.as_bytes(), value }]).expect("apply");
+        shard.mutate(&[Mutation::Put { place: place_of("t"), key: key.as_bytes(), value }]).expect("apply");
     }
     let (mut next, mut seen) = (Some(ScanPosition { slot: 0, key: Bytes::new() }), Vec::new());
     while let Some(start) = next {
-        let page =
-            scan_values(&**shard.machine.engine(), 0, &start, place().slot, 1, 100, 10_000).expect("scan");
+        let page = scan_values(&**shard.machine.engine(), 0, &start, place_of("t").slot, 1, 100, 10_000)
+            .expect("scan");
         assert!(page.items.len() <= 3 && page.items.iter().all(|item| item.value.data == [0; 4_000][..]));
         seen.extend(page.items.into_iter().map(|item| item.key));
         next = page.next;
@@ -208,7 +209,8 @@ fn damaged_value_is_an_error() {
         }
     };
     let expected = Expected::Value(b"");
-    let swap = [Mutation::CompareAndSwap { place: place(), key: KEYS[0].as_bytes(), expected, new: None }];
+    let swap =
+        [Mutation::CompareAndSwap { place: place_of("t"), key: KEYS[0].as_bytes(), expected, new: None }];
     for cut in [20, 27, 28, 400] {
         assert!(matches!(damaged(cut).read(KEYS[0]), Err(ReadError::Record(DAMAGED))), "{cut}");
         for result in [damaged(cut).run("APPEND K V"), damaged(cut).mutate(&swap)] {

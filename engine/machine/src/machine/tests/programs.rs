@@ -86,8 +86,7 @@ fn program(index: u64, value_bytes_max: u32, watched: &[(&str, u64)], commands: 
         .map(|args| args.iter().map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect())
         .collect();
     let commands = commands.iter().map(|args| NewCommand { namespace: 0, args });
-    let payload = encode_program(1, index, Level(0), value_bytes_max, watched, commands);
-    MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true }
+    normal(index, encode_program(1, index, Level(0), value_bytes_max, watched, commands))
 }
 
 /// Applies the entries and returns the decoded replies of each.

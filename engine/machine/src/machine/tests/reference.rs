@@ -333,11 +333,6 @@ impl Keyspace for NaiveKeys<'_> {
     }
 }
 
-/// Returns all records of the engine, including the machine's own.
-fn everything(engine: &dyn StorageEngine) -> Vec<(Bytes, Bytes)> {
-    engine.scan(&[], &[0xff], usize::MAX, usize::MAX).expect("scan").items
-}
-
 /// A small interval, so that random logs contain sweeps.
 const SWEEP_EVERY: u64 = 5;
 
@@ -424,6 +419,6 @@ proptest! {
             commands[at].want_outcome
         });
         prop_assert_eq!(outcomes, expected);
-        prop_assert_eq!(everything(follower.engine().as_ref()), everything(leader.engine().as_ref()));
+        prop_assert_eq!(records(&follower, &[], &[0xff]), records(&leader, &[], &[0xff]));
     }
 }

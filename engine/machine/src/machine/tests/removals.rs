@@ -16,16 +16,12 @@ struct Shard {
     time_ms: u64,
 }
 
-fn place(key: &str) -> KeyPlace {
-    KeyPlace { namespace: 0, slot: slot_of(key.as_bytes()) }
-}
-
 fn set(key: &str) -> Mutation<'_> {
-    Mutation::Put { place: place(key), key: key.as_bytes(), value: NewValue::plain(b"v") }
+    Mutation::Put { place: place_of(key), key: key.as_bytes(), value: NewValue::plain(b"v") }
 }
 
 fn del(key: &str) -> Mutation<'_> {
-    Mutation::Delete { place: place(key), key: key.as_bytes() }
+    Mutation::Delete { place: place_of(key), key: key.as_bytes() }
 }
 
 impl Shard {
@@ -38,13 +34,7 @@ impl Shard {
     }
 
     fn apply(&mut self, payload: Bytes) -> Outcome {
-        let entry = MachineEntry {
-            index: self.index(),
-            term: 1,
-            kind: EntryKind::Normal,
-            payload,
-            want_outcome: true,
-        };
+        let entry = normal(self.index(), payload);
         self.log.push(MachineEntry { want_outcome: false, ..entry.clone() });
         self.machine.apply(&[entry]).expect("apply").outcomes.remove(0).1
     }
@@ -55,7 +45,7 @@ impl Shard {
 
     /// Returns the first reply of a program; `None` if the key `k` has changed since it had `mark`.
     fn program(&mut self, mark: Option<u64>, lines: &[&str]) -> Option<Value> {
-        let watched = mark.map(|version| NewWatched { place: place("k"), key: b"k", version });
+        let watched = mark.map(|version| NewWatched { place: place_of("k"), key: b"k", version });
         let args =
             |line: &&str| line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
         let commands: Vec<Vec<Bytes>> = lines.iter().map(args).collect();
@@ -96,10 +86,6 @@ impl Shard {
     }
 }
 
-fn records(machine: &Machine, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
-    machine.engine().scan(start, end, usize::MAX, usize::MAX).expect("scan").items
-}
-
 fn removal_records(machine: &Machine) -> Vec<(Bytes, Bytes)> {
     records(machine, &[META_TAG, b'r'], &[META_TAG, b's'])
 }
@@ -113,7 +99,7 @@ fn every_way_of_creating_and_removing_a_key_is_noticed() {
             let expected = Expected::Value(b"v");
             shard.mutate(&[
                 set("k"),
-                Mutation::CompareAndSwap { place: place("k"), key: b"k", expected, new: None },
+                Mutation::CompareAndSwap { place: place_of("k"), key: b"k", expected, new: None },
             ]);
         },
         |shard| shard.run(&["SET k v", "DEL k"]),

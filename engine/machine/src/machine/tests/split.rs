@@ -97,8 +97,7 @@ fn programs_outside_of_the_slots_do_nothing() {
             .collect();
         let commands = commands.iter().map(|args| NewCommand { namespace: 3, args });
         let payload = encode_program(1, index, Level(0), 1000, std::iter::empty(), commands);
-        let entry = MachineEntry { index, term: 1, kind: EntryKind::Normal, payload, want_outcome: true };
-        machine.apply(&[entry]).expect("apply").outcomes.remove(0).1
+        machine.apply(&[normal(index, payload)]).expect("apply").outcomes.remove(0).1
     };
     assert_eq!(program(&[&["set", &low[0], "1"], &["incr", &high[0]]]), Outcome::WrongShard);
     assert_eq!(program(&[&["exists", &high[0]], &["set", &low[0], "1"]]), Outcome::WrongShard);

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{RocksConfig, RocksEngine, RocksShared};
 use crate::store::values::{Extent, FileId, Logged};
@@ -42,7 +42,7 @@ impl Logging {
 
     /// Writes values through a new segment, and flushes them. Returns their places.
     pub fn put(&self, numbers: Range<u32>, fill: u8) -> Vec<Extent> {
-        let segment = self.next().index;
+        let segment = next(&self.engine).index;
         let path = self.folder.path().join("wal").join(wal::file_name(wal::SegmentId(segment)));
         let (file, open) = (FileId::of_segment(segment, 7).unwrap(), File::create(&path).unwrap());
         let mut logged = Vec::new();
@@ -71,20 +71,37 @@ impl Logging {
         file.write_all_at(b"\xEE", u64::from(extent.offset) + 100).unwrap();
     }
 
-    fn next(&self) -> Applied {
-        Applied { index: self.engine.applied().unwrap().index + 1, term: 1 }
-    }
-
     fn write(&self, numbers: Range<u32>, fill: u8, logged: Option<&[Logged]>) {
         let records: Vec<_> = numbers.map(|number| (Self::key(number), value(number, fill))).collect();
         let writes: Vec<_> = records.iter().map(|(key, value)| Write::Put { key, value }).collect();
-        let writes = WriteSet { applied: self.next(), writes: &writes, shared: &[] };
+        let writes = WriteSet { applied: next(&self.engine), writes: &writes, shared: &[] };
         match logged {
             Some(logged) => self.engine.apply_logged(&writes, logged).unwrap(),
             None => self.engine.apply(&writes).unwrap(),
         }
         self.engine.flush().unwrap();
     }
+}
+
+/// Returns the position of an engine's next entry.
+pub fn next(engine: &dyn StorageEngine) -> Applied {
+    Applied { index: engine.applied().unwrap().index + 1, term: 1 }
+}
+
+/// Applies the next entry, without a flush.
+pub fn apply(engine: &dyn StorageEngine, writes: &[Write<'_>]) {
+    engine.apply(&WriteSet { shared: &[], applied: next(engine), writes }).unwrap();
+}
+
+/// Like [`apply`], but the flush copies large values into value files.
+pub fn apply_logged(engine: &dyn StorageEngine, writes: &[Write<'_>]) {
+    engine.apply_logged(&WriteSet { shared: &[], applied: next(engine), writes }, &[]).unwrap();
+}
+
+/// Inverts these bits in one byte of a file.
+pub fn flip(path: &Path, at: u64, bits: u8) {
+    let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
+    file.read_exact_at(&mut byte, at).and_then(|()| file.write_all_at(&[byte[0] ^ bits], at)).unwrap();
 }
 
 fn value(number: u32, fill: u8) -> Vec<u8> {

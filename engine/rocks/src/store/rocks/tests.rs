@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use super::logging::{apply, apply_logged, flip, next};
 use super::*;
 use crate::host::background;
 use crate::store::Write;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::*;
 use crate::store::conformance::contents;
 use crate::store::rocks::block_cache::Purpose;
-use crate::store::rocks::logging::Logging;
+use crate::store::rocks::logging::{Logging, apply};
 use crate::store::rocks::{RocksConfig, RocksEngine, rebuild};
 use crate::store::values::repair::Rebuild;
 use crate::store::young::Key;
@@ -30,15 +30,10 @@ fn key(number: u32) -> Vec<u8> {
 /// Writes records, or deletes those without a value.
 fn write(engine: &RocksEngine, records: impl Iterator<Item = (u32, Option<Vec<u8>>)>) {
     let records: Vec<_> = records.map(|(number, value)| (key(number), value)).collect();
-    let writes: Vec<Write<'_>> = records
+    let writes = records
         .iter()
-        .map(|(key, value)| match value {
-            Some(value) => Write::Put { key, value },
-            None => Write::Delete { key },
-        })
-        .collect();
-    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
-    engine.apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
+        .map(|(key, value)| value.as_ref().map_or(Write::Delete { key }, |value| Write::Put { key, value }));
+    apply(engine, &Vec::from_iter(writes));
     engine.flush().expect("flush");
 }
 
@@ -198,12 +193,6 @@ fn damaged_at(root: &Path, shared: &RocksShared, percents: &[u64]) -> RocksEngin
     let engine = RocksEngine::open(root, shared).expect("open");
     assert_eq!(engine.scan(&[1], &[2], usize::MAX, usize::MAX).is_ok(), percents.is_empty());
     engine
-}
-
-/// Applies an entry without a flush.
-fn apply(engine: &RocksEngine, writes: &[Write<'_>]) {
-    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
-    engine.apply(&WriteSet { shared: &[], applied, writes }).expect("apply");
 }
 
 /// Fetches the damaged parts of an engine from the first of the `others` that answers.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::store::rocks::RocksEngine;
-use crate::store::rocks::logging::Logging;
+use crate::store::rocks::logging::{Logging, apply_logged, flip};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::repair::Held;
 use crate::store::values::{Extent, FileId, Logged};
@@ -29,9 +29,7 @@ fn string(version: u64) -> Vec<u8> {
 
 /// Applies the next entry, which puts or deletes a key.
 fn apply(replica: &Logging, key: &[u8], value: Option<&[u8]>) {
-    let applied = Applied { index: replica.engine.applied().unwrap().index + 1, term: 1 };
-    let writes = [value.map_or(Write::Delete { key }, |value| Write::Put { key, value })];
-    replica.engine.apply_logged(&WriteSet { applied, writes: &writes, shared: &[] }, &[]).unwrap();
+    apply_logged(&replica.engine, &[value.map_or(Write::Delete { key }, |value| Write::Put { key, value })]);
 }
 
 fn store(replica: &Logging, key: &[u8], value: &[u8]) {
@@ -46,13 +44,8 @@ fn file_of(replica: &Logging, key: &[u8]) -> PathBuf {
     replica.database().join(Pointer::parse(key, &stored).unwrap().extent.file.name())
 }
 
-fn flip(path: PathBuf) {
-    let byte = !fs::read(&path).unwrap()[30];
-    fs::File::options().write(true).open(path).unwrap().write_all_at(&[byte], 30).unwrap();
-}
-
 fn damage(replica: &Logging, key: &[u8]) {
-    flip(file_of(replica, key));
+    flip(&file_of(replica, key), 30, 0xFF);
     assert!(matches!(replica.engine.get(key, ReadTier::All), Err(StoreError::Corrupt { .. })));
 }
 
@@ -169,7 +162,7 @@ fn requested_scrub_verifies_the_young_values_in_the_log() {
     let writes = [Write::Put { key: STRING, value: &value }];
     let set = WriteSet { applied: Applied { index: 1, term: 1 }, writes: &writes, shared: &[] };
     replica.engine.apply_logged(&set, &[logged]).unwrap();
-    flip(segment);
+    flip(&segment, 30, 0xFF);
     replica.engine.scrub();
     wait_until("the pass ends", || !replica.engine.soundness().is_scrubbing);
     assert_eq!(replica.engine.soundness().damaged_values, 1);
@@ -214,10 +207,10 @@ fn scrub_finds_damage_of_cached_values_and_of_tables() {
     };
     store(&replica, STRING, &string(1));
     assert!(value(&replica, STRING).is_some() && scrub() == (0, false) && !replica.engine.is_damaged());
-    flip(file_of(&replica, STRING));
+    flip(&file_of(&replica, STRING), 30, 0xFF);
     assert_eq!(scrub(), (1, false));
     let tables = replica.engine.live().unwrap().tables().unwrap();
-    flip(replica.database().join(tables[0].name.trim_start_matches('/')));
+    flip(&replica.database().join(tables[0].name.trim_start_matches('/')), 30, 0xFF);
     assert!(scrub().1 && replica.engine.is_damaged());
 }
 

@@ -22,11 +22,6 @@ fn write(engine: &RocksEngine, numbers: impl Iterator<Item = u32>, value: Option
     apply(engine, &writes);
 }
 
-fn apply(engine: &RocksEngine, writes: &[Write<'_>]) {
-    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
-    engine.apply(&WriteSet { shared: &[], applied, writes }).expect("apply");
-}
-
 /// Writes large values, with a flush after every `step`. Waits for the compactions in between.
 fn load(engine: &RocksEngine, numbers: Range<u32>, step: u16) {
     for first in numbers.step_by(step.into()) {

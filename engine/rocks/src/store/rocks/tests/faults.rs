@@ -37,8 +37,7 @@ fn while_failing<T: Send>(call: libc::c_long, code: i32, work: impl FnOnce() -> 
 fn put(engine: &RocksEngine, numbers: impl Iterator<Item = u32>, round: u32) {
     let records = Vec::from_iter(numbers.map(|number| (Logging::key(number), value(number, round))));
     let writes = Vec::from_iter(records.iter().map(|(key, value)| Write::Put { key, value }));
-    let applied = Applied { index: engine.applied().unwrap().index + 1, term: 1 };
-    engine.apply(&WriteSet { applied, writes: &writes, shared: &[] }).unwrap();
+    apply(engine, &writes);
     engine.flush().unwrap();
     engine.applied_durable().unwrap();
 }
@@ -58,11 +57,6 @@ fn files_with(database: &Path, parts: &[&str]) -> Vec<PathBuf> {
 
 fn length(path: &Path) -> u64 {
     fs::metadata(path).unwrap().len()
-}
-
-fn flip(path: &Path, at: u64, bits: u8) {
-    let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
-    file.read_exact_at(&mut byte, at).and_then(|()| file.write_all_at(&[byte[0] ^ bits], at)).unwrap();
 }
 
 fn cut(path: &Path, bytes: u64) {

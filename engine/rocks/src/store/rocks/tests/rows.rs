@@ -33,7 +33,7 @@ impl Rows {
     }
 
     fn write(&self, write: Write<'_>, shared: &[Bytes]) {
-        let applied = Applied { index: self.engine.applied().unwrap().index + 1, term: 1 };
+        let applied = next(&self.engine);
         self.engine.apply_logged(&WriteSet { shared, applied, writes: &[write] }, &[]).unwrap();
     }
 

@@ -121,8 +121,7 @@ impl Logging {
     }
 
     fn write(&self, writes: &[Write<'_>]) {
-        let applied = Applied { index: self.applied().expect("applied").index + 1, term: 1 };
-        self.apply(&WriteSet { shared: &[], applied, writes }).expect("apply");
+        apply(self, writes);
     }
 
     fn put(&self, numbers: impl Iterator<Item = u64>, version: u64) {

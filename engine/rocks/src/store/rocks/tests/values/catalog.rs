@@ -9,11 +9,6 @@ use crate::store::values::release_file;
 
 const STRIDE: Stride = Stride { keys: 8, bytes: 3 * 8000, pointers: 4 };
 
-fn apply(engine: &RocksEngine, writes: &[Write<'_>]) {
-    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
-    engine.apply_logged(&WriteSet { shared: &[], applied, writes }, &[]).expect("apply");
-}
-
 /// Runs a pass, and calls `between` after each step but the last. Returns the number of those calls.
 fn run(live: &Live, victims: BTreeSet<FileId>, mut between: impl FnMut()) -> usize {
     let (mut pass, mut steps) = (Pass::begin(live, victims), 0);
@@ -46,9 +41,9 @@ fn only_the_first_pass_reads_the_small_values() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
     let (live, keys) = (engine.live().expect("open"), Vec::from_iter((0..2000).map(key)));
-    apply(&engine, &Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: b"small" })));
+    apply_logged(&engine, &Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: b"small" })));
     let steps = [1, 2, 3].map(|version| {
-        apply(&engine, &[Write::Put { key: &key(version % 2), value: &value(0, version) }]);
+        apply_logged(&engine, &[Write::Put { key: &key(version % 2), value: &value(0, version) }]);
         engine.flush().expect("flush");
         let victims = live.ledger().files().map(|(file, _)| file).collect();
         run(&live, victims, || {})
@@ -76,12 +71,12 @@ fn a_pass_scans_if_the_cache_cannot_lend_the_memory_for_a_sweep() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
     let live = engine.live().expect("open");
-    apply(&engine, &[Write::Put { key: &key(0), value: &value(0, 1) }]);
+    apply_logged(&engine, &[Write::Put { key: &key(0), value: &value(0, 1) }]);
     engine.flush().expect("flush");
     for (count, sweeps) in [(10, true), (50_000, false)] {
         run(&live, BTreeSet::new(), || {});
         let keys = Vec::from_iter((1..count).map(key));
-        apply(&engine, &Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: b"small" })));
+        apply_logged(&engine, &Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: b"small" })));
         engine.flush().expect("flush");
         assert!(live.ledger().catalog_bytes().is_some());
         let (mut pass, _loan) = live.begin_pass(BTreeSet::new());
@@ -98,7 +93,7 @@ fn a_catalog_borrows_its_block_list_from_the_cache() {
     let engine = RocksEngine::open(folder.path(), &shared).expect("open");
     let live = engine.live().expect("open");
     let flush = |number: u64| {
-        apply(&engine, &[Write::Put { key: &key(number), value: &value(number, 1) }]);
+        apply_logged(&engine, &[Write::Put { key: &key(number), value: &value(number, 1) }]);
         engine.flush().expect("flush");
     };
     flush(0);
@@ -138,7 +133,7 @@ fn counts_equal_scans_after_any_writes_beside_passes() {
                     1..35 => Write::Delete { key: &start },
                     _ => Write::Put { key: &start, value: &value },
                 };
-                apply(&engine, &[write]);
+                apply_logged(&engine, &[write]);
                 expected.remove(&start);
                 expected.extend((kind >= 35).then_some((start, value)));
                 if below(4) == 0 {

@@ -12,15 +12,8 @@ pub(super) fn string(version: u64, fill: u8) -> Bytes {
     [&[1, 0, 0, 0][..], &version.to_le_bytes(), &version.to_le_bytes(), &[fill; 2000]].concat().into()
 }
 
-pub(super) fn next(engine: &RocksEngine) -> Applied {
-    Applied { index: engine.applied().expect("applied").index + 1, term: 1 }
-}
-
 fn put(engine: &RocksEngine, fill: u8) {
-    let applied = next(engine);
-    let value = string(applied.index, fill);
-    let writes = [Write::Put { key: KEY, value: &value }];
-    engine.apply_logged(&WriteSet { shared: &[], applied, writes: &writes }, &[]).expect("apply");
+    apply_logged(engine, &[Write::Put { key: KEY, value: &string(next(engine).index, fill) }]);
 }
 
 fn set_header(engine: &RocksEngine) {
@@ -40,12 +33,6 @@ fn stored(folder: &Path, cache_bytes: usize) -> RocksEngine {
     assert!(!engine.takes_header(KEY, false).expect("a lookup"), "the value is young");
     engine.flush().expect("flush");
     engine
-}
-
-/// Inverts a byte near the start of a file.
-pub(super) fn flip(path: &Path) {
-    let byte = !fs::read(path).expect("a file")[30];
-    File::options().write(true).open(path).expect("a file").write_all_at(&[byte], 30).expect("a write");
 }
 
 /// Reads the key in every way.
@@ -148,7 +135,7 @@ fn a_damaged_value_is_repaired_wherever_its_new_header_is() {
     for (flushes_damaged, flushes_other) in [(false, false), (false, true), (true, false), (true, true)] {
         let folders = [(); 2].map(|()| tempfile::tempdir().expect("a temporary folder"));
         let (damaged, other) = (stored(folders[0].path(), 0), stored(folders[1].path(), 0));
-        flip(&files(&RocksEngine::first_database(folders[0].path()), "val")[0]);
+        flip(&files(&RocksEngine::first_database(folders[0].path()), "val")[0], 30, 0xFF);
         set_header(&damaged);
         set_header(&other);
         assert_eq!(damaged.get(KEY, ReadTier::All).unwrap_err().damaged_key().map(|key| &key[..]), Some(KEY));
@@ -176,7 +163,7 @@ fn a_damaged_table_does_not_stop_the_flush_of_a_header() {
     engine.flush().expect("flush");
     set_header(&engine);
     for table in files(&RocksEngine::first_database(folder.path()), "sst") {
-        flip(&table);
+        flip(&table, 30, 0xFF);
     }
     let live = engine.live().expect("open");
     assert!(matches!(live.stored_value(KEY), Err(StoreError::Corrupt { .. })));
@@ -192,7 +179,7 @@ fn damage_in_a_checkpoint_is_noted_for_a_key_that_has_got_a_new_header() {
     engine.create_checkpoint(&copy).expect("a checkpoint");
     set_header(&engine);
     engine.flush().expect("flush");
-    flip(&files(&copy, "val")[0]);
+    flip(&files(&copy, "val")[0], 30, 0xFF);
     assert!(engine.verify_checkpoint(&copy, &|_| ()).is_err());
     assert_eq!(engine.wanted_values().expect("wanted").values.len(), 1);
 }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-use super::headers::{flip, next, string};
+use super::headers::string;
 use super::*;
 use crate::store::HEADER_BYTES;
 use crate::store::rocks::live::Live;
@@ -21,10 +21,7 @@ const STRIDE: Stride = Stride { keys: 1, bytes: 9999, pointers: 1 };
 type Strings = BTreeMap<u64, (u64, u8)>;
 
 fn put(engine: &RocksEngine, number: u64, fill: u8) {
-    let applied = next(engine);
-    let (key, value) = (key(number), string(applied.index, fill));
-    let writes = [Write::Put { key: &key, value: &value }];
-    engine.apply_logged(&WriteSet { shared: &[], applied, writes: &writes }, &[]).expect("apply");
+    apply_logged(engine, &[Write::Put { key: &key(number), value: &string(next(engine).index, fill) }]);
 }
 
 /// True if a key's string is in a file. It may be a victim, because a pass can begin at any moment of a rename.
@@ -206,7 +203,7 @@ fn a_renamed_value_is_repaired_whether_its_renames_are_young_or_stored() {
     for (flushes_damaged, flushes_other) in [(false, false), (false, true), (true, false), (true, true)] {
         let folders = [(); 2].map(|()| tempfile::tempdir().expect("a temporary folder"));
         let (damaged, other) = (stored(folders[0].path(), 0), stored(folders[1].path(), 0));
-        flip(&value_files(folders[0].path())[0]);
+        flip(&value_files(folders[0].path())[0], 30, 0xFF);
         for (engine, flushes) in [(&damaged, flushes_damaged), (&other, flushes_other)] {
             rename(engine, 3, 4);
             if flushes {
@@ -225,7 +222,7 @@ fn a_rename_hides_no_damage_that_is_known_or_being_searched() {
     for is_known in [false, true] {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let engine = stored(folder.path(), 0);
-        flip(&value_files(folder.path())[0]);
+        flip(&value_files(folder.path())[0], 30, 0xFF);
         match is_known {
             true => assert!(engine.get(&key(3), ReadTier::All).is_err()),
             false => engine.live().expect("open").damage().is_hurried = true,
@@ -267,7 +264,7 @@ fn a_flush_verifies_only_the_values_that_are_renamed_behind_a_routine_pass() {
 fn damage_in_another_file_stores_no_rename() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = stored(folder.path(), 0);
-    flip(&value_files(folder.path())[0]);
+    flip(&value_files(folder.path())[0], 30, 0xFF);
     put(&engine, 1, 9);
     engine.flush().expect("flush");
     rename(&engine, 1, 0);

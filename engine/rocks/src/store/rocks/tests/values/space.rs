@@ -5,8 +5,7 @@ use crate::store::values::pass::{Pass, Stride};
 
 /// Applies and flushes an entry, without a log.
 fn write_separated(engine: &RocksEngine, writes: &[Write<'_>]) {
-    let applied = Applied { index: engine.applied().expect("applied").index + 1, term: 1 };
-    engine.apply_logged(&WriteSet { shared: &[], applied, writes }, &[]).expect("apply");
+    apply_logged(engine, writes);
     engine.flush().expect("flush");
 }
 
