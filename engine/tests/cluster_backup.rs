@@ -13,11 +13,10 @@ use net::blocking::Client;
 use net::resp::Value;
 
 use crate::harness::{
-    Cluster, MIB, Node, Operator, Process, Redis, Said, Settings, bytes_below, files_below, key_in, noise,
-    now_ms, patient_client, until, until_option,
+    Cluster, MIB, Node, Operator, Process, Redis, SOON, Said, Settings, bytes_below, files_below, key_in,
+    noise, now_ms, patient_client, until, until_option,
 };
 
-const SOON: Duration = Duration::from_secs(60);
 /// The harness separates arguments by spaces, so this has tabs.
 const LIBRARY: &str = "#!lua\tname=shop\nredis.register_function('answer',function()\treturn\t42\tend)";
 /// The expiry times are in 2096.
@@ -131,13 +130,12 @@ fn restore_in_place(operator: &Operator, cluster: &mut Cluster, arguments: &str)
     cluster.kill_all();
     cluster.node_mut(1).wipe();
     operator.restore(cluster.node(1), 0, arguments);
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
 }
 
 #[test]
 fn restore_brings_back_all_data_users_and_settings_with_higher_versions() {
-    let settings = Settings { nodes: 1, shards: 3, cores: 2, one_shard: true, ..Settings::default() };
+    let settings = Settings { cores: 2, one_shard: true, ..Settings::single(3) };
     let mut source =
         Cluster::start(Settings { compression: Some(true), request_timeout_ms: 15_000, ..settings });
     let operator = Operator::of(&source);
@@ -334,7 +332,7 @@ fn check_bad_s3_settings(mut operator: Operator) {
 
 #[test]
 fn bad_input_is_named_and_replaces_nothing() {
-    let source = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let source = Cluster::start(Settings::single(2));
     let operator = Operator::of(&source);
     for round in 0..2 {
         change(source.node(1).resp, &format!("RPUSH list {round}; INCR bar; INCR foo"));
@@ -400,7 +398,7 @@ fn check_verify_continues(operator: &Operator) {
 
 #[test]
 fn backup_recovers_from_lost_and_damaged_objects() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(2));
     let operator = Operator::of(&cluster);
     change(cluster.node(1).resp, "SET bar 1; SET foo 2");
     let check_restore = || {

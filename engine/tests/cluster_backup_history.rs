@@ -16,11 +16,10 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use crate::harness::{
-    Cluster, Operator, S3, S3_SECRET, Said, Settings, Topology, cut_at, extent, files_below, move_to, now_ms,
-    patient_client, until, until_option,
+    Cluster, Operator, S3, S3_SECRET, SOON, Said, Settings, Topology, cut_at, extent, files_below, move_to,
+    now_ms, patient_client, until, until_option,
 };
 
-const SOON: Duration = Duration::from_secs(60);
 const WRITERS: usize = 3;
 /// Number of keys of each writer. In each round it changes them in turn, and they lie in several shards.
 const KEYS: usize = 12;
@@ -231,7 +230,7 @@ fn prune_many_objects(operator: &Operator, s3: &S3) {
 
 #[test]
 fn backup_in_s3_lists_only_what_restores_after_outages_kills_and_pruning() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(2));
     let Some(mut s3) = S3::start() else { return };
     let mut operator = Operator::of(&cluster);
     operator.use_s3(s3.address);

@@ -2,19 +2,18 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use net::resp::Value;
 use serde_json::Value as Json;
 
 use crate::cluster_backup::{change, objects, read};
-use crate::harness::{Cluster, Node, Operator, Process, Said, Settings, until_option};
+use crate::harness::{Cluster, Node, Operator, Process, Said, Settings, copy, until_option};
 
 /// The two keys are in different shards.
 const BOTH: &str = "GET bar; GET foo";
 
 fn single_node() -> (Cluster, Operator) {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(2));
     let operator = Operator::of(&cluster);
     (cluster, operator)
 }
@@ -185,11 +184,9 @@ fn backup_without_the_last_writes_is_stopped_only_with_consent() {
     operator.run(1, "backup mark URL after").has("no continuous backup");
 }
 
-fn copy(from: &Path, to: &Path) {
+fn replace_with_copy(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
-    assert!(
-        Command::new("cp").arg("-a").args([from, to]).status().expect("coreutils are installed").success()
-    );
+    copy(from, to);
 }
 
 /// Starts the backup process of the previous release, if `RINGKV_OLD_BIN` names that.
@@ -228,7 +225,7 @@ fn backup_refuses_a_cluster_that_was_reset_until_it_gets_new_bases() {
             (cluster.node(1).resp, cluster.node(1).data_dir(), operator.path("snapshot"));
         let mut backup = start_earlier_backup(&mut operator);
         cluster.kill_all();
-        copy(&data, &snapshot);
+        replace_with_copy(&data, &snapshot);
         cluster.start_all();
         read(address, BOTH);
         if restarts {
@@ -239,7 +236,7 @@ fn backup_refuses_a_cluster_that_was_reset_until_it_gets_new_bases() {
         operator.run(0, "backup mark URL abandoned");
         backup.kill();
         cluster.kill_all();
-        copy(&snapshot, &data);
+        replace_with_copy(&snapshot, &data);
         cluster.start_all();
         read(address, BOTH);
         (0..10).for_each(|_| change(address, "INCR bar; INCR foo"));

@@ -3,7 +3,6 @@
 use std::fs;
 use std::io::{self, Read};
 use std::net::TcpListener;
-use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,15 +11,14 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use engine_node::width::{u64_of, usize_of};
 use net::protocol::{
-    Answer, ClientHello, ErrorCode, Mutation, Op, Oversize, PROTOCOL_VERSIONS, ReadConsistency, Refusal,
-    WriteConsistency,
+    Answer, ClientHello, ErrorCode, Mutation, Op, Oversize, PROTOCOL_VERSIONS, Refusal, WriteConsistency,
 };
 use net::types::RequestId;
 use net::version::Versions;
 
 use crate::harness::{
-    Cluster, Forge, Groups, Incoming, MIB, Node, Settings, Signal, Wire, key_in, read_back, refuse_io_uring,
-    until, value_of, voters, with_client,
+    Cluster, Forge, Groups, Incoming, MIB, Node, Settings, Wire, assert_kept, flip_byte, get_op, key_in,
+    put_op, refuse_io_uring, until, value_of, voters, with_client,
 };
 
 /// Time within which an answer arrives on loopback.
@@ -30,24 +28,11 @@ const AT_LAST: Duration = Duration::from_secs(60);
 /// Time within which a node that cannot start reports the reason and exits.
 const EXIT: Duration = Duration::from_secs(15);
 
-fn alone() -> Settings {
-    Settings { nodes: 1, shards: 1, ..Settings::default() }
-}
-
-fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Op {
-    let mutation = Mutation::Put { key: key.into(), value: value.into(), ttl_ms: None };
-    Op::Write { session: None, consistency: WriteConsistency::Strong, mutations: vec![mutation] }
-}
-
-fn get(key: impl Into<Bytes>) -> Op {
-    Op::Get { key: key.into(), consistency: ReadConsistency::Linearizable }
-}
-
 /// Checks that another client can still write and read.
 #[track_caller]
 fn still_works(other_client: &mut Wire) {
-    assert!(matches!(other_client.call(1, put("k", "v")), Ok(Answer::Written { .. })));
-    assert!(matches!(other_client.call(1, get("k")), Ok(Answer::Value { value: Some(_), .. })));
+    assert!(matches!(other_client.call(1, put_op("k", "v")), Ok(Answer::Written { .. })));
+    assert!(matches!(other_client.call(1, get_op("k")), Ok(Answer::Value { value: Some(_), .. })));
 }
 
 /// Checks that the node reports the error and then closes the connection.
@@ -76,15 +61,15 @@ const BROKEN_FRAMES: [Spoiled; 6] = [
 
 #[test]
 fn invalid_frames_close_only_their_connection() {
-    let cluster = Cluster::start(alone());
+    let cluster = Cluster::start(Settings::single(1));
     let node = cluster.node(1);
-    let (mut other_client, _) = Wire::connect(node.binary, None).expect("the node runs");
-    let (_, valid) = other_client.encode(1, 0, get("some key"));
+    let mut other_client = node.wire();
+    let (_, valid) = other_client.encode(1, 0, get_op("some key"));
     for (why, damage) in BROKEN_FRAMES {
         let mut fresh = Wire::dial(node.binary).expect("the node accepts");
         fresh.send_bytes(&damage(&valid)).expect("bytes can be sent");
         gets_error_and_closes(&mut fresh, ErrorCode::BadFrame, why);
-        let (mut greeted, _) = Wire::connect(node.binary, None).expect("the node accepts");
+        let mut greeted = node.wire();
         greeted.send_bytes(&damage(&valid)).expect("bytes can be sent");
         gets_error_and_closes(&mut greeted, ErrorCode::BadFrame, why);
         still_works(&mut other_client);
@@ -96,7 +81,7 @@ fn invalid_frames_close_only_their_connection() {
         gets_error_and_closes(&mut wire, ErrorCode::BadFrame, why);
     }
     // Half a frame without the rest, and a sudden end.
-    let (mut half, _) = Wire::connect(node.binary, None).expect("the node accepts");
+    let mut half = node.wire();
     half.send_bytes(&valid[..valid.len() / 2]).expect("bytes can be sent");
     drop(half);
     still_works(&mut other_client);
@@ -104,8 +89,8 @@ fn invalid_frames_close_only_their_connection() {
 
 #[test]
 fn invalid_requests_are_refused_and_the_connection_stays_open() {
-    let cluster = Cluster::start(alone());
-    let (mut wire, _) = Wire::connect(cluster.node(1).binary, None).expect("the node runs");
+    let cluster = Cluster::start(Settings::single(1));
+    let mut wire = cluster.node(1).wire();
     let refused = |wire: &mut Wire, id: RequestId, why: &str| match wire.reply_to(id, SOON).expect("a reply")
     {
         Err(Refusal::Invalid { why: reported }) => {
@@ -113,14 +98,14 @@ fn invalid_requests_are_refused_and_the_connection_stays_open() {
         }
         other => panic!("instead of a refusal about `{why}` came {other:?}"),
     };
-    let (id, valid) = wire.encode(1, 0, get("some key"));
+    let (id, valid) = wire.encode(1, 0, get_op("some key"));
     wire.send_bytes(&Forge::new(&valid).set(3, 99).sealed().bytes()).expect("bytes can be sent");
     refused(&mut wire, id, "unknown frame type 99");
-    let (id, valid) = wire.encode(1, 0, put("k", "v"));
+    let (id, valid) = wire.encode(1, 0, put_op("k", "v"));
     wire.send_bytes(&Forge::new(&valid).damage_metadata().sealed().bytes()).expect("bytes can be sent");
     refused(&mut wire, id, "metadata does not verify");
     // The metadata claims more payload than the frame contains.
-    let (id, valid) = wire.encode(1, 0, put("k", "a value of some length"));
+    let (id, valid) = wire.encode(1, 0, put_op("k", "a value of some length"));
     let short = &valid[..valid.len() - 4];
     let payload = u32::from_le_bytes(valid[20..24].try_into().expect("four bytes"));
     let forged = Forge::new(short).claim_payload(payload - 4).sealed().bytes();
@@ -134,7 +119,7 @@ fn invalid_requests_are_refused_and_the_connection_stays_open() {
 
 #[test]
 fn invalid_hellos_get_the_reason() {
-    let cluster = Cluster::start(Settings { connections_max: 20, ..alone() });
+    let cluster = Cluster::start(Settings { connections_max: 20, ..Settings::single(1) });
     let node = cluster.node(1);
     let greet = |hello: ClientHello| {
         let mut wire = Wire::dial(node.binary).expect("the node accepts");
@@ -147,9 +132,9 @@ fn invalid_hellos_get_the_reason() {
     let mut elsewhere = greet(ClientHello { versions, wants_core: Some(5), login: None });
     gets_error_and_closes(&mut elsewhere, ErrorCode::BadMessage, "1 cores");
     let mut early = Wire::dial(node.binary).expect("the node accepts");
-    early.send(1, get("k")).expect("bytes can be sent");
+    early.send(1, get_op("k")).expect("bytes can be sent");
     gets_error_and_closes(&mut early, ErrorCode::BadMessage, "ClientHello");
-    let (mut twice, _) = Wire::connect(node.binary, None).expect("the node runs");
+    let mut twice = node.wire();
     twice.send_hello(&ClientHello { versions, wants_core: None, login: None }).expect("bytes can be sent");
     gets_error_and_closes(&mut twice, ErrorCode::BadMessage, "ClientHello");
 
@@ -172,7 +157,7 @@ fn invalid_hellos_get_the_reason() {
 
 #[test]
 fn keys_values_and_batches_over_the_limit_are_refused_by_name() {
-    let cluster = Cluster::start(alone());
+    let cluster = Cluster::start(Settings::single(1));
     let (mut wire, hello) = Wire::connect(cluster.node(1).binary, None).expect("the node runs");
     assert_eq!(u64::from(hello.value_bytes_max), MIB, "the hello contains the limits");
     let key_max = usize_of(hello.key_bytes_max);
@@ -181,9 +166,9 @@ fn keys_values_and_batches_over_the_limit_are_refused_by_name() {
         Err(Refusal::TooLarge { what, .. }) => assert_eq!(what, expected),
         other => panic!("instead of a refusal as too large came {other:?}"),
     };
-    too_large(wire.call(1, put(vec![b'k'; key_max + 1], "v")), Oversize::Key);
-    too_large(wire.call(1, get(vec![b'k'; key_max + 1])), Oversize::Key);
-    too_large(wire.call(1, put("k", vec![0; value_max + 1])), Oversize::Value);
+    too_large(wire.call(1, put_op(vec![b'k'; key_max + 1], "v")), Oversize::Key);
+    too_large(wire.call(1, get_op(vec![b'k'; key_max + 1])), Oversize::Key);
+    too_large(wire.call(1, put_op("k", vec![0; value_max + 1])), Oversize::Value);
     let mutation =
         |number: u32| Mutation::Put { key: format!("k{number}").into(), value: "v".into(), ttl_ms: None };
     let batch = |mutations| Op::Write { session: None, consistency: WriteConsistency::Strong, mutations };
@@ -195,42 +180,16 @@ fn keys_values_and_batches_over_the_limit_are_refused_by_name() {
     };
     too_large(wire.call(1, batch((0..3).map(half).collect())), Oversize::Request);
     assert!(
-        wire.call(1, put(vec![b'k'; key_max], vec![0; value_max])).is_ok(),
+        wire.call(1, put_op(vec![b'k'; key_max], vec![0; value_max])).is_ok(),
         "what is just within goes through"
     );
     assert!(wire.call(1, batch((0..1_024).map(mutation).collect())).is_ok(), "a full batch goes through");
     still_works(&mut wire);
 }
 
-/// Starts a node that cannot start. Its log must contain every one of `words` and no panic.
-#[track_caller]
-fn does_not_start(node: &mut Node, prepare: impl FnOnce(&mut Command), words: &[&str]) {
-    let before = node.log().len();
-    node.start_with(prepare);
-    let status = node.wait_exit(EXIT);
-    let log = node.log()[before..].to_owned();
-    assert_eq!(status.code(), Some(3), "{log}");
-    for word in words {
-        assert!(log.contains(word), "`{word}` is not in what the node said:\n{log}");
-    }
-    assert!(!log.contains("panicked"), "{log}");
-}
-
-/// Changes a node's configuration file.
-fn edit(node: &Node, from: &str, to: &str) {
-    let text = fs::read_to_string(node.config_path()).expect("the configuration is there");
-    assert!(text.contains(from), "`{from}` is not in the configuration");
-    fs::write(node.config_path(), text.replace(from, to)).expect("the test folder is writable");
-}
-
-fn starts(cluster: &mut Cluster) {
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
-}
-
 #[test]
 fn configuration_errors_name_the_key() {
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(1));
     let node = cluster.node_mut(1);
     let valid = fs::read_to_string(node.config_path()).expect("the configuration is there");
     let restore = |node: &Node| fs::write(node.config_path(), &valid).expect("the test folder is writable");
@@ -243,14 +202,14 @@ fn configuration_errors_name_the_key() {
         ("cores = 1\n\n[listen]", "cores = 1\ncpus = [9999]\n\n[listen]", &["CPU 9999"]),
     ];
     for (from, to, words) in wrong {
-        edit(node, from, to);
-        does_not_start(node, |_| {}, words);
+        node.edit_config(from, to);
+        node.fails_to_start(EXIT, |_| {}, words);
         restore(node);
     }
     fs::remove_file(node.config_path()).expect("the configuration is there");
-    does_not_start(node, |_| {}, &["cannot read the configuration", "--config"]);
+    node.fails_to_start(EXIT, |_| {}, &["cannot read the configuration", "--config"]);
     restore(node);
-    starts(&mut cluster);
+    cluster.start_until_led();
 }
 
 #[test]
@@ -260,19 +219,19 @@ fn a_data_directory_of_another_configuration_is_not_changed() {
     // Start node 2 with the data directory of node 1, first while node 1 runs, then after its end.
     cluster.node_mut(2).kill();
     let own = cluster.node(2).data_dir();
-    edit(cluster.node(2), &format!("{own:?}"), &format!("{data:?}"));
-    does_not_start(cluster.node_mut(2), |_| {}, &["in use by another ringkv process", "node.data_dir"]);
+    cluster.node(2).edit_config(&format!("{own:?}"), &format!("{data:?}"));
+    cluster.node_mut(2).fails_to_start(EXIT, |_| {}, &["in use by another ringkv process", "node.data_dir"]);
     cluster.node_mut(1).kill();
-    does_not_start(cluster.node_mut(2), |_| {}, &["created with node.id = 1", "has node.id = 2"]);
-    edit(cluster.node(2), &format!("{data:?}"), &format!("{own:?}"));
+    cluster.node_mut(2).fails_to_start(EXIT, |_| {}, &["created with node.id = 1", "has node.id = 2"]);
+    cluster.node(2).edit_config(&format!("{data:?}"), &format!("{own:?}"));
     let changed: [(&str, &str, &str); 2] = [
         ("id = \"tested\"", "id = \"other\"", "created with cluster.id = tested"),
         ("shards = 4", "shards = 8", "created with cluster.shards = 4"),
     ];
     for (from, to, words) in changed {
-        edit(cluster.node(1), from, to);
-        does_not_start(cluster.node_mut(1), |_| {}, &[words]);
-        edit(cluster.node(1), to, from);
+        cluster.node(1).edit_config(from, to);
+        cluster.node_mut(1).fails_to_start(EXIT, |_| {}, &[words]);
+        cluster.node(1).edit_config(to, from);
     }
     cluster.node_mut(1).start();
     cluster.node_mut(2).start();
@@ -284,7 +243,7 @@ fn a_node_of_another_cluster_is_refused() {
     let mut cluster = Cluster::start(Settings::default());
     cluster.node_mut(3).kill();
     cluster.node_mut(3).wipe();
-    edit(cluster.node(3), "id = \"tested\"", "id = \"other\"");
+    cluster.node(3).edit_config("id = \"tested\"", "id = \"other\"");
     cluster.node_mut(3).start();
     until("the foreign node to be refused", Duration::from_secs(20), || {
         let logs: String = cluster.nodes().iter().map(Node::log).collect();
@@ -324,8 +283,7 @@ fn a_cluster_starts_when_all_its_nodes_run() {
         });
     }
     // A node that is stopped while it waits ends in order, and waits again after a restart.
-    cluster.node(2).signal(Signal::Terminate);
-    assert_eq!(cluster.node_mut(2).wait_exit(EXIT).code(), Some(0));
+    assert_eq!(cluster.node_mut(2).stop(EXIT).code(), Some(0));
     cluster.node_mut(2).start();
     cluster.node_mut(3).start();
     cluster.wait_until_all_shards_have_leaders();
@@ -338,24 +296,28 @@ fn a_cluster_starts_when_all_its_nodes_run() {
 
 #[test]
 fn the_error_for_a_port_in_use_names_the_key() {
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(1));
     let node = cluster.node_mut(1);
     let listener = TcpListener::bind(node.binary).expect("the port is free");
-    does_not_start(node, |_| {}, &["listen.binary", "another process uses this port"]);
+    node.fails_to_start(EXIT, |_| {}, &["listen.binary", "another process uses this port"]);
     drop(listener);
     let listener = TcpListener::bind(node.peer).expect("the port is free");
-    does_not_start(node, |_| {}, &["listen.peer", "another process uses this port"]);
+    node.fails_to_start(EXIT, |_| {}, &["listen.peer", "another process uses this port"]);
     drop(listener);
-    starts(&mut cluster);
+    cluster.start_until_led();
 }
 
 #[test]
 fn host_errors_contain_advice() {
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(1));
     let node = cluster.node_mut(1);
-    does_not_start(node, |command| refuse_io_uring(command, libc::ENOSYS), &["no io_uring", "Linux 5.8"]);
-    does_not_start(
-        node,
+    node.fails_to_start(
+        EXIT,
+        |command| refuse_io_uring(command, libc::ENOSYS),
+        &["no io_uring", "Linux 5.8"],
+    );
+    node.fails_to_start(
+        EXIT,
         |command| refuse_io_uring(command, libc::EPERM),
         &["not allowed to use io_uring", "io_uring_disabled"],
     );
@@ -369,8 +331,8 @@ fn host_errors_contain_advice() {
             });
         }
     };
-    does_not_start(node, too_little, &["locked memory is 64 KiB", "ulimit -l"]);
-    starts(&mut cluster);
+    node.fails_to_start(EXIT, too_little, &["locked memory is 64 KiB", "ulimit -l"]);
+    cluster.start_until_led();
 }
 
 /// Returns the log file and the offset that contain the given bytes.
@@ -383,14 +345,6 @@ fn find_in_log(dir: &Path, wanted: &[u8]) -> Option<(PathBuf, u64)> {
         let at = bytes.windows(wanted.len()).position(|window| window == wanted)?;
         Some((entry.path(), u64_of(at)))
     })
-}
-
-fn flip(path: &Path, at: u64) {
-    let file = fs::OpenOptions::new().read(true).write(true).open(path).expect("the log is there");
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, at).expect("within the file");
-    file.write_all_at(&[byte[0] ^ 0x10], at).expect("within the file");
-    file.sync_all().expect("the disk takes it");
 }
 
 /// Writes a value to shard 1 that can be found in the logs, and then many others. Returns the others.
@@ -414,9 +368,9 @@ fn damage_log(cluster: &mut Cluster, node: u64, marker: &Bytes) -> (String, impl
     cluster.node_mut(node).kill();
     let (file, at) =
         find_in_log(&cluster.node(node).wal_dir(0), marker).expect("the node has the value in its log");
-    flip(&file, at);
+    flip_byte(&file, at, 0x10);
     let name = file.file_name().and_then(|name| name.to_str()).expect("a plain name").to_owned();
-    (name, move || flip(&file, at))
+    (name, move || flip_byte(&file, at, 0x10))
 }
 
 fn marker() -> Bytes {
@@ -430,15 +384,14 @@ fn a_damaged_database_without_a_roster_is_replaced_and_healed_by_the_others() {
     let mut cluster = Cluster::start(Settings::default());
     let written = write_marked(&cluster, &marker());
     cluster.wait_until_all_caught_up(Duration::from_secs(10));
-    cluster.node(2).signal(Signal::Terminate);
-    cluster.node_mut(2).wait_exit(EXIT);
+    cluster.node_mut(2).stop(EXIT);
     let store = cluster.node(2).data_dir().join("core-0/shard-1/store");
     let database =
         fs::read_dir(&store).expect("the replica has a database").flatten().next().expect("one").path();
     let manifest = fs::read_dir(database).expect("a database is a folder").flatten();
     let manifest =
         manifest.map(|entry| entry.path()).find(|path| path.to_string_lossy().contains("MANIFEST"));
-    flip(&manifest.expect("a database has a manifest"), 12);
+    flip_byte(&manifest.expect("a database has a manifest"), 12, 0x10);
     crate::cluster_start::remove_roster(store.parent().expect("a replica"));
     cluster.node_mut(2).start();
     let groups = Groups::at(cluster.endpoints());
@@ -449,26 +402,23 @@ fn a_damaged_database_without_a_roster_is_replaced_and_healed_by_the_others() {
     cluster.wait_until_caught_up(2, Duration::from_secs(20));
     cluster.node_mut(3).kill();
     cluster.wait_until_all_shards_have_leaders();
-    let lost = read_back(cluster.endpoints(), written);
-    assert!(lost.is_empty(), "{lost:?}");
+    assert_kept(cluster.endpoints(), written);
 }
 
 #[test]
 fn node_without_others_starts_if_it_does_not_need_the_damaged_record() {
     // A larger value would stay in the log, which would then be needed.
     let marker = || marker().slice(..100);
-    let mut cluster = Cluster::start(alone());
+    let mut cluster = Cluster::start(Settings::single(1));
     let written = write_marked(&cluster, &marker());
     // A stop flushes the state machines.
-    cluster.node(1).signal(Signal::Terminate);
-    cluster.node_mut(1).wait_exit(EXIT);
+    cluster.node_mut(1).stop(EXIT);
     let (file, at) = find_in_log(&cluster.node(1).wal_dir(0), &marker()).expect("the log has the value");
-    flip(&file, at);
+    flip_byte(&file, at, 0x10);
     for _ in 0..2 {
         cluster.node_mut(1).start();
         cluster.wait_until_all_shards_have_leaders();
-        let lost = read_back(cluster.endpoints(), written.clone());
-        assert!(lost.is_empty(), "{lost:?}");
+        assert_kept(cluster.endpoints(), written.clone());
         let key = key_in(&cluster.map(), 1, "marked-");
         let found =
             with_client(cluster.endpoints(), async move |client| client.get(key).await.expect("a read"));
@@ -480,13 +430,12 @@ fn node_without_others_starts_if_it_does_not_need_the_damaged_record() {
 
 #[test]
 fn a_node_without_others_does_not_start_on_a_damaged_log() {
-    let mut cluster = Cluster::start(alone());
+    let mut cluster = Cluster::start(Settings::single(1));
     let written = write_marked(&cluster, &marker());
     let (name, undo) = damage_log(&mut cluster, 1, &marker());
-    does_not_start(cluster.node_mut(1), |_| {}, &[&name, "damaged at offset", "acknowledged records"]);
+    cluster.node_mut(1).fails_to_start(EXIT, |_| {}, &[&name, "damaged at offset", "acknowledged records"]);
     undo();
     cluster.node_mut(1).start();
     cluster.wait_until_all_shards_have_leaders();
-    let lost = read_back(cluster.endpoints(), written);
-    assert!(lost.is_empty(), "{lost:?}");
+    assert_kept(cluster.endpoints(), written);
 }

@@ -2,59 +2,44 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Settings, Signal, Strace, extent};
-
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
-
-fn ringkv(cluster: &Cluster, arguments: &[&str], timeout_s: &str) -> Output {
-    let endpoints = cluster.endpoints().join(",");
-    let mut command = Command::new(RINGKV);
-    command.args(arguments).args(["--endpoints", &endpoints, "--timeout", timeout_s]);
-    command.output().expect("the binary starts")
-}
+use crate::harness::{Cluster, RINGKV, Settings, Strace, extent, scratch};
 
 /// Runs a command. Returns its exit code and its output.
-fn answer(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, String) {
-    let output = ringkv(cluster, arguments, "4");
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    eprint!("{}", String::from_utf8_lossy(&output.stderr));
-    (output.status.code(), said)
+fn answer(cluster: &Cluster, line: &str) -> (Option<i32>, String) {
+    let said = cluster.try_run(&format!("{line} --timeout 4"));
+    (said.code, said.out)
 }
 
 #[test]
 fn exit_codes_show_the_result() {
     let mut cluster = Cluster::start(Settings::default());
-    assert_eq!(answer(&cluster, &["get", "k"]), (Some(1), String::new()), "there is no such key");
-    assert_eq!(answer(&cluster, &["set", "k", "v"]), (Some(0), "OK\n".to_owned()));
-    assert_eq!(answer(&cluster, &["get", "k"]), (Some(0), "v\n".to_owned()));
-    assert_eq!(answer(&cluster, &["del", "k"]).0, Some(0));
-    assert_eq!(answer(&cluster, &["del", "k"]).0, Some(1), "it is gone already");
-    assert_eq!(answer(&cluster, &["no-such-command"]).0, Some(2), "wrong usage");
-    let (code, table) = answer(&cluster, &["status"]);
+    assert_eq!(answer(&cluster, "get k"), (Some(1), String::new()), "there is no such key");
+    assert_eq!(answer(&cluster, "set k v"), (Some(0), "OK\n".to_owned()));
+    assert_eq!(answer(&cluster, "get k"), (Some(0), "v\n".to_owned()));
+    assert_eq!(answer(&cluster, "del k").0, Some(0));
+    assert_eq!(answer(&cluster, "del k").0, Some(1), "it is gone already");
+    assert_eq!(answer(&cluster, "no-such-command").0, Some(2), "wrong usage");
+    let (code, table) = answer(&cluster, "status");
     assert_eq!(code, Some(0), "{table}");
-    let (code, text) = answer(&cluster, &["status", "--output", "json"]);
+    let (code, text) = answer(&cluster, "status --output json");
     let status: Value = serde_json::from_str(&text).expect("one JSON document");
     assert_eq!((code, &status["well"]), (Some(0), &Value::Bool(true)), "{status}");
     assert_eq!(status["nodes"].as_array().map(Vec::len), Some(3));
 
     cluster.node_mut(3).kill();
-    let (code, text) = answer(&cluster, &["status", "--output", "json"]);
+    let (code, text) = answer(&cluster, "status --output json");
     let status: Value = serde_json::from_str(&text).expect("one JSON document");
     assert_eq!((code, &status["well"]), (Some(1), &Value::Bool(false)), "a node is down: {status}");
     // The write may have to wait for an election.
-    let output = ringkv(&cluster, &["set", "k", "w"], extent("30", "4"));
-    assert_eq!(output.status.code(), Some(0), "two of three nodes serve: {output:?}");
+    cluster.run(0, &format!("set k w --timeout {}", extent(30, 4)));
     for node in [1, 2] {
-        cluster.node(node).signal(Signal::Terminate);
-        cluster.node_mut(node).wait_exit(std::time::Duration::from_secs(10));
+        cluster.node_mut(node).stop(std::time::Duration::from_secs(10));
     }
-    let output = ringkv(&cluster, &["get", "k"], "4");
-    assert_eq!(output.status.code(), Some(3), "no node is reachable");
-    assert!(!output.stderr.is_empty(), "and it says so");
+    assert!(!cluster.run(3, "get k --timeout 4").error.is_empty(), "it says that no node is reachable");
 }
 
 /// Returns the path of the load generator, if it was built beside the server or is named in the environment.
@@ -71,8 +56,7 @@ fn the_load_generator_measures_without_errors() {
         return;
     };
     let cluster = Cluster::start(Settings::default());
-    let folder =
-        tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cargo's folder for tests is writable");
+    let folder = scratch();
     let endpoints = cluster.endpoints().join(",");
     for operation in ["write", "read", "mixed"] {
         let report = folder.path().join(format!("{operation}.json"));
@@ -110,7 +94,7 @@ fn the_load_generator_measures_without_errors() {
 fn the_load_generator_loads_each_node_through_the_redis_ports() {
     let Some(bench) = bench_binary() else { return eprintln!("SKIPPED: ringkv-bench has not been built") };
     let cluster = Cluster::start(Settings { one_shard: true, ..Settings::default() });
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the folder is writable");
+    let folder = scratch();
     let file = folder.path().join("report.json");
     let nodes = [1, 2, 3].map(|node| cluster.node(node).addresses());
     let run = |ports: [SocketAddr; 3], line: &str| {
@@ -162,7 +146,7 @@ fn the_load_generator_loads_each_node_through_the_redis_ports() {
 #[test]
 fn the_load_generator_cleans_only_its_keys_in_its_namespace() {
     let Some(bench) = bench_binary() else { return eprintln!("SKIPPED: ringkv-bench has not been built") };
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(2));
     let run = |line: &str| {
         let mut command = Command::new(&bench);
         let output = command.args(line.split(' ')).arg("--endpoints").args(cluster.endpoints()).output();
@@ -171,13 +155,13 @@ fn the_load_generator_cleans_only_its_keys_in_its_namespace() {
     let load = "read --seconds 0.2 --warmup 0 --clients 1 --value-size 1";
     run(&format!("{load} --keys 1"));
     run(&format!("{load} --keys 2500 --namespace 20"));
-    answer(&cluster, &["set", "key:1", "v", "--namespace", "20"]);
-    assert_eq!(answer(&cluster, &["scan", "--namespace", "20"]).1.lines().count(), 2501);
+    answer(&cluster, "set key:1 v --namespace 20");
+    assert_eq!(answer(&cluster, "scan --namespace 20").1.lines().count(), 2501);
     let unnamed = Command::new(&bench).args(["clean", "--endpoints"]).args(cluster.endpoints()).output();
     assert!(!unnamed.expect("it starts").status.success(), "no namespace is cleaned by default");
     run("clean --namespace 20");
-    assert_eq!(answer(&cluster, &["scan", "--namespace", "20"]).1, "key:1\n");
-    assert_eq!(answer(&cluster, &["scan"]).1, "key:000000000000\n");
+    assert_eq!(answer(&cluster, "scan --namespace 20").1, "key:1\n");
+    assert_eq!(answer(&cluster, "scan").1, "key:000000000000\n");
 }
 
 #[test]

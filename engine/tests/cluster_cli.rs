@@ -1,9 +1,8 @@
 //! The command line on a real cluster, as used by people and scripts: output and exit codes.
 
 use std::fs;
-use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -11,39 +10,7 @@ use serde_json::Value;
 use crate::client::Http;
 use crate::cluster_dump::{begin_load, mode_of};
 use crate::harness;
-use crate::harness::{Cluster, Settings, until};
-
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
-
-/// Exit code and output of a command.
-struct Said {
-    code: Option<i32>,
-    out: Vec<u8>,
-    error: String,
-}
-
-impl Said {
-    fn text(&self) -> String {
-        String::from_utf8_lossy(&self.out).into_owned()
-    }
-}
-
-/// Creates a command that no environment variable can influence.
-fn command(arguments: &[&str]) -> Command {
-    let mut command = Command::new(RINGKV);
-    command.args(arguments).env_remove("RINGKV_ENDPOINTS");
-    command
-}
-
-fn run(mut command: Command, input: &[u8]) -> Said {
-    let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().expect("the binary starts");
-    // A command may close its input without reading it.
-    let _ = child.stdin.take().expect("it was piped").write_all(input);
-    let output = child.wait_with_output().expect("it ends");
-    let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    Said { code: output.status.code(), out: output.stdout, error }
-}
+use crate::harness::{Cluster, RINGKV, Said, Settings, command, scratch, until};
 
 /// Runs a command against the cluster.
 fn ringkv(cluster: &Cluster, arguments: &[&str]) -> Said {
@@ -51,26 +18,18 @@ fn ringkv(cluster: &Cluster, arguments: &[&str]) -> Said {
 }
 
 fn ringkv_with(cluster: &Cluster, arguments: &[&str], input: &[u8]) -> Said {
-    let mut command = command(arguments);
-    command.args(["--endpoints", &cluster.endpoints().join(",")]);
-    let said = run(command, input);
-    eprintln!("$ ringkv {arguments:?}: {:?}\n{}{}", said.code, said.text(), said.error);
-    said
+    Said::fed(command(arguments).args(["--endpoints", &cluster.endpoints().join(",")]), input).shown()
 }
 
 #[track_caller]
 fn expect(cluster: &Cluster, arguments: &[&str], code: i32, out: &str) {
     let said = ringkv(cluster, arguments);
-    assert_eq!((said.code, said.text().as_str()), (Some(code), out), "{arguments:?}: {}", said.error);
-}
-
-fn json(said: &Said) -> Value {
-    serde_json::from_slice(&said.out).expect("one JSON document")
+    assert_eq!((said.code, said.out.as_str()), (Some(code), out), "{arguments:?}: {}", said.error);
 }
 
 #[test]
 fn a_key_in_the_other_key_space_gets_a_hint() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, one_shard: true, ..Settings::default() });
+    let cluster = Cluster::start(Settings { one_shard: true, ..Settings::single(1) });
     let hint = |arguments: &[&str]| ringkv(&cluster, arguments).error;
     assert_eq!([hint(&["get", "color"]), hint(&["scan"])], ["", ""]);
     expect(&cluster, &["set", "color", "red", "--one-shard"], 0, "OK\n");
@@ -91,7 +50,7 @@ fn a_key_in_the_other_key_space_gets_a_hint() {
     assert!(hint(&["get", "a\u{202e}", "--one-shard"]).contains("leave out --one-shard"));
     for line in ["scan", "scan --output json", "get a\u{202e} --output json", "del a\u{202e} --output json"] {
         let said = ringkv(&cluster, &line.split(' ').collect::<Vec<_>>());
-        assert!(said.code == Some(0) && said.out.is_ascii() && said.error.is_empty(), "{line}");
+        assert!(said.code == Some(0) && said.bytes.is_ascii() && said.error.is_empty(), "{line}");
     }
 }
 
@@ -108,7 +67,7 @@ fn keys_by_hand() {
     // A write with consistency `leader` is answered before it is committed, and reads see it only then.
     let reported = until("the write to be committed", Duration::from_secs(10), || {
         let said = ringkv(&cluster, &["get", "a", "--namespace", "3", "--output", "json"]);
-        if said.code == Some(1) { Err(said.text()) } else { Ok(json(&said)) }
+        if said.code == Some(1) { Err(said.out) } else { Ok(said.json()) }
     });
     assert_eq!(
         (&reported["key"], &reported["value"], &reported["found"]),
@@ -116,13 +75,13 @@ fn keys_by_hand() {
     );
     assert!(reported["version"].as_u64().is_some_and(|version| version > 0), "{reported}");
     let absent = ringkv(&cluster, &["get", "absent", "--output", "json"]);
-    assert_eq!((absent.code, json(&absent)["found"].as_bool()), (Some(1), Some(false)));
+    assert_eq!((absent.code, absent.json()["found"].as_bool()), (Some(1), Some(false)));
 
     let bytes = [0, 255, b'\n'];
     assert_eq!(ringkv_with(&cluster, &["set", "binary"], &bytes).code, Some(0));
-    assert_eq!(ringkv(&cluster, &["get", "binary"]).out, [0, 255, b'\n', b'\n']);
-    assert_eq!(ringkv(&cluster, &["get", "binary", "--raw"]).out, [0, 255, b'\n']);
-    let reported = json(&ringkv(&cluster, &["get", "binary", "--output", "json"]));
+    assert_eq!(ringkv(&cluster, &["get", "binary"]).bytes, [0, 255, b'\n', b'\n']);
+    assert_eq!(ringkv(&cluster, &["get", "binary", "--raw"]).bytes, [0, 255, b'\n']);
+    let reported = ringkv(&cluster, &["get", "binary", "--output", "json"]).json();
     assert_eq!(reported["value_hex"], "00ff0a");
 
     expect(&cluster, &["del", "a", "absent"], 1, "deleted\nno such key\n");
@@ -130,18 +89,18 @@ fn keys_by_hand() {
     expect(&cluster, &["set", "brief", "x", "--ttl", "300ms"], 0, "OK\n");
     until("a key to expire", Duration::from_secs(10), || {
         let said = ringkv(&cluster, &["get", "brief"]);
-        if said.code == Some(1) { Ok(()) } else { Err(said.text()) }
+        if said.code == Some(1) { Ok(()) } else { Err(said.out) }
     });
 
     for key in 0..20 {
         expect(&cluster, &["set", &format!("key{key}"), &key.to_string()], 0, "OK\n");
     }
-    let listed = ringkv(&cluster, &["scan", "key1"]).text();
+    let listed = ringkv(&cluster, &["scan", "key1"]).out;
     let mut listed: Vec<&str> = listed.lines().collect();
     listed.sort_unstable();
     assert_eq!(listed.len(), 11, "{listed:?}");
     assert_eq!(listed[..3], ["key1", "key10", "key11"]);
-    let limited = ringkv(&cluster, &["scan", "--values", "--limit", "5", "--output", "json"]).text();
+    let limited = ringkv(&cluster, &["scan", "--values", "--limit", "5", "--output", "json"]).out;
     let documents = limited.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
     let right = |it: &Value| {
         format!("key{}", it["value"].as_str().expect("text")) == it["key"].as_str().expect("text")
@@ -149,10 +108,11 @@ fn keys_by_hand() {
     assert_eq!(documents.filter(right).count(), 5, "{limited}");
 
     let watched = ringkv(&cluster, &["watch-status", "--count", "2", "--interval", "1", "--output", "json"]);
-    assert_eq!((watched.code, watched.text().lines().count()), (Some(0), 2));
+    assert_eq!((watched.code, watched.out.lines().count()), (Some(0), 2));
     let wrong = ringkv(&cluster, &["get", "a", "--consistency", "maybe"]);
     assert_eq!(wrong.code, Some(2));
-    let unreachable = run(command(&["get", "a", "--timeout", "1", "--endpoints", "127.0.0.1:1"]), b"");
+    let unreachable =
+        Said::fed(&mut command(["get", "a", "--timeout", "1", "--endpoints", "127.0.0.1:1"]), b"");
     assert_eq!(unreachable.code, Some(3), "{}", unreachable.error);
 }
 
@@ -202,7 +162,7 @@ fn ttl_ms(cluster: &Cluster, key: &'static str) -> i64 {
 
 #[test]
 fn a_dump_can_be_loaded() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let path = |name: &str| folder.path().join(name).to_str().expect("UTF-8").to_owned();
     let (all, one) = (path("all.dump"), path("one.dump"));
     let listed = {
@@ -219,8 +179,8 @@ fn a_dump_can_be_loaded() {
         assert_eq!(ringkv(&cluster, &["dump", &all]).code, Some(3), "a dump is not written over");
         assert_eq!(ringkv(&cluster, &["dump", &one, "--namespace", "2"]).code, Some(0));
         let piped = ringkv(&cluster, &["dump", "--namespace", "2"]);
-        assert_eq!(piped.out.len(), fs::read(&one).expect("a dump").len(), "the same, but for the time");
-        ringkv(&cluster, &["scan", "key", "--values"]).text()
+        assert_eq!(piped.bytes.len(), fs::read(&one).expect("a dump").len(), "the same, but for the time");
+        ringkv(&cluster, &["scan", "key", "--values"]).out
     };
     assert!(fs::metadata(&all).expect("a dump").len() > 3_000_000);
 
@@ -236,13 +196,13 @@ fn a_dump_can_be_loaded() {
     expect(&cluster, &["scan"], 0, "");
     let piped = ringkv_with(&cluster, &["load"], &bytes[..2_500_000]);
     assert!(piped.code == Some(3) && piped.error.contains("truncated"), "{}", piped.error);
-    let before = ringkv(&cluster, &["scan"]).text().lines().count();
+    let before = ringkv(&cluster, &["scan"]).out.lines().count();
     assert!((100..300).contains(&before), "{before} keys of whole blocks");
     assert_eq!(ringkv(&cluster, &["load", &all, "--resume"]).code, Some(3), "this one was never begun");
 
     let loaded = ringkv(&cluster, &["load", &all, "--output", "json"]);
     assert_eq!(loaded.code, Some(0), "{}", loaded.error);
-    let reported = json(&loaded);
+    let reported = loaded.json();
     let total =
         reported["loaded"].as_u64().expect("a number") + reported["expired"].as_u64().expect("a number");
     assert!([302, 303].contains(&total), "{total}");
@@ -251,7 +211,7 @@ fn a_dump_can_be_loaded() {
         lines.sort_unstable();
         lines
     };
-    let again = ringkv(&cluster, &["scan", "key", "--values"]).text();
+    let again = ringkv(&cluster, &["scan", "key", "--values"]).out;
     assert!(values(&again) == values(&listed), "the values are others");
     expect(&cluster, &["scan", "--namespace", "2"], 0, "\\xff\\x00\n");
     let left = ttl_ms(&cluster, "lives");
@@ -259,7 +219,7 @@ fn a_dump_can_be_loaded() {
     assert_eq!(ttl_ms(&cluster, "key7"), -1);
     until("a key to expire where it was loaded, too", Duration::from_secs(30), || {
         let said = ringkv(&cluster, &["get", "dies"]);
-        if said.code == Some(1) { Ok(()) } else { Err(said.text()) }
+        if said.code == Some(1) { Ok(()) } else { Err(said.out) }
     });
     let dump = fs::read(&one).expect("a dump");
     assert_eq!(ringkv_with(&cluster, &["load", "-", "--namespace", "9"], &dump).code, Some(0));
@@ -271,7 +231,7 @@ fn a_dump_can_be_loaded() {
 
 #[test]
 fn an_interrupted_load_is_resumed() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let dump = folder.path().join("dump").to_str().expect("UTF-8").to_owned();
     let cluster = Cluster::start(Settings { shards: 3, ..Settings::default() });
     fill(&cluster);
@@ -286,7 +246,7 @@ fn an_interrupted_load_is_resumed() {
     begin_load(Path::new(&dump));
     let stopped = ringkv(&cluster, &["load", &dump, "--namespace", "7", "--resume"]);
     assert!(stopped.code == Some(3) && stopped.error.contains("checksum"), "{}", stopped.error);
-    let before = ringkv(&cluster, &["scan", "--namespace", "7"]).text().lines().count();
+    let before = ringkv(&cluster, &["scan", "--namespace", "7"]).out.lines().count();
     assert!((100..302).contains(&before), "{before}");
     fs::write(&dump, &whole).expect("a folder");
     let elsewhere = ringkv(&cluster, &["load", &dump, "--namespace", "8", "--resume"]);
@@ -297,9 +257,9 @@ fn an_interrupted_load_is_resumed() {
     assert!(progress["destination"]["cluster"]["ids"][0].is_u64(), "it names the cluster: {progress}");
     let resumed = ringkv(&cluster, &["load", &dump, "--namespace", "7", "--resume", "--output", "json"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.error);
-    let loaded = json(&resumed)["loaded"].as_u64().expect("a number");
+    let loaded = resumed.json()["loaded"].as_u64().expect("a number");
     assert!(loaded < 200, "only the rest: {loaded}");
-    let after = ringkv(&cluster, &["scan", "key", "--namespace", "7"]).text().lines().count();
+    let after = ringkv(&cluster, &["scan", "key", "--namespace", "7"]).out.lines().count();
     assert_eq!(after, 300);
     let done = ringkv(&cluster, &["load", &dump, "--resume"]);
     assert_eq!(done.code, Some(3), "it is done");
@@ -308,9 +268,9 @@ fn an_interrupted_load_is_resumed() {
 
 #[test]
 fn dry_run_checks_and_describes_a_file_without_a_cluster() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let path = folder.path().join("dump").to_str().expect("UTF-8").to_owned();
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, one_shard: true, ..Settings::default() });
+    let cluster = Cluster::start(Settings { one_shard: true, ..Settings::single(1) });
     for set in [&["set", "a", "1"][..], &["set", "b", "1"], &["set", "a", "1", "--namespace", "3"]] {
         expect(&cluster, set, 0, "OK\n");
     }
@@ -318,22 +278,22 @@ fn dry_run_checks_and_describes_a_file_without_a_cluster() {
     let address = cluster.node(1).binary.to_string();
     drop(cluster);
     let dry_run = |arguments: &[&str], input: &[u8]| {
-        run(
-            command(&[&["load", "--dry-run", "--endpoints", address.as_str()][..], arguments].concat()),
+        Said::fed(
+            &mut command([&["load", "--dry-run", "--endpoints", address.as_str()][..], arguments].concat()),
             input,
         )
     };
-    let text = dry_run(&[&path], b"").text();
+    let text = dry_run(&[&path], b"").out;
     let rest = format!(
         " UTC\ncluster: {address}\nnamespace 0: 2 keys\nnamespace 3: 1 keys\nthe file is intact: 3 keys to load\n"
     );
     assert!(text.starts_with("time: 2") && text.ends_with(&rest), "{text}");
     let dump = fs::read(&path).expect("a dump");
-    let piped = json(&dry_run(&["--key", "b", "--output", "json"], &dump));
+    let piped = dry_run(&["--key", "b", "--output", "json"], &dump).json();
     assert_eq!(piped["databases"], serde_json::json!([{ "namespace": 0, "one_shard": false, "keys": 1 }]));
     assert!(piped["unselected"] == 2 && piped["cluster"]["identity"]["ids"][0].is_u64(), "{piped}");
     let cut = dry_run(&[], &dump[..dump.len() - 1]);
-    assert!(cut.code == Some(3) && cut.out.is_empty() && cut.error.contains("truncated"), "{}", cut.error);
+    assert!(cut.code == Some(3) && cut.bytes.is_empty() && cut.error.contains("truncated"), "{}", cut.error);
 
     // The databases 0 and 17 each have a key `k`.
     let snapshot = b"REDIS0004\xfa\x05ctime\x0260\0\x01k\x01a\xfe\x11\0\x01k\x01b\xff";
@@ -342,12 +302,12 @@ fn dry_run_checks_and_describes_a_file_without_a_cluster() {
     let selected = dry_run(&["--rdb", "--from-namespace", "0"], snapshot);
     let expected = "time: 1970-01-01 00:01:00 UTC\ncluster: unknown\none-shard database 0: 1 keys\n\
                     the file is intact: 1 keys to load, 1 key not selected\n";
-    assert_eq!((selected.code, selected.text().as_str()), (Some(0), expected), "{}", selected.error);
+    assert_eq!((selected.code, selected.out.as_str()), (Some(0), expected), "{}", selected.error);
 }
 
 #[test]
 fn a_dump_goes_through_pipes_and_replaces_no_device() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let cluster = Cluster::start(Settings { nodes: 1, engine: "memory", ..Settings::default() });
     for key in ["a", "b", "c"] {
         expect(&cluster, &["set", key, "1"], 0, "OK\n");
@@ -356,13 +316,11 @@ fn a_dump_goes_through_pipes_and_replaces_no_device() {
         let mut bash = Command::new("bash");
         bash.args(["-ec", &line.replace("ringkv", &format!("{RINGKV:?}"))]).current_dir(folder.path());
         bash.env("RINGKV_ENDPOINTS", cluster.endpoints().join(","));
-        let said = run(bash, b"");
-        assert_eq!(said.code, Some(0), "{line}: {}", said.error);
-        said
+        Said::fed(&mut bash, b"").exits(0)
     };
     assert!(shell("ringkv dump >(gzip > a.gz); wait $!").error.contains("3 keys dumped"));
     assert_eq!(
-        shell("ringkv load <(gunzip < a.gz) --namespace 4").text(),
+        shell("ringkv load <(gunzip < a.gz) --namespace 4").out,
         "3 keys loaded, 0 expired keys skipped\n"
     );
     let before = fs::symlink_metadata("/dev/stdout").expect("it exists").file_type();
@@ -373,7 +331,7 @@ fn a_dump_goes_through_pipes_and_replaces_no_device() {
         "ringkv load b --namespace 5 --merge; ringkv load /dev/stdin --namespace 6 --merge < c; ringkv init /dev/stdout | grep -q node",
     );
     for namespace in ["4", "5", "6"] {
-        assert_eq!(ringkv(&cluster, &["scan", "--namespace", namespace]).text().lines().count(), 3);
+        assert_eq!(ringkv(&cluster, &["scan", "--namespace", namespace]).out.lines().count(), 3);
     }
     let left = fs::read_dir(folder.path()).expect("a folder").count();
     assert_eq!(left, 3, "no partial files and no progress are left");
@@ -392,16 +350,11 @@ fn commands_at_the_head_of_a_pipe_end_quietly() {
         "watch-status --interval 1 | head -1",
     ] {
         let script = format!("{RINGKV:?} {line}");
-        let said = run(
-            {
-                let mut bash = Command::new("bash");
-                bash.args(["-c", &script]).env("RINGKV_ENDPOINTS", cluster.endpoints().join(","));
-                bash
-            },
-            b"",
-        );
+        let mut bash = Command::new("bash");
+        bash.args(["-c", &script]).env("RINGKV_ENDPOINTS", cluster.endpoints().join(","));
+        let said = Said::fed(&mut bash, b"");
         assert!(
-            said.code == Some(0) && said.error.is_empty() && !said.out.is_empty(),
+            said.code == Some(0) && said.error.is_empty() && !said.bytes.is_empty(),
             "{line}: {}",
             said.error
         );
@@ -410,15 +363,13 @@ fn commands_at_the_head_of_a_pipe_end_quietly() {
 
 /// Runs a command that needs no cluster, in `dir`, with `dir/home` as the home directory. Returns its exit code and all its text.
 fn at_home(dir: &Path, line: &str) -> (Option<i32>, String) {
-    let mut command = Command::new(RINGKV);
-    let output = command.args(line.split(' ')).current_dir(dir).env("HOME", dir.join("home")).output();
-    let output = output.expect("the binary starts");
-    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    Said::run(Command::new(RINGKV).args(line.split(' ')).current_dir(dir).env("HOME", dir.join("home")))
+        .outcome()
 }
 
 #[test]
 fn a_tilde_in_an_option_means_the_home_directory() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let dir = folder.path();
     fs::create_dir(dir.join("home")).expect("it is writable");
     for line in ["init --out=~/shop --node 1=127.0.0.1", "init ~/one.toml"] {
@@ -431,7 +382,7 @@ fn a_tilde_in_an_option_means_the_home_directory() {
 
 #[test]
 fn doctor_refuses_the_data_of_another_cluster() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings::single(1));
     cluster.kill_all();
     let config = cluster.node(1).config_path();
     let doctor = || at_home(config.parent().expect("its directory"), "doctor --config ringkv.toml");

@@ -3,54 +3,44 @@
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::process::Command;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use net::protocol::{Answer, Mutation, Op, ReadConsistency, WriteConsistency};
+use net::protocol::{Answer, Op};
 use net::resp::{Value, Version, encode};
 
 use crate::client::Http;
-use crate::cluster_overload::raise_open_files;
-use crate::harness::{Cluster, MIB, Node, Redis, Settings, Signal, Wire, cut_at, until};
+use crate::harness::{
+    Cluster, MIB, Node, Redis, SOON, Said, Settings, Signal, Wire, cut_at, encode_command, get_op, put_op,
+    raise_open_files, until,
+};
 
-const SOON: Duration = Duration::from_secs(60);
 const VALUE_BYTES: usize = 1 << 20;
 const CLOSED: &str = "closed a client connection";
 
 /// One node with one shard. With two cores, half of the connections are on the core without the shard.
 fn single() -> Settings {
-    Settings { nodes: 1, shards: 1, cores: 2, request_timeout_ms: 30_000, ..Settings::default() }
+    Settings { cores: 2, request_timeout_ms: 30_000, ..Settings::single(1) }
 }
 
 fn start_with_limit(settings: Settings, client_bytes_max: u64) -> Cluster {
     let mut cluster = Cluster::prepare(settings);
-    for path in cluster.nodes().iter().map(Node::config_path) {
-        let text = fs::read_to_string(&path).expect("the harness has written it");
-        let text = text.replace("[limits]\n", &format!("[limits]\nclient_bytes_max = {client_bytes_max}\n"));
-        fs::write(&path, text).expect("the directory is writable");
+    for node in cluster.nodes() {
+        node.edit_config("[limits]\n", &format!("[limits]\nclient_bytes_max = {client_bytes_max}\n"));
     }
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     cluster
 }
 
 /// Checks the highest memory use of a node against the total that `ringkv doctor` states for it.
 #[track_caller]
 fn assert_within_stated_total(node: &Node) {
-    let doctor = Command::new(&node.program).arg("doctor").arg("--config").arg(node.config_path()).output();
-    let text = String::from_utf8(doctor.expect("the binary runs").stdout).expect("a text");
+    let text = Said::run(&mut node.command("doctor")).out;
     let stated = text.split("may use ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
     let (stated, peak) =
         (stated.unwrap_or_else(|| panic!("no total in {text}")), node.resident_peak_bytes() / MIB);
     println!("the node has used {peak} MiB of {stated} MiB");
     assert!(peak <= stated, "the node has used {peak} MiB, but doctor states {stated} MiB");
-}
-
-fn metric(node: &Node, name: &str) -> u64 {
-    let text = String::from_utf8(Http::connect(node.http, SOON).get("/metrics").body).expect("a text");
-    let line = text.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("no {name}"));
-    line.rsplit(' ').next().and_then(|value| value.parse().ok()).expect("a whole number")
 }
 
 fn bulk(bytes: &[u8]) -> Value {
@@ -61,10 +51,6 @@ fn encoded(value: &Value) -> Vec<u8> {
     let mut bytes = BytesMut::new();
     encode(value, Version::Resp2, &mut bytes);
     bytes.to_vec()
-}
-
-fn command(words: &[&[u8]]) -> Vec<u8> {
-    encoded(&Value::Array(words.iter().map(|word| bulk(word)).collect()))
 }
 
 fn connect(address: SocketAddr) -> TcpStream {
@@ -83,18 +69,9 @@ fn expect(stream: &mut TcpStream, expected: &[u8]) {
 /// Stores a value of the largest size as `large`, and returns the reply to a `GET` of it.
 fn store_large(node: &Node) -> Vec<u8> {
     let (mut stream, value) = (connect(node.resp), vec![b'v'; VALUE_BYTES]);
-    stream.write_all(&command(&[b"SET", b"large", &value])).expect("the node reads");
+    stream.write_all(&encode_command(&[b"SET", b"large", &value])).expect("the node reads");
     expect(&mut stream, b"+OK\r\n");
     encoded(&bulk(&value))
-}
-
-fn get(key: &'static str) -> Op {
-    Op::Get { key: key.into(), consistency: ReadConsistency::Linearizable }
-}
-
-fn put(key: &'static str, value: Bytes) -> Op {
-    let mutations = vec![Mutation::Put { key: key.into(), value, ttl_ms: None }];
-    Op::Write { session: None, consistency: WriteConsistency::Strong, mutations }
 }
 
 /// Well-behaved clients of all protocols, which keep their connections.
@@ -107,14 +84,14 @@ struct Others {
 impl Others {
     fn connect(node: &Node) -> Others {
         let redis = Redis::connect(node.resp);
-        let (binary, _) = Wire::connect(node.binary, None).expect("the node takes connections");
+        let binary = node.wire();
         Others { redis, binary, http: Http::connect(node.http, SOON) }
     }
 
     #[track_caller]
     fn assert_served(&mut self) {
         assert_eq!(self.redis.ask_all(&["SET other 1", "GET other"]), [Value::OK, bulk(b"1")]);
-        let read = self.binary.call(1, get("other"));
+        let read = self.binary.call(1, get_op("other"));
         assert!(matches!(read, Ok(Answer::Value { value: Some(_), .. })), "{read:?}");
         let written = self.http.request("PUT", "/v1/kv/other", &[], b"2");
         assert!((200..300).contains(&written.status), "{written:?}");
@@ -125,28 +102,28 @@ impl Others {
 /// Opens a connection of one of the protocols that requests 40 long values and reads nothing.
 fn slow_reader(node: &Node, number: usize) -> TcpStream {
     match number % 3 {
-        0 => sent(connect(node.resp), &command(&[b"GET", b"large"]).repeat(40)),
+        0 => sent(connect(node.resp), &encode_command(&[b"GET", b"large"]).repeat(40)),
         1 => sent(connect(node.http), &b"GET /v1/kv/large HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(40)),
-        _ => sent_binary(node, &vec![get("large"); 40], 0),
+        _ => sent_binary(node, &vec![get_op("large"); 40], 0),
     }
 }
 
 /// Opens a connection of one of the protocols that sends a long request, or a transaction, without its end.
 fn unfinished_request(node: &Node, number: usize) -> TcpStream {
     let value = vec![b'u'; VALUE_BYTES - 1_000];
-    let set = command(&[b"SET", b"unfinished", &value]);
+    let set = encode_command(&[b"SET", b"unfinished", &value]);
     let head =
         format!("PUT /v1/kv/unfinished HTTP/1.1\r\nhost: localhost\r\ncontent-length: {VALUE_BYTES}\r\n\r\n");
     match number % 4 {
         0 => sent(connect(node.resp), &set[..set.len() - 10]),
         1 => sent(connect(node.resp), &[b"MULTI\r\n", &set[..]].concat()),
         2 => sent(connect(node.http), &[head.as_bytes(), &value].concat()),
-        _ => sent_binary(node, &[put("unfinished", value.into())], 10),
+        _ => sent_binary(node, &[put_op("unfinished", value)], 10),
     }
 }
 
 fn sent_binary(node: &Node, requests: &[Op], missing_bytes: usize) -> TcpStream {
-    let (mut wire, _) = Wire::connect(node.binary, None).expect("the node takes connections");
+    let mut wire = node.wire();
     let frames: Vec<u8> =
         requests.iter().map(|op| wire.encode(1, 0, op.clone()).1).collect::<Vec<_>>().concat();
     sent(wire.stream().try_clone().expect("a descriptor"), &frames[..frames.len() - missing_bytes])
@@ -178,12 +155,12 @@ fn a_thousand_slow_readers_and_a_thousand_unfinished_requests_end_nothing() {
     }
     others.assert_served();
     assert_within_stated_total(node);
-    let closed = metric(node, "ringkv_client_memory_closed_total");
+    let closed = node.metric("ringkv_client_memory_closed_total").unwrap();
     assert!(closed > 1_000, "{closed}");
     let lines = node.wait_to_say(CLOSED, 1);
     assert!(lines < 50, "{lines} lines for {closed} connections");
     drop(flood);
-    until("the memory to be free", SOON, || match metric(node, "ringkv_client_bytes") {
+    until("the memory to be free", SOON, || match node.metric("ringkv_client_bytes").unwrap() {
         ..MIB => Ok(()),
         bytes => Err(format!("{bytes} bytes")),
     });
@@ -219,7 +196,7 @@ fn replies_are_freed_as_a_slow_client_reads_them() {
     let node = cluster.node(1);
     let large = store_large(node);
     let before = node.resident_peak_bytes();
-    let mut reader = sent(connect(node.resp), &command(&[b"GET", b"large"]).repeat(300));
+    let mut reader = sent(connect(node.resp), &encode_command(&[b"GET", b"large"]).repeat(300));
     for _ in 0..300 {
         expect(&mut reader, &large);
         std::thread::sleep(Duration::from_millis(10));
@@ -237,7 +214,7 @@ fn a_client_that_reads_only_after_it_has_sent_everything_is_answered() {
     let value = |key: usize| format!("{key:16}").repeat(1 << 10).into_bytes();
     let pair = |number: usize| {
         let key = format!("key{number}").into_bytes();
-        [command(&[b"SET", &key, &value(number)]), command(&[b"GET", &key])].concat()
+        [encode_command(&[b"SET", &key, &value(number)]), encode_command(&[b"GET", &key])].concat()
     };
     let mut stream = connect(cluster.node(1).resp);
     stream.write_all(&(0..COUNT).map(pair).collect::<Vec<_>>().concat()).expect("the node reads everything");
@@ -252,7 +229,7 @@ fn a_pipeline_beyond_the_limit_of_the_node_is_closed_with_a_log_line() {
     let cluster = start_with_limit(single(), 32 * MIB);
     let node = cluster.node(1);
     let mut others = Others::connect(node);
-    let echo = command(&[b"ECHO", &vec![b'e'; 64 << 10]]);
+    let echo = encode_command(&[b"ECHO", &vec![b'e'; 64 << 10]]);
     let mut stream = connect(node.resp);
     let address = stream.local_addr().expect("a socket").to_string();
     let error =
@@ -264,7 +241,7 @@ fn a_pipeline_beyond_the_limit_of_the_node_is_closed_with_a_log_line() {
             |line: &str| [CLOSED, &address, "client_bytes_max"].iter().all(|it| line.contains(it));
         if log.lines().any(names_all) { Ok(()) } else { Err(log) }
     });
-    assert_eq!(metric(node, "ringkv_client_memory_closed_total"), 1);
+    assert_eq!(node.metric("ringkv_client_memory_closed_total").unwrap(), 1);
     others.assert_served();
 }
 
@@ -274,18 +251,18 @@ fn idle_connections_free_the_buffers_of_their_last_requests() {
     let node = cluster.node(1);
     let value = Bytes::from(vec![b'v'; VALUE_BYTES / 2]);
     let used = |_| {
-        let (mut wire, _) = Wire::connect(node.binary, None).expect("the node takes connections");
-        assert!(wire.call(1, put("key", value.clone())).is_ok() && wire.call(1, get("key")).is_ok());
-        let mut redis = sent(connect(node.resp), &command(&[b"ECHO", &value]));
+        let mut wire = node.wire();
+        assert!(wire.call(1, put_op("key", value.clone())).is_ok() && wire.call(1, get_op("key")).is_ok());
+        let mut redis = sent(connect(node.resp), &encode_command(&[b"ECHO", &value]));
         expect(&mut redis, &encoded(&bulk(&value)));
         (wire, redis)
     };
     let mut idle: Vec<(Wire, TcpStream)> = (0..20).map(used).collect();
-    until("the buffers to be freed", SOON, || match metric(node, "ringkv_client_bytes") {
+    until("the buffers to be freed", SOON, || match node.metric("ringkv_client_bytes").unwrap() {
         ..MIB => Ok(()),
         bytes => Err(format!("{bytes} bytes")),
     });
-    assert!(idle.iter_mut().all(|(wire, _)| wire.call(1, get("key")).is_ok()));
+    assert!(idle.iter_mut().all(|(wire, _)| wire.call(1, get_op("key")).is_ok()));
 }
 
 /// Returns the CPU time of all threads of a node, in nanoseconds.
@@ -349,10 +326,10 @@ fn commands_that_wait_for_a_leader_keep_no_receive_buffers() {
         let stream = &mut waiting[number % 800];
         stream
             .set_nodelay(true)
-            .and_then(|()| stream.write_all(&command(&[b"SET", b"k", b"v"])))
+            .and_then(|()| stream.write_all(&encode_command(&[b"SET", b"k", b"v"])))
             .expect("it reads");
         // This uses up the rest of the buffer that all connections share.
-        busy.write_all(&command(&[b"ECHO", &value])).expect("the node reads");
+        busy.write_all(&encode_command(&[b"ECHO", &value])).expect("the node reads");
         expect(&mut busy, &encoded(&bulk(&value)));
     }
     let grown = node.resident_bytes().saturating_sub(before) / MIB;
@@ -395,10 +372,7 @@ fn idle_workers_of_many_queues_wait_within_the_limit_or_are_refused() {
     let cluster = start_with_limit(Settings { shards: 4, cores: 1, ..single() }, 32 * MIB);
     let node = cluster.node(1);
     let (mut other, pop) = (Redis::connect(node.resp), pop_from(1_024));
-    until("blocking commands", SOON, || match other.ask("BRPOP a b 0.001") {
-        Value::Error(text) => Err(text),
-        _ => Ok(()),
-    });
+    other.insist("BRPOP a b 0.001");
     let before = node.resident_peak_bytes();
     let mut workers = Vec::from_iter((0..WORKERS).map(|_| Redis::connect(node.resp)));
     for worker in &mut workers {
@@ -429,7 +403,7 @@ fn idle_workers_of_many_queues_wait_within_the_limit_or_are_refused() {
         worker.stream.set_nonblocking(false).expect("a socket");
         assert_eq!(worker.read(), Some(Value::Array(vec![bulk(b"queue:1023"), bulk(b"job")])));
     }
-    until("the memory to be free", SOON, || match metric(node, "ringkv_client_bytes") {
+    until("the memory to be free", SOON, || match node.metric("ringkv_client_bytes").unwrap() {
         ..MIB => Ok(()),
         bytes => Err(format!("{bytes} bytes")),
     });
@@ -441,10 +415,7 @@ fn workers_of_many_queues_wait_through_a_split() {
     let mut other = Redis::connect(cluster.node(1).resp);
     let start = |node: &Node| {
         let mut worker = Redis::connect(node.resp);
-        until("blocking commands", SOON, || match worker.ask("BRPOP a b 0.001") {
-            Value::Error(text) => Err(text),
-            _ => Ok(()),
-        });
+        worker.insist("BRPOP a b 0.001");
         worker.send(&[&pop_from(100)]);
         let mut observer = Redis::connect(node.resp);
         until("the wait", SOON, || {

@@ -10,8 +10,7 @@ use bytes::Bytes;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal};
 
 use crate::harness::{
-    Cluster, HostClock, Relay, Settings, Signal, TestClock, Wire, extent, key_in, time_limit, until,
-    with_client,
+    Cluster, HostClock, Relay, Settings, Signal, TestClock, extent, key_in, time_limit, until, with_client,
 };
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -138,20 +137,10 @@ fn a_node_with_a_wrong_clock_warns_and_leads_no_shard() {
         0 => Err("nothing yet".to_owned()),
         _ => Ok(()),
     });
-    let metrics = metrics(cluster.node(2).http);
-    let skew = metrics.lines().find_map(|line| line.strip_prefix("ringkv_clock_skew_ms{core=\"0\"} "));
-    let skew: u64 = skew.expect("it is reported").trim().parse().expect("a number");
+    let skew = cluster.node(2).metric("ringkv_clock_skew_ms{core=\"0\"}").expect("it is reported");
     assert!(skew.abs_diff(HOUR_MS) < 60_000, "{skew}");
     clocks.get_mut(&2).expect("it was started").shift(HostClock::Wall, Duration::from_secs(3_600), false);
     cluster.wait_for_preferred_leaders();
-}
-
-fn metrics(address: SocketAddr) -> String {
-    let mut stream = TcpStream::connect(address).expect("the node runs");
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).expect("the node answers");
-    text
 }
 
 #[test]
@@ -190,7 +179,7 @@ fn assert_no_stale_reads<'a>(raft: &'static str, sleeps: impl IntoIterator<Item 
         let (others, before, after) =
             (cluster.endpoints()[..2].to_vec(), format!("before{round}"), format!("after{round}"));
         write(others.clone(), key.clone(), before.clone());
-        let (mut wire, _) = Wire::connect(cluster.node(3).binary, None).expect("node 3 runs");
+        let mut wire = cluster.node(3).wire();
         let get = || Op::Get { key: key.clone(), consistency: ReadConsistency::Linearizable };
         // After a stall, another node may lead for a moment.
         until("node 3 to lead the shard", SOON, || {

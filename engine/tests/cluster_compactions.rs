@@ -12,7 +12,7 @@ const SOON: Duration = Duration::from_secs(120);
 /// Overwrites 2,000 keys with values that lie in the tables, and returns the replies that are errors.
 fn write(client: &mut Redis) -> Vec<Value> {
     let lines = Vec::from_iter((0..2_000).map(|key| format!("SET {key} {key:0400}")));
-    let replies = client.ask_all(&Vec::from_iter(lines.iter().map(String::as_str)));
+    let replies = client.ask_each(lines.iter());
     replies.into_iter().filter(|reply| *reply != Value::OK).collect()
 }
 

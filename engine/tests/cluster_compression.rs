@@ -1,7 +1,6 @@
 //! Compressed values: every reader gets the original bytes, from every replica.
 
 use std::collections::BTreeMap;
-use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,8 +8,8 @@ use net::protocol::Expected;
 use net::resp::Value;
 
 use crate::client::Http;
-use crate::cluster_dump::{parse, succeeded};
-use crate::harness::{Cluster, Groups, Node, Redis, Settings, noise, until, voters, with_client, within};
+use crate::cluster_dump::parse;
+use crate::harness::{Cluster, Groups, Redis, Settings, noise, until, voters, with_client, within};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -28,16 +27,10 @@ fn json(seed: u64, bytes: usize) -> String {
     noise(seed, bytes / 8).chunks_exact(3).map(record).collect::<String>()[..bytes].to_owned()
 }
 
-fn metric(node: &Node, name: &str) -> usize {
-    let text = String::from_utf8(Http::connect(node.http, SOON).get("/metrics").body).expect("a text");
-    let line = text.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("no {name}"));
-    line.rsplit(' ').next().and_then(|value| value.parse().ok()).expect("a whole number")
-}
-
 /// Returns the size of the values that the nodes have compressed, before and after.
 fn compressed_bytes(cluster: &Cluster) -> [usize; 2] {
     let names = ["ringkv_compression_input_bytes_total", "ringkv_compression_output_bytes_total"];
-    names.map(|name| cluster.nodes().iter().map(|node| metric(node, name)).sum())
+    names.map(|name| cluster.nodes().iter().map(|node| node.metric(name).unwrap() as usize).sum())
 }
 
 /// Writes values in every way. Their compressed forms are small, large, and too much for a program on an executor.
@@ -59,7 +52,7 @@ fn write(cluster: &Cluster, round: u64) -> Written {
             .map(|way| new(way, bytes))
             .map(|(key, value)| format!("{key} {value}"));
         let commands = [format!("SET {a}"), format!("MSET {b}"), format!("SET {c} NX EX 3600")];
-        let replies = Redis::connect(node.resp).ask_all(&commands.each_ref().map(String::as_str));
+        let replies = Redis::connect(node.resp).ask_each(commands.iter());
         assert_eq!(replies, [Value::OK; 3]);
         let (puts, (key, value)) = (["a", "b", "c"].map(|way| new(way, bytes)), new("swap", bytes));
         with_client(cluster.endpoints(), async move |client| {
@@ -87,7 +80,7 @@ fn check(cluster: &Cluster, written: &Written) {
         let commands = ["GET", "STRLEN", "EXISTS"].map(|name| format!("{name} {key}"));
         let length = Value::Integer(value.len().try_into().expect("small"));
         let expected = [Value::Bulk(value.clone().into()), length, Value::Integer(1)];
-        assert!(redis.ask_all(&commands.each_ref().map(String::as_str)) == expected, "{key} in a pipeline");
+        assert!(redis.ask_each(commands.iter()) == expected, "{key} in a pipeline");
         assert_eq!(
             redis.ask(&format!("GETRANGE {key} 900 909")),
             Value::Bulk(value[900..910].to_owned().into())
@@ -102,9 +95,7 @@ fn check(cluster: &Cluster, written: &Written) {
             );
         }
     });
-    let mut dump = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    dump.args(["dump", "--endpoints", &cluster.endpoints().join(",")]);
-    let dumped = parse(&succeeded(dump.output().expect("the binary starts")));
+    let dumped = parse(&cluster.run(0, "dump").bytes);
     let dumped = dumped.iter().map(|((_, key), (value, _))| (key, &value[..]));
     assert!(dumped.eq(written.iter().map(|(key, value)| (key, value.as_bytes()))), "the dump differs");
 }
@@ -138,9 +129,11 @@ fn compressed_values_survive_restarts_and_snapshots() {
     cluster.node_mut(follower).start();
     cluster.wait_until_caught_up(follower, SOON);
     let node = cluster.node(follower);
-    until("a snapshot to be installed", SOON, || match metric(node, "ringkv_snapshots_installed_total") {
-        0 => Err("none yet".to_owned()),
-        _ => Ok(()),
+    until("a snapshot to be installed", SOON, || {
+        match node.metric("ringkv_snapshots_installed_total").unwrap() {
+            0 => Err("none yet".to_owned()),
+            _ => Ok(()),
+        }
     });
     let mut http = Http::connect(node.http, SOON);
     for (key, value) in &written {

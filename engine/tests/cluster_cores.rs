@@ -5,22 +5,16 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::thread;
-use std::time::Duration;
 
 use net::protocol::MemberRole;
 use serde_json::Value;
 
-use crate::harness::{Cluster, Groups, Load, LoadConfig, Redis, Settings, Signal, read_back, until};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, Groups, Load, LoadConfig, RINGKV, Redis, SOON, Said, Settings, until};
 
 /// Runs `ringkv`. Returns its output, or all that it printed if it fails.
 fn ringkv(arguments: &str) -> Result<String, String> {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    let output = command.args(arguments.split_whitespace()).output().expect("the binary starts");
-    let [out, error] =
-        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-    if output.status.success() { Ok(out) } else { Err(format!("ringkv {arguments}: {out}{error}")) }
+    let said = Said::run(Command::new(RINGKV).args(arguments.split_whitespace()));
+    if said.code == Some(0) { Ok(said.out) } else { Err(format!("ringkv {arguments}: {}", said.all())) }
 }
 
 /// Returns the arguments of the command that begins with these words in the section on changing the cores.
@@ -102,8 +96,7 @@ fn cores_change_under_load_as_documented() {
         }
         leave.join().expect("no panic").unwrap();
     });
-    cluster.node(3).signal(Signal::Terminate);
-    assert!(cluster.node_mut(3).wait_exit(SOON).success());
+    assert!(cluster.node_mut(3).stop(SOON).success());
     run("status").unwrap();
     until("the new cores to lead", SOON, || {
         let mut leads = leads_per_core(endpoint)?;
@@ -113,19 +106,14 @@ fn cores_change_under_load_as_documented() {
 
     load.wait_until_writes_flow(load.now(), SOON);
     assert_eq!((load.failed(), load.unexpected_errors()), (Vec::new(), Vec::new()));
-    let result = load.finish();
-    assert_eq!(read_back(vec![cluster.node(4).binary.to_string()], result.written), Vec::<String>::new());
-    if let Err(violation) = result.history.check() {
-        panic!("not linearizable: {violation}");
-    }
+    load.finish().check(vec![cluster.node(4).binary.to_string()]);
 }
 
 #[test]
 fn long_command_delays_only_its_shard() {
     use net::resp::Value::Integer;
     const MEMBERS: i64 = 200_000;
-    let settings =
-        Settings { nodes: 1, shards: 2, cores: 1, request_timeout_ms: 60_000, ..Settings::default() };
+    let settings = Settings { cores: 1, request_timeout_ms: 60_000, ..Settings::single(2) };
     let cluster = Cluster::start(settings);
     // The tags `a` and `b` belong to different shards.
     let [mut long, mut short] = [(); 2].map(|()| Redis::connect(cluster.node(1).resp));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::harness::{Cluster, Load, LoadConfig, Settings, extent, read_back};
+use crate::harness::{Cluster, Load, LoadConfig, Settings, extent};
 
 /// Acknowledged operations between two crashes.
 const OPERATIONS: u64 = 1_000;
@@ -15,18 +15,13 @@ fn crash_and_restart(settings: Settings) {
         load.wait_until_writes_flow(load.now(), Duration::from_secs(20));
         load.wait_for_operations(OPERATIONS, Duration::from_secs(30));
         cluster.kill_all();
-        cluster.start_all();
-        cluster.wait_until_all_shards_have_leaders();
+        cluster.start_until_led();
         println!("round {round}: all are back at {:?}", Duration::from_nanos(load.now()));
     }
     load.wait_until_writes_flow(load.now(), Duration::from_secs(20));
     let result = load.finish();
     println!("{} operations, {} single writes", result.history.count(|_| true), result.written.len());
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
+    result.check(cluster.endpoints());
     cluster.wait_until_all_caught_up(Duration::from_secs(20));
 }
 

@@ -5,12 +5,8 @@ use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use crate::harness::{Cluster, Secured, Settings, refuse_io_uring, until};
-
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, RINGKV, SOON, Secured, Settings, refuse_io_uring, send_signal, until};
 
 /// A command that runs in the foreground of a user's terminal.
 struct Running {
@@ -74,8 +70,7 @@ impl Running {
 
     #[track_caller]
     fn stop(mut self, signal: libc::c_int) {
-        // SAFETY: kill(2) touches no memory; the process is a child not waited for, so the id is still its own.
-        assert_eq!(unsafe { libc::kill(self.child.id().cast_signed(), signal) }, 0);
+        send_signal(self.child.id().cast_signed(), signal);
         assert_eq!(self.wait_exit(), Some(0), "{}", self.said());
     }
 

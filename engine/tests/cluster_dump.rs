@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -14,7 +14,9 @@ use net::resp::Value;
 use net::slot::slot_of;
 use serde_json::json;
 
-use crate::harness::{Cluster, MIB, Redis, Settings, TransactionLoad, cut_at, patient_client, until};
+use crate::harness::{
+    Cluster, MIB, Redis, Said, Settings, TransactionLoad, cut_at, patient_client, scratch, send_signal, until,
+};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -22,9 +24,12 @@ const LIMIT: Duration = Duration::from_secs(60);
 type Dumped = BTreeMap<(u8, String), (Vec<u8>, u64)>;
 
 fn start(cluster: &Cluster, arguments: &[&str]) -> Child {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.args(arguments).args(["--endpoints", &cluster.endpoints().join(",")]);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the binary starts")
+    cluster
+        .command(arguments)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the binary starts")
 }
 
 fn run(cluster: &Cluster, arguments: &[&str]) -> Output {
@@ -97,10 +102,7 @@ pub fn mode_of(path: impl AsRef<Path>) -> u32 {
 /// Returns the standard error of a command that succeeds.
 #[track_caller]
 fn remarks(cluster: &Cluster, arguments: &[&str]) -> String {
-    let output = run(cluster, arguments);
-    let remarks = String::from_utf8_lossy(&output.stderr).into_owned();
-    succeeded(output);
-    remarks
+    Said::of(cluster.command(arguments), 0).error
 }
 
 /// Stores `count` keys with values of `bytes` bytes.
@@ -108,7 +110,7 @@ fn fill(cluster: &Cluster, key: impl Fn(usize) -> String, count: usize, bytes: u
     let (mut redis, value) = (Redis::connect(cluster.node(1).resp), "v".repeat(bytes));
     let commands: Vec<String> = (0..count).map(|number| format!("SET {} {value}", key(number))).collect();
     for some in commands.chunks(100) {
-        let replies = redis.ask_all(&some.iter().map(String::as_str).collect::<Vec<_>>());
+        let replies = redis.ask_each(some.iter());
         assert!(replies.iter().all(|reply| matches!(reply, Value::Simple(_))), "{replies:?}");
     }
 }
@@ -186,12 +188,11 @@ fn dumps_during_transfers_have_the_sum() {
 
 #[test]
 fn reader_dumps_several_shards() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(2));
     fill(&cluster, |number| format!("key{number}"), 10, 1);
     assert_eq!(Redis::connect(cluster.node(1).resp).ask("ACL SETUSER app on >secret ~* +@read"), Value::OK);
-    let mut as_app = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    let mut as_app = cluster.command(["dump"]);
     as_app.envs([("RINGKV_USER", "app"), ("RINGKV_PASSWORD", "secret")]);
-    as_app.args(["dump", "--endpoints", &cluster.endpoints().join(",")]);
     assert_eq!(parse(&succeeded(as_app.output().expect("it ends"))).len(), 10);
 }
 
@@ -222,16 +223,11 @@ fn dump_and_scan_continue_after_a_split() {
     assert_eq!(parse(&succeeded(run(&cluster, &["dump"]))).len(), keys.len());
 }
 
-fn signal(child: &Child, number: libc::c_int) {
-    // SAFETY: kill(2) touches no memory; the child was not waited for, so the id is still its own.
-    assert_eq!(unsafe { libc::kill(child.id().try_into().expect("a small number"), number) }, 0);
-}
-
 #[test]
 fn a_restart_repeats_a_dump_to_a_file_and_fails_a_pipe() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings::single(1));
     fill(&cluster, |number| format!("key{number}"), 8_000, 8_000);
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let path = folder.path().join("dump");
     let (piped, _) = blocked(&cluster, &["dump"]);
     let mut to_file = start(&cluster, &["dump", path.to_str().expect("UTF-8")]);
@@ -239,15 +235,14 @@ fn a_restart_repeats_a_dump_to_a_file_and_fails_a_pipe() {
         assert!(to_file.try_wait().expect("a child").is_none(), "the dump has ended too early");
         std::thread::yield_now();
     }
-    signal(&to_file, libc::SIGSTOP);
+    send_signal(to_file.id().cast_signed(), libc::SIGSTOP);
     cluster.kill_all();
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     until("a write", LIMIT, || match Redis::connect(cluster.node(1).resp).ask("SET later value") {
         Value::Simple(_) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    signal(&to_file, libc::SIGCONT);
+    send_signal(to_file.id().cast_signed(), libc::SIGCONT);
     succeeded(to_file.wait_with_output().expect("it ends"));
     assert_eq!(parse(&fs::read(&path).expect("a dump")).len(), 8_001, "the state after the restart");
     let failed = piped.wait_with_output().expect("it ends");
@@ -257,7 +252,7 @@ fn a_restart_repeats_a_dump_to_a_file_and_fails_a_pipe() {
 
 #[test]
 fn load_names_the_key_and_the_limit_that_it_exceeds() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let path = folder.path().join("dump");
     let path = Path::to_str(&path).expect("UTF-8");
     {
@@ -273,7 +268,7 @@ fn load_names_the_key_and_the_limit_that_it_exceeds() {
 
 #[test]
 fn versions_rise_across_loads_into_other_clusters() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let path = folder.path().join("dump");
     let path = Path::to_str(&path).expect("UTF-8");
     let keys = Vec::from_iter((0..8).map(|number| format!("key{number}")));
@@ -281,10 +276,9 @@ fn versions_rise_across_loads_into_other_clusters() {
         let client = patient_client(cluster);
         Vec::from_iter(keys.iter().map(|key| client.put(key.clone(), "v").expect("a write")))
     };
-    let old = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let old = Cluster::start(Settings::single(1));
     let mut new = old.prepare_beside(Settings { nodes: 3, shards: 2, ..Settings::default() });
-    new.start_all();
-    new.wait_until_all_shards_have_leaders();
+    new.start_until_led();
     (0..5).for_each(|_| _ = put_all(&old));
     succeeded(run(&old, &["dump", path]));
     assert_eq!(remarks(&old, &["load", path]), "");
@@ -299,8 +293,7 @@ fn versions_rise_across_loads_into_other_clusters() {
     let mut versions = put_all(&new);
     cut_at(&new, 6000);
     new.kill_all();
-    new.start_all();
-    new.wait_until_all_shards_have_leaders();
+    new.start_until_led();
     let (client, mut redis) = (patient_client(&new), Redis::connect(new.node(1).resp));
     for ((key, before), version) in keys.iter().zip(&mut versions).zip(put_all(&new)) {
         let stored = || client.get(key.clone()).expect("a read").expect("a value").version;
@@ -318,10 +311,10 @@ fn versions_rise_across_loads_into_other_clusters() {
 
 #[test]
 fn dump_is_private_and_says_that_it_has_no_users() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let path = folder.path().join("dump");
     let path = Path::to_str(&path).expect("UTF-8");
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let warns = || {
         let said = remarks(&cluster, &["dump", path, "--all", "--force"]);
         assert_eq!(mode_of(path), 0o600);
@@ -331,16 +324,12 @@ fn dump_is_private_and_says_that_it_has_no_users() {
     fs::set_permissions(path, fs::Permissions::from_mode(0o644)).expect("it is ours");
     let mut redis = Redis::connect(cluster.node(1).resp);
     let mut change = |command: &str| {
-        until(command, LIMIT, || match redis.ask(command) {
-            Value::Error(error) => Err(error),
-            _ => Ok(()),
-        });
+        redis.insist(command);
     };
     change("ACL SETUSER app on >secret ~* +@all -acl|list");
     assert!(warns());
-    let mut as_app = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+    let mut as_app = cluster.command(["dump", "--all", "--output", "json"]);
     as_app.envs([("RINGKV_USER", "app"), ("RINGKV_PASSWORD", "secret")]);
-    as_app.args(["dump", "--all", "--output", "json", "--endpoints", &cluster.endpoints().join(",")]);
     let said = String::from_utf8(as_app.output().expect("it ends").stderr).expect("a text");
     assert!(said.contains("\"users_left_out\":true"), "the command cannot list the users: {said}");
     change("ACL DELUSER app");

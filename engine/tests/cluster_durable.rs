@@ -5,23 +5,15 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use bytes::Bytes;
-use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsistency};
+use net::protocol::{Answer, Op, ReadConsistency, Refusal};
 
 use crate::harness::{
-    Cluster, Incoming, LEADERS_STAY, Settings, Signal, Wire, extent, key_in, read_log, until, with_client,
+    Cluster, Incoming, LEADERS_STAY, Settings, Signal, Wire, extent, key_in, put_op, read_log, until,
+    with_client,
 };
 
 /// Time within which an answer arrives on loopback.
 const SOON: Duration = Duration::from_secs(15);
-
-fn put(key: &Bytes, value: impl Into<Bytes>) -> Op {
-    let mutation = Mutation::Put { key: key.clone(), value: value.into(), ttl_ms: None };
-    Op::Write { session: None, consistency: WriteConsistency::Strong, mutations: vec![mutation] }
-}
-
-fn connect(cluster: &Cluster, node: u64) -> Wire {
-    Wire::connect(cluster.node(node).binary, None).expect("the node runs").0
-}
 
 /// Reads every key with the client library, which finds the leaders.
 fn all_are_there(cluster: &Cluster, keys: Vec<Bytes>) {
@@ -57,7 +49,7 @@ fn to_leader(cluster: &Cluster, shard: u32) -> Wire {
         let leader = cluster.leaders()?[&shard];
         let (mut wire, _) =
             Wire::connect(cluster.node(leader).binary, None).map_err(|error| error.to_string())?;
-        let id = wire.send(shard, put(&"who leads".into(), "")).map_err(|error| error.to_string())?;
+        let id = wire.send(shard, put_op("who leads", "")).map_err(|error| error.to_string())?;
         match wire.reply_to(id, SOON) {
             Ok(Ok(_)) => Ok(wire),
             other => Err(format!("{other:?}")),
@@ -77,14 +69,14 @@ fn a_minority_may_freeze_but_not_a_majority() {
     let [first, second] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
         panic!("three nodes")
     };
-    let mut wire = connect(&cluster, leader);
+    let mut wire = cluster.node(leader).wire();
     let key = |number: u32| Bytes::from(format!("durable-{number}"));
     cluster.node(first).signal(Signal::Stop);
     let mut acknowledged = Vec::new();
     for number in 0..100 {
         // A stall of the other follower can outlast the short request timeout. The soak allows one attempt.
         until("a write with one follower", extent(SOON, Duration::ZERO), || {
-            match wire.call(1, put(&key(number), "one follower stands still")) {
+            match wire.call(1, put_op(key(number), "one follower stands still")) {
                 Ok(Answer::Written { .. }) => Ok(()),
                 other => Err(format!("{other:?}")),
             }
@@ -93,7 +85,9 @@ fn a_minority_may_freeze_but_not_a_majority() {
     }
     cluster.node(second).signal(Signal::Stop);
     let sent: Vec<_> = (100..120)
-        .map(|number| wire.send(1, put(&key(number), "both stand still")).expect("the leader takes requests"))
+        .map(|number| {
+            wire.send(1, put_op(key(number), "both stand still")).expect("the leader takes requests")
+        })
         .collect();
     // Every request gets an answer, at the latest when the leader gives up, and none is acknowledged as
     // written.
@@ -120,10 +114,10 @@ fn a_minority_may_freeze_but_not_a_majority() {
 fn logs_are_open_for_direct_and_synced_writes_only() {
     let cluster = Cluster::start(Settings::steady());
     let leader = cluster.wait_for_preferred_leaders()[&1];
-    let mut wire = connect(&cluster, leader);
+    let mut wire = cluster.node(leader).wire();
     let key = key_in(&cluster.map(), 1, "direct-");
     for _ in 0..20 {
-        assert!(wire.call(1, put(&key, vec![7; 10_000])).is_ok());
+        assert!(wire.call(1, put_op(key.clone(), vec![7; 10_000])).is_ok());
     }
     for node in cluster.nodes() {
         let dir = node.wal_dir(0).canonicalize().expect("a running node has a log");
@@ -144,10 +138,11 @@ fn acknowledged_writes_are_flushed_on_a_majority() {
     let leaders = cluster.wait_for_preferred_leaders();
     let map = cluster.map();
     for shard in 1..=cluster.settings.shards {
-        let mut wire = connect(&cluster, leaders[&shard]);
+        let mut wire = cluster.node(leaders[&shard]).wire();
         let key = key_in(&map, shard, "flushed-");
         for round in 0..25 {
-            let Ok(Answer::Written { index, .. }) = wire.call(shard, put(&key, format!("{round}"))) else {
+            let Ok(Answer::Written { index, .. }) = wire.call(shard, put_op(key.clone(), format!("{round}")))
+            else {
                 panic!("the leader of shard {shard} takes writes")
             };
             let flushed: BTreeMap<u64, u64> = (cluster.statuses().iter())
@@ -175,27 +170,23 @@ fn executor_sleeps(pid: u32) -> u64 {
 #[test]
 fn a_node_that_spins_does_not_sleep_between_writes_and_keeps_them() {
     const WRITES: u64 = 40;
-    let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 1, ..Settings::default() });
-    let path = cluster.node(1).config_path();
-    let text = fs::read_to_string(&path).expect("the configuration is there");
-    fs::write(&path, text.replace("[node]\n", "[node]\nspin_us = 1000000\n")).expect("it is writable");
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    let mut cluster = Cluster::prepare(Settings::single(1));
+    cluster.node(1).edit_config("[node]\n", "[node]\nspin_us = 1000000\n");
+    cluster.start_until_led();
     let (mut wire, pid, mut keys) = (to_leader(&cluster, 1), cluster.node(1).pid(), Vec::new());
     // Without spinning, the executor sleeps while the disk writes, and again until the next request.
     until("writes without sleeps", SOON, || {
         let before = executor_sleeps(pid);
         for _ in 0..WRITES {
             let key = Bytes::from(format!("spun-{}", keys.len()));
-            assert!(wire.call(1, put(&key, vec![7; 4096])).is_ok());
+            assert!(wire.call(1, put_op(key.clone(), vec![7; 4096])).is_ok());
             keys.push(key);
         }
         let sleeps = executor_sleeps(pid) - before;
         if sleeps < WRITES / 2 { Ok(()) } else { Err(format!("{sleeps} sleeps")) }
     });
     cluster.kill_all();
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     all_are_there(&cluster, keys);
 }
 
@@ -209,7 +200,7 @@ fn pipeline(wire: &mut Wire, shard: u32, prefix: &str, span: Duration) -> BTreeM
     for number in 0.. {
         let key = Bytes::from(format!("{prefix}{number}."));
         sent.push_back((
-            wire.send(shard, put(&key, vec![b'v'; 600])).expect("the leader takes requests"),
+            wire.send(shard, put_op(key.clone(), vec![b'v'; 600])).expect("the leader takes requests"),
             key,
         ));
         if sent.len() < UNDER_WAY {

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::harness::{Cluster, Load, LoadConfig, Outage, Settings, is_soak, read_back, time_limit};
+use crate::harness::{Cluster, Load, LoadConfig, Outage, Settings, is_soak, time_limit};
 
 /// Number of kills in the soak. The default run ends when the leader of every shard has died.
 const ROUNDS: u32 = 10;
@@ -62,10 +62,6 @@ fn leaders_die_under_load_and_nothing_is_lost() {
         result.written.len()
     );
     assert_eq!(covered, (0..=SHARDS).collect(), "the leader of every shard was killed at least once");
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
+    result.check(cluster.endpoints());
     assert!(worst.longest <= time_limit(OUTAGE_MAX), "a shard took no writes for {worst:?}");
 }

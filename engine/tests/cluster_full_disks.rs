@@ -130,8 +130,7 @@ fn full_disks_refuse_writes_on_every_protocol_and_end_no_process() {
     let mut cluster = Cluster::prepare(settings());
     let places: Vec<PathBuf> = cluster.nodes().iter().map(|node| node.data_dir()).collect();
     let Some(disks) = mount(&places, 320 * MIB) else { return };
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let written = fill_by_writing(&cluster, 0);
     assert!(written > 500, "only {written} values fitted");
 
@@ -170,8 +169,7 @@ fn full_disks_refuse_writes_on_every_protocol_and_end_no_process() {
 
     // All nodes start on full disks.
     cluster.kill_all();
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     has(&cluster, vec![4, written / 2, written - 1]);
     delete(&cluster, vec![4]);
     all_run(&mut cluster);
@@ -189,8 +187,7 @@ fn full_disks_refuse_writes_on_every_protocol_and_end_no_process() {
 fn flushall_gives_a_full_disk_its_space_back() {
     let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 4, ..settings() });
     let Some(disks) = mount(&[cluster.node(1).data_dir()], 320 * MIB) else { return };
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let first = fill_by_writing(&cluster, 0);
     assert_eq!(Redis::connect(cluster.node(1).resp).ask("FLUSHALL"), Value::OK);
     until("the shards to be empty on the disk", Duration::from_secs(25), || {

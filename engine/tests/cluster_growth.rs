@@ -1,56 +1,32 @@
 //! A cluster grows with its user: replicas, dead nodes and automatic splits, through the command line.
 
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::client::Http;
-use crate::harness::{Cluster, Load, LoadConfig, Settings, Topology, Wire, read_back, until, with_client};
+use crate::client::probe;
+use crate::harness::{Cluster, Load, LoadConfig, Settings, Topology, Wire, until, with_client};
 
 const SOON: Duration = Duration::from_secs(90);
 
-/// Runs a command, checks its exit code, and returns what it has written to both streams.
-#[track_caller]
-fn ringkv(cluster: &Cluster, arguments: &str, code: i32) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.args(arguments.split(' ')).args([
-        "--profile",
-        "none",
-        "--endpoints",
-        &cluster.endpoints().join(","),
-    ]);
-    let output = command.output().expect("the binary starts");
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    eprintln!("$ ringkv {arguments}\n{text}");
-    assert_eq!(output.status.code(), Some(code), "{arguments}: {text}");
-    text
-}
-
 fn status(cluster: &Cluster) -> Value {
-    serde_json::from_str(&ringkv(cluster, "status --wait 60 --output json", 0)).expect("one JSON document")
-}
-
-fn ready(node: SocketAddr) -> Result<(), String> {
-    let response = Http::try_connect(node, SOON).and_then(|mut http| http.try_get("/ready"));
-    match response.map_err(|error| error.to_string())? {
-        response if response.status == 200 => Ok(()),
-        response => Err(format!("{node}: {}", String::from_utf8_lossy(&response.body))),
-    }
+    cluster.run(0, "status --wait 60 --output json").json()
 }
 
 /// Runs `change` while the readiness of all nodes is probed.
 fn while_ready(cluster: &Cluster, change: impl FnOnce()) {
     let nodes: Vec<SocketAddr> = cluster.nodes().iter().map(|node| node.http).collect();
-    nodes.iter().for_each(|node| until("the node to be ready", SOON, || ready(*node)));
+    for node in &nodes {
+        until("the node to be ready", SOON, || probe(*node, "/ready", 200));
+    }
     let is_done = AtomicBool::new(false);
     let failed: Vec<String> = std::thread::scope(|scope| {
         let probes = scope.spawn(|| {
             let mut failed = Vec::new();
             while !is_done.load(Ordering::Relaxed) {
-                failed.extend(nodes.iter().filter_map(|node| ready(*node).err()));
+                failed.extend(nodes.iter().filter_map(|node| probe(*node, "/ready", 200).err()));
                 std::thread::sleep(Duration::from_millis(100));
             }
             failed
@@ -87,7 +63,7 @@ fn join(cluster: &mut Cluster, count: usize) {
 
 /// Sets the number of replicas, and checks the result.
 fn set_replicas(cluster: &Cluster, count: usize, options: &str) {
-    while_ready(cluster, || drop(ringkv(cluster, &format!("admin replicas {count} {options}"), 0)));
+    while_ready(cluster, || drop(cluster.run(0, &format!("admin replicas {count} {options}"))));
     assert_eq!(members(cluster), [count; 4]);
     until("all replicas to count", SOON, || match self::status(cluster)["survives_failures"] == count / 2 {
         true => Ok(()),
@@ -99,8 +75,7 @@ fn assert_nothing_lost(cluster: &Cluster, load: Load) {
     assert_eq!(load.unexpected_errors(), [""; 0]);
     let result = load.finish();
     assert!(result.written.len() > 100, "{} keys", result.written.len());
-    assert_eq!(read_back(cluster.endpoints(), result.written), [""; 0]);
-    result.history.check().expect("linearizable");
+    result.check(cluster.endpoints());
 }
 
 fn start_load(cluster: &Cluster) -> Load {
@@ -114,16 +89,16 @@ fn start_load(cluster: &Cluster) -> Load {
 fn one_replica_becomes_three_five_and_three_under_load() {
     let mut cluster = Cluster::start(Settings { nodes: 1, shards: 3, ..Settings::steady() });
     let load = start_load(&cluster);
-    let text = ringkv(&cluster, "status --wait 60", 0);
+    let text = cluster.run(0, "status --wait 60").all();
     assert!(text.contains("survives no node failure") && text.contains("add two nodes"), "{text}");
-    assert!(ringkv(&cluster, "admin replicas 3", 1).contains("only 1 answer"));
+    cluster.run(1, "admin replicas 3").has("only 1 answer");
 
     join(&mut cluster, 2);
     assert_eq!(members(&cluster), [3; 4]);
 
     join(&mut cluster, 2);
     set_replicas(&cluster, 5, "--wait");
-    assert!(ringkv(&cluster, "admin replicas 3", 1).contains("--yes"));
+    cluster.run(1, "admin replicas 3").has("--yes");
     set_replicas(&cluster, 3, "--wait --yes");
     assert_eq!(load.failed(), [""; 0]);
 
@@ -132,7 +107,7 @@ fn one_replica_becomes_three_five_and_three_under_load() {
     cluster.node_mut(1).kill();
     cluster.node_mut(1).wipe();
     cluster.node_mut(1).start_joining(&others);
-    until("the founder to be ready", SOON, || ready(cluster.node(1).http));
+    until("the founder to be ready", SOON, || probe(cluster.node(1).http, "/ready", 200));
     assert_nothing_lost(&cluster, load);
 }
 
@@ -142,12 +117,12 @@ fn dead_node_is_removed_and_large_shard_is_split() {
     let mut cluster = Cluster::start(settings);
     let topology = Topology::at(cluster.endpoints());
     let map = || topology.account()?.map.ok_or_else(|| "no map".to_owned());
-    assert!(ringkv(&cluster, "admin set split-bytes 3", 1).contains("needs a unit"));
+    cluster.run(1, "admin set split-bytes 3").has("needs a unit");
     for setting in ["remove-after 10s", "split-interval 2s", "split-bytes 3MiB"] {
-        ringkv(&cluster, &format!("admin set {setting}"), 0);
+        cluster.run(0, &format!("admin set {setting}"));
     }
-    assert!(ringkv(&cluster, "admin settings", 0).contains("split-bytes     3MiB"));
-    assert!(!ringkv(&cluster, "user list", 0).contains("split"));
+    cluster.run(0, "admin settings").has("split-bytes     3MiB");
+    assert!(!cluster.run(0, "user list").all().contains("split"));
     with_client(cluster.endpoints(), async |client| {
         for number in 0..128 {
             client.put(format!("large-{number}"), vec![7; 32 << 10]).await.expect("the cluster takes writes");
@@ -171,32 +146,32 @@ fn dead_node_is_removed_and_large_shard_is_split() {
 
 #[test]
 fn last_node_keeps_its_data_and_its_join_option() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
-    ringkv(&cluster, "set key value", 0);
+    let mut cluster = Cluster::start(Settings::single(1));
+    cluster.run(0, "set key value");
     let (founder, last) = (cluster.endpoints(), cluster.join_node());
-    until("the node to join", SOON, || ready(cluster.node(last).http));
+    until("the node to join", SOON, || probe(cluster.node(last).http, "/ready", 200));
     assert_eq!(members(&cluster), [2; 2]);
-    assert!(ringkv(&cluster, "admin leave 1", 1).contains("add --yes"));
-    ringkv(&cluster, "admin leave 1 --yes", 0);
-    assert!(ringkv(&cluster, &format!("admin leave {last} --yes"), 1).contains("add another node first"));
+    cluster.run(1, "admin leave 1").has("add --yes");
+    cluster.run(0, "admin leave 1 --yes");
+    cluster.run(1, &format!("admin leave {last} --yes")).has("add another node first");
     cluster.node_mut(1).kill();
     cluster.node_mut(last).kill();
     cluster.node_mut(last).start_joining(&founder);
-    until("the last node to be ready", SOON, || ready(cluster.node(last).http));
-    assert_eq!(ringkv(&cluster, "get key", 0).trim(), "value");
+    until("the last node to be ready", SOON, || probe(cluster.node(last).http, "/ready", 200));
+    assert_eq!(cluster.run(0, "get key").all().trim(), "value");
     assert_eq!(cluster.node(last).wait_to_say("ignoring --join", 1), 1);
 }
 
 #[test]
 fn grown_cluster_survives_the_loss_of_a_disk() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 6, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings::single(6));
     with_client(cluster.endpoints(), async |client| {
         for number in 0..600 {
             client.put(format!("key-{number}"), "value").await.expect("the cluster takes writes");
         }
     });
     join(&mut cluster, 2);
-    ringkv(&cluster, "status --wait 90", 0);
+    cluster.run(0, "status --wait 90");
     cluster.node_mut(3).kill();
     cluster.node_mut(3).wipe();
     with_client(cluster.endpoints()[..2].to_vec(), async |client| {
@@ -210,10 +185,10 @@ fn grown_cluster_survives_the_loss_of_a_disk() {
 #[test]
 fn chosen_number_of_replicas_stays_when_nodes_join() {
     for replicas in [0, 1] {
-        let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, replicas, ..Settings::default() });
-        ringkv(&cluster, "set key value", 0);
+        let mut cluster = Cluster::start(Settings { replicas, ..Settings::single(1) });
+        cluster.run(0, "set key value");
         if replicas == 0 {
-            ringkv(&cluster, "admin replicas 1", 0);
+            cluster.run(0, "admin replicas 1");
         }
         join(&mut cluster, 1);
         assert!(cluster.map().shards.iter().all(|shard| shard.plan.copies == 1), "{:?}", cluster.map());

@@ -1,6 +1,5 @@
 //! Probes and commands tell whether a node can do its part, and when the next one may stop.
 
-use std::process::Command;
 use std::time::Duration;
 
 use net::ClientConfig;
@@ -8,30 +7,12 @@ use net::blocking::Client;
 use net::protocol::MemberRole;
 use net::resp::Value;
 
-use crate::client::{Http, Response};
-use crate::harness::{Cluster, Redis, Settings, Signal, key_in, until};
-
-const SOON: Duration = Duration::from_secs(60);
-
-fn probe(cluster: &Cluster, node: u64, target: &str) -> Result<Response, String> {
-    let response = Http::try_connect(cluster.node(node).http, SOON).and_then(|mut http| http.try_get(target));
-    response.map_err(|error| error.to_string())
-}
+use crate::client::{Response, probe};
+use crate::harness::{Cluster, Redis, SOON, Settings, Signal, key_in, until};
 
 #[track_caller]
 fn wait_for(cluster: &Cluster, node: u64, target: &str, status: u16) -> Response {
-    until(target, SOON, || match probe(cluster, node, target)? {
-        response if response.status == status => Ok(response),
-        response => Err(String::from_utf8_lossy(&response.body).into_owned()),
-    })
-}
-
-/// Runs `ringkv status`. Returns its exit code and its output.
-fn status(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.args(["status", "--profile", "none", "--endpoints", &cluster.endpoints().join(",")]);
-    let output = command.args(arguments).output().expect("the binary runs");
-    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    until(target, SOON, || probe(cluster.node(node).http, target, status))
 }
 
 fn assert_all_shards_take_writes(cluster: &Cluster, client: &Client) {
@@ -56,7 +37,7 @@ fn an_emptied_node_is_green_only_when_it_votes() {
         if asks_probe {
             wait_for(&cluster, 3, "/ready", 200);
         } else {
-            until("the status to be good", SOON, || match status(&cluster, &[]) {
+            until("the status to be good", SOON, || match cluster.try_run("status").outcome() {
                 (Some(0), _) => Ok(()),
                 (_, output) => Err(output),
             });
@@ -74,21 +55,20 @@ fn a_node_may_stop_only_while_the_others_are_a_majority() {
     let mut cluster = Cluster::start(Settings::default());
     let client = Client::connect(ClientConfig::new(cluster.endpoints())).expect("a cluster");
     assert_eq!(
-        status(&cluster, &["--can-stop", "3", "--wait", "60"]),
+        cluster.try_run("status --can-stop 3 --wait 60").outcome(),
         (Some(0), "node 3 may stop\n".to_owned())
     );
-    cluster.node(3).signal(Signal::Terminate);
-    cluster.node_mut(3).wait_exit(SOON);
+    cluster.node_mut(3).stop(SOON);
     assert_all_shards_take_writes(&cluster, &client);
-    let (code, output) = status(&cluster, &["--can-stop", "2"]);
+    let (code, output) = cluster.try_run("status --can-stop 2").outcome();
     let expected = "shard 1 would keep only 1 of 3 voters; down or not caught up: node 3";
     assert!(code == Some(1) && output.contains(expected), "{output}");
-    let refused = probe(&cluster, 2, "/can-stop").expect("an answer");
-    assert!(refused.status == 503 && refused.json()["obstacles"][1] == expected, "{}", refused.json());
-    assert!(status(&cluster, &["--can-stop", "9"]).1.contains("has no node 9"));
+    let refused = probe(cluster.node(2).http, "/can-stop", 503).expect("an answer");
+    assert!(refused.json()["obstacles"][1] == expected, "{}", refused.json());
+    assert!(cluster.try_run("status --can-stop 9").outcome().1.contains("has no node 9"));
 
     cluster.node_mut(3).start();
-    assert_eq!(status(&cluster, &["--wait", "60"]).0, Some(0));
+    assert_eq!(cluster.try_run("status --wait 60").outcome().0, Some(0));
     wait_for(&cluster, 2, "/can-stop", 200);
     cluster.node_mut(2).kill();
     assert_all_shards_take_writes(&cluster, &client);

@@ -7,7 +7,6 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::ptr::null;
-use std::time::Duration;
 use std::{fs, io};
 
 use net::protocol::{Mutation, Op, WriteConsistency};
@@ -15,18 +14,16 @@ use net::resp::Value;
 use tempfile::TempDir;
 
 use crate::client::Http;
-use crate::harness::{Cluster, MIB, Node, Redis, Settings, SmallDisk, Strace, Wire, cut_at, until};
+use crate::harness::{
+    Cluster, MIB, Node, Redis, SOON, Said, Settings, SmallDisk, Strace, Wire, cut_at, raise_open_files,
+    repository, scratch, until,
+};
 
-const SOON: Duration = Duration::from_secs(60);
 const IO_URING_CALLS: [&str; 3] = ["io_uring_setup", "io_uring_enter", "io_uring_register"];
-
-fn alone() -> Settings {
-    Settings { nodes: 1, shards: 1, ..Settings::default() }
-}
 
 /// Creates a directory with these files and contents.
 fn mock(files: &[(&str, &str)]) -> TempDir {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let dir = scratch();
     for (name, text) in files {
         let path = dir.path().join(name);
         fs::create_dir_all(path.parent().expect("a directory")).expect("it is writable");
@@ -62,9 +59,9 @@ fn replace(command: &mut Command, place: &str, mock: &Path) {
 
 /// Returns the line of `ringkv doctor` about `subject`.
 fn doctor(node: &Node, subject: &str, prepare: impl FnOnce(&mut Command)) -> String {
-    let mut command = Command::new(&node.program);
-    prepare(command.arg("doctor").arg("--config").arg(node.config_path()));
-    let text = String::from_utf8(command.output().expect("the binary starts").stdout).expect("text");
+    let mut command = node.command("doctor");
+    prepare(&mut command);
+    let text = Said::run(&mut command).out;
     let line = text.lines().find(|line| line.get(7..).is_some_and(|rest| rest.starts_with(subject)));
     line.unwrap_or_else(|| panic!("nothing about {subject}: {text}")).to_owned()
 }
@@ -83,9 +80,7 @@ fn serves(cluster: &mut Cluster, prepare: impl FnOnce(&mut Command)) {
 }
 
 fn run(command: &mut Command) -> String {
-    let output = command.output().expect("the command starts");
-    assert!(output.status.success(), "{output:?}");
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    Said::run(command).exits(0).out
 }
 
 #[test]
@@ -93,7 +88,7 @@ fn a_node_starts_if_the_first_device_of_its_kind_is_a_partition() {
     if !is_root() {
         return;
     }
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(1));
     let data = cluster.node(1).data_dir();
     let disk = SmallDisk::mount(&data, 256 * MIB).expect("a loop device");
     let major = libc::major(data.metadata().expect("it is mounted").dev());
@@ -116,7 +111,7 @@ fn a_node_starts_if_the_first_device_of_its_kind_is_a_partition() {
 
 /// Starts a node on a file system that `mkfs` makes, on a loop device with sectors of this size.
 fn serves_on(mkfs: &str, sector_bytes: u32) -> Cluster {
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(1));
     let (data, scratch) = (cluster.node(1).data_dir(), mock(&[]));
     // The first disk gives this thread its own mounts, and keeps loop device 0 in use with small sectors.
     let first = SmallDisk::mount(&scratch.path().join("first"), 8 * MIB).expect("a loop device");
@@ -168,7 +163,7 @@ fn doctor_and_the_start_know_the_limits_of_a_container() {
     let versions: Vec<_> = versions.iter().filter(|(sign, _)| groups.contains(sign)).collect();
     assert!(!versions.is_empty(), "{groups}");
     for (_, files) in versions {
-        let (mut cluster, limits) = (Cluster::prepare(alone()), mock(files));
+        let (mut cluster, limits) = (Cluster::prepare(Settings::single(1)), mock(files));
         let prepare = |command: &mut Command| replace(command, "/sys/fs/cgroup", limits.path());
         let memory = doctor(cluster.node(1), "memory", prepare);
         assert!(memory.starts_with("FAULT") && memory.contains(" 32 MiB (the limit of"), "{memory}");
@@ -196,10 +191,8 @@ fn pinned_threads(node: &Node) -> Vec<(String, String)> {
 
 /// Returns a node with `node.pin`, which has not started.
 fn asking_to_pin() -> Cluster {
-    let cluster = Cluster::prepare(alone());
-    let path = cluster.node(1).config_path();
-    let text = fs::read_to_string(&path).expect("a configuration");
-    fs::write(path, text.replace("[node]\n", "[node]\npin = true\n")).expect("it is writable");
+    let cluster = Cluster::prepare(Settings::single(1));
+    cluster.node(1).edit_config("[node]\n", "[node]\npin = true\n");
     cluster
 }
 
@@ -250,14 +243,14 @@ fn quota_prevents_pinning() {
 
 #[test]
 fn unfinished_binary_requests_count_against_the_default_limit_of_the_node() {
-    crate::cluster_overload::raise_open_files();
-    let cluster = Cluster::start(alone());
+    raise_open_files();
+    let cluster = Cluster::start(Settings::single(1));
     let node = cluster.node(1);
     let mutations = vec![Mutation::Put { key: "key".into(), value: vec![0; 1_000_000].into(), ttl_ms: None }];
     let write = Op::Write { session: None, consistency: WriteConsistency::Strong, mutations };
     // A node reserves the announced length of a request: here 600 MB in all, and the limit is 512 MiB.
     let begin = |_| {
-        let (mut wire, _) = Wire::connect(node.binary, None).expect("the node takes connections");
+        let mut wire = node.wire();
         let (_, frame) = wire.encode(1, 0, write.clone());
         wire.send_bytes(&frame[..1_000]).expect("the connection is open");
         wire.stream().set_nonblocking(true).expect("a socket");
@@ -277,7 +270,7 @@ fn unfinished_binary_requests_count_against_the_default_limit_of_the_node() {
 #[test]
 fn the_usual_limit_on_locked_memory_costs_one_line() {
     const CAP_IPC_LOCK: libc::c_ulong = 14;
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(1));
     serves(&mut cluster, |command| {
         let limit = libc::rlimit { rlim_cur: 8 << 20, rlim_max: 8 << 20 };
         // SAFETY: between fork and exec the closure makes two system calls and allocates nothing.
@@ -298,7 +291,7 @@ fn the_usual_limit_on_locked_memory_costs_one_line() {
 
 #[test]
 fn the_heap_has_no_huge_pages() {
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(1));
     serves(&mut cluster, |_| {});
     let maps = fs::read_to_string(format!("/proc/{}/smaps", cluster.node(1).pid())).expect("a process");
     // The buffers for direct I/O are one allocation of 32 MiB. Newer kernels exclude stacks by themselves.
@@ -330,7 +323,7 @@ fn assert_forbidden_call_is_named(call: &str, errno: &str) {
     if !can_trace() {
         return;
     }
-    let cluster = Cluster::prepare(alone());
+    let cluster = Cluster::prepare(Settings::single(1));
     let (node, config) = (cluster.node(1), cluster.node(1).config_path());
     let output = without(call, errno, node, &["serve", "--config", config.to_str().expect("text")]);
     let error = String::from_utf8_lossy(&output.stderr);
@@ -359,7 +352,7 @@ fn client_commands_need_no_io_uring() {
     if !can_trace() {
         return;
     }
-    let (cluster, scratch) = (Cluster::start(alone()), mock(&[]));
+    let (cluster, scratch) = (Cluster::start(Settings::single(1)), mock(&[]));
     let dump = scratch.path().join("dump").display().to_string();
     let ringkv = |arguments: &[&str]| {
         let output = without(&IO_URING_CALLS.join(","), "EPERM", cluster.node(1), arguments);
@@ -381,7 +374,7 @@ fn a_slow_new_segment_is_not_called_a_full_disk() {
     if !can_trace() {
         return;
     }
-    let (cluster, scratch) = (Cluster::start(alone()), mock(&[]));
+    let (cluster, scratch) = (Cluster::start(Settings::single(1)), mock(&[]));
     let node = cluster.node(1);
     // Creating or recycling a segment ends with a sync of its directory.
     let directory = node.wal_dir(0).display().to_string();
@@ -398,7 +391,7 @@ fn a_slow_new_segment_is_not_called_a_full_disk() {
 
 #[test]
 fn a_split_causes_no_warning_about_snapshots() {
-    let cluster = Cluster::start(alone());
+    let cluster = Cluster::start(Settings::single(1));
     cut_at(&cluster, 16_000);
     assert_eq!(cluster.node(1).says("installed snapshot"), 0);
 }
@@ -416,8 +409,7 @@ fn tuning_never_lowers_a_higher_value() {
         ("sys/README", ""),
     ]);
     let script = |name: &str| {
-        let mut command =
-            Command::new(Path::new(&crate::harness::checkout()).join("linux-tuning").join(name));
+        let mut command = Command::new(repository().join("linux-tuning").join(name));
         for (place, mock) in [("/proc/sys", "proc"), ("/sys", "sys"), ("/etc", "etc")] {
             replace(&mut command, place, &root.path().join(mock));
         }

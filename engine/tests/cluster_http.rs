@@ -151,7 +151,7 @@ const WRITES: [(&str, &str, &[u8]); 4] = [
 
 #[test]
 fn conditions_hold_on_every_route_that_writes() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let mut http = open(&cluster, 1);
     let mut checked = client::Checked::new(&http.get("/openapi.json").json());
     for (method, target, body) in WRITES {
@@ -173,7 +173,7 @@ fn conditions_hold_on_every_route_that_writes() {
 
 #[test]
 fn a_partial_upload_is_refused() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let mut http = open(&cluster, 1);
     let mut checked = client::Checked::new(&http.get("/openapi.json").json());
     http.request("PUT", "/v1/kv/k", &[], b"old");
@@ -186,7 +186,7 @@ fn a_partial_upload_is_refused() {
 
 #[test]
 fn no_tag_matches_an_absent_key() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let mut http = open(&cluster, 1);
     for tag in ["\"0\"", "\"18446744073709551615\"", "\"9223372036854775907\""] {
         for target in ["/v1/kv/k?ttl=60", "/v1/kv/k"] {
@@ -454,7 +454,7 @@ fn writers_outlive_the_loss_of_leaders() {
 
 #[test]
 fn invalid_requests_get_errors_and_affect_no_other_client() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let mut other_client = open(&cluster, 1);
     assert_eq!(other_client.request("PUT", "/v1/kv/k", &[], b"v").status, 200);
     let value_max = usize::try_from(MIB).unwrap();
@@ -559,7 +559,7 @@ fn pipelines_half_closed_sockets_and_many_connections_are_served() {
 
 #[test]
 fn slow_clients_are_disconnected() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let begun = Instant::now();
     let mut half_head = open(&cluster, 1);
     half_head.send(b"GET /health HTTP/1.1\r\nhost:");
@@ -585,7 +585,7 @@ fn the_longest_target_is_the_documented_one() {
     let row = include_str!("../../docs/http.md").lines().find(|line| line.contains("status 414"));
     let limit = row.expect("docs/http.md states the limit").replace(',', "");
     let limit: usize = limit.split(' ').find_map(|word| word.parse().ok()).expect("a number of bytes");
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let status = |bytes: usize| open(&cluster, 1).get(&format!("/{}", "x".repeat(bytes - 1))).status;
     assert_eq!((status(limit), status(limit + 1)), (404, 414));
 }

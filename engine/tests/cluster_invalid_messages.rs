@@ -2,7 +2,7 @@
 //! is kept, and well-behaved clients are served.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -42,19 +42,6 @@ fn takes_writes(cluster: &Cluster) {
             }
         });
     }
-}
-
-fn http(address: SocketAddr, path: &str) -> Result<String, String> {
-    let ask = || {
-        let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        std::io::Result::Ok(answer)
-    };
-    let answer = ask().map_err(|error| error.to_string())?;
-    if answer.starts_with("HTTP/1.1 200") { Ok(answer) } else { Err(answer) }
 }
 
 const EXTREMES: [u64; 8] = [0, 1, 3, 1 << 32, 1 << 40, 1 << 62, u64::MAX >> 1, u64::MAX];
@@ -184,8 +171,7 @@ fn invalid_messages_of_every_kind_end_no_node_and_have_no_lasting_effect() {
         }
     }
     cluster.kill_all();
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     takes_writes(&cluster);
     for node in cluster.nodes() {
         assert_eq!(node.says("fatal"), 0, "node {} ended itself", node.id);
@@ -194,7 +180,7 @@ fn invalid_messages_of_every_kind_end_no_node_and_have_no_lasting_effect() {
 
 #[test]
 fn invalid_data_at_every_port_fill_neither_memory_nor_the_log() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(2));
     let node = cluster.node(1);
     let (memory, log) = (node.resident_bytes(), node.log_bytes());
     let mut random = 0x9E37_79B9_7F4A_7C15_u64;
@@ -234,7 +220,7 @@ fn invalid_data_at_every_port_fill_neither_memory_nor_the_log() {
 
 #[test]
 fn silent_redis_clients_close_no_port() {
-    let settings = Settings { nodes: 1, shards: 1, connections_max: 64, ..Settings::default() };
+    let settings = Settings { connections_max: 64, ..Settings::single(1) };
     let cluster = Cluster::start(settings);
     let node = cluster.node(1);
     let mut silent = Vec::new();
@@ -243,7 +229,7 @@ fn silent_redis_clients_close_no_port() {
     }
     let begun = Instant::now();
     for path in ["/health", "/ready", "/metrics"] {
-        http(node.http, path).unwrap_or_else(|error| panic!("{path}: {error}"));
+        crate::client::probe(node.http, path, 200).unwrap_or_else(|error| panic!("{path}: {error}"));
     }
     takes_writes(&cluster);
     until("a Redis client to be served", SOON, || {
@@ -262,7 +248,7 @@ fn silent_redis_clients_close_no_port() {
 
 #[test]
 fn the_first_request_before_the_password_is_bounded_too() {
-    let settings = Settings { nodes: 1, shards: 1, resp: "password = \"secret\"", ..Settings::default() };
+    let settings = Settings { resp: "password = \"secret\"", ..Settings::single(1) };
     let cluster = crate::cluster_security::start_with_password(settings);
     let mut foreign = TcpStream::connect(cluster.node(1).resp).expect("the node takes connections");
     foreign.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout can be set");

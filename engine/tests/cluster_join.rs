@@ -8,7 +8,9 @@ use engine_node::data_dir::map_file;
 use net::map::{ClusterMap, NodeInfo};
 use net::protocol::ClusterOp;
 
-use crate::harness::{Cluster, Settings, Signal, Topology, Wire, move_to, until, with_client};
+use crate::harness::{
+    Cluster, Redis, Settings, Signal, Topology, Wire, move_to, text_of, until, with_client,
+};
 
 /// Time within which a node has joined, or a change of its entry is in every map.
 const SOON: Duration = Duration::from_secs(30);
@@ -58,22 +60,6 @@ fn serves_everything(cluster: &Cluster, node: u64, round: u32) {
     });
 }
 
-/// Sends `GET` to the Redis port of a node, which answers for the whole cluster.
-fn redis_get(cluster: &Cluster, node: u64, key: &str) -> String {
-    use std::io::{Read, Write};
-    let mut stream = std::net::TcpStream::connect(cluster.node(node).resp).expect("its Redis port is open");
-    stream.set_read_timeout(Some(SOON)).expect("a socket takes a timeout");
-    stream.write_all(format!("*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len()).as_bytes()).expect("sent");
-    let (mut reply, mut buffer) = (Vec::new(), [0; 256]);
-    while reply.iter().filter(|byte| **byte == b'\n').count() < 2 {
-        match stream.read(&mut buffer).expect("an answer") {
-            0 => break,
-            length => reply.extend_from_slice(&buffer[..length]),
-        }
-    }
-    String::from_utf8_lossy(&reply).into_owned()
-}
-
 #[test]
 fn a_map_of_another_cluster_at_an_old_address_is_ignored() {
     let mut cluster = Cluster::start(settings());
@@ -84,9 +70,7 @@ fn a_map_of_another_cluster_at_an_old_address_is_ignored() {
     let address = cluster.node(1).addresses();
     cluster.node_mut(foreign).set_addresses(address);
     cluster.configure(foreign, &[foreign]);
-    let path = cluster.node(foreign).config_path();
-    let config = fs::read_to_string(&path).expect("it was written");
-    fs::write(&path, config.replace("\"tested\"", "\"another\"")).expect("the test folder is writable");
+    cluster.node(foreign).edit_config("\"tested\"", "\"another\"");
     cluster.node_mut(foreign).founds = true;
     cluster.node_mut(foreign).start();
     // The other cluster's map is newer.
@@ -114,7 +98,7 @@ fn a_new_node_joins_serves_and_restarts() {
     let joined = cluster.join_node();
     wait_until_known(&cluster, joined, &[1, 2, 3, joined]);
     serves_everything(&cluster, joined, 1);
-    let reply = redis_get(&cluster, joined, "key-7");
+    let reply = text_of(Redis::connect(cluster.node(joined).resp).ask("GET key-7"));
     assert!(reply.contains("1-key-7"), "{reply:?}");
 
     // The node restarts with its saved map and finds the others without help.
@@ -181,8 +165,7 @@ fn a_node_that_cannot_join_gets_the_reason() {
     let foreign = cluster.add_node();
     let path = cluster.node(foreign).config_path();
     let valid = fs::read_to_string(&path).expect("the configuration is there");
-    fs::write(&path, valid.replace("id = \"tested\"", "id = \"other\""))
-        .expect("the test folder is writable");
+    cluster.node(foreign).edit_config("id = \"tested\"", "id = \"other\"");
     ends_with(&mut cluster, foreign, &binary, "belongs to cluster `other`, this node to `tested`");
     // The id of a running node.
     fs::write(&path, valid.replace("id = 4\n", "id = 2\n")).expect("the test folder is writable");
@@ -307,7 +290,7 @@ fn a_removed_node_is_informed_and_may_rejoin() {
         });
     }
     serves_everything(&cluster, 1, 1);
-    let reply = redis_get(&cluster, joined, "key-7");
+    let reply = text_of(Redis::connect(cluster.node(joined).resp).ask("GET key-7"));
     assert!(reply.contains("1-key-7"), "it still forwards requests: {reply:?}");
     // A node reports a new map before it has saved it.
     until("the node to save the map without itself", SOON, || {

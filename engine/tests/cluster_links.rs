@@ -9,11 +9,10 @@ use net::resp::Value;
 
 use crate::client::Http;
 use crate::harness::{
-    Cluster, FakePeer, Hosts, Node, Redis, Secured, Settings, Wire, exchange, extent, frames_of, replies_of,
-    time_limit, until,
+    Cluster, FakePeer, Hosts, Node, Redis, SOON, Secured, Settings, Wire, exchange, extent, frames_of,
+    replies_of, time_limit, until,
 };
 
-const SOON: Duration = Duration::from_secs(60);
 /// Time after a cut within which every key is served through every node.
 const OUTAGE_MAX: Duration = Duration::from_secs(5);
 /// Enough keys for all shards.
@@ -75,10 +74,7 @@ fn use_other_commands(from: &Node, to: &Node) {
         assert!(matches!(receiver.read(), Some(Value::Array(popped)) if popped.len() == 2));
     }
     receiver.ask(&format!("SUBSCRIBE news{}", to.id));
-    until("the subscriber to be known", SOON, || match sender.ask(&format!("PUBLISH news{} hello", to.id)) {
-        Value::Integer(1) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    sender.ask_until(&format!("PUBLISH news{} hello", to.id), SOON, |it| *it == Value::Integer(1));
     assert!(matches!(receiver.read(), Some(Value::Array(parts)) if parts[2] == Value::Bulk("hello".into())));
     assert_eq!(near.get("/ready").status, 200);
 }

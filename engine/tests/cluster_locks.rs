@@ -9,14 +9,7 @@ use net::resp::Value;
 use ringkv::{Client, Command, Config};
 use tokio::runtime::Runtime;
 
-use crate::cluster_watch::ringkv;
-use crate::harness::{Cluster, Redis, Settings, until};
-
-const SOON: Duration = Duration::from_secs(60);
-
-fn alone() -> Cluster {
-    Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() })
-}
+use crate::harness::{Cluster, Redis, SOON, Settings, send_signal, until};
 
 /// A `ringkv lock` with a shell script, in a process group of its own.
 struct Job {
@@ -28,7 +21,7 @@ impl Job {
     /// Both streams of the script and of `ringkv` go to `output`.
     fn start(cluster: &Cluster, options: &[&str], script: &str) -> Job {
         let (reader, writer) = std::io::pipe().unwrap();
-        let mut command = ringkv(cluster, &[&["lock"], options, &["job", "sh", "-c", script]].concat());
+        let mut command = cluster.command([&["lock"], options, &["job", "sh", "-c", script]].concat());
         command.stdin(Stdio::piped()).stdout(writer.try_clone().unwrap()).stderr(writer).process_group(0);
         let reader: Box<dyn Read> = Box::new(reader);
         Job { child: command.spawn().unwrap(), output: BufReader::new(reader).lines() }
@@ -57,14 +50,9 @@ impl Drop for Job {
     }
 }
 
-fn signal(pid: i32, number: libc::c_int) {
-    // SAFETY: kill(2) touches no memory; the id is that of a running process or group that the test has started.
-    assert_eq!(unsafe { libc::kill(pid, number) }, 0);
-}
-
 #[test]
 fn lock_is_held_until_the_last_process_has_ended() {
-    let cluster = alone();
+    let cluster = Cluster::start(Settings::single(1));
     let mut redis = Redis::connect(cluster.node(1).resp);
     // The worker ends when the test writes a line. Its shell ends at a signal, or by itself.
     let worker = "sh -c 'trap \"\" TERM; echo working; read line <&3'";
@@ -74,7 +62,7 @@ fn lock_is_held_until_the_last_process_has_ended() {
         let mut job = Job::start(&cluster, &["--ttl", "600"], &script);
         job.read("working");
         if code == 143 {
-            signal(job.pid(), libc::SIGTERM);
+            send_signal(job.pid(), libc::SIGTERM);
         }
         job.read("holding the lock");
         assert_eq!(redis.ask("EXISTS job"), Value::Integer(1));
@@ -85,7 +73,7 @@ fn lock_is_held_until_the_last_process_has_ended() {
 
 #[test]
 fn no_process_survives_a_kill_or_the_loss_of_the_lock() {
-    let cluster = alone();
+    let cluster = Cluster::start(Settings::single(1));
     let mut redis = Redis::connect(cluster.node(1).resp);
     // The worker is an orphan in another session, and ignores SIGTERM.
     let script =
@@ -99,9 +87,9 @@ fn no_process_survives_a_kill_or_the_loss_of_the_lock() {
             (unsafe { libc::getpgid(guard) } == guard).then_some(()).ok_or_else(String::new)
         });
         match victim {
-            "ringkv" => signal(job.pid(), libc::SIGKILL),
-            "group" => signal(-job.pid(), libc::SIGKILL),
-            "guard" => signal(guard, libc::SIGKILL),
+            "ringkv" => send_signal(job.pid(), libc::SIGKILL),
+            "group" => send_signal(-job.pid(), libc::SIGKILL),
+            "guard" => send_signal(guard, libc::SIGKILL),
             _ => drop(redis.ask("DEL job")),
         }
         assert_eq!(job.code(), code, "{victim}");
@@ -121,7 +109,7 @@ fn connect(cluster: &Cluster, timeout: Duration) -> (Runtime, Client) {
 
 #[test]
 fn waits_outlast_an_outage() {
-    let mut cluster = alone();
+    let mut cluster = Cluster::start(Settings::single(1));
     let mut redis = Redis::connect(cluster.node(1).resp);
     redis.ask_all(&["SET job holder", "SET other holder", "XADD stream 1 old 1"]);
     let (runtime, client) = connect(&cluster, Duration::from_secs(1));
@@ -146,8 +134,7 @@ fn waits_outlast_an_outage() {
     assert_eq!(Job::start(&cluster, &["--timeout", "1", "--wait", "2"], "true").code(), Some(3));
     assert!(!lock.is_finished() && !read.is_finished());
 
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     Redis::connect(cluster.node(1).resp).ask_all(&["DEL job", "DEL other", "XADD stream 2 new 1"]);
     assert_eq!((early.code(), late.code()), (Some(0), Some(0)));
     until("the library", SOON, || {
@@ -160,7 +147,7 @@ fn waits_outlast_an_outage() {
 #[test]
 fn few_of_many_waiters_write_at_a_release() {
     const WAITERS: u64 = 100;
-    let cluster = alone();
+    let cluster = Cluster::start(Settings::single(1));
     let (runtime, client) = connect(&cluster, SOON);
     let ttl = Duration::from_secs(3600);
     let first = runtime.block_on(client.lock("job", ttl)).unwrap();
@@ -186,7 +173,7 @@ fn few_of_many_waiters_write_at_a_release() {
 
 #[test]
 fn holder_that_comes_back_at_once_starves_no_waiter() {
-    let cluster = alone();
+    let cluster = Cluster::start(Settings::single(1));
     let ((runtime, client), ttl) = (connect(&cluster, SOON), Duration::from_secs(3600));
     let (holder, (count, mut rounds)) = (client.clone(), tokio::sync::watch::channel(0));
     runtime.spawn(async move {

@@ -7,8 +7,8 @@ use net::ClientError;
 use net::protocol::Refusal;
 
 use crate::harness::{
-    Cluster, Groups, Load, LoadConfig, Settings, Signal, Topology, extent, move_to, read_back, time_limit,
-    until, voters,
+    Cluster, Groups, Load, LoadConfig, Settings, Topology, assert_kept, extent, move_to, time_limit, until,
+    voters,
 };
 
 /// Time within which one membership change is complete, on two busy CPUs.
@@ -67,11 +67,7 @@ fn replace_a_node_under_load(engine: &'static str) {
     let failed = load.failed();
     let result = load.finish();
     assert!(failed.is_empty(), "{} writes failed, such as {}", failed.len(), failed[0]);
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
+    result.check(cluster.endpoints());
 }
 
 #[test]
@@ -148,12 +144,7 @@ fn a_joint_change_completes_after_a_crash_of_all_nodes() {
     }
     println!("{caught} of {rounds} rounds ended in the middle of the change");
     load.wait_for_operations(100, SOON);
-    let result = load.finish();
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
+    load.finish().check(cluster.endpoints());
 }
 
 #[test]
@@ -183,12 +174,7 @@ fn interrupted_membership_changes_complete() {
         topology.place(1, &nodes, CHANGE_MAX);
     }
     load.wait_for_operations(200, SOON);
-    let result = load.finish();
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
+    load.finish().check(cluster.endpoints());
 }
 
 #[test]
@@ -215,8 +201,7 @@ fn a_leader_that_is_moved_away_hands_over_first() {
     let failed = load.failed();
     let result = load.finish();
     assert!(failed.is_empty(), "{} writes failed, such as {}", failed.len(), failed[0]);
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
+    assert_kept(cluster.endpoints(), result.written);
 }
 
 #[test]
@@ -226,8 +211,7 @@ fn a_stopped_node_hands_its_leaderships_over() {
     load.wait_until_writes_flow(load.now(), SOON);
     let leaders = cluster.wait_for_preferred_leaders();
     let (from, logged) = (load.now(), cluster.node(1).log_bytes());
-    cluster.node(1).signal(Signal::Terminate);
-    let status = cluster.node_mut(1).wait_exit(SOON);
+    let status = cluster.node_mut(1).stop(SOON);
     assert_eq!(status.code(), Some(0), "{status}");
     // The node has lost each leadership while it still ran, so no shard had to wait for an election timeout.
     let log = cluster.node(1).log_from(logged);
@@ -246,6 +230,5 @@ fn a_stopped_node_hands_its_leaderships_over() {
     cluster.node_mut(1).start();
     cluster.wait_until_caught_up(1, SOON);
     let result = load.finish();
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
+    assert_kept(cluster.endpoints(), result.written);
 }

@@ -9,7 +9,7 @@ mod bundle;
 mod prometheus;
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 use std::{env, fs};
@@ -19,19 +19,16 @@ use serde_json::Value;
 
 use crate::client::Http;
 use crate::harness::{
-    Cluster, Load, LoadConfig, MIB, Redis, Relay, Secured, Settings, SmallDisk, Strace, key_in, until,
+    Cluster, Load, LoadConfig, MIB, Redis, Relay, Said, Secured, Settings, SmallDisk, Strace, key_in,
+    repository, scratch, until,
 };
 use browser::Browser;
 use prometheus::Prometheus;
 
 const SOON: Duration = Duration::from_secs(90);
 
-fn in_repository(path: &str) -> PathBuf {
-    Path::new(&env::var("CARGO_MANIFEST_DIR").expect("cargo sets it")).join("..").join(path)
-}
-
 fn shipped(name: &str) -> String {
-    fs::read_to_string(in_repository("tools/monitoring").join(name)).expect("the file exists")
+    fs::read_to_string(repository().join("tools/monitoring").join(name)).expect("the file exists")
 }
 
 /// Finds a program in the PATH, or where `tools/setup` unpacks Prometheus. Returns `None`, with a message, if it is missing.
@@ -59,7 +56,7 @@ fn promtool_accepts_the_files() {
         ["check config prometheus.yml", "check rules --lint-fatal alerts.yml", "test rules alerts_test.yml"]
     {
         let mut command = Command::new(&promtool);
-        command.args(arguments.split(' ')).current_dir(in_repository("tools/monitoring"));
+        command.args(arguments.split(' ')).current_dir(repository().join("tools/monitoring"));
         let output = command.output().expect("promtool starts");
         let text = [output.stdout, output.stderr].concat();
         assert!(output.status.success(), "promtool {arguments}: {}", String::from_utf8_lossy(&text));
@@ -69,7 +66,7 @@ fn promtool_accepts_the_files() {
 #[test]
 fn every_alert_has_a_runbook_and_a_test() {
     let (rules, tests) = (shipped("alerts.yml"), shipped("alerts_test.yml"));
-    let manual = fs::read_to_string(in_repository("docs/monitoring.md")).expect("the page exists");
+    let manual = fs::read_to_string(repository().join("docs/monitoring.md")).expect("the page exists");
     let mut alerts = BTreeSet::new();
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().expect("a name");
@@ -161,7 +158,7 @@ fn faults_fire_their_alerts() {
         assert_eq!(rule["health"], "ok", "{rule}");
     }
 
-    let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a writable folder");
+    let scratch = scratch();
     let delay = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=700000"].map(str::to_owned);
     let strace = Strace::follow(&[cluster.node(2).pid()], &scratch.path().join("trace"), &delay);
     prometheus.wait_for_alert("RingKVDiskSlow", "instance", &second);
@@ -207,11 +204,9 @@ fn status_page_shows_the_cluster() {
     let Some(program) = find_program("chromium") else { return };
     let mut cluster = Cluster::prepare(Settings { shards: 2, ..Settings::default() });
     for node in cluster.nodes() {
-        let config = fs::read_to_string(node.config_path()).expect("a configuration");
-        fs::write(node.config_path(), config.replace("\"tested\"", &format!("\"{NAME}\""))).expect("a file");
+        node.edit_config("\"tested\"", &format!("\"{NAME}\""));
     }
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let address = cluster.node(1).http;
     until("the node to serve the page", SOON, || {
         let response = Http::try_connect(address, SOON).and_then(|mut http| http.try_get("/"));
@@ -255,12 +250,8 @@ fn status_page_shows_the_cluster() {
 
 fn assert_page_shows_a_backup(cluster: &Cluster, page: &mut Browser) {
     assert_eq!(page.text("backup"), "");
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a writable folder");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.args(["backup", "create", "--no-encryption", "--profile", "none"]).arg(folder.path());
-    command.arg("--endpoints").arg(cluster.endpoints().join(","));
-    let output = command.output().expect("the binary starts");
-    assert!(output.status.success(), "{output:?}");
+    let folder = scratch();
+    Said::run(cluster.command(["backup", "create", "--no-encryption"]).arg(folder.path())).exits(0);
     until("the page to show the backup", SOON, || {
         let shown = page.text("backup");
         if shown.starts_with("Backup: the last restorable instant is") { Ok(()) } else { Err(shown) }
@@ -319,8 +310,7 @@ fn event_source_survives_ten_restarts() {
     for round in 1..=10 {
         let refusals = page.evaluate("refusals.length");
         if round % 2 == 0 {
-            cluster.node(1).signal(crate::harness::Signal::Terminate);
-            cluster.node_mut(1).wait_exit(SOON);
+            cluster.node_mut(1).stop(SOON);
         } else {
             cluster.node_mut(1).kill();
         }

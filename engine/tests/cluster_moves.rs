@@ -11,8 +11,8 @@ use net::protocol::ClusterOp;
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, extent, read_back,
-    time_limit, until, with_client,
+    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, extent, time_limit, until,
+    with_client,
 };
 
 /// The shard that moves.
@@ -127,24 +127,8 @@ fn fill(cluster: &Cluster) {
 
 /// Compacts the shard's log, so that a new replica cannot get all entries from it.
 fn compact(topology: &Topology) {
-    let groups = topology.groups();
-    let before = groups.describe(SHARD).map_or(0, |shard| shard.first_index);
-    // Only the leader that is asked flushes its state machine. If the leadership moves, ask the new one.
-    until("the log to be compacted", SOON, || {
-        groups.ask(async move |client| client.compact(SHARD).await).map_err(|error| error.to_string())?;
-        harness::within(Duration::from_secs(2), || {
-            let shard = groups.describe(SHARD)?;
-            if shard.first_index > before { Ok(()) } else { Err(format!("{shard:?}")) }
-        })
-    });
-}
-
-fn map_of(topology: &Topology) -> net::map::ClusterMap {
-    until("the map to be returned", SOON, || topology.account()?.map.ok_or_else(|| "no map".to_owned()))
-}
-
-fn leader_of(topology: &Topology, shard: u32) -> u64 {
-    until("the shard to be led", SOON, || topology.groups().describe(shard)).node
+    let before = topology.groups().describe(SHARD).map_or(0, |shard| shard.first_index);
+    topology.groups().compact_beyond(SHARD, before, SOON);
 }
 
 /// Starts a move, kills and restarts the victim at the given step, and waits for the end. Returns the step at
@@ -162,8 +146,8 @@ fn interrupt(
         let silent = topology.account()?.silent_ms;
         if silent.is_empty() { Ok(()) } else { Err(format!("{silent:?}")) }
     });
-    let nodes = map_of(&topology).shard(SHARD).expect("a user shard").plan.placed.clone();
-    let leader = leader_of(&topology, SHARD);
+    let nodes = topology.map().shard(SHARD).expect("a user shard").plan.placed.clone();
+    let leader = topology.leader_of(SHARD);
     let source =
         if source_leads { leader } else { *nodes.iter().find(|node| **node != leader).expect("three") };
     compact(&topology);
@@ -171,7 +155,7 @@ fn interrupt(
     topology.change(&ClusterOp::Move { shard: SHARD, nodes: moved.nodes.clone(), dry_run: false });
     let reached = moved.wait_for(cluster, step);
     let dies = match victim {
-        Victim::Controller => leader_of(&topology, 0),
+        Victim::Controller => topology.leader_of(0),
         Victim::Source => moved.source,
         Victim::Target => moved.target,
     };
@@ -231,11 +215,7 @@ fn interrupt_at(victim: Victim, steps: &[Step]) {
         unexpected_errors.len(),
         unexpected_errors[0]
     );
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
+    result.check(cluster.endpoints());
     assert!(worst <= time_limit(OUTAGE_MAX), "a shard took no writes for {worst:?}");
 }
 

@@ -7,9 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::harness;
-use crate::harness::{Cluster, HostNames, Settings, Signal, until};
-
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
+use crate::harness::{Cluster, HostNames, RINGKV, Said, Settings, until};
 
 fn name(node: u64) -> String {
     format!("node-{node}.ringkv")
@@ -17,12 +15,7 @@ fn name(node: u64) -> String {
 
 /// Runs a command and returns its output.
 fn output(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program).args(arguments).output();
-    let output = output.unwrap_or_else(|error| panic!("{program} (tools/setup): {error}"));
-    let told = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
-    let complaints = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {arguments:?}: {told} {complaints}");
-    told
+    Said::run(Command::new(program).args(arguments)).exits(0).out.trim_end().to_owned()
 }
 
 /// Replaces the addresses of all nodes by names, as other nodes and clients see them. A node still listens on
@@ -72,8 +65,7 @@ fn hosts_are_found_by_name_and_again_when_they_have_moved() {
     names.set(&known);
     let mut cluster = Cluster::prepare(Settings::default());
     name_hosts(&cluster);
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let map = cluster.map();
     let at = |node: u64, port: u16| format!("{}:{port}", name(node));
     assert_eq!(map.node(2).expect("a node").binary_addr, at(2, cluster.node(2).binary.port()));
@@ -85,8 +77,7 @@ fn hosts_are_found_by_name_and_again_when_they_have_moved() {
     }
 
     // Node 3 gets another address, with nothing but its name in any configuration.
-    cluster.node(3).signal(Signal::Terminate);
-    cluster.node_mut(3).wait_exit(Duration::from_secs(20));
+    cluster.node_mut(3).stop(Duration::from_secs(20));
     let moved: &[&str] = &["127.0.0.3"];
     names.set(&[known[0], known[1], (all[2].as_str(), moved)]);
     let addresses = cluster.node(3).addresses().at(Ipv4Addr::new(127, 0, 0, 3).into());

@@ -1,6 +1,5 @@
 //! What an operator sees of requests: latency, errors, the load of shards, the busiest keys, and Redis's own tools.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use net::protocol::{Op, ReadConsistency};
@@ -8,13 +7,11 @@ use net::resp::Value;
 use serde_json::Value as Json;
 
 use crate::client::{Http, percent_encode};
-use crate::harness::{Cluster, Redis, Settings, Wire, key_in, shard_of, until, with_client};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, Redis, SOON, Settings, Wire, key_in, shard_of, until, with_client};
 
 /// Starts a node with two cores. It spreads connections over them in turn.
 fn one_node() -> Cluster {
-    Cluster::start(Settings { nodes: 1, shards: 2, cores: 2, ..Settings::default() })
+    Cluster::start(Settings { cores: 2, ..Settings::single(2) })
 }
 
 /// Opens a connection, and waits until the node knows it.
@@ -48,14 +45,6 @@ fn metric(cluster: &Cluster, node: u64, series: &str, part: &str) -> f64 {
     let samples =
         document.lines().filter(|it| it.starts_with(&format!("ringkv_{series}")) && it.contains(part));
     samples.map(|line| line.rsplit(' ').next().and_then(|it| it.parse::<f64>().ok()).expect("a number")).sum()
-}
-
-fn ringkv(cluster: &Cluster, arguments: &str) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.args(arguments.split(' ')).args(["--endpoints", &cluster.endpoints().join(",")]);
-    let output = command.output().expect("the binary starts");
-    assert!(output.status.success(), "{arguments}: {output:?}");
-    String::from_utf8(output.stdout).expect("text")
 }
 
 /// Returns the commands of the slow log, the newest first.
@@ -134,14 +123,14 @@ fn load_of_shards_is_in_metrics_and_admin_map() {
     let get = format!("GET {}", String::from_utf8_lossy(&busy));
     let load = until("the load of shard 1", SOON, || {
         redis.ask_all(&[get.as_str(); 50]);
-        let map: Json = serde_json::from_str(&ringkv(&cluster, "admin map --output json")).expect("JSON");
+        let map: Json = serde_json::from_str(&cluster.run(0, "admin map --output json").out).expect("JSON");
         let load = map["load"].clone();
         let is_known = load[0]["keys"] == 100 && load[0]["reads_per_s"].as_f64() > Some(0.0);
         if is_known && load[1].is_object() { Ok(load) } else { Err(load.to_string()) }
     });
     assert!(load[0]["shard"] == 1 && load[0]["bytes"].as_u64() >= Some(100_000), "{load}");
     assert!(load[1]["shard"] == 2 && load[1]["keys"] == 0 && load[1]["reads_per_s"] == 0.0, "{load}");
-    let table = ringkv(&cluster, "admin map");
+    let table = cluster.run(0, "admin map").out;
     let row = table.lines().find(|line| line.contains(" 0-8191 ")).expect("the row of shard 1");
     assert!(table.contains("requests/s") && row.contains(" 100 ") && row.contains(" KiB "), "{table}");
     until("the metrics of shard 1", SOON, || {
@@ -170,7 +159,7 @@ fn describe_tells_hibernating_from_dead() {
         if awake_at.elapsed() < Duration::from_secs(2) {
             return Err("the shard has not hibernated for long enough".to_owned());
         }
-        Ok(ringkv(cluster, "admin describe 1"))
+        Ok(cluster.run(0, "admin describe 1").out)
     };
     let has = |table: String, hibernating, silent| {
         let found = (table.matches("  hibernating").count(), table.matches("no recent contact").count());
@@ -178,7 +167,7 @@ fn describe_tells_hibernating_from_dead() {
     };
     until("a hibernating shard", SOON, || has(describe_asleep(&cluster)?, 3, 0));
     cluster.node_mut(leader % 3 + 1).kill();
-    until("a dead follower", SOON, || has(ringkv(&cluster, "admin describe 1"), 0, 1));
+    until("a dead follower", SOON, || has(cluster.run(0, "admin describe 1").out, 0, 1));
 }
 
 #[test]
@@ -320,7 +309,7 @@ fn commandstats_add_up_all_cores_until_a_reset() {
 
 #[test]
 fn info_counts_hits_misses_expired_keys_and_rejected_connections() {
-    let settings = Settings { nodes: 1, shards: 2, cores: 2, one_shard: true, ..Settings::default() };
+    let settings = Settings { cores: 2, one_shard: true, ..Settings::single(2) };
     let cluster = Cluster::start(Settings { connections_max: 8, ..settings });
     let mut client = redis(&cluster);
     client.ask_all(&["SET a x", "SET b x PX 1", "SET foo x PX 1", "MGET a no none", "EXISTS a no"]);

@@ -1,10 +1,11 @@
 //! The short form of `tools/operator`: each of its steps once.
 
+use crate::harness::RINGKV;
 use std::process::Command;
 
 fn play(start: &str, steps: &str) {
     let mut command = Command::new("../tools/operator");
-    command.env("RINGKV_BIN", env!("CARGO_BIN_EXE_ringkv"));
+    command.env("RINGKV_BIN", RINGKV);
     command.args(["--out", &format!("{}/operator-{start}", env!("CARGO_TARGET_TMPDIR"))]);
     let status = command.args(["--seed", "1", "--start", start, "--steps", steps]).status();
     assert!(status.expect("the script starts").success());

@@ -1,7 +1,6 @@
 //! Overload: a node refuses requests immediately, its memory stays bounded, and it works again when the flood
 //! is over.
 
-use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,7 +10,7 @@ use engine_node::width::usize_of;
 use net::protocol::{Answer, Mutation, Op, ReadConsistency, Refusal, WriteConsistency};
 use net::resp::Value;
 
-use crate::harness::{Cluster, Incoming, MIB, Redis, Settings, Signal, Wire, until};
+use crate::harness::{Cluster, Incoming, MIB, Redis, Settings, Signal, Wire, raise_open_files, until};
 
 /// Limit on a node's memory: its caches and queues with the settings of these tests, plus a reserve.
 const RESIDENT_MAX: u64 = 400 * MIB;
@@ -31,10 +30,6 @@ fn small() -> Settings {
         peer_bytes_max: 8 * MIB,
         ..Settings::steady()
     }
-}
-
-fn connect(cluster: &Cluster, node: u64) -> Wire {
-    Wire::connect(cluster.node(node).binary, None).expect("the node runs").0
 }
 
 #[track_caller]
@@ -81,7 +76,7 @@ impl Tally {
 
 /// Sends `count` eventual writes as fast as the socket accepts them, while another thread reads the answers.
 fn flood(cluster: &Cluster, node: u64, flooder: usize, count: usize) -> Tally {
-    let mut wire = connect(cluster, node);
+    let mut wire = cluster.node(node).wire();
     let value = Bytes::from(vec![7; VALUE_BYTES]);
     let frames: Vec<_> = (0..count)
         .map(|number| put(format!("flood-{flooder}-{number}"), value.clone(), WriteConsistency::Eventual))
@@ -185,13 +180,13 @@ fn clients_that_never_read_affect_no_other_client() {
     const REQUESTS: usize = 500;
     let cluster = Cluster::start(small());
     let leader = cluster.wait_for_preferred_leaders()[&1];
-    let mut other_client = connect(&cluster, leader);
+    let mut other_client = cluster.node(leader).wire();
     let large = Bytes::from(vec![9; usize_of(MIB)]);
     let written = other_client.call(1, put("large".to_owned(), large.clone(), WriteConsistency::Strong));
     assert!(written.is_ok(), "{written:?}");
     let get = Op::Get { key: "large".into(), consistency: ReadConsistency::Linearizable };
     // Each client requests half a gigabyte and reads nothing of it.
-    let mut slow_reader: Vec<Wire> = (0..CLIENTS).map(|_| connect(&cluster, leader)).collect();
+    let mut slow_reader: Vec<Wire> = (0..CLIENTS).map(|_| cluster.node(leader).wire()).collect();
     for wire in &mut slow_reader {
         for _ in 0..REQUESTS {
             wire.send(1, get.clone()).expect("requests are short");
@@ -231,7 +226,7 @@ fn a_thousand_idle_connections_cost_little() {
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let node = cluster.node(leader);
     let before = node.resident_bytes();
-    let mut idle: Vec<Wire> = (0..CONNECTIONS).map(|_| connect(&cluster, leader)).collect();
+    let mut idle: Vec<Wire> = (0..CONNECTIONS).map(|_| cluster.node(leader).wire()).collect();
     let cost = node.resident_bytes().saturating_sub(before);
     println!("{} KiB for each of {CONNECTIONS} idle connections", cost / 1024 / 1_000);
     assert!(cost <= IDLE_BYTES_MAX * 1_000, "idle connections cost {} MiB", cost / MIB);
@@ -239,7 +234,7 @@ fn a_thousand_idle_connections_cost_little() {
     let busy = AtomicBool::new(true);
     let slowest = thread::scope(|scope| {
         let worker = scope.spawn(|| {
-            let mut wire = connect(&cluster, leader);
+            let mut wire = cluster.node(leader).wire();
             let mut slowest = Duration::ZERO;
             while busy.load(Ordering::Relaxed) {
                 let started = Instant::now();
@@ -258,16 +253,4 @@ fn a_thousand_idle_connections_cost_little() {
         worker.join().expect("the worker's writes succeed")
     });
     println!("slowest write beside them: {slowest:?}");
-}
-
-/// Raises the limit on open files: the default of some hosts is below a thousand sockets.
-pub fn raise_open_files() {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: both calls touch only the structure they are given.
-    let raised = unsafe {
-        libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit);
-        limit.rlim_cur = limit.rlim_max;
-        libc::setrlimit(libc::RLIMIT_NOFILE, &limit)
-    };
-    assert_eq!(raised, 0, "{}", io::Error::last_os_error());
 }

@@ -6,36 +6,21 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
-use std::time::Duration;
+use std::process::Command;
 
 use net::resp::Value;
 use serde_json::Value as Json;
 
-use crate::harness::{Cluster, Redis, Settings, Signal};
-
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
-const SOON: Duration = Duration::from_secs(60);
-
-fn repository() -> PathBuf {
-    Path::new(&std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets it for every test")).join("..")
-}
+use crate::harness::{Cluster, RINGKV, Redis, SOON, Said, Settings, Signal, repository, scratch};
 
 /// Returns the directory of both programs.
 fn programs() -> &'static Path {
     Path::new(RINGKV).parent().expect("the program is in a directory")
 }
 
-fn scratch() -> tempfile::TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cargo's folder for tests is writable")
-}
-
 /// Runs a command that must succeed, and returns what it printed.
 fn printed(command: &mut Command) -> String {
-    let Output { status, stdout, stderr } = command.output().expect("the command starts");
-    let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    assert!(status.success(), "{command:?}: {status}\n{stdout}\n{stderr}");
-    stdout
+    Said::run(command).exits(0).out
 }
 
 fn package(programs: &Path, out: &Path) -> Command {

@@ -14,7 +14,7 @@ use net::resp::{Value, decode_value};
 use net::slot::slot_of;
 use net::{Client, ClientError};
 
-use crate::harness::{Cluster, Settings, Signal, until, with_client};
+use crate::harness::{Cluster, Settings, until, with_client};
 
 const WRITE: Access = Access::Write(WriteConsistency::Strong);
 const READ: Access = Access::Read(ReadConsistency::Linearizable);
@@ -167,11 +167,9 @@ fn programs_read_values_from_disk() {
         }
     });
     for id in 1..=3 {
-        cluster.node(id).signal(Signal::Terminate);
-        assert!(cluster.node_mut(id).wait_exit(Duration::from_secs(20)).success());
+        assert!(cluster.node_mut(id).stop(Duration::from_secs(20)).success());
     }
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     with_client(cluster.endpoints(), async move |client| {
         for number in 0..20 {
             let (one, two) = (format!("{{{number}}}1"), format!("{{{number}}}2"));

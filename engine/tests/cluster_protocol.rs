@@ -33,7 +33,7 @@ fn command(line: &str) -> Command {
 #[test]
 fn node_answers_the_test_vectors() {
     let vectors: Json = serde_json::from_str(include_str!("../../net/vectors.json")).unwrap();
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(2));
     let mut wire = Wire::dial(cluster.node(1).addresses().binary).unwrap();
     let mut exchange = |name: &str| {
         let case = vectors["messages"].as_array().unwrap().iter().find(|case| case["name"] == name).unwrap();
@@ -225,8 +225,7 @@ fn prefix_scan_returns_each_key_once_across_splits() {
 
 #[test]
 fn client_refuses_only_the_collections_that_it_is_asked_to_read() {
-    let (cluster, runtime) =
-        (Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() }), runtime());
+    let (cluster, runtime) = (Cluster::start(Settings::single(2)), runtime());
     let client = connect(&runtime, &cluster);
     assert_eq!(runtime.block_on(client.execute::<i64>(command("HSET {a}hash f v"))), Ok(1));
     runtime.block_on(async {
@@ -277,8 +276,7 @@ fn client_logs_in_over_tls() {
 
 #[test]
 fn blocking_commands_wait_and_scripts_run() {
-    let (cluster, runtime) =
-        (Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() }), runtime());
+    let (cluster, runtime) = (Cluster::start(Settings::single(2)), runtime());
     let client = connect(&runtime, &cluster);
     runtime.block_on(async {
         client.execute::<()>(command("XADD s 1 old 1")).await.unwrap();

@@ -3,15 +3,12 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use crate::harness::{Cluster, Secured, Settings, Signal};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, RINGKV, SOON, Secured, Settings, Signal, repository};
 
 /// Installs the client if it has changed, and returns the Python that has it.
 fn installed_python() -> String {
-    let mut install = Command::new(format!("{root}/tools/python/install", root = crate::harness::checkout()));
+    let mut install = Command::new(repository().join("tools/python/install"));
     let output = install.stderr(Stdio::inherit()).output().expect("the tool starts");
     assert!(output.status.success(), "cannot install the client; the reason is above");
     String::from_utf8(output.stdout).expect("a path").trim_end().to_owned()
@@ -23,7 +20,7 @@ fn unittest(tests: &[&str]) -> Command {
     command
         .args(["-B", "-m", "unittest"])
         .args(tests)
-        .env("PYTHONPATH", format!("{root}/net/python/tests", root = crate::harness::checkout()));
+        .env("PYTHONPATH", repository().join("net/python/tests"));
     command
 }
 
@@ -32,7 +29,7 @@ fn passes_with_cluster(tests: &[&str]) {
     let mut command = unittest(tests);
     let mut cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
     command.env("RINGKV_ENDPOINTS", cluster.endpoints().join(","));
-    command.env("RINGKV_BIN", env!("CARGO_BIN_EXE_ringkv"));
+    command.env("RINGKV_BIN", RINGKV);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("Python starts");
     let mut confirmations = child.stdin.take().expect("a pipe was asked for");
     for line in BufReader::new(child.stdout.take().expect("a pipe was asked for")).lines() {
@@ -56,8 +53,7 @@ fn carry_out(cluster: &mut Cluster, order: &str) {
         "recreate" => {
             cluster.kill_all();
             (1..=cluster.settings.nodes).for_each(|id| cluster.node_mut(id).wipe());
-            cluster.start_all();
-            cluster.wait_until_all_shards_have_leaders();
+            cluster.start_until_led();
         }
         _ => panic!("unknown order: {order}"),
     }
@@ -107,6 +103,6 @@ fn examples_of_the_manual_work() {
     let python = installed_python();
     Secured::prepare().run(&format!(
         "TMPDIR=$HOME exec '{python}' -B '{root}/tools/tests/manual_examples.py'",
-        root = crate::harness::checkout()
+        root = repository().display()
     ));
 }

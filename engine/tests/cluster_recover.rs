@@ -14,43 +14,16 @@ use net::resp::Value;
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Groups, MIB, Redis, Settings, Signal, SmallDisk, key_in, read_back, shard_of, until, value_of,
-    with_client,
+    Cluster, Groups, MIB, Redis, SOON, Said, Settings, SmallDisk, assert_kept, command, flip_byte, key_in,
+    read_back, shard_of, until, value_of, with_client, write_kept,
 };
 
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 const EXIT: Duration = Duration::from_secs(30);
-const SOON: Duration = Duration::from_secs(60);
 const ALL: [u64; 3] = [1, 2, 3];
-
-/// Runs `ringkv` without input. Returns its exit code and everything that it wrote.
-fn ringkv(arguments: &[&str]) -> (Option<i32>, String) {
-    let mut command = Command::new(RINGKV);
-    command.args(arguments).env_remove("RINGKV_ENDPOINTS").stdin(Stdio::null());
-    let output = command.output().expect("the command runs");
-    let said =
-        [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-    eprintln!("$ ringkv {}: {:?}\n{said}", arguments.join(" "), output.status.code());
-    (output.status.code(), said)
-}
 
 /// Runs `ringkv recover` on a node.
 fn recover(cluster: &Cluster, node: u64, arguments: &[&str]) -> (Option<i32>, String) {
-    let config = cluster.node(node).config_path();
-    ringkv(&[&["recover", "--config", config.to_str().expect("UTF-8")], arguments].concat())
-}
-
-/// Writes values to all shards through these nodes. Returns the keys, each with its value's token.
-fn write(cluster: &Cluster, nodes: &[u64], tokens: std::ops::Range<u64>) -> Vec<(Bytes, u64)> {
-    with_client(endpoints(cluster, nodes), async move |client| {
-        let mut written = Vec::new();
-        for token in tokens {
-            let key = Bytes::from(format!("kept-{token}"));
-            client.put(key.clone(), value_of(token)).await.expect("the cluster takes writes");
-            written.push((key, token));
-        }
-        written
-    })
+    Said::run(cluster.node(node).command("recover").args(arguments)).shown().outcome()
 }
 
 fn endpoints(cluster: &Cluster, nodes: &[u64]) -> Vec<String> {
@@ -58,8 +31,7 @@ fn endpoints(cluster: &Cluster, nodes: &[u64]) -> Vec<String> {
 }
 
 fn has_all(cluster: &Cluster, nodes: &[u64], written: &[(Bytes, u64)]) {
-    let lost = read_back(endpoints(cluster, nodes), written.to_vec());
-    assert!(lost.is_empty(), "{} values are lost, such as {}", lost.len(), lost[0]);
+    assert_kept(endpoints(cluster, nodes), written.to_vec());
 }
 
 /// Waits until all nodes have applied the whole log of every shard. This asks the leaders for the ends of the logs: in a
@@ -93,11 +65,6 @@ fn put_back(cluster: &Cluster, node: u64) {
     fs::rename(data.with_extension("lost"), data).expect("there is no other");
 }
 
-fn stop(cluster: &mut Cluster, node: u64) {
-    cluster.node(node).signal(Signal::Terminate);
-    cluster.node_mut(node).wait_exit(EXIT);
-}
-
 /// Returns the contents of all files that make up a node's data. Logs of the databases do not count.
 fn files_of(dir: &Path) -> BTreeSet<(PathBuf, Vec<u8>)> {
     let mut found = BTreeSet::new();
@@ -118,11 +85,9 @@ fn files_of(dir: &Path) -> BTreeSet<(PathBuf, Vec<u8>)> {
 /// Starts three nodes with data: part of it is only in the state machines, the rest only in the logs.
 fn start_with_data() -> (Cluster, Vec<(Bytes, u64)>) {
     let cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
-    let mut written = write(&cluster, &ALL, 1..300);
-    let endpoints = cluster.endpoints().join(",");
-    let compacted = ringkv(&["admin", "compact", "2", "--wait", "--endpoints", &endpoints]);
-    assert_eq!(compacted.0, Some(0));
-    written.extend(write(&cluster, &ALL, 300..400));
+    let mut written = write_kept(endpoints(&cluster, &ALL), 1..300);
+    cluster.run(0, "admin compact 2 --wait");
+    written.extend(write_kept(endpoints(&cluster, &ALL), 300..400));
     wait_until_applied(&cluster);
     (cluster, written)
 }
@@ -160,15 +125,12 @@ fn dump_the_rest(cluster: &mut Cluster, keys: usize) {
     let least = keys - usize::try_from(cluster.settings.shards).expect("a few shards");
     let dump = cluster.node(1).data_dir().with_extension("dump").display().to_string();
     let endpoint = cluster.node(1).binary.to_string();
-    until("the remaining node to be read", SOON, || {
-        match ringkv(&["dump", &dump, "--force", "--consistency", "stale", "--endpoints", &endpoint]) {
-            (Some(0), said) if (least..=keys).any(|keys| said.contains(&format!("{keys} keys dumped"))) => {
-                Ok(())
-            }
-            (_, said) => Err(said),
-        }
+    let mut stale = command(["dump", &dump, "--force", "--consistency", "stale", "--endpoints", &endpoint]);
+    until("the remaining node to be read", SOON, || match Said::run(&mut stale).outcome() {
+        (Some(0), said) if (least..=keys).any(|keys| said.contains(&format!("{keys} keys dumped"))) => Ok(()),
+        (_, said) => Err(said),
     });
-    stop(cluster, 1);
+    cluster.node_mut(1).stop(EXIT);
 }
 
 #[test]
@@ -203,7 +165,7 @@ fn one_of_three_disks_is_enough_to_continue() {
     has_all(&cluster, &[1], &written);
     let left = Redis::connect(cluster.node(1).resp).ask("TTL brief");
     assert!(matches!(left, Value::Integer(4000..=5000)), "{left:?}");
-    let written = [written, write(&cluster, &[1], 400..500)].concat();
+    let written = [written, write_kept(endpoints(&cluster, &[1]), 400..500)].concat();
 
     replace_two(&mut cluster);
     assert_eq!(recover(&cluster, 1, &["--delete-former", "--yes"]).0, Some(0));
@@ -220,7 +182,7 @@ fn lost_nodes_that_return_with_their_old_disks_are_refused() {
     assert_eq!(recover(&cluster, 1, &["--yes"]).0, Some(0));
     cluster.node_mut(1).start();
     cluster.wait_until_all_shards_have_leaders();
-    let written = [written, write(&cluster, &[1], 400..500)].concat();
+    let written = [written, write_kept(endpoints(&cluster, &[1]), 400..500)].concat();
 
     // Together they are a majority of the former groups.
     for node in [2, 3] {
@@ -248,7 +210,7 @@ fn lost_nodes_that_return_with_their_old_disks_are_refused() {
 fn survivors_without_all_shards_recover_together_and_may_undo_it() {
     // Of three replicas each, one or two are left; node 1 has no replica of shard 1, node 4 none of shard 4.
     let mut cluster = Cluster::start(Settings { nodes: 4, replicas: 3, ..Settings::default() });
-    let written = write(&cluster, &[1, 2, 3, 4], 1..300);
+    let written = write_kept(endpoints(&cluster, &[1, 2, 3, 4]), 1..300);
     cluster.wait_until_all_caught_up(SOON);
     cluster.kill_all();
     [2, 3].iter().for_each(|node| drop(lose(&cluster, *node)));
@@ -264,11 +226,9 @@ fn survivors_without_all_shards_recover_together_and_may_undo_it() {
     for node in [1, 4] {
         // It may be killed at any time, and run again.
         for pause_ms in [50, 100, 200, 400, 800] {
-            let mut command = Command::new(RINGKV);
-            command
-                .args(["recover", first, second, "--yes", "--config"])
-                .arg(cluster.node(node).config_path());
-            let mut child = command.stdin(Stdio::null()).spawn().expect("the command runs");
+            let mut command = cluster.node(node).command("recover --yes");
+            command.args([first, second]);
+            let mut child = command.spawn().expect("the command runs");
             std::thread::sleep(Duration::from_millis(pause_ms));
             child.kill().expect("it is a child");
             child.wait().expect("it is a child");
@@ -284,11 +244,11 @@ fn survivors_without_all_shards_recover_together_and_may_undo_it() {
     for shard in [2, 3] {
         groups.wait_for_voters(shard, &[1, 4].into(), SOON);
     }
-    write(&cluster, &[4], 300..310);
+    write_kept(endpoints(&cluster, &[4]), 300..310);
 
     // The lost disks are found after all.
     for node in [1, 4] {
-        stop(&mut cluster, node);
+        cluster.node_mut(node).stop(EXIT);
         assert_eq!(recover(&cluster, node, &["--undo"]).0, Some(0));
         let is_refused = || {
             let (code, said) = recover(&cluster, node, &[first, second, "--yes"]);
@@ -299,8 +259,7 @@ fn survivors_without_all_shards_recover_together_and_may_undo_it() {
         is_refused();
     }
     [2, 3].iter().for_each(|node| put_back(&cluster, *node));
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     cluster.wait_until_all_caught_up(SOON);
     has_all(&cluster, &[1, 2, 3, 4], &written);
     let gone = with_client(cluster.endpoints(), async |client| client.get("kept-305").await.expect("a read"));
@@ -313,12 +272,10 @@ fn damage(log: &Path, value: &[u8]) {
     let find = |path: PathBuf| {
         let bytes = fs::read(&path).ok()?;
         let at = bytes.windows(value.len()).position(|window| window == value)?;
-        Some((path, bytes[at], at))
+        Some((path, at))
     };
-    let (path, byte, at) =
-        segments.filter(|path| path.is_file()).find_map(find).expect("the value is in the log");
-    let file = fs::File::options().write(true).open(path).expect("a segment");
-    file.write_all_at(&[byte ^ 0x10], at.try_into().expect("a small file")).expect("it is on a disk");
+    let (path, at) = segments.filter(|path| path.is_file()).find_map(find).expect("the value is in the log");
+    flip_byte(&path, at as u64, 0x10);
 }
 
 #[test]
@@ -328,17 +285,16 @@ fn a_damaged_log_on_a_full_disk_is_used_as_far_as_it_can_be_read() {
         Ok(disk) => disk,
         Err(why) => return eprintln!("SKIPPED, for the test needs a file system of its own: {why}"),
     };
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     // The recovery needs the map in the meta shard, which gets it a moment after its first election.
     let topology = harness::Topology::at(cluster.endpoints());
     until("the meta shard to have the map", SOON, || topology.account().map(drop));
     let map = cluster.map();
-    let early = write(&cluster, &ALL, 1..200);
+    let early = write_kept(endpoints(&cluster, &ALL), 1..200);
     let (key, marker) = (key_in(&map, 1, "marked-"), value_of(1_000_000));
     let value = marker.clone();
     with_client(cluster.endpoints(), async move |client| client.put(key, value).await.expect("a write"));
-    let mut late = write(&cluster, &ALL, 200..400);
+    let mut late = write_kept(endpoints(&cluster, &ALL), 200..400);
     cluster.wait_until_all_caught_up(SOON);
     cluster.kill_all();
     [2, 3].iter().for_each(|node| drop(lose(&cluster, *node)));
@@ -349,9 +305,8 @@ fn a_damaged_log_on_a_full_disk_is_used_as_far_as_it_can_be_read() {
     // The command would use this reserve first.
     fs::remove_file(data.join("ballast")).expect("the node has a reserve");
     disk.fill();
-    let mut command = Command::new(RINGKV);
-    command.args(["recover", "--yes", "--config"]).arg(cluster.node(1).config_path());
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut command = cluster.node(1).command("recover --yes");
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the command runs");
     let mut log = BufReader::new(child.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
     assert!(log.any(|line| line.contains("waiting for free space")), "it did not wait");
@@ -420,7 +375,7 @@ fn damaged_data_come_from_another_survivor_or_are_left_out() {
 
     // Only the damaged data are left.
     for node in [1, 2] {
-        stop(&mut cluster, node);
+        cluster.node_mut(node).stop(EXIT);
         assert_eq!(recover(&cluster, node, &["--undo"]).0, Some(0));
     }
     is_refused(&cluster, &[], 1, "damaged parts: 1; later writes, which nodes 2, 3 may have had");
@@ -437,8 +392,8 @@ fn damaged_data_come_from_another_survivor_or_are_left_out() {
 #[test]
 fn a_single_node_that_cannot_start_is_recovered_without_loss() {
     let mut cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
-    let written = write(&cluster, &[1], 1..300);
-    stop(&mut cluster, 1);
+    let written = write_kept(endpoints(&cluster, &[1]), 1..300);
+    cluster.node_mut(1).stop(EXIT);
     is_refused(&cluster, &["--yes"], 1, "nothing needs to be recovered");
     fs::write(cluster.node(1).data_dir().join("IDENTITY"), "damaged").expect("a file");
     let (code, said) = recover(&cluster, 1, &["--yes"]);
@@ -455,10 +410,9 @@ fn single_node_with_a_truncated_manifest_keeps_its_tables_and_is_recovered() {
     let database = core.join("shard-1/store/db-00000001");
     let manifest = database.join(fs::read_to_string(database.join("CURRENT")).expect("a database").trim());
     let length = fs::metadata(&manifest).expect("a manifest").len();
-    let written = write(&cluster, &[1], 1..100);
-    let endpoints = cluster.endpoints().join(",");
-    assert_eq!(ringkv(&["admin", "compact", "1", "--wait", "--endpoints", &endpoints]).0, Some(0));
-    stop(&mut cluster, 1);
+    let written = write_kept(endpoints(&cluster, &[1]), 1..100);
+    cluster.run(0, "admin compact 1 --wait");
+    cluster.node_mut(1).stop(EXIT);
     fs::File::options().write(true).open(manifest).and_then(|file| file.set_len(length)).expect("truncated");
     let tables = |replica: &str| {
         let files = files_of(&core.join(replica).join("store")).into_iter();
@@ -473,7 +427,7 @@ fn single_node_with_a_truncated_manifest_keeps_its_tables_and_is_recovered() {
             found => Err(format!("{found:?}")),
         }
     });
-    stop(&mut cluster, 1);
+    cluster.node_mut(1).stop(EXIT);
     assert!(tables("lost-shard-1") == before);
     let (code, said) = recover(&cluster, 1, &["--yes"]);
     assert!(code == Some(1) && said.contains("it was rebuilt from its tables"), "{said}");
@@ -486,9 +440,9 @@ fn single_node_with_a_truncated_manifest_keeps_its_tables_and_is_recovered() {
 #[test]
 fn a_replica_from_before_a_split_gives_its_keys_to_both_halves() {
     let mut cluster = Cluster::start(Settings { shards: 2, ..Settings::default() });
-    let written = write(&cluster, &ALL, 1..100);
+    let written = write_kept(endpoints(&cluster, &ALL), 1..100);
     wait_until_applied(&cluster);
-    stop(&mut cluster, 1);
+    cluster.node_mut(1).stop(EXIT);
     let data = cluster.node(1).data_dir();
     let before = data.with_extension("before");
     assert!(Command::new("cp").arg("-a").args([&data, &before]).status().expect("cp runs").success());
@@ -549,7 +503,7 @@ fn start_halted() -> (Cluster, u64, Bytes, Bytes) {
 #[test]
 fn orderly_restart_of_one_node_ends_the_halt_of_all() {
     let (mut cluster, _, key, later) = start_halted();
-    stop(&mut cluster, 1);
+    cluster.node_mut(1).stop(EXIT);
     cluster.node_mut(1).start();
     wait_until_applied(&cluster);
     has_all(&cluster, &ALL, &[(key, 2), (later, 3)]);

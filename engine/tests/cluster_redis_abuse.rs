@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, MIB, Node, Settings, time_limit, until};
+use crate::harness::{Cluster, MIB, Node, Settings, encode_command, raise_open_files, time_limit, until};
 
 /// Time within which a well-behaved client gets an answer, whatever the others do.
 const SOON: Duration = Duration::from_secs(20);
@@ -60,16 +60,6 @@ impl Redis {
             assert_eq!(self.line(), *line, "{request}");
         }
     }
-}
-
-fn command(words: &[&[u8]]) -> Vec<u8> {
-    let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        bytes.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        bytes.extend_from_slice(word);
-        bytes.extend_from_slice(b"\r\n");
-    }
-    bytes
 }
 
 /// Checks that another client is served quickly in every shard.
@@ -147,7 +137,7 @@ fn a_hundred_thousand_commands_in_one_pipeline_are_answered_in_order() {
     let sender = client.stream().try_clone().expect("a descriptor to spare");
     // Sends without waiting for any answer; the node may stop reading in the meantime.
     let sending = thread::spawn(move || {
-        let increment = command(&[b"INCR", b"pipelined"]);
+        let increment = encode_command(&[b"INCR", b"pipelined"]);
         let all = increment.repeat(COUNT);
         (&sender).write_all(&all).expect("the node reads in the end");
     });
@@ -165,11 +155,11 @@ fn a_client_that_never_reads_affects_no_other_client() {
     let node = cluster.node(1);
     let value = vec![b'x'; 512 << 10];
     let mut client = Redis::connect(node.resp);
-    client.send(command(&[b"SET", b"large", &value]));
+    client.send(encode_command(&[b"SET", b"large", &value]));
     assert_eq!(client.line(), "+OK");
     let before = resident(&cluster);
     // Five connections request ten gigabytes of answers.
-    let request = command(&[b"GET", b"large"]).repeat(4000);
+    let request = encode_command(&[b"GET", b"large"]).repeat(4000);
     let slow_reader: Vec<Redis> = (0..5).map(|_| Redis::connect(node.resp)).collect();
     for connection in &slow_reader {
         connection.stream().set_nonblocking(true).expect("an option can be set");
@@ -185,22 +175,10 @@ fn a_client_that_never_reads_affects_no_other_client() {
     assert_others_are_served(node);
 }
 
-/// Raises the limit on open files as far as allowed, and returns it.
-fn many_descriptors() -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the calls read and write the one struct, which outlives them.
-    unsafe {
-        assert_eq!(libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit), 0);
-        limit.rlim_cur = limit.rlim_max;
-        assert_eq!(libc::setrlimit(libc::RLIMIT_NOFILE, &limit), 0);
-    }
-    limit.rlim_max
-}
-
 #[test]
 fn ten_thousand_idle_connections_cost_little() {
     const COUNT: usize = 10_000;
-    let allowed = many_descriptors();
+    let allowed = raise_open_files();
     assert!(allowed > 12_000, "only {allowed} descriptors are allowed here: ulimit -n");
     let cluster = started();
     let node = cluster.node(1);
@@ -246,7 +224,7 @@ fn half_closed_sockets_and_typed_commands_are_answered() {
     }
     // A client that leaves without waiting for the answers.
     for _ in 0..200 {
-        Redis::connect(node.resp).send(command(&[b"INCR", b"left"]).repeat(20));
+        Redis::connect(node.resp).send(encode_command(&[b"INCR", b"left"]).repeat(20));
     }
     assert_others_are_served(node);
 }

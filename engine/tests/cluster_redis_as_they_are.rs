@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, MIB, Redis, Settings, key_in, until};
+use crate::harness::{Cluster, MIB, Redis, Settings, encode_command, key_in, text_of, until};
 
 /// Settings like those of the shipped configuration.
 fn as_shipped() -> Settings {
@@ -23,14 +23,6 @@ fn as_shipped() -> Settings {
         // Large commands take long on a busy machine.
         request_timeout_ms: 15_000,
         ..Settings::default()
-    }
-}
-
-fn text(value: Value) -> String {
-    match value {
-        Value::Bulk(text) | Value::Verbatim { text, .. } => String::from_utf8(text.to_vec()).expect("text"),
-        Value::Error(text) => text,
-        other => panic!("{other:?}"),
     }
 }
 
@@ -55,7 +47,7 @@ fn every_slot_has_an_owner_from_the_first_answer_on() {
         drop(stream);
         let mut client = Redis::connect(node.resp_cluster);
         for _ in 0..20 {
-            let nodes = text(client.ask("CLUSTER NODES"));
+            let nodes = text_of(client.ask("CLUSTER NODES"));
             assert_eq!(owned_slots(&nodes), 16384, "{nodes}");
             let Value::Array(slots) = client.ask("CLUSTER SLOTS") else { panic!() };
             assert_eq!(slots.len(), 16);
@@ -66,7 +58,7 @@ fn every_slot_has_an_owner_from_the_first_answer_on() {
     cluster.node_mut(3).kill();
     let mut client = Redis::connect(cluster.node(1).resp_cluster);
     until("the other nodes to notice", Duration::from_secs(20), || {
-        let nodes = text(client.ask("CLUSTER NODES"));
+        let nodes = text_of(client.ask("CLUSTER NODES"));
         assert_eq!(owned_slots(&nodes), 16384, "{nodes}");
         let gone = nodes.lines().filter(|line| line.contains("master,fail") && line.contains("disconnected"));
         if gone.count() == 1 { Ok(()) } else { Err(nodes) }
@@ -130,13 +122,7 @@ fn repeated_packets(stream: &TcpStream) -> u32 {
 /// Sends one command with long arguments, and returns the reply.
 fn ask_long(port: SocketAddr, args: &[&[u8]]) -> Value {
     let mut client = Redis::connect(port);
-    let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
-    for arg in args {
-        bytes.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
-        bytes.extend_from_slice(arg);
-        bytes.extend_from_slice(b"\r\n");
-    }
-    client.stream.write_all(&bytes).expect("the node reads");
+    client.stream.write_all(&encode_command(args)).expect("the node reads");
     client.read().expect("an answer before the end")
 }
 
@@ -159,10 +145,10 @@ fn large_commands_are_executed_or_the_limit_is_named() {
         assert_eq!(client.ask(&format!("STRLEN {key}")), Value::Integer(4 << 20), "{key}");
     }
     let together: Vec<String> = keys.iter().map(|key| format!("{{a}}{key}")).collect();
-    let refused = text(mset(&together));
+    let refused = text_of(mset(&together));
     assert!(refused.starts_with("ERR ") && refused.contains("limits.value_bytes_max"), "{refused}");
     let many: Vec<String> = (0..15).map(|number| format!("many{number}")).collect();
-    let refused = text(mset(&many));
+    let refused = text_of(mset(&many));
     assert!(refused.contains("too big request") && refused.contains("50331648"), "{refused}");
 
     assert_eq!(client.ask("MULTI"), Value::OK);
@@ -193,14 +179,14 @@ fn info_does_not_depend_on_the_number_of_keys() {
         // The node counts its own replicas. If a count misses keys, the next one follows after 50 times its duration.
         cluster.wait_until_caught_up(1, Duration::from_secs(30));
         until("INFO to count the keys", Duration::from_secs(180), || {
-            let found = number(&text(client.ask("INFO")));
+            let found = number(&text_of(client.ask("INFO")));
             if found == keys { Ok(()) } else { Err(format!("{found} keys instead of {keys}")) }
         });
     };
     let mut writer = Redis::connect(cluster.node(2).resp);
     assert_eq!(writer.ask("SET one 1"), Value::OK);
     wait_for(1);
-    let info = text(writer.ask("INFO server"));
+    let info = text_of(writer.ask("INFO server"));
     assert!(info.contains("redis_mode:standalone"), "{info}");
     let requests = || cluster.node(1).status().expect("it runs").cores[0].counters.requests;
     let requests_per_count = u64::from(cluster.settings.shards);
@@ -220,7 +206,7 @@ fn info_does_not_depend_on_the_number_of_keys() {
     // A count of so many keys is followed by a pause of 50 times its length, however often clients ask.
     let (before, begun) = (requests(), Instant::now());
     while begun.elapsed() < 15 * count_time {
-        assert_eq!(number(&text(client.ask("INFO"))), KEYS + 1);
+        assert_eq!(number(&text_of(client.ask("INFO"))), KEYS + 1);
     }
     let counts = (requests() - before) / requests_per_count;
     assert!(counts <= 3, "INFO has read all keys {counts} times");
@@ -229,7 +215,7 @@ fn info_does_not_depend_on_the_number_of_keys() {
         assert_eq!(writer.ask(&format!("SET added:{added} v")), Value::OK);
         cluster.wait_until_caught_up(1, Duration::from_secs(30));
         let begun = Instant::now();
-        number(&text(client.ask("INFO"))) < KEYS + 1 + added || begun.elapsed() < Duration::from_millis(30)
+        number(&text_of(client.ask("INFO"))) < KEYS + 1 + added || begun.elapsed() < Duration::from_millis(30)
     });
     assert!(has_not_waited, "every INFO has waited for a long count");
 }
@@ -256,7 +242,7 @@ fn strings_of_newer_servers_are_restored() {
     assert_eq!(ask_long(cluster.node(1).resp, &[b"RESTORE", b"key", b"0", newer]), Value::OK);
     let mut client = Redis::connect(cluster.node(2).resp);
     assert_eq!(client.ask("GET key"), Value::Bulk("ABC".into()));
-    assert!(text(client.ask("RESTORE other 0 1234567890abcdef")).starts_with("ERR DUMP payload version"));
+    assert!(text_of(client.ask("RESTORE other 0 1234567890abcdef")).starts_with("ERR DUMP payload version"));
 }
 
 #[test]

@@ -6,16 +6,13 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::harness::{Cluster, Settings, Signal, until};
+use crate::harness::{Cluster, Said, Settings, until};
 
 /// Runs redis-cli and returns its output.
 fn redis_cli(address: SocketAddr, arguments: &[&str]) -> String {
     let mut command = Command::new("redis-cli");
     command.args(["-h", &address.ip().to_string(), "-p", &address.port().to_string()]).args(arguments);
-    let output = command.output().expect("redis-cli is installed (tools/setup)");
-    let complaints = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{arguments:?}: {complaints}");
-    String::from_utf8_lossy(&output.stdout).trim_end().to_owned()
+    Said::of(command, 0).out.trim_end().to_owned()
 }
 
 #[test]
@@ -38,8 +35,7 @@ fn redis_cli_reads_and_writes_while_a_node_is_down() {
 
     for stopped in 1..=3 {
         let others: Vec<u64> = (1..=3).filter(|node| *node != stopped).collect();
-        cluster.node(stopped).signal(Signal::Terminate);
-        cluster.node_mut(stopped).wait_exit(Duration::from_secs(20));
+        cluster.node_mut(stopped).stop(Duration::from_secs(20));
         let value = format!("while {stopped} was down");
         // Errors while there is no leader are retried, as users would do.
         until("a write while a node is down", Duration::from_secs(20), || {

@@ -22,7 +22,7 @@ fn entries_of(cluster: &Cluster, client: &mut Redis, lines: &[String]) -> (Vec<V
         (1..=cluster.settings.shards).map(|it| groups.describe(it).expect("a leader").last_index).sum::<u64>()
     };
     let before = entries();
-    let replies = client.ask_all(&Vec::from_iter(lines.iter().map(String::as_str)));
+    let replies = client.ask_each(lines.iter());
     (replies, entries() - before)
 }
 
@@ -113,7 +113,7 @@ fn scripts_on_many_slots_take_effect_once_during_splits() {
     std::thread::scope(|scope| {
         let splits = scope.spawn(|| [8192, 4096].map(|slot| cut_at(&cluster, slot)));
         for round in (1..).take_while(|_| !splits.is_finished()) {
-            let replies = client.ask_all(&Vec::from_iter(lines.iter().map(String::as_str)));
+            let replies = client.ask_each(lines.iter());
             let expected = [Value::Integer(round), Value::bulk(round.to_string())];
             assert!(replies.chunks(2).all(|pair| pair == expected), "round {round}: {replies:?}");
         }

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::unix::fs::FileExt;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use bytes::BytesMut;
 use net::resp::{Value, Version, encode};
@@ -14,9 +12,10 @@ use serde_json::json;
 
 use crate::client::{Checked, Http};
 use crate::cluster_dump::begin_load;
-use crate::harness::{Cluster, Redis, Settings, cut_at, files_below, keys_of, until};
+use crate::harness::{
+    Cluster, Redis, SOON, Said, Settings, cut_at, files_below, flip_byte, keys_of, scratch, until,
+};
 
-const SOON: Duration = Duration::from_secs(60);
 /// An expiry time in 2096.
 const LATER: &str = "4000000000000";
 /// The harness separates arguments by spaces, so these have tabs.
@@ -28,18 +27,6 @@ fn start(nodes: u64, value_bytes_max: u64) -> Cluster {
     Cluster::start(Settings { nodes, value_bytes_max, ..settings })
 }
 
-/// Connects as soon as the server has collections, and selects a database.
-fn connect(address: SocketAddr, database: u8) -> Redis {
-    until("the port to serve collections", SOON, || {
-        TcpStream::connect(address).map_err(|error| error.to_string())?;
-        let mut client = Redis::connect(address);
-        match client.ask_all(&[&format!("SELECT {database}"), "LLEN absent"]).pop() {
-            Some(Value::Integer(0)) => Ok(client),
-            other => Err(format!("{other:?}")),
-        }
-    })
-}
-
 /// Runs `ringkv`, checks its exit code, and returns all that it wrote.
 #[track_caller]
 fn ringkv(cluster: &Cluster, code: i32, arguments: &[&str]) -> String {
@@ -48,13 +35,7 @@ fn ringkv(cluster: &Cluster, code: i32, arguments: &[&str]) -> String {
 
 #[track_caller]
 fn ringkv_with(cluster: &Cluster, variables: &[(&str, &str)], code: i32, arguments: &[&str]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.envs(variables.iter().copied());
-    let output = command.args(arguments).env("RINGKV_ENDPOINTS", cluster.endpoints().join(",")).output();
-    let output = output.expect("the command runs");
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {said}");
-    said
+    Said::run(cluster.command(arguments).envs(variables.iter().copied())).exits(code).all()
 }
 
 #[track_caller]
@@ -64,8 +45,7 @@ fn has(said: &str, words: &str) {
 
 #[track_caller]
 fn run(client: &mut Redis, commands: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<Value> {
-    let commands: Vec<_> = commands.into_iter().collect();
-    let replies = client.ask_all(&commands.iter().map(AsRef::as_ref).collect::<Vec<_>>());
+    let replies = client.ask_each(commands);
     assert!(!replies.iter().any(|reply| matches!(reply, Value::Error(_))), "{replies:?}");
     replies
 }
@@ -140,28 +120,21 @@ fn assert_contents(client: &mut Redis, expected: &BTreeMap<String, Vec<Value>>) 
     }
 }
 
-fn folder() -> tempfile::TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder")
-}
-
 fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-/// Inverts a byte of a file.
-fn flip(path: &Path, offset: u64) {
-    let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).expect("a file"), [0]);
-    file.read_exact_at(&mut byte, offset).expect("it is that long");
-    file.write_all_at(&[!byte[0]], offset).expect("it is writable");
-}
-
 #[test]
 fn all_types_and_scripts_survive_a_dump_and_an_interrupted_load() {
-    let (folder, source) = (folder(), start(3, 1 << 20));
+    let (folder, source) = (scratch(), start(3, 1 << 20));
     let (all, one) = (folder.path().join("all"), folder.path().join("one"));
     let open = |cluster: &Cluster| {
         let node = cluster.node(1);
-        [connect(node.resp, 0), connect(node.resp_one_shard, 0), connect(node.resp_one_shard, 9)]
+        [
+            Redis::when_serving(node.resp, 0),
+            Redis::when_serving(node.resp_one_shard, 0),
+            Redis::when_serving(node.resp_one_shard, 9),
+        ]
     };
     let mut databases = open(&source);
     databases.iter_mut().for_each(fill_small);
@@ -182,14 +155,14 @@ fn all_types_and_scripts_survive_a_dump_and_an_interrupted_load() {
     run(&mut databases[2], ["SET list before", "RPUSH l before"]);
     let dump = fs::read(&all).expect("a dump");
     let late = dump.windows(8).position(|bytes| bytes == b"\n2400vvv").expect("it has the list") as u64;
-    flip(&all, late);
+    flip_byte(&all, late, 0xff);
     has(&ringkv(&target, 3, &["load", text(&all)]), "nothing was written");
     assert_eq!(keys_of(&databases[0].ask("KEYS *")), [].into());
     begin_load(&all);
     has(&ringkv(&target, 3, &["load", text(&all), "--resume"]), "checksum");
     assert_eq!(databases[2].ask("GET list"), Value::bulk("before"), "no client sees half a list");
     assert_eq!(keys_of(&databases[2].ask("KEYS *ringkv*")), [].into());
-    flip(&all, late);
+    flip_byte(&all, late, 0xff);
     ringkv(&target, 0, &["load", text(&all), "--resume"]);
     databases.iter_mut().zip(&expected).for_each(|(client, expected)| assert_contents(client, expected));
     let calls = ["FCALL answer 0".to_owned(), format!("EVALSHA {} 0", String::from_utf8_lossy(sha))];
@@ -197,15 +170,19 @@ fn all_types_and_scripts_survive_a_dump_and_an_interrupted_load() {
 
     has(&ringkv(&target, 2, &["load", text(&one), "--namespace", "16"]), "there is no one-shard database 16");
     has(&ringkv(&target, 0, &["load", text(&one), "--sharded"]), "13 keys loaded");
-    assert_contents(&mut connect(target.node(1).resp, 9), &expected[2]);
+    assert_contents(&mut Redis::when_serving(target.node(1).resp, 9), &expected[2]);
     has(&ringkv(&target, 3, &["load", "--rdb", text(&one)]), "without --rdb");
 }
 
 #[test]
 fn load_selects_a_database_a_prefix_or_keys() {
-    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let (folder, cluster) = (scratch(), start(1, 1 << 20));
     let (path, node) = (folder.path().join("dump"), cluster.node(1));
-    let mut databases = [connect(node.resp, 0), connect(node.resp, 3), connect(node.resp_one_shard, 0)];
+    let mut databases = [
+        Redis::when_serving(node.resp, 0),
+        Redis::when_serving(node.resp, 3),
+        Redis::when_serving(node.resp_one_shard, 0),
+    ];
     for client in &mut databases {
         run(client, ["SET user:1 a", "RPUSH user:2 a", "RPUSH other a", "SET others a"]);
     }
@@ -237,20 +214,20 @@ fn load_selects_a_database_a_prefix_or_keys() {
     has(&load(1, "--from-namespace 3 --from-one-shard"), "no key is selected");
 
     let last = fs::metadata(&path).expect("a dump").len() - 1;
-    flip(&path, last);
+    flip_byte(&path, last, 0xff);
     begin_load(&path);
     has(&load(3, "--resume --prefix user:"), "checksum");
-    flip(&path, last);
+    flip_byte(&path, last, 0xff);
     has(&load(3, "--resume --prefix other"), "began with --prefix \"user:\"");
     load(0, "--resume --prefix user:");
 }
 
 #[test]
 fn load_keeps_existing_keys_of_all_sizes() {
-    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let (folder, cluster) = (scratch(), start(1, 1 << 20));
     let path = folder.path().join("dump");
     let mut databases =
-        [cluster.node(1).resp, cluster.node(1).resp_one_shard].map(|address| connect(address, 0));
+        [cluster.node(1).resp, cluster.node(1).resp_one_shard].map(|address| Redis::when_serving(address, 0));
     for client in &mut databases {
         for name in ["kept", "lost"] {
             run(client, [format!("SET {name}:text a"), format!("SET {name}:lease a PXAT {LATER}")]);
@@ -293,15 +270,16 @@ impl Drop for RedisServer {
 
 #[test]
 fn a_snapshot_of_redis_is_imported_whole_or_not_at_all() {
-    let folder = folder();
+    let folder = scratch();
     let (redis, path) = (RedisServer::start(folder.path()), folder.path().join("dump.rdb"));
-    let (file, mut sources) = (text(&path), [connect(redis.1, 0), connect(redis.1, 9)]);
+    let (file, mut sources) =
+        (text(&path), [Redis::when_serving(redis.1, 0), Redis::when_serving(redis.1, 9)]);
     sources.iter_mut().for_each(fill_small);
     fill_large(&mut sources[1]);
     let expected = sources.each_mut().map(contents);
     run(&mut sources[0], [&format!("FUNCTION LOAD {LIBRARY}"), "SET brief x PX 300", "SAVE"]);
     let cluster = start(1, 600 << 10);
-    let mut targets = [0, 9].map(|database| connect(cluster.node(1).resp_one_shard, database));
+    let mut targets = [0, 9].map(|database| Redis::when_serving(cluster.node(1).resp_one_shard, database));
     until("the key to expire", SOON, || {
         (sources[0].ask("GET brief") == Value::Null).then_some(()).ok_or_else(String::new)
     });
@@ -312,7 +290,7 @@ fn a_snapshot_of_redis_is_imported_whole_or_not_at_all() {
     fs::write(&other, &whole[..whole.len() - 20]).expect("a folder");
     has(&ringkv(&cluster, 3, &["load", "--rdb", text(&other)]), "end too early");
     fs::write(&other, &whole).expect("a folder");
-    flip(&other, whole.len() as u64 - 1);
+    flip_byte(&other, whole.len() as u64 - 1, 0xff);
     has(&ringkv(&cluster, 3, &["load", "--rdb", text(&other)]), "the checksum is wrong");
     fs::write(&other, &whole).expect("a folder");
     grow(&mut sources[0], "RPUSH huge", &"#".repeat(100), 20);
@@ -333,20 +311,20 @@ fn a_snapshot_of_redis_is_imported_whole_or_not_at_all() {
     targets.iter_mut().zip(&expected).for_each(|(client, expected)| assert_contents(client, expected));
     assert_eq!(targets[0].ask("FCALL answer 0"), Value::Integer(42));
     has(&ringkv(&cluster, 0, &["load", "--rdb", text(&other), "--sharded"]), "21 keys loaded, 1 expired");
-    assert_contents(&mut connect(cluster.node(1).resp, 9), &expected[1]);
+    assert_contents(&mut Redis::when_serving(cluster.node(1).resp, 9), &expected[1]);
 }
 
 #[test]
 fn a_long_field_with_the_longest_value_and_a_longer_bitmap_are_imported_and_loaded() {
-    let folder = folder();
+    let folder = scratch();
     let (redis, snapshot) = (RedisServer::start(folder.path()), folder.path().join("dump.rdb"));
     let (field, value) = ("f".repeat(2 << 10), "v".repeat(600 << 10));
     run(
-        &mut connect(redis.1, 0),
+        &mut Redis::when_serving(redis.1, 0),
         [&format!("HSET k {field} {value}"), "SETBIT b 77 1", "SETBIT b 99999999 1", "SAVE"],
     );
     let (cluster, dump) = (start(1, 600 << 10), folder.path().join("all.dump"));
-    let mut target = connect(cluster.node(1).resp_one_shard, 0);
+    let mut target = Redis::when_serving(cluster.node(1).resp_one_shard, 0);
     ringkv(&cluster, 0, &["load", "--rdb", text(&snapshot)]);
     ringkv(&cluster, 0, &["dump", text(&dump), "--all"]);
     assert_eq!(target.ask("DEL k b"), Value::Integer(2));
@@ -363,7 +341,7 @@ fn a_recovery_keeps_all_spaces_and_marks_an_incomplete_collection() {
     let mut cluster = start(1, 1 << 20);
     let (address, config) = (cluster.node(1).resp_one_shard, cluster.node(1).config_path());
     let recover = ["recover", "--yes", "--config", text(&config)];
-    let mut databases = [0, 5, 9].map(|database| connect(address, database));
+    let mut databases = [0, 5, 9].map(|database| Redis::when_serving(address, database));
     databases.iter_mut().for_each(fill_small);
     run(&mut databases[0], [format!("FUNCTION LOAD {LIBRARY}")]);
     let expected = databases.each_mut().map(contents);
@@ -379,28 +357,26 @@ fn a_recovery_keeps_all_spaces_and_marks_an_incomplete_collection() {
     cluster.kill_all();
     fs::write(cluster.node(1).data_dir().join("IDENTITY"), "damaged").expect("a file");
     assert!(!ringkv(&cluster, 0, &recover).contains("is lost"));
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     ringkv(&cluster, 0, &[&recover[..], &["--delete-former"]].concat());
     // The replay of this entry reads all rows.
-    assert_eq!(connect(address, 9).ask("LREM queue 0 absent"), Value::Integer(0));
+    assert_eq!(Redis::when_serving(address, 9).ask("LREM queue 0 absent"), Value::Integer(0));
     cluster.kill_all();
     let tables = files_below(&cluster.node(1).data_dir()).into_iter();
     let tables =
         tables.filter(|(path, _)| path.extension().is_some_and(|found| found == "sst" || found == "blob"));
     let largest = tables.map(|(path, about)| (about.len(), path)).max();
     let (bytes, table) = largest.expect("there are tables");
-    flip(&table, bytes / 2);
+    flip_byte(&table, bytes / 2, 0xff);
 
     has(&ringkv(&cluster, 1, &recover), "the value of \"queue\" in one-shard database 9 is lost");
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
-    assert!(format!("{:?}", connect(address, 9).ask("RPUSH queue next")).contains("is lost"));
-    assert_eq!(connect(address, 9).ask("DEL queue"), Value::Integer(1));
+    cluster.start_until_led();
+    assert!(format!("{:?}", Redis::when_serving(address, 9).ask("RPUSH queue next")).contains("is lost"));
+    assert_eq!(Redis::when_serving(address, 9).ask("DEL queue"), Value::Integer(1));
     for (database, expected) in [0, 5, 9].into_iter().zip(&expected) {
-        assert_contents(&mut connect(address, database), expected);
+        assert_contents(&mut Redis::when_serving(address, database), expected);
     }
-    assert_eq!(connect(address, 0).ask("FCALL answer 0"), Value::Integer(42));
+    assert_eq!(Redis::when_serving(address, 0).ask("FCALL answer 0"), Value::Integer(42));
 }
 
 #[test]
@@ -410,7 +386,7 @@ fn http_and_the_command_line_know_collections_and_one_shard_databases() {
     let mut http = Http::connect(node.http, SOON);
     let mut checked = Checked::new(&http.get("/openapi.json").json());
     for (address, is_one_shard) in [(node.resp, false), (node.resp_one_shard, true)] {
-        let mut redis = connect(address, 9);
+        let mut redis = Redis::when_serving(address, 9);
         run(&mut redis, ["RPUSH list a", "HSET hash a b", "SADD set a"]);
         run(&mut redis, (0..40).map(|number| format!("SET {{tag}}{number} v{number}")));
         let mut ask = |method: &str, target: &str, condition: &[(&str, &str)]| {
@@ -467,11 +443,11 @@ fn http_and_the_command_line_know_collections_and_one_shard_databases() {
 
 #[test]
 fn load_merges_databases_only_with_consent() {
-    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let (folder, cluster) = (scratch(), start(1, 1 << 20));
     let [snapshot, dump] = ["dump.rdb", "dump"].map(|name| folder.path().join(name));
     let [snapshot, dump] = [text(&snapshot), text(&dump)];
     let [mut sharded, mut one_shard] =
-        [cluster.node(1).resp, cluster.node(1).resp_one_shard].map(|address| connect(address, 0));
+        [cluster.node(1).resp, cluster.node(1).resp_one_shard].map(|address| Redis::when_serving(address, 0));
 
     // The databases 0 and 9 each have a key `k`.
     fs::write(snapshot, b"REDIS0004\0\x01k\x01a\xfe\x09\0\x01k\x01b\xff").expect("a folder");
@@ -493,11 +469,14 @@ fn load_merges_databases_only_with_consent() {
 
 #[test]
 fn dump_has_all_databases_unless_one_is_named() {
-    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let (folder, cluster) = (scratch(), start(1, 1 << 20));
     let (dump, node) = (folder.path().join("dump"), cluster.node(1));
-    run(&mut connect(node.resp_one_shard, 0), (0..1000).map(|number| format!("SET key{number} v")));
-    run(&mut connect(node.resp_one_shard, 9), ["MSET a 1 b 2"]);
-    run(&mut connect(node.resp, 3), ["SET a 1"]);
+    run(
+        &mut Redis::when_serving(node.resp_one_shard, 0),
+        (0..1000).map(|number| format!("SET key{number} v")),
+    );
+    run(&mut Redis::when_serving(node.resp_one_shard, 9), ["MSET a 1 b 2"]);
+    run(&mut Redis::when_serving(node.resp, 3), ["SET a 1"]);
     for (options, keys) in [
         ("", 1003),
         ("--all", 1003),
@@ -516,8 +495,8 @@ fn dump_has_all_databases_unless_one_is_named() {
 
 #[test]
 fn load_replaces_another_library_only_if_it_puts_everything_back() {
-    let (folder, cluster) = (folder(), start(1, 1 << 20));
-    let (dump, mut redis) = (folder.path().join("dump"), connect(cluster.node(1).resp, 0));
+    let (folder, cluster) = (scratch(), start(1, 1 << 20));
+    let (dump, mut redis) = (folder.path().join("dump"), Redis::when_serving(cluster.node(1).resp, 0));
     run(&mut redis, [format!("FUNCTION LOAD {LIBRARY}")]);
     ringkv(&cluster, 0, &["dump", text(&dump)]);
     has(&ringkv(&cluster, 0, &["load", text(&dump), "--namespace", "5"]), "1 library loaded");
@@ -539,11 +518,11 @@ fn load_replaces_another_library_only_if_it_puts_everything_back() {
 
 #[test]
 fn a_new_load_drops_the_progress_of_an_earlier_one() {
-    let (folder, cluster) = (folder(), start(1, 1 << 20));
+    let (folder, cluster) = (scratch(), start(1, 1 << 20));
     let [dump, progress] = ["dump", "dump.progress"].map(|name| folder.path().join(name));
     ringkv(&cluster, 0, &["dump", text(&dump)]);
     // The first block is damaged, so the load saves no progress of its own.
-    flip(&dump, 30);
+    flip_byte(&dump, 30, 0xff);
     fs::write(&progress, "{}").expect("a folder");
     has(&ringkv(&cluster, 3, &["load", text(&dump)]), "checksum");
     assert!(!progress.exists());
@@ -552,7 +531,7 @@ fn a_new_load_drops_the_progress_of_an_earlier_one() {
 #[test]
 fn scan_of_a_one_shard_database_needs_only_the_keys_of_its_prefix() {
     let cluster = start(1, 1 << 20);
-    let mut redis = connect(cluster.node(1).resp_one_shard, 0);
+    let mut redis = Redis::when_serving(cluster.node(1).resp_one_shard, 0);
     run(&mut redis, ["MSET app:a 1 other 2", "ACL SETUSER app on >secret ~app:* +@all"]);
     let app = [("RINGKV_USER", "app"), ("RINGKV_PASSWORD", "secret")];
     assert_eq!(ringkv_with(&cluster, &app, 0, &["scan", "app:", "--one-shard", "--values"]), "app:a\t1\n");
@@ -561,8 +540,8 @@ fn scan_of_a_one_shard_database_needs_only_the_keys_of_its_prefix() {
 
 #[test]
 fn fields_keep_their_expiry_unless_the_dump_leaves_it_out() {
-    let (folder, cluster) = (folder(), start(1, 1 << 20));
-    let mut redis = connect(cluster.node(1).resp, 0);
+    let (folder, cluster) = (scratch(), start(1, 1 << 20));
+    let mut redis = Redis::when_serving(cluster.node(1).resp, 0);
     let times = |times: [i64; 2]| Value::Array(times.map(Value::Integer).into());
     for (options, expected) in [(&[][..], 4_102_444_800), (&["--without-expiry"], -1)] {
         run(&mut redis, ["DEL h", "HSETEX h EXAT 4102444800 FIELDS 1 a 1", "HSET h b 2"]);

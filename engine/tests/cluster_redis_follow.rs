@@ -9,9 +9,9 @@ use std::{fs, thread};
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, Process, RandomWriter, Redis, Settings, Source, load_command, until};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{
+    Cluster, Process, RandomWriter, Redis, SOON, Settings, Source, load_command, scratch, until,
+};
 
 fn start(nodes: u64) -> Cluster {
     Cluster::start(Settings {
@@ -225,10 +225,7 @@ fn replica_names_the_selected_database_only_in_its_snapshot() {
     let of_master = format!("--replicaof {} {}", master.address.ip(), master.address.port());
     let (replica, mut client) = (Source::start(Source::SYSTEM, &of_master), master.client());
     client.ask("SELECT 3");
-    until("the replica", SOON, || match client.ask("WAIT 1 1000") {
-        Value::Integer(1) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    client.ask_until("WAIT 1 1000", SOON, |it| *it == Value::Integer(1));
     client.ask_all(&["SET n 1", "WAIT 1 20000"]);
     let follower = follow(&cluster, &format!("{}/3 --namespace 0", replica.url()));
     arrives(&cluster, &follower, "n", "1");
@@ -262,7 +259,7 @@ fn large_writes_and_functions_arrive_and_an_impossible_one_is_named() {
 
 #[test]
 fn user_with_a_password_copies_over_tls() {
-    let (cluster, dir) = (start(1), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder"));
+    let (cluster, dir) = (start(1), scratch());
     let made = rcgen::generate_simple_self_signed([crate::harness::free_ports(1)[0].ip().to_string()])
         .expect("a certificate");
     let [cert, key, password] =

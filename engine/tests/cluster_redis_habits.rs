@@ -6,21 +6,10 @@ use std::time::Duration;
 use net::protocol::ClusterOp;
 use net::resp::Value;
 
-use crate::harness::{Cluster, MIB, Redis, Settings, Signal, Topology, until, with_client};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, MIB, Redis, SOON, Settings, Topology, text_of, until, with_client};
 
 fn one_node() -> Cluster {
-    Cluster::start(Settings { nodes: 1, shards: 2, request_timeout_ms: 15_000, ..Settings::default() })
-}
-
-fn text(value: Value) -> String {
-    match value {
-        Value::Bulk(text) | Value::Verbatim { text, .. } => String::from_utf8(text.to_vec()).expect("text"),
-        Value::Simple(text) => text.into_owned(),
-        Value::Error(text) => text,
-        other => panic!("{other:?}"),
-    }
+    Cluster::start(Settings { request_timeout_ms: 15_000, ..Settings::single(2) })
 }
 
 fn items(value: Value) -> Vec<Value> {
@@ -28,14 +17,6 @@ fn items(value: Value) -> Vec<Value> {
         Value::Array(items) => items,
         other => panic!("{other:?}"),
     }
-}
-
-/// Sends a command until the cluster executes it.
-fn insist(redis: &mut Redis, command: &str) -> Value {
-    until(command, SOON, || match redis.ask(command) {
-        Value::Error(error) => Err(error),
-        reply => Ok(reply),
-    })
 }
 
 /// Ends a transaction with this command; returns false if a watched key has changed.
@@ -65,12 +46,9 @@ fn watch_notices_an_absent_key_that_was_created_and_removed() {
         for last in ["SET {job}done 1", "GET {job}done"] {
             assert_eq!(watcher.ask("WATCH job"), Value::OK);
             for command in commands {
-                insist(&mut other, command);
+                other.insist(command);
             }
-            until("the key to be absent", SOON, || match other.ask("EXISTS job") {
-                Value::Integer(0) => Ok(()),
-                reply => Err(format!("{reply:?}")),
-            });
+            other.ask_until("EXISTS job", SOON, |it| *it == Value::Integer(0));
             assert_eq!(commits(&mut watcher, last), expected, "{last} after {commands:?}");
         }
     }
@@ -85,12 +63,12 @@ fn watch_of_an_absent_key_outlasts_a_split_and_restarts() {
     let cases = [("foo", false), ("bar", false), ("{foo}untouched", true), ("{bar}untouched", true)];
     let mut watchers = cases.map(|(key, _)| {
         let mut watcher = connect(&cluster);
-        insist(&mut watcher, &format!("WATCH {key}"));
+        watcher.insist(&format!("WATCH {key}"));
         watcher
     });
     let mut other = connect(&cluster);
-    insist(&mut other, "MSET foo 1 bar 1");
-    insist(&mut other, "DEL foo bar");
+    other.insist("MSET foo 1 bar 1");
+    other.insist("DEL foo bar");
     let topology = Topology::at(cluster.endpoints());
     until("the split to begin", SOON, || {
         topology
@@ -109,7 +87,7 @@ fn watch_of_an_absent_key_outlasts_a_split_and_restarts() {
     }
     cluster.wait_until_all_caught_up(SOON);
     for (watcher, (key, expected)) in watchers.iter_mut().zip(cases) {
-        insist(&mut other, &format!("GET {key}"));
+        other.insist(&format!("GET {key}"));
         assert_eq!(commits(watcher, &format!("GET {key}")), expected, "{key}");
     }
 }
@@ -117,8 +95,7 @@ fn watch_of_an_absent_key_outlasts_a_split_and_restarts() {
 #[test]
 fn a_read_that_waits_for_a_reader_thread_sees_no_later_write() {
     // A single node commits the write sooner than its reader threads get to the read.
-    let cluster =
-        Cluster::start(Settings { nodes: 1, shards: 1, request_timeout_ms: 15_000, ..Settings::default() });
+    let cluster = Cluster::start(Settings { request_timeout_ms: 15_000, ..Settings::single(1) });
     let connect = || Redis::connect(cluster.node(1).resp);
     let (mut redis, mut counting) = (connect(), [(); 8].map(|()| connect()));
     let keys: Vec<String> = (0..5_000).map(|number| format!("{{k}}{number}")).collect();
@@ -176,7 +153,7 @@ fn info_counts_the_keys_that_expire() {
     redis.ask_all(&["SELECT 7", "SET a v"]);
     let counted = |redis: &mut Redis| {
         let ttl_ms: u64 = until("INFO to count the keys", SOON, || {
-            let info = text(redis.ask("INFO keyspace"));
+            let info = text_of(redis.ask("INFO keyspace"));
             let ttl_ms = info.lines().find_map(|line| line.strip_prefix("db0:keys=30,expires=10,avg_ttl="));
             let ttl_ms = ttl_ms.filter(|_| info.contains("db7:keys=1,expires=0,avg_ttl=0"));
             ttl_ms.and_then(|text| text.parse().ok()).ok_or(info.clone())
@@ -185,8 +162,7 @@ fn info_counts_the_keys_that_expire() {
     };
     counted(&mut redis);
     // After a stop, the long values are stored apart from their keys.
-    cluster.node(1).signal(Signal::Terminate);
-    cluster.node_mut(1).wait_exit(SOON);
+    cluster.node_mut(1).stop(SOON);
     cluster.node_mut(1).start();
     cluster.wait_until_all_shards_have_leaders();
     counted(&mut Redis::connect(cluster.node(1).resp));
@@ -199,7 +175,7 @@ fn rules_and_parameters_of_redis_are_accepted_but_typing_errors_are_not() {
     let rules = "on >secret ~* +@all -shutdown -client|kill -SCRIPT|FLUSH -@json +hgetall -flushall";
     assert_eq!(redis.ask(&format!("ACL SETUSER app {rules}")), Value::OK);
     for rule in ["-flushal", "-client|kil", "-@dangerus", "-shutdown|now", "-"] {
-        let error = text(redis.ask(&format!("ACL SETUSER app {rule}")));
+        let error = text_of(redis.ask(&format!("ACL SETUSER app {rule}")));
         assert!(error.contains("Unknown command or category"), "{rule}: {error}");
     }
     for name in
@@ -207,12 +183,12 @@ fn rules_and_parameters_of_redis_are_accepted_but_typing_errors_are_not() {
     {
         assert_eq!(items(redis.ask(&format!("CONFIG GET {name}"))).len(), 2, "{name}");
     }
-    let info = text(redis.ask("INFO"));
+    let info = text_of(redis.ask("INFO"));
     for field in ["run_id", "used_memory_peak", "instantaneous_ops_per_sec", "evicted_keys"] {
         assert!(info.contains(&format!("\n{field}:")), "{field}: {info}");
     }
     assert_eq!(redis.ask_all(&["AUTH app secret", "SET a 1", "CLIENT SETNAME a"]), [Value::OK; 3]);
-    assert!(text(redis.ask("FLUSHALL")).starts_with("NOPERM"));
+    assert!(text_of(redis.ask("FLUSHALL")).starts_with("NOPERM"));
 }
 
 #[test]
@@ -222,7 +198,7 @@ fn a_node_without_a_majority_fails_the_checks_of_proxies() {
     let becomes = |ping: &str, role: &str| {
         until(ping, SOON, || {
             let mut redis = Redis::connect(address);
-            let found = (text(redis.ask("PING")), text(redis.ask("INFO replication")));
+            let found = (text_of(redis.ask("PING")), text_of(redis.ask("INFO replication")));
             if found.0.starts_with(ping) && found.1.contains(role) {
                 Ok(())
             } else {
@@ -245,7 +221,7 @@ fn cluster_shards_lists_each_owner_once() {
     let (mut owners, mut slots) = (BTreeSet::new(), 0);
     for entry in items(redis.ask("CLUSTER SHARDS")) {
         let [_, ranges, _, nodes] = items(entry).try_into().expect("slots and nodes");
-        let owner = text(items(items(nodes).remove(0)).remove(1));
+        let owner = text_of(items(items(nodes).remove(0)).remove(1));
         assert!(owners.insert(owner), "an owner has two entries");
         for range in items(ranges).chunks(2) {
             let [Value::Integer(first), Value::Integer(last)] = range else { panic!("{range:?}") };
@@ -287,12 +263,12 @@ fn documentation_of_many_commands_takes_limited_memory() {
     redis.stream.peek(&mut [0]).expect("the reply begins");
     let grown = cluster.node(1).resident_peak_bytes() - before;
     assert!(grown < 50 * MIB, "{} MiB", grown / MIB);
-    assert!(text(redis.read().expect("a reply")).contains("512 command names"));
+    assert!(text_of(redis.read().expect("a reply")).contains("512 command names"));
 }
 
 #[test]
 fn a_slow_pattern_lets_other_clients_go_on() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let (mut slow, mut other) = (Redis::connect(cluster.node(1).resp), Redis::connect(cluster.node(1).resp));
     let key = format!("{}z", "a".repeat(1000));
     assert_eq!(slow.ask(&format!("SET {key} v")), Value::OK);
@@ -305,7 +281,7 @@ fn a_slow_pattern_lets_other_clients_go_on() {
                 let matching = scope.spawn(|| slow.read().expect("a reply"));
                 let mut answered = 0;
                 while !matching.is_finished() {
-                    assert_eq!(text(other.ask("PING")), "PONG");
+                    assert_eq!(text_of(other.ask("PING")), "PONG");
                     answered += 1;
                     std::thread::sleep(Duration::from_millis(1));
                 }
@@ -314,7 +290,7 @@ fn a_slow_pattern_lets_other_clients_go_on() {
             })
         });
     }
-    assert!(text(slow.ask(&format!("KEYS {}", "*".repeat(200_000)))).contains("at most 131072 bytes"));
+    assert!(text_of(slow.ask(&format!("KEYS {}", "*".repeat(200_000)))).contains("at most 131072 bytes"));
 }
 
 #[test]
@@ -323,9 +299,9 @@ fn too_long_argument_gets_the_name_of_the_limit_from_every_node() {
     let long = "x".repeat(usize::try_from(3 * MIB).expect("small"));
     for node in cluster.nodes() {
         let mut redis = Redis::connect(node.resp);
-        insist(&mut redis, "RPUSH list a");
+        redis.insist("RPUSH list a");
         for command in ["RESTORE k 0", "SET k", "GET", "PUBLISH c", "EVAL return 0", "SCRIPT LOAD"] {
-            let error = text(redis.ask(&format!("{command} {long}")));
+            let error = text_of(redis.ask(&format!("{command} {long}")));
             assert!(error.starts_with("ERR") && error.contains("_bytes_max"), "{command}: {error}");
         }
         assert_eq!(redis.ask("EXISTS k"), Value::Integer(0));

@@ -4,11 +4,8 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use net::resp::Value;
-
-use crate::harness::{Cluster, Hosts, Node, Redis, Settings, Signal, until};
+use crate::harness::{Cluster, Hosts, Node, Redis, Settings, Signal};
 
 const TOOL: &str = "../tools/verify/redis-libraries";
 
@@ -27,11 +24,7 @@ fn start() -> Cluster {
 /// Waits until every node serves its one-shard port.
 fn when_serving(cluster: Cluster) -> Cluster {
     for node in cluster.nodes() {
-        let mut client = Redis::connect(node.resp_one_shard);
-        until("the port to serve collections", Duration::from_secs(60), || match client.ask("LLEN absent") {
-            Value::Integer(0) => Ok(()),
-            other => Err(format!("{other:?}")),
-        });
+        Redis::when_serving(node.resp_one_shard, 0);
     }
     cluster
 }

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, Settings, until};
+use crate::harness::{Cluster, Redis, SOON, Settings, until};
 
-const SOON: Duration = Duration::from_secs(60);
 /// More than a frame between nodes, and than the replies that a batch of entries usually returns.
 const JOBS: usize = 40;
 const JOB_BYTES: usize = 1_000_000;

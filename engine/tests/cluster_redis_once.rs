@@ -100,7 +100,7 @@ fn update_all(cluster: &Cluster, round: i64) {
             format!("INCR count-{key}"),
             format!("ZADD scores-{key} {key} member-{round}"),
         ];
-        let replies = redis.ask_all(&commands.each_ref().map(String::as_str));
+        let replies = redis.ask_each(commands.iter());
         assert_eq!(replies, [if round == 1 { 3 } else { 0 }, round, 1].map(Value::Integer), "{key}");
     }
 }
@@ -112,8 +112,7 @@ fn computed_updates_survive_restarts_and_a_crash_of_all_nodes() {
     update_all(&cluster, 1);
     // An orderly stop stores all young values, and the caches begin empty.
     for node in 1..=3 {
-        cluster.node(node).signal(Signal::Terminate);
-        assert!(cluster.node_mut(node).wait_exit(SOON).success());
+        assert!(cluster.node_mut(node).stop(SOON).success());
         cluster.node_mut(node).start();
         cluster.wait_until_caught_up(node, SOON);
     }
@@ -125,8 +124,7 @@ fn computed_updates_survive_restarts_and_a_crash_of_all_nodes() {
     });
     assert!(has_whole_hash, "no update of a stored hash was computed");
 
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let mut redis = Redis::connect(cluster.node(2).resp);
     for key in 0..COLD_KEYS {
         let commands = [
@@ -135,7 +133,7 @@ fn computed_updates_survive_restarts_and_a_crash_of_all_nodes() {
             format!("ZCARD scores-{key}"),
         ];
         let fields = Value::Array(vec![Value::bulk("round-2"), Value::bulk(format!("{key:0600}"))]);
-        let replies = redis.ask_all(&commands.each_ref().map(String::as_str));
+        let replies = redis.ask_each(commands.iter());
         assert_eq!(replies, [fields, Value::bulk("2"), Value::Integer(2)], "{key}");
     }
     until("the replicas to be compared", SOON, || {

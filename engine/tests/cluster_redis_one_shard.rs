@@ -1,30 +1,15 @@
 //! The one-shard Redis port, and collections on the other ports, in a real cluster.
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, TcpListener};
-use std::time::Duration;
+use std::net::TcpListener;
 
 use bytes::BytesMut;
 use net::resp::{Value, Version, encode};
 
-use crate::harness::{Cluster, Redis, Settings, Topology, cut_at, keys_of, until};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, Redis, SOON, Settings, Topology, cut_at, keys_of, until};
 
 fn settings() -> Settings {
     Settings { shards: 2, one_shard: true, request_timeout_ms: 15_000, ..Settings::steady() }
-}
-
-/// Connects as soon as the port serves.
-fn connect(address: SocketAddr) -> Redis {
-    until("the port to serve collections", SOON, || {
-        std::net::TcpStream::connect(address).map_err(|error| error.to_string())?;
-        let mut client = Redis::connect(address);
-        match client.ask("LLEN absent") {
-            Value::Integer(0) => Ok(client),
-            other => Err(format!("{other:?}")),
-        }
-    })
 }
 
 /// Sends commands as one pipeline, and compares the start of each reply in RESP2, with spaces for line breaks.
@@ -37,11 +22,6 @@ fn check(client: &mut Redis, steps: &[(&str, &str)]) {
         let written = String::from_utf8_lossy(&written).replace("\r\n", " ");
         assert!(written.starts_with(&format!("{expected} ")), "{command}: {written}");
     }
-}
-
-fn ask_all(client: &mut Redis, commands: impl Iterator<Item = String>) -> Vec<Value> {
-    let commands: Vec<String> = commands.collect();
-    client.ask_all(&commands.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 /// Returns the keys of a whole scan.
@@ -63,7 +43,8 @@ fn scan(client: &mut Redis, options: &str) -> BTreeSet<String> {
 fn one_shard_databases_take_any_keys_and_are_apart_from_the_others() {
     let cluster = Cluster::start(settings());
     for node in cluster.nodes() {
-        let (mut one, mut plain) = (connect(node.resp_one_shard), connect(node.resp));
+        let (mut one, mut plain) =
+            (Redis::when_serving(node.resp_one_shard, 0), Redis::when_serving(node.resp, 0));
         check(&mut plain, &[("SET a sharded", "+OK"), ("RPUSH list x", ":1"), ("GET list", "-WRONGTYPE")]);
         let Value::Error(error) = plain.ask("RENAME a b") else { panic!("two slots") };
         assert!(error.contains(&node.resp_one_shard.port().to_string()), "{error}");
@@ -120,15 +101,15 @@ fn pipelined_pops_share_entries_and_survive_an_early_end() {
     let leader = cluster.wait_for_preferred_leaders()[&1];
     let committed = || cluster.node(leader).status().expect("it runs").shard(1).expect("it leads").committed;
     for address in [cluster.node(leader).resp, cluster.node(leader % 3 + 1).resp_one_shard] {
-        let (mut client, before) = (connect(address), committed());
-        ask_all(&mut client, (0..500).map(|number| format!("RPUSH queue {number}")));
-        let popped = ask_all(&mut client, (0..500).map(|_| "LPOP queue".to_owned()));
+        let (mut client, before) = (Redis::when_serving(address, 0), committed());
+        client.ask_each((0..500).map(|number| format!("RPUSH queue {number}")));
+        let popped = client.ask_each((0..500).map(|_| "LPOP queue".to_owned()));
         assert_eq!(popped, (0..500).map(|number| Value::bulk(number.to_string())).collect::<Vec<_>>());
         assert!(committed() - before < 100, "{} entries", committed() - before);
         // Together, these replies exceed the limit of a program.
         let element = |number: u32| format!("{number}{}", "e".repeat(300_000));
-        ask_all(&mut client, (0..12).map(|number| format!("RPUSH queue {}", element(number))));
-        let popped = ask_all(&mut client, (0..4).map(|_| "LPOP queue 3".to_owned()));
+        client.ask_each((0..12).map(|number| format!("RPUSH queue {}", element(number))));
+        let popped = client.ask_each((0..4).map(|_| "LPOP queue 3".to_owned()));
         let three =
             |first: u32| Value::Array((first..first + 3).map(|it| Value::bulk(element(it))).collect());
         assert!(popped == [0, 3, 6, 9].map(three));
@@ -143,7 +124,7 @@ fn collections_survive_a_split_a_move_and_a_restart() {
         let node = cluster.node(node);
         // The split separates the two one-shard databases.
         [(node.resp_one_shard, 0), (node.resp_one_shard, 12), (node.resp, 0)].map(|(address, database)| {
-            let mut client = connect(address);
+            let mut client = Redis::when_serving(address, 0);
             assert_eq!(client.ask(&format!("SELECT {database}")), Value::OK);
             client
         })
@@ -159,10 +140,10 @@ fn collections_survive_a_split_a_move_and_a_restart() {
                     format!("SET string{number} {member}"),
                 ]
             });
-            ask_all(&mut client, commands);
+            client.ask_each(commands);
             let numbers = || round * 200..(round + 1) * 200;
-            ask_all(&mut client, numbers().map(|it| format!("XADD stream 1-{it} field {}", member(it))));
-            ask_all(&mut client, numbers().map(|it| format!("RPUSH list {}", member(it))));
+            client.ask_each(numbers().map(|it| format!("XADD stream 1-{it} field {}", member(it))));
+            client.ask_each(numbers().map(|it| format!("RPUSH list {}", member(it))));
         }
     };
     add(&cluster, 1, 0);
@@ -173,8 +154,7 @@ fn collections_survive_a_split_a_move_and_a_restart() {
     Topology::at(cluster.endpoints()).place(1, &others, SOON);
     add(&cluster, 3, 2);
     cluster.kill_all();
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     for mut client in places(&cluster, 1) {
         let lengths = ["HLEN hash", "SCARD set", "ZCARD zset", "XLEN stream", "LLEN list"];
         check(&mut client, &lengths.map(|command| (command, ":600")));
@@ -191,7 +171,9 @@ fn node_starts_while_its_one_shard_port_is_in_use() {
     let mut cluster = Cluster::prepare(Settings { nodes: 1, ..settings() });
     let _other = TcpListener::bind(cluster.node(1).resp_one_shard).expect("the port is free");
     cluster.start_all();
-    let Value::Error(error) = connect(cluster.node(1).resp).ask("RENAME a b") else { panic!("two slots") };
+    let Value::Error(error) = Redis::when_serving(cluster.node(1).resp, 0).ask("RENAME a b") else {
+        panic!("two slots")
+    };
     assert!(!error.contains(&cluster.node(1).resp_one_shard.port().to_string()), "{error}");
     assert_eq!(cluster.node(1).wait_to_say("starts without its one-shard Redis port", 1), 1);
 }

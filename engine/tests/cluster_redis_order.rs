@@ -6,15 +6,12 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Barrier, Mutex};
 use std::thread;
-use std::time::Duration;
 
 use bytes::Bytes;
-use net::protocol::{AdminOp, Answer, Op, ReadConsistency};
+use net::protocol::{AdminOp, Answer, Op};
 use net::resp::Value;
 
-use crate::harness::{Cluster, Node, Redis, Settings, Wire, cut_at, key_in, read_log, until};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, Node, Redis, SOON, Settings, cut_at, get_op, key_in, read_log, until};
 
 fn start(shards: u32, cores: u32) -> Cluster {
     start_with(Settings { shards, cores, ..Settings::default() })
@@ -32,10 +29,6 @@ fn start_with(settings: Settings) -> Cluster {
 fn leader_and_other(cluster: &Cluster) -> [&Node; 2] {
     let leader = cluster.wait_until_all_shards_have_leaders()[&1];
     [cluster.node(leader), cluster.node(leader % 3 + 1)]
-}
-
-fn ask_all(client: &mut Redis, commands: &[String]) -> Vec<Value> {
-    client.ask_all(&commands.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 fn bulk(text: &str) -> Value {
@@ -141,7 +134,7 @@ fn a_read_follows_an_earlier_write_of_another_key() {
                 together.wait();
                 let id = node.id;
                 let commands = [format!("SET {own}{id}-{round} 1"), format!("GET {other}{id}-{round}")];
-                ask_all(&mut client, &commands).remove(1)
+                client.ask_each(&commands).remove(1)
             };
             (0..ROUNDS).map(round).collect()
         };
@@ -156,9 +149,9 @@ fn a_read_follows_an_earlier_write_of_another_key() {
 
 /// Returns a function that reads the version of a key, which is the index of its log entry.
 fn versions_at(leader: &Node) -> impl FnMut(&str) -> u64 {
-    let (mut wire, _) = Wire::connect(leader.binary, None).expect("the node is up");
+    let mut wire = leader.wire();
     move |key: &str| {
-        let get = Op::Get { key: key.to_owned().into(), consistency: ReadConsistency::Linearizable };
+        let get = get_op(key.to_owned());
         match wire.call(1, get) {
             Ok(Answer::Value { value: Some(value), .. }) => value.version,
             other => panic!("{key}: {other:?}"),
@@ -187,7 +180,7 @@ fn writes_reach_the_log_in_their_order_and_share_entries() {
         for command in ["SET key# 1", "INCR key#", "MSET key# 1 other# 1"] {
             let commands: Vec<String> =
                 (0..1_000).map(|key| command.replace('#', &key.to_string())).collect();
-            assert!(!ask_all(&mut client, &commands).iter().any(|reply| matches!(reply, Value::Error(_))));
+            assert!(!client.ask_each(&commands).iter().any(|reply| matches!(reply, Value::Error(_))));
             let entries = version("key999") - version("key0");
             assert!(entries < 100, "1,000 times {command} took {entries} entries");
         }
@@ -205,7 +198,7 @@ fn reads_between_writes_share_entries_whatever_their_length() {
         let mixed: Vec<String> =
             (0..500).flat_map(|key| [format!("SET key{key} 1"), "GET short".to_owned()]).collect();
         until("the writes to share entries", SOON, || {
-            assert!(ask_all(&mut client, &mixed).chunks(2).all(|pair| pair == [Value::OK, bulk("1")]));
+            assert!(client.ask_each(&mixed).chunks(2).all(|pair| pair == [Value::OK, bulk("1")]));
             let entries = version("key499") - version("key0");
             if entries < 100 { Ok(()) } else { Err(format!("{entries} entries")) }
         });
@@ -260,7 +253,7 @@ fn the_order_holds_during_leadership_transfers_and_splits() {
         let of_key = |(at, key)| [format!("SET {key} {round}"), format!("SET spread{at} {round}")];
         let mut commands: Vec<String> = tagged.iter().enumerate().flat_map(of_key).collect();
         commands.extend((0..20).map(|at| format!("GET spread{at}")));
-        let replies = ask_all(&mut writers[round % 3], &commands);
+        let replies = writers[round % 3].ask_each(&commands);
         assert!(replies[..40].iter().all(|reply| *reply == Value::OK), "{replies:?}");
         assert!(replies[40..].iter().all(|reply| *reply == bulk(&round.to_string())), "{round}: {replies:?}");
         *rounds.lock().expect("no panic") = round;
@@ -284,7 +277,7 @@ fn the_order_holds_during_leadership_transfers_and_splits() {
         for _ in 0..4 {
             more_rounds();
             let [leader, other] = leader_and_other(&cluster);
-            let (mut wire, _) = Wire::connect(leader.binary, None).expect("the node is up");
+            let mut wire = leader.wire();
             // The shard may be returning to its preferred leader just now, which serves the purpose too.
             let _ = wire.call(1, Op::Admin(AdminOp::TransferLeader { node: Some(other.id) }));
         }
@@ -303,10 +296,7 @@ fn start_all_ports() -> (Cluster, [SocketAddr; 5]) {
     let [leader, other] = leader_and_other(&cluster);
     let ports = [leader.resp, other.resp, leader.resp_cluster, leader.resp_one_shard, other.resp_one_shard];
     for address in ports {
-        until("the port to serve", SOON, || match Redis::connect(address).ask("LLEN absent") {
-            Value::Integer(0) => Ok(()),
-            reply => Err(format!("{reply:?}")),
-        });
+        Redis::when_serving(address, 0);
     }
     (cluster, ports)
 }
@@ -353,7 +343,7 @@ fn reads_between_writes_keep_their_place_on_all_ports() {
                 let commands =
                     ["DEL x".to_owned(), get, set, format!("GET {theirs}{port}"), "DEL x".to_owned()];
                 together.wait();
-                ask_all(&mut client, &commands)
+                client.ask_each(&commands)
             };
             (1..=50).map(round).collect()
         };
@@ -377,17 +367,13 @@ fn wait_orders_the_commands_of_different_shards() {
     let mut round = 0;
     let write = || {
         round += 1;
-        ask_all(
-            &mut writer,
-            &[format!("SET {data} {round}"), "WAIT 0 0".into(), format!("SET {flag} {round}")],
-        );
+        writer.ask_each(&[format!("SET {data} {round}"), "WAIT 0 0".into(), format!("SET {flag} {round}")]);
     };
     let mut reader = Redis::connect(cluster.node(2).resp);
     beside(write, || {
         let mut flagged = 0;
         while flagged < 100 {
-            let replies =
-                ask_all(&mut reader, &[format!("GET {flag}"), "WAIT 0 0".into(), format!("GET {data}")]);
+            let replies = reader.ask_each(&[format!("GET {flag}"), "WAIT 0 0".into(), format!("GET {data}")]);
             flagged = number(&replies[0]);
             assert!(flagged <= number(&replies[2]), "{replies:?}");
         }

@@ -56,8 +56,7 @@ fn loaded_scripts_and_functions_work_on_every_node_and_after_a_restart() {
     let sha = text_of(first.ask(&format!("SCRIPT LOAD {}", lua(UNLOCK))));
     assert_eq!(first.ask(&format!("FUNCTION LOAD {}", library("old"))), Value::bulk("app"));
     cluster.kill_all();
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let ports = cluster.nodes().iter().flat_map(|node| [node.resp, node.resp_one_shard]);
     let mut clients: Vec<Redis> = ports.map(connect).collect();
     for (number, redis) in clients.iter_mut().enumerate() {
@@ -75,10 +74,11 @@ fn loaded_scripts_and_functions_work_on_every_node_and_after_a_restart() {
     assert_eq!(clients[0].ask("SCRIPT FLUSH"), Value::OK);
     let call = format!("EVALSHA {sha} 1 lock token");
     assert_error(clients[1].ask(&call), "NOSCRIPT");
-    until("the flush to reach another node", Duration::from_secs(30), || match clients[4].ask(&call) {
-        Value::Error(text) if text.starts_with("NOSCRIPT") => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    clients[4].ask_until(
+        &call,
+        Duration::from_secs(30),
+        |it| matches!(it, Value::Error(text) if text.starts_with("NOSCRIPT")),
+    );
 }
 
 #[test]
@@ -176,8 +176,7 @@ fn counting_script_takes_effect_once_when_its_leader_is_killed() {
 fn transfers_by_script_balance_beside_expiring_fields() {
     const WORKERS: usize = 8;
     const TRANSFERS: usize = 200;
-    let settings =
-        Settings { nodes: 1, shards: 1, one_shard: true, request_timeout_ms: 15_000, ..Settings::default() };
+    let settings = Settings { one_shard: true, request_timeout_ms: 15_000, ..Settings::single(1) };
     let cluster = Cluster::start(settings);
     let address = cluster.node(1).resp_one_shard;
     let transfer = lua("redis.call('hsetex', 'h', 'px', 30, 'fields', 1, ARGV[1], ('x'):rep(500)) \
@@ -211,8 +210,7 @@ fn script_moves_more_jobs_than_one_entry_holds() {
     let jobs = (1..=3000).map(|job| Value::bulk(format!("{job}{}", "x".repeat(4000))));
     assert!(redis.ask(&format!("EVAL {} 0", lua(migrate))) == Value::Array(jobs.collect()));
     cluster.kill_all();
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let replies =
         connect(cluster.node(2).resp_one_shard).ask_all(&["EXISTS delayed", "LLEN queue", "RPOP queue"]);
     assert_eq!(
@@ -234,10 +232,7 @@ fn endless_and_greedy_scripts_end_without_an_effect() {
 
     assert_error(other.ask("SCRIPT KILL"), "NOTBUSY");
     redis.send(&[&endless]);
-    until("the script to be killed", Duration::from_secs(30), || match other.ask("SCRIPT KILL") {
-        reply if reply == Value::OK => Ok(()),
-        reply => Err(format!("{reply:?}")),
-    });
+    other.ask_until("SCRIPT KILL", Duration::from_secs(30), |it| *it == Value::OK);
     assert_error(redis.read().expect("a reply"), "killed");
 
     assert_error(

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, Secured, Settings, Signal, exchange, replies_of, until};
+use crate::harness::{Cluster, Redis, SOON, Secured, Settings, Signal, exchange, replies_of, until};
 
-const SOON: Duration = Duration::from_secs(60);
 /// Longer than the pause before a node repeats an announcement.
 const QUIET: Duration = Duration::from_secs(4);
 const WHERE: &str = "SENTINEL get-master-addr-by-name shop";

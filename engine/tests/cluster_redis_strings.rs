@@ -6,7 +6,7 @@ use net::protocol::{
 };
 use net::resp::Value;
 
-use crate::harness::{Cluster, Operator, Process, Redis, Said, Settings, Wire};
+use crate::harness::{Cluster, Operator, Process, Redis, Said, Settings};
 
 const LONG_BYTES: usize = 12_500_001;
 
@@ -46,7 +46,7 @@ fn gets_scans_watches_and_comparisons_see_a_whole_string() {
     let Value::Array(page) = client.ask("SCAN 0 COUNT 20000 TYPE string") else { panic!("no page") };
     assert!(matches!(&page[1], Value::Array(keys) if keys.len() == 3), "{page:?}");
 
-    let (mut wire, _) = Wire::connect(cluster.node(1).binary, None).expect("it runs");
+    let mut wire = cluster.node(1).wire();
     let consistency = ReadConsistency::Linearizable;
     let mut get = |key: &'static str| wire.call(1, Op::Get { key: key.into(), consistency });
     assert!(matches!(get("text"), Ok(Answer::Value { value: Some(value), .. }) if value.data == text));

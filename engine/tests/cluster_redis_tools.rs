@@ -1,12 +1,8 @@
 //! The commands without keys that administration tools and current clients send.
 
-use std::time::Duration;
-
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, Settings, until};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, Redis, SOON, Settings, until};
 
 /// Returns the command in the next line of a monitor.
 fn next_command(monitor: &mut Redis) -> String {
@@ -69,10 +65,7 @@ fn tools_and_scripts_learn_about_the_cluster() {
     let cluster = Cluster::start(Settings::default());
     let mut subscriber = Redis::connect(cluster.node(2).resp);
     let mut redis = Redis::connect(cluster.node(1).resp);
-    until("a subscription", SOON, || match subscriber.ask("SUBSCRIBE news") {
-        Value::Array(_) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    subscriber.ask_until("SUBSCRIBE news", SOON, |it| matches!(it, Value::Array(_)));
     let one = Value::Array(vec![Value::bulk("news"), Value::Integer(1)]);
     until("a script to count the subscriber", SOON, || {
         match redis.ask("EVAL return(redis.call('PUBSUB','NUMSUB','news')) 0") {

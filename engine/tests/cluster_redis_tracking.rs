@@ -1,14 +1,10 @@
 //! Client tracking on real nodes, and the settings and hints that Redis applications meet first.
 
 use std::net::SocketAddr;
-use std::process::Command;
-use std::time::Duration;
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, Settings, Signal, until};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, Redis, SOON, Settings, Signal};
 
 fn start(nodes: u64) -> Cluster {
     let cluster = Cluster::start(Settings {
@@ -26,9 +22,8 @@ fn start(nodes: u64) -> Cluster {
 fn tracking(address: SocketAddr, options: &str) -> Redis {
     let mut client = Redis::connect(address);
     client.ask("HELLO 3");
-    until("tracking", SOON, || match client.ask(format!("CLIENT TRACKING ON {options}").trim_end()) {
-        Value::Simple(_) => Ok(()),
-        other => Err(format!("{other:?}")),
+    client.ask_until(format!("CLIENT TRACKING ON {options}").trim_end(), SOON, |it| {
+        matches!(it, Value::Simple(_))
     });
     client
 }
@@ -159,10 +154,7 @@ fn wrong_port_shows_in_the_log_and_the_status() {
     node.wait_to_say(&format!("redis://{} is for Redis applications with scripts", node.resp_one_shard), 1);
     tracking(node.resp, "").ask_all(&["RENAME a b"; 3]);
     node.wait_to_say("keep failing with CROSSSLOT", 1);
-    let status = Command::new(env!("CARGO_BIN_EXE_ringkv"))
-        .args(["status", "--endpoints", &cluster.endpoints()[0]])
-        .output();
-    let said = String::from_utf8(status.expect("it runs").stdout).expect("text");
+    let said = cluster.try_run("status").out;
     assert!(
         said.contains("3 Redis commands with CROSSSLOT") && said.contains("listen.resp_one_shard"),
         "{said}"

@@ -7,9 +7,7 @@ use net::map::META_SHARD;
 use net::resp::Value;
 use net::slot::slot_of;
 
-use crate::harness::{Cluster, Redis, Settings, Signal, Topology, cut_at, shard_of, until};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, Redis, SOON, Settings, Signal, Topology, cut_at, shard_of, until};
 
 fn settings() -> Settings {
     // On a busy machine, short timeouts would cause elections.

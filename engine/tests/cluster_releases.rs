@@ -4,8 +4,7 @@
 //! and `stored` go through all of them.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
 #[path = "releases/commands.rs"]
 mod commands;
@@ -18,14 +17,7 @@ mod programs;
 #[path = "releases/stored.rs"]
 mod stored;
 
-use crate::harness::Cluster;
-
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
-
-fn repository() -> PathBuf {
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets it for every test");
-    Path::new(&package).join("..")
-}
+use crate::harness::{Cluster, Said, repository};
 
 /// Returns the directories of the recorded releases.
 fn releases() -> Vec<PathBuf> {
@@ -37,31 +29,15 @@ fn releases() -> Vec<PathBuf> {
     releases
 }
 
-/// Exit code and output of a command.
-#[derive(Debug)]
-struct Ran {
-    code: Option<i32>,
-    out: String,
-    error: String,
-}
-
-fn run(command: &mut Command) -> Ran {
-    let output = command.output().expect("the program starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ran { code: output.status.code(), out: text(&output.stdout), error: text(&output.stderr) }
-}
-
 /// Runs `ringkv` against a cluster, in the directory of its first node.
-fn ringkv(cluster: &Cluster, arguments: &str) -> Ran {
-    let mut command = Command::new(RINGKV);
-    command.args(arguments.split(' ')).args(["--endpoints", &cluster.endpoints().join(",")]);
-    run(command.current_dir(cluster.node(1).config_path().with_file_name("")))
+fn ringkv(cluster: &Cluster, arguments: &str) -> Said {
+    Said::run(
+        cluster.command(arguments.split(' ')).current_dir(cluster.node(1).config_path().with_file_name("")),
+    )
 }
 
 /// Like [`ringkv`], for a command that must succeed.
 #[track_caller]
-fn done(cluster: &Cluster, arguments: &str) -> Ran {
-    let ran = ringkv(cluster, arguments);
-    assert_eq!(ran.code, Some(0), "{arguments}: {ran:?}");
-    ran
+fn done(cluster: &Cluster, arguments: &str) -> Said {
+    ringkv(cluster, arguments).exits(0)
 }

@@ -10,17 +10,10 @@ use std::time::{Duration, Instant};
 use net::resp::Value;
 use net::slot::slot_of;
 
-use crate::harness::{Cluster, Groups, Redis, Settings, Signal, cut_at, keys_of, until};
+use crate::harness::{Cluster, Groups, Redis, Settings, Signal, cut_at, error_of, keys_of, until};
 
 fn bulk(text: &str) -> Value {
     Value::bulk(text.to_owned())
-}
-
-fn error(value: Value) -> String {
-    match value {
-        Value::Error(text) => text,
-        other => panic!("an error was expected, not {other:?}"),
-    }
 }
 
 #[test]
@@ -184,7 +177,7 @@ fn transactions_are_one_step(clients: &mut [Redis]) {
     assert_eq!(one.ask("EXEC"), Value::NullArray, "a watched key has changed");
     assert_eq!(one.ask("GET {t}a"), bulk("2"));
     let damaged = one.ask_all(&["MULTI", "NOSUCH", "SET {t}a 9", "EXEC"]);
-    assert!(error(damaged[3].clone()).starts_with("EXECABORT "));
+    assert!(error_of(damaged[3].clone()).starts_with("EXECABORT "));
     let across = one.ask_all(&["MULTI", "SET {t}a 2", "SET {u}a 9", "EXEC"]);
     assert_eq!(across[3], Value::Array(vec![Value::OK, Value::OK]));
     let pipelined = one.ask_all(&["WATCH {t}a", "MULTI", "INCR {t}a", "EXEC", "GET {t}a"]);
@@ -207,10 +200,7 @@ fn what_expires_is_counted_no_more(clients: &mut [Redis]) {
     let sets: Vec<&str> = sets.iter().map(String::as_str).collect();
     assert!(clients[0].ask_all(&sets).iter().all(|reply| *reply == Value::OK));
     assert_eq!(clients[0].ask("SET staying v"), Value::OK);
-    until("what has expired to be gone", Duration::from_secs(20), || match clients[1].ask("DBSIZE") {
-        Value::Integer(1) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    clients[1].ask_until("DBSIZE", Duration::from_secs(20), |it| *it == Value::Integer(1));
     assert_eq!(clients[2].ask("DEL staying"), Value::Integer(1));
 }
 
@@ -251,7 +241,7 @@ fn redirections_lead_to_the_leader(cluster: &Cluster) {
     }
     assert!(redirected > 0, "no node leads all shards");
     let mut client = Redis::connect(cluster.node(1).resp_cluster);
-    assert!(error(client.ask("MGET a b c")).starts_with("CROSSSLOT "));
+    assert!(error_of(client.ask("MGET a b c")).starts_with("CROSSSLOT "));
     let Value::Array(slots) = client.ask("CLUSTER SLOTS") else { panic!() };
     assert_eq!(slots.len(), usize::try_from(cluster.settings.shards).expect("few"));
 }
@@ -321,7 +311,7 @@ fn bad_clients_are_bounded() {
         .write_all(b"*2\r\n$3\r\nGET\r\n$4\r\nwell\r\n*2\r\n$3\r\nGET\r\n$1073741824\r\n")
         .expect("sent");
     assert_eq!(wrong.read(), Some(bulk("known")), "what came before is answered");
-    assert_eq!(error(wrong.read().expect("a reply")), "ERR Protocol error: invalid bulk length");
+    assert_eq!(error_of(wrong.read().expect("a reply")), "ERR Protocol error: invalid bulk length");
     assert_eq!(wrong.read(), None, "and then the connection is closed");
 
     // Many clients announce data that they never send.
@@ -400,7 +390,7 @@ fn wait_returns_the_number_of_replicas_with_the_writes() {
     assert_eq!(gone.read(), Some(Value::Integer(1)));
     other.signal(Signal::Continue);
     assert_eq!(client.ask("WAIT 2 0"), Value::Integer(2));
-    let errors = ["WAIT x 0", "WAIT 1 x", "WAIT 1 -1"].map(|command| error(client.ask(command)));
+    let errors = ["WAIT x 0", "WAIT 1 x", "WAIT 1 -1"].map(|command| error_of(client.ask(command)));
     assert!(errors.iter().all(|error| error.starts_with("ERR ")), "{errors:?}");
 }
 

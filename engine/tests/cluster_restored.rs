@@ -1,21 +1,16 @@
 //! A cluster that continues with data from before: stored values above its limits, and versions after restores and recoveries.
 
 use std::fs;
-use std::time::Duration;
 
 use net::resp::Value;
 
 use crate::cluster_dump;
-use crate::harness::{Cluster, MIB, Operator, Redis, Said, Settings, noise, patient_client, until};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, MIB, Operator, Redis, SOON, Said, Settings, noise, patient_client, until};
 
 /// Adds lines to the section `limits` that a test's settings cannot express.
 fn add_limits(cluster: &Cluster, lines: &str) {
     for node in cluster.nodes() {
-        let config = fs::read_to_string(node.config_path()).expect("a file");
-        fs::write(node.config_path(), config.replace("[limits]\n", &format!("[limits]\n{lines}\n")))
-            .expect("written");
+        node.edit_config("[limits]\n", &format!("[limits]\n{lines}\n"));
     }
 }
 
@@ -58,10 +53,9 @@ fn entry_above_a_lowered_limit_reaches_a_follower() {
 
 #[test]
 fn stored_keys_and_values_above_the_limits_are_read_dumped_and_backed_up() {
-    let small = Settings { nodes: 1, shards: 1, ..Settings::default() };
+    let small = Settings::single(1);
     let mut source = Cluster::prepare(raised(small.clone()));
-    source.start_all();
-    source.wait_until_all_shards_have_leaders();
+    source.start_until_led();
     let (operator, large) = (Operator::of(&source), noise(1, 34 << 20));
     // Pages end after the large value, and between the long keys.
     let long = |number: u64| format!("{{large}}{number}{}", "k".repeat(60_000));
@@ -73,8 +67,7 @@ fn stored_keys_and_values_above_the_limits_are_read_dumped_and_backed_up() {
     let mut restored = source.prepare_beside(Settings { request_timeout_ms: 60_000, ..small });
     add_limits(&restored, "client_bytes_max = 67108864\nkey_bytes_max = 100");
     operator.restore(restored.node(1), 0, "URL --key key");
-    restored.start_all();
-    restored.wait_until_all_shards_have_leaders();
+    restored.start_until_led();
     let operator = Operator::of(&restored);
     operator.run(0, "dump dump --all --timeout 60");
     let dumped = cluster_dump::parse(&fs::read(operator.path("dump")).expect("a dump"));
@@ -88,20 +81,18 @@ fn stored_keys_and_values_above_the_limits_are_read_dumped_and_backed_up() {
     restored.kill_all();
     restored.configure(1, &[1]);
     add_limits(&restored, "client_bytes_max = 16777216");
-    restored.start_all();
-    restored.wait_until_all_shards_have_leaders();
+    restored.start_until_led();
     operator.run(3, "dump dump --force --timeout 60").has("raise limits.client_bytes_max");
 }
 
 #[test]
 fn key_above_a_lowered_limit_is_refused_by_name_and_flushed() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings::single(1));
     let key = "k".repeat(101);
     assert_eq!(Redis::connect(cluster.node(1).resp).ask(&format!("SET {key} 1")), Value::OK);
     cluster.kill_all();
     add_limits(&cluster, "key_bytes_max = 100");
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let mut redis = Redis::connect(cluster.node(1).resp);
     let reply = redis.ask(&format!("GET {key}"));
     assert!(matches!(&reply, Value::Error(text) if text.contains("limits.key_bytes_max")), "{reply:?}");
@@ -137,8 +128,7 @@ fn versions_rise_over_restores_and_recoveries() {
     let mut restored = original.prepare_beside(settings);
     operator.restore(restored.node(1), 0, "URL --key key --write-plan plan");
     restored.nodes().iter().for_each(|node| drop(operator.restore(node, 0, "URL --key key --plan plan")));
-    restored.start_all();
-    restored.wait_until_all_shards_have_leaders();
+    restored.start_until_led();
     rises(&restored);
     recover(&operator, &mut restored);
     rises(&restored);

@@ -143,7 +143,7 @@ impl State {
 
 /// Starts a node with this many MiB, and a server for its backup.
 fn start(mib: u64, state: State, tls: Option<Arc<ServerConfig>>) -> (Cluster, Operator, Server) {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let (mut operator, server, client) =
         (Operator::of(&cluster), Server::start(state, tls), patient_client(&cluster));
     operator.use_s3(server.address);

@@ -105,8 +105,7 @@ fn a_cursor_is_valid_on_every_node() {
         }
         if turn == 40 {
             cluster.kill_all();
-            cluster.start_all();
-            cluster.wait_until_all_shards_have_leaders();
+            cluster.start_until_led();
             clients = connect(&cluster);
         }
     }
@@ -127,7 +126,7 @@ fn a_scan_ends_while_keys_are_added() {
                     break;
                 }
                 let sets: Vec<String> = (0..50).map(|at| format!("SET {{many}}new:{round}:{at} v")).collect();
-                client.ask_all(&sets.iter().map(String::as_str).collect::<Vec<_>>());
+                client.ask_each(sets.iter());
             }
         });
         let mut scan = Scan::default();
@@ -153,7 +152,7 @@ fn an_emptied_store_gives_its_disk_space_back_without_writes() {
     let value = "v".repeat(64 << 10);
     let sets: Vec<String> = (0..1600).map(|number| format!("SET key:{number} {value}")).collect();
     for part in sets.chunks(40) {
-        client.ask_all(&part.iter().map(String::as_str).collect::<Vec<_>>());
+        client.ask_each(part.iter());
     }
     until("most values to be in files", Duration::from_secs(30), || {
         let full = state_bytes(&cluster);
@@ -179,7 +178,7 @@ fn a_flush_deletes_pages_that_exceed_the_limit_of_an_entry() {
     // More keys would be removed as a range.
     let sets: Vec<String> = (0..900).map(|number| format!("SET {{many}}{number:0900} v")).collect();
     for part in sets.chunks(40) {
-        client.ask_all(&part.iter().map(String::as_str).collect::<Vec<_>>());
+        client.ask_each(part.iter());
     }
     assert_eq!(client.ask("DBSIZE"), Value::Integer(900));
     assert_eq!(client.ask("FLUSHALL"), Value::OK);
@@ -188,7 +187,7 @@ fn a_flush_deletes_pages_that_exceed_the_limit_of_an_entry() {
 
 #[test]
 fn a_flush_of_many_keys_takes_few_entries() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, one_shard: true, ..Settings::default() });
+    let cluster = Cluster::start(Settings { one_shard: true, ..Settings::single(1) });
     let node = cluster.node(1);
     let committed = || node.status().expect("a status").shard(1).expect("a replica").committed;
     let mut clients = [node.resp, node.addresses().resp_one_shard].map(Redis::connect);

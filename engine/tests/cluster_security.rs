@@ -10,8 +10,8 @@ use net::Login;
 use net::protocol::{ClientHello, PROTOCOL_VERSIONS};
 use net::resp::Value;
 
-use crate::client::{Http, Response};
-use crate::harness::{Cluster, Incoming, Node, Redis, Settings, Signal, Wire, until};
+use crate::client::{Http, Response, probe};
+use crate::harness::{Cluster, Incoming, Node, RINGKV, Redis, Settings, Wire, until};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -84,7 +84,7 @@ fn the_status_page_shows_no_markup_from_other_nodes() {
 
 #[test]
 fn ports_that_other_machines_can_use_need_a_permission() {
-    let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut cluster = Cluster::prepare(Settings::single(1));
     let config = cluster.node(1).config_path();
     let local = fs::read_to_string(&config).expect("the configuration exists");
     let port = cluster.node(1).binary.port();
@@ -102,10 +102,8 @@ fn ports_that_other_machines_can_use_need_a_permission() {
         assert!(log.contains(&format!("0.0.0.0:{port}")) && log.contains("open = true"), "{log}");
     };
     let served = |cluster: &mut Cluster| {
-        cluster.start_all();
-        cluster.wait_until_all_shards_have_leaders();
-        cluster.node(1).signal(Signal::Terminate);
-        cluster.node_mut(1).wait_exit(SOON);
+        cluster.start_until_led();
+        cluster.node_mut(1).stop(SOON);
     };
     set(&exposed);
     refused(&mut cluster);
@@ -136,10 +134,7 @@ pub(crate) fn start_with_password(settings: Settings) -> Cluster {
 }
 
 fn wait_until_ready(node: &Node) {
-    until("the node to be ready", 3 * SOON, || {
-        let answer = Http::try_connect(node.http, SOON).and_then(|mut http| http.try_get("/ready"));
-        answer.as_ref().ok().filter(|it| it.status == 200).map(drop).ok_or_else(|| format!("{answer:?}"))
-    });
+    until("the node to be ready", 3 * SOON, || probe(node.http, "/ready", 200));
 }
 
 fn default_login(password: &str) -> Login {
@@ -152,13 +147,12 @@ fn password_protects_all_client_ports_and_nodes_still_forward() {
         Settings { shards: 3, engine: "memory", resp: "password = \"secret\"", ..Settings::default() };
     let mut cluster = Cluster::prepare(settings);
     // Each node has a password of its own.
-    let path = cluster.node(2).config_path();
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"secret\"", "\"other\"")).unwrap();
+    cluster.node(2).edit_config("\"secret\"", "\"other\"");
     cluster.start_all();
     cluster.nodes().iter().for_each(wait_until_ready);
     let endpoint = cluster.node(1).binary.to_string();
     let ringkv = |password: &str, line: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
+        let mut command = Command::new(RINGKV);
         command.args(line.split(' ')).args(["--profile", "none", "--endpoints", &endpoint]);
         command.env("RINGKV_PASSWORD", password).output().unwrap()
     };
@@ -166,10 +160,7 @@ fn password_protects_all_client_ports_and_nodes_still_forward() {
         let mut redis = Redis::connect(node.resp);
         assert_eq!(redis.ask(&format!("AUTH {password}")), Value::OK);
         // The keys are in all shards, so the node forwards some of them.
-        until("the writes", SOON, || match redis.ask("MSET a 1 b 2 c 3") {
-            reply if reply == Value::OK => Ok(()),
-            reply => Err(format!("{reply:?}")),
-        });
+        redis.ask_until("MSET a 1 b 2 c 3", SOON, |it| *it == Value::OK);
         let mut http = Http::connect(node.http, SOON);
         for target in ["/v1/kv/a", "/v1/scan", "/status", "/metrics"] {
             assert_eq!(http.get(target).status, 401, "{target}");
@@ -187,13 +178,11 @@ fn password_protects_all_client_ports_and_nodes_still_forward() {
     assert!(!ringkv("wrong", "user list").status.success());
 
     let joined = cluster.add_node();
-    let path = cluster.node(2).config_path();
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"other\"", "\"secret\"")).unwrap();
+    cluster.node(2).edit_config("\"other\"", "\"secret\"");
     cluster.node_mut(2).kill();
     cluster.node_mut(2).start();
     // The new node has another password of its own, and gets that of the cluster from its environment.
-    let path = cluster.node(joined).config_path();
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"secret\"", "\"own\"")).unwrap();
+    cluster.node(joined).edit_config("\"secret\"", "\"own\"");
     cluster.node_mut(joined).start_with(|command| {
         command.args(["--join", endpoint.as_str()]).env("RINGKV_PASSWORD", "secret");
     });
@@ -209,7 +198,7 @@ fn silent(port: SocketAddr, count: usize) -> Vec<TcpStream> {
 #[test]
 fn clients_that_do_not_identify_themselves_use_up_no_connections() {
     let resp = "password = \"secret\"";
-    let settings = Settings { nodes: 1, shards: 1, connections_max: 64, resp, ..Settings::default() };
+    let settings = Settings { connections_max: 64, resp, ..Settings::single(1) };
     let cluster = start_with_password(settings);
     let node = cluster.node(1);
     // Without the password, a connection ends after 30 seconds, also if it sends commands.
@@ -253,7 +242,7 @@ fn clients_that_do_not_identify_themselves_use_up_no_connections() {
 
 #[test]
 fn control_characters_from_clients_do_not_reach_the_log() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     Redis::connect(cluster.node(1).resp).ask("ACL DELUSER a\u{9b}2J\u{7f}\u{202e}b");
     let log = until("the audit line", SOON, || {
         Some(cluster.node(1).log()).filter(|log| log.contains("remove user a")).ok_or(String::new())

@@ -35,7 +35,7 @@ fn data(value: Option<Value>) -> Option<Bytes> {
 /// Connects to the leader of a shard.
 fn leader_of(cluster: &Cluster, shard: u32) -> (Wire, u64) {
     let leader = cluster.wait_for_preferred_leaders()[&shard];
-    let (wire, _) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
+    let wire = cluster.node(leader).wire();
     (wire, leader)
 }
 
@@ -241,7 +241,7 @@ fn replicas_report_their_freshness_and_refuse_leader_requests() {
     let key = key_in(&map, shard, "fresh-");
     let (mut leader, leader_id) = leader_of(&cluster, shard);
     let follower_id = (1..=3).find(|id| *id != leader_id).expect("three nodes");
-    let (mut follower, _) = Wire::connect(cluster.node(follower_id).binary, None).expect("the follower runs");
+    let mut follower = cluster.node(follower_id).wire();
     let Ok(Answer::Written { index, .. }) = leader.call(shard, write(put(&key, "v"), None)) else {
         panic!("the leader writes")
     };

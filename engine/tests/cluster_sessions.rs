@@ -9,12 +9,10 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use net::protocol::{
-    Answer, Expected, Mutation, Op, ReadConsistency, Refusal, SessionStamp, WriteConsistency,
-};
+use net::protocol::{Answer, Expected, Mutation, Op, Refusal, SessionStamp, WriteConsistency};
 use net::{ClientConfig, ClientError, Swap, blocking};
 
-use crate::harness::{Cluster, Settings, Wire, until};
+use crate::harness::{Cluster, Settings, Wire, get_op, until};
 
 const SHARD: u32 = 1;
 /// More sessions than a shard remembers.
@@ -71,7 +69,7 @@ fn put(key: &'static str, value: &'static str, session: Option<SessionStamp>) ->
 }
 
 fn value(wire: &mut Wire, key: &'static str) -> Option<Bytes> {
-    match wire.call(SHARD, Op::Get { key: key.into(), consistency: ReadConsistency::Linearizable }) {
+    match wire.call(SHARD, get_op(key)) {
         Ok(Answer::Value { value, .. }) => value.map(|value| value.data),
         other => panic!("the leader reads: {other:?}"),
     }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Groups, LEADERS_STAY, Load, LoadConfig, MIB, Settings, Signal, bytes_below, files_below,
-    read_back, until, value_of, voters, with_client,
+    Cluster, Groups, LEADERS_STAY, Load, LoadConfig, MIB, Settings, bytes_below, files_below, until,
+    value_of, voters, with_client,
 };
 
 /// Log lines of a node.
@@ -131,12 +131,8 @@ fn a_wiped_node_recovers_under_load(engine: &'static str) {
     let failed = load.failed();
     let result = load.finish();
     assert!(failed.is_empty(), "{} writes failed, such as {}", failed.len(), failed[0]);
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
+    result.check(cluster.endpoints());
     is_filled(&cluster, "before", 200);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
     // The recovered node counts towards a majority: without another node, all data are there and writes are
     // accepted.
     cluster.node_mut(3).kill();
@@ -194,8 +190,7 @@ fn damaged_data_is_repaired_before_it_is_sent() {
 
 /// Restarts a node in an orderly way, and does something meanwhile.
 fn restart(cluster: &mut Cluster, node: u64, meanwhile: impl FnOnce(&Cluster)) {
-    cluster.node(node).signal(Signal::Terminate);
-    cluster.node_mut(node).wait_exit(SOON);
+    cluster.node_mut(node).stop(SOON);
     meanwhile(cluster);
     cluster.node_mut(node).start();
     cluster.wait_until_caught_up(node, RECOVERY_MAX);

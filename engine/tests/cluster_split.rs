@@ -11,8 +11,7 @@ use net::protocol::ClusterOp;
 use net::slot::slot_of;
 
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, is_soak, read_back, time_limit, until, wait_for_quiet_disk,
-    with_client,
+    Cluster, Load, LoadConfig, Settings, is_soak, time_limit, until, wait_for_quiet_disk, with_client,
 };
 
 /// Time within which a split is complete.
@@ -96,11 +95,7 @@ fn check(cluster: &Cluster, load: Load) {
     load.wait_until_writes_flow(load.now(), SOON);
     let result = load.finish();
     println!("{} operations, {} single writes", result.history.count(|_| true), result.written.len());
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
+    result.check(cluster.endpoints());
 }
 
 #[test]

@@ -12,7 +12,7 @@ use net::protocol::ClusterOp;
 use net::slot::slot_of;
 
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, read_back, time_limit, until,
+    Cluster, Load, LoadConfig, Settings, Topology, assert_slots_have_one_owner, time_limit, until,
     with_client,
 };
 
@@ -75,9 +75,9 @@ impl Division {
     /// Requests the split until it is accepted.
     fn begin(cluster: &Cluster, topology: &Topology, shard: u32) -> Division {
         let logs = cluster.nodes().iter().map(|node| (node.id, node.log_bytes())).collect();
-        let into = u32::try_from(map_of(topology).shards.len()).expect("few shards");
+        let into = u32::try_from(topology.map().shards.len()).expect("few shards");
         until("the cut to be begun", SOON, || {
-            let map = map_of(topology);
+            let map = topology.map();
             let is_begun = map.shard(shard).is_some_and(|info| info.plan.split.is_some());
             if is_begun || map.shard(into).is_some() {
                 return Ok(());
@@ -118,7 +118,7 @@ impl Division {
         if step == Step::Led && is_trimmed {
             return Step::Trimmed;
         }
-        if step == Step::Led && map_of(topology).shard(self.into).is_some() {
+        if step == Step::Led && topology.map().shard(self.into).is_some() {
             return Step::Listed;
         }
         step
@@ -159,14 +159,6 @@ fn is_about(line: &str, shard: u32) -> bool {
     words.any(|word| word.strip_prefix("shard=").is_some_and(|id| id == shard.to_string()))
 }
 
-fn map_of(topology: &Topology) -> ClusterMap {
-    until("the map to be returned", SOON, || topology.account()?.map.ok_or_else(|| "no map".to_owned()))
-}
-
-fn leader_of(topology: &Topology, shard: u32) -> u64 {
-    until("the shard to be led", SOON, || topology.groups().describe(shard)).node
-}
-
 /// Returns the shard with the most slots.
 fn widest(map: &ClusterMap) -> u32 {
     let width = |shard: &&ShardInfo| shard.slots.map_or(0, |slots| slots.last - slots.first);
@@ -175,7 +167,7 @@ fn widest(map: &ClusterMap) -> u32 {
 
 /// Returns the nodes that a victim stands for.
 fn nodes_of(topology: &Topology, victim: Victim, shard: u32) -> Vec<u64> {
-    let leads = [shard, 0].map(|shard| leader_of(topology, shard));
+    let leads = [shard, 0].map(|shard| topology.leader_of(shard));
     match victim {
         Victim::Leader => vec![leads[0]],
         Victim::Controller => vec![leads[1]],
@@ -199,7 +191,7 @@ fn serves(cluster: &Cluster, slots: SlotRange) {
 /// at which the victim died.
 fn interrupt(cluster: &mut Cluster, load: &Load, victim: Victim, step: Step) -> Step {
     let topology = Topology::at(cluster.endpoints());
-    let shard = widest(&map_of(&topology));
+    let shard = widest(&topology.map());
     let die = nodes_of(&topology, victim, shard);
     let begun = load.now();
     let division = Division::begin(cluster, &topology, shard);
@@ -260,11 +252,7 @@ fn interrupt_at_every_step(victim: Victim) {
         unexpected_errors.len(),
         unexpected_errors[0]
     );
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
+    result.check(cluster.endpoints());
 }
 
 #[test]

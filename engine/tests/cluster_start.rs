@@ -4,7 +4,6 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,26 +11,13 @@ use engine_node::data_dir::map_file;
 use net::protocol::{Op, ReadConsistency};
 
 use crate::harness::{
-    Cluster, Groups, Node, Settings, Signal, Wire, key_in, read_back, until, value_of, voters, with_client,
+    Cluster, Groups, Node, Settings, Signal, assert_kept, flip_byte, key_in, until, value_of, voters,
+    with_client, write_kept,
 };
 
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 const EXIT: Duration = Duration::from_secs(30);
 const SOON: Duration = Duration::from_secs(30);
 const ALL: [u64; 3] = [1, 2, 3];
-
-/// Writes a few hundred values to all shards.
-fn write(cluster: &Cluster) -> Vec<(Bytes, u64)> {
-    with_client(cluster.endpoints(), async move |client| {
-        let mut written = Vec::new();
-        for token in 1..300 {
-            let key = Bytes::from(format!("kept-{token}"));
-            client.put(key.clone(), value_of(token)).await.expect("the cluster takes writes");
-            written.push((key, token));
-        }
-        written
-    })
-}
 
 fn stop(cluster: &mut Cluster, nodes: &[u64]) {
     nodes.iter().for_each(|node| cluster.node(*node).signal(Signal::Terminate));
@@ -42,33 +28,14 @@ fn stop(cluster: &mut Cluster, nodes: &[u64]) {
 
 /// Starts a node that must refuse to start and log the reason.
 fn is_refused(cluster: &mut Cluster, node: u64, words: &[&str]) {
-    let node = cluster.node_mut(node);
-    let before = node.log_bytes();
-    node.start();
-    let status = node.wait_exit(EXIT);
-    let log = node.log_from(before);
-    assert_eq!(status.code(), Some(3), "{log}");
-    for word in words {
-        assert!(log.contains(word), "`{word}` is not in what the node said:\n{log}");
-    }
+    cluster.node_mut(node).fails_to_start(EXIT, |_| {}, words);
 }
 
 fn starts_with_all(cluster: &mut Cluster, stopped: &[u64], written: &[(Bytes, u64)]) {
     stopped.iter().for_each(|node| cluster.node_mut(*node).start());
     cluster.wait_until_all_shards_have_leaders();
     cluster.wait_until_all_caught_up(SOON);
-    let lost = read_back(cluster.endpoints(), written.to_vec());
-    assert!(lost.is_empty(), "{} values are lost, such as {}", lost.len(), lost[0]);
-}
-
-/// Runs `ringkv data` with a node's configuration and returns its output.
-fn data(cluster: &Cluster, node: u64, arguments: &[&str]) -> String {
-    let mut command = Command::new(RINGKV);
-    command.arg("data").args(arguments).arg("--config").arg(cluster.node(node).config_path());
-    let output = command.output().expect("the command runs");
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-    said
+    assert_kept(cluster.endpoints(), written.to_vec());
 }
 
 fn away(path: &Path) -> PathBuf {
@@ -78,7 +45,7 @@ fn away(path: &Path) -> PathBuf {
 #[test]
 fn a_node_whose_log_is_not_mounted_does_not_start_and_loses_nothing() {
     let mut cluster = Cluster::start(Settings::default());
-    let written = write(&cluster);
+    let written = write_kept(cluster.endpoints(), 1..300);
     for nodes in [&ALL[1..2], &ALL[..]] {
         stop(&mut cluster, nodes);
         for node in nodes {
@@ -112,7 +79,7 @@ fn a_node_whose_log_is_not_mounted_does_not_start_and_loses_nothing() {
 #[test]
 fn swapped_logs_are_refused() {
     let mut cluster = Cluster::start(Settings { cores: 2, ..Settings::default() });
-    let written = write(&cluster);
+    let written = write_kept(cluster.endpoints(), 1..300);
     stop(&mut cluster, &ALL);
     let exchange = |one: &Path, other: &Path| {
         fs::rename(one, away(one)).expect("a folder");
@@ -133,13 +100,10 @@ fn swapped_logs_are_refused() {
 #[test]
 fn a_replica_with_a_missing_directory_is_not_created_again() {
     let mut cluster = Cluster::start(Settings::default());
-    let written = write(&cluster);
+    let written = write_kept(cluster.endpoints(), 1..300);
     let leader = cluster.wait_for_preferred_leaders()[&2];
     // From here on, the log alone does not contain all data.
-    let mut compact = Command::new(RINGKV);
-    compact.args(["admin", "compact", "2", "--wait", "--endpoints"]);
-    let compacted = compact.arg(cluster.endpoints().join(",")).output().expect("the command runs");
-    assert!(compacted.status.success(), "{compacted:?}");
+    cluster.run(0, "admin compact 2 --wait");
     stop(&mut cluster, &[leader]);
     let replica = cluster.node(leader).data_dir().join("core-0/shard-2");
     fs::rename(&replica, away(&replica)).expect("the replica has a folder");
@@ -153,11 +117,11 @@ fn a_replica_with_a_missing_directory_is_not_created_again() {
 #[test]
 fn accept_loss_lets_the_other_nodes_replace_a_lost_log() {
     let mut cluster = Cluster::start(Settings::default());
-    let written = write(&cluster);
+    let written = write_kept(cluster.endpoints(), 1..300);
     stop(&mut cluster, &[2]);
     fs::remove_dir_all(cluster.node(2).wal_dir(0)).expect("the node has a log");
     is_refused(&mut cluster, 2, &["its log is missing"]);
-    let said = data(&cluster, 2, &["accept-loss"]);
+    let said = cluster.node(2).run(0, "data accept-loss").out;
     assert!(said.contains("core 0: accepted the loss of the log"), "{said}");
     cluster.node_mut(2).start();
     let groups = Groups::at(cluster.endpoints());
@@ -167,22 +131,21 @@ fn accept_loss_lets_the_other_nodes_replace_a_lost_log() {
         });
     }
     // Directories of lost replicas are deleted when their successors vote, and not before.
-    until("what was set aside to go", SOON, || match data(&cluster, 2, &["list"]) {
+    until("what was set aside to go", SOON, || match cluster.node(2).run(0, "data list").out {
         said if said.contains("no replica is set aside") => Ok(()),
         said => Err(said),
     });
     cluster.wait_until_caught_up(2, SOON);
     cluster.node_mut(3).kill();
     cluster.wait_until_all_shards_have_leaders();
-    let lost = read_back(cluster.endpoints(), written);
-    assert!(lost.is_empty(), "{lost:?}");
+    assert_kept(cluster.endpoints(), written);
 }
 
 #[test]
 fn another_engine_is_refused_on_all_nodes_and_costs_nothing() {
     for (engine, other) in [("rocksdb", "memory"), ("memory", "rocksdb")] {
         let mut cluster = Cluster::start(Settings { engine, ..Settings::default() });
-        let written = write(&cluster);
+        let written = write_kept(cluster.endpoints(), 1..300);
         stop(&mut cluster, &ALL);
         for node in ALL {
             let path = cluster.node(node).config_path();
@@ -205,10 +168,7 @@ fn flip_manifest(replica: &Path) {
     let files = fs::read_dir(database.path()).expect("a database is a folder").flatten();
     let is_manifest = |path: &PathBuf| path.to_string_lossy().contains("MANIFEST");
     let manifest = files.map(|entry| entry.path()).find(is_manifest).expect("a database has one");
-    let file = fs::OpenOptions::new().read(true).write(true).open(manifest).expect("it is there");
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, 12).expect("within the file");
-    file.write_all_at(&[byte[0] ^ 0x10], 12).expect("within the file");
+    flip_byte(&manifest, 12, 0x10);
 }
 
 /// Every node considers its replica of a shard damaged, as after a release that cannot read the files of
@@ -216,7 +176,7 @@ fn flip_manifest(replica: &Path) {
 #[test]
 fn data_that_all_nodes_consider_damaged_are_used_again_after_the_cause_is_fixed() {
     let mut cluster = Cluster::start(Settings::default());
-    let mut written = write(&cluster);
+    let mut written = write_kept(cluster.endpoints(), 1..300);
     stop(&mut cluster, &ALL);
     let replica = |cluster: &Cluster, node, name| cluster.node(node).data_dir().join("core-0").join(name);
     ALL.iter().for_each(|node| flip_manifest(&replica(&cluster, *node, "shard-1")));
@@ -244,16 +204,16 @@ fn data_that_all_nodes_consider_damaged_are_used_again_after_the_cause_is_fixed(
         put.map(drop).map_err(|error| error.to_string())
     });
     written.push((key, 7));
-    let said = data(&cluster, 1, &["list", "--output", "json"]);
+    let said = cluster.node(1).run(0, "data list --output json").out;
     assert!(said.contains("\"name\":\"lost-shard-1\""), "{said}");
 
     stop(&mut cluster, &ALL);
     ALL.iter().for_each(|node| flip_manifest(&replica(&cluster, *node, "lost-shard-1")));
     // Two nodes restore their replicas automatically, the third on request.
-    data(&cluster, 3, &["restore", "lost-shard-1"]);
+    cluster.node(3).run(0, "data restore lost-shard-1");
     starts_with_all(&mut cluster, &ALL, &written);
     assert_eq!(cluster.node(1).wait_to_say("using it again, with its log and its vote", 1), 1);
-    until("what was set aside to go", SOON, || match data(&cluster, 3, &["list"]) {
+    until("what was set aside to go", SOON, || match cluster.node(3).run(0, "data list").out {
         said if said.contains("no replica is set aside") => Ok(()),
         said => Err(said),
     });
@@ -264,13 +224,11 @@ fn replicas_without_databases_keep_their_votes_and_get_copies_from_the_last_one(
     for nodes in [&ALL[..], &ALL[..2]] {
         let mut cluster =
             Cluster::start(Settings { nodes: nodes.len() as u64, shards: 1, ..Settings::default() });
-        let written = write(&cluster);
+        let written = write_kept(cluster.endpoints(), 1..300);
         let replica = |cluster: &Cluster, node: &u64| cluster.node(*node).data_dir().join("core-0/shard-1");
         cluster.nodes().iter().for_each(wait_for_saved_level);
         // From here on, the logs alone do not contain all data.
-        let mut compact = Command::new(RINGKV);
-        compact.args(["admin", "compact", "1", "--wait", "--endpoints", &cluster.endpoints().join(",")]);
-        assert!(compact.output().expect("the command runs").status.success());
+        cluster.run(0, "admin compact 1 --wait");
         stop(&mut cluster, nodes);
         nodes.iter().for_each(|node| flip_manifest(&replica(&cluster, node)));
         cluster.start_all();
@@ -278,7 +236,7 @@ fn replicas_without_databases_keep_their_votes_and_get_copies_from_the_last_one(
             let status = cluster.node(2).status().map_err(|error| error.to_string())?;
             status.shard(1).filter(|it| it.leader != 0).map(drop).ok_or_else(|| "there is none".to_owned())
         });
-        let (mut wire, _) = Wire::connect(cluster.node(2).binary, None).expect("the node runs");
+        let mut wire = cluster.node(2).wire();
         let read = wire.call(1, Op::Get { key: written[0].0.clone(), consistency: ReadConsistency::Stale });
         assert!(read.is_err(), "{read:?}");
 
@@ -293,7 +251,7 @@ fn replicas_without_databases_keep_their_votes_and_get_copies_from_the_last_one(
             assert_eq!(cluster.node(*node).says("creating a new replica"), 0);
         }
         stop(&mut cluster, nodes);
-        assert!(data(&cluster, 2, &["list"]).contains("no replica is set aside"));
+        assert!(cluster.node(2).run(0, "data list").out.contains("no replica is set aside"));
         // The copies are whole: they replace the database that they came from.
         if nodes.len() == 2 {
             // What an operator does if there is no room for a copy.
@@ -323,8 +281,8 @@ pub fn wait_for_saved_level(node: &Node) {
 
 #[test]
 fn start_repairs_the_small_files() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
-    let written = write(&cluster);
+    let mut cluster = Cluster::start(Settings::single(1));
+    let written = write_kept(cluster.endpoints(), 1..300);
     wait_for_saved_level(cluster.node(1));
     let files = [("core-0/wal/OWNER", "core = "), ("IDENTITY", "node = "), ("cluster.map", "RINGKMAP")];
     // The first bit leaves no text. The second one names another core or node.
@@ -344,8 +302,8 @@ fn start_repairs_the_small_files() {
 
 #[test]
 fn single_node_serves_the_shards_whose_databases_open() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
-    let (mut written, map) = (write(&cluster), cluster.map());
+    let mut cluster = Cluster::start(Settings::single(2));
+    let (mut written, map) = (write_kept(cluster.endpoints(), 1..300), cluster.map());
     stop(&mut cluster, &[1]);
     let core = cluster.node(1).data_dir().join("core-0");
     // Not even the meta shard is needed.
@@ -365,8 +323,8 @@ fn single_node_serves_the_shards_whose_databases_open() {
 
 #[test]
 fn single_node_does_not_start_if_damage_hides_all_its_shards() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
-    let written = write(&cluster);
+    let mut cluster = Cluster::start(Settings::single(2));
+    let written = write_kept(cluster.endpoints(), 1..300);
     cluster.kill_all();
     let segment = cluster.node(1).wal_dir(0).join(wal::file_name(wal::SegmentId(1)));
     let flip_header = || {
@@ -383,7 +341,7 @@ fn single_node_does_not_start_if_damage_hides_all_its_shards() {
 
 #[test]
 fn a_start_that_hangs_says_what_it_waits_for() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings::single(1));
     stop(&mut cluster, &[1]);
     // A write that the disk never finishes holds this lock on its segment.
     let log = cluster.node(1).wal_dir(0);

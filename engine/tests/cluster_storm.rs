@@ -51,7 +51,9 @@ use storm::{
     has_values, restore_at_random, settled_map, verify,
 };
 
-use crate::harness::{Operator, Process, Settings, Signal, extent, time_limit, until, within};
+use crate::harness::{
+    Operator, Process, Said, Settings, Signal, extent, raise_open_files, time_limit, until, within,
+};
 
 /// Longest time without an acknowledged write for a shard with a healthy majority.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
@@ -249,10 +251,8 @@ impl Storm {
         let scrubbed = within(SCRUB_MAX, || {
             self.watch();
             self.revive();
-            let output = self.operator.command("admin scrub --wait").output().expect("the command runs");
-            let said =
-                || String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
-            if output.status.success() { Ok(()) } else { Err(said()) }
+            let said = Said::run(&mut self.operator.command("admin scrub --wait"));
+            if said.code == Some(0) { Ok(()) } else { Err(said.all()) }
         });
         match scrubbed {
             Ok(()) => {
@@ -460,7 +460,8 @@ fn nodes_survive_all_faults_at_the_same_time() {
     let seed = from_environment("RINGKV_STORM_SEED", 1);
     // SAFETY: the handler only stores to an atomic.
     unsafe { libc::signal(libc::SIGINT, interrupt as *const () as libc::sighandler_t) };
-    storm::allow_many_descriptors();
+    // This process has more connections than any node.
+    raise_open_files();
     let slowdown = u32::try_from(from_environment("RINGKV_STORM_SLOWDOWN", 1)).expect("a small factor");
     // The test suite leaves moves out, because they need a fourth node.
     let in_suite = |_| Fault::ALL.into_iter().filter(|fault| *fault != Fault::Move).collect();

@@ -13,7 +13,7 @@ use net::protocol::{Answer, Mutation, Op, WriteConsistency};
 
 use crate::harness;
 use crate::harness::{
-    Cluster, LEADERS_STAY, Load, LoadConfig, Settings, Signal, Strace, Trace, Wire, key_in, read_back,
+    Cluster, LEADERS_STAY, Load, LoadConfig, Settings, Signal, Strace, Trace, key_in, scratch,
 };
 
 const WRITES: usize = 200;
@@ -28,11 +28,6 @@ fn buffered() -> Settings {
 /// Returns a text that occurs in a single write.
 fn marker(number: usize) -> String {
     format!("<write {number:06}>")
-}
-
-/// Creates the directory for the output of strace.
-fn scratch() -> tempfile::TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cargo's folder for tests is writable")
 }
 
 fn wal_files(dir: &Path) -> Vec<PathBuf> {
@@ -75,7 +70,7 @@ fn an_answer_leaves_after_two_nodes_have_synced_the_write() {
     // All writes go to one node, which must stay the leader.
     let cluster = Cluster::start(Settings { raft: LEADERS_STAY, ..buffered() });
     let leader = cluster.wait_for_preferred_leaders()[&1];
-    let (mut wire, _) = Wire::connect(cluster.node(leader).binary, None).expect("the leader runs");
+    let mut wire = cluster.node(leader).wire();
     let key = key_in(&cluster.map(), 1, "traced-");
     let scratch = scratch();
     let pids: Vec<u32> = cluster.nodes().iter().map(|node| node.pid()).collect();
@@ -182,17 +177,13 @@ fn a_node_ends_after_a_failed_log_write_and_no_data_are_lost() {
     let result = load.finish();
     let operations = result.history.count(|_| true);
     println!("{operations} operations and {} single writes checked", result.written.len());
-    let lost = read_back(cluster.endpoints(), result.written);
-    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
-    if let Err(violation) = result.history.check() {
-        panic!("{violation}");
-    }
+    result.check(cluster.endpoints());
 }
 
 /// An executor whose thread loses the CPU just before its first task used to sleep forever.
 #[test]
 fn a_node_starts_although_its_executor_stands_still_at_first() {
-    let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let mut cluster = Cluster::prepare(Settings::single(1));
     let dir = scratch();
     let (script, node) = (dir.path().join("slow-start"), cluster.node_mut(1));
     let delay = "-e trace=io_uring_enter -e inject=io_uring_enter:delay_exit=150000:when=1..4";

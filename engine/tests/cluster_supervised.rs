@@ -12,16 +12,14 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use crate::client::{Http, Response};
-use crate::harness::{Cluster, Node, Settings, until};
+use crate::client::{Http, Response, probe};
+use crate::harness::{Cluster, Node, Said, Settings, send_signal, until};
 
 /// Time within which a node on a busy host starts or answers.
 const SOON: Duration = Duration::from_secs(60);
 
 fn signal(node: &Node, signal: libc::c_int) {
-    let pid = libc::pid_t::try_from(node.pid()).expect("process ids are positive and small");
-    // SAFETY: kill(2) touches no memory; the process is a child not waited for, so the id is still its own.
-    assert_eq!(unsafe { libc::kill(pid, signal) }, 0, "{}", io::Error::last_os_error());
+    send_signal(node.pid().cast_signed(), signal);
 }
 
 /// Sends a request on a new connection, as probes do.
@@ -29,45 +27,26 @@ fn ask(address: SocketAddr, target: &str) -> io::Result<Response> {
     Http::try_connect(address, SOON)?.try_get(target)
 }
 
-fn body(response: &Response) -> String {
-    String::from_utf8_lossy(&response.body).into_owned()
-}
-
 /// Waits until a probe is answered with this status and a body that contains `words`.
 #[track_caller]
 fn wait_for(address: SocketAddr, target: &str, status: u16, words: &str) -> String {
-    until(target, SOON, || match ask(address, target) {
-        Ok(response) if response.status == status && body(&response).contains(words) => Ok(body(&response)),
-        Ok(response) => Err(format!("{}: {}", response.status, body(&response))),
-        Err(error) => Err(error.to_string()),
+    until(target, SOON, || match probe(address, target, status)?.text() {
+        text if text.contains(words) => Ok(text),
+        text => Err(text),
     })
-}
-
-/// Waits until the log of a node contains these words.
-#[track_caller]
-fn wait_for_log(node: &Node, words: &str) {
-    until(
-        words,
-        SOON,
-        || if node.says(words) > 0 { Ok(()) } else { Err("the log does not say so".to_owned()) },
-    );
 }
 
 #[track_caller]
 fn put(address: SocketAddr, key: &str, value: &str) {
     let mut http = Http::connect(address, SOON);
     let stored = http.request("PUT", &format!("/v1/kv/{key}"), &[], value.as_bytes());
-    assert_eq!(stored.status, 200, "{}", body(&stored));
+    assert_eq!(stored.status, 200, "{}", stored.text());
 }
 
 fn metric(address: SocketAddr, name: &str) -> Option<u64> {
-    let text = body(&ask(address, "/metrics").ok()?);
+    let text = ask(address, "/metrics").ok()?.text();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line?.parse().ok()
-}
-
-fn alone() -> Settings {
-    Settings { nodes: 1, shards: 2, ..Settings::default() }
 }
 
 #[test]
@@ -77,7 +56,7 @@ fn a_node_that_waits_for_its_peers_is_healthy_but_not_ready() {
     let http = cluster.node(1).http;
     wait_for(http, "/health?t=1", 200, "waiting for the nodes [2, 3]");
     let ready = ask(http, "/ready").expect("it answers");
-    assert!(ready.status == 503 && body(&ready).contains("waiting"), "{}", body(&ready));
+    assert!(ready.status == 503 && ready.text().contains("waiting"), "{}", ready.text());
     assert_eq!(ask(http, "/get?key=a").expect("it answers").status, 503);
     // A silent connection must not prevent answers to others.
     let _silent = TcpStream::connect(http).expect("the port is open");
@@ -105,7 +84,7 @@ fn a_shard_without_a_leader_does_not_make_nodes_unready() {
     until("a node to miss a leader", SOON, || {
         let answers = others.iter().map(|http| ask(*http, "/ready").map_err(|error| error.to_string()));
         let answers = answers.collect::<Result<Vec<Response>, String>>()?;
-        let reported: Vec<String> = answers.iter().map(body).collect();
+        let reported: Vec<String> = answers.iter().map(Response::text).collect();
         assert!(answers.iter().all(|answer| answer.status == 200), "a node became unready: {reported:?}");
         match reported.iter().any(|reported| !reported.contains("\"shards_without_leader\":[]")) {
             true => Ok(()),
@@ -126,7 +105,8 @@ fn a_node_that_reaches_no_majority_is_unready() {
 
 #[test]
 fn log_filter_selects_modules_by_their_paths() {
-    let mut cluster = Cluster::prepare(Settings { log_level: "off,engine_core=debug", ..alone() });
+    let mut cluster =
+        Cluster::prepare(Settings { log_level: "off,engine_core=debug", ..Settings::single(2) });
     cluster.node_mut(1).start();
     wait_for(cluster.node(1).http, "/ready", 200, "true");
     signal(cluster.node(1), libc::SIGTERM);
@@ -138,7 +118,7 @@ fn log_filter_selects_modules_by_their_paths() {
 
 #[test]
 fn status_and_metrics_name_the_commit() {
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(2));
     cluster.node_mut(1).start();
     let http = cluster.node(1).http;
     wait_for(http, "/ready", 200, "true");
@@ -152,7 +132,7 @@ fn status_and_metrics_name_the_commit() {
 
 #[test]
 fn a_node_with_blocked_log_output_continues() {
-    let mut cluster = Cluster::prepare(Settings { log_level: "debug", ..alone() });
+    let mut cluster = Cluster::prepare(Settings { log_level: "debug", ..Settings::single(2) });
     let (mut reader, writer) = io::pipe().expect("a pipe");
     cluster.node_mut(1).start_with(|command| {
         command.stderr(writer);
@@ -193,7 +173,7 @@ fn a_node_with_blocked_log_output_continues() {
 
 #[test]
 fn a_node_without_standard_output_and_error_runs() {
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(2));
     // SAFETY: the closure runs between fork and exec and makes two system calls, which allocate nothing.
     cluster.node_mut(1).start_with(|command| unsafe {
         command.pre_exec(|| {
@@ -220,7 +200,7 @@ fn a_node_without_standard_output_and_error_runs() {
 
 #[test]
 fn sighup_reads_the_configuration_again() {
-    let cluster = Cluster::start(alone());
+    let cluster = Cluster::start(Settings::single(2));
     let node = cluster.node(1);
     wait_for(node.http, "/ready", 200, "true");
     // The limit of the configuration, or less if the host allows few open files.
@@ -231,12 +211,12 @@ fn sighup_reads_the_configuration_again() {
     let changed = before.replace("connections_max = 20000", "connections_max = 300");
     write(&changed.replace("pool_max = 4", "pool_max = 5").replace("level = \"info\"", "level = \"debug\""));
     signal(node, libc::SIGHUP);
-    wait_for_log(node, "limits.connections_max, log.level");
-    wait_for_log(node, "take effect after a restart of the node keys=\"wal.pool_max\"");
+    node.wait_to_say("limits.connections_max, log.level", 1);
+    node.wait_to_say("take effect after a restart of the node keys=\"wal.pool_max\"", 1);
     assert_eq!(metric(node.http, "ringkv_connections_max"), Some(300));
     write("this is no configuration");
     signal(node, libc::SIGHUP);
-    wait_for_log(node, "the new configuration is invalid");
+    node.wait_to_say("the new configuration is invalid", 1);
     write(&before);
     signal(node, libc::SIGHUP);
     until("the old limit", SOON, || match metric(node.http, "ringkv_connections_max") {
@@ -247,13 +227,13 @@ fn sighup_reads_the_configuration_again() {
     signal(node, libc::SIGUSR1);
     signal(node, libc::SIGUSR2);
     signal(node, libc::SIGPIPE);
-    wait_for_log(node, "no effect signal=12");
+    node.wait_to_say("no effect signal=12", 1);
     put(node.http, "key", "value");
 }
 
 #[test]
 fn a_second_sigterm_does_not_interrupt_the_shutdown() {
-    let mut cluster = Cluster::start(alone());
+    let mut cluster = Cluster::start(Settings::single(2));
     let node = cluster.node(1);
     let text = fs::read_to_string(node.config_path()).expect("its configuration");
     cluster.node_mut(1).kill();
@@ -268,7 +248,7 @@ fn a_second_sigterm_does_not_interrupt_the_shutdown() {
     wait_for(node.http, "/ready", 503, "the node is stopping");
     put(node.http, "key", "while it stops");
     signal(node, libc::SIGTERM);
-    wait_for_log(node, "already shutting down");
+    node.wait_to_say("already shutting down", 1);
     signal(node, libc::SIGINT);
     assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(0));
     assert_eq!(cluster.node(1).says("stopped before all data was flushed"), 0);
@@ -287,7 +267,7 @@ fn a_second_sigterm_does_not_interrupt_the_shutdown() {
 
 #[test]
 fn sigquit_ends_a_background_job() {
-    let mut cluster = Cluster::start(alone());
+    let mut cluster = Cluster::start(Settings::single(2));
     cluster.node_mut(1).kill();
     // SAFETY: the closure runs between fork and exec and makes one system call, which allocates nothing.
     cluster.node_mut(1).start_with(|command| unsafe {
@@ -337,13 +317,12 @@ fn connections_that_have_queued_up_leave_open_files_to_the_engine() {
 #[test]
 fn clients_cannot_use_up_the_open_files_of_the_engine() {
     engine_node::host::raise_limits();
-    let mut cluster = Cluster::prepare(Settings { nodes: 1, shards: 16, ..Settings::default() });
+    let mut cluster = Cluster::prepare(Settings::single(16));
     cluster.node_mut(1).start_with(|command| limit_files(command, 1024));
     let node = cluster.node(1);
     wait_for(node.http, "/ready", 200, "true");
-    wait_for_log(node, "(1024 allowed: ");
-    let doctor = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    let reported = doctor_findings(doctor, node);
+    node.wait_to_say("(1024 allowed: ", 1);
+    let reported = doctor_findings(node);
     assert!(node.says(&reported) > 0, "the doctor says otherwise: {reported}");
     // Open more client connections than the node has descriptors, and keep them open. The node may refuse any
     // of them.
@@ -361,7 +340,7 @@ fn clients_cannot_use_up_the_open_files_of_the_engine() {
         until("a write", SOON, || match Http::try_connect(node.http, SOON) {
             Ok(mut http) => {
                 let stored = http.request("PUT", &format!("/v1/kv/{key}"), &[], &[b'v'; 2000]);
-                if stored.status == 200 { Ok(()) } else { Err(body(&stored)) }
+                if stored.status == 200 { Ok(()) } else { Err(stored.text()) }
             }
             Err(error) => Err(error.to_string()),
         });
@@ -374,11 +353,10 @@ fn clients_cannot_use_up_the_open_files_of_the_engine() {
 }
 
 /// Returns the findings of `ringkv doctor` about open files, for a node with the same limit.
-fn doctor_findings(mut doctor: Command, node: &Node) -> String {
-    doctor.args(["doctor", "--output", "json", "--config"]).arg(node.config_path());
+fn doctor_findings(node: &Node) -> String {
+    let mut doctor = node.command("doctor --output json");
     limit_files(&mut doctor, 1024);
-    let output = doctor.output().expect("the binary starts");
-    let reported: serde_json::Value = serde_json::from_slice(&output.stdout).expect("one JSON document");
+    let reported = Said::run(&mut doctor).json();
     let findings = reported["findings"].as_array().expect("a list");
     let files = findings.iter().find(|finding| finding["subject"] == "open files").expect("it is looked at");
     files["found"].as_str().expect("text").to_owned()
@@ -392,7 +370,7 @@ fn found_in(cluster: &mut Cluster, dir: &std::path::Path) {
 
 #[test]
 fn a_node_finds_its_data_from_every_working_directory() {
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(2));
     let (http, absolute) = (cluster.node(1).http, cluster.node(1).data_dir());
     let config = fs::read_to_string(cluster.node(1).config_path()).expect("a configuration");
     let home = absolute.parent().expect("the node's directory").to_owned();
@@ -411,7 +389,7 @@ fn a_node_finds_its_data_from_every_working_directory() {
         if round == 0 {
             put(http, "key", "value");
         }
-        assert_eq!(body(&ask(http, "/v1/kv/key").expect("an answer")), "value", "{typed} from {working:?}");
+        assert_eq!(ask(http, "/v1/kv/key").expect("an answer").text(), "value", "{typed} from {working:?}");
         cluster.node_mut(1).kill();
     }
     // An earlier release has put the data into a directory with the name `~`.
@@ -430,7 +408,7 @@ fn a_node_finds_its_data_from_every_working_directory() {
 
 #[test]
 fn a_data_dir_with_a_tilde_lies_in_the_home_directory() {
-    let mut cluster = Cluster::prepare(alone());
+    let mut cluster = Cluster::prepare(Settings::single(2));
     let (http, absolute) = (cluster.node(1).http, cluster.node(1).data_dir());
     let working = absolute.parent().expect("the node's directory").to_owned();
     let home = working.join("home");

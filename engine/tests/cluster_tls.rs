@@ -24,7 +24,9 @@ use net::resp::Value;
 use net::{ConnectError, FrameKind, RequestId};
 
 use crate::harness;
-use crate::harness::{FakePeer, Secured, exchange, frames_of, is_soak, replies_of, until, with_config};
+use crate::harness::{
+    FakePeer, Secured, exchange, frames_of, is_soak, replies_of, repository, until, with_config,
+};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -36,8 +38,7 @@ fn documented(language: &str) -> Vec<&'static str> {
 
 #[test]
 fn the_commands_of_the_documentation_work() {
-    let mut install =
-        Command::new(format!("{root}/tools/verify/redis-clients", root = crate::harness::checkout()));
+    let mut install = Command::new(repository().join("tools/verify/redis-clients"));
     assert!(install.args(["--install", "--only", "redis-py"]).status().expect("the tool starts").success());
     let [init, add_users, clients, certificate, change_users, renew, add_node] = documented("sh")[..] else {
         panic!("the documentation has other commands now")
@@ -56,7 +57,7 @@ fn the_commands_of_the_documentation_work() {
     let python = format!(
         "'{root}/target/venv/bin/python' <<'END'{}END",
         documented("python")[0],
-        root = crate::harness::checkout()
+        root = repository().display()
     );
     assert_eq!(cluster.run(&python), "b'hello'\nb'hello'");
     let scrape = "curl -fsS --cacert shop/ca.pem -u prometheus:$(cat prometheus.password) https://10.0.0.2:8081/metrics";

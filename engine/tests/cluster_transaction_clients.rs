@@ -2,8 +2,6 @@
 //!
 //! Of four shards, the key `b` is in the first, and `a` in the last.
 
-use std::io::Write;
-use std::process::Stdio;
 use std::time::Duration;
 
 use ringkv::{Client, Command, Comparison, Error, Transaction};
@@ -11,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Checked, Http};
 use crate::cluster_watch::connect;
-use crate::harness::{Cluster, MIB, Redis, Secured, Settings, exchange, until};
+use crate::harness::{Cluster, MIB, Redis, Said, Secured, Settings, exchange, until};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -169,18 +167,6 @@ fn http_checks_each_condition_and_command() {
     }
 }
 
-/// Runs `ringkv transaction` with the arguments between `|`. Returns its exit code, and all its output.
-fn ringkv(cluster: &Cluster, arguments: &str, input: &str) -> (i32, String) {
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.args(["transaction", "--profile", "none", "--endpoints", &cluster.endpoints().join(",")]);
-    command.args(arguments.split_terminator('|'));
-    let mut child =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-    let output = child.wait_with_output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
-}
-
 #[test]
 fn command_line_spans_shards() {
     let cluster = Cluster::start(Settings::default());
@@ -206,8 +192,9 @@ fn command_line_spans_shards() {
         ("--if-version|a|==|1|GET a", "", 2, "ringkv: the operator"),
         ("--if-version|a|=|x|GET a", "", 2, "ringkv: `x` is not a version"),
     ] {
-        let (exit_code, output) = ringkv(&cluster, arguments, input);
-        assert!(exit_code == code && output.starts_with(begins), "{arguments}: {exit_code}: {output}");
+        let mut command = cluster.command(["transaction"]);
+        let said = Said::fed(command.args(arguments.split_terminator('|')), input.as_bytes()).exits(code);
+        assert!(said.all().starts_with(begins), "{arguments}: {}", said.all());
     }
 }
 

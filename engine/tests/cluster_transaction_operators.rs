@@ -2,9 +2,6 @@
 //! of a coordinator themselves, so that they can stop between them.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
-use std::time::Duration;
 
 use bytes::Bytes;
 use engine_node::machine::transaction::{Attempt, Kind, Prepared, Step};
@@ -19,32 +16,19 @@ use net::slot::slot_of;
 use crate::client::Http;
 use crate::cluster_dump;
 use crate::harness::{
-    Cluster, Operator, Redis, Said, Settings, await_no_locks, key_in, now_ms, shard_of, until,
+    Cluster, Operator, Redis, SOON, Said, Settings, await_no_locks, key_in, now_ms, shard_of, until,
 };
-
-const SOON: Duration = Duration::from_secs(60);
-
-fn secret_file(cluster: &Cluster) -> PathBuf {
-    cluster.node(1).config_path().with_file_name("secret")
-}
 
 /// Returns a client with the cluster secret, because only nodes may send steps.
 fn client_as_node(cluster: &Cluster) -> Client {
     let mut config = ClientConfig { request_timeout: SOON, ..ClientConfig::new(cluster.endpoints()) };
-    config.credentials.secret = Some(Secret::load(&secret_file(cluster)).expect("a secret"));
+    config.credentials.secret = Some(Secret::load(&cluster.secret_file()).expect("a secret"));
     Client::connect(config).expect("a node answers")
 }
 
 fn start(settings: Settings) -> (Cluster, Operator, Client) {
     let cluster = Cluster::prepare(settings);
-    let secret = secret_file(&cluster);
-    fs::write(&secret, "0123456789abcdef".repeat(4)).expect("a folder");
-    fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("it is ours");
-    for node in cluster.nodes() {
-        let config = fs::read_to_string(node.config_path()).expect("a configuration");
-        let config = format!("{config}\n[security]\nsecret_file = {secret:?}\n");
-        fs::write(node.config_path(), config).expect("it is ours");
-    }
+    cluster.share_secret();
     let cluster = Cluster::start_prepared(cluster);
     let (operator, client) = (Operator::of(&cluster), client_as_node(&cluster));
     (cluster, operator, client)
@@ -168,8 +152,7 @@ fn backup_get_and_recover_handle_open_parts() {
     assert!(said.contains("may remain in some of them only"), "{said}");
     let listed = format!("with the keys \"{}\"; it takes effect only if shard 1 has", text(&undecided));
     assert!(said.contains(&listed) && !said.contains(text(&committed)), "{said}");
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let client = client_as_node(&cluster);
     assert_eq!(value_of(&client, &committed), "old");
 

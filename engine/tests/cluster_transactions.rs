@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 use net::resp::Value;
 
 use crate::harness::{
-    Cluster, Lists, MIB, Redis, Settings, TransactionLoad, Transactor, await_no_locks, cut_at, extent,
-    insist, key_in, shard_of, time_limit, until,
+    Cluster, Lists, MIB, Redis, SOON, Settings, TransactionLoad, Transactor, await_no_locks, cut_at,
+    error_of, extent, insist, key_in, shard_of, time_limit, until,
 };
 
-const SOON: Duration = Duration::from_secs(60);
 const CLIENTS: u64 = 8;
 /// Committed transfers in each state of the cluster.
 const TRANSFERS: u64 = 100;
@@ -132,10 +131,6 @@ fn exec(client: &mut Redis, commands: &[&str]) -> Value {
     client.ask_all(&[&["MULTI"], commands, &["EXEC"]].concat()).pop().expect("the reply of EXEC")
 }
 
-fn error(reply: Value) -> String {
-    if let Value::Error(text) = reply { text } else { panic!("no error: {reply:?}") }
-}
-
 /// Returns a client that waits for as long as a node may.
 fn patient(port: SocketAddr) -> Redis {
     let client = Redis::connect(port);
@@ -153,10 +148,7 @@ fn transaction_across_shards_waits_for_a_long_command() {
     loop {
         for _ in 0..=members / 2_000 {
             let add = numbered("SADD {b}set", 1_000, |number| format!("m{}", members + number));
-            until("more members", SOON, || match client.ask(&add) {
-                Value::Integer(_) => Ok(()),
-                other => Err(format!("{other:?}")),
-            });
+            client.ask_until(&add, SOON, |it| matches!(it, Value::Integer(_)));
             members += 1_000;
         }
         let begun = Instant::now();
@@ -183,7 +175,7 @@ fn limit_on_arguments_is_the_same_through_every_node() {
         let mut client = patient(port);
         assert_eq!(client.ask("MSET k0 1 k69999 1"), Value::OK);
         assert_eq!(exec(&mut client, &[&delete]), Value::Array(vec![Value::Integer(2)]));
-        assert!(error(client.ask(&add)).contains("at most 131072 arguments"));
+        assert!(error_of(client.ask(&add)).contains("at most 131072 arguments"));
         assert_eq!(client.ask("EXISTS set"), Value::Integer(0));
     }
 }
@@ -203,6 +195,6 @@ fn large_mset_is_atomic_in_its_shard_or_has_no_effect() {
         assert_eq!((seen, writer.read()), (Value::Integer(2), Some(Value::OK)));
     }
     let value = "v".repeat(400 << 10);
-    assert!(error(writer.ask(&format!("MSET a {value} b {value} c {value}"))).contains("value_bytes_max"));
+    assert!(error_of(writer.ask(&format!("MSET a {value} b {value} c {value}"))).contains("value_bytes_max"));
     assert_eq!(writer.ask("EXISTS a b c"), Value::Integer(0));
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use ringkv::{Bytes, Client, Config, Error, Event, PutOptions, Watch};
 use tokio::runtime::Runtime;
 
 use crate::client::Http;
-use crate::harness::{Cluster, Redis, Settings, Signal, cut_at, keys_of, until};
+use crate::harness::{Cluster, Redis, Said, Settings, Signal, cut_at, keys_of, until};
 
 pub(crate) const SOON: Duration = Duration::from_secs(40);
 
@@ -40,16 +40,10 @@ pub(crate) fn next(runtime: &Runtime, watch: &mut Watch, count: usize) -> Vec<St
     (0..count).map(|_| show(next().expect("an event in time").unwrap())).collect()
 }
 
-pub(crate) fn ringkv(cluster: &Cluster, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.args(arguments).env("RINGKV_ENDPOINTS", cluster.endpoints().join(",")).stdin(Stdio::null());
-    command
-}
-
 /// Returns the exit code, the output and the errors of a command.
 pub(crate) fn run(cluster: &Cluster, line: &str) -> (i32, String, String) {
-    let output = ringkv(cluster, &Vec::from_iter(line.split(' '))).output().unwrap();
-    (output.status.code().unwrap(), text(&output.stdout), text(&output.stderr))
+    let said = Said::run(&mut cluster.command(line.split(' ')));
+    (said.code.unwrap(), said.out, said.error)
 }
 
 /// Returns the keys of all pages of an HTTP scan.
@@ -74,7 +68,7 @@ fn fill(address: SocketAddr) -> Vec<String> {
         .chain(names("b:"))
         .map(|key| format!("SET {key} v"));
     let sets = Vec::from_iter(sets.chain(["DEL a:150".to_owned(), "HSET a:150 f v".to_owned()]));
-    Redis::connect(address).ask_all(&Vec::from_iter(sets.iter().map(String::as_str)));
+    Redis::connect(address).ask_each(sets.iter());
     names("a:").collect()
 }
 
@@ -85,15 +79,12 @@ pub(crate) fn sorted(mut keys: Vec<String>) -> Vec<String> {
 
 #[test]
 fn ranges_are_listed_in_order_and_deleted() {
-    let mut cluster =
-        Cluster::start(Settings { nodes: 1, shards: 3, one_shard: true, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings { one_shard: true, ..Settings::single(3) });
     let ports = [cluster.node(1).resp, cluster.node(1).addresses().resp_one_shard];
     let [all, _] = ports.map(fill);
     // The restart moves the keys to tables; some of them get a young state on top.
-    cluster.node(1).signal(Signal::Terminate);
-    cluster.node_mut(1).wait_exit(SOON);
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.node_mut(1).stop(SOON);
+    cluster.start_until_led();
     for port in ports {
         Redis::connect(port).ask_all(&["DEL a:007", "SET a:007 v", "SET a:3 gone", "DEL a:3", "DEL b:299"]);
     }
@@ -339,7 +330,7 @@ fn server_sent_events_resume_on_another_node_and_follow_permissions() {
 
 #[test]
 fn each_event_of_a_watch_over_many_shards_has_its_position() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 65, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(65));
     let mut events = Events::open(cluster.node(1).http, "prefix=k", "");
     assert_eq!(Redis::connect(cluster.node(1).resp).ask("MSET k{a}1 1 k{a}2 2 k{a}3 3"), Value::OK);
     events.next();
@@ -400,7 +391,8 @@ fn lock_command_renews_passes_its_token_and_stops_when_the_lock_is_lost() {
     let cluster = Cluster::start(Settings { nodes: 1, ..Settings::default() });
     let mut redis = Redis::connect(cluster.node(1).resp);
     let script = "echo $RINGKV_LOCK_TOKEN; sleep 100; echo late";
-    let mut first = ringkv(&cluster, &["lock", "--ttl", "8", "job", "sh", "-c", script])
+    let mut first = cluster
+        .command(["lock", "--ttl", "8", "job", "sh", "-c", script])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -412,7 +404,7 @@ fn lock_command_renews_passes_its_token_and_stops_when_the_lock_is_lost() {
     assert_eq!(run(&cluster, "lock --wait 0 job true").0, 1);
 
     let second = ["lock", "job", "sh", "-c", "echo $RINGKV_LOCK_TOKEN; exit 7"];
-    let second = ringkv(&cluster, &second).stdout(Stdio::piped()).spawn().unwrap();
+    let second = cluster.command(second).stdout(Stdio::piped()).spawn().unwrap();
     redis.ask("DEL job");
     let second = second.wait_with_output().unwrap();
     assert_eq!(second.status.code(), Some(7));

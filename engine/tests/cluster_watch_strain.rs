@@ -7,7 +7,7 @@ use std::process::Command;
 use net::resp::Value;
 use ringkv::{Client, Config, Error};
 
-use crate::cluster_watch::{SOON, connect, messages, next, ringkv, run, sorted, text};
+use crate::cluster_watch::{SOON, connect, messages, next, run, sorted, text};
 use crate::harness::{Cluster, Redis, Settings, until};
 
 #[test]
@@ -35,13 +35,13 @@ fn slow_reader_gets_one_listing_despite_writes_of_other_keys() {
     assert_eq!(next(&runtime, &mut watch, 2), ["reset", "put cfg/{t}a 1"]);
     redis.ask("DEL cfg/{t}a");
     let others = Vec::from_iter((0..3000).map(|number| format!("SET {number:0500} v")));
-    redis.ask_all(&Vec::from_iter(others.iter().map(String::as_str)));
+    redis.ask_each(others.iter());
     assert_eq!(next(&runtime, &mut watch, 3), ["put cfg/{t}b 2", "synced", "delete cfg/{t}a"]);
 }
 
 #[test]
 fn change_of_the_notified_classes_loses_and_repeats_nothing() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 3, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(3));
     let [mut subscriber, mut writer, mut admin] = [(); 3].map(|()| Redis::connect(cluster.node(1).resp));
     subscriber.ask("PSUBSCRIBE __keyevent@0__:*");
     assert_eq!(admin.ask("CONFIG SET notify-keyspace-events E$"), Value::OK);
@@ -55,7 +55,7 @@ fn change_of_the_notified_classes_loses_and_repeats_nothing() {
         while !changes.is_finished() {
             let keys = expected.len()..expected.len() + 10;
             let sets = Vec::from_iter(keys.clone().map(|key| format!("SET {key} v")));
-            writer.ask_all(&Vec::from_iter(sets.iter().map(String::as_str)));
+            writer.ask_each(sets.iter());
             expected.extend(keys.map(|key| format!("__keyevent@0__:set {key}")));
         }
     });
@@ -72,17 +72,18 @@ fn change_of_the_notified_classes_loses_and_repeats_nothing() {
 
 #[test]
 fn watch_command_ends_at_a_signal_while_its_output_blocks() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(1));
     let (runtime, client) = connect(&cluster);
     let first = runtime.block_on(client.watch_prefix("k").start()).unwrap().position();
     let keys = Vec::from_iter((0..300).map(|number| format!("k{number:0500}")));
     let sets = Vec::from_iter(keys.iter().map(|key| format!("SET {key} v")));
-    Redis::connect(cluster.node(1).resp).ask_all(&Vec::from_iter(sets.iter().map(String::as_str)));
+    Redis::connect(cluster.node(1).resp).ask_each(sets.iter());
     for are_errors_blocked in [false, true] {
         let ((mut reader, writer), (errors, own)) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
         let probe = writer.try_clone().unwrap();
         let own = if are_errors_blocked { writer.try_clone().unwrap() } else { own };
-        let mut child = ringkv(&cluster, &["watch", "k", "--prefix", "--from", &first])
+        let mut child = cluster
+            .command(["watch", "k", "--prefix", "--from", &first])
             .stdout(writer)
             .stderr(own)
             .spawn()
@@ -121,7 +122,7 @@ fn deletion_that_is_partly_denied_deletes_nothing() {
     assert_eq!(redis.ask("ACL SETUSER app on >a-long-enough-password ~app:* +del +scan"), Value::OK);
     redis.ask_all(&["SET app:1 v", "SET app:2 v", "SET app:3 v", "SET apple v"]);
     let delete = |prefixes: &[&str]| {
-        let mut command = ringkv(&cluster, &[&["del", "--prefix"], prefixes].concat());
+        let mut command = cluster.command([&["del", "--prefix"], prefixes].concat());
         command.env("RINGKV_USER", "app").env("RINGKV_PASSWORD", "a-long-enough-password").output().unwrap()
     };
     for prefixes in [&["app"][..], &["app:", "other"]] {

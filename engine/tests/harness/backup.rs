@@ -14,13 +14,14 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::cluster::Cluster;
-use super::deadline::until;
+use super::command::{RINGKV, Said};
+use super::deadline::{SOON, until};
+use super::files::scratch;
 use super::node::Node;
 use super::process::Process;
 use super::s3::{self, S3_SECRET};
 use super::settings::Settings;
 
-const SOON: Duration = Duration::from_secs(60);
 /// The time of a cut is at most this much after its instant.
 const CUT_MS_MAX: u64 = 1500;
 /// Time between two listings of a backup. Each one starts a process.
@@ -35,22 +36,13 @@ pub struct Operator {
     variables: Vec<(&'static str, String)>,
 }
 
-/// The output of a command.
-pub struct Said {
-    /// Standard output.
-    pub out: String,
-    /// Standard error.
-    pub error: String,
-}
-
 impl Operator {
     /// Writes a key file.
     pub fn of(cluster: &Cluster) -> Operator {
-        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the test folder is writable");
+        let dir = scratch();
         let variables =
             vec![("RINGKV_PROFILE", "none".to_owned()), ("RINGKV_ENDPOINTS", cluster.endpoints().join(","))];
-        let operator =
-            Operator { dir, program: env!("CARGO_BIN_EXE_ringkv").into(), url: "store", variables };
+        let operator = Operator { dir, program: RINGKV.into(), url: "store", variables };
         operator.run(0, "backup key key");
         operator
     }
@@ -147,34 +139,6 @@ impl Operator {
         restored.start_all();
         restored.wait_until_all_shards_have_leaders();
         (restored, said.json())
-    }
-}
-
-impl Said {
-    /// Runs a command that must end with this exit code, and must not show the secret for S3.
-    #[track_caller]
-    pub fn of(mut command: Command, code: i32) -> Said {
-        let output = command.output().expect("the command runs");
-        let [out, error] =
-            [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-        let all = format!("ringkv {:?}: {out}{error}", Vec::from_iter(command.get_args()));
-        assert!(output.status.code() == Some(code), "{} instead of {code}: {all}", output.status);
-        assert!(!all.contains(S3_SECRET), "{all}");
-        Said { out, error }
-    }
-
-    /// Checks that the output contains these words.
-    #[track_caller]
-    pub fn has(&self, words: &str) -> &Said {
-        let Said { out, error } = self;
-        assert!(out.contains(words) || error.contains(words), "`{words}` is missing in: {out}{error}");
-        self
-    }
-
-    /// Returns the document on standard output.
-    #[track_caller]
-    pub fn json(&self) -> Value {
-        serde_json::from_str(&self.out).expect("one JSON document")
     }
 }
 

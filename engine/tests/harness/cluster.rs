@@ -1,8 +1,12 @@
 //! A cluster of nodes on loopback.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use engine_node::cluster::placement;
@@ -10,6 +14,7 @@ use engine_node::config::Config;
 use net::map::ClusterMap;
 use tempfile::TempDir;
 
+use super::command::{Said, command};
 use super::deadline::{until, within};
 use super::node::Node;
 use super::ports;
@@ -71,6 +76,23 @@ impl Cluster {
         fs::write(node.config_path(), config).expect("the test folder is writable");
     }
 
+    /// Writes a secret, and names it in the configurations of all nodes.
+    pub fn share_secret(&self) {
+        let secret = self.secret_file();
+        fs::write(&secret, "0123456789abcdef".repeat(4)).expect("the test folder is writable");
+        fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).expect("it is ours");
+        for node in &self.nodes {
+            let config = fs::read_to_string(node.config_path()).expect("a configuration");
+            let config = format!("{config}\n[security]\nsecret_file = {secret:?}\n");
+            fs::write(node.config_path(), config).expect("it is ours");
+        }
+    }
+
+    /// Returns the file that [`Cluster::share_secret`] writes.
+    pub fn secret_file(&self) -> PathBuf {
+        self.node(1).config_path().with_file_name("secret")
+    }
+
     /// Adds a node that lists only itself, without starting it. To let it join, call [`Node::start_joining`].
     pub fn add_node(&mut self) -> u64 {
         let id = u64::try_from(self.nodes.len()).expect("few nodes") + 1;
@@ -124,6 +146,12 @@ impl Cluster {
         self.nodes.iter_mut().for_each(Node::start);
     }
 
+    /// Starts all nodes, and waits until every shard has a leader.
+    pub fn start_until_led(&mut self) {
+        self.start_all();
+        self.wait_until_all_shards_have_leaders();
+    }
+
     /// Kills all nodes at the same moment.
     pub fn kill_all(&mut self) {
         let mut started = Vec::from_iter(self.nodes.iter_mut().filter(|node| node.is_started()));
@@ -136,6 +164,25 @@ impl Cluster {
     /// Returns the addresses for clients.
     pub fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.binary.to_string()).collect()
+    }
+
+    /// Returns `ringkv` with these arguments, as a client of the cluster.
+    pub fn command(&self, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
+        let mut command = command(arguments);
+        command.env("RINGKV_ENDPOINTS", self.endpoints().join(","));
+        command
+    }
+
+    /// Runs `ringkv` with the words of a line.
+    #[track_caller]
+    pub fn try_run(&self, line: &str) -> Said {
+        Said::run(&mut self.command(line.split_whitespace())).shown()
+    }
+
+    /// Like [`Cluster::try_run`], for a line that must end with this exit code.
+    #[track_caller]
+    pub fn run(&self, code: i32, line: &str) -> Said {
+        self.try_run(line).exits(code)
     }
 
     /// Returns all nodes, ordered by id.

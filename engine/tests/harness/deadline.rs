@@ -7,6 +7,8 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// Default limit on a wait. It is generous, because only a failing test reaches it.
+pub const SOON: Duration = Duration::from_secs(60);
 /// Time between two checks.
 const LOOK: Duration = Duration::from_millis(10);
 /// A sleep that takes this long means that the host stalled.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use net::protocol::{MemberRole, ShardDescription};
 use net::{Client, ClientConfig, ClientError};
 
-use super::deadline::until;
-use super::library::{client_config, with_config};
+use super::deadline::{until, within};
+use super::library::with_config;
 
 /// Limit on the wait for one answer.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -30,7 +30,8 @@ impl Groups {
         T: Send + 'static,
         F: AsyncFnOnce(Client) -> Result<T, ClientError> + Send + 'static,
     {
-        let config = ClientConfig { request_timeout: ANSWER_MAX, ..client_config(self.endpoints.clone()) };
+        let config =
+            ClientConfig { request_timeout: ANSWER_MAX, ..ClientConfig::new(self.endpoints.clone()) };
         with_config(config, request)
     }
 
@@ -52,6 +53,18 @@ impl Groups {
             let description = self.describe(shard)?;
             look(&description).ok_or_else(|| format!("{description:?}"))
         })
+    }
+
+    /// Lets the leader of a shard drop entries, until its log begins after `index`.
+    pub fn compact_beyond(&self, shard: u32, index: u64, limit: Duration) {
+        // Only the leader that is asked flushes its state machine. If the leadership moves, ask the new one.
+        until("the log to be compacted", limit, || {
+            self.ask(async move |client| client.compact(shard).await).map_err(|error| error.to_string())?;
+            within(Duration::from_secs(2), || {
+                let shard = self.describe(shard)?;
+                if shard.first_index > index { Ok(()) } else { Err(format!("{shard:?}")) }
+            })
+        });
     }
 
     /// Waits until a shard's voters are on exactly these nodes, without learners and without a pending

@@ -6,6 +6,7 @@
 //!     node     one process: start, kill -9, SIGTERM, SIGSTOP, memory, exit, log
 //!     status   status report of a node
 //!     turn     which clusters may run at the same time
+//!   command    runs a program; its exit code and output
 //!   soak       more rounds, and goals on time, for `tools/test --soak`
 //!   secured    a cluster from `ringkv init --out`, with certificates or a secret
 //!   backup     the commands of an operator who backs a cluster up, and restores it
@@ -22,7 +23,7 @@
 //!   hosts      a network namespace for each node, with links that can be cut
 //!   redis      the Redis protocol on a plain blocking socket
 //!   strace     system calls of nodes, and injected errors
-//!   files      the files of a node, and their sizes
+//!   files      the repository, temporary directories, and the files of a node: sizes, copies, damage
 //!   walread    the log of a node that is down
 //!   library    the client library on a separate executor
 //!   groups     members of groups, and changes to them
@@ -40,6 +41,7 @@
 mod backup;
 mod clock;
 mod cluster;
+mod command;
 mod deadline;
 mod failure;
 mod fake_peer;
@@ -73,25 +75,26 @@ mod turn;
 mod walread;
 mod wire;
 
-pub use backup::{Operator, Said, now_ms, patient_client, until_option};
+pub use backup::{Operator, now_ms, patient_client, until_option};
 pub use clock::{HostClock, TestClock, clocks_missing};
 pub use cluster::Cluster;
-pub use deadline::{until, within};
+pub use command::{RINGKV, Said, command};
+pub use deadline::{SOON, until, within};
 pub use failure::{Failure, Outcome, is_closed, redis_failure};
 pub use fake_peer::FakePeer;
-pub use files::{bytes_below, files_below};
+pub use files::{bytes_below, copy, files_below, flip_byte, repository, scratch};
 pub use forge::{Forge, refuse_io_uring};
 pub use groups::{Groups, voters};
 pub use held::Held;
 pub use host_names::HostNames;
 pub use hosts::Hosts;
 pub use library::{with_client, with_config};
-pub use load::{Load, LoadConfig, Outage, read_back};
+pub use load::{Load, LoadConfig, Outage, assert_kept, read_back, write_kept};
 pub use node::{Node, Signal};
 pub use ports::free as free_ports;
-pub use process::Process;
+pub use process::{Process, raise_open_files, send_signal};
 pub use quiet_disk::wait_for_quiet_disk;
-pub use redis::{Redis, keys_of};
+pub use redis::{Redis, encode_command, error_of, keys_of, text_of};
 pub use register::{noise, token_of, value_of};
 pub use relay::Relay;
 pub use s3::{S3, S3_SECRET};
@@ -105,9 +108,4 @@ pub use topology::{Topology, assert_slots_have_one_owner, cut_at, move_to};
 pub use transaction_load::TransactionLoad;
 pub use transactions::{Lists, Transactor, await_no_locks, insist};
 pub use walread::read_log;
-pub use wire::{Incoming, Wire, key_in, shard_of};
-
-/// Returns the absolute path of the repository. A compiled test may come from another checkout.
-pub fn checkout() -> String {
-    std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets it for every test") + "/.."
-}
+pub use wire::{Incoming, Wire, get_op, key_in, put_op, shard_of};

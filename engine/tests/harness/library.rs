@@ -5,11 +5,6 @@ use std::time::Duration;
 use engine_node::driver::executor;
 use net::{Client, ClientConfig};
 
-/// A client's configuration: the library's defaults.
-pub fn client_config(endpoints: Vec<String>) -> ClientConfig {
-    ClientConfig::new(endpoints)
-}
-
 /// Runs `work` with a client of the cluster and returns its result.
 ///
 /// # Panics
@@ -19,7 +14,10 @@ where
     T: Send + 'static,
     F: AsyncFnOnce(Client) -> T + Send + 'static,
 {
-    with_config(ClientConfig { request_timeout: Duration::from_secs(20), ..client_config(endpoints) }, work)
+    with_config(
+        ClientConfig { request_timeout: Duration::from_secs(20), ..ClientConfig::new(endpoints) },
+        work,
+    )
 }
 
 /// Like [`with_client`], with a custom configuration.

@@ -24,7 +24,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::deadline::until;
-use super::library::{client_config, with_client};
+use super::library::with_client;
 use super::register::{token_of, value_of};
 use super::wire::key_in;
 use engine_sim::sim::history::{Action, Answer, End, History, Nanos, Record};
@@ -58,6 +58,17 @@ pub struct LoadResult {
     pub history: History,
     /// Keys that were written once and acknowledged, with the numbers of their values.
     pub written: Vec<(Bytes, u64)>,
+}
+
+impl LoadResult {
+    /// Checks that no acknowledged write is lost, and that the history is linearizable.
+    #[track_caller]
+    pub fn check(self, endpoints: Vec<String>) {
+        assert_kept(endpoints, self.written);
+        if let Err(violation) = self.history.check() {
+            panic!("not linearizable: {violation}");
+        }
+    }
 }
 
 /// Time for which a shard accepted no writes.
@@ -246,6 +257,24 @@ pub fn read_back(endpoints: Vec<String>, written: Vec<(Bytes, u64)>) -> Vec<Stri
     })
 }
 
+/// Checks that [`read_back`] finds all values.
+#[track_caller]
+pub fn assert_kept(endpoints: Vec<String>, written: Vec<(Bytes, u64)>) {
+    let lost = read_back(endpoints, written);
+    assert!(lost.is_empty(), "{} acknowledged writes are lost, such as {}", lost.len(), lost[0]);
+}
+
+/// Writes one key for each number, one after the other. Returns the keys with the numbers of their values.
+pub fn write_kept(endpoints: Vec<String>, tokens: std::ops::Range<u64>) -> Vec<(Bytes, u64)> {
+    with_client(endpoints, async move |client| {
+        let written = Vec::from_iter(tokens.map(|token| (Bytes::from(format!("kept-{token}")), token)));
+        for (key, token) in &written {
+            client.put(key.clone(), value_of(*token)).await.expect("the cluster takes writes");
+        }
+        written
+    })
+}
+
 /// State shared by all clients of a load.
 struct Shared {
     started: Instant,
@@ -275,7 +304,7 @@ async fn run(shared: Shared, endpoints: Vec<String>) -> LoadResult {
     let shared = Rc::new(shared);
     let result = Rc::new(RefCell::new(LoadResult::default()));
     let connect = async |sessions| {
-        let config = ClientConfig { sessions, ..client_config(endpoints.clone()) };
+        let config = ClientConfig { sessions, ..ClientConfig::new(endpoints.clone()) };
         Client::connect(config).await.expect("an endpoint answers")
     };
     let mut tasks = Vec::new();

@@ -11,13 +11,12 @@ use std::time::Duration;
 use engine_node::config::Config;
 use engine_node::data_dir::permission::{self, PermissionError};
 
+use super::command::{RINGKV, Said, command};
 use super::deadline::until;
 use super::settings::Addresses;
 use super::status::NodeStatus;
-use super::wire;
+use super::wire::{self, Wire};
 
-/// Binary of the server.
-const BINARY: &str = env!("CARGO_BIN_EXE_ringkv");
 /// Time within which a killed process is gone.
 const DEATH: Duration = Duration::from_secs(10);
 /// Number of log lines to show when a test fails.
@@ -45,13 +44,11 @@ impl Signal {
             Signal::Terminate => libc::SIGTERM,
             Signal::HangUp => libc::SIGHUP,
         };
-        let pid = libc::pid_t::try_from(child).expect("process ids are positive and small");
-        // SAFETY: kill(2) touches no memory; the process is a child not waited for, so the id is still its own.
-        assert_eq!(unsafe { libc::kill(pid, number) }, 0, "{}", io::Error::last_os_error());
+        super::send_signal(child.cast_signed(), number);
         if number == libc::SIGSTOP {
             // The threads of the process work on until one of them has handled the signal.
             super::deadline::until("the process to stand still", Duration::from_secs(30), || {
-                let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a child");
+                let status = std::fs::read_to_string(format!("/proc/{child}/status")).expect("a child");
                 let is_still =
                     ["T", "t", "Z"].iter().any(|state| status.contains(&format!("State:\t{state}")));
                 if is_still { Ok(()) } else { Err(status) }
@@ -88,7 +85,7 @@ impl Node {
     /// Creates a node whose files are in `dir`, without starting it.
     pub fn new(id: u64, addresses: Addresses, dir: PathBuf) -> Node {
         let Addresses { binary, peer, resp, resp_cluster, http, resp_one_shard } = addresses;
-        let program = BINARY.into();
+        let program = RINGKV.into();
         Node {
             id,
             binary,
@@ -164,6 +161,27 @@ impl Node {
     /// Returns the path of its configuration file.
     pub fn config_path(&self) -> PathBuf {
         self.dir.join("ringkv.toml")
+    }
+
+    /// Replaces all occurrences of `from` in its configuration file. There must be one.
+    #[track_caller]
+    pub fn edit_config(&self, from: &str, to: &str) {
+        let text = fs::read_to_string(self.config_path()).expect("the configuration is there");
+        assert!(text.contains(from), "`{from}` is not in the configuration");
+        fs::write(self.config_path(), text.replace(from, to)).expect("the test folder is writable");
+    }
+
+    /// Returns `ringkv` with the words of a line, and with the node's configuration.
+    pub fn command(&self, line: &str) -> Command {
+        let mut command = command(line.split(' '));
+        command.arg("--config").arg(self.config_path());
+        command
+    }
+
+    /// Runs a [`Node::command`] that must end with this exit code.
+    #[track_caller]
+    pub fn run(&self, code: i32, line: &str) -> Said {
+        Said::of(self.command(line), code)
     }
 
     /// Returns its log over all starts.
@@ -250,6 +268,30 @@ impl Node {
         signal.send(self.pid());
     }
 
+    /// Asks the process to stop, and waits for its end.
+    pub fn stop(&mut self, limit: Duration) -> ExitStatus {
+        self.signal(Signal::Terminate);
+        self.wait_exit(limit)
+    }
+
+    /// Starts the process, which must end with exit code 3 and log all of `words`. Returns the log of this start.
+    #[track_caller]
+    pub fn fails_to_start(
+        &mut self,
+        limit: Duration,
+        prepare: impl FnOnce(&mut Command),
+        words: &[&str],
+    ) -> String {
+        let before = self.log_bytes();
+        self.start_with(prepare);
+        let (status, log) = (self.wait_exit(limit), self.log_from(before));
+        assert!(status.code() == Some(3) && !log.contains("panicked"), "{status}: {log}");
+        for word in words {
+            assert!(log.contains(word), "`{word}` is not in what the node said:\n{log}");
+        }
+        log
+    }
+
     /// Waits for the process to end by itself.
     pub fn wait_exit(&mut self, limit: Duration) -> ExitStatus {
         let child = self.child.as_mut().expect("a node that ends was started");
@@ -302,6 +344,12 @@ impl Node {
             }
         }
         found
+    }
+
+    /// Connects to its binary port.
+    #[track_caller]
+    pub fn wire(&self) -> Wire {
+        Wire::connect(self.binary, None).expect("the node takes connections").0
     }
 
     /// Returns its status.

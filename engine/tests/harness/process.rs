@@ -1,15 +1,12 @@
 //! A program that runs beside the nodes, such as a backup process.
 
-use std::fs;
 use std::process::{Child, Command};
-use std::time::Duration;
+use std::{fs, io};
 
 use tempfile::NamedTempFile;
 
-use super::deadline::until;
+use super::deadline::{SOON, until};
 use super::node::{Signal, supervised};
-
-const SOON: Duration = Duration::from_secs(60);
 
 /// A process. It is killed when this is dropped, or when the thread that started it ends.
 pub struct Process {
@@ -70,4 +67,23 @@ impl Drop for Process {
         let _ = self.child.wait();
         eprintln!("---- process {} ----\n{}", self.child.id(), self.log());
     }
+}
+
+/// Sends a signal to a process, or with a negative id to a group, that the test has started and not waited for.
+#[track_caller]
+pub fn send_signal(pid: i32, number: libc::c_int) {
+    // SAFETY: kill(2) touches no memory.
+    assert_eq!(unsafe { libc::kill(pid, number) }, 0, "{}", io::Error::last_os_error());
+}
+
+/// Raises this process's limit on open files as far as allowed, and returns it.
+pub fn raise_open_files() -> u64 {
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: the calls read and write the one struct, which outlives them.
+    unsafe {
+        assert_eq!(libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit), 0);
+        limit.rlim_cur = limit.rlim_max;
+        assert_eq!(libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit), 0);
+    }
+    limit.rlim_max
 }

@@ -38,7 +38,7 @@ impl S3 {
             eprintln!("SKIPPED: rclone is missing; run tools/setup");
             return None;
         };
-        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the test folder is writable");
+        let dir = super::scratch();
         fs::create_dir_all(dir.path().join("buckets/bucket")).expect("the test folder is writable");
         let mut s3 = S3 { address: ports::free(1)[0], program, server: None, dir };
         s3.resume();

@@ -37,8 +37,7 @@ impl Secured {
     /// Creates an empty home directory.
     pub fn prepare() -> Secured {
         let _turn = take_turn();
-        let dir =
-            tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cargo's folder for tests is writable");
+        let dir = super::scratch();
         let network = (std::process::id() * u32::from(SLOTS) + u32::from(slot())) % 256;
         Secured { nodes: Vec::new(), network: format!("127.77.{network}."), dir, _turn }
     }
@@ -96,15 +95,13 @@ impl Secured {
 
     /// Runs shell commands. The error is all their output.
     pub fn try_run(&self, script: &str) -> Result<String, String> {
-        let binaries = Path::new(env!("CARGO_BIN_EXE_ringkv")).parent().expect("a directory");
+        let binaries = Path::new(super::RINGKV).parent().expect("a directory");
         let path = format!("{}:{}", binaries.display(), std::env::var("PATH").expect("there is a PATH"));
         let mut command = Command::new("bash");
         command.arg("-ec").arg(script.replace("10.0.0.", &self.network)).current_dir(self.dir.path());
         command.env_clear().env("PATH", path).env("HOME", self.dir.path()).stdin(Stdio::null());
-        let output = command.output().expect("bash runs");
-        let [out, err] =
-            [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        if output.status.success() { Ok(out.trim_end().to_owned()) } else { Err(out + &err) }
+        let said = super::Said::run(&mut command);
+        if said.code == Some(0) { Ok(said.out.trim_end().to_owned()) } else { Err(said.all()) }
     }
 
     /// Returns the configuration of a client with a profile in `shop`.

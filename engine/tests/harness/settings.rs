@@ -157,6 +157,11 @@ fn key(name: &str, value: Option<impl Display>) -> String {
 }
 
 impl Settings {
+    /// Returns the default settings for one node with this number of shards.
+    pub fn single(shards: u32) -> Settings {
+        Settings { nodes: 1, shards, ..Settings::default() }
+    }
+
     /// Returns the default settings with [`LEADERS_STAY`].
     pub fn steady() -> Settings {
         Settings { raft: LEADERS_STAY, ..Settings::default() }

@@ -55,8 +55,7 @@ impl Source {
 
     /// Starts a server. In the options, `#` stands for a free port.
     pub fn start(program: &str, options: &str) -> Source {
-        let (dir, free) =
-            (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder"), ports::free(2));
+        let (dir, free) = (super::scratch(), ports::free(2));
         let (mut command, address) = (Command::new(program), free[0]);
         command.args([
             "--bind",

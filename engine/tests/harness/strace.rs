@@ -24,8 +24,7 @@ pub struct Strace {
 impl Strace {
     /// Returns why processes cannot be traced here; `None` if they can.
     pub fn missing() -> Option<String> {
-        let dir =
-            tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("cargo's folder for tests is writable");
+        let dir = super::scratch();
         let sleeper = Command::new("sleep").arg("60").spawn();
         let mut sleeper = sleeper.expect("a process that sleeps");
         let out = dir.path().join("trace");

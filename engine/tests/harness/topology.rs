@@ -12,6 +12,8 @@ use super::deadline::until;
 use super::groups::Groups;
 use super::library::with_client;
 
+/// Time within which a shard has a leader.
+const LED_MAX: Duration = Duration::from_secs(30);
 /// Time within which a change is accepted, including elections.
 const ACCEPTED_MAX: Duration = Duration::from_secs(20);
 
@@ -40,6 +42,16 @@ impl Topology {
     /// Returns the current map and the progress of pending moves.
     pub fn account(&self) -> Result<ClusterAccount, String> {
         self.ask(ClusterOp::Map { epoch: None }).map_err(|error| error.to_string())
+    }
+
+    /// Returns the current map, as soon as the meta shard has a leader.
+    pub fn map(&self) -> ClusterMap {
+        until("the map to be returned", LED_MAX, || self.account()?.map.ok_or_else(|| "no map".to_owned()))
+    }
+
+    /// Returns the node that leads a shard, as soon as there is one.
+    pub fn leader_of(&self, shard: u32) -> u64 {
+        until("the shard to be led", LED_MAX, || self.groups.describe(shard)).node
     }
 
     /// Returns the map of an earlier epoch.

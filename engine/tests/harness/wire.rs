@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use net::frame::{FrameDecoder, FrameKind};
 use net::map::ClusterMap;
 use net::protocol::{
-    Answer, ClientHello, Encoder, ErrorReport, HelloReply, Op, PROTOCOL_VERSIONS, Refusal, Reply, Request,
-    decode_error, decode_hello_reply, decode_reply,
+    Answer, ClientHello, Encoder, ErrorReport, HelloReply, Mutation, Op, PROTOCOL_VERSIONS, ReadConsistency,
+    Refusal, Reply, Request, WriteConsistency, decode_error, decode_hello_reply, decode_reply,
 };
 use net::slot::slot_of;
 use net::types::RequestId;
@@ -202,4 +202,15 @@ pub fn key_in(map: &ClusterMap, shard: u32, prefix: &str) -> Bytes {
     let key =
         (0..).map(|number| format!("{prefix}{number}")).find(|key| shard_of(map, key.as_bytes()) == shard);
     key.expect("every shard has keys").into()
+}
+
+/// Returns a strong write of one key, without a session.
+pub fn put_op(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Op {
+    let mutation = Mutation::Put { key: key.into(), value: value.into(), ttl_ms: None };
+    Op::Write { session: None, consistency: WriteConsistency::Strong, mutations: vec![mutation] }
+}
+
+/// Returns a linearizable read of one key.
+pub fn get_op(key: impl Into<Bytes>) -> Op {
+    Op::Get { key: key.into(), consistency: ReadConsistency::Linearizable }
 }

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::harness::SOON;
+
 /// One connection.
 pub struct Http {
     stream: TcpStream,
@@ -28,10 +30,22 @@ impl Response {
         self.headers.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
+    }
+
     #[track_caller]
     pub fn json(&self) -> Value {
-        serde_json::from_slice(&self.body)
-            .unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(&self.body)))
+        serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.text()))
+    }
+}
+
+/// Sends a GET on a new connection. Fails unless the answer has this status.
+pub fn probe(address: SocketAddr, target: &str, status: u16) -> Result<Response, String> {
+    match Http::try_connect(address, SOON).and_then(|mut http| http.try_get(target)) {
+        Ok(response) if response.status == status => Ok(response),
+        Ok(response) => Err(format!("{address}: {}: {}", response.status, response.text())),
+        Err(error) => Err(format!("{address}: {error}")),
     }
 }
 

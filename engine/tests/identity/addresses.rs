@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
 use engine_node::data_dir::map_file;
@@ -10,9 +9,7 @@ use net::blocking::Client;
 use net::resp::Value;
 use net::{ClientConfig, ClientError};
 
-use crate::harness::{Cluster, Redis, Settings, Topology, move_to, until};
-
-const SOON: Duration = Duration::from_secs(60);
+use crate::harness::{Cluster, Redis, SOON, Settings, Topology, move_to, until};
 
 pub(super) fn client_of(cluster: &Cluster, node: u64) -> Client {
     let endpoints = vec![cluster.node(node).binary.to_string()];
@@ -31,17 +28,9 @@ pub(super) fn has(client: &Client, key: &'static str) -> bool {
     until("a read", SOON, || client.get(key).map_err(|error| error.to_string())).is_some()
 }
 
-/// Repeats a command until its reply is no error.
-pub(super) fn ask(redis: &mut Redis, command: &str) -> Value {
-    until(command, SOON, || match redis.ask(command) {
-        Value::Error(error) => Err(format!("{error:?}")),
-        reply => Ok(reply),
-    })
-}
-
 /// Node 1 founds a cluster alone, and nodes 2 and 3 join it. All three hold every shard, and node 1 leads.
 pub(super) fn grow_from_one_node() -> Cluster {
-    grow(Cluster::start(Settings { nodes: 1, shards: 1, ..Settings::default() }))
+    grow(Cluster::start(Settings::single(1)))
 }
 
 pub(super) fn grow(mut cluster: Cluster) -> Cluster {
@@ -67,7 +56,7 @@ pub(super) fn grow(mut cluster: Cluster) -> Cluster {
 fn a_node_that_founds_a_new_cluster_gets_no_requests_of_the_old_one() {
     let mut cluster = grow_from_one_node();
     let (mut redis, client) = (Redis::connect(cluster.node(3).resp), client_of(&cluster, 3));
-    assert_eq!(ask(&mut redis, "SET k v"), Value::OK);
+    assert_eq!(redis.insist("SET k v"), Value::OK);
     assert!(has(&client, "k"));
 
     cluster.node_mut(1).kill();
@@ -86,16 +75,15 @@ fn a_node_that_founds_a_new_cluster_gets_no_requests_of_the_old_one() {
         },
     );
     // A cluster of the same name would be claimed, and stop.
-    let path = cluster.node(1).config_path();
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"tested\"", "\"another\"")).unwrap();
+    cluster.node(1).edit_config("\"tested\"", "\"another\"");
     cluster.node_mut(1).founds = true;
     cluster.node_mut(1).start();
     let foreign = client_of(&cluster, 1);
     assert!(!has(&foreign, "k"), "node 1 has founded a new cluster");
 
-    assert_eq!(ask(&mut redis, "GET k"), Value::bulk("v"));
+    assert_eq!(redis.insist("GET k"), Value::bulk("v"));
     assert!(has(&client, "k"));
-    assert_eq!(ask(&mut redis, "SET by-gateway v"), Value::OK);
+    assert_eq!(redis.insist("SET by-gateway v"), Value::OK);
     put(&client, "by-client");
     let own = client_of(&cluster, 2);
     for key in ["by-gateway", "by-client"] {
@@ -110,10 +98,7 @@ fn clients_follow_a_recovery_and_never_write_to_the_former_data() {
     put(&early, "before");
     cluster.wait_until_all_caught_up(SOON);
     cluster.kill_all();
-    let mut recover = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    let output =
-        recover.args(["recover", "--yes", "--config"]).arg(cluster.node(3).config_path()).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    cluster.node(3).run(0, "recover --yes");
     cluster.node_mut(3).start();
     put(&early, "after");
 

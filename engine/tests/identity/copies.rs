@@ -2,26 +2,19 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
 
 use engine_node::data_dir::runs::Record;
 use net::resp::Value;
 
-use super::addresses::{ask, client_of, has, put};
-use crate::harness::{Cluster, Node, Operator, Redis, Said, Settings, Signal, until};
+use super::addresses::{client_of, has, put};
+use crate::harness::{Cluster, Node, Operator, Redis, SOON, Said, Settings, Signal, copy, until};
 
-const SOON: Duration = Duration::from_secs(60);
 const ALL: [u64; 3] = [1, 2, 3];
 /// What an original logs about a clone.
 const SIGHTING: &str = "a copy of the data directory of node";
 
 fn settings() -> Settings {
     Settings { shards: 2, ..Settings::default() }
-}
-
-pub(super) fn copy(from: &Path, to: &Path) {
-    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs").success());
 }
 
 /// Replaces a directory with an earlier copy of it.
@@ -53,11 +46,7 @@ fn cloned() -> (Cluster, Cluster) {
 
 #[track_caller]
 fn is_refused(clone: &mut Node, why: &str) {
-    let before = clone.log_bytes();
-    clone.start();
-    assert_eq!(clone.wait_exit(SOON).code(), Some(3));
-    let log = clone.log_from(before);
-    assert!(["is a copy", why, "ringkv data fork"].iter().all(|words| log.contains(words)), "{log}");
+    clone.fails_to_start(SOON, |_| {}, &["is a copy", why, "ringkv data fork"]);
 }
 
 /// Checks that every node has the addresses of this cluster in its map, and the first key, but not the second.
@@ -72,7 +61,7 @@ fn is_apart(cluster: &Cluster, nodes: &[u64], own: &'static str, foreign: &'stat
 }
 
 fn set(node: &Node, key: &str) {
-    assert_eq!(ask(&mut Redis::connect(node.resp), &format!("SET {key} v")), Value::OK);
+    assert_eq!(Redis::connect(node.resp).insist(&format!("SET {key} v")), Value::OK);
 }
 
 #[test]
@@ -133,9 +122,7 @@ fn copies_of_all_nodes_start_only_after_a_confirmed_move() {
     let (_originals, mut clones) = cloned();
     for id in ALL {
         is_refused(clones.node_mut(id), "ringkv data move");
-        let mut command = Command::new(&clones.node(id).program);
-        command.args(["data", "move", "--config"]).arg(clones.node(id).config_path());
-        Said::of(command, 0);
+        clones.node(id).run(0, "data move");
     }
     // A copy of the confirmation does not count.
     let (dir, aside) = (clones.node(3).data_dir(), clones.node(3).data_dir().with_extension("aside"));
@@ -145,12 +132,6 @@ fn copies_of_all_nodes_start_only_after_a_confirmed_move() {
     fs::remove_dir_all(&dir).and_then(|()| fs::rename(&aside, &dir)).unwrap();
     clones.start_all();
     assert!(has(&client_of(&clones, 1), "before"));
-}
-
-fn fork(node: &Node, code: i32) -> Said {
-    let mut command = Command::new(&node.program);
-    command.args(["data", "fork", "--config"]).arg(node.config_path());
-    Said::of(command, code)
 }
 
 #[test]
@@ -169,17 +150,16 @@ fn forked_copies_are_a_separate_cluster() {
         copy(&cluster.node(id).data_dir(), &clones.node(id).data_dir());
         cluster.node(id).signal(Signal::Continue);
     }
-    fork(clones.node(1), 3).has("set a new cluster.id");
+    clones.node(1).run(3, "data fork").has("set a new cluster.id");
     for clone in clones.nodes() {
-        let config = fs::read_to_string(clone.config_path()).unwrap();
-        fs::write(clone.config_path(), config.replace("\"tested\"", "\"staging\"")).unwrap();
+        clone.edit_config("\"tested\"", "\"staging\"");
         // The command was interrupted before its last step.
         let file = clone.data_dir().join("IDENTITY");
         let identity = fs::read(&file).unwrap();
-        fork(clone, 0);
+        clone.run(0, "data fork");
         fs::write(&file, identity).unwrap();
-        fork(clone, 0).has("now belongs to the cluster `staging`");
-        fork(clone, 0).has("nothing was changed");
+        clone.run(0, "data fork").has("now belongs to the cluster `staging`");
+        clone.run(0, "data fork").has("nothing was changed");
     }
     clones.start_all();
     put(&client_of(&clones, 1), "clone");

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::Duration;
 
 use engine_node::data_dir::roster::Rosters;
 use engine_node::data_dir::runs::Record;
@@ -13,33 +12,23 @@ use net::protocol::ClusterOp;
 use net::resp::Value;
 
 use super::addresses::{client_of, grow, grow_from_one_node, has, put};
-use super::copies::{copy, set_back};
+use super::copies::set_back;
 use crate::harness::{
-    Cluster, Node, Process, Redis, Said, Secured, Settings, Signal, Topology, move_to, until,
+    Cluster, Node, Process, RINGKV, Redis, SOON, Said, Secured, Settings, Signal, Topology, copy, move_to,
+    until,
 };
 
-const SOON: Duration = Duration::from_secs(60);
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
 const WAITS: &str = "the data directory is empty: waiting";
 
 fn small(nodes: u64) -> Settings {
     Settings { nodes, shards: 1, ..Settings::default() }
 }
 
-fn run(node: &Node, line: &str, code: i32) -> Said {
-    let mut command = Command::new(RINGKV);
-    command.args(line.split(' ')).arg("--config").arg(node.config_path());
-    Said::of(command, code)
-}
-
 /// Starts a node, and checks that it ends before it serves.
 #[track_caller]
 fn is_refused(node: &mut Node, why: &str) {
-    let before = node.log_bytes();
-    node.start();
-    assert_eq!(node.wait_exit(SOON).code(), Some(3));
-    let log = node.log_from(before);
-    assert!(log.contains(why) && !log.contains("the node is serving"), "{log}");
+    let log = node.fails_to_start(SOON, |_| {}, &[why]);
+    assert!(!log.contains("the node is serving"), "{log}");
 }
 
 /// Gives a node an empty disk, and starts it without `--join`.
@@ -86,10 +75,10 @@ fn founding_takes_one_permission_and_uses_it_up() {
         node.wait_to_say("ringkv found --config", 1);
         assert!(node.status().is_err());
     }
-    run(cluster.node(2), "found", 0);
+    cluster.node(2).run(0, "found");
     put(&client_of(&cluster, 1), "k");
     cluster.wait_until_all_caught_up(SOON);
-    run(cluster.node(2), "found", 1).has("has the data of a node");
+    cluster.node(2).run(1, "found").has("has the data of a node");
     assert_eq!(permission::read(&cluster.node(2).data_dir()), None);
     assert_eq!(fs::metadata(cluster.node(2).data_dir()).unwrap().permissions().mode() & 0o777, 0o700);
 
@@ -129,7 +118,7 @@ fn waiting_node_refuses_clients_and_never_executes_their_requests() {
     cluster.node(1).wait_to_say(WAITS, 1);
     Redis::connect(cluster.node(1).resp).send(&["SET k abandoned"]);
     refuses_clients(cluster.node(1), "ringkv found");
-    run(cluster.node(2), "found", 0);
+    cluster.node(2).run(0, "found");
     let client = client_of(&cluster, 1);
     put(&client, "other");
     let count = until("the Redis port to serve", SOON, || {
@@ -210,7 +199,7 @@ fn second_founder_stops_when_its_cluster_returns() {
     // A founder that listens does not get so far.
     cluster.node_mut(1).wipe();
     assert!(has(&client_of(&cluster, 2), "k"));
-    run(cluster.node(1), "found", 0);
+    cluster.node(1).run(0, "found");
     cluster.node_mut(1).start();
     assert!(has(&client_of(&cluster, 1), "k"));
 }
@@ -241,7 +230,7 @@ fn nodes_from_before_a_recovery_stop_until_it_is_undone() {
     put(&client_of(&cluster, 1), "before");
     cluster.wait_until_all_caught_up(SOON);
     cluster.kill_all();
-    run(cluster.node(3), "recover --yes", 0);
+    cluster.node(3).run(0, "recover --yes");
     cluster.node_mut(3).start();
     put(&client_of(&cluster, 3), "after");
     for id in [1, 2] {
@@ -251,7 +240,7 @@ fn nodes_from_before_a_recovery_stop_until_it_is_undone() {
     cluster.node_mut(3).kill();
     [1, 2].iter().for_each(|id| is_refused(cluster.node_mut(*id), "from before the cluster was recovered"));
 
-    run(cluster.node(3), "recover --undo", 0);
+    cluster.node(3).run(0, "recover --undo");
     cluster.node_mut(3).start();
     cluster.node(3).wait_to_say("the node is serving", 3);
     start_until_serving(&mut cluster, &[1, 2]);
@@ -269,9 +258,9 @@ fn recovery_at_a_new_address_supersedes_only_after_a_confirmed_move() {
     [1, 2].iter().for_each(|id| moved.node_mut(*id).set_addresses(cluster.node(*id).addresses()));
     moved.configure(3, &[1, 2, 3]);
     copy(&cluster.node(3).data_dir(), &moved.node(3).data_dir());
-    run(moved.node(3), "recover --yes", 0);
+    moved.node(3).run(0, "recover --yes");
     is_refused(moved.node_mut(3), "ringkv data move");
-    run(moved.node(3), "data move", 0);
+    moved.node(3).run(0, "data move");
     moved.node_mut(3).start();
     put(&client_of(&moved, 3), "after");
     for id in [1, 2] {
@@ -282,7 +271,7 @@ fn recovery_at_a_new_address_supersedes_only_after_a_confirmed_move() {
 
     // They hear of the undoing too, although they do not know the address.
     moved.node_mut(3).kill();
-    run(moved.node(3), "recover --undo", 0);
+    moved.node(3).run(0, "recover --undo");
     moved.node_mut(3).start();
     moved.node(3).wait_to_say("the node is serving", 2);
     start_until_serving(&mut cluster, &[1, 2]);
@@ -418,7 +407,7 @@ fn shard_directory_of_another_node_is_refused() {
         cluster.kill_all();
         for part in ["store", ""] {
             set_back(&two.join(part), &one.join(part));
-            run(cluster.node(2), "recover --yes", 3).has("directories or mounts were swapped");
+            cluster.node(2).run(3, "recover --yes").has("directories or mounts were swapped");
             is_refused(cluster.node_mut(2), "directories or mounts were swapped");
         }
     }
@@ -439,10 +428,9 @@ fn original_is_forked_only_with_consent() {
     let mut cluster = Cluster::start(small(1));
     put(&client_of(&cluster, 1), "k");
     cluster.kill_all();
-    let path = cluster.node(1).config_path();
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace("\"tested\"", "\"staging\"")).unwrap();
-    run(cluster.node(1), "data fork", 3).has("--yes");
-    run(cluster.node(1), "data fork --yes", 0);
+    cluster.node(1).edit_config("\"tested\"", "\"staging\"");
+    cluster.node(1).run(3, "data fork").has("--yes");
+    cluster.node(1).run(0, "data fork --yes");
     cluster.node_mut(1).start();
     assert!(has(&client_of(&cluster, 1), "k"));
 }

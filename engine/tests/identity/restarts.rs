@@ -3,13 +3,11 @@
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
-use std::time::Duration;
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, Node, Redis, Settings, Signal, until};
+use crate::harness::{Cluster, Node, Redis, SOON, Settings, until};
 
-const SOON: Duration = Duration::from_secs(60);
 const CORES: u32 = 4;
 
 fn start() -> Cluster {
@@ -38,8 +36,7 @@ fn a_node_with_several_cores_starts_while_clients_connect() {
         if round % 2 == 0 {
             node.kill();
         } else {
-            node.signal(Signal::Terminate);
-            assert!(node.wait_exit(SOON).success());
+            assert!(node.stop(SOON).success());
         }
         // The kernel closes the listeners of a process with io_uring some time after its end.
         until("the port to be closed", SOON, || TcpStream::connect(node.resp).err().ok_or_else(String::new));

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::net::TcpStream;
-use std::time::Duration;
 
 use engine_node::data_dir::map_file;
 use net::Login;
@@ -11,21 +10,17 @@ use net::protocol::{ClientHello, ClusterOp, Op, PROTOCOL_VERSIONS, Refusal};
 use net::resp::Value;
 
 use crate::client::Http;
-use crate::harness::{Cluster, Incoming, Node, Redis, Relay, Said, Settings, Signal, Topology, Wire, until};
+use crate::harness::{
+    Cluster, Incoming, Node, Redis, Relay, SOON, Said, Settings, Signal, Topology, Wire, command, until,
+};
 
-const SOON: Duration = Duration::from_secs(60);
 const LOGIN: &str = "AUTH former secret";
 const COMMANDS: [&str; 2] = ["SET k by-former", "ACL SETUSER former on >secret ~* +@all"];
 
 /// Prepares a cluster with a secret.
 fn prepare(settings: Settings) -> Cluster {
     let cluster = Cluster::prepare(settings);
-    let secret = cluster.node(1).config_path().with_file_name("secret");
-    fs::write(&secret, "0123456789abcdef".repeat(4)).unwrap();
-    fs::set_permissions(&secret, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    for node in cluster.nodes() {
-        edit_config(node, |config| format!("{config}\n[security]\nsecret_file = {secret:?}\n"));
-    }
+    cluster.share_secret();
     cluster
 }
 
@@ -36,8 +31,7 @@ fn edit_config(node: &Node, edit: impl FnOnce(&str) -> String) {
 
 /// Starts all nodes, and waits until the cluster accepts changes of its map.
 fn start_all(cluster: &mut Cluster) -> Topology {
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     let topology = Topology::at(cluster.endpoints());
     until("the cluster to answer", SOON, || topology.account());
     topology
@@ -205,7 +199,7 @@ fn a_leader_that_is_cut_off_does_not_answer_from_its_old_users() {
     let (cluster, relay) = start_with_relay("election_timeout_ms = 600000");
     let old = cluster.node(3);
     let (mut operator, mut former) = (connect(old), log_in(old));
-    let (mut wire, _) = Wire::connect(old.binary, None).unwrap();
+    let mut wire = old.wire();
     relay.cut();
     let successor = wait_for_leader(&cluster, &[1, 2]);
     succeed(&cluster, successor, "ACL SETUSER added on >secret");
@@ -285,12 +279,7 @@ fn a_removed_user_does_not_get_in_through_a_replaced_node_that_restarts() {
 #[test]
 fn add_and_remove_warn_while_no_login_is_needed() {
     let (cluster, _) = start(1);
-    let endpoint = cluster.node(1).binary.to_string();
-    let warns = |line: &str| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ringkv"));
-        command.args(line.split(' ')).args(["--profile", "none", "--endpoints", &endpoint]);
-        Said::of(command, 0).error.contains("ringkv user set default off")
-    };
+    let warns = |line: &str| cluster.run(0, line).error.contains("ringkv user set default off");
     assert!(warns("user add app --can read,write") && warns("user remove app"));
     assert!(!warns("user set default resetkeys"));
     assert!(!warns("user add app --can read,write") && !warns("user remove app"));
@@ -303,16 +292,12 @@ fn a_removed_user_does_not_get_in_through_nodes_that_run_without_the_meta_shard(
     topology.place(1, &[1, 2, 3].into(), SOON);
     [2, 3].into_iter().for_each(|id| cluster.node_mut(id).kill());
     let endpoint = cluster.node(1).binary.to_string();
-    let ringkv = |line: &str| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_ringkv"));
-        command.args(line.split(' ')).args(["--profile", "none", "--endpoints", &endpoint]).output().unwrap()
-    };
-    assert!(ringkv("user add other --can read").status.success(), "a new user takes nothing away");
+    let ringkv = |line: &str| Said::run(command(line.split(' ')).args(["--endpoints", &endpoint]));
+    assert_eq!(ringkv("user add other --can read").code, Some(0), "a new user takes nothing away");
     // A repetition has no effect, and must not succeed either.
     for line in ["user set former off", "user set former off", "user remove former", "user remove former"] {
-        let output = ringkv(line);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && said.contains("not confirmed by node 2, 3"), "{line}: {said}");
+        let Said { code, error, .. } = ringkv(line);
+        assert!(code != Some(0) && error.contains("not confirmed by node 2, 3"), "{line}: {error}");
     }
     cluster.node_mut(1).kill();
     [2, 3].into_iter().for_each(|id| drop(start_again(cluster.node_mut(id))));

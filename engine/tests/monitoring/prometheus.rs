@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::{SOON, shipped};
 use crate::client::percent_encode;
-use crate::harness::{Node, until};
+use crate::harness::{Node, scratch, until};
 
 /// The factor by which all durations are shorter.
 const SPEED: u64 = 30;
@@ -28,7 +28,7 @@ impl Prometheus {
     /// Starts a server that scrapes `nodes`. With `credentials`, the directory that has the authority and the password, it
     /// uses the example's lines for certificates.
     pub fn start(program: &Path, nodes: &[Node], credentials: Option<PathBuf>) -> Prometheus {
-        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a writable folder");
+        let dir = scratch();
         let files = credentials.as_deref().unwrap_or(dir.path());
         let mut config = scale_durations(&shipped("prometheus.yml"));
         for node in nodes {

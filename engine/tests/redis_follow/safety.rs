@@ -7,9 +7,10 @@ use net::ClientError;
 use net::protocol::Refusal;
 use net::resp::Value;
 
-use super::{SOON, arrives, follow, has, load, redis_cluster, start};
+use super::{arrives, follow, has, load, redis_cluster, start};
 use crate::harness::{
-    Cluster, Process, Redis, Settings, Signal, Source, cut_at, load_command, until, with_client,
+    Cluster, Process, Redis, SOON, Settings, Signal, Source, cut_at, load_command, scratch, until,
+    with_client,
 };
 
 #[track_caller]
@@ -135,7 +136,7 @@ fn copy_survives_a_server_that_restarts_empty() {
     let address = source.address;
     drop(source);
     let mut restart = std::process::Command::new(Source::SYSTEM);
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let dir = scratch();
     restart.args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string()]);
     restart.args(["--protected-mode", "no"]).current_dir(dir.path());
     let source = Process::start(restart);
@@ -201,10 +202,7 @@ fn new_copy_leaves_a_move_alone_that_has_finished_meanwhile() {
     source.client().ask("SET order:1 old");
     client.ask("SET replaced 1");
     let mut first = Process::start(load_command(&cluster.endpoints(), &format!("{url} --replace")));
-    until("the copy to begin", SOON, || match client.ask("EXISTS replaced") {
-        Value::Integer(0) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    client.ask_until("EXISTS replaced", SOON, |it| *it == Value::Integer(0));
     first.signal(Signal::Stop);
     // The second command finds an incomplete copy, and then waits for the server.
     source.client().ask("CONFIG SET repl-diskless-sync-delay 1000 rdb-key-save-delay 0");
@@ -306,7 +304,7 @@ fn followers_of_two_databases_share_the_libraries() {
 
 #[test]
 fn sentinel_is_refused_with_its_masters() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let dir = scratch();
     let (master, address) = (Source::start(Source::SYSTEM, ""), crate::harness::free_ports(1)[0]);
     let (file, watched) = (dir.path().join("sentinel.conf"), master.address);
     let (own, monitor) = (address.ip(), format!("sentinel monitor m {} {} 1", watched.ip(), watched.port()));

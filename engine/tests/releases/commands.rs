@@ -2,24 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::process::Command;
-use std::time::Duration;
 
-use serde_json::Value;
-
-use super::{RINGKV, done, repository, ringkv, run};
-use crate::harness::{Cluster, Groups, Redis, Settings, Topology, until, voters};
-
-const SOON: Duration = Duration::from_secs(60);
-
-#[track_caller]
-fn fails(cluster: &Cluster, arguments: &str, code: i32, why: &str) {
-    let ran = ringkv(cluster, arguments);
-    assert!(ran.code == Some(code) && ran.error.contains(why), "{arguments}: {ran:?}");
-}
-
-fn json(text: &str) -> Value {
-    serde_json::from_str(text).expect("one JSON document")
-}
+use super::{done, ringkv};
+use crate::harness::{
+    Cluster, Groups, RINGKV, Redis, SOON, Said, Settings, Topology, repository, scratch, until, voters,
+};
 
 fn nodes_of(cluster: &Cluster, shard: u32) -> BTreeSet<u64> {
     Groups::at(cluster.endpoints())
@@ -59,22 +46,22 @@ fn changes_of_the_cluster_are_awaited() {
     assert!(done(&cluster, "admin join --config ringkv.toml --wait").out.ends_with(settled));
 
     let is_leaving =
-        || json(&done(&cluster, "admin map --output json").out)["map"]["nodes"][2]["leaving"] == true;
+        || done(&cluster, "admin map --output json").json()["map"]["nodes"][2]["leaving"] == true;
     done(&cluster, "admin leave 3 --no-wait");
     assert!(is_leaving());
     assert!(done(&cluster, "admin leave 3 --stay --wait").out.ends_with(settled));
     assert!(!is_leaving());
     assert!(done(&cluster, "admin rebalance --wait").out.ends_with(settled));
-    fails(&cluster, "admin rebalance --wait --dry-run", 2, "cannot be used with");
+    ringkv(&cluster, "admin rebalance --wait --dry-run").exits(2).complains("cannot be used with");
     assert_eq!(done(&cluster, "get key").out, "value\n");
 }
 
 #[test]
 fn the_check_script_calls_doctor() {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let dir = scratch();
     let check = |more: &[&str]| {
         let mut command = Command::new(repository().join("linux-tuning/check"));
-        run(command.env("RINGKV_BIN", RINGKV).arg("--data").arg(dir.path()).args(more))
+        Said::run(command.env("RINGKV_BIN", RINGKV).arg("--data").arg(dir.path()).args(more))
     };
     let (all, quiet) = (check(&[]), check(&["--quiet"]));
     let is_good = |line: &str| line.starts_with("ok ");
@@ -88,7 +75,7 @@ fn the_check_script_calls_doctor() {
 
 #[test]
 fn commands_use_all_256_namespaces() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, ..Settings::default() });
+    let cluster = Cluster::start(Settings::single(2));
     for namespace in ["--namespace 16", "--namespace 255"] {
         assert_eq!(ringkv(&cluster, &format!("get n {namespace}")).code, Some(1));
         done(&cluster, &format!("set n 41 {namespace}"));
@@ -102,5 +89,5 @@ fn commands_use_all_256_namespaces() {
         Redis::connect(cluster.node(1).resp).ask("FLUSHALL");
         assert_eq!(ringkv(&cluster, "get n --namespace 99").code, Some(1));
     }
-    fails(&cluster, "get n --namespace 256", 2, "--namespace");
+    ringkv(&cluster, "get n --namespace 256").exits(2).complains("--namespace");
 }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use engine_node::config::Config;
 use serde_json::Value;
 
-use super::{RINGKV, Ran, done, releases, run};
+use super::{done, releases};
 use crate::client::Http;
-use crate::harness::{Cluster, Redis, Settings, keys_of, until};
+use crate::harness::{Cluster, RINGKV, Redis, Said, Settings, keys_of, until};
 
 /// Commands, and options of commands, that no longer exist. The changelog says what replaces each of them.
 const RETIRED: [&str; 13] = [
@@ -55,11 +55,11 @@ fn missing(kind: &str, mut exists: impl FnMut(&str) -> bool) -> Vec<String> {
 }
 
 /// Lets a program parse a command line, without executing it.
-fn help(line: &str) -> Ran {
+fn help(line: &str) -> Said {
     let (program, arguments) = line.split_once(' ').unwrap_or((line, ""));
     let program = Path::new(RINGKV).with_file_name(program);
     assert!(program.exists(), "build {} first", program.display());
-    run(Command::new(program).args(arguments.split_whitespace()).arg("--help"))
+    Said::run(Command::new(program).args(arguments.split_whitespace()).arg("--help"))
 }
 
 /// True if the last word of the line is accepted: `--flag`, `--option=value`, or `--option=` for any value.

@@ -17,8 +17,8 @@ use engine_node::machine::{Bare, Machine, MachineEntry};
 use engine_node::store::{MemEngine, StorageEngine};
 use raft::{ConfState, EntryKind, NodeId};
 
-use super::repository;
 use super::stored::unpack;
+use crate::harness::repository;
 
 fn entries(mut log: Bytes) -> Vec<MachineEntry> {
     let mut entries = Vec::new();

@@ -4,22 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use bytes::Bytes;
 use engine_node::config::Config;
-use net::ClientConfig;
 use net::blocking::Client;
 use net::protocol::{Access, Program, ReadConsistency};
 use net::resp::Value;
 use net::slot::slot_of;
 use serde::Deserialize;
 
-use super::{RINGKV, done, releases, repository, run};
-use crate::harness::{Cluster, Redis, Settings, Topology, until};
+use super::{done, releases};
+use crate::harness::{
+    Cluster, Node, RINGKV, Redis, SOON, Said, Settings, Topology, cut_at, files_below, move_to,
+    patient_client, repository, until, voters,
+};
 
 const SELECT_REDIS_NAMESPACE: &str = "SELECT 7";
-const SOON: Duration = Duration::from_secs(60);
+const INSTALLED: &str = "installed a snapshot";
 /// Limit on the change of an expiry time. A dump derives it from the time to live.
 const EXPIRY_ERROR_MAX_MS: u64 = 60_000;
 
@@ -75,17 +76,12 @@ fn listing(path: &Path) -> Listing {
 
 pub(super) fn unpack(archive: &Path, into: &Path) {
     eprintln!("opening {}", archive.display());
-    let ran = run(Command::new("tar").args(["--no-same-owner", "-mxJf"]).arg(archive).arg("-C").arg(into));
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    Said::run(Command::new("tar").args(["--no-same-owner", "-mxJf"]).arg(archive).arg("-C").arg(into))
+        .exits(0);
 }
 
 fn directory_of(cluster: &Cluster, node: u64) -> PathBuf {
     cluster.node(node).config_path().with_file_name("")
-}
-
-fn connect(cluster: &Cluster) -> Client {
-    let config = ClientConfig { request_timeout: SOON, ..ClientConfig::new(cluster.endpoints()) };
-    Client::connect(config).expect("a node answers")
 }
 
 /// Starts the nodes of an archive with their own configurations.
@@ -213,14 +209,19 @@ fn check_changes(cluster: &Cluster, client: &Client, keys: &[Key]) {
     check_keys(client, keys);
 }
 
-fn open_all(name: &str) {
-    // The addresses are part of the stored data, and the same in all archives.
+/// Waits until no other test runs an archive. The addresses are part of the stored data, and the same in all archives.
+fn reserve_addresses() -> fs::File {
     let turn =
         fs::File::create(concat!(env!("CARGO_TARGET_TMPDIR"), "/stored.lock")).expect("it is writable");
     turn.lock().expect("a lock");
+    turn
+}
+
+fn open_all(name: &str) {
+    let _turn = reserve_addresses();
     for release in releases() {
         let (cluster, Listing { keys, users, replies }) = start(&release.join(format!("{name}.tar.xz")));
-        let client = connect(&cluster);
+        let client = patient_client(&cluster);
         assert_eq!(check_keys(&client, &keys), keys.iter().map(|key| key.version).collect::<Vec<_>>());
         check_replies(&cluster, &replies);
         check_users(&cluster, &users);
@@ -250,10 +251,63 @@ fn killed_nodes_open_with_the_memory_engine() {
     open_all("memory-killed");
 }
 
+/// True if the replica of a user shard has a blob file of RocksDB.
+fn has_blob_files(node: &Node) -> bool {
+    files_below(&node.data_dir()).iter().any(|(path, _)| {
+        path.extension().is_some_and(|it| it == "blob") && path.iter().all(|part| part != "shard-0")
+    })
+}
+
+/// Moves a shard to this node alone. The controller refuses while it has not heard from the node.
+fn move_alone_to(topology: &Topology, shard: u32, node: u64) {
+    let nodes = BTreeSet::from([node]);
+    until("the move", SOON, || topology.ask(move_to(shard, &nodes)).map_err(|error| error.to_string()));
+    topology.groups().wait_for_voters(shard, &nodes, SOON);
+}
+
+/// Releases before value files kept all large values in blob files.
+#[test]
+fn blob_files_are_split_and_sent_in_snapshots() {
+    let _turn = reserve_addresses();
+    for release in ["7c12e20", "186ca53"] {
+        let release = repository().join("engine/tests/releases").join(release);
+        let (mut cluster, Listing { keys, .. }) = start(&release.join("rocksdb-stopped.tar.xz"));
+        let versions = Vec::from_iter(keys.iter().map(|key| key.version));
+        let topology = Topology::at(cluster.endpoints());
+        assert!(cluster.nodes().iter().all(has_blob_files));
+
+        cut_at(&cluster, topology.map().shard(1).and_then(|it| it.slots).expect("a user shard").last);
+        let map = topology.wait_until_settled(&[1, 2, 3].into(), SOON, |_| {});
+        assert_eq!(check_keys(&patient_client(&cluster), &keys), versions, "after the split");
+
+        // With one replica and a compacted log, a shard can reach another node only as a snapshot.
+        let shards = Vec::from_iter(map.shards.iter().filter(|it| it.slots.is_some()).map(|it| it.id));
+        for shard in &shards {
+            move_alone_to(&topology, *shard, 1);
+            topology.groups().compact_beyond(*shard, 1, SOON);
+        }
+        let former = topology.groups().wait_for_voters(0, &[1, 2, 3].into(), SOON)[&3];
+        let (dir, node) = (directory_of(&cluster, 3), cluster.node_mut(3));
+        node.kill();
+        node.wipe();
+        let installed = node.says(INSTALLED);
+        node.start_with(|command| {
+            command.current_dir(dir);
+        });
+        topology.groups().wait("the emptied node to vote", 0, SOON, |meta| {
+            voters(meta).get(&3).copied().filter(|id| *id != former)
+        });
+        shards.iter().for_each(|shard| move_alone_to(&topology, *shard, 3));
+        cluster.node(3).wait_to_say(INSTALLED, installed + shards.len());
+        assert!(has_blob_files(cluster.node(3)));
+        assert_eq!(check_keys(&patient_client(&cluster), &keys), versions, "from the snapshots");
+    }
+}
+
 #[test]
 fn dumps_are_loaded() {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 2, one_shard: true, ..Settings::default() });
-    let (client, dir) = (connect(&cluster), directory_of(&cluster, 1));
+    let cluster = Cluster::start(Settings { one_shard: true, ..Settings::single(2) });
+    let (client, dir) = (patient_client(&cluster), directory_of(&cluster, 1));
     for release in releases() {
         unpack(&release.join("dumps.tar.xz"), &dir);
         for name in ["all", "single"] {
@@ -276,17 +330,15 @@ fn backups_are_restored() {
     let first = repository().join("engine/tests/releases/backup-format-1.tar.xz");
     let recorded = releases().into_iter().map(|it| it.join("backup.tar.xz")).filter(|it| it.exists());
     for archive in recorded.chain([first]) {
-        let mut cluster =
-            Cluster::prepare(Settings { nodes: 1, shards: 1, one_shard: true, ..Settings::default() });
+        let mut cluster = Cluster::prepare(Settings { one_shard: true, ..Settings::single(1) });
         let dir = directory_of(&cluster, 1);
         unpack(&archive, &dir);
         for line in ["backup verify store --key key", "restore store --key key --config ringkv.toml"] {
-            let ran = run(Command::new(RINGKV).args(line.split(' ')).current_dir(&dir));
-            assert_eq!(ran.code, Some(0), "{line}: {ran:?}");
+            Said::run(Command::new(RINGKV).args(line.split(' ')).current_dir(&dir)).exits(0);
         }
-        cluster.start_all();
-        cluster.wait_until_all_shards_have_leaders();
-        let (client, Listing { keys, users, replies }) = (connect(&cluster), listing(&dir.join("keys.json")));
+        cluster.start_until_led();
+        let (client, Listing { keys, users, replies }) =
+            (patient_client(&cluster), listing(&dir.join("keys.json")));
         assert_eq!(check_keys(&client, &keys), Vec::from_iter(keys.iter().map(|key| key.version)));
         check_replies(&cluster, &replies);
         check_users(&cluster, &users);

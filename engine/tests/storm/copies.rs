@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::journal::Journal;
 use super::site::{Site, last_words};
-use crate::harness::{Cluster, Signal};
+use crate::harness::{Cluster, Signal, scratch};
 
 /// Time within which a clone has been refused.
 const REFUSAL_MAX: Duration = Duration::from_secs(30);
@@ -23,7 +23,7 @@ pub struct Image(TempDir);
 impl Image {
     /// Copies the data of a node, which is paused meanwhile, as for the snapshot of a virtual machine.
     pub fn take(site: &Site, journal: &Journal, node: u64) -> Image {
-        let image = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the test folder is writable");
+        let image = scratch();
         copy_paused(site, journal, node, image.path());
         Image(image)
     }

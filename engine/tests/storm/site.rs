@@ -157,17 +157,6 @@ pub fn last_words(node: &Node) -> Vec<String> {
     last.iter().map(|line| line.chars().take(LINE_CHARS_MAX).collect()).collect()
 }
 
-/// Raises this process's limit on open files as far as allowed: it has more connections than any node.
-pub fn allow_many_descriptors() {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the calls read and write the one struct, which outlives them.
-    unsafe {
-        assert_eq!(libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit), 0);
-        limit.rlim_cur = limit.rlim_max;
-        assert_eq!(libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit), 0);
-    }
-}
-
 impl Equipment {
     /// Returns the clocks.
     pub fn clock(&self) -> MutexGuard<'_, TestClock> {

@@ -33,6 +33,6 @@ pub use load::Load;
 pub use plan::Plan;
 pub use reshape::{check_replicas, settled_map};
 pub use shared::Shared;
-pub use site::{Site, allow_many_descriptors};
+pub use site::Site;
 pub use transactions::{TRANSACTIONS, restore_at_random};
 pub use verify::verify;

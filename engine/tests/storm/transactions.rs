@@ -10,7 +10,9 @@ use super::load::spawn;
 use super::random::Random;
 use super::shared::Shared;
 use crate::cluster_dump::sum_in_dump;
-use crate::harness::{Cluster, Failure, Operator, Outcome, Transactor, await_no_locks, insist, until_option};
+use crate::harness::{
+    Cluster, Failure, Operator, Outcome, RINGKV, Transactor, await_no_locks, insist, scratch, until_option,
+};
 
 /// The kinds of operations, as the results name them.
 pub const TRANSACTIONS: [&str; 3] = [TRANSFER, SUM, LISTS];
@@ -44,10 +46,10 @@ pub fn start(cluster: &Cluster, shared: &Arc<Shared>, seed: u64) -> Vec<JoinHand
 
 /// Takes dumps. A fault may fail one, but then it leaves no file.
 fn dump(shared: &Shared, endpoints: &str) {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let path = folder.path().join("dump");
     while shared.is_running() {
-        let (from, mut command) = (shared.journal.now(), Command::new(env!("CARGO_BIN_EXE_ringkv")));
+        let (from, mut command) = (shared.journal.now(), Command::new(RINGKV));
         command.env_clear().args(["dump", "--namespace", "0", "--profile", "none", "--endpoints", endpoints]);
         let mut child = command.arg(&path).stderr(Stdio::null()).spawn().expect("the binary starts");
         while shared.is_running() && child.try_wait().expect("a child").is_none() {

@@ -7,11 +7,11 @@ use net::resp::Value;
 
 use super::{SOON, is_error};
 use crate::client::Http;
-use crate::harness::{Cluster, Redis, Secured, Settings, Wire, files_below};
+use crate::harness::{Cluster, Redis, Secured, Settings, files_below};
 
 /// Starts a single node, and waits until it supports all features.
 fn start() -> (Cluster, Redis) {
-    let cluster = Cluster::start(Settings { nodes: 1, shards: 1, engine: "memory", ..Settings::default() });
+    let cluster = Cluster::start(Settings { engine: "memory", ..Settings::single(1) });
     let admin = Redis::connect(cluster.node(1).resp);
     (cluster, admin)
 }
@@ -108,7 +108,7 @@ fn removed_password_ends_its_connections_except_that_of_the_change() {
 #[test]
 fn internal_commands_are_only_for_nodes_without_a_secret_too() {
     let (cluster, mut admin) = start();
-    let (mut wire, _) = Wire::connect(cluster.node(1).binary, None).unwrap();
+    let mut wire = cluster.node(1).wire();
     let mut http = Http::connect(cluster.node(1).http, SOON);
     for name in ["STEP", "EARLY", "TRY", "BATCH", "MESSAGES", "SUBSCRIBERS", "OVERVIEW", "COMPUTED"] {
         let name = format!("RINGKV.{name}");

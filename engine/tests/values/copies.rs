@@ -1,12 +1,8 @@
 //! Everything that copies or compares a replica resolves its pointers.
 
-use std::process::{Command, Stdio};
-
-use super::data::{
-    Data, MOVED_BYTES, SOON, alone, crash, key, resume, start, stop, value_file_bytes, wait_for,
-};
+use super::data::{Data, MOVED_BYTES, alone, crash, key, resume, start, stop, value_file_bytes, wait_for};
 use crate::cluster_dump;
-use crate::harness::{Cluster, MIB, Settings, Topology, cut_at, shard_of, until};
+use crate::harness::{Cluster, MIB, SOON, Settings, Topology, cut_at, shard_of, until};
 
 fn three_nodes() -> Settings {
     Settings { shards: 1, raft: "slow_write_ms = 0\nlog_bytes_max = 2097152", ..Settings::small_files() }
@@ -27,15 +23,9 @@ fn a_snapshot_contains_only_the_values_of_its_shard() {
     data.put(0..500);
     let source = cluster.map().shard(1).expect("a user shard").plan.placed[0];
     let target = 3 - source;
-    until("the log to be compacted", SOON, || {
-        let shard = data.client.compact(1).and_then(|_| data.client.describe_shard(1));
-        if shard.as_ref().is_ok_and(|shard| shard.first_index > 1) {
-            Ok(())
-        } else {
-            Err(format!("{shard:?}"))
-        }
-    });
-    Topology::at(cluster.endpoints()).place(1, &[target].into(), SOON);
+    let topology = Topology::at(cluster.endpoints());
+    topology.groups().compact_beyond(1, 1, SOON);
+    topology.place(1, &[target].into(), SOON);
     let sent = until("the snapshot to be logged", SOON, || {
         let log = cluster.node(target).log();
         let line =
@@ -133,20 +123,13 @@ fn recover_keeps_the_values_of_the_last_disk() {
     cluster.wait_until_all_caught_up(SOON);
     cluster.kill_all();
     [2, 3].into_iter().for_each(|node| cluster.node_mut(node).wipe());
-    let config = cluster.node(1).config_path();
-    let recover = |arguments: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-        command.args(["recover", "--yes", "--config"]).arg(&config).args(arguments).stdin(Stdio::null());
-        let output = command.output().expect("the command runs");
-        assert!(output.status.success(), "{output:?}");
-    };
-    recover(&[]);
+    cluster.node(1).run(0, "recover --yes");
     resume(&mut cluster, 1);
     data.reconnect(&cluster);
     data.check();
 
     // The recovered replicas need nothing of the former ones, and the new logs number their segments from the start.
-    recover(&["--delete-former"]);
+    cluster.node(1).run(0, "recover --yes --delete-former");
     data.put(KEYS / 4..KEYS * 3 / 4);
     stop(&mut cluster, 1);
     resume(&mut cluster, 1);

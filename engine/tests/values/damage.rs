@@ -1,14 +1,13 @@
 //! Flipped bits in the files of real nodes.
 
 use std::fs;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use net::resp::Value;
 
-use super::data::{Data, SOON, VALUE_BYTES, alone, files, key, pipeline, start, stop, wait_for};
+use super::data::{Data, VALUE_BYTES, alone, files, key, pipeline, start, stop, wait_for};
 use crate::cluster_dump;
-use crate::harness::{Cluster, Groups, Node, Redis, Settings, until, voters};
+use crate::harness::{Cluster, Groups, Node, Redis, SOON, Settings, until, voters};
 
 const KEYS: u64 = 60;
 const COPIED: &str = "installed a snapshot";
@@ -40,8 +39,7 @@ pub(super) fn stopped_after(settings: Settings, first: impl FnOnce(&Cluster, &mu
 }
 
 pub(super) fn restart(cluster: &mut Cluster) {
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     cluster.wait_until_all_caught_up(SOON);
 }
 
@@ -63,18 +61,7 @@ pub(super) fn flip(node: &Node, data: &Data, numbers: impl IntoIterator<Item = u
 }
 
 fn scrub(cluster: &Cluster) -> (Option<i32>, String) {
-    run(cluster, &["admin", "scrub", "--wait"])
-}
-
-/// Returns the exit code and the output of a command.
-pub(super) fn run(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    let output = command
-        .args(arguments)
-        .args(["--endpoints", &cluster.endpoints().join(",")])
-        .output()
-        .expect("it runs");
-    (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    cluster.try_run("admin scrub --wait").outcome()
 }
 
 pub(super) fn leader(cluster: &Cluster) -> Redis {
@@ -269,17 +256,16 @@ fn lost_value_is_named_and_a_scrub_leaves_out_a_node_that_is_down() {
     (1..=3).for_each(|node| flip(cluster.node(node), &data, [0]));
     restart(&mut cluster);
     let mut redis = leader(&cluster);
-    until("the error of a lost value", SOON, || match redis.ask("GET key-0") {
-        Value::Error(text) if text.starts_with("ERR") && text.contains("no reachable replica") => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    redis.ask_until("GET key-0", SOON, |it| {
+matches!(it, Value::Error(text) if text.starts_with("ERR") && text.contains("no reachable replica"))
+});
     data.put(0..1);
     data.check();
     cluster.wait_until_all_caught_up(SOON);
 
     stop(&mut cluster, 3);
     until("a scrub of two nodes", SOON, || {
-        match run(&cluster, &["admin", "scrub", "--wait", "--timeout", "3"]) {
+        match cluster.try_run("admin scrub --wait --timeout 3").outcome() {
             (Some(1), said)
                 if said.contains("verified 4 replicas") && said.contains("node 3 does not answer") =>
             {
@@ -359,7 +345,7 @@ fn idle_node_finds_damage_within_its_interval() {
     // Passes continue.
     wait_for("three passes", 3 * data.bytes().., || metric("ringkv_scrubbed_bytes_total"));
     wait_for("a recent pass", ..=2, || metric("ringkv_scrub_age_seconds"));
-    let (code, said) = run(&cluster, &["status"]);
+    let (code, said) = cluster.try_run("status").outcome();
     assert!(code == Some(1) && said.contains("node 1 is damaged"), "{said}");
 }
 
@@ -373,7 +359,7 @@ fn single_node_reports_missing_files_and_deletes_their_keys() {
     });
     files(cluster.node(1), "val").into_iter().for_each(|(path, _)| fs::remove_file(path).expect("a file"));
     restart(&mut cluster);
-    until("the status to report it", SOON, || match run(&cluster, &["status"]) {
+    until("the status to report it", SOON, || match cluster.try_run("status").outcome() {
         (Some(1), said) if said.contains("node 1 is damaged") => Ok(()),
         (_, said) => Err(said),
     });

@@ -8,18 +8,17 @@ use std::ops::RangeBounds;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::thread;
-use std::time::Duration;
 
 use bytes::Bytes;
-use net::ClientConfig;
 use net::blocking::Client;
 use net::resp::Value;
 
-use crate::harness::{Cluster, Node, Redis, Settings, Signal, files_below, noise, until};
+use crate::harness::{
+    Cluster, Node, Redis, SOON, Settings, encode_command, files_below, noise, patient_client, until,
+};
 
 /// Size of each value.
 pub const VALUE_BYTES: u64 = 16 << 10;
-pub const SOON: Duration = Duration::from_secs(60);
 pub const MOVED_BYTES: &str = "ringkv_value_moved_bytes_total";
 /// Number of requests in flight.
 const THREADS: usize = 16;
@@ -38,8 +37,7 @@ pub fn start(settings: Settings) -> (Cluster, Data) {
 
 /// Stops a node in an orderly way, which flushes all values.
 pub fn stop(cluster: &mut Cluster, node: u64) {
-    cluster.node(node).signal(Signal::Terminate);
-    assert!(cluster.node_mut(node).wait_exit(SOON).success());
+    assert!(cluster.node_mut(node).stop(SOON).success());
 }
 
 /// Starts a node again, with empty caches.
@@ -51,8 +49,7 @@ pub fn resume(cluster: &mut Cluster, node: u64) {
 /// Kills all nodes and starts them again.
 pub fn crash(cluster: &mut Cluster) {
     cluster.kill_all();
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
 }
 
 /// Returns the files of a node that have this extension, once for each name.
@@ -83,13 +80,7 @@ pub fn wait_for(what: &str, range: impl RangeBounds<u64> + Debug, mut measure: i
 
 /// Sends a pipeline of Redis commands with any bytes as arguments, and returns the replies.
 pub fn pipeline(redis: &mut Redis, commands: &[Vec<&[u8]>]) -> Vec<Value> {
-    let mut request = Vec::new();
-    for words in commands {
-        request.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
-        for word in words {
-            request.extend_from_slice(&[format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
-        }
-    }
+    let request = Vec::from_iter(commands.iter().map(|words| encode_command(words))).concat();
     redis.stream.write_all(&request).expect("the node reads");
     commands.iter().map(|_| redis.read().expect("the connection stays open")).collect()
 }
@@ -108,9 +99,7 @@ pub struct Data {
 
 impl Data {
     pub fn of(cluster: &Cluster) -> Data {
-        let config = ClientConfig { request_timeout: SOON, ..ClientConfig::new(cluster.endpoints()) };
-        let client = Client::connect(config).expect("an endpoint answers");
-        Data { client, expected: BTreeMap::new(), last_token: 0 }
+        Data { client: patient_client(cluster), expected: BTreeMap::new(), last_token: 0 }
     }
 
     /// Replaces the client, which would not follow a cluster through a recovery.

@@ -7,13 +7,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 
 use net::resp::Value;
 
-use super::damage::{is_healed, leader, restart, run, settings, stopped_after};
-use super::data::{Data, SOON, files, pipeline, start, stop, wait_for};
-use crate::harness::{Cluster, Node, Redis, Settings, Signal, Strace, shard_of, until};
+use super::damage::{is_healed, leader, restart, settings, stopped_after};
+use super::data::{Data, files, pipeline, start, stop, wait_for};
+use crate::harness::{Cluster, Node, Redis, SOON, Said, Settings, Signal, Strace, shard_of, until};
 
 const SMALL_KEYS: usize = 6_000;
 
@@ -77,7 +76,7 @@ fn leader_tries_again_if_a_snapshot_fails_at_once() {
     stop(&mut cluster, 3);
     cluster.node_mut(3).wipe();
     compact(&data, 1);
-    let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let scratch = crate::harness::scratch();
     let no_threads =
         ["-e", "trace=clone,clone3", "-e", "inject=clone,clone3:error=EAGAIN"].map(str::to_owned);
     let pids = [1, 2].map(|node| cluster.node(node).pid());
@@ -134,9 +133,9 @@ fn only_replica_with_a_damaged_table_keeps_flushing_and_serving() {
     restart(&mut cluster);
     // Each round causes a flush, and some flushes cause a compaction.
     (0..12).for_each(|_| data.put(0..70));
-    let (code, said) = run(&cluster, &["admin", "scrub", "--wait"]);
+    let (code, said) = cluster.try_run("admin scrub --wait").outcome();
     assert_eq!(code, Some(1), "{said}");
-    until("the status to name the remedy", SOON, || match run(&cluster, &["status"]) {
+    until("the status to name the remedy", SOON, || match cluster.try_run("status").outcome() {
         (Some(1), said) if said.contains("the only replica of shard 1 has damaged tables") => Ok(()),
         (_, said) => Err(said),
     });
@@ -169,20 +168,14 @@ fn restart_does_not_end_the_repair_of_tables_that_are_damaged_on_all_nodes() {
     (1..=3).filter(|node| *node != first).for_each(|node| append(&cluster, node));
     cluster.nodes().iter().for_each(|node| node.signal(Signal::Terminate));
     (1..=3).for_each(|node| _ = cluster.node_mut(node).wait_exit(SOON));
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     append(&cluster, first);
     is_healed(&mut cluster, &data);
     assert_eq!(other_replies(&mut leader(&cluster)).len(), 3);
 }
 
 fn recover(node: &Node, code: i32, arguments: &[&str]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.args(["recover", "--yes", "--config"]).arg(node.config_path()).args(arguments);
-    let output = command.stdin(Stdio::null()).output().expect("it runs");
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert_eq!(output.status.code(), Some(code), "{said}");
-    said
+    Said::run(node.command("recover --yes").args(arguments)).exits(code).all()
 }
 
 #[test]

@@ -5,14 +5,9 @@ use std::os::unix::fs::FileExt;
 
 use net::resp::Value;
 
-use super::damage::{append, flip, is_healed, leader, restart, run, settings, stopped, stopped_after};
-use super::data::{SOON, files, key};
-use crate::harness::{Cluster, Redis, Settings, until};
-
-fn succeeds(cluster: &Cluster, line: &str) {
-    let (code, said) = run(cluster, &Vec::from_iter(line.split(' ')));
-    assert_eq!(code, Some(0), "{said}");
-}
+use super::damage::{append, flip, is_healed, leader, restart, settings, stopped, stopped_after};
+use super::data::{files, key};
+use crate::harness::{Redis, SOON, Settings, until};
 
 /// Repeats a command until it fails because its value is lost.
 fn is_lost(redis: &mut Redis, command: &str) {
@@ -28,7 +23,7 @@ fn last_replica_is_repaired_before_the_others_are_deleted() {
     let (mut cluster, data) = stopped(3);
     (1..=3).for_each(|node| flip(cluster.node(node), &data, 10 * node..10 * node + 5));
     restart(&mut cluster);
-    succeeds(&cluster, "admin replicas 1 --yes --wait");
+    cluster.run(0, "admin replicas 1 --yes --wait");
     data.check();
 }
 
@@ -37,7 +32,7 @@ fn three_of_four_replicas_are_repaired_before_the_fourth_is_deleted() {
     let (mut cluster, data) = stopped_after(settings(4), |_, _| ());
     (1..=3).for_each(|node| flip(cluster.node(node), &data, 0..5));
     restart(&mut cluster);
-    succeeds(&cluster, "admin move 1 1,2,3 --yes");
+    cluster.run(0, "admin move 1 1,2,3 --yes");
     data.check();
 }
 
@@ -109,7 +104,7 @@ fn split_with_damaged_tables(followers: usize, place: fn(u64) -> u64) {
             file.write_all_at(b"damage", place(about.len())).and_then(|()| file.sync_all()).expect("written");
         }
     }
-    succeeds(&cluster, "admin split 1 --wait");
+    cluster.run(0, "admin split 1 --wait");
     data.check();
     data.put(0..20);
     cluster.wait_until_all_caught_up(SOON);
@@ -121,7 +116,7 @@ fn single_node_splits_a_shard_whose_values_are_lost() {
     let (mut cluster, mut data) = stopped(1);
     flip(cluster.node(1), &data, 0..data.expected.len() as u64);
     restart(&mut cluster);
-    succeeds(&cluster, "admin split 1 --wait");
+    cluster.run(0, "admin split 1 --wait");
     until("both halves to be trimmed", SOON, || match cluster.node(1).says("deleted the keys that moved") {
         2.. => Ok(()),
         count => Err(count.to_string()),

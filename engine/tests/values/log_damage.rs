@@ -1,25 +1,19 @@
 //! Flipped bits in the log, the snapshots and the small files.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::fs;
+use std::path::PathBuf;
 
 use net::protocol::{Op, ReadConsistency, Refusal};
 
-use super::data::{Data, SOON, alone, crash, files, key, resume, start, stop, wait_for};
+use super::data::{Data, alone, crash, files, key, resume, start, stop, wait_for};
 use crate::cluster_start::wait_for_saved_level;
-use crate::harness::{Cluster, LEADERS_STAY, Node, Settings, Wire, files_below, shard_of, until};
+use crate::harness::{
+    Cluster, LEADERS_STAY, Node, SOON, Said, Settings, files_below, flip_byte, shard_of, until,
+};
 
 /// The number of a key that occurs in one entry.
 const RARE: u64 = 987_654;
 const RELEASED: &str = "the log no longer needs its damaged segments";
-
-fn flip(path: &Path, offset: usize) {
-    let (file, mut byte) = (File::options().read(true).write(true).open(path).expect("a file"), [0]);
-    file.read_exact_at(&mut byte, offset as u64).expect("read");
-    file.write_all_at(&[byte[0] ^ 1], offset as u64).and_then(|()| file.sync_data()).expect("written");
-}
 
 /// Damages the entry of the rare key, but not its value. Returns the segment and the offset.
 fn flip_entry(node: &Node) -> (PathBuf, usize) {
@@ -35,19 +29,8 @@ pub(super) fn flip_entry_of(node: &Node, number: u64) -> (PathBuf, usize) {
         };
         files(node, "wal").into_iter().find_map(find).ok_or_else(|| "no segment has it".to_owned())
     });
-    flip(&path, offset);
+    flip_byte(&path, offset as u64, 1);
     (path, offset)
-}
-
-fn scrub(cluster: &Cluster) {
-    admin(cluster, &["scrub"]);
-}
-
-fn admin(cluster: &Cluster, args: &[&str]) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    command.arg("admin").args(args).args(["--wait", "--endpoints", &cluster.endpoints().join(",")]);
-    let output = command.output().expect("it runs");
-    assert!(output.status.success(), "{output:?}");
 }
 
 #[test]
@@ -58,8 +41,8 @@ fn scrub_heals_the_log_and_the_small_files_of_a_single_node() {
     let node = cluster.node(1);
     flip_entry(node);
     let small = ["IDENTITY", "cluster.map", "core-0/wal/OWNER"].map(|name| node.data_dir().join(name));
-    small.iter().for_each(|path| flip(path, 0));
-    scrub(&cluster);
+    small.iter().for_each(|path| flip_byte(path, 0, 1));
+    cluster.run(0, "admin scrub --wait");
     wait_for("the release", 1.., || node.says(RELEASED) as u64);
     until("the map to be saved", SOON, || match fs::read(&small[1]) {
         Ok(bytes) if bytes.starts_with(b"RINGKMAP") => Ok(()),
@@ -78,7 +61,7 @@ fn shard_shrinks_only_onto_an_intact_log() {
     data.put(0..10);
     cluster.wait_until_all_caught_up(SOON);
     cluster.nodes().iter().for_each(|node| drop(flip_entry(node)));
-    admin(&cluster, &["replicas", "1", "--yes"]);
+    cluster.run(0, "admin replicas 1 --yes --wait");
     let kept = cluster.map().shard(1).expect("the shard").plan.placed[0];
     assert!(cluster.node(kept).wait_to_say(RELEASED, 1) >= 1);
     cluster.kill_all();
@@ -100,9 +83,9 @@ fn scrub_deletes_a_damaged_snapshot() {
         let mut paths = files_below(&node.data_dir()).into_iter().map(|(path, _)| path);
         paths.find(|path| path.ends_with("data/CURRENT"))
     };
-    scrub(&cluster);
-    flip(&find().expect("an intact snapshot stays"), 0);
-    scrub(&cluster);
+    cluster.run(0, "admin scrub --wait");
+    flip_byte(&find().expect("an intact snapshot stays"), 0, 1);
+    cluster.run(0, "admin scrub --wait");
     assert_eq!(find(), None);
     data.check();
 }
@@ -161,17 +144,14 @@ fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {
             data.put(others.iter().copied());
             u64::from(segment.exists())
         });
-        let (mut wire, _) = Wire::connect(node.binary, None).expect("the node runs");
+        let mut wire = node.wire();
         for consistency in [ReadConsistency::Linearizable, ReadConsistency::Follower, ReadConsistency::Stale]
         {
             let read = wire.call(shard, Op::Get { key: key(own[0]).into(), consistency });
             assert!(matches!(read, Err(Refusal::NotLeader { .. })), "{read:?}");
         }
-        let mut status = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-        let status =
-            status.args(["status", "--endpoints", &node.binary.to_string()]).output().expect("it runs");
-        let said = String::from_utf8_lossy(&status.stdout);
-        assert!(!status.status.success() && said.contains(&format!("shard {shard} has lost all")), "{said}");
+        let Said { code, out, .. } = cluster.try_run("status");
+        assert!(code != Some(0) && out.contains(&format!("shard {shard} has lost all")), "{out}");
         cluster.kill_all();
     }
     assert!(!cluster.node(1).wal_dir(0).join(unrelated).exists(), "the log has lost nothing of it");
@@ -182,11 +162,7 @@ fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {
 #[test]
 fn recovery_reads_the_segments_that_a_damaged_log_has_freed() {
     let (mut cluster, mut data, kept, _) = outlive_damage();
-    let mut recover = Command::new(env!("CARGO_BIN_EXE_ringkv"));
-    recover.args(["recover", "--yes", "--config"]).arg(cluster.node(1).config_path());
-    let output = recover.output().expect("it runs");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.code() == Some(1) && said.contains("is damaged at offset"), "{output:?}");
+    assert!(cluster.node(1).run(1, "recover --yes").out.contains("is damaged at offset"));
     assert!(!kept.exists(), "it belongs to the former data");
     resume(&mut cluster, 1);
     data.reconnect(&cluster);
@@ -197,7 +173,7 @@ fn recovery_reads_the_segments_that_a_damaged_log_has_freed() {
 #[test]
 fn replica_returns_if_its_freed_segments_are_intact_after_all() {
     let (mut cluster, mut data, kept, offset) = outlive_damage();
-    flip(&kept, offset);
+    flip_byte(&kept, offset as u64, 1);
     resume(&mut cluster, 1);
     assert!(!kept.exists(), "it would lack the next votes");
     crash(&mut cluster);
@@ -253,10 +229,10 @@ fn replica_keeps_its_vote_without_its_database_and_one_roster() {
     data.put(0..10);
     let folder = cluster.node(2).data_dir().join("core-0/shard-1");
     // Each copy is damaged once, so the scrub must have repaired the first.
-    flip(&folder.join("MEMBERS.twin"), 25);
-    scrub(&cluster);
+    flip_byte(&folder.join("MEMBERS.twin"), 25, 1);
+    cluster.run(0, "admin scrub --wait");
     cluster.node(2).wait_to_say("a file was damaged, and is written again", 1);
-    flip(&folder.join("MEMBERS"), 25);
+    flip_byte(&folder.join("MEMBERS"), 25, 1);
     [3, 2].into_iter().for_each(|node| stop(&mut cluster, node));
     for (path, _) in files_below(&folder.join("store")) {
         // A value file may be a segment of the log too, which must stay intact.

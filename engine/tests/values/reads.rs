@@ -5,10 +5,10 @@ use std::fs;
 use net::resp::Value;
 
 use super::data::{
-    SOON, VALUE_BYTES, alone, crash, inodes, pipeline, resume, start, stop, value_file_bytes, wait_for,
+    VALUE_BYTES, alone, crash, inodes, pipeline, resume, start, stop, value_file_bytes, wait_for,
 };
 use crate::client::Http;
-use crate::harness::{MIB, Node, Redis, Settings, noise};
+use crate::harness::{MIB, Node, Redis, SOON, Settings, noise};
 
 /// Returns the number that follows `field` in a file of /proc.
 fn number_in(path: &str, field: &str) -> u64 {
@@ -119,7 +119,7 @@ fn commands_on_headers_read_no_values() {
         let mut redis = Redis::connect(port);
         let mut ask = |commands: Vec<String>| {
             let before = read_bytes(cluster.node(1));
-            let replies = redis.ask_all(&Vec::from_iter(commands.iter().map(String::as_str)));
+            let replies = redis.ask_each(commands.iter());
             let bytes = read_bytes(cluster.node(1)) - before;
             assert!(bytes < KEYS * VALUE_BYTES / 4, "{:.30} read {bytes} bytes", commands[0]);
             assert_eq!(replies.iter().find(|reply| matches!(reply, Value::Error(_))), None);

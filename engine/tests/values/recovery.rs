@@ -7,10 +7,10 @@ use std::process::Command;
 use net::resp::Value;
 
 use super::super::damage::{flip, leader, restart, settings, stopped_after};
-use super::super::data::{Data, SOON, files, key, start, stop, wait_for};
+use super::super::data::{Data, files, key, start, stop, wait_for};
 use super::super::log_damage::flip_entry_of;
 use super::{compact, flip_small, flip_tables, other_replies, recover, set_small, small, tables};
-use crate::harness::{Cluster, Node, Redis, Settings, key_in, until};
+use crate::harness::{Cluster, Node, Redis, SOON, Settings, key_in, until};
 
 fn find(bytes: &[u8], text: &[u8]) -> Option<usize> {
     bytes.windows(text.len()).position(|it| it == text)
@@ -227,7 +227,7 @@ fn lagging_copy_supplies_only_the_values_that_have_not_changed() {
 
 #[test]
 fn shard_that_has_lost_the_finish_of_a_transaction_executes_its_part() {
-    let mut cluster = Cluster::start(Settings { nodes: 1, shards: 2, cores: 2, ..Settings::default() });
+    let mut cluster = Cluster::start(Settings { cores: 2, ..Settings::single(2) });
     let map = cluster.map();
     let [one, other] = [1, 2].map(|shard| String::from_utf8_lossy(&key_in(&map, shard, "k")).into_owned());
     let mut redis = Redis::connect(cluster.node(1).resp);

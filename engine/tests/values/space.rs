@@ -10,10 +10,10 @@ use net::resp::Value;
 
 use super::damage::{append, flip, is_healed, settings};
 use super::data::{
-    Data, SOON, VALUE_BYTES, alone, crash, files, inodes, key, pipeline, resume, start, stop,
-    value_file_bytes, wait_for,
+    Data, VALUE_BYTES, alone, crash, files, inodes, key, pipeline, resume, start, stop, value_file_bytes,
+    wait_for,
 };
-use crate::harness::{Cluster, MIB, Redis, Settings, SmallDisk, bytes_below, noise, until};
+use crate::harness::{Cluster, MIB, Redis, SOON, Settings, SmallDisk, bytes_below, noise, until};
 
 /// Limit on the files of a node beside its value files: the log of eight segments, spares, and tables.
 const OTHER_BYTES_MAX: u64 = 20 * MIB;
@@ -30,8 +30,7 @@ fn start_on_disk(settings: Settings, place: &str, bytes: u64) -> Option<(Cluster
     let disk = disk
         .inspect_err(|why| eprintln!("SKIPPED, for the test needs a file system of its own: {why}"))
         .ok()?;
-    cluster.start_all();
-    cluster.wait_until_all_shards_have_leaders();
+    cluster.start_until_led();
     cluster.wait_until_all_caught_up(SOON);
     let data = Data::of(&cluster);
     Some((cluster, data, disk))

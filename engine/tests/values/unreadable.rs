@@ -8,9 +8,9 @@ use net::protocol::{Answer, Op, ReadConsistency, Refusal};
 use net::resp::Value;
 
 use super::damage::{append, flip, leader, restart, settings, stopped, stopped_after};
-use super::data::{Data, SOON, files, key, pipeline, stop};
+use super::data::{Data, files, key, pipeline, stop};
 use crate::cluster_dump;
-use crate::harness::{Cluster, Operator, Process, Said, Settings, Wire, noise, until};
+use crate::harness::{Cluster, Operator, Process, SOON, Said, Settings, noise, until};
 
 const LOST: &str = "ERR the value of the key is lost";
 
@@ -98,7 +98,7 @@ fn restore_refuses_entries_that_have_read_a_value_which_the_base_lacks() {
     intact.into_iter().for_each(|(bytes, path)| fs::write(path, bytes.expect("a file")).expect("written"));
     append(&mut leader(&cluster), &mut data, 0);
     operator.wait_for_present();
-    let target = cluster.prepare_beside(Settings { nodes: 1, shards: 1, ..Settings::default() });
+    let target = cluster.prepare_beside(Settings::single(1));
     operator.restore(target.node(1), 3, "URL --key key").has("needs a value that no replica could read");
     let verified = operator.run(1, "backup verify URL --key key");
     verified.has("needs a value that no replica could read").has("only with --partial, without shard 1");
@@ -173,7 +173,7 @@ fn watches_and_scans_pass_a_damaged_value() {
     });
 
     // The answer to a plain scan cannot mark a key, so its page ends there.
-    let (mut wire, _) = Wire::connect(cluster.node(1).binary, None).expect("it runs");
+    let mut wire = cluster.node(1).wire();
     let consistency = ReadConsistency::Linearizable;
     let mut scan =
         |start| wire.call(1, Op::Scan { start, end: None, limit: 100, consistency, keys_only: false });
