@@ -35,7 +35,7 @@ pub fn http_requests(data: &[u8]) {
         assert!(set.options.namespace < 16 && set.key.len() + set.value.len() <= rest.len());
     }
     if let Ok((slot, key)) = scan::position_of(rest) {
-        let cursor = scan::cursor_of(&scan::wire_position(slot, &key));
+        let cursor = scan::cursor_of(slot, &key);
         assert_eq!(scan::position_of(cursor.as_bytes()).ok(), Some((slot, key)));
     }
 }

@@ -108,14 +108,8 @@ pub struct CommandSpec {
     pub tips: Vec<String>,
     /// The group in the documentation.
     pub group: String,
-    /// The version of Redis that introduced the command.
-    pub since: String,
     /// The feature level since which the command exists.
     pub level: Level,
-    /// The time complexity.
-    pub complexity: String,
-    /// A short description.
-    pub summary: String,
     /// The subcommands, if any.
     pub subcommands: Vec<CommandSpec>,
     /// The notification for a key that the command stores.

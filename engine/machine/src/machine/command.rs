@@ -66,7 +66,7 @@ pub use program::{Stamp, encode_request, request_bytes};
 pub(super) use record::DAMAGED_COLLECTION;
 pub use record::{Body, Lengths};
 pub use record::{LOST, LOST_VALUE};
-pub use record::{RECORD_HEADER_BYTES, Record, RecordError, ValueKind};
+pub use record::{RECORD_HEADER_BYTES, Record, RecordError};
 pub use split::SplitEntry;
 
 /// The client session of a write; retries carry the same client and sequence (thesis §6.3).

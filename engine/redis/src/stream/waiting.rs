@@ -8,7 +8,7 @@ use crate::execute::{Context, Outcome};
 use crate::head::Collection;
 use crate::{Entry, Kind};
 
-/// Returns the number of entries that were ever added to a stream; 0 for another value. Internal to RingKV.
+/// Returns the number of entries that were ever added to a stream; 0 for another value.
 pub fn entries_added(entry: &Entry) -> u64 {
     let stream = (entry.kind() == Kind::Stream).then(|| Collection::parse(entry)).flatten();
     stream.and_then(|stream| Counters::decode(&stream.extra)).map_or(0, |counters| counters.added)

@@ -17,7 +17,9 @@ fn every_command_is_found_in_any_case() {
     for spec in all() {
         assert!(std::ptr::eq(lookup(spec.name.to_uppercase().as_bytes()).expect("listed"), spec));
         assert!(
-            !spec.summary.is_empty() && !spec.group.is_empty() && !spec.since.is_empty(),
+            ["summary", "group", "since"]
+                .iter()
+                .all(|name| spec.docs[*name].as_str().is_some_and(|it| !it.is_empty())),
             "{}",
             spec.name
         );

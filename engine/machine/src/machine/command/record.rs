@@ -31,13 +31,6 @@ pub const LOST_VALUE: &str =
 /// The error for a head or a row that is missing or cannot be decoded.
 pub(in crate::machine) const DAMAGED_COLLECTION: RecordError = RecordError::Kind { found: HEAD_KIND };
 
-/// Type of a value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ValueKind {
-    /// Plain bytes.
-    String,
-}
-
 /// Reason why bytes are not a record: corruption, or data of a newer version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RecordError {
@@ -89,11 +82,6 @@ impl<'a> Record<'a> {
     /// Header and value, exactly as stored.
     pub fn as_bytes(self) -> &'a [u8] {
         self.0
-    }
-
-    /// The type of the value.
-    pub fn kind(self) -> ValueKind {
-        ValueKind::String
     }
 
     /// True if the value is the head of a collection.

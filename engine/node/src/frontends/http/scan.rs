@@ -10,19 +10,14 @@ use serde_json::{Map, Value};
 
 use super::reply::Problem;
 
-/// Encodes a position for a request to a shard: the slot, big-endian, then the key.
-pub fn wire_position(slot: u16, key: &[u8]) -> Bytes {
-    [&slot.to_be_bytes()[..], key].concat().into()
-}
-
-/// Encodes a position as a cursor for clients.
-pub fn cursor_of(position: &[u8]) -> String {
-    URL_SAFE_NO_PAD.encode(position)
+/// Encodes a position as a cursor for clients: the slot, big-endian, then the key.
+pub fn cursor_of(slot: u16, key: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode([&slot.to_be_bytes()[..], key].concat())
 }
 
 /// Decodes a cursor.
 pub fn position_of(cursor: &[u8]) -> Result<(u16, Bytes), Problem> {
-    let wrong = foreign_cursor;
+    let wrong = || Problem::invalid("`cursor` is not from an earlier scan; start again without it");
     let position = Bytes::from(URL_SAFE_NO_PAD.decode(cursor).map_err(|_| wrong())?);
     let (slot, _) = position.split_first_chunk::<2>().ok_or_else(wrong)?;
     let slot = u16::from_be_bytes(*slot);
@@ -30,11 +25,6 @@ pub fn position_of(cursor: &[u8]) -> Result<(u16, Bytes), Problem> {
         return Err(wrong());
     }
     Ok((slot, position.slice(2..)))
-}
-
-/// Returns the error for a cursor that no scan of the database has returned.
-fn foreign_cursor() -> Problem {
-    Problem::invalid("`cursor` is not from an earlier scan; start again without it")
 }
 
 /// Formats a key of a listing or an event.

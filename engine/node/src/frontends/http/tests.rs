@@ -227,11 +227,11 @@ fn bodies_name_a_key_and_a_value() {
 
 #[test]
 fn cursors_lead_back_to_where_they_were_made() {
-    let position = scan::wire_position(net::slot::slot_of(b"key\xff"), b"key\xff\0");
-    let (slot, key) = scan::position_of(scan::cursor_of(&position).as_bytes()).unwrap();
+    let cursor = scan::cursor_of(net::slot::slot_of(b"key\xff"), b"key\xff\0");
+    let (slot, key) = scan::position_of(cursor.as_bytes()).unwrap();
     assert_eq!((slot, key), (net::slot::slot_of(b"key\xff"), Bytes::from_static(b"key\xff\0")));
     // Slot 65535 does not exist.
-    assert!(scan::position_of(scan::cursor_of(&[255, 255]).as_bytes()).is_err());
+    assert!(scan::position_of(scan::cursor_of(u16::MAX, b"").as_bytes()).is_err());
 }
 
 #[test]

@@ -199,7 +199,7 @@ fn parameters(port: Port, node: &dyn Node) -> Vec<Parameter> {
         ("min-slaves-to-write", "0".to_owned()),
         (NOTIFICATIONS.name, Flags(NOTIFICATIONS.get(&node.map()).unwrap_or(0)).to_string()),
         ("port", facts.port.to_string()),
-        ("proto-max-bulk-len", facts.value_bytes_max.to_string()),
+        ("proto-max-bulk-len", node.value_bytes_max().to_string()),
         ("replica-read-only", "yes".to_owned()),
         ("replicaof", String::new()),
         ("requirepass", node.password().map_or_else(String::new, |_| "(hidden)".to_owned())),

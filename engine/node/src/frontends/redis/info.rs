@@ -25,10 +25,6 @@ static RUN_ID: LazyLock<String> = LazyLock::new(|| hex::encode(random_bytes::<20
 pub struct Facts {
     /// The node id.
     pub node: u64,
-    /// The version of RingKV.
-    pub version: &'static str,
-    /// The process id.
-    pub process: u32,
     /// True for clients on the Redis Cluster port.
     pub on_cluster_port: bool,
     /// The address on which the node listens for such clients.
@@ -43,24 +39,10 @@ pub struct Facts {
     pub wall_us: u64,
     /// Number of cores.
     pub cores: u32,
-    /// Number of Redis connections.
-    pub clients: usize,
     /// Limit on the client connections of all protocols.
     pub connections_max: usize,
-    /// Size limit for values.
-    pub value_bytes_max: u64,
     /// Resident memory, as reported by the kernel.
     pub resident_bytes: u64,
-    /// Number of Redis connections since the start.
-    pub received: u64,
-    /// Number of executed commands.
-    pub commands: u64,
-    /// Bytes received.
-    pub bytes_in: u64,
-    /// Bytes sent.
-    pub bytes_out: u64,
-    /// Number of error replies, by the first word of the error.
-    pub errors: Vec<(String, u64)>,
     /// Number of shards that this node leads.
     pub led: usize,
     /// CPU time in user mode and in the kernel, in microseconds.
@@ -117,12 +99,12 @@ fn render(sections: &[Bytes], port: Port, node: &dyn Node) -> String {
         ("Clients", &|| clients(facts, registry)),
         ("Memory", &|| memory(facts, vitals, node.cached_scripts())),
         ("Persistence", &|| persistence(facts)),
-        ("Stats", &|| stats(facts, registry, node.evicted_clients())),
+        ("Stats", &|| stats(registry, node.evicted_clients())),
         ("Replication", &|| replication(facts, vitals, replicas(node))),
         ("CPU", &|| cpu(facts)),
         ("Modules", &String::new),
         ("Commandstats", &|| registry.command_stats.lines()),
-        ("Errorstats", &|| errors(facts)),
+        ("Errorstats", &|| errors(registry)),
         ("Cluster", &|| format!("cluster_enabled:{}\r\n", u8::from(facts.on_cluster_port))),
     ];
     let is_named = |name: &str| sections.iter().any(|wanted| wanted.eq_ignore_ascii_case(name.as_bytes()));
@@ -148,9 +130,9 @@ fn server(facts: &Facts) -> String {
          arch_bits:64\r\nmultiplexing_api:io_uring\r\nprocess_id:{}\r\nrun_id:{}\r\n\
          tcp_port:{}\r\nserver_time_usec:{}\r\n\
          uptime_in_seconds:{uptime}\r\nuptime_in_days:{}\r\nio_threads_active:{}\r\n",
-        facts.version,
+        env!("CARGO_PKG_VERSION"),
         facts.node,
-        facts.process,
+        std::process::id(),
         *RUN_ID,
         facts.port,
         facts.wall_us,
@@ -173,7 +155,7 @@ fn clients(facts: &Facts, registry: &Registry) -> String {
     format!(
         "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:{}\r\npubsub_clients:{}\r\n\
          tracking_clients:{}\r\nclient_recent_max_input_buffer:{input}\r\nclient_recent_max_output_buffer:{output}\r\n",
-        facts.clients,
+        registry.count(),
         facts.connections_max,
         blocked,
         subscribers,
@@ -207,12 +189,13 @@ fn persistence(facts: &Facts) -> String {
     )
 }
 
-fn stats(facts: &Facts, registry: &Registry, evicted: u64) -> String {
+fn stats(registry: &Registry, evicted: u64) -> String {
     let (_, [channels, patterns, shard_channels]) = registry.messages().local_counts();
     let [_, tracked, prefixes] = registry.tracking.counts();
     let [input, output] =
         registry.vitals.bytes_per_s().map(|rate| format!("{}.{:02}", rate >> 10, (rate % 1024 * 100) >> 10));
-    let (hits, misses) = registry.command_stats.hits_and_misses();
+    let ((hits, misses), [bytes_in, bytes_out]) =
+        (registry.command_stats.hits_and_misses(), registry.all_bytes());
     let [rejected, expired] = [&registry.rejected, &registry.expired].map(|it| it.load(Ordering::Relaxed));
     format!(
         "total_connections_received:{}\r\ntotal_commands_processed:{}\r\ninstantaneous_ops_per_sec:{}\r\n\
@@ -222,15 +205,15 @@ fn stats(facts: &Facts, registry: &Registry, evicted: u64) -> String {
          instantaneous_input_kbps:{input}\r\ninstantaneous_output_kbps:{output}\r\nevicted_clients:{evicted}\r\nsync_full:0\r\n\
          sync_partial_ok:0\r\nsync_partial_err:0\r\ntracking_total_keys:{tracked}\r\ntracking_total_items:{tracked}\r\n\
          tracking_total_prefixes:{prefixes}\r\n",
-        facts.received,
-        facts.commands,
+        registry.received.load(Ordering::Relaxed),
+        registry.all_commands(),
         registry.vitals.commands_per_s(),
-        facts.bytes_in,
-        facts.bytes_out,
+        bytes_in,
+        bytes_out,
         channels,
         patterns,
         shard_channels,
-        facts.errors.iter().map(|(_, count)| count).sum::<u64>(),
+        registry.errors().iter().map(|(_, count)| count).sum::<u64>(),
     )
 }
 
@@ -264,7 +247,7 @@ fn cpu(facts: &Facts) -> String {
     )
 }
 
-fn errors(facts: &Facts) -> String {
+fn errors(registry: &Registry) -> String {
     let line = |(word, count): &(String, u64)| format!("errorstat_{word}:count={count}\r\n");
-    facts.errors.iter().map(line).collect()
+    registry.errors().iter().map(line).collect()
 }

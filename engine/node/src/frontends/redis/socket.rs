@@ -16,7 +16,6 @@ mod work;
 
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::BytesMut;
@@ -199,13 +198,9 @@ impl Node for RedisServer {
     fn facts(&self, on_cluster_port: bool) -> Facts {
         let config = self.gateway.config();
         let map = self.map();
-        let registry = self.registry();
-        let count = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
         let listen = if on_cluster_port { &config.listen.resp_cluster } else { &config.listen.resp };
         Facts {
             node: config.node.id,
-            version: env!("CARGO_PKG_VERSION"),
-            process: std::process::id(),
             on_cluster_port,
             bind: listen.as_ref().map(|address| address.host().to_owned()).unwrap_or_default(),
             port: listen.as_ref().map_or(0, Address::port),
@@ -213,15 +208,8 @@ impl Node for RedisServer {
             uptime_s: self.gateway.uptime().as_secs(),
             wall_us: wall_us(),
             cores: self.gateway.mesh().cores(),
-            clients: registry.count(),
             connections_max: self.gateway.node_state().connections_max(),
-            value_bytes_max: config.limits.value_bytes_max,
             resident_bytes: host::resident_bytes(),
-            received: count(&registry.received),
-            commands: registry.all_commands(),
-            bytes_in: registry.all_bytes()[0],
-            bytes_out: registry.all_bytes()[1],
-            errors: registry.errors(),
             led: map.shards.iter().filter(|shard| shard.leader == Some(config.node.id)).count(),
             cpu_us: crate::host::cpu_us(),
         }

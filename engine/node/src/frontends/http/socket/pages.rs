@@ -43,7 +43,7 @@ pub(super) async fn scan(database: Database<'_>, wanted: Scan) -> Result<Reply, 
             break;
         }
     }
-    let cursor = lister.listing.place().map(|(slot, key)| scan::cursor_of(&scan::wire_position(*slot, key)));
+    let cursor = lister.listing.place().map(|(slot, key)| scan::cursor_of(*slot, key));
     let mut reply = json!({ "items": items, "cursor": cursor });
     if let Some(hint) = database.hint().filter(|_| items.is_empty() && cursor.is_none()) {
         reply["hint"] = hint.into();
