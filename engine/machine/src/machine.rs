@@ -84,7 +84,6 @@ pub use error::{ApplyError, MachineOpenError};
 pub(crate) use expiry::field_expiry;
 pub use garbage::{find_garbage, verify_collections};
 pub use halting::{ApplyRun, Partial, ReplayGuard, given_up, owner_of};
-pub use hash_order::scan_kind_by_hash;
 pub use hash_order::{HashPage, HashPosition, scan_by_hash};
 pub(crate) use keys::{Changes, Halt};
 pub use keys::{Keys, Source, Terms};
@@ -99,7 +98,6 @@ pub use program::{Replies, StampedLimits, scripted};
 pub use read::{LazyValue, header_of, visible};
 pub use read::{
     ReadError, ReadValue, ScanItem, ScanPosition, ScanValues, StoredValue, count_stored, read_value,
-    scan_values,
 };
 #[doc(inline)]
 pub use redis;

@@ -27,7 +27,6 @@ use crc::{CRC_64_REDIS, Crc, Table};
 use feature_level::Level;
 
 use self::input::Input;
-pub use self::snapshot::read_snapshot_with;
 pub use self::snapshot::{Item, SnapshotError, Unsupported, read_snapshot};
 pub(crate) use self::value::HASH_TTL_VALKEY;
 pub use self::value::Piece;

@@ -108,19 +108,9 @@ pub struct HashPage {
 /// Reads the keys of `namespace` from a position up to and including slot `last_slot`, as visible at
 /// `now_ms`. Returns at least `limit` stored keys if there are as many, and for each slot all keys or a fair
 /// share of them. May block, and may read all keys of a slot.
+///
+/// Leaves out the keys of other types than `kind`.
 pub fn scan_by_hash(
-    engine: &dyn StorageEngine,
-    namespace: u8,
-    from: HashPosition,
-    last_slot: u16,
-    now_ms: u64,
-    limit: usize,
-) -> Result<HashPage, ReadError> {
-    scan_kind_by_hash((engine, &Beyond::None), namespace, from, last_slot, now_ms, limit, None)
-}
-
-/// Like [`scan_by_hash`], and leaves out the keys of other types than `kind`.
-pub fn scan_kind_by_hash(
     (engine, beyond): (&dyn StorageEngine, &Beyond),
     namespace: u8,
     from: HashPosition,

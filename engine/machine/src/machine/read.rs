@@ -170,23 +170,6 @@ impl ReadValue {
     }
 }
 
-/// Reads the items of `namespace` from `start` (included) up to and including slot `last_slot`, in the order
-/// (slot, key), as visible at `now_ms`. Reads at most `limit` stored items and about `bytes_max` bytes.
-/// Expired items count toward both limits, so a page with few items may still have a `next`. May block.
-pub fn scan_values(
-    engine: &dyn StorageEngine,
-    namespace: u8,
-    start: &ScanPosition,
-    last_slot: u16,
-    now_ms: u64,
-    limit: usize,
-    bytes_max: usize,
-) -> Result<ScanValues, ReadError> {
-    let end = slot_range_end(namespace, last_slot);
-    let from = StoredKeyBuf::new(namespace, start.slot, &start.key);
-    ScanValues::of(engine.scan(from.as_bytes(), &end, limit, bytes_max)?, start, now_ms, bytes_max)
-}
-
 impl ScanValues {
     /// Returns the items that are visible at `now_ms` in a page of stored items that begins at `start`. The engine
     /// has counted values as they are stored, so the result ends earlier if their original size exceeds `bytes_max`.

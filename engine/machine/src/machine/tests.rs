@@ -71,6 +71,20 @@ fn place_of(key: &str) -> KeyPlace {
     KeyPlace { namespace: 0, slot: net::slot::slot_of(key.as_bytes()) }
 }
 
+/// Reads a page of a namespace, from a position to the end of a slot.
+fn scan_values(
+    machine: &Machine,
+    (namespace, start, last): (u8, &ScanPosition, u16),
+    now_ms: u64,
+    limit: usize,
+    bytes_max: usize,
+) -> ScanValues {
+    let (from, end) =
+        (StoredKeyBuf::new(namespace, start.slot, &start.key), command::slot_range_end(namespace, last));
+    let page = machine.engine().scan(from.as_bytes(), &end, limit, bytes_max).expect("scan");
+    ScanValues::of(page, start, now_ms, bytes_max).expect("intact records")
+}
+
 fn records(machine: &Machine, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
     machine.engine().scan(start, end, usize::MAX, usize::MAX).expect("scan").items
 }
@@ -379,12 +393,11 @@ fn scans_skip_expired_keys_and_continue_where_they_stopped() {
         run(&mut machine, 1, stamp(1, 1, 1), &[]);
         run(&mut machine, 1, None, &[Mutation::Put { place, key: key.as_bytes(), value }]);
     }
-    let engine = machine.engine().as_ref();
     for limit in 1..8 {
         let mut found = Vec::new();
         let mut start = ScanPosition { slot: 5, key: Bytes::new() };
         loop {
-            let page = scan_values(engine, 1, &start, 7, 60, limit, 1 << 20).expect("scan");
+            let page = scan_values(&machine, (1, &start, 7), 60, limit, 1 << 20);
             assert!(page.items.len() <= limit);
             found.extend(page.items.iter().map(|item| (item.slot, item.key.clone(), item.value.flags)));
             match page.next {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::machine::command::{META_TAG, Record, StoredKeyBuf};
 use crate::machine::{HashPosition, scan_by_hash};
+use crate::store::values::stand_in::Beyond;
 use crate::store::{Applied, RocksConfig, RocksEngine, RocksShared, StorageEngine, Write, WriteSet};
 
 #[test]
@@ -28,7 +29,8 @@ fn expired_values_are_skipped_in_memory_and_on_disk() {
     }
     put(&[&[META_TAG, b'e'][..], &200_u64.to_be_bytes(), b"key"].concat(), b"");
     let names = || -> BTreeSet<Bytes> {
-        let page = scan_by_hash(&engine, 0, HashPosition::default(), 16_383, 100, 100).expect("a page");
+        let page = scan_by_hash((&engine, &Beyond::None), 0, HashPosition::default(), 16_383, 100, 100, None)
+            .expect("a page");
         page.keys.into_iter().collect()
     };
     let expected: BTreeSet<Bytes> =

@@ -112,17 +112,10 @@ pub enum SnapshotError {
 /// Reads a snapshot of Redis or Valkey, and passes its parts to `visit`, until that breaks. Any version is accepted, because
 /// a new encoding always gets a new type. Memory use does not depend on the size of the file or of a collection.
 ///
+/// `string_bytes_max` limits the values of the type string.
+///
 /// The checksum is at the end, so read a file twice to know that it is whole before anything is written.
 pub fn read_snapshot(
-    reader: impl Read,
-    element_bytes_max: usize,
-    visit: impl FnMut(Item) -> ControlFlow<()>,
-) -> Result<(), SnapshotError> {
-    read_snapshot_with(reader, (element_bytes_max, element_bytes_max), visit)
-}
-
-/// Like [`read_snapshot`], with another limit for the values of the type string.
-pub fn read_snapshot_with(
     reader: impl Read,
     (element_bytes_max, string_bytes_max): (usize, usize),
     mut visit: impl FnMut(Item) -> ControlFlow<()>,

@@ -142,22 +142,20 @@ impl Rules {
         // The key that is being read, and its database.
         let (mut is_log, mut open) = (false, None);
         let read =
-            rdb::read_snapshot_with(reader, (self.limits.value_bytes_max, paged::LENGTH_MAX), |item| {
-                match item {
-                    Item::Property { name, value }
-                        if (name == "aof-preamble" || name == "aof-base") && value == "1" =>
-                    {
-                        is_log = true;
-                        ControlFlow::Break(())
+            rdb::read_snapshot(reader, (self.limits.value_bytes_max, paged::LENGTH_MAX), |item| match item {
+                Item::Property { name, value }
+                    if (name == "aof-preamble" || name == "aof-base") && value == "1" =>
+                {
+                    is_log = true;
+                    ControlFlow::Break(())
+                }
+                item => {
+                    match &item {
+                        Item::Key { key, database, .. } => open = Some((key.clone(), *database)),
+                        Item::End(_) => open = None,
+                        _ => {}
                     }
-                    item => {
-                        match &item {
-                            Item::Key { key, database, .. } => open = Some((key.clone(), *database)),
-                            Item::End(_) => open = None,
-                            _ => {}
-                        }
-                        converter.on_item(item)
-                    }
+                    converter.on_item(item)
                 }
             });
         match read {

@@ -176,9 +176,8 @@ impl ReadTask {
         }
         let limit = usize_of(limit.min(SCAN_ITEMS_MAX));
         let (source, kind) = (self.source(), wanted.flatten());
-        let mut page =
-            machine::scan_kind_by_hash(source, namespace, from, slots.last, self.now_ms, limit, kind)
-                .map_err(|error| failed(&error, self.expects_repair))?;
+        let mut page = machine::scan_by_hash(source, namespace, from, slots.last, self.now_ms, limit, kind)
+            .map_err(|error| failed(&error, self.expects_repair))?;
         if wanted == Some(None) {
             page.keys.clear();
         }

@@ -33,7 +33,7 @@ impl<E: StorageEngine> Store<E> {
     /// Reads one page from the shard that owns the slot. `shards` are the first slots of the shards.
     fn page(&self, from: HashPosition, shards: &[u16], now_ms: u64, limit: usize) -> HashPage {
         let last = shards.iter().find(|first| **first > from.slot).map_or(SLOT_COUNT - 1, |first| first - 1);
-        scan_by_hash(&self.engine, 0, from, last, now_ms, limit).expect("a page")
+        scan_by_hash((&self.engine, &Beyond::None), 0, from, last, now_ms, limit, None).expect("a page")
     }
 }
 

@@ -183,8 +183,7 @@ fn page_of_a_scan_counts_original_bytes() {
     }
     let (mut next, mut seen) = (Some(ScanPosition { slot: 0, key: Bytes::new() }), Vec::new());
     while let Some(start) = next {
-        let page = scan_values(&**shard.machine.engine(), 0, &start, place_of("t").slot, 1, 100, 10_000)
-            .expect("scan");
+        let page = scan_values(&shard.machine, (0, &start, place_of("t").slot), 1, 100, 10_000);
         assert!(page.items.len() <= 3 && page.items.iter().all(|item| item.value.data == [0; 4_000][..]));
         seen.extend(page.items.into_iter().map(|item| item.key));
         next = page.next;

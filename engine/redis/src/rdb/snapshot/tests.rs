@@ -22,7 +22,7 @@ const FIXTURES: [(&[u8], usize, usize); 6] = [
 
 fn items(file: &[u8], element_bytes_max: usize) -> Result<Vec<Item>, SnapshotError> {
     let mut items = Vec::new();
-    read_snapshot(file, element_bytes_max, |item| {
+    read_snapshot(file, (element_bytes_max, element_bytes_max), |item| {
         items.push(item);
         ControlFlow::Continue(())
     })?;
