@@ -6,8 +6,6 @@
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 pub(crate) mod calls;
 pub mod core;
-#[doc(hidden)] // Internal.
-pub mod cursor;
 #[cfg(any(feature = "glommio", feature = "tokio"))]
 pub(crate) mod methods;
 

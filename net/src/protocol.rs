@@ -15,7 +15,6 @@ mod decode;
 mod encode;
 mod fixed;
 mod identity;
-pub mod position;
 mod program;
 mod stamp;
 

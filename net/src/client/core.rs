@@ -31,7 +31,7 @@ mod stalls;
 
 use super::{ClientConfig, ClientError, ConnectError};
 use crate::keys::changes::Poll;
-use crate::map::{ClusterMap, RoutingTable, SlotRange};
+use crate::map::{ClusterMap, RoutingTable};
 use crate::protocol::{
     Access, Answer, ClusterIdentity, HASH_ORDER, HelloReply, Mutation, Op, Oversize, Reply, Request,
 };
@@ -265,12 +265,6 @@ impl ClientCore {
     #[must_use]
     pub fn cluster_map(&self) -> Option<&ClusterMap> {
         self.table.as_ref().map(RoutingTable::map)
-    }
-
-    /// Returns all slots of the shard that owns `slot` in the last known map.
-    #[must_use]
-    pub fn shard_slots(&self, slot: u16) -> Option<SlotRange> {
-        self.table.as_ref()?.shard_of_slot(slot)?.slots
     }
 
     /// Returns the request of an [`Effect::Send`]; `None` if it has ended meanwhile.

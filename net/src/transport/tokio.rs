@@ -19,13 +19,12 @@ pub mod lock;
 
 use super::drive::{Drive, Shutdown, bootstrap};
 use super::keys::Caller;
-use crate::client::cursor::Cursor;
 use crate::client::methods::typed_methods;
 use crate::client::{ClientConfig, ClientError, ConnectError, calls};
-use crate::map::{ClusterMap, SlotRange};
+use crate::map::ClusterMap;
 use crate::protocol::{
     Access, AdminAccepted, AdminOp, Answer, ClusterAccount, ClusterIdentity, ClusterOp, Expected, Freshness,
-    Mutation, MutationOutcome, Op, Program, ReadConsistency, ScanItem, ShardDescription, WriteConsistency,
+    Mutation, MutationOutcome, Op, Program, ReadConsistency, ShardDescription, WriteConsistency,
 };
 use crate::types::Value;
 use ::tokio::runtime::Handle;
@@ -84,12 +83,6 @@ impl Client {
         self.driver.with(|state| state.core.cluster_map().cloned().unwrap_or_default())
     }
 
-    /// Returns all slots of the shard that owns `slot` in the last known map, without copying the map.
-    #[must_use]
-    pub fn shard_slots(&self, slot: u16) -> Option<SlotRange> {
-        self.driver.with(|state| state.core.shard_slots(slot))
-    }
-
     /// Returns the identity of the client's cluster; `None` if no server has named it.
     #[must_use]
     pub fn cluster_identity(&self) -> Option<ClusterIdentity> {
@@ -102,21 +95,6 @@ impl Client {
     /// [`ClientError`]
     pub async fn call(&self, target: Target, op: Op) -> Result<Answer, ClientError> {
         self.call_in(self.namespace, target, op).await
-    }
-
-    /// Internal: reads the next page of a scan over shards; `None` at the end. An error leaves the cursor unchanged.
-    #[doc(hidden)]
-    pub async fn next_page(
-        &self,
-        cursor: &mut Cursor,
-        limit: u32,
-        consistency: ReadConsistency,
-        keys_only: bool,
-    ) -> Result<Option<Vec<ScanItem>>, ClientError> {
-        let Some((slot, op)) = cursor.request(limit, consistency, keys_only) else { return Ok(None) };
-        let answer = self.call(Target::Key, op).await?;
-        let last = self.shard_slots(slot).ok_or(ClientError::NoSuchShard)?.last;
-        cursor.advance(answer, last).map(Some).ok_or(ClientError::UnexpectedAnswer)
     }
 
     /// Sends a request in the given namespace, for the blocking client, which has its own.

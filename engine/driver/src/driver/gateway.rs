@@ -21,12 +21,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use foldhash::HashMap;
-use net::ClientError;
-use net::client::cursor::Cursor;
 use net::map::{ClusterMap, NodeInfo, SlotRange};
-use net::protocol::{
-    Access, Answer, Expected, Mutation, Op, ReadConsistency, Refusal, Reply, Request, ScanItem,
-};
+use net::protocol::{Access, Answer, Expected, Mutation, Op, ReadConsistency, Refusal, Reply, Request};
 use net::resp::Value;
 use net::slot::slot_of;
 use net::types::RequestId;
@@ -308,26 +304,6 @@ impl Gateway {
             map.shards.iter().filter_map(|shard| Some((shard.id, shard.slots?))).collect();
         shards.sort_unstable_by_key(|(_, slots)| slots.first);
         shards
-    }
-
-    /// Reads the next page of a scan over shards; `None` at the end. An error leaves the cursor unchanged.
-    pub async fn next_page(
-        &self,
-        mode: Mode,
-        namespace: u8,
-        cursor: &mut Cursor,
-        limit: u32,
-        consistency: ReadConsistency,
-        keys_only: bool,
-    ) -> Result<Option<Vec<ScanItem>>, GatewayError> {
-        let Some((slot, op)) = cursor.request(limit, consistency, keys_only) else { return Ok(None) };
-        let owner = || {
-            let owner = self.shards().into_iter().find(|(_, slots)| slots.contains(slot));
-            owner.ok_or_else(|| forward::error_of(ClientError::NoSuchShard))
-        };
-        let answer = self.call(mode, namespace, owner()?.0, op).await?;
-        let items = cursor.advance(answer, owner()?.1.last);
-        items.map(Some).ok_or_else(|| forward::error_of(ClientError::UnexpectedAnswer))
     }
 
     /// Returns a node of the cluster.

@@ -2,7 +2,6 @@
 
 use futures_lite::future::BoxedLocal;
 use net::ClientError;
-use net::protocol::position::slot_of_position;
 use net::protocol::{Answer, ClusterIdentity, Op, Refusal};
 use net::transport::keys::Caller;
 
@@ -19,11 +18,7 @@ impl Caller for Gateway {
     type Call = BoxedLocal<Result<Answer, ClientError>>;
 
     fn send(&self, namespace: u8, op: Op) -> Self::Call {
-        let slot = match &op {
-            Op::Execute { program, .. } => program.slot,
-            Op::Scan { start, .. } => slot_of_position(start),
-            _ => 0,
-        };
+        let slot = if let Op::Execute { program, .. } = &op { program.slot } else { 0 };
         let call = match needs_patience(&op) {
             true => self.call_patiently(Mode::Proxy, namespace, self.shard_of_slot(slot), op),
             false => self.call(Mode::Proxy, namespace, self.shard_of_slot(slot), op),

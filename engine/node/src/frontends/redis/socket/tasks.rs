@@ -13,10 +13,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use net::client::cursor::{Cursor, DatabaseCursor};
 use net::credentials::random_bytes;
-use net::keys::Database;
-use net::keys::list::Page;
+use net::keys::list::{List, Page};
+use net::keys::{ALL_SLOTS, Database, Range};
 use net::map::{META_SHARD, SlotRange};
 use net::protocol::{Answer, ClusterOp, Op, ReadConsistency, Refusal};
 use net::resp::Value;
@@ -69,7 +68,7 @@ pub(super) async fn run(
     let is_one_shard = port == Port::OneShard;
     let result = match task {
         Task::Keys { namespace, pattern, consistency } if is_one_shard => {
-            tasks.keys(namespace, Walk::OneShard(DatabaseCursor::START), &pattern, consistency).await
+            tasks.keys(namespace, Walk::OneShard(Some(0)), &pattern, consistency).await
         }
         Task::Size { namespace, consistency } if is_one_shard => {
             tasks.database_size(namespace, consistency).await.map(number)
@@ -77,7 +76,7 @@ pub(super) async fn run(
         Task::Flush { namespace } if is_one_shard => Ok(tasks.flush_databases(namespace).await),
         Task::Keyspace { text } if is_one_shard => tasks.keyspace(Space::OneShard, text).await,
         Task::Keys { namespace, pattern, consistency } => {
-            tasks.keys(namespace, Walk::Sharded(Cursor::of_prefix(Bytes::new())), &pattern, consistency).await
+            tasks.keys(namespace, Walk::Sharded(all_keys(ALL_SLOTS)), &pattern, consistency).await
         }
         Task::Scan { scan, any } => tasks.scan(scan, any).await,
         Task::Size { namespace, consistency } => tasks.size(namespace, consistency).await.map(number),
@@ -109,17 +108,28 @@ struct Tasks {
 /// The progress of a command over the keys of a namespace.
 #[derive(Clone)]
 enum Walk {
-    Sharded(Cursor),
-    OneShard(DatabaseCursor),
+    /// The request for the next page.
+    Sharded(List),
+    /// The cursor of `SCAN`, which reads a small database at one instant; `None` at the end.
+    OneShard(Option<u64>),
 }
 
 impl Walk {
     fn is_over(&self) -> bool {
         match self {
-            Walk::Sharded(cursor) => cursor.position().is_none(),
-            Walk::OneShard(cursor) => cursor.0.is_none(),
+            Walk::Sharded(list) => list.slots.first > list.slots.last,
+            Walk::OneShard(cursor) => cursor.is_none(),
         }
     }
+}
+
+/// Returns the request for the first keys of these slots. Only the shard limits the size of its pages.
+fn all_keys(slots: impl Into<SlotRange>) -> List {
+    List { slots: slots.into(), bytes: u32::MAX, ..List::of(Range::default()) }
+}
+
+fn keys_of(page: Page) -> Vec<Bytes> {
+    page.items.into_iter().map(|item| item.key).collect()
 }
 
 impl Tasks {
@@ -135,7 +145,7 @@ impl Tasks {
         call.await.map_err(|error| failed(&error, slot, &self.server))
     }
 
-    /// Returns the next keys of a walk; `None` at its end. In cluster mode, skips the shards that other nodes lead.
+    /// Returns the next keys of a walk, of one shard; `None` at its end. In cluster mode, skips the shards that other nodes lead.
     async fn next_keys(
         &self,
         namespace: u8,
@@ -143,31 +153,26 @@ impl Tasks {
         limit: u32,
         consistency: ReadConsistency,
     ) -> Result<Option<Vec<Bytes>>, Value> {
-        let cursor = match walk {
-            Walk::Sharded(cursor) => cursor,
+        if walk.is_over() {
+            return Ok(None);
+        }
+        let list = match walk {
+            Walk::Sharded(list) => list,
             Walk::OneShard(cursor) => return self.database_page(namespace, cursor, limit, consistency).await,
         };
-        let Some(slot) = cursor.slot() else { return Ok(None) };
-        match self.shards().into_iter().find(|(_, slots)| slots.last >= slot) {
-            Some((_, slots)) if slots.contains(slot) => {}
-            Some((_, slots)) => cursor.seek(slots.first, &[]),
-            None => cursor.seek(SLOT_COUNT, &[]),
+        let (database, mut keys) = (Database { namespace, is_one_shard: false }, Vec::new());
+        list.limit = limit;
+        // A page covers a limited number of slots, so the few keys of a wide shard need several.
+        while let Some(page) = self.list(database, list, consistency).await? {
+            let ends_shard = self.shards().iter().any(|(_, slots)| slots.last == page.last_slot);
+            let is_last = page.next.is_some() || ends_shard;
+            list.limit = list.limit.saturating_sub(u32::try_from(page.items.len()).unwrap_or(u32::MAX));
+            keys.extend(keys_of(page));
+            if is_last || list.limit == 0 {
+                break;
+            }
         }
-        self.page(namespace, cursor, limit, consistency).await
-    }
-
-    /// Returns the next keys from the shard that has them now. In cluster mode the client is redirected there.
-    async fn page(
-        &self,
-        namespace: u8,
-        cursor: &mut Cursor,
-        limit: u32,
-        consistency: ReadConsistency,
-    ) -> Result<Option<Vec<Bytes>>, Value> {
-        let (mode, slot) = (RedisServer::mode(self.cluster), cursor.slot().unwrap_or(0));
-        let page = self.server.gateway.next_page(mode, namespace, cursor, limit, consistency, true).await;
-        let page = page.map_err(|error| failed(&error, slot, &self.server))?;
-        Ok(page.map(|items| items.into_iter().map(|item| item.key).collect()))
+        Ok(Some(keys))
     }
 
     async fn keys(
@@ -180,9 +185,8 @@ impl Tasks {
         let (mut filter, mut found, mut bytes) = (Filter::new(pattern)?, Vec::new(), 0);
         let database = Database { namespace, is_one_shard: matches!(walk, Walk::OneShard(_)) };
         let mut prefixed = self.prefixed(pattern);
-        let names = |page: Page| page.items.into_iter().map(|item| item.key).collect();
         while let Some(keys) = match &mut prefixed {
-            Some(list) => self.list(database, list, consistency).await?.map(names),
+            Some(list) => self.list(database, list, consistency).await?.map(keys_of),
             None => self.next_keys(namespace, &mut walk, PAGE_KEYS, consistency).await?,
         } {
             for key in keys {
@@ -335,12 +339,12 @@ impl Tasks {
         let begun = slots.first + u16::try_from((random >> 32) % width).expect("a slot");
         let earlier = begun.checked_sub(1).map(|last| (0, last));
         for slots in std::iter::once((begun, SLOT_COUNT - 1)).chain(earlier) {
-            let mut walk = Walk::Sharded(Cursor::of_slots(slots));
+            let mut walk = Walk::Sharded(all_keys(slots));
             while let Some(mut keys) = self.next_keys(namespace, &mut walk, RANDOM_KEYS, consistency).await? {
                 if let Some(last) = keys.last() {
                     // The page may end within a slot. A walk over the whole slot could take seconds.
                     let slot = slot_of(last);
-                    let mut walk = Walk::Sharded(Cursor::of_slots((slot, slot)));
+                    let mut walk = Walk::Sharded(all_keys((slot, slot)));
                     keys.extend(
                         self.next_keys(namespace, &mut walk, PAGE_KEYS, consistency)
                             .await?
@@ -360,12 +364,11 @@ impl Tasks {
         count: u32,
         consistency: ReadConsistency,
     ) -> Result<Value, Value> {
-        let (mut cursor, mut found, mut left) = (Cursor::of_slots((slot, slot)), Vec::new(), count);
-        while left > 0
-            && let Some(keys) = self.page(0, &mut cursor, left.min(PAGE_KEYS), consistency).await?
-        {
-            left = left.saturating_sub(u32::try_from(keys.len()).unwrap_or(u32::MAX));
-            found.extend(keys.into_iter().map(Value::Bulk));
+        let (mut list, mut found) = (all_keys((slot, slot)), Vec::new());
+        while let Ok(left @ 1..) = u32::try_from(usize_of(count).saturating_sub(found.len())) {
+            list.limit = left.min(PAGE_KEYS);
+            let Some(page) = self.page(Database::default(), &mut list, consistency).await? else { break };
+            found.extend(keys_of(page).into_iter().take(usize_of(left)).map(Value::Bulk));
         }
         Ok(Value::Array(found))
     }

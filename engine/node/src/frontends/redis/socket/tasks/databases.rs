@@ -4,7 +4,6 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use net::client::cursor::DatabaseCursor;
 use net::protocol::{Access, Answer, Op, Program, ProgramCommand, ReadConsistency};
 use net::resp::{Value, decode_value};
 
@@ -34,15 +33,20 @@ impl Tasks {
     pub(super) async fn database_page(
         &self,
         database: u8,
-        cursor: &mut DatabaseCursor,
+        cursor: &mut Option<u64>,
         mut count: u32,
         consistency: ReadConsistency,
     ) -> Result<Option<Vec<Bytes>>, Value> {
-        while let Some(args) = cursor.command(count) {
-            match reply_of(self.execute(database, args, Access::Read(consistency)).await?) {
+        while let Some(at) = *cursor {
+            match reply_of(self.execute(database, scan_command(at, count), Access::Read(consistency)).await?)
+            {
                 // The keys may be too long for one reply.
                 Err(_) if count > 1 => count = count.div_ceil(8),
-                reply => return cursor.advance(&reply?).map(Some).ok_or_else(unexpected),
+                reply => {
+                    let (next, keys) = scanned(&reply?).ok_or_else(unexpected)?;
+                    *cursor = (next != 0).then_some(next);
+                    return Ok(Some(keys));
+                }
             }
         }
         Ok(None)
@@ -88,8 +92,7 @@ impl Tasks {
     pub(super) async fn flush_databases(&self, only: Option<u8>) -> Value {
         let pages = Rc::new(Pages::default());
         let flush = |database: u8| {
-            let (tasks, pages, walk) =
-                (self.clone(), Rc::clone(&pages), Walk::OneShard(DatabaseCursor::START));
+            let (tasks, pages, walk) = (self.clone(), Rc::clone(&pages), Walk::OneShard(Some(0)));
             glommio::spawn_local(
                 async move { tasks.flush_walk(database, walk, database.into(), &pages).await },
             )
@@ -97,6 +100,19 @@ impl Tasks {
         let chosen = (0..NAMESPACES).filter(|database| only.is_none_or(|only| only == *database));
         reply_of_all(chosen.map(flush).collect()).await
     }
+}
+
+/// Returns the command for about `count` further keys.
+pub(super) fn scan_command(cursor: u64, count: u32) -> Vec<Bytes> {
+    vec!["SCAN".into(), cursor.to_string().into(), "COUNT".into(), count.to_string().into()]
+}
+
+/// Returns the next cursor and the keys in a reply of `SCAN`; `None` for any other reply.
+pub(super) fn scanned(reply: &Value) -> Option<(u64, Vec<Bytes>)> {
+    let Value::Array(parts) = reply else { return None };
+    let [Value::Bulk(next), Value::Array(keys)] = &parts[..] else { return None };
+    let key = |key: &Value| if let Value::Bulk(key) = key { Some(key.clone()) } else { None };
+    Some((str::from_utf8(next).ok()?.parse().ok()?, keys.iter().map(key).collect::<Option<_>>()?))
 }
 
 /// Returns the request for one command, whose keys belong to the shard of `slot`.
@@ -111,5 +127,19 @@ pub(super) fn reply_of(answer: Answer) -> Result<Value, Value> {
     match decode_value(&mut replies).ok().flatten().unwrap_or_else(unexpected) {
         error @ Value::Error(_) => Err(error),
         reply => Ok(reply),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_reply_of_scan_is_a_page() {
+        let page = |next: &'static str, key| Value::Array(vec![Value::bulk(next), Value::Array(vec![key])]);
+        assert_eq!(scanned(&page("17", Value::bulk("a"))), Some((17, vec!["a".into()])));
+        for reply in [Value::Null, page("x", Value::bulk("a")), page("9", Value::Null)] {
+            assert_eq!(scanned(&reply), None);
+        }
     }
 }

@@ -12,12 +12,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use net::client::cursor::Cursor;
+use net::keys::list::List;
 use net::protocol::{Access, ReadConsistency, WriteConsistency};
 use net::resp::Value;
 
 use super::databases::{command, reply_of};
-use super::{PAGE_KEYS, Tasks, Walk, unexpected};
+use super::{PAGE_KEYS, Tasks, Walk, all_keys, unexpected};
 use crate::cluster::notifications::Flags;
 use crate::cluster::settings::NOTIFICATIONS;
 use crate::convert::SEVERAL_SHARDS;
@@ -84,9 +84,7 @@ impl Tasks {
                 };
                 // The last one takes the rows of all with it if it is large, and that is usually database 0.
                 for namespace in namespaces.into_iter().rev() {
-                    tasks
-                        .flush_walk(namespace, Walk::Sharded(Cursor::of_slots(slots)), shard, &pages)
-                        .await?;
+                    tasks.flush_walk(namespace, Walk::Sharded(all_keys(slots)), shard, &pages).await?;
                 }
                 Ok::<(), Value>(())
             }));
@@ -127,13 +125,12 @@ impl Tasks {
 
     /// Deletes the keys of a walk that has not begun, with one entry for each shard that has them now.
     async fn flush_ranges(&self, namespace: u8, walk: Walk) -> Result<(), Value> {
-        let Walk::Sharded(mut cursor) = walk else {
+        let Walk::Sharded(List { mut slots, .. }) = walk else {
             let slot = Space::OneShard.owner_slot(namespace, &[]);
             return self.flush_shard(Space::OneShard, namespace, slot).await.map(drop);
         };
-        while let Some(slot) = cursor.slot() {
-            let last = self.flush_shard(Space::Sharded, namespace, slot).await?;
-            cursor.seek(last + 1, &[]);
+        while slots.first <= slots.last {
+            slots.first = self.flush_shard(Space::Sharded, namespace, slots.first).await? + 1;
         }
         Ok(())
     }

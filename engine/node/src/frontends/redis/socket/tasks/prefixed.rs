@@ -1,15 +1,16 @@
-//! `KEYS` and `SCAN` with a pattern that begins with a literal prefix. The shards seek to the keys with that prefix.
+//! Pages of `RINGKV.LIST`, and `KEYS` and `SCAN` with a pattern that begins with a literal prefix. The shards seek to the keys
+//! with that prefix.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use net::client::cursor::DatabaseCursor;
 use net::keys::list::{List, Page};
 use net::keys::{Database, Range};
 use net::protocol::ReadConsistency;
 use net::resp::Value;
 use net::slot::slot_of;
 
+use super::databases::{reply_of, scan_command, scanned};
 use super::{Filter, PAGE_KEYS, Tasks, unexpected};
 use crate::frontends::redis::action::Scan;
 use crate::machine::HashPosition;
@@ -28,7 +29,7 @@ impl Tasks {
         fits.then(|| List::of(Range::of_prefix(Bytes::copy_from_slice(prefix))))
     }
 
-    /// Reads a page, and moves `list` behind it; `None` at the end. In cluster mode, skips the shards that other nodes lead.
+    /// Like [`Self::page`], but in cluster mode skips the shards that other nodes lead.
     pub(super) async fn list(
         &self,
         database: Database,
@@ -42,13 +43,35 @@ impl Tasks {
                 (list.slots.first, list.resume) = (first, Bytes::new());
             }
         }
+        self.page(database, list, consistency).await
+    }
+
+    /// Reads a page from the shard that has it now, and moves `list` behind it; `None` at the end. In cluster mode the client
+    /// is redirected there.
+    pub(super) async fn page(
+        &self,
+        database: Database,
+        list: &mut List,
+        consistency: ReadConsistency,
+    ) -> Result<Option<Page>, Value> {
         if list.slots.first > list.slots.last {
             return Ok(None);
         }
-        let (slot, op) = (database.owner(list.slots.first), list.op(database, consistency));
+        // The place behind a key is longer than that key, and may be too long for an argument. Then the page repeats the key.
+        let (mut asked, longest) = (list.clone(), &self.server.longest);
+        asked.resume.truncate(longest.key_bytes.max(longest.value_bytes));
+        asked.limit += u32::from(asked.resume.len() < list.resume.len());
+        let (slot, op) = (database.owner(list.slots.first), asked.op(database, consistency));
         let answer = self.ask(database.namespace, self.server.gateway.shard_of_slot(slot), slot, op).await?;
-        let page = Page::decode(answer).ok_or_else(unexpected)?;
-        (list.slots.first, list.resume) = page.next.clone().unwrap_or((page.last_slot + 1, Bytes::new()));
+        let mut page = Page::decode(answer).ok_or_else(unexpected)?;
+        page.items.retain(|item| item.key >= list.resume || slot_of(&item.key) > list.slots.first);
+        let next = page.next.clone().unwrap_or((page.last_slot + 1, Bytes::new()));
+        if next.0 == list.slots.first && next.1 <= list.resume {
+            return Err(Value::error(
+                "ERR many keys are longer than limits.key_bytes_max; raise that limit, or use SCAN",
+            ));
+        }
+        (list.slots.first, list.resume) = next;
         Ok(Some(page))
     }
 
@@ -96,14 +119,12 @@ impl Tasks {
 
     /// Lets the shard of a one-shard database run `SCAN`.
     pub(super) async fn scan_database(&self, scan: &Scan) -> Result<(u64, Vec<Bytes>), Value> {
-        let mut cursor = DatabaseCursor(Some(scan.cursor));
-        let mut args = cursor.command(scan.count).ok_or_else(unexpected)?;
+        let mut args = scan_command(scan.cursor, scan.count);
         for (name, value) in [("MATCH", &scan.pattern), ("TYPE", &scan.kind)] {
             args.extend(value.iter().flat_map(|value| [name.into(), value.clone()]));
         }
         let access = net::protocol::Access::Read(scan.consistency);
-        let reply = super::databases::reply_of(self.execute(scan.namespace, args, access).await?)?;
-        let keys = cursor.advance(&reply).ok_or_else(unexpected)?;
-        Ok((cursor.0.unwrap_or(0), keys))
+        let reply = reply_of(self.execute(scan.namespace, args, access).await?)?;
+        scanned(&reply).ok_or_else(unexpected)
     }
 }
