@@ -32,8 +32,8 @@ pub use decode::{
 };
 pub(crate) use encode::{Builder, piece_len};
 pub use encode::{Encoder, encode_map};
+pub use identity::ClusterIdentity;
 pub(crate) use identity::Relation;
-pub use identity::{ClusterIdentity, decode_cluster_identity};
 pub use program::{Access, PROGRAM_ARGS_MAX, Program, ProgramCommand, Watched};
 pub use stamp::SESSION_DIRECTIVE;
 pub(crate) use stamp::{SESSION_ARGS, SESSION_BYTES};
@@ -80,6 +80,8 @@ pub struct HelloReply {
     pub frame_bytes_max: Option<u32>,
     /// The cluster as this node knows it.
     pub map: ClusterMap,
+    /// The identity of that cluster; `None`: not announced.
+    pub identity: Option<ClusterIdentity>,
 }
 
 /// Makes a retried write safe: the state machine remembers the outcome of (client, sequence), and answers a

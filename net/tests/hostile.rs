@@ -265,6 +265,7 @@ fn client_frames() -> Vec<Frame> {
         value_bytes_max: 20,
         frame_bytes_max: Some(30),
         map: map(),
+        identity: None,
     };
     encoder.hello_reply(&reply, &mut out).unwrap();
     for op in ops() {

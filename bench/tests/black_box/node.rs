@@ -166,6 +166,7 @@ impl Shared {
             value_bytes_max: Limits::DEFAULT.value_bytes_max,
             frame_bytes_max: Some(Limits::DEFAULT.frame_bytes_max),
             map: self.map(),
+            identity: None,
         }
     }
 

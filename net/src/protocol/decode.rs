@@ -4,9 +4,9 @@
 use super::backup::BackupOp;
 use super::checks::{DecodeError, Payload, expect_kind, length64, verified, within};
 use super::{
-    AdminAccepted, Answer, ClientHello, ErrorCode, ErrorReport, Expected, Freshness, HelloReply, Mutation,
-    MutationOutcome, Op, Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem, SessionStamp,
-    WriteConsistency, admin, cluster, fixed, program,
+    AdminAccepted, Answer, ClientHello, ClusterIdentity, ErrorCode, ErrorReport, Expected, Freshness,
+    HelloReply, Mutation, MutationOutcome, Op, Oversize, ReadConsistency, Refusal, Reply, Request, ScanItem,
+    SessionStamp, WriteConsistency, admin, cluster, fixed, program,
 };
 use crate::credentials::Login;
 use crate::frame::{Frame, FrameKind};
@@ -55,6 +55,7 @@ pub fn decode_hello_reply(frame: &Frame) -> Result<HelloReply, DecodeError> {
         value_bytes_max: reply.value_bytes_max(),
         frame_bytes_max: reply.frame_bytes_max(),
         map: cluster_map(&reply.map())?,
+        identity: reply.identity().map(|it| ClusterIdentity::new(it.timeline(), it.recoveries(), it.ids())),
     })
 }
 

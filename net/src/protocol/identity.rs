@@ -7,8 +7,8 @@ use bytes::BytesMut;
 use serde::{Deserialize, Serialize};
 
 use super::encode::cluster_map;
-use super::{DecodeError, Encoder, FrameTooLong, HelloReply, expect_kind, verified};
-use crate::frame::{Frame, FrameKind};
+use super::{Encoder, FrameTooLong, HelloReply};
+use crate::frame::FrameKind;
 use crate::generated::client as wire;
 use crate::map::ClusterMap;
 use crate::types::RequestId;
@@ -97,27 +97,14 @@ impl ClusterIdentity {
 }
 
 impl Encoder {
-    /// Appends the answer to a hello, without the identity of a cluster.
+    /// Appends the answer to a hello.
     ///
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
     pub fn hello_reply(&mut self, reply: &HelloReply, out: &mut BytesMut) -> Result<(), FrameTooLong> {
-        self.hello_reply_of(reply, None, out)
-    }
-
-    /// Appends the answer to a hello, with the identity of the server's cluster.
-    ///
-    /// # Errors
-    /// [`FrameTooLong`]; nothing was appended.
-    pub fn hello_reply_of(
-        &mut self,
-        reply: &HelloReply,
-        identity: Option<&ClusterIdentity>,
-        out: &mut BytesMut,
-    ) -> Result<(), FrameTooLong> {
         self.builder.reset();
         let map = cluster_map(&mut self.builder, &reply.map);
-        let identity = identity.map(|ClusterIdentity { timeline, recoveries, ids }| {
+        let identity = reply.identity.as_ref().map(|ClusterIdentity { timeline, recoveries, ids }| {
             let ids = Some(self.builder.create_vector_from_iter(ids.iter().copied()));
             let args = wire::ClusterIdentityArgs { timeline: *timeline, recoveries: *recoveries, ids };
             wire::ClusterIdentity::create(&mut self.builder, &args)
@@ -137,21 +124,9 @@ impl Encoder {
     }
 }
 
-/// Reads the identity in the frame of a [`HelloReply`]; `None` if the server has sent none.
-///
-/// # Errors
-/// [`DecodeError`]; close.
-pub fn decode_cluster_identity(frame: &Frame) -> Result<Option<ClusterIdentity>, DecodeError> {
-    expect_kind(frame, FrameKind::HelloReply)?;
-    let identity = verified::<wire::HelloReply<'_>>(&frame.meta)?.identity();
-    Ok(identity.map(|it| ClusterIdentity::new(it.timeline(), it.recoveries(), it.ids())))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frame::FrameDecoder;
-    use crate::protocol::decode_hello_reply;
 
     #[test]
     fn a_common_id_and_the_timeline_decide_the_relation() {
@@ -165,27 +140,6 @@ mod tests {
             (71, 1, [1, 2], Relation::Foreign),
         ] {
             assert_eq!(own.relation(&ClusterIdentity::new(timeline, recoveries, ids)), expected, "{ids:?}");
-        }
-    }
-
-    #[test]
-    fn the_identity_is_an_optional_part_of_the_hello() {
-        let hello = HelloReply {
-            version: 1,
-            node: 2,
-            core: 3,
-            key_bytes_max: 4,
-            value_bytes_max: 5,
-            frame_bytes_max: None,
-            map: ClusterMap::default(),
-        };
-        for identity in [None, Some(ClusterIdentity::new(70, 1, [u64::MAX, 1]))] {
-            let (mut bytes, mut decoder) = (BytesMut::new(), FrameDecoder::new(0, 4096));
-            Encoder::new(4096).hello_reply_of(&hello, identity.as_ref(), &mut bytes).unwrap();
-            decoder.feed(&bytes);
-            let frame = decoder.next_frame().unwrap().unwrap();
-            assert_eq!(decode_hello_reply(&frame).as_ref(), Ok(&hello));
-            assert_eq!(decode_cluster_identity(&frame), Ok(identity));
         }
     }
 }

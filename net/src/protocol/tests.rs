@@ -244,8 +244,9 @@ proptest! {
         encoder.client_hello(&hello, &mut out).unwrap();
         prop_assert_eq!(decode_client_hello(&decode_one(&out)), Ok(hello));
         out.clear();
+        let identity = core.map(|core| ClusterIdentity::new(70, core.into(), [u64::MAX, 1]));
         let reply =
-            HelloReply { version, node: 4, core: 1, key_bytes_max: 10, value_bytes_max: 20, frame_bytes_max, map };
+            HelloReply { version, node: 4, core: 1, key_bytes_max: 10, value_bytes_max: 20, frame_bytes_max, map, identity };
         encoder.hello_reply(&reply, &mut out).unwrap();
         prop_assert_eq!(decode_hello_reply(&decode_one(&out)), Ok(reply));
         out.clear();

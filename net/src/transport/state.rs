@@ -10,7 +10,7 @@ use super::slots::Slots;
 use crate::client::core::{ClientCore, ConnectionId, Effect, Event, OpId, Target};
 use crate::client::{ClientConfig, ClientError, ConnectError};
 use crate::frame::{Frame, SendBuffer};
-use crate::protocol::{Encoder, FrameTooLong, Op, Reply, decode_cluster_identity};
+use crate::protocol::{Encoder, FrameTooLong, Op, Reply};
 use crate::types::{Nanos, RequestId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,7 +118,6 @@ impl<Q: Queue> State<Q> {
     /// Handles the first frame of a connection. Returns the longest frame that the connection may carry from now on.
     pub(super) fn on_hello(&mut self, id: ConnectionId, frame: &Frame, now: Nanos) -> Result<u32, LinkError> {
         let hello = link::read_hello(frame)?;
-        self.core.on_identity(id, decode_cluster_identity(frame)?);
         let frame_bytes_max = hello.frame_bytes_max.unwrap_or(self.frame_bytes_max);
         if let Some(link) = self.links.get_mut(&id) {
             link.frame_bytes_max = frame_bytes_max;

@@ -186,6 +186,7 @@ impl Server {
             value_bytes_max: Limits::DEFAULT.value_bytes_max,
             frame_bytes_max: Some(Limits::DEFAULT.frame_bytes_max),
             map: self.map(),
+            identity: None,
         };
         sender.append(|out| encoder.hello_reply(&hello, out)).unwrap().unwrap();
         while self.turn(&mut reader, &sender, &mut encoder) {

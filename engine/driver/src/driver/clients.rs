@@ -264,7 +264,7 @@ impl Clients {
         self: &Rc<Self>,
         handoff: Handoff,
         caller: Caller,
-        hello: (HelloReply, Option<ClusterIdentity>),
+        hello: HelloReply,
         start_read: StartRead<'_>,
     ) {
         let Ok(connection) = Connection::from_handoff(handoff, self.connection) else { return };
@@ -283,8 +283,7 @@ impl Clients {
                 account.set(bytes);
             }
         });
-        let greeted = sender
-            .append(|buffer| self.encoder.borrow_mut().hello_reply_of(&hello.0, hello.1.as_ref(), buffer));
+        let greeted = sender.append(|buffer| self.encoder.borrow_mut().hello_reply(&hello, buffer));
         // The hello contains a copy of the cluster map.
         drop(hello);
         if !matches!(greeted, Ok(Ok(()))) {
@@ -526,7 +525,13 @@ impl Share {
 }
 
 /// Returns the hello reply for a client connection.
-pub(super) fn greeting(node: u64, core: u32, limits: &Limits, map: ClusterMap) -> HelloReply {
+pub(super) fn greeting(
+    node: u64,
+    core: u32,
+    limits: &Limits,
+    map: ClusterMap,
+    identity: Option<ClusterIdentity>,
+) -> HelloReply {
     HelloReply {
         version: PROTOCOL_VERSION,
         node,
@@ -535,6 +540,7 @@ pub(super) fn greeting(node: u64, core: u32, limits: &Limits, map: ClusterMap) -
         value_bytes_max: limits.value_bytes_max,
         frame_bytes_max: Some(limits.frame_bytes_max),
         map: ClusterMap { users: Arc::default(), settings: Arc::default(), ..map },
+        identity,
     }
 }
 

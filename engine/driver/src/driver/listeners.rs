@@ -116,7 +116,7 @@ async fn admit_client(
 pub(super) fn serve_client(driver: &Rc<Driver>, handoff: Handoff, caller: Caller, slot: ConnectionSlot) {
     let map = driver.core.borrow().map();
     let hello =
-        (greeting(driver.config.node.id, driver.mesh.core, &driver.limits, map), driver.cluster_identity());
+        greeting(driver.config.node.id, driver.mesh.core, &driver.limits, map, driver.cluster_identity());
     let driver = driver.clone();
     glommio::spawn_local(async move {
         let start_read = |time: &super::BatchTime, origin, request: &Request| {

@@ -4,7 +4,6 @@ use super::operations::OpId;
 use super::{ClientConfig, ClientCore, ConnectionId, Effect, LOOKUP_PENDING, State};
 use crate::keys::changes::BEAT;
 use crate::map::ReplicaInfo;
-use crate::protocol::ClusterIdentity;
 use crate::types::Nanos;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,8 +21,6 @@ pub(super) struct Connection {
     pub(super) address: Arc<str>,
     /// The node, known once the hello is answered, or from the start if the connection is for a replica.
     pub(super) node: Option<u64>,
-    /// The cluster that the server has named, until its hello is handled.
-    pub(super) identity: Option<ClusterIdentity>,
     pub(super) phase: Phase,
     /// True while the driver waits for the addresses of the host name.
     pub(super) is_looking_up: bool,
@@ -216,7 +213,6 @@ impl ClientCore {
         let connection = Connection {
             address: Arc::clone(&address),
             node: replica.map(|replica| replica.node),
-            identity: None,
             phase: Phase::Connecting(now.after(self.config.connect_timeout)),
             is_looking_up: false,
             queue: VecDeque::new(),

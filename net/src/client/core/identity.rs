@@ -23,25 +23,14 @@ impl ClientCore {
         (self.identity, self.follows_recoveries) = (Some(identity), false);
     }
 
-    /// Notes the identity in a server's hello. Call it before [`Event::Connected`](super::Event::Connected). A server
-    /// without an identity is accepted: those of earlier releases send none.
-    pub fn on_identity(&mut self, connection: ConnectionId, identity: Option<ClusterIdentity>) {
-        if let Some(connection) = self.connections.get_mut(connection) {
-            connection.identity = identity;
-        }
-    }
-
     /// Checks the cluster of a new connection. Returns the connections to close because the cluster was recovered, or
-    /// the reason to close this one.
+    /// the reason to close this one. A server without an identity is accepted: those of earlier releases send none.
     pub(super) fn check_identity(
         &mut self,
-        id: ConnectionId,
+        theirs: Option<ClusterIdentity>,
         now: Nanos,
     ) -> Result<Vec<ConnectionId>, &'static str> {
-        let Some(theirs) = self.connections.get_mut(id).and_then(|connection| connection.identity.take())
-        else {
-            return Ok(Vec::new());
-        };
+        let Some(theirs) = theirs else { return Ok(Vec::new()) };
         let own = self.identity.get_or_insert_with(|| theirs.clone());
         match own.relation(&theirs) {
             Relation::Same => {

@@ -89,7 +89,7 @@ impl ClientCore {
         } else if PROTOCOL_VERSIONS.common(Versions::only(hello.version)).is_none() {
             Err("the server uses another protocol version")
         } else {
-            self.check_identity(id, now)
+            self.check_identity(hello.identity, now)
         };
         let outdated = match checked {
             Ok(outdated) => outdated,

@@ -18,7 +18,6 @@ use crate::protocol::{
     MutationOutcome, PROTOCOL_VERSION, ReadConsistency, Refusal, SessionStamp, WriteConsistency,
 };
 use bytes::Bytes;
-use std::time::Duration;
 
 pub(super) fn test_map(epoch: u64) -> ClusterMap {
     let node = |id: u64| NodeInfo {
@@ -56,6 +55,7 @@ pub(super) fn hello(node: u64, map: ClusterMap) -> HelloReply {
         value_bytes_max: 1000,
         frame_bytes_max: None,
         map,
+        identity: None,
     }
 }
 

@@ -69,10 +69,8 @@ fn messages_decode_and_encode_exactly() {
                 encoder.client_hello(&client_hello(message), &mut out)
             }
             "HelloReply" => {
-                let identity: Option<ClusterIdentity> = field(message, "identity");
                 assert_eq!(decode_hello_reply(&frame), Ok(hello_reply(message)), "{name}");
-                assert_eq!(decode_cluster_identity(&frame), Ok(identity.clone()), "{name}");
-                encoder.hello_reply_of(&hello_reply(message), identity.as_ref(), &mut out)
+                encoder.hello_reply(&hello_reply(message), &mut out)
             }
             "Error" => {
                 assert_eq!(decode_error(&frame), Ok(error(message)), "{name}");
@@ -172,6 +170,7 @@ fn hello_reply(it: &Json) -> HelloReply {
         value_bytes_max: field(it, "value_bytes_max"),
         frame_bytes_max: field(it, "frame_bytes_max"),
         map: map(&it["map"]),
+        identity: field(it, "identity"),
     }
 }
 

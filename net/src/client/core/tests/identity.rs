@@ -17,8 +17,8 @@ fn reconnect(script: &mut Script, former: ConnectionId, identity: Option<Cluster
     script.sent.clear();
     let (new, address) = script.take_dialled();
     assert_eq!(address, "n1:7050");
-    script.core.on_identity(new, identity);
-    script.up(new, 1);
+    script
+        .event(Event::Connected { connection: new, hello: HelloReply { identity, ..hello(1, test_map(1)) } });
     new
 }
 
