@@ -82,13 +82,13 @@ impl Core {
         namespace: u8,
         op: &Op,
     ) -> ReadStart {
-        self.read_between_turns(time, Some(asker), shard, namespace, op).unwrap_or(ReadStart::NeedsTurn)
+        self.read_between_turns(time, asker, shard, namespace, op).unwrap_or(ReadStart::NeedsTurn)
     }
 
     fn read_between_turns(
         &mut self,
         time: impl FnOnce() -> (Nanos, u64),
-        asker: Option<(Origin, RequestId)>,
+        (origin, id): (Origin, RequestId),
         shard: u32,
         namespace: u8,
         op: &Op,
@@ -101,8 +101,7 @@ impl Core {
             return None;
         }
         let slot = self.checks().check_key(shard, key).ok()?;
-        let (clock, asker) =
-            (self.clock(), asker.map(|(origin, id)| (origin, id, self.config.deadline(self.now))));
+        let (clock, asker) = (self.clock(), (origin, id, self.config.deadline(self.now)));
         let replica = self.shards.replica_mut(shard);
         let start = replica.read_now((namespace, slot, key), clock, asker, &mut self.outputs);
         match &start {
@@ -327,21 +326,4 @@ impl Core {
 /// Copies a key, so that it does not keep the receive buffer of the request alive.
 fn copy(key: &bytes::Bytes) -> bytes::Bytes {
     bytes::Bytes::copy_from_slice(key)
-}
-
-#[cfg(test)]
-impl Core {
-    /// Like [`Self::start_read`], but only for a value that is in memory.
-    pub fn read_now(
-        &mut self,
-        time: impl FnOnce() -> (Nanos, u64),
-        shard: u32,
-        namespace: u8,
-        op: &Op,
-    ) -> Option<Answer> {
-        match self.read_between_turns(time, None, shard, namespace, op)? {
-            ReadStart::Answered(answer) => Some(answer),
-            ReadStart::Pending | ReadStart::NeedsTurn => None,
-        }
-    }
 }

@@ -52,7 +52,7 @@ use net::slot::slot_of;
 use net::types::RequestId;
 use raft::Nanos;
 
-use super::{Effect, Event};
+use super::{Effect, Event, ReadStart};
 use crate::cluster::level::{self, FLOOR, Level};
 use crate::cluster::{placement, replica_id};
 use crate::machine::directive::Space;
@@ -306,9 +306,15 @@ fn a_read_is_answered_between_turns_only_with_a_lease() {
         let core = &mut cluster.node(node).core;
         let time =
             (core.now.saturating_add(Nanos::from_millis(later_ms)), core.clock().wall_ms + later_ms + set_ms);
-        let answer = core.read_now(|| time, shard_of("k"), 0, &get("k", ReadConsistency::Linearizable));
+        let answer = core.start_read(
+            || time,
+            (ORIGIN, RequestId(0)),
+            shard_of("k"),
+            0,
+            &get("k", ReadConsistency::Linearizable),
+        );
         assert_eq!(core.settle().count(), 0);
-        answer.and_then(|answer| value(Ok(answer)))
+        if let ReadStart::Answered(answer) = answer { value(Ok(answer)) } else { None }
     };
     assert_eq!(read(&mut cluster, leader, 0, 0).unwrap(), "v");
     assert_eq!(read(&mut cluster, leader % 3 + 1, 0, 0), None);

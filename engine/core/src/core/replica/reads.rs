@@ -116,13 +116,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Reads a key of this shard linearizably, if that needs no other node and no entry. If the value is not in memory
-    /// and the `asker` is known with its deadline, puts out a task.
+    /// Reads a key of this shard linearizably, if that needs no other node and no entry. If the value is not in memory,
+    /// puts out a task for the request.
     pub fn read_now(
         &mut self,
         (namespace, slot, key): (u8, u16, &[u8]),
         clock: Clock,
-        asker: Option<(Origin, RequestId, Nanos)>,
+        (origin, request, deadline): (Origin, RequestId, Nanos),
         outputs: &mut Outputs,
     ) -> ReadStart {
         if !self.begin_read(clock.now) || (self.locks.has_key(key) && !Fault::ReadIgnoresLock.is_active()) {
@@ -147,7 +147,6 @@ impl Replica {
             }
             Err(_) => return ReadStart::NeedsTurn,
         };
-        let Some((origin, request, deadline)) = asker else { return ReadStart::NeedsTurn };
         let (query, slots) = (Query::Get { namespace, slot, key: Bytes::copy_from_slice(key) }, self.slots);
         let read = ReadRequest { origin, request, query, slots, stale: false, deadline, as_of_ms: None };
         outputs.push(Output::Read(Box::new(ReadTask { values, ..self.task(read, clock) })));

@@ -176,8 +176,10 @@ fn requests_for_strings_fail_at_a_collection() {
     let (leader, now) = (cluster.leader_of("k"), cluster.now);
     let core = &mut cluster.node(leader).core;
     let wall_ms = core.cluster.clocks.wall_ms();
-    assert!(core.read_now(|| (now, wall_ms), shard_of("k"), 0, &get("{k}s", consistency)).is_some());
-    assert_eq!(core.read_now(|| (now, wall_ms), shard_of("k"), 0, &get("k", consistency)), None);
+    let mut start = |key| {
+        core.start_read(|| (now, wall_ms), (ORIGIN, RequestId(0)), shard_of("k"), 0, &get(key, consistency))
+    };
+    assert!(matches!([start("{k}s"), start("k")], [ReadStart::Answered(_), ReadStart::NeedsTurn]));
     let swap = Mutation::CompareAndSwap { key: bytes("k"), expected: Expected::Value(bytes("v")), new: None };
     assert!(is_wrong_type(&cluster.do_at_leader("k", write(vec![swap]))));
     let exists = cluster.do_at_leader("k", Op::Exists { key: bytes("k"), consistency });

@@ -10,7 +10,7 @@ use net::protocol::{Request, Watched};
 use super::cold_keys::only_reads;
 use super::*;
 use crate::core::replica::Outputs;
-use crate::core::{End, ReadDone, ReadStart, ReadTask};
+use crate::core::{End, ReadDone, ReadTask};
 use crate::host::ring::OpenFile;
 use crate::store::values::{Extent, FileId, Located, ValueRead};
 use crate::store::{
