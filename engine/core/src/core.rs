@@ -20,83 +20,38 @@ use net::map::ClusterMap;
 use raft::Nanos;
 use wal::Wal;
 
-mod admin;
-mod apply;
-mod backup;
-mod balance;
-mod bundles;
-mod catch_up;
-mod checks;
-mod clocks;
-mod cluster_state;
-mod collection;
-mod compaction;
-mod condition;
-mod control;
-mod creation;
-mod digests;
-mod duplicate_nodes;
+mod cluster;
+mod damage;
 mod effect;
 mod event;
-mod expiry;
-mod facts;
-mod fetches;
-mod handover;
-mod healing;
-mod hibernate;
-mod history;
+mod groups;
 #[cfg(feature = "sim")]
 mod inspect;
-mod leaders;
-mod levels;
 mod local;
-mod lock_waits;
-mod log;
-mod lost;
-mod map_sync;
-mod membership;
-mod pace;
-mod pacing;
-mod peers;
-mod polls;
-mod programs;
-mod reach;
-mod recent;
+mod overload;
 pub mod replica;
-mod replicas;
 mod requests;
-mod scripts;
-mod scrub;
-mod shard_reports;
 mod shards;
-mod short_reads;
-mod sizes;
-mod snapshots;
-mod split;
-mod stages;
-mod startup;
 mod status;
-mod stuck;
-mod suspicion;
-mod throttle;
+mod storage;
 mod turn;
-pub mod views;
 
-pub use apply::APPLY_PATIENCE;
+pub use damage::scrub::Scrub;
 pub use effect::{Effect, Engine, MapNews, SnapshotOffer, SplitMessage, Transfer};
 pub use event::{Event, OpenedChild};
-pub use polls::is_long_poll;
-pub use reach::Reach;
+pub use overload::throttle::{Cause, Pressure, compaction_pressure, wait_max};
 pub use replica::busy::{Busy, OVERLOADED, STALLED};
 pub use replica::{
     APPLY_LONG, Applied, ApplyBatch, Arrival, ConnectionId, End, Installed, LockStatus, Origin, ReadDone,
     ReadStart, ReadTask, ReceivedSnapshot, ReplicaId, ReplicaSeed, ShardStatus, ShortRead, TakenSnapshot,
     is_known, is_unbounded, machine_entry,
 };
-pub use scrub::Scrub;
-pub use stages::{BUCKETS, Durations, Stages};
+pub use requests::polls::is_long_poll;
+pub use requests::views;
+pub use status::reach::Reach;
+pub use status::stages::{BUCKETS, Durations, Stages};
 pub use status::{CoreStatus, Counters, ShardLoad, ShardLocks};
-pub use throttle::{Cause, Pressure, compaction_pressure, wait_max};
+pub use storage::apply::APPLY_PATIENCE;
 
 use crate::cluster::level::Level;
 use crate::cluster::placement::core_of;
@@ -106,12 +61,19 @@ use crate::config::Protection;
 pub use crate::machine::digest::{Digest, DigestTask};
 use crate::width::usize_of;
 
-use cluster_state::ClusterState;
-use creation::Creation;
+use cluster::ClusterState;
+use cluster::sizes;
+use damage::{digests, healing, lost};
+use groups::creation::Creation;
+use groups::handover;
 use local::local;
-use log::Log;
+use overload::{condition, pace, throttle};
 use replica::{Outputs, Replica};
+use requests::{backup, bundles, lock_waits, polls, recent, scripts};
 use shards::Shards;
+use status::startup;
+use storage::log::Log;
+use storage::{apply, collection, fetches, history, snapshots, stuck};
 
 /// The part of the configuration that a core needs.
 #[derive(Clone, Debug)]

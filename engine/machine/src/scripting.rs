@@ -2,7 +2,7 @@
 //!
 //! Lua never enters the log: an endless script would stop all replicas, and a script may depend on its node. The leader
 //! runs a [`Task`] with a [`Runner`], and proposes for each script the keys that it read as watches, the commands that
-//! wrote, its time and its reply. `core::scripts` decides when. This module has no thread and reads no clock.
+//! wrote, its time and its reply. `core::requests::scripts` decides when. This module has no thread and reads no clock.
 //!
 //! ```text
 //!   request    the form of a program with scripts

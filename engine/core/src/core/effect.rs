@@ -261,7 +261,7 @@ pub enum Effect {
         /// Its engine.
         engine: Engine,
     },
-    /// Delete the directories of a shard that were set aside: see `core::lost`.
+    /// Delete the directories of a shard that were set aside: see `core::damage::lost`.
     ForgetLost {
         /// The shard.
         shard: u32,

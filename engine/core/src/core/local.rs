@@ -2,12 +2,12 @@
 
 use raft::Nanos;
 
-use super::log::Log;
 use super::shards::Shards;
+use super::storage::log::Log;
 use super::{CoreConfig, Counters, Effect};
 
 /// The replicas, the log and the effects of a core, at one time.
-pub(super) struct Local<'a> {
+pub(crate) struct Local<'a> {
     pub config: &'a CoreConfig,
     pub now: Nanos,
     pub shards: &'a mut Shards,

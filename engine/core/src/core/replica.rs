@@ -218,7 +218,7 @@ impl Replica {
             && !self.snapshots.is_receiving()
     }
 
-    /// Returns the memory of the requests that this leader holds: see `core::polls`.
+    /// Returns the memory of the requests that this leader holds: see `core::requests::polls`.
     pub fn held_bytes(&self) -> u64 {
         self.waiters.bytes() + self.messages.poll_bytes() + self.watchers.bytes()
     }

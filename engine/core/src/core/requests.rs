@@ -1,5 +1,19 @@
-//! Client requests: they go through their checks (`super::checks`) and admission control, and are then
+//! Client requests: they go through their checks (`core::requests::checks`) and admission control, and are then
 //! passed to their replica, forwarded to the core that hosts it, or refused with a reason.
+//!
+//! The modules have the checks, the kinds of requests, and the queues in which requests wait.
+
+pub(super) mod admin;
+pub(super) mod backup;
+pub(super) mod bundles;
+pub(super) mod checks;
+pub(super) mod lock_waits;
+pub(super) mod polls;
+pub(super) mod programs;
+pub(super) mod recent;
+pub(super) mod scripts;
+pub(super) mod short_reads;
+pub mod views;
 
 use net::map::SlotRange;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply, Request};
@@ -7,12 +21,12 @@ use net::types::RequestId;
 use raft::Nanos;
 use raft::mutation::Mutation as Fault;
 
-use super::checks::Checks;
-use super::condition::conditions;
-use super::history::Policy;
+use self::checks::Checks;
 use super::local::local;
+use super::overload::condition::conditions;
 use super::replica::{Admit, Change, Clock, End, Finding, Query, ReadDone, ReadRequest, ReadStart, Scan};
-use super::{Busy, Core, Effect, Origin, admin, backup, views};
+use super::storage::history::Policy;
+use super::{Busy, Core, Effect, Origin};
 use crate::cluster::placement::core_of;
 
 impl Core {

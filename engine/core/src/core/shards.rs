@@ -19,7 +19,7 @@ const HIBERNATING_PAUSE: Nanos = Nanos::from_millis(5_000);
 
 /// All shards, and this core's replicas of them.
 #[derive(Default)]
-pub(super) struct Shards {
+pub(crate) struct Shards {
     /// By shard number.
     shards: Vec<Shard>,
     /// Touched shards, each once.
@@ -198,7 +198,7 @@ impl Shards {
         for shard in self.numbers() {
             if let Some(info) = map.shard(shard).filter(|info| info.replicas.is_empty()) {
                 let placed = info.plan.placed.clone();
-                super::membership::list_replicas(&mut map, shard, &placed);
+                super::groups::membership::list_replicas(&mut map, shard, &placed);
             }
         }
         map

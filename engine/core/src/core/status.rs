@@ -2,6 +2,9 @@
 
 mod lag;
 mod locks;
+pub(super) mod reach;
+pub(super) mod stages;
+pub(super) mod startup;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,11 +12,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::cluster_state::ClusterState;
+use super::cluster::ClusterState;
+use super::cluster::sizes::Oversized;
+use super::groups::membership::placed;
 use super::local::Local;
-use super::membership::placed;
 use super::replica::Replica;
-use super::sizes::Oversized;
 use super::{Cause, Core, ShardStatus, Stages, usize_of};
 use crate::cluster::backlog::{Backlog, CatchUp};
 use crate::cluster::backup::BackupStatus;
@@ -140,7 +143,7 @@ pub struct ShardLoad {
 
 /// The other cores of this node.
 #[derive(Default)]
-pub(super) struct Siblings {
+pub(crate) struct Siblings {
     /// By core number: the status as last received.
     statuses: BTreeMap<u32, Arc<CoreStatus>>,
     /// True if they must get this core's status before the next regular time.

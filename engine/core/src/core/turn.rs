@@ -5,15 +5,17 @@ use std::sync::Arc;
 use raft::{Entry, FetchId, LogReadError, Nanos, Ready, Role};
 use wal::BatchId;
 
-use super::cluster_state::ClusterState;
-use super::condition::conditions;
-use super::facts::Facts;
+use super::cluster::ClusterState;
+use super::cluster::facts::Facts;
+use super::damage::lost;
+use super::groups::split;
 use super::local::local;
-use super::log::Unflushed;
+use super::overload::condition::conditions;
 use super::replica::Output;
-use super::{
-    Core, Effect, ReplicaId, SplitMessage, backup, expiry, lock_waits, lost, snapshots, split, stuck,
-};
+use super::requests::{backup, lock_waits};
+use super::storage::log::Unflushed;
+use super::storage::{expiry, snapshots, stuck};
+use super::{Core, Effect, ReplicaId, SplitMessage};
 use crate::cluster::replica_id;
 
 /// Ticks without use of spare log segments after which most of them are released, unless the disk has ample space.

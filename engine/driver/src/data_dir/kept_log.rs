@@ -6,7 +6,7 @@
 //!     end-81920           written last: the LSN at which the log ended
 //! ```
 //!
-//! With them, the log may give these streams up and free its segments (`core/lost.rs`). `ringkv recover` reads them as it would
+//! With them, the log may give these streams up and free its segments (`core/damage/lost.rs`). `ringkv recover` reads them as it would
 //! have read the log, and so does each start, in case the fault was not in the data.
 //!
 //! Invariants:

@@ -2,7 +2,7 @@
 //!
 //! A replica is held if its stream is in the log. Invariants:
 //! - a replica keeps its name if it knows its vote, the end of its log and its members. It then gets its missing entries
-//!   (`core/lost/refilling.rs`) or data (`core/replica/absent.rs`) from the others;
+//!   (`core/damage/lost/refilling.rs`) or data (`core/replica/absent.rs`) from the others;
 //! - any other replica that may have lost records or data never takes part in its group again in this state: it is
 //!   *sealed*, and its shard gets an empty replica under a new name, which has made no promises and asks the
 //!   group to add it;
@@ -175,7 +175,7 @@ pub fn remains(
     if members.all(|id| replica_id::node_of(id.0) == node) {
         return None;
     }
-    // During a split, it could lead without the entries from which the others make the child (`core/split.rs`).
+    // During a split, it could lead without the entries from which the others make the child (`core/groups/split.rs`).
     let is_splitting = machine.domain().is_some_and(|domain| !domain.is_trimmed);
     recovered
         .remains(stream, (applied.index, applied.term), read)

@@ -5,7 +5,7 @@
 //! ```text
 //!   nodes, cores, weights, pins ──▶ placement::plan ──▶ goal
 //!   goal ≠ placed               ──▶ Place, a few shards at a time
-//!   placed ≠ members            ──▶ the shard's leader changes its group (`core::membership`), and reports
+//!   placed ≠ members            ──▶ the shard's leader changes its group (`core::groups::membership`), and reports
 //! ```
 //!
 //! A shard that cannot move does not block the others ([`stuck`]). Large shards are split when nothing else is to do

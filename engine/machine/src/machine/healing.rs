@@ -1,4 +1,4 @@
-//! The jobs in which a reader thread finds, supplies and stores the damaged values of a running replica. `core::healing`
+//! The jobs in which a reader thread finds, supplies and stores the damaged values of a running replica. `core::damage::healing`
 //! decides when.
 
 use bytes::Bytes;

@@ -38,7 +38,7 @@ impl CoreSetup {
                 Err(ReplicaDirError::Damaged(_)) => continue,
                 Err(ReplicaDirError::Refused(detail)) => return Err(ServeError::Store { shard, detail }),
             };
-            // During a split, it could lead without the entries from which the others make the child (`core/split.rs`).
+            // During a split, it could lead without the entries from which the others make the child (`core/groups/split.rs`).
             if self.map.nodes.len() > 1 && machine.domain().is_some_and(|domain| !domain.is_trimmed) {
                 continue;
             }

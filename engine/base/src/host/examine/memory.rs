@@ -27,7 +27,7 @@ const MESSAGES_BYTES: u64 = 16 * MIB;
 /// The prepared parts of transactions of one shard at their limit, in two copies. They count once for each core: parts
 /// end within milliseconds unless a shard is down, and a node with small queues prepares fewer.
 const PARTS_BYTES: u64 = 32 * MIB;
-/// So many dumps or backups may each keep a full write buffer from being freed: see `core/views.rs`.
+/// So many dumps or backups may each keep a full write buffer from being freed: see `core/requests/views.rs`.
 const LARGE_VIEWS_MAX: u64 = 2;
 
 impl Config {

@@ -1,7 +1,7 @@
 //! A replica whose database cannot be opened or was discarded, but whose log is intact.
 //!
 //! It keeps its id, its vote and its log, and knows its group from its [roster](crate::data_dir::roster). It is halted from its start, so it
-//! hands a leadership over, and asks for a copy (`core::healing`). The driver then opens a new database, and reports its
+//! hands a leadership over, and asks for a copy (`core::damage::healing`). The driver then opens a new database, and reports its
 //! engine with [`Event::ReplicaCreated`](crate::core::Event::ReplicaCreated).
 //!
 //! Invariant: until then the log drops nothing. The fault may lie in the host, and the database may open at the next start.

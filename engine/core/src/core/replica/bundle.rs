@@ -1,4 +1,4 @@
-//! Puts that wait to share an entry, and how they are divided into entries. `core::bundles` decides when.
+//! Puts that wait to share an entry, and how they are divided into entries. `core::requests::bundles` decides when.
 //!
 //! Invariants:
 //! - The writes of a shard enter its log in the order in which they arrived.

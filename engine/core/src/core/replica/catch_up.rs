@@ -1,4 +1,4 @@
-//! A replica's part in a catch-up (`core/catch_up`): a follower notices that it is late after an absence, and a leader
+//! A replica's part in a catch-up (`core/overload/catch_up`): a follower notices that it is late after an absence, and a leader
 //! keeps the rate that it is asked for. A follower that falls behind without an absence is slow, and gets no help.
 
 use raft::{Index, Nanos};

@@ -72,7 +72,7 @@ pub struct ShardClock {
     pub expiry_excess: u64,
     /// The actual difference, if it is another one, and the time since which it has been so.
     off: Option<(i64, Nanos)>,
-    /// The stamp of all entries while a script runs alone: see `core::scripts`.
+    /// The stamp of all entries while a script runs alone: see `core::requests::scripts`.
     pub stopped_ms: Option<u64>,
     /// The last entry that this replica stamped as a leader.
     stamped: Option<Stamped>,

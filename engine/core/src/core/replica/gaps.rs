@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The index of the log is in memory, so the replica still knows the term of each entry, and keeps its vote. The damaged segment
-//! leaves the log when its entries are applied (`core::scrub`). Until then, a start refills the log.
+//! leaves the log when its entries are applied (`core::damage::scrub`). Until then, a start refills the log.
 //!
 //! Invariant: an entry is skipped only if an installed copy contains it.
 

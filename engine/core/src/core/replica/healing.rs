@@ -1,4 +1,4 @@
-//! One replica's part in the repair of damaged data: see `core::healing`.
+//! One replica's part in the repair of damaged data: see `core::damage::healing`.
 
 mod stage;
 

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   received ─▶ offered to Raft ─▶ wanted ─▶ all earlier entries applied ─▶ installing ─▶ the log continues from it
-//!                     ├─▶ a copy for damaged data (`core::healing`) ─▶ installing ─▶ the log stays
+//!                     ├─▶ a copy for damaged data (`core::damage::healing`) ─▶ installing ─▶ the log stays
 //!                     └─▶ not needed: deleted
 //! ```
 //!

@@ -1,4 +1,4 @@
-//! The part of a split that concerns one replica of the parent: see `core::split`.
+//! The part of a split that concerns one replica of the parent: see `core::groups::split`.
 
 use net::map::SlotRange;
 use net::peer::repair::Unfit;

@@ -13,7 +13,7 @@ use raft::Nanos;
 use super::Siblings;
 use crate::cluster::backlog::Backlog;
 use crate::cluster::replica_id;
-use crate::core::facts::Facts;
+use crate::core::cluster::facts::Facts;
 use crate::core::shards::Shards;
 
 /// Lag from which a core is behind. Slowed writes keep that of a majority far lower.
@@ -35,7 +35,7 @@ pub(super) type Partners = BTreeMap<u64, bool>;
 
 /// The lag of a core's voting replicas.
 #[derive(Debug, Default)]
-pub(in crate::core) struct Lag {
+pub(crate) struct Lag {
     current: Nanos,
     /// Time for which it has been at least [`BEHIND`].
     late_for: Nanos,

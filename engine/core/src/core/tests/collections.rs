@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use net::resp::decode_value;
 
 use super::*;
-use crate::core::views::{Export, Position, opening};
+use crate::core::requests::views::{Export, Position, opening};
 use crate::machine::command::{COMPARED_RANGE, StoredKey};
 use crate::machine::{HashPosition, directive, scripted};
 

@@ -3,7 +3,7 @@
 use super::collections::{self, SHARD};
 use super::*;
 use crate::core::STALLED;
-use crate::core::pace::Backlogs;
+use crate::core::overload::pace::Backlogs;
 use crate::core::replica::Load;
 
 /// Returns a settled cluster, the leader of [`SHARD`], and the other two nodes.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::backlog::Backlog;
-use crate::core::startup::Startup;
+use crate::core::status::startup::Startup;
 use crate::core::{Cause, Reach};
 
 fn reach(cluster: &mut Cluster, node: u64) -> Reach {

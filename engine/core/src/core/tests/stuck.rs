@@ -5,8 +5,8 @@ use wal::{Checksum, Recovered, StreamId, StreamState, Wal, WalConfig};
 
 use super::healing::{damage, swap};
 use super::*;
-use crate::core::log::{Log, Unflushed};
-use crate::core::stuck::READER;
+use crate::core::storage::log::{Log, Unflushed};
+use crate::core::storage::stuck::READER;
 
 const MIB: u64 = 1 << 20;
 

@@ -2,7 +2,7 @@
 
 use super::collections::{self, SHARD};
 use super::*;
-use crate::core::throttle::Slowed;
+use crate::core::overload::throttle::Slowed;
 use crate::core::{Pressure, compaction_pressure};
 
 const KEY: &str = "k";

@@ -1,7 +1,7 @@
 //! Views: their pages show one state, and they are bounded in number and time.
 
 use super::*;
-use crate::core::views::{Position, opening};
+use crate::core::requests::views::{Position, opening};
 
 fn open(cluster: &mut Cluster) -> Result<Position, Refusal> {
     match cluster.do_at_leader("k", scan(opening(slot_of(b"k")), None, 0, false))? {

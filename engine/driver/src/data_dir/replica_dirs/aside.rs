@@ -13,7 +13,7 @@
 //! Invariants:
 //! - setting a directory aside never deletes another one: an earlier one of the same name is renamed with a
 //!   number;
-//! - a directory set aside is deleted only when a working group has a successor (`core/lost.rs`), or when an
+//! - a directory set aside is deleted only when a working group has a successor (`core/damage/lost.rs`), or when an
 //!   operator orders it.
 
 use std::io;

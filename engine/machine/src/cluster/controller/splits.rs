@@ -1,5 +1,5 @@
 //! Automatic splits. The node of a shard's leader measures it, and repeats a request while it is too large
-//! (`core::sizes`). The controller decides whether and when the shard is split.
+//! (`core::cluster::sizes`). The controller decides whether and when the shard is split.
 //!
 //! Shards cannot be merged, and a split interrupts half of the keys for a moment. So a split begins only if:
 //! - the request has lasted for half of `split-interval`, and no split was seen for all of it. A new leader of the meta

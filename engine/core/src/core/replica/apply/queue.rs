@@ -24,7 +24,7 @@ pub struct ApplyQueue {
     pub since: Nanos,
     /// True while a task with entries of this replica is in flight.
     pub(super) is_busy: bool,
-    /// True if the next entry is one that this version does not know: see `core::levels`.
+    /// True if the next entry is one that this version does not know: see `core::cluster::levels`.
     pub(super) meets_unknown: bool,
     /// The entry that cannot be applied because of damage, and the time of its first failure.
     pub(crate) halt: Option<(Index, Nanos)>,
