@@ -86,6 +86,22 @@ fn stored_keys_and_values_above_the_limits_are_read_dumped_and_backed_up() {
 }
 
 #[test]
+fn keys_as_long_as_both_limits_are_listed_once() {
+    let settings = Settings { nodes: 1, shards: 1, value_bytes_max: 512, ..Settings::default() };
+    let mut cluster = Cluster::start(settings);
+    cluster.kill_all();
+    add_limits(&cluster, "key_bytes_max = 512");
+    cluster.start_all();
+    cluster.wait_until_all_shards_have_leaders();
+    let mut redis = Redis::connect(cluster.node(1).resp);
+    // They need two pages.
+    let keys = Vec::from_iter((0..1100).map(|number| format!("{{a}}{number:0509}")));
+    keys.iter().for_each(|key| assert_eq!(redis.ask(&format!("SET {key} 1")), Value::OK));
+    assert_eq!(redis.ask("KEYS *"), Value::Array(keys.into_iter().map(Value::bulk).collect()));
+    assert_eq!(redis.ask_all(&["FLUSHDB", "DBSIZE"]), [Value::OK, Value::Integer(0)]);
+}
+
+#[test]
 fn key_above_a_lowered_limit_is_refused_by_name_and_flushed() {
     let mut cluster = Cluster::start(Settings::single(1));
     let key = "k".repeat(101);
