@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use net::peer::{PeerEncoder, PeerHello, Purpose, RelayTarget, decode_relayed_to};
+use net::peer::{PeerEncoder, PeerHello, Purpose, RelayTarget, decode_peer_hello_reply};
 use net::protocol::decode_error;
 use net::resp::Value;
 
@@ -134,11 +134,11 @@ fn five_nodes_with_tls_forward_around_several_broken_links() {
 
 /// Asks node 3, in the name of node `from`, to relay to the binary port of `node`. Returns the address or the refusal.
 fn ask_relay(cluster: &Cluster, from: u64, node: u64) -> Result<Option<String>, String> {
-    let hello = PeerHello { purpose: Purpose::Identity, ..FakePeer::hello(from, "tested") };
-    let (target, mut frame) = (RelayTarget { node, is_binary: true }, BytesMut::new());
-    PeerEncoder::new(0, 1 << 20).relay_hello(&hello, Some(target), &mut frame).unwrap();
+    let (relay_to, mut frame) = (Some(RelayTarget { node, is_binary: true }), BytesMut::new());
+    let hello = PeerHello { purpose: Purpose::Identity, relay_to, ..FakePeer::hello(from, "tested") };
+    PeerEncoder::new(0, 1 << 20).hello(&hello, &mut frame).unwrap();
     let reply = frames_of(exchange(cluster.node(3).peer, None, frame)).remove(0);
-    decode_relayed_to(&reply).map_err(|_| decode_error(&reply).unwrap().message)
+    decode_peer_hello_reply(&reply).map(|it| it.relayed_to).map_err(|_| decode_error(&reply).unwrap().message)
 }
 
 #[test]

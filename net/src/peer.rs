@@ -15,9 +15,7 @@ mod encode;
 pub mod repair;
 pub mod snapshot;
 
-pub use decode::{decode_messages, decode_peer_hello, decode_peer_hello_reply, decode_sent_at};
-#[doc(hidden)] // Internal.
-pub use decode::{decode_paces, decode_relay_target, decode_relayed_to, decode_run};
+pub use decode::{decode_messages, decode_paces, decode_peer_hello, decode_peer_hello_reply, decode_sent_at};
 pub use encode::{PeerEncodeError, PeerEncoder};
 pub use snapshot::{
     ConfState, SnapshotAnswer, SnapshotChunk, SnapshotEnd, SnapshotFile, SnapshotHeader,
@@ -110,6 +108,10 @@ pub struct PeerHello {
     pub vote_hold_ms: u32,
     /// The highest feature level that the dialling node supports.
     pub level: Level,
+    /// The port to which the receiver should relay the connection.
+    pub relay_to: Option<RelayTarget>,
+    /// The process that dials, if it names itself.
+    pub run: Option<Run>,
 }
 
 /// The port to which a hello asks the receiver to relay the connection.
@@ -156,6 +158,10 @@ pub struct PeerHelloReply {
     pub vote_hold_ms: u32,
     /// The highest feature level that the answering node supports.
     pub level: Level,
+    /// In the reply of a relay: the address to which it has connected.
+    pub relayed_to: Option<String>,
+    /// The process that answers, if it names itself.
+    pub run: Option<Run>,
 }
 
 /// A Raft message and the group it belongs to.

@@ -101,10 +101,20 @@ fn peer_frames() -> Vec<Frame> {
         store: store.clone(),
         vote_hold_ms: 500,
         level: Level(1),
+        relay_to: None,
+        run: None,
     };
     encoder.hello(&hello, &mut out).unwrap();
-    let reply =
-        PeerHelloReply { version: PEER_VERSION, node: 2, core: 1, store, vote_hold_ms: 500, level: Level(1) };
+    let reply = PeerHelloReply {
+        version: PEER_VERSION,
+        node: 2,
+        core: 1,
+        store,
+        vote_hold_ms: 500,
+        level: Level(1),
+        relayed_to: None,
+        run: None,
+    };
     encoder.hello_reply(&reply, &mut out).unwrap();
     let messages: Vec<GroupMessage> = bodies().into_iter().map(group_message).collect();
     encoder.messages(&messages, &mut out).unwrap();

@@ -35,6 +35,8 @@ impl FakePeer {
             store: StoreInfo::default(),
             vote_hold_ms: 500,
             level: Level(u16::MAX),
+            relay_to: None,
+            run: None,
         }
     }
 

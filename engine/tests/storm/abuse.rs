@@ -123,6 +123,8 @@ fn absurd(to: u64, random: &mut Random) -> BytesMut {
         store: StoreInfo { store: random.below(u64::MAX), settled: true, ..StoreInfo::default() },
         vote_hold_ms: 0,
         level: Level(u16::MAX),
+        relay_to: None,
+        run: None,
     };
     let huge = 1 << (20 + random.below(42));
     let body = match random.below(6) {

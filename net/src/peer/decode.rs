@@ -35,6 +35,9 @@ pub fn decode_peer_hello(frame: &Frame) -> Result<PeerHello, DecodeError> {
         },
         vote_hold_ms: hello.vote_hold_ms(),
         level: Level(hello.level()),
+        relay_to: (hello.relay_to() != 0)
+            .then(|| RelayTarget { node: hello.relay_to(), is_binary: hello.relay_to_binary() }),
+        run: hello.run().map(run),
     })
 }
 
@@ -56,47 +59,19 @@ pub fn decode_peer_hello_reply(frame: &Frame) -> Result<PeerHelloReply, DecodeEr
         },
         vote_hold_ms: reply.vote_hold_ms(),
         level: Level(reply.level()),
+        relayed_to: reply.relayed_to().map(str::to_owned),
+        run: reply.run().map(run),
     })
 }
 
-/// Returns the port to which a hello asks the receiver to relay the connection.
-///
-/// # Errors
-/// [`DecodeError`], as for [`decode_peer_hello`].
-pub fn decode_relay_target(frame: &Frame) -> Result<Option<RelayTarget>, DecodeError> {
-    expect_kind(frame, FrameKind::PeerHello)?;
-    let hello = verified::<wire::PeerHello<'_>>(&frame.meta)?;
-    Ok((hello.relay_to() != 0)
-        .then(|| RelayTarget { node: hello.relay_to(), is_binary: hello.relay_to_binary() }))
-}
-
-/// Returns the address to which a relay has connected; `None` if the reply is not that of a relay.
-///
-/// # Errors
-/// [`DecodeError`], as for [`decode_peer_hello_reply`].
-pub fn decode_relayed_to(frame: &Frame) -> Result<Option<String>, DecodeError> {
-    expect_kind(frame, FrameKind::PeerHelloReply)?;
-    Ok(verified::<wire::PeerHelloReply<'_>>(&frame.meta)?.relayed_to().map(str::to_owned))
-}
-
-/// Returns the process that has sent a hello or a reply; `None` for a node of an earlier release.
-///
-/// # Errors
-/// [`DecodeError`], as for [`decode_peer_hello`].
-pub fn decode_run(frame: &Frame) -> Result<Option<Run>, DecodeError> {
-    let run = if frame.kind == FrameKind::PeerHello {
-        verified::<wire::PeerHello<'_>>(&frame.meta)?.run()
-    } else {
-        expect_kind(frame, FrameKind::PeerHelloReply)?;
-        verified::<wire::PeerHelloReply<'_>>(&frame.meta)?.run()
-    };
-    Ok(run.map(|run| Run {
+fn run(run: wire::Run<'_>) -> Run {
+    Run {
         id: run.id(),
         number: run.number(),
         address: run.address().to_owned(),
         seen: Seen { store: run.seen_store(), id: run.seen_id(), number: run.seen_number() },
         is_copy: run.is_copy(),
-    }))
+    }
 }
 
 fn store_info(

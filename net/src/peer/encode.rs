@@ -2,7 +2,7 @@
 
 use super::{
     AppendResult, FRAME_MESSAGES_MAX, GroupBody, GroupMessage, MapChange, PeerEntry, PeerHello,
-    PeerHelloReply, RelayTarget, Run, ShardReport, StoreInfo,
+    PeerHelloReply, Run, ShardReport, StoreInfo,
 };
 use crate::frame::{FrameKind, FrameSink, FrameTooLong, FrameWriter, write_shared};
 use crate::generated::peer as wire;
@@ -43,8 +43,6 @@ pub struct PeerEncoder {
     wall_ms: u64,
     /// Likewise, the reports of followers.
     paces: Vec<wire::Pace>,
-    /// The process to name in the next hello or reply.
-    run: Option<Run>,
 }
 
 impl PeerEncoder {
@@ -59,7 +57,6 @@ impl PeerEncoder {
             frame_bytes_max,
             wall_ms: 0,
             paces: Vec::new(),
-            run: None,
         }
     }
 
@@ -77,43 +74,11 @@ impl PeerEncoder {
         self.paces = paces.iter().map(pace).collect();
     }
 
-    /// Names this process in the next hello or reply.
-    #[doc(hidden)] // Internal.
-    pub fn with_run(&mut self, run: Option<Run>) -> &mut PeerEncoder {
-        self.run = run;
-        self
-    }
-
-    fn take_run(&mut self) -> Option<WIPOffset<wire::Run<'static>>> {
-        let Run { id, number, address, seen, is_copy } = self.run.take()?;
-        let args = wire::RunArgs {
-            id,
-            number,
-            address: Some(self.builder.create_string(&address)),
-            seen_store: seen.store,
-            seen_id: seen.id,
-            seen_number: seen.number,
-            is_copy,
-        };
-        Some(wire::Run::create(&mut self.builder, &args))
-    }
-
     /// Appends a hello.
     ///
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
     pub fn hello(&mut self, hello: &PeerHello, out: &mut BytesMut) -> Result<(), FrameTooLong> {
-        self.relay_hello(hello, None, out)
-    }
-
-    /// Appends a hello that may ask the receiver to relay the connection.
-    #[doc(hidden)] // Internal.
-    pub fn relay_hello(
-        &mut self,
-        hello: &PeerHello,
-        target: Option<RelayTarget>,
-        out: &mut BytesMut,
-    ) -> Result<(), FrameTooLong> {
         self.builder.reset();
         let args = wire::PeerHelloArgs {
             version: hello.versions.oldest,
@@ -129,9 +94,9 @@ impl PeerEncoder {
             newest: hello.versions.newest_on_wire(),
             level: hello.level.0,
             timeline: hello.store.timeline,
-            relay_to: target.map_or(0, |it| it.node),
-            relay_to_binary: target.is_some_and(|it| it.is_binary),
-            run: self.take_run(),
+            relay_to: hello.relay_to.map_or(0, |it| it.node),
+            relay_to_binary: hello.relay_to.is_some_and(|it| it.is_binary),
+            run: hello.run.as_ref().map(|it| run(&mut self.builder, it)),
         };
         let root = wire::PeerHello::create(&mut self.builder, &args);
         self.seal(root, FrameKind::PeerHello, &[], out)
@@ -142,17 +107,6 @@ impl PeerEncoder {
     /// # Errors
     /// [`FrameTooLong`]; nothing was appended.
     pub fn hello_reply(&mut self, reply: &PeerHelloReply, out: &mut BytesMut) -> Result<(), FrameTooLong> {
-        self.relay_reply(reply, None, out)
-    }
-
-    /// Appends the answer to a hello; that of a relay has the address to which it has connected.
-    #[doc(hidden)] // Internal.
-    pub fn relay_reply(
-        &mut self,
-        reply: &PeerHelloReply,
-        relayed_to: Option<&str>,
-        out: &mut BytesMut,
-    ) -> Result<(), FrameTooLong> {
         self.builder.reset();
         let args = wire::PeerHelloReplyArgs {
             version: reply.version,
@@ -164,8 +118,8 @@ impl PeerEncoder {
             vote_hold_ms: reply.vote_hold_ms,
             level: reply.level.0,
             timeline: reply.store.timeline,
-            relayed_to: relayed_to.map(|address| self.builder.create_string(address)),
-            run: self.take_run(),
+            relayed_to: reply.relayed_to.as_ref().map(|address| self.builder.create_string(address)),
+            run: reply.run.as_ref().map(|it| run(&mut self.builder, it)),
         };
         let root = wire::PeerHelloReply::create(&mut self.builder, &args);
         self.seal(root, FrameKind::PeerHelloReply, &[], out)
@@ -256,6 +210,19 @@ impl PeerEncoder {
         frame.finish();
         Ok(())
     }
+}
+
+fn run(builder: &mut Builder, run: &Run) -> WIPOffset<wire::Run<'static>> {
+    let args = wire::RunArgs {
+        id: run.id,
+        number: run.number,
+        address: Some(builder.create_string(&run.address)),
+        seen_store: run.seen.store,
+        seen_id: run.seen.id,
+        seen_number: run.seen.number,
+        is_copy: run.is_copy,
+    };
+    wire::Run::create(builder, &args)
 }
 
 type Founders = WIPOffset<flatbuffers::Vector<'static, wire::Founder>>;

@@ -183,11 +183,27 @@ fn hellos_round_trip() {
         store: StoreInfo { store: 77, settled: false, founders: Vec::new(), timeline: 9 },
         vote_hold_ms: 500,
         level: Level(2),
+        relay_to: Some(RelayTarget { node: 6, is_binary: true }),
+        run: Some(Run {
+            id: 1,
+            number: 2,
+            address: "a:3".into(),
+            seen: Seen { store: 4, id: 5, number: 6 },
+            is_copy: true,
+        }),
     };
     let store = StoreInfo { store: u64::MAX, settled: true, founders, timeline: u64::MAX };
-    let level = Level(u16::MAX);
-    let reply =
-        PeerHelloReply { version: PEER_VERSION, node: 5, core: 4, store, vote_hold_ms: u32::MAX, level };
+    let (level, relayed_to, run) = (Level(u16::MAX), Some("b:1".into()), hello.run.clone());
+    let reply = PeerHelloReply {
+        version: PEER_VERSION,
+        node: 5,
+        core: 4,
+        store,
+        vote_hold_ms: u32::MAX,
+        level,
+        relayed_to,
+        run,
+    };
     encoder.hello(&hello, &mut out).unwrap();
     encoder.hello_reply(&reply, &mut out).unwrap();
     let frames = frames(&out);

@@ -19,11 +19,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use net::map::{ClusterMap, META_SHARD, NodeInfo};
-use net::peer::{Run, StoreInfo};
+use net::peer::{PeerHelloReply, Run, StoreInfo};
 use net::protocol::{Answer as Reply, ClusterOp, ErrorCode, Op};
 
 use super::gateway::{Gateway, Mode};
-use super::handshake::{self, Answer, CONNECT_TIMEOUT, HandshakeError};
+use super::handshake::{self, CONNECT_TIMEOUT, HandshakeError};
 use super::presence::roll_call::{Caller, Reception};
 use super::{Driver, Listeners, NodeState, executor};
 use crate::cluster::backup::Registration;
@@ -106,13 +106,13 @@ struct Search {
 }
 
 impl Search {
-    async fn ask(&self, node: u64, address: &str, is_copy: bool) -> Result<Answer, HandshakeError> {
+    async fn ask(&self, node: u64, address: &str, is_copy: bool) -> Result<PeerHelloReply, HandshakeError> {
         let (own, run) = (self.config.node.id, Run { is_copy, ..lock(&self.runs).introduce(node) });
-        handshake::ask_identity(&self.config, own, (self.store.clone(), Some(&run)), node, address).await
+        handshake::ask_identity(&self.config, own, (self.store.clone(), Some(run)), node, address).await
     }
 
     /// Asks nodes at the same time. Returns the answers of this cluster, and an address that is silent.
-    async fn ask_all(&self, nodes: BTreeMap<u64, String>) -> (BTreeMap<u64, Answer>, Option<String>) {
+    async fn ask_all(&self, nodes: BTreeMap<u64, String>) -> (BTreeMap<u64, PeerHelloReply>, Option<String>) {
         let ask = |(node, address): (u64, String)| {
             let (search, begun) = (self.clone(), Instant::now());
             async move { (node, search.ask(node, &address, false).await, address, begun.elapsed()) }
@@ -120,7 +120,7 @@ impl Search {
         let (own, mut answers, mut silent) = ((self.config.node.id, &self.store), BTreeMap::new(), None);
         for (node, answer, address, took) in executor::together(nodes.into_iter().map(ask)).await {
             match answer {
-                Ok(it) if it.0.store.settled && handshake::conflict(own, (node, &it.0.store)).is_none() => {
+                Ok(it) if it.store.settled && handshake::conflict(own, (node, &it.store)).is_none() => {
                     answers.insert(node, it);
                 }
                 Err(HandshakeError::Failed(_)) if took >= CONNECT_TIMEOUT / 2 => silent = Some(address),
@@ -140,21 +140,22 @@ impl Search {
         let present: BTreeMap<u64, String> = others.map(|node| (node.id, node.peer_addr.clone())).collect();
         let (old, silent) = self.ask_all(former.clone()).await;
         let (new, _) = self.ask_all(present.clone()).await;
-        let id_in =
-            |answers: &BTreeMap<u64, Answer>, node| Some(answers.get(&node)?.1.as_ref().map(|run| run.id));
+        let id_in = |answers: &BTreeMap<u64, PeerHelloReply>, node| {
+            Some(answers.get(&node)?.run.as_ref().map(|run| run.id))
+        };
         let is_alias = |node: u64| id_in(&old, node) == id_in(&new, node);
         let runs = lock(&self.runs);
-        let is_own = |(reply, run): &Answer| {
-            reply.store.store == self.store.store && !runs.is_duplicate(reply.store.store, run.as_ref())
+        let is_own = |reply: &PeerHelloReply| {
+            reply.store.store == self.store.store && !runs.is_duplicate(reply.store.store, reply.run.as_ref())
         };
         let has_alias = old.keys().any(|node| is_alias(*node)) || old.get(&own).is_some_and(is_own);
-        let original =
-            old.get(&own).filter(|(reply, run)| runs.is_duplicate(reply.store.store, run.as_ref()));
+        let original = old.get(&own).filter(|reply| runs.is_duplicate(reply.store.store, reply.run.as_ref()));
         // Nodes that are not listed count as moved only if all listed ones have.
         let has_stayed = |node: &&u64| {
             **node != own && !is_alias(**node) && (!has_alias || self.config.cluster.node(**node).is_some())
         };
-        let later = new.iter().find(|(_, (_, run))| run.as_ref().is_some_and(|run| runs.is_outdated_by(run)));
+        let later =
+            new.iter().find(|(_, reply)| reply.run.as_ref().is_some_and(|run| runs.is_outdated_by(run)));
         let proof = if original.is_some() {
             Some((found_at(own, &former[&own]), own, former[&own].clone()))
         } else if let Some(node) = old.keys().find(has_stayed) {

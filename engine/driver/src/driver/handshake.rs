@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use net::frame::{FrameKind, FrameTooLong};
 use net::peer::{
     PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose, Run, StoreInfo,
-    decode_peer_hello_reply, decode_run,
+    decode_peer_hello_reply,
 };
 use net::protocol::{ErrorCode, ErrorReport};
 use net::transport::names;
@@ -58,17 +58,14 @@ impl From<HandshakeError> for String {
 }
 
 /// A connection to another node after the handshake.
-pub(super) type Greeted = (FrameReader, FrameSender, Answer);
-/// A hello or its reply, with the process that sends it.
-pub(super) type Hello<'a> = (&'a PeerHello, Option<&'a Run>);
-pub(super) type Answer = (PeerHelloReply, Option<Run>);
+pub(super) type Greeted = (FrameReader, FrameSender, PeerHelloReply);
 type Encoded = Result<(), FrameTooLong>;
 
 /// Connects to the core `hello.wants_core` of `node`, and exchanges hellos. If `address` is a host name, it
 /// tries up to 8 of its addresses, one after the other: two connections at the same time would replace each other.
 pub(super) async fn dial(
     ours: &Config,
-    hello: Hello<'_>,
+    hello: &PeerHello,
     node: u64,
     address: &str,
     config: ConnectionConfig,
@@ -122,12 +119,12 @@ pub(super) async fn authenticate(
 /// Exchanges hellos. `socket` is the address of the other end, for messages.
 pub(super) async fn greet(
     connection: Connection,
-    (hello, run): Hello<'_>,
+    hello: &PeerHello,
     node: u64,
     socket: impl std::fmt::Display,
 ) -> Result<Greeted, HandshakeError> {
     let (mut reader, sender) = connection.split();
-    send(&sender, |buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).with_run(run.cloned()).hello(hello, buffer))?;
+    send(&sender, |buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).hello(hello, buffer))?;
     let reply = within(CONNECT_TIMEOUT, reader.read_frame()).await;
     let reply = reply.ok_or_else(|| "no answer to the handshake".to_owned())?;
     match reply.map_err(|error| error.to_string())? {
@@ -149,7 +146,7 @@ pub(super) async fn greet(
             {
                 return Err(HandshakeError::Refused(report(ErrorCode::WrongCluster, why)));
             }
-            Ok((reader, sender, (reply, decode_run(&frame).map_err(|error| error.to_string())?)))
+            Ok((reader, sender, reply))
         }
         Some(frame) if frame.kind == FrameKind::Error => Err(net::protocol::decode_error(&frame)
             .map_or_else(|error| HandshakeError::Failed(error.to_string()), HandshakeError::Refused)),
@@ -188,10 +185,10 @@ fn founded_apart(one: (u64, &StoreInfo), other: (u64, &StoreInfo)) -> Option<Str
 pub(super) async fn ask_identity(
     ours: &Config,
     own: u64,
-    identity: (StoreInfo, Option<&Run>),
+    identity: (StoreInfo, Option<Run>),
     node: u64,
     address: &str,
-) -> Result<Answer, HandshakeError> {
+) -> Result<PeerHelloReply, HandshakeError> {
     Ok(dial_identity(ours, own, identity, node, address).await?.2)
 }
 
@@ -199,7 +196,7 @@ pub(super) async fn ask_identity(
 pub(super) async fn dial_identity(
     ours: &Config,
     own: u64,
-    (store, run): (StoreInfo, Option<&Run>),
+    (store, run): (StoreInfo, Option<Run>),
     node: u64,
     address: &str,
 ) -> Result<Greeted, HandshakeError> {
@@ -213,17 +210,27 @@ pub(super) async fn dial_identity(
         store,
         vote_hold_ms: 0,
         level: level::supported(ours),
+        relay_to: None,
+        run,
     };
-    dial(ours, (&hello, run), node, address, ConnectionConfig::default()).await
+    dial(ours, &hello, node, address, ConnectionConfig::default()).await
 }
 
 /// Queues the identity of this node.
 pub(super) fn send_identity(sender: &FrameSender, config: &Config, store: StoreInfo, run: Option<Run>) {
     let (node, level) = (config.node.id, level::supported(config));
-    let reply = PeerHelloReply { version: PEER_VERSION, node, core: 0, store, vote_hold_ms: 0, level };
+    let reply = PeerHelloReply {
+        version: PEER_VERSION,
+        node,
+        core: 0,
+        store,
+        vote_hold_ms: 0,
+        level,
+        relayed_to: None,
+        run,
+    };
     // The other node asks again.
-    let _ =
-        send(sender, |buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).with_run(run).hello_reply(&reply, buffer));
+    let _ = send(sender, |buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).hello_reply(&reply, buffer));
 }
 
 /// Queues the frame that `encode` writes.

@@ -282,9 +282,7 @@ impl Applicant {
     /// Asks a node for its identity.
     async fn ask(&self, node: &NodeInfo) -> Result<PeerHelloReply, HandshakeError> {
         let store = StoreInfo { store: self.own.store, ..StoreInfo::default() };
-        Ok(handshake::ask_identity(&self.config, self.own.id, (store, None), node.id, &node.peer_addr)
-            .await?
-            .0)
+        handshake::ask_identity(&self.config, self.own.id, (store, None), node.id, &node.peer_addr).await
     }
 }
 
@@ -330,7 +328,16 @@ mod tests {
 
     fn reply(settled: bool, timeline: Timeline) -> PeerHelloReply {
         let store = StoreInfo { settled, timeline: timeline.0, ..StoreInfo::default() };
-        PeerHelloReply { version: 3, node: 2, core: 0, store, vote_hold_ms: 0, level: level::NEWEST }
+        PeerHelloReply {
+            version: 3,
+            node: 2,
+            core: 0,
+            store,
+            vote_hold_ms: 0,
+            level: level::NEWEST,
+            relayed_to: None,
+            run: None,
+        }
     }
 
     #[test]

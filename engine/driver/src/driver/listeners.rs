@@ -9,10 +9,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use net::peer::{
-    PEER_VERSIONS, PeerHello, Purpose, RelayTarget, Run, StoreInfo, decode_peer_hello, decode_relay_target,
-    decode_run,
-};
+use net::peer::{PEER_VERSIONS, PeerHello, Purpose, StoreInfo, decode_peer_hello};
 use net::protocol::{
     ClientHello, Encoder, ErrorCode, ErrorReport, PROTOCOL_VERSIONS, Request, decode_client_hello,
     is_node_hello,
@@ -147,7 +144,7 @@ async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut con
     let caller = Caller::new(&driver.clients.guard, "peer", connection.socket().peer_address());
     let hello = read_peer_hello(&driver.config, level, own, cores_of, &mut connection);
     let Some(read) = pending.hear(hello).await else { return };
-    let (hello, target, run) = match read {
+    let hello = match read {
         Ok(Some(hello)) => hello,
         Ok(None) => return,
         Err(refusal) => {
@@ -156,21 +153,21 @@ async fn admit_peer(driver: Rc<Driver>, pending: Rc<PendingConnections>, mut con
             return refuse(connection, &refusal).await;
         }
     };
-    if hello.purpose == Purpose::Identity && target.is_none() {
-        run.inspect(|run| driver.peers.on_question(&hello, run));
+    if hello.purpose == Purpose::Identity && hello.relay_to.is_none() {
+        hello.run.as_ref().inspect(|run| driver.peers.on_question(&hello, run));
         return pending.hear(driver.answer_call(connection, hello)).await.unwrap_or_default();
     }
     if hello.purpose == Purpose::Messages
-        && let Err(refusal) = driver.peers.admit(hello.node, hello.store.store, run).await
+        && let Err(refusal) = driver.peers.admit(hello.node, hello.store.store, hello.run.clone()).await
     {
         driver.peers.refusals.log(&refusal);
         return refuse(connection, &refusal).await;
     }
     let handoff = connection.into_handoff();
-    match (hello.wants_core, target) {
+    match (hello.wants_core, hello.relay_to) {
         (core, Some(target)) => driver.mesh.send(core, MeshMessage::Relay(handoff, target)),
         (core, None) if core == driver.mesh.core => serve_peer(&driver, handoff, hello),
-        (core, None) => driver.mesh.send(core, MeshMessage::Peer(handoff, hello)),
+        (core, None) => driver.mesh.send(core, MeshMessage::Peer(handoff, Box::new(hello))),
     }
 }
 
@@ -270,7 +267,7 @@ async fn read_client_hello(
     Err(refusal)
 }
 
-/// Reads a peer's hello, the port to which it wants to be relayed, and its process. Returns `None` if the peer gave up, and an error if it must be refused. `level` is the feature
+/// Reads a peer's hello. Returns `None` if the peer gave up, and an error if it must be refused. `level` is the feature
 /// level of the cluster; `own` describes this node's data directory; `cores_of` returns the number of cores of a node in
 /// the cluster.
 pub(super) async fn read_peer_hello(
@@ -279,11 +276,10 @@ pub(super) async fn read_peer_hello(
     own: &StoreInfo,
     cores_of: impl Fn(u64) -> Option<u32>,
     connection: &mut Connection,
-) -> Result<Option<(PeerHello, Option<RelayTarget>, Option<Run>)>, ErrorReport> {
+) -> Result<Option<PeerHello>, ErrorReport> {
     let credentials = &ours.security.credentials;
     let Some((frame, proof)) = read_hello(connection, credentials).await? else { return Ok(None) };
-    let (hello, target) = (decode_peer_hello(&frame), decode_relay_target(&frame).ok().flatten());
-    let run = decode_run(&frame).ok().flatten();
+    let hello = decode_peer_hello(&frame);
     // This comes first, because the other refusals describe the cluster.
     hello.iter().try_for_each(|hello| proof.check_node(hello.node, credentials))?;
     let refusal = match hello {
@@ -316,8 +312,8 @@ pub(super) async fn read_peer_hello(
             ),
         ),
         // Any node may ask for this node's identity, even one that is about to join.
-        Ok(hello) if hello.purpose == Purpose::Identity && target.is_none() => {
-            return Ok(Some((hello, None, run)));
+        Ok(hello) if hello.purpose == Purpose::Identity && hello.relay_to.is_none() => {
+            return Ok(Some(hello));
         }
         Ok(hello) if cores_of(hello.node).is_none_or(|cores| hello.core >= cores) => report(
             ErrorCode::BadMessage,
@@ -328,7 +324,7 @@ pub(super) async fn read_peer_hello(
         ),
         Ok(hello) => match handshake::conflict((ours.node.id, own), (hello.node, &hello.store)) {
             Some(why) => report(ErrorCode::WrongCluster, why),
-            None => return Ok(Some((hello, target, run))),
+            None => return Ok(Some(hello)),
         },
     };
     Err(refusal)

@@ -34,7 +34,7 @@ pub enum MeshMessage {
     /// Pass a client's connection to the receiver.
     Client(Handoff, Caller, ConnectionSlot),
     /// Pass a peer's connection to the receiver.
-    Peer(Handoff, PeerHello),
+    Peer(Handoff, Box<PeerHello>),
     /// Pass a connection that must be relayed to the receiver.
     Relay(Handoff, RelayTarget),
     /// Pass a Redis or HTTP connection to the receiver.

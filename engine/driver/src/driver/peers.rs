@@ -311,7 +311,7 @@ impl Peers {
             drop(permit);
             match connected {
                 Ok(_) if way != self.way_to(node) => {}
-                Ok((reader, sender, (reply, _))) => {
+                Ok((reader, sender, reply)) => {
                     pause = REDIAL_MIN;
                     self.learn_founders(&reply.store);
                     let PeerHelloReply { vote_hold_ms, level, .. } = reply;
@@ -349,12 +349,12 @@ impl Peers {
     async fn connect(&self, node: u64, core: u32, address: &str) -> Result<Greeted, HandshakeError> {
         let connected =
             self.greet(&self.hello(core, Purpose::Messages), node, address, self.connection).await?;
-        let (reply, run) = &connected.2;
+        let reply = &connected.2;
         let (supported, used) = (reply.level, self.map.level());
         if supported < used {
             return Err(HandshakeError::Refused(unsupported(node, supported, used)));
         }
-        self.admit(node, reply.store.store, run.clone()).await.map_err(HandshakeError::Refused)?;
+        self.admit(node, reply.store.store, reply.run.clone()).await.map_err(HandshakeError::Refused)?;
         Ok(connected)
     }
 
@@ -389,6 +389,8 @@ impl Peers {
             store: self.store(),
             vote_hold_ms: self.vote_hold_ms(),
             level: level::supported(&self.config),
+            relay_to: None,
+            run: None,
         }
     }
 
@@ -401,6 +403,8 @@ impl Peers {
             store: self.store(),
             vote_hold_ms: self.vote_hold_ms(),
             level: level::supported(&self.config),
+            relayed_to: None,
+            run: None,
         }
     }
 
@@ -428,9 +432,8 @@ impl Peers {
         }
         self.learn_founders(&hello.store);
         let (reader, sender) = connection.split();
-        let (reply, run) = (self.hello_reply(), Some(self.introduce(hello.node)));
-        let sent =
-            sender.append(|buffer| self.encoder.borrow_mut().with_run(run).hello_reply(&reply, buffer));
+        let reply = PeerHelloReply { run: Some(self.introduce(hello.node)), ..self.hello_reply() };
+        let sent = sender.append(|buffer| self.encoder.borrow_mut().hello_reply(&reply, buffer));
         if matches!(sent, Ok(Ok(()))) {
             let PeerHello { node, core, vote_hold_ms, level, .. } = hello;
             self.serve(node, core, reader, sender, Greeting { vote_hold_ms, store, level }).await;

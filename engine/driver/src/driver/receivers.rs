@@ -29,7 +29,7 @@ impl Driver {
             MeshMessage::Relay(handoff, target) => {
                 glommio::spawn_local(self.clone().relay(handoff, target)).detach();
             }
-            MeshMessage::Peer(handoff, hello) => listeners::serve_peer(self, handoff, hello),
+            MeshMessage::Peer(handoff, hello) => listeners::serve_peer(self, handoff, *hello),
             MeshMessage::Request(origin, request) => {
                 self.inbox.push_forwarded(Event::Request { origin, request })
             }

@@ -23,9 +23,9 @@ use std::time::{Duration, Instant};
 
 use net::frame::{Frame, FrameKind, FrameWriter};
 use net::map::ClusterMap;
-use net::peer::{PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo};
+use net::peer::{Purpose, StoreInfo};
 use net::protocol::ErrorCode;
-use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender};
+use net::transport::{Connection, FrameReader, FrameSender};
 use net::types::RequestId;
 use serde::{Deserialize, Serialize};
 
@@ -151,20 +151,9 @@ impl Offer {
 
     /// Returns true if the node has asked for anything.
     async fn attempt(&self, address: &str) -> Result<bool, String> {
-        let hello = PeerHello {
-            versions: PEER_VERSIONS,
-            node: self.config.node.id,
-            core: 0,
-            cluster_id: self.config.cluster.id.clone(),
-            wants_core: 0,
-            purpose: Purpose::Identity,
-            store: self.store.clone(),
-            vote_hold_ms: 0,
-            level: level::supported(&self.config),
-        };
-        let dialed =
-            handshake::dial(&self.config, (&hello, None), self.node, address, ConnectionConfig::default());
-        let (mut reader, sender, (reply, _)) = dialed.await?;
+        let (own, identity) = (self.config.node.id, (self.store.clone(), None));
+        let dialed = handshake::dial_identity(&self.config, own, identity, self.node, address);
+        let (mut reader, sender, reply) = dialed.await?;
         if reply.store.timeline != self.store.timeline {
             return Err("it was not recovered with the same reports".to_owned());
         }
@@ -240,7 +229,7 @@ impl Inbox {
         let hello =
             listeners::read_peer_hello(&self.config, level::FLOOR, &self.store, cores_of, &mut connection);
         let hello = match self.pending.hear(hello).await {
-            Some(Ok(Some((hello, ..)))) => hello,
+            Some(Ok(Some(hello))) => hello,
             Some(Err(refusal)) => return listeners::refuse(connection, &refusal).await,
             Some(Ok(None)) | None => return,
         };
@@ -249,13 +238,8 @@ impl Inbox {
             let why = "this node has not started yet".to_owned();
             return listeners::refuse(connection, &report(ErrorCode::BadMessage, why)).await;
         }
-        let (node, level, store) = (self.config.node.id, level::supported(&self.config), self.store.clone());
-        let reply = PeerHelloReply { version: PEER_VERSION, node, core: 0, store, vote_hold_ms: 0, level };
         let (mut reader, sender) = connection.split();
-        // The other node tries again after any error.
-        let _ = handshake::send(&sender, |out| {
-            PeerEncoder::new(0, PEER_HELLO_BYTES_MAX).hello_reply(&reply, out)
-        });
+        handshake::send_identity(&sender, &self.config, self.store.clone(), None);
         if is_donor {
             let _ = self.fetch_all(hello.node, &mut reader, &sender).await;
             self.senders.borrow_mut().remove(&hello.node);

@@ -28,9 +28,9 @@ impl Peers {
             let (own, address) = (self.config.node.id, &known.peer_addr);
             let other = handshake::ask_identity(&self.config, own, (self.store(), None), node, address).await;
             match other {
-                Ok((_, Some(other))) if other.id == run.id => {}
+                Ok(reply) if reply.run.as_ref().is_some_and(|other| other.id == run.id) => {}
                 // That is a duplicate node id, which `accept` refuses.
-                Ok((reply, _)) if reply.store.store != store => return Ok(()),
+                Ok(reply) if reply.store.store != store => return Ok(()),
                 Err(_) if !(has_moved && is_old) => {}
                 _ => return Err(report(ErrorCode::WrongCluster, copies::sighting(node, &run.address))),
             }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use net::frame::FrameKind;
-use net::peer::{PeerHello, Purpose, RelayTarget, decode_relayed_to};
+use net::peer::{PeerHello, PeerHelloReply, Purpose, RelayTarget, decode_peer_hello_reply};
 use net::protocol::{ErrorCode, decode_error};
 use net::transport::{Connection, ConnectionConfig, Handoff};
 
@@ -57,8 +57,7 @@ impl Peers {
         address: &str,
         config: ConnectionConfig,
     ) -> Result<Greeted, HandshakeError> {
-        let run = self.introduce(node);
-        let hello = (hello, Some(&run));
+        let hello = &PeerHello { run: Some(self.introduce(node)), ..hello.clone() };
         let Some(relay) = way else {
             return handshake::dial(&self.config, hello, node, address, config).await;
         };
@@ -79,16 +78,16 @@ impl Peers {
             let connection = Connection::connect_by_name(&info.peer_addr, CONNECT_TIMEOUT, config).await?;
             let connection = handshake::authenticate(&self.config, connection, relay, &info.peer_addr).await;
             let mut connection = connection.map_err(String::from)?;
-            // A node of an earlier release answers this hello with its identity.
             let (hello, mut frame) = (self.hello(self.core % info.cores, Purpose::Identity), BytesMut::new());
-            self.encoder.borrow_mut().relay_hello(&hello, Some(target), &mut frame)?;
+            self.encoder.borrow_mut().hello(&PeerHello { relay_to: Some(target), ..hello }, &mut frame)?;
             connection.send(&frame).await?;
             let reply = executor::within(REPLY_TIMEOUT, connection.read_frame()).await;
             let reply = reply.transpose()?.flatten().ok_or("no answer")?;
             if reply.kind == FrameKind::Error {
                 return Err(decode_error(&reply)?.message.into());
             }
-            Ok(connection.relayed_to(decode_relayed_to(&reply)?.ok_or("it is of an earlier release")?))
+            let server = decode_peer_hello_reply(&reply)?.relayed_to;
+            Ok(connection.relayed_to(server.ok_or("it is of an earlier release")?))
         };
         connect
             .await
@@ -135,9 +134,9 @@ impl Driver {
             Ok(far) => far,
             Err(why) => return refuse(near, &report(ErrorCode::BadMessage, why)).await,
         };
-        let (reply, address, mut frame) =
-            (self.peers.hello_reply(), far.socket().peer_address(), BytesMut::new());
-        let encoded = self.peers.encoder.borrow_mut().relay_reply(&reply, Some(&address), &mut frame);
+        let (relayed_to, mut frame) = (Some(far.socket().peer_address()), BytesMut::new());
+        let reply = PeerHelloReply { relayed_to, ..self.peers.hello_reply() };
+        let encoded = self.peers.encoder.borrow_mut().hello_reply(&reply, &mut frame);
         if encoded.is_ok()
             && near.send(&frame).await.is_ok()
             && let Err(error) = near.relay(far).await

@@ -206,7 +206,7 @@ pub(in crate::driver) async fn exchange(
     card: &Card,
 ) -> Result<(PeerHelloReply, Option<Card>), HandshakeError> {
     let greeted = handshake::dial_identity(config, config.node.id, (own, None), node, address).await;
-    let (mut reader, sender, (reply, _)) = greeted?;
+    let (mut reader, sender, reply) = greeted?;
     send_card(&sender, card);
     let theirs = read_card(&mut reader, node).await;
     sender.close();
@@ -335,7 +335,9 @@ impl Reception {
         let (level, cores_of) = (FLOOR, |_| Some(u32::MAX));
         let read = listeners::read_peer_hello(&self.config, level, &self.store, cores_of, &mut connection);
         let hello = match read.await {
-            Ok(Some((hello, None, _))) if hello.purpose == net::peer::Purpose::Identity => hello,
+            Ok(Some(hello)) if hello.purpose == net::peer::Purpose::Identity && hello.relay_to.is_none() => {
+                hello
+            }
             Ok(Some(_)) => {
                 let why = "this node has not started yet".to_owned();
                 return listeners::refuse(connection, &report(ErrorCode::BadMessage, why)).await;
