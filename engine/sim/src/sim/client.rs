@@ -22,6 +22,7 @@ use super::workload::{Asked, Kind, Operation, check_bytes, ends};
 use super::world::{Happening, World};
 use crate::convert::SEVERAL_SHARDS;
 use crate::core::{ConnectionId, is_long_poll};
+use crate::scripting::request;
 use crate::width::usize_of;
 
 /// Limit on the attempts for one operation.
@@ -438,6 +439,13 @@ impl World {
                 self.finish(client, slot, &[]);
                 return Ok(());
             }
+            // A split has come between the slots of a pipeline's scripts. A Redis client gets `TRYAGAIN`.
+            Refusal::Conflict { why }
+                if why == SEVERAL_SHARDS && has_several_slots(&pending.operation.op) =>
+            {
+                self.give_up(client, slot);
+                return Ok(());
+            }
             // Any other refusal is an error: all stamps in use are above `acked_below`, and all requests are
             // valid and small.
             refusal => {
@@ -481,4 +489,9 @@ fn outcome_name(reply: &Reply) -> &'static str {
         Err(Refusal::Timeout) => "to client: timeout",
         Err(_) => "to client: refused",
     }
+}
+
+/// True for a pipeline of scripts that names more than one slot.
+fn has_several_slots(op: &Op) -> bool {
+    matches!(op, Op::Execute { program, .. } if request::slots(program).any(|slot| slot != program.slot))
 }
