@@ -120,6 +120,8 @@ pub struct Cluster {
     pub cut: Vec<u64>,
     /// A group whose messages are lost.
     pub mute: Option<u32>,
+    /// True if no message about a repair arrives.
+    pub loses_repairs: bool,
     /// Number of messages delivered, without signs of life.
     pub messages: u64,
     /// True if snapshots wait until a test sends them; otherwise they are sent at once.
@@ -449,6 +451,7 @@ impl Cluster {
             next_request: 1,
             cut: Vec::new(),
             mute: None,
+            loses_repairs: false,
             messages: 0,
             holds_offers: false,
             held_offers: Vec::new(),
@@ -491,7 +494,8 @@ impl Cluster {
             }
         }
         for (to, input) in std::mem::take(&mut self.nodes[position].inputs) {
-            if matches!(input, Event::Paces { .. }) || !(self.cut.contains(&from) || self.cut.contains(&to)) {
+            let is_lost = self.loses_repairs || self.cut.contains(&from) || self.cut.contains(&to);
+            if matches!(input, Event::Paces { .. }) || !is_lost {
                 self.node(to).core.handle(input);
             }
         }

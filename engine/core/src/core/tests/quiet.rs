@@ -44,7 +44,7 @@ fn idle_groups_send_nothing_and_wake_for_a_request() {
 }
 
 #[test]
-fn expired_values_are_removed_without_writes_and_wake_their_group_once() {
+fn expired_values_are_removed_without_writes_and_their_group_sleeps_again() {
     let mut cluster = sleeping();
     let key = "k";
     assert!(cluster.do_at_leader(key, put_for(key, 60_000)).is_ok());
@@ -67,10 +67,14 @@ fn expired_values_are_removed_without_writes_and_wake_their_group_once() {
     assert_eq!((count(&mut cluster), applied(&mut cluster)), (1, before));
     cluster.pass_until("what has expired is gone", 60_000, |cluster| count(cluster) == 0);
     cluster.pass_until("it sleeps again", 10_000, |cluster| all(cluster, |hibernates| hibernates));
-    assert_eq!(applied(&mut cluster), before + 1, "by one entry");
+    assert_eq!(
+        applied(&mut cluster),
+        before + 2,
+        "one entry for its early record, and one for the exact time"
+    );
     cluster.pass(120_000);
     assert!(all(&mut cluster, |hibernates| hibernates), "nothing more is due");
-    assert_eq!(applied(&mut cluster), before + 1);
+    assert_eq!(applied(&mut cluster), before + 2);
 }
 
 #[test]

@@ -313,7 +313,8 @@ fn script_runs_again_if_a_listed_key_is_removed_meanwhile() {
 fn failed_script_keeps_its_writes_but_a_stopped_one_does_not() {
     let mut scene = Scene::new();
     assert!(is_error(&scene.call(eval("redis.call('set', 'n', 5); error('own')"))[0], "own"));
-    let large = "redis.call('set', 'n', 0); for i = 1, 9 do redis.call('set', i, string.rep('x', 10000)) end";
+    let large =
+        "redis.call('set', 'n', 0); for i = 1, 1e9 do redis.call('set', i, string.rep('x', 10000)) end";
     for (text, words) in [(ENDLESS, "time"), (large, "no effect")] {
         let replies = scene.call(scripts(false, &[&["INCR", "n"], &["EVAL", text, "0"]]));
         assert!(replies.len() == 2 && replies.iter().all(|reply| is_error(reply, words)), "{replies:?}");

@@ -88,7 +88,6 @@ fn dead_node_is_removed_only_if_that_is_set_and_it_is_replaced() {
 #[test]
 fn nodes_of_the_leader_zones_share_the_leaders() {
     let mut world = World::growing(3, 12);
-    world.change(ChangeKind::RaiseLevel { level: crate::cluster::level::FLOOR, replicas: None });
     for (id, zone) in [(1, "near"), (2, "far"), (3, "near")] {
         world.change(ChangeKind::PutNode(NodeInfo { zone: Some(zone.to_owned()), ..node(id) }));
     }

@@ -83,14 +83,14 @@ fn replies_are_amended_also_in_a_transaction() {
 #[test]
 fn commands_that_arrive_together_become_one_program() {
     let mut client = on(Port::OneShard);
-    let lines = ["PUBLISH news hi", "LPOP a 10", "HGETALL b", "SET c 1", "SORT a STORE d", "GET c"];
+    let lines = ["PUBLISH news hi", "LPOP a 10", "HDEL b f", "SET c 1", "SORT a STORE d", "GET c"];
     let calls = lines.map(|line| call(&mut client, line));
     let longest = Longest { key_bytes: 1 << 10, value_bytes: 1 << 20 };
     let planner = Planner { longest, reads_max: 9, reply_bytes: 1 };
     let Plan::Request(count, Form::Marked) = planner.plan(calls.iter()) else { panic!() };
     let mut op = batch::combine(calls[..count].iter());
     batch::mark(&mut op);
-    assert_eq!(summary(&op).1, "RINGKV.ONESHARD RINGKV.BATCH PUBLISH LPOP HGETALL SET SORT");
+    assert_eq!(summary(&op).1, "RINGKV.ONESHARD RINGKV.BATCH PUBLISH LPOP HDEL SET SORT");
 }
 
 #[test]
