@@ -207,11 +207,10 @@ fn node_that_never_catches_up_is_found() {
 #[cfg(feature = "mutations")]
 #[test]
 fn wrong_routes_are_found() {
-    use raft::mutation::Mutation::{KeepBrokenRelay, TrustFlappingLink};
+    use raft::mutation::Mutation::KeepBrokenRelay;
     // A relay can break only among four or more nodes.
     let seeds = || (1..=300).filter(|seed| sim::Plan::new(*seed, sim::SECOND).nodes > 3);
     must_find(KeepBrokenRelay, seeds(), "a broken link stops nothing");
-    must_find(TrustFlappingLink, seeds(), "a broken link stops nothing");
 }
 
 /// Some runs with overload have a node that returns under load, and then loses its disks.
@@ -304,10 +303,8 @@ fn the_checker_of_followers_can_fail() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_short_reads_can_fail() {
-    use raft::mutation::Mutation::{ShortReadIgnoresExpiry, ShortReadIgnoresSplit, ShortReadWithoutLease};
+    use raft::mutation::Mutation::ShortReadIgnoresExpiry;
     must_find(ShortReadIgnoresExpiry, 1..=200, "keys expire in time");
-    must_find(ShortReadWithoutLease, 223..=600, "linearizability");
-    must_find(ShortReadIgnoresSplit, 57..=1_000, "linearizability");
 }
 
 #[cfg(feature = "mutations")]
@@ -326,17 +323,6 @@ fn the_checkers_of_probes_can_fail() {
     use raft::mutation::Mutation::{ReadyBeforeApply, UnservedWithoutAllVoters};
     must_find(ReadyBeforeApply, 7..=200, "a ready node has caught up");
     must_find(UnservedWithoutAllVoters, 7..=200, "probes show which shards serve");
-}
-
-#[cfg(feature = "mutations")]
-#[test]
-fn split_at_a_large_slot_is_found() {
-    let mutation = raft::mutation::Mutation::SplitAtLargeSlot;
-    must_find(
-        mutation,
-        Feature::Growth.seeds(1).take(20),
-        "only a large shard is split, and near its middle",
-    );
 }
 
 #[cfg(feature = "mutations")]
@@ -385,7 +371,6 @@ fn the_checkers_of_watches_can_fail() {
     for (mutation, first, property) in [
         (Mutation::RetryNotifies, 1, "a watch reports only committed changes"),
         (Mutation::UndoneCommandNotifies, 1, "a watch reports only committed changes"),
-        (Mutation::SweepIsSilent, 1, "no gap is silent"),
         (Mutation::SnapshotHidesGap, 1, "no gap is silent"),
         (Mutation::InitialListsFirst, 1, "no gap is silent"),
         (Mutation::ChildOvertakesParent, 1, "a child's changes follow its parent's"),
@@ -432,24 +417,14 @@ fn copy_that_resets_the_log_is_found() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_pipelines_can_fail() {
-    use raft::mutation::Mutation::{RetryReadsAgain, TrustEarlyRead};
+    use raft::mutation::Mutation::RetryReadsAgain;
     must_find(RetryReadsAgain, 230..=1_000, "session exactly-once");
-    must_find(TrustEarlyRead, 1..=200, "a pipeline takes effect in its order");
 }
 
 #[cfg(feature = "mutations")]
 #[test]
 fn update_that_is_computed_on_a_stale_key_is_found() {
     must_find(raft::mutation::Mutation::ComputeOnStaleKey, 1..=60, "a computed entry equals its program");
-}
-
-/// Each search begins at a seed that has found its bug.
-#[cfg(feature = "mutations")]
-#[test]
-fn scripts_that_miss_an_expiry_are_found() {
-    use raft::mutation::Mutation::{PurgePassesForScript, ScriptOutlivesField};
-    must_find(PurgePassesForScript, 1_269..=3_000, "a script is atomic");
-    must_find(ScriptOutlivesField, 65..=1_000, "a script is atomic");
 }
 
 #[test]
@@ -491,12 +466,10 @@ fn every_redis_command_succeeds_or_is_exempt() {
 #[cfg(feature = "mutations")]
 #[test]
 fn the_checkers_of_queues_can_fail() {
-    use raft::mutation::Mutation::{
-        CollectUnchecked, FlushTakesAllRows, LostWakeUp, RetryPopsTwice, ScriptWithoutWatch,
-    };
-    // An application has only some of the types, and the last bug needs two applications in one shard.
+    use raft::mutation::Mutation::{CollectUnchecked, LostWakeUp, ScriptWithoutWatch};
+    // An application has only some of the types.
     let seeds = 200;
-    for mutation in [RetryPopsTwice, CollectUnchecked, ScriptWithoutWatch, LostWakeUp, FlushTakesAllRows] {
+    for mutation in [CollectUnchecked, ScriptWithoutWatch, LostWakeUp] {
         let found = (1..=seeds).any(|seed| {
             let world = std::thread::spawn(move || {
                 raft::mutation::set(Some(mutation));

@@ -45,53 +45,25 @@ mutations! {
     BelieveAnyCommit,
     /// Enters any term that a message contains.
     AdoptAnyTerm,
-    /// The core: accepts any full cluster map with a higher epoch from another node.
-    BelieveAnyMap,
     /// The core: acknowledges a write before it is flushed.
     AckBeforeFlush,
     /// The core: hands entries to the state machine in the wrong order.
     ReorderApply,
-    /// The state machine: leaves the session table out of a snapshot.
-    ForgetSessions,
     /// The core: gives a new replica the raft id of the one it replaces.
     ReuseRaftId,
-    /// The core: compacts the log past what the state machine durably holds.
-    CompactPastDurable,
-    /// The core: does not reset the log when a snapshot is installed.
-    SkipStreamReset,
-    /// The state machine: applies entries again after a restart.
-    ApplyTwice,
-    /// The core: after proposing a split of its shard, a leader accepts keys of the upper half until the
-    /// split is applied.
-    AcceptMovingKeys,
-    /// The core: still serves keys that moved to the child shard.
-    ServeMovedKeys,
     /// The core: a new leader answers puts when they are committed, although its log may hold a split that it
     /// does not know.
     AckPastSplit,
-    /// The state machine: the child shard of a split does not get the session table.
-    SplitForgetsSessions,
-    /// Start-up treats a missing log as one that was never begun.
-    TrustEmptyLog,
     /// The core: deletes the remains of a damaged replica before another replica has replaced it.
     DestroyDamaged,
-    /// The core: every replica that applies a split creates a replica of the child shard, even if it is not a
-    /// voter.
-    FoundAgain,
     /// The core: a leader whose log cannot grow keeps its leaderships.
     LeadWhenStuck,
     /// The core: accepts writes that add data however full the disks are.
     FillDisks,
-    /// The state machine: treats a write that it does not remember as new, although it may have forgotten it.
-    ForgottenIsNew,
     /// The core: answers a write when it is committed, although the state machine may refuse it as forgotten.
     AckForgotten,
     /// A leader keeps its lease although its clock may have stood still.
     LeaseOverPause,
-    /// The core: uses the wall clocks as the shard's time.
-    BelieveWallClock,
-    /// The core: answers a read of an expired value at once, before the log records the expiry.
-    ExpireUnlogged,
     /// The core: raises the feature level of the cluster as soon as one node supports it.
     RaiseLevelEarly,
     /// The storage engine: contains a key that was never written.
@@ -102,8 +74,6 @@ mutations! {
     SkipFrozenTable,
     /// Young values: a table is stored with the position of later writes.
     StoreLatestPosition,
-    /// A read between turns checks the lease with the time of the last turn.
-    ReadWithOldClock,
     /// A read between turns does not wait until the commit index is applied.
     ReadBeforeApply,
     /// Overwrites a file as a new log segment although a replica or a snapshot has a name for it.
@@ -112,44 +82,24 @@ mutations! {
     SnapshotWithoutLinks,
     /// Drops an emptied value file although a read in flight or a view needs it.
     DropFileDuringRead,
-    /// Drops a value file in which a count found nothing, although a flush has pointed into it meanwhile.
-    DropFileOfNewPointer,
     /// Drops an emptied value file before the new pointers are durable.
     DropFileBeforeFlush,
     /// Points a key to the copy of its old value, although the key was overwritten meanwhile.
     MoveOverwrittenValue,
     /// Stores a pointer into a value file that a crash can still lose.
     PointBeforeFileIsDurable,
-    /// Bundles: a key is written twice in one bundle.
-    BundleSameKey,
     /// Bundles: the slot of a waiting put is not checked again when its bundle is proposed.
     BundlePastSplit,
-    /// Bundles: only the first put of a bundle is remembered in its session.
-    BundleSkipsSession,
-    /// Bundles: a retry is bundled and answered like a first attempt.
-    BundleRetry,
     /// Bundles: the pointer to a value gets the checksum of its neighbour.
     BundleWrongChecksum,
-    /// Compression: a compare-and-swap by value, or a program, sees the stored instead of the original bytes.
-    CompareCompressed,
-    /// The state machine: executes the retry of a program again.
-    RetryPopsTwice,
     /// The state machine: a collect entry deletes a body although its head points to it.
     CollectUnchecked,
     /// The core: the entry of a script does not watch the keys that the script used.
     ScriptWithoutWatch,
-    /// The core: a script builds on an entry whose version a purge may give to the same key.
-    PurgePassesForScript,
-    /// The core: a script is logged although a field that it saw has expired since.
-    ScriptOutlivesField,
-    /// Scripts: a result counts although a purge has rewritten a hash between two reads.
-    ScriptReadsTornHash,
     /// The core: a wait does not notice a write that came before it.
     LostWakeUp,
     /// Probes: a starting node is ready before it has applied what it has missed.
     ReadyBeforeApply,
-    /// Probes: a shard counts as served although the node reaches no majority of its voters.
-    ServedWithoutMajority,
     /// Users: a node that may have missed a change trusts its users without asking the meta shard.
     TrustUnconfirmedUsers,
     /// Growth: a new number of replicas does not apply to the meta shard.
@@ -168,8 +118,6 @@ mutations! {
     NeverCatchUp,
     /// Routes: a node keeps its relay although that no longer reaches the other node.
     KeepBrokenRelay,
-    /// Routes: a node uses a broken link again as soon as one probe succeeds.
-    TrustFlappingLink,
     /// Repair: accepts a value that its key had only before the damaged one.
     RepairWithOlderValue,
     /// Repair: accepts a value that its key has only after the damaged one.
@@ -186,34 +134,20 @@ mutations! {
     SkipFailedEntry,
     /// Repair: a leader removes voters although none that stays has verified its data.
     RemoveUnverified,
-    /// Repair: a child shard waits for the founders that are halted before the split.
-    ChildAwaitsHalted,
     /// Repair: replicas wait for ever for a value that none has.
     AwaitLostValue,
-    /// Repair: rebuilt tables omit the young values.
-    RebuildWithoutYoungValues,
-    /// The scrubber: a start forgets its position and the time of its last pass.
-    StartResetsScrubber,
-    /// Growth: a shard is split although one slot has most of its data.
-    SplitAtLargeSlot,
     /// Probes: a shard counts as unserved as soon as the node misses one of its voters.
     UnservedWithoutAllVoters,
-    /// The state machine: the flush of one database removes the rows of all collections.
-    FlushTakesAllRows,
     /// The collector: counts from a catalog that lacks a change of the stored state, such as a repair.
     CatalogMissesChange,
     /// The collector: a flush does not record the pointers of renamed strings in the catalog.
     CatalogOmitsRenames,
-    /// The collector: a count passes over a damaged block of the catalog.
-    SkipDamagedCatalogBlock,
     /// Reads: a program that runs again after reads of the disk does not check whether a trim has removed its keys.
     RerunIgnoresTrim,
     /// The flush of a new expiry stores the pointer that the key had then, although the collector may have moved the data.
     HeaderIgnoresMove,
     /// The state machine: the retry of a batch whose reads were not logged executes them, after the writes of that batch.
     RetryReadsAgain,
-    /// A leader keeps an early read out of the log although its key was written since.
-    TrustEarlyRead,
     /// A leader logs the results of a program although an entry that it has not applied writes a key of it.
     ComputeOnStaleKey,
     /// Reads: a key counts as missing if its lookup has no result after a read of the disk.
@@ -222,12 +156,6 @@ mutations! {
     CacheKeepsRemovedKey,
     /// The cache: keeps the old pointer of a value that the collector has moved, or that was repaired.
     CacheMissesMove,
-    /// The cache: takes the result of a read although a flush or the collector may have replaced it since its lookup.
-    CacheLateRead,
-    /// The cache: keeps the values of a removed range, such as those that a split has moved.
-    CacheKeepsRemovedRange,
-    /// Reads: a lookup continues after the read of a block, although the stored state has changed meanwhile.
-    ResumeOnLaterState,
     /// Backups: a leader confirms a cut although it has committed further entries since its hold.
     CutIgnoresCommit,
     /// Backups: a shard is asked to confirm a cut before all shards have answered the hold.
@@ -248,8 +176,6 @@ mutations! {
     RetryNotifies,
     /// Watches: a command that is undone is reported as a change.
     UndoneCommandNotifies,
-    /// Watches: the removal of an expired value is not reported.
-    SweepIsSilent,
     /// Watches: a replica claims to have the changes that a snapshot has skipped.
     SnapshotHidesGap,
     /// Watches: a hibernating leader without a quorum keeps answering polls.
@@ -266,12 +192,8 @@ mutations! {
     TrialHidesWrite,
     /// Storage: a tally counts each key that is not young as a new one.
     TallyAssumesNewKey,
-    /// Short reads: a leader answers without its lease.
-    ShortReadWithoutLease,
     /// Short reads: a value is visible until its removal is applied.
     ShortReadIgnoresExpiry,
-    /// Short reads: a shard answers for keys that a split has taken from it.
-    ShortReadIgnoresSplit,
     /// Following Redis: a command that is sent again takes effect again.
     ReplayRepeats,
     /// Following Redis: a sweep removes the expired values of a held database.
@@ -284,8 +206,6 @@ mutations! {
     LateViewAnswers,
     /// Transactions: a finish does not count among the recent writes.
     ComputeIgnoresFinish,
-    /// Transactions: a failed check is answered without asking the session.
-    RetryFailsAlone,
     /// Transactions: a finish executes any part of its attempt.
     LatePrepareCommits,
     /// Transactions: a sweep removes a locked key.
@@ -300,8 +220,6 @@ mutations! {
     LockEndsByTime,
     /// Transactions: an attempt can be decided after its home has said that it has no decision.
     QuestionSetsNoFence,
-    /// Transactions: a coordinator drops the parts if the outcome of its decision is unknown.
-    AbortAfterDecision,
     /// Transactions: a decision is deleted although a finish has failed.
     ForgetBeforeFinish,
     /// Transactions: a part that only reads is not stored.

@@ -223,10 +223,7 @@ impl Machine {
         initial: ConfState,
         limits: SessionLimits,
     ) -> Result<Self, MachineOpenError> {
-        let sessions = match Mutation::ForgetSessions.is_active() {
-            true => SessionTable::new(limits),
-            false => SessionTable::load(engine.as_ref(), limits)?,
-        };
+        let sessions = SessionTable::load(engine.as_ref(), limits)?;
         let expiries = Expiries::load(engine.as_ref())?;
         Self::open_with(engine, initial, sessions, expiries)
     }
@@ -242,10 +239,7 @@ impl Machine {
         let conf_state_stored = stored.is_some();
         let conf_state = stored.unwrap_or_else(|| initial.clone());
         let domain = split::read(engine.as_ref())??;
-        let mut applied = engine.applied()?;
-        if Mutation::ApplyTwice.is_active() {
-            applied.index = applied.index.saturating_sub(1);
-        }
+        let applied = engine.applied()?;
         let removals = Removals::load(engine.as_ref())?;
         let topology = topology::load(engine.as_ref())??;
         Ok(Self {

@@ -289,7 +289,7 @@ impl Coordinator {
             }
         }
         match refusal {
-            _ if has_failed && self.plan.stamp.is_some() && !Mutation::RetryFailsAlone.is_active() => {
+            _ if has_failed && self.plan.stamp.is_some() => {
                 self.state = State::Decide(Kind::Fail);
             }
             _ if has_failed => {
@@ -325,8 +325,7 @@ impl Coordinator {
                 return;
             }
             Err(refusal) if refusal.may_have_executed() => {
-                self.state =
-                    if Mutation::AbortAfterDecision.is_active() { State::Finish } else { State::Ask };
+                self.state = State::Ask;
                 return self.refuse(refusal);
             }
             // The note has the replies of the other shards.

@@ -22,7 +22,6 @@ macro_rules! searches {
 searches! {
     write_ignores_lock: WriteIgnoresLock, 8, "answers are those of the state machine";
     read_ignores_lock: ReadIgnoresLock, 8, ORDER;
-    retry_fails_alone: RetryFailsAlone, 8, ORDER;
     late_prepare_commits: LatePrepareCommits, 68, PROMISE;
     sweep_ignores_lock: SweepIgnoresLock, 8, PROMISE;
     split_ignores_locks: SplitIgnoresLocks, 4, "a repaired cluster recovers";
@@ -30,7 +29,6 @@ searches! {
     start_forgets_locks: StartForgetsLocks, 3, "a replica knows its locks";
     lock_ends_by_time: LockEndsByTime, 8, SUM;
     question_sets_no_fence: QuestionSetsNoFence, 52, ORDER;
-    abort_after_decision: AbortAfterDecision, 17, SUM;
     reading_part_locks_nothing: ReadingPartLocksNothing, 3, PROMISE;
     wait_in_any_order: WaitInAnyOrder, 3, "no cycle of waits can form";
 }

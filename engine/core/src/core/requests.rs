@@ -19,7 +19,6 @@ use net::map::SlotRange;
 use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply, Request};
 use net::types::RequestId;
 use raft::Nanos;
-use raft::mutation::Mutation as Fault;
 
 use self::checks::Checks;
 use super::local::local;
@@ -141,14 +140,12 @@ impl Core {
         if !leads || self.outputs.are_full() {
             return false;
         }
-        if !Fault::ReadWithOldClock.is_active() {
-            let (now, wall_ms) = time();
-            // A tick has effects.
-            if self.cluster.clocks.is_tick_due(now) {
-                return false;
-            }
-            self.on_time(now, wall_ms);
+        let (now, wall_ms) = time();
+        // A tick has effects.
+        if self.cluster.clocks.is_tick_due(now) {
+            return false;
         }
+        self.on_time(now, wall_ms);
         true
     }
 

@@ -17,7 +17,6 @@
 use std::io;
 use std::path::Path;
 
-use raft::mutation::Mutation;
 use serde::{Deserialize, Serialize};
 
 use super::identity::{DataDir, StoreId};
@@ -84,9 +83,6 @@ pub fn examine(data: &DataDir, core: u32) -> io::Result<(Evidence, Verdict)> {
 /// Decides whether core `core` of the data directory `store` may use the log directory.
 pub fn judge(store: StoreId, core: u32, evidence: &Evidence) -> Verdict {
     let Evidence { on_record, has_replicas, has_segments, owner } = *evidence;
-    if Mutation::TrustEmptyLog.is_active() && !has_segments {
-        return Verdict::Sound;
-    }
     match owner {
         Some(owner) if (owner.store, owner.core) != (store, core) => Verdict::Foreign,
         Some(owner) if owner.replaces_lost => Verdict::Sound,

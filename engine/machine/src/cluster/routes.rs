@@ -217,7 +217,7 @@ impl Routes {
             Step::Direct { relay } if !working.is_empty() => {
                 route.good_probes = route.good_probes.saturating_add(1);
                 let needed = GOOD_PROBES << route.failures.saturating_sub(1).min(DOUBLINGS_MAX);
-                if relay.is_none() || route.good_probes >= needed || Mutation::TrustFlappingLink.is_active() {
+                if relay.is_none() || route.good_probes >= needed {
                     route.relay = None;
                 }
                 return None;

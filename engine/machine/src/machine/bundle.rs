@@ -38,10 +38,7 @@ impl Machine {
         overlay.reserve(bundle.puts().len());
         sources.reserve(&entry.payload, bundle.puts().len());
         let (place, mut before) = (sources.place_of(entry), Checksum::UNKNOWN);
-        for (position, mut put) in bundle.puts().enumerate() {
-            if Mutation::BundleSkipsSession.is_active() && position > 0 {
-                put.session = None;
-            }
+        for mut put in bundle.puts() {
             if Mutation::BundleWrongChecksum.is_active() {
                 std::mem::swap(&mut put.checksum, &mut before);
             }

@@ -80,7 +80,7 @@ impl Machine {
         let has_others = has_key(engine, &HEADS_RANGE.0, &start)? || has_key(engine, &end, &HEADS_RANGE.1)?;
         removals::note_flush(overlay, arena, &start, self.version_at(index));
         overlay.push_range(arena.alloc_slice_copy(&start), arena.alloc_slice_copy(&end));
-        if !has_others || Mutation::FlushTakesAllRows.is_active() {
+        if !has_others {
             overlay.push_range(&[ROW_TAG], &[OWNER_TAG + 1]);
             self.expiries.clear(overlay);
         }

@@ -127,9 +127,6 @@ impl Machine {
                 }
             }
             (Expected::Value(_), Some(record)) if record.is_head() => return Ok(MutationOutcome::WRONG_TYPE),
-            (Expected::Value(value), Some(record)) if Mutation::CompareCompressed.is_active() => {
-                record.value() == value
-            }
             (Expected::Value(value), Some(record)) => match record.original() {
                 Err(LOST) => return Ok(MutationOutcome::LOST),
                 original => *original.map_err(|source| ApplyError::StoredRecord { index, source })? == *value,

@@ -70,7 +70,7 @@ impl Machine {
         arena: &'a Bump,
         entry: &MachineEntry,
         program: &Program<'_>,
-        mut session: Option<Session>,
+        session: Option<Session>,
     ) -> Result<Outcome, ReadError> {
         if let Some(call) = &mut self.before_program {
             call();
@@ -87,7 +87,6 @@ impl Machine {
             match self.sessions.admit(entry.index, stamp) {
                 Admission::Fresh => {}
                 Admission::Expired => return Ok(Outcome::SessionExpired),
-                Admission::Duplicate(_) if Mutation::RetryPopsTwice.is_active() => session = None,
                 Admission::Duplicate(Outcome::One(_) | Outcome::Batch(_))
                     if Mutation::RetryReadsAgain.is_active() =>
                 {

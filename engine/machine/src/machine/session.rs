@@ -43,7 +43,6 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use foldhash::HashMap;
-use raft::mutation::Mutation;
 use smallvec::SmallVec;
 use thiserror::Error;
 
@@ -295,7 +294,7 @@ impl SessionTable {
         let is_new = stamp.since.is_none_or(|since| since >= session.complete_since);
         match session.find(stamp.sequence) {
             Ok(at) => Admission::Duplicate(session.outcomes[at].1.clone()),
-            Err(_) if is_new || Mutation::ForgottenIsNew.is_active() => Admission::Fresh,
+            Err(_) if is_new => Admission::Fresh,
             Err(_) => Admission::Expired,
         }
     }

@@ -27,8 +27,7 @@ use thiserror::Error;
 
 use super::changes::Effect;
 use super::command::{
-    META_TAG, OWNER_TAG, SESSION_RANGE, SLOT_LAST, SplitEntry, namespace_range, slot_range_end,
-    slot_range_start,
+    META_TAG, OWNER_TAG, SLOT_LAST, SplitEntry, namespace_range, slot_range_end, slot_range_start,
 };
 use super::directive::Space;
 use super::garbage::stored;
@@ -173,9 +172,6 @@ fn begin_group(
     let mut writes = vec![Write::Put { key: &membership::KEY, value: &members }];
     writes.extend(further);
     writes.extend(slots.iter().map(|slots| Write::Put { key: &KEY, value: slots }));
-    if Mutation::SplitForgetsSessions.is_active() {
-        writes.push(Write::DeleteRange { start: &SESSION_RANGE.0, end: &SESSION_RANGE.1 });
-    }
     engine.apply(&WriteSet { shared: &[], applied, writes: &writes })?;
     engine.flush()
 }

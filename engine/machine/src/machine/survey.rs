@@ -6,7 +6,6 @@
 use std::ops::ControlFlow;
 
 use net::map::SlotRange;
-use raft::mutation::Mutation;
 
 use super::command::{COMPARED_RANGE, StoredKey, body_of_row};
 use crate::store::{StorageEngine, StoreError};
@@ -75,7 +74,7 @@ impl Survey {
         }
         // The middle slot joins the smaller side.
         let (at, smaller) = if below >= above { (middle_slot, below) } else { (middle_slot + 1, above) };
-        let is_useful = 4 * smaller >= bytes || Mutation::SplitAtLargeSlot.is_active();
+        let is_useful = 4 * smaller >= bytes;
         let split_at = (smaller > 0 && is_useful).then_some(at);
         ShardSize { slots: self.slots, bytes, middle_slot, split_at }
     }

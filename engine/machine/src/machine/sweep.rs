@@ -68,7 +68,7 @@ impl Machine {
                     self.report.expired += 1;
                     self.removals.note(self.engine.as_ref(), overlay, arena, key, version)?;
                     overlay.push(Write::Delete { key });
-                    if own.is_some() && !is_repeated && !Mutation::SweepIsSilent.is_active() {
+                    if own.is_some() && !is_repeated {
                         self.report.changes.add_expiry(key, is_emptied);
                     }
                 }

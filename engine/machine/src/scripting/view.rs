@@ -15,7 +15,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use foldhash::quality::RandomState;
 use net::protocol::Watched;
-use raft::mutation::Mutation;
 
 use super::host::Cut;
 use super::{Conditions, Permit, Task};
@@ -192,7 +191,6 @@ impl<'a> View<'a> {
         let mut exposed =
             self.reads.0.iter().filter(|(_, read)| read.version != 0 && read.purge_ms != u64::MAX);
         exposed.any(|(key, read)| !self.overlay.contains(key) && version_of(key) != Some(read.version))
-            && !Mutation::ScriptReadsTornHash.is_active()
     }
 
     /// Looks a key up in the engine. If it is not in memory, the keys of the next scripts are read with it.

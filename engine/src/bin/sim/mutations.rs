@@ -35,42 +35,6 @@ const ELSEWHERE: &[(&str, &str)] = &[
         "found by raft/tests/properties and the script lease_alone; here a leader transfers its leadership before it \
          is removed, and thereby ends its lease",
     ),
-    (
-        "rebuild-without-young-values",
-        "found by rebuild_takes_only_the_unreadable_keys_from_older_states of engine/rocks; here engines have no tables",
-    ),
-    (
-        "child-awaits-halted",
-        "found by halted_followers_found_the_child_without_data of engine/core; here damage rarely halts a majority \
-         between the verification and the split",
-    ),
-    (
-        "purge-passes-for-script",
-        "found by scripts_that_miss_an_expiry_are_found of engine/tests/sim.rs; it needs over a thousand seeds",
-    ),
-    (
-        "script-reads-torn-hash",
-        "found by script_runs_again_if_a_purge_removes_rows_that_it_reads of engine/core; here few hashes have rows, \
-         and a purge rarely falls between two reads",
-    ),
-    (
-        "start-resets-scrubber",
-        "found by routine_pass_is_due_after_half_the_interval_and_survives_a_restart of engine/rocks; here a scrub \
-         takes one step",
-    ),
-    (
-        "cache-late-read",
-        "found by a_read_from_before_a_new_header_does_not_cache_the_old_one of engine/rocks; here only lookups fill \
-         the cache",
-    ),
-    (
-        "cache-keeps-removed-range",
-        "found by a_removed_range_leaves_the_cache of engine/rocks; here a range is removed key by key",
-    ),
-    (
-        "resume-on-later-state",
-        "found by a_lookup_never_returns_a_later_state of engine/rocks; here engines have no tables",
-    ),
 ];
 
 /// Bugs that only a run with a backup can find. The search for them leaves out other seeds.
@@ -89,7 +53,6 @@ const OF_BACKUPS: &[&str] = &[
 const OF_WATCHES: &[&str] = &[
     "retry-notifies",
     "undone-command-notifies",
-    "sweep-is-silent",
     "snapshot-hides-gap",
     "isolated-leader-holds",
     "child-overtakes-parent",
@@ -103,7 +66,6 @@ const OF_TRANSACTIONS: &[&str] = &[
     "read-ignores-lock",
     "late-view-answers",
     "compute-ignores-finish",
-    "retry-fails-alone",
     "late-prepare-commits",
     "sweep-ignores-lock",
     "split-ignores-locks",
@@ -111,7 +73,6 @@ const OF_TRANSACTIONS: &[&str] = &[
     "start-forgets-locks",
     "lock-ends-by-time",
     "question-sets-no-fence",
-    "abort-after-decision",
     "forget-before-finish",
     "reading-part-locks-nothing",
     "wait-in-any-order",

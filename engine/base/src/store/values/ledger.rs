@@ -226,7 +226,7 @@ impl Ledger {
         let mut emptied = BTreeSet::new();
         self.files.retain(|file, need| {
             need.counted = counts.get(file).copied().unwrap_or(0);
-            let is_new = need.added > 0 && !Mutation::DropFileOfNewPointer.is_active();
+            let is_new = need.added > 0;
             need.counted > 0 || is_new || !emptied.insert(*file)
         });
         self.is_unknown = false;

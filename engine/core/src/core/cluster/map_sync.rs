@@ -25,7 +25,6 @@ use std::sync::Arc;
 use net::map::{ClusterMap, META_SHARD, ReplicaInfo, Settings, UserInfo, decode_map, encode_map};
 use net::peer::{GroupBody, MapChange, ShardReport};
 use raft::Nanos;
-use raft::mutation::Mutation;
 
 use super::ClusterState;
 use super::facts::Facts;
@@ -418,7 +417,7 @@ impl ClusterState {
                 });
                 let facts = self.facts(local.config, local.now);
                 let is_proven = !has_log && self.map_sync.is_confirmed(node, map.epoch, facts);
-                if !is_proven && !Mutation::BelieveAnyMap.is_active() {
+                if !is_proven {
                     tracing::debug!(
                         node,
                         epoch = map.epoch,
@@ -462,7 +461,7 @@ fn check_map(map: &ClusterMap, own: &ClusterMap, supported: Level) -> Result<(),
     if map.level > supported {
         return Err(UNSUPPORTED_LEVEL);
     }
-    if is_implausible(map.epoch, own) && !Mutation::BelieveAnyMap.is_active() {
+    if is_implausible(map.epoch, own) {
         return Err("the epoch is implausibly high");
     }
     // Shards are split, but never merged. A configuration, however, may list more shards than the cluster

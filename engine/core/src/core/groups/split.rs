@@ -52,7 +52,6 @@
 use net::map::{ClusterMap, SlotRange};
 use net::peer::repair::Body;
 use raft::Nanos;
-use raft::mutation::Mutation;
 use wal::{StreamId, StreamState};
 
 use super::creation::{Creation, Opening};
@@ -290,7 +289,7 @@ impl Creation {
 pub(crate) fn awaited(replica: &Replica, facts: Facts<'_>) -> Option<Body> {
     let split = facts.map.shard(replica.id.shard)?.plan.split?;
     let is_applied = replica.slots.is_some_and(|slots| slots.last + 1 == split.at);
-    (is_applied && !Mutation::ChildAwaitsHalted.is_active() && facts.reports.is_splitting(replica, facts.map))
+    (is_applied && facts.reports.is_splitting(replica, facts.map))
         .then_some(Body::HasSplit { at: split.at.into(), into: split.into.into() })
 }
 

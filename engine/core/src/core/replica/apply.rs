@@ -165,8 +165,7 @@ impl ApplyBatch {
         if let Some(split) = self.split.filter(|split| split.make && !made && prepared.is_ok()) {
             let [entry] = self.entries.as_slice() else { panic!("a split entry must be applied alone") };
             let votes = machine.conf_state().voters.contains(&split.voter);
-            if let Some(plan) = machine.split_by(entry).filter(|_| votes || Mutation::FoundAgain.is_active())
-            {
+            if let Some(plan) = machine.split_by(entry).filter(|_| votes) {
                 prepared = found(
                     machine.engine().as_ref(),
                     &plan,

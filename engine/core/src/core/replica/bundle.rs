@@ -9,7 +9,6 @@
 use net::protocol::{Mutation, Refusal, SessionStamp, WriteConsistency};
 use net::types::RequestId;
 use raft::Nanos;
-use raft::mutation::Mutation as Fault;
 
 use super::writes::{Shape, Waiter, session_in};
 use super::{Admit, Change, Clock, Origin, Output, Outputs, Replica};
@@ -89,8 +88,8 @@ impl Replica {
             let is_repeated = puts[..*before].iter().any(|other| other.has_key_of(put));
             let is_retry = put.session.is_some_and(|session| session.retry);
             bytes <= bytes_max
-                && (!is_repeated || Fault::BundleSameKey.is_active())
-                && (!is_retry || Fault::BundleRetry.is_active())
+                && !is_repeated
+                && !is_retry
                 && self.writes.moves.takes_puts(put.place.namespace)
                 && self.writes.check_position(&self.raft, put.session).is_ok()
                 && self.is_remembered(put.session, index, before + 1)

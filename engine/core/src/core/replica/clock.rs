@@ -25,7 +25,6 @@
 //! The time in a message is behind by the delay of the message. So after a change of the leader, keys may live
 //! longer by the delay of the last message that the new leader got, but not shorter.
 
-use raft::mutation::Mutation;
 use raft::{Index, Nanos, NodeId, Term};
 
 use super::{Raft, Replica};
@@ -229,7 +228,7 @@ impl ShardClock {
 }
 
 fn is_close(one: i64, other: i64) -> bool {
-    one.abs_diff(other) <= CLOSE_MS || Mutation::BelieveWallClock.is_active()
+    one.abs_diff(other) <= CLOSE_MS
 }
 
 pub fn signed(ms: u64) -> i64 {

@@ -164,9 +164,7 @@ impl Replica {
     ) -> Option<(net::resp::Value, usize)> {
         let is_tried = self.reads.miss_points <= MISS_POINTS_MAX;
         self.reads.miss_points = self.reads.miss_points.saturating_sub(1);
-        let is_unchecked =
-            Fault::ShortReadWithoutLease.is_active() && self.raft.applied() == self.raft.committed();
-        if !is_tried || !(self.begin_read(clock.now) || is_unchecked) {
+        if !is_tried || !self.begin_read(clock.now) {
             return None;
         }
         if !self.locks.is_empty()
@@ -183,7 +181,7 @@ impl Replica {
             located: None,
             applied_index,
             now_ms,
-            seen_ms: if Fault::ExpireUnlogged.is_active() { now_ms } else { self.clock.applied_ms },
+            seen_ms: self.clock.applied_ms,
             ahead_ms: self.clock.ahead_ms,
             value_bytes_max,
             seed: applied_index ^ (seed << 16),
@@ -331,7 +329,7 @@ impl Replica {
         let lag_ms = read.stale.then(|| self.freshness.at(clock.now));
         let applied_index = self.raft.applied().0;
         let now_ms = read.as_of_ms.unwrap_or_else(|| self.clock.read(clock));
-        let is_unlogged = read.stale || Fault::ExpireUnlogged.is_active();
+        let is_unlogged = read.stale;
         ReadTask {
             replica: self.id,
             engine: self.engine.clone(),

@@ -8,7 +8,6 @@
 
 #[cfg(feature = "sim")]
 use raft::LogStorage;
-use raft::mutation::Mutation;
 use raft::{Index, Nanos, Term};
 
 use super::{Raft, Replica};
@@ -150,10 +149,7 @@ impl Retention {
             "shard {shard} keeps a history for nobody"
         );
         assert!(*compacted <= raft.applied(), "shard {shard} has dropped entries that it has not applied");
-        assert!(
-            *compacted <= self.durable || Mutation::CompactPastDurable.is_active(),
-            "shard {shard} has dropped entries that a restart needs"
-        );
+        assert!(*compacted <= self.durable, "shard {shard} has dropped entries that a restart needs");
         assert!(self.target() <= raft.committed(), "shard {shard} is to drop entries that are not committed");
     }
 }
@@ -163,8 +159,7 @@ impl Replica {
     /// durably.
     pub fn compact(&mut self) {
         let Retention { agreed, durable, .. } = self.retention;
-        let is_careless = Mutation::CompactPastDurable.is_active();
-        self.compact_to(if is_careless { agreed } else { agreed.min(durable) });
+        self.compact_to(agreed.min(durable));
     }
 
     /// Drops the entries up to `index`.
@@ -175,8 +170,7 @@ impl Replica {
         if index <= self.retention.compacted || self.snapshots.is_receiving() {
             return;
         }
-        let may_go = index <= self.retention.durable || Mutation::CompactPastDurable.is_active();
-        assert!(may_go, "shard {}: entries a restart would need", self.id.shard);
+        assert!(index <= self.retention.durable, "shard {}: entries a restart would need", self.id.shard);
         if self.log().compact_to(index, self.retention.needed_after) {
             self.retention.compacted = index;
         }

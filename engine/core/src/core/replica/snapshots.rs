@@ -282,9 +282,7 @@ impl Replica {
             self.repair.gaps.copy = Some(meta);
             return;
         }
-        if !Mutation::SkipStreamReset.is_active() {
-            self.log().reset(index, meta.term);
-        }
+        self.log().reset(index, meta.term);
         self.retention.follow_snapshot(index);
         // The catch-up from the log begins only now.
         self.pacing.back = Default::default();

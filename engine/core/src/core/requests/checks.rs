@@ -3,7 +3,6 @@
 use net::map::{ClusterMap, META_SHARD, ShardInfo, SlotRange};
 use net::protocol::{Expected, Mutation, Op, Oversize, Refusal, Request, SESSION_WINDOW, SessionStamp};
 use net::slot::slot_of;
-use raft::mutation::Mutation as Fault;
 
 use crate::convert::SPLITTING;
 use crate::core::CoreConfig;
@@ -114,10 +113,10 @@ impl Checks<'_> {
         let slots = self.slots(shard)?;
         let replica = self.shards.replica(shard);
         let is_given = replica.splits.given_from(&replica.raft).is_some_and(|at| slot >= at);
-        if is_given && !Fault::AcceptMovingKeys.is_active() {
+        if is_given {
             return Err(Refusal::Unavailable { why: SPLITTING.to_owned() });
         }
-        if !slots.contains(slot) && !Fault::ServeMovedKeys.is_active() {
+        if !slots.contains(slot) {
             return Err(self.not_in_shard(shard, slot));
         }
         Ok(())

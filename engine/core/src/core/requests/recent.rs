@@ -91,7 +91,6 @@ impl RecentWrites {
     pub fn reduce(&self, replica: &mut Replica, program: &Program, clock: Clock) -> Option<Reduced> {
         let basis = Basis::of(program)?;
         let written = self.written_after(replica, Index(basis.index), clock.now)?;
-        let written = written.filter(|_| !Fault::TrustEarlyRead.is_active());
         (replica.stamp(clock)? < basis.until_ms).then(|| basis.reduce(written))
     }
 

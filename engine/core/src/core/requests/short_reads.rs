@@ -6,7 +6,6 @@
 use bytes::Bytes;
 use net::resp::Value;
 use raft::Nanos;
-use raft::mutation::Mutation;
 
 use super::programs::{LIGHT_ARGS_MAX, is_light};
 use crate::core::Core;
@@ -40,7 +39,7 @@ impl Core {
         if self.cluster.map.level_in_use() < spec.level || !self.leads_between_turns(time, shard) {
             return None;
         }
-        for key in table::keys(spec, args).ok()?.filter(|_| !Mutation::ShortReadIgnoresSplit.is_active()) {
+        for key in table::keys(spec, args).ok()? {
             self.checks()
                 .check_key_size(key)
                 .and_then(|()| self.checks().check_slot(shard, space.owner_slot(namespace, key)))

@@ -69,8 +69,7 @@ impl Facts<'_> {
                 let needs_all = Mutation::UnservedWithoutAllVoters.is_active();
                 if needs_all { reached == report.voters.len() } else { 2 * reached > report.voters.len() }
             });
-            (has_majority || Mutation::ServedWithoutMajority.is_active())
-                && shards.leader(shard.id).is_some_and(|leader| contacts.contains(&leader))
+            has_majority && shards.leader(shard.id).is_some_and(|leader| contacts.contains(&leader))
         };
         let unserved: Vec<&ShardInfo> = self.map.shards.iter().filter(|shard| !is_served(shard)).collect();
         let holders = unserved.iter().flat_map(|shard| &shard.replicas).map(|replica| replica.node);

@@ -74,6 +74,7 @@ fn halted_single_voter_removes_a_learner_without_data() {
 #[test]
 fn halted_follower_leaves_entries_in_the_log() {
     let mut cluster = Cluster::new().settled();
+    cluster.loses_repairs = true;
     let follower = cluster.leader_of("k") % 3 + 1;
     damage(&mut cluster, follower);
     cluster.do_at_leader("k", swap(WriteConsistency::Strong)).unwrap();

@@ -26,7 +26,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft::mutation::Mutation;
 
 use self::loan::Loan;
 use super::block_cache::Purpose;
@@ -332,9 +331,7 @@ fn write_draft(
         })
     })?;
     records.iter_mut().for_each(|(key, value)| *value = young.update(key, std::mem::take(value)));
-    if !Mutation::RebuildWithoutYoungValues.is_active() {
-        records.extend(young_records(&young));
-    }
+    records.extend(young_records(&young));
     let writes = Vec::from_iter(records.iter().map(|(key, value)| Write::Put { key, value }));
     let copy = Live::open(draft, 0, None, &engine.shared).map_err(|error| failure(live, error))?;
     copy.apply(&WriteSet { applied, writes: &writes, shared: &[] }, live.separates().then_some(&[][..]))?;

@@ -21,8 +21,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io, thread};
 
-use raft::mutation::Mutation;
-
 use self::sweep::Sweep;
 use super::config::ValueFileStats;
 use super::live::Live;
@@ -110,7 +108,6 @@ pub(super) fn now_s() -> u64 {
 impl Scrub {
     fn open(member: &Arc<Member>, live: &Live, now_s: u64) -> Scrub {
         let saved = fs::read(live.database().path().join(FILE)).ok().and_then(|it| Position::decode(&it));
-        let saved = saved.filter(|_| !Mutation::StartResetsScrubber.is_active());
         // A new database, or a snapshot that was just verified.
         let position = saved.clone().unwrap_or(Position { verified_s: now_s, pass: None });
         live.damage().verified_s = Some(position.verified_s);

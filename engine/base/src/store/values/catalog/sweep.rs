@@ -6,7 +6,6 @@ use std::hash::BuildHasher;
 use std::ops::ControlFlow;
 
 use foldhash::quality::RandomState;
-use raft::mutation::Mutation;
 
 use super::blocks::{self, Block};
 use crate::store::values::pointer::Pointer;
@@ -61,9 +60,7 @@ impl Sweep {
             let Some(block) = self.blocks.last_mut() else { break };
             if self.data.is_empty() && !block.read(&mut self.data) {
                 self.data.clear();
-                if !Mutation::SkipDamagedCatalogBlock.is_active() {
-                    return Swept::Damaged;
-                }
+                return Swept::Damaged;
             }
             let mut rest = &self.data[..];
             while keys > 0 && !rest.is_empty() {

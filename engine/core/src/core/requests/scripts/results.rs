@@ -5,7 +5,6 @@ use std::ops::Range;
 
 use net::protocol::{Access, Answer, Op, Refusal, Reply, Request, WriteConsistency};
 use raft::Nanos;
-use raft::mutation::Mutation;
 use script::Stop;
 
 use super::Turn;
@@ -37,7 +36,6 @@ impl Proposal {
     /// True if the job has seen a key or a field as it is no longer, or not yet. A read could contradict its entry.
     pub fn is_outdated(&self, turn: &Turn<'_>) -> bool {
         !self.entry_ms.contains(&turn.stamp_ms(self.request.shard))
-            && !Mutation::ScriptOutlivesField.is_active()
     }
 }
 
@@ -214,7 +212,7 @@ impl Latch {
                     return Some(job.after_lost_run(false));
                 };
                 let Version { index, follows_sweep, .. } = self.versions[found];
-                if follows_sweep && may_be_purged && !Mutation::PurgePassesForScript.is_active() {
+                if follows_sweep && may_be_purged {
                     // The watch would hold even if that entry failed.
                     self.is_spoiled = true;
                     return Some(job);

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use raft::mutation::Mutation;
 use rocksdb::{DB, ErrorKind, ReadOptions, ReadTier as RocksTier};
 
 use super::{Live, read_options};
@@ -291,7 +290,7 @@ impl Live {
     /// Lets `insert` cache what a lookup has found, unless a flush or the collector may have replaced it meanwhile.
     fn remember(&self, cache: CacheState, insert: impl FnOnce(&ValueCache)) {
         let young = self.young();
-        let is_current = self.cache_state() == cache || Mutation::CacheLateRead.is_active();
+        let is_current = self.cache_state() == cache;
         if cache.name != 0 && is_current && !young.has_frozen_headers() {
             self.is_cached.store(true, Ordering::SeqCst);
             insert(self.shared.value_cache());
@@ -460,7 +459,7 @@ impl ValueRead for BlockRead {
     fn resume(&self, data: &[u8]) -> Located {
         let BlockRead { live, key, cache, .. } = self;
         let next = Live::step(live, key, (*cache, live.leases.take()), &live.read_all, Some((self, data)));
-        let is_current = live.cache_state() == *cache || Mutation::ResumeOnLaterState.is_active();
+        let is_current = live.cache_state() == *cache;
         if is_current { next } else { Located::Known(Lookup::NotInMemory) }
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{PoisonError, RwLockReadGuard};
 
-use raft::mutation::Mutation;
 use rocksdb::{FlushOptions, WriteBatch};
 
 use super::{
@@ -200,11 +199,9 @@ impl Live {
         let rename = |name| self.change_young(|_| self.cache_name.store(name, Ordering::SeqCst));
         self.note_removal(set.writes);
         self.retire_cache_name();
-        let kept =
-            Mutation::CacheKeepsRemovedRange.is_active().then(|| self.cache_name.load(Ordering::SeqCst));
         rename(0);
         let written = self.write(|| set.writes.iter().copied().enumerate().map(stored), set.applied, &ledger);
-        rename(kept.unwrap_or_else(|| self.shared.value_cache().new_name()));
+        rename(self.shared.value_cache().new_name());
         self.tallies.bypass(set.writes);
         ledger.note_change();
         written.map(drop)

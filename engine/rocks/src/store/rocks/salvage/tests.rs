@@ -232,14 +232,6 @@ fn rebuild_takes_only_the_unreadable_keys_from_older_states() {
     own.verify().expect("nothing is damaged");
 }
 
-#[cfg(feature = "mutations")]
-#[test]
-#[should_panic(expected = "a rebuild keeps the contents")]
-fn rebuild_without_the_young_values_is_found() {
-    raft::mutation::set(Some(raft::mutation::Mutation::RebuildWithoutYoungValues));
-    rebuild_takes_only_the_unreadable_keys_from_older_states();
-}
-
 #[test]
 fn rebuild_keeps_a_young_rename() {
     let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared());

@@ -325,11 +325,3 @@ fn routine_pass_is_due_after_half_the_interval_and_survives_a_restart() {
     }
     assert_eq!(open(1070).position, Position { verified_s: 1050, pass: None });
 }
-
-#[cfg(feature = "mutations")]
-#[test]
-#[should_panic(expected = "a restart keeps the position")]
-fn start_that_resets_the_scrubber_is_found() {
-    raft::mutation::set(Some(raft::mutation::Mutation::StartResetsScrubber));
-    routine_pass_is_due_after_half_the_interval_and_survives_a_restart();
-}

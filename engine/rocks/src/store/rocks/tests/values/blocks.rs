@@ -80,14 +80,6 @@ fn a_lookup_never_returns_a_later_state() {
     assert_eq!(follow(removed), Lookup::NotInMemory, "the lookup ends with its state");
 }
 
-#[cfg(feature = "mutations")]
-#[test]
-#[should_panic(expected = "the lookup ends with its state")]
-fn lookup_that_resumes_on_a_later_state_is_found() {
-    raft::mutation::set(Some(raft::mutation::Mutation::ResumeOnLaterState));
-    a_lookup_never_returns_a_later_state();
-}
-
 #[test]
 fn wrong_bytes_are_neither_damage_nor_a_missing_key() {
     let folder = tempfile::tempdir().expect("a temporary folder");

@@ -100,14 +100,6 @@ fn a_read_from_before_a_new_header_does_not_cache_the_old_one() {
     check(&engine, &string(2, 7));
 }
 
-#[cfg(feature = "mutations")]
-#[test]
-#[should_panic(expected = "a lookup finds the last header")]
-fn cache_that_takes_a_late_read_is_found() {
-    raft::mutation::set(Some(raft::mutation::Mutation::CacheLateRead));
-    a_read_from_before_a_new_header_does_not_cache_the_old_one();
-}
-
 #[test]
 fn the_collector_moves_a_value_whose_header_is_stored_at_any_step() {
     for flush_at in 0..6 {

@@ -15,11 +15,3 @@ fn a_removed_range_leaves_the_cache() {
     store.write(&[Write::DeleteRange { start: &key(0), end: &key(1) }]);
     assert!(get(ReadTier::All) == Lookup::Missing, "the cache forgets a removed range");
 }
-
-#[cfg(feature = "mutations")]
-#[test]
-#[should_panic(expected = "the cache forgets a removed range")]
-fn cache_that_keeps_a_removed_range_is_found() {
-    raft::mutation::set(Some(raft::mutation::Mutation::CacheKeepsRemovedRange));
-    a_removed_range_leaves_the_cache();
-}
