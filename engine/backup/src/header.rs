@@ -142,7 +142,7 @@ impl Chain {
     }
 
     /// Returns the shards whose entries lead to the state of `shard` at `index`, each with the last of these.
-    pub fn legs(&self, shard: u32, index: u64) -> impl Iterator<Item = (u32, u64)> {
+    pub(crate) fn legs(&self, shard: u32, index: u64) -> impl Iterator<Item = (u32, u64)> {
         self.parents.iter().copied().chain([(shard, index)])
     }
 

@@ -63,7 +63,7 @@ pub fn entry_bytes(entry: &Entry) -> usize {
     21 + entry.data.len()
 }
 
-pub fn row_bytes((key, value): &Row) -> usize {
+pub(crate) fn row_bytes((key, value): &Row) -> usize {
     8 + key.len() + value.len()
 }
 

@@ -230,7 +230,7 @@ impl Config {
 
     /// Returns the size of the largest possible log entry: a compare-and-swap with a key and two values of
     /// the maximum size, and its headers.
-    pub fn command_bytes_max(&self) -> u64 {
+    pub(crate) fn command_bytes_max(&self) -> u64 {
         2 * self.limits.value_bytes_max + self.limits.key_bytes_max + (64 << 10)
     }
 

@@ -86,7 +86,7 @@ fn is_users(key: &[u8]) -> bool {
 
 /// Returns the length of the **start** of a user's string or head, which describes it; `None` for other values. `value` may
 /// be cut after the header.
-pub fn start_bytes(key: &[u8], value: &[u8]) -> Option<usize> {
+pub(crate) fn start_bytes(key: &[u8], value: &[u8]) -> Option<usize> {
     match value.first_chunk().filter(|_| is_users(key))? {
         [STRING_KIND, _, 0, 0] => Some(HEADER_BYTES),
         [COMPRESSED_KIND, _, 0, 0] => Some(HEADER_BYTES + 4),

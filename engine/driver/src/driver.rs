@@ -279,7 +279,7 @@ fn client_limits(config: &Config) -> Limits {
 }
 
 /// Returns the limits of the configuration in the form used by the network protocol.
-pub fn wire_limits(config: &Config) -> Limits {
+pub(crate) fn wire_limits(config: &Config) -> Limits {
     let narrow = |bytes: u64| u32::try_from(bytes).expect("validated: at most 64 MiB");
     let key_bytes_max = narrow(config.limits.key_bytes_max);
     let value_bytes_max = narrow(config.limits.value_bytes_max);

@@ -242,7 +242,7 @@ pub struct Executed {
 
 impl Executed {
     /// Returns the result of a program that has read and written nothing.
-    pub fn with_replies(replies: Bytes) -> Executed {
+    pub(crate) fn with_replies(replies: Bytes) -> Executed {
         Executed {
             watched: Vec::new(),
             writes: Vec::new(),

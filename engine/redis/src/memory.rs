@@ -143,12 +143,12 @@ impl Memory {
     }
 
     /// Returns the number of rows in all bodies.
-    pub fn row_count(&self) -> usize {
+    pub(crate) fn row_count(&self) -> usize {
         self.rows.len()
     }
 
     /// Returns the number of bodies.
-    pub fn body_count(&self) -> usize {
+    pub(crate) fn body_count(&self) -> usize {
         self.owners.len()
     }
 

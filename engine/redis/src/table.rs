@@ -234,7 +234,7 @@ impl CommandSpec {
     }
 
     /// Returns the positions of the keys that do not depend on other arguments; see [`Self::keys_at`].
-    pub fn key_positions(&self, args: &[Bytes]) -> Result<KeyPositions, KeysError> {
+    pub(crate) fn key_positions(&self, args: &[Bytes]) -> Result<KeyPositions, KeysError> {
         let leaf = self.leaf(args)?;
         if !leaf.check_arity(args.len()) {
             return Err(KeysError::Arity);

@@ -328,7 +328,7 @@ pub fn wrong_type() -> Refusal {
 }
 
 /// Returns the refusal for a key whose value is lost. No retry can help.
-pub fn lost_value() -> Refusal {
+pub(crate) fn lost_value() -> Refusal {
     Refusal::Conflict { why: command::LOST_VALUE.to_owned() }
 }
 

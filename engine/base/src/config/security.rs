@@ -58,7 +58,7 @@ impl Security {
     }
 
     /// Returns the files that only the node should be able to read.
-    pub fn secret_files(&self) -> impl Iterator<Item = &Path> {
+    pub(crate) fn secret_files(&self) -> impl Iterator<Item = &Path> {
         self.key_file.iter().chain(&self.secret_file).map(PathBuf::as_path)
     }
 

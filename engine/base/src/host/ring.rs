@@ -29,7 +29,7 @@ pub use queue::{BUSY_PAUSE, Queue};
 pub const CORE_MEMORY_BYTES: usize = 20 << 20;
 /// Limits on the memory of a thread that reads ahead for commands: for the buffers of [its reads](groups), and for their keys
 /// and results.
-pub const AHEAD_BUFFER_BYTES: usize = 512 << 10;
+pub(crate) const AHEAD_BUFFER_BYTES: usize = 512 << 10;
 pub const AHEAD_RESULT_BYTES: usize = 512 << 10;
 
 /// Alignment of all buffers, and of direct reads if the kernel does not report one.

@@ -224,7 +224,7 @@ impl Replica {
     }
 
     /// Answers the requests that it holds, so that their senders turn to the next leader.
-    pub fn release_held(&mut self, epoch: u64, outputs: &mut Outputs) {
+    pub(crate) fn release_held(&mut self, epoch: u64, outputs: &mut Outputs) {
         if self.held_bytes() > 0 {
             self.waiters.release_all(self.raft.applied().0, outputs);
             let refusal = match self.raft.is_leader() {

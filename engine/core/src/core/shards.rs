@@ -49,7 +49,7 @@ impl Shards {
     }
 
     /// Makes room for this many shards.
-    pub fn grow_to(&mut self, count: usize) {
+    pub(crate) fn grow_to(&mut self, count: usize) {
         if self.shards.len() < count {
             self.shards.resize_with(count, Shard::default);
         }
@@ -65,7 +65,7 @@ impl Shards {
         self.shards.iter().filter_map(|shard| shard.replica.as_ref())
     }
 
-    pub fn hosted_mut(&mut self) -> impl Iterator<Item = &mut Replica> {
+    pub(crate) fn hosted_mut(&mut self) -> impl Iterator<Item = &mut Replica> {
         self.shards.iter_mut().filter_map(|shard| shard.replica.as_mut())
     }
 
@@ -81,7 +81,7 @@ impl Shards {
     }
 
     /// Returns the shards whose replicas are awake, in the order in which they woke.
-    pub fn awake(&self) -> Vec<u32> {
+    pub(crate) fn awake(&self) -> Vec<u32> {
         self.awake.clone()
     }
 
@@ -99,7 +99,7 @@ impl Shards {
         self.get(shard).expect("the shard is hosted by this core")
     }
 
-    pub fn replica_mut(&mut self, shard: u32) -> &mut Replica {
+    pub(crate) fn replica_mut(&mut self, shard: u32) -> &mut Replica {
         self.get_mut(shard).expect("the shard is hosted by this core")
     }
 
@@ -108,7 +108,7 @@ impl Shards {
         self.get(id.shard).filter(|replica| replica.id == id)
     }
 
-    pub fn current_mut(&mut self, id: ReplicaId) -> Option<&mut Replica> {
+    pub(crate) fn current_mut(&mut self, id: ReplicaId) -> Option<&mut Replica> {
         self.get_mut(id.shard).filter(|replica| replica.id == id)
     }
 
@@ -147,13 +147,13 @@ impl Shards {
     }
 
     /// Touches a replica after an event that may have woken Raft.
-    pub fn note_activity(&mut self, shard: u32, now: Nanos) {
+    pub(crate) fn note_activity(&mut self, shard: u32, now: Nanos) {
         self.note_awake(shard, now);
         self.touch(shard);
     }
 
     /// Gives a replica ticks again if Raft woke because of an event.
-    pub fn note_awake(&mut self, shard: u32, now: Nanos) {
+    pub(crate) fn note_awake(&mut self, shard: u32, now: Nanos) {
         let Some(replica) = self.get_mut(shard) else { return };
         if !replica.is_awake && !replica.raft.is_dormant() {
             replica.is_awake = true;
@@ -164,7 +164,7 @@ impl Shards {
     }
 
     /// Stops the ticks of the replicas that may hibernate.
-    pub fn stop_idle_ticks(&mut self) {
+    pub(crate) fn stop_idle_ticks(&mut self) {
         let Shards { shards, awake, .. } = self;
         awake.retain(|shard| {
             let replica = shards[usize_of(*shard)].replica.as_mut().expect("an awake replica exists");
@@ -174,7 +174,7 @@ impl Shards {
     }
 
     /// Returns the hibernating followers if it is time for them to check whether they are still members.
-    pub fn hibernating_to_check(&mut self, now: Nanos) -> Vec<u32> {
+    pub(crate) fn hibernating_to_check(&mut self, now: Nanos) -> Vec<u32> {
         if now < self.check_hibernating_at {
             return Vec::new();
         }
@@ -188,7 +188,7 @@ impl Shards {
     }
 
     /// Returns a copy of the map with the leaders that this core knows.
-    pub fn with_leaders(&self, map: &ClusterMap) -> ClusterMap {
+    pub(crate) fn with_leaders(&self, map: &ClusterMap) -> ClusterMap {
         let mut map = map.clone();
         for shard in &mut map.shards {
             // The last known leader may have been removed from the group.
@@ -210,7 +210,7 @@ impl Shards {
     }
 
     /// Returns the shard's count of checks that found its preferred leader healthy.
-    pub fn healthy_checks(&mut self, shard: u32) -> &mut u32 {
+    pub(crate) fn healthy_checks(&mut self, shard: u32) -> &mut u32 {
         &mut self.shards[usize_of(shard)].healthy_checks
     }
 
@@ -222,12 +222,12 @@ impl Shards {
         }
     }
 
-    pub fn is_any_touched(&self) -> bool {
+    pub(crate) fn is_any_touched(&self) -> bool {
         !self.touched.is_empty()
     }
 
     /// Removes the first shard from the list of touched ones.
-    pub fn pop_touched(&mut self) -> Option<u32> {
+    pub(crate) fn pop_touched(&mut self) -> Option<u32> {
         let shard = self.touched.pop_front()?;
         self.shards[usize_of(shard)].is_touched = false;
         Some(shard)

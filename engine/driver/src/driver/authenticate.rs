@@ -165,7 +165,7 @@ impl Proof {
     }
 
     /// True if the other end has proved all that nodes prove to each other.
-    pub fn may_be_node(&self, own: &Credentials) -> bool {
+    pub(crate) fn may_be_node(&self, own: &Credentials) -> bool {
         let node = if let Proof::Certificate(Subject::Node(node)) = self { *node } else { 0 };
         self.check_node(node, own).is_ok()
     }

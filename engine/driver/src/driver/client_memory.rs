@@ -248,7 +248,7 @@ impl Account {
     }
 
     /// Notes that the client is another node, whose connection is closed last.
-    pub fn set_node(&self) {
+    pub(crate) fn set_node(&self) {
         self.holder.is_node.store(true, Ordering::Relaxed);
     }
 

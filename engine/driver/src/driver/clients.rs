@@ -174,7 +174,7 @@ impl Clients {
 
     /// Lets the next request or reply read the clock. Call this before the replies of a turn, and at its end: all requests
     /// between two turns share one reading, and so do the replies of a turn.
-    pub fn renew_time(&self) {
+    pub(crate) fn renew_time(&self) {
         self.now.set(None);
     }
 
@@ -186,7 +186,7 @@ impl Clients {
 
     /// Stops reading requests, and closes the connections without unanswered ones. Returns the number of the
     /// others. Call this again to close them after their answers.
-    pub fn close_idle(&self) -> usize {
+    pub(crate) fn close_idle(&self) -> usize {
         self.is_draining.set(true);
         let open = self.open.borrow();
         let is_idle = |client: &&Rc<Client>| client.unanswered.get() == 0;

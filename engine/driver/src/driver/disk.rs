@@ -78,7 +78,7 @@ impl Disk {
     }
 
     /// True while an operation depends on glommio's event loop.
-    pub fn needs_glommio(&self) -> bool {
+    pub(crate) fn needs_glommio(&self) -> bool {
         self.in_glommio.get() > 0
     }
 
@@ -150,7 +150,7 @@ impl Disk {
     }
 
     /// Reads the extents of a plan. Returns no buffers if their data is lost, and an error if another attempt may succeed.
-    pub async fn read_or_lose(&self, plan: &ReadPlan) -> Result<Vec<RealRead>, LogReadError> {
+    pub(crate) async fn read_or_lose(&self, plan: &ReadPlan) -> Result<Vec<RealRead>, LogReadError> {
         for attempt in 0..READ_ATTEMPTS {
             if attempt > 0 {
                 glommio::timer::sleep(READ_PAUSE).await;

@@ -126,7 +126,7 @@ struct Slot {
 
 impl Calls {
     /// True if calls are in progress.
-    pub fn are_under_way(&self) -> bool {
+    pub(crate) fn are_under_way(&self) -> bool {
         self.bytes.get() > 0
     }
 
@@ -142,7 +142,7 @@ impl Calls {
     }
 
     /// Calls `visit` with each client that is connected.
-    pub fn each_client(&self, visit: impl Fn(&net::Client)) {
+    pub(crate) fn each_client(&self, visit: impl Fn(&net::Client)) {
         for dialing in self.clients.iter().filter_map(|client| client.borrow().clone()) {
             if let Some(Ok(client)) = &*dialing.result.borrow() {
                 visit(client);

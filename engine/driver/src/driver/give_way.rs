@@ -22,7 +22,7 @@ impl GiveWay {
         GiveWay { begun, resumed: None }
     }
 
-    pub fn yield_if_due(&mut self) {
+    pub(crate) fn yield_if_due(&mut self) {
         if self.is_due(Instant::now()) {
             std::thread::yield_now();
             self.resumed = Some(Instant::now());

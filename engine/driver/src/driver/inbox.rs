@@ -38,7 +38,7 @@ impl Inbox {
     }
 
     /// Queues a request that another core has forwarded, and wakes the core.
-    pub fn push_forwarded(&self, request: Event) {
+    pub(crate) fn push_forwarded(&self, request: Event) {
         self.forwarded.borrow_mut().push_back(request);
         self.wake();
     }
@@ -50,7 +50,7 @@ impl Inbox {
     }
 
     /// Like [`Self::tick`], after a delay.
-    pub fn tick_after(self: &Rc<Self>, delay: Duration) {
+    pub(crate) fn tick_after(self: &Rc<Self>, delay: Duration) {
         let inbox = self.clone();
         glommio::spawn_local(async move {
             glommio::timer::sleep(delay).await;
@@ -83,13 +83,13 @@ impl Inbox {
     }
 
     /// Starts a turn and waits for its end.
-    pub async fn turn_over(&self) {
+    pub(crate) async fn turn_over(&self) {
         self.tick();
         self.turn_passed().await;
     }
 
     /// Waits for the end of the next turn, whatever starts it; the clock does so regularly.
-    pub async fn turn_passed(&self) {
+    pub(crate) async fn turn_passed(&self) {
         let turn = self.turns.get();
         poll_fn(|context| {
             if self.turns.get() != turn {

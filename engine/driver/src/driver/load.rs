@@ -105,7 +105,7 @@ impl Load {
     }
 
     /// Counts the operations of an effect. A follower has no others than its log writes.
-    pub fn count_effect(&mut self, effect: &Effect) {
+    pub(crate) fn count_effect(&mut self, effect: &Effect) {
         match effect {
             Effect::WriteWal(batch) => self.further += u64_of(1 + batch.len_bytes / OPERATION_BYTES),
             Effect::Reply { reply: Reply { result: Ok(answer), .. }, .. } => self.count_answer(answer),
@@ -114,7 +114,7 @@ impl Load {
     }
 
     /// Counts the operations of a large answer.
-    pub fn count_answer(&mut self, answer: &Answer) {
+    pub(crate) fn count_answer(&mut self, answer: &Answer) {
         self.further += u64_of(data_bytes(answer) / OPERATION_BYTES);
     }
 
@@ -136,7 +136,7 @@ impl Load {
     }
 
     /// Counts a command that was answered without a request, and the size of its reply.
-    pub fn count_short_read(&mut self, shard: u32, read: &ShortRead<'_>, bytes: usize) {
+    pub(crate) fn count_short_read(&mut self, shard: u32, read: &ShortRead<'_>, bytes: usize) {
         self.further += u64_of(bytes / OPERATION_BYTES);
         let (counts, sampler) = self.of_shard(shard);
         count_command((read.namespace, read.args), read.space, false, shard, counts, sampler);

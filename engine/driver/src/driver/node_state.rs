@@ -108,7 +108,7 @@ impl NodeState {
 
     /// Returns the number of connections beyond the limit that may be open at the same time to receive a
     /// refusal.
-    pub fn refused_max(&self) -> usize {
+    pub(crate) fn refused_max(&self) -> usize {
         self.refused_max.load(Ordering::Relaxed)
     }
 

@@ -154,7 +154,7 @@ impl Peers {
     }
 
     /// Connects to the new nodes of the map, and closes the connections to removed ones.
-    pub fn follow_map(self: Rc<Self>) {
+    pub(crate) fn follow_map(self: Rc<Self>) {
         let map = self.map.get();
         for node in map.nodes.iter().filter(|node| node.id > self.config.node.id) {
             for core in (0..node.cores).filter(|core| self.dials(node.id, *core)) {
@@ -239,7 +239,7 @@ impl Peers {
     }
 
     /// Sends reports of followers, in a frame without messages.
-    pub fn send_paces(&self, node: u64, core: u32, paces: &[Pace]) {
+    pub(crate) fn send_paces(&self, node: u64, core: u32, paces: &[Pace]) {
         if let Some(link) = self.links.borrow().get(&(node, core)).filter(|link| !link.sender.is_full()) {
             self.encoder.borrow_mut().set_paces(paces);
             self.send_now(node, core, link, &[]);

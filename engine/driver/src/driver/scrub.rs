@@ -39,7 +39,7 @@ pub(super) struct Scrubs {
 
 impl Scrubs {
     /// Adds the figures to those of the storage engines.
-    pub fn add_to(&self, mut stats: ValueFileStats) -> ValueFileStats {
+    pub(crate) fn add_to(&self, mut stats: ValueFileStats) -> ValueFileStats {
         let oldest = crate::lock(&self.verified_at).values().min().copied();
         stats.scrub_age_s = stats.scrub_age_s.max(oldest.map_or(0, |at| at.elapsed().as_secs()));
         stats.scrubbed_bytes += self.bytes.load(Ordering::Relaxed);

@@ -99,7 +99,7 @@ pub(super) fn note_all_memory(core: &Path, level: Level) {
 }
 
 /// Deletes the owners in the directories of a core, durably, before its data directory gets another id.
-pub fn forget_all(core: &Path) -> io::Result<()> {
+pub(crate) fn forget_all(core: &Path) -> io::Result<()> {
     let dirs =
         files::names(core)?.into_iter().filter(|name| name.contains("shard-")).map(|name| core.join(name));
     dirs.filter(|dir| dir.is_dir())

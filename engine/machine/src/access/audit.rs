@@ -83,7 +83,7 @@ impl Audit {
     }
 
     /// Records a failed login.
-    pub fn failed_login(&self, source: Source<'_>) {
+    pub(crate) fn failed_login(&self, source: Source<'_>) {
         let mut state = self.state();
         state.failed_logins += 1;
         state.remember(source, "auth", b"AUTH");
@@ -170,7 +170,7 @@ fn write(mut line: Value) {
 }
 
 /// Describes a request of the binary protocol; `None` if it is not an administrative action.
-pub fn action_of_op(op: &Op, shard: u32) -> Option<String> {
+pub(crate) fn action_of_op(op: &Op, shard: u32) -> Option<String> {
     Some(match op {
         Op::Admin(op) => match op {
             AdminOp::TransferLeader { node: Some(node) } => {

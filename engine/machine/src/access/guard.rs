@@ -112,12 +112,12 @@ impl Guard {
     }
 
     /// Lets the users count as current until a time since the start of the process; `u64::MAX`: until the next call.
-    pub fn set_current_until(&self, until_ms: u64) {
+    pub(crate) fn set_current_until(&self, until_ms: u64) {
         self.current_until_ms.store(until_ms, Ordering::Release);
     }
 
     /// Begins or ends the time in which requests may be left that were checked against outdated users.
-    pub fn toggle_outdated(&self) {
+    pub(crate) fn toggle_outdated(&self) {
         self.outdated.fetch_add(1, Ordering::AcqRel);
     }
 

@@ -22,7 +22,7 @@ use crate::machine::redis::table::{self, CommandFlags, CommandSpec};
 /// The permission to read the status and the metrics of nodes and shards.
 pub const METRICS: &str = "metrics";
 /// The permission to change nodes, shards and replicas.
-pub const MANAGE: &str = "manage";
+pub(crate) const MANAGE: &str = "manage";
 /// The permission to read logs and stored rows, to hold commits, and to make nodes keep their logs.
 pub const BACKUP: &str = "backup";
 /// The categories of these three.

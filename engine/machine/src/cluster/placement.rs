@@ -19,7 +19,7 @@ pub mod plan;
 
 /// Returns the slots of user shard `shard` (from 1) if `shards` of them divide all slots
 /// evenly.
-pub fn slot_range(shard: u32, shards: u32) -> SlotRange {
+pub(crate) fn slot_range(shard: u32, shards: u32) -> SlotRange {
     assert!(shard >= 1 && shard <= shards, "user shards are numbered from 1");
     let bound = |position: u32| u64::from(position) * u64::from(SLOT_COUNT) / u64::from(shards);
     let slot = |slot: u64| u16::try_from(slot).expect("below 16384");
@@ -52,7 +52,7 @@ pub fn preferred_leader(shard: u32, nodes: &[u64]) -> u64 {
 
 /// Returns a node's rank as leader of a shard; 0 is the preferred leader. The order of the other ranks
 /// differs from shard to shard, so that the shards of a lost node are spread over all remaining nodes.
-pub fn leader_rank(shard: u32, node: u64, nodes: &[u64]) -> usize {
+pub(crate) fn leader_rank(shard: u32, node: u64, nodes: &[u64]) -> usize {
     let place = nodes.iter().position(|other| *other == node).expect("a node of the cluster");
     let shard = usize_of(shard);
     match (place + nodes.len() - shard % nodes.len()) % nodes.len() {

@@ -22,7 +22,7 @@ pub const PLACE_MAX: u64 = (1 << PLACE_BITS) - 1;
 const _: () = assert!(crate::config::NODE_ID_MAX == PLACE_MAX);
 
 /// Highest generation that fits into a name.
-pub const GENERATION_MAX: u64 = (1 << (64 - PLACE_BITS)) - 1;
+pub(crate) const GENERATION_MAX: u64 = (1 << (64 - PLACE_BITS)) - 1;
 
 /// Generation of the replicas that a new cluster starts with.
 pub const FOUNDING: u64 = 0;

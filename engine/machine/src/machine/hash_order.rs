@@ -49,7 +49,7 @@ pub struct HashPosition {
 
 impl HashPosition {
     /// Returns the start of a slot, or `None` past the last slot.
-    pub fn slot_start(slot: u16) -> Option<HashPosition> {
+    pub(crate) fn slot_start(slot: u16) -> Option<HashPosition> {
         (slot < SLOT_COUNT).then_some(HashPosition { slot, hash: 0 })
     }
 

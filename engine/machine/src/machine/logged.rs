@@ -69,7 +69,7 @@ impl<'a> Sources<'a> {
     }
 
     /// Adds a value in the payload of a bundle, which the write at position `write` stores.
-    pub fn add_bundled(
+    pub(crate) fn add_bundled(
         &mut self,
         payload: &Bytes,
         place: Option<&Place>,

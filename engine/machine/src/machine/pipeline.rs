@@ -25,7 +25,7 @@ pub fn step_of(commands: &[ProgramCommand]) -> impl Iterator<Item = ProgramComma
 }
 
 /// Returns the number of commands in a transaction, if this is its mark.
-pub fn transaction_length(args: &[Bytes]) -> Option<usize> {
+pub(crate) fn transaction_length(args: &[Bytes]) -> Option<usize> {
     match args {
         [name, length] if name == MULTI => std::str::from_utf8(length).ok()?.parse().ok(),
         _ => None,

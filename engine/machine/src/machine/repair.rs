@@ -69,7 +69,7 @@ impl Machine {
     /// Passes the records that garbage collection and expiry need to `write`, in batches: the missing owner rows, and a due
     /// record for each value that expires. The time of its former one is not known, and a second one does no harm. The
     /// engine must get no writes meanwhile. May block for long.
-    pub fn repair_cleanup(
+    pub(crate) fn repair_cleanup(
         &self,
         write: &dyn Fn(&[Repair]) -> Result<(), StoreError>,
     ) -> Result<(), ReadError> {

@@ -93,12 +93,12 @@ pub(super) struct Host<'a> {
 
 impl Host<'_> {
     /// Fails if the program has used up its time. The interpreter checks that only within one script.
-    pub fn check_time(&self) -> Result<(), Cut> {
+    pub(crate) fn check_time(&self) -> Result<(), Cut> {
         if (self.elapsed)() > self.time_limit { Err(Cut::Stopped(Stop::Time.reply())) } else { Ok(()) }
     }
 
     /// Counts the replies, which have at least this length by now.
-    pub fn count_replies(&mut self, bytes: usize) -> Result<(), Cut> {
+    pub(crate) fn count_replies(&mut self, bytes: usize) -> Result<(), Cut> {
         let bytes_max = command_memory::limit() / command_memory::REPLIES_PART;
         if bytes > bytes_max {
             let text = format!("ERR the script had no effect: its reply is longer than {bytes_max} bytes");
@@ -121,7 +121,7 @@ impl Host<'_> {
     }
 
     /// Like [`Self::execute`], for a command that the gateway has permitted. In a pipeline it may be that of an earlier user.
-    pub fn execute_permitted(&mut self, args: &[Bytes]) -> Result<Value, Cut> {
+    pub(crate) fn execute_permitted(&mut self, args: &[Bytes]) -> Result<Value, Cut> {
         let user = self.user.take();
         let reply = self.execute(args);
         self.user = user;

@@ -183,7 +183,7 @@ impl<'a> View<'a> {
     }
 
     /// True unless the engine still has each hash that was read from it, and that a purge could change.
-    pub fn may_be_torn(&self) -> bool {
+    pub(crate) fn may_be_torn(&self) -> bool {
         let version_of = |key: &[u8]| match header_of(self.engine, key, ReadTier::All) {
             Ok((Lookup::Found(header), _)) => Record::parse(&header).ok().map(Record::version),
             _ => None,

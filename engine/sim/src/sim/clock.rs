@@ -21,7 +21,7 @@ pub struct Clock {
 }
 
 /// Wall-clock time at the start of the simulation.
-pub const EPOCH_MS: i64 = 1_700_000_000_000;
+pub(crate) const EPOCH_MS: i64 = 1_700_000_000_000;
 
 impl Clock {
     /// Creates a clock whose rate is wrong by at most half of `drift_max_ppm`, so that any two clocks differ
@@ -72,7 +72,7 @@ impl Clock {
     }
 
     /// Makes the wall clock jump, as an administrator or NTP would.
-    pub fn jump(&mut self, rng: &mut Rng, max_ms: u64) -> i64 {
+    pub(crate) fn jump(&mut self, rng: &mut Rng, max_ms: u64) -> i64 {
         let by = centred(rng, max_ms);
         self.wall_offset_ms += by;
         by

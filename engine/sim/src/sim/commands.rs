@@ -18,7 +18,7 @@ use crate::machine::redis::{NAMESPACES, resp2};
 pub use expected::{at_time, compare, next_expiry};
 
 /// The database to which `MOVE` and `COPY` write.
-pub const OTHER_NAMESPACE: u8 = NAMESPACES - 1;
+pub(crate) const OTHER_NAMESPACE: u8 = NAMESPACES - 1;
 
 /// The groups of the table that have a type of their own, and the last letters of their keys.
 const TYPES: [(&str, &str); 9] = [
@@ -232,7 +232,7 @@ impl Commands {
 }
 
 /// Returns the calls of a command that [`Commands::script`] has made; `None` for any other command.
-pub fn calls_of(args: &[Bytes]) -> Option<Vec<&[Bytes]>> {
+pub(crate) fn calls_of(args: &[Bytes]) -> Option<Vec<&[Bytes]>> {
     let (mut rest, mut calls) = (args.get(4..).filter(|_| args[0] == "EVAL")?, Vec::new());
     while let Some(count) = rest.split_off_first() {
         calls.push(rest.split_off(..String::from_utf8_lossy(count).parse::<usize>().ok()?)?);

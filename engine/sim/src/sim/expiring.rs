@@ -156,7 +156,7 @@ impl World {
 
 impl Workload {
     /// Sometimes returns an operation on a key with a time to live.
-    pub fn make_up_expiring(&mut self) -> Option<Operation> {
+    pub(crate) fn make_up_expiring(&mut self) -> Option<Operation> {
         let of = &mut self.expiring;
         if of.share == 0 || !of.rng.chance(of.share) {
             return None;
@@ -186,7 +186,7 @@ impl Workload {
     }
 
     /// Returns reads of all these keys.
-    pub fn last_expiring_reads(&self) -> impl Iterator<Item = Operation> {
+    pub(crate) fn last_expiring_reads(&self) -> impl Iterator<Item = Operation> {
         let both = [ReadConsistency::Follower, ReadConsistency::Linearizable];
         let keys = self.expiring.keys.iter();
         keys.flat_map(move |key| both.map(|consistency| read(key.shard, key.name.clone(), consistency)))

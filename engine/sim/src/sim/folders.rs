@@ -31,7 +31,7 @@ pub struct Away {
 
 impl CoreSlot {
     /// Decides whether the core may start with the log in its directory, using the production rule.
-    pub fn judge_log(&self, node: &Node, core: u32) -> Verdict {
+    pub(crate) fn judge_log(&self, node: &Node, core: u32) -> Verdict {
         let evidence = Evidence {
             on_record: Some(node.directory.logs.contains(&core)),
             has_replicas: !self.engines.is_empty(),

@@ -98,7 +98,7 @@ impl Network {
     }
 
     /// Returns the delay of a frame between a client and a node; `None` if the frame is lost.
-    pub fn client_delay(&mut self) -> Option<u64> {
+    pub(crate) fn client_delay(&mut self) -> Option<u64> {
         let (fastest, slowest) = self.plan.delay;
         let delay = self.rng.between(fastest, slowest);
         let late =
@@ -108,7 +108,7 @@ impl Network {
 }
 
 /// Encodes and decodes messages, as a connection does.
-pub fn through_the_codec(messages: Vec<GroupMessage>) -> Vec<GroupMessage> {
+pub(crate) fn through_the_codec(messages: Vec<GroupMessage>) -> Vec<GroupMessage> {
     let mut out = BytesMut::new();
     let mut encoder = PeerEncoder::new(1 << 20, 32 << 20);
     encoder.messages(&messages, &mut out).expect("messages fit a frame");

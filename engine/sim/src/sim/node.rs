@@ -188,7 +188,7 @@ impl Setup {
     }
 
     /// Creates the empty engine of a replica.
-    pub fn new_engine(&self, rng: Rng) -> SimEngine {
+    pub(crate) fn new_engine(&self, rng: Rng) -> SimEngine {
         SimEngine::new(self.plan.store.cold, self.plan.store.values, rng)
     }
 
@@ -315,7 +315,7 @@ impl CoreSlot {
     }
 
     /// Takes an operation that the disk has completed.
-    pub fn poll_disk(&mut self, now: u64) -> Option<SimDone> {
+    pub(crate) fn poll_disk(&mut self, now: u64) -> Option<SimDone> {
         let done = self.disk.poll_done(now)?;
         if let SimDone::Segment(_) = done {
             lock(&self.segments).follow(&self.disk);
@@ -428,7 +428,7 @@ impl Node {
     }
 
     /// Returns the engines of the replicas that the process has open.
-    pub fn open_engines(&self) -> Vec<Arc<SimEngine>> {
+    pub(crate) fn open_engines(&self) -> Vec<Arc<SimEngine>> {
         let all = self.cores.iter().flat_map(|slot| slot.engines.values());
         all.filter(|engine| engine.is_open()).cloned().collect()
     }

@@ -221,22 +221,22 @@ impl Oracle {
     }
 
     /// Takes note of a client's program that writes, and of its session and sequence number.
-    pub fn note_program(&mut self, stamp: Option<(u64, u64)>, program: &Program) {
+    pub(crate) fn note_program(&mut self, stamp: Option<(u64, u64)>, program: &Program) {
         self.shared.sent.note(stamp, program);
     }
 
     /// Returns the index of a shard's last membership change; 0 if there was none.
-    pub fn last_conf_change(&self, shard: u32) -> u64 {
+    pub(crate) fn last_conf_change(&self, shard: u32) -> u64 {
         self.shard(shard).last_conf_change
     }
 
     /// Returns the number of entries that a node has committed as the only voter of a shard.
-    pub fn lone_commits(&self, node: u64) -> u64 {
+    pub(crate) fn lone_commits(&self, node: u64) -> u64 {
         (0..self.shards()).filter_map(|shard| self.shard(shard).commitment.alone.get(&node)).sum()
     }
 
     /// True if the log of some replica contains a membership change that may still be committed.
-    pub fn has_open_change(&self, shard: u32) -> bool {
+    pub(crate) fn has_open_change(&self, shard: u32) -> bool {
         let settled = self.last_conf_change(shard);
         self.seen.iter().filter_map(|replicas| replicas[usize_of(shard)].as_ref()).any(|seen| {
             let past = settled.max(seen.mirror.base()) + 1..=seen.mirror.last();
@@ -262,13 +262,13 @@ impl Oracle {
     }
 
     /// Checks the cluster map and its history in a node's replica of the meta shard.
-    pub fn observe_topology(&mut self, node: u64, topology: &Topology) -> Verdict {
+    pub(crate) fn observe_topology(&mut self, node: u64, topology: &Topology) -> Verdict {
         self.level = self.level.max(topology.map().level);
         self.maps.observe_log(node, topology)
     }
 
     /// Checks the new map of a core.
-    pub fn observe_map(&self, node: u64, core: &Core) -> Verdict {
+    pub(crate) fn observe_map(&self, node: u64, core: &Core) -> Verdict {
         self.maps.observe(node, core)
     }
 }

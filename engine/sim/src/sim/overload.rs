@@ -78,7 +78,7 @@ impl Overload {
     }
 
     /// Returns the parameters of the seed's surge, if it has one.
-    pub fn draw_surge(seed: u64, plan: &Plan) -> Option<Overload> {
+    pub(crate) fn draw_surge(seed: u64, plan: &Plan) -> Option<Overload> {
         Feature::Surge.is_in(seed).then(|| Overload::of(&mut Rng::new(seed, "surge"), plan))
     }
 

@@ -408,7 +408,7 @@ impl Plan {
     }
 
     /// Returns the Raft configuration of a node.
-    pub fn raft_of(&self, node: u64) -> raft::Config {
+    pub(crate) fn raft_of(&self, node: u64) -> raft::Config {
         let shorter = self.impatience * u32::try_from(node % 3).expect("below 3");
         raft::Config { election_ticks: self.raft.election_ticks - shorter, ..self.raft.clone() }
     }
@@ -470,7 +470,7 @@ impl Workload {
     }
 
     /// True if some values are large enough for value files.
-    pub fn has_large_values(&self) -> bool {
+    pub(crate) fn has_large_values(&self) -> bool {
         self.value_bytes > u64_of(COPIED_BYTES_MIN)
     }
 }

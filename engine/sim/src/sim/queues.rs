@@ -148,17 +148,17 @@ impl Queues {
     }
 
     /// Returns the database and the hash tag of some application, if there is one.
-    pub fn some_place(&self, rng: &mut Rng) -> Option<(Database, String)> {
+    pub(crate) fn some_place(&self, rng: &mut Rng) -> Option<(Database, String)> {
         (!self.applications.is_empty()).then(|| rng.pick(&self.applications).place())
     }
 
     /// True if an application uses a one-shard database.
-    pub fn use_one_shard(&self) -> bool {
+    pub(crate) fn use_one_shard(&self) -> bool {
         self.applications.iter().any(|application| application.place().0.is_one_shard)
     }
 
     /// True if no application has a key.
-    pub fn are_empty(&self) -> bool {
+    pub(crate) fn are_empty(&self) -> bool {
         self.applications.iter().all(|application| application.model.keys().next().is_none())
     }
 
@@ -183,7 +183,7 @@ impl Queues {
     }
 
     /// Sometimes makes a client miss the answer to a write. Returns the pause before its retry.
-    pub fn misses_answer(&mut self, client: usize, now: u64) -> Option<u64> {
+    pub(crate) fn misses_answer(&mut self, client: usize, now: u64) -> Option<u64> {
         let misses = self.has(client) && !self.is_ending && self.rng.chance(self.misses);
         misses.then(|| self.beat_at(now) - now % self.beat_at(now))
     }
@@ -241,13 +241,13 @@ impl Queues {
     }
 
     /// Takes note of the stamp of a client's new write.
-    pub fn on_stamp(&mut self, client: usize, stamp: Stamp) {
+    pub(crate) fn on_stamp(&mut self, client: usize, stamp: Stamp) {
         let Some(member) = self.members.get_mut(&client) else { return };
         self.open.extend(member.job.take().map(|job| (stamp, (member.application, job))));
     }
 
     /// Takes note of the time at which the scripts of a task run.
-    pub fn on_scripts(&mut self, task: &scripting::Task) {
+    pub(crate) fn on_scripts(&mut self, task: &scripting::Task) {
         for stamp in task.programs.iter().filter_map(|(program, _)| program.stamp()) {
             if let Some((_, job)) = self.open.get_mut(&(stamp.client, stamp.sequence)) {
                 job.runs.push((task.conditions.now_ms, task.conditions.ahead_ms));

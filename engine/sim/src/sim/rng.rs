@@ -38,7 +38,7 @@ impl Rng {
     }
 
     /// Like [`Self::below`], for numbers of shards.
-    pub fn below_u32(&mut self, bound: u32) -> u32 {
+    pub(crate) fn below_u32(&mut self, bound: u32) -> u32 {
         u32::try_from(self.below(bound.into())).expect("below the bound")
     }
 
@@ -53,7 +53,7 @@ impl Rng {
     }
 
     /// Returns true with a probability of one half.
-    pub fn coin(&mut self) -> bool {
+    pub(crate) fn coin(&mut self) -> bool {
         self.next() & 1 == 1
     }
 
@@ -83,7 +83,7 @@ pub fn mix(x: u64) -> u64 {
 }
 
 /// Returns a hash that is the same in every process.
-pub fn hash_bytes(seed: u64, bytes: &[u8]) -> u64 {
+pub(crate) fn hash_bytes(seed: u64, bytes: &[u8]) -> u64 {
     let mut hash = mix(seed ^ u64_of(bytes.len()));
     let (words, rest) = bytes.as_chunks::<8>();
     for word in words {

@@ -101,7 +101,7 @@ impl Transactions {
     }
 
     /// Sometimes returns the longest time for which a read of these clients waits for a reader thread.
-    pub fn slow_read(&mut self, connection: ConnectionId) -> Option<u64> {
+    pub(crate) fn slow_read(&mut self, connection: ConnectionId) -> Option<u64> {
         (connection == CONNECTION && self.rng.chance(600_000)).then_some(SECOND / 2)
     }
 

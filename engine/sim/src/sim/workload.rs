@@ -172,7 +172,7 @@ impl Workload {
     }
 
     /// Removes a request and returns what was known of it.
-    pub fn unregister(&mut self, request: RequestId) -> Option<Asked> {
+    pub(crate) fn unregister(&mut self, request: RequestId) -> Option<Asked> {
         self.asked.remove(&request.0)
     }
 
@@ -200,7 +200,7 @@ impl Workload {
     }
 
     /// Returns a random operation of a client.
-    pub fn make_up(&mut self, client: usize) -> Operation {
+    pub(crate) fn make_up(&mut self, client: usize) -> Operation {
         if let Some(operation) = self.make_up_expiring() {
             return operation;
         }
@@ -217,7 +217,7 @@ impl Workload {
 
     /// Returns an operation of a burst: mostly a put. Most use keys of their own, because the time to check a history
     /// doubles with each concurrent write of a key.
-    pub fn make_up_for_burst(&mut self, shard: u32, client: usize) -> Operation {
+    pub(crate) fn make_up_for_burst(&mut self, shard: u32, client: usize) -> Operation {
         if self.rng.chance(self.settings.updates) {
             return self.update(shard);
         }
@@ -447,7 +447,7 @@ impl Workload {
     }
 
     /// Returns a write to every shard and a read of every key: a recovered cluster must answer all of them.
-    pub fn last_operations(&mut self) -> Vec<Operation> {
+    pub(crate) fn last_operations(&mut self) -> Vec<Operation> {
         let mut all: Vec<Operation> = self.last_expiring_reads().collect();
         for shard in 1..=self.shards {
             let names: Vec<Bytes> = self.keys_of(shard).iter().map(|key| key.name.clone()).collect();
@@ -493,7 +493,7 @@ fn found(operation: &Operation, answer: &Answer) -> Option<Bytes> {
 }
 
 /// Checks all bytes of a value that was read; the history has only its number.
-pub fn check_bytes(operation: &Operation, answer: &Answer, settings: &Settings) -> Verdict {
+pub(crate) fn check_bytes(operation: &Operation, answer: &Answer, settings: &Settings) -> Verdict {
     match found(operation, answer) {
         Some(data) if data != value_of(number_of(&data), settings) => {
             let detail = format!("{:?} has found {} bytes that no client wrote", operation.op, data.len());

@@ -153,7 +153,7 @@ impl World {
     }
 
     /// Like [`Self::new`], with what `change` makes of the first cluster map.
-    pub fn with_map(seed: u64, mut plan: Plan, change: fn(ClusterMap) -> ClusterMap) -> World {
+    pub(crate) fn with_map(seed: u64, mut plan: Plan, change: fn(ClusterMap) -> ClusterMap) -> World {
         let overload = Overload::draw(seed, &mut plan);
         let growth = Growth::draw(seed, &mut plan);
         let has_stalls = super::stalls::draw(seed, &mut plan);
@@ -249,7 +249,7 @@ impl World {
     }
 
     /// Handles all events up to a time.
-    pub fn run_until(&mut self, end: u64) -> Verdict {
+    pub(crate) fn run_until(&mut self, end: u64) -> Verdict {
         while let Some(next) = self.queue.first_entry().filter(|next| next.key().0 <= end) {
             let ((at, _), happening) = next.remove_entry();
             self.now = at;
@@ -265,7 +265,7 @@ impl World {
     }
 
     /// Runs in steps until there is no `problem`. A problem left at the `deadline` violates `property`.
-    pub fn run_until_solved(
+    pub(crate) fn run_until_solved(
         &mut self,
         deadline: u64,
         step: u64,
@@ -575,6 +575,6 @@ const CLOCK: u64 = 25 * MS;
 const DEEP_LOOK_TURNS: u64 = 251;
 
 /// Returns the position of a node in [`World::nodes`].
-pub fn index_of(node: u64) -> usize {
+pub(crate) fn index_of(node: u64) -> usize {
     usize_of(node - 1)
 }

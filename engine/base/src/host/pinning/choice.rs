@@ -49,7 +49,7 @@ pub(super) enum Unpinned {
 
 impl Unpinned {
     /// The reasons that a claim can have.
-    pub const PUBLISHED: [Unpinned; 3] = [Self::Quota, Self::FewCpus, Self::Claimed];
+    pub(crate) const PUBLISHED: [Unpinned; 3] = [Self::Quota, Self::FewCpus, Self::Claimed];
 }
 
 /// Chooses a CPU for each of `cores` executors.

@@ -47,7 +47,7 @@ impl Leases {
     }
 
     /// Like [`Self::pin`], but keeps only one file.
-    pub fn pin_file(&self, file: FileId) -> Lease {
+    pub(crate) fn pin_file(&self, file: FileId) -> Lease {
         let mut pins = self.file_pins.lock().unwrap_or_else(PoisonError::into_inner);
         let pin = pins.get(&file).and_then(Weak::upgrade).unwrap_or_default();
         pins.insert(file, Arc::downgrade(&pin));

@@ -49,7 +49,7 @@ impl<S: ValueStore> Output<S> {
     }
 
     /// Like [`Self::seal`], and enters the file into the ledger.
-    pub fn seal_into(self, store: &S, ledger: &mut Ledger) -> Result<(), StoreError> {
+    pub(crate) fn seal_into(self, store: &S, ledger: &mut Ledger) -> Result<(), StoreError> {
         self.seal(store).map(|file| ledger.add(file, 0))
     }
 }

@@ -76,7 +76,7 @@ impl Table {
     }
 
     /// Returns the pointer that a key had when it got its header.
-    pub fn former_pointer(&self, key: &[u8]) -> Option<Bytes> {
+    pub(crate) fn former_pointer(&self, key: &[u8]) -> Option<Bytes> {
         self.headers.get(key).map(|(_, pointer)| pointer.clone())
     }
 

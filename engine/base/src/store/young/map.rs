@@ -145,7 +145,7 @@ impl<V: Clone + Default> Map<V> {
     }
 
     /// Returns all ids in key order. Takes long.
-    pub fn sorted_ids(&self) -> Vec<u32> {
+    pub(crate) fn sorted_ids(&self) -> Vec<u32> {
         self.sorted(0..self.len)
     }
 

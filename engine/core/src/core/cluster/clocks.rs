@@ -85,7 +85,7 @@ impl Clocks {
     }
 
     /// True if [`Clocks::tick`] would start a tick.
-    pub fn is_tick_due(&self, now: Nanos) -> bool {
+    pub(crate) fn is_tick_due(&self, now: Nanos) -> bool {
         now >= self.next_tick
     }
 
@@ -170,7 +170,7 @@ impl Clocks {
 
     /// True if another node's wall clock differs from the agreed time by more than the limit, as far as this
     /// node knows.
-    pub fn is_wrong_at(&self, node: u64, skew_max_ms: u64) -> bool {
+    pub(crate) fn is_wrong_at(&self, node: u64, skew_max_ms: u64) -> bool {
         let peer = self.peers.get(&node).map(PeerClock::zero_ms);
         skew_max_ms > 0
             && peer.zip(self.agreed_zero_ms).is_some_and(|(it, all)| it.abs_diff(all) > skew_max_ms)

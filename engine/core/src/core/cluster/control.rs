@@ -151,7 +151,7 @@ impl Control {
 
     /// Lets the controller run soon after reports have arrived if a shard is being split: no replica serves
     /// the upper half until the map lists the child.
-    pub fn note_reports(&mut self, map: &ClusterMap) {
+    pub(crate) fn note_reports(&mut self, map: &ClusterMap) {
         self.due |= map.shards.iter().any(|shard| shard.plan.split.is_some());
     }
 

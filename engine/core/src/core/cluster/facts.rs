@@ -22,7 +22,7 @@ pub(crate) struct Facts<'a> {
 impl Facts<'_> {
     /// Returns the time since the last message from each of the other nodes. It is also valid on a new
     /// leader, because all nodes listen all the time.
-    pub fn silent_nodes(&self) -> BTreeMap<u64, Nanos> {
+    pub(crate) fn silent_nodes(&self) -> BTreeMap<u64, Nanos> {
         let heard = self.map.nodes.iter().filter(|node| node.id != self.config.node);
         let silent = |node: &NodeInfo| {
             let (heard, _) = self.peers.heard_at(node.id, META_SHARD)?;

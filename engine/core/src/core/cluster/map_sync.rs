@@ -108,12 +108,12 @@ impl MapSync {
     }
 
     /// Returns the last epoch that a node has reported; 0 if there was none.
-    pub fn epoch_of(&self, node: u64) -> u64 {
+    pub(crate) fn epoch_of(&self, node: u64) -> u64 {
         self.reports.get(&node).map_or(0, |report| report.epoch)
     }
 
     /// Handles a node's report of its map epoch.
-    pub fn on_epoch(
+    pub(crate) fn on_epoch(
         &mut self,
         node: u64,
         epoch: u64,
@@ -137,7 +137,7 @@ impl MapSync {
 
     /// Asks for a map newer than epoch `own`, if there is one, unless an answer may still be on its way. It asks the node
     /// with the newest map among those asked least often.
-    pub fn ask_if_behind(&mut self, own: u64, peers: &mut Peers, now: Nanos) {
+    pub(crate) fn ask_if_behind(&mut self, own: u64, peers: &mut Peers, now: Nanos) {
         if now < self.ask_at {
             return;
         }

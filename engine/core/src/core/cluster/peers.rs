@@ -135,7 +135,7 @@ impl Peers {
     }
 
     /// Returns the core of a node that hosts the shard.
-    pub fn core_for(&self, node: u64, shard: u32) -> Option<u32> {
+    pub(crate) fn core_for(&self, node: u64, shard: u32) -> Option<u32> {
         self.link_for(node, shard).map(|link| link.core)
     }
 
@@ -173,34 +173,34 @@ impl Peers {
     }
 
     /// Queues a message for the first core of every other node.
-    pub fn send_to_all(&mut self, body: &GroupBody) {
+    pub(crate) fn send_to_all(&mut self, body: &GroupBody) {
         for position in 0..self.nodes.len() {
             self.send(self.nodes[position].0, body.clone());
         }
     }
 
     /// Sends this node's map epoch to a node, and whether it accepts changes as an answer. Only first cores send epochs.
-    pub fn send_epoch(&mut self, node: u64, epoch: u64, takes_changes: bool) {
+    pub(crate) fn send_epoch(&mut self, node: u64, epoch: u64, takes_changes: bool) {
         if self.here.1 == 0 {
             self.send(node, GroupBody::MapEpoch { epoch, takes_changes });
         }
     }
 
-    pub fn send_epoch_to_all(&mut self, epoch: u64) {
+    pub(crate) fn send_epoch_to_all(&mut self, epoch: u64) {
         if self.here.1 == 0 {
             self.send_to_all(&GroupBody::MapEpoch { epoch, takes_changes: true });
         }
     }
 
     /// Sends this node's map epoch to the [`PASSED_ON_MAX`] nodes that follow it by id: each node covers others.
-    pub fn pass_epoch_on(&mut self, epoch: u64) {
+    pub(crate) fn pass_epoch_on(&mut self, epoch: u64) {
         let (before, after): (Vec<u64>, Vec<u64>) = self.nodes().partition(|node| *node < self.here.0);
         for node in after.into_iter().chain(before).take(PASSED_ON_MAX) {
             self.send_epoch(node, epoch, true);
         }
     }
 
-    pub fn drain_into(&mut self, now: Nanos, effects: &mut Vec<Effect>) {
+    pub(crate) fn drain_into(&mut self, now: Nanos, effects: &mut Vec<Effect>) {
         if self.used.is_empty() {
             return;
         }
@@ -238,7 +238,7 @@ impl Peers {
     }
 
     /// Sends an empty frame to every core that shares shards with this one and was sent nothing for `pause`.
-    pub fn send_signs_of_life(&mut self, now: Nanos, pause: Nanos, effects: &mut Vec<Effect>) {
+    pub(crate) fn send_signs_of_life(&mut self, now: Nanos, pause: Nanos, effects: &mut Vec<Effect>) {
         for link in self.links.iter_mut().filter(|link| link.shares_shards) {
             if now.since(link.sent) >= pause && link.parcel.is_empty() {
                 link.sent = now;
@@ -248,7 +248,7 @@ impl Peers {
     }
 
     /// Sends this core's condition and pressure to every core that shares shards with this one.
-    pub fn send_condition(
+    pub(crate) fn send_condition(
         &mut self,
         condition: Condition,
         pressure: Pressure,
@@ -270,17 +270,17 @@ impl Peers {
     }
 
     /// True if a core has recently reported a full disk.
-    pub fn is_some_disk_full(&self, now: Nanos) -> bool {
+    pub(crate) fn is_some_disk_full(&self, now: Nanos) -> bool {
         self.links.iter().any(|link| link.condition.0.disk_is_full && now < link.condition.1)
     }
 
     /// True if a core has recently reported pressure.
-    pub fn has_some_pressure(&self, now: Nanos) -> bool {
+    pub(crate) fn has_some_pressure(&self, now: Nanos) -> bool {
         self.links.iter().any(|link| link.pressure > Pressure::NONE && now < link.condition.1)
     }
 
     /// Returns the last reported pressure of the core of a node that hosts the shard.
-    pub fn pressure_of(&self, node: u64, shard: u32, now: Nanos) -> Pressure {
+    pub(crate) fn pressure_of(&self, node: u64, shard: u32, now: Nanos) -> Pressure {
         self.link_for(node, shard)
             .filter(|link| now < link.condition.1)
             .map_or(Pressure::NONE, |link| link.pressure)
@@ -315,7 +315,7 @@ impl Peers {
 
     /// Returns the cores that were silent for `silence` and not returned before, as node, core and number of
     /// cores.
-    pub fn newly_silent(&mut self, now: Nanos, silence: Nanos) -> Vec<(u64, u32, u32)> {
+    pub(crate) fn newly_silent(&mut self, now: Nanos, silence: Nanos) -> Vec<(u64, u32, u32)> {
         let mut found = Vec::new();
         for (node, cores, first) in &self.nodes {
             for link in &mut self.links[*first..first + usize_of(*cores)] {

@@ -139,7 +139,7 @@ impl ShardReports {
     }
 
     /// Notes the logs that the replicas found at the start have to apply.
-    pub fn begin_replay(&mut self, shards: &Shards) {
+    pub(crate) fn begin_replay(&mut self, shards: &Shards) {
         let ends = shards.hosted().map(|replica| (replica.id.shard, replica.raft.last_index()));
         self.replaying = ends.collect();
     }

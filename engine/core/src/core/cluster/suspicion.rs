@@ -53,7 +53,7 @@ impl Suspicion {
     }
 
     /// Logs an error if the log of a replica lacks entries that the node had acknowledged.
-    pub fn check_log(&mut self, shard: u32, raft: &RawNode<WalLog>) {
+    pub(crate) fn check_log(&mut self, shard: u32, raft: &RawNode<WalLog>) {
         let (lost, last) = (raft.lost_up_to().filter(|_| !raft.is_in_doubt()), raft.last_index().0);
         if lost.is_none() && self.lost.is_empty() {
             return;

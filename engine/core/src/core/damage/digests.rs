@@ -69,7 +69,7 @@ impl Comparison {
     }
 
     /// Counts a new digest, unless too many are in progress. Returns true if the digest may begin.
-    pub fn begin_digest(&mut self) -> bool {
+    pub(crate) fn begin_digest(&mut self) -> bool {
         let may_begin = self.digests < DIGESTS_MAX;
         self.digests += u32::from(may_begin);
         may_begin
@@ -111,7 +111,7 @@ impl Comparison {
     }
 
     /// Handles the digest of a part that this core has computed; `None` if the data could not be read.
-    pub fn on_digested(&mut self, replica: Option<&mut Replica>, digest: Option<Digest>, peers: &mut Peers) {
+    pub(crate) fn on_digested(&mut self, replica: Option<&mut Replica>, digest: Option<Digest>, peers: &mut Peers) {
         assert!(self.digests > 0, "each digest that ends was counted");
         self.digests -= 1;
         let (Some(replica), Some(digest)) = (replica, digest) else { return };

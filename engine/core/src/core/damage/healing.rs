@@ -368,7 +368,7 @@ impl Healer {
     }
 
     /// Handles the end of any transfer of a snapshot.
-    pub fn on_sent(
+    pub(crate) fn on_sent(
         &mut self,
         sent: (ReplicaId, u64),
         outcome: Transfer,

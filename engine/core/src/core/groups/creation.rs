@@ -72,7 +72,7 @@ impl Creation {
     }
 
     /// True if the state machine of a replica of the shard is being opened.
-    pub fn is_opening(&self, shard: u32) -> bool {
+    pub(crate) fn is_opening(&self, shard: u32) -> bool {
         self.opening.iter().any(|opening| opening.id.shard == shard)
     }
 
@@ -83,7 +83,7 @@ impl Creation {
     }
 
     /// Notes that no split makes a replica of this child.
-    pub fn expect_no_more(&mut self, child: u32) {
+    pub(crate) fn expect_no_more(&mut self, child: u32) {
         self.expected.retain(|expected| expected.child != child);
     }
 
@@ -93,7 +93,7 @@ impl Creation {
     }
 
     /// Returns an expected child, with its parent, whose stream has become durable. Returns each once.
-    pub fn next_durable(&mut self, flushed: Lsn) -> Option<(u32, u32)> {
+    pub(crate) fn next_durable(&mut self, flushed: Lsn) -> Option<(u32, u32)> {
         let durable =
             self.expected.iter_mut().find(|expected| !expected.is_reported && expected.lsn <= flushed)?;
         durable.is_reported = true;
@@ -101,12 +101,12 @@ impl Creation {
     }
 
     /// Lets a split wait for the result of an earlier one into the same child.
-    pub fn postpone(&mut self, child: u32, parent: u32) {
+    pub(crate) fn postpone(&mut self, child: u32, parent: u32) {
         self.postponed.push((child, parent));
     }
 
     /// Returns the parents whose splits into this child waited.
-    pub fn take_postponed(&mut self, child: u32) -> Vec<u32> {
+    pub(crate) fn take_postponed(&mut self, child: u32) -> Vec<u32> {
         self.postponed.extract_if(.., |(other, _)| *other == child).map(|(_, parent)| parent).collect()
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct Shutdown {
 impl Shutdown {
     /// True if any other voter may get this leadership. One that has arrived during the shutdown goes only to a better voter, because
     /// the others may be shutting down too.
-    pub fn ends_leadership(&self, leader: &Replica) -> bool {
+    pub(crate) fn ends_leadership(&self, leader: &Replica) -> bool {
         self.led.binary_search(&(leader.id.shard, leader.raft.term())).is_ok()
     }
 

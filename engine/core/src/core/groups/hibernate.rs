@@ -94,7 +94,7 @@ impl ClusterState {
 impl Shards {
     /// Wakes a replica that has just begun to hibernate if its leader's core has fallen silent in the
     /// meantime: nothing else would wake it.
-    pub fn check_leader_core(&mut self, shard: u32, peers: &Peers, now: Nanos) {
+    pub(crate) fn check_leader_core(&mut self, shard: u32, peers: &Peers, now: Nanos) {
         let leader = self.replica(shard).raft.leader().map(|id| replica_id::node_of(id.0));
         if leader.and_then(|leader| peers.heard_at(leader, shard)).is_some_and(|(_, silent)| silent) {
             self.wake(shard, now);

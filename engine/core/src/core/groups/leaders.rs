@@ -105,7 +105,7 @@ impl Conditions<'_> {
     }
 
     /// True if a leader may pass its leadership to this voter, if that keeps up.
-    pub fn may_follow(&self, id: NodeId, leader: &Replica, reason: Reason) -> bool {
+    pub(crate) fn may_follow(&self, id: NodeId, leader: &Replica, reason: Reason) -> bool {
         let mut own = self.rank(leader.raft.id(), leader);
         // Only a removal checks that the voters that stay can do without this one.
         own.host.iter_mut().for_each(|host| host.stays |= reason != Reason::Removal);

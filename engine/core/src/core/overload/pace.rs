@@ -54,7 +54,7 @@ pub(crate) struct Backlogs {
 
 impl Backlogs {
     /// Takes note that the entries of a replica have changed.
-    pub fn recount(&mut self, replica: &mut Replica) {
+    pub(crate) fn recount(&mut self, replica: &mut Replica) {
         self.is_paced |= replica.pacing.is_paced();
         let mut new = replica.writes.unapplied(&replica.apply.backlog);
         if replica.apply.backlog.is_long {
@@ -67,7 +67,7 @@ impl Backlogs {
     }
 
     /// Takes note that the running jobs of some shards take long.
-    pub fn on_long_jobs(&mut self, shards: &mut Shards, long: &[u32]) {
+    pub(crate) fn on_long_jobs(&mut self, shards: &mut Shards, long: &[u32]) {
         for shard in long {
             let Some(replica) = shards.get_mut(*shard) else { continue };
             replica.apply.note_long();
@@ -77,7 +77,7 @@ impl Backlogs {
 
     /// Returns a replica's part of a round: an equal one, or its part of the backlog if that is more. With equal parts
     /// alone, a long backlog would take many times its estimate beside shards that are refilled.
-    pub fn part_of(&self, round: Nanos, replica: &Replica, now: Nanos) -> Nanos {
+    pub(crate) fn part_of(&self, round: Nanos, replica: &Replica, now: Nanos) -> Nanos {
         let percent = replica.load.backlog / self.total.backlog.div_ceil(100).max(1);
         // Clients wait for a leader, whose estimate must hold although the other parts add up to more than a round.
         // If it has failed, they must get their answers before they repeat their writes, also after a handover.
@@ -88,7 +88,7 @@ impl Backlogs {
     }
 
     /// True if [`Self::obstacle`] may find one.
-    pub fn may_hold(&self) -> bool {
+    pub(crate) fn may_hold(&self) -> bool {
         self.total.backlog > OWN_BACKLOG_MAX.0
             || self.total.uncommitted_bytes > UNCOMMITTED_BYTES_MIN
             || self.is_paced
@@ -119,7 +119,7 @@ impl Backlogs {
         now < self.behind_until
     }
 
-    pub fn should_hand_over(&self) -> bool {
+    pub(crate) fn should_hand_over(&self) -> bool {
         self.late_for >= HAND_OVER_AFTER
     }
 

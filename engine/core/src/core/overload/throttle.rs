@@ -147,12 +147,12 @@ impl Throttle {
     }
 
     /// True if the bytes of a shard's requests are limited.
-    pub fn presses(&self, shard: u32) -> bool {
+    pub(crate) fn presses(&self, shard: u32) -> bool {
         self.pressures.contains_key(&shard)
     }
 
     /// Takes note that writes or scripts must wait.
-    pub fn note_cause(&mut self, cause: Cause, now: Nanos) {
+    pub(crate) fn note_cause(&mut self, cause: Cause, now: Nanos) {
         let (first, last) = self.waits[cause as usize];
         self.waits[cause as usize] = (if now.since(last) < SLOWED_TIME { first } else { now }, now);
     }

@@ -104,16 +104,16 @@ impl Backlog {
     }
 
     /// Returns the expected time for this work. It is never less than the work, because the next keys may not be cached.
-    pub fn time_for(&self, work: u64) -> Nanos {
+    pub(crate) fn time_for(&self, work: u64) -> Nanos {
         Nanos(work.saturating_mul(self.slowness.max(NOMINAL)) / NOMINAL)
     }
 
     /// The inverse of [`Self::time_for`].
-    pub fn work_within(&self, time: Nanos) -> u64 {
+    pub(crate) fn work_within(&self, time: Nanos) -> u64 {
         time.0 * NOMINAL / self.slowness.max(NOMINAL)
     }
 
-    pub fn take_progress(&mut self) -> u64 {
+    pub(crate) fn take_progress(&mut self) -> u64 {
         std::mem::take(&mut self.progress)
     }
 }

@@ -60,7 +60,7 @@ impl WaitingPut {
 impl Replica {
     /// Proposes one entry for the first of `puts`, of which there must be one. It has at most `bytes_max` bytes, unless it
     /// has a single put. Returns the number of its puts, and the result as [`Replica::propose`] does.
-    pub fn propose_puts(
+    pub(crate) fn propose_puts(
         &mut self,
         puts: &[WaitingPut],
         bytes_max: u64,

@@ -113,7 +113,7 @@ pub(super) struct Brake {
 }
 
 impl Brake {
-    pub fn spend(&mut self, work: u64) {
+    pub(crate) fn spend(&mut self, work: u64) {
         self.spent += work;
         if let Some(credit) = &mut self.credit {
             credit.spend(work);

@@ -76,14 +76,14 @@ impl ChangeLog {
     }
 
     /// Frees the oldest chunk. The changes that it spares may take `room_bytes`.
-    pub fn drop_chunk(&mut self, room_bytes: usize) {
+    pub(crate) fn drop_chunk(&mut self, room_bytes: usize) {
         let (last, chunk) = self.chunks.pop_front().expect("the core drops only chunks that were reported");
         self.spared.take_from(&chunk, room_bytes);
         self.complete_after = self.complete_after.max(last);
     }
 
     /// Notes that a snapshot has skipped the entries up to an index.
-    pub fn skip_through(&mut self, index: u64) {
+    pub(crate) fn skip_through(&mut self, index: u64) {
         if !Mutation::SnapshotHidesGap.is_active() {
             self.complete_after = self.complete_after.max(index);
             self.spared.forget_through(index);
@@ -147,7 +147,7 @@ impl ChangeLog {
     }
 
     #[cfg(feature = "sim")]
-    pub fn chunk_count(&self) -> usize {
+    pub(crate) fn chunk_count(&self) -> usize {
         self.chunks.len()
     }
 

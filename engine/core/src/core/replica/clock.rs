@@ -159,7 +159,7 @@ impl ShardClock {
 
     /// Takes note of the stamps in this replica's log: it is truncated before an entry, and others are appended.
     /// Stamps never go back, so the last one suffices.
-    pub fn note_stamps(&mut self, truncate_from: Option<Index>, entries: &[raft::Entry]) {
+    pub(crate) fn note_stamps(&mut self, truncate_from: Option<Index>, entries: &[raft::Entry]) {
         if let Some(from) = truncate_from {
             self.forget_stamps_after(Index(from.0 - 1));
         }
@@ -203,7 +203,7 @@ impl ShardClock {
 
     /// Takes over the shard's time from a message, if it comes from the leader or this replica does not know the
     /// time.
-    pub fn hear_time(&mut self, raft: &Raft, from: NodeId, time_ms: Option<u64>, now: Nanos) {
+    pub(crate) fn hear_time(&mut self, raft: &Raft, from: NodeId, time_ms: Option<u64>, now: Nanos) {
         let counts = raft.leader() == Some(from) || !self.is_known();
         if let Some(time_ms) = time_ms.filter(|_| counts) {
             self.hear(time_ms, now);
@@ -249,20 +249,20 @@ impl Replica {
     }
 
     /// Proposes an entry with the present time, and returns its index. No entry has a later time until [`Self::resume_time`].
-    pub fn stop_time(&mut self, clock: Clock) -> Option<Index> {
+    pub(crate) fn stop_time(&mut self, clock: Clock) -> Option<Index> {
         let index = self.propose_time(clock)?;
         self.clock.stopped_ms = self.clock.stamped.map(|last| last.time_ms);
         Some(index)
     }
 
     /// Lets the time of the log pass again, and proposes the entry for which reads may be waiting.
-    pub fn resume_time(&mut self, clock: Clock) {
+    pub(crate) fn resume_time(&mut self, clock: Clock) {
         self.clock.stopped_ms = None;
         self.propose_time(clock);
     }
 
     /// Proposes the removal of expired values, if it is due and none is in flight. Returns true if it did.
-    pub fn propose_removal(&mut self, clock: Clock) -> bool {
+    pub(crate) fn propose_removal(&mut self, clock: Clock) -> bool {
         let Stamped { term, index: asked, .. } = self.clock.removal;
         let under_way = term == self.raft.term() && asked > self.raft.applied();
         // Entries that are not applied yet may change the difference between the shard's time and the wall
@@ -289,12 +289,12 @@ impl Replica {
     }
 
     /// Proposes an entry that only advances the state machine's clock and removes expired values.
-    pub fn propose_time(&mut self, clock: Clock) -> Option<Index> {
+    pub(crate) fn propose_time(&mut self, clock: Clock) -> Option<Index> {
         self.clock.stopped_ms.is_none().then(|| self.propose_stamp(clock))?
     }
 
     /// Proposes a further removal if the time is stopped, and values are still due at it.
-    pub fn continue_stopped_removal(&mut self, clock: Clock) -> Option<Index> {
+    pub(crate) fn continue_stopped_removal(&mut self, clock: Clock) -> Option<Index> {
         (self.clock.due_ms <= self.clock.stopped_ms?).then(|| self.propose_stamp(clock))?
     }
 

@@ -12,7 +12,7 @@ impl Credit {
     }
 
     /// True if writes must wait.
-    pub fn is_spent(self) -> bool {
+    pub(crate) fn is_spent(self) -> bool {
         self.0 < 0
     }
 
@@ -20,7 +20,7 @@ impl Credit {
         self.0.max(0).unsigned_abs()
     }
 
-    pub fn spend(&mut self, amount: u64) {
+    pub(crate) fn spend(&mut self, amount: u64) {
         self.0 = self.0.saturating_sub_unsigned(amount);
     }
 

@@ -197,7 +197,7 @@ impl Digests {
     }
 
     /// Takes note of this replica's digest.
-    pub fn on_own_digest(&mut self, raft: &Raft, digest: Digest) {
+    pub(crate) fn on_own_digest(&mut self, raft: &Raft, digest: Digest) {
         let id = raft.id().0;
         if let Some(part) = self.part.as_mut().filter(|part| part.index == digest.index) {
             part.hashes.insert(id, digest.hash);
@@ -206,7 +206,7 @@ impl Digests {
     }
 
     /// Takes note of another replica's digest.
-    pub fn on_digest(&mut self, from: u64, index: u64, hash: u64) {
+    pub(crate) fn on_digest(&mut self, from: u64, index: u64, hash: u64) {
         self.unanswered.remove(&from);
         if let Some(part) = self.part.as_mut().filter(|part| part.index.0 == index) {
             part.hashes.insert(from, hash);

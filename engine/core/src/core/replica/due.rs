@@ -15,7 +15,7 @@ use super::{Clock, Outputs, ReadRequest, Replica};
 
 impl Replica {
     /// Lets a read wait until the log has recorded the expiry.
-    pub fn await_expiry(&mut self, mut read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
+    pub(crate) fn await_expiry(&mut self, mut read: ReadRequest, clock: Clock, outputs: &mut Outputs) {
         // The wall clock may have been set back a little since the first attempt. Then no entry would reach
         // that time soon.
         let time_ms = read.as_of_ms.unwrap_or(0).min(self.clock.read(clock));

@@ -23,7 +23,7 @@ pub(crate) struct Freshness {
 impl Freshness {
     /// Notes that the leader, which may be this replica, was at the commit index `commit` at `now`, when
     /// `applied` was applied here.
-    pub fn on_commit_index(&mut self, commit: Index, applied: Index, now: Nanos) {
+    pub(crate) fn on_commit_index(&mut self, commit: Index, applied: Index, now: Nanos) {
         self.known = self.known.max(commit);
         if commit >= self.recent.0 || now >= self.recent.1 {
             self.recent = (commit, now.saturating_add(REPEAT_MAX));

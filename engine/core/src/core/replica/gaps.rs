@@ -56,7 +56,7 @@ impl Gaps {
         Fetch { high: fetch.high.min(end), ..fetch }
     }
 
-    pub fn note_reading(&mut self, fetch: Fetch) {
+    pub(crate) fn note_reading(&mut self, fetch: Fetch) {
         self.reading.push(fetch);
     }
 

@@ -50,12 +50,12 @@ impl Garbage {
     }
 
     /// Makes the next walk due, because a flush has left bodies that no report names.
-    pub fn walk_again(&mut self) {
+    pub(crate) fn walk_again(&mut self) {
         self.walked = None;
     }
 
     /// Handles the result of a step. A walk that has failed is repeated after the pause, even if the shard is idle.
-    pub fn on_walked(&mut self, found: Option<(Vec<BodyId>, Option<Bytes>)>) {
+    pub(crate) fn on_walked(&mut self, found: Option<(Vec<BodyId>, Option<Bytes>)>) {
         if found.is_none() {
             self.walked = self.walked.map(|(term, _, at)| (term, Index::ZERO, at));
         }
@@ -78,7 +78,7 @@ impl Garbage {
 
     /// Proposes collect entries for all candidates, unless some are in flight. With only one at a time, pipelines would
     /// leave bodies faster than they are deleted. Returns true if it did.
-    pub fn propose_collection(&mut self, raft: &mut Raft) -> bool {
+    pub(crate) fn propose_collection(&mut self, raft: &mut Raft) -> bool {
         let Garbage { candidates, asked: (term, asked), .. } = self;
         if !raft.is_leader() {
             candidates.clear();
@@ -111,7 +111,7 @@ impl Garbage {
 impl Replica {
     /// Returns the next step of a walk, if one is due. A leader walks at the start of its term, and `pause` after the
     /// start of its last walk if the shard has changed since.
-    pub fn walk_step(&mut self, pause: Nanos, clock: Clock) -> Option<ReadTask> {
+    pub(crate) fn walk_step(&mut self, pause: Nanos, clock: Clock) -> Option<ReadTask> {
         let slots = self.slots.filter(|_| self.raft.is_leader() && self.knows_its_log())?;
         let (term, applied, garbage) = (self.raft.term(), self.raft.applied(), &mut self.garbage);
         let is_stepping = garbage.stepping.is_some_and(|since| clock.now.since(since) < STEP_MAX);

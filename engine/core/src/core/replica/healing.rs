@@ -76,12 +76,12 @@ pub struct Healing {
 
 impl Healing {
     /// Takes the report of another member.
-    pub fn note_unfit(&mut self, id: u64, unfit: Unfit, now: Nanos) {
+    pub(crate) fn note_unfit(&mut self, id: u64, unfit: Unfit, now: Nanos) {
         self.unfit.retain(|(other, ..)| *other != id);
         self.unfit.push((id, unfit, now));
     }
 
-    pub fn forget_old_reports(&mut self, now: Nanos) {
+    pub(crate) fn forget_old_reports(&mut self, now: Nanos) {
         self.unfit.retain(|(.., at)| now.since(*at) < REPORT_STAYS);
     }
 
@@ -95,7 +95,7 @@ impl Healing {
     }
 
     /// Follows a repair of values. Many damaged values are found and repaired in several passes.
-    pub fn note_values(&mut self, is_damaged: bool, are_missing: bool, now: Nanos) {
+    pub(crate) fn note_values(&mut self, is_damaged: bool, are_missing: bool, now: Nanos) {
         let repair = self.lacks_values.filter(|(_, last)| is_damaged && now.since(*last) < BRIEF_REPAIR);
         self.lacks_values =
             if are_missing { Some((repair.map_or(now, |(first, _)| first), now)) } else { repair };
@@ -115,7 +115,7 @@ impl Healing {
 
 impl Health<'_> {
     /// Returns the fitness of a member, as far as this replica knows it.
-    pub fn fitness_of(&self, id: NodeId, now: Nanos) -> Fitness {
+    pub(crate) fn fitness_of(&self, id: NodeId, now: Nanos) -> Fitness {
         match self.unfitness_of(id, now) {
             Some(Unfit::Halted { .. }) => Fitness::Halted,
             Some(Unfit::Disputed) => Fitness::Disputed,
@@ -126,12 +126,12 @@ impl Health<'_> {
     }
 
     /// Returns what is wrong with a member, as far as this replica knows it.
-    pub fn unfitness_of(&self, id: NodeId, now: Nanos) -> Option<Unfit> {
+    pub(crate) fn unfitness_of(&self, id: NodeId, now: Nanos) -> Option<Unfit> {
         if id == self.raft.id() { self.unfitness(now) } else { self.repair.healing.report_of(id) }
     }
 
     /// Returns what is wrong with this replica.
-    pub fn unfitness(&self, now: Nanos) -> Option<Unfit> {
+    pub(crate) fn unfitness(&self, now: Nanos) -> Option<Unfit> {
         let Healing { stage, is_rebuild_ready, needs_copy, lacks_values, .. } = self.repair.healing;
         if self.apply.halted_for(now).is_some_and(|time| time >= BRIEF_HALT) {
             return Some(Unfit::Halted {
@@ -266,7 +266,7 @@ impl Replica {
     }
 
     /// Starts the next step of a rebuild, if one is due. Returns true if the replica must apply nothing.
-    pub fn continue_rebuild(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
+    pub(crate) fn continue_rebuild(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
         if !self.health().must_rebuild(clock.now) {
             (self.repair.healing.rebuild_at, self.repair.healing.is_rebuild_ready) = (None, false);
             return false;
@@ -286,7 +286,7 @@ impl Replica {
     }
 
     /// Takes the result of a step. Returns what to ask the other members for.
-    pub fn on_rebuilt(&mut self, step: Option<Rebuild>, now: Nanos) -> Option<Span> {
+    pub(crate) fn on_rebuilt(&mut self, step: Option<Rebuild>, now: Nanos) -> Option<Span> {
         if step == Some(Rebuild::HasEnded) {
             tracing::info!(
                 shard = self.id.shard,
@@ -307,7 +307,7 @@ impl Replica {
     }
 
     /// Starts a job. It may be dropped under overload.
-    pub fn begin_repair_job(&self, job: Job, clock: Clock, outputs: &mut Outputs) {
+    pub(crate) fn begin_repair_job(&self, job: Job, clock: Clock, outputs: &mut Outputs) {
         outputs.push(Output::Read(Box::new(self.own_task(Query::Repair(job), clock))));
     }
 }

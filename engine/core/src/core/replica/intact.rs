@@ -78,14 +78,14 @@ impl Copies {
     }
 
     /// Forgets what was known before the placement of this epoch.
-    pub fn follow_placement(&mut self, placement: u64) {
+    pub(crate) fn follow_placement(&mut self, placement: u64) {
         if self.placement.replace(placement).is_some_and(|before| before != placement) {
             (self.own, self.answers, self.wait) = (Verification::Unasked, Vec::new(), None);
         }
     }
 
     /// Notes that a snapshot, which was verified on its arrival, has replaced the data.
-    pub fn note_replaced(&mut self, now: Nanos) {
+    pub(crate) fn note_replaced(&mut self, now: Nanos) {
         (self.own, self.is_disputed, self.no_room) = (Verification::EndedAt(now), false, None);
         self.has_discarded = false;
     }
@@ -98,21 +98,21 @@ impl Copies {
     }
 
     /// Notes that a [`Job::Verify`] has begun the scrub.
-    pub fn note_scrubbing(&mut self) {
+    pub(crate) fn note_scrubbing(&mut self) {
         if let Verification::Due(index, _) = self.own {
             (self.own, self.scrubbed_after) = (Verification::Scrubbing, index.0);
         }
     }
 
     /// Forgets a verification from before an entry.
-    pub fn demand_scrub_after(&mut self, index: u64) {
+    pub(crate) fn demand_scrub_after(&mut self, index: u64) {
         if self.scrubbed_after < index && !matches!(self.own, Verification::Due(..)) {
             self.own = Verification::Unasked;
         }
     }
 
     /// Takes a member's answer.
-    pub fn note_intact(&mut self, id: NodeId, placement: u64) {
+    pub(crate) fn note_intact(&mut self, id: NodeId, placement: u64) {
         self.answers.retain(|(other, _)| *other != id);
         self.answers.extend((self.placement == Some(placement)).then_some((id, 0)));
     }

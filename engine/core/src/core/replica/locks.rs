@@ -139,11 +139,11 @@ impl Locks {
         }
     }
 
-    pub fn has_attempt(&self, id: u128) -> bool {
+    pub(crate) fn has_attempt(&self, id: u128) -> bool {
         self.parts.values().any(|part| part.item.attempt.id == id)
     }
 
-    pub fn has_slot(&self, slot: u16) -> bool {
+    pub(crate) fn has_slot(&self, slot: u16) -> bool {
         self.slots.contains_key(&slot)
     }
 
@@ -263,7 +263,7 @@ impl Locks {
     }
 
     /// Returns the coordinators for what has stayed too long. `is_own` is false for the slots that a split has given away.
-    pub fn take_due(&mut self, is_own: impl Fn(u16) -> bool, now: Nanos) -> Vec<Coordinator> {
+    pub(crate) fn take_due(&mut self, is_own: impl Fn(u16) -> bool, now: Nanos) -> Vec<Coordinator> {
         let parts =
             self.parts.values_mut().filter_map(|part| part.take_if_due(now)).map(Coordinator::of_part);
         let decisions = self.decisions.values_mut().filter(|it| is_own(it.item.attempt.home));
@@ -376,7 +376,7 @@ impl Locks {
 impl Unlocked {
     /// True if a key of the program may have been locked since. The view may then have its old value beside the later write of a
     /// client that has seen the transaction commit.
-    pub fn is_overtaken(&self, program: &Program) -> bool {
+    pub(crate) fn is_overtaken(&self, program: &Program) -> bool {
         let trail = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(seen) = u64_of(trail.hashes.len()).checked_sub(trail.count - self.1) else { return true };
         let mut later = Vec::from_iter(trail.hashes.range(crate::width::usize_of(seen)..).copied());

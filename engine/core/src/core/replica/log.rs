@@ -37,7 +37,7 @@ impl WalLog {
     }
 
     /// Returns the index up to which the stream can be dropped so that about `kept` bytes of it stay.
-    pub fn index_beyond(&self, kept: u64) -> Index {
+    pub(crate) fn index_beyond(&self, kept: u64) -> Index {
         let bytes = self.bytes();
         if bytes <= kept {
             return Index::ZERO;
@@ -49,7 +49,7 @@ impl WalLog {
     }
 
     /// Returns about the bytes of the entries after `index`, in the log and in the history.
-    pub fn bytes_after(&self, index: Index) -> u64 {
+    pub(crate) fn bytes_after(&self, index: Index) -> u64 {
         let wal = self.wal.borrow();
         let last = wal.last_index(self.stream);
         let entries = last + 1 - wal.first_index(self.stream);
@@ -102,7 +102,7 @@ impl WalLog {
     }
 
     /// Returns the lowest index of a snapshot that may replace the data of a member at `position`.
-    pub fn copy_index_min(&self, position: u64) -> u64 {
+    pub(crate) fn copy_index_min(&self, position: u64) -> u64 {
         position.max(self.first_index().0 - 1)
     }
 }

@@ -48,7 +48,7 @@ pub struct Wants {
 
 impl Wants {
     /// Takes a request of this replica. `others` are all other members.
-    pub fn note_own(&mut self, values: &[Held], others: &[NodeId], now: Nanos) {
+    pub(crate) fn note_own(&mut self, values: &[Held], others: &[NodeId], now: Nanos) {
         if self.bytes > WANTS_BYTES_MAX {
             *self = Wants::default();
         }
@@ -66,7 +66,7 @@ impl Wants {
     }
 
     /// Takes the request of another member.
-    pub fn note_other(&mut self, id: NodeId, values: &[Held]) {
+    pub(crate) fn note_other(&mut self, id: NodeId, values: &[Held]) {
         for held in values {
             let Some((own, _, lacking)) = self.asked.get_mut(&held.key) else { continue };
             if own.first.max(held.first) <= own.last.min(held.last) && !lacking.contains(&id) {
@@ -113,7 +113,7 @@ impl Loss {
     }
 
     /// Takes a member's request for values. It is kept, because the range of a renounced row is no longer known.
-    pub fn note_wanted(&mut self, id: NodeId, values: &[Held]) {
+    pub(crate) fn note_wanted(&mut self, id: NodeId, values: &[Held]) {
         if let Some(held) = values.iter().find(|held| self.needed.as_ref() == Some(&held.key)) {
             let first = self
                 .lacking
@@ -131,7 +131,7 @@ impl Loss {
     }
 
     /// Takes a member's answer.
-    pub fn note_renounced(&mut self, id: NodeId, held: &Held) {
+    pub(crate) fn note_renounced(&mut self, id: NodeId, held: &Held) {
         let is_asked = |own: &Held| own.key == held.key && own.last == held.last;
         if let Some((_, answered)) =
             self.round.as_mut().filter(|(own, all)| is_asked(own) && !all.contains(&id))

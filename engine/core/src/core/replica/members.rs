@@ -18,7 +18,7 @@ const INVITE_PAUSE: Nanos = Nanos::from_millis(1_000);
 /// replica ignores that.
 const SILENT_BEFORE_INVITED: Nanos = Nanos::from_millis(10_000);
 /// Number of entries by which a voter may lag and still count as caught up.
-pub const BEHIND_MAX: u64 = 1024;
+pub(crate) const BEHIND_MAX: u64 = 1024;
 /// A voter that lacks more than a few entries and this many bytes does not follow closely.
 const BEHIND_BYTES_MAX: u64 = 16 << 20;
 /// Time for which a single voter waits for a second learner that gets no snapshot.
@@ -98,14 +98,14 @@ impl Members {
 
     /// True if no change is in progress or wanted: there are only voters, on the nodes where the group is
     /// placed.
-    pub fn are_settled(&self, placed: &[u64]) -> bool {
+    pub(crate) fn are_settled(&self, placed: &[u64]) -> bool {
         let voters = placement::voter_nodes(&self.conf).len();
         let are_placed = placed.is_empty() || (voters == placed.len() && self.vote_on(placed));
         are_placed && self.conf.learners.is_empty() && !self.is_joint() && self.invited.is_empty()
     }
 
     /// True if a member is on a node where the group is not placed, and is no longer needed there.
-    pub fn is_surplus(&self, id: NodeId, placed: &[u64]) -> bool {
+    pub(crate) fn is_surplus(&self, id: NodeId, placed: &[u64]) -> bool {
         !placed.is_empty() && !placed.contains(&node_of(id)) && self.vote_on(placed)
     }
 
@@ -116,12 +116,12 @@ impl Members {
     }
 
     /// Moves to an installed snapshot, whose members Raft knows.
-    pub fn follow_snapshot(&mut self, index: Index) {
+    pub(crate) fn follow_snapshot(&mut self, index: Index) {
         (self.index, self.gone_since) = (index, None);
     }
 
     /// Notes that the leader has sent entries or a heartbeat: this replica is a member.
-    pub fn note_leader(&mut self, now: Nanos) {
+    pub(crate) fn note_leader(&mut self, now: Nanos) {
         self.gone_since = None;
         self.joins_at = now.saturating_add(JOIN_PAUSE);
     }
@@ -176,7 +176,7 @@ impl Members {
 
     /// True if this replica is a voter, and is not still being added. Until a joint configuration ends, the group also needs a
     /// majority of its former voters, which may include a lost replica of this node.
-    pub fn is_established_voter(&self) -> bool {
+    pub(crate) fn is_established_voter(&self) -> bool {
         let former = &self.conf.voters_outgoing;
         self.is_voter() && (former.is_empty() || former.contains(&self.own))
     }
@@ -292,7 +292,7 @@ impl Members {
     }
 
     /// True if it is time to ask for membership, or whether this replica is still a member.
-    pub fn is_join_due(&mut self, now: Nanos) -> bool {
+    pub(crate) fn is_join_due(&mut self, now: Nanos) -> bool {
         // A replica that was removed without being notified must ask. A learner never becomes a candidate, and
         // a voter that does may know only followers among the present members. So a voter waits longer, in
         // order to elect a leader or to hear from one.
@@ -330,7 +330,7 @@ impl Health<'_> {
 
     /// True if this leader should find the successor that removes it, because the group is not placed on its node. A leader that
     /// is to be removed must not count itself.
-    pub fn must_leave(&self, placed: &[u64], troubled: &[u64], now: Nanos) -> bool {
+    pub(crate) fn must_leave(&self, placed: &[u64], troubled: &[u64], now: Nanos) -> bool {
         self.members.is_surplus(self.raft.id(), placed)
             && !(self.members.is_joint()
                 || self.raft.is_changing()
@@ -359,7 +359,7 @@ impl Replica {
     /// Brings the members of this leader's group one step closer to the wanted ones. Returns the nodes that
     /// are to be invited to create a replica. `answering` is the number of the nodes in `placed` that answer, and
     /// `troubled` are those with a slow or full disk. No voter leaves its node while the leader `awaits_intact` ones.
-    pub fn reconcile_members(
+    pub(crate) fn reconcile_members(
         &mut self,
         placed: &[u64],
         answering: usize,
@@ -400,7 +400,7 @@ impl Replica {
     /// Adds a replica to the group, as a learner. In exchange, silent learners of the same node are removed.
     /// Returns false if another replica of the node is active: only one of two can be running, so this request
     /// is an old one.
-    pub fn add_learner(&mut self, id: NodeId) -> bool {
+    pub(crate) fn add_learner(&mut self, id: NodeId) -> bool {
         let neighbours: Vec<NodeId> = self.members.on_node(node_of(id)).collect();
         if self.raft.peers().any(|peer| peer.active && neighbours.contains(&peer.node)) {
             return false;

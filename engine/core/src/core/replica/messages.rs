@@ -67,7 +67,7 @@ impl Messages {
     }
 
     /// Returns the memory that the waiting polls keep.
-    pub fn poll_bytes(&self) -> u64 {
+    pub(crate) fn poll_bytes(&self) -> u64 {
         u64_of(self.polls.len()) * OVERHEAD_BYTES
     }
 
@@ -79,7 +79,7 @@ impl Messages {
     }
 
     /// Drops the messages up to an index, or notes that a snapshot has skipped them.
-    pub fn forget_through(&mut self, index: u64) {
+    pub(crate) fn forget_through(&mut self, index: u64) {
         self.kept.drain(..self.kept.partition_point(|(other, _)| *other <= index));
         let spared = self.spared.drain(..self.spared.partition_point(|(other, _)| *other <= index));
         self.spared_bytes -= spared.map(|(_, message)| bytes_of(&message)).sum::<u64>();
@@ -98,7 +98,7 @@ impl Messages {
     }
 
     /// Drops the messages of busy channels up to an index, and spares the others as far as they fit.
-    pub fn thin_through(&mut self, index: u64) {
+    pub(crate) fn thin_through(&mut self, index: u64) {
         while let Some((at, message)) = self.kept.pop_front_if(|(at, _)| *at <= index) {
             if let Some(last) = self.thinned.get_mut(&message.channel) {
                 *last = at;
@@ -143,7 +143,7 @@ impl Messages {
     }
 
     /// Lets a poll wait for [`Self::answer`].
-    pub fn add_poll(&mut self, poll: Poll) {
+    pub(crate) fn add_poll(&mut self, poll: Poll) {
         self.polls.push(Poll { after: if poll.after == 0 { self.created_at } else { poll.after }, ..poll });
     }
 
@@ -162,7 +162,7 @@ impl Messages {
     }
 
     /// Refuses all waiting polls.
-    pub fn refuse_polls(&mut self, refusal: &Refusal, outputs: &mut Outputs) {
+    pub(crate) fn refuse_polls(&mut self, refusal: &Refusal, outputs: &mut Outputs) {
         for poll in self.polls.drain(..) {
             outputs.push(Output::reply(poll.origin, poll.request, Err(refusal.clone())));
         }

@@ -53,13 +53,13 @@ impl Outputs {
     }
 
     /// Adds the answer to a read.
-    pub fn push_read(&mut self, origin: Origin, reply: Reply) {
+    pub(crate) fn push_read(&mut self, origin: Origin, reply: Reply) {
         self.count_read(reply.result.as_ref().ok());
         self.push(Output::Reply { origin, reply });
     }
 
     /// Counts the answer to a read toward the limit of the turn.
-    pub fn count_read(&mut self, answer: Option<&Answer>) {
+    pub(crate) fn count_read(&mut self, answer: Option<&Answer>) {
         let bytes = match answer {
             Some(Answer::Value { value: Some(value), .. }) => value.data.len(),
             Some(Answer::Executed { replies: Some(replies), .. }) => replies.len(),
@@ -69,7 +69,7 @@ impl Outputs {
     }
 
     /// Like [`Self::count_read`], for an answer of this size.
-    pub fn count_read_bytes(&mut self, bytes: usize) {
+    pub(crate) fn count_read_bytes(&mut self, bytes: usize) {
         self.read_bytes_left = self.read_bytes_left.saturating_sub(u64_of(bytes) + ANSWER_OVERHEAD_BYTES);
     }
 

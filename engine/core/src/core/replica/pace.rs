@@ -68,7 +68,7 @@ impl Pacing {
     }
 
     /// Counts the work of a proposal.
-    pub fn spend(&mut self, work: u64) {
+    pub(crate) fn spend(&mut self, work: u64) {
         if let Some(credit) = &mut self.credit {
             credit.spend(work);
         }
@@ -76,27 +76,27 @@ impl Pacing {
     }
 
     /// Returns the bytes that are committed in this time, at the recent rate.
-    pub fn committed_within(&self, time: Nanos) -> u64 {
+    pub(crate) fn committed_within(&self, time: Nanos) -> u64 {
         self.committed_bytes.saturating_mul(time.0) / BACKLOG_MAX.0
     }
 
     /// True while a follower sets the pace.
-    pub fn is_paced(&self) -> bool {
+    pub(crate) fn is_paced(&self) -> bool {
         self.credit.is_some() || self.brake.credit.is_some()
     }
 
     /// True if the leader must wait for its followers.
-    pub fn is_spent(&self) -> bool {
+    pub(crate) fn is_spent(&self) -> bool {
         self.credit.is_some_and(Credit::is_spent)
     }
 
     /// True if the leader must wait so that a follower can catch up.
-    pub fn is_braked(&self) -> bool {
+    pub(crate) fn is_braked(&self) -> bool {
         self.brake.credit.is_some_and(Credit::is_spent)
     }
 
     /// True while a follower asks for a lower rate.
-    pub fn has_brake(&self) -> bool {
+    pub(crate) fn has_brake(&self) -> bool {
         self.brake.credit.is_some()
     }
 

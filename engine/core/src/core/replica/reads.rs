@@ -205,7 +205,7 @@ impl Replica {
     }
 
     /// Serves the reads whose index is applied by now. Returns true if some must wait for the next turn.
-    pub fn serve_reads(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
+    pub(crate) fn serve_reads(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
         if self.snapshots.is_installing() {
             return false;
         }
@@ -235,7 +235,7 @@ impl Replica {
 
     /// Serves the reads whose locks have ended.
     #[inline]
-    pub fn serve_unlocked(&mut self, clock: Clock, outputs: &mut Outputs) {
+    pub(crate) fn serve_unlocked(&mut self, clock: Clock, outputs: &mut Outputs) {
         if !self.reads.locked.is_empty()
             && self.reads.releases != self.locks.releases
             && !self.snapshots.is_installing()
@@ -314,7 +314,7 @@ impl Replica {
     }
 
     /// Handles the result of such a task.
-    pub fn on_finding(&mut self, finding: Finding, outputs: &mut Outputs) {
+    pub(crate) fn on_finding(&mut self, finding: Finding, outputs: &mut Outputs) {
         match finding {
             Finding::Versions(id, has_changed) => {
                 self.waiters.on_checked(&self.raft, id, has_changed, outputs)
@@ -430,18 +430,18 @@ impl Reads {
     }
 
     /// True if reads wait only for entries to be applied.
-    pub fn has_confirmed(&self) -> bool {
+    pub(crate) fn has_confirmed(&self) -> bool {
         !self.confirmed.is_empty()
     }
 
     /// Ends the read context of this turn: its request to the quorum is on its way, so later reads need a new
     /// one.
-    pub fn close_context(&mut self) {
+    pub(crate) fn close_context(&mut self) {
         self.open_context = None;
     }
 
     /// Handles the read indexes that Raft has confirmed.
-    pub fn on_confirmed(&mut self, states: &[ReadState], outputs: &mut Outputs) {
+    pub(crate) fn on_confirmed(&mut self, states: &[ReadState], outputs: &mut Outputs) {
         for state in states {
             self.answers.send(state.context, outputs);
             for read in self.unconfirmed.remove(&state.context).unwrap_or_default() {
@@ -451,7 +451,7 @@ impl Reads {
     }
 
     /// Refuses the reads of contexts that Raft has lost, because the leader changed before it confirmed them.
-    pub fn on_dropped(&mut self, raft: &Raft, contexts: &[u64], epoch: u64, outputs: &mut Outputs) {
+    pub(crate) fn on_dropped(&mut self, raft: &Raft, contexts: &[u64], epoch: u64, outputs: &mut Outputs) {
         for context in contexts {
             let refusal = not_leader(raft, epoch);
             self.answers.refuse(|answer| answer.context == *context, &refusal, outputs);

@@ -58,7 +58,7 @@ impl Retention {
     }
 
     /// Moves to an installed snapshot, from which the log continues.
-    pub fn follow_snapshot(&mut self, index: Index) {
+    pub(crate) fn follow_snapshot(&mut self, index: Index) {
         (self.durable, self.compacted) = (index, index);
         (self.agreed, self.proposed) = (self.agreed.max(index), self.proposed.max(index));
     }
@@ -73,12 +73,12 @@ impl Retention {
         self.given_up_in.replace(term) != Some(term)
     }
 
-    pub fn has_given_up(&self, term: Term) -> bool {
+    pub(crate) fn has_given_up(&self, term: Term) -> bool {
         self.given_up_in == Some(term)
     }
 
     /// Lets the next round query the durable position: something else may have flushed the state machine.
-    pub fn query_soon(&mut self, now: Nanos) {
+    pub(crate) fn query_soon(&mut self, now: Nanos) {
         self.query_at = now;
     }
 
@@ -97,7 +97,7 @@ impl Retention {
 
     /// Proposes that all replicas drop the entries up to `needless`, if these are at least `entries_min`; `None` stands for
     /// all. Returns true if it did.
-    pub fn propose_compaction(&mut self, raft: &mut Raft, needless: Option<Index>, entries_min: u64) -> bool {
+    pub(crate) fn propose_compaction(&mut self, raft: &mut Raft, needless: Option<Index>, entries_min: u64) -> bool {
         let applied = raft.applied();
         let index = needless.unwrap_or(applied).min(applied);
         // The followers may keep many bytes for a member that is no longer awaited, even in a few entries.
@@ -122,7 +122,7 @@ impl Retention {
 
     /// Begins a query of the state machine's durable position, after a flush or not. Returns false if it is
     /// not worth one, or one is in flight.
-    pub fn begin_durable_query(&mut self, raft: &Raft, flush: bool, now: Nanos) -> bool {
+    pub(crate) fn begin_durable_query(&mut self, raft: &Raft, flush: bool, now: Nanos) -> bool {
         let applied = raft.applied();
         if applied <= self.durable || self.is_queried {
             return false;

@@ -103,7 +103,7 @@ impl Snapshots {
     }
 
     /// True while a snapshot is being installed.
-    pub fn is_installing(&self) -> bool {
+    pub(crate) fn is_installing(&self) -> bool {
         matches!(self.incoming, Some(Incoming::Installing(_) | Incoming::InstallingCopy(_)))
     }
 
@@ -122,7 +122,7 @@ impl Snapshots {
     }
 
     /// Takes a snapshot that Raft does not want: it has seen the offer by now.
-    pub fn take_refused(&mut self) -> Option<ReceivedSnapshot> {
+    pub(crate) fn take_refused(&mut self) -> Option<ReceivedSnapshot> {
         self.incoming
             .take_if(|incoming| matches!(incoming, Incoming::Offered(_)))
             .and_then(Incoming::received)
@@ -130,17 +130,17 @@ impl Snapshots {
 
     /// Takes the snapshot that waits to be installed. A snapshot that is being installed is deleted together
     /// with the state machine.
-    pub fn take_waiting(&mut self) -> Option<ReceivedSnapshot> {
+    pub(crate) fn take_waiting(&mut self) -> Option<ReceivedSnapshot> {
         self.incoming.take().and_then(Incoming::received)
     }
 
     /// Counts bytes that the state machine has applied.
-    pub fn note_applied(&mut self, bytes: u64) {
+    pub(crate) fn note_applied(&mut self, bytes: u64) {
         self.bytes_since += bytes;
     }
 
     /// Notes the end of taking a snapshot; `None` if it failed.
-    pub fn on_taken(&mut self, snapshot: Option<TakenSnapshot>) {
+    pub(crate) fn on_taken(&mut self, snapshot: Option<TakenSnapshot>) {
         assert!(self.is_taking, "a result belongs to the snapshot that is being taken");
         self.is_taking = false;
         self.newest = snapshot.or(self.newest);
@@ -163,7 +163,7 @@ impl Snapshots {
     }
 
     /// Keeps a snapshot that Raft does not want as a copy, for as long as it would repair this replica.
-    pub fn consider_copy(&mut self, raft: &Raft, apply: &ApplyQueue) {
+    pub(crate) fn consider_copy(&mut self, raft: &Raft, apply: &ApplyQueue) {
         let is_open = |incoming: &mut Incoming| matches!(incoming, Incoming::Offered(_) | Incoming::Copy(_));
         let Some(snapshot) = self.incoming.take_if(is_open).and_then(Incoming::received) else {
             return;
@@ -178,7 +178,7 @@ impl Snapshots {
     }
 
     /// Returns the received snapshot when it is time to install it.
-    pub fn begin_install(&mut self, apply: &ApplyQueue) -> Option<ReceivedSnapshot> {
+    pub(crate) fn begin_install(&mut self, apply: &ApplyQueue) -> Option<ReceivedSnapshot> {
         let is_next = |incoming: &mut Incoming| matches!(incoming, Incoming::Wanted(_) | Incoming::Copy(_));
         let is_copy = matches!(self.incoming, Some(Incoming::Copy(_)));
         // Raft hands out further entries while a copy is installed.
@@ -202,7 +202,7 @@ impl Snapshots {
     }
 
     /// Notes that a snapshot is being taken. Returns false if that is so already.
-    pub fn begin_taking(&mut self, raft: &Raft, now: Nanos) -> bool {
+    pub(crate) fn begin_taking(&mut self, raft: &Raft, now: Nanos) -> bool {
         if self.is_taking {
             return false;
         }

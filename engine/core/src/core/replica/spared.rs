@@ -132,7 +132,7 @@ impl Spared {
     }
 
     /// Drops the subjects that nobody polls any more. If memory `is_short`, it drops those of the older half of the time.
-    pub fn drop_idle(&mut self, is_short: bool, now: Nanos) {
+    pub(crate) fn drop_idle(&mut self, is_short: bool, now: Nanos) {
         let ages = self.subjects.values().map(|it| now.since(it.polled_at).0);
         let age_max = if is_short { Nanos(ages.max().unwrap_or(0) / 2) } else { KEPT_FOR };
         for (name, subject) in self.subjects.extract_if(|_, it| now.since(it.polled_at) > age_max) {

@@ -112,12 +112,12 @@ impl Splits {
     }
 
     /// Lets this replica of a child campaign repeatedly until a time, as long as it knows no leader.
-    pub fn campaign_until(&mut self, until: Nanos) {
+    pub(crate) fn campaign_until(&mut self, until: Nanos) {
         self.campaigns_until = until;
     }
 
     /// Returns the first slot that this leader gives to a child by an entry that is not applied yet.
-    pub fn given_from(&self, raft: &Raft) -> Option<u16> {
+    pub(crate) fn given_from(&self, raft: &Raft) -> Option<u16> {
         let leads = raft.is_leader().then(|| raft.term());
         let proposal = self.proposed.filter(|split| Some(split.term) == leads)?;
         (proposal.index > raft.applied()).then_some(proposal.at)
@@ -131,13 +131,13 @@ impl Splits {
 
     /// Returns the children whose replicas were to be made by entries that this replica will not apply,
     /// because it is being destroyed.
-    pub fn abandoned_children(&self, apply: &ApplyQueue) -> Vec<u32> {
+    pub(crate) fn abandoned_children(&self, apply: &ApplyQueue) -> Vec<u32> {
         let pending = self.pending.iter().filter(|pending| pending.make == Some(true));
         pending.filter(|pending| apply.holds(pending.index)).map(|pending| pending.into).collect()
     }
 
     /// Campaigns if this new replica should become the leader and knows none. Returns true if it did.
-    pub fn campaign_for_child(&mut self, raft: &mut Raft, now: Nanos) -> bool {
+    pub(crate) fn campaign_for_child(&mut self, raft: &mut Raft, now: Nanos) -> bool {
         let campaigns = self.campaigns_until > now && raft.leader().is_none();
         if campaigns {
             raft.campaign();
@@ -157,7 +157,7 @@ impl Splits {
 
 impl Replica {
     /// Takes over the slots that the state machine has recorded, if any.
-    pub fn follow_domain(&mut self, domain: Option<Domain>) {
+    pub(crate) fn follow_domain(&mut self, domain: Option<Domain>) {
         if let Some(domain) = domain {
             self.slots = Some(domain.slots);
             self.splits.is_untrimmed = !domain.is_trimmed;
@@ -189,7 +189,7 @@ impl Replica {
 
     /// Stops waiting to make the replica of a child that has no leader, if this one is a founder of it and halted before the
     /// split. Returns the child.
-    pub fn leave_child(&mut self, now: Nanos) -> Option<(u32, Child)> {
+    pub(crate) fn leave_child(&mut self, now: Nanos) -> Option<(u32, Child)> {
         if self.apply.halted_for(now).is_none_or(|time| time < MAKES_WITHIN) {
             self.splits.passed = None;
         }
@@ -212,7 +212,7 @@ impl Replica {
         Some((into, if std::mem::take(&mut pending.is_made) { Child::Made } else { Child::Prepared }))
     }
 
-    pub fn propose_split(&mut self, at: u16, into: u32) -> bool {
+    pub(crate) fn propose_split(&mut self, at: u16, into: u32) -> bool {
         let Some(slots) = self.slots else { return false };
         assert!(slots.first < at && at <= slots.last, "a split leaves slots to both shards");
         // A refused proposal is repeated in the next round.
@@ -223,7 +223,7 @@ impl Replica {
 
     /// Proposes to delete the keys that moved to a child shard, once the map has listed the child for
     /// `pause`. `listed` are the slots of this shard according to the map. Returns true if it did.
-    pub fn propose_trim(&mut self, listed: Option<SlotRange>, pause: Nanos, now: Nanos) -> bool {
+    pub(crate) fn propose_trim(&mut self, listed: Option<SlotRange>, pause: Nanos, now: Nanos) -> bool {
         if !self.splits.is_untrimmed {
             return false;
         }

@@ -140,7 +140,7 @@ impl Waiters {
 
     /// Ends all waits as if their time were over, so that the clients wait again where their keys are now. An answer that
     /// a key has changed would make each of them write a pop to the log.
-    pub fn release_all(&mut self, index: u64, outputs: &mut Outputs) {
+    pub(crate) fn release_all(&mut self, index: u64, outputs: &mut Outputs) {
         while let Some(id) = self.waiting.keys().next() {
             self.end(*id, timed_out(index), outputs);
         }
@@ -215,7 +215,7 @@ impl Waiters {
     }
 
     /// Offers elements that nobody has taken to further waiters, and ends the waits whose time is over.
-    pub fn on_time(&mut self, now: Nanos, index: u64, outputs: &mut Outputs) {
+    pub(crate) fn on_time(&mut self, now: Nanos, index: u64, outputs: &mut Outputs) {
         let due: Vec<_> = self.offers.extract_if(.., |_, (at, _)| *at <= now).collect();
         for ((key, wants), (_, count)) in due {
             let list = self.queues.get(&key).filter(|_| wants == Wants::Element);
@@ -243,7 +243,7 @@ impl Waiters {
     }
 
     /// Handles the result of checking the versions of a waiter.
-    pub fn on_checked(&mut self, raft: &Raft, id: WaiterId, has_changed: bool, outputs: &mut Outputs) {
+    pub(crate) fn on_checked(&mut self, raft: &Raft, id: WaiterId, has_changed: bool, outputs: &mut Outputs) {
         if has_changed {
             self.end(id, changed(raft.applied().0), outputs);
         }

@@ -94,7 +94,7 @@ impl Watchers {
     }
 
     /// True if [`Replica::serve_watchers`] has work.
-    pub fn are_ready(&self) -> bool {
+    pub(crate) fn are_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
@@ -185,7 +185,7 @@ impl Watchers {
     }
 
     /// Answers some of the held polls whose time is over.
-    pub fn on_time(&mut self, now: Nanos, applied: Reached, outputs: &mut Outputs) {
+    pub(crate) fn on_time(&mut self, now: Nanos, applied: Reached, outputs: &mut Outputs) {
         for _ in 0..TURN_POLLS_MAX {
             let Some(&(_, id)) = self.deadlines.first().filter(|(deadline, _)| *deadline <= now) else {
                 return;
@@ -249,7 +249,7 @@ impl ShardClock {
 
 impl Replica {
     /// Answers a watcher that begins at this leader, with the mark after all acknowledged writes.
-    pub fn present_mark(&self) -> Result<net::protocol::Answer, Refusal> {
+    pub(crate) fn present_mark(&self) -> Result<net::protocol::Answer, Refusal> {
         let why = match self.slots {
             _ if !self.knows_its_log() => "the shard's leader is new; try again",
             Some(slots) if !self.splits.expects_split(&self.raft) => {
@@ -263,7 +263,7 @@ impl Replica {
     }
 
     /// Answers or holds the ready polls. Returns true if some must wait for the next turn.
-    pub fn serve_watchers(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
+    pub(crate) fn serve_watchers(&mut self, clock: Clock, outputs: &mut Outputs) -> bool {
         // A follower can be elected while a copy replaces its engine. The polls wait for the end of that.
         if self.snapshots.is_installing() {
             return false;

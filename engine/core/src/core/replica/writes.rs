@@ -321,14 +321,14 @@ impl Replica {
     }
 
     /// Returns a refusal that names the leader, as far as this replica knows it.
-    pub fn not_leader(&self, epoch: u64) -> Refusal {
+    pub(crate) fn not_leader(&self, epoch: u64) -> Refusal {
         not_leader(&self.raft, epoch)
     }
 
     /// Answers the writes whose entries are flushed or committed by now. If the leadership under which they
     /// were proposed was lost, it answers all of them with "outcome unknown". Returns the bytes that are no longer in
     /// flight.
-    pub fn answer_progress(&mut self, now: Nanos, outputs: &mut Outputs) -> u64 {
+    pub(crate) fn answer_progress(&mut self, now: Nanos, outputs: &mut Outputs) -> u64 {
         let (raft, writes) = (&self.raft, &mut self.writes);
         let leads = raft.is_leader().then(|| raft.term());
         let has_changed = writes.led_term != leads;
@@ -378,12 +378,12 @@ impl Writes {
     }
 
     /// True if a write waits for its outcome.
-    pub fn awaits_apply(&self) -> bool {
+    pub(crate) fn awaits_apply(&self) -> bool {
         !self.on_apply.is_empty()
     }
 
     /// True if the client of an entry with more than puts may have been told that it has succeeded.
-    pub fn is_answered_early(&self, index: Index) -> bool {
+    pub(crate) fn is_answered_early(&self, index: Index) -> bool {
         self.proposed.iter().any(|entry| entry.index == index && entry.is_answered_early)
     }
 
@@ -471,7 +471,7 @@ impl Writes {
     /// client. This applies if the write contains no log position; or one that this log has not reached, for
     /// example because the addresses now belong to another cluster; or one so old that the state machine
     /// would refuse the write unless it remembers the client.
-    pub fn check_position(&self, raft: &Raft, session: Option<SessionStamp>) -> Result<(), Refusal> {
+    pub(crate) fn check_position(&self, raft: &Raft, session: Option<SessionStamp>) -> Result<(), Refusal> {
         let Some(SessionStamp { since: Some(since), retry: false, .. }) = &session else { return Ok(()) };
         // The first entry of a group comes from its first leader and contains no write.
         let position = raft.committed().0.max(1);
@@ -484,7 +484,7 @@ impl Writes {
     }
 
     /// Returns the times at which entries were proposed here that are committed since the last call.
-    pub fn newly_committed(&mut self, raft: &Raft, pacing: &mut Pacing) -> impl Iterator<Item = Nanos> {
+    pub(crate) fn newly_committed(&mut self, raft: &Raft, pacing: &mut Pacing) -> impl Iterator<Item = Nanos> {
         let committed = raft.committed();
         let before = self.proposed_committed;
         while let Some(entry) = self.proposed.get(self.proposed_committed).filter(|it| it.index <= committed)

@@ -73,13 +73,13 @@ impl Bundles {
         self.puts + self.ready
     }
 
-    pub fn is_round_full(&self) -> bool {
+    pub(crate) fn is_round_full(&self) -> bool {
         self.writes() >= ROUND_PUTS || self.bytes + self.ready_bytes >= ROUND_BYTES
     }
 
     /// True if a request must be passed to [`Core::defer_write`].
     #[inline]
-    pub fn defers(&self, request: &Request, shards: &Shards) -> bool {
+    pub(crate) fn defers(&self, request: &Request, shards: &Shards) -> bool {
         let is_behind = !self.deferred.is_empty();
         let may_wait = match &request.op {
             Op::Write { consistency, mutations, .. } => {
@@ -94,7 +94,7 @@ impl Bundles {
     }
 
     /// Handles the end of a read for the deferred write with this number, which may be gone.
-    pub fn on_fetched(&mut self, number: u64, found: Option<(Bytes, Bytes)>) {
+    pub(crate) fn on_fetched(&mut self, number: u64, found: Option<(Bytes, Bytes)>) {
         let at = number.checked_sub(self.first).map(usize_of);
         let Some(Deferred { fetch, .. }) = at.and_then(|at| self.deferred.get_mut(at)) else { return };
         assert!(fetch.reads > 0, "each read of a deferred write ends once");
@@ -107,7 +107,7 @@ impl Bundles {
     }
 
     /// Takes the fetch of the write that is being released, if that is for this shard.
-    pub fn take_fetch(&mut self, shard: u32) -> Fetch {
+    pub(crate) fn take_fetch(&mut self, shard: u32) -> Fetch {
         self.releasing.as_mut().filter(|fetch| fetch.shard == shard).map(std::mem::take).unwrap_or_default()
     }
 

@@ -24,14 +24,14 @@ impl Checks<'_> {
     }
 
     /// Returns the refusal for a shard whose replica on this node is missing or not a member.
-    pub fn not_here(&self, shard: u32) -> Refusal {
+    pub(crate) fn not_here(&self, shard: u32) -> Refusal {
         let leader = self.shards.leader(shard).filter(|leader| *leader != self.config.node);
         Refusal::NotLeader { leader, epoch: self.map.epoch }
     }
 
     /// Returns the shard's slots if they match the cluster map. Full scans follow the map, so keys that moved
     /// to a shard that it does not list yet must not look deleted.
-    pub fn listed_slots(&self, request: &Request) -> Result<SlotRange, Refusal> {
+    pub(crate) fn listed_slots(&self, request: &Request) -> Result<SlotRange, Refusal> {
         let (shard, slots) = (request.shard, self.slots(request.shard)?);
         let info = self.map.shard(shard);
         // A client with an older map would continue its scan at the former end of the shard.
@@ -52,7 +52,7 @@ impl Checks<'_> {
     }
 
     /// Checks the session and every mutation of a write; `admit` checks the load. Returns the slots of its keys.
-    pub fn check_write(
+    pub(crate) fn check_write(
         &self,
         request: &Request,
         admit: impl FnOnce() -> Result<(), Refusal>,
@@ -101,7 +101,7 @@ impl Checks<'_> {
         self.check_slot(shard, slot).map(|()| slot)
     }
 
-    pub fn check_key_size(&self, key: &[u8]) -> Result<(), Refusal> {
+    pub(crate) fn check_key_size(&self, key: &[u8]) -> Result<(), Refusal> {
         if len64(key) > self.config.key_bytes_max {
             return Err(Refusal::TooLarge { what: Oversize::Key, limit: self.config.key_bytes_max });
         }

@@ -132,7 +132,7 @@ impl Queue {
 impl LockWaits {
     /// True if a request must go through [`Core::await_locks`].
     #[inline]
-    pub fn concerns(&mut self, request: &Request, shards: &Shards) -> bool {
+    pub(crate) fn concerns(&mut self, request: &Request, shards: &Shards) -> bool {
         let meets_locks = || {
             !self.queues.is_empty()
                 || shards.get(request.shard).is_some_and(|replica| !replica.locks.is_empty())

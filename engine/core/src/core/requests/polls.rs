@@ -198,7 +198,7 @@ impl Polls {
     }
 
     /// Answers the held requests whose time has come, and all of them during a shutdown.
-    pub fn answer_due(
+    pub(crate) fn answer_due(
         &mut self,
         shards: &mut Shards,
         is_stopping: bool,
@@ -229,7 +229,7 @@ impl Polls {
     }
 
     /// Wakes the hibernating leaders that hold requests, but do not hear a quorum. Another leader may be taking writes.
-    pub fn wake_isolated(&self, shards: &mut Shards, peers: &Peers, now: Nanos) {
+    pub(crate) fn wake_isolated(&self, shards: &mut Shards, peers: &Peers, now: Nanos) {
         for &shard in self.shards.iter().filter(|_| !Mutation::IsolatedLeaderHolds.is_active()) {
             let Some(replica) = shards.get(shard).filter(|replica| replica.raft.is_dormant()) else {
                 continue;
@@ -244,7 +244,7 @@ impl Polls {
     }
 
     /// Keeps the changes of a batch that a current replica has applied, within `bytes_max` for the core.
-    pub fn keep_changes(
+    pub(crate) fn keep_changes(
         &mut self,
         id: ReplicaId,
         changes: &ChangeList,
@@ -297,7 +297,7 @@ impl Polls {
     }
 
     /// Keeps the messages of a batch that a current replica has applied, and answers its polls.
-    pub fn keep_messages(
+    pub(crate) fn keep_messages(
         &mut self,
         id: ReplicaId,
         messages: Vec<(u64, Message)>,
@@ -345,7 +345,7 @@ impl Polls {
     }
 
     /// Drops the messages that exceed the limits.
-    pub fn forget_messages(&mut self, shards: &mut Shards, now: Nanos) {
+    pub(crate) fn forget_messages(&mut self, shards: &mut Shards, now: Nanos) {
         let Polls { kept, kept_bytes, thinned, .. } = self;
         for (_, batch) in thinned.extract_if(.., |_, batch| now.since(batch.at) >= KEPT_FOR) {
             if let Some(replica) = shards.current_mut(batch.replica) {

@@ -48,7 +48,7 @@ fn hash_of(stored_key: &[u8]) -> Option<u64> {
 
 impl RecentWrites {
     /// Starts or continues recording, because an early read or a program to compute has arrived.
-    pub fn expect_batch(&mut self, replica: &Replica, now: Nanos) {
+    pub(crate) fn expect_batch(&mut self, replica: &Replica, now: Nanos) {
         if now >= self.until {
             self.items.clear();
         }

@@ -242,7 +242,7 @@ impl Checks<'_> {
 impl Scripts {
     /// True if [`Core::settle_scripts`] may have work.
     #[inline]
-    pub fn are_active(&self) -> bool {
+    pub(crate) fn are_active(&self) -> bool {
         !self.latches.is_empty() || !self.done.is_empty()
     }
 
@@ -252,7 +252,7 @@ impl Scripts {
     }
 
     /// True if a script of this slot may still run.
-    pub fn may_use(&self, shard: u32, slot: u16) -> bool {
+    pub(crate) fn may_use(&self, shard: u32, slot: u16) -> bool {
         let has_slot = |job: &Job| request::slots(&job.program).any(|own| own == slot);
         self.latches.get(&shard).is_some_and(|latch| {
             let logged =
@@ -263,7 +263,7 @@ impl Scripts {
 
     /// True if the request has scripts, or is a write that must wait for them.
     #[inline]
-    pub fn concerns(&mut self, request: &Request) -> bool {
+    pub(crate) fn concerns(&mut self, request: &Request) -> bool {
         scripting::has_scripts(&request.op) || (!self.latches.is_empty() && self.meets_latch(request))
     }
 

@@ -160,7 +160,7 @@ fn is_overdue(since: Nanos, facts: Facts<'_>) -> bool {
 
 impl Startup {
     /// Begins the start again, with replicas that count for no quorum until they know what they have forgotten.
-    pub fn on_set_back(&mut self, shards: &mut Shards, now: Nanos) {
+    pub(crate) fn on_set_back(&mut self, shards: &mut Shards, now: Nanos) {
         self.is_set_back = true;
         for shard in shards.matching(|_| true) {
             shards.replica_mut(shard).raft.doubt_log();
@@ -170,7 +170,7 @@ impl Startup {
     }
 
     /// True if a replica that starts now may have forgotten votes: the child of a split that is replayed has had its id before.
-    pub fn doubts_logs(&self) -> bool {
+    pub(crate) fn doubts_logs(&self) -> bool {
         self.is_set_back && self.pending.is_some()
     }
 

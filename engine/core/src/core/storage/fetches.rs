@@ -52,7 +52,7 @@ pub(crate) struct Allowance {
 
 impl Allowance {
     /// Notes the time from a proposal to its commit.
-    pub fn note_commit(&mut self, time: Nanos) {
+    pub(crate) fn note_commit(&mut self, time: Nanos) {
         let Nanos(usual) = self.usual.unwrap_or(USUAL_UNKNOWN);
         if self.has_reads {
             self.slow_commits += if time.0 >= SLOW_COMMIT.0.max(2 * usual) { 1 } else { -1 };

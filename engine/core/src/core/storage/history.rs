@@ -95,7 +95,7 @@ impl Policy<'_> {
         }
     }
 
-    pub fn is_backed_up(self, replica: &Replica) -> bool {
+    pub(crate) fn is_backed_up(self, replica: &Replica) -> bool {
         self.history.has_backup && replica.id.shard != META_SHARD
     }
 
@@ -118,7 +118,7 @@ impl Policy<'_> {
     }
 
     /// Returns the entry after which a leader keeps its log for a backup; `None` if that needs a new base instead.
-    pub fn needed_by_backup(self, leader: &Replica) -> Option<Index> {
+    pub(crate) fn needed_by_backup(self, leader: &Replica) -> Option<Index> {
         let stored =
             self.is_backed_up(leader).then(|| leader.backup.stored(&leader.raft, &leader.retention))?;
         let is_gone = stored.next() < leader.log().first_index();

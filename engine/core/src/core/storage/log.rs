@@ -123,7 +123,7 @@ impl Log {
 
     /// Queues a `Ready` until its log position is flushed. A `Ready` that wrote nothing waits for those before
     /// it; if there are none, it is returned.
-    pub fn await_flush(&mut self, lsn: Option<Lsn>, waiting: Unflushed) -> Option<Unflushed> {
+    pub(crate) fn await_flush(&mut self, lsn: Option<Lsn>, waiting: Unflushed) -> Option<Unflushed> {
         match lsn.or_else(|| self.unflushed.back().map(|(lsn, _)| *lsn)) {
             Some(lsn) if !Mutation::AckBeforeFlush.is_active() => {
                 self.unflushed.push_back((lsn, waiting));
@@ -134,7 +134,7 @@ impl Log {
     }
 
     /// Notes that the core has not run for `length`, until `now`. It cannot know when writes ended meanwhile.
-    pub fn note_stall(&mut self, length: Nanos, now: Nanos) {
+    pub(crate) fn note_stall(&mut self, length: Nanos, now: Nanos) {
         if self.watch.stalls.len() == STALLS_MAX {
             self.watch.stalls.pop_front();
         }
@@ -150,13 +150,13 @@ impl Log {
     }
 
     /// Removes the first `Ready` whose log position is flushed.
-    pub fn pop_flushed(&mut self) -> Option<Unflushed> {
+    pub(crate) fn pop_flushed(&mut self) -> Option<Unflushed> {
         let flushed = self.wal.borrow().flushed_lsn();
         self.unflushed.pop_front_if(|(lsn, _)| *lsn <= flushed).map(|(_, waiting)| waiting)
     }
 
     /// Carries out `deletion` once the log is flushed up to `lsn`, where it says that a replica was removed.
-    pub fn delete_after(&mut self, lsn: Lsn, deletion: Effect) {
+    pub(crate) fn delete_after(&mut self, lsn: Lsn, deletion: Effect) {
         assert!(
             self.removals.back().is_none_or(|(last, _)| *last <= lsn),
             "deletions wait in the order of the log"
@@ -165,7 +165,7 @@ impl Log {
     }
 
     /// Removes the deletions whose log position is flushed.
-    pub fn due_deletions(&mut self) -> impl Iterator<Item = Effect> {
+    pub(crate) fn due_deletions(&mut self) -> impl Iterator<Item = Effect> {
         let flushed = self.wal.borrow().flushed_lsn();
         let due = self.removals.partition_point(|(lsn, _)| *lsn <= flushed);
         self.removals.drain(..due).map(|(_, deletion)| deletion)
@@ -199,7 +199,7 @@ impl Log {
 
     /// Records in an idle log that all of it is flushed. Without such a record, damage to the last batch
     /// cannot be distinguished from a write that was torn by a crash.
-    pub fn seal_if_idle(&mut self) {
+    pub(crate) fn seal_if_idle(&mut self) {
         let flushed = self.wal.borrow().flushed_lsn();
         if self.is_idle() && flushed > self.sealed {
             self.sealed = flushed;
@@ -212,7 +212,7 @@ impl Log {
 
     /// Lets an idle log create spare segments, until it can grow to `bytes`. Filling a new segment with zeros
     /// under load would double the bytes that the log writes.
-    pub fn prepare_if_idle(&mut self, now: Nanos, bytes: u64) {
+    pub(crate) fn prepare_if_idle(&mut self, now: Nanos, bytes: u64) {
         let mut wal = self.wal.borrow_mut();
         let prepare_from = *self.prepare_from.get_or_insert_with(|| {
             // A new log has one segment at most.
@@ -277,7 +277,7 @@ impl Log {
 
     /// Handles a segment that was created, recycled or deleted. A `Recycle` ends as a `Delete` if replicas keep the
     /// file; that frees no space and gives no spare, so a confined log stays confined.
-    pub fn on_segment_done(&mut self, task: SegmentTask) {
+    pub(crate) fn on_segment_done(&mut self, task: SegmentTask) {
         let is_new = matches!(task, SegmentTask::Create { .. });
         let mut wal = self.wal.borrow_mut();
         wal.on_segment_task_done(task);
@@ -292,7 +292,7 @@ impl Log {
     /// Handles a segment that could not be created because the disk of the log is full. From now on the log
     /// uses only its existing segments: state machines are flushed and old entries dropped as soon as that
     /// frees a segment (`core::storage::compaction`).
-    pub fn on_segment_failed(&mut self, task: SegmentTask, now: Nanos) {
+    pub(crate) fn on_segment_failed(&mut self, task: SegmentTask, now: Nanos) {
         self.wal.borrow_mut().on_segment_task_failed(task);
         self.is_confined = true;
         self.segments_due = now.saturating_add(SEGMENT_PAUSE);
@@ -305,7 +305,7 @@ impl Log {
 
     /// Checks the committed entries that wait in the log. They cannot be dropped, and a restart reads them. A replica that
     /// waits for a repair does not count: it must not stop the others.
-    pub fn count_unapplied(&mut self, shards: &Shards, config: &CoreConfig, is_full: bool) {
+    pub(crate) fn count_unapplied(&mut self, shards: &Shards, config: &CoreConfig, is_full: bool) {
         let bytes_max =
             (2 * config.inflight_bytes_max).max(if is_full { 0 } else { config.wal_retain_bytes });
         self.is_backed_up = self.wal.borrow().used_bytes() > bytes_max
@@ -327,7 +327,7 @@ impl Log {
     /// Returns true if a follower may take this many more bytes of entries. One that applies them more slowly than it
     /// receives them leaves them in its log, so that commits do not wait for it. It refuses entries only when that has no
     /// room. So the leader's window closes, and memory stays bounded.
-    pub fn takes_entries(&self, bytes: u64, unapplied_bytes: u64, config: &CoreConfig) -> bool {
+    pub(crate) fn takes_entries(&self, bytes: u64, unapplied_bytes: u64, config: &CoreConfig) -> bool {
         let queued_bytes = unapplied_bytes.max(self.wal.borrow().queued_bytes());
         queued_bytes <= 2 * config.inflight_bytes_max && !self.is_backed_up && self.has_room_for(bytes)
     }

@@ -200,7 +200,7 @@ impl Sending {
     }
 
     /// True if a follower of this replica is being sent a snapshot, or waits for one.
-    pub fn is_for(&self, replica: ReplicaId) -> bool {
+    pub(crate) fn is_for(&self, replica: ReplicaId) -> bool {
         let mut own = self.pending.iter().filter(|pending| pending.replica == replica);
         own.any(|pending| matches!(pending.stage, Stage::Waiting | Stage::UnderWay))
     }
@@ -213,7 +213,7 @@ impl Sending {
     }
 
     /// Returns the entry after which the log is kept for such a follower.
-    pub fn kept_after(&self, replica: ReplicaId, to: NodeId, now: Nanos) -> Option<Index> {
+    pub(crate) fn kept_after(&self, replica: ReplicaId, to: NodeId, now: Nanos) -> Option<Index> {
         let pending =
             self.pending.iter().find(|pending| pending.is_of(replica, to) && pending.is_awaited(now))?;
         (!Mutation::DropLogOfTransfer.is_active()).then_some(pending.index_min)
@@ -225,7 +225,7 @@ impl Sending {
     }
 
     /// Allows an immediate new attempt for the followers on a node that is connected again.
-    pub fn on_peer_linked(&mut self, node: u64, now: Nanos) {
+    pub(crate) fn on_peer_linked(&mut self, node: u64, now: Nanos) {
         for pending in self.pending.iter_mut().filter(|pending| replica_id::node_of(pending.to.0) == node) {
             if let Stage::Failed(due) = &mut pending.stage {
                 (*due, pending.pause) = ((*due).min(now), RETRY_PAUSE_MIN);
@@ -312,7 +312,7 @@ fn report(shards: &mut Shards, id: ReplicaId, to: NodeId, sent: bool, now: Nanos
 
 impl Shards {
     /// Notes the start or the end of a transfer to this core.
-    pub fn note_arrival(&mut self, arrival: Arrival, is_under_way: bool) {
+    pub(crate) fn note_arrival(&mut self, arrival: Arrival, is_under_way: bool) {
         let Some(replica) = self.get_mut(arrival.shard) else { return };
         let arrivals = &mut replica.snapshots.arrivals;
         if is_under_way {
@@ -323,7 +323,7 @@ impl Shards {
     }
 
     /// Handles a snapshot that was refused because the disk is short of so many bytes.
-    pub fn on_no_room(&mut self, shard: u32, short_bytes: u64, history: &History) {
+    pub(crate) fn on_no_room(&mut self, shard: u32, short_bytes: u64, history: &History) {
         let Some(replica) = self.get_mut(shard) else { return };
         replica.repair.note_no_room(
             &replica.raft,

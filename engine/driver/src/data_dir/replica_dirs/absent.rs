@@ -77,12 +77,12 @@ impl ReplicaDirs {
     }
 
     /// Deletes a database that cannot be opened. A start takes any remains for damaged, and an empty one for behind its log.
-    pub fn remove_store(&self, (shard, generation): Held) -> io::Result<()> {
+    pub(crate) fn remove_store(&self, (shard, generation): Held) -> io::Result<()> {
         files::remove(&self.replica(shard, generation).join("store"))
     }
 
     /// Replaces the database of a replica with a new one, if `fill` succeeds in that. A crash leaves the former one set aside.
-    pub fn replace_store<T>(
+    pub(crate) fn replace_store<T>(
         &self,
         (shard, generation): Held,
         fill: impl FnOnce(Arc<dyn StorageEngine>) -> Option<T>,

@@ -141,7 +141,7 @@ impl ReplicaDirs {
     }
 
     /// Deletes all directories set aside for a shard. Call it when a working group has a successor.
-    pub fn forget_asides(&self, shard: u32) -> io::Result<()> {
+    pub(crate) fn forget_asides(&self, shard: u32) -> io::Result<()> {
         for (name, _) in self.asides()?.into_iter().filter(|(_, replica)| replica.0 == shard) {
             tracing::info!(shard, directory = name, "deleting the data of a replaced replica");
             kept_log::remove(&self.core.join("wal"), &name)?;

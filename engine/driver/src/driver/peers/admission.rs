@@ -46,7 +46,7 @@ impl Peers {
     }
 
     /// Handles the run in a hello that only asks for this node's identity.
-    pub fn on_question(&self, hello: &PeerHello, run: &Run) {
+    pub(crate) fn on_question(&self, hello: &PeerHello, run: &Run) {
         let mut runs = lock(&self.runs);
         if run.is_copy {
             tracing::warn!("{}", copies::sighting(hello.node, &run.address));
@@ -56,7 +56,7 @@ impl Peers {
     }
 
     /// Tells the core if the node was set back. Call it before the core gets any message of a connection.
-    pub fn report_set_back(&self) {
+    pub(crate) fn report_set_back(&self) {
         if lock(&self.runs).was_set_back() && !self.knows_set_back.replace(true) {
             self.inbox.push(Event::SetBack);
         }

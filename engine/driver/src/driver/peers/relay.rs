@@ -31,7 +31,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Peers {
     /// True for the identity of the data directory of a node of this cluster.
-    pub fn knows_store(&self, store: u64) -> bool {
+    pub(crate) fn knows_store(&self, store: u64) -> bool {
         let is_linked = self.links.borrow().values().any(|link| link.greeting.store == store);
         let is_listed = self.map.get().nodes.iter().any(|node| node.store == store);
         store != 0 && (is_linked || is_listed || self.store().store == store)

@@ -118,7 +118,7 @@ impl ApplyThreads {
         self.unlock(state);
     }
 
-    pub fn long_jobs(&self) -> Vec<u32> {
+    pub(crate) fn long_jobs(&self) -> Vec<u32> {
         self.lock().schedule.long_jobs(Instant::now())
     }
 

@@ -67,26 +67,26 @@ impl<J, R> Schedule<J, R> {
     }
 
     /// Returns the shards whose job has been running for [`APPLY_LONG`].
-    pub fn long_jobs(&self, now: Instant) -> Vec<u32> {
+    pub(crate) fn long_jobs(&self, now: Instant) -> Vec<u32> {
         let running = self.running.iter().flatten();
         let long = running.filter(|(_, begun)| *begun + Duration::from_nanos(APPLY_LONG.0) <= now);
         long.map(|(shard, _)| *shard).collect()
     }
 
     /// Adds a thread if all have a job and `start` succeeds with its number.
-    pub fn add_thread(&mut self, start: impl FnOnce(usize) -> bool) {
+    pub(crate) fn add_thread(&mut self, start: impl FnOnce(usize) -> bool) {
         if self.running.iter().all(Option::is_some) && start(self.running.len()) {
             self.running.push(None);
         }
     }
 
     /// Returns the number of tasks that have not begun.
-    pub fn waiting_tasks(&self) -> usize {
+    pub(crate) fn waiting_tasks(&self) -> usize {
         self.waiting.iter().filter(|waiting| !waiting.continues).count()
     }
 
     /// Returns the thread that must be awake, if jobs or results wait.
-    pub fn thread_needed(&self) -> Option<usize> {
+    pub(crate) fn thread_needed(&self) -> Option<usize> {
         let has_work = !self.waiting.is_empty() || !self.results.is_empty();
         self.running.iter().position(Option::is_none).filter(|_| has_work)
     }

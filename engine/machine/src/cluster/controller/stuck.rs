@@ -64,7 +64,7 @@ impl Moving {
     }
 
     /// Returns the ends of the moves that make progress.
-    pub fn underway(&self, view: &View<'_>) -> Vec<End> {
+    pub(crate) fn underway(&self, view: &View<'_>) -> Vec<End> {
         let gets_on =
             |(shard, way): &(&u32, &Way)| view.has_majority(**shard) && !self.is_late(view, **shard, way);
         let of = |(shard, _): (&u32, _)| ends(view, *shard, super::placed(view, *shard));
@@ -72,7 +72,7 @@ impl Moving {
     }
 
     /// Returns the nodes that stuck moves are waiting for: no other shard should move there.
-    pub fn dead_ends(&self, view: &View<'_>) -> BTreeSet<u64> {
+    pub(crate) fn dead_ends(&self, view: &View<'_>) -> BTreeSet<u64> {
         let late = self
             .0
             .iter()

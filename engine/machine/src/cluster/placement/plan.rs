@@ -63,7 +63,7 @@ const ROUNDS_MAX: usize = 8;
 ///
 /// A shard's list is empty only if no node is available. The order of `nodes` does not matter. The same
 /// arguments give the same result on every machine, and planning again from the result changes nothing.
-pub fn plan_on_cores(
+pub(crate) fn plan_on_cores(
     nodes: &[PlacedNode],
     cores: &BTreeMap<u64, u32>,
     shards: &[PlacedShard],

@@ -141,7 +141,7 @@ impl Transactions {
     }
 
     #[inline]
-    pub fn has_locks(&self) -> bool {
+    pub(crate) fn has_locks(&self) -> bool {
         !self.locked.is_empty()
     }
 

@@ -35,13 +35,13 @@ struct SetJson {
 
 /// Returns the maximum length of a JSON body whose key and value are within the limits: each byte may be
 /// written as `\u0000`.
-pub fn json_bytes_max(key_bytes_max: u64, value_bytes_max: u64) -> u64 {
+pub(crate) fn json_bytes_max(key_bytes_max: u64, value_bytes_max: u64) -> u64 {
     6 * (key_bytes_max + value_bytes_max) + 1024
 }
 
 /// Returns the maximum length of a form whose key and value are within the limits: each byte may be written
 /// as `%00`.
-pub fn form_bytes_max(key_bytes_max: u64, value_bytes_max: u64) -> u64 {
+pub(crate) fn form_bytes_max(key_bytes_max: u64, value_bytes_max: u64) -> u64 {
     3 * (key_bytes_max + value_bytes_max) + 1024
 }
 

@@ -55,7 +55,7 @@ impl Hosts {
 
     /// True if `origin` is the status page of a node in the cluster: the page shows the status of all nodes. It may have
     /// been loaded under another name than that in the cluster map.
-    pub fn is_status_page(&self, origin: &str, nodes: &[NodeInfo]) -> bool {
+    pub(crate) fn is_status_page(&self, origin: &str, nodes: &[NodeInfo]) -> bool {
         let Some((_, page)) = origin.split_once("://") else { return false };
         let host = host_of(page);
         let is_own = host.parse::<IpAddr>().map_or_else(|_| self.knows(host), |ip| ip.is_loopback());

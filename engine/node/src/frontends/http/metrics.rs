@@ -17,7 +17,7 @@ use crate::store::{StoreStats, ValueFileStats};
 use crate::width::u64_of;
 
 /// Content type of the document.
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Statistics of the node as a whole.
 #[derive(Clone, Copy, Debug, Default)]
@@ -227,7 +227,7 @@ fn render_access(text: &mut Text, facts: &NodeFacts) {
 }
 
 /// Returns the families of the clients' memory. `closed` counts the connections that were closed at its limit.
-pub fn render_client_memory(bytes: usize, closed: u64) -> String {
+pub(crate) fn render_client_memory(bytes: usize, closed: u64) -> String {
     let mut text = Text::default();
     let help = "Memory of unread replies and unfinished requests of all clients.";
     text.single("client_bytes", "gauge", help, bytes);
@@ -310,7 +310,7 @@ pub(super) fn render_links(links: &[Link], accepts: u64) -> String {
 }
 
 /// Returns the families of the value files, and of the cache of their values.
-pub fn render_values(values: &ValueFileStats) -> String {
+pub(crate) fn render_values(values: &ValueFileStats) -> String {
     let mut text = Text::default();
     for (metrics, kind) in [(VALUE_GAUGES, "gauge"), (VALUE_COUNTERS, "counter")] {
         for (name, help, value) in metrics {

@@ -18,7 +18,7 @@ pub struct Reply {
 }
 
 /// Content type of a value's bytes.
-pub const BINARY: &str = "application/octet-stream";
+pub(crate) const BINARY: &str = "application/octet-stream";
 /// Content type of JSON.
 pub const JSON: &str = "application/json";
 
@@ -98,7 +98,7 @@ impl Problem {
     }
 
     /// The body is longer than the route allows.
-    pub fn body_too_long(limit: u64) -> Problem {
+    pub(crate) fn body_too_long(limit: u64) -> Problem {
         Problem::new(413, "too_large", format!("the request body is larger than {limit} bytes"))
     }
 
@@ -108,7 +108,7 @@ impl Problem {
     }
 
     /// The connection exceeds the limit; nothing was read from it.
-    pub fn too_many_connections() -> Problem {
+    pub(crate) fn too_many_connections() -> Problem {
         let message =
             "the node has reached limits.connections_max; close some connections, or raise the limit";
         Problem::new(503, "too_many_connections", message).with("retry-after", "1")

@@ -122,7 +122,7 @@ pub struct WriteOptions {
 
 impl WriteOptions {
     /// Adds the condition of the request's head.
-    pub fn with_condition(self, condition: Condition) -> Result<WriteOptions, Problem> {
+    pub(crate) fn with_condition(self, condition: Condition) -> Result<WriteOptions, Problem> {
         if condition != Condition::None && self.consistency != WriteConsistency::Strong {
             return Err(Problem::invalid("a conditional write is always strong; remove `consistency`"));
         }

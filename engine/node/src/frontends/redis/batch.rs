@@ -243,7 +243,7 @@ pub(crate) fn step_bytes(call: &Call) -> Option<usize> {
 }
 
 /// True for a program with one of these commands.
-pub fn has_command(op: &Op, names: &[&str]) -> bool {
+pub(crate) fn has_command(op: &Op, names: &[&str]) -> bool {
     let Op::Execute { program, .. } = op else { return false };
     let is_named = |name: &[u8]| names.iter().any(|wanted| name.eq_ignore_ascii_case(wanted.as_bytes()));
     program.commands.iter().any(|command| is_named(&command.args[0]))

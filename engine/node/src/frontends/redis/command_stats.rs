@@ -151,7 +151,7 @@ impl Counts {
     }
 
     /// Counts the keys that a command has looked up.
-    pub fn looked_up(&self, command: &Command, keys: u64, misses: u64) {
+    pub(crate) fn looked_up(&self, command: &Command, keys: u64, misses: u64) {
         let figures = &self.0[command.number];
         figures.keys.add(keys);
         figures.misses.add(misses);
@@ -173,7 +173,7 @@ pub(super) struct CommandStats {
 
 impl CommandStats {
     /// Returns the counters for one more core.
-    pub fn add_core(&self) -> Arc<Counts> {
+    pub(crate) fn add_core(&self) -> Arc<Counts> {
         self.cores.add()
     }
 
@@ -207,7 +207,7 @@ impl CommandStats {
     }
 
     /// Returns the number of keys that were found, and that of the absent ones.
-    pub fn hits_and_misses(&self) -> (u64, u64) {
+    pub(crate) fn hits_and_misses(&self) -> (u64, u64) {
         let sum =
             |all: &[Figures<u64>]| all.iter().fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.misses));
         let at_reset = lock(&self.at_reset);

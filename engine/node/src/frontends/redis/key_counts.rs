@@ -20,7 +20,7 @@ const PAUSE_FACTOR: u32 = 50;
 /// A count may have been suspended. So for its pause, it exceeds the count before it by at most this time.
 const GROWTH_MAX: Duration = Duration::from_secs(10);
 /// Pause between two checks whether a count has ended.
-pub const CHECK_PAUSE: Duration = Duration::from_millis(1);
+pub(crate) const CHECK_PAUSE: Duration = Duration::from_millis(1);
 
 /// The census of each database.
 pub type Censuses = [Census; NAMESPACES as usize];
@@ -77,7 +77,7 @@ impl KeyCounts {
     }
 
     /// True if an `INFO` that has already waited for `waited` should wait for the count in progress.
-    pub fn is_worth_waiting(&self, waited: Duration) -> bool {
+    pub(crate) fn is_worth_waiting(&self, waited: Duration) -> bool {
         let state = lock(&self.0);
         state.begun.is_some_and(|begun| match state.last {
             Some(last) => last.took <= WAIT_MAX && waited < WAIT_MAX,

@@ -92,7 +92,7 @@ impl Monitors {
     }
 
     /// True if the entry at a position was dropped.
-    pub fn has_dropped(&self, position: u64) -> bool {
+    pub(crate) fn has_dropped(&self, position: u64) -> bool {
         position < lock(&self.state).first
     }
 

@@ -165,7 +165,7 @@ impl Registry {
 
     /// Removes the oldest connection that started before `before_ms` and was never served, and closes it.
     /// Returns false if there is none.
-    pub fn disconnect_silent(&self, before_ms: u64, close: impl FnOnce(i32)) -> bool {
+    pub(crate) fn disconnect_silent(&self, before_ms: u64, close: impl FnOnce(i32)) -> bool {
         let mut rows = lock(&self.rows);
         let came = rows.iter().take_while(|(_, row)| row.since_ms <= before_ms);
         let silent = came.filter(|(_, row)| !row.detail().served).map(|(id, _)| *id).next();
@@ -290,7 +290,7 @@ impl Registry {
     }
 
     /// Counts an error reply by the first word of its text.
-    pub fn note_error(&self, word: &str) {
+    pub(crate) fn note_error(&self, word: &str) {
         let mut errors = lock(self.errors.own());
         if let Some(count) = errors.get_mut(word) {
             *count += 1;

@@ -117,7 +117,7 @@ impl Sentinel {
     }
 
     /// Returns a future that ends at the next announcement.
-    pub fn next_announcement(&self) -> RecvFut<'static, ()> {
+    pub(crate) fn next_announcement(&self) -> RecvFut<'static, ()> {
         let mut state = lock(&self.state);
         state.announcement.get_or_insert_with(|| flume::bounded(0)).1.clone().into_recv_async()
     }

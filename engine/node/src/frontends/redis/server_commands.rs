@@ -22,7 +22,7 @@ const NO_SWAPDB: &str =
 const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
 
 /// The version of Redis with which the commands are compatible.
-pub const REDIS_VERSION: &str = "7.0.15";
+pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
 impl Session {
     /// Answers a command without keys. The number of arguments was checked.

@@ -172,12 +172,12 @@ impl Session {
     }
 
     /// True if the client has logged in, or needs no login.
-    pub fn is_authenticated(&self) -> bool {
+    pub(crate) fn is_authenticated(&self) -> bool {
         self.caller.name().is_some()
     }
 
     /// Logs in as the owner of the client's certificate, if there is one.
-    pub fn use_certificate(&mut self, subject: Option<Subject>) {
+    pub(crate) fn use_certificate(&mut self, subject: Option<Subject>) {
         if subject.is_some() {
             self.caller.identify(subject.as_ref());
         }
@@ -191,7 +191,7 @@ impl Session {
     }
 
     /// Writes a failed TLS handshake to the audit log.
-    pub fn note_failed_handshake(&self) {
+    pub(crate) fn note_failed_handshake(&self) {
         self.caller.note_failed_login(audit::UNKNOWN);
     }
 
@@ -393,7 +393,7 @@ impl Session {
     }
 
     /// Adds the versions of keys that were requested by [`Action::Watch`].
-    pub fn watch_versions(&mut self, watched: impl IntoIterator<Item = (u8, Bytes, u64)>) {
+    pub(crate) fn watch_versions(&mut self, watched: impl IntoIterator<Item = (u8, Bytes, u64)>) {
         self.watched.extend(watched);
     }
 }

@@ -142,7 +142,7 @@ impl Tracking {
     }
 
     /// Takes the keys that were noted: those to cache, and those that are written.
-    pub fn take_keys(&mut self) -> [Vec<Bytes>; 2] {
+    pub(crate) fn take_keys(&mut self) -> [Vec<Bytes>; 2] {
         self.key_bytes = 0;
         [&mut self.reads, &mut self.writes].map(std::mem::take)
     }

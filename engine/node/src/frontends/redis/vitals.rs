@@ -93,7 +93,7 @@ impl Vitals {
     }
 
     /// Returns the rate of commands between the last two observations.
-    pub fn commands_per_s(&self) -> u64 {
+    pub(crate) fn commands_per_s(&self) -> u64 {
         lock(&self.state).commands_per_s
     }
 

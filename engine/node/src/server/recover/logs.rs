@@ -136,7 +136,7 @@ impl CoreLog {
     }
 
     /// Returns the entries that a damaged stream certainly had, from `index` on.
-    pub fn read_remains(&self, stream: StreamId, index: u64) -> Vec<Entry> {
+    pub(crate) fn read_remains(&self, stream: StreamId, index: u64) -> Vec<Entry> {
         let mut bytes = 0;
         let fits = |entry: &Entry| {
             bytes += bytes_of(entry);
@@ -146,7 +146,7 @@ impl CoreLog {
     }
 
     /// Returns the newest entries that a stream certainly had. These are the ones that a lagging replica lacks.
-    pub fn read_newest(&self, stream: StreamId) -> Vec<Entry> {
+    pub(crate) fn read_newest(&self, stream: StreamId) -> Vec<Entry> {
         if self.is_damaged(stream) {
             return newest(self.remains_from(stream, 0), REMAINS_BYTES_MAX);
         }

@@ -486,7 +486,7 @@ impl End {
         }
     }
 
-    pub fn of_report(ReplicaReport { last, voters, slots, tip, .. }: &ReplicaReport) -> End {
+    pub(crate) fn of_report(ReplicaReport { last, voters, slots, tip, .. }: &ReplicaReport) -> End {
         let [voters, voters_outgoing, learners] = [&voters[0], &voters[1], &tip.learners]
             .map(|ids| Vec::from_iter(ids.iter().copied().map(NodeId)));
         let members = ConfState { voters, learners, voters_outgoing };

@@ -22,7 +22,7 @@ pub(super) struct Damaged {
 
 impl Damaged {
     /// Returns the directory that has its files after the recovery; `None` if another copy has all its writes.
-    pub fn kept_at(&self, plan: &Plan) -> Option<PathBuf> {
+    pub(crate) fn kept_at(&self, plan: &Plan) -> Option<PathBuf> {
         let is_replaced = plan.shards.iter().any(|it| it.shard == self.shard && it.loss == Loss::Nothing);
         let name = format!("{PREFIX}{}-{}", plan.timeline, self.folder.file_name()?.display());
         (!is_replaced && self.shard != META_SHARD).then(|| self.folder.with_file_name(name))

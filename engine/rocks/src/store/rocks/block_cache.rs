@@ -81,7 +81,7 @@ impl BlockCache {
     }
 
     /// Returns the memory that the cache may use, and the part in use. Both include the loans.
-    pub fn limit_and_used_bytes(&self) -> (usize, usize) {
+    pub(crate) fn limit_and_used_bytes(&self) -> (usize, usize) {
         let size = lock(&self.size);
         (size.bytes, self.cache.get_usage() + size.all_lent_bytes())
     }
@@ -116,7 +116,7 @@ impl BlockCache {
     }
 
     /// Counts a lookup that is about to begin.
-    pub fn note_lookup(&self, is_in_memory: impl FnOnce() -> bool) {
+    pub(crate) fn note_lookup(&self, is_in_memory: impl FnOnce() -> bool) {
         // A fixed period would pick only the first or only the second attempts of reads that take two.
         if self.lookups.add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15) > u64::MAX - u64::MAX / SAMPLE_LOOKUPS {
             let count = if is_in_memory() { &self.hits } else { &self.misses };

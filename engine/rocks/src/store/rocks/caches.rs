@@ -58,7 +58,7 @@ impl Caches {
     }
 
     /// Ends the window, if it has enough lookups, and divides the memory anew. Call [`Self::resize`] next.
-    pub fn follow_load(&mut self) {
+    pub(crate) fn follow_load(&mut self) {
         let (blocks, values) = (&*self.blocks, &*self.values);
         let counts = [&blocks.hits, &blocks.misses, &values.hits, &values.misses, &values.pointer_hits];
         if counts.into_iter().map(Count::sum).sum::<u64>() < WINDOW_LOOKUPS_MIN {

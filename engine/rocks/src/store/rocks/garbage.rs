@@ -14,7 +14,7 @@ pub(super) struct BlobFile {
 
 impl BlobFile {
     /// Returns the blob files in RocksDB's property `rocksdb.sstables`, oldest first. Its C interface has no other list.
-    pub fn listed_in(text: &str) -> Vec<BlobFile> {
+    pub(crate) fn listed_in(text: &str) -> Vec<BlobFile> {
         let file = |line: &str| {
             let number = |name| line.split_once(name)?.1.split_whitespace().next()?.parse().ok();
             Some(BlobFile {
@@ -45,9 +45,9 @@ impl Gain {
     /// For a database without writes.
     pub const IDLE: Gain = Gain { percent: 100, bytes_min: 16 << 20 };
     /// After the removal of a range.
-    pub const RECLAIM: Gain = Gain { percent: 25, bytes_min: 1 << 20 };
+    pub(crate) const RECLAIM: Gain = Gain { percent: 25, bytes_min: 1 << 20 };
     /// For a disk that is nearly full.
-    pub const FULL_DISK: Gain = Gain { percent: 10, bytes_min: 1 << 20 };
+    pub(crate) const FULL_DISK: Gain = Gain { percent: 10, bytes_min: 1 << 20 };
 
     /// Returns the gain to ask for on a disk with this much free space. Old values that are never overwritten stand in
     /// the way of every rewrite, so a high gain would let the garbage grow to a multiple of them, and fill the disk.
@@ -58,7 +58,7 @@ impl Gain {
 
     /// Returns how many of the oldest files to empty now; 0 if no number gains enough. Every rewrite also writes the
     /// `table_bytes` again. The old files are deleted only afterwards, so it must fit into `room_bytes`.
-    pub fn files_to_rewrite(self, files: &[BlobFile], table_bytes: u64, room_bytes: u64) -> usize {
+    pub(crate) fn files_to_rewrite(self, files: &[BlobFile], table_bytes: u64, room_bytes: u64) -> usize {
         let (mut freed, mut written) = (0, table_bytes);
         let (mut best, mut best_surplus, mut fitting) = (0, 0, 0);
         for (count, file) in (1..).zip(files) {

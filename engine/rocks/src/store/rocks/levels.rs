@@ -54,7 +54,7 @@ impl Levels {
     }
 
     /// Returns the shape that a flush of `bytes` calls for, if any.
-    pub fn for_flush(
+    pub(crate) fn for_flush(
         now: Option<Levels>,
         bytes: usize,
         has_pointers: bool,
@@ -84,7 +84,7 @@ impl Levels {
 
     /// Returns the number of flushes that a compaction merges. Under an even load all databases flush equally often, so
     /// with the same number they would all compact at once.
-    pub fn merged_flushes(self, phase: u64) -> u64 {
+    pub(crate) fn merged_flushes(self, phase: u64) -> u64 {
         let between = |(least, most): (u64, u64)| least + phase % (most - least + 1);
         match self {
             Levels::Large => 4,

@@ -182,7 +182,7 @@ impl ValueCache {
 
     /// Sets the limit of pointers to the first one, halved so many times. A lower limit empties their cache: the pointers
     /// lie in its table, which eviction does not shrink.
-    pub fn limit_pointers(&self, halvings: u32) {
+    pub(crate) fn limit_pointers(&self, halvings: u32) {
         let bytes = u64_of(((self.bytes / POINTERS_PART) >> halvings).max(1));
         if bytes < self.pointers().capacity() {
             let empty = Arc::new(cache_of::<StoredPointer>(self.bytes / POINTERS_PART, ITEM_BYTES));
@@ -196,13 +196,13 @@ impl ValueCache {
         self.pointers().set_capacity(bytes);
     }
 
-    pub fn pointer_limit_and_used_bytes(&self) -> (usize, usize) {
+    pub(crate) fn pointer_limit_and_used_bytes(&self) -> (usize, usize) {
         let pointers = self.pointers();
         (usize_of(pointers.capacity()), usize_of(pointers.weight()))
     }
 
     /// Returns a name under which nothing is cached; never 0. The values of former names are evicted in time.
-    pub fn new_name(&self) -> u64 {
+    pub(crate) fn new_name(&self) -> u64 {
         self.next_name.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -212,7 +212,7 @@ impl ValueCache {
     }
 
     /// Removes the pointers of former names. Values cannot evict them, so they might keep their memory for ever.
-    pub fn forget_retired(&self) {
+    pub(crate) fn forget_retired(&self) {
         let retired = std::mem::take(&mut *lock(&self.retired));
         if !retired.is_empty() {
             self.pointers().retain(|key, _| !retired.contains(&key.0));

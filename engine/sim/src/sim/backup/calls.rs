@@ -56,7 +56,7 @@ impl Client {
         self.calls.is_empty()
     }
 
-    pub fn forget_calls(&mut self) {
+    pub(crate) fn forget_calls(&mut self) {
         self.calls.clear();
     }
 

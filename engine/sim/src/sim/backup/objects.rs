@@ -67,7 +67,7 @@ impl Objects {
     }
 
     /// Loses a random object, or one of its sections.
-    pub fn decay(&mut self, rng: &mut Rng) {
+    pub(crate) fn decay(&mut self, rng: &mut Rng) {
         let names = Vec::from_iter(self.sections.keys().cloned());
         let Some(name) = names.get(rng.index(names.len().max(1))) else { return };
         let sequence =
@@ -92,7 +92,7 @@ impl Objects {
         self.intact_header(name).unwrap_or_else(|| panic!("{name} has no header"))
     }
 
-    pub fn intact_header(&self, name: &str) -> Option<&Header> {
+    pub(crate) fn intact_header(&self, name: &str) -> Option<&Header> {
         if let Some(Section::Header(header)) = self.section(name, MAIN) { Some(header) } else { None }
     }
 

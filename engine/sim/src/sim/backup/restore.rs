@@ -55,7 +55,7 @@ impl Restore {
     }
 
     /// Copies the store if that is due. The cuts of a recovered cluster would have no collections, and no split in progress.
-    pub fn copy_if_due(&mut self, objects: &Objects, now: u64) {
+    pub(crate) fn copy_if_due(&mut self, objects: &Objects, now: u64) {
         if self.copy_at.take_if(|at| now >= *at && objects.catalog().newest().is_some()).is_some() {
             self.copy = Some(objects.clone());
         }

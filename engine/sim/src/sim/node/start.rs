@@ -226,7 +226,7 @@ impl CoreSlot {
     }
 
     /// Adds the directory that a split has made.
-    pub fn add_child(&mut self, shard: u32, engine: SimEngine) {
+    pub(crate) fn add_child(&mut self, shard: u32, engine: SimEngine) {
         let (held, engine) = ((shard, replica_id::FOUNDING), Arc::new(engine));
         let machine = open_machine(engine.clone(), &ConfState::default(), SessionLimits::STANDARD);
         self.rosters.insert(held, Roster::of(&machine));

@@ -26,7 +26,7 @@ pub struct Claim {
 
 impl Oracle {
     /// Checks a node's confirmation of a client's write.
-    pub fn observe_claim(&self, node: u64, claim: &Claim) -> Verdict {
+    pub(crate) fn observe_claim(&self, node: u64, claim: &Claim) -> Verdict {
         const PROPERTY: &str = "no acknowledgement before its time";
         let Shard { commitment, reference, .. } = self.shard(claim.shard);
         let flushed = self.seen[usize_of(node)][usize_of(claim.shard)].as_ref().map_or(0, |it| it.flushed);

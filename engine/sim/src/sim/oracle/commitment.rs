@@ -35,7 +35,7 @@ impl Commitment {
 
     /// Returns the state for a child shard that the last committed entry split off: its log continues from
     /// there.
-    pub fn of_cut_off(&self) -> Commitment {
+    pub(crate) fn of_cut_off(&self) -> Commitment {
         Commitment { start: self.start, terms: self.terms.clone(), ..Commitment::default() }
     }
 

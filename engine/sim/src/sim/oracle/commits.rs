@@ -39,11 +39,11 @@ impl Commits {
     }
 
     /// Returns the index of the split that has created a shard; 0 if there was none.
-    pub fn split_index(&self, shard: u32) -> u64 {
+    pub(crate) fn split_index(&self, shard: u32) -> u64 {
         self.splits.get(&shard).map_or(0, |(_, index)| *index)
     }
 
-    pub fn check_entries(&self, shard: u32, entries: &[Entry]) -> Verdict {
+    pub(crate) fn check_entries(&self, shard: u32, entries: &[Entry]) -> Verdict {
         for entry in entries {
             let known = self.entries.get(&(shard, entry.index.0)).map(|(_, it)| (it.term, it.kind, &it.data));
             if known != Some((entry.term, entry.kind, &entry.data)) {
@@ -55,7 +55,7 @@ impl Commits {
     }
 
     /// Checks a leader's confirmation of `index`. The shard had `committed` before the request.
-    pub fn check_confirmed(&self, shard: u32, index: u64, committed: u64) -> Verdict {
+    pub(crate) fn check_confirmed(&self, shard: u32, index: u64, committed: u64) -> Verdict {
         if index < committed {
             return violated(
                 INSTANT,
@@ -65,7 +65,7 @@ impl Commits {
         Ok(())
     }
 
-    pub fn check_cut(&self, cut: &Cut) -> Verdict {
+    pub(crate) fn check_cut(&self, cut: &Cut) -> Verdict {
         let committed_at = |key: (u32, u64)| self.entries.get(&key).map_or(u64::MAX, |(at, _)| *at);
         let last = cut.indexes().map(committed_at).max().unwrap_or(0);
         let next = cut.indexes().map(|(shard, index)| committed_at((shard, index + 1))).min().unwrap_or(0);
@@ -91,7 +91,7 @@ impl Commits {
 
 impl Oracle {
     /// Returns the hash of a shard's state after a committed entry.
-    pub fn hash_at(&self, shard: u32, index: u64) -> Option<u64> {
+    pub(crate) fn hash_at(&self, shard: u32, index: u64) -> Option<u64> {
         self.shard(shard).reference.hash_at(index)
     }
 }

@@ -89,7 +89,7 @@ impl Computed<'_> {
 
 /// Executes a program on a state that has only `records`, at the index and the time of an entry, and with the limits of its
 /// `logged` program. Returns the state afterwards, and no outcome if the program needs rows.
-pub fn execute_alone(
+pub(crate) fn execute_alone(
     (index, time_ms): (u64, u64),
     logged: &command::Program<'_>,
     program: &Program,

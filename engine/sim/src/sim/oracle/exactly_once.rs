@@ -21,12 +21,12 @@ pub struct ExactlyOnce {
 
 impl ExactlyOnce {
     /// True if an entry that was observed has executed this write.
-    pub fn has_executed(&self, session: &Session) -> bool {
+    pub(crate) fn has_executed(&self, session: &Session) -> bool {
         self.executed.contains_key(&(session.client, session.sequence))
     }
 
     /// Takes note of a write that had no effect. Its client has still given up its earlier ones.
-    pub fn observe_refused(&mut self, session: &Session) {
+    pub(crate) fn observe_refused(&mut self, session: &Session) {
         let below = self.refused_below.entry(session.client).or_default();
         *below = (*below).max(session.acked_below);
     }

@@ -145,7 +145,7 @@ impl KeyChanges {
     }
 
     /// Returns an item with the one version by which the checkers know its entry.
-    pub fn canonical(&self, mut item: Item) -> Item {
+    pub(crate) fn canonical(&self, mut item: Item) -> Item {
         item.version = self.raised.get(&(item.version, item.key.clone())).copied().unwrap_or(item.version);
         item
     }
@@ -163,7 +163,7 @@ impl KeyChanges {
     }
 
     /// True if an entry with this index may have removed the key, although the difference does not show it.
-    pub fn is_rewritten(&self, index: u64, key: &Bytes) -> bool {
+    pub(crate) fn is_rewritten(&self, index: u64, key: &Bytes) -> bool {
         self.rewritten.contains(&(index, key.clone())) || self.is_repeated(index, key)
     }
 

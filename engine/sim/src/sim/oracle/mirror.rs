@@ -47,7 +47,7 @@ impl Mirror {
     }
 
     /// Returns the last of these entries that the disk would have after a crash. A log that rewrites the stream cannot tell.
-    pub fn last_after_crash(&self, log: &Wal, stream: StreamId, mut disk: SimDisk) -> u64 {
+    pub(crate) fn last_after_crash(&self, log: &Wal, stream: StreamId, mut disk: SimDisk) -> u64 {
         disk.crash_with(|_, _| Landing::Lost);
         let recovered = disk.recover(log.config()).expect("a damaged log is not rewritten");
         let found = Wal::new(log.config().clone(), recovered);

@@ -276,7 +276,7 @@ impl Reference {
     }
 
     /// Returns the hash of the state after an entry.
-    pub fn hash_at(&self, index: u64) -> Option<u64> {
+    pub(crate) fn hash_at(&self, index: u64) -> Option<u64> {
         match index.checked_sub(1) {
             None => Some(0),
             Some(at) => self.past.hashes.get(usize_of(at.checked_sub(self.past.skipped)?)).copied(),

@@ -42,7 +42,7 @@ impl Oracle {
 
     /// Lets the log of a shard begin after the state in `engine`. `records` are its keys in the cut, and `highest` is the last
     /// version that the original cluster can have given.
-    pub fn restore_shard(&mut self, shard: u32, engine: Arc<SimEngine>, records: &Records, highest: u64) {
+    pub(crate) fn restore_shard(&mut self, shard: u32, engine: Arc<SimEngine>, records: &Records, highest: u64) {
         let own = &mut self.shards[usize_of(shard)];
         let reference = own.reference.restored(engine, records, highest);
         let start = reference.machine.applied();
@@ -54,7 +54,7 @@ impl Oracle {
     }
 
     /// Returns the plain keys among `records`, and demands that they are kept. They have no time to live, and no program writes them.
-    pub fn expect_kept(&mut self, records: &Records) -> &Records {
+    pub(crate) fn expect_kept(&mut self, records: &Records) -> &Records {
         let is_plain = |key: StoredKey<'_>| {
             (key.space(), key.namespace()) == (Space::Sharded, 0) && key.user_key().starts_with(b"k")
         };
@@ -63,7 +63,7 @@ impl Oracle {
     }
 
     /// Checks that each of these keys has the record of the cut, or that of its last write since.
-    pub fn check_kept(&self) -> Verdict {
+    pub(crate) fn check_kept(&self) -> Verdict {
         for (key, _) in &self.kept {
             let owns = |it: &&Shard| {
                 it.reference.machine.domain().is_some_and(|it| it.slots.contains(parsed(key).slot()))

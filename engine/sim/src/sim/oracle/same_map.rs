@@ -21,7 +21,7 @@ pub struct SameMap {
 
 impl SameMap {
     /// Returns the checker for a restored cluster, whose nodes have this map before the log has it.
-    pub fn starting_with(map: &ClusterMap) -> SameMap {
+    pub(crate) fn starting_with(map: &ClusterMap) -> SameMap {
         SameMap { maps: BTreeMap::from([(map.epoch, decided(map))]) }
     }
 

@@ -21,7 +21,7 @@ pub struct StaleRead<'a> {
 
 impl Oracle {
     /// Checks the answer of a node.
-    pub fn observe_stale_read(&self, node: u64, read: &StaleRead<'_>) -> Verdict {
+    pub(crate) fn observe_stale_read(&self, node: u64, read: &StaleRead<'_>) -> Verdict {
         let past = self.shard(read.shard).reference.values(read.stored_key);
         let before = past.partition_point(|(index, _)| *index <= read.applied_index);
         let at_index = before.checked_sub(1).map_or(&None, |at| &past[at].1);

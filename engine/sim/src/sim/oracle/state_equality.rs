@@ -6,7 +6,7 @@ use crate::width::usize_of;
 
 impl Oracle {
     /// Notes that all replicas have lost the value of a stored key.
-    pub fn expect_loss(&mut self, shard: u32, key: &[u8], is_single: bool) {
+    pub(crate) fn expect_loss(&mut self, shard: u32, key: &[u8], is_single: bool) {
         self.shards[usize_of(shard)].reference.losing = Some((key.to_vec().into(), is_single));
     }
 
@@ -30,7 +30,7 @@ impl Oracle {
     }
 
     /// Checks a snapshot up to `index` that a node has taken or received.
-    pub fn observe_snapshot(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
+    pub(crate) fn observe_snapshot(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
         match self.shard(shard).reference.hash_at(index) {
             Some(expected) if expected == hash || self.shard(shard).reference.lost == Some((index, hash)) => {
                 Ok(())

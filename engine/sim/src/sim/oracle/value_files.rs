@@ -16,11 +16,11 @@ use super::Verdict;
 use crate::store::values::{Extent, FileId};
 
 /// The properties.
-pub const LOGGED: &str = "a logged value is durable at its place";
+pub(crate) const LOGGED: &str = "a logged value is durable at its place";
 pub const EXISTS: &str = "a value file exists while it is needed";
-pub const INTACT: &str = "a value in a file has its checksum";
+pub(crate) const INTACT: &str = "a value in a file has its checksum";
 pub const CURRENT: &str = "a pointer leads to the value of its key";
-pub const COLLECTED: &str = "an idle node frees its garbage";
+pub(crate) const COLLECTED: &str = "an idle node frees its garbage";
 
 thread_local! {
     static FOUND: RefCell<Option<Violation>> = const { RefCell::new(None) };

@@ -55,7 +55,7 @@ impl<'a> Writes<'a> {
 
     /// Returns the time at which the leader ran the script and its lead over the wall clocks, if the entry has the writes of one.
     /// The last entry of a script in parts has only their length, and its times are among the `staged` parts.
-    pub fn script_times(&self, staged: &[u8]) -> Option<(u64, i64)> {
+    pub(crate) fn script_times(&self, staged: &[u8]) -> Option<(u64, i64)> {
         let (_, args) = self.program?.commands().find(|(_, args)| args[0] == directive::SCRIPTED)?;
         if args.len() == 2 {
             return Writes::of(staged).script_times(&[]);
@@ -82,7 +82,7 @@ pub fn stage(staged: &mut Vec<u8>, payload: &[u8]) {
 }
 
 /// Returns the record that a mutation stores if it is executed.
-pub fn record_of(op: Op<'_>) -> Option<Record<'_>> {
+pub(crate) fn record_of(op: Op<'_>) -> Option<Record<'_>> {
     match op {
         Op::Put { record, .. } => Some(record),
         Op::CompareAndSwap { new, .. } => new,

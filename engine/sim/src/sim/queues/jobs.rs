@@ -141,7 +141,7 @@ impl Application {
     }
 
     /// True if no other of `all` applications uses its database, and neither does the plain workload.
-    pub fn owns_database(&self, all: &[Application]) -> bool {
+    pub(crate) fn owns_database(&self, all: &[Application]) -> bool {
         let own = (self.space, self.namespace);
         own != (Space::Sharded, 0) && all.iter().filter(|it| (it.space, it.namespace) == own).count() == 1
     }
@@ -248,14 +248,14 @@ impl Application {
     }
 
     /// Sometimes returns a push to `w`, if that is empty.
-    pub fn pushing_job(&mut self, rng: &mut Rng) -> Option<Job> {
+    pub(crate) fn pushing_job(&mut self, rng: &mut Rng) -> Option<Job> {
         let pushes = self.model.length(&self.key("w")) == 0 && rng.chance(200_000);
         let push = pushes.then(|| self.push(*rng.pick(&[1, 1, 3])))?;
         Some(self.job_of(self.program(vec![push])))
     }
 
     /// Returns a job that takes the elements of `w`, and finally deletes all keys; `None` if there are none.
-    pub fn cleaning_job(&self) -> Option<Job> {
+    pub(crate) fn cleaning_job(&self) -> Option<Job> {
         let delete = |(namespace, key)| ProgramCommand { namespace, args: vec!["DEL".into(), key] };
         let commands = match self.model.length(&self.key("w")) {
             0 => self.model.keys().map(delete).collect(),
@@ -275,7 +275,7 @@ impl Application {
     }
 
     /// Returns the job of a program that begins now.
-    pub fn job_of(&self, program: Program) -> Job {
+    pub(crate) fn job_of(&self, program: Program) -> Job {
         Job { program, mixed: None, since: self.model.now(), runs: Vec::new() }
     }
 

@@ -22,7 +22,7 @@ use crate::sim::oracle::{Execution, Verdict, violated};
 /// The limit of the simulated nodes, and what the errors of the commands call it.
 const VALUE_BYTES_MAX: usize = 8 << 10;
 /// Part of the error that stands in an entry for a long reply. Only the first attempt gets the reply itself.
-pub const UNKEPT_REPLY: &str = "its reply was too long to keep for a retry";
+pub(crate) const UNKEPT_REPLY: &str = "its reply was too long to keep for a retry";
 const LIMIT_NAME: &str = "proto-max-bulk-len";
 /// A key with more elements is large. The replies of a script could then exceed an entry.
 const LENGTH_MAX: u64 = 16;
@@ -68,7 +68,7 @@ impl Model {
     }
 
     /// Returns a key that should be deleted, so that no reply gets too long.
-    pub fn large_key(&self) -> Option<(u8, Bytes)> {
+    pub(crate) fn large_key(&self) -> Option<(u8, Bytes)> {
         let found = self.last().entries().find(|(.., entry)| head::length(entry) > LENGTH_MAX);
         found.map(|(namespace, key, _)| (namespace, key.clone()))
     }
@@ -80,7 +80,7 @@ impl Model {
     }
 
     /// True if a key was absent at some moment since then.
-    pub fn has_lacked(&self, key: &[u8], Since(first, _): Since) -> bool {
+    pub(crate) fn has_lacked(&self, key: &[u8], Since(first, _): Since) -> bool {
         self.states[first..].iter().any(|state| state.entries().all(|(_, name, _)| name[..] != *key))
     }
 

@@ -34,7 +34,7 @@ const POPPERS: usize = 2;
 const IDLE_PAUSE: u64 = 50 * MS;
 
 /// Returns the applications for pops across slots, if the run has any. Each has a slot of its own.
-pub fn draw_applications(first_number: u64, plan: &Plan, seed: u64) -> Vec<Application> {
+pub(crate) fn draw_applications(first_number: u64, plan: &Plan, seed: u64) -> Vec<Application> {
     let mut rng = Rng::new(seed, "waits of several");
     let count = match rng.chance(RUNS) {
         _ if Feature::Pops.is_in(seed) => rng.between(3, 4),

@@ -10,18 +10,18 @@ use crate::width::u64_of;
 
 /// CPU time in nanoseconds: to wake an idle executor; to send or receive a frame; to write a batch; for a put on its leader,
 /// and on a follower.
-pub const WAKE: u64 = 19_000;
+pub(crate) const WAKE: u64 = 19_000;
 const FRAME: u64 = 2_900;
 const LOG_WRITE: u64 = 8_000;
 const LED_PUT: u64 = 1_250;
 const FOLLOWED_PUT: u64 = 650;
 /// The time of a synced write, and the least time between the starts of two.
-pub const DISK_LATENCY: u64 = 100_000;
+pub(crate) const DISK_LATENCY: u64 = 100_000;
 const DISK_PAUSE: u64 = 12_000;
 /// The rate of the disk, and that of the link in each direction.
 const BYTES_PER_US: u64 = 3_600;
 /// The time of a frame on its way.
-pub const LINK_DELAY: u64 = 30_000;
+pub(crate) const LINK_DELAY: u64 = 30_000;
 /// The size of a message without entries, and of a client's request or answer.
 const MESSAGE_BYTES: u64 = 100;
 
@@ -53,7 +53,7 @@ fn entries_in(message: &GroupMessage) -> &[PeerEntry] {
 }
 
 /// Returns the CPU time of an event. That of a put includes its apply and its answer.
-pub fn time_of_event(event: &Event) -> u64 {
+pub(crate) fn time_of_event(event: &Event) -> u64 {
     match event {
         Event::Request { .. } => LED_PUT,
         Event::Peer { messages, .. } => {
@@ -65,7 +65,7 @@ pub fn time_of_event(event: &Event) -> u64 {
     }
 }
 
-pub fn time_of_effect(effect: &Effect) -> u64 {
+pub(crate) fn time_of_effect(effect: &Effect) -> u64 {
     match effect {
         Effect::Send { .. } => FRAME,
         Effect::WriteWal(_) => LOG_WRITE,

@@ -27,7 +27,7 @@ pub(super) struct Rot {
 
 impl Rot {
     /// Returns the damage of a copy, which has found none yet.
-    pub fn of_copy(&self) -> Rot {
+    pub(crate) fn of_copy(&self) -> Rot {
         Rot { block: self.block.as_ref().map(|(keys, _)| (keys.clone(), Arc::default())), ..self.clone() }
     }
 
@@ -82,7 +82,7 @@ impl State {
 
 impl SimEngine {
     /// Does to an engine without value files what the replicas do when they have lost a value.
-    pub fn replace_with_marker(&self, key: &[u8], position: u64) {
+    pub(crate) fn replace_with_marker(&self, key: &[u8], position: u64) {
         self.flush().expect("a simulated engine always can");
         let state = &mut *self.state();
         let value = lost::marker(&state.content.stored.items[key].value, position);
@@ -90,7 +90,7 @@ impl SimEngine {
     }
 
     /// Returns one of the keys whose values are in files, with its value.
-    pub fn pick_value(&self, rng: &mut Rng) -> Option<(Bytes, Bytes)> {
+    pub(crate) fn pick_value(&self, rng: &mut Rng) -> Option<(Bytes, Bytes)> {
         let content = &self.state().content;
         let all =
             Vec::from_iter(content.stored.items.iter().filter(|(key, _)| content.in_file(key).is_some()));
@@ -108,7 +108,7 @@ impl SimEngine {
     }
 
     /// True if some key readably has this value, with any header.
-    pub fn has_data_of(&self, value: &[u8]) -> bool {
+    pub(crate) fn has_data_of(&self, value: &[u8]) -> bool {
         let content = &self.state().content;
         content.stored.items.iter().any(|(key, item)| {
             item.value.get(HEADER_BYTES..) == value.get(HEADER_BYTES..)
@@ -117,7 +117,7 @@ impl SimEngine {
     }
 
     /// Damages a value. Returns false if it is in no file, or was damaged before.
-    pub fn damage_value(&self, key: &[u8]) -> bool {
+    pub(crate) fn damage_value(&self, key: &[u8]) -> bool {
         let content = &mut self.state().content;
         let extent = content.stored.items.get(key).and_then(|item| item.pointer(key)).map(|it| it.extent);
         extent.is_some_and(|extent| content.rot.values.insert((extent.file, extent.offset)).is_none())
@@ -136,7 +136,7 @@ impl SimEngine {
     }
 
     /// Damages a block with a few keys, unless one is damaged already.
-    pub fn damage_tables(&self, rng: &mut Rng) {
+    pub(crate) fn damage_tables(&self, rng: &mut Rng) {
         let content = &mut self.state().content;
         let keys = Vec::from_iter(content.stored.items.keys().filter(|key| key[0] != META_TAG));
         if !keys.is_empty() && content.rot.block.is_none() {
@@ -152,7 +152,7 @@ impl SimEngine {
         self.state().content.rot.read_block(|_| true)
     }
 
-    pub fn has_intact_tables(&self) -> bool {
+    pub(crate) fn has_intact_tables(&self) -> bool {
         self.state().content.rot.block.is_none()
     }
 
@@ -166,7 +166,7 @@ impl SimEngine {
     }
 
     /// Notes all damaged values, like a pass of the scrubber. Returns false if anything is damaged.
-    pub fn verify_all(&self) -> bool {
+    pub(crate) fn verify_all(&self) -> bool {
         let content = &self.state().content;
         let live = content
             .stored
@@ -179,7 +179,7 @@ impl SimEngine {
     }
 
     /// Carries out the pass that was requested, if any.
-    pub fn end_scrub(&self) {
+    pub(crate) fn end_scrub(&self) {
         let is_requested = std::mem::take(&mut self.state().is_scrubbing);
         if is_requested {
             self.verify_all();

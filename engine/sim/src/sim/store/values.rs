@@ -112,12 +112,12 @@ impl SimEngine {
     }
 
     /// Returns the places in the log of the values that were applied since the last call.
-    pub fn take_logged(&self) -> Vec<Extent> {
+    pub(crate) fn take_logged(&self) -> Vec<Extent> {
         std::mem::take(&mut self.state().logged)
     }
 
     /// Returns the bytes of the values that got a pointer since the last call.
-    pub fn take_separated_bytes(&self) -> u64 {
+    pub(crate) fn take_separated_bytes(&self) -> u64 {
         std::mem::take(&mut self.state().separated_bytes)
     }
 

@@ -47,12 +47,12 @@ struct Call {
 }
 
 impl Client {
-    pub fn forget_calls(&mut self, watcher: usize) {
+    pub(crate) fn forget_calls(&mut self, watcher: usize) {
         self.calls.retain(|_, call| !matches!(call.caller, Caller::Watcher(of, _) if of == watcher));
     }
 
     /// Returns a node that has answered last for some shard.
-    pub fn some_leader(&self) -> Option<usize> {
+    pub(crate) fn some_leader(&self) -> Option<usize> {
         self.calls.values().find_map(|call| self.leaders.get(&call.shard).copied())
     }
 }

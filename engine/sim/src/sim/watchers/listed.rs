@@ -43,7 +43,7 @@ impl Listed {
         Ok(())
     }
 
-    pub fn on_end(&self, changes: &KeyChanges) -> Verdict {
+    pub(crate) fn on_end(&self, changes: &KeyChanges) -> Verdict {
         for all in changes.of_range(self.database, &self.first.range) {
             let possible = self.since_start(&all);
             if possible[0].number < self.begun

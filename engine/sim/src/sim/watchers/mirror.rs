@@ -46,7 +46,7 @@ impl Mirror {
     }
 
     /// Takes note of the request for a page.
-    pub fn on_list(&mut self, changes: &KeyChanges) {
+    pub(crate) fn on_list(&mut self, changes: &KeyChanges) {
         let first = List { has_values: self.filter.has_values, ..List::of(self.filter.range()) };
         self.listed.get_or_insert_with(|| Listed::new(self.database, first, changes));
     }

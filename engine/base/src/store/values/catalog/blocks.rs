@@ -72,7 +72,7 @@ impl Block {
         self.dead[position / 64] & (1 << (position % 64)) != 0
     }
 
-    pub fn mark_dead(&mut self, position: usize) {
+    pub(crate) fn mark_dead(&mut self, position: usize) {
         self.dead[position / 64] |= 1 << (position % 64);
     }
 }

@@ -42,7 +42,7 @@ struct Waiting {
 
 impl Revocations {
     /// Notes that the map has gone from the epoch `former` to `epoch`. `narrows` is `None` if the users are the same.
-    pub fn on_map(&mut self, former: u64, epoch: u64, narrows: Option<bool>) {
+    pub(crate) fn on_map(&mut self, former: u64, epoch: u64, narrows: Option<bool>) {
         self.narrowed.get_or_insert(former);
         match narrows {
             Some(true) => self.narrowed = Some(epoch),
@@ -63,7 +63,7 @@ impl Revocations {
     }
 
     /// True if the change of this epoch has only added users or permissions.
-    pub fn has_widened(&self, epoch: u64) -> bool {
+    pub(crate) fn has_widened(&self, epoch: u64) -> bool {
         self.widened == epoch
     }
 

@@ -104,7 +104,7 @@ impl<T> Gates<T> {
         self.gates.is_empty()
     }
 
-    pub fn waiting_shards(&self) -> Vec<u32> {
+    pub(crate) fn waiting_shards(&self) -> Vec<u32> {
         self.gates.iter().filter(|(_, gate)| !gate.queue.is_empty()).map(|(shard, _)| *shard).collect()
     }
 

@@ -65,7 +65,7 @@ impl ApplyQueue {
     }
 
     /// True if that is because this version does not know it.
-    pub fn meets_unknown_entry(&self) -> bool {
+    pub(crate) fn meets_unknown_entry(&self) -> bool {
         self.meets_unknown
     }
 
@@ -124,7 +124,7 @@ impl ApplyQueue {
     }
 
     /// True if a digest entry is waiting.
-    pub fn has_digest_entry(&self) -> bool {
+    pub(crate) fn has_digest_entry(&self) -> bool {
         self.entries.iter().any(|entry| matches!(bare(entry), Some(Bare::Digest(_))))
     }
 

@@ -46,7 +46,7 @@ impl Moves {
 
     /// True if a put into this namespace would pass [`Self::check`].
     #[inline]
-    pub fn takes_puts(&self, namespace: u8) -> bool {
+    pub(crate) fn takes_puts(&self, namespace: u8) -> bool {
         self.is_idle() || self.check_database((Space::Sharded, namespace)).is_ok()
     }
 
@@ -112,12 +112,12 @@ impl Moves {
 
     /// Notes the holds among entries that are appended to the log.
     #[inline]
-    pub fn note_holds(&mut self, entries: &[Entry]) {
+    pub(crate) fn note_holds(&mut self, entries: &[Entry]) {
         entries.iter().for_each(|entry| self.on_entry(entry.index, closed::hold_in(&entry.data)));
     }
 
     /// Checks the databases that a script writes, before one of its parts is proposed.
-    pub fn admit_part(&mut self, engine: &dyn StorageEngine, written: &Databases) -> Result<(), Refusal> {
+    pub(crate) fn admit_part(&mut self, engine: &dyn StorageEngine, written: &Databases) -> Result<(), Refusal> {
         self.read_if_unknown(engine);
         self.staged.clone_from(written);
         self.check_all(written)

@@ -42,7 +42,7 @@ pub(super) struct Job {
 
 impl Job {
     /// Counts a run without a result. If its cause `persists`, the next run is alone.
-    pub fn after_lost_run(self, persists: bool) -> Job {
+    pub(crate) fn after_lost_run(self, persists: bool) -> Job {
         Job { lost_runs: if persists { LOST_RUNS_MAX } else { self.lost_runs.saturating_add(1) }, ..self }
     }
 
@@ -51,7 +51,7 @@ impl Job {
     }
 
     /// True if even a run alone was lost. A purge of the fields that had expired before can do that.
-    pub fn has_lost_alone(&self) -> bool {
+    pub(crate) fn has_lost_alone(&self) -> bool {
         self.lost_runs > LOST_RUNS_MAX
     }
 }
@@ -171,7 +171,7 @@ impl Latch {
 
     /// Takes a job that has not begun to run by its deadline. Under overload that is as early as for a plain write, so
     /// that the client learns in time that the job had no effect. Behind one long script, a job waits longer.
-    pub fn pop_overdue(&mut self, now: Nanos) -> Option<Job> {
+    pub(crate) fn pop_overdue(&mut self, now: Nanos) -> Option<Job> {
         if self.running.is_none() && self.batch.first().is_some_and(|job| job.deadline <= now) {
             return Some(self.batch.remove(0));
         }
@@ -181,31 +181,31 @@ impl Latch {
     }
 
     /// Forgets the first entries as long as they are decided.
-    pub fn forget_proposed(&mut self, is_decided: impl Fn(Index, Term) -> bool) {
+    pub(crate) fn forget_proposed(&mut self, is_decided: impl Fn(Index, Term) -> bool) {
         while let Some(first) = self.proposed.pop_front_if(|it| is_decided(it.index, it.term)) {
             self.bytes -= first.job.bytes;
         }
     }
 
     /// Frees the permit and the replies of a large job that has ended.
-    pub fn release_large(&mut self) {
+    pub(crate) fn release_large(&mut self) {
         self.large.take_if(|_| self.proposal.is_none() && self.proposed.is_empty());
     }
 
     /// True if the next batch must not continue the chain. A batch that waits already does not give way to held writes.
-    pub fn must_end_chain(&self) -> bool {
+    pub(crate) fn must_end_chain(&self) -> bool {
         let is_long = self.overlay.bytes() > OVERLAY_BYTES_MAX || self.versions.len() > CHAIN_ENTRIES_MAX;
         let is_over = is_long || self.proposed.is_empty() || self.is_alone || self.is_next_alone();
         self.is_spoiled || (self.batch.is_empty() && (is_over || !self.held.is_empty()))
     }
 
     /// True if the first job of the queue must run alone.
-    pub fn is_next_alone(&self) -> bool {
+    pub(crate) fn is_next_alone(&self) -> bool {
         self.queue.front().is_some_and(Job::runs_alone)
     }
 
     /// Ends the chain, and returns its batch to the queue.
-    pub fn end_chain(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn end_chain(&mut self, turn: &mut Turn<'_>) {
         assert!(self.running.is_none(), "slots stay latched while a batch runs");
         if self.is_alone
             && let Some(replica) = turn.shards.current_mut(self.replica)
@@ -223,7 +223,7 @@ impl Latch {
 
     /// Moves jobs from the queue to the batch, and latches their slots. Returns true if the barrier must move to the end
     /// of the log. It never moves for a batch that waits already, which might then wait forever.
-    pub fn fill_batch(&mut self, jobs_max: usize) -> bool {
+    pub(crate) fn fill_batch(&mut self, jobs_max: usize) -> bool {
         let (is_new, mut moves) = (self.batch.is_empty(), false);
         while self.batch.len() < jobs_max.min(BATCH_MAX)
             && let Some(job) = self.queue.front().filter(|job| !job.runs_alone() && !self.is_alone)

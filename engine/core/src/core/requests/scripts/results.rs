@@ -59,7 +59,7 @@ pub(super) fn take_failed_scripts(latches: &mut BTreeMap<u32, Latch>, effects: &
 
 impl Latch {
     /// Puts the long replies of a large job into its answer, if that is among the effects.
-    pub fn restore_replies(&self, effects: &mut [Effect]) {
+    pub(crate) fn restore_replies(&self, effects: &mut [Effect]) {
         let Some(Large { replies: Some((logged, long)), .. }) = &self.large else { return };
         let Some(Proposed { job, .. }) = self.proposed.back() else { return };
         for effect in effects {
@@ -76,7 +76,7 @@ impl Latch {
 
     /// Ends the batch if its result is among `all`, or if it is late. Returns the jobs that have run, with their provisional
     /// versions. The others return to the queue.
-    pub fn end_batch(&mut self, all: &mut Vec<Done>, turn: &Turn<'_>) -> Vec<(Job, u64, Ran)> {
+    pub(crate) fn end_batch(&mut self, all: &mut Vec<Done>, turn: &Turn<'_>) -> Vec<(Job, u64, Ran)> {
         let Some((first_version, control)) = &self.running else { return Vec::new() };
         // A slow script that has waited for others is stopped while its client can still learn that it had no effect.
         let late = turn.clock.now.saturating_add(Nanos(turn.config.tuning.request_timeout.0 / 10));
@@ -99,7 +99,7 @@ impl Latch {
     }
 
     /// Returns jobs to the queue after all results of their batch are handled.
-    pub fn requeue(&mut self, jobs: Vec<Job>) {
+    pub(crate) fn requeue(&mut self, jobs: Vec<Job>) {
         jobs.into_iter().rev().for_each(|job| self.queue.push_front(job));
         // A batch that waits to run alone keeps the permit.
         self.permit.take_if(|_| self.batch.is_empty());
@@ -107,7 +107,7 @@ impl Latch {
     }
 
     /// Answers a job, or makes it the `proposal`. Returns it if it must run again. `routed` is the check of its slots.
-    pub fn finish_job(
+    pub(crate) fn finish_job(
         &mut self,
         job: Job,
         version: u64,
@@ -242,7 +242,7 @@ impl Latch {
     }
 
     /// Takes the result of an attempt to propose. Only a staged job is tried again.
-    pub fn on_proposed(&mut self, proposal: Proposal, result: Result<(), Refusal>, turn: &mut Turn<'_>) {
+    pub(crate) fn on_proposed(&mut self, proposal: Proposal, result: Result<(), Refusal>, turn: &mut Turn<'_>) {
         let shard = self.replica.shard;
         match (result, proposal.version, &proposal.staging) {
             (Ok(()), Some(version), _) => {

@@ -29,7 +29,7 @@ pub(super) struct Tasks {
 
 impl Latch {
     /// Forgets the entries that are decided. If the leadership has ended, refuses all scripts that are not in the log.
-    pub fn follow_leadership(&mut self, refusal: &Refusal, turn: &mut Turn<'_>) {
+    pub(crate) fn follow_leadership(&mut self, refusal: &Refusal, turn: &mut Turn<'_>) {
         self.restore_replies(turn.effects);
         let raft = turn.shards.current(self.replica).map(|replica| &replica.raft);
         self.forget_proposed(|index, term| {
@@ -53,7 +53,7 @@ impl Latch {
     }
 
     /// Refuses the overdue jobs, and ends the chain if it must end. Returns the held writes that may pass now.
-    pub fn release_writes(&mut self, turn: &mut Turn<'_>) -> Vec<(Origin, Request, u64)> {
+    pub(crate) fn release_writes(&mut self, turn: &mut Turn<'_>) -> Vec<(Origin, Request, u64)> {
         while let Some(job) = self.pop_overdue(turn.clock.now) {
             self.answer(&job, Err(OVERLOADED), turn);
         }
@@ -69,7 +69,7 @@ impl Latch {
     }
 
     /// Chooses the next batch. After `true`, the caller proposes the shard's waiting puts, and calls [`Self::set_barrier`].
-    pub fn prepare_batch(&mut self, tasks: &Tasks, jobs_max: usize) -> bool {
+    pub(crate) fn prepare_batch(&mut self, tasks: &Tasks, jobs_max: usize) -> bool {
         if self.is_busy() {
             return false;
         }
@@ -81,7 +81,7 @@ impl Latch {
     }
 
     /// Lets the batch wait for the end of the log. A job that runs alone becomes the batch if the leader can stop the time.
-    pub fn set_barrier(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn set_barrier(&mut self, turn: &mut Turn<'_>) {
         assert!(!self.is_busy(), "the barrier stays while a batch runs");
         let (shard, now) = (self.replica.shard, turn.clock.now);
         let replica = turn.shards.replica_mut(shard);
@@ -97,7 +97,7 @@ impl Latch {
     }
 
     /// Makes a task of the batch, if its barrier is applied.
-    pub fn start_batch(&mut self, tasks: &mut Tasks, turn: &mut Turn<'_>) {
+    pub(crate) fn start_batch(&mut self, tasks: &mut Tasks, turn: &mut Turn<'_>) {
         let (shard, clock) = (self.replica.shard, turn.clock);
         if self.is_busy() || self.batch.is_empty() || turn.shards.replica(shard).raft.applied() < self.barrier
         {

@@ -44,7 +44,7 @@ impl Staging {
         self.parts.peek().is_some()
     }
 
-    pub fn propose_next(&mut self, shard: u32, turn: &mut Turn<'_>) -> Result<(), Refusal> {
+    pub(crate) fn propose_next(&mut self, shard: u32, turn: &mut Turn<'_>) -> Result<(), Refusal> {
         let replica = turn.shards.replica_mut(shard);
         replica.writes.moves.admit_part(replica.engine.as_ref(), &self.written)?;
         let applied = turn.shards.replica(shard).raft.applied();

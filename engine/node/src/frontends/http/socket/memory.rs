@@ -39,13 +39,13 @@ impl Memory {
     }
 
     /// Notes that a request is no longer in memory.
-    pub fn request_ended(&self) {
+    pub(crate) fn request_ended(&self) {
         self.request_bytes.set(0);
         self.report();
     }
 
     /// Notes the size of the answer's body; 0 when it is sent.
-    pub fn replying(&self, bytes: usize) {
+    pub(crate) fn replying(&self, bytes: usize) {
         self.reply_bytes.set(bytes);
         self.report();
     }

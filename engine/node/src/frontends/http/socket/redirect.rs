@@ -26,7 +26,7 @@ impl<'a> RedirectRequest<'a> {
     }
 
     /// Returns a redirection if the request head contains the key, so that the body need not be read.
-    pub fn redirect_early(self, gateway: &Gateway, route: &Route) -> Result<(), Problem> {
+    pub(crate) fn redirect_early(self, gateway: &Gateway, route: &Route) -> Result<(), Problem> {
         let namespace = match route {
             Route::GetJson(read) | Route::GetRaw(read, _) => read.namespace,
             Route::PutRaw(_, options) | Route::DeleteJson(_, options) | Route::DeleteRaw(_, options) => {
@@ -53,7 +53,7 @@ impl<'a> RedirectRequest<'a> {
     }
 
     /// Like [`Self::redirect`], for the shard of a slot.
-    pub fn redirect_slot(
+    pub(crate) fn redirect_slot(
         self,
         gateway: &Gateway,
         slot: u16,

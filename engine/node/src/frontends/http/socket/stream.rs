@@ -94,13 +94,13 @@ impl Line {
     }
 
     /// Notes that a request had valid credentials.
-    pub fn logged_in(&self) {
+    pub(crate) fn logged_in(&self) {
         self.awaited.take();
         self.memory.account.set_anonymous(false);
     }
 
     /// Notes that the head of a request was read.
-    pub fn head_is_here(&self) {
+    pub(crate) fn head_is_here(&self) {
         self.is_busy.set(true);
         self.is_used.set(true);
         self.head_since.set(None);

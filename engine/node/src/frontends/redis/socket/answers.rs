@@ -84,12 +84,12 @@ impl Answered {
     }
 
     /// Returns the first word of an error; `None` if this is no error.
-    pub fn error_word(&self) -> Option<&str> {
+    pub(crate) fn error_word(&self) -> Option<&str> {
         let word = self.error()?.split(|byte| matches!(byte, b' ' | b'\r')).next()?;
         std::str::from_utf8(word).ok()
     }
 
-    pub fn into_value(self) -> Value {
+    pub(crate) fn into_value(self) -> Value {
         match self {
             Answered::Value(value) => value,
             Answered::Written(bytes) | Answered::Reshaped(_, bytes) => read(&bytes),

@@ -146,12 +146,12 @@ impl Lanes {
     }
 
     /// True if further calls may not fit into the next batches.
-    pub fn have_full_batch(&self) -> bool {
+    pub(crate) fn have_full_batch(&self) -> bool {
         self.replies.places.len() >= batch::COMMANDS_MAX
     }
 
     /// Starts or stops refusing the next calls as busy.
-    pub fn set_shedding(&mut self, is_shedding: bool) {
+    pub(crate) fn set_shedding(&mut self, is_shedding: bool) {
         self.replies.to_shed = if is_shedding { SHED_MAX } else { 0 };
     }
 
@@ -182,7 +182,7 @@ impl Lanes {
 
     /// Takes a `GET` while no other call is in progress. Returns its reply if the value is in this core's memory;
     /// otherwise the call is queued.
-    pub fn read_or_push(
+    pub(crate) fn read_or_push(
         &mut self,
         cx: &mut Context<'_>,
         time: &BatchTime,
@@ -220,7 +220,7 @@ impl Lanes {
 
     /// Lets the replies that are not taken yet give up the buffers of their values. Call this while they wait for the
     /// client.
-    pub fn detach_replies(&mut self) {
+    pub(crate) fn detach_replies(&mut self) {
         for reply in self.replies.places.iter_mut().flatten() {
             self.replies.bytes -= reply.bytes();
             reply.detach();
@@ -293,7 +293,7 @@ impl Lanes {
     }
 
     /// Returns the entries of the latest writes. They are recorded while this is set.
-    pub fn own_entries(&mut self) -> &mut Option<Box<OwnEntries>> {
+    pub(crate) fn own_entries(&mut self) -> &mut Option<Box<OwnEntries>> {
         &mut self.replies.own_entries
     }
 

@@ -48,7 +48,7 @@ impl Written {
     }
 
     /// Notes writes to all keys, or to many.
-    pub fn note_all(&mut self) {
+    pub(crate) fn note_all(&mut self) {
         self.is_everywhere = true;
         self.slots.clear();
     }

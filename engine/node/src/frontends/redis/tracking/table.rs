@@ -65,7 +65,7 @@ pub(crate) struct Notices {
 
 impl Notices {
     /// Sets the task of the connection.
-    pub fn wake_with(&self, waker: Option<Waker>) {
+    pub(crate) fn wake_with(&self, waker: Option<Waker>) {
         lock(&self.state).2 = waker;
     }
 
@@ -184,7 +184,7 @@ impl Table {
     }
 
     /// Tells the clients of a key that the entry with this index has changed it.
-    pub fn on_change(&self, space: Space, key: &[u8], index: u64) {
+    pub(crate) fn on_change(&self, space: Space, key: &[u8], index: u64) {
         let (key, clients) = (Bytes::copy_from_slice(key), lock(&self.clients));
         let mut part = lock(self.part(&key));
         let cached = part.keys.range((space, key.clone(), 0)..=(space, key.clone(), u64::MAX));
@@ -203,7 +203,7 @@ impl Table {
     }
 
     /// Gives a notice to all clients. Returns false if there is none, and then frees the keys.
-    pub fn tell_all(&self, notice: Option<&Notice>) -> bool {
+    pub(crate) fn tell_all(&self, notice: Option<&Notice>) -> bool {
         let clients = lock(&self.clients);
         if let Some(notice) = notice {
             clients.all.values().for_each(|(row, _)| row.notices.put(notice.clone()));

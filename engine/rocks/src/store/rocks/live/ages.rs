@@ -69,7 +69,7 @@ impl Live {
     }
 
     /// Lets all data of the closed database at `folder` count as written by its last entry.
-    pub fn forget_ages(folder: &Path) -> io::Result<()> {
+    pub(crate) fn forget_ages(folder: &Path) -> io::Result<()> {
         files::remove(&folder.join(FILE)).and_then(|()| files::sync(folder))
     }
 }

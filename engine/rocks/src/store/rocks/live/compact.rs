@@ -40,7 +40,7 @@ pub(super) struct Reclaiming {
 }
 
 impl Reclaiming {
-    pub fn noted_in(folder: &Path) -> Self {
+    pub(crate) fn noted_in(folder: &Path) -> Self {
         let resume_at = folder.join(NOTE).exists().then(Instant::now);
         // The note does not say which ranges were removed.
         let ranges = resume_at.map(|_| (vec![META_TAG], AFTER_ALL_KEYS.to_vec())).into_iter().collect();
@@ -51,7 +51,7 @@ impl Reclaiming {
 impl Live {
     /// Merges all tables with keys from `start` to `end`, both included, down to the last level, which
     /// removes tombstones.
-    pub fn compact_range(&self, start: &[u8], end: &[u8]) -> Result<(), StoreError> {
+    pub(crate) fn compact_range(&self, start: &[u8], end: &[u8]) -> Result<(), StoreError> {
         self.compact(Some((start, end)), 0.0)
     }
 
@@ -66,7 +66,7 @@ impl Live {
 
     /// Reclaims the space of removed ranges, if any. Rewrites only their tables, and blob files only for their garbage. The
     /// collector attends to the value files by itself.
-    pub fn resume_reclaim(&self) -> Result<(), StoreError> {
+    pub(crate) fn resume_reclaim(&self) -> Result<(), StoreError> {
         let Reclaiming { sequence, resume_at, .. } = *lock(&self.reclaiming);
         // A removal is noted before it is written.
         let is_due = resume_at.is_some_and(|time| time <= Instant::now())
@@ -157,7 +157,7 @@ impl Live {
     }
 
     /// Returns the blob files, oldest first.
-    pub fn blob_files(&self) -> Result<Vec<BlobFile>, StoreError> {
+    pub(crate) fn blob_files(&self) -> Result<Vec<BlobFile>, StoreError> {
         let text = self.database().property_value("rocksdb.sstables").map_err(|error| self.error(&error))?;
         Ok(BlobFile::listed_in(&text.unwrap_or_default()))
     }

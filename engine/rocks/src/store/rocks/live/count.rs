@@ -29,7 +29,7 @@ impl Live {
     }
 
     /// Settles the tallies, so that little is left for the next flush or count.
-    pub fn settle_tallies(&self) {
+    pub(crate) fn settle_tallies(&self) {
         if self.tallies.are_used() {
             self.tallies.settle(&mut self.is_stored(&self.ledger()));
         }

@@ -107,7 +107,7 @@ impl Flushed {
 
 impl Live {
     /// Opens the closed database at `folder` for reading. Fails if RocksDB would delete files that may be needed.
-    pub fn check_manifest(folder: &Path, shared: &RocksShared) -> Result<DB, OpenError> {
+    pub(crate) fn check_manifest(folder: &Path, shared: &RocksShared) -> Result<DB, OpenError> {
         let opened = shared.options().and_then(|mut options| {
             options.set_max_open_files(OPEN_FILES_MAX);
             DB::open_for_read_only(&options, folder, false)
@@ -172,7 +172,7 @@ impl Live {
     }
 
     /// Removes the file of the closed database at `folder`. Returns the entry that it had reached, if that is known.
-    pub fn forget_flushed(folder: &Path) -> io::Result<Option<u64>> {
+    pub(crate) fn forget_flushed(folder: &Path) -> io::Result<Option<u64>> {
         let noted = Position::read(folder);
         files::remove(&folder.join(FILE)).map(|()| noted.map(|noted| noted.index))
     }

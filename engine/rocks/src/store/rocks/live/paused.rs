@@ -86,7 +86,7 @@ unsafe extern "C" fn on_error(failure: *mut c_void, reason: u32, status: *mut ff
 
 impl Live {
     /// Notes the damage that a compaction has met, and pauses or resumes the compactions. Returns true if they are paused.
-    pub fn follow_compactions(&self) -> bool {
+    pub(crate) fn follow_compactions(&self) -> bool {
         let mut avoided = lock(&self.compactions.avoided);
         let (was_paused, failure) = (!avoided.is_empty(), lock(&self.compactions.failure).take());
         if let Some(detail) = failure {
@@ -122,7 +122,7 @@ impl Live {
 
     /// Merges the newest tables into one, while compactions are paused or far behind. A table joins only if it is at most twice as large as
     /// the newer ones together, so each key is rewritten a few times.
-    pub fn merge_flushes(&self) -> Result<(), StoreError> {
+    pub(crate) fn merge_flushes(&self) -> Result<(), StoreError> {
         let (avoided, mut names, mut bytes) = (lock(&self.compactions.avoided).clone(), Vec::new(), 0);
         for table in self.flushes() {
             let is_avoided = table_in(&table.name).is_none_or(|number| avoided.contains(&number));

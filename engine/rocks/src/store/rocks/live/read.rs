@@ -122,7 +122,7 @@ impl Live {
     }
 
     /// True if the next lookup on an executor may ask for blocks.
-    pub fn finds_blocks(&self) -> bool {
+    pub(crate) fn finds_blocks(&self) -> bool {
         let is_wary =
             self.wary_lookups.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         is_wary.is_err() && self.shared.finds_blocks()
@@ -140,7 +140,7 @@ impl Live {
         Self::locate_stored(this, key, (cache, lease), options, finds_blocks)
     }
 
-    pub fn locate_all(
+    pub(crate) fn locate_all(
         this: &Arc<Self>,
         keys: &[&[u8]],
         finds_blocks: bool,

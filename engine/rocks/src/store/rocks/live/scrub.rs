@@ -102,7 +102,7 @@ impl Live {
     }
 
     /// Removes the note about damage if none is left.
-    pub fn tidy_note(&self) {
+    pub(crate) fn tidy_note(&self) {
         // The pass may find more, and each new note logs an error.
         let is_hurried = self.damage().is_hurried;
         if !is_hurried && !self.is_damaged() && std::mem::take(&mut self.damage().is_noted) {
@@ -125,7 +125,7 @@ impl Live {
     }
 
     /// Notes the keys that a routine pass is verifying. Waits for a flush, so that its renames and their check see the same keys.
-    pub fn note_verifying(&self, start: &[u8], end: &[u8]) {
+    pub(crate) fn note_verifying(&self, start: &[u8], end: &[u8]) {
         let _ledger = self.ledger();
         self.damage().verifying = start.to_vec()..end.to_vec();
     }
@@ -181,7 +181,7 @@ impl Live {
 
     /// Verifies all that a start may read, all tables and blob files, and that RocksDB still takes writes. Returns the number
     /// of bytes.
-    pub fn scrub_tables(&self) -> Result<u64, StoreError> {
+    pub(crate) fn scrub_tables(&self) -> Result<u64, StoreError> {
         let (database, failed) = (self.database(), |detail| self.table_failure(detail));
         self.scrub_flushed();
         let listed = inventory::list(database).map_err(failed)?;
@@ -201,7 +201,7 @@ impl Live {
     }
 
     /// Replaces a damaged manifest. The open database knows all that it has lost, but the next start would not.
-    pub fn repair_manifest(&self) -> Result<(), StoreError> {
+    pub(crate) fn repair_manifest(&self) -> Result<(), StoreError> {
         let database = self.database();
         let is_damaged = |(name, bytes): (&String, &u64)| {
             !inventory::is_data(name)
@@ -240,7 +240,7 @@ impl Live {
     }
 
     /// Verifies some values, from the key `start` on. Returns the next key, and the number of bytes.
-    pub fn scrub_values(&self, start: &[u8]) -> Result<(Option<Vec<u8>>, u64), StoreError> {
+    pub(crate) fn scrub_values(&self, start: &[u8]) -> Result<(Option<Vec<u8>>, u64), StoreError> {
         self.note_verifying(start, &AFTER_ALL_KEYS);
         let _lease = self.leases().take();
         let mut cursor = self.cursor_at(start);
@@ -265,12 +265,12 @@ impl Live {
     }
 
     /// Returns a reader that opens its files anew. Those that the node has open would hide the loss of their names.
-    pub fn own_reader(&self) -> Reader {
+    pub(crate) fn own_reader(&self) -> Reader {
         Reader::new(&self.folder, &self.shared)
     }
 
     /// Like [`Self::failure`], for an error of RocksDB itself, which knows no value files.
-    pub fn table_failure(&self, mut detail: String) -> StoreError {
+    pub(crate) fn table_failure(&self, mut detail: String) -> StoreError {
         if damage::is_in_tables(&detail) && !damage::is_reported(&detail) {
             detail.insert_str(0, "Corruption: ");
         }

@@ -55,7 +55,7 @@ impl Live {
     }
 
     /// True if damage keeps the database from emptying a file. Each round would try again, in place of other files.
-    pub fn cannot_empty(&self, file: FileId) -> bool {
+    pub(crate) fn cannot_empty(&self, file: FileId) -> bool {
         let damage = self.damage();
         damage.in_tables || (damage.files.contains(&file) && self.findings.count() > 0)
     }
@@ -71,7 +71,7 @@ impl Live {
     }
 
     /// Begins a pass, with the memory for reading the catalog. If the block cache cannot spare that, the pass scans.
-    pub fn begin_pass(&self, victims: BTreeSet<FileId>) -> (Pass<Live>, Loan) {
+    pub(crate) fn begin_pass(&self, victims: BTreeSet<FileId>) -> (Pass<Live>, Loan) {
         let (mut pass, mut loan) = (Pass::begin(self, victims.clone()), self.shared.loan(Purpose::Sweep));
         if !loan.grow(pass.sweep_bytes()) {
             // The first pass has not ended, so it leaves no catalog to read.
@@ -86,7 +86,7 @@ impl Live {
     }
 
     /// Returns the file whose name was dropped last. Closing it frees its space, if it has no other name.
-    pub fn take_unlinked(&self) -> Option<fs::File> {
+    pub(crate) fn take_unlinked(&self) -> Option<fs::File> {
         lock(&self.unlinked).take()
     }
 

@@ -80,7 +80,7 @@ impl Live {
     }
 
     /// Starts a flush, and does not wait for the disk.
-    pub fn begin_flush(&self) -> Result<(), StoreError> {
+    pub(crate) fn begin_flush(&self) -> Result<(), StoreError> {
         self.store_young()?;
         let mut options = FlushOptions::default();
         options.set_wait(false);
@@ -88,7 +88,7 @@ impl Live {
     }
 
     /// Writes everything that was applied before the call to the database's memtable.
-    pub fn store_young(&self) -> Result<(), StoreError> {
+    pub(crate) fn store_young(&self) -> Result<(), StoreError> {
         let mut ledger = self.ledger();
         self.check_writable()?;
         // A call that failed may have left a frozen table.
@@ -215,7 +215,7 @@ impl Live {
     }
 
     /// Returns the size of the young values that a flush could store.
-    pub fn young_bytes(&self, measure: fn(&Young) -> usize) -> usize {
+    pub(crate) fn young_bytes(&self, measure: fn(&Young) -> usize) -> usize {
         if self.is_retired() { 0 } else { measure(&self.young()) }
     }
 
@@ -248,7 +248,7 @@ impl Live {
     }
 
     /// Returns the records of the engine itself, for a copy at this position.
-    pub fn own_records(&self, applied: Applied) -> [([u8; 2], Vec<u8>); 2] {
+    pub(crate) fn own_records(&self, applied: Applied) -> [([u8; 2], Vec<u8>); 2] {
         [(APPLIED_KEY, encode_applied(applied).to_vec()), (IDENTITY_KEY, identity(self.format()))]
     }
 

@@ -12,7 +12,7 @@ use crate::blocking::{Order, Spread, Waiter};
 
 impl Blocked {
     /// Like [`Blocked::run`]. Returns the part that has ended the command.
-    pub async fn run_spread(mut self, mut spread: Spread) -> (Waiter, Option<Value>) {
+    pub(crate) async fn run_spread(mut self, mut spread: Spread) -> (Waiter, Option<Value>) {
         let mut stay = self.begin(spread.block());
         let mut reads = Vec::new();
         let reply = 'command: loop {
