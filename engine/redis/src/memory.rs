@@ -143,11 +143,13 @@ impl Memory {
     }
 
     /// Returns the number of rows in all bodies.
+    #[cfg(test)]
     pub(crate) fn row_count(&self) -> usize {
         self.rows.len()
     }
 
     /// Returns the number of bodies.
+    #[cfg(test)]
     pub(crate) fn body_count(&self) -> usize {
         self.owners.len()
     }

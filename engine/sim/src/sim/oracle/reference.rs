@@ -117,6 +117,8 @@ impl Reference {
         let index = entry.index.0;
         let entry = machine_entry(entry.clone(), true);
         let payload = entry.payload.clone();
+        // A change of the members begins with the same byte as a command.
+        let level = level_of(&payload).flatten().filter(|_| entry.kind == raft::EntryKind::Normal);
         let writes = Writes::of(&payload);
         stage(&mut self.past.staged, &payload);
         if self.gives_up(&entry, &writes) {
@@ -139,7 +141,7 @@ impl Reference {
         })?;
         self.past.hashes.push(self.engine.hash());
         self.check_lead(index)?;
-        shared.tally.level = shared.tally.level.max(level_of(&payload).flatten().unwrap_or_default());
+        shared.tally.level = shared.tally.level.max(level.unwrap_or_default());
         if writes.all.is_empty() {
             return Ok(());
         }
