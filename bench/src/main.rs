@@ -35,7 +35,6 @@ mod timeline;
 
 mod cpu;
 mod interrupt;
-mod limits;
 mod progress;
 mod report;
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use net::Nanos;
+use rlimit::Resource;
 
 use crate::cli::Plan;
 use crate::clock::Control;
@@ -18,7 +19,7 @@ use crate::progress::Progress;
 use crate::runtime::Runtime;
 use crate::sample::Failure;
 use crate::timeline::{Timeline, Totals};
-use crate::{cpu, interrupt, limits};
+use crate::{cpu, interrupt};
 
 /// Interval at which the main thread checks the clock and for a signal.
 const TURN: Duration = Duration::from_millis(100);
@@ -51,7 +52,7 @@ pub struct Outcome {
 pub fn run(plan: Plan) -> Result<Option<Outcome>> {
     let plan = Arc::new(plan);
     let control = Arc::new(Control::new());
-    limits::raise();
+    raise_limits();
     let runtime = Runtime::choose(plan.runtime).map_err(|error| {
         anyhow!(
             "--runtime glommio cannot use io_uring: {error}; leave the option out, or use --runtime tokio"
@@ -85,6 +86,14 @@ pub fn run(plan: Plan) -> Result<Option<Outcome>> {
     }
     let outcome = collector.into_outcome(plan.clone(), runtime, unsent);
     outcome.map(Some).context("interrupted before the measurement began")
+}
+
+/// Raises the soft limits to the hard ones: each connection is a file, and io_uring locks memory. If a limit is still too
+/// low, the call that needs more reports an error.
+fn raise_limits() {
+    for resource in [Resource::NOFILE, Resource::MEMLOCK] {
+        let _ = resource.get().and_then(|(_, hard)| resource.set(hard, hard));
+    }
 }
 
 /// The data that the main thread has received so far.
@@ -199,5 +208,17 @@ impl<'run> Collector<'run> {
             cpu: at_end.saturating_sub(self.cpu_at_start.unwrap_or(at_end)),
             runtime,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_soft_limit_reaches_the_hard_one() {
+        raise_limits();
+        let (soft, hard) = Resource::NOFILE.get().expect("the limits of this process");
+        assert_eq!(soft, hard);
     }
 }

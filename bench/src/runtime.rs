@@ -4,11 +4,11 @@
 
 use std::cell::Cell;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
 use clap::ValueEnum;
 use glommio::{LocalExecutorBuilder, Placement};
+use io_uring::{IoUring, Probe, opcode};
 use net::transport::{alarms, readiness};
 use tokio::runtime::LocalOptions;
 
@@ -17,9 +17,7 @@ const EXECUTOR_IO_BYTES: usize = 64 * 1024;
 /// Time for which a busy executor may leave its timers unchecked.
 const PREEMPT: Duration = Duration::from_millis(10);
 /// glommio refuses to start with a lower limit on locked memory.
-const LOCKED_BYTES_MIN: libc::rlim_t = 512 * 1024;
-/// `IORING_OP_TEE`, the last operation that Linux 5.8 knows. glommio needs that version.
-const LAST_OPERATION_MIN: u8 = 33;
+const LOCKED_BYTES_MIN: u64 = 512 * 1024;
 
 thread_local! {
     static CURRENT: Cell<Runtime> = const { Cell::new(Runtime::Glommio) };
@@ -133,33 +131,14 @@ pub async fn wait_directly() {
 
 /// Checks what glommio needs. Makes all three system calls of io_uring, because a seccomp profile may allow only some.
 fn check_io_uring() -> io::Result<()> {
-    const REGISTER_PROBE: libc::c_uint = 8;
-    let checked = |result: libc::c_long| match libc::c_int::try_from(result) {
-        Ok(result @ 0..) => Ok(result),
-        _ => Err(io::Error::last_os_error()),
-    };
-    // The kernel's `struct io_uring_params`, zero for the defaults.
-    let mut parameters = [0u64; 15];
-    // SAFETY: the call accesses only the structure, which is as long as the kernel's.
-    let ring = checked(unsafe { libc::syscall(libc::SYS_io_uring_setup, 2, parameters.as_mut_ptr()) })?;
-    // SAFETY: the descriptor was just opened and has no other owner.
-    let ring = unsafe { OwnedFd::from_raw_fd(ring) };
-    let (ring, no_signals) = (ring.as_raw_fd(), std::ptr::null::<libc::sigset_t>());
-    // SAFETY: the call submits nothing, waits for nothing, and gets no memory.
-    checked(unsafe { libc::syscall(libc::SYS_io_uring_enter, ring, 0, 0, 0, no_signals, 0usize) })?;
-    // The kernel's `struct io_uring_probe` with room for one operation. Its first byte is the last known operation.
-    let mut probe = [0u8; 24];
-    // SAFETY: the call accesses only that structure.
-    checked(unsafe {
-        libc::syscall(libc::SYS_io_uring_register, ring, REGISTER_PROBE, probe.as_mut_ptr(), 1)
-    })?;
-    if probe[0] < LAST_OPERATION_MIN {
+    let (ring, mut probe) = (IoUring::new(2)?, Probe::new());
+    ring.submit()?;
+    ring.submitter().register_probe(&mut probe)?;
+    // This is the last operation that Linux 5.8 knows. glommio needs that version.
+    if !probe.is_supported(opcode::Tee::CODE) {
         return Err(io::Error::other("the kernel is older than Linux 5.8"));
     }
-    let mut locked = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the call writes only the structure.
-    checked(unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &raw mut locked) }.into())?;
-    if locked.rlim_cur < LOCKED_BYTES_MIN {
+    if rlimit::Resource::MEMLOCK.get()?.0 < LOCKED_BYTES_MIN {
         return Err(io::Error::other("the limit on locked memory is below 512 KiB"));
     }
     Ok(())

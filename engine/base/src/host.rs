@@ -43,9 +43,10 @@ pub mod space;
 pub mod striped;
 
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::sync::OnceLock;
 
+use io_uring::{IoUring, Probe};
+use rlimit::Resource;
 use thiserror::Error;
 
 pub use cgroup::throttled_us;
@@ -130,34 +131,14 @@ pub fn check(cores: u32, cpus: &[usize]) -> Result<(), HostError> {
 
 /// Makes all three system calls of io_uring: a seccomp profile may allow only some of them.
 fn check_io_uring() -> Result<(), HostError> {
-    const REGISTER_PROBE: libc::c_uint = 8;
-    // The kernel's `struct io_uring_params`: 120 bytes, zero for the defaults.
-    let mut params = [0u64; 15];
-    // SAFETY: io_uring_setup reads and writes only the structure it is given, which is as long as the kernel's.
-    let fd = unsafe { libc::syscall(libc::SYS_io_uring_setup, 2, params.as_mut_ptr()) };
-    let Ok(fd @ 0..) = libc::c_int::try_from(fd) else { return Err(io_uring_error("io_uring_setup", false)) };
-    // SAFETY: the descriptor was just opened and has no other owner.
-    let ring = unsafe { OwnedFd::from_raw_fd(fd) };
-    let no_signals = std::ptr::null::<libc::sigset_t>();
-    // SAFETY: the call submits nothing, waits for nothing, and gets no memory.
-    if unsafe { libc::syscall(libc::SYS_io_uring_enter, ring.as_raw_fd(), 0, 0, 0, no_signals, 0usize) } < 0 {
-        return Err(io_uring_error("io_uring_enter", true));
-    }
-    // The kernel's `struct io_uring_probe`, with room for one operation.
-    let mut probe = [0u64; 3];
-    // SAFETY: the call reads and writes only that structure.
-    if unsafe {
-        libc::syscall(libc::SYS_io_uring_register, ring.as_raw_fd(), REGISTER_PROBE, probe.as_mut_ptr(), 1)
-    } < 0
-    {
-        return Err(io_uring_error("io_uring_register", true));
-    }
-    Ok(())
+    let ring = IoUring::new(2).map_err(|error| io_uring_error("io_uring_setup", false, &error))?;
+    ring.submit().map_err(|error| io_uring_error("io_uring_enter", true, &error))?;
+    let probed = ring.submitter().register_probe(&mut Probe::new());
+    probed.map_err(|error| io_uring_error("io_uring_register", true, &error))
 }
 
-/// Explains why the last system call, `call`, has failed.
-fn io_uring_error(call: &str, has_ring: bool) -> HostError {
-    let error = io::Error::last_os_error();
+/// Explains why the system call `call` has failed.
+fn io_uring_error(call: &str, has_ring: bool, error: &io::Error) -> HostError {
     let named = io::Error::new(error.kind(), format!("{call}: {error}"));
     match error.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => HostError::IoUringForbidden(named),
@@ -199,10 +180,7 @@ pub fn has_memory_limit() -> bool {
 }
 
 fn locked_limit_kib() -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: getrlimit writes only the structure it is given.
-    let result = unsafe { libc::getrlimit(libc::RLIMIT_MEMLOCK, &mut limit) };
-    if result == 0 { limit.rlim_cur / 1024 } else { 0 }
+    Resource::MEMLOCK.get().map_or(0, |(soft, _)| soft / 1024)
 }
 
 /// True if the process has the capability `CAP_IPC_LOCK`, so that the kernel ignores its limit on locked memory.
@@ -218,15 +196,9 @@ fn may_lock_memory() -> bool {
 /// Raises the soft limits on open files and locked memory as far as the hard limits allow: a node has many
 /// connections and many table files.
 pub fn raise_limits() {
-    for resource in [libc::RLIMIT_NOFILE, libc::RLIMIT_MEMLOCK] {
-        let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-        // SAFETY: both calls touch only the structure they are given.
-        unsafe {
-            if libc::getrlimit(resource, &mut limit) == 0 && limit.rlim_cur < limit.rlim_max {
-                limit.rlim_cur = limit.rlim_max;
-                libc::setrlimit(resource, &limit);
-            }
-        }
+    for resource in [Resource::NOFILE, Resource::MEMLOCK] {
+        // A refusal changes nothing.
+        let _ = resource.get().and_then(|(_, hard)| resource.set(hard, hard));
     }
 }
 

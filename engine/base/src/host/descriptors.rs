@@ -203,12 +203,7 @@ impl fmt::Display for Division {
 
 /// Returns the limit on open files of this process.
 pub fn limit() -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: getrlimit writes only the structure it is given.
-    match unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) } {
-        0 => limit.rlim_cur,
-        _ => 1024,
-    }
+    rlimit::Resource::NOFILE.get().map_or(1024, |(soft, _)| soft)
 }
 
 #[cfg(test)]
