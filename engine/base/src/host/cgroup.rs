@@ -26,25 +26,16 @@ impl Limits {
 
     fn read_in(root: &Path, groups: &str) -> Limits {
         let (mut memory, mut cpu) = (Vec::new(), Vec::new());
-        for line in groups.lines() {
-            let [_, controllers, path] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
-            // Version 2 has no list of controllers.
-            for controller in controllers.split(',').filter(|name| ["", "memory", "cpu"].contains(name)) {
-                for group in group_and_ancestors(&root.join(controller), path) {
-                    let number = |file: &str, word: usize| {
-                        let text = fs::read_to_string(group.join(file)).ok()?;
-                        text.split_whitespace().nth(word)?.parse::<u64>().ok().filter(|it| *it < UNLIMITED)
-                    };
-                    let share = |quota: Option<u64>, period: Option<u64>| {
-                        quota?.saturating_mul(1000).checked_div(period?)
-                    };
-                    memory.extend(
-                        ["memory.max", "memory.high", "memory.limit_in_bytes"].map(|it| number(it, 0)),
-                    );
-                    cpu.push(share(number("cpu.max", 0), number("cpu.max", 1)));
-                    cpu.push(share(number("cpu.cfs_quota_us", 0), number("cpu.cfs_period_us", 0)));
-                }
-            }
+        for group in directories(root, groups, &["memory", "cpu"]) {
+            let number = |file: &str, word: usize| {
+                let text = fs::read_to_string(group.join(file)).ok()?;
+                text.split_whitespace().nth(word)?.parse::<u64>().ok().filter(|it| *it < UNLIMITED)
+            };
+            let share =
+                |quota: Option<u64>, period: Option<u64>| quota?.saturating_mul(1000).checked_div(period?);
+            memory.extend(["memory.max", "memory.high", "memory.limit_in_bytes"].map(|it| number(it, 0)));
+            cpu.push(share(number("cpu.max", 0), number("cpu.max", 1)));
+            cpu.push(share(number("cpu.cfs_quota_us", 0), number("cpu.cfs_period_us", 0)));
         }
         Limits {
             memory_bytes: memory.into_iter().flatten().min(),
@@ -66,17 +57,10 @@ pub fn throttled_us() -> u64 {
 
 /// Returns the statistics of the groups that can have a CPU limit.
 fn cpu_stat_files(root: &Path, groups: &str) -> Vec<PathBuf> {
-    let of_line = |line: &str| {
-        let [_, controllers, path] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { return None };
-        let controller = controllers.split(',').find(|name| ["", "cpu"].contains(name))?;
-        Some(group_and_ancestors(&root.join(controller), path))
-    };
     let has_limit =
         |group: &PathBuf| ["cpu.max", "cpu.cfs_quota_us"].iter().any(|file| group.join(file).exists());
-    groups
-        .lines()
-        .filter_map(of_line)
-        .flatten()
+    directories(root, groups, &["cpu"])
+        .into_iter()
         .filter(has_limit)
         .map(|group| group.join("cpu.stat"))
         .collect()
@@ -93,6 +77,19 @@ fn throttled_us_in(files: &[PathBuf]) -> u64 {
         .filter_map(|file| fs::read_to_string(file).ok()?.lines().find_map(of_line))
         .max()
         .unwrap_or(0)
+}
+
+/// Returns the directories that may have limits of the `wanted` controllers, from the text of `/proc/self/cgroup`.
+fn directories(root: &Path, groups: &str, wanted: &[&str]) -> Vec<PathBuf> {
+    let mut all = Vec::new();
+    for line in groups.lines() {
+        let [_, controllers, path] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
+        // Version 2 has no list of controllers.
+        for controller in controllers.split(',').filter(|name| name.is_empty() || wanted.contains(name)) {
+            all.extend(group_and_ancestors(&root.join(controller), path));
+        }
+    }
+    all
 }
 
 /// Returns the directories of a group and its ancestors. A container may have only a part of the hierarchy at `mount`,

@@ -16,7 +16,7 @@ use super::descriptors::{self, Division};
 use super::ports::{bind_each, is_exposed};
 use super::space::reserve_bytes;
 use super::{
-    HostError, LOCKED_KIB_PER_CORE, check_io_uring, locked_limit_kib, may_lock_memory, pinning,
+    HostError, LOCKED_KIB_PER_CORE, check_io_uring, files, locked_limit_kib, may_lock_memory, pinning,
     registered_kib,
 };
 use crate::config::{Address, Config, EngineKind, WalIo};
@@ -81,9 +81,6 @@ pub fn examine(config: &Config) -> Vec<Finding> {
     findings.extend(pinning::describe(config).map(|found| Finding::good("pinning", found)));
     findings.extend(kernel::settings());
     findings.extend(config.remarks().iter().map(|remark| match remark {
-        _ if remark.starts_with("node.data_dir") => {
-            Finding::advice("data_dir", remark, "write an absolute path")
-        }
         _ if remark.starts_with("raft.lease") => {
             Finding::advice("configuration", remark, "remove raft.lease")
         }
@@ -345,15 +342,12 @@ fn statfs(folder: &Path) -> Option<libc::statfs> {
 }
 
 fn free_space(folder: &Path, config: &Config) -> Finding {
-    let Some(stat) = statfs(folder) else {
+    let Ok(files::Space { free, total }) = files::space(folder) else {
         return Finding::unknown("disk space", "the system does not report it");
     };
-    let block = u64::try_from(stat.f_bsize).unwrap_or(0);
-    let free = stat.f_bavail.saturating_mul(block);
     // The log may grow to this size before old segments are deleted, and compaction writes a new table before
     // it deletes old ones.
     let wanted = u64::from(config.cores()) * config.wal.retain_bytes + 1024 * MIB;
-    let total = stat.f_blocks.saturating_mul(block);
     let reserve = reserve_bytes(config, total);
     if free < reserve {
         let found = format!(
