@@ -5,6 +5,7 @@
 
 mod parse;
 
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,9 +19,9 @@ use thiserror::Error;
 use crate::keys::KEY_BYTES;
 use crate::redis::RedisLoad;
 use crate::runtime::Runtime;
-use crate::schedule::Rate;
 use crate::ycsb::{self, Mix};
 use crate::{random, values};
+pub use parse::name_of;
 use parse::{
     parse_endpoints, parse_exponent, parse_ratio, parse_seconds, parse_timeout_ms, parse_value_size,
     parse_warmup,
@@ -254,13 +255,13 @@ pub enum Load {
 
 impl Load {
     /// Returns the name of the operation on the command line and in the report.
-    pub fn name(self) -> &'static str {
+    pub fn name(self) -> String {
         match self {
-            Self::Write => "write",
-            Self::Read => "read",
-            Self::Mixed { .. } => "mixed",
-            Self::Ycsb(mix) => mix.name(),
-            Self::Redis(load) => load.name(),
+            Self::Write => "write".to_owned(),
+            Self::Read => "read".to_owned(),
+            Self::Mixed { .. } => "mixed".to_owned(),
+            Self::Ycsb(mix) => format!("ycsb-{}", name_of(&mix)),
+            Self::Redis(load) => name_of(&load),
         }
     }
 
@@ -329,8 +330,8 @@ pub struct Plan {
     pub window: Duration,
     /// Load before the measurement.
     pub warmup: Duration,
-    /// The rate of an open loop; `None`: closed loop.
-    pub rate: Option<Rate>,
+    /// The requests per second of an open loop, over all clients; `None`: closed loop.
+    pub rate: Option<NonZeroU64>,
     /// Size of the key space, at least 1.
     pub keys: u64,
     /// The size of each key in bytes.
@@ -387,7 +388,7 @@ pub enum PlanError {
         /// "read" or "write".
         kind: &'static str,
         /// The load's name.
-        load: &'static str,
+        load: String,
     },
     /// Two levels for the same kind of request.
     #[error("--consistency accepts only one level for {kind}s")]
@@ -534,7 +535,7 @@ impl Measure {
             pipeline: options.pipeline,
             window: options.seconds,
             warmup: options.warmup,
-            rate: options.rate.and_then(Rate::per_second),
+            rate: options.rate.and_then(NonZeroU64::new),
             keys: options.keys,
             key_bytes: options.key_size.into(),
             distribution,
@@ -584,8 +585,7 @@ fn levels(load: Load, given: &[Consistency]) -> Result<(WriteConsistency, ReadCo
             Consistency::Stale => of_reads(ReadConsistency::Stale),
         };
         if !used {
-            let level = format!("{level:?}").to_lowercase();
-            return Err(PlanError::ConsistencyWithoutUse { level, kind, load: load.name() });
+            return Err(PlanError::ConsistencyWithoutUse { level: name_of(&level), kind, load: load.name() });
         }
         if twice {
             return Err(PlanError::ConsistencyTwice { kind });

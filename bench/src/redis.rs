@@ -104,31 +104,6 @@ pub struct Request {
 }
 
 impl RedisLoad {
-    /// Returns the name in the report.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Hset => "hset",
-            Self::Script => "script",
-            Self::Zadd => "zadd",
-            Self::Get => "get",
-            Self::Set => "set",
-            Self::GetSet => "get-set",
-            Self::SetNx => "set-nx",
-            Self::Incr => "incr",
-            Self::Mget => "mget",
-            Self::Hgetall => "hgetall",
-            Self::Zrevrange => "zrevrange",
-            Self::Queue => "queue",
-            Self::Limiter => "limiter",
-            Self::Transaction => "transaction",
-            Self::Setbit => "setbit",
-            Self::Append => "append",
-            Self::Transfer => "transfer",
-            Self::TransferSlot => "transfer-slot",
-            Self::TransferHot => "transfer-hot",
-        }
-    }
-
     /// Returns the script that each node needs.
     fn script(self) -> Option<&'static str> {
         match self {

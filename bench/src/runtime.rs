@@ -50,14 +50,6 @@ impl Runtime {
         CURRENT.get()
     }
 
-    /// Returns the name of the runtime on the command line and in the report.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Glommio => "glommio",
-            Self::Tokio => "tokio",
-        }
-    }
-
     /// Runs `work` to its end on a new executor on this thread.
     ///
     /// # Errors

@@ -15,27 +15,12 @@ use crate::clock::NEVER;
 
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
-/// Requests per second over all clients, at least one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rate(NonZeroU64);
-
-impl Rate {
-    /// Returns a rate; `None` for zero.
-    pub fn per_second(requests: u64) -> Option<Self> {
-        NonZeroU64::new(requests).map(Self)
-    }
-
-    /// Returns the requests per second.
-    pub fn get(self) -> u64 {
-        self.0.get()
-    }
-}
-
 /// One thread's share of the run's requests, and the number already taken.
 #[derive(Debug, Clone)]
 pub struct Schedule {
     load: Nanos,
-    rate: Rate,
+    /// Requests per second over all threads.
+    rate: NonZeroU64,
     thread: u64,
     threads: u64,
     taken: u64,
@@ -43,7 +28,7 @@ pub struct Schedule {
 
 impl Schedule {
     /// Creates the share of thread `thread` of `threads`. The first request of the run is due at `load`.
-    pub fn new(load: Nanos, rate: Rate, thread: u32, threads: u32) -> Self {
+    pub fn new(load: Nanos, rate: NonZeroU64, thread: u32, threads: u32) -> Self {
         assert!(thread < threads, "thread {thread} of {threads}");
         Self { load, rate, thread: u64::from(thread), threads: u64::from(threads), taken: 0 }
     }
@@ -102,8 +87,8 @@ mod tests {
         Nanos(nanos)
     }
 
-    fn rate(requests: u64) -> Rate {
-        Rate::per_second(requests).expect("not zero")
+    fn rate(requests: u64) -> NonZeroU64 {
+        NonZeroU64::new(requests).expect("not zero")
     }
 
     #[test]
@@ -174,10 +159,5 @@ mod tests {
                 }
             }
         }
-    }
-
-    #[test]
-    fn a_rate_of_zero_is_no_rate() {
-        assert_eq!(Rate::per_second(0), None);
     }
 }

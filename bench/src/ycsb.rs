@@ -34,18 +34,6 @@ pub enum Mix {
 }
 
 impl Mix {
-    /// Returns the name in the report.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::A => "ycsb-a",
-            Self::B => "ycsb-b",
-            Self::C => "ycsb-c",
-            Self::D => "ycsb-d",
-            Self::E => "ycsb-e",
-            Self::F => "ycsb-f",
-        }
-    }
-
     /// Returns the share of the requests that only read.
     pub fn read_ratio(self) -> f64 {
         match self {

@@ -18,6 +18,11 @@ pub fn parse_endpoints(list: &str) -> Result<String, String> {
     Ok(notation::usable_endpoints(&entries, |_| {})?.join(","))
 }
 
+/// Returns a value as the command line spells it. The reports use the same names.
+pub fn name_of(value: &impl clap::ValueEnum) -> String {
+    value.to_possible_value().expect("no value is skipped").get_name().to_owned()
+}
+
 fn parse_number(text: &str) -> Result<f64, String> {
     text.parse::<f64>().ok().filter(|number| number.is_finite()).ok_or_else(|| "not a number".to_owned())
 }

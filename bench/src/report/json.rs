@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::{Figures, Report};
+use crate::cli::name_of;
 use crate::histogram::Percentiles;
-use crate::sample::Failures;
 use crate::timeline::Row;
 
 /// Returns the report as one indented JSON object with a final line feed.
@@ -21,7 +21,7 @@ pub fn render(report: &Report) -> String {
 
 #[derive(Serialize)]
 struct Document<'a> {
-    op: &'a str,
+    op: String,
     #[serde(flatten)]
     all: Part<'a>,
     error_examples: BTreeMap<&'a str, &'a str>,
@@ -62,7 +62,7 @@ struct Part<'a> {
 
 #[derive(Serialize)]
 struct Generator {
-    runtime: &'static str,
+    runtime: String,
     threads: u32,
     busy_threads: f64,
     cpu_us_per_request: f64,
@@ -92,12 +92,8 @@ struct Workload<'a> {
 struct Second {
     second: u64,
     seconds: f64,
-    requests: u64,
-    errors: u64,
-    qps: f64,
-    mb_per_s: f64,
-    latency_us: Percentiles,
-    errors_by_kind: BTreeMap<&'static str, u64>,
+    #[serde(flatten)]
+    figures: Part<'static>,
 }
 
 impl<'a> Document<'a> {
@@ -123,7 +119,7 @@ impl<'a> Document<'a> {
             unsent: report.unsent,
             start_lag_us: report.lag,
             generator: Generator {
-                runtime: report.runtime.name(),
+                runtime: name_of(&report.runtime),
                 threads: plan.threads,
                 busy_threads: report.busy_threads(),
                 cpu_us_per_request: report.cpu_micros_per_request(),
@@ -160,7 +156,7 @@ impl Part<'_> {
             qps: figures.qps,
             mb_per_s: figures.mb_per_s,
             latency_us: figures.latency,
-            errors_by_kind: by_kind(&figures.failures),
+            errors_by_kind: figures.failures.iter().map(|(failure, count)| (failure.name(), count)).collect(),
         }
     }
 }
@@ -169,19 +165,13 @@ impl Second {
     fn of(row: &Row, report: &Report) -> Self {
         // The timeline drops rows of zero length, so `seconds` is not zero.
         let seconds = row.length(report.window).as_secs_f64();
-        Self {
-            second: row.second,
-            seconds,
+        let figures = Figures {
             requests: row.completed + row.failures.total(),
-            errors: row.failures.total(),
+            failures: row.failures,
             qps: row.completed as f64 / seconds,
             mb_per_s: row.bytes as f64 / 1e6 / seconds,
-            latency_us: row.latency,
-            errors_by_kind: by_kind(&row.failures),
-        }
+            latency: row.latency,
+        };
+        Self { second: row.second, seconds, figures: Part::of(&figures) }
     }
-}
-
-fn by_kind(failures: &Failures) -> BTreeMap<&'static str, u64> {
-    failures.iter().map(|(failure, count)| (failure.name(), count)).collect()
 }

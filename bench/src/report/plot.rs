@@ -70,7 +70,7 @@ fn guarantees(report: &Report) -> String {
         Load::Read => format!("{read:?} reads"),
         Load::Mixed { read_ratio } => format!("{:.0} % {read:?} reads, {write:?} writes", read_ratio * 100.0),
         Load::Ycsb(mix) => format!("{:.0} % {read:?} reads, {write:?} writes", mix.read_ratio() * 100.0),
-        Load::Redis(load) => format!("{} commands", load.name()),
+        Load::Redis(_) => format!("{} commands", report.plan.load.name()),
     };
     let (requests, errors) = (report.all.requests, report.all.errors());
     format!(

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use super::{Figures, Report};
+use crate::cli::name_of;
 use crate::progress::millis;
 
 /// Describes the load in one line.
@@ -36,7 +37,7 @@ pub fn render(report: &Report) -> String {
         "{:<7} {:>10} {:>8} {:>10} {:>9} {:>10} {:>10} {:>10} {:>10} {:>10}",
         "", "requests", "errors", "QPS", "MB/s", "P50 ms", "P90 ms", "P99 ms", "P99.9 ms", "max ms"
     );
-    line(&mut text, plan.load.name(), &report.all);
+    line(&mut text, &plan.load.name(), &report.all);
     if let Some((reads, writes)) = &report.apart {
         line(&mut text, "read", reads);
         line(&mut text, "write", writes);
@@ -53,7 +54,7 @@ pub fn render(report: &Report) -> String {
         "load generator: {:.2} threads busy, {:.1} us of CPU time per request, on {}",
         report.busy_threads(),
         report.cpu_micros_per_request(),
-        report.runtime.name()
+        name_of(&report.runtime)
     );
     if let Some(lag) = report.lag {
         let _ = writeln!(
