@@ -187,7 +187,7 @@ enum Command {
     /// Print a completion script for a shell.
     Completions {
         /// The shell.
-        shell: Shell,
+        shell: clap_complete::Shell,
     },
     /// Write the manual pages into a directory.
     #[command(hide = true)]
@@ -195,13 +195,6 @@ enum Command {
         /// The directory.
         dir: PathBuf,
     },
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Shell {
-    Bash,
-    Zsh,
-    Fish,
 }
 
 /// Options for connecting to the cluster.
@@ -326,11 +319,6 @@ pub fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Recover(recover) => recover.run(),
         Command::ManualPages { dir } => manual_pages::run(&dir),
         Command::Completions { shell } => {
-            let shell = match shell {
-                Shell::Bash => clap_complete::Shell::Bash,
-                Shell::Zsh => clap_complete::Shell::Zsh,
-                Shell::Fish => clap_complete::Shell::Fish,
-            };
             clap_complete::generate(shell, &mut Arguments::command(), "ringkv", &mut Stdout);
             Ok(ExitCode::SUCCESS)
         }

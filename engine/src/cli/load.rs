@@ -15,7 +15,7 @@ mod versions;
 mod writer;
 
 use std::fs::File;
-use std::io::{BufReader, Read, Seek, SeekFrom};
+use std::io::{BufReader, Read, Seek};
 use std::ops::ControlFlow;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -266,12 +266,11 @@ impl Load {
     ) -> Result<ExitCode> {
         let (mut reader, mut targets, length) = (input.dump()?, self.targets(), input.length);
         let (created_ms, start) = (reader.header().created_ms, reader.position());
-        let seek = |file: &mut BufReader<File>, to: u64| file.seek(SeekFrom::Start(to)).map(drop);
         loading.notes = self.notes(input, created_ms, client);
         if self.resume {
             // A second check would protect nothing: keys are written already, and each block is verified before its write.
             let Progress { offset, records, .. } = loading.notes.read()?;
-            reader.go_on((offset, records), seek)?;
+            reader.go_on((offset, records))?;
         } else if length.is_some() {
             // The client must go on answering its connections meanwhile.
             let check = move || (dumped::check(&mut reader, &mut targets, length), reader, targets);
@@ -284,7 +283,7 @@ impl Load {
             let contents = checked
                 .with_context(|| format!("cannot load {}; nothing was written{advice}", input.name))?;
             contents.check_databases()?;
-            reader.go_on(start, seek)?;
+            reader.go_on(start)?;
         }
         // The origin of a pipe is not known yet.
         let dumped = reader.origin().and_then(|origin| origin.identity.as_ref());

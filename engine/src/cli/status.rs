@@ -267,6 +267,22 @@ impl Report {
         self.has_all_nodes() && self.has_leaders() && self.faults().is_empty()
     }
 
+    /// Returns the nodes that have answered, with their statuses.
+    fn statuses(&self) -> impl Iterator<Item = (u64, &Value)> {
+        self.nodes.iter().filter_map(|(id, (_, status))| Some((*id, status.as_ref().ok()?)))
+    }
+
+    /// Returns the replicas of a shard, with their nodes.
+    fn copies_of(&self, shard: u32) -> impl Iterator<Item = (u64, &Value)> {
+        let all = self.statuses().flat_map(|(id, status)| replicas_of(status).map(move |it| (id, it)));
+        all.filter(move |(_, replica)| field(replica, "shard") == u64::from(shard))
+    }
+
+    /// Returns the replica of a shard on a node.
+    fn replica(&self, node: u64, shard: u32) -> Option<&Value> {
+        replicas(&self.nodes.get(&node)?.1).find(|replica| field(replica, "shard") == u64::from(shard))
+    }
+
     fn has_all_nodes(&self) -> bool {
         self.nodes.values().all(|(_, status)| status.is_ok())
     }
@@ -293,8 +309,7 @@ impl Report {
     /// Describes broken links, nodes that are behind, replicas with other data, replicas that this version cannot continue,
     /// missing replicas, and locks that stay.
     fn faults(&self) -> Vec<String> {
-        let statuses = self.nodes.iter().filter_map(|(id, (_, status))| Some((*id, status.as_ref().ok()?)));
-        let mut faults = broken_links(&statuses.collect());
+        let mut faults = broken_links(&self.statuses().collect());
         faults.iter_mut().for_each(|fault| fault.push_str("; see docs/monitoring.md#ringkvlinkbroken"));
         for (id, (_, status)) in &self.nodes {
             let why = status.iter().flat_map(cores).find_map(|core| core["catching_up"].as_str());
@@ -332,9 +347,8 @@ impl Report {
 
     /// Describes the feature level of the cluster, and the nodes that keep it from rising.
     fn level(&self) -> String {
-        let known = || self.nodes.iter().filter_map(|(id, (_, status))| Some((id, status.as_ref().ok()?)));
-        let level = known().map(|(_, status)| field(status, "level")).max().unwrap_or(0);
-        let newest = known().map(|(_, status)| field(status, "level_supported")).max().unwrap_or(0);
+        let level = self.statuses().map(|(_, status)| field(status, "level")).max().unwrap_or(0);
+        let newest = self.statuses().map(|(_, status)| field(status, "level_supported")).max().unwrap_or(0);
         let behind = |(id, (_, status)): (&u64, &(String, Result<Value, String>))| {
             let supported = status.as_ref().map_or(0, |status| field(status, "level_supported"));
             (supported < newest).then(|| id.to_string())
@@ -390,9 +404,7 @@ impl Report {
 
     /// Returns the nodes with a replica of a shard, as reported by its leader; empty if there is no leader.
     fn members(&self, shard: u32) -> Vec<u64> {
-        let leader = self.leaders.get(&shard).and_then(|(node, _)| self.nodes.get(node));
-        let of_shard = |replica: &&Value| field(replica, "shard") == u64::from(shard);
-        let reported = leader.and_then(|(_, status)| replicas(status).find(of_shard));
+        let reported = self.leaders.get(&shard).and_then(|(node, _)| self.replica(*node, shard));
         let nodes = reported.and_then(|replica| replica["members"].as_array());
         nodes.into_iter().flatten().filter_map(Value::as_u64).collect()
     }
@@ -439,10 +451,7 @@ impl Report {
                 None => ("none".to_owned(), "-".to_owned()),
             };
             let progress: Vec<String> = self
-                .nodes
-                .iter()
-                .flat_map(|(id, (_, status))| replicas(status).map(move |replica| (id, replica)))
-                .filter(|(_, replica)| field(replica, "shard") == u64::from(*shard))
+                .copies_of(*shard)
                 .map(|(id, replica)| {
                     format!("{id}: {}/{}", field(replica, "applied"), field(replica, "committed"))
                 })

@@ -45,6 +45,15 @@ pub(super) fn utc(ms: u64) -> String {
     time.unwrap_or(DateTime::<Utc>::MAX_UTC).format("%Y-%m-%d %H:%M:%S").to_string()
 }
 
+/// Formats a duration in its largest suitable unit.
+pub(super) fn span(ms: u64) -> String {
+    match ms / 1000 {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    }
+}
+
 /// Adds bytes to a JSON object: as `name` if they are UTF-8, otherwise in hexadecimal as `name_hex`.
 pub(super) fn insert(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {

@@ -50,14 +50,7 @@ pub async fn run(change: Change) -> Result<ExitCode> {
     });
     output.show(&result, || {
         let summary = format!("verified {} replicas; repaired {repaired} values", after.len());
-        [summary]
-            .iter()
-            .chain(&healed)
-            .chain(&damaged)
-            .chain(&unreached)
-            .cloned()
-            .collect::<Vec<_>>()
-            .join("\n")
+        [&[summary][..], &healed, &damaged, &unreached].concat().join("\n")
     });
     Ok(ExitCode::from(u8::from(!damaged.is_empty() || !silent.is_empty())))
 }

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File, Permissions};
 use std::io::{BufReader, BufWriter};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use bytes::Bytes;
 use clap::Args;
 use engine_backup::plan::Source;
 use engine_backup::rebuild::Rebuild;
-use engine_backup::seal::random;
 use engine_node::config::Config;
 use engine_node::core::views::{Export, OfflineView};
 use engine_node::machine::transaction::{Open, Part};
@@ -30,6 +29,7 @@ use net::protocol::{Access, Answer, ReadConsistency};
 use net::slot::{hash_tag, slot_of};
 use raft::ConfState;
 use serde_json::json;
+use tempfile::{Builder, TempDir};
 
 use super::Place;
 use super::location::KeyFile;
@@ -122,26 +122,12 @@ struct Outlook {
     named: Vec<String>,
 }
 
-/// A directory that only its owner can read, and that is removed with this.
-pub(super) struct Temporary(pub PathBuf);
-
-impl Temporary {
-    /// Creates one in `parent`, by default in that of the system.
-    pub fn new(parent: Option<&Path>) -> Result<Temporary> {
-        let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
-        let dir = parent.join(format!("ringkv-get-{}", hex::encode(random::<8>())));
-        DirBuilder::new()
-            .mode(0o700)
-            .create(&dir)
-            .with_context(|| format!("cannot create {}", dir.display()))?;
-        Ok(Temporary(dir))
-    }
-}
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
+/// Creates a directory that only its owner can read in `parent`, by default in that of the system.
+pub(super) fn temporary_dir(parent: Option<&Path>) -> Result<TempDir> {
+    let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
+    let created =
+        Builder::new().prefix("ringkv-get-").permissions(Permissions::from_mode(0o700)).tempdir_in(&parent);
+    created.with_context(|| format!("cannot create a directory in {}", parent.display()))
 }
 
 impl Get {
@@ -152,9 +138,9 @@ impl Get {
         let (is_prefix, keeps_dump) = (self.prefix || self.all, self.dump.is_some());
         let wanted = Wanted { database, name, is_prefix, keeps_expiry: !self.persist, keeps_dump };
         scan::warn_of_pattern(&wanted.name, if self.prefix { "" } else { ", and add --prefix" });
-        let dir = Temporary::new(self.work_dir.as_deref())?;
+        let dir = temporary_dir(self.work_dir.as_deref())?;
         let interrupted = async { executor::interrupted().await.and(Err(anyhow!("interrupted"))) };
-        future::or(interrupted, self.get(&wanted, &dir.0)).await
+        future::or(interrupted, self.get(&wanted, dir.path())).await
     }
 
     async fn get(&self, wanted: &Wanted, dir: &Path) -> Result<ExitCode> {

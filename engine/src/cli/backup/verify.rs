@@ -12,7 +12,7 @@ use engine_backup::rebuild::RebuildError;
 use futures_lite::future;
 use serde_json::json;
 
-use super::get::{Temporary, build};
+use super::get::{build, temporary_dir};
 use super::location::KeyFile;
 use super::reader::{Opened, needs_lost_value};
 use super::survey::{Journal, Survey};
@@ -28,8 +28,9 @@ async fn survey(backup: &Opened, journal: &Journal, work_dir: Option<&Path>) -> 
             if !tried.insert((shard, base, source.cut.wall_ms)) {
                 continue;
             }
-            let dir = Temporary::new(work_dir)?;
-            match build(backup, &source, &[shard], &[(shard, chain)].into(), &dir.0.join("shards")).await {
+            let dir = temporary_dir(work_dir)?;
+            match build(backup, &source, &[shard], &[(shard, chain)].into(), &dir.path().join("shards")).await
+            {
                 Err(error) if !needs_lost_value(&error) => {
                     return Err(error.context(format!("cannot check shard {shard}, whose copy lacks values")));
                 }

@@ -21,7 +21,7 @@
 //! [`SCRIPTS`] and [`LIBRARIES`]. `kind` counts string, hash, list, set, sorted set and stream from 0; 6 is a string that exceeds the limit on values. That, or a collection, is one
 //! or more pieces in a row. The value of each is a RESP3 array of the commands that add its elements.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use engine_node::core::views::Export;
@@ -378,13 +378,12 @@ impl<R: Read> Reader<R> {
         (self.offset, self.records)
     }
 
-    /// Continues at an earlier [`Reader::position`]; `seek` moves the input there.
-    pub fn go_on(
-        &mut self,
-        (offset, records): (u64, u64),
-        seek: impl FnOnce(&mut R, u64) -> io::Result<()>,
-    ) -> io::Result<()> {
-        seek(&mut self.input, offset)?;
+    /// Continues at an earlier [`Reader::position`].
+    pub fn go_on(&mut self, (offset, records): (u64, u64)) -> io::Result<()>
+    where
+        R: Seek,
+    {
+        self.input.seek(SeekFrom::Start(offset))?;
         (self.offset, self.records, self.ended) = (offset, records, false);
         Ok(())
     }

@@ -135,7 +135,7 @@ fn add(record: Record, key: Option<Key>, wants_scripts: bool, parts: &mut Vec<Pa
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Cursor, Seek, SeekFrom};
+    use std::io::Cursor;
 
     use bytes::BytesMut;
     use net::resp::{self, Value};
@@ -159,8 +159,7 @@ mod tests {
         let mut writer = Writer::new(Vec::new(), Header { created_ms: 1, keeps_expiry: true })?;
         records.iter().try_for_each(|record| writer.push(record))?;
         let mut reader = Reader::new(Cursor::new(writer.finish(&Origin::default())?.1))?;
-        from.map(|from| reader.go_on(from, |input, to| input.seek(SeekFrom::Start(to)).map(drop)))
-            .transpose()?;
+        from.map(|from| reader.go_on(from)).transpose()?;
         let mut targets = Targets::default();
         let mut blocks = Blocks::new(&mut reader, &mut targets, from.is_some());
         std::iter::from_fn(|| blocks.next_block().transpose()).collect()

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::{Report, field};
 use crate::cli::backup::time::instant;
+use crate::cli::text::span;
 
 /// Ages above which a continuous backup and any other one are late, as in the alerts and on the status page.
 const CONTINUOUS_AGE_MS_MAX: u64 = 5 * 60_000;
@@ -35,7 +36,7 @@ impl Report {
         let Some((ms, age_ms)) = backup.restorable_ms.zip(backup.age_ms) else {
             return Some(format!("{name}: nothing is restorable yet"));
         };
-        let line = format!("{name}: the last restorable instant is {} old ({})", age(age_ms), instant(ms));
+        let line = format!("{name}: the last restorable instant is {} old ({})", span(age_ms), instant(ms));
         Some(if is_late(backup) { format!("{line}; see docs/monitoring.md#{alert}") } else { line })
     }
 
@@ -57,14 +58,6 @@ fn backup_of(status: &Value) -> Option<BackupStatus> {
 fn is_late(backup: BackupStatus) -> bool {
     let age_ms_max = if backup.mode == Mode::Continuous { CONTINUOUS_AGE_MS_MAX } else { AGE_MS_MAX };
     backup.age_ms.is_some_and(|ms| ms > age_ms_max)
-}
-
-fn age(ms: u64) -> String {
-    match ms / 1_000 {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7_200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3_600),
-    }
 }
 
 #[cfg(test)]

@@ -81,8 +81,8 @@ impl Report {
 
     /// Returns the node and the locks of each replica that has any, or recent waits.
     fn locks(&self) -> impl Iterator<Item = (u64, &Value)> {
-        self.nodes.iter().flat_map(|(id, (_, status))| {
-            status.iter().filter_map(|it| it["transactions"].as_array()).flatten().map(|locks| (*id, locks))
+        self.statuses().flat_map(|(id, status)| {
+            status["transactions"].as_array().into_iter().flatten().map(move |locks| (id, locks))
         })
     }
 }

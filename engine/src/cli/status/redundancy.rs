@@ -12,7 +12,7 @@ use engine_node::width::usize_of;
 use net::map::ShardInfo;
 use serde_json::Value;
 
-use super::{Report, cores, field, replicas, replicas_of};
+use super::{Report, cores, field, replicas_of};
 
 const AWAIT_REPLICAS: &str = "wait until the replicas";
 
@@ -39,8 +39,7 @@ impl Report {
 
     /// Returns the ends of the broken links, in both orders.
     fn broken_pairs(&self) -> BTreeSet<(u64, u64)> {
-        let statuses = self.nodes.keys().filter_map(|id| Some((*id, self.status(*id)?)));
-        let broken = find_broken(&statuses.collect());
+        let broken = find_broken(&self.statuses().collect());
         broken.into_iter().flat_map(|(id, link)| [(id, link.node), (link.node, id)]).collect()
     }
 
@@ -191,31 +190,26 @@ impl Report {
 
     /// True if all nodes answer, and have only empty replicas of a shard, which no group has added.
     fn is_lost(&self, shard: u32) -> bool {
-        let all = self.nodes.values().flat_map(|(_, status)| replicas(status));
-        let own = Vec::from_iter(all.filter(|it| field(it, "shard") == u64::from(shard)));
-        self.has_all_nodes()
-            && !own.is_empty()
-            && own.iter().all(|it| it["voter"] == false && it["last_index"] == 0)
+        self.has_all_nodes() && matches!(self.empty_and_others(shard), (1.., 0))
     }
 
     /// True if all nodes answer, but a shard has no leader, and at least half of its replicas are empty. One of two is enough.
     fn has_lost_majority(&self, shard: u32) -> bool {
-        let all = self.nodes.values().flat_map(|(_, status)| replicas(status));
-        let (empty, others): (Vec<_>, Vec<_>) = all
-            .filter(|it| field(it, "shard") == u64::from(shard))
-            .partition(|it| it["voter"] == false && it["last_index"] == 0);
-        self.has_all_nodes()
-            && !self.leaders.contains_key(&shard)
-            && (1..=empty.len()).contains(&others.len())
+        let (empty, others) = self.empty_and_others(shard);
+        self.has_all_nodes() && !self.leaders.contains_key(&shard) && (1..=empty).contains(&others)
+    }
+
+    /// Counts the empty replicas of a shard, and its others.
+    fn empty_and_others(&self, shard: u32) -> (usize, usize) {
+        let empty =
+            self.copies_of(shard).filter(|(_, it)| it["voter"] == false && it["last_index"] == 0).count();
+        (empty, self.copies_of(shard).count() - empty)
     }
 
     /// True if all voters of a shard have damaged values. The statuses do not say whether they are the same.
     fn may_have_lost_values(&self, shard: u32) -> bool {
         let has_damage = |node: &u64| {
-            let mut replicas = self.status(*node).into_iter().flat_map(replicas_of);
-            replicas.any(|it| {
-                field(it, "shard") == u64::from(shard) && field(&it["soundness"], "damaged_values") > 0
-            })
+            self.replica(*node, shard).is_some_and(|it| field(&it["soundness"], "damaged_values") > 0)
         };
         let voters = self.voters(shard);
         !voters.is_empty() && voters.iter().all(has_damage)
@@ -223,9 +217,8 @@ impl Report {
 
     /// True if a voter of a shard has damaged tables, and no other can send it a copy.
     fn has_only_damaged_tables(&self, shard: u32) -> bool {
-        let replica =
-            |node: u64| replicas_of(self.status(node)?).find(|it| field(it, "shard") == u64::from(shard));
-        let voters: Option<Vec<&Value>> = self.voters(shard).into_iter().map(replica).collect();
+        let voters: Option<Vec<&Value>> =
+            self.voters(shard).into_iter().map(|node| self.replica(node, shard)).collect();
         let needs_copy = |it: &&Value| it["soundness"]["needs_copy"] == true;
         voters.is_some_and(|all| {
             all.iter().any(needs_copy) && all.iter().all(|it| needs_copy(it) || it["halted"] == true)

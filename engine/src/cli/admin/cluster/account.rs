@@ -8,6 +8,7 @@ use net::protocol::{Assignment, ClusterAccount, ClusterOp, PlannedMove, StuckSha
 use serde_json::{Value, json};
 
 use super::load::{Load, Loads};
+use crate::cli::text::span;
 
 /// Formats the map as two tables. For the current epoch, includes the load and the moves in progress.
 pub fn text(account: &ClusterAccount, present: bool, loads: &Loads) -> String {
@@ -126,15 +127,6 @@ fn nodes(ids: Vec<u64>) -> String {
     match ids.is_empty() {
         true => "-".to_owned(),
         false => ids.iter().map(u64::to_string).collect::<Vec<_>>().join(","),
-    }
-}
-
-/// Formats a duration in its largest suitable unit.
-fn span(ms: u64) -> String {
-    match ms / 1000 {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3600),
     }
 }
 

@@ -1,6 +1,6 @@
 use super::*;
 use proptest::prelude::*;
-use std::io::{Cursor, Seek, SeekFrom};
+use std::io::Cursor;
 
 const HEADER: Header = Header { created_ms: 1_700_000_000_000, keeps_expiry: true };
 
@@ -84,7 +84,7 @@ fn reading_resumes_at_any_block() {
     assert!(positions.len() > 4, "{positions:?}");
     for position in positions {
         let mut reader = Reader::new(Cursor::new(&bytes)).unwrap();
-        reader.go_on(position, |input, to| input.seek(SeekFrom::Start(to)).map(drop)).unwrap();
+        reader.go_on(position).unwrap();
         let mut rest = Vec::new();
         while let Some(block) = reader.next_block().unwrap() {
             rest.extend(block);
