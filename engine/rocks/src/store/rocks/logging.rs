@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use super::{RocksConfig, RocksEngine, RocksShared};
 use crate::store::values::{Extent, FileId, Logged};
@@ -102,6 +103,16 @@ pub fn apply_logged(engine: &dyn StorageEngine, writes: &[Write<'_>]) {
 pub fn flip(path: &Path, at: u64, bits: u8) {
     let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
     file.read_exact_at(&mut byte, at).and_then(|()| file.write_all_at(&[byte[0] ^ bits], at)).unwrap();
+}
+
+/// Waits for the background threads to bring something about.
+#[track_caller]
+pub fn wait_until(what: &str, limit_s: u64, is_so: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while !is_so() {
+        assert!(begun.elapsed() < Duration::from_secs(limit_s), "not within {limit_s} s: {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 fn value(number: u32, fill: u8) -> Vec<u8> {

@@ -10,9 +10,9 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::logging::{apply, apply_logged, flip, next};
+use super::logging::{apply, apply_logged, flip, next, wait_until};
 use super::*;
 use crate::host::background;
 use crate::store::Write;
@@ -38,6 +38,13 @@ fn open(folder: &Path) -> Box<dyn StorageEngine> {
 
 conformance_tests!(open);
 
+/// Returns an empty engine with a cache of values of this size. It has no log, so the collector leaves it alone.
+fn new_engine(cache_bytes: usize) -> (tempfile::TempDir, RocksEngine) {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let engine = RocksEngine::open(folder.path(), &values::shared(cache_bytes)).expect("open");
+    (folder, engine)
+}
+
 fn open_error(folder: &Path) -> OpenError {
     RocksEngine::open(folder, &SHARED).map(drop).expect_err("not to be opened")
 }
@@ -50,16 +57,35 @@ fn apply_one(engine: &dyn StorageEngine, index: u64) {
         .expect("apply");
 }
 
+/// Returns the directory of a closed engine that has flushed one large value, and that of its database.
+fn closed_with_one_value() -> (tempfile::TempDir, PathBuf) {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (engine, database) = (open(folder.path()), RocksEngine::first_database(folder.path()));
+    apply_one(engine.as_ref(), 1);
+    engine.flush().expect("flush");
+    (folder, database)
+}
+
+/// Returns the files of a database whose names contain one of these parts.
+fn files_with(database: &Path, parts: &[&str]) -> Vec<PathBuf> {
+    let names = files::names(database).unwrap().into_iter();
+    names
+        .filter(|name| parts.iter().any(|part| name.contains(part)))
+        .map(|name| database.join(name))
+        .collect()
+}
+
+fn length(path: &Path) -> u64 {
+    std::fs::metadata(path).unwrap().len()
+}
+
 #[test]
 fn small_value_is_cached_by_its_second_read_and_follows_flushes() {
     let (folder, shared) = (tempfile::tempdir().expect("a temporary folder"), shared(1 << 20));
     let (engine, key) = (RocksEngine::open(folder.path(), &shared).expect("open"), b"\x01key");
-    let mut index = 0;
-    let mut flushed = |value: Option<&[u8]>| {
-        index += 1;
-        let writes = [value.map_or(Write::Delete { key }, |value| Write::Put { key, value })];
-        let applied = Applied { index, term: 1 };
-        engine.apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
+    let flushed = |value: Option<&[u8]>| {
+        let index = next(&engine).index;
+        apply(&engine, &[value.map_or(Write::Delete { key }, |value| Write::Put { key, value })]);
         engine.flush().expect("flush");
         let is_cached = shared.value_stats().cache_bytes > 0;
         let expected = value.map_or(Lookup::Missing, |value| Lookup::Found(value.to_vec().into()));
@@ -71,10 +97,7 @@ fn small_value_is_cached_by_its_second_read_and_follows_flushes() {
     assert!(!flushed(Some(&[7; 2000])) && !flushed(Some(b"small again")));
     assert!(!flushed(None) && !flushed(None));
     assert!(flushed(Some(b"it was missing twice")));
-    assert!(
-        [Some(&b""[..]); 3].map(&mut flushed) == [false; 3],
-        "an empty value is not taken for a missing key"
-    );
+    assert!([Some(&b""[..]); 3].map(flushed) == [false; 3], "an empty value is not taken for a missing key");
     assert!(flushed(Some(&[crate::store::HEAD_KIND; 30])), "a head needs no read");
 }
 
@@ -138,10 +161,10 @@ fn a_database_with_redis_types_has_a_format_that_earlier_releases_refuse() {
         (b"\x01b", b"", 3),
         (b"\x01c", &large, 4),
     ];
-    for (index, (key, value, format)) in (1..).zip(steps) {
-        let (engine, writes) = (open(folder.path()), [Write::Put { key, value }]);
-        let set = WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes };
-        engine.apply_logged(&set, &[]).and_then(|()| engine.flush()).expect("stored");
+    for (key, value, format) in steps {
+        let engine = open(folder.path());
+        apply_logged(engine.as_ref(), &[Write::Put { key, value }]);
+        engine.flush().expect("stored");
         let identity = [&b"RingKV"[..], &[format, 0, 0, 0]].concat();
         assert_eq!(engine.get(b"\x00i", ReadTier::All).expect("read"), Lookup::Found(identity.into()));
     }
@@ -152,31 +175,15 @@ fn a_database_with_redis_types_has_a_format_that_earlier_releases_refuse() {
 #[test]
 fn damage_is_reported_with_the_directory() {
     for (victim, cut) in [("CURRENT", true), ("MANIFEST", false), (".sst", true)] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        {
-            let engine = open(folder.path());
-            apply_one(engine.as_ref(), 1);
-            engine.flush().expect("flush");
-        }
-        let database = folder.path().join("db-00000001");
-        let entries = std::fs::read_dir(&database).expect("the database");
-        let mut damaged = 0;
-        for entry in entries {
-            let path = entry.expect("an entry").path();
-            if !path.file_name().expect("a name").to_string_lossy().contains(victim) {
-                continue;
-            }
-            damaged += 1;
-            if cut {
-                std::fs::remove_file(&path).expect("remove");
-            } else {
-                let mut bytes = std::fs::read(&path).expect("read");
-                let middle = bytes.len() / 2;
-                bytes[middle] ^= 0xff;
-                std::fs::write(&path, bytes).expect("write");
+        let (folder, database) = closed_with_one_value();
+        let victims = files_with(&database, &[victim]);
+        assert!(!victims.is_empty(), "no {victim} to damage");
+        for path in victims {
+            match cut {
+                true => std::fs::remove_file(&path).expect("remove"),
+                false => flip(&path, length(&path) / 2, 0xFF),
             }
         }
-        assert!(damaged > 0, "no {victim} to damage");
         let error = open_error(folder.path());
         let named = |path: &Path| path.starts_with(folder.path());
         assert!(matches!(&error, OpenError::Corrupt { path, .. } if named(path)), "{victim}: {error}");
@@ -185,22 +192,8 @@ fn damage_is_reported_with_the_directory() {
 
 #[test]
 fn a_damaged_value_is_corruption_and_not_an_answer() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    {
-        let engine = open(folder.path());
-        apply_one(engine.as_ref(), 1);
-        engine.flush().expect("flush");
-    }
-    let database = folder.path().join("db-00000001");
-    for entry in std::fs::read_dir(&database).expect("the database") {
-        let path = entry.expect("an entry").path();
-        if path.extension().is_some_and(|extension| extension == "blob") {
-            let mut bytes = std::fs::read(&path).expect("read");
-            let middle = bytes.len() / 2;
-            bytes[middle] ^= 0xff;
-            std::fs::write(&path, bytes).expect("write");
-        }
-    }
+    let (folder, database) = closed_with_one_value();
+    files_with(&database, &[".blob"]).iter().for_each(|path| flip(path, length(path) / 2, 0xFF));
     let engine = open(folder.path());
     let copy = folder.path().with_extension("copy");
     engine.create_checkpoint(&copy).expect("opening it does not read the value");
@@ -335,11 +328,7 @@ fn files_made(root: &Path) -> u64 {
 }
 
 fn wait_for_a_flush(engines: &[RocksEngine]) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while engines.iter().all(|engine| engine.applied_durable().expect("durable").index == 0) {
-        assert!(Instant::now() < deadline, "nothing was flushed");
-        std::thread::yield_now();
-    }
+    wait_until("a flush", 30, || engines.iter().any(|it| it.applied_durable().expect("durable").index > 0));
 }
 
 #[test]
@@ -427,9 +416,7 @@ fn run_until_killed(folder: &Path) {
                 None => Write::Delete { key },
             })
             .collect();
-        engine
-            .apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes })
-            .expect("apply");
+        apply(engine.as_ref(), &writes);
         if index.is_multiple_of(97) {
             engine.flush().expect("flush");
         }
@@ -497,30 +484,26 @@ fn disk_bytes(folder: &Path) -> u64 {
     entries.map(bytes).sum()
 }
 
+#[track_caller]
+fn wait_until_smaller(folder: &Path, bytes: u64) {
+    wait_until(&format!("at most {bytes} bytes are left"), 25, || disk_bytes(folder) <= bytes);
+}
+
 #[test]
 fn removed_keys_give_their_disk_space_back_without_another_write() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let engine = RocksEngine::open(folder.path(), &shared(4 << 20)).expect("open");
     let key = |number: u32| [&[1, 0, 0, 0][..], &number.to_be_bytes()].concat();
     let value = vec![7; 16 << 10];
-    let mut index = 0;
-    let mut write = |writes: &[Write<'_>]| {
-        index += 1;
-        engine.apply(&WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes }).expect("apply");
-    };
     for number in 0..2000 {
         // Half of the values are in blob files, the others in tables.
         let value = if number % 2 == 0 { &value[..] } else { &value[..100] };
-        write(&[Write::Put { key: &key(number), value }]);
+        apply(&engine, &[Write::Put { key: &key(number), value }]);
     }
     engine.flush().expect("flush");
     assert!(disk_bytes(folder.path()) > 15 << 20);
-    (0..2000).for_each(|number| write(&[Write::Delete { key: &key(number) }]));
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while disk_bytes(folder.path()) > 1 << 20 {
-        assert!(Instant::now() < deadline, "{} bytes are left", disk_bytes(folder.path()));
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    (0..2000).for_each(|number| apply(&engine, &[Write::Delete { key: &key(number) }]));
+    wait_until_smaller(folder.path(), 1 << 20);
     let tables = engine.live().expect("open").tables().expect("tables");
     assert_eq!(
         tables.iter().map(|table| table.num_deletions).sum::<u64>(),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::store::rocks::RocksEngine;
-use crate::store::rocks::logging::{Logging, apply_logged, flip};
+use crate::store::rocks::logging::{Logging, apply_logged, flip, wait_until};
 use crate::store::values::pointer::Pointer;
 use crate::store::values::repair::Held;
 use crate::store::values::{Extent, FileId, Logged};
@@ -59,14 +59,6 @@ fn value(replica: &Logging, key: &[u8]) -> Option<Bytes> {
     Some(value)
 }
 
-fn wait_until(what: &str, is_so: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
-        thread::sleep(Duration::from_millis(10));
-    }
-}
-
 #[test]
 fn repair_takes_only_the_value_of_a_common_entry() {
     let (damaged, other) = (Logging::new(), Logging::new());
@@ -85,7 +77,7 @@ fn repair_takes_only_the_value_of_a_common_entry() {
     assert_eq!(repair(&damaged, &other), 1, "its stored state has the value");
     assert_eq!(value(&damaged, ROW).unwrap(), page(2));
     assert_eq!(view.scan(ROW, b"\x05", 9, 9999).unwrap().items, [(ROW.into(), page(2).into())]);
-    wait_until("the damage is forgotten", || !damaged.database().join("DAMAGED").exists());
+    wait_until("the damage is forgotten", 60, || !damaged.database().join("DAMAGED").exists());
     assert!(!damaged.engine.is_damaged());
 }
 
@@ -141,7 +133,7 @@ fn large_repair_needs_no_further_passes_and_names_few_keys() {
     fs::write(file_of(&damaged, &keys[0]), vec![0; 2 << 20]).unwrap();
     damaged.engine.scrub();
     let named = std::cell::Cell::new(0);
-    wait_until("all values are repaired", || {
+    wait_until("all values are repaired", 60, || {
         let wanted = damaged.engine.wanted_values().unwrap();
         named.set(named.get() + wanted.new_keys.len());
         damaged.engine.restore_values(&other.engine.supply_values(&wanted.values).unwrap()).unwrap();
@@ -164,7 +156,7 @@ fn requested_scrub_verifies_the_young_values_in_the_log() {
     replica.engine.apply_logged(&set, &[logged]).unwrap();
     flip(&segment, 30, 0xFF);
     replica.engine.scrub();
-    wait_until("the pass ends", || !replica.engine.soundness().is_scrubbing);
+    wait_until("the pass ends", 60, || !replica.engine.soundness().is_scrubbing);
     assert_eq!(replica.engine.soundness().damaged_values, 1);
 }
 
@@ -202,7 +194,7 @@ fn scrub_finds_damage_of_cached_values_and_of_tables() {
     let scrub = || {
         let before = replica.engine.soundness().scrubs;
         replica.engine.scrub();
-        wait_until("the pass ends", || replica.engine.soundness().scrubs > before);
+        wait_until("the pass ends", 60, || replica.engine.soundness().scrubs > before);
         (replica.engine.soundness().damaged_values, replica.engine.soundness().needs_copy)
     };
     store(&replica, STRING, &string(1));
@@ -221,12 +213,8 @@ fn damaged_manifest_is_found() {
     let live = replica.engine.live().unwrap();
     assert!(live.scrub_tables().is_ok());
     let current = fs::read_to_string(replica.database().join("CURRENT")).unwrap();
-    let manifest =
-        fs::File::options().read(true).write(true).open(replica.database().join(current.trim())).unwrap();
     // The checksum of the first record.
-    let mut byte = [0];
-    manifest.read_exact_at(&mut byte, 0).unwrap();
-    manifest.write_all_at(&[!byte[0]], 0).unwrap();
+    flip(&replica.database().join(current.trim()), 0, 0xFF);
     assert!(matches!(live.scrub_tables(), Err(StoreError::Corrupt { .. })));
     assert!(replica.engine.soundness().needs_copy);
 }
@@ -238,7 +226,7 @@ fn running_database_replaces_its_truncated_manifest() {
     let current = fs::read_to_string(replica.database().join("CURRENT")).unwrap();
     fs::File::create(replica.database().join(current.trim())).unwrap();
     replica.engine.scrub();
-    wait_until("a pass finds it intact", || {
+    wait_until("a pass finds it intact", 60, || {
         replica.engine.soundness().scrubs > 0 && !replica.engine.is_damaged()
     });
     let Logging { engine, shared, folder } = replica;
@@ -302,7 +290,7 @@ fn first_count_notices_missing_and_truncated_files() {
     drop(engine);
     let (store, log) = (folder.path().join("store"), folder.path().join("wal"));
     let engine = RocksEngine::open_with_log(&store, &shared, &log).unwrap();
-    wait_until("both values are missed", || engine.soundness().damaged_values == 2);
+    wait_until("both values are missed", 60, || engine.soundness().damaged_values == 2);
     assert!(engine.is_damaged());
 }
 

@@ -42,14 +42,6 @@ fn property(engine: &RocksEngine, name: &str) -> String {
     engine.live().expect("open").database().property_value(name).expect("a property").expect("a known one")
 }
 
-fn wait_until_smaller(folder: &Path, bytes: u64) {
-    let deadline = Instant::now() + Duration::from_secs(25);
-    while disk_bytes(folder) > bytes {
-        assert!(Instant::now() < deadline, "{} bytes are left", disk_bytes(folder));
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
 /// Counts the open files of this process in a directory.
 fn open_files(folder: &Path) -> usize {
     let descriptors = fs::read_dir("/proc/self/fd").expect("descriptors").flatten();
@@ -74,11 +66,8 @@ fn files_with_garbage_are_rewritten_and_newer_ones_are_not() {
     let (engine, folder) = open_new(RocksConfig::default());
     load(&engine, 0..8000, 2000);
     load(&engine, 8000..10_000, 2000);
-    let blobs = || {
-        let files = fs::read_dir(RocksEngine::first_database(folder.path())).expect("a database").flatten();
-        files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|it| it == "blob"))
-    };
-    let newest = blobs().max().expect("a blob file");
+    let newest =
+        files_with(&RocksEngine::first_database(folder.path()), &[".blob"]).pop().expect("a blob file");
     // Every older file keeps a fifth of its values. The others are overwritten or deleted.
     write(&engine, (0..8000).filter(|number| number % 5 > 2), Some(b"small"));
     write(&engine, (0..8000).filter(|number| matches!(number % 5, 1 | 2)), None);
@@ -220,11 +209,8 @@ fn a_removed_range_is_reclaimed_unasked_and_spares_other_tables() {
     engine.reclaim().expect("compactions");
     let before = live.tables().expect("tables");
     apply(&engine, &[Write::DeleteRange { start: &[1], end: &[1, 0x20] }]);
-    let deadline = Instant::now() + Duration::from_secs(25);
-    while live.tables().expect("tables").iter().map(|table| table.num_entries).sum::<u64>() > 36_000 {
-        assert!(Instant::now() < deadline, "the removed keys are still stored");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let stored = || live.tables().expect("tables").iter().map(|table| table.num_entries).sum::<u64>();
+    wait_until("the removed keys are gone", 25, || stored() <= 36_000);
     let after = live.tables().expect("tables");
     let kept = before.iter().filter(|table| after.iter().any(|it| it.name == table.name)).count();
     assert!(2 * kept > before.len(), "only {kept} of {} tables are left", before.len());
@@ -258,14 +244,8 @@ fn a_removed_range_is_reclaimed_after_a_restart() {
     wait_until_smaller(folder.path(), 5 << 20);
     let kept = (0..2000).filter(|number| key(*number)[1] >= 0x80).count();
     assert_eq!(engine.scan(&[1], &[2], usize::MAX, usize::MAX).expect("scan").items.len(), kept);
-    let (note, deadline) = (
-        RocksEngine::first_database(folder.path()).join("RECLAIM"),
-        Instant::now() + Duration::from_secs(25),
-    );
-    while note.exists() {
-        assert!(Instant::now() < deadline, "every start would compact again");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let note = RocksEngine::first_database(folder.path()).join("RECLAIM");
+    wait_until("the note is gone, so that no later start compacts again", 25, || !note.exists());
 }
 
 #[test]
@@ -333,9 +313,7 @@ fn the_manifest_is_replaced_when_it_has_grown() {
     // The manifest records the first and the last key of each table.
     for round in 0..60 {
         let key = [&[1, round][..], &[b'k'; 60_000]].concat();
-        let applied = Applied { index: u64::from(round) + 1, term: 1 };
-        let writes = [Write::Put { key: &key, value: b"" }, Write::Delete { key: &key }];
-        engine.apply(&WriteSet { shared: &[], applied, writes: &writes }).expect("apply");
+        apply(&engine, &[Write::Put { key: &key, value: b"" }, Write::Delete { key: &key }]);
         engine.flush().expect("flush");
     }
     let database = RocksEngine::first_database(folder.path());
@@ -348,12 +326,8 @@ fn the_manifest_is_replaced_when_it_has_grown() {
 fn a_failed_compaction_is_an_error() {
     let (engine, folder) = open_new(RocksConfig::default());
     load(&engine, 0..10, 10);
-    for entry in fs::read_dir(RocksEngine::first_database(folder.path())).expect("a database").flatten() {
-        if entry.path().extension().is_some_and(|extension| extension == "blob") {
-            let mut bytes = fs::read(entry.path()).expect("read");
-            bytes[20_000] ^= 0xff;
-            fs::write(entry.path(), bytes).expect("write");
-        }
+    for blob in files_with(&RocksEngine::first_database(folder.path()), &[".blob"]) {
+        flip(&blob, 20_000, 0xFF);
     }
     let error = engine.reclaim().expect_err("a value cannot be moved");
     assert!(matches!(error, StoreError::Corrupt { .. }) && engine.is_damaged(), "{error}");

@@ -46,19 +46,6 @@ fn value(number: u32, round: u32) -> Vec<u8> {
     format!("{round}-{:08x}", crc32c::crc32c(&number.to_le_bytes())).into_bytes()
 }
 
-/// Returns the files of a database whose names contain one of these parts.
-fn files_with(database: &Path, parts: &[&str]) -> Vec<PathBuf> {
-    let names = files::names(database).unwrap().into_iter();
-    names
-        .filter(|name| parts.iter().any(|part| name.contains(part)))
-        .map(|name| database.join(name))
-        .collect()
-}
-
-fn length(path: &Path) -> u64 {
-    fs::metadata(path).unwrap().len()
-}
-
 fn cut(path: &Path, bytes: u64) {
     File::options().write(true).open(path).and_then(|file| file.set_len(bytes)).unwrap();
 }
@@ -262,11 +249,7 @@ fn database_with_a_damaged_table_keeps_flushing() {
                 assert!(matches!(live.compact_range(&[0], &[9]), Err(StoreError::Corrupt { .. })));
             }
         }
-        let begun = Instant::now();
-        while live.tables().unwrap().len() > 12 {
-            assert!(begun.elapsed() < Duration::from_secs(60), "the new tables are merged");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until("the new tables are merged", 60, || live.tables().unwrap().len() <= 12);
         let is_lost = |number: &u32| {
             let expected = value(*number, if number.is_multiple_of(100) { rounds.end - 1 } else { 0 });
             match engine.get(&Logging::key(*number), ReadTier::All) {

@@ -216,6 +216,13 @@ fn open(root: &Path) -> Box<dyn StorageEngine> {
 
 conformance_tests!(open);
 
+/// Returns an empty engine with a log, on a node of its own whose cache of values has this size.
+fn new_store(cache_bytes: usize) -> (tempfile::TempDir, Logging) {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let store = Logging::open(folder.path(), &shared(cache_bytes));
+    (folder, store)
+}
+
 fn key(number: u64) -> Vec<u8> {
     [&[1][..], &number.to_be_bytes()].concat()
 }
@@ -237,8 +244,7 @@ fn finish(read: &dyn ValueRead) -> Bytes {
 
 #[test]
 fn a_flush_links_segments_and_copies_nothing() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = Logging::open(folder.path(), &shared(0));
+    let (folder, store) = new_store(0);
     // Too little for a flush, after which the log would drop a segment.
     store.put(0..40, 1);
     store.flush().expect("flush");
@@ -254,8 +260,7 @@ fn a_flush_links_segments_and_copies_nothing() {
 
 #[test]
 fn the_cache_keeps_no_bundle_alive() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = RocksEngine::open(folder.path(), &shared(4 << 20)).expect("open");
+    let (_folder, engine) = new_engine(4 << 20);
     let (key, bundle) = (key(0), Bytes::from(value(0, 1).repeat(8)));
     let shared = [bundle.slice(..VALUE_BYTES)];
     let writes = [Write::Put { key: &key, value: &shared[0] }];
@@ -270,8 +275,7 @@ fn the_cache_keeps_no_bundle_alive() {
 
 #[test]
 fn values_that_look_like_pointers_are_returned_as_they_are() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = Logging::open(folder.path(), &shared(0));
+    let (folder, store) = new_store(0);
     let values = [1, 20, 21, 22, 500, 5000].map(|bytes| vec![0xFF; bytes]);
     let expected: BTreeMap<_, _> = (0..).map(key).zip(values).collect();
     expected.iter().for_each(|(key, value)| store.write(&[Write::Put { key, value }]));
@@ -288,8 +292,7 @@ fn values_that_look_like_pointers_are_returned_as_they_are() {
 
 #[test]
 fn reclaiming_frees_sparse_files_and_a_full_disk_also_denser_ones() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = Logging::open(folder.path(), &shared(0));
+    let (folder, store) = new_store(0);
     store.put(0..960, 1);
     store.delete((0..960).filter(|number| number % 3 == 0));
     store.empty_log();
@@ -353,8 +356,7 @@ fn a_checkpoint_keeps_the_files_that_its_engine_has_emptied() {
 
 #[test]
 fn a_view_keeps_its_files_but_not_those_of_later_writes() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = Logging::open(folder.path(), &shared(0));
+    let (_folder, store) = new_store(0);
     store.put(0..100, 1);
     store.empty_log();
     let view = store.view().expect("a view").expect("it has views");
@@ -430,8 +432,7 @@ fn cached_pointers_follow_flushes_and_the_collector() {
 
 #[test]
 fn a_prefetch_brings_values_into_memory() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = Logging::open(folder.path(), &shared(4 << 20));
+    let (_folder, store) = new_store(4 << 20);
     store.engine.expect_reads(false);
     // Only the values of version 1 begin like strings.
     store.put(0..20, 3);
@@ -447,8 +448,7 @@ fn a_prefetch_brings_values_into_memory() {
 
 #[test]
 fn a_late_read_returns_its_value_and_does_not_cache_it() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = Logging::open(folder.path(), &shared(0));
+    let (folder, store) = new_store(0);
     store.put(0..3, 1);
     store.flush().expect("flush");
     drop(store);

@@ -10,8 +10,8 @@ fn small(number: u64) -> Vec<u8> {
 
 /// Returns an engine of which nothing is cached. Key 0 has a pointer, the other even keys have small values, and key 2 is
 /// deleted.
-fn cold(root: &Path) -> Logging {
-    let store = Logging::open(root, &shared(4 << 20));
+fn cold() -> (tempfile::TempDir, Logging) {
+    let (folder, store) = new_store(4 << 20);
     let items = Vec::from_iter((2..KEYS).step_by(2).map(|number| (key(number), small(number))));
     store.write(&Vec::from_iter(items.iter().map(|(key, value)| Write::Put { key, value })));
     store.put(0..1, 1);
@@ -19,7 +19,8 @@ fn cold(root: &Path) -> Logging {
     store.delete(2..3);
     store.empty_log();
     drop(store);
-    Logging::open(root, &shared(4 << 20))
+    let store = Logging::open(folder.path(), &shared(4 << 20));
+    (folder, store)
 }
 
 fn block_of(store: &Logging, number: u64) -> Box<dyn ValueRead> {
@@ -46,8 +47,7 @@ fn follow(mut located: Located) -> Lookup {
 
 #[test]
 fn blocks_lead_to_values_and_to_missing_keys() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = cold(folder.path());
+    let (_folder, store) = cold();
     assert!(matches!(store.locate(&key(5000)).expect("locate"), Located::Known(Lookup::NotInMemory)));
     drop(block_of(&store, 5000));
     for number in 1..KEYS {
@@ -65,16 +65,14 @@ fn blocks_lead_to_values_and_to_missing_keys() {
 
 #[test]
 fn a_lookup_never_returns_a_later_state() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = cold(folder.path());
+    let (_folder, store) = cold();
     let [young, flushed] = [3000, 6000].map(|number| Located::InFile(block_of(&store, number)));
     store.delete([3000, 6000].into_iter());
     assert_eq!(follow(young), Lookup::Found(small(3000).into()));
     store.flush().expect("flush");
     assert_eq!(follow(flushed), Lookup::NotInMemory, "the lookup ends with its state");
 
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = cold(folder.path());
+    let (_folder, store) = cold();
     let removed = store.engine.seek_all(&[&key(9000)]).expect("seek").expect("reads").remove(0);
     store.write(&[Write::DeleteRange { start: &key(0), end: &key(KEYS) }]);
     assert_eq!(follow(removed), Lookup::NotInMemory, "the lookup ends with its state");
@@ -82,8 +80,7 @@ fn a_lookup_never_returns_a_later_state() {
 
 #[test]
 fn wrong_bytes_are_neither_damage_nor_a_missing_key() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = cold(folder.path());
+    let (_folder, store) = cold();
     let mut located = Located::InFile(block_of(&store, 5000));
     while let Located::InFile(read) = located {
         located = read.resume(&vec![0; usize_of(read.extent().bytes)]);
@@ -95,8 +92,7 @@ fn wrong_bytes_are_neither_damage_nor_a_missing_key() {
 
 #[test]
 fn a_block_can_be_read_after_its_table_is_deleted() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = cold(folder.path());
+    let (_folder, store) = cold();
     let read = block_of(&store, 5000);
     let before = data_of(&*read);
     store.destroy().expect("destroy");
@@ -133,8 +129,7 @@ fn many_keys_on_the_disk_all_get_their_answers() {
 
 #[test]
 fn a_long_prefetch_reads_the_blocks_of_all_its_keys() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = cold(folder.path());
+    let (_folder, store) = cold();
     forget_tables(&store.database());
     let numbers = (4..KEYS).step_by(34);
     store.engine.prefetch(&mut numbers.clone().map(key));
@@ -145,8 +140,7 @@ fn a_long_prefetch_reads_the_blocks_of_all_its_keys() {
 }
 
 fn check_many_keys(prepare: fn(&Path)) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = cold(folder.path());
+    let (_folder, store) = cold();
     store.delete(4..5);
     prepare(&store.database());
     let numbers = Vec::from_iter((1..6).chain((6..KEYS).step_by(37)));
@@ -168,8 +162,9 @@ fn check_many_keys(prepare: fn(&Path)) {
 
 #[test]
 fn keys_in_a_bad_block_get_no_answer_among_many() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let database = cold(folder.path()).database();
+    let (folder, store) = cold();
+    let database = store.database();
+    drop(store);
     let bytes = |path: &PathBuf| fs::metadata(path).expect("a table").len();
     let table = files(&database, "sst").into_iter().max_by_key(bytes).expect("a table");
     let file = File::options().write(true).open(&table).expect("a table");

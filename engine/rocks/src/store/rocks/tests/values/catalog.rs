@@ -38,8 +38,7 @@ fn check_count(live: &Live) {
 
 #[test]
 fn only_the_first_pass_reads_the_small_values() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    let (_folder, engine) = new_engine(0);
     let (live, keys) = (engine.live().expect("open"), Vec::from_iter((0..2000).map(key)));
     apply_logged(&engine, &Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: b"small" })));
     let steps = [1, 2, 3].map(|version| {
@@ -68,8 +67,7 @@ fn a_catalog_takes_no_scarce_space() {
 
 #[test]
 fn a_pass_scans_if_the_cache_cannot_lend_the_memory_for_a_sweep() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    let (_folder, engine) = new_engine(0);
     let live = engine.live().expect("open");
     apply_logged(&engine, &[Write::Put { key: &key(0), value: &value(0, 1) }]);
     engine.flush().expect("flush");
@@ -114,8 +112,7 @@ fn a_catalog_borrows_its_block_list_from_the_cache() {
 #[test]
 fn counts_equal_scans_after_any_writes_beside_passes() {
     for seed in 0..3_u64 {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+        let (_folder, engine) = new_engine(0);
         let (live, random) = (engine.live().expect("open"), std::cell::Cell::new(seed));
         let below = |bound: u64| {
             random.set(random.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));

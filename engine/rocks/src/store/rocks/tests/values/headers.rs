@@ -26,13 +26,13 @@ fn set_header(engine: &RocksEngine) {
 }
 
 /// Returns an engine in which the first entry has stored a string of sevens.
-fn stored(folder: &Path, cache_bytes: usize) -> RocksEngine {
-    let engine = RocksEngine::open(folder, &shared(cache_bytes)).expect("open");
+fn stored(cache_bytes: usize) -> (tempfile::TempDir, RocksEngine) {
+    let (folder, engine) = new_engine(cache_bytes);
     engine.expect_reads(false);
     put(&engine, 7);
     assert!(!engine.takes_header(KEY, false).expect("a lookup"), "the value is young");
     engine.flush().expect("flush");
-    engine
+    (folder, engine)
 }
 
 /// Reads the key in every way.
@@ -57,8 +57,7 @@ fn check(engine: &RocksEngine, expected: &Bytes) {
 
 #[test]
 fn a_new_header_is_read_before_and_after_its_flush_and_changes_no_file() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = stored(folder.path(), 4 << 20);
+    let (folder, engine) = stored(4 << 20);
     let (database, view) = (RocksEngine::first_database(folder.path()), engine.view().expect("view"));
     let before = inodes(&database, "val");
     // The second time, the value is in the cache.
@@ -77,8 +76,7 @@ fn a_new_header_is_read_before_and_after_its_flush_and_changes_no_file() {
 
 #[test]
 fn a_later_value_hides_a_new_header() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = stored(folder.path(), 0);
+    let (_folder, engine) = stored(0);
     set_header(&engine);
     put(&engine, 8);
     check(&engine, &string(3, 8));
@@ -88,8 +86,7 @@ fn a_later_value_hides_a_new_header() {
 
 #[test]
 fn a_read_from_before_a_new_header_does_not_cache_the_old_one() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = stored(folder.path(), 4 << 20);
+    let (_folder, engine) = stored(4 << 20);
     // These open the file, and cache the pointer.
     engine.scan(KEY, b"\x02", 9, 9999).expect("scan");
     engine.get_start(KEY, ReadTier::All).expect("a lookup");
@@ -103,8 +100,7 @@ fn a_read_from_before_a_new_header_does_not_cache_the_old_one() {
 #[test]
 fn the_collector_moves_a_value_whose_header_is_stored_at_any_step() {
     for flush_at in 0..6 {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let engine = stored(folder.path(), 0);
+        let (_folder, engine) = stored(0);
         let live = engine.live().expect("open");
         set_header(&engine);
         let victims: BTreeSet<_> = live.ledger().files().map(|(file, _)| file).collect();
@@ -125,9 +121,8 @@ fn the_collector_moves_a_value_whose_header_is_stored_at_any_step() {
 #[test]
 fn a_damaged_value_is_repaired_wherever_its_new_header_is() {
     for (flushes_damaged, flushes_other) in [(false, false), (false, true), (true, false), (true, true)] {
-        let folders = [(); 2].map(|()| tempfile::tempdir().expect("a temporary folder"));
-        let (damaged, other) = (stored(folders[0].path(), 0), stored(folders[1].path(), 0));
-        flip(&files(&RocksEngine::first_database(folders[0].path()), "val")[0], 30, 0xFF);
+        let ((folder, damaged), (_other_folder, other)) = (stored(0), stored(0));
+        flip(&files(&RocksEngine::first_database(folder.path()), "val")[0], 30, 0xFF);
         set_header(&damaged);
         set_header(&other);
         assert_eq!(damaged.get(KEY, ReadTier::All).unwrap_err().damaged_key().map(|key| &key[..]), Some(KEY));
@@ -166,8 +161,7 @@ fn a_damaged_table_does_not_stop_the_flush_of_a_header() {
 #[test]
 fn damage_in_a_checkpoint_is_noted_for_a_key_that_has_got_a_new_header() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (root, copy) = (folder.path().join("engine"), folder.path().join("copy"));
-    let engine = stored(&root, 0);
+    let (copy, (_root, engine)) = (folder.path().join("copy"), stored(0));
     engine.create_checkpoint(&copy).expect("a checkpoint");
     set_header(&engine);
     engine.flush().expect("flush");

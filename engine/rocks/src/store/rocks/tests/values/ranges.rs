@@ -4,8 +4,7 @@ use super::*;
 
 #[test]
 fn a_removed_range_leaves_the_cache() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = Logging::open(folder.path(), &shared(4 << 20));
+    let (_folder, store) = new_store(4 << 20);
     let get = |tier| store.get(&key(0), tier).expect("get");
     store.put(0..1, 1);
     store.flush().expect("flush");

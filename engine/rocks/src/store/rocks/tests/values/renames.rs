@@ -51,13 +51,13 @@ fn rename(engine: &RocksEngine, from: u64, to: u64) {
 
 /// Returns an engine that has stored sevens under key 3, and eights under key 4, in one file. It has no log, so only the
 /// test collects its garbage.
-fn stored(folder: &Path, cache_bytes: usize) -> RocksEngine {
-    let engine = RocksEngine::open(folder, &shared(cache_bytes)).expect("open");
+fn stored(cache_bytes: usize) -> (tempfile::TempDir, RocksEngine) {
+    let (folder, engine) = new_engine(cache_bytes);
     engine.expect_reads(false);
     put(&engine, 3, 7);
     put(&engine, 4, 8);
     engine.flush().expect("flush");
-    engine
+    (folder, engine)
 }
 
 fn value_files(folder: &Path) -> Vec<PathBuf> {
@@ -113,8 +113,7 @@ fn check(engine: &RocksEngine, strings: &Strings) {
 
 #[test]
 fn a_swap_is_read_before_and_after_its_flush_and_changes_no_file() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = stored(folder.path(), 4 << 20);
+    let (folder, engine) = stored(4 << 20);
     let before = value_files(folder.path());
     // The cache gets the values under their old keys.
     check(&engine, &[(3, (1, 7)), (4, (2, 8))].into());
@@ -135,8 +134,7 @@ fn a_swap_is_read_before_and_after_its_flush_and_changes_no_file() {
 #[test]
 fn an_emptied_file_stays_for_a_young_rename_and_for_its_view() {
     for is_deleted in [false, true] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let engine = stored(folder.path(), 0);
+        let (folder, engine) = stored(0);
         let first = value_files(folder.path()).remove(0);
         rename(&engine, 3, 0);
         collect(&engine);
@@ -159,8 +157,7 @@ fn an_emptied_file_stays_for_a_young_rename_and_for_its_view() {
 
 #[test]
 fn further_renames_do_not_keep_a_file_that_a_pass_has_emptied() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = stored(folder.path(), 0);
+    let (folder, engine) = stored(0);
     let first = value_files(folder.path()).remove(0);
     // Whether the key takes a new header, and another name.
     let takes =
@@ -179,8 +176,7 @@ fn further_renames_do_not_keep_a_file_that_a_pass_has_emptied() {
 #[test]
 fn a_count_keeps_the_file_of_a_rename_that_is_stored_at_any_step() {
     for (flush_at, moves) in (0..8).flat_map(|step| [(step, false), (step, true)]) {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let engine = stored(folder.path(), 0);
+        let (_folder, engine) = stored(0);
         let live = engine.live().expect("open");
         // The new key is one that the pass has left behind, and no other points into the file.
         change(&engine, &[3, 4], &[(4, 0)]);
@@ -201,9 +197,8 @@ fn a_count_keeps_the_file_of_a_rename_that_is_stored_at_any_step() {
 #[test]
 fn a_renamed_value_is_repaired_whether_its_renames_are_young_or_stored() {
     for (flushes_damaged, flushes_other) in [(false, false), (false, true), (true, false), (true, true)] {
-        let folders = [(); 2].map(|()| tempfile::tempdir().expect("a temporary folder"));
-        let (damaged, other) = (stored(folders[0].path(), 0), stored(folders[1].path(), 0));
-        flip(&value_files(folders[0].path())[0], 30, 0xFF);
+        let ((folder, damaged), (_other_folder, other)) = (stored(0), stored(0));
+        flip(&value_files(folder.path())[0], 30, 0xFF);
         for (engine, flushes) in [(&damaged, flushes_damaged), (&other, flushes_other)] {
             rename(engine, 3, 4);
             if flushes {
@@ -220,8 +215,7 @@ fn a_renamed_value_is_repaired_whether_its_renames_are_young_or_stored() {
 #[test]
 fn a_rename_hides_no_damage_that_is_known_or_being_searched() {
     for is_known in [false, true] {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let engine = stored(folder.path(), 0);
+        let (folder, engine) = stored(0);
         flip(&value_files(folder.path())[0], 30, 0xFF);
         match is_known {
             true => assert!(engine.get(&key(3), ReadTier::All).is_err()),
@@ -236,8 +230,7 @@ fn a_rename_hides_no_damage_that_is_known_or_being_searched() {
 
 #[test]
 fn a_flush_verifies_only_the_values_that_are_renamed_behind_a_routine_pass() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = stored(folder.path(), 0);
+    let (folder, engine) = stored(0);
     let live = engine.live().expect("open");
     // More than one step of the pass.
     (10..700).for_each(|number| put(&engine, number, 9));
@@ -262,8 +255,7 @@ fn a_flush_verifies_only_the_values_that_are_renamed_behind_a_routine_pass() {
 
 #[test]
 fn damage_in_another_file_stores_no_rename() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = stored(folder.path(), 0);
+    let (folder, engine) = stored(0);
     flip(&value_files(folder.path())[0], 30, 0xFF);
     put(&engine, 1, 9);
     engine.flush().expect("flush");

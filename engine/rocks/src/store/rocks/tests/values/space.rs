@@ -18,8 +18,7 @@ fn move_all(live: &Live) {
 
 #[test]
 fn long_keys_do_not_make_merged_files_small() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    let (_folder, engine) = new_engine(0);
     // Two keys exceed the memory of a pass, and three values are a small file.
     for number in 0..16 {
         let key = [key(number), vec![0; 32 << 10]].concat();
@@ -33,8 +32,7 @@ fn long_keys_do_not_make_merged_files_small() {
 
 #[test]
 fn records_of_the_state_machine_make_no_count_due() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
+    let (_folder, engine) = new_engine(0);
     write_separated(&engine, &[Write::Put { key: &key(0), value: &[7; 2000] }]);
     let live = engine.live().expect("open");
     move_all(&live);
@@ -49,12 +47,10 @@ fn a_small_value_among_many_makes_a_count_due() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     // Without a log, the collector leaves the ledger alone.
     let engine = RocksEngine::open(folder.path(), &shared(0)).expect("open");
-    for (index, numbers, value) in [(1, 501..502, &[7; 2000][..]), (2, 0..1000, b"small")] {
+    for (numbers, value) in [(501..502, &[7; 2000][..]), (0..1000, b"small")] {
         let keys = Vec::from_iter(numbers.map(key));
         let writes = Vec::from_iter(keys.iter().map(|key| Write::Put { key, value }));
-        let set = WriteSet { shared: &[], applied: Applied { index, term: 1 }, writes: &writes };
-        engine.apply_logged(&set, &[]).expect("apply");
-        engine.flush().expect("flush");
+        write_separated(&engine, &writes);
     }
     assert!(engine.live().expect("open").ledger().is_outdated());
 }
@@ -66,27 +62,18 @@ fn young_values_do_not_hide_the_garbage_of_an_idle_node() {
     store.put(0..100, 1);
     store.empty_log();
     (0..100).for_each(|number| store.write(&[Write::Put { key: &key(number), value: b"done" }]));
-    let begun = Instant::now();
-    while store.file_bytes() > 0 || shared.value_stats().live_bytes > 0 {
-        assert!(begun.elapsed() < Duration::from_secs(120), "{:?}", shared.value_stats());
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    wait_until("the files are gone", 120, || store.file_bytes() == 0 && shared.value_stats().live_bytes == 0);
 }
 
 #[test]
 fn values_are_not_reported_as_garbage_after_a_start() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let store = Logging::open(folder.path(), &shared(0));
+    let (folder, store) = new_store(0);
     store.put(0..100, 1);
     store.empty_log();
     drop(store);
     let shared = shared(0);
     let _store = Logging::open(folder.path(), &shared);
-    let begun = Instant::now();
-    while shared.value_stats().files == 0 {
-        assert!(begun.elapsed() < Duration::from_secs(120), "the collector has made no survey");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    wait_until("the collector makes a survey", 120, || shared.value_stats().files > 0);
     let stats = shared.value_stats();
     assert!(stats.live_bytes >= u64_of(100 * (VALUE_BYTES - HEAD_BYTES)), "{stats:?}");
 }
@@ -102,11 +89,8 @@ fn many_young_values_that_are_stored_for_a_count_are_also_flushed() {
     store.empty_log();
     let keys = Vec::from_iter((1..2000).map(key));
     store.write(&Vec::from_iter(keys.iter().map(|key| Write::Put { key, value: &[7; 900] })));
-    let begun = Instant::now();
-    while store.applied_durable().expect("durable").index < store.applied().expect("applied").index {
-        assert!(begun.elapsed() < Duration::from_secs(120), "the values are only in the memtable");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let applied = store.applied().expect("applied");
+    wait_until("the values leave the memtable", 120, || store.applied_durable().expect("durable") >= applied);
 }
 
 #[test]
