@@ -512,7 +512,6 @@ impl Cluster {
         moved
     }
 
-    /// Delivers a snapshot to its follower.
     pub fn send_snapshot(&mut self, from: u64, replica: ReplicaId, offer: SnapshotOffer) {
         let (meta, place) = self.node(from).checkpoint(replica);
         assert!(meta.index.0 >= offer.index_min, "a snapshot from which the log continues");
@@ -545,7 +544,6 @@ impl Cluster {
         self.pass(200);
     }
 
-    /// Lets time pass until a condition is true.
     pub(crate) fn pass_until(&mut self, what: &str, millis: u64, mut is_so: impl FnMut(&mut Cluster) -> bool) {
         for _ in 0..millis.div_ceil(50) {
             if is_so(self) {
