@@ -111,7 +111,12 @@ impl Comparison {
     }
 
     /// Handles the digest of a part that this core has computed; `None` if the data could not be read.
-    pub(crate) fn on_digested(&mut self, replica: Option<&mut Replica>, digest: Option<Digest>, peers: &mut Peers) {
+    pub(crate) fn on_digested(
+        &mut self,
+        replica: Option<&mut Replica>,
+        digest: Option<Digest>,
+        peers: &mut Peers,
+    ) {
         assert!(self.digests > 0, "each digest that ends was counted");
         self.digests -= 1;
         let (Some(replica), Some(digest)) = (replica, digest) else { return };

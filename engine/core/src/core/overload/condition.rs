@@ -154,7 +154,11 @@ impl Conditions<'_> {
 
     /// Returns the highest pressure in the fastest majority of a shard's voters, given this core's `own`. One slow node
     /// slows no shard, as one full disk stops none.
-    pub(crate) fn pressure_of_majority(&self, replica: &Replica, own: (Pressure, Cause)) -> (Pressure, Cause) {
+    pub(crate) fn pressure_of_majority(
+        &self,
+        replica: &Replica,
+        own: (Pressure, Cause),
+    ) -> (Pressure, Cause) {
         let (shard, voters) = (replica.id.shard, &replica.members.conf.voters);
         let pressure_of = |id: NodeId| match replica_id::node_of(id.0) {
             node if node == self.facts.config.node => own,

@@ -97,7 +97,12 @@ impl Retention {
 
     /// Proposes that all replicas drop the entries up to `needless`, if these are at least `entries_min`; `None` stands for
     /// all. Returns true if it did.
-    pub(crate) fn propose_compaction(&mut self, raft: &mut Raft, needless: Option<Index>, entries_min: u64) -> bool {
+    pub(crate) fn propose_compaction(
+        &mut self,
+        raft: &mut Raft,
+        needless: Option<Index>,
+        entries_min: u64,
+    ) -> bool {
         let applied = raft.applied();
         let index = needless.unwrap_or(applied).min(applied);
         // The followers may keep many bytes for a member that is no longer awaited, even in a few entries.

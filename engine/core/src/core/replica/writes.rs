@@ -484,7 +484,11 @@ impl Writes {
     }
 
     /// Returns the times at which entries were proposed here that are committed since the last call.
-    pub(crate) fn newly_committed(&mut self, raft: &Raft, pacing: &mut Pacing) -> impl Iterator<Item = Nanos> {
+    pub(crate) fn newly_committed(
+        &mut self,
+        raft: &Raft,
+        pacing: &mut Pacing,
+    ) -> impl Iterator<Item = Nanos> {
         let committed = raft.committed();
         let before = self.proposed_committed;
         while let Some(entry) = self.proposed.get(self.proposed_committed).filter(|it| it.index <= committed)

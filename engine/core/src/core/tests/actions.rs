@@ -9,7 +9,7 @@ use crate::core::ApplyBatch;
 use crate::core::replica::Replica;
 
 impl Cluster {
-    pub(crate) fn with_level(mut self, level: Level) -> Cluster {
+    pub fn with_level(mut self, level: Level) -> Cluster {
         self.raise_level(level);
         self
     }
@@ -63,21 +63,21 @@ impl Cluster {
         self.pass_until("new leaders", 10_000, |it| (0..=SHARDS).all(|shard| it.leader(shard).is_some()));
     }
 
-    pub(crate) fn stop_disks(&mut self) {
+    pub fn stop_disks(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.disk_works = false);
     }
 
-    pub(crate) fn start_disks(&mut self) {
+    pub fn start_disks(&mut self) {
         self.nodes.iter_mut().for_each(Node::release_writes);
         self.settle();
     }
 
     /// Lets these nodes apply nothing until [`Self::apply_held`].
-    pub(crate) fn hold_batches(&mut self, nodes: &[u64]) {
+    pub fn hold_batches(&mut self, nodes: &[u64]) {
         nodes.iter().for_each(|node| self.node(*node).held_batches = Some(Vec::new()));
     }
 
-    pub(crate) fn apply_held(&mut self, nodes: &[u64]) {
+    pub fn apply_held(&mut self, nodes: &[u64]) {
         for node in nodes {
             let batches = self.node(*node).held_batches.take().unwrap();
             self.node(*node).perform(Effect::Apply(batches));
@@ -85,7 +85,7 @@ impl Cluster {
     }
 
     /// Runs the only node until it has nothing left to do, and returns the batches that it wants applied.
-    pub(crate) fn run_until_apply(&mut self) -> Vec<ApplyBatch> {
+    pub fn run_until_apply(&mut self) -> Vec<ApplyBatch> {
         let (node, mut taken) = (self.node(1), Vec::new());
         while let Some(event) = node.events.pop_front() {
             node.core.handle(event);
@@ -103,7 +103,7 @@ impl Cluster {
 
 impl Node {
     /// Returns the shard of a slot, according to this node's map.
-    pub(crate) fn shard_with(&self, slot: u16) -> &ShardInfo {
+    pub fn shard_with(&self, slot: u16) -> &ShardInfo {
         let mut shards = self.core.known_map().shards.iter();
         shards
             .find(|shard| shard.slots.is_some_and(|slots| slots.contains(slot)))

@@ -393,7 +393,7 @@ impl Node {
         self.core.status().shards.into_iter().find(|status| status.shard == shard)
     }
 
-    pub(crate) fn release_writes(&mut self) {
+    pub fn release_writes(&mut self) {
         self.disk_works = true;
         let held = std::mem::take(&mut self.held_writes);
         self.events.extend(held.into_iter().map(|batch| Event::WalWritten { batch }));
@@ -421,12 +421,12 @@ impl Cluster {
     }
 
     /// Starts a cluster with a feature level. Other clusters have the floor, and compress nothing.
-    pub(crate) fn at_level(level: Level) -> Cluster {
+    pub fn at_level(level: Level) -> Cluster {
         Cluster::new().with_level(level)
     }
 
     /// Lets all nodes support a feature level, and waits until they use it.
-    pub(crate) fn raise_level(&mut self, level: Level) {
+    pub fn raise_level(&mut self, level: Level) {
         (1..=self.nodes[0].settings.nodes).for_each(|node| self.support(node, level));
         self.pass_until("the level rises", 5_000, |cluster| {
             cluster.nodes.iter().all(|node| node.core.known_map().level == level)
@@ -522,7 +522,7 @@ impl Cluster {
     }
 
     /// Reports the result of sending a snapshot to the leader.
-    pub(crate) fn end_transfer(&mut self, from: u64, replica: ReplicaId, offer: SnapshotOffer, outcome: Transfer) {
+    pub fn end_transfer(&mut self, from: u64, replica: ReplicaId, offer: SnapshotOffer, outcome: Transfer) {
         self.node(from).events.push_back(Event::SnapshotSent { replica, to: offer.to, outcome });
     }
 
@@ -544,7 +544,7 @@ impl Cluster {
         self.pass(200);
     }
 
-    pub(crate) fn pass_until(&mut self, what: &str, millis: u64, mut is_so: impl FnMut(&mut Cluster) -> bool) {
+    pub fn pass_until(&mut self, what: &str, millis: u64, mut is_so: impl FnMut(&mut Cluster) -> bool) {
         for _ in 0..millis.div_ceil(50) {
             if is_so(self) {
                 return;
@@ -565,7 +565,7 @@ impl Cluster {
         self.ask_shard(node, op, shard_of(key))
     }
 
-    pub(crate) fn ask_shard(&mut self, node: u64, op: Op, shard: u32) -> RequestId {
+    pub fn ask_shard(&mut self, node: u64, op: Op, shard: u32) -> RequestId {
         let id = RequestId(self.next_request);
         self.next_request += 1;
         let request = Request { id, shard, epoch: 1, namespace: 0, op };
@@ -583,11 +583,11 @@ impl Cluster {
         self.leader(shard_of(key)).expect("the shard has a leader")
     }
 
-    pub(crate) fn do_at_leader(&mut self, key: &str, op: Op) -> Result<Answer, Refusal> {
+    pub fn do_at_leader(&mut self, key: &str, op: Op) -> Result<Answer, Refusal> {
         self.do_at_shard(shard_of(key), op)
     }
 
-    pub(crate) fn do_at_shard(&mut self, shard: u32, op: Op) -> Result<Answer, Refusal> {
+    pub fn do_at_shard(&mut self, shard: u32, op: Op) -> Result<Answer, Refusal> {
         let leader = self.leader(shard).expect("the shard has a leader");
         let id = self.ask_shard(leader, op, shard);
         self.settle();

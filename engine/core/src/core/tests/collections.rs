@@ -13,7 +13,7 @@ use crate::machine::{HashPosition, directive, scripted};
 pub const DATABASE: u8 = 6;
 pub const SHARD: u32 = 2;
 
-pub(crate) fn cluster_with(settings: Settings) -> Cluster {
+pub fn cluster_with(settings: Settings) -> Cluster {
     Cluster::with(settings).with_level(FLOOR).settled()
 }
 

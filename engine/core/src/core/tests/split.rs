@@ -29,7 +29,7 @@ fn change_map(cluster: &mut Cluster, change: impl Fn(&mut ClusterMap)) {
 }
 
 /// Lets all voters of a shard answer their leader that they are intact, whatever their disks do.
-pub(crate) fn report_intact(cluster: &mut Cluster, shard: u32) {
+pub fn report_intact(cluster: &mut Cluster, shard: u32) {
     let leader = cluster.leader(shard).expect("a leader");
     let core = &mut cluster.node(leader).core;
     let (clock, placement) = (core.clock(), core.cluster.map.shards[usize_of(shard)].plan.epoch);
@@ -42,14 +42,14 @@ pub(crate) fn report_intact(cluster: &mut Cluster, shard: u32) {
 }
 
 /// Makes the first change of the controller: the map demands the split.
-pub(crate) fn want_split(cluster: &mut Cluster) {
+pub fn want_split(cluster: &mut Cluster) {
     change_map(cluster, |map| map.shards[usize_of(PARENT)].plan.split = Some(Split { at: AT, into: CHILD }));
     cluster.settle();
     report_intact(cluster, PARENT);
 }
 
 /// Makes the last change of the controller: the map lists both shards.
-pub(crate) fn list_child(cluster: &mut Cluster) {
+pub fn list_child(cluster: &mut Cluster) {
     change_map(cluster, |map| {
         let parent = &mut map.shards[usize_of(PARENT)];
         parent.plan.split = None;

@@ -42,7 +42,13 @@ impl Oracle {
 
     /// Lets the log of a shard begin after the state in `engine`. `records` are its keys in the cut, and `highest` is the last
     /// version that the original cluster can have given.
-    pub(crate) fn restore_shard(&mut self, shard: u32, engine: Arc<SimEngine>, records: &Records, highest: u64) {
+    pub(crate) fn restore_shard(
+        &mut self,
+        shard: u32,
+        engine: Arc<SimEngine>,
+        records: &Records,
+        highest: u64,
+    ) {
         let own = &mut self.shards[usize_of(shard)];
         let reference = own.reference.restored(engine, records, highest);
         let start = reference.machine.applied();

@@ -117,7 +117,11 @@ impl Moves {
     }
 
     /// Checks the databases that a script writes, before one of its parts is proposed.
-    pub(crate) fn admit_part(&mut self, engine: &dyn StorageEngine, written: &Databases) -> Result<(), Refusal> {
+    pub(crate) fn admit_part(
+        &mut self,
+        engine: &dyn StorageEngine,
+        written: &Databases,
+    ) -> Result<(), Refusal> {
         self.read_if_unknown(engine);
         self.staged.clone_from(written);
         self.check_all(written)

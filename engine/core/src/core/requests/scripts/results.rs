@@ -242,7 +242,12 @@ impl Latch {
     }
 
     /// Takes the result of an attempt to propose. Only a staged job is tried again.
-    pub(crate) fn on_proposed(&mut self, proposal: Proposal, result: Result<(), Refusal>, turn: &mut Turn<'_>) {
+    pub(crate) fn on_proposed(
+        &mut self,
+        proposal: Proposal,
+        result: Result<(), Refusal>,
+        turn: &mut Turn<'_>,
+    ) {
         let shard = self.replica.shard;
         match (result, proposal.version, &proposal.staging) {
             (Ok(()), Some(version), _) => {
