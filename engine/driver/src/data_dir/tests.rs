@@ -62,6 +62,14 @@ impl Replica {
         Self::at(open, tempfile::tempdir().expect("a temporary folder"))
     }
 
+    /// Creates a replica with a snapshot at the entry `last`.
+    fn with_snapshot(open: Open, last: u64) -> (Self, PinnedSnapshot) {
+        let mut replica = Self::new(open);
+        replica.apply_to(last);
+        let snapshot = replica.take();
+        (replica, snapshot)
+    }
+
     /// Creates a replica whose files are in memory, if the host allows it. Their syncs take no time.
     fn in_memory(open: Open) -> Self {
         tempfile::tempdir_in("/dev/shm").map_or_else(|_| Self::new(open), |folder| Self::at(open, folder))
@@ -96,10 +104,16 @@ impl Replica {
         }
     }
 
+    fn try_take(&self, purpose: TakenTo) -> Result<PinnedSnapshot, TakeError> {
+        self.snapshot_store.take(self.engine().as_ref(), &founders(), purpose, &|_| ())
+    }
+
+    fn receive(&self, snapshot: &PinnedSnapshot) -> Incoming {
+        self.snapshot_store.receive(snapshot.manifest().clone(), 0).expect("receive")
+    }
+
     fn take(&self) -> PinnedSnapshot {
-        self.snapshot_store
-            .take(self.engine().as_ref(), &founders(), TakenTo::Keep, &|_| ())
-            .expect("a snapshot")
+        self.try_take(TakenTo::Keep).expect("a snapshot")
     }
 
     fn indexes(&self) -> Vec<u64> {
@@ -199,8 +213,7 @@ fn partly_received(follower: &Replica) -> PathBuf {
 fn the_newest_and_the_pinned_snapshots_are_kept() {
     for open in ENGINES {
         let mut replica = Replica::new(open);
-        let nothing =
-            replica.snapshot_store.take(replica.engine().as_ref(), &founders(), TakenTo::Keep, &|_| ());
+        let nothing = replica.try_take(TakenTo::Keep);
         assert!(matches!(nothing, Err(TakeError::Empty)));
         replica.apply_to(6);
         let first = replica.take();
@@ -296,7 +309,7 @@ fn incomplete_snapshots_are_removed() {
     }
     drop(replica.take());
     let other = SnapshotStore::open(replica.folder.path(), SHARD + 1).expect("a library");
-    assert!(other.newest().is_none(), "another shard's");
+    assert!(other.list().is_empty(), "another shard's");
 }
 
 #[test]
@@ -328,14 +341,11 @@ fn a_snapshot_installed_equals_the_log_replayed() {
 #[test]
 fn a_transfer_is_resumed_where_it_stopped() {
     for open in ENGINES {
-        let mut leader = Replica::new(open);
-        leader.apply_to(55);
-        let snapshot = leader.take();
+        let (leader, snapshot) = Replica::with_snapshot(open, 55);
         let mut follower = Replica::new(open);
         let mut before = 0;
         for round in 0.. {
-            let mut incoming =
-                follower.snapshot_store.receive(snapshot.manifest().clone(), 0).expect("receive");
+            let mut incoming = follower.receive(&snapshot);
             let held = incoming.held().iter().sum::<u64>();
             assert!(held >= before, "{held} held, {before} before");
             before = held;
@@ -366,9 +376,7 @@ fn a_transfer_is_resumed_where_it_stopped() {
 
 #[test]
 fn pieces_that_do_not_fit_and_files_that_differ_are_refused() {
-    let mut leader = Replica::new(open_mem);
-    leader.apply_to(30);
-    let snapshot = leader.take();
+    let (mut leader, snapshot) = Replica::with_snapshot(open_mem, 30);
     let follower = Replica::new(open_mem);
     let manifest = snapshot.manifest().clone();
     let other_shard = Manifest { shard: SHARD + 1, ..manifest.clone() };
@@ -396,15 +404,13 @@ fn pieces_that_do_not_fit_and_files_that_differ_are_refused() {
     assert!(matches!(again.finish(), Err(ReceiveError::Incomplete { .. })));
     // Receiving another snapshot replaces a partly received one.
     leader.apply_to(31);
-    drop(follower.snapshot_store.receive(leader.take().manifest().clone(), 0).expect("receive"));
+    drop(follower.receive(&leader.take()));
     assert_eq!(files::names(&follower.folder.path().join("incoming")).expect("names").len(), 1);
 }
 
 #[test]
 fn nothing_else_is_received_before_the_last_is_installed_or_dropped() {
-    let mut leader = Replica::new(open_mem);
-    leader.apply_to(30);
-    let snapshot = leader.take();
+    let (_leader, snapshot) = Replica::with_snapshot(open_mem, 30);
     let mut follower = Replica::new(open_mem);
     let place = receive_all(&snapshot, &follower.snapshot_store).expect("received");
     let again = follower.snapshot_store.receive(snapshot.manifest().clone(), 0);
@@ -427,9 +433,7 @@ fn nothing_else_is_received_before_the_last_is_installed_or_dropped() {
 #[test]
 fn snapshot_with_an_unreadable_file_is_not_installed() {
     for open in ENGINES {
-        let mut leader = Replica::new(open);
-        leader.apply_to(30);
-        let snapshot = leader.take();
+        let (_leader, snapshot) = Replica::with_snapshot(open, 30);
         let data =
             snapshot.manifest().files.iter().filter(|file| ["CURRENT", "image"].contains(&&*file.name));
         for name in data.map(|file| format!("data/{}", file.name)).chain(["MANIFEST".to_owned()]) {
@@ -451,9 +455,7 @@ fn snapshot_with_an_unreadable_file_is_not_installed() {
 #[test]
 fn a_checkpoint_that_contradicts_its_manifest_is_not_installed() {
     for open in ENGINES {
-        let mut leader = Replica::new(open);
-        leader.apply_to(30);
-        let snapshot = leader.take();
+        let (_leader, snapshot) = Replica::with_snapshot(open, 30);
         let lies: [fn(&mut SnapshotMeta); 3] = [
             |meta| meta.index = Index(31),
             |meta| meta.term = raft::Term(1),

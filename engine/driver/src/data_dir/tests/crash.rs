@@ -18,11 +18,7 @@ fn a_crash_while_one_is_taken_leaves_those_before_or_all() {
             drop(replica.take());
             replica.apply_to(33);
             let (taken, stopped) = stop::after(operations, || {
-                let engine = replica.engine();
-                let taken = replica
-                    .snapshot_store
-                    .take(engine.as_ref(), &founders(), TakenTo::Keep, &|_| ())
-                    .map(drop);
+                let taken = replica.try_take(TakenTo::Keep).map(drop);
                 taken.and_then(|()| replica.snapshot_store.prune(1))
             });
             assert!(stopped || taken.is_ok(), "{taken:?}");
@@ -41,7 +37,7 @@ fn a_crash_while_one_is_taken_leaves_those_before_or_all() {
             assert!(replica.machine().applied().index >= 12);
             replica.apply_to(40);
             drop(replica.take());
-            assert_eq!(replica.snapshot_store.newest().expect("taken").index, Index(40));
+            assert_eq!(replica.indexes().last(), Some(&40));
             stopped
         });
         assert!(steps > 10, "{steps}");
@@ -51,9 +47,7 @@ fn a_crash_while_one_is_taken_leaves_those_before_or_all() {
 #[test]
 fn a_crash_while_one_is_received_is_resumed() {
     for open in ENGINES {
-        let mut leader = Replica::new(open);
-        leader.apply_to(40);
-        let first = leader.take();
+        let (mut leader, first) = Replica::with_snapshot(open, 40);
         leader.apply_to(60);
         let snapshot = leader.take();
         let everything = leader.everything();
@@ -61,7 +55,7 @@ fn a_crash_while_one_is_received_is_resumed() {
             // The test has thousands of syncs. Only the process crashes, so none of them matters.
             let mut follower = Replica::in_memory(open);
             // Another snapshot is partly received already.
-            let mut old = follower.snapshot_store.receive(first.manifest().clone(), 0).expect("receive");
+            let mut old = follower.receive(&first);
             send(&first, &mut old, 2).expect("send");
             let (received, stopped) =
                 stop::after(operations, || receive_all(&snapshot, &follower.snapshot_store));
@@ -79,9 +73,7 @@ fn a_crash_while_one_is_received_is_resumed() {
 #[test]
 fn a_crash_while_one_is_installed_leaves_the_old_state_or_the_new_one() {
     for open in ENGINES {
-        let mut leader = Replica::new(open);
-        leader.apply_to(60);
-        let snapshot = leader.take();
+        let (mut leader, snapshot) = Replica::with_snapshot(open, 60);
         let new = leader.everything();
         let (mut seen_old, mut seen_new) = (false, false);
         at_every_operation(|operations| {
@@ -103,8 +95,7 @@ fn a_crash_while_one_is_installed_leaves_the_old_state_or_the_new_one() {
                     assert!(installed.is_err());
                     seen_old = true;
                     // The received data is still there, so nothing is sent twice.
-                    let incoming =
-                        follower.snapshot_store.receive(snapshot.manifest().clone(), 0).expect("receive");
+                    let incoming = follower.receive(&snapshot);
                     assert_eq!(incoming.held().iter().sum::<u64>(), snapshot.manifest().bytes());
                     let place = incoming.finish().expect("complete");
                     follower.install(&place).expect("installed");

@@ -7,15 +7,12 @@ use super::*;
 const LONG: Duration = Duration::from_secs(3600);
 
 fn to_send(replica: &Replica) -> PinnedSnapshot {
-    let engine = replica.engine();
-    replica.snapshot_store.take(engine.as_ref(), &founders(), TakenTo::Send, &|_| ()).expect("a snapshot")
+    replica.try_take(TakenTo::Send).expect("a snapshot")
 }
 
 #[test]
 fn a_snapshot_that_does_not_fit_is_refused_with_advice() {
-    let mut leader = Replica::new(open_mem);
-    leader.apply_to(30);
-    let snapshot = leader.take();
+    let (_leader, snapshot) = Replica::with_snapshot(open_mem, 30);
     let follower = Replica::new(open_mem);
     let free = files::space(follower.folder.path()).expect("the space").free;
     let refused =
@@ -34,11 +31,9 @@ fn a_snapshot_that_does_not_fit_is_refused_with_advice() {
 
 #[test]
 fn a_resumed_transfer_does_not_read_verified_files_again() {
-    let mut leader = Replica::new(open_rocks);
-    leader.apply_to(55);
-    let snapshot = leader.take();
+    let (_leader, snapshot) = Replica::with_snapshot(open_rocks, 55);
     let follower = Replica::new(open_rocks);
-    let mut incoming = follower.snapshot_store.receive(snapshot.manifest().clone(), 0).expect("receive");
+    let mut incoming = follower.receive(&snapshot);
     send(&snapshot, &mut incoming, usize::MAX).expect("send");
     drop(incoming);
     // Replaces the content with other data of the same length, which is detected only by reading it.
@@ -48,9 +43,7 @@ fn a_resumed_transfer_does_not_read_verified_files_again() {
     let path = folder.join("data").join(&file.name);
     let whole = std::fs::read(&path).expect("the file");
     std::fs::write(&path, vec![0x55; whole.len()]).expect("write");
-    let held = |follower: &Replica| {
-        follower.snapshot_store.receive(snapshot.manifest().clone(), 0).expect("receive").held()
-    };
+    let held = |follower: &Replica| follower.receive(&snapshot).held();
     let number: usize = number;
     assert_eq!(held(&follower)[number], file.bytes, "it was not read");
     // A verification record counts only if it is intact and the file has the expected length.
@@ -99,11 +92,9 @@ fn snapshots_taken_to_be_sent_are_removed_when_unused() {
 
 #[test]
 fn an_abandoned_partial_snapshot_is_removed() {
-    let mut leader = Replica::new(open_mem);
-    leader.apply_to(30);
-    let snapshot = leader.take();
+    let (_leader, snapshot) = Replica::with_snapshot(open_mem, 30);
     let mut follower = Replica::new(open_mem);
-    let mut incoming = follower.snapshot_store.receive(snapshot.manifest().clone(), 0).expect("receive");
+    let mut incoming = follower.receive(&snapshot);
     send(&snapshot, &mut incoming, 1).expect("send");
     let folder = partly_received(&follower);
     follower.snapshot_store.drop_unused(LONG, LONG).expect("drop");

@@ -269,11 +269,6 @@ impl SnapshotStore {
         kept.values().filter(|it| it.purpose == TakenTo::Keep).map(|it| Arc::clone(&it.manifest)).collect()
     }
 
-    /// Metadata of the newest snapshot.
-    pub fn newest(&self) -> Option<SnapshotMeta> {
-        self.inner.kept().values().next_back().map(|snapshot| snapshot.manifest.meta.clone())
-    }
-
     /// Metadata of all snapshots, oldest first.
     pub fn list(&self) -> Vec<SnapshotMeta> {
         self.inner.kept().values().map(|snapshot| snapshot.manifest.meta.clone()).collect()
