@@ -580,6 +580,5 @@ const READS_BYTES_MIN: u64 = 256 << 10;
 /// Returns a seed for election timeouts. Seeds must differ between nodes and starts, but need not be
 /// unpredictable.
 fn random_seed() -> u64 {
-    use std::hash::{BuildHasher, Hasher};
-    std::collections::hash_map::RandomState::new().build_hasher().finish()
+    u64::from_le_bytes(net::credentials::random_bytes())
 }

@@ -8,6 +8,7 @@ use net::protocol::{ErrorCode, ErrorReport};
 use net::transport::{Connection, ReadError};
 
 use super::clients::report;
+use super::executor::within;
 use crate::access::users::DEFAULT;
 use crate::access::watch::STARTING;
 use crate::access::{Caller, audit};
@@ -104,8 +105,7 @@ pub(super) async fn read_hello(
     connection: &mut Connection,
     own: &Credentials,
 ) -> Result<Option<(Frame, Proof)>, ErrorReport> {
-    let hello = async { Ok(handshake(connection, own).await) };
-    glommio::timer::timeout(HELLO_TIMEOUT, hello).await.unwrap_or(Ok(None))
+    within(HELLO_TIMEOUT, handshake(connection, own)).await.unwrap_or(Ok(None))
 }
 
 async fn handshake(

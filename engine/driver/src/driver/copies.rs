@@ -107,8 +107,8 @@ struct Search {
 
 impl Search {
     async fn ask(&self, node: u64, address: &str, is_copy: bool) -> Result<PeerHelloReply, HandshakeError> {
-        let (own, run) = (self.config.node.id, Run { is_copy, ..lock(&self.runs).introduce(node) });
-        handshake::ask_identity(&self.config, own, (self.store.clone(), Some(run)), node, address).await
+        let run = Run { is_copy, ..lock(&self.runs).introduce(node) };
+        Ok(handshake::ask_identity(&self.config, (self.store.clone(), Some(run)), node, address).await?.2)
     }
 
     /// Asks nodes at the same time. Returns the answers of this cluster, and an address that is silent.
@@ -247,7 +247,7 @@ pub fn begin_run(
         record.is_set_back = true;
     }
     let store = convert::store_info(&data.dir_status());
-    *lock(&state.runs) = Runs::begin(record, store.store, draw_store()?.0, config.this_node().peer.clone());
+    *lock(&state.runs) = Runs::begin(record, store.store, draw_store().0, config.this_node().peer.clone());
     if may_be_copy {
         listeners.progress.set("checking that the node no longer runs at its former address");
         let peer = listeners.peer.iter().map(TcpListener::try_clone).collect::<io::Result<_>>()?;

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::io;
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use glommio::{GlommioError, Latency, LocalExecutorBuilder, Placement, Shares};
 use net::transport::alarms;
@@ -47,6 +47,18 @@ pub async fn pause(length: Duration) {
 /// Runs `work` on an executor. Returns `None`, and drops the work, if it takes longer than `limit`.
 pub async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
     glommio::timer::timeout(limit, async { Ok(work.await) }).await.ok()
+}
+
+/// Waits until a condition is met, with `pause` between two checks. Returns false if that takes longer than `limit`.
+pub async fn until(limit: Duration, pause: Duration, is_met: impl Fn() -> bool) -> bool {
+    let begun = Instant::now();
+    while !is_met() {
+        if begun.elapsed() >= limit {
+            return false;
+        }
+        glommio::timer::sleep(pause).await;
+    }
+    true
 }
 
 /// Runs all of `work` concurrently on this executor. Returns the results in the order given.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use net::frame::{FrameKind, FrameTooLong};
+use net::frame::{FrameKind, FrameTooLong, FrameWriter};
 use net::peer::{
     PEER_VERSION, PEER_VERSIONS, PeerEncoder, PeerHello, PeerHelloReply, Purpose, Run, StoreInfo,
     decode_peer_hello_reply,
@@ -12,12 +12,13 @@ use net::peer::{
 use net::protocol::{ErrorCode, ErrorReport};
 use net::transport::names;
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, LinkError};
+use net::types::RequestId;
 use thiserror::Error;
 
 use super::authenticate::{Proof, unauthenticated};
 use super::clients::report;
 use super::executor::within;
-use super::listeners::unsupported;
+use super::listeners::{PEER_HELLO_BYTES_MAX, unsupported};
 use crate::cluster::level;
 use crate::cluster::timeline::{self, Timeline};
 use crate::config::Config;
@@ -181,28 +182,11 @@ fn founded_apart(one: (u64, &StoreInfo), other: (u64, &StoreInfo)) -> Option<Str
     })
 }
 
-/// Asks `node` for its identity. This node has the id `own`, and the data directory `store`.
-pub(super) async fn ask_identity(
-    ours: &Config,
-    own: u64,
-    identity: (StoreInfo, Option<Run>),
-    node: u64,
-    address: &str,
-) -> Result<PeerHelloReply, HandshakeError> {
-    Ok(dial_identity(ours, own, identity, node, address).await?.2)
-}
-
-/// Like [`ask_identity`], and keeps the connection.
-pub(super) async fn dial_identity(
-    ours: &Config,
-    own: u64,
-    (store, run): (StoreInfo, Option<Run>),
-    node: u64,
-    address: &str,
-) -> Result<Greeted, HandshakeError> {
-    let hello = PeerHello {
+/// Returns this node's hello from its first core, asking for the identity of another node.
+pub(super) fn hello(ours: &Config, store: StoreInfo) -> PeerHello {
+    PeerHello {
         versions: PEER_VERSIONS,
-        node: own,
+        node: ours.node.id,
         core: 0,
         cluster_id: ours.cluster.id.clone(),
         wants_core: 0,
@@ -211,26 +195,50 @@ pub(super) async fn dial_identity(
         vote_hold_ms: 0,
         level: level::supported(ours),
         relay_to: None,
-        run,
-    };
-    dial(ours, &hello, node, address, ConnectionConfig::default()).await
+        run: None,
+    }
+}
+
+/// Returns this node's reply to such a hello.
+pub(super) fn reply(ours: &Config, store: StoreInfo) -> PeerHelloReply {
+    PeerHelloReply {
+        version: PEER_VERSION,
+        node: ours.node.id,
+        core: 0,
+        store,
+        vote_hold_ms: 0,
+        level: level::supported(ours),
+        relayed_to: None,
+        run: None,
+    }
+}
+
+/// Asks `node` for its identity. This node has the data directory `store`.
+pub(super) async fn ask_identity(
+    ours: &Config,
+    (store, run): (StoreInfo, Option<Run>),
+    node: u64,
+    address: &str,
+) -> Result<Greeted, HandshakeError> {
+    dial(ours, &PeerHello { run, ..hello(ours, store) }, node, address, ConnectionConfig::default()).await
 }
 
 /// Queues the identity of this node.
 pub(super) fn send_identity(sender: &FrameSender, config: &Config, store: StoreInfo, run: Option<Run>) {
-    let (node, level) = (config.node.id, level::supported(config));
-    let reply = PeerHelloReply {
-        version: PEER_VERSION,
-        node,
-        core: 0,
-        store,
-        vote_hold_ms: 0,
-        level,
-        relayed_to: None,
-        run,
-    };
+    let reply = PeerHelloReply { run, ..reply(config, store) };
     // The other node asks again.
     let _ = send(sender, |buffer| PeerEncoder::new(0, HELLO_BYTES_MAX).hello_reply(&reply, buffer));
+}
+
+/// Queues a frame with these bytes, after a hello that has asked for the identity.
+pub(super) fn send_bytes(sender: &FrameSender, kind: FrameKind, payload: &[u8]) -> Result<(), String> {
+    send(sender, |out| {
+        let mut frame =
+            FrameWriter::begin(out, kind, RequestId(0), &[], payload.len(), PEER_HELLO_BYTES_MAX)?;
+        frame.put(payload);
+        frame.finish();
+        Ok(())
+    })
 }
 
 /// Queues the frame that `encode` writes.

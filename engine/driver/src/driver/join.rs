@@ -282,7 +282,7 @@ impl Applicant {
     /// Asks a node for its identity.
     async fn ask(&self, node: &NodeInfo) -> Result<PeerHelloReply, HandshakeError> {
         let store = StoreInfo { store: self.own.store, ..StoreInfo::default() };
-        handshake::ask_identity(&self.config, self.own.id, (store, None), node.id, &node.peer_addr).await
+        Ok(handshake::ask_identity(&self.config, (store, None), node.id, &node.peer_addr).await?.2)
     }
 }
 
@@ -313,7 +313,6 @@ mod tests {
     use net::protocol::ErrorReport;
 
     use super::*;
-    use crate::cluster::level;
 
     fn node(id: u64) -> NodeInfo {
         let (peer_addr, binary_addr) = ("127.0.0.1:1".to_owned(), format!("client-{id}"));
@@ -328,16 +327,7 @@ mod tests {
 
     fn reply(settled: bool, timeline: Timeline) -> PeerHelloReply {
         let store = StoreInfo { settled, timeline: timeline.0, ..StoreInfo::default() };
-        PeerHelloReply {
-            version: 3,
-            node: 2,
-            core: 0,
-            store,
-            vote_hold_ms: 0,
-            level: level::NEWEST,
-            relayed_to: None,
-            run: None,
-        }
+        PeerHelloReply { node: 2, ..handshake::reply(&config(), store) }
     }
 
     #[test]

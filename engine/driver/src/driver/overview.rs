@@ -159,17 +159,13 @@ impl Gateway {
         }
     }
 
-    /// Returns the status of a node, and its overview if it has one: nodes of earlier releases do not. The error is the
-    /// reason why there is no status.
+    /// Returns the status of a node, and its overview if that arrives too. The error is the reason why there is no status.
     pub async fn look_at(&self, node: u64, seconds: u32) -> Result<(Value, Option<Overview>), String> {
         if node == self.config().node.id {
             let status = serde_json::from_slice(&self.status_json()).expect("this node has written it");
             return Ok((status, Some(self.node_state().overview(seconds))));
         }
         let (status, address) = self.status_of(node, ANSWER_MAX).await?;
-        if status["has_overview"] != true {
-            return Ok((status, None));
-        }
         let program = Program::single(0, 0, vec![Bytes::from(OVERVIEW), seconds.to_string().into()]);
         let op = Op::Execute { program, consistency: Access::Read(ReadConsistency::Stale) };
         let overview = match executor::within(ANSWER_MAX, self.call_node(&address, op)).await {

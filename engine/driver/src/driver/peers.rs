@@ -27,21 +27,21 @@ use glommio::timer::Timer;
 use net::frame::{Frame, FrameKind};
 use net::peer::repair::{self, Repair};
 use net::peer::{
-    GroupBody, GroupMessage, PEER_VERSION, PEER_VERSIONS, Pace, PeerEncoder, PeerHello, PeerHelloReply,
-    Purpose, StoreInfo, decode_messages, decode_paces, decode_sent_at,
+    GroupBody, GroupMessage, Pace, PeerEncoder, PeerHello, PeerHelloReply, Purpose, StoreInfo,
+    decode_messages, decode_paces, decode_sent_at,
 };
 use net::protocol::{ErrorCode, ErrorReport};
 use net::transport::{Connection, ConnectionConfig, FrameReader, FrameSender, Handoff};
 
 use super::clients::report;
 use super::current_map::CurrentMap;
-use super::handshake::{Greeted, HandshakeError};
+use super::handshake::{self, Greeted, HandshakeError};
 use super::inbox::Inbox;
 use super::listeners::{refuse, unsupported};
 use super::mesh::Mesh;
 use super::pending_connections::{Attempts, Refusals};
 use super::presence::roll_call::RollCall;
-use crate::cluster::level::{self, Level};
+use crate::cluster::level::Level;
 use crate::cluster::placement::are_linked;
 use crate::cluster::routes::Routes;
 use crate::config::Config;
@@ -379,33 +379,14 @@ impl Peers {
 
     /// Returns the hello for a connection to another core.
     pub fn hello(&self, wants_core: u32, purpose: Purpose) -> PeerHello {
-        PeerHello {
-            versions: PEER_VERSIONS,
-            node: self.config.node.id,
-            core: self.core,
-            cluster_id: self.config.cluster.id.clone(),
-            wants_core,
-            purpose,
-            store: self.store(),
-            vote_hold_ms: self.vote_hold_ms(),
-            level: level::supported(&self.config),
-            relay_to: None,
-            run: None,
-        }
+        let (core, vote_hold_ms) = (self.core, self.vote_hold_ms());
+        PeerHello { core, wants_core, purpose, vote_hold_ms, ..handshake::hello(&self.config, self.store()) }
     }
 
     /// Returns the reply to the hello of another core.
     pub fn hello_reply(&self) -> PeerHelloReply {
-        PeerHelloReply {
-            version: PEER_VERSION,
-            node: self.config.node.id,
-            core: self.core,
-            store: self.store(),
-            vote_hold_ms: self.vote_hold_ms(),
-            level: level::supported(&self.config),
-            relayed_to: None,
-            run: None,
-        }
+        let (core, vote_hold_ms) = (self.core, self.vote_hold_ms());
+        PeerHelloReply { core, vote_hold_ms, ..handshake::reply(&self.config, self.store()) }
     }
 
     fn vote_hold_ms(&self) -> u32 {

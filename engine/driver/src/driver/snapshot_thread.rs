@@ -124,9 +124,7 @@ impl SnapshotThread {
             tracing::warn!(%error, "cannot reclaim disk space: starting a thread failed");
         }
     }
-}
 
-impl SnapshotThread {
     fn make_room(&self, engines: Vec<Engine>, done: flume::Sender<()>) {
         // Snapshots keep the disk space of data that were deleted since, and can be taken again.
         for snapshot_store in self.snapshot_stores.each() {

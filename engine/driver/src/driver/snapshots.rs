@@ -101,7 +101,7 @@ impl Driver {
     ) {
         // A task starts at once, while the turn still borrows the core. The transfer may fail without ever waiting.
         glommio::executor().yield_now().await;
-        let slot = self.transfers.send_slot().await;
+        let slot = self.transfers.sending.take().await;
         let begun = Instant::now();
         let result = self.send(engine, offer).await;
         drop(slot);
@@ -410,7 +410,7 @@ impl Driver {
         let manifest = convert::manifest(&header);
         let (index, bytes) = (manifest.meta.index.0, manifest.bytes());
         let _announced = Announced::new(self, Arrival { shard: header.shard, term: header.term, index });
-        let Ok(_slot) = within(SLOT_WAIT_MAX, self.transfers.receive_slot()).await else {
+        let Ok(_slot) = within(SLOT_WAIT_MAX, self.transfers.receiving.take()).await else {
             return refuse("this node already receives snapshot.concurrent_max snapshots".to_owned());
         };
         let begun = Instant::now();
@@ -503,7 +503,7 @@ fn write_files(
     reports: &flume::Sender<Written>,
 ) {
     let write = || -> Result<std::path::PathBuf, ReceiveError> {
-        let mut incoming = snapshot_store.receive(manifest, transfers.reserve_bytes())?;
+        let mut incoming = snapshot_store.receive(manifest, transfers.reserve_bytes)?;
         let _ = reports.send(Written::Held(incoming.held()));
         while let Ok((file, offset, data)) = chunks.recv() {
             incoming.write(usize_of(file), offset, &data)?;

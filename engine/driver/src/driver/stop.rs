@@ -4,9 +4,10 @@
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::Driver;
+use super::executor::{until, within};
 use crate::core::Event;
 
 /// Time limit for handing over leaderships.
@@ -39,31 +40,21 @@ impl Driver {
         if self.finishing.replace(true) {
             return;
         }
-        let wait = self.store.flush();
-        let flushed = glommio::timer::timeout(FLUSH_MAX, async { Ok(wait.recv_async().await) }).await;
-        if flushed.is_err() {
+        if within(FLUSH_MAX, self.store.flush().recv_async()).await.is_none() {
             tracing::warn!(
                 core = self.mesh.core,
                 "flushing takes too long and was stopped; the next start replays the log"
             );
         }
-        let begun = Instant::now();
-        while (self.clients.close_idle() > 0 || self.calls.are_under_way()) && begun.elapsed() < ANSWER_MAX {
-            glommio::timer::sleep(LOOK).await;
-        }
+        until(ANSWER_MAX, LOOK, || self.clients.close_idle() == 0 && !self.calls.are_under_way()).await;
         // The other cores may still forward requests to this one.
-        let (begun, drained) = (Instant::now(), &self.mesh.node.drained_cores);
+        let drained = &self.mesh.node.drained_cores;
         drained.fetch_add(1, Ordering::SeqCst);
         let others_max = HAND_OVER_MAX + FLUSH_MAX + ANSWER_MAX;
-        while drained.load(Ordering::SeqCst) < self.mesh.cores() && begun.elapsed() < others_max {
-            glommio::timer::sleep(LOOK).await;
-        }
+        until(others_max, LOOK, || drained.load(Ordering::SeqCst) >= self.mesh.cores()).await;
         // Let the last answers leave.
         glommio::timer::sleep(LOOK).await;
-        let begun = Instant::now();
-        while self.disk.is_writing() && begun.elapsed() < REST_MAX {
-            glommio::timer::sleep(LOOK).await;
-        }
+        until(REST_MAX, LOOK, || !self.disk.is_writing()).await;
         self.stopped.set(true);
         self.inbox.tick();
     }

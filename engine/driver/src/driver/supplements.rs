@@ -21,12 +21,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use net::frame::{Frame, FrameKind, FrameWriter};
+use net::frame::{Frame, FrameKind};
 use net::map::ClusterMap;
 use net::peer::{Purpose, StoreInfo};
 use net::protocol::ErrorCode;
 use net::transport::{Connection, FrameReader, FrameSender};
-use net::types::RequestId;
 use serde::{Deserialize, Serialize};
 
 use super::clients::report;
@@ -83,13 +82,7 @@ impl Name {
 type Files = Vec<(Name, PathBuf)>;
 
 async fn put(sender: &FrameSender, kind: FrameKind, payload: &[u8]) -> Result<(), String> {
-    handshake::send(sender, |out| {
-        let mut frame =
-            FrameWriter::begin(out, kind, RequestId(0), &[], payload.len(), PEER_HELLO_BYTES_MAX)?;
-        frame.put(payload);
-        frame.finish();
-        Ok(())
-    })?;
+    handshake::send_bytes(sender, kind, payload)?;
     let flushed = within(FRAME_MAX, sender.flushed()).await.ok_or("the other node does not read")?;
     flushed.map_err(|error| error.to_string())
 }
@@ -151,8 +144,7 @@ impl Offer {
 
     /// Returns true if the node has asked for anything.
     async fn attempt(&self, address: &str) -> Result<bool, String> {
-        let (own, identity) = (self.config.node.id, (self.store.clone(), None));
-        let dialed = handshake::dial_identity(&self.config, own, identity, self.node, address);
+        let dialed = handshake::ask_identity(&self.config, (self.store.clone(), None), self.node, address);
         let (mut reader, sender, reply) = dialed.await?;
         if reply.store.timeline != self.store.timeline {
             return Err("it was not recovered with the same reports".to_owned());

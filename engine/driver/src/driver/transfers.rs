@@ -26,13 +26,15 @@ const COLLECT_PAUSE: Duration = Duration::from_secs(300);
 /// The limits of the node; all clones share them.
 #[derive(Clone)]
 pub struct Transfers {
-    sending: Slots,
-    receiving: Slots,
+    /// Permits to send a snapshot, and to receive one.
+    pub(super) sending: Slots,
+    pub(super) receiving: Slots,
     sent: Arc<Mutex<Rate>>,
     /// Rate at which files of snapshots are read for their checksums; the same as for sending.
     summed: Arc<Mutex<Rate>>,
     received: Arc<Mutex<Rate>>,
-    reserve_bytes: u64,
+    /// The disk space that must stay free.
+    pub(super) reserve_bytes: u64,
     taking: Arc<Mutex<()>>,
     shortage: Arc<Mutex<Shortage>>,
     own_bytes: Arc<AtomicUsize>,
@@ -85,16 +87,6 @@ impl Transfers {
         }
     }
 
-    /// Waits until another snapshot may be sent.
-    pub(super) async fn send_slot(&self) -> Slot {
-        self.sending.take().await
-    }
-
-    /// Waits until another snapshot may be received.
-    pub(super) async fn receive_slot(&self) -> Slot {
-        self.receiving.take().await
-    }
-
     /// Returns the time to wait before `bytes` may be sent.
     pub(super) fn pause_sending(&self, bytes: usize) -> Duration {
         pause(&self.sent, bytes)
@@ -103,11 +95,6 @@ impl Transfers {
     /// Returns the time to wait after `bytes` were received, before more is read.
     pub(super) fn pause_receiving(&self, bytes: usize) -> Duration {
         pause(&self.received, bytes)
-    }
-
-    /// Returns the disk space that must stay free.
-    pub(super) fn reserve_bytes(&self) -> u64 {
-        self.reserve_bytes
     }
 
     /// Notes that a snapshot was refused because it needs so many free bytes. Returns true if garbage should be collected.
@@ -286,12 +273,12 @@ mod tests {
     fn dropped_slots_are_free_again() {
         let transfers = Transfers::new(&Snapshot { concurrent_max: 2, ..Snapshot::default() }, 0);
         let take =
-            || futures_lite::future::block_on(futures_lite::future::poll_once(transfers.receive_slot()));
+            || futures_lite::future::block_on(futures_lite::future::poll_once(transfers.receiving.take()));
         let (first, second) = (take(), take());
         assert!(first.is_some() && second.is_some() && take().is_none());
         drop(first);
         assert!(take().is_some());
-        let send = futures_lite::future::poll_once(transfers.send_slot());
+        let send = futures_lite::future::poll_once(transfers.sending.take());
         assert!(futures_lite::future::block_on(send).is_some(), "those for sending are others");
     }
 

@@ -30,11 +30,8 @@ impl Gateway {
         if self.guard().is_confirmed() {
             return true;
         }
-        let (begun, limit) = (Instant::now(), Duration::from_millis(self.config().limits.request_timeout_ms));
-        while !self.guard().is_confirmed() && begun.elapsed() < limit {
-            glommio::timer::sleep(Duration::from_millis(LOOK_MS)).await;
-        }
-        self.guard().is_confirmed()
+        let limit = Duration::from_millis(self.config().limits.request_timeout_ms);
+        executor::until(limit, Duration::from_millis(LOOK_MS), || self.guard().is_confirmed()).await
     }
 }
 

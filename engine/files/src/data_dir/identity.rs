@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -281,11 +281,7 @@ impl DataDir {
             Some(found) => found.clone(),
             None => wanted,
         };
-        let store = match identity.store {
-            Some(store) => store,
-            None => draw_store().map_err(io("create an identity for", &path))?,
-        };
-        identity.store = Some(store);
+        let store = *identity.store.get_or_insert_with(draw_store);
         identity.engine.get_or_insert(config.storage.engine);
         // A directory without an id has founded its cluster if it was ever used.
         let used = found.is_some() && path.join("core-0").join("wal").exists();
@@ -495,7 +491,7 @@ pub fn write_recovered(
     timeline: Timeline,
     former_ids: Vec<StoreId>,
 ) -> io::Result<()> {
-    let (store, stage) = (Some(draw_store()?), Some(Stage::Recovered));
+    let (store, stage) = (Some(draw_store()), Some(Stage::Recovered));
     // The cluster may have changed since it was founded, so the configuration determines only this node. A recovered
     // node must start with the configuration that it had.
     let known = Identity { mapped: true, joined: true, access_checked: false, ..Identity::of(config) };
@@ -505,7 +501,7 @@ pub fn write_recovered(
 
 /// Like [`write_recovered`], for a node that has never run.
 pub fn write_restored(dir: &Path, config: &Config, timeline: Timeline) -> io::Result<()> {
-    let (store, stage) = (Some(draw_store()?), Some(Stage::Recovered));
+    let (store, stage) = (Some(draw_store()), Some(Stage::Recovered));
     let identity = Identity { store, stage, timeline, mapped: true, joined: true, ..Identity::of(config) };
     write_durably(&dir.join(NAME), &identity)
 }
@@ -571,10 +567,8 @@ fn take_lock(lock: &File) -> Result<(), TryLockError> {
 }
 
 /// Returns a random id.
-pub fn draw_store() -> io::Result<StoreId> {
-    let mut bytes = [0; 8];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(StoreId(u64::from_le_bytes(bytes)))
+pub fn draw_store() -> StoreId {
+    StoreId(u64::from_le_bytes(net::credentials::random_bytes()))
 }
 
 /// Writes the identity so that a crash leaves either the old file or the new one, complete.

@@ -13,31 +13,24 @@ use crate::host::files;
 
 const NAME: &str = "UNDONE";
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Undone {
     timelines: BTreeSet<Timeline>,
 }
 
-/// True if a recovery that began this timeline was undone.
-pub fn contains(dir: &Path, timeline: Timeline) -> io::Result<bool> {
-    Ok(read(dir)?.timelines.contains(&timeline))
-}
-
 /// Returns the timelines of all recoveries that were undone.
 pub fn all(dir: &Path) -> io::Result<BTreeSet<Timeline>> {
-    Ok(read(dir)?.timelines)
+    let Some(text) = files::if_present(fs::read_to_string(dir.join(NAME)))? else {
+        return Ok(BTreeSet::new());
+    };
+    Ok(toml::from_str::<Undone>(&text).map_err(io::Error::other)?.timelines)
 }
 
 /// Records durably that the recovery that began this timeline is being undone.
 pub fn add(dir: &Path, timeline: Timeline) -> io::Result<()> {
-    let mut undone = read(dir)?;
+    let mut undone = Undone { timelines: all(dir)? };
     undone.timelines.insert(timeline);
     files::replace(&dir.join(NAME), toml::to_string(&undone).map_err(io::Error::other)?.as_bytes())
-}
-
-fn read(dir: &Path) -> io::Result<Undone> {
-    let text = files::if_present(fs::read_to_string(dir.join(NAME)))?;
-    text.map_or(Ok(Undone::default()), |text| toml::from_str(&text).map_err(io::Error::other))
 }
 
 #[cfg(test)]
@@ -48,10 +41,11 @@ mod tests {
     fn all_timelines_are_remembered() {
         let dir = tempfile::tempdir().expect("a folder");
         let (one, two) = (Timeline::FIRST.next(7), Timeline::FIRST.next(8));
+        let contains = |timeline| all(dir.path()).expect("read").contains(&timeline);
         for (timeline, other) in [(one, two), (two, Timeline::FIRST)] {
-            assert!(!contains(dir.path(), timeline).expect("read"));
+            assert!(!contains(timeline));
             add(dir.path(), timeline).expect("written");
-            assert!(contains(dir.path(), one).expect("read") && !contains(dir.path(), other).expect("read"));
+            assert!(contains(one) && !contains(other));
         }
     }
 }

@@ -38,30 +38,15 @@ const REDIS_GRACE: Duration = Duration::from_secs(5);
 
 /// The protocol of a port.
 #[derive(Clone, Copy)]
-enum Speaks {
+pub(crate) enum Speaks {
+    /// Requests are answered.
     Http { node: u64 },
+    /// All clients get `LOADING` after [`REDIS_GRACE`], and their connections are closed.
     Redis,
 }
 
-/// Answers HTTP requests on `listener`, until the first core takes it over.
-pub(crate) fn answer_http(
-    listener: &TcpListener,
-    config: &Config,
-    progress: Progress,
-) -> io::Result<EarlyPort> {
-    spawn(listener, Speaks::Http { node: config.node.id }, config, progress)
-}
-
-/// Answers all Redis clients on `listener` with `LOADING` after [`REDIS_GRACE`], and closes their connections.
-pub(crate) fn refuse_redis(
-    listener: &TcpListener,
-    config: &Config,
-    progress: Progress,
-) -> io::Result<EarlyPort> {
-    spawn(listener, Speaks::Redis, config, progress)
-}
-
-fn spawn(
+/// Answers on `listener`, until the result is dropped.
+pub(crate) fn answer_port(
     listener: &TcpListener,
     speaks: Speaks,
     config: &Config,

@@ -14,7 +14,7 @@ use crate::data_dir::identity::DataDir;
 use crate::driver::early::{EarlyPort, refuse_binary};
 use crate::driver::{Listeners, Port, Progress, Service};
 use crate::frontends::Sockets;
-use crate::frontends::early::{answer_http, refuse_redis};
+use crate::frontends::early::{Speaks, answer_port};
 use crate::host::ports::{bind_each, is_exposed};
 
 /// Time to wait for a port that the previous process may still hold.
@@ -41,7 +41,9 @@ pub(super) fn bind_all(config: &Config, data: &DataDir) -> Result<(Listeners, So
     progress.set("checking the data directory");
     let http = all.iter().filter(|(kind, _)| *kind == Service::Http);
     let early = http
-        .map(|(_, listener)| answer_http(listener, config, progress.clone()))
+        .map(|(_, listener)| {
+            answer_port(listener, Speaks::Http { node: config.node.id }, config, progress.clone())
+        })
         .collect::<io::Result<Vec<_>>>();
     let early = early.map_err(|error| start_failed("a thread", &error))?;
     let listeners = Listeners {
@@ -66,7 +68,8 @@ pub(super) fn refuse_clients(
 ) -> Result<Vec<EarlyPort>, ServeError> {
     let failed = |error: io::Error| start_failed("a thread", &error);
     let redis = ports.all.iter().filter(|(kind, _)| *kind != Service::Http);
-    let redis = redis.map(|(_, listener)| refuse_redis(listener, config, listeners.progress.clone()));
+    let redis =
+        redis.map(|(_, listener)| answer_port(listener, Speaks::Redis, config, listeners.progress.clone()));
     redis.chain([refuse_binary(listeners, config.clone())]).collect::<io::Result<_>>().map_err(failed)
 }
 

@@ -415,7 +415,7 @@ impl Recovery {
             return Err(RecoverError::Done(node));
         }
         let dir = &self.config.node.data_dir;
-        if undone::contains(dir, plan.timeline).map_err(io_error(dir))? {
+        if undone::all(dir).map_err(io_error(dir))?.contains(&plan.timeline) {
             return Err(RecoverError::Undone);
         }
         let own = own.ok_or(RecoverError::NoOwnReport(node))?;

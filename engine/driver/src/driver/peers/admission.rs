@@ -25,9 +25,9 @@ impl Peers {
         };
         let has_moved = run.address != known.peer_addr;
         if !is_admitted && (has_moved || self.is_linked(node)) {
-            let (own, address) = (self.config.node.id, &known.peer_addr);
-            let other = handshake::ask_identity(&self.config, own, (self.store(), None), node, address).await;
-            match other {
+            let other =
+                handshake::ask_identity(&self.config, (self.store(), None), node, &known.peer_addr).await;
+            match other.map(|(_, _, reply)| reply) {
                 Ok(reply) if reply.run.as_ref().is_some_and(|other| other.id == run.id) => {}
                 // That is a duplicate node id, which `accept` refuses.
                 Ok(reply) if reply.store.store != store => return Ok(()),

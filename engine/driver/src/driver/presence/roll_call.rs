@@ -20,12 +20,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use net::frame::{FrameKind, FrameWriter};
+use net::frame::FrameKind;
 use net::map::{ClusterMap, NodeInfo};
 use net::peer::{PeerHello, PeerHelloReply, Run, StoreInfo};
 use net::protocol::ErrorCode;
 use net::transport::{Connection, FrameReader, FrameSender};
-use net::types::RequestId;
 
 use crate::cluster::level::{FLOOR, Level};
 use crate::cluster::removed;
@@ -205,8 +204,7 @@ pub(in crate::driver) async fn exchange(
     (node, address): (u64, &str),
     card: &Card,
 ) -> Result<(PeerHelloReply, Option<Card>), HandshakeError> {
-    let greeted = handshake::dial_identity(config, config.node.id, (own, None), node, address).await;
-    let (mut reader, sender, reply) = greeted?;
+    let (mut reader, sender, reply) = handshake::ask_identity(config, (own, None), node, address).await?;
     send_card(&sender, card);
     let theirs = read_card(&mut reader, node).await;
     sender.close();
@@ -236,13 +234,7 @@ fn explain(config: &Config, data: &DataDir, superseded: Superseded) -> String {
 fn send_card(sender: &FrameSender, card: &Card) {
     let text = serde_json::to_vec(card).expect("a card has only numbers and text");
     // The other node then gets no card.
-    let _ = handshake::send(sender, |out| {
-        let (kind, limit) = (FrameKind::PeerHello, PEER_HELLO_BYTES_MAX);
-        let mut frame = FrameWriter::begin(out, kind, RequestId(0), &[], text.len(), limit)?;
-        frame.put(&text);
-        frame.finish();
-        Ok(())
-    });
+    let _ = handshake::send_bytes(sender, FrameKind::PeerHello, &text);
 }
 
 async fn read_card(reader: &mut FrameReader, node: u64) -> Option<Card> {

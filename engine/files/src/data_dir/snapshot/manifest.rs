@@ -25,8 +25,9 @@ pub struct Manifest {
     pub files: Vec<SnapshotFile>,
 }
 
-/// One file of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// One file of a snapshot. The stored manifest has these fields.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SnapshotFile {
     /// Name in the checkpoint's directory, which has no subdirectories.
     pub name: String,
@@ -127,11 +128,7 @@ impl Manifest {
             voters: ids(&self.meta.conf_state.voters),
             learners: ids(&self.meta.conf_state.learners),
             voters_outgoing: ids(&self.meta.conf_state.voters_outgoing),
-            files: self
-                .files
-                .iter()
-                .map(|file| WrittenFile { name: file.name.clone(), bytes: file.bytes, crc32c: file.crc32c })
-                .collect(),
+            files: self.files.clone(),
         };
         let mut text = serde_json::to_string_pretty(&written).expect("numbers and names are written");
         text.push('\n');
@@ -169,13 +166,10 @@ impl From<Written> for Manifest {
             learners: nodes(written.learners),
             voters_outgoing: nodes(written.voters_outgoing),
         };
-        let files = written.files.into_iter();
         Self {
             shard: written.shard,
             meta: SnapshotMeta { index: Index(written.index), term: Term(written.term), conf_state },
-            files: files
-                .map(|file| SnapshotFile { name: file.name, bytes: file.bytes, crc32c: file.crc32c })
-                .collect(),
+            files: written.files,
         }
     }
 }
@@ -201,15 +195,7 @@ struct Written {
     voters: Vec<u64>,
     learners: Vec<u64>,
     voters_outgoing: Vec<u64>,
-    files: Vec<WrittenFile>,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct WrittenFile {
-    name: String,
-    bytes: u64,
-    crc32c: u32,
+    files: Vec<SnapshotFile>,
 }
 
 #[cfg(test)]

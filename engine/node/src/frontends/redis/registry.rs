@@ -230,16 +230,7 @@ impl Registry {
     }
 
     /// Returns one line for each connection that `wanted` selects.
-    pub fn list(&self, now_ms: u64, wanted: impl Fn(u64) -> bool) -> String {
-        self.lines(now_ms, |row| wanted(row.id))
-    }
-
-    /// Returns one line for each connection with subscriptions, or for each without.
-    pub(super) fn list_subscribers(&self, now_ms: u64, subscribed: bool) -> String {
-        self.lines(now_ms, |row| row.is_subscriber() == subscribed)
-    }
-
-    fn lines(&self, now_ms: u64, wanted: impl Fn(&Row) -> bool) -> String {
+    pub fn list(&self, now_ms: u64, wanted: impl Fn(&Row) -> bool) -> String {
         let rows: Vec<Arc<Row>> = lock(&self.rows).values().filter(|row| wanted(row)).cloned().collect();
         rows.iter().map(|row| row.line(now_ms) + "\n").collect()
     }

@@ -309,8 +309,8 @@ fn client_list(options: &[Bytes], node: &dyn Node) -> Value {
         [] => text(node.registry().list(now_ms, |_| true)),
         [option, kind] if option.eq_ignore_ascii_case(b"type") => {
             match kind.to_ascii_lowercase().as_slice() {
-                b"normal" => text(node.registry().list_subscribers(now_ms, false)),
-                b"pubsub" => text(node.registry().list_subscribers(now_ms, true)),
+                b"normal" => text(node.registry().list(now_ms, |row| !row.is_subscriber())),
+                b"pubsub" => text(node.registry().list(now_ms, |row| row.is_subscriber())),
                 b"master" | b"replica" | b"slave" => text(String::new()),
                 _ => Value::error(format!("ERR Unknown client type '{}'", String::from_utf8_lossy(kind))),
             }
@@ -319,7 +319,7 @@ fn client_list(options: &[Bytes], node: &dyn Node) -> Value {
             let ids: Option<BTreeSet<u64>> =
                 ids.iter().map(|id| integer(id).and_then(|id| u64::try_from(id).ok())).collect();
             match ids {
-                Some(ids) => text(node.registry().list(now_ms, |id| ids.contains(&id))),
+                Some(ids) => text(node.registry().list(now_ms, |row| ids.contains(&row.id))),
                 None => Value::error("ERR Invalid client ID"),
             }
         }

@@ -15,6 +15,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use super::events::Events;
 use super::memory::Memory;
+use crate::driver::executor::within;
 use crate::frontends::http::reply::Problem;
 use crate::width::{u64_of, usize_of};
 
@@ -72,15 +73,11 @@ pub(super) async fn read(
         return Err(Problem::body_too_long(bytes_max));
     }
     let mut held = Held::nothing(held);
-    let whole = async { Ok(read_pieces(body, bytes_max, &mut held, held_max).await) };
-    match glommio::timer::timeout(BODY_MAX, whole).await {
-        Ok(read) => Ok((read?, held)),
-        Err(_timeout) => {
-            let seconds = BODY_MAX.as_secs();
-            let message = format!("the request body did not arrive within {seconds} s");
-            Err(Problem::new(408, "too_slow", message))
-        }
-    }
+    let Some(read) = within(BODY_MAX, read_pieces(body, bytes_max, &mut held, held_max)).await else {
+        let message = format!("the request body did not arrive within {} s", BODY_MAX.as_secs());
+        return Err(Problem::new(408, "too_slow", message));
+    };
+    Ok((read?, held))
 }
 
 async fn read_pieces(

@@ -21,7 +21,7 @@ use crate::access::Caller;
 use crate::blocking::{Block, Interruption, Next, Waiter};
 use crate::convert::SEVERAL_SHARDS;
 use crate::driver::client_memory::Reservation;
-use crate::driver::executor::within;
+use crate::driver::executor::{until, within};
 use crate::driver::gateway::{Call, GatewayError, Mode};
 use crate::frontends::redis::Row;
 use crate::frontends::redis::registry::Place;
@@ -122,10 +122,7 @@ impl Blocked {
     /// pops of different cores race. With COUNT, a later command could take all elements from an earlier one.
     async fn wait_for_turn(&self, stay: &Stay) {
         let Some(place) = stay.place else { return };
-        let begun = Instant::now();
-        while !self.server.registry.is_first(place) && begun.elapsed() < TURN_MAX {
-            glommio::timer::sleep(TURN_PAUSE).await;
-        }
+        until(TURN_MAX, TURN_PAUSE, || self.server.registry.is_first(place)).await;
     }
 
     /// Returns the strongest reason to stop.

@@ -10,7 +10,7 @@ mod scripts;
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use net::credentials::random_bytes;
@@ -429,11 +429,7 @@ impl Tasks {
 
     /// Waits until this node has the users of an epoch. Returns false if that takes too long.
     async fn wait_for_users(&self, epoch: u64) -> bool {
-        let (guard, begun) = (self.server.gateway.guard(), Instant::now());
-        while guard.epoch() < epoch && begun.elapsed() < USERS_WAIT_MAX {
-            glommio::timer::sleep(USERS_PAUSE).await;
-        }
-        guard.epoch() >= epoch
+        executor::until(USERS_WAIT_MAX, USERS_PAUSE, || self.server.gateway.guard().epoch() >= epoch).await
     }
 }
 

@@ -14,7 +14,7 @@ use net::keys::watch::Start;
 use net::resp::Value;
 use net::transport::keys::Watcher;
 
-use crate::driver::executor::within;
+use crate::driver::executor::{until, within};
 use crate::driver::gateway::Gateway;
 use crate::frontends::redis::Registry;
 use crate::frontends::redis::tracking::{Notice, Table};
@@ -97,9 +97,7 @@ async fn pass_changes(
 
 /// Returns the reply to a client's first `CLIENT TRACKING ON`, once the node follows the changes.
 pub(super) async fn await_watch(registry: &Registry) -> Value {
-    let begun = Instant::now();
-    while !registry.tracking.is_following.load(Ordering::SeqCst) && begun.elapsed() < START_MAX {
-        glommio::timer::sleep(Duration::from_millis(5)).await;
-    }
+    until(START_MAX, Duration::from_millis(5), || registry.tracking.is_following.load(Ordering::SeqCst))
+        .await;
     Value::OK
 }
