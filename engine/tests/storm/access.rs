@@ -11,12 +11,13 @@ use bytes::Bytes;
 use net::blocking::Client;
 use net::client::{PutOptions, Swap};
 use net::protocol::{Expected, ReadConsistency};
+use net::resp::Value;
 use net::slot::slot_of;
 use net::{ClientConfig, ClientError};
 
 use crate::client::{Http, percent_encode};
-use crate::harness::is_closed;
 pub use crate::harness::{Failure, Outcome, redis_failure};
+use crate::harness::{encode_command, is_closed};
 
 /// Time after which clients without the library give up on a silent node.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -95,21 +96,6 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// Replies of the Redis ports.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// `+OK` and similar.
-    Status(String),
-    /// A number.
-    Integer(i64),
-    /// A value, or null.
-    Bulk(Option<Bytes>),
-    /// A list of replies.
-    List(Vec<Reply>),
-    /// An error, including its code.
-    Error(String),
-}
-
 /// A Redis client. On the cluster port, it follows redirections.
 pub struct Redis {
     addresses: Vec<SocketAddr>,
@@ -126,17 +112,17 @@ impl Redis {
     }
 
     /// Sends a command on a key. Errors of the server are returned as failures.
-    pub fn command(&mut self, key: &str, words: &[&[u8]]) -> Outcome<Reply> {
-        let mut replies = self.pipeline(key, &encode(words), 1)?;
+    pub fn command(&mut self, key: &str, words: &[&[u8]]) -> Outcome<Value> {
+        let mut replies = self.pipeline(key, &encode_command(words), 1)?;
         match replies.remove(0) {
-            Reply::Error(error) => Err(redis_failure(error)),
+            Value::Error(error) => Err(redis_failure(error)),
             reply => Ok(reply),
         }
     }
 
     /// Sends `count` encoded commands for the shard of a key at once, and returns their replies. It follows a redirection
     /// only if all commands get one.
-    pub fn pipeline(&mut self, key: &str, request: &[u8], count: usize) -> Outcome<Vec<Reply>> {
+    pub fn pipeline(&mut self, key: &str, request: &[u8], count: usize) -> Outcome<Vec<Value>> {
         let slot = slot_of(key.as_bytes());
         for _ in 0..REDIRECTS_MAX {
             let start = self.addresses[self.start % self.addresses.len()];
@@ -159,7 +145,7 @@ impl Redis {
         Err(Failure::Refused(format!("sent on more than {REDIRECTS_MAX} times")))
     }
 
-    fn exchange(&mut self, address: SocketAddr, request: &[u8], count: usize) -> Outcome<Vec<Reply>> {
+    fn exchange(&mut self, address: SocketAddr, request: &[u8], count: usize) -> Outcome<Vec<Value>> {
         // The node may have restarted long ago. No fault would explain that error now.
         if self.open.get(&address).is_some_and(|connection| is_closed(connection.get_ref())) {
             self.open.remove(&address);
@@ -182,20 +168,9 @@ impl Redis {
     }
 }
 
-/// Encodes a Redis command.
-pub fn encode(words: &[&[u8]]) -> Vec<u8> {
-    let mut request = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        request.extend_from_slice(word);
-        request.extend_from_slice(b"\r\n");
-    }
-    request
-}
-
 /// Returns the address to which a reply redirects.
-fn moved_to(reply: &Reply) -> Option<SocketAddr> {
-    let Reply::Error(error) = reply else { return None };
+fn moved_to(reply: &Value) -> Option<SocketAddr> {
+    let Value::Error(error) = reply else { return None };
     error.strip_prefix("MOVED ")?.split(' ').nth(1)?.parse().ok()
 }
 
@@ -207,12 +182,12 @@ fn no_answer(error: &io::Error) -> String {
     }
 }
 
-fn absurd(command: &str, reply: &Reply) -> Failure {
+fn absurd(command: &str, reply: &Value) -> Failure {
     Failure::Absurd(format!("{command} is answered with {reply:?}"))
 }
 
-/// Reads one reply in RESP2.
-pub fn read_reply(from: &mut impl BufRead) -> io::Result<Reply> {
+/// Reads one reply in RESP2. Both kinds of null become [`Value::Null`].
+pub fn read_reply(from: &mut impl BufRead) -> io::Result<Value> {
     let mut line = String::new();
     from.read_line(&mut line)?;
     let Some((kind, rest)) = line.trim_end().split_at_checked(1) else {
@@ -220,20 +195,20 @@ pub fn read_reply(from: &mut impl BufRead) -> io::Result<Reply> {
     };
     let number = || rest.parse::<i64>().map_err(io::Error::other);
     Ok(match kind {
-        "+" => Reply::Status(rest.to_owned()),
-        "-" => Reply::Error(rest.to_owned()),
-        ":" => Reply::Integer(number()?),
+        "+" => Value::Simple(rest.to_owned().into()),
+        "-" => Value::Error(rest.to_owned()),
+        ":" => Value::Integer(number()?),
         "$" => match usize::try_from(number()?) {
-            Err(_) => Reply::Bulk(None),
+            Err(_) => Value::Null,
             Ok(length) => {
                 let mut bytes = vec![0; length + 2];
                 from.read_exact(&mut bytes)?;
                 bytes.truncate(length);
-                Reply::Bulk(Some(bytes.into()))
+                Value::Bulk(bytes.into())
             }
         },
-        "*" if number()? < 0 => Reply::Bulk(None),
-        "*" => Reply::List((0..number()?).map(|_| read_reply(from)).collect::<io::Result<_>>()?),
+        "*" if number()? < 0 => Value::Null,
+        "*" => Value::Array((0..number()?).map(|_| read_reply(from)).collect::<io::Result<_>>()?),
         _ => return Err(io::Error::other(format!("not a reply: {line:?}"))),
     })
 }
@@ -241,7 +216,8 @@ pub fn read_reply(from: &mut impl BufRead) -> io::Result<Reply> {
 impl Access for Redis {
     fn get(&mut self, key: &str) -> Outcome<Option<Bytes>> {
         match self.command(key, &[b"GET", key.as_bytes()])? {
-            Reply::Bulk(value) => Ok(value),
+            Value::Bulk(value) => Ok(Some(value)),
+            Value::Null => Ok(None),
             other => Err(absurd("GET", &other)),
         }
     }
@@ -253,14 +229,14 @@ impl Access for Redis {
             words.extend([&b"PX"[..], ms.as_bytes()]);
         }
         match self.command(key, &words)? {
-            Reply::Status(_) => Ok(()),
+            Value::Simple(_) => Ok(()),
             other => Err(absurd("SET", &other)),
         }
     }
 
     fn delete(&mut self, key: &str) -> Outcome<bool> {
         match self.command(key, &[b"DEL", key.as_bytes()])? {
-            Reply::Integer(count) => Ok(count == 1),
+            Value::Integer(count) => Ok(count == 1),
             other => Err(absurd("DEL", &other)),
         }
     }

@@ -6,8 +6,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use net::resp::Value;
 
-use super::access::{Failure, Outcome, Redis, Reply};
+use super::access::{Failure, Outcome, Redis};
 use super::load::{count_once, spawn};
 use super::random::Random;
 use super::shared::Shared;
@@ -79,7 +80,7 @@ pub fn counter_key(number: usize) -> String {
 }
 
 /// Runs a script on the counters of these tellers, and on their hash.
-fn evaluate(redis: &mut Redis, script: &str, tellers: &[usize], arguments: &[String]) -> Outcome<Reply> {
+fn evaluate(redis: &mut Redis, script: &str, tellers: &[usize], arguments: &[String]) -> Outcome<Value> {
     let hash = format!("bank-{}", tellers[0] % BANKS);
     let mut words = vec!["EVAL".to_owned(), script.to_owned(), (1 + tellers.len()).to_string(), hash.clone()];
     words.extend(tellers.iter().copied().map(counter_key));
@@ -89,7 +90,7 @@ fn evaluate(redis: &mut Redis, script: &str, tellers: &[usize], arguments: &[Str
 /// Checks that the transfers have neither made nor lost an amount.
 pub fn check_sum(redis: &mut Redis, bank: usize) -> Outcome<()> {
     match evaluate(redis, SUM, &Vec::from_iter((bank..TELLERS).step_by(BANKS)), &[])? {
-        Reply::Integer(0) => Ok(()),
+        Value::Integer(0) => Ok(()),
         sum => Err(Failure::Absurd(format!("the transfers in bank-{bank} add up to {sum:?} instead of 0"))),
     }
 }
@@ -152,7 +153,7 @@ fn collect(shared: &Shared, mut redis: Redis, commands: [&'static str; 3], mut r
 }
 
 impl Collection {
-    fn send(&self, redis: &mut Redis, command: &str, member: &[u8]) -> Outcome<Reply> {
+    fn send(&self, redis: &mut Redis, command: &str, member: &[u8]) -> Outcome<Value> {
         let words = command.split(' ').map(|word| match word {
             "KEY" => self.key.as_bytes(),
             "MEMBER" => member,
@@ -178,11 +179,11 @@ impl Collection {
 
     /// Checks that the collection has each of its members once, and no others.
     pub fn check(&self, redis: &mut Redis) -> Outcome<()> {
-        let Reply::List(found) = self.send(redis, self.commands[2], b"")? else {
+        let Value::Array(found) = self.send(redis, self.commands[2], b"")? else {
             return Err(Failure::Absurd(format!("{} is not answered with a list", self.commands[2])));
         };
         let member = |reply| match reply {
-            Reply::Bulk(Some(member)) => Ok(member),
+            Value::Bulk(member) => Ok(member),
             other => Err(Failure::Absurd(format!("{} has the member {other:?}", self.key))),
         };
         let mut found = found.into_iter().map(member).collect::<Outcome<Vec<Bytes>>>()?;

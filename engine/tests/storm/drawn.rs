@@ -16,11 +16,11 @@ use redis::memory::Memory;
 use redis::resp2;
 use redis::table::{self, CommandFlags};
 
-use super::access::{Failure, Outcome, Redis, Reply, encode, read_reply, redis_failure};
+use super::access::{Failure, Outcome, Redis, read_reply, redis_failure};
 use super::load::spawn;
 use super::random::Random;
 use super::shared::Shared;
-use crate::harness::{Cluster, Node};
+use crate::harness::{Cluster, Node, encode_command};
 
 /// What the clients count when the model agrees: the five forms of a job, and jobs that follow an expiry.
 pub const DRAWN: [&str; 6] =
@@ -142,9 +142,9 @@ impl Keys<'_> {
                 _ => resp2::reshape(&call, expected),
             };
             let reply = replies.next().ok_or_else(|| Failure::Absurd(format!("a {kind} lacks a reply")))?;
-            if let Some(difference) = compare(&call, value_of(reply.clone()), as_received(&expected)) {
+            if let Some(difference) = compare(&call, reply.clone(), as_received(&expected)) {
                 return match reply {
-                    Reply::Error(error) if !is_of_command(&error) => Err(redis_failure(error)),
+                    Value::Error(error) if !is_of_command(&error) => Err(redis_failure(error)),
                     _ => {
                         Err(Failure::Absurd(format!("in a {kind}, {difference}; the commands:{}", self.sent)))
                     }
@@ -186,12 +186,12 @@ impl Keys<'_> {
         let lines =
             [format!("INCR {clock}"), format!("PEXPIRE {clock} {CLOCK_MS} NX"), format!("PTTL {clock}")];
         match self.transaction(lines.iter().map(|it| line(it)).collect())?.pop() {
-            Some(Reply::Integer(left_ms)) if left_ms > 0 => Ok(START_MS + CLOCK_MS - left_ms.unsigned_abs()),
+            Some(Value::Integer(left_ms)) if left_ms > 0 => Ok(START_MS + CLOCK_MS - left_ms.unsigned_abs()),
             other => Err(Failure::Absurd(format!("PTTL {clock} is answered with {other:?}"))),
         }
     }
 
-    fn transaction(&mut self, calls: Vec<Vec<Bytes>>) -> Outcome<Vec<Reply>> {
+    fn transaction(&mut self, calls: Vec<Vec<Bytes>>) -> Outcome<Vec<Value>> {
         // A transaction does not follow redirections, because MULTI gets none.
         if self.is_cluster_port {
             self.redis.command(&self.tag, &[b"EXISTS", self.tag.as_bytes()])?;
@@ -199,13 +199,13 @@ impl Keys<'_> {
         let mut replies =
             self.send(&[vec![vec!["MULTI".into()]], calls, vec![vec!["EXEC".into()]]].concat())?;
         let last = replies.pop();
-        match replies.into_iter().find(|reply| matches!(reply, Reply::Error(_))) {
+        match replies.into_iter().find(|reply| matches!(reply, Value::Error(_))) {
             Some(error) => items(Some(error)),
             None => items(last),
         }
     }
 
-    fn mixture(&mut self, calls: &[Vec<Bytes>]) -> Outcome<Vec<Reply>> {
+    fn mixture(&mut self, calls: &[Vec<Bytes>]) -> Outcome<Vec<Value>> {
         let (plain, scripted) = calls.split_at(SCRIPTED_FROM.min(calls.len()));
         let mut request =
             [&plain[..1], &[vec!["MULTI".into()]], &plain[1..], &[vec!["EXEC".into()]]].concat();
@@ -213,12 +213,13 @@ impl Keys<'_> {
         let mut replies = self.send(&request)?;
         let of_script = if scripted.is_empty() { Vec::new() } else { items(replies.pop())? };
         let last = replies.pop();
-        let refusal = replies.drain(1..).find(|reply| matches!(reply, Reply::Error(_)));
+        let refusal = replies.drain(1..).find(|reply| matches!(reply, Value::Error(_)));
         Ok([replies, items(refusal.or(last))?, of_script].concat())
     }
 
-    fn send(&mut self, calls: &[Vec<Bytes>]) -> Outcome<Vec<Reply>> {
-        let request = calls.iter().flat_map(|call| encode(&Vec::from_iter(call.iter().map(|arg| &arg[..]))));
+    fn send(&mut self, calls: &[Vec<Bytes>]) -> Outcome<Vec<Value>> {
+        let request =
+            calls.iter().flat_map(|call| encode_command(&Vec::from_iter(call.iter().map(|arg| &arg[..]))));
         self.redis.pipeline(&self.tag, &Vec::from_iter(request), calls.len())
     }
 }
@@ -234,10 +235,10 @@ fn is_of_command(error: &str) -> bool {
 }
 
 /// Returns the replies within that of a transaction or a script.
-fn items(reply: Option<Reply>) -> Outcome<Vec<Reply>> {
+fn items(reply: Option<Value>) -> Outcome<Vec<Value>> {
     match reply {
-        Some(Reply::List(replies)) => Ok(replies),
-        Some(Reply::Error(error)) => Err(redis_failure(error)),
+        Some(Value::Array(replies)) => Ok(replies),
+        Some(Value::Error(error)) => Err(redis_failure(error)),
         other => Err(Failure::Absurd(format!("a transaction or a script is answered with {other:?}"))),
     }
 }
@@ -246,15 +247,5 @@ fn items(reply: Option<Reply>) -> Outcome<Vec<Reply>> {
 fn as_received(reply: &Value) -> Value {
     let mut encoded = BytesMut::new();
     resp::encode(reply, Version::Resp2, &mut encoded);
-    value_of(read_reply(&mut &encoded[..]).expect("a reply"))
-}
-
-fn value_of(reply: Reply) -> Value {
-    match reply {
-        Reply::Status(text) => Value::Simple(text.into()),
-        Reply::Integer(number) => Value::Integer(number),
-        Reply::Bulk(bytes) => bytes.map_or(Value::Null, Value::Bulk),
-        Reply::List(replies) => Value::Array(replies.into_iter().map(value_of).collect()),
-        Reply::Error(error) => Value::Error(error),
-    }
+    read_reply(&mut &encoded[..]).expect("a reply")
 }

@@ -143,6 +143,11 @@ impl Journal {
         record.findings.push(finding);
     }
 
+    /// Records a finding from a time until now, without lines of a log.
+    pub fn wrong_since(&self, from: Nanos, what: String) {
+        self.wrong((from, self.now()), what, Vec::new());
+    }
+
     /// True if one of the faults that `is_meant` selects by name was active in a period or shortly before.
     pub fn had(&self, (from, to): (Nanos, Nanos), is_meant: impl Fn(&str) -> bool) -> bool {
         self.record().events.iter().rev().any(|event| is_meant(event.fault) && event.touches(from, to))

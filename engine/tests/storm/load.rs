@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine_sim::sim::history::{Action, Answer, End, Record};
+use net::resp::Value;
 
-use super::access::{Access, Failure, Json, Library, Outcome, Redis, Reply};
+use super::access::{Access, Failure, Json, Library, Outcome, Redis};
 use super::collections::counter_key;
 use super::random::Random;
 use super::shared::{Kept, Shared};
@@ -160,10 +161,6 @@ impl Client {
             }
         }
     }
-
-    fn wrong(&self, from: u64, what: String) {
-        self.shared.journal.wrong((from, self.shared.journal.now()), what, Vec::new());
-    }
 }
 
 /// Executes all operations on a few shared keys and records them.
@@ -245,10 +242,8 @@ fn look_after_kept(client: &mut Client) {
     client.note(&kept.key, from, false, &found);
     let Ok(found) = found else { return };
     if found.as_ref() != Some(&value_of(kept.token)) {
-        client.wrong(
-            from,
-            format!("a write is lost: {kept} reads by {} as {}", client.by, shown(found.as_ref())),
-        );
+        let what = format!("a write is lost: {kept} reads by {} as {}", client.by, shown(found.as_ref()));
+        client.shared.journal.wrong_since(from, what);
         // Remove the key, so that it is reported only once.
         let mut all = client.shared.kept.lock().expect("not poisoned");
         if all.get(place).is_some_and(|other| other.key == kept.key) {
@@ -302,8 +297,8 @@ fn use_own_key(client: &mut Client, own: &mut [Owned], bytes: u64) {
                 && found != owned.value
             {
                 let (found, expected) = (shown(found.as_ref()), shown(owned.value.as_ref()));
-                client
-                    .wrong(from, format!("{key} reads by {} as {found}, and must be {expected}", client.by));
+                let what = format!("{key} reads by {} as {found}, and must be {expected}", client.by);
+                client.shared.journal.wrong_since(from, what);
                 owned.abandon();
             }
         }
@@ -378,14 +373,14 @@ pub(super) fn count_once(
     shared: &Shared,
     by: &'static str,
     number: usize,
-    send: impl FnOnce() -> Outcome<Reply>,
+    send: impl FnOnce() -> Outcome<Value>,
 ) -> bool {
     let (key, counter) = (counter_key(number), &shared.counters[number]);
     let from = shared.journal.now();
     let before = counter.acknowledged.load(Ordering::SeqCst);
     counter.attempted.fetch_add(1, Ordering::SeqCst);
     let failure = match send() {
-        Ok(Reply::Integer(value)) => {
+        Ok(Value::Integer(value)) => {
             shared.succeeded(by);
             shared.written(&key);
             counter.acknowledged.fetch_add(1, Ordering::SeqCst);
@@ -395,7 +390,7 @@ pub(super) fn count_once(
                 let what = format!(
                     "{key} was counted up to {value}; {before} increments had been acknowledged before, {most} were ever sent"
                 );
-                shared.journal.wrong((from, shared.journal.now()), what, Vec::new());
+                shared.journal.wrong_since(from, what);
             }
             return true;
         }

@@ -6,8 +6,9 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use engine_sim::sim::history::Nanos;
+use net::resp::Value;
 
-use super::access::{Failure, Redis, Reply};
+use super::access::{Failure, Redis};
 use super::journal::nanos;
 use super::load::spawn;
 use super::shared::Shared;
@@ -52,12 +53,12 @@ fn want(shared: &Shared, locks: &[Mutex<Lock>], mut redis: Redis, owner: usize) 
             let now = shared.journal.now();
             let mut lock = lock.lock().expect("not poisoned");
             let wrong = match answer {
-                Ok(Reply::Status(_)) => {
+                Ok(Value::Simple(_)) => {
                     shared.written(&key);
                     lock.take(from, now)
                         .map(|left| format!("{key} was taken {left:?} before its owner's time was over"))
                 }
-                Ok(Reply::Bulk(None)) => {
+                Ok(Value::Null) => {
                     let held = lock.refused(from, now);
                     held.map(|held| format!("{key} has been held for {held:.1?}, and was taken for {HELD:?}"))
                 }

@@ -36,11 +36,6 @@ pub fn start(cluster: &Cluster, shared: &Arc<Shared>, seed: u64) -> [JoinHandle<
     ]
 }
 
-fn wrong(shared: &Shared, what: String) {
-    let now = shared.journal.now();
-    shared.journal.wrong((now, now), what, Vec::new());
-}
-
 /// Starts the follower again whenever it ends, as at a full disk, and kills it every few seconds.
 fn follow(shared: &Shared, endpoints: &[String], source: &[Source; 1], intruder: &Client, seed: u64) {
     let command = |task: &str| {
@@ -56,7 +51,7 @@ fn follow(shared: &Shared, endpoints: &[String], source: &[Source; 1], intruder:
         }
         // The key does not exist, so an attempt with an unknown outcome does no harm after the move.
         if intruder.get("copied").is_ok_and(|it| it.is_some()) && intruder.delete("absent").is_ok() {
-            wrong(shared, "the target of a move has taken the write of another client".to_owned());
+            shared.wrong("the target of a move has taken the write of another client".to_owned());
         }
         follower.kill().and_then(|()| follower.wait()).expect("it is a child");
         end = Instant::now() + SETTLING_MAX;
@@ -67,7 +62,7 @@ fn follow(shared: &Shared, endpoints: &[String], source: &[Source; 1], intruder:
             match command(task).output().expect("it runs") {
                 output if output.status.success() => break,
                 output if Instant::now() > end => {
-                    return wrong(shared, format!("the copy of Redis is wrong: {output:?}"));
+                    return shared.wrong(format!("the copy of Redis is wrong: {output:?}"));
                 }
                 _ => thread::sleep(Duration::from_secs(1)),
             }
@@ -109,7 +104,7 @@ fn use_cache(shared: &Shared, library: &mut Library, port: SocketAddr) -> Option
         match std::iter::repeat_with(&mut next).find(|push| push.as_ref().map_or(true, is_it))? {
             Ok(_) => shared.succeeded("cache: invalidation"),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                wrong(shared, format!("{port} has not invalidated {key}"))
+                shared.wrong(format!("{port} has not invalidated {key}"))
             }
             Err(_) => return None,
         }

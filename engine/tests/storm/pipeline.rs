@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use net::ClientConfig;
 use net::blocking::Client;
+use net::resp::Value;
 
-use super::access::{Redis, Reply, encode, redis_failure};
+use super::access::{Redis, redis_failure};
 use super::load::spawn;
 use super::random::Random;
 use super::shared::Shared;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, encode_command};
 
 /// Number of keys and of commands in a pipeline.
 const KEYS: usize = 4;
@@ -81,7 +82,7 @@ fn run(shared: &Shared, client: &Client, by: &'static str, address: SocketAddr, 
             }
         };
         let error =
-            replies.iter().find_map(|reply| if let Reply::Error(text) = reply { Some(text) } else { None });
+            replies.iter().find_map(|reply| if let Value::Error(text) = reply { Some(text) } else { None });
         let mut checked = check_replies(&commands, &replies);
         if let Some(error) = error {
             shared.failed(by, from, &redis_failure(error.clone()));
@@ -109,26 +110,26 @@ fn value_at(position: usize) -> String {
 fn request(kind: Kind, key: &[u8], position: usize) -> Vec<u8> {
     let (name, value) = (format!("{kind:?}"), value_at(position));
     let words = [name.as_bytes(), key, value.as_bytes()];
-    encode(&words[..if matches!(kind, Kind::Set | Kind::Append) { 3 } else { 2 }])
+    encode_command(&words[..if matches!(kind, Kind::Set | Kind::Append) { 3 } else { 2 }])
 }
 
 /// Executes the commands one after the other. Returns their replies, and the keys afterwards.
-fn execute(commands: &[Command]) -> (Vec<Reply>, [Written; KEYS]) {
+fn execute(commands: &[Command]) -> (Vec<Value>, [Written; KEYS]) {
     let mut keys: [Written; KEYS] = Default::default();
-    let length = |value: &str| Reply::Integer(value.len().try_into().expect("a short value"));
+    let length = |value: &str| Value::Integer(value.len().try_into().expect("a short value"));
     let replies = commands.iter().enumerate().map(|(position, (kind, key))| {
         let before = keys[*key].clone().map(|(value, _)| value);
         match kind {
             Kind::Set => {
                 keys[*key] = Some((value_at(position), position));
-                Reply::Status("OK".to_owned())
+                Value::OK
             }
             Kind::Append => {
                 let value = before.unwrap_or_default() + &value_at(position);
                 length(&keys[*key].insert((value, position)).0)
             }
-            Kind::Del => Reply::Integer(keys[*key].take().is_some().into()),
-            Kind::Get => Reply::Bulk(before.map(Into::into)),
+            Kind::Del => Value::Integer(keys[*key].take().is_some().into()),
+            Kind::Get => before.map_or(Value::Null, |it| Value::Bulk(it.into())),
             Kind::Strlen => length(&before.unwrap_or_default()),
         }
     });
@@ -136,9 +137,9 @@ fn execute(commands: &[Command]) -> (Vec<Reply>, [Written; KEYS]) {
 }
 
 /// Checks the replies before the first error. After an error, the state of the keys is unknown.
-fn check_replies(commands: &[Command], replies: &[Reply]) -> Result<(), String> {
+fn check_replies(commands: &[Command], replies: &[Value]) -> Result<(), String> {
     let (expected, _) = execute(commands);
-    let answered = replies.iter().take_while(|reply| !matches!(reply, Reply::Error(_)));
+    let answered = replies.iter().take_while(|reply| !matches!(reply, Value::Error(_)));
     match answered.zip(&expected).enumerate().find(|(_, (reply, expected))| reply != expected) {
         Some((position, (reply, expected))) => {
             Err(format!("reply {position} is {reply:?} instead of {expected:?}"))
@@ -173,12 +174,11 @@ mod tests {
     #[test]
     fn a_read_that_sees_a_later_write_is_found() {
         let commands = [(Kind::Set, 0), (Kind::Get, 0), (Kind::Del, 0), (Kind::Strlen, 0)];
-        let replies =
-            |read: Reply| [Reply::Status("OK".to_owned()), read, Reply::Integer(1), Reply::Integer(0)];
-        assert_eq!(check_replies(&commands, &replies(Reply::Bulk(Some("0,".into())))), Ok(()));
-        let why = check_replies(&commands, &replies(Reply::Bulk(None))).unwrap_err();
+        let replies = |read: Value| [Value::OK, read, Value::Integer(1), Value::Integer(0)];
+        assert_eq!(check_replies(&commands, &replies(Value::Bulk("0,".into()))), Ok(()));
+        let why = check_replies(&commands, &replies(Value::Null)).unwrap_err();
         assert!(why.starts_with("reply 1 is"), "{why}");
-        assert_eq!(check_replies(&commands, &replies(Reply::Error("CLUSTERDOWN".to_owned()))), Ok(()));
+        assert_eq!(check_replies(&commands, &replies(Value::Error("CLUSTERDOWN".to_owned()))), Ok(()));
     }
 
     #[test]

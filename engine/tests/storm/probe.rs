@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use engine_sim::sim::history::Nanos;
-use net::protocol::{Answer, Mutation, MutationOutcome, Op, ReadConsistency, Reply, WriteConsistency};
+use net::protocol::{Answer, MutationOutcome, Reply};
 use net::types::RequestId;
 
 use super::journal::Who;
 use super::load::spawn;
 use super::shared::Shared;
-use crate::harness::{Cluster, Incoming, Wire};
+use crate::harness::{Cluster, Incoming, Wire, get_op, put_op};
 
 /// Time between two requests.
 const PACE: Duration = Duration::from_millis(100);
@@ -77,12 +77,9 @@ impl Probe {
         let mut asked: BTreeMap<RequestId, Asked> = BTreeMap::new();
         while self.shared.is_running() {
             if asked.len() < UNANSWERED_MAX {
-                let mutations =
-                    vec![Mutation::Put { key: self.key.clone(), value: "probe".into(), ttl_ms: None }];
-                let write = Op::Write { session: None, consistency: WriteConsistency::Strong, mutations };
+                let (write, read) = (put_op(self.key.clone(), "probe"), get_op(self.key.clone()));
                 let at = self.shared.journal.now();
                 asked.insert(wire.send(self.shard, write)?, Asked { at, newest: None });
-                let read = Op::Get { key: self.key.clone(), consistency: ReadConsistency::Linearizable };
                 let newest = Some(self.newest.load(Ordering::SeqCst));
                 let at = self.shared.journal.now();
                 asked.insert(wire.send(self.shard, read)?, Asked { at, newest });
@@ -120,7 +117,7 @@ impl Probe {
                     let what = format!(
                         "a read is stale: node {node} answered for shard {shard} with version {version}, when {newest} had been acknowledged before it was asked"
                     );
-                    self.shared.journal.wrong((asked.at, self.shared.journal.now()), what, Vec::new());
+                    self.shared.journal.wrong_since(asked.at, what);
                 }
             }
             // This node does not lead or cannot serve now; the other probes cover the shard.

@@ -80,7 +80,7 @@ fn change_replicas(operator: &Client, journal: &Journal, ops: Vec<ClusterOp>, co
         Ok(()) => journal.note(&format!("each shard has {count} replicas")),
         Err(why) => {
             let what = format!("the shards do not have {count} replicas after {CHANGE_MAX:?}: {why}");
-            journal.wrong((from, journal.now()), what, Vec::new());
+            journal.wrong_since(from, what);
         }
     }
 }

@@ -203,6 +203,11 @@ impl Shared {
         gaps.collect()
     }
 
+    /// Records a finding of this moment.
+    pub fn wrong(&self, what: String) {
+        self.journal.wrong_since(self.journal.now(), what);
+    }
+
     /// Records an answered operation.
     pub fn succeeded(&self, by: &'static str) {
         *self.done.lock().expect("not poisoned").entry(by).or_default() += 1;
@@ -225,11 +230,7 @@ impl Shared {
             }
         };
         if !matches!(failure, Failure::Absurd(_)) && !is_explained(&self.journal, (from, now), text) {
-            self.journal.wrong(
-                (from, now),
-                format!("no fault explains an error of {by}: {text}"),
-                Vec::new(),
-            );
+            self.journal.wrong_since(from, format!("no fault explains an error of {by}: {text}"));
         }
         let mut problems = self.problems.lock().expect("not poisoned");
         let mut text = format!("{class}: {}", without_numbers(text));

@@ -122,9 +122,7 @@ pub fn restore_at_random(shared: &Shared, operator: &Operator, cluster: &Cluster
                     begun.elapsed()
                 ));
             }
-            Err(what) => {
-                journal.wrong((from, journal.now()), format!("restore {option}: {what}"), Vec::new())
-            }
+            Err(what) => journal.wrong_since(from, format!("restore {option}: {what}")),
         }
     }
 }

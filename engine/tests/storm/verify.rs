@@ -21,7 +21,7 @@ const UNREADABLE_MAX: usize = 3;
 pub fn verify(shared: &Shared, cluster: &Cluster, when: &str) {
     let journal = &shared.journal;
     let from = journal.now();
-    let wrong = |what: String| journal.wrong((from, journal.now()), format!("{when} {what}"), Vec::new());
+    let wrong = |what: String| journal.wrong_since(from, format!("{when} {what}"));
     super::transactions::verify(shared, cluster).into_iter().for_each(wrong);
     let kept = shared.kept.lock().expect("the clients have ended").clone();
     let lost =

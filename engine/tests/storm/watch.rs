@@ -34,17 +34,12 @@ pub fn start(cluster: &Cluster, shared: &Arc<Shared>) -> Vec<JoinHandle<()>> {
     [Some("register-"), Some("owned-"), None, None].into_iter().enumerate().map(start).collect()
 }
 
-fn wrong(shared: &Shared, what: String) {
-    let now = shared.journal.now();
-    shared.journal.wrong((now, now), what, Vec::new());
-}
-
 async fn mirror(shared: &Shared, client: &Client, prefix: &'static str) {
     let mut watch = loop {
         match client.watch_prefix(prefix).initial().start().await {
             Ok(watch) => break watch,
             Err(error) if !shared.is_running() => {
-                return wrong(shared, format!("no watch has begun: {error}"));
+                return shared.wrong(format!("no watch has begun: {error}"));
             }
             Err(_) => sleep(QUIET).await,
         }
@@ -57,7 +52,7 @@ async fn mirror(shared: &Shared, client: &Client, prefix: &'static str) {
                 let (key, version) = (item.key, item.version);
                 let old = keys.insert(key.clone(), Value { data: item.value.unwrap_or_default(), version });
                 if old.is_some_and(|old| old.version > version) {
-                    wrong(shared, format!("a watch has reported an older version of {key:?}: {version}"));
+                    shared.wrong(format!("a watch has reported an older version of {key:?}: {version}"));
                 }
             }
             Ok(Ok(Event::Delete(item) | Event::Expired(item))) => drop(keys.remove(&item.key)),
@@ -77,10 +72,8 @@ async fn mirror(shared: &Shared, client: &Client, prefix: &'static str) {
             }
         }
         if !shared.is_running() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLING_MAX {
-            return wrong(
-                shared,
-                format!("the mirror of {prefix} with {} keys differs from the store", keys.len()),
-            );
+            return shared
+                .wrong(format!("the mirror of {prefix} with {} keys differs from the store", keys.len()));
         }
     }
 }
@@ -95,7 +88,7 @@ async fn take_turns(shared: &Shared, client: &Client, highest: &Mutex<u64>) {
                 {
                     let (mut highest, token) = (highest.lock().expect("not poisoned"), lock.token());
                     if lock.is_held() && (token < *highest || (token == *highest && look == 0)) {
-                        wrong(shared, format!("a lock is held with token {token} after token {highest}"));
+                        shared.wrong(format!("a lock is held with token {token} after token {highest}"));
                     }
                     *highest = token.max(*highest);
                 }
