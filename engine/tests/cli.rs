@@ -5,53 +5,51 @@ use std::net::TcpListener;
 use std::ops::Range;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
 
-use serde_json::Value;
-
+#[allow(dead_code, reason = "the tests of clusters use the rest")]
+#[path = "harness/command.rs"]
+mod command;
 #[path = "cli/text_files.rs"]
 mod text_files;
 
-const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
+use command::{RINGKV, Said, command};
 
-fn ringkv(folder: &Path, arguments: &[&str]) -> Output {
-    let output = Command::new(RINGKV).args(arguments).current_dir(folder).output();
-    output.expect("the binary starts")
+fn scratch() -> tempfile::TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder")
+}
+
+fn ringkv(folder: &Path, arguments: &[&str]) -> Said {
+    Said::run(command(arguments).current_dir(folder))
 }
 
 #[test]
 fn init_writes_a_valid_configuration_once() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let node = format!("1=127.0.0.1:{}", free_port(6_000..6_300));
     let init = ["init", "one.toml", "--node", &node, "--shards", "2", "--data-dir", "here"];
-    let output = ringkv(folder.path(), &init);
-    assert!(output.status.success(), "{output:?}");
+    ringkv(folder.path(), &init).exits(0);
     let text = fs::read_to_string(folder.path().join("one.toml")).expect("it was written");
     assert!(text.contains("shards = 2 ") && text.contains("# Raft groups"), "{text}");
-    assert_eq!(ringkv(folder.path(), &init).status.code(), Some(3), "it is not written over");
+    assert_eq!(ringkv(folder.path(), &init).code, Some(3), "it is not written over");
     assert_eq!(fs::read_to_string(folder.path().join("one.toml")).expect("it is there"), text);
-    assert_eq!(ringkv(folder.path(), &["init", "-", "--node", "nonsense"]).status.code(), Some(2));
+    ringkv(folder.path(), &["init", "-", "--node", "nonsense"]).exits(2);
     let printed = ringkv(folder.path(), &["init", "-", "--no-sizing"]);
-    assert_eq!(String::from_utf8_lossy(&printed.stdout), include_str!("../../ringkv.toml"));
+    assert_eq!(printed.out, include_str!("../../ringkv.toml"));
 
     let doctor = ringkv(folder.path(), &["doctor", "--config", "one.toml", "--output", "json"]);
-    let reported: Value = serde_json::from_slice(&doctor.stdout).expect("one JSON document");
-    assert_eq!(doctor.status.code(), Some(0), "{reported}");
-    assert_eq!(reported["fit"], true);
+    assert_eq!(doctor.exits(0).json()["fit"], true);
     assert!(!folder.path().join("here").exists(), "the doctor makes nothing");
 }
 
 #[test]
 fn commands_on_a_copied_directory_spare_the_original() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let data = folder.path().join("original/data");
     let init =
         ringkv(folder.path(), &["init", "-", "--no-sizing", "--data-dir", data.to_str().expect("UTF-8")]);
     // The comment is that of `serve --data`, in this and in earlier releases.
-    let text = format!(
-        "# While data_dir is {data:?}, it follows the directory of this file.\n{}",
-        String::from_utf8_lossy(&init.stdout)
-    );
+    let text = format!("# While data_dir is {data:?}, it follows the directory of this file.\n{}", init.out);
     let [original, copy] = ["original", "copy"].map(|name| {
         let dir = folder.path().join(name);
         let former = dir.join("data/replaced-0001c32b64b999a7");
@@ -61,10 +59,10 @@ fn commands_on_a_copied_directory_spare_the_original() {
         former
     });
     let output =
-        ringkv(folder.path(), &["recover", "--config", "copy/ringkv.toml", "--delete-former", "--yes"]);
-    assert!(output.status.success(), "{output:?}");
+        ringkv(folder.path(), &["recover", "--config", "copy/ringkv.toml", "--delete-former", "--yes"])
+            .exits(0);
     assert!(original.exists() && !copy.exists(), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stdout).contains("/copy/data"), "{output:?}");
+    assert!(output.out.contains("/copy/data"), "{output:?}");
 }
 
 /// Returns a port such that the node's other ports, at fixed distances from it, are free as well. Tests run at
@@ -80,97 +78,83 @@ fn free_port(range: Range<u16>) -> u16 {
 
 #[test]
 fn doctor_names_problems_and_sets_the_exit_code() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let port = free_port(6_300..6_600);
     let node = format!("1=127.0.0.1:{port}");
-    assert!(ringkv(folder.path(), &["init", "--node", &node]).status.success());
+    ringkv(folder.path(), &["init", "--node", &node]).exits(0);
     let _taken = TcpListener::bind(("127.0.0.1", port + 10)).expect("it was free");
-    let output = ringkv(folder.path(), &["doctor", "--config", "ringkv.toml"]);
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{text}");
+    let text = ringkv(folder.path(), &["doctor", "--config", "ringkv.toml"]).exits(1).out;
     assert!(text.contains("FAULT") && text.contains("listen.peer"), "{text}");
-    let missing = ringkv(folder.path(), &["doctor", "--config", "missing.toml"]);
-    assert_eq!(missing.status.code(), Some(3));
+    ringkv(folder.path(), &["doctor", "--config", "missing.toml"]).exits(3);
 }
 
 #[test]
 fn doctor_reports_ports_that_other_machines_can_use() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let node = format!("1=127.0.0.1:{}", free_port(6_600..6_900));
     for (file, open, code) in [("closed.toml", None, 1), ("open.toml", Some("--open"), 0)] {
         let init = ["init", file, "--node", &node, "--bind", "0.0.0.0"].into_iter().chain(open);
-        assert!(ringkv(folder.path(), &init.collect::<Vec<_>>()).status.success());
-        let output = ringkv(folder.path(), &["doctor", "--config", file]);
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(
-            output.status.code() == Some(code) && text.contains("without authentication: 0.0.0.0"),
-            "{text}"
-        );
+        ringkv(folder.path(), &init.collect::<Vec<_>>()).exits(0);
+        let text = ringkv(folder.path(), &["doctor", "--config", file]).exits(code).out;
+        assert!(text.contains("without authentication: 0.0.0.0"), "{text}");
     }
 }
 
 #[test]
 fn every_shell_has_completions() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     for (shell, sign) in [("bash", "complete -F"), ("zsh", "#compdef ringkv"), ("fish", "complete -c ringkv")]
     {
-        let output = ringkv(folder.path(), &["completions", shell]);
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success() && text.contains(sign), "{shell}: {text}");
+        let text = ringkv(folder.path(), &["completions", shell]).exits(0).out;
+        assert!(text.contains(sign), "{shell}: {text}");
         for command in ["watch-status", "transfer-leader", "rebalance", "doctor"] {
             assert!(text.contains(command), "{shell} knows nothing of {command}");
         }
     }
     // Bash must accept the script.
-    let script = ringkv(folder.path(), &["completions", "bash"]).stdout;
+    let script = ringkv(folder.path(), &["completions", "bash"]).bytes;
     fs::write(folder.path().join("ringkv.bash"), script).expect("a folder");
-    let bash = Command::new("bash").args(["-n", "ringkv.bash"]).current_dir(folder.path()).status();
-    assert!(bash.is_ok_and(|status| status.success()));
+    bash(folder.path(), "bash -n ringkv.bash").exits(0);
 }
 
-/// Runs a line of bash in which `ringkv` calls the binary. Returns the exit code and standard error.
-fn bash(folder: &Path, line: &str) -> (Option<i32>, String) {
+/// Runs a line of bash in which `ringkv` calls the binary.
+fn bash(folder: &Path, line: &str) -> Said {
     let line = format!("set -o pipefail; ringkv() {{ {RINGKV:?} \"$@\"; }}; {line}");
-    let output = Command::new("bash").args(["-c", &line]).current_dir(folder).output().expect("bash starts");
-    (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    Said::run(Command::new("bash").args(["-c", &line]).current_dir(folder))
 }
 
 #[test]
 fn a_closed_pipe_ends_the_command_quietly() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     for arguments in [["completions", "bash"], ["init", "-"]] {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        let command =
-            Command::new(RINGKV).args(arguments).stdout(writer).output().expect("the binary starts");
+        let command = command(arguments).stdout(writer).output().expect("the binary starts");
         // The exit status is that of `cat` at the head of a closed pipe.
         assert_eq!(command.status.signal(), Some(libc::SIGPIPE), "{arguments:?}: {command:?}");
         assert!(command.stderr.is_empty(), "{arguments:?}: {command:?}");
-        let (_, error) = bash(folder.path(), &format!("ringkv {} | head -1", arguments.join(" ")));
+        let error = bash(folder.path(), &format!("ringkv {} | head -1", arguments.join(" "))).error;
         assert!(error.is_empty(), "{arguments:?}: {error}");
     }
 }
 
 #[test]
 fn output_that_cannot_be_written_is_a_failure() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     for (place, why) in [("/dev/full", "No space left"), ("&-", "closed")] {
         for command in ["completions bash", "init -", "doctor"] {
-            let (code, error) = bash(folder.path(), &format!("ringkv {command} >{place}"));
-            assert_eq!(code, Some(3), "{command} >{place}: {error}");
+            let error = bash(folder.path(), &format!("ringkv {command} >{place}")).exits(3).error;
             assert!(error.contains("standard output") && error.contains(why), "{command} >{place}: {error}");
         }
     }
     // If the error cannot be printed, the exit code still reports it.
-    assert_eq!(bash(folder.path(), "ringkv doctor --config missing 2>/dev/full").0, Some(3));
-    assert_eq!(bash(folder.path(), "ringkv doctor --config missing 2>&-").0, Some(3));
+    bash(folder.path(), "ringkv doctor --config missing 2>/dev/full").exits(3);
+    bash(folder.path(), "ringkv doctor --config missing 2>&-").exits(3);
 }
 
 #[test]
 fn doctor_describes_the_build_and_its_rocksdb() {
-    let output =
-        Command::new(RINGKV).args(["doctor", "--output", "json"]).output().expect("the binary starts");
-    let reported: Value = serde_json::from_slice(&output.stdout).expect("one JSON document");
+    let reported = Said::run(&mut command(["doctor", "--output", "json"])).json();
     let finding = |subject: &str| {
         let findings = reported["findings"].as_array().expect("a list");
         let finding = findings.iter().find(|it| it["subject"] == subject).expect(subject);
@@ -180,8 +164,7 @@ fn doctor_describes_the_build_and_its_rocksdb() {
     let (verdict, found) = finding("RocksDB");
     assert!(found.starts_with("11."), "{found}");
     assert_eq!(verdict, if found.contains("checksums in hardware") { "ok" } else { "advice" });
-    let libraries = Command::new("ldd").arg(RINGKV).output().expect("ldd starts").stdout;
-    match String::from_utf8_lossy(&libraries).contains("librocksdb") {
+    match Said::run(Command::new("ldd").arg(RINGKV)).out.contains("librocksdb") {
         true => assert!(found.contains("prebuilt, from /") && found.contains("librocksdb.so"), "{found}"),
         false => assert!(found.contains("compiled in; checksums in hardware"), "{found}"),
     }
@@ -203,9 +186,8 @@ fn a_cpu_without_the_needed_instructions_is_refused_with_advice() {
 
 #[test]
 fn init_names_what_the_node_waits_for() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
-    let said = |arguments: &[&str]| String::from_utf8(ringkv(folder.path(), arguments).stdout).expect("text");
-    let of_three = said(&["init"]);
+    let folder = scratch();
+    let of_three = ringkv(folder.path(), &["init"]).out;
     for words in ["one of 3 nodes", "(2, 3)", "ringkv serve --data", "ringkv demo"] {
         assert!(of_three.contains(words), "{of_three}");
     }
@@ -213,7 +195,7 @@ fn init_names_what_the_node_waits_for() {
         of_three.contains("divided among 3 nodes") && of_three.contains("cannot be changed"),
         "{of_three}"
     );
-    let alone = said(&["init", "one.toml", "--node", "1=127.0.0.1", "--cores", "1"]);
+    let alone = ringkv(folder.path(), &["init", "one.toml", "--node", "1=127.0.0.1", "--cores", "1"]).out;
     assert!(
         alone.contains("as nodes join") && !alone.contains("others") && !alone.contains("cannot be changed"),
         "{alone}"
@@ -222,10 +204,10 @@ fn init_names_what_the_node_waits_for() {
 
 #[test]
 fn init_sizes_a_node_for_another_machine() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let written = |more: &[&str]| {
         let nodes = ["init", "-", "--node=1=a.invalid", "--node=2=b.invalid", "--node=3=c.invalid"];
-        let text = String::from_utf8(ringkv(folder.path(), &[&nodes, more].concat()).stdout).expect("text");
+        let text = ringkv(folder.path(), &[&nodes, more].concat()).out;
         let config =
             engine_node::config::Config::parse(&text, Path::new("-")).expect("a valid configuration");
         ((config.cores(), config.cluster.shards), config.storage.cache_bytes >> 20, text)
@@ -236,16 +218,16 @@ fn init_sizes_a_node_for_another_machine() {
     assert!(shape == (12, 16) && (4_000..6_000).contains(&cache_mib), "{text}");
     assert!(text.contains("--shards 36 on every node"), "{text}");
     assert_eq!(written(&["--cores=12", "--no-sizing"]).0, (12, 16));
-    assert_eq!(ringkv(folder.path(), &["init", "-", "--memory", "32"]).status.code(), Some(2));
+    ringkv(folder.path(), &["init", "-", "--memory", "32"]).exits(2);
 }
 
 #[test]
 fn serve_needs_a_file_or_a_directory() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     for wrong in ["serve", "serve --config a --data b", "serve --config a --open", "serve --cores 2"] {
-        assert_eq!(bash(folder.path(), &format!("ringkv {wrong}")).0, Some(2), "{wrong}");
+        bash(folder.path(), &format!("ringkv {wrong}")).exits(2);
     }
-    let (_, usage) = bash(folder.path(), "ringkv serve");
+    let usage = bash(folder.path(), "ringkv serve").error;
     assert!(usage.contains("ringkv serve --data") && usage.contains("ringkv serve --config"), "{usage}");
 }
 
@@ -269,7 +251,7 @@ fn set_says_that_it_reads_from_the_terminal() {
 
 #[test]
 fn serve_data_leaves_other_nodes_alone() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     let cases = [
         ("mkdir a; touch a/IDENTITY", "a", "is the data directory of a node"),
         ("mkdir b; ringkv init b/ringkv.toml", "b", "was not written by this command"),
@@ -278,35 +260,27 @@ fn serve_data_leaves_other_nodes_alone() {
         ("true", "e --join 127.0.0.1:1", "--node ID=HOST"),
     ];
     for (prepare, arguments, why) in cases {
-        let (code, error) =
-            bash(folder.path(), &format!("{prepare}; timeout 20 {RINGKV:?} serve --data {arguments}"));
-        assert!(code == Some(3) && error.contains(why), "{arguments}: {error}");
+        let line = format!("{prepare}; timeout 20 {RINGKV:?} serve --data {arguments}");
+        bash(folder.path(), &line).exits(3).complains(why);
     }
-    assert_eq!(
-        bash(folder.path(), "test \"$(echo *)/$(echo */*)\" = 'a b/a/IDENTITY b/ringkv.toml'").0,
-        Some(0)
-    );
+    bash(folder.path(), "test \"$(echo *)/$(echo */*)\" = 'a b/a/IDENTITY b/ringkv.toml'").exits(0);
 }
 
 #[test]
 fn old_kernel_is_refused_with_advice() {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let folder = scratch();
     for command in ["serve --data here", "demo --data there"] {
-        let (code, error) =
-            bash(folder.path(), &format!("timeout 20 setarch --uname-2.6 {RINGKV:?} {command}"));
-        assert!(code == Some(3) && error.contains("is too old") && error.contains("Linux 5.8"), "{error}");
+        let line = format!("timeout 20 setarch --uname-2.6 {RINGKV:?} {command}");
+        let error = bash(folder.path(), &line).exits(3).error;
+        assert!(error.contains("is too old") && error.contains("Linux 5.8"), "{error}");
     }
 }
 
 #[test]
 fn commands_of_other_programs_get_the_right_tip() {
     for (typed, tip) in [("import", "'load'"), ("snapshot", "'dump'"), ("stauts", "'status'")] {
-        let output = ringkv(Path::new("/"), &[typed, "file"]);
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.code() == Some(2) && error.contains(tip) && !error.contains("recover"),
-            "{error}"
-        );
+        let error = Said::of(command([typed, "file"]), 2).error;
+        assert!(error.contains(tip) && !error.contains("recover"), "{error}");
     }
 }
 
@@ -314,24 +288,16 @@ fn commands_of_other_programs_get_the_right_tip() {
 fn endpoints_are_tidied_and_all_named_in_an_error() {
     let silent = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
     let [one, two] = silent.each_ref().map(|it| it.local_addr().expect("it is bound").to_string());
-    let get = |endpoints: String| {
-        let output =
-            ringkv(Path::new("/"), &["get", "k", "--profile=none", "--timeout=3", "--endpoints", &endpoints]);
-        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
-    };
-    let (code, error) = get(format!("{one}, {two},"));
-    assert!(
-        code == Some(3) && error.contains(&one) && error.contains(&two) && !error.contains("lookup"),
-        "{error}"
-    );
-    let (code, error) = get(format!("http://{one}"));
-    assert!(code == Some(2) && error.contains("a URL"), "{error}");
+    let get =
+        |endpoints: &str| command(["get", "k", "--profile=none", "--timeout=3", "--endpoints", endpoints]);
+    let error = Said::of(get(&format!("{one}, {two},")), 3).error;
+    assert!(error.contains(&one) && error.contains(&two) && !error.contains("lookup"), "{error}");
+    Said::of(get(&format!("http://{one}")), 2).complains("a URL");
 }
 
 #[test]
 fn version_names_the_commit() {
-    let output = ringkv(Path::new("/"), &["--version"]);
-    let text = String::from_utf8_lossy(&output.stdout);
+    let text = Said::of(command(["--version"]), 0).out;
     assert!(text.starts_with(concat!("ringkv ", env!("CARGO_PKG_VERSION"), " (")), "{text}");
 }
 
@@ -342,9 +308,7 @@ fn a_port_of_another_protocol_gets_advice() {
     let address = silent.local_addr().expect("it is bound").to_string();
     for command in ["status", "load"] {
         let arguments = [command, "--endpoints", &address, "--profile", "none", "--timeout", "1"];
-        let output = ringkv(Path::new("/"), &arguments);
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(3), "{error}");
+        let error = ringkv(Path::new("/"), &arguments).exits(3).error;
         assert!(error.contains("cannot connect to any node") && error.contains("`listen.binary`"), "{error}");
     }
 }

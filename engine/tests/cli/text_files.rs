@@ -4,14 +4,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use engine_node::config::Config;
 use net::credentials::{Secret, read_secret};
 use net::{FrameDecoder, Profile};
 use tempfile::TempDir;
 
-use super::RINGKV;
+use super::{Said, command, scratch};
 
 /// Ways to save a text that has line feeds.
 const FORMS: [fn(&str) -> Vec<u8>; 5] = [
@@ -31,8 +30,8 @@ struct Folder(TempDir);
 impl Folder {
     /// Returns a folder in which `ringkv init` has run with these arguments.
     fn init(arguments: &str) -> Folder {
-        let folder = Folder(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder"));
-        folder.done(&format!("init {arguments} --no-sizing --shards 1 --node 1=127.0.0.1"));
+        let folder = Folder(scratch());
+        folder.run(&format!("init {arguments} --no-sizing --shards 1 --node 1=127.0.0.1")).exits(0);
         folder
     }
 
@@ -40,18 +39,8 @@ impl Folder {
         self.0.path().join(name)
     }
 
-    /// Returns the exit code and the standard error of a command.
-    fn run(&self, line: &str) -> (Option<i32>, String) {
-        let mut command = Command::new(RINGKV);
-        command.args(line.split(' ')).current_dir(&self.0).env("XDG_CONFIG_HOME", self.path("config"));
-        let output = command.output().expect("the binary starts");
-        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
-    }
-
-    #[track_caller]
-    fn done(&self, line: &str) {
-        let (code, error) = self.run(line);
-        assert_eq!(code, Some(0), "{line}: {error}");
+    fn run(&self, line: &str) -> Said {
+        Said::run(command(line.split(' ')).current_dir(&self.0).env("XDG_CONFIG_HOME", self.path("config")))
     }
 
     /// Saves a file in each form, and checks that `read` returns what it did for the original. Returns that.
@@ -121,8 +110,8 @@ fn secrets_passwords_and_backup_keys_mean_the_same() {
 
     // The key is read before the backup, which is empty.
     fs::create_dir(folder.path("backups")).expect("it is made");
-    let restore = |_: &Path| folder.run("restore backups --config ringkv.toml --key key").1;
-    folder.done("backup key key");
+    let restore = |_: &Path| folder.run("restore backups --config ringkv.toml --key key").error;
+    folder.run("backup key key").exits(0);
     assert!(!folder.same("key", restore).contains("is no key file"));
     fs::write(folder.path("key"), "wrong\n").expect("it is written");
     assert!(folder.same("key", restore).contains("is no key file"));
@@ -166,13 +155,13 @@ fn plans_and_reports_mean_the_same() {
         drop(fs::remove_dir_all(folder.path("data")));
         folder.run("restore --empty --config ringkv.toml --plan plan")
     };
-    folder.done("restore --empty --config ringkv.toml --write-plan plan");
-    assert_eq!(folder.same("plan", |path| restore(path).0), Some(0));
+    folder.run("restore --empty --config ringkv.toml --write-plan plan").exits(0);
+    assert_eq!(folder.same("plan", |path| restore(path).code), Some(0));
 
     let recover = |_: &Path| folder.run("recover --config ringkv.toml report");
-    folder.done("recover --config ringkv.toml --report report");
-    assert_eq!(folder.same("report", |path| recover(path).0), Some(1), "no disk is lost");
+    folder.run("recover --config ringkv.toml --report report").exits(0);
+    assert_eq!(folder.same("report", |path| recover(path).code), Some(1), "no disk is lost");
 
-    folder.names_line_3("report", "{\n\n?\n", |path| recover(path).1);
-    folder.names_line_3("plan", "{\n\n?\n", |path| restore(path).1);
+    folder.names_line_3("report", "{\n\n?\n", |path| recover(path).error);
+    folder.names_line_3("plan", "{\n\n?\n", |path| restore(path).error);
 }

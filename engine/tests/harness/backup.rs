@@ -14,12 +14,12 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::cluster::Cluster;
-use super::command::{RINGKV, Said};
+use super::command::{RINGKV, S3_SECRET, Said};
 use super::deadline::{SOON, until};
 use super::files::scratch;
 use super::node::Node;
 use super::process::Process;
-use super::s3::{self, S3_SECRET};
+use super::s3;
 use super::settings::Settings;
 
 /// The time of a cut is at most this much after its instant.

@@ -6,10 +6,10 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-use super::s3::S3_SECRET;
-
 /// Path of the program under test.
 pub const RINGKV: &str = env!("CARGO_BIN_EXE_ringkv");
+/// The dummy secret of the S3 server. No output of `ringkv` may contain it.
+pub const S3_SECRET: &str = "dummy-secret-key";
 
 /// Returns `ringkv` with these arguments. It uses neither the endpoints nor the profile of the user who runs the tests.
 pub fn command(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {

@@ -8,14 +8,13 @@ use std::{env, fs};
 
 use tempfile::TempDir;
 
+use super::command::S3_SECRET;
 use super::deadline::until;
 use super::ports;
 use super::process::Process;
 
-/// The dummy credentials of the server.
+/// The dummy key id of the server.
 pub(super) const KEY_ID: &str = "dummy-access-key";
-/// No output of `ringkv` may contain this one.
-pub const S3_SECRET: &str = "dummy-secret-key";
 /// The place of a backup.
 pub(super) const URL: &str = "s3://bucket/shop";
 
