@@ -3,11 +3,9 @@
 
 use raft::mutation::Mutation;
 
-use super::sim::{Plan, SECOND};
-use super::{Feature, must_find, must_find_with};
+use super::{Feature, Plan, SECOND, SUM, must_find, must_find_with};
 
 const ORDER: &str = "strict serializability";
-const SUM: &str = "the accounts have a constant sum";
 const PROMISE: &str = "a finish has the effect that its prepare has promised";
 
 macro_rules! searches {
