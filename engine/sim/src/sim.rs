@@ -63,6 +63,7 @@ mod plan;
 mod probes;
 mod queues;
 mod reads;
+mod requests;
 mod rng;
 mod rot;
 pub mod scale;

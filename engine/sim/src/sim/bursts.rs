@@ -6,14 +6,15 @@
 
 use bytes::Bytes;
 use net::map::{ShardInfo, SlotRange};
-use net::protocol::{Mutation, Op, Request, WriteConsistency};
+use net::protocol::{Request, WriteConsistency};
 use net::slot::slot_of;
 
 use super::chaos::{ADMIN, Chaos};
 use super::plan::MS;
+use super::requests::put_op;
 use super::workload::{Asked, Kind};
 use super::world::{Happening, Place, World};
-use crate::core::{Event, Origin};
+use crate::core::Event;
 
 /// Number of slots of a client that only bursts use.
 pub const SLOTS: usize = 4;
@@ -107,13 +108,9 @@ impl World {
         let (consistency, (_, value)) = (WriteConsistency::Strong, self.workload.new_value());
         let asked =
             Asked { shard, keys: vec![key.clone()], kind: Kind::Write(consistency), whose: (usize::MAX, 0) };
-        let op = Op::Write {
-            session: None,
-            consistency,
-            mutations: vec![Mutation::Put { key, value, ttl_ms: None }],
-        };
+        let op = put_op(key, value);
         let request = Request { id: self.workload.register(asked), shard, epoch: 1, namespace: 0, op };
-        let origin = Origin { core: u32::try_from(place.core).expect("few cores"), connection: ADMIN };
+        let origin = place.origin(ADMIN);
         self.after(delay, Happening::Local(place, Box::new(Event::Request { origin, request })));
     }
 

@@ -1,13 +1,10 @@
 //! Starts and ends faults according to the plan. Each fault schedules its next occurrence when it happens.
 
-use raft::Role;
-
 use super::oracle::Verdict;
 use super::plan::MS;
 use super::trace::note;
 use super::world::{Happening, World};
-use crate::cluster::placement::core_of;
-use crate::core::{ConnectionId, Event, Origin};
+use crate::core::ConnectionId;
 use net::protocol::{AdminOp, Op, Request};
 use net::types::RequestId;
 
@@ -169,13 +166,13 @@ impl World {
                 }
             }
             Chaos::Strike(node) => self.strike(*node),
-            Chaos::Blackout => self.black_out(),
+            Chaos::Blackout => self.crash_nodes(true, None),
             Chaos::Partition => self.partition(),
             Chaos::Reconnect(ways) => {
                 for (from, to) in ways {
                     note!(self.now, self.nodes[*from].id, 0, "open", to = self.nodes[*to].id);
-                    self.network.cut(*from, *to, false);
                 }
+                self.network.cut(ways, false);
             }
             Chaos::SlowDisk => self.slow_disk(),
             Chaos::FastDisk(node, core) => self.nodes[*node].cores[*core].disk.set_slow(1),
@@ -256,9 +253,14 @@ impl World {
     fn crash_some(&mut self) {
         let all = self.streams.crash.chance(self.setup.plan.crashes.all);
         let one = self.some_node();
+        self.crash_nodes(all, Some(one));
+    }
+
+    /// Crashes all nodes, or only the `chosen` one, which may also lose its data.
+    fn crash_nodes(&mut self, all: bool, chosen: Option<usize>) {
         for node in 0..self.nodes.len() {
-            if self.nodes[node].up && (all || node == one) {
-                let is_chosen = node == one && self.may_lose(node);
+            if self.nodes[node].up && (all || chosen == Some(node)) {
+                let is_chosen = chosen == Some(node) && self.may_lose(node);
                 self.crash(node);
                 self.harm(node, is_chosen);
                 self.ends_after(self.setup.plan.crashes.down, Chaos::Restart(node));
@@ -283,16 +285,6 @@ impl World {
         }
     }
 
-    fn black_out(&mut self) {
-        for node in 0..self.nodes.len() {
-            if self.nodes[node].up {
-                self.crash(node);
-                self.harm(node, false);
-                self.ends_after(self.setup.plan.crashes.down, Chaos::Restart(node));
-            }
-        }
-    }
-
     fn strike(&mut self, node: usize) {
         if self.nodes[node].up && self.streams.crash.coin() {
             self.crash(node);
@@ -305,9 +297,7 @@ impl World {
             ways.extend(others.map(|from| (from, node)));
         }
         note!(self.now, self.nodes[node].id, 0, "not heard");
-        for (from, to) in &ways {
-            self.network.cut(*from, *to, true);
-        }
+        self.network.cut(&ways, true);
         self.ends_after(self.setup.plan.network.partition_length, Chaos::Reconnect(ways));
     }
 
@@ -353,8 +343,8 @@ impl World {
         }
         for (from, to) in &ways {
             note!(self.now, self.nodes[*from].id, 0, "cut", to = self.nodes[*to].id);
-            self.network.cut(*from, *to, true);
         }
+        self.network.cut(&ways, true);
         if !(is_link && std::mem::take(&mut self.setup.losses.has_lasting_cut)) {
             self.ends_after(self.setup.plan.network.partition_length, Chaos::Reconnect(ways));
         }
@@ -394,9 +384,7 @@ impl World {
         for slot in &mut self.nodes[node].cores {
             slot.paused_until = slot.paused_until.max(self.now + length);
         }
-        for (from, to) in &ways {
-            self.network.cut(*from, *to, true);
-        }
+        self.network.cut(&ways, true);
         let dialling = self.streams.freezes.between(0, 600 * MS);
         self.after(length + dialling, Happening::Chaos(Chaos::Reconnect(ways)));
     }
@@ -451,17 +439,15 @@ impl World {
         if !self.nodes[node].up {
             return;
         }
-        let core = core_of(shard, self.setup.plan.cores);
+        let core = self.core_of(shard);
         note!(self.now, self.nodes[node].id, core, "admin", shard = shard, op = op_number(op));
         let request = Request { id: RequestId(u64::MAX), shard, epoch: 1, namespace: 0, op: Op::Admin(op) };
-        let place = self.place(node, usize::try_from(core).expect("few cores"));
-        self.push(place, Event::Request { origin: Origin { core, connection: ADMIN }, request });
+        self.push_request(node, ADMIN, request);
     }
 
     /// Returns the node that considers itself the leader of a shard.
     pub(super) fn leader_of(&self, shard: u32) -> Option<usize> {
-        let leads =
-            |node: &usize| self.replica_on(*node, shard).is_some_and(|it| it.raft.role() == Role::Leader);
+        let leads = |node: &usize| self.replica_on(*node, shard).is_some_and(|it| it.raft.is_leader());
         (0..self.nodes.len()).find(leads)
     }
 }

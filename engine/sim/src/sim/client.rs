@@ -459,7 +459,7 @@ impl World {
     }
 }
 
-fn keys_of(op: &Op) -> Vec<Bytes> {
+pub(super) fn keys_of(op: &Op) -> Vec<Bytes> {
     match op {
         Op::Get { key, .. } | Op::Exists { key, .. } => vec![key.clone()],
         Op::Write { mutations, .. } => mutations.iter().map(|mutation| mutation.key().clone()).collect(),

@@ -11,7 +11,7 @@ impl World {
         let nodes = Vec::from_iter(map.nodes.iter().map(|node| node.id));
         let mut lines = vec![format!("feature level {}, nodes {nodes:?}", map.level.0)];
         for node in &self.nodes {
-            for core in node.cores.iter().filter_map(|slot| slot.running.as_ref()) {
+            for core in node.running() {
                 let status = core.status();
                 lines.push(format!(
                     "n{}.{}: log of {} bytes, {} queued; slow: {}, full: {}",

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply, Request};
+use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply};
 use net::slot::SLOT_COUNT;
 use net::types::RequestId;
 
@@ -231,7 +231,7 @@ impl World {
         self.dumps.dump_at = self.dumps.dump_at.map(|_| self.now + pause);
         for view in std::mem::take(&mut self.dumps.views) {
             let op = scan(view.wire(), 0, ReadConsistency::Stale);
-            self.request_for_dumps(0, index_of(view.node), view.shard, RequestId(0), op);
+            self.send_request(0, index_of(view.node), CONNECTION, self.request(RequestId(0), view.shard, op));
         }
     }
 
@@ -246,15 +246,9 @@ impl World {
         self.dumps.last_request += 1;
         let id = self.dumps.last_request;
         if let Some((node, delay)) = node.zip(self.network.client_delay()) {
-            self.request_for_dumps(delay, node, shard, RequestId(id), op);
+            self.send_request(delay, node, CONNECTION, self.request(RequestId(id), shard, op));
         }
         id
-    }
-
-    fn request_for_dumps(&mut self, delay: u64, node: usize, shard: u32, id: RequestId, op: Op) {
-        let epoch = self.newest_map().epoch;
-        let (request, core) = (Box::new(Request { id, shard, epoch, namespace: 0, op }), self.core_of(shard));
-        self.after(delay, Happening::Request { node, core, connection: CONNECTION, request });
     }
 
     /// Checks a reply that leaves a node, and sends it on its way.
@@ -312,40 +306,5 @@ impl World {
         }
         self.continue_dump();
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::sim::{Counts, Feature, Options, run};
-
-    #[test]
-    fn dumps_complete_and_loads_raise_versions_among_the_faults() {
-        let mut total = Counts::default();
-        for seed in Feature::Dumps.seeds(1).filter(|seed| Feature::Loads.is_in(*seed)).take(4) {
-            let report = run(&Options::new(seed));
-            assert_eq!(report.failure.map(|it| it.text), None);
-            total.add(&report.counts);
-        }
-        assert!(total.dumps > 12 && total.raises > 12, "{total:?}");
-    }
-
-    #[cfg(feature = "mutations")]
-    #[test]
-    fn the_checkers_of_dumps_loads_and_pops_can_fail() {
-        use raft::mutation::Mutation::{PartPopsLastKey, SplitForgetsLead, ViewSkipsFinish};
-        let violated = |seed, mutation| {
-            raft::mutation::set(mutation);
-            crate::sim::run(&Options::new(seed)).failure.map(|it| it.violation.property)
-        };
-        for (mutation, feature, property) in [
-            (ViewSkipsFinish, Feature::Dumps, super::SUM),
-            (SplitForgetsLead, Feature::Loads, "versions never fall"),
-            (PartPopsLastKey, Feature::Pops, "a pop tries its keys in their order"),
-        ] {
-            let found =
-                feature.seeds(1).take(30).find(|seed| violated(*seed, Some(mutation)) == Some(property));
-            assert_eq!(violated(found.unwrap_or_else(|| panic!("{mutation:?} was not found")), None), None);
-        }
     }
 }

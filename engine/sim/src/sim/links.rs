@@ -62,7 +62,7 @@ impl World {
         let ends = [(); 2].map(|()| members.swap_remove(self.streams.links.index(members.len())));
         let ways = self.cut_link(ends[0], ends[1])?;
         for is_cut in [false, true, false, true] {
-            ways.iter().for_each(|(from, to)| self.network.cut(*from, *to, is_cut));
+            self.network.cut(&ways, is_cut);
             let length = self.streams.links.between(2 * SECOND, 4 * SECOND);
             self.run_until(self.now + length)?;
         }
@@ -92,7 +92,7 @@ impl World {
             to = self.nodes[other].id,
             is_both = u64::from(ways.len() == 2)
         );
-        ways.iter().for_each(|(from, to)| self.network.cut(*from, *to, true));
+        self.network.cut(&ways, true);
         self.routers.due = self.now + OUTAGE_MAX;
         if self.streams.links.coin() {
             self.workload.assigned = self.workload.last_operations();

@@ -5,7 +5,7 @@
 //! state, they serve the other keys, and a put replaces the value.
 
 use bytes::Bytes;
-use net::protocol::{Answer, Expected, Mutation, Op, ReadConsistency, Refusal, Request, WriteConsistency};
+use net::protocol::{Answer, Expected, Mutation, Op, ReadConsistency, Refusal};
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::Term;
@@ -13,12 +13,13 @@ use raft::Term;
 use super::client::shard_of;
 use super::oracle::{Verdict, violated};
 use super::plan::{MS, SECOND};
+use super::requests::{put_op, stored_key, write_op};
 use super::rng::Rng;
 use super::store::SimEngine;
 use super::trace::note;
 use super::world::World;
-use crate::core::{ConnectionId, Event, Origin};
-use crate::machine::command::{LOST_VALUE, StoredKeyBuf};
+use crate::core::ConnectionId;
+use crate::machine::command::LOST_VALUE;
 use crate::store::StorageEngine;
 
 /// The connection of these requests.
@@ -30,21 +31,13 @@ const OTHER: Bytes = Bytes::from_static(b"{lost}other");
 const BOUND: u64 = 40 * SECOND;
 const ATTEMPT: u64 = 3 * SECOND;
 
-fn write(mutation: Mutation) -> Op {
-    Op::Write { session: None, consistency: WriteConsistency::Strong, mutations: vec![mutation] }
-}
-
-fn put(key: Bytes, value: &Bytes) -> Op {
-    write(Mutation::Put { key, value: value.clone(), ttl_ms: None })
-}
-
 fn get(key: Bytes) -> Op {
     Op::Get { key, consistency: ReadConsistency::Linearizable }
 }
 
 /// Returns the stored key of the value.
 pub(super) fn lost_key() -> Bytes {
-    Bytes::copy_from_slice(StoredKeyBuf::new(0, slot_of(&LOST), &LOST).as_bytes())
+    stored_key(&LOST)
 }
 
 impl World {
@@ -62,7 +55,7 @@ impl World {
         if self.now >= due && self.loss_reply.as_ref().is_none_or(|reply| reply.result.is_err()) {
             self.setup.losses.value_lost_at = Some(self.now + SECOND);
             let value = self.draw_value();
-            self.ask_about_loss(&put(LOST, &value));
+            self.ask_about_loss(&put_op(LOST, value));
         }
         if engine.damage_value(&lost_key()) {
             note!(self.now, self.nodes[node].id, 0, "lose a value", shard = shard);
@@ -76,7 +69,7 @@ impl World {
         }
         self.heal()?;
         self.demand_answer(&get(OTHER), Result::is_ok)?;
-        self.demand_answer(&put(LOST, &OTHER), Result::is_ok)
+        self.demand_answer(&put_op(LOST, OTHER), Result::is_ok)
     }
 
     /// Damages a value on all replicas of a shard, and uses it.
@@ -85,7 +78,7 @@ impl World {
             return Ok(());
         }
         let value = self.draw_value();
-        let put = |key| put(key, &value);
+        let put = |key| put_op(key, value.clone());
         let is_written = |result: &Result<Answer, Refusal>| result.is_ok();
         let is_there = |result: &Result<Answer, Refusal>| matches!(result, Ok(Answer::Value { value: Some(it), .. }) if it.data == value);
         self.demand_answer(&put(LOST), is_written)?;
@@ -114,7 +107,7 @@ impl World {
         self.oracle.expect_loss(shard, &key, is_single);
         let swap =
             Mutation::CompareAndSwap { key: LOST, expected: Expected::Value(value.clone()), new: None };
-        let swap = write(swap);
+        let swap = write_op(vec![swap]);
         self.disturb_agreement(&swap)?;
         self.demand_answer(&swap, is_lost)?;
         self.demand_answer(&get(OTHER), is_there)?;
@@ -142,8 +135,7 @@ impl World {
             } else {
                 note!(self.now, self.nodes[node].id, 0, "cut");
                 for other in (0..self.nodes.len()).filter(|other| *other != node) {
-                    self.network.cut(node, other, true);
-                    self.network.cut(other, node, true);
+                    self.network.cut(&[(node, other), (other, node)], true);
                 }
             }
             self.run_until(self.now + rng.below(4 * SECOND))?;
@@ -166,10 +158,7 @@ impl World {
     fn ask_about_loss(&mut self, op: &Op) -> RequestId {
         let (id, shard) = (RequestId(self.now), self.shard_of_loss());
         if let Some(node) = self.leader_of(shard) {
-            let (core, epoch) = (self.core_of(shard), self.newest_map().epoch);
-            let request = Request { id, shard, epoch, namespace: 0, op: op.clone() };
-            let origin = Origin { core: u32::try_from(core).expect("few cores"), connection: CONNECTION };
-            self.push(self.place(node, core), Event::Request { origin, request });
+            self.push_request(node, CONNECTION, self.request(id, shard, op.clone()));
         }
         id
     }

@@ -64,10 +64,12 @@ impl Network {
         relay.map_or(is_open(from, to), |relay| is_open(from, relay) && is_open(relay, to))
     }
 
-    /// Cuts a direction, or removes one of its cuts.
-    pub fn cut(&mut self, from: usize, to: usize, is_cut: bool) {
-        let way = self.way(from, to);
-        self.cuts[way] = if is_cut { self.cuts[way] + 1 } else { self.cuts[way].saturating_sub(1) };
+    /// Cuts directions, or removes one cut of each.
+    pub fn cut(&mut self, ways: &[(usize, usize)], is_cut: bool) {
+        for (from, to) in ways {
+            let way = self.way(*from, *to);
+            self.cuts[way] = if is_cut { self.cuts[way] + 1 } else { self.cuts[way].saturating_sub(1) };
+        }
     }
 
     /// Ends all faults.

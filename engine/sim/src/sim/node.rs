@@ -32,6 +32,7 @@ use crate::data_dir::roster::Roster;
 use crate::data_dir::start_plan::Held;
 use crate::machine::Machine;
 use crate::store::StorageEngine;
+use crate::width::usize_of;
 use net::map::ClusterMap;
 
 /// A replica of the running process.
@@ -184,7 +185,7 @@ impl Setup {
     pub fn founders(&self, shard: u32) -> &ConfState {
         static NO_MEMBERS: ConfState =
             ConfState { voters: Vec::new(), learners: Vec::new(), voters_outgoing: Vec::new() };
-        self.founders.get(usize::try_from(shard).expect("few shards")).unwrap_or(&NO_MEMBERS)
+        self.founders.get(usize_of(shard)).unwrap_or(&NO_MEMBERS)
     }
 
     /// Creates the empty engine of a replica.
@@ -396,7 +397,7 @@ impl Node {
         let map =
             self.map.clone().unwrap_or_else(|| Arc::new(placement::cluster_map(&setup.plan.configuration())));
         for core in 0..setup.plan.cores {
-            let place = usize::try_from(core).expect("few cores");
+            let place = usize_of(core);
             let owner = Owner { store: self.directory.store, core, replaces_lost: false };
             self.cores[place].owner = Some(owner);
             let (stage, misread) = (self.directory.stage, self.misreads);
@@ -425,6 +426,11 @@ impl Node {
         }
         // After the engines, so that the file that a pass was writing is left behind.
         self.collector = Collector::default();
+    }
+
+    /// Returns the cores of the process.
+    pub fn running(&self) -> impl Iterator<Item = &Core> {
+        self.cores.iter().filter_map(|slot| slot.running.as_ref())
     }
 
     /// Returns the engines of the replicas that the process has open.

@@ -14,7 +14,7 @@ use super::oracle::Verdict;
 use super::plan::MS;
 use super::trace::note;
 use super::world::{Happening, Place, World};
-use crate::core::{ApplyBatch, Event, Origin};
+use crate::core::ApplyBatch;
 use crate::data_dir::identity::Stage;
 
 /// Time between two join requests of a node.
@@ -149,8 +149,7 @@ impl World {
         }
         let op = Op::Cluster(op);
         let request = Request { id: RequestId(u64::MAX), shard: META_SHARD, epoch: 1, namespace: 0, op };
-        let place = self.place(node, 0);
-        self.push(place, Event::Request { origin: Origin { core: 0, connection: ADMIN }, request });
+        self.push_request(node, ADMIN, request);
     }
 
     /// Returns the newest map of the running nodes.

@@ -42,12 +42,10 @@ use crate::width::{u64_of, usize_of};
 use computed::Sent;
 use mirror::Mirror;
 
-pub use acknowledgement::Claim;
 pub use commits::Commits;
 pub use key_changes::{Change, KeyChanges};
 pub use reference::{Execution, stored};
 pub use restored::{KEYS_OF_CUT, Records, records_in};
-pub use stale_reads::StaleRead;
 
 /// Result of a checker.
 pub type Verdict = Result<(), Violation>;

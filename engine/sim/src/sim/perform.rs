@@ -15,7 +15,7 @@ use super::oracle::{Verdict, violated};
 use super::plan::MS;
 use super::store::Image;
 use super::trace::note;
-use super::world::{Happening, Place, World};
+use super::world::{Happening, Place, World, index_of};
 use crate::cluster::level::Level;
 use crate::core::{
     ApplyBatch, DigestTask, Effect, Event, MapNews, Origin, ReadTask, ReceivedSnapshot, ReplicaId,
@@ -82,9 +82,7 @@ impl World {
         match effect {
             Effect::Reply { origin, reply } => return self.reply(place, origin, reply),
             Effect::Forward { core, connection, request } => {
-                let own = u32::try_from(place.core).expect("few cores");
-                let origin = Origin { core: own, connection };
-                self.mesh(place, core, Event::Request { origin, request });
+                self.mesh(place, core, Event::Request { origin: place.origin(connection), request });
             }
             Effect::Send { node, core, messages } => self.send(place, node, core, Frame::Messages(messages)),
             Effect::WriteWal(batch) => self.begin_write(place, batch),
@@ -193,41 +191,28 @@ impl World {
     }
 
     fn reply(&mut self, place: Place, origin: Origin, reply: Reply) -> Verdict {
-        let own = u32::try_from(place.core).expect("few cores");
-        if origin.connection == super::scale::CONNECTION {
-            return self.on_scale_reply(&reply);
+        match origin.connection {
+            super::scale::CONNECTION => return self.on_scale_reply(&reply),
+            super::users::CONNECTION => self.on_users_reply(&reply),
+            super::loss::CONNECTION => self.loss_reply = Some(reply),
+            super::stalls::CONNECTION => return self.on_list_reply(&reply),
+            super::backup::CONNECTION => return self.send_backup_reply(reply),
+            super::transactions::CONNECTION => return self.send_call_reply(place.node, reply),
+            super::dumps::CONNECTION => return self.send_dumps_reply(reply),
+            other if super::watchers::CONNECTIONS.contains(&other.0) => self.send_read_reply(reply),
+            _ => return self.reply_to_workload(place, origin, reply),
         }
-        if origin.connection == super::users::CONNECTION {
-            self.on_users_reply(&reply);
-            return Ok(());
-        }
-        if origin.connection == super::loss::CONNECTION {
-            self.loss_reply = Some(reply);
-            return Ok(());
-        }
-        if origin.connection == super::stalls::CONNECTION {
-            return self.on_list_reply(&reply);
-        }
-        if origin.connection == super::backup::CONNECTION {
-            return self.send_backup_reply(reply);
-        }
-        if origin.connection == super::transactions::CONNECTION {
-            return self.send_call_reply(place.node, reply);
-        }
-        if origin.connection == super::dumps::CONNECTION {
-            return self.send_dumps_reply(reply);
-        }
-        if super::watchers::CONNECTIONS.contains(&origin.connection.0) {
-            self.send_read_reply(reply);
-            return Ok(());
-        }
+        Ok(())
+    }
+
+    fn reply_to_workload(&mut self, place: Place, origin: Origin, reply: Reply) -> Verdict {
         self.end_wait(reply.id);
         self.check_reply(place, &reply)?;
         self.check_nearly_full(&reply)?;
         if origin.connection == super::overload::CONNECTION {
             return self.on_load_reply(reply);
         }
-        if origin.core != own {
+        if usize_of(origin.core) != place.core {
             self.mesh(place, origin.core, Event::Forwarded { connection: origin.connection, reply });
             return Ok(());
         }
@@ -239,7 +224,7 @@ impl World {
     }
 
     fn send(&mut self, place: Place, node: u64, core: u32, frame: Frame) {
-        let to = (usize::try_from(node - 1).expect("few nodes"), usize::try_from(core).expect("few cores"));
+        let to = (index_of(node), usize_of(core));
         let from = (place.node, place.core);
         let mut sent_at = self.now;
         if let Frame::Messages(messages) = &frame {

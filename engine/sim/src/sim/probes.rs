@@ -76,8 +76,7 @@ impl World {
     pub(super) fn isolate(&mut self, node: usize, is_cut: bool) {
         note!(self.now, self.nodes[node].id, 0, "isolate", is_cut = u64::from(is_cut));
         for other in 0..self.nodes.len() {
-            self.network.cut(node, other, is_cut);
-            self.network.cut(other, node, is_cut);
+            self.network.cut(&[(node, other), (other, node)], is_cut);
         }
     }
 
@@ -119,7 +118,7 @@ impl World {
             (0..self.oracle.shards()).map(|shard| self.serving_leader(shard)).collect();
         self.running_members().into_iter().find_map(|node| {
             let id = self.nodes[node].id;
-            self.nodes[node].cores.iter().filter_map(|slot| slot.running.as_ref()).find_map(|core| {
+            self.nodes[node].running().find_map(|core| {
                 let (reach, shards) = (self.reach_of(node, core), core.known_map().shards.iter());
                 let mut found = shards
                     .map(|it| (it.id, core.leader_of(it.id).filter(|_| !reach.unserved.contains(&it.id))));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use net::map::{ClusterMap, ReplicaInfo, ShardInfo};
-use net::protocol::{AdminOp, Answer, Mutation, Op, Reply, Request, WriteConsistency};
+use net::protocol::{AdminOp, Answer, Op, Reply, Request};
 use net::slot::slot_of;
 use net::types::RequestId;
 use raft::Nanos;
@@ -20,7 +20,8 @@ use super::node::Node;
 use super::oracle::{Verdict, violated};
 use super::perform::Task;
 use super::plan::{MS, Plan, SECOND};
-use super::world::{Happening, Place, World, index_of};
+use super::requests::put_op;
+use super::world::{Place, World, index_of};
 use super::{Feature, overload, trace};
 use crate::cluster::{level, placement};
 use crate::core::ConnectionId;
@@ -76,8 +77,8 @@ pub fn small_writes(nodes: u64, cores: u32) -> Result<Rate, Violation> {
     (0..IN_FLIGHT).for_each(|_| (1..=shards).for_each(|shard| world.send_put(shard)));
     let mut counts_after = |time: u64| -> Result<[u64; 2], Violation> {
         world.run_until(world.now + time)?;
-        let cores = world.nodes.iter().flat_map(|node| &node.cores).filter_map(|slot| slot.running.as_ref());
-        let log_writes = cores.map(|core| core.counters().wal_batches).sum();
+        let log_writes =
+            world.nodes.iter().flat_map(Node::running).map(|core| core.counters().wal_batches).sum();
         Ok([world.scale_mut().written, log_writes])
     };
     let (before, after) = (counts_after(WARM_UP)?, counts_after(MEASURED)?);
@@ -99,7 +100,7 @@ pub fn repair(nodes: u64) -> Result<Duration, Violation> {
     }
     for shard in 1..u32::try_from(world.setup.map.shards.len()).expect("few shards") {
         let node = world.leader_of(shard).expect("the cluster is at rest");
-        world.send_request(node, shard, RequestId(0), Op::Admin(AdminOp::Compact));
+        world.send_at_scale(node, shard, RequestId(0), Op::Admin(AdminOp::Compact));
     }
     world.run_until(world.now + 5 * SECOND)?;
     let (lost, begun) = (nodes, world.now + world.setup.plan.members.replace_after);
@@ -201,17 +202,15 @@ impl World {
         *count += 1;
         let (node, id, key) =
             (*node, RequestId(*count << 16 | u64::from(shard)), format!("{tag}{:08}", *count % KEYS));
-        let mutations =
-            vec![Mutation::Put { key: key.into(), value: Bytes::from_static(&[7; 16]), ttl_ms: None }];
-        let op = Op::Write { session: None, consistency: WriteConsistency::Strong, mutations };
-        self.send_request(node, shard, id, op);
+        self.send_at_scale(node, shard, id, put_op(key.into(), Bytes::from_static(&[7; 16])));
     }
 
-    fn send_request(&mut self, node: usize, shard: u32, id: RequestId, op: Op) {
-        let request = Box::new(Request { id, shard, epoch: 0, namespace: 0, op });
-        self.after(
+    fn send_at_scale(&mut self, node: usize, shard: u32, id: RequestId, op: Op) {
+        self.send_request(
             2 * LINK_DELAY,
-            Happening::Request { node, core: self.core_of(shard), connection: CONNECTION, request },
+            node,
+            CONNECTION,
+            Request { id, shard, epoch: 0, namespace: 0, op },
         );
     }
 

@@ -16,6 +16,7 @@ use crate::cluster::replica_id::generation_of;
 use crate::core::{Arrival, Engine, Event, Installed, ReceivedSnapshot, ReplicaId, SnapshotOffer, Transfer};
 use crate::data_dir::roster::Roster;
 use crate::store::StorageEngine;
+use crate::width::usize_of;
 
 impl World {
     pub(super) fn install(
@@ -148,8 +149,7 @@ impl World {
 
     /// Queues the start or the end of a transfer, which needs no turn of its own.
     fn tell_receiver(&mut self, offer: SnapshotOffer, image: &Image, input: fn(Arrival) -> Event) {
-        let node = &mut self.nodes[usize::try_from(offer.node - 1).expect("few nodes")];
-        let slot = &mut node.cores[usize::try_from(offer.core).expect("few cores")];
+        let slot = &mut self.nodes[index_of(offer.node)].cores[usize_of(offer.core)];
         if slot.running.is_some() {
             slot.inbox.push_back(input(Arrival {
                 shard: offer.shard,
@@ -166,11 +166,11 @@ impl World {
         offer: SnapshotOffer,
         image: &Arc<Image>,
     ) {
-        let to = usize::try_from(offer.node - 1).expect("few nodes");
+        let to = index_of(offer.node);
         let fails = !self.healed && self.streams.store.chance(self.setup.plan.store.transfer_fails);
         let arrives = self.nodes[to].up && !self.network.is_cut(place.node, to) && !fails;
         if arrives {
-            let receiver = self.place(to, usize::try_from(offer.core).expect("few cores"));
+            let receiver = self.place(to, usize_of(offer.core));
             let name =
                 format!("{}-{}-{}-{}", offer.to, image.applied().index, image.applied().term, self.now);
             let image = Arc::new(image.gather());

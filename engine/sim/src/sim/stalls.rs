@@ -15,7 +15,7 @@ use super::client::shard_of;
 use super::oracle::{Verdict, violated};
 use super::plan::{Plan, SECOND};
 use super::world::{Place, World};
-use crate::core::{ConnectionId, Event, Origin};
+use crate::core::{ConnectionId, Event};
 use crate::machine::command::StoredKeyBuf;
 use crate::store::{Lookup, ReadTier, StorageEngine};
 
@@ -70,8 +70,7 @@ impl World {
             self.oracle.note_program(None, &program);
         }
         let request = Request { id, shard, epoch, namespace: 0, op: Op::Execute { program, consistency } };
-        let origin = Origin { core: u32::try_from(place.core).expect("few cores"), connection: CONNECTION };
-        self.push(place, Event::Request { origin, request });
+        self.push(place, Event::Request { origin: place.origin(CONNECTION), request });
     }
 
     /// Checks an answer, as long as no list may have been deleted.

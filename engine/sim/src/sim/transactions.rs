@@ -143,7 +143,7 @@ impl World {
 
     /// Checks the replicas of a node that has just started.
     pub(super) fn check_locks(&self, node: usize) -> Verdict {
-        let running = self.nodes[node].cores.iter().filter_map(|slot| slot.running.as_ref());
+        let running = self.nodes[node].running();
         for replica in running.flat_map(|core| core.replicas()).filter(|_| self.transactions.is_enabled) {
             let parts = Open::load(replica.engine.as_ref()).unwrap_or_default().parts;
             if let Some(key) = parts.values().flat_map(|it| &it.keys).find(|key| !replica.locks.has_key(key))
@@ -173,7 +173,7 @@ impl World {
         };
         // A node that was removed from the cluster keeps its replicas as they were.
         let members = (0..self.nodes.len()).filter(|it| self.newest_map().node(self.nodes[*it].id).is_some());
-        let running = members.flat_map(|node| &self.nodes[node].cores).filter_map(|it| it.running.as_ref());
+        let running = members.flat_map(|node| self.nodes[node].running());
         stored.or_else(|| running.flat_map(|core| core.replicas()).find_map(known))
     }
 }

@@ -19,7 +19,7 @@ use crate::access::Guard;
 use crate::access::watch::STORED;
 use crate::access::watch::{LEADER_WAIT_MS_MAX, Next, UserWatch, doubt};
 use crate::config::Protection;
-use crate::core::{ConnectionId, Event, Origin};
+use crate::core::ConnectionId;
 use crate::width::usize_of;
 
 /// The connection of all requests about users.
@@ -182,10 +182,7 @@ impl World {
         let id = RequestId(self.users.last_request);
         note!(self.now, self.nodes[node].id, 0, "users", request = id.0);
         let request = Request { id, shard: META_SHARD, epoch: 1, namespace: 0, op: Op::Cluster(op) };
-        self.push(
-            self.place(node, 0),
-            Event::Request { origin: Origin { core: 0, connection: CONNECTION }, request },
-        );
+        self.push_request(node, CONNECTION, request);
         id.0
     }
 

@@ -17,10 +17,10 @@ use super::client::Client;
 use super::contents::{number_of, value_of};
 use super::expiring::Expiring;
 use super::history::{self, Action, End, History, Record};
-use super::oracle::{Claim, Oracle, Records, StaleRead, Verdict, violated};
+use super::oracle::{Oracle, Records, Verdict, violated};
 use super::plan::{Plan, Workload as Settings};
 use super::rng::Rng;
-use crate::machine::command::{self, StoredKey, StoredKeyBuf};
+use crate::machine::command::{self, StoredKey};
 use crate::machine::names::BATCH;
 
 /// The parts of a request that are needed to check its answer.
@@ -531,32 +531,16 @@ pub fn ends(operation: &Operation, answer: &Answer, at: u64) -> Vec<End> {
 impl Asked {
     /// Checks a node's answer against the current facts.
     pub fn check(&self, oracle: &Oracle, node: u64, reply: &Reply) -> Verdict {
-        let check_claim = |consistency, index: &u64, answer: &Answer| {
-            let stored =
-                |key: &Bytes| Bytes::copy_from_slice(StoredKeyBuf::new(0, slot_of(key), key).as_bytes());
-            let (stored_keys, answer) = (self.keys.iter().map(stored).collect(), answer.clone());
-            oracle.observe_claim(
-                node,
-                &Claim { shard: self.shard, consistency, index: *index, stored_keys, answer },
-            )
-        };
+        let from = (node, self.shard);
         match (&reply.result, self.kind) {
             (Ok(answer @ Answer::Written { index, .. }), Kind::Write(consistency)) => {
-                check_claim(consistency, index, answer)
+                oracle.observe_claim(from, consistency, &self.keys, (*index, answer))
             }
             (Ok(answer @ Answer::Executed { index, .. }), Kind::Program) => {
-                check_claim(WriteConsistency::Strong, index, answer)
+                oracle.observe_claim(from, WriteConsistency::Strong, &self.keys, (*index, answer))
             }
             (Ok(Answer::Value { value, freshness: Some(freshness) }), Kind::Read(ReadConsistency::Stale)) => {
-                let key = &self.keys[0];
-                let stored = StoredKeyBuf::new(0, slot_of(key), key);
-                let read = StaleRead {
-                    shard: self.shard,
-                    stored_key: stored.as_bytes(),
-                    applied_index: freshness.applied_index,
-                    value: value.as_ref().map(|value| (value.version, &value.data)),
-                };
-                oracle.observe_stale_read(node, &read)
+                oracle.observe_stale_read(from, &self.keys[0], freshness.applied_index, value.as_ref())
             }
             // No fault makes a record malformed, and the bare error of an engine ends a request that a repair would save.
             (Err(Refusal::Internal { why }), _)

@@ -97,6 +97,13 @@ pub struct Place {
     pub life: u64,
 }
 
+impl Place {
+    /// Returns the origin of a request that arrives here.
+    pub fn origin(self, connection: ConnectionId) -> Origin {
+        Origin { core: u32::try_from(self.core).expect("few cores"), connection }
+    }
+}
+
 /// A simulated cluster and its clients.
 pub struct World {
     pub(super) setup: Setup,
@@ -312,10 +319,9 @@ impl World {
                 // A node may restart while a request of a lost connection is on its way.
                 let is_lost = connection == overload::CONNECTION && !self.load.awaits(request.id);
                 if self.nodes[node].up && !is_lost {
-                    let origin = Origin { core: u32::try_from(core).expect("few cores"), connection };
                     let place = self.place(node, core);
                     self.note_wait(place, &request);
-                    self.push(place, Event::Request { origin, request: *request });
+                    self.push(place, Event::Request { origin: place.origin(connection), request: *request });
                 }
             }
             Happening::Answer { client, reply } => return self.on_answer(client, *reply),
@@ -375,8 +381,7 @@ impl World {
         }
         self.count_sealed(node);
         // Some replicas considered lost may turn out to be intact.
-        let running = self.nodes[node].cores.iter().filter_map(|slot| slot.running.as_ref());
-        for replica in running.flat_map(|core| core.replicas()) {
+        for replica in self.nodes[node].running().flat_map(|core| core.replicas()) {
             self.lost.remove(&(replica.id.shard, replica.raft.id().0));
         }
         for core in 0..self.nodes[node].cores.len() {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use engine_backup::shipper::{CallId, Route};
 use net::ClientError;
 use net::map::META_SHARD;
-use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply, Request};
+use net::protocol::{Answer, Op, ReadConsistency, Refusal, Reply};
 use net::types::RequestId;
 
 use super::Step;
@@ -162,9 +162,7 @@ impl World {
 
     fn send_for_backup(&mut self, delay: u64, node: u64, shard: u32, id: RequestId, op: Op) {
         let Some(node) = self.nodes.iter().position(|it| it.id == node) else { return };
-        let request = Box::new(Request { id, shard, epoch: self.newest_map().epoch, namespace: 0, op });
-        let core = self.core_of(shard);
-        self.after(delay, Happening::Request { node, core, connection: CONNECTION, request });
+        self.send_request(delay, node, CONNECTION, self.request(id, shard, op));
     }
 
     /// Checks a reply that leaves a node, and sends it on its way.

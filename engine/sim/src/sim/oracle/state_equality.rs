@@ -11,36 +11,28 @@ impl Oracle {
     }
 
     /// Checks a node's state machine that has applied `index`; `hash` is the hash of its state.
-    pub fn observe_state(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
-        match self.shard(shard).reference.hash_at(index) {
-            Some(expected) if expected == hash || self.shard(shard).reference.lost == Some((index, hash)) => {
-                Ok(())
-            }
-            Some(expected) => {
-                let detail = format!(
-                    "node {node} has applied {index} and holds {hash:#018x}; replaying the log gives {expected:#018x}"
-                );
-                violated("equal state at equal applied index", detail)
-            }
-            None => {
-                let detail = format!("node {node} has applied entry {index}, which is not committed");
-                violated("equal state at equal applied index", detail)
-            }
-        }
+    pub(crate) fn observe_state(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
+        self.compare_with_replay("equal state at equal applied index", (node, shard), index, hash)
     }
 
     /// Checks a snapshot up to `index` that a node has taken or received.
     pub(crate) fn observe_snapshot(&self, node: u64, shard: u32, index: u64, hash: u64) -> Verdict {
-        match self.shard(shard).reference.hash_at(index) {
-            Some(expected) if expected == hash || self.shard(shard).reference.lost == Some((index, hash)) => {
-                Ok(())
-            }
-            expected => {
-                let detail = format!(
-                    "the snapshot of {index} at node {node} holds {hash:#018x}; replaying the log gives {expected:x?}"
-                );
-                violated("a snapshot equals the replay", detail)
-            }
-        }
+        self.compare_with_replay("a snapshot equals the replay", (node, shard), index, hash)
+    }
+
+    fn compare_with_replay(
+        &self,
+        property: &'static str,
+        (node, shard): (u64, u32),
+        index: u64,
+        hash: u64,
+    ) -> Verdict {
+        let reference = &self.shard(shard).reference;
+        let why = match reference.hash_at(index) {
+            Some(expected) if expected == hash || reference.lost == Some((index, hash)) => return Ok(()),
+            Some(expected) => format!("replaying the log gives {expected:#018x}"),
+            None => "that entry is not committed".to_owned(),
+        };
+        violated(property, format!("node {node} holds {hash:#018x} after entry {index}; {why}"))
     }
 }

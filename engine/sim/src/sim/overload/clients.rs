@@ -6,9 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use net::protocol::{
-    Access, Mutation, Op, Program, ProgramCommand, Refusal, Reply, Request, WriteConsistency,
-};
+use net::protocol::{Access, Mutation, Op, Program, ProgramCommand, Refusal, Reply, WriteConsistency};
 use net::slot::slot_of;
 
 use super::{Overload, WRITE_WORK};
@@ -16,6 +14,7 @@ use crate::core::ConnectionId;
 use crate::machine::directive;
 use crate::sim::oracle::{Verdict, violated};
 use crate::sim::plan::{MS, SECOND};
+use crate::sim::requests::write_op;
 use crate::sim::trace::note;
 use crate::sim::workload::{Asked, Kind};
 use crate::sim::world::{Happening, World, index_of};
@@ -173,8 +172,7 @@ impl World {
             ),
             Writes::Puts | Writes::Mixed => {
                 let put = |key: &Bytes| Mutation::Put { key: key.clone(), value: key.clone(), ttl_ms: None };
-                let mutations = keys.iter().map(put).collect();
-                (Kind::Write(consistency), Op::Write { session: None, consistency, mutations })
+                (Kind::Write(consistency), write_op(keys.iter().map(put).collect()))
             }
         };
         (Asked { shard, keys, kind, whose: (usize::MAX, 0) }, op)
@@ -195,11 +193,9 @@ impl World {
         if let (Op::Execute { program, .. }, Kind::Program) = (&write.op, write.asked.kind) {
             self.oracle.note_program(None, program);
         }
-        let (id, epoch) = (self.workload.register(write.asked.clone()), self.newest_map().epoch);
-        let request = Box::new(Request { id, shard, epoch, namespace: 0, op: write.op.clone() });
+        let id = self.workload.register(write.asked.clone());
+        self.send_request(delay, node, CONNECTION, self.request(id, shard, write.op.clone()));
         self.load.sent.insert(id.0, (write, node, self.now));
-        let core = self.core_of(shard);
-        self.after(delay, Happening::Request { node, core, connection: CONNECTION, request });
         Ok(())
     }
 

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use net::protocol::{Answer, Op, Refusal, Reply, Request, SessionStamp, WriteConsistency};
 use net::slot::slot_of;
 use net::types::RequestId;
@@ -13,11 +12,10 @@ use super::coordinators::Member;
 use super::jobs::Job;
 use super::{CONNECTION, Step};
 use crate::convert::{LOCKED, SEVERAL_SHARDS};
-use crate::machine::command::StoredKeyBuf;
 use crate::machine::directive;
 use crate::scripting::has_scripts;
-use crate::sim::client::shard_of;
-use crate::sim::oracle::{Claim, Verdict, violated};
+use crate::sim::client::{keys_of, shard_of};
+use crate::sim::oracle::{Verdict, violated};
 use crate::sim::plan::{MS, SECOND};
 use crate::sim::rng::Rng;
 use crate::sim::trace::note;
@@ -184,15 +182,13 @@ impl World {
         if let (Some(call), Ok(answer @ (Answer::Written { index, .. } | Answer::Executed { index, .. }))) =
             (call, &reply.result)
         {
-            let stored =
-                |key: &Bytes| Bytes::copy_from_slice(StoredKeyBuf::new(0, slot_of(key), key).as_bytes());
-            let stored_keys = match &call.op {
-                Op::Write { mutations, .. } => mutations.iter().map(|it| stored(it.key())).collect(),
-                _ => Vec::new(),
-            };
-            let (shard, consistency) = (call.shard, WriteConsistency::Strong);
-            let claim = Claim { shard, consistency, index: *index, stored_keys, answer: answer.clone() };
-            self.oracle.observe_claim(self.nodes[node].id, &claim)?;
+            let (node, consistency) = (self.nodes[node].id, WriteConsistency::Strong);
+            self.oracle.observe_claim(
+                (node, call.shard),
+                consistency,
+                &keys_of(&call.op),
+                (*index, answer),
+            )?;
         }
         if let Some(delay) = self.network.client_delay() {
             self.after(delay, Happening::Transactions(Step::Reply(Box::new(reply))));

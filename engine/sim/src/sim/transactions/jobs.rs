@@ -9,7 +9,7 @@ use net::keys::list::{List, Page};
 use net::keys::{self, Database, Range};
 use net::map::SlotRange;
 use net::protocol::{
-    Access, Answer, Mutation, Op, Program, ProgramCommand, ReadConsistency, Watched, WriteConsistency,
+    Access, Answer, Op, Program, ProgramCommand, ReadConsistency, Watched, WriteConsistency,
 };
 use net::resp::{Value, Version};
 use net::slot::slot_of;
@@ -24,6 +24,7 @@ use crate::scripting::request;
 use crate::sim::client::shard_of;
 use crate::sim::cycles::{self, Ending};
 use crate::sim::oracle::{Verdict, stored, violated};
+use crate::sim::requests::put_op;
 use crate::sim::rng::Rng;
 use crate::sim::store::SimEngine;
 use crate::sim::world::World;
@@ -284,11 +285,7 @@ impl World {
                 program.commands = vec![request::caller(None, Version::Resp2, false), script];
                 Op::Execute { program, consistency: WRITE }
             }
-            32..=37 => {
-                let mutations =
-                    vec![Mutation::Put { key: args[1].clone(), value: args[2].clone(), ttl_ms: None }];
-                Op::Write { session: None, consistency: WriteConsistency::Strong, mutations }
-            }
+            32..=37 => put_op(args[1].clone(), args[2].clone()),
             38.. => Op::Execute {
                 program: Program::single(program.slot, FLUSHED, vec![FLUSH.into()]),
                 consistency: WRITE,
