@@ -200,9 +200,8 @@ class Nodes:
         self.nodes[node - 1].wait(STOP_S_MAX)
 
     def launch(self) -> None:
-        """Configures new nodes, or uses existing ones, and starts them."""
-        if not os.path.exists(self.path(1, "ringkv.toml")):
-            self.configure()
+        """Configures new nodes, and starts them."""
+        self.configure()
         # A load must not reach another cluster.
         try:
             for node in self.ids:
@@ -273,22 +272,18 @@ class Cluster(Nodes):
         self.errors = 0
 
     @contextlib.contextmanager
-    def running(self, settled: bool = True, keep: bool = False) -> Iterator[None]:
-        """Starts new nodes; kills them and deletes their data at the end. `keep` uses existing data, and leaves them."""
-        if not keep:
-            delete(self.machine, self.dir)
+    def running(self, settled: bool = True) -> Iterator[None]:
+        """Starts new nodes; kills them and deletes their data at the end."""
+        delete(self.machine, self.dir)
         os.makedirs(self.logs, exist_ok=True)
         try:
             self.launch()
             if settled:
                 self.tool("settle")
             yield
-            if keep:
-                self.stop()
         finally:
             self.kill()
-            if not keep:
-                delete(self.machine, self.dir)
+            delete(self.machine, self.dir)
 
     def fill(self, keys: int, value_bytes: int, *more: str) -> Load:
         """Writes all keys in order. The last second writes some of the first keys again."""
