@@ -15,7 +15,6 @@ was committed a second earlier. They need `ss`.
   empty         node 3 comes back without its data, without load
   away          node 3 is down for --down N seconds (default 60), at half load
   long          the same, five times as long
-  refill        like `empty`, at half load
   rebuild       like `empty`, at full load
 
   replicas      the shards of five filled nodes go from 1 to 3, 5 and 3 replicas under writes; then all keys are read
@@ -106,10 +105,10 @@ def empty(options: argparse.Namespace, cluster: Cluster) -> Json:
     return catch_up(options, cluster)
 
 
-def rebuild(options: argparse.Namespace, cluster: Cluster, *more: str) -> Json:
+def rebuild(options: argparse.Namespace, cluster: Cluster) -> Json:
     cluster.end(LOST, signal.SIGKILL)
     delete(cluster.machine, cluster.path(LOST, "data"))
-    load = Load(options, cluster, "refill" if more else "rebuild", *more)
+    load = Load(options, cluster, "rebuild")
     time.sleep(WARM_UP_S)
     return catch_up(options, cluster) | load.figures(WARM_UP_S)
 
@@ -118,13 +117,9 @@ def long(options: argparse.Namespace, cluster: Cluster) -> Json:
     return away(options, cluster, 5)
 
 
-def refill(options: argparse.Namespace, cluster: Cluster) -> Json:
-    return rebuild(options, cluster, *half_load(options, cluster))
-
-
 # These share a cluster, in this order. The first needs values that only the filling has written.
 SHARED: dict[str, Callable[[argparse.Namespace, Cluster], Json]] = {
-    "damage": damage, "empty": empty, "away": away, "long": long, "refill": refill, "rebuild": rebuild}
+    "damage": damage, "empty": empty, "away": away, "long": long, "rebuild": rebuild}
 
 
 def run(options: argparse.Namespace, parts: list[str]) -> Iterator[tuple[str, Json]]:

@@ -9,7 +9,7 @@ usage: tools/measure watch-cost [--etcd PATH] [--runs N] [--seconds N] [--rate N
   --watchers N  watchers of one prefix in `events` (default 100)
   --idle N      watchers of distinct prefixes in `idle` (default 10000)
   --stalled N   watchers in `stalled` (default 1000)
-  --keys N      keys of 4 KiB in `listing`, beside a tenth as many, and keys in `sorted` (default 1000000)
+  --keys N      keys of 4 KiB in `listing`, beside a tenth as many (default 1000000)
 
   events   the time from sending a write to its event, at one watcher on each node; then events per second, under 256 and 2,048
            writes in flight. Values have 32 bytes. Writes go to the leaders. Watchers use gRPC, the binary protocol, or HTTP
@@ -17,7 +17,6 @@ usage: tools/measure watch-cost [--etcd PATH] [--runs N] [--seconds N] [--rate N
            Their polls are held for 300 s and end evenly spread, as after a long time. Each load has a new cluster
   stalled  the peak memory of the nodes beside what `ringkv doctor` states, while watchers never read the writes of 4 KiB
   listing  `ringkv scan --values` of ten keys, on one node. Reads from the disk are those of the first listing after a start
-  sorted   the node's CPU time for the first tenth of the keys in byte order, and for all keys unsorted. Values have 100 bytes
   (all when none is named)
 
 The clusters have three nodes on loopback. Some counters are those of the whole machine, so run nothing else. The default needs
@@ -196,25 +195,12 @@ class Experiment:
                 # Other programs can only add to the traffic.
                 "network_kb": min(it["loopback_bytes"] for it in later) / 1e3}
 
-    def measure_sorted(self) -> None:
-        cluster, keys = self.cluster(1, "sorted", Setup(nodes=1, settings={"storage.scrub_interval_s": "0"})), self.options.keys
-        listings = {"all": (["scan"], keys), "a tenth, sorted": (["scan", "--sorted", "--limit", str(keys // 10)], keys // 10)}
-
-        def rows(column: str) -> Rows:
-            yield f"{keys} keys", {"node_cpu_ms": self.listing_cost(cluster, *listings[column])["cpu_ns"] / 1e6}
-
-        with cluster.running():
-            cluster.load("fill", "read", keys, 1, value_bytes=100, write_first=True)
-            self.machine.wait_until_quiet(60)
-            for run, column in self.turns():
-                self.report.add(run, column, rows(column))
-
-    def listing_cost(self, cluster: KeptCluster, words: list[str], count: int = MATCHES) -> Figures:
+    def listing_cost(self, cluster: KeptCluster, words: list[str]) -> Figures:
         """Returns the counters of the node for one listing, including its connection."""
         node = {"node": cluster.nodes[0].pid}
         before = proc.snapshot(node)
-        if (lines := self.command(cluster, *words).count("\n")) != count:
-            raise Failure(f"`ringkv {' '.join(words)}` has printed {lines} lines instead of {count}")
+        if (lines := self.command(cluster, *words).count("\n")) != MATCHES:
+            raise Failure(f"`ringkv {' '.join(words)}` has printed {lines} lines instead of {MATCHES}")
         change = proc.delta(before, proc.snapshot(node))
         return {**change["processes"]["node"], "loopback_bytes": change["loopback_bytes"]}
 
@@ -232,11 +218,10 @@ def measure(machine: Machine, report: Report) -> None:
 def main() -> None:
     parser = command.Parser(__doc__, runs=3, seconds=10, rate=500, watchers=100, idle=10_000, stalled=1000, keys=1_000_000)
     parser.add_argument("--etcd", default=shutil.which("etcd"))
-    parser.add_parts("events", "idle", "stalled", "listing", "sorted")
+    parser.add_parts("events", "idle", "stalled", "listing")
     options = parser.options()
     columns = {"events": ["etcd", "binary", "http"][not options.etcd:], "idle": ["without", "with"],
-               "stalled": ["binary", "http"], "listing": [f"{options.keys // 10} keys", f"{options.keys} keys"],
-               "sorted": ["all", "a tenth, sorted"]}
+               "stalled": ["binary", "http"], "listing": [f"{options.keys // 10} keys", f"{options.keys} keys"]}
     if options.keys < 10:
         parser.error("--keys must be at least 10")
     if options.rate * (options.seconds + events.WARMUP_S) > events.KEYS:
