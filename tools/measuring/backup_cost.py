@@ -21,7 +21,6 @@ import argparse
 import contextlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -34,10 +33,8 @@ from pathlib import Path
 from verify.redis.reference import ask
 
 from measuring import command, proc
-from measuring.cluster import ENDLESS_S, Failure, Figures, Load, delete, page, say
+from measuring.cluster import ENDLESS_S, Failure, Figures, Load, delete, say
 from measuring.side_by_side import medians
-
-RESTORABLE = re.compile(r"^ringkv_backup_restorable_timestamp_seconds\S* (\S+)$", re.MULTILINE)
 
 
 class Experiment:
@@ -136,8 +133,7 @@ class Experiment:
 
     def restorable_s(self) -> float:
         """Returns the newest instant that the nodes have heard of; 0 if there is none."""
-        pages = (page(self.cluster.address(node, "http"), "/metrics") for node in self.cluster.ids)
-        return max((float(value) for text in pages for value in RESTORABLE.findall(text)), default=0)
+        return max(self.cluster.metric("backup_restorable_timestamp_seconds"), default=0)
 
     def write(self, is_copying: bool = False) -> Figures:
         """Writes for the usual time, or until the backup has its first instant."""

@@ -242,6 +242,12 @@ class Nodes:
             time.sleep(0.25)
         raise Failure(f"the leaders have not settled after {START_S_MAX} s: {known}; see {self.logs}")
 
+    def metric(self, name: str) -> list[float]:
+        """Returns the sum of a metric's series for each node that reports it."""
+        pages = (page(self.address(node, "http"), "/metrics") for node in self.ids)
+        series = (re.findall(rf"(?m)^ringkv_{name}(?:\{{.*\}})? (\S+)$", text) for text in pages)
+        return [sum(map(float, values)) for values in series if values]
+
     def check_nodes(self) -> None:
         for node, process in zip(self.ids, self.nodes, strict=False):
             if process.poll() is not None:

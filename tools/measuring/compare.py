@@ -57,25 +57,19 @@ def disk_counters(disk):
     return fields[6] * 512, fields[15]
 
 
-def cpu_times():
-    """Returns the idle seconds, and those that the host has taken away, summed over the CPUs."""
-    fields = [int(field) / os.sysconf("SC_CLK_TCK") for field in proc.read_text("/proc/stat").split(maxsplit=9)[1:9]]
-    return fields[3] + fields[4], fields[7]
-
-
 def busy_share():
     """Returns the share of the CPUs that other programs use, measured for one second."""
-    idle, begun = cpu_times()[0], time.monotonic()
+    idle, begun = proc.cpu_times()[1], time.monotonic()
     time.sleep(1)
-    return max(0.0, 1 - (cpu_times()[0] - idle) / (time.monotonic() - begun) / os.cpu_count())
+    return max(0.0, 1 - (proc.cpu_times()[1] - idle) / 1e9 / (time.monotonic() - begun) / os.cpu_count())
 
 
 def observe(system, disk, load, seconds):
     """Measures a load once. Returns the generator's results, and the row for the report."""
     def counters():
         pids = system.running()
-        written = disk_counters(disk) if disk else (sum(proc.process_counters(pid)["disk_written_bytes"] for pid in pids), 0)
-        return time.monotonic(), cpu_times()[1], proc.cpu_seconds(pids), *written
+        written = disk_counters(disk) if disk else (sum(proc.snapshot(pid)["disk_written_bytes"] for pid in pids), 0)
+        return time.monotonic(), proc.cpu_times()[2] / 1e9, proc.cpu_seconds(pids), *written
 
     before = counters()
     measured = system.generator.measure(load, seconds)

@@ -28,7 +28,7 @@ def thread_times(pids: list[int]) -> Counter[str]:
     """Returns the CPU time in ns by group of threads. `all` includes the threads that have ended."""
     times = Counter[str]()
     for pid in pids:
-        times["all"] += sum(map(int, proc.read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()[11:13])) * proc.TICK_NS
+        times["all"] += sum(proc.process_times(pid)[:2])
         for thread in pathlib.Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 times[thread_group((thread / "comm").read_text())] += int((thread / "schedstat").read_text().split()[0])

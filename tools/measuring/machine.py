@@ -45,21 +45,15 @@ class Counters:
 class Machine:
     def __init__(self, directory: str) -> None:
         """Raises LookupError unless the directory is on a block device."""
-        device = os.stat(directory).st_dev
-        self.directory = directory
-        self.device = [str(os.major(device)), str(os.minor(device))]
+        self.directory, self.device = directory, os.stat(directory).st_dev
         self.counters()
 
     def counters(self) -> Counters:
-        ticks = proc.read_text("/proc/stat").split(maxsplit=9)[1:9]
-        user, nice, system, idle, iowait, irq, softirq, stolen = (int(word) * proc.TICK_NS for word in ticks)
-        for line in proc.read_text("/proc/diskstats").splitlines():
-            words = line.split()
-            if words[:2] == self.device:
-                written, read, discarded = (int(words[column]) * SECTOR_BYTES for column in (9, 5, 16))
-                busy = user + nice + system + irq + softirq
-                return Counters(time.monotonic(), busy, idle + iowait, stolen, written, read, discarded)
-        raise LookupError(f"/proc/diskstats does not list the device of {self.directory}; use ext4 or XFS on a disk")
+        if not (words := proc.disk_line(self.device)):
+            raise LookupError(f"/proc/diskstats does not list the device of {self.directory}; use ext4 or XFS on a disk")
+        busy, idle, stolen = proc.cpu_times()
+        written, read, discarded = (int(words[column]) * SECTOR_BYTES for column in (9, 5, 16))
+        return Counters(time.monotonic(), busy, idle, stolen, written, read, discarded)
 
     def wait_until_quiet(self, seconds_max: float) -> bool:
         """Waits until the disk has next to no traffic. Returns False if it still has after that time."""

@@ -1,8 +1,4 @@
-"""Reads the kernel's counters of processes from /proc, and computes differences between two snapshots.
-
-A snapshot contains, for each process, CPU time, time spent waiting for a CPU, context switches, bytes read and written,
-and memory; and the bytes over the loopback device. Units: ns, bytes, counts.
-"""
+"""Reads the kernel's counters of processes, CPUs and disks from /proc. Units: ns, bytes, counts."""
 
 import contextlib
 import os
@@ -29,7 +25,7 @@ def keyed_lines(path):
 
 def thread_counters(pid):
     """Sums over the current threads: CPU ns, ns ready to run, context switches of both kinds."""
-    totals = {"cpu_ns": 0, "ready_ns": 0, "switches_own": 0, "switches_forced": 0, "threads": 0}
+    totals = {"cpu_ns": 0, "ready_ns": 0, "switches_own": 0, "switches_forced": 0}
     for tid in os.listdir(f"/proc/{pid}/task"):
         folder = f"/proc/{pid}/task/{tid}"
         try:
@@ -41,24 +37,28 @@ def thread_counters(pid):
         totals["ready_ns"] += int(ready)
         totals["switches_own"] += status.get("voluntary_ctxt_switches", 0)
         totals["switches_forced"] += status.get("nonvoluntary_ctxt_switches", 0)
-        totals["threads"] += 1
     return totals
 
 
-def process_counters(pid):
-    counters = thread_counters(pid)
-    # Fields are counted after the command name, which may contain spaces: user and system time are the 12th and 13th.
-    fields = read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()
-    counters["user_ns"] = int(fields[11]) * TICK_NS
-    counters["system_ns"] = int(fields[12]) * TICK_NS
+def process_times(pid):
+    """Returns the user and the system time of a process, and then those of its children that have ended."""
+    # Fields are counted after the command name, which may contain spaces.
+    return [int(ticks) * TICK_NS for ticks in read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()[11:15]]
+
+
+def snapshot(pid):
+    """Returns the counters of a process, and the bytes of the whole machine over the loopback device."""
     try:
         io = keyed_lines(f"/proc/{pid}/io")
     except OSError:
         io = {}
-    counters["disk_read_bytes"] = io.get("read_bytes", 0)
-    counters["disk_written_bytes"] = io.get("write_bytes", 0)
-    counters["resident_bytes"] = keyed_lines(f"/proc/{pid}/status").get("VmRSS", 0) * 1024
-    return counters
+    return {**thread_counters(pid), "system_ns": process_times(pid)[1], "loopback_bytes": loopback_bytes(),
+            "disk_read_bytes": io.get("read_bytes", 0), "disk_written_bytes": io.get("write_bytes", 0)}
+
+
+def growth(pid, before):
+    """Returns the growth of each counter since a snapshot."""
+    return {key: value - before[key] for key, value in snapshot(pid).items()}
 
 
 def with_children(pids):
@@ -73,7 +73,7 @@ def cpu_seconds(pids):
     seconds = 0
     for pid in with_children(pids):
         with contextlib.suppress(OSError):
-            ended = sum(map(int, read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()[13:15])) * TICK_NS / 1e9
+            ended = sum(process_times(pid)[2:]) / 1e9
             # This is the clock of clock_getcpuclockid(3). The ticks of /proc are too coarse for a short run.
             seconds += ended + time.clock_gettime(~pid << 3 | 2)
     return seconds
@@ -87,24 +87,14 @@ def loopback_bytes():
     return 0
 
 
-def snapshot(processes):
-    taken = {"at_ns": time.monotonic_ns(), "loopback_bytes": loopback_bytes(), "processes": {}}
-    for name, pid in processes.items():
-        taken["processes"][name] = process_counters(pid)
-    return taken
+def cpu_times(names=("cpu",)):
+    """Returns the busy time, the idle time and the time that the host has taken away, summed over these lines of /proc/stat."""
+    rows = [words[1:9] for words in map(str.split, read_text("/proc/stat").splitlines()) if words[0] in names]
+    user, nice, system, idle, iowait, irq, softirq, stolen = (sum(map(int, column)) * TICK_NS for column in zip(*rows))
+    return user + nice + system + irq + softirq, idle + iowait, stolen
 
 
-def delta(before, after):
-    """Returns the growth of each counter by process; memory is not a counter and stays as it is."""
-    processes = {}
-    for name, counters in after["processes"].items():
-        earlier = before["processes"].get(name, {})
-        processes[name] = {
-            key: value if key in ("threads", "resident_bytes") else value - earlier.get(key, 0)
-            for key, value in counters.items()
-        }
-    return {
-        "seconds": (after["at_ns"] - before["at_ns"]) / 1e9,
-        "loopback_bytes": after["loopback_bytes"] - before["loopback_bytes"],
-        "processes": processes,
-    }
+def disk_line(device):
+    """Returns the words of a device's line in /proc/diskstats, or None if it is no block device."""
+    number = [str(os.major(device)), str(os.minor(device))]
+    return next((words for words in map(str.split, read_text("/proc/diskstats").splitlines()) if words[:2] == number), None)

@@ -50,11 +50,11 @@ def count_events(perf: str, pids: dict[str, int]) -> dict[str, Figures]:
 
 
 def count_undisturbed(pids: dict[str, int]) -> dict[str, Figures]:
-    before = proc.snapshot(pids)
+    before = {name: proc.snapshot(pid) for name, pid in pids.items()}
     time.sleep(COUNTING_S)
-    change = proc.delta(before, proc.snapshot(pids))
-    return {**{title: {name: counters[key] / divisor for name, counters in change["processes"].items()}
-               for key, (title, divisor) in COUNTERS.items()}, "bytes over loopback": {"all": change["loopback_bytes"]}}
+    change = {name: proc.growth(pid, before[name]) for name, pid in pids.items()}
+    rows = {title: {name: change[name][key] / divisor for name in pids} for key, (title, divisor) in COUNTERS.items()}
+    return {**rows, "bytes over loopback": {"all": change["bench"]["loopback_bytes"]}}
 
 
 def record(options: argparse.Namespace, pids: dict[str, int]) -> dict[str, Figures]:

@@ -42,21 +42,15 @@ class Reading:
 
 def disk_counters(directory: str) -> tuple[float, float]:
     """Returns the seconds in which the directory's disk had requests, and their bytes; zeros if it is on no block device."""
-    device = os.stat(directory).st_dev
-    for words in map(str.split, proc.read_text("/proc/diskstats").splitlines()):
-        if words[:2] == [str(os.major(device)), str(os.minor(device))]:
-            return int(words[12]) / 1e3, (int(words[5]) + int(words[9])) * 512
-    return 0, 0
+    words = proc.disk_line(os.stat(directory).st_dev)
+    return (int(words[12]) / 1e3, (int(words[5]) + int(words[9])) * 512) if words else (0, 0)
 
 
 def read(requests: int, pids: list[int], directory: str) -> Reading:
     # A container may see more CPUs than it can use.
     usable = {f"cpu{number}" for number in os.sched_getaffinity(0)}
-    rows = [words[1:9] for words in map(str.split, proc.read_text("/proc/stat").splitlines()) if words[0] in usable]
-    user, nice, system, idle, iowait, irq, softirq, stolen = (
-        sum(map(int, column)) * proc.TICK_NS / 1e9 for column in zip(*rows, strict=True))
-    return Reading(requests, time.monotonic(), proc.cpu_seconds(pids), user + nice + system + irq + softirq,
-                   idle + iowait, stolen, *disk_counters(directory))
+    busy, idle, stolen = (ns / 1e9 for ns in proc.cpu_times(usable))
+    return Reading(requests, time.monotonic(), proc.cpu_seconds(pids), busy, idle, stolen, *disk_counters(directory))
 
 
 def costs(used: Reading) -> dict[str, float | str]:

@@ -4,7 +4,6 @@ import argparse
 import contextlib
 import os
 import random
-import re
 import time
 from concurrent import futures
 from pathlib import Path
@@ -59,11 +58,10 @@ def flip_all(data: Path, node: int, value_bytes: int) -> None:
 
 def totals(cluster: Cluster) -> tuple[int, int]:
     """Returns the repaired values and the received snapshots of all nodes."""
-    metrics = "".join(page(cluster.address(node, "http"), "/metrics") for node in cluster.ids)
-    repaired = re.findall(r"^ringkv_repaired_values_total (\d+)", metrics, re.MULTILINE)
+    repaired = cluster.metric("repaired_values_total")
     if len(repaired) != len(cluster.ids):
         raise Failure(f"a node does not report its repairs; see {cluster.logs}")
-    return sum(map(int, repaired)), sum(len(cluster.snapshots(node)) for node in cluster.ids)
+    return int(sum(repaired)), sum(len(cluster.snapshots(node)) for node in cluster.ids)
 
 
 def scrub(cluster: Cluster) -> None:

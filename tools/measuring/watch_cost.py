@@ -41,7 +41,7 @@ import ringkv
 from verify.redis.reference import until
 
 from measuring import command, events, polls, proc
-from measuring.cluster import START_S_MAX, VALUE_BYTES, Failure, Figures, Load, Setup, page, say
+from measuring.cluster import START_S_MAX, VALUE_BYTES, Failure, Figures, Load, Setup, say
 from measuring.kept import KeptCluster
 from measuring.machine import Machine
 from measuring.pairs import in_turns
@@ -66,12 +66,6 @@ class Members(Etcd):
 
     def leader_port(self) -> int:
         return int(until("etcd's election", START_S_MAX, lambda: self.leader(self.clients)).rpartition(":")[2])
-
-
-def metric(cluster: KeptCluster, name: str) -> list[float]:
-    """Returns the value of each node."""
-    pages = (page(cluster.address(node, "http"), "/metrics") for node in cluster.ids)
-    return [sum(map(float, re.findall(rf"(?m)^ringkv_{name}(?:\{{.*\}})? (\S+)$", text))) for text in pages]
 
 
 class Experiment:
@@ -150,14 +144,14 @@ class Experiment:
                 for node in itertools.islice(itertools.cycle(cluster.ids), self.options.stalled):
                     streams.extend(polls.stalled_watcher(routes) if protocol == "binary"
                                    else [events.ringkv_watcher(cluster.address(node, "http"), b"", is_stalled=True)])
-            counted.extend(metric(cluster, "client_bytes"))
+            counted.extend(cluster.metric("client_bytes"))
             return False
 
         try:
             load = cluster.load("writes", "write", WRITTEN_KEYS, 2 + 2 * self.options.seconds, until=each_second)
             peaks = {f"node_{node}_peak_mib": proc.keyed_lines(f"/proc/{process.pid}/status")["VmHWM"] / 1024
                      for node, process in enumerate(cluster.nodes, 1)}
-            connections = sum(metric(cluster, "connections"))
+            connections = sum(cluster.metric("connections"))
         finally:
             for stream in streams:
                 stream.close()
@@ -166,7 +160,7 @@ class Experiment:
             raise Failure("`ringkv doctor` states no memory")
         yield f"{self.options.stalled} stalled watchers", {
             **peaks, "stated_mib": int(stated[1]), "peak_client_mib": max(counted) / MIB, "connections_at_end": connections,
-            "closed_for_memory": sum(metric(cluster, "client_memory_closed_total")), "writes_per_s": load.report["qps"]}
+            "closed_for_memory": sum(cluster.metric("client_memory_closed_total")), "writes_per_s": load.report["qps"]}
 
     def measure_listing(self) -> None:
         for column in self.options.builds:
@@ -197,12 +191,10 @@ class Experiment:
 
     def listing_cost(self, cluster: KeptCluster, words: list[str]) -> Figures:
         """Returns the counters of the node for one listing, including its connection."""
-        node = {"node": cluster.nodes[0].pid}
-        before = proc.snapshot(node)
+        before = proc.snapshot(cluster.nodes[0].pid)
         if (lines := self.command(cluster, *words).count("\n")) != MATCHES:
             raise Failure(f"`ringkv {' '.join(words)}` has printed {lines} lines instead of {MATCHES}")
-        change = proc.delta(before, proc.snapshot(node))
-        return {**change["processes"]["node"], "loopback_bytes": change["loopback_bytes"]}
+        return Figures(proc.growth(cluster.nodes[0].pid, before))
 
 
 def measure(machine: Machine, report: Report) -> None:

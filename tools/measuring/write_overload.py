@@ -29,7 +29,7 @@ ENTRY_BYTES = 4200
 @contextlib.contextmanager
 def slow_disk(cluster: Cluster, bytes_per_s: int) -> Iterator[None]:
     """Moves the last node into a cgroup that limits its writes. Ends the nodes, because only an empty group can be removed."""
-    block = Path("/sys/dev/block", ":".join(cluster.machine.device)).resolve()
+    block = Path(f"/sys/dev/block/{os.major(cluster.machine.device)}:{os.minor(cluster.machine.device)}").resolve()
     device = ((block.parent if (block / "partition").exists() else block) / "dev").read_text().strip()
     is_first_version = (CGROUPS / "blkio").is_dir()
     if not is_first_version and "io" not in (CGROUPS / "cgroup.subtree_control").read_text().split():
