@@ -261,12 +261,11 @@ fn a_node_of_another_cluster_is_refused() {
     });
     assert_eq!(leaders.len(), 5);
     // The node cannot know whether its cluster exists. So it waits, and reports which nodes it waits for.
-    until("the node to report what it waits for", AT_LAST, || {
-        match cluster.node(3).says("waiting for these nodes to report whether the cluster already exists") {
-            0 => Err("it says nothing".to_owned()),
-            _ => Ok(()),
-        }
-    });
+    cluster.node(3).wait_to_say_within(
+        "waiting for these nodes to report whether the cluster already exists",
+        1,
+        AT_LAST,
+    );
     assert!(cluster.node(3).status().is_err(), "it does not serve");
 }
 

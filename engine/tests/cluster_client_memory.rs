@@ -138,6 +138,15 @@ fn sent(mut stream: TcpStream, bytes: &[u8]) -> TcpStream {
     stream
 }
 
+/// Waits until the node holds almost no memory for clients.
+#[track_caller]
+fn wait_for_free_memory(node: &Node) {
+    until("the memory to be free", SOON, || match node.metric("ringkv_client_bytes").unwrap() {
+        ..MIB => Ok(()),
+        bytes => Err(format!("{bytes} bytes")),
+    });
+}
+
 #[test]
 fn a_thousand_slow_readers_and_a_thousand_unfinished_requests_end_nothing() {
     raise_open_files();
@@ -160,10 +169,7 @@ fn a_thousand_slow_readers_and_a_thousand_unfinished_requests_end_nothing() {
     let lines = node.wait_to_say(CLOSED, 1);
     assert!(lines < 50, "{lines} lines for {closed} connections");
     drop(flood);
-    until("the memory to be free", SOON, || match node.metric("ringkv_client_bytes").unwrap() {
-        ..MIB => Ok(()),
-        bytes => Err(format!("{bytes} bytes")),
-    });
+    wait_for_free_memory(node);
     expect(&mut sent(connect(node.resp), b"GET large\r\n"), &large);
     assert!(cluster.node_mut(1).is_running());
 }
@@ -258,10 +264,7 @@ fn idle_connections_free_the_buffers_of_their_last_requests() {
         (wire, redis)
     };
     let mut idle: Vec<(Wire, TcpStream)> = (0..20).map(used).collect();
-    until("the buffers to be freed", SOON, || match node.metric("ringkv_client_bytes").unwrap() {
-        ..MIB => Ok(()),
-        bytes => Err(format!("{bytes} bytes")),
-    });
+    wait_for_free_memory(node);
     assert!(idle.iter_mut().all(|(wire, _)| wire.call(1, get_op("key")).is_ok()));
 }
 
@@ -403,10 +406,7 @@ fn idle_workers_of_many_queues_wait_within_the_limit_or_are_refused() {
         worker.stream.set_nonblocking(false).expect("a socket");
         assert_eq!(worker.read(), Some(Value::Array(vec![bulk(b"queue:1023"), bulk(b"job")])));
     }
-    until("the memory to be free", SOON, || match node.metric("ringkv_client_bytes").unwrap() {
-        ..MIB => Ok(()),
-        bytes => Err(format!("{bytes} bytes")),
-    });
+    wait_for_free_memory(node);
 }
 
 #[test]

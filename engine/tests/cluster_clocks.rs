@@ -133,10 +133,7 @@ fn a_node_with_a_wrong_clock_warns_and_leads_no_shard() {
         let led = leaders.iter().find(|(_, leader)| **leader == 2);
         led.map_or(Ok(()), |(shard, _)| Err(format!("node 2 leads shard {shard}")))
     });
-    until("a warning", SOON, || match cluster.node(2).says("check the time service") {
-        0 => Err("nothing yet".to_owned()),
-        _ => Ok(()),
-    });
+    cluster.node(2).wait_to_say_within("check the time service", 1, SOON);
     let skew = cluster.node(2).metric("ringkv_clock_skew_ms{core=\"0\"}").expect("it is reported");
     assert!(skew.abs_diff(HOUR_MS) < 60_000, "{skew}");
     clocks.get_mut(&2).expect("it was started").shift(HostClock::Wall, Duration::from_secs(3_600), false);

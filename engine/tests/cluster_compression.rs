@@ -124,9 +124,7 @@ fn compressed_values_survive_restarts_and_snapshots() {
             if described.first_index > 1 { Ok(()) } else { Err(format!("{described:?}")) }
         })
     });
-    cluster.node_mut(follower).kill();
-    cluster.node_mut(follower).wipe();
-    cluster.node_mut(follower).start();
+    cluster.node_mut(follower).restart_wiped();
     cluster.wait_until_caught_up(follower, SOON);
     let node = cluster.node(follower);
     until("a snapshot to be installed", SOON, || {

@@ -43,20 +43,6 @@ fn all_are_there(cluster: &Cluster, keys: Vec<Bytes>) {
     );
 }
 
-/// Connects to the current leader of the shard.
-fn to_leader(cluster: &Cluster, shard: u32) -> Wire {
-    until("a leader that takes writes", Duration::from_secs(20), || {
-        let leader = cluster.leaders()?[&shard];
-        let (mut wire, _) =
-            Wire::connect(cluster.node(leader).binary, None).map_err(|error| error.to_string())?;
-        let id = wire.send(shard, put_op("who leads", "")).map_err(|error| error.to_string())?;
-        match wire.reply_to(id, SOON) {
-            Ok(Ok(_)) => Ok(wire),
-            other => Err(format!("{other:?}")),
-        }
-    })
-}
-
 #[test]
 fn a_minority_may_freeze_but_not_a_majority() {
     let cluster = Cluster::start(Settings {
@@ -173,7 +159,7 @@ fn a_node_that_spins_does_not_sleep_between_writes_and_keeps_them() {
     let mut cluster = Cluster::prepare(Settings::single(1));
     cluster.node(1).edit_config("[node]\n", "[node]\nspin_us = 1000000\n");
     cluster.start_until_led();
-    let (mut wire, pid, mut keys) = (to_leader(&cluster, 1), cluster.node(1).pid(), Vec::new());
+    let (mut wire, pid, mut keys) = (cluster.wire_to_leader(1, SOON), cluster.node(1).pid(), Vec::new());
     // Without spinning, the executor sleeps while the disk writes, and again until the next request.
     until("writes without sleeps", SOON, || {
         let before = executor_sleeps(pid);
@@ -239,7 +225,7 @@ fn acknowledged_writes_are_in_two_logs_after_a_crash_of_all_nodes() {
     for round in 1..=ROUNDS {
         // A leader that hands over to the preferred one at this moment refuses all writes.
         let (_wire, acknowledged) = until("acknowledged writes", 4 * SOON, || {
-            let mut wire = to_leader(&cluster, 1);
+            let mut wire = cluster.wire_to_leader(1, SOON);
             let acknowledged =
                 pipeline(&mut wire, 1, &format!("round-{round}-"), Duration::from_millis(150 * round));
             if acknowledged.is_empty() {

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Load, LoadConfig, Settings, Topology, bytes_below, extent, read_back, time_limit, until,
-    value_of, with_client,
+    Cluster, Load, LoadConfig, Settings, Topology, bytes_below, extent, from_environment, put_in_parallel,
+    read_back, time_limit, until, value_of,
 };
 
 const SHARDS: u32 = 16;
@@ -31,30 +31,10 @@ const MOVED_MAX: f64 = 1.2;
 /// Number of tasks that write the initial keys.
 const WRITERS: u64 = 32;
 
-fn from_environment(name: &str, default: u64) -> u64 {
-    match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is a whole number, not {text:?}")),
-        Err(_) => default,
-    }
-}
-
 /// Writes keys before anything moves. Returns them with the numbers of their values.
 fn fill(cluster: &Cluster, count: u64) -> Vec<(Bytes, u64)> {
     let key = |number: u64| Bytes::from(format!("kept-{number}"));
-    with_client(cluster.endpoints(), async move |client| {
-        let write = |writer| {
-            let client = client.clone();
-            glommio::spawn_local(async move {
-                for number in (writer..count).step_by(usize::try_from(WRITERS).expect("few")) {
-                    client.put(key(number), value_of(number)).await.expect("the cluster takes writes");
-                }
-            })
-        };
-        let writers: Vec<_> = (0..WRITERS).map(write).collect();
-        for writer in writers {
-            writer.await;
-        }
-    });
+    put_in_parallel(cluster.endpoints(), WRITERS, count, move |number| (key(number), value_of(number)));
     (0..count).map(|number| (key(number), number)).collect()
 }
 

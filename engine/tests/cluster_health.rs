@@ -31,9 +31,7 @@ fn an_emptied_node_is_green_only_when_it_votes() {
     };
     for asks_probe in [true, false] {
         let lost = voters();
-        cluster.node_mut(3).kill();
-        cluster.node_mut(3).wipe();
-        cluster.node_mut(3).start();
+        cluster.node_mut(3).restart_wiped();
         if asks_probe {
             wait_for(&cluster, 3, "/ready", 200);
         } else {

@@ -77,12 +77,7 @@ fn a_map_of_another_cluster_at_an_old_address_is_ignored() {
     let topology = Topology::at(vec![address.binary.to_string()]);
     until("the other cluster", SOON, || topology.account());
     topology.change(&move_to(1, &[foreign].into()));
-    until("node 3 to ask there", SOON, || {
-        match cluster.node(3).says("ignoring a newer cluster map from a client port") {
-            0 => Err("it did not yet".to_owned()),
-            _ => Ok(()),
-        }
-    });
+    cluster.node(3).wait_to_say_within("ignoring a newer cluster map from a client port", 1, SOON);
     assert_eq!(map_of(&cluster, 3).expect("it runs").nodes, before.nodes);
     cluster.node_mut(foreign).kill();
     cluster.node_mut(1).start();
@@ -110,10 +105,7 @@ fn a_new_node_joins_serves_and_restarts() {
     cluster.node_mut(joined).kill();
     let others = vec![cluster.node(2).binary.to_string()];
     cluster.node_mut(joined).start_joining(&others);
-    until("the node to say that it is in", SOON, || {
-        let said = cluster.node(joined).says("so it ignores --join");
-        if said == 1 { Ok(()) } else { Err(format!("said {said} times")) }
-    });
+    assert_eq!(cluster.node(joined).wait_to_say_within("so it ignores --join", 1, SOON), 1);
     serves_everything(&cluster, joined, 3);
 }
 
@@ -183,10 +175,7 @@ fn a_node_that_cannot_join_gets_the_reason() {
     fs::remove_dir_all(cluster.node(foreign).data_dir()).expect("it was made");
     [1, 2, 3].iter().for_each(|node| cluster.node(*node).signal(Signal::Stop));
     cluster.node_mut(foreign).start_joining(&binary);
-    until("the node to say that it waits", SOON, || {
-        let said = cluster.node(foreign).says("cannot join the cluster yet, trying again");
-        if said > 0 { Ok(()) } else { Err("it says nothing".to_owned()) }
-    });
+    cluster.node(foreign).wait_to_say_within("cannot join the cluster yet, trying again", 1, SOON);
     [1, 2, 3].iter().for_each(|node| cluster.node(*node).signal(Signal::Continue));
     wait_until_known(&cluster, foreign, &[1, 2, 3, foreign]);
     serves_everything(&cluster, foreign, 1);

@@ -19,10 +19,6 @@ fn four_nodes(engine: &'static str) -> Settings {
     Settings { engine, nodes: 4, replicas: 3, shards: 4, ..Settings::default() }
 }
 
-fn groups(cluster: &Cluster) -> Groups {
-    Groups::at(cluster.endpoints())
-}
-
 /// Returns the nodes of a shard's voters.
 fn nodes_of(groups: &Groups, shard: u32) -> BTreeSet<u64> {
     groups.wait("the shard to be led", shard, SOON, |shard| Some(voters(shard).into_keys().collect()))
@@ -64,10 +60,7 @@ fn replace_a_node_under_load(engine: &'static str) {
     });
     cluster.node_mut(LEAVES).kill();
     load.wait_for_operations(200, SOON);
-    let failed = load.failed();
-    let result = load.finish();
-    assert!(failed.is_empty(), "{} writes failed, such as {}", failed.len(), failed[0]);
-    result.check(cluster.endpoints());
+    load.finish_without(Load::failed).check(cluster.endpoints());
 }
 
 #[test]
@@ -108,7 +101,7 @@ fn is_joint(change: &str) -> bool {
 fn a_joint_change_completes_after_a_crash_of_all_nodes() {
     let rounds = extent(2, 5);
     let mut cluster = Cluster::start(Settings { shards: 1, ..Settings::default() });
-    let groups = groups(&cluster);
+    let groups = Groups::at(cluster.endpoints());
     let load = Load::start(cluster.endpoints(), LoadConfig { workers: 2, ..LoadConfig::default() });
     load.wait_until_writes_flow(load.now(), SOON);
     let mut caught = 0;
@@ -122,9 +115,7 @@ fn a_joint_change_completes_after_a_crash_of_all_nodes() {
             (shard, groups.wait("the shard to be led", shard, SOON, |it| Some(voters(it)[&wiped])))
         });
         let from = cluster.node(leader).log().len();
-        cluster.node_mut(wiped).kill();
-        cluster.node_mut(wiped).wipe();
-        cluster.node_mut(wiped).start();
+        cluster.node_mut(wiped).restart_wiped();
         wait_for_joint_change(&cluster, leader, from);
         cluster.kill_all();
         let last = changes(&cluster, leader, from).pop().expect("just seen");
@@ -135,11 +126,7 @@ fn a_joint_change_completes_after_a_crash_of_all_nodes() {
         );
         start_again(&mut cluster);
         for (shard, before) in before {
-            groups.wait("the change to be over", shard, CHANGE_MAX, |shard| {
-                let voters = voters(shard);
-                let over = !shard.joint && shard.members.len() == 3 && voters.len() == 3;
-                voters.get(&wiped).filter(|raft_id| over && **raft_id != before).map(drop)
-            });
+            groups.wait_for_successor(shard, wiped, before, CHANGE_MAX);
         }
     }
     println!("{caught} of {rounds} rounds ended in the middle of the change");
@@ -198,9 +185,7 @@ fn a_leader_that_is_moved_away_hands_over_first() {
         matches!(&refused, Err(ClientError::Refused(Refusal::Conflict { .. } | Refusal::Invalid { .. }))),
         "{refused:?}"
     );
-    let failed = load.failed();
-    let result = load.finish();
-    assert!(failed.is_empty(), "{} writes failed, such as {}", failed.len(), failed[0]);
+    let result = load.finish_without(Load::failed);
     assert_kept(cluster.endpoints(), result.written);
 }
 

@@ -207,15 +207,7 @@ fn interrupt_at(victim: Victim, steps: &[Step]) {
         worst = worst.max(outage);
     }
     println!("{victim:?} died at {caught:?}; worst outage {worst:?}");
-    let unexpected_errors = load.unexpected_errors();
-    let result = load.finish();
-    assert!(
-        unexpected_errors.is_empty(),
-        "{} errors, such as {}",
-        unexpected_errors.len(),
-        unexpected_errors[0]
-    );
-    result.check(cluster.endpoints());
+    load.finish_without(Load::unexpected_errors).check(cluster.endpoints());
     assert!(worst <= time_limit(OUTAGE_MAX), "a shard took no writes for {worst:?}");
 }
 

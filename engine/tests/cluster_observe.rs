@@ -365,8 +365,5 @@ fn client_kill_closes_connections_of_all_cores() {
         count => Err(format!("{count} connections")),
     });
     assert_eq!((admin.ask("CLIENT KILL TYPE normal SKIPME no"), admin.read()), (Value::Integer(1), None));
-    until("the audit log", SOON, || match cluster.node(1).says("client kill USER app") {
-        1 => Ok(()),
-        count => Err(format!("{count} lines")),
-    });
+    assert_eq!(cluster.node(1).wait_to_say_within("client kill USER app", 1, SOON), 1);
 }

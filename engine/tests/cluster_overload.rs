@@ -41,21 +41,6 @@ fn all_stay_small(cluster: &Cluster) {
     }
 }
 
-/// Waits until the cluster accepts a write.
-fn serves_again(cluster: &Cluster) {
-    until("the cluster to take writes", Duration::from_secs(20), || {
-        let leader = cluster.leaders()?[&1];
-        let (mut wire, _) =
-            Wire::connect(cluster.node(leader).binary, None).map_err(|error| error.to_string())?;
-        let op = put("after".to_owned(), "the flood".into(), WriteConsistency::Strong);
-        let id = wire.send(1, op).map_err(|error| error.to_string())?;
-        match wire.reply_to(id, SOON) {
-            Ok(Ok(_)) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
-}
-
 /// Results of many requests.
 #[derive(Debug, Default)]
 struct Tally {
@@ -65,12 +50,20 @@ struct Tally {
 }
 
 impl Tally {
-    fn count(&mut self, result: &Result<Answer, Refusal>) {
-        match result {
-            Ok(_) => self.written += 1,
-            Err(Refusal::Busy { .. }) => self.busy += 1,
-            Err(_) => self.refused += 1,
+    /// Reads `count` replies, each within `limit`.
+    fn read(wire: &mut Wire, count: usize, limit: Duration) -> Tally {
+        let mut tally = Tally::default();
+        for _ in 0..count {
+            match wire.receive(limit).expect("every request is answered") {
+                Incoming::Reply(reply) => match reply.result {
+                    Ok(_) => tally.written += 1,
+                    Err(Refusal::Busy { .. }) => tally.busy += 1,
+                    Err(_) => tally.refused += 1,
+                },
+                other => panic!("instead of a reply came {other:?}"),
+            }
         }
+        tally
     }
 }
 
@@ -88,14 +81,7 @@ fn flood(cluster: &Cluster, node: u64, flooder: usize, count: usize) -> Tally {
                 sender.send(1, op).expect("the node reads on");
             }
         });
-        let mut tally = Tally::default();
-        for _ in 0..count {
-            match wire.receive(Duration::from_secs(20)).expect("every request is answered") {
-                Incoming::Reply(reply) => tally.count(&reply.result),
-                other => panic!("instead of a reply came {other:?}"),
-            }
-        }
-        tally
+        Tally::read(&mut wire, count, Duration::from_secs(20))
     })
 }
 
@@ -117,7 +103,7 @@ fn a_leader_without_a_majority_answers_busy_and_recovers() {
     for follower in &followers {
         cluster.node(*follower).signal(Signal::Continue);
     }
-    serves_again(&cluster);
+    cluster.wire_to_leader(1, SOON);
     cluster.wait_until_all_caught_up(Duration::from_secs(20));
     all_stay_small(&cluster);
 }
@@ -141,7 +127,7 @@ fn clients_faster_than_the_disks_do_not_fill_the_memory() {
     let total = |field: fn(&Tally) -> usize| tallies.iter().map(field).sum::<usize>();
     assert!(total(|tally| tally.written) > 0, "under a flood some work is done: {tallies:?}");
     all_stay_small(&cluster);
-    serves_again(&cluster);
+    cluster.wire_to_leader(1, SOON);
     cluster.wait_until_all_caught_up(Duration::from_secs(30));
     all_stay_small(&cluster);
 }
@@ -204,13 +190,7 @@ fn clients_that_never_read_affect_no_other_client() {
     all_stay_small(&cluster);
     // One of them reads after all and gets an answer to every request.
     let mut late = slow_reader.pop().expect("many");
-    let mut tally = Tally::default();
-    for _ in 0..REQUESTS {
-        match late.receive(SOON).expect("an answer to every request") {
-            Incoming::Reply(reply) => tally.count(&reply.result),
-            other => panic!("instead of a reply came {other:?}"),
-        }
-    }
+    let tally = Tally::read(&mut late, REQUESTS, SOON);
     assert!(tally.written > 0 && tally.refused == 0, "{tally:?}");
     drop(slow_reader);
     all_stay_small(&cluster);

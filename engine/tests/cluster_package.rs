@@ -218,9 +218,7 @@ fn seccomp_profile_suffices_for_nodes_and_clients() {
     cluster.node(1).signal(Signal::HangUp);
 
     // A node with a new disk receives snapshots, and a killed node replays its log.
-    cluster.node_mut(3).kill();
-    cluster.node_mut(3).wipe();
-    cluster.node_mut(3).start();
+    cluster.node_mut(3).restart_wiped();
     client(&ringkv, "status --wait 60");
     cluster.node_mut(2).kill();
     cluster.node_mut(2).start();

@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{FileExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +34,13 @@ fn has_all(cluster: &Cluster, nodes: &[u64], written: &[(Bytes, u64)]) {
     assert_kept(endpoints(cluster, nodes), written.to_vec());
 }
 
+/// Starts node 1, which must lead all shards and have these values.
+fn starts_alone_with(cluster: &mut Cluster, written: &[(Bytes, u64)]) {
+    cluster.node_mut(1).start();
+    cluster.wait_until_all_shards_have_leaders();
+    has_all(cluster, &[1], written);
+}
+
 /// Waits until all nodes have applied the whole log of every shard. This asks the leaders for the ends of the logs: in a
 /// node's status, the positions of the other cores may be a second old.
 fn wait_until_applied(cluster: &Cluster) {
@@ -51,13 +58,6 @@ fn wait_until_applied(cluster: &Cluster) {
             Ok(())
         });
     }
-}
-
-/// Moves the data directory of a stopped node away.
-fn lose(cluster: &Cluster, node: u64) -> PathBuf {
-    let (data, away) = (cluster.node(node).data_dir(), cluster.node(node).data_dir().with_extension("lost"));
-    fs::rename(&data, &away).expect("the node has data");
-    away
 }
 
 fn put_back(cluster: &Cluster, node: u64) {
@@ -95,7 +95,9 @@ fn start_with_data() -> (Cluster, Vec<(Bytes, u64)>) {
 /// Kills all nodes, and moves the data of nodes 2 and 3 away.
 fn lose_two(cluster: &mut Cluster) {
     cluster.kill_all();
-    [2, 3].iter().for_each(|node| drop(lose(cluster, *node)));
+    for data in [2, 3].map(|node| cluster.node(node).data_dir()) {
+        fs::rename(&data, data.with_extension("lost")).expect("the node has data");
+    }
 }
 
 /// Replaces the data directories of nodes 2 and 3 with empty ones, and waits until they have all shards again.
@@ -160,9 +162,7 @@ fn one_of_three_disks_is_enough_to_continue() {
     is_refused(&cluster, &["--delete-former"], 1, &format!("former data of node 1 in {dir}:"));
     is_refused(&cluster, &["--yes"], 1, "nothing needs to be recovered");
     is_refused(&cluster, &["--delete-former", "--yes"], 3, "has not started since");
-    cluster.node_mut(1).start();
-    cluster.wait_until_all_shards_have_leaders();
-    has_all(&cluster, &[1], &written);
+    starts_alone_with(&mut cluster, &written);
     let left = Redis::connect(cluster.node(1).resp).ask("TTL brief");
     assert!(matches!(left, Value::Integer(4000..=5000)), "{left:?}");
     let written = [written, write_kept(endpoints(&cluster, &[1]), 400..500)].concat();
@@ -212,8 +212,7 @@ fn survivors_without_all_shards_recover_together_and_may_undo_it() {
     let mut cluster = Cluster::start(Settings { nodes: 4, replicas: 3, ..Settings::default() });
     let written = write_kept(endpoints(&cluster, &[1, 2, 3, 4]), 1..300);
     cluster.wait_until_all_caught_up(SOON);
-    cluster.kill_all();
-    [2, 3].iter().for_each(|node| drop(lose(&cluster, *node)));
+    lose_two(&mut cluster);
 
     let report = |node: u64| cluster.node(node).data_dir().with_extension("json").display().to_string();
     let reports = [1, 4].map(report);
@@ -296,8 +295,7 @@ fn a_damaged_log_on_a_full_disk_is_used_as_far_as_it_can_be_read() {
     with_client(cluster.endpoints(), async move |client| client.put(key, value).await.expect("a write"));
     let mut late = write_kept(endpoints(&cluster, &ALL), 200..400);
     cluster.wait_until_all_caught_up(SOON);
-    cluster.kill_all();
-    [2, 3].iter().for_each(|node| drop(lose(&cluster, *node)));
+    lose_two(&mut cluster);
     damage(&cluster.node(1).wal_dir(0), &marker);
     let data = cluster.node(1).data_dir();
     fs::write(data.join("cluster.map"), "damaged").expect("a file");
@@ -324,9 +322,7 @@ fn a_damaged_log_on_a_full_disk_is_used_as_far_as_it_can_be_read() {
     assert!(code == Some(3) && said.contains("sudo -u '#1234'"), "{said}");
     chown(&core, Some(0), None).expect("as before");
 
-    cluster.node_mut(1).start();
-    cluster.wait_until_all_shards_have_leaders();
-    has_all(&cluster, &[1], &early);
+    starts_alone_with(&mut cluster, &early);
     late.retain(|(key, _)| shard_of(&map, key) != 1);
     has_all(&cluster, &[1], &late);
 }
@@ -398,9 +394,7 @@ fn a_single_node_that_cannot_start_is_recovered_without_loss() {
     fs::write(cluster.node(1).data_dir().join("IDENTITY"), "damaged").expect("a file");
     let (code, said) = recover(&cluster, 1, &["--yes"]);
     assert!(code == Some(0) && said.contains("IDENTITY is damaged"), "{said}");
-    cluster.node_mut(1).start();
-    cluster.wait_until_all_shards_have_leaders();
-    has_all(&cluster, &[1], &written);
+    starts_alone_with(&mut cluster, &written);
 }
 
 #[test]
@@ -432,9 +426,7 @@ fn single_node_with_a_truncated_manifest_keeps_its_tables_and_is_recovered() {
     let (code, said) = recover(&cluster, 1, &["--yes"]);
     assert!(code == Some(1) && said.contains("it was rebuilt from its tables"), "{said}");
     assert!(said.contains("  rebuilt: any key may be missing or older"), "{said}");
-    cluster.node_mut(1).start();
-    cluster.wait_until_all_shards_have_leaders();
-    has_all(&cluster, &[1], &written);
+    starts_alone_with(&mut cluster, &written);
 }
 
 #[test]
@@ -445,7 +437,7 @@ fn a_replica_from_before_a_split_gives_its_keys_to_both_halves() {
     cluster.node_mut(1).stop(EXIT);
     let data = cluster.node(1).data_dir();
     let before = data.with_extension("before");
-    assert!(Command::new("cp").arg("-a").args([&data, &before]).status().expect("cp runs").success());
+    harness::copy(&data, &before);
     cluster.node_mut(1).start();
     cluster.wait_until_all_caught_up(SOON);
     harness::cut_at(&cluster, 8000);
@@ -461,9 +453,7 @@ fn a_replica_from_before_a_split_gives_its_keys_to_both_halves() {
     fs::copy(cluster.node(2).data_dir().join("cluster.map"), data.join("cluster.map")).expect("a file");
     let (code, said) = recover(&cluster, 1, &["--yes"]);
     assert!(code == Some(0) && !said.contains("all keys"), "{said}");
-    cluster.node_mut(1).start();
-    cluster.wait_until_all_shards_have_leaders();
-    has_all(&cluster, &[1], &written);
+    starts_alone_with(&mut cluster, &written);
 }
 
 fn put(cluster: &Cluster, key: &Bytes, token: u64) -> u64 {

@@ -3,27 +3,18 @@
 //! real Redis and a real Redis Cluster.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
-use crate::harness::{Cluster, Node, Settings};
+use crate::harness::{Cluster, Settings};
 
 const TOOL: &str = "../tools/verify/redis-clients";
 
 /// Runs the clients, and stops and starts nodes on their request. Returns their other output, which lists the
 /// differences.
 fn run_clients(cluster: &mut Cluster, client: &str) -> (bool, Vec<String>) {
-    let addresses = |pick: fn(&Node) -> SocketAddr| {
-        let all: Vec<String> = cluster.nodes().iter().map(|node| pick(node).to_string()).collect();
-        all.join(",")
-    };
     let mut command = Command::new(TOOL);
-    command.args([
-        "--plain",
-        &addresses(|node| node.resp),
-        "--cluster",
-        &addresses(|node| node.resp_cluster),
-    ]);
+    command.args(["--plain", &cluster.address_list(|node| node.resp)]);
+    command.args(["--cluster", &cluster.address_list(|node| node.resp_cluster)]);
     command.args(["--only", client, "--control-pipe"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().expect("the tool starts");
     let mut orders = child.stdin.take().expect("a pipe was asked for");

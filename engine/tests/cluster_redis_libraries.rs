@@ -2,10 +2,9 @@
 //! queue loses no job when nodes are killed. `tools/verify/redis-libraries` has the applications and their checks.
 
 use std::io::{BufRead, BufReader, Write};
-use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
-use crate::harness::{Cluster, Hosts, Node, Redis, Settings, Signal};
+use crate::harness::{Cluster, Hosts, Redis, Settings, Signal};
 
 const TOOL: &str = "../tools/verify/redis-libraries";
 
@@ -32,13 +31,9 @@ fn when_serving(cluster: Cluster) -> Cluster {
 /// Runs the tool, and lets nodes fail on its request. Returns the number of nodes of each failure. With `hosts`, a node falls
 /// silent because its packets are dropped; otherwise it is frozen.
 fn run_tool(cluster: &mut Cluster, hosts: Option<&Hosts>, arguments: &[&str]) -> Vec<usize> {
-    let addresses = |pick: fn(&Node) -> SocketAddr| {
-        let all: Vec<String> = cluster.nodes().iter().map(|node| pick(node).to_string()).collect();
-        all.join(",")
-    };
     let mut command = Command::new(TOOL);
-    command.args(["--one-shard", &addresses(|node| node.resp_one_shard)]);
-    command.args(["--cluster", &addresses(|node| node.resp_cluster), "--control-pipe"]);
+    command.args(["--one-shard", &cluster.address_list(|node| node.resp_one_shard)]);
+    command.args(["--cluster", &cluster.address_list(|node| node.resp_cluster), "--control-pipe"]);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = None;
     match hosts {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use net::resp::Value;
 
-use crate::harness::{Cluster, Redis, SOON, Settings, until};
+use crate::harness::{Cluster, Redis, SOON, Settings};
 
 /// More than a frame between nodes, and than the replies that a batch of entries usually returns.
 const JOBS: usize = 40;
@@ -87,8 +87,5 @@ fn a_limit_discards_a_transaction_and_shows_in_the_log_and_the_metrics() {
     let series = |operation| format!(r#"{{protocol="redis",operation="{operation}",reason="limit"}}"#);
     let count = |operation| node.metric(&format!("ringkv_request_errors_total{}", series(operation)));
     assert_eq!([count("write").expect("a series"), count("read").expect("a series")], [3, 2]);
-    until("the warning", SOON, || match node.says("'lcs': Insufficient memory") {
-        1 => Ok(()),
-        lines => Err(format!("{lines} lines")),
-    });
+    assert_eq!(node.wait_to_say_within("'lcs': Insufficient memory", 1, SOON), 1);
 }

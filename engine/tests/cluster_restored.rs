@@ -39,9 +39,7 @@ fn entry_above_a_lowered_limit_reaches_a_follower() {
     cluster.settings.segment_bytes = segment_bytes;
     (1..=2).for_each(|node| cluster.configure(node, &[1, 2, 3]));
     cluster.start_all();
-    until("the advice", SOON, || {
-        (cluster.node(3).says("raise wal.segment_bytes") > 0).then_some(()).ok_or(String::new())
-    });
+    cluster.node(3).wait_to_say_within("raise wal.segment_bytes", 1, SOON);
     assert!(cluster.node_mut(3).is_running());
     cluster.node_mut(3).kill();
     cluster.configure(3, &[1, 2, 3]);

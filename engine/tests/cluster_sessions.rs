@@ -1,10 +1,6 @@
 //! A client loses its connection while thousands of others write: its write is not executed twice, and is not
 //! reported as failed.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -12,56 +8,11 @@ use bytes::Bytes;
 use net::protocol::{Answer, Expected, Mutation, Op, Refusal, SessionStamp, WriteConsistency};
 use net::{ClientConfig, ClientError, Swap, blocking};
 
-use crate::harness::{Cluster, Settings, Wire, get_op, until};
+use crate::harness::{Cluster, Relay, Settings, Wire, get_op, until};
 
 const SHARD: u32 = 1;
 /// More sessions than a shard remembers.
 const MANY: u64 = 14_000;
-
-/// Forwards connections to a node. A test can hold back the node's answers and cut the connections.
-struct Relay {
-    address: SocketAddr,
-    is_mute: Arc<AtomicBool>,
-    sockets: Arc<Mutex<Vec<TcpStream>>>,
-}
-
-impl Relay {
-    fn to(node: SocketAddr) -> Relay {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let address = listener.local_addr().expect("it is bound");
-        let (is_mute, sockets) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
-        let (is_silenced, open) = (Arc::clone(&is_mute), Arc::clone(&sockets));
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let Ok(server) = TcpStream::connect(node) else { continue };
-                let copies = [&client, &server].map(|socket| socket.try_clone().expect("a descriptor"));
-                open.lock().expect("no test panics with it").extend(copies);
-                let back = [&server, &client].map(|socket| socket.try_clone().expect("a descriptor"));
-                let is_silenced = Arc::clone(&is_silenced);
-                thread::spawn(move || forward(client, server, &AtomicBool::new(false)));
-                let [server, client] = back;
-                thread::spawn(move || forward(server, client, &is_silenced));
-            }
-        });
-        Relay { address, is_mute, sockets }
-    }
-
-    fn cut(&self) {
-        for socket in self.sockets.lock().expect("no test panics with it").drain(..) {
-            // The socket may already be closed.
-            let _ = socket.shutdown(Shutdown::Both);
-        }
-    }
-}
-
-fn forward(mut from: TcpStream, mut to: TcpStream, is_mute: &AtomicBool) {
-    let mut buffer = [0; 16 << 10];
-    while let Ok(count @ 1..) = from.read(&mut buffer) {
-        if !is_mute.load(Ordering::SeqCst) && to.write_all(&buffer[..count]).is_err() {
-            return;
-        }
-    }
-}
 
 fn put(key: &'static str, value: &'static str, session: Option<SessionStamp>) -> Op {
     let mutation = Mutation::Put { key: key.into(), value: value.into(), ttl_ms: None };
@@ -108,7 +59,7 @@ fn cut_off_while_others_write(others: u64) -> (Result<u64, ClientError>, Result<
     let leader = cluster.wait_for_preferred_leaders()[&SHARD];
     let address = cluster.node(leader).binary;
     let (mut wire, _) = Wire::connect(address, None).expect("the leader runs");
-    let relay = Relay::to(address);
+    let relay = Relay::before(address);
     let config = ClientConfig {
         request_timeout: Duration::from_secs(60),
         silence_timeout: Duration::from_secs(50),
@@ -116,7 +67,7 @@ fn cut_off_while_others_write(others: u64) -> (Result<u64, ClientError>, Result<
     };
     let client = blocking::Client::connect(config).expect("the relay answers");
     client.put("warm", "up").expect("the leader writes");
-    relay.is_mute.store(true, Ordering::SeqCst);
+    relay.mute();
     let (writer, locker) = (client.clone(), client);
     let writer = thread::spawn(move || writer.put("k", "old"));
     let locker =
@@ -129,6 +80,7 @@ fn cut_off_while_others_write(others: u64) -> (Result<u64, ClientError>, Result<
     write_from_many(&mut wire, others);
     // The next attempts go directly to the leader.
     relay.cut();
+    relay.restore();
     let reported = (writer.join().expect("no panic"), locker.join().expect("no panic"));
     assert_eq!(
         value(&mut wire, "k"),

@@ -9,8 +9,8 @@ use bytes::Bytes;
 
 use crate::harness;
 use crate::harness::{
-    Cluster, Groups, LEADERS_STAY, Load, LoadConfig, MIB, Settings, bytes_below, files_below, until,
-    value_of, voters, with_client,
+    Cluster, Groups, LEADERS_STAY, Load, LoadConfig, MIB, Settings, bytes_below, files_below,
+    put_in_parallel, until, value_of, with_client,
 };
 
 /// Log lines of a node.
@@ -24,36 +24,22 @@ fn groups(cluster: &Cluster) -> Groups {
     Groups::at(cluster.endpoints())
 }
 
+fn filling(number: u64) -> Vec<u8> {
+    vec![u8::try_from(number % 251).expect("below 256"); 32 << 10]
+}
+
 /// Writes `count` values of 32 KiB, several at a time; the keys start with `prefix`.
 fn fill(cluster: &Cluster, prefix: &'static str, count: u64) {
-    with_client(cluster.endpoints(), async move |client| {
-        let writers: Vec<_> = (0..8)
-            .map(|writer| {
-                let client = client.clone();
-                glommio::spawn_local(async move {
-                    for number in (writer..count).step_by(8) {
-                        let value = vec![u8::try_from(number % 251).expect("below 256"); 32 << 10];
-                        client
-                            .put(format!("{prefix}-{number}"), value)
-                            .await
-                            .expect("the cluster takes writes");
-                    }
-                })
-            })
-            .collect();
-        for writer in writers {
-            writer.await;
-        }
-    });
+    let pair = move |number| (format!("{prefix}-{number}").into(), filling(number).into());
+    put_in_parallel(cluster.endpoints(), 8, count, pair);
 }
 
 /// Checks that everything written by [`fill`] can be read.
 fn is_filled(cluster: &Cluster, prefix: &'static str, count: u64) {
     let wrong = with_client(cluster.endpoints(), async move |client| {
         for number in 0..count {
-            let value = vec![u8::try_from(number % 251).expect("below 256"); 32 << 10];
             match client.get(format!("{prefix}-{number}")).await {
-                Ok(Some(found)) if found.data == value => {}
+                Ok(Some(found)) if found.data == filling(number) => {}
                 other => {
                     return Some(format!(
                         "{prefix}-{number} is {:?}",
@@ -69,13 +55,8 @@ fn is_filled(cluster: &Cluster, prefix: &'static str, count: u64) {
 
 /// Waits until the node has a voter in every group again, under a new name.
 fn wait_for_successors(cluster: &Cluster, node: u64) {
-    let groups = groups(cluster);
     for shard in 0..=cluster.settings.shards {
-        groups.wait("the node to vote under a new name", shard, RECOVERY_MAX, |shard| {
-            let voters = voters(shard);
-            let settled = !shard.joint && shard.members.len() == 3 && voters.len() == 3;
-            voters.get(&node).filter(|raft_id| settled && **raft_id != node).map(drop)
-        });
+        groups(cluster).wait_for_successor(shard, node, node, RECOVERY_MAX);
     }
 }
 
@@ -117,9 +98,7 @@ fn a_wiped_node_recovers_under_load(engine: &'static str) {
     load.wait_for_operations(300, SOON);
     cluster.wait_for_preferred_leaders();
     compact(&cluster);
-    cluster.node_mut(2).kill();
-    cluster.node_mut(2).wipe();
-    cluster.node_mut(2).start();
+    cluster.node_mut(2).restart_wiped();
     // The node gets a new replica in every group while the others serve. The data come from a snapshot,
     // except in the groups that the node led: their new leaders may still have the whole log.
     load.wait_for_operations(300, SOON);
@@ -128,10 +107,7 @@ fn a_wiped_node_recovers_under_load(engine: &'static str) {
     assert_eq!(cluster.node(2).wait_to_say("this data directory replaces the lost one", 1), 1);
     load.wait_for_operations(300, SOON);
     cluster.wait_until_caught_up(2, RECOVERY_MAX);
-    let failed = load.failed();
-    let result = load.finish();
-    assert!(failed.is_empty(), "{} writes failed, such as {}", failed.len(), failed[0]);
-    result.check(cluster.endpoints());
+    load.finish_without(Load::failed).check(cluster.endpoints());
     is_filled(&cluster, "before", 200);
     // The recovered node counts towards a majority: without another node, all data are there and writes are
     // accepted.
@@ -176,9 +152,7 @@ fn damaged_data_is_repaired_before_it_is_sent() {
     restart(&mut cluster, damaged, |cluster| damage(cluster, damaged, 1));
     assert_eq!(cluster.wait_for_preferred_leaders()[&1], damaged);
     compact(&cluster);
-    cluster.node_mut(wiped).kill();
-    cluster.node_mut(wiped).wipe();
-    cluster.node_mut(wiped).start();
+    cluster.node_mut(wiped).restart_wiped();
     wait_for_successors(&cluster, wiped);
     cluster.node(damaged).wait_to_say("repaired damaged values", 1);
     // A follower that has not applied the end of the change still needs a majority of the old voters.
@@ -218,10 +192,7 @@ fn a_node_that_was_away_too_long_gets_a_snapshot(engine: &'static str) {
     });
     println!("the leader keeps {kept} bytes of log for a replica that is away");
     cluster.node_mut(3).start();
-    until("the node to get a snapshot", RECOVERY_MAX, || match cluster.node(3).says(INSTALLED) {
-        0 => Err("no snapshot yet".to_owned()),
-        _ => Ok(()),
-    });
+    cluster.node(3).wait_to_say_within(INSTALLED, 1, RECOVERY_MAX);
     cluster.wait_until_caught_up(3, RECOVERY_MAX);
     cluster.node_mut(1).kill();
     cluster.wait_until_all_shards_have_leaders();
@@ -273,9 +244,7 @@ fn slow_transfer() -> (Cluster, u64) {
     let leader = cluster.wait_for_preferred_leaders()[&1];
     compact(&cluster);
     let wiped = [1, 2, 3].into_iter().find(|node| *node != leader).expect("three nodes");
-    cluster.node_mut(wiped).kill();
-    cluster.node_mut(wiped).wipe();
-    cluster.node_mut(wiped).start();
+    cluster.node_mut(wiped).restart_wiped();
     wait_for_part(&cluster, wiped);
     (cluster, wiped)
 }

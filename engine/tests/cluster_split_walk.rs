@@ -243,15 +243,8 @@ fn interrupt_at_every_step(victim: Victim) {
     }
     println!("{victim:?} died at {caught:?}");
     load.wait_until_writes_flow(load.now(), SOON);
-    let unexpected_errors = load.unexpected_errors();
-    let result = load.finish();
+    let result = load.finish_without(Load::unexpected_errors);
     println!("{} operations, {} single writes", result.history.count(|_| true), result.written.len());
-    assert!(
-        unexpected_errors.is_empty(),
-        "{} errors, such as {}",
-        unexpected_errors.len(),
-        unexpected_errors[0]
-    );
     result.check(cluster.endpoints());
 }
 

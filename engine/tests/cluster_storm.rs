@@ -52,7 +52,8 @@ use storm::{
 };
 
 use crate::harness::{
-    Operator, Process, Said, Settings, Signal, extent, raise_open_files, time_limit, until, within,
+    Operator, Process, Said, Settings, Signal, extent, from_environment, raise_open_files, time_limit, until,
+    within,
 };
 
 /// Longest time without an acknowledged write for a shard with a healthy majority.
@@ -85,13 +86,6 @@ static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 extern "C" fn interrupt(_: libc::c_int) {
     INTERRUPTED.store(true, Ordering::Relaxed);
-}
-
-fn from_environment(name: &str, default: u64) -> u64 {
-    match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is a whole number, not {text:?}")),
-        Err(_) => default,
-    }
 }
 
 /// State of one run.

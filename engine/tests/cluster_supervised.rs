@@ -109,8 +109,7 @@ fn log_filter_selects_modules_by_their_paths() {
         Cluster::prepare(Settings { log_level: "off,engine_core=debug", ..Settings::single(2) });
     cluster.node_mut(1).start();
     wait_for(cluster.node(1).http, "/ready", 200, "true");
-    signal(cluster.node(1), libc::SIGTERM);
-    assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(0));
+    assert_eq!(cluster.node_mut(1).stop(SOON).code(), Some(0));
     let log = cluster.node(1).log();
     assert!(log.contains("the Raft role of this replica changed"), "{log}");
     assert!(log.lines().all(|line| line.contains(" engine_core::")), "{log}");
@@ -166,8 +165,7 @@ fn a_node_with_blocked_log_output_continues() {
         drop(sender.send(reader));
     });
     let unread = reported.recv_timeout(SOON).expect("the node says that lines were dropped");
-    signal(cluster.node(1), libc::SIGTERM);
-    assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(0));
+    assert_eq!(cluster.node_mut(1).stop(SOON).code(), Some(0));
     drop(unread);
 }
 
@@ -184,8 +182,7 @@ fn a_node_without_standard_output_and_error_runs() {
     });
     wait_for(cluster.node(1).http, "/ready", 200, "true");
     put(cluster.node(1).http, "key", "value");
-    signal(cluster.node(1), libc::SIGTERM);
-    assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(0));
+    assert_eq!(cluster.node_mut(1).stop(SOON).code(), Some(0));
     // A closed pipe, and a full disk.
     let (reader, writer) = io::pipe().expect("a pipe");
     drop(reader);
@@ -194,8 +191,7 @@ fn a_node_without_standard_output_and_error_runs() {
         command.stdout(full).stderr(writer);
     });
     wait_for(cluster.node(1).http, "/ready", 200, "true");
-    signal(cluster.node(1), libc::SIGTERM);
-    assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(0));
+    assert_eq!(cluster.node_mut(1).stop(SOON).code(), Some(0));
 }
 
 #[test]

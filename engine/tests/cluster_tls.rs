@@ -208,9 +208,7 @@ fn long_values_and_snapshots_pass_through_tls() {
     cluster.nodes[2].kill();
     cluster.run("rm -r data/node-3");
     cluster.start_node(3, &[]);
-    until("a snapshot", SOON, || {
-        (cluster.nodes[2].says("installed a snapshot") > 0).then_some(()).ok_or(String::new())
-    });
+    cluster.nodes[2].wait_to_say_within("installed a snapshot", 1, SOON);
 }
 
 /// Returns what an attacker sends: three openings for the peer port, followed by a heartbeat and a map of the far future,
@@ -349,9 +347,7 @@ fn connections_without_a_login_keep_no_user_out() {
     let node = &cluster.nodes[0];
     cluster.run("sed -i 's/^connections_max = 20000/connections_max = 64/' shop/node-1/ringkv.toml");
     node.signal(harness::Signal::HangUp);
-    until("the reload", SOON, || {
-        (node.says("reloaded the configuration") > 0).then_some(()).ok_or(String::new())
-    });
+    node.wait_to_say_within("reloaded the configuration", 1, SOON);
     let mut idle = Vec::new();
     for port in [node.resp, node.http, node.binary, node.resp_cluster, node.http, node.peer] {
         for number in 0..100 {

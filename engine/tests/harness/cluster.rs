@@ -21,7 +21,7 @@ use super::ports;
 use super::settings::{Addresses, Settings};
 use super::status::{NodeStatus, ShardStatus};
 use super::turn::take_turn;
-use super::wire::Wire;
+use super::wire::{Wire, put_op};
 
 /// Time within which every shard of a started cluster has a leader: two CPUs may have to start six executors
 /// and thirty databases.
@@ -166,6 +166,11 @@ impl Cluster {
         self.nodes.iter().map(|node| node.binary.to_string()).collect()
     }
 
+    /// Returns one address of each node, separated by commas.
+    pub fn address_list(&self, pick: fn(&Node) -> SocketAddr) -> String {
+        Vec::from_iter(self.nodes.iter().map(|node| pick(node).to_string())).join(",")
+    }
+
     /// Returns `ringkv` with these arguments, as a client of the cluster.
     pub fn command(&self, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
         let mut command = command(arguments);
@@ -221,6 +226,19 @@ impl Cluster {
     /// Waits until every shard has a leader that all running nodes know.
     pub fn wait_until_all_shards_have_leaders(&self) -> BTreeMap<u32, u64> {
         until("every shard to have a leader", START, || self.leaders())
+    }
+
+    /// Waits until the leader of a shard takes a write, and returns the connection to it.
+    pub fn wire_to_leader(&self, shard: u32, answer_max: Duration) -> Wire {
+        until("a leader that takes writes", Duration::from_secs(20), || {
+            let leader = self.node(self.leaders()?[&shard]);
+            let (mut wire, _) = Wire::connect(leader.binary, None).map_err(|error| error.to_string())?;
+            let id = wire.send(shard, put_op("who leads", "")).map_err(|error| error.to_string())?;
+            match wire.reply_to(id, answer_max) {
+                Ok(Ok(_)) => Ok(wire),
+                other => Err(format!("{other:?}")),
+            }
+        })
     }
 
     /// Waits until every shard is led by its preferred leader, so that no leadership moves by itself while a

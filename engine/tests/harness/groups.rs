@@ -67,6 +67,15 @@ impl Groups {
         });
     }
 
+    /// Waits until a shard has three voters and no pending change, and the Raft id of `node` is no longer `former`.
+    pub fn wait_for_successor(&self, shard: u32, node: u64, former: u64, limit: Duration) {
+        self.wait("the node to vote under a new name", shard, limit, |shard| {
+            let voters = voters(shard);
+            let settled = !shard.joint && shard.members.len() == 3 && voters.len() == 3;
+            voters.get(&node).filter(|raft_id| settled && **raft_id != former).map(drop)
+        });
+    }
+
     /// Waits until a shard's voters are on exactly these nodes, without learners and without a pending
     /// change.
     pub fn wait_for_voters(&self, shard: u32, nodes: &BTreeSet<u64>, limit: Duration) -> BTreeMap<u64, u64> {

@@ -85,48 +85,38 @@ type Probes = BTreeMap<u32, Vec<(Nanos, Nanos)>>;
 
 /// Running clients.
 pub struct Load {
-    started: Instant,
-    stop: Arc<AtomicBool>,
-    probes: Arc<Mutex<Probes>>,
-    acknowledged: Arc<AtomicU64>,
-    failed: Arc<Mutex<Vec<String>>>,
-    unexpected_errors: Arc<Mutex<Vec<String>>>,
+    shared: Arc<Shared>,
     executor: Option<ExecutorJoinHandle<LoadResult>>,
 }
 
 impl Load {
     /// Starts the clients on a separate executor.
     pub fn start(endpoints: Vec<String>, config: LoadConfig) -> Load {
-        let started = Instant::now();
-        let stop = Arc::new(AtomicBool::new(false));
-        let probes = Arc::new(Mutex::new(Probes::new()));
-        let acknowledged = Arc::new(AtomicU64::new(0));
-        let failed = Arc::new(Mutex::new(Vec::new()));
-        let unexpected_errors = Arc::new(Mutex::new(Vec::new()));
-        let shared = Shared {
-            started,
-            stop: Arc::clone(&stop),
-            probes: Arc::clone(&probes),
-            acknowledged: Arc::clone(&acknowledged),
-            failed: Arc::clone(&failed),
-            unexpected_errors: Arc::clone(&unexpected_errors),
+        let shared = Arc::new(Shared {
+            started: Instant::now(),
+            stop: AtomicBool::new(false),
+            probes: Mutex::default(),
+            acknowledged: AtomicU64::new(0),
+            failed: Mutex::default(),
+            unexpected_errors: Mutex::default(),
             config,
-        };
+        });
+        let of_clients = Arc::clone(&shared);
         let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name("test-load")
-            .spawn(move || run(shared, endpoints))
+            .spawn(move || run(of_clients, endpoints))
             .expect("an executor starts");
-        Load { started, stop, probes, acknowledged, failed, unexpected_errors, executor: Some(executor) }
+        Load { shared, executor: Some(executor) }
     }
 
     /// Returns writes with a session that failed after all retries of the library, as text.
     pub fn failed(&self) -> Vec<String> {
-        self.failed.lock().expect("the load has not panicked").clone()
+        self.shared.failed.lock().expect("the load has not panicked").clone()
     }
 
     /// Returns errors of workers that no retry could have fixed, as text.
     pub fn unexpected_errors(&self) -> Vec<String> {
-        self.unexpected_errors.lock().expect("the load has not panicked").clone()
+        self.shared.unexpected_errors.lock().expect("the load has not panicked").clone()
     }
 
     /// Returns the latencies of the probes acknowledged within a period, sorted.
@@ -152,7 +142,7 @@ impl Load {
     /// Returns the longest time within a period without an acknowledged probe, for the shard where it was
     /// longest.
     pub fn worst_outage(&self, from: Nanos, to: Nanos) -> Outage {
-        let probes = self.probes.lock().expect("the load has not panicked");
+        let probes = self.shared.probes.lock().expect("the load has not panicked");
         let outages = probes.iter().map(|(shard, acknowledged)| {
             let times = acknowledged.iter().map(|(_, at)| *at).filter(|at| (from..=to).contains(at));
             let times: Vec<Nanos> = std::iter::once(from).chain(times).chain([to]).collect();
@@ -163,21 +153,21 @@ impl Load {
     }
 
     fn acknowledged_within(&self, from: Nanos, to: Nanos) -> Vec<(Nanos, Nanos)> {
-        let probes = self.probes.lock().expect("the load has not panicked");
+        let probes = self.shared.probes.lock().expect("the load has not panicked");
         let all = probes.values().flatten().copied();
         all.filter(|(_, at)| (from..=to).contains(at)).collect()
     }
 
     /// Returns the current time on the clock of the history.
     pub fn now(&self) -> Nanos {
-        since(self.started)
+        self.shared.now()
     }
 
     /// Waits until every shard has acknowledged a write that started after `from`. Returns the outage of each
     /// shard.
     pub fn wait_until_writes_flow(&self, from: Nanos, limit: Duration) -> Vec<Outage> {
         until("every shard to take writes", limit, || {
-            let probes = self.probes.lock().expect("the load has not panicked");
+            let probes = self.shared.probes.lock().expect("the load has not panicked");
             if probes.is_empty() {
                 return Err("the clients are not connected yet".to_owned());
             }
@@ -187,10 +177,12 @@ impl Load {
 
     /// Waits until `count` more operations of the workers were acknowledged.
     pub fn wait_for_operations(&self, count: u64, limit: Duration) {
-        let goal = self.acknowledged.load(Ordering::Relaxed) + count;
-        until("the clients to get work done", limit, || match self.acknowledged.load(Ordering::Relaxed) {
-            now if now >= goal => Ok(()),
-            now => Err(format!("{} of {count} operations are missing", goal - now)),
+        let goal = self.shared.acknowledged.load(Ordering::Relaxed) + count;
+        until("the clients to get work done", limit, || {
+            match self.shared.acknowledged.load(Ordering::Relaxed) {
+                now if now >= goal => Ok(()),
+                now => Err(format!("{} of {count} operations are missing", goal - now)),
+            }
         });
     }
 
@@ -199,16 +191,25 @@ impl Load {
     /// # Panics
     /// If a client panicked.
     pub fn finish(mut self) -> LoadResult {
-        self.stop.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
         let executor = self.executor.take().expect("a load is finished once");
         executor.join().expect("the clients end without a panic")
+    }
+
+    /// Like [`Load::finish`], and checks that the clients have had no errors of this kind so far.
+    #[track_caller]
+    pub fn finish_without(self, errors: fn(&Load) -> Vec<String>) -> LoadResult {
+        let errors = errors(&self);
+        let result = self.finish();
+        assert!(errors.is_empty(), "{} errors, such as {}", errors.len(), errors[0]);
+        result
     }
 }
 
 impl Drop for Load {
     fn drop(&mut self) {
         // If a test fails, its clients must not retry forever.
-        self.stop.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
     }
 }
 
@@ -275,14 +276,34 @@ pub fn write_kept(endpoints: Vec<String>, tokens: std::ops::Range<u64>) -> Vec<(
     })
 }
 
+/// Writes the key and value that `pair` returns for each number below `count`, with several tasks.
+pub fn put_in_parallel<F>(endpoints: Vec<String>, writers: u64, count: u64, pair: F)
+where
+    F: Fn(u64) -> (Bytes, Bytes) + Copy + Send + 'static,
+{
+    with_client(endpoints, async move |client| {
+        let write = |writer| {
+            let client = client.clone();
+            glommio::spawn_local(async move {
+                for (key, value) in (writer..count).step_by(writers.try_into().expect("few")).map(pair) {
+                    client.put(key, value).await.expect("the cluster takes writes");
+                }
+            })
+        };
+        for writer in Vec::from_iter((0..writers).map(write)) {
+            writer.await;
+        }
+    });
+}
+
 /// State shared by all clients of a load.
 struct Shared {
     started: Instant,
-    stop: Arc<AtomicBool>,
-    probes: Arc<Mutex<Probes>>,
-    acknowledged: Arc<AtomicU64>,
-    failed: Arc<Mutex<Vec<String>>>,
-    unexpected_errors: Arc<Mutex<Vec<String>>>,
+    stop: AtomicBool,
+    probes: Mutex<Probes>,
+    acknowledged: AtomicU64,
+    failed: Mutex<Vec<String>>,
+    unexpected_errors: Mutex<Vec<String>>,
     config: LoadConfig,
 }
 
@@ -292,16 +313,11 @@ impl Shared {
     }
 
     fn now(&self) -> Nanos {
-        since(self.started)
+        u64::try_from(self.started.elapsed().as_nanos()).expect("a test ends within centuries")
     }
 }
 
-fn since(started: Instant) -> Nanos {
-    u64::try_from(started.elapsed().as_nanos()).expect("a test ends within centuries")
-}
-
-async fn run(shared: Shared, endpoints: Vec<String>) -> LoadResult {
-    let shared = Rc::new(shared);
+async fn run(shared: Arc<Shared>, endpoints: Vec<String>) -> LoadResult {
     let result = Rc::new(RefCell::new(LoadResult::default()));
     let connect = async |sessions| {
         let config = ClientConfig { sessions, ..ClientConfig::new(endpoints.clone()) };
@@ -313,7 +329,7 @@ async fn run(shared: Shared, endpoints: Vec<String>) -> LoadResult {
     for shard in map.shards.iter().filter(|shard| shard.slots.is_some()) {
         let key = key_in(&map, shard.id, "probe-");
         shared.probes.lock().expect("not poisoned").insert(shard.id, Vec::new());
-        tasks.push(glommio::spawn_local(probe(Rc::clone(&shared), prober.clone(), shard.id, key)));
+        tasks.push(glommio::spawn_local(probe(Arc::clone(&shared), prober.clone(), shard.id, key)));
     }
     for number in 0..shared.config.workers {
         let worker = Worker {
@@ -322,7 +338,7 @@ async fn run(shared: Shared, endpoints: Vec<String>) -> LoadResult {
             random: SplitMix64::seed_from_u64(shared.config.seed.wrapping_mul(1_000_003) ^ u64::from(number)),
             known: HashMap::new(),
             next_token: (u64::from(number) + 1) << 32,
-            shared: Rc::clone(&shared),
+            shared: Arc::clone(&shared),
             result: Rc::clone(&result),
         };
         tasks.push(glommio::spawn_local(worker.work()));
@@ -333,7 +349,7 @@ async fn run(shared: Shared, endpoints: Vec<String>) -> LoadResult {
     Rc::try_unwrap(result).map(RefCell::into_inner).unwrap_or_else(|_| unreachable!("all workers have ended"))
 }
 
-async fn probe(shared: Rc<Shared>, client: Client, shard: u32, key: Bytes) {
+async fn probe(shared: Arc<Shared>, client: Client, shard: u32, key: Bytes) {
     while shared.is_running() {
         let invoked = shared.now();
         match client.put(key.clone(), "probe").await {
@@ -355,7 +371,7 @@ struct Worker {
     /// Last value that this worker saw of each key.
     known: HashMap<u64, Option<u64>>,
     next_token: u64,
-    shared: Rc<Shared>,
+    shared: Arc<Shared>,
     result: Rc<RefCell<LoadResult>>,
 }
 

@@ -141,6 +141,13 @@ impl Node {
         fs::remove_dir_all(self.data_dir()).expect("a node that has run has data");
     }
 
+    /// Kills the process, and starts it again without its data.
+    pub fn restart_wiped(&mut self) {
+        self.kill();
+        self.wipe();
+        self.start();
+    }
+
     /// Counts the occurrences of `what` in its log.
     pub fn says(&self, what: &str) -> usize {
         self.log().matches(what).count()
@@ -150,11 +157,15 @@ impl Node {
     /// a line can appear after the effect that a test has waited for.
     #[track_caller]
     pub fn wait_to_say(&self, what: &str, times: usize) -> usize {
-        until(&format!("node {} to log {what:?}", self.id), Duration::from_secs(30), || {
-            match self.says(what) {
-                found if found >= times => Ok(found),
-                found => Err(format!("{found} of {times} lines")),
-            }
+        self.wait_to_say_within(what, times, Duration::from_secs(30))
+    }
+
+    /// Like [`Node::wait_to_say`], with another limit.
+    #[track_caller]
+    pub fn wait_to_say_within(&self, what: &str, times: usize, limit: Duration) -> usize {
+        until(&format!("node {} to log {what:?}", self.id), limit, || match self.says(what) {
+            found if found >= times => Ok(found),
+            found => Err(format!("{found} of {times} lines")),
         })
     }
 

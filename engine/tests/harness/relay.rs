@@ -1,7 +1,8 @@
-//! A relay in front of a node's peer port; a test can interrupt its connections.
+//! A relay in front of a node's port; a test can interrupt its connections, or drop the node's answers.
 
-use std::io;
+use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
@@ -13,6 +14,7 @@ pub struct Relay {
     /// Listen address.
     pub address: SocketAddr,
     open: Open,
+    is_mute: Arc<AtomicBool>,
 }
 
 impl Relay {
@@ -21,14 +23,20 @@ impl Relay {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
         let address = listener.local_addr().expect("it is bound");
         let open: Open = Arc::new(Mutex::new(Some(Vec::new())));
-        let accepted = open.clone();
+        let is_mute = Arc::new(AtomicBool::new(false));
+        let (accepted, drops_answers) = (open.clone(), is_mute.clone());
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 // If forwarding fails, the peer connects again.
-                let _ = pass_on(&stream, target, &accepted);
+                let _ = pass_on(&stream, target, &accepted, &drops_answers);
             }
         });
-        Relay { address, open }
+        Relay { address, open, is_mute }
+    }
+
+    /// Drops all that the target sends from now on.
+    pub fn mute(&self) {
+        self.is_mute.store(true, Ordering::SeqCst);
     }
 
     /// Closes all connections and refuses new ones. Data in transit are lost.
@@ -46,16 +54,24 @@ impl Relay {
     }
 }
 
-fn pass_on(stream: &TcpStream, target: SocketAddr, open: &Open) -> io::Result<()> {
+fn pass_on(stream: &TcpStream, target: SocketAddr, open: &Open, is_mute: &Arc<AtomicBool>) -> io::Result<()> {
     let mut open = open.lock().expect("nothing panics while holding it");
     let Some(streams) = open.as_mut() else { return stream.shutdown(Shutdown::Both) };
     let other = TcpStream::connect(target)?;
-    for (from, to) in [(stream, &other), (&other, stream)] {
+    for (from, to, is_mute) in [(&other, stream, is_mute.clone()), (stream, &other, Arc::default())] {
         let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
         to.set_nodelay(true)?;
         streams.push(from.try_clone()?);
         thread::spawn(move || {
-            let _ = io::copy(&mut from, &mut to);
+            let mut buffer = [0; 16 << 10];
+            loop {
+                match from.read(&mut buffer) {
+                    Ok(1..) if is_mute.load(Ordering::SeqCst) => {}
+                    Ok(count @ 1..) if to.write_all(&buffer[..count]).is_ok() => {}
+                    Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                    _ => break,
+                }
+            }
             let _ = to.shutdown(Shutdown::Both);
         });
     }

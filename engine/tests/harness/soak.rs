@@ -18,6 +18,14 @@ pub fn extent<T>(default: T, soak: T) -> T {
     if is_soak() { soak } else { default }
 }
 
+/// Returns the number in an environment variable, or the default.
+pub fn from_environment(name: &str, default: u64) -> u64 {
+    match std::env::var(name) {
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is a whole number, not {text:?}")),
+        Err(_) => default,
+    }
+}
+
 /// Returns the limit on a measured time: the product's goal in the soak, otherwise a deadline against hangs. The default run
 /// checks the goals in simulated time instead (`core/tests/outages.rs`, and the simulator's faults of links).
 pub fn time_limit(goal: Duration) -> Duration {
