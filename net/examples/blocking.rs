@@ -7,7 +7,11 @@ use net::protocol::ReadConsistency;
 use std::error::Error;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let endpoints = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7051".into());
+    run(&std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7051".into()))
+}
+
+/// Uses the cluster at `endpoints`, which are separated by commas.
+pub fn run(endpoints: &str) -> Result<(), Box<dyn Error>> {
     let client = Client::connect(ClientConfig::new(endpoints.split(',').map(str::to_owned).collect()))?;
 
     // Requests from several threads share the connections.

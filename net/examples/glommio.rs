@@ -6,7 +6,11 @@ use std::error::Error;
 use std::time::Duration;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let endpoints = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7051".into());
+    run(&std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7051".into()))
+}
+
+/// Uses the cluster at `endpoints`, which are separated by commas.
+pub fn run(endpoints: &str) -> Result<(), Box<dyn Error>> {
     let endpoints = endpoints.split(',').map(str::to_owned).collect();
     glommio::LocalExecutor::default().run(async {
         let client = Client::connect(ClientConfig::new(endpoints)).await?;

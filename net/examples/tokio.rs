@@ -5,9 +5,13 @@ use net::client::ClientError;
 use net::tokio::Client;
 use std::error::Error;
 
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+fn main() -> Result<(), Box<dyn Error>> {
     let endpoints = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7051".into());
+    tokio::runtime::Runtime::new()?.block_on(run(&endpoints))
+}
+
+/// Uses the cluster at `endpoints`, which are separated by commas.
+pub async fn run(endpoints: &str) -> Result<(), Box<dyn Error>> {
     let client =
         Client::connect(ClientConfig::new(endpoints.split(',').map(str::to_owned).collect())).await?;
 

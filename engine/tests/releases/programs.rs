@@ -1,10 +1,13 @@
-//! The examples of the manual's first release compile and run, with the endpoints as an argument.
+//! The examples of the client libraries run.
 
-#[path = "programs/blocking_example.rs"]
+// The test calls `run` of each example, and not `main`, which reads the arguments of the process.
+#![allow(dead_code)]
+
+#[path = "../../../net/examples/blocking.rs"]
 mod blocking_example;
-#[path = "programs/glommio_example.rs"]
+#[path = "../../../net/examples/glommio.rs"]
 mod glommio_example;
-#[path = "programs/tokio_example.rs"]
+#[path = "../../../net/examples/tokio.rs"]
 mod tokio_example;
 
 use super::done;
@@ -14,12 +17,12 @@ use crate::harness::{Cluster, Settings};
 fn the_examples_run() {
     let cluster = Cluster::start(Settings { shards: 2, ..Settings::default() });
     let endpoints = cluster.endpoints().join(",");
-    blocking_example::main(&endpoints).expect("the blocking example");
+    blocking_example::run(&endpoints).expect("the blocking example");
     assert_eq!(done(&cluster, "scan key-").out.lines().count(), 100);
-    glommio_example::main(&endpoints).expect("the example for glommio");
+    glommio_example::run(&endpoints).expect("the example for glommio");
     assert_eq!(done(&cluster, "get greeting").out, "hi\n");
     assert_eq!(done(&cluster, "get session --namespace 3").out, "alice\n");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(tokio_example::main(&endpoints)).expect("the example for tokio");
+    runtime.block_on(tokio_example::run(&endpoints)).expect("the example for tokio");
     assert_eq!(done(&cluster, "get key-42").out, "42\n");
 }
