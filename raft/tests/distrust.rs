@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft::testing::Cluster;
 use raft::{
-    AppendResult, ConfChange, ConfChangeStep, ConfState, Config, Index, MemStorage, Message, MessageBody,
-    NodeId, RawNode, Role, Round, StepError, Term,
+    ConfChange, ConfChangeStep, ConfState, Config, Index, MemStorage, Message, MessageBody, NodeId, RawNode,
+    Role, Round, StepError, Term,
 };
 
 use crate::node::*;
@@ -121,9 +121,7 @@ fn an_old_copy_of_a_disk_is_brought_up_to_date() {
     let old = cluster.host(three).disk.clone();
     write(&mut cluster, 20);
     cluster.tick_all(3);
-    cluster.crash(three, 0, false);
-    cluster.host_mut(three).disk = old;
-    cluster.start(three);
+    set_back(&mut cluster, three, old);
     cluster.node_mut(one).report_unreachable(three);
     cluster.tick_all(10);
     assert_eq!(cluster.log(three), cluster.log(one));
@@ -143,9 +141,7 @@ fn an_old_copy_from_an_earlier_term_is_brought_up_to_date() {
     cluster.cut.clear();
     cluster.tick_all(10);
     let leader = cluster.leader().expect("elected without node 3");
-    cluster.crash(three, 0, false);
-    cluster.host_mut(three).disk = old;
-    cluster.start(three);
+    set_back(&mut cluster, three, old);
     cluster.node_mut(leader).report_unreachable(three);
     cluster.tick_all(10);
     assert_eq!(cluster.log(three), cluster.log(leader));
@@ -234,9 +230,7 @@ fn an_old_copy_of_a_disk_elects_no_leader_without_the_acknowledged_entries() {
     let old = cluster.host(three).disk.clone();
     cluster.isolate(two);
     write(&mut cluster, 5);
-    cluster.crash(three, 0, false);
-    cluster.host_mut(three).disk = old;
-    cluster.start(three);
+    set_back(&mut cluster, three, old);
     // The leader runs long enough to send its commit index, but not to send the entries again.
     for _ in 0..8 {
         for id in [one, three] {
@@ -283,9 +277,7 @@ fn an_old_copy_of_a_disk_commits_nothing_that_the_others_never_held() {
     cluster.tick_all(30);
     let leader = cluster.leader().expect("elected without node 1");
     assert!(leader != one && cluster.log(one) == cluster.log(leader));
-    cluster.crash(one, 0, false);
-    cluster.host_mut(one).disk = old;
-    cluster.start(one);
+    set_back(&mut cluster, one, old);
     cluster.node_mut(leader).report_unreachable(one);
     cluster.tick_all(10);
     assert_eq!(cluster.log(one), cluster.log(leader));
@@ -293,13 +285,10 @@ fn an_old_copy_of_a_disk_commits_nothing_that_the_others_never_held() {
 
 #[test]
 fn a_refusal_that_was_long_under_way_is_no_loss() {
-    let mut node = node(3, &[], 0);
-    elect(&mut node, &[2]);
-    sync(&mut node);
+    let mut node = new_leader();
     let last = node.last_index();
     step(&mut node, 2, 1, accepted(last.0));
-    let result = AppendResult::Rejected { rejected_index: last, hint_index: Index(0), hint_term: Term(0) };
-    step(&mut node, 2, 1, MessageBody::AppendResponse { result, round: Round(1) });
+    step(&mut node, 2, 1, rejected(last.0, (0, 0)));
     let peer = node.peers().find(|peer| peer.node == NodeId(2)).unwrap();
     assert_eq!(peer.match_index, last);
 }

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use raft::{
-    AppendResult, ConfState, Index, InitialState, MemStorage, Message, MessageBody, Nanos, NodeId, RawNode,
-    Role, Round, StepError, Term,
+    ConfState, Index, InitialState, MemStorage, Message, MessageBody, Nanos, NodeId, RawNode, Role, Round,
+    StepError, Term,
 };
 
 use crate::node::*;
@@ -42,9 +42,7 @@ fn section_5_2_a_node_starts_as_follower() {
 
 #[test]
 fn section_5_2_a_leader_sends_heartbeats() {
-    let mut node = node(3, &[], 0);
-    elect(&mut node, &[2]);
-    sync(&mut node);
+    let mut node = new_leader();
     (0..2).for_each(|tick| node.tick(Nanos(tick)));
     let to: Vec<NodeId> = sync(&mut node)
         .into_iter()
@@ -128,9 +126,7 @@ fn section_5_2_election_timeouts_are_random() {
 
 #[test]
 fn section_5_3_a_proposal_is_sent_in_parallel_and_committed_by_a_majority() {
-    let mut node = node(3, &[], 0);
-    elect(&mut node, &[2]);
-    sync(&mut node);
+    let mut node = new_leader();
     step(&mut node, 2, 1, accepted(1));
     step(&mut node, 3, 1, accepted(1));
     sync(&mut node);
@@ -166,12 +162,7 @@ fn section_5_3_an_append_after_an_entry_not_held_is_refused() {
     for (prev, hint) in [((3, 2), (2, 2)), ((2, 3), (2, 2)), ((2, 1), (1, 1))] {
         let mut node = node(3, &[1, 2], 2);
         step(&mut node, 2, 3, append(prev, &[entry(prev.0 + 1, 3)], 0));
-        let result = AppendResult::Rejected {
-            rejected_index: Index(prev.0),
-            hint_index: Index(hint.0),
-            hint_term: Term(hint.1),
-        };
-        assert_eq!(bodies(sync(&mut node)), [MessageBody::AppendResponse { result, round: Round(1) }]);
+        assert_eq!(bodies(sync(&mut node)), [rejected(prev.0, hint)]);
         assert_eq!(terms(&node), [1, 2]);
     }
 }
@@ -283,22 +274,12 @@ fn a_candidate_leads_only_after_its_own_vote_is_durable() {
 
 #[test]
 fn messages_that_no_correct_node_sends_are_errors_and_change_nothing() {
-    let mut node = node(3, &[], 0);
-    elect(&mut node, &[2]);
-    sync(&mut node);
+    let mut node = new_leader();
     let before = node.status();
-    let rejected = |rejected_index, hint_index| MessageBody::AppendResponse {
-        result: AppendResult::Rejected {
-            rejected_index: Index(rejected_index),
-            hint_index: Index(hint_index),
-            hint_term: Term(1),
-        },
-        round: Round(1),
-    };
     let broken = [
         (1, accepted(u64::MAX)),
-        (1, rejected(u64::MAX, 0)),
-        (1, rejected(1, u64::MAX)),
+        (1, rejected(u64::MAX, (0, 1))),
+        (1, rejected(1, (u64::MAX, 1))),
         (1, MessageBody::HeartbeatResponse { round: Round(u64::MAX) }),
         (1, MessageBody::Heartbeat { commit: Index(0), round: Round(1) }),
         (u64::MAX, append((0, 0), &[], 0)),

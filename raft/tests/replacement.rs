@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft::testing::Cluster;
 use raft::{
-    ConfChange, ConfChangeStep, ConfState, Config, Entry, EntryKind, HardState, Index, InitialState,
-    MemStorage, Message, MessageBody, NodeId, RawNode, Round, Term,
+    ConfChange, ConfChangeStep, ConfState, Config, HardState, Index, InitialState, MemStorage, Message,
+    MessageBody, NodeId, RawNode, Round, Term,
 };
 
 use crate::node::*;
@@ -111,9 +111,7 @@ fn copy_from_before_a_change_waits_for_the_new_voter() {
         let committed = cluster.log(one);
 
         cluster.isolate(four);
-        cluster.crash(one, 0, false);
-        cluster.host_mut(one).disk = old;
-        cluster.start(one);
+        set_back(&mut cluster, one, old);
         cluster.node_mut(one).doubt_log();
         cluster.crash(four, 0, false);
         cluster.tick_all(200);
@@ -170,8 +168,7 @@ fn voter_with_the_longest_log_learns_of_a_committed_change_from_a_candidate() {
 /// Returns node 1 in term 1, whose only entry is this change, which it does not know as committed.
 fn holding(step: ConfChangeStep, voters: &[u64], learners: &[u64]) -> RawNode<MemStorage> {
     let mut storage = MemStorage::new();
-    let data = ConfChange::one(step).encode();
-    storage.write(None, &[Entry { kind: EntryKind::ConfChange, data, ..entry(1, 1) }]);
+    storage.write(None, &[change_entry(1, 1, step)]);
     let conf_state = ConfState { voters: ids(voters), learners: ids(learners), voters_outgoing: Vec::new() };
     start(storage, conf_state, (1, 0), 0)
 }

@@ -4,10 +4,9 @@
 //! instead.
 
 use bytes::Bytes;
-use checksum::Checksum;
 use raft::{
-    AppendResult, ConfChange, ConfChangeStep, ConfState, Entry, EntryKind, Index, LogStorage, MemStorage,
-    MessageBody, Nanos, NodeId, ProposeConfError, RawNode, Role, Round, SnapshotMeta, StepError, Term,
+    AppendResult, ConfChange, ConfChangeStep, ConfState, Entry, Index, LogStorage, MemStorage, MessageBody,
+    Nanos, NodeId, ProposeConfError, RawNode, Role, Round, SnapshotMeta, StepError, Term,
 };
 
 use crate::node::*;
@@ -18,17 +17,6 @@ fn change(steps: &[ConfChangeStep]) -> ConfChange {
 
 fn voters(ids: &[u64]) -> ConfState {
     ConfState { voters: ids.iter().map(|id| NodeId(*id)).collect(), ..ConfState::default() }
-}
-
-fn change_entry(index: u64, term: u64, step: ConfChangeStep) -> Entry {
-    let data = ConfChange::one(step).encode();
-    Entry {
-        term: Term(term),
-        index: Index(index),
-        kind: EntryKind::ConfChange,
-        data,
-        checksum: Checksum::UNKNOWN,
-    }
 }
 
 /// Returns node 1 as leader of term 1 with `count` voters, all of which hold its first entry.
@@ -93,9 +81,7 @@ fn section_4_1_one_change_at_a_time() {
 /// majorities.
 #[test]
 fn section_4_1_a_leader_changes_nothing_before_it_has_committed_in_its_term() {
-    let mut node = node(3, &[], 0);
-    elect(&mut node, &[2]);
-    sync(&mut node);
+    let mut node = new_leader();
     let early = node.propose_conf_change(&change(&[ConfChangeStep::AddLearner(NodeId(4))]));
     assert_eq!(early, Err(ProposeConfError::InFlight { index: Index(1) }));
     acknowledge(&mut node, &[2]);

@@ -2,25 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::{Command, payload};
+use crate::model::{Command, append, entry, state};
 use crate::node::{Node, tiny};
-use checksum::Checksum;
 use wal::disk::sim::Landing;
-use wal::{BLOCK, BatchId, Entry, Lsn, RecoveryError, SegmentId, StreamId, StreamState, Wal};
-
-fn append(stream: u64, index: u64, len: usize) -> Command {
-    Command::Append(Entry {
-        index,
-        term: 1,
-        kind: 0,
-        payload: payload(StreamId(stream), index, 1, len),
-        checksum: Checksum::UNKNOWN,
-    })
-}
-
-fn state(term: u64) -> Command {
-    Command::State(StreamState { term, vote: 1, ..StreamState::default() })
-}
+use wal::{BLOCK, BatchId, Lsn, RecoveryError, SegmentId, StreamId, Wal};
 
 /// Returns a log with some flushed records and three batches in flight, the last one in another segment.
 fn three_under_way(seed: u64) -> Node {
@@ -51,14 +36,7 @@ fn resets_under_way(seed: u64) -> Node {
     node.give(2, state(4));
     node.settle();
     node.give(1, Command::Reset { index: 2, term: 5 });
-    let entry = Entry {
-        index: 3,
-        term: 5,
-        kind: 0,
-        payload: payload(StreamId(1), 3, 5, 5000),
-        checksum: Checksum::UNKNOWN,
-    };
-    node.give(1, Command::Append(entry));
+    node.give(1, Command::Append(entry(StreamId(1), 3, 5, 5000)));
     let successor = 77 << 20 | 2;
     node.give(successor, Command::Reset { index: 0, term: 0 });
     node.give(2, Command::Remove);

@@ -4,14 +4,12 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::model::{Command, payload};
+use crate::model::{Command, append, state};
 use crate::node::{Node, tiny};
-use crate::rig::{Rig, folder};
-use checksum::Checksum;
-use glommio::{LocalExecutorBuilder, Placement};
+use crate::rig::{Rig, executor, folder};
 use wal::disk::Io;
 use wal::disk::sim::Landing;
-use wal::{BLOCK, BatchId, Entry, Lsn, StreamId, StreamState};
+use wal::{BLOCK, BatchId, Lsn};
 
 const SECTOR: usize = 512;
 
@@ -19,12 +17,8 @@ const SECTOR: usize = 512;
 fn three_under_way() -> Node {
     let mut node = Node::new(tiny(6 * BLOCK), 9);
     let give = |node: &mut Node, index, len| {
-        let payload = payload(StreamId(1), index, 1, len);
-        node.give(
-            1,
-            Command::Append(Entry { index, term: 1, kind: 0, payload, checksum: Checksum::UNKNOWN }),
-        );
-        node.give(2, Command::State(StreamState { term: index, vote: 1, ..StreamState::default() }));
+        node.give(1, append(1, index, len));
+        node.give(2, state(index));
     };
     give(&mut node, 1, 100);
     node.settle();
@@ -68,8 +62,7 @@ fn a_crash_around_every_sector_of_every_write_leaves_a_prefix_with_all_that_was_
     assert_eq!(lens.len(), 3);
     // Cutting at every byte of every write would take minutes on files; the tests on the simulated disk do that.
     let bytes_step = if std::env::var_os("RINGKV_SOAK").is_some() { 24 } else { 600 };
-    let executor = LocalExecutorBuilder::new(Placement::Unbound).make().expect("an executor");
-    let ends = executor.run(async {
+    let ends = executor().run(async {
         let mut ends = BTreeSet::new();
         for (torn, torn_len) in &lens {
             let boundaries = (0..=torn_len / SECTOR).map(|sector| sector * SECTOR);

@@ -5,10 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::model::payload;
-use crate::rig::{Rig, folder};
-use checksum::Checksum;
-use glommio::{LocalExecutorBuilder, Placement};
+use crate::model::entry;
+use crate::rig::{Rig, executor, folder};
 use wal::disk::Io;
 use wal::{BLOCK, Entry, StreamId, StreamState, WalConfig};
 
@@ -29,17 +27,10 @@ fn a_log_is_printed_and_verified_while_open_and_when_damaged() {
         pool_min: 1,
         ..WalConfig::new(4, 2)
     };
-    let executor = LocalExecutorBuilder::new(Placement::Unbound).make().expect("an executor");
-    let first = executor.run(async {
+    let first = executor().run(async {
         let mut rig = Rig::open(dir.path(), &config, Io::Direct).await.expect("a new folder");
         rig.wal.borrow_mut().set_state(StreamId(5), StreamState { term: 3, vote: 2, commit: 1, lost: None });
-        let entry = Entry {
-            index: 1,
-            term: 3,
-            kind: 1,
-            payload: payload(StreamId(5), 1, 3, 700),
-            checksum: Checksum::UNKNOWN,
-        };
+        let entry = Entry { kind: 1, ..entry(StreamId(5), 1, 3, 700) };
         rig.wal.borrow_mut().append(StreamId(5), &[entry]);
         let first = rig.settle().await.expect("a batch");
         rig.wal.borrow_mut().reset(StreamId(6), 40, 2);

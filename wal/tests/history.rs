@@ -1,8 +1,8 @@
 //! The history: entries stay readable after they have left the log, within limits, and no restart depends on them.
 
+use crate::model::entry;
 use crate::node::{Node, tiny};
 use crate::rig::{Rig, folder};
-use checksum::Checksum;
 use wal::disk::Io;
 use wal::{BLOCK, Entry, ReadPlan, SegmentTask, StreamId, Wal, WalConfig};
 
@@ -11,11 +11,6 @@ over_both! { a_long_history_is_read_from_files_that_are_not_open }
 const KEPT: StreamId = StreamId(1);
 const OTHER: StreamId = StreamId(2);
 const SEGMENT: u64 = 16 * BLOCK;
-
-fn entry(stream: StreamId, index: u64, term: u64, len: usize) -> Entry {
-    let payload = crate::model::payload(stream, index, term, len);
-    Entry { index, term, kind: 0, payload, checksum: Checksum::UNKNOWN }
-}
 
 /// Appends an entry to [`KEPT`] and one to [`OTHER`], and returns the first.
 fn append(wal: &mut Wal, term: u64, (len, other_len): (usize, usize)) -> Entry {

@@ -4,14 +4,10 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::model::{Command, Model, payload};
-use crate::rig::{Rig, folder};
-use checksum::Checksum;
-use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use crate::model::{Command, Model, entry, payload};
+use crate::rig::{Rig, executor, folder};
 use wal::disk::{Fill, Io, files, spares};
-use wal::{
-    BLOCK, Entry, SegmentHeader, SegmentId, SegmentTask, StreamId, WalConfig, file_name, unfinished_name,
-};
+use wal::{BLOCK, SegmentHeader, SegmentId, SegmentTask, StreamId, WalConfig, file_name, unfinished_name};
 
 over_both! {
     linked_segments_keep_their_bytes_through_purges_and_restarts
@@ -23,10 +19,6 @@ over_both! {
 const STREAM: StreamId = StreamId(1);
 const SEGMENT_BYTES: u64 = 16 * BLOCK;
 const PAYLOAD_BYTES: usize = 7000;
-
-fn executor() -> LocalExecutor {
-    LocalExecutorBuilder::new(Placement::Unbound).make().expect("an executor")
-}
 
 async fn open(dir: &Path, io: Io, fill: Option<Fill>) -> Rig {
     let config = WalConfig {
@@ -40,9 +32,7 @@ async fn open(dir: &Path, io: Io, fill: Option<Fill>) -> Rig {
 }
 
 fn append(model: &mut Model, rig: &Rig, index: u64) {
-    let payload = payload(STREAM, index, 1, PAYLOAD_BYTES);
-    let entry = Entry { index, term: 1, kind: 0, payload, checksum: Checksum::UNKNOWN };
-    model.give(&mut rig.wal.borrow_mut(), STREAM, Command::Append(entry));
+    model.give(&mut rig.wal.borrow_mut(), STREAM, Command::Append(entry(STREAM, index, 1, PAYLOAD_BYTES)));
 }
 
 fn header(id: u64) -> SegmentHeader {

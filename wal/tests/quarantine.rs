@@ -3,29 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::{Command, Streams, payload};
+use crate::model::{Command, Streams, append, state};
 use crate::node::{Node, tiny};
-use checksum::Checksum;
 use wal::disk::sim::SimDisk;
 use wal::inspect::{Found, FoundRecord, inspect};
 use wal::{
-    BLOCK, BatchHeader, Change, Damage, Entry, Recovered, RecoveryError, RecoveryMode, SegmentHeader,
-    SegmentId, StreamId, StreamState, Wal, WalConfig,
+    BLOCK, BatchHeader, Change, Damage, Recovered, RecoveryError, RecoveryMode, SegmentHeader, SegmentId,
+    StreamId, StreamState, Wal, WalConfig,
 };
-
-fn append(stream: u64, index: u64, len: usize) -> Command {
-    Command::Append(Entry {
-        index,
-        term: 1,
-        kind: 0,
-        payload: payload(StreamId(stream), index, 1, len),
-        checksum: Checksum::UNKNOWN,
-    })
-}
-
-fn state(term: u64) -> Command {
-    Command::State(StreamState { term, vote: 1, ..StreamState::default() })
-}
 
 /// Returns a log with several batches of several streams: some busy, some idle, some removed. All batches are
 /// flushed and recorded as flushed.
@@ -324,11 +309,7 @@ fn damage_is_reported_until_it_is_resolved_and_nothing_is_purged_meanwhile() {
     for kind in 0..KINDS {
         let mut node = damaged(kind);
         let (first, gone) = open_damaged(&mut node);
-        for index in 1..30 {
-            node.give(600, append(600, index, 4000));
-            node.give(600, Command::Compact { index, term: 1 });
-            node.settle();
-        }
+        node.churn(600, 1..30, 4000);
         assert!(node.wal.is_damaged());
         let (second, none) = open_damaged(&mut node);
         assert_eq!(none, [], "what was whole stays whole");

@@ -6,10 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::model::{Command, Model, Streams, payload};
-use crate::rig::{Rig, folder};
-use checksum::Checksum;
-use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use crate::model::{self, Command, Model, Streams};
+use crate::rig::{Rig, executor, folder};
 use wal::disk::{Io, OpenError, RealDisk};
 use wal::{BLOCK, Entry, RecoveryError, RecoveryMode, StreamId, StreamState, WalConfig};
 
@@ -18,10 +16,6 @@ over_both! {
     a_batch_cut_short_on_disk_is_dropped_and_what_was_acknowledged_before_it_stays
     a_flipped_bit_in_acknowledged_records_is_reported_and_quarantine_drops_only_the_touched
     a_folder_admits_one_process_and_only_its_own_node
-}
-
-fn executor() -> LocalExecutor {
-    LocalExecutorBuilder::new(Placement::Unbound).make().expect("an executor")
 }
 
 fn small() -> WalConfig {
@@ -37,13 +31,7 @@ fn small() -> WalConfig {
 }
 
 fn entry(stream: u64, index: u64, len: usize) -> Command {
-    Command::Append(Entry {
-        index,
-        term: 1,
-        kind: 3,
-        payload: payload(StreamId(stream), index, 1, len),
-        checksum: Checksum::UNKNOWN,
-    })
+    Command::Append(Entry { kind: 3, ..model::entry(StreamId(stream), index, 1, len) })
 }
 
 fn entries_survive_restarts_recycling_and_come_back_from_disk(io: Io) {
@@ -260,13 +248,7 @@ fn after_a_failed_write_no_write_is_reported_durable() {
 }
 
 fn plain_entry(index: u64) -> Entry {
-    Entry {
-        index,
-        term: 1,
-        kind: 3,
-        payload: payload(StreamId(1), index, 1, 100),
-        checksum: Checksum::UNKNOWN,
-    }
+    Entry { kind: 3, ..model::entry(StreamId(1), index, 1, 100) }
 }
 
 /// A write that the device received before its process was killed holds the file open until the write ends,

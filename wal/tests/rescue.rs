@@ -1,6 +1,6 @@
 //! A damaged stream is rescued only if its state and all entries after the applied one are known.
 
-use crate::model::Command;
+use crate::model::{Command, entry};
 use crate::node::{Node, tiny};
 use checksum::Checksum;
 use wal::inspect::{Found, inspect};
@@ -11,12 +11,18 @@ const STREAM: StreamId = StreamId(1);
 const HEADER: u32 = 100;
 
 fn append(index: u64, term: u64) -> Command {
-    let payload = crate::model::payload(STREAM, index, term, 50);
-    Command::Append(Entry { index, term, kind: 0, payload, checksum: Checksum::UNKNOWN })
+    Command::Append(entry(STREAM, index, term, 50))
 }
 
 fn vote(term: u64) -> Command {
     Command::State(StreamState { term, vote: term, ..StreamState::default() })
+}
+
+/// Returns seven commands in which term 2 replaces the third entry, and then `rest`.
+fn after_truncation(rest: impl IntoIterator<Item = Command>) -> Vec<Command> {
+    let first =
+        [vote(1), append(1, 1), append(2, 1), append(3, 1), vote(2), Command::Truncate(3), append(3, 2)];
+    first.into_iter().chain(rest).collect()
 }
 
 /// Writes a batch for each command, damages the records with these numbers, and recovers the log.
@@ -45,19 +51,8 @@ fn damaged(commands: &[Command], numbers: &[u32]) -> (Node, Recovered) {
 
 #[test]
 fn rescued_stream_equals_the_intact_one() {
-    let commands = [
-        vote(1),
-        append(1, 1),
-        append(2, 1),
-        append(3, 1),
-        vote(2),
-        Command::Truncate(3),
-        append(3, 2),
-        Command::Compact { index: 1, term: 1 },
-        append(4, 2),
-        vote(3),
-        append(5, 3),
-    ];
+    let commands =
+        after_truncation([Command::Compact { index: 1, term: 1 }, append(4, 2), vote(3), append(5, 3)]);
     let mut rescues = 0;
     for (first, second) in (0..11).flat_map(|first| (first..11).map(move |second| (first, second))) {
         for (index, term) in [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3)] {
@@ -126,22 +121,8 @@ fn rescued_stream_survives_restarts_before_and_after_its_segment_is_freed() {
 
 #[test]
 fn remains_are_refilled_to_the_intact_stream_or_record_its_end() {
-    let commands = [
-        vote(1),
-        append(1, 1),
-        append(2, 1),
-        append(3, 1),
-        vote(2),
-        Command::Truncate(3),
-        append(3, 2),
-        append(4, 2),
-        append(5, 2),
-        append(6, 2),
-    ];
-    let entry = |index| match append(index, if index < 3 { 1 } else { 2 }) {
-        Command::Append(entry) => entry,
-        _ => unreachable!(),
-    };
+    let commands = after_truncation([append(4, 2), append(5, 2), append(6, 2)]);
+    let entry = |index| entry(STREAM, index, if index < 3 { 1 } else { 2 }, 50);
     let mut refilled = 0;
     for (first, second) in (0..10).flat_map(|first| (first..10).map(move |second| (first, second))) {
         for is_supplied in [true, false] {

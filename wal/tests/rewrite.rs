@@ -1,8 +1,7 @@
 //! A rewrite frees the old segments of a stream, and no crash changes the stream.
 
-use crate::model::Command;
+use crate::model::{Command, entry};
 use crate::node::{Node, tiny};
-use checksum::Checksum;
 use wal::disk::sim::Landing;
 use wal::{BLOCK, BLOCK_BYTES, Entry, StreamId, StreamState, Wal, WalConfig};
 
@@ -11,11 +10,7 @@ const BUSY: StreamId = StreamId(2);
 const SEGMENT_BYTES: u64 = 8 * BLOCK;
 
 fn append(node: &mut Node, stream: StreamId, index: u64, term: u64) {
-    let payload = crate::model::payload(stream, index, term, 3000);
-    node.give(
-        stream.0,
-        Command::Append(Entry { index, term, kind: 0, payload, checksum: Checksum::UNKNOWN }),
-    );
+    node.give(stream.0, Command::Append(entry(stream, index, term, 3000)));
     node.settle();
 }
 

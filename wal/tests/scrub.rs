@@ -1,9 +1,9 @@
 //! The scrub of a running log: it finds damage in segment headers and in batches with records, and no start needs the segment afterwards.
 
+use crate::model::entry;
 use crate::node::{Node, tiny};
-use checksum::Checksum;
 use wal::inspect::{Found, inspect};
-use wal::{BLOCK, Entry, SegmentHeader, SegmentId, StreamId, StreamState, Wal, WalConfig};
+use wal::{BLOCK, SegmentHeader, SegmentId, StreamId, StreamState, Wal, WalConfig};
 
 const BUSY: StreamId = StreamId(1);
 const IDLE: StreamId = StreamId(2);
@@ -11,8 +11,7 @@ const IDLE: StreamId = StreamId(2);
 fn append(node: &mut Node, count: u64, len: usize) {
     for _ in 0..count {
         let index = node.wal.last_index(BUSY) + 1;
-        let payload = crate::model::payload(BUSY, index, 1, len);
-        node.wal.append(BUSY, &[Entry { index, term: 1, kind: 0, payload, checksum: Checksum::UNKNOWN }]);
+        node.wal.append(BUSY, &[entry(BUSY, index, 1, len)]);
         node.settle();
     }
 }

@@ -2,30 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use crate::model::{Command, payload};
+use crate::model::{Command, append, entry, payload, state};
 use crate::node::{Node, tiny};
-use checksum::Checksum;
 use wal::disk::sim::{SimConfig, SimDisk};
 use wal::{
-    BLOCK, Entry, ReadError, Recovery, SegmentFile, SegmentId, SegmentTask, StreamId, StreamState, Wal,
-    WalConfig,
+    BLOCK, ReadError, Recovery, SegmentFile, SegmentId, SegmentTask, StreamId, StreamState, Wal, WalConfig,
 };
-
-fn append(stream: u64, index: u64, len: usize) -> Command {
-    Command::Append(Entry {
-        index,
-        term: 1,
-        kind: 0,
-        payload: payload(StreamId(stream), index, 1, len),
-        checksum: Checksum::UNKNOWN,
-    })
-}
 
 #[test]
 fn a_busy_stream_runs_on_few_segments_forever_while_idle_ones_keep_their_state() {
     let mut node = Node::new(tiny(16 * BLOCK), 1);
     for idle in 10..20 {
-        node.give(idle, Command::State(StreamState { term: idle, vote: 1, ..StreamState::default() }));
+        node.give(idle, state(idle));
         node.give(idle, Command::Compact { index: idle * 100, term: idle });
     }
     let (mut names, mut files_max) = (BTreeSet::new(), 0);
@@ -58,11 +46,7 @@ fn the_stream_that_pins_the_oldest_segment_is_named_and_compacting_it_frees_the_
     let mut node = Node::new(tiny(8 * BLOCK), 2);
     node.give(2, append(2, 1, 10));
     node.give(2, append(2, 2, 10));
-    for index in 1..60 {
-        node.give(1, append(1, index, 3000));
-        node.give(1, Command::Compact { index, term: 1 });
-        node.settle();
-    }
+    node.churn(1, 1..60, 3000);
     assert_eq!(pins(&node), [None, Some(2)]);
     let before = node.wal.disk_bytes();
     node.give(2, Command::Compact { index: 2, term: 1 });
@@ -113,11 +97,7 @@ fn a_reset_stream_keeps_no_segment_and_counts_only_its_new_entries() {
         }
         node.give(2, Command::State(StreamState { term: 1, vote: 3, commit: 8, lost: None }));
         assert_eq!(node.wal.stream_bytes(StreamId(2)), 8 * 3040);
-        for index in 1..40 {
-            node.give(1, append(1, index, 3000));
-            node.give(1, Command::Compact { index, term: 1 });
-            node.settle();
-        }
+        node.churn(1, 1..40, 3000);
         assert!(matches!(pins(&node), [None, Some(_)]));
         let before = node.wal.disk_bytes();
         let index = if ahead { 5000 } else { 3 };
@@ -128,21 +108,10 @@ fn a_reset_stream_keeps_no_segment_and_counts_only_its_new_entries() {
         node.settle();
         assert!(node.wal.disk_bytes() < before, "{} of {before} bytes", node.wal.disk_bytes());
         assert_eq!(pins(&node)[1], None);
-        let entry = Entry {
-            index: index + 1,
-            term: 7,
-            kind: 0,
-            payload: payload(StreamId(2), index + 1, 7, 60),
-            checksum: Checksum::UNKNOWN,
-        };
-        node.give(2, Command::Append(entry));
+        node.give(2, Command::Append(entry(StreamId(2), index + 1, 7, 60)));
         assert_eq!(node.wal.stream_bytes(StreamId(2)), 100);
         // The base outlives the segment its record was written to.
-        for index in 41..80 {
-            node.give(1, append(1, index, 3000));
-            node.give(1, Command::Compact { index, term: 1 });
-            node.settle();
-        }
+        node.churn(1, 41..80, 3000);
         node.assert_holds_model();
         node.restart();
         node.settle();
@@ -281,11 +250,7 @@ fn segments_of_a_former_size_are_read_and_then_deleted() {
     node.config.segment_bytes = 12 * BLOCK;
     node.restart();
     node.give(1, Command::Compact { index: 11, term: 1 });
-    for index in 12..40 {
-        node.give(1, append(1, index, 3000));
-        node.give(1, Command::Compact { index, term: 1 });
-        node.settle();
-    }
+    node.churn(1, 12..40, 3000);
     assert!(node.disk.files().all(|(_, bytes)| bytes.len() as u64 == 12 * BLOCK));
     node.restart();
 }
@@ -295,13 +260,7 @@ fn batches_take_everything_queued_and_leave_at_once_within_the_limit_in_flight()
     let config = tiny(64 * BLOCK);
     let mut disk = SimDisk::new(SimConfig::default(), 7);
     let mut wal = Wal::new(config.clone(), disk.recover(&config).expect("an empty disk"));
-    let entry = |index| Entry {
-        index,
-        term: 1,
-        kind: 0,
-        payload: payload(StreamId(1), index, 1, 498),
-        checksum: Checksum::UNKNOWN,
-    };
+    let entry = |index| entry(StreamId(1), index, 1, 498);
     wal.append(StreamId(1), &[entry(1)]);
     assert_eq!(wal.poll_write(), None, "no segment is ready");
     let Some(task @ SegmentTask::Create { .. }) = wal.poll_segment_task() else {

@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use checksum::Checksum;
+use raft::testing::{Cluster, Disk};
 use raft::{
-    AppendResult, ConfState, Config, Entry, EntryKind, HardState, Index, InitialState, MemStorage, Message,
-    MessageBody, Nanos, NodeId, RawNode, Ready, Round, Term,
+    AppendResult, ConfChange, ConfChangeStep, ConfState, Config, Entry, EntryKind, HardState, Index,
+    InitialState, MemStorage, Message, MessageBody, Nanos, NodeId, RawNode, Ready, Round, Term,
 };
 
 pub const NOW: Nanos = Nanos(1);
@@ -23,6 +24,10 @@ pub fn entry(index: u64, term: u64) -> Entry {
         data: Bytes::from_static(b"x"),
         checksum: Checksum::UNKNOWN,
     }
+}
+
+pub fn change_entry(index: u64, term: u64, step: ConfChangeStep) -> Entry {
+    Entry { kind: EntryKind::ConfChange, data: ConfChange::one(step).encode(), ..entry(index, term) }
 }
 
 /// Returns node 1 of `voters` with this log, in this term.
@@ -105,6 +110,12 @@ pub fn accepted(match_index: u64) -> MessageBody {
     MessageBody::AppendResponse { result, round: Round(1) }
 }
 
+pub fn rejected(index: u64, (hint_index, hint_term): (u64, u64)) -> MessageBody {
+    let (rejected_index, hint_index, hint_term) = (Index(index), Index(hint_index), Term(hint_term));
+    let result = AppendResult::Rejected { rejected_index, hint_index, hint_term };
+    MessageBody::AppendResponse { result, round: Round(1) }
+}
+
 pub const GRANTED: MessageBody = MessageBody::VoteResponse { granted: true };
 pub const REFUSED: MessageBody = MessageBody::VoteResponse { granted: false };
 
@@ -120,6 +131,21 @@ pub fn elect(node: &mut RawNode<MemStorage>, voters: &[u64]) {
         step(node, *voter, term, GRANTED);
     }
     assert!(node.is_leader());
+}
+
+/// Returns node 1 of three as the leader of term 1, whose first entry is only on its own disk.
+pub fn new_leader() -> RawNode<MemStorage> {
+    let mut node = node(3, &[], 0);
+    elect(&mut node, &[2]);
+    sync(&mut node);
+    node
+}
+
+/// Restarts a node of a group on an earlier copy of its disk.
+pub fn set_back(cluster: &mut Cluster, id: NodeId, old: Disk) {
+    cluster.crash(id, 0, false);
+    cluster.host_mut(id).disk = old;
+    cluster.start(id);
 }
 
 pub fn terms(node: &RawNode<MemStorage>) -> Vec<u64> {

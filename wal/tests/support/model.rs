@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use checksum::Checksum;
 use wal::{Entry, Lsn, StreamId, StreamState, Wal};
 
 /// Bytes that a record takes besides its payload.
@@ -114,6 +115,21 @@ fn apply(streams: &mut Streams, stream: StreamId, command: &Command) {
 pub fn payload(stream: StreamId, index: u64, term: u64, len: usize) -> Bytes {
     let text = format!("{}/{index}/{term};", stream.0);
     text.bytes().cycle().take(len).collect::<Vec<u8>>().into()
+}
+
+/// Returns an entry with the [`payload`] of its position.
+pub fn entry(stream: StreamId, index: u64, term: u64, len: usize) -> Entry {
+    Entry { index, term, kind: 0, payload: payload(stream, index, term, len), checksum: Checksum::UNKNOWN }
+}
+
+/// Returns the command that appends an entry of term 1.
+pub fn append(stream: u64, index: u64, len: usize) -> Command {
+    Command::Append(entry(StreamId(stream), index, 1, len))
+}
+
+/// Returns the command that stores a vote in this term.
+pub fn state(term: u64) -> Command {
+    Command::State(StreamState { term, vote: 1, ..StreamState::default() })
 }
 
 /// Panics unless the WAL holds exactly `streams`; `fetch` reads from its disk.

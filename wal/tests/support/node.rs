@@ -1,9 +1,11 @@
 //! A WAL on a simulated disk, and the model it is compared with.
 
+use std::ops::Range;
+
 use wal::disk::sim::{SimConfig, SimDisk, SimDone};
 use wal::{BatchId, Lsn, Recovered, RecoveryError, StreamId, Wal, WalConfig};
 
-use crate::model::{Command, Model, Streams, assert_holds};
+use crate::model::{Command, Model, Streams, append, assert_holds};
 
 pub struct Node {
     pub config: WalConfig,
@@ -77,6 +79,15 @@ impl Node {
         }
         assert_eq!(self.wal.queued_bytes(), 0);
         assert_eq!(self.wal.flushed_lsn(), self.wal.end_lsn());
+    }
+
+    /// Appends, compacts and flushes each of these entries, so that the stream fills segments and needs none.
+    pub fn churn(&mut self, stream: u64, indexes: Range<u64>, len: usize) {
+        for index in indexes {
+            self.give(stream, append(stream, index, len));
+            self.give(stream, Command::Compact { index, term: 1 });
+            self.settle();
+        }
     }
 
     pub fn assert_holds(&self, streams: &Streams) {

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::path::Path;
 use std::rc::Rc;
 
+use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use wal::disk::{Fill, Io, OpenError, RealDisk};
 use wal::{SegmentId, Wal, WalConfig};
 
@@ -24,6 +25,10 @@ macro_rules! over_both {
 /// Returns a folder on the disk that holds the build, not in memory.
 pub fn folder() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder")
+}
+
+pub fn executor() -> LocalExecutor {
+    LocalExecutorBuilder::new(Placement::Unbound).make().expect("an executor")
 }
 
 /// The place of a batch that was written.
