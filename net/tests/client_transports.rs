@@ -10,7 +10,7 @@ mod server;
 use bytes::Bytes;
 use net::protocol::{AdminAccepted, Expected, Mutation, MutationOutcome, Refusal, WriteConsistency};
 use net::{ClientConfig, ClientError, ConnectError, Swap, Value, blocking, tokio as on_tokio};
-use operations::{administration, every_operation};
+use operations::{administration, concurrent_requests, every_operation};
 use server::{OnThread, Server, described};
 use std::net::TcpListener;
 use std::pin::pin;
@@ -80,25 +80,8 @@ fn every_operation_without_a_runtime() {
 fn tasks_share_one_connection_and_their_sends() {
     run(async {
         let running = Server::start_on_thread();
-        let client = on_tokio(&running).await;
-        let tasks: Vec<_> = (0..64)
-            .map(|at| {
-                let client = client.clone();
-                tokio::spawn(async move {
-                    for round in 0..20 {
-                        let key = format!("key-{at}-{round}");
-                        client.put(key.clone(), vec![b'v'; 4096]).await.unwrap();
-                        assert_eq!(client.get(key).await.unwrap().unwrap().data.len(), 4096);
-                    }
-                })
-            })
-            .collect();
-        for task in tasks {
-            task.await.unwrap();
-        }
-        let server = &running.server;
-        assert_eq!((server.writes(), server.connections()), (64 * 20, 1));
-        assert!(server.largest_batch() > 8, "largest batch read: {}", server.largest_batch());
+        let (client, server) = (on_tokio(&running).await, &running.server);
+        concurrent_requests!(client, server, tokio::spawn, [.unwrap()]);
     });
 }
 

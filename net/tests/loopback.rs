@@ -16,7 +16,7 @@ use net::protocol::{
 use net::transport::client::Swap;
 use net::transport::{Connection, ConnectionConfig, Listener, ReadError};
 use net::{Client, ClientConfig, ClientError, ConnectError, Limits, RequestId, Value};
-use operations::{administration, every_operation};
+use operations::{administration, concurrent_requests, every_operation};
 use server::{Server, described};
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -250,23 +250,7 @@ fn concurrent_requests_share_one_connection_and_their_sends() {
     run(async {
         let server = Server::start();
         let client = client(&server).await;
-        let tasks: Vec<_> = (0..64)
-            .map(|at| {
-                let client = client.clone();
-                glommio::spawn_local(async move {
-                    for round in 0..20 {
-                        let key = format!("key-{at}-{round}");
-                        client.put(key.clone(), vec![b'v'; 4096]).await.unwrap();
-                        assert_eq!(client.get(key).await.unwrap().unwrap().data.len(), 4096);
-                    }
-                })
-            })
-            .collect();
-        for task in tasks {
-            task.await;
-        }
-        assert_eq!((server.writes(), server.connections()), (64 * 20, 1));
-        assert!(server.largest_batch() > 8, "largest batch read: {}", server.largest_batch());
+        concurrent_requests!(client, server, glommio::spawn_local, []);
     });
 }
 

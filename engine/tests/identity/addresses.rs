@@ -28,6 +28,16 @@ pub(super) fn has(client: &Client, key: &'static str) -> bool {
     until("a read", SOON, || client.get(key).map_err(|error| error.to_string())).is_some()
 }
 
+/// Makes these nodes the voters of the meta shard and of shard 1.
+pub(super) fn place_all(topology: &Topology, nodes: &[u64]) {
+    let nodes = BTreeSet::from_iter(nodes.iter().copied());
+    for shard in 0..=1 {
+        // A node that has just joined may not have been heard yet.
+        until("the move", SOON, || topology.ask(move_to(shard, &nodes)).map_err(|error| error.to_string()));
+        topology.groups().wait_for_voters(shard, &nodes, SOON);
+    }
+}
+
 /// Node 1 founds a cluster alone, and nodes 2 and 3 join it. All three hold every shard, and node 1 leads.
 pub(super) fn grow_from_one_node() -> Cluster {
     grow(Cluster::start(Settings::single(1)))
@@ -39,12 +49,7 @@ pub(super) fn grow(mut cluster: Cluster) -> Cluster {
         let node = cluster.join_node();
         drop(client_of(&cluster, node));
     }
-    let all = BTreeSet::from([1, 2, 3]);
-    for shard in 0..=1 {
-        // A node that has just joined may not have been heard yet.
-        until("the move", SOON, || topology.ask(move_to(shard, &all)).map_err(|error| error.to_string()));
-        topology.groups().wait_for_voters(shard, &all, SOON);
-    }
+    place_all(&topology, &[1, 2, 3]);
     until("node 1 to lead", SOON, || {
         let leaders = cluster.leaders()?;
         leaders.values().all(|leader| *leader == 1).then_some(()).ok_or(format!("{leaders:?}"))

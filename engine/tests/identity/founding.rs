@@ -1,6 +1,5 @@
 //! Empty, superseded and foreign data directories: none of them serves as a second cluster.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -11,11 +10,10 @@ use engine_node::data_dir::{map_file, permission};
 use net::protocol::ClusterOp;
 use net::resp::Value;
 
-use super::addresses::{client_of, grow, grow_from_one_node, has, put};
+use super::addresses::{client_of, grow, grow_from_one_node, has, place_all, put};
 use super::copies::set_back;
 use crate::harness::{
-    Cluster, Node, Process, RINGKV, Redis, SOON, Said, Secured, Settings, Signal, Topology, copy, move_to,
-    until,
+    Cluster, Node, Process, RINGKV, Redis, SOON, Said, Secured, Settings, Signal, Topology, copy, until,
 };
 
 const WAITS: &str = "the data directory is empty: waiting";
@@ -29,6 +27,13 @@ fn small(nodes: u64) -> Settings {
 fn is_refused(node: &mut Node, why: &str) {
     let log = node.fails_to_start(SOON, |_| {}, &[why]);
     assert!(!log.contains("the node is serving"), "{log}");
+}
+
+/// Starts a node, and checks that it refuses to go on.
+#[track_caller]
+fn ends_after_start(node: &mut Node) {
+    node.start();
+    assert_eq!(node.wait_exit(SOON).code(), Some(3));
 }
 
 /// Gives a node an empty disk, and starts it without `--join`.
@@ -215,8 +220,7 @@ fn disk_of_a_single_node_serves_again_after_a_start_in_the_wrong_machine() {
     node.kill();
     fs::remove_dir_all(&wrong).unwrap();
     fs::rename(&right, &wrong).unwrap();
-    node.start();
-    assert_eq!(node.wait_exit(SOON).code(), Some(3));
+    ends_after_start(node);
     is_refused(node, "it serves there again");
 
     fs::rename(&wrong, &right).unwrap();
@@ -234,8 +238,7 @@ fn nodes_from_before_a_recovery_stop_until_it_is_undone() {
     cluster.node_mut(3).start();
     put(&client_of(&cluster, 3), "after");
     for id in [1, 2] {
-        cluster.node_mut(id).start();
-        assert_eq!(cluster.node_mut(id).wait_exit(SOON).code(), Some(3));
+        ends_after_start(cluster.node_mut(id));
     }
     cluster.node_mut(3).kill();
     [1, 2].iter().for_each(|id| is_refused(cluster.node_mut(*id), "from before the cluster was recovered"));
@@ -264,8 +267,7 @@ fn recovery_at_a_new_address_supersedes_only_after_a_confirmed_move() {
     moved.node_mut(3).start();
     put(&client_of(&moved, 3), "after");
     for id in [1, 2] {
-        cluster.node_mut(id).start();
-        assert_eq!(cluster.node_mut(id).wait_exit(SOON).code(), Some(3));
+        ends_after_start(cluster.node_mut(id));
         cluster.node(id).wait_to_say("is superseded", 1);
     }
 
@@ -283,14 +285,7 @@ fn copy_from_the_time_as_sole_voter_stops() {
     let mut cluster = Cluster::start(Settings { replicas: 1, ..small(1) });
     let (data, old) = (cluster.node(1).data_dir(), cluster.node(1).data_dir().with_extension("old"));
     let topology = Topology::at(cluster.endpoints());
-    let place = |nodes: &[u64]| {
-        let nodes = BTreeSet::from_iter(nodes.iter().copied());
-        for shard in 0..=1 {
-            until("the move", SOON, || topology.ask(move_to(shard, &nodes)).map_err(|it| it.to_string()));
-            topology.groups().wait_for_voters(shard, &nodes, SOON);
-        }
-    };
-    place(&[1]);
+    place_all(&topology, &[1]);
     cluster.join_node();
     cluster.node(2).wait_to_say("the node is serving", 1);
     until("node 1 to save the map", SOON, || {
@@ -302,7 +297,7 @@ fn copy_from_the_time_as_sole_voter_stops() {
     set_back(&data, &old);
     cluster.node_mut(1).start();
     put(&client_of(&cluster, 1), "alone");
-    place(&[1, 2]);
+    place_all(&topology, &[1, 2]);
     put(&client_of(&cluster, 1), "together");
     until("node 2 to record its vote", SOON, || {
         let sole = Rosters::read(&old).sole_votes(1);
@@ -371,8 +366,7 @@ fn copy_from_the_time_alone_stops() {
     // Without its stamp, a copy looks like the snapshot of a disk. Under load, the call may come after the start.
     set_back(&data, &old);
     fs::remove_file(cluster.node(1).wal_dir(0).join("STAMP")).unwrap();
-    cluster.node_mut(1).start();
-    assert_eq!(cluster.node_mut(1).wait_exit(SOON).code(), Some(3));
+    ends_after_start(cluster.node_mut(1));
     start_empty(cluster.node_mut(1));
     assert!(has(&client_of(&cluster, 1), "alone"));
 }

@@ -17,13 +17,6 @@ use crate::harness::{
 const LOGIN: &str = "AUTH former secret";
 const COMMANDS: [&str; 2] = ["SET k by-former", "ACL SETUSER former on >secret ~* +@all"];
 
-/// Prepares a cluster with a secret.
-fn prepare(settings: Settings) -> Cluster {
-    let cluster = Cluster::prepare(settings);
-    cluster.share_secret();
-    cluster
-}
-
 fn edit_config(node: &Node, edit: impl FnOnce(&str) -> String) {
     let config = fs::read_to_string(node.config_path()).unwrap();
     fs::write(node.config_path(), edit(&config)).unwrap();
@@ -42,7 +35,8 @@ fn start_all(cluster: &mut Cluster) -> Topology {
 fn start(nodes: u64) -> (Cluster, u64) {
     let settings =
         Settings { nodes, shards: 1, replicas: 1, request_timeout_ms: 3_000, ..Settings::default() };
-    let mut cluster = prepare(settings);
+    let mut cluster = Cluster::prepare(settings);
+    cluster.share_secret();
     let topology = start_all(&mut cluster);
     (0..=1).for_each(|shard| drop(topology.place(shard, &[1].into(), SOON)));
     succeed(&cluster, 1, COMMANDS[1]);

@@ -1,11 +1,12 @@
 //! Flipped bits in the files of real nodes.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use net::resp::Value;
 
-use super::data::{Data, VALUE_BYTES, alone, files, key, pipeline, start, stop, wait_for};
+use super::data::{Data, VALUE_BYTES, alone, damage_at, files, key, pipeline, start, stop, wait_for};
 use crate::cluster_dump;
 use crate::harness::{Cluster, Groups, Node, Redis, SOON, Settings, until, voters};
 
@@ -62,6 +63,30 @@ pub(super) fn flip(node: &Node, data: &Data, numbers: impl IntoIterator<Item = u
 
 fn scrub(cluster: &Cluster) -> (Option<i32>, String) {
     cluster.try_run("admin scrub --wait").outcome()
+}
+
+/// Repeats a command until it exits with `code` and says all these words.
+#[track_caller]
+pub(super) fn wait_for_outcome(cluster: &Cluster, line: &str, code: i32, words: &[&str]) {
+    until(&format!("`{line}` to exit with {code} and say {words:?}"), SOON, || {
+        match cluster.try_run(line).outcome() {
+            (found, said) if found == Some(code) && words.iter().all(|it| said.contains(it)) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+fn largest_table(node: &Node) -> (PathBuf, fs::Metadata) {
+    let own = files(node, "sst").into_iter().filter(|(path, _)| path.iter().any(|part| part == "shard-1"));
+    own.max_by_key(|(_, about)| about.len()).expect("the shard has a table")
+}
+
+/// Writes the key `hash`, whose pages are large enough for a value file.
+pub(super) fn set_paged_hash(cluster: &Cluster) {
+    let mut redis = leader(cluster);
+    for number in 0..20 {
+        assert_eq!(redis.ask(&format!("HSET hash {number} {}", "x".repeat(900))), Value::Integer(1));
+    }
 }
 
 pub(super) fn leader(cluster: &Cluster) -> Redis {
@@ -151,13 +176,7 @@ fn damaged_table_of_a_leader_is_replaced_without_a_restart() {
     let (mut cluster, mut data) = stopped(3);
     restart(&mut cluster);
     let damaged = cluster.wait_for_preferred_leaders()[&1];
-    let tables = files(cluster.node(damaged), "sst").into_iter();
-    let own = tables.filter(|(path, _)| path.iter().any(|part| part == "shard-1"));
-    let (path, _) = own.max_by_key(|(_, about)| about.len()).expect("the shard has a table");
-    let file = fs::File::options().write(true).open(path).expect("a file");
-    std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 50)
-        .and_then(|()| file.sync_all())
-        .expect("written");
+    damage_at(&largest_table(cluster.node(damaged)).0, 50);
     data.client.scrub(1).expect("the scrub begins");
     wait_for("the copy", 1.., || {
         data.put(0..3);
@@ -174,12 +193,7 @@ fn damaged_table_of_an_idle_follower_needs_one_copy() {
     let follower = cluster.wait_for_preferred_leaders()[&1] % 3 + 1;
     cluster.wait_until_all_caught_up(SOON);
     let node = cluster.node(follower);
-    let tables = files(node, "sst").into_iter().filter(|(path, _)| path.iter().any(|part| part == "shard-1"));
-    let (path, _) = tables.max_by_key(|(_, about)| about.len()).expect("the shard has a table");
-    let file = fs::File::options().write(true).open(path).expect("a file");
-    std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 50)
-        .and_then(|()| file.sync_all())
-        .expect("written");
+    damage_at(&largest_table(node).0, 50);
     data.client.scrub(1).expect("the scrub begins");
     wait_for("the copy", 1.., || node.says(COPIED) as u64);
     assert_eq!(node.says("cannot install"), 0);
@@ -195,9 +209,7 @@ fn tables_that_are_damaged_on_all_nodes_are_rebuilt() {
         pipeline(&mut leader(cluster), &Vec::from_iter(sets));
     });
     for node in cluster.nodes() {
-        let tables =
-            files(node, "sst").into_iter().filter(|(path, _)| path.iter().any(|part| part == "shard-1"));
-        let (path, about) = tables.max_by_key(|(_, about)| about.len()).expect("the shard has a table");
+        let (path, about) = largest_table(node);
         let mut bytes = fs::read(&path).expect("a table");
         bytes[usize::try_from(about.len() * node.id / 4).expect("small")] ^= 4;
         fs::write(path, bytes).expect("written");
@@ -256,24 +268,15 @@ fn lost_value_is_named_and_a_scrub_leaves_out_a_node_that_is_down() {
     (1..=3).for_each(|node| flip(cluster.node(node), &data, [0]));
     restart(&mut cluster);
     let mut redis = leader(&cluster);
-    redis.ask_until("GET key-0", SOON, |it| {
-matches!(it, Value::Error(text) if text.starts_with("ERR") && text.contains("no reachable replica"))
-});
+    let is_named = |text: &str| text.starts_with("ERR") && text.contains("no reachable replica");
+    redis.ask_until("GET key-0", SOON, |it| matches!(it, Value::Error(text) if is_named(text)));
     data.put(0..1);
     data.check();
     cluster.wait_until_all_caught_up(SOON);
 
     stop(&mut cluster, 3);
-    until("a scrub of two nodes", SOON, || {
-        match cluster.try_run("admin scrub --wait --timeout 3").outcome() {
-            (Some(1), said)
-                if said.contains("verified 4 replicas") && said.contains("node 3 does not answer") =>
-            {
-                Ok(())
-            }
-            other => Err(format!("{other:?}")),
-        }
-    });
+    let words = ["verified 4 replicas", "node 3 does not answer"];
+    wait_for_outcome(&cluster, "admin scrub --wait --timeout 3", 1, &words);
 }
 
 #[test]
@@ -351,25 +354,14 @@ fn idle_node_finds_damage_within_its_interval() {
 
 #[test]
 fn single_node_reports_missing_files_and_deletes_their_keys() {
-    let (mut cluster, _) = stopped_after(settings(1), |cluster, _| {
-        let mut redis = leader(cluster);
-        for number in 0..20 {
-            assert_eq!(redis.ask(&format!("HSET hash {number} {}", "x".repeat(900))), Value::Integer(1));
-        }
-    });
+    let (mut cluster, _) = stopped_after(settings(1), |cluster, _| set_paged_hash(cluster));
     files(cluster.node(1), "val").into_iter().for_each(|(path, _)| fs::remove_file(path).expect("a file"));
     restart(&mut cluster);
-    until("the status to report it", SOON, || match cluster.try_run("status").outcome() {
-        (Some(1), said) if said.contains("node 1 is damaged") => Ok(()),
-        (_, said) => Err(said),
-    });
+    wait_for_outcome(&cluster, "status", 1, &["node 1 is damaged"]);
     let mut redis = leader(&cluster);
     assert!(matches!(redis.ask("HSET hash 0 other"), Value::Error(_)), "its page is lost");
     assert_eq!(redis.ask("FLUSHALL"), Value::OK);
-    until("the pages to be collected", SOON, || match scrub(&cluster) {
-        (Some(0), _) => Ok(()),
-        (_, said) => Err(said),
-    });
+    wait_for_outcome(&cluster, "admin scrub --wait", 0, &[]);
 }
 
 #[test]
@@ -395,8 +387,5 @@ fn single_node_lists_and_deletes_collections_whose_heads_are_lost() {
     assert_eq!(redis.ask(&format!("DEL {{h}}{lost} {{h}}none")), Value::Integer(1));
     assert_eq!(redis.ask("FLUSHALL"), Value::OK);
     assert_eq!(redis.ask("KEYS *"), Value::Array(Vec::new()));
-    until("the pages to be collected", SOON, || match scrub(&cluster) {
-        (Some(0), _) => Ok(()),
-        (_, said) => Err(said),
-    });
+    wait_for_outcome(&cluster, "admin scrub --wait", 0, &[]);
 }

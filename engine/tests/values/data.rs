@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
 use std::io::Write;
 use std::ops::RangeBounds;
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
 use std::thread;
 
 use bytes::Bytes;
@@ -46,6 +46,12 @@ pub fn resume(cluster: &mut Cluster, node: u64) {
     cluster.wait_until_caught_up(node, SOON);
 }
 
+/// Stops a single node and starts it again, so that its values are in files and in no cache.
+pub fn reopen(cluster: &mut Cluster) {
+    stop(cluster, 1);
+    resume(cluster, 1);
+}
+
 /// Kills all nodes and starts them again.
 pub fn crash(cluster: &mut Cluster) {
     cluster.kill_all();
@@ -57,6 +63,12 @@ pub fn files(node: &Node, extension: &str) -> Vec<(PathBuf, Metadata)> {
     let mut all = files_below(&node.data_dir());
     all.retain(|(path, _)| path.extension().is_some_and(|found| found == extension));
     all
+}
+
+/// Overwrites a few bytes of a file in place, so that a node which has it open reads them too.
+pub fn damage_at(path: &Path, offset: u64) {
+    let file = File::options().write(true).open(path).expect("a file");
+    file.write_all_at(b"damage", offset).and_then(|()| file.sync_all()).expect("written");
 }
 
 /// Returns the sizes of these files by inode.

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use net::resp::Value;
 
-use super::damage::{is_healed, leader, restart, settings, stopped_after};
+use super::damage::{is_healed, leader, restart, settings, stopped_after, wait_for_outcome};
 use super::data::{Data, files, pipeline, start, stop, wait_for};
 use crate::harness::{Cluster, Node, Redis, SOON, Said, Settings, Signal, Strace, shard_of, until};
 
@@ -135,10 +135,7 @@ fn only_replica_with_a_damaged_table_keeps_flushing_and_serving() {
     (0..12).for_each(|_| data.put(0..70));
     let (code, said) = cluster.try_run("admin scrub --wait").outcome();
     assert_eq!(code, Some(1), "{said}");
-    until("the status to name the remedy", SOON, || match cluster.try_run("status").outcome() {
-        (Some(1), said) if said.contains("the only replica of shard 1 has damaged tables") => Ok(()),
-        (_, said) => Err(said),
-    });
+    wait_for_outcome(&cluster, "status", 1, &["the only replica of shard 1 has damaged tables"]);
     stop(&mut cluster, 1);
     assert_eq!(["cannot start flushing", "cannot flush"].map(|words| cluster.node(1).says(words)), [0, 0]);
     restart(&mut cluster);

@@ -1,12 +1,13 @@
 //! Damage that nobody has noticed when a shard shrinks or is split, and values that no replica has any more.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
 
 use net::resp::Value;
 
-use super::damage::{append, flip, is_healed, leader, restart, settings, stopped, stopped_after};
-use super::data::{files, key};
+use super::damage::{
+    append, flip, is_healed, leader, restart, set_paged_hash, settings, stopped, stopped_after,
+};
+use super::data::{damage_at, files, key, wait_for};
 use crate::harness::{Redis, SOON, Settings, until};
 
 /// Repeats a command until it fails because its value is lost.
@@ -63,10 +64,7 @@ fn write_that_needs_a_lost_value_fails_alone() {
 fn collection_with_a_lost_page_fails_alone() {
     let (mut cluster, mut data) =
         stopped_after(Settings { request_timeout_ms: 2_000, ..settings(3) }, |cluster, _| {
-            let mut redis = leader(cluster);
-            for number in 0..20 {
-                assert_eq!(redis.ask(&format!("HSET hash {number} {}", "x".repeat(900))), Value::Integer(1));
-            }
+            set_paged_hash(cluster)
         });
     let all = cluster.nodes().iter().flat_map(|node| files(node, "val"));
     all.for_each(|(path, _)| fs::remove_file(path).expect("a file"));
@@ -100,8 +98,7 @@ fn split_with_damaged_tables(followers: usize, place: fn(u64) -> u64) {
             files(node, "sst").into_iter().filter(|(path, _)| path.iter().any(|part| part == "shard-1"));
         // The open database has read its footers, and its first blocks.
         for (path, about) in tables {
-            let file = fs::File::options().write(true).open(path).expect("a table");
-            file.write_all_at(b"damage", place(about.len())).and_then(|()| file.sync_all()).expect("written");
+            damage_at(&path, place(about.len()));
         }
     }
     cluster.run(0, "admin split 1 --wait");
@@ -117,10 +114,7 @@ fn single_node_splits_a_shard_whose_values_are_lost() {
     flip(cluster.node(1), &data, 0..data.expected.len() as u64);
     restart(&mut cluster);
     cluster.run(0, "admin split 1 --wait");
-    until("both halves to be trimmed", SOON, || match cluster.node(1).says("deleted the keys that moved") {
-        2.. => Ok(()),
-        count => Err(count.to_string()),
-    });
+    wait_for("both halves to be trimmed", 2.., || cluster.node(1).says("deleted the keys that moved") as u64);
     data.put(0..data.expected.len() as u64);
     data.check();
 }

@@ -15,12 +15,8 @@ use crate::harness::{
 const RARE: u64 = 987_654;
 const RELEASED: &str = "the log no longer needs its damaged segments";
 
-/// Damages the entry of the rare key, but not its value. Returns the segment and the offset.
-fn flip_entry(node: &Node) -> (PathBuf, usize) {
-    flip_entry_of(node, RARE)
-}
-
-pub(super) fn flip_entry_of(node: &Node, number: u64) -> (PathBuf, usize) {
+/// Damages the entry of a key, but not its value. Returns the segment and the offset.
+pub(super) fn flip_entry(node: &Node, number: u64) -> (PathBuf, usize) {
     let name = key(number);
     let (path, offset) = until("the entry to be in the log", SOON, || {
         let find = |(path, _): (PathBuf, _)| {
@@ -39,7 +35,7 @@ fn scrub_heals_the_log_and_the_small_files_of_a_single_node() {
     data.put([RARE]);
     data.put(0..10);
     let node = cluster.node(1);
-    flip_entry(node);
+    flip_entry(node, RARE);
     let small = ["IDENTITY", "cluster.map", "core-0/wal/OWNER"].map(|name| node.data_dir().join(name));
     small.iter().for_each(|path| flip_byte(path, 0, 1));
     cluster.run(0, "admin scrub --wait");
@@ -60,7 +56,7 @@ fn shard_shrinks_only_onto_an_intact_log() {
     cluster.wait_until_all_caught_up(SOON);
     data.put(0..10);
     cluster.wait_until_all_caught_up(SOON);
-    cluster.nodes().iter().for_each(|node| drop(flip_entry(node)));
+    cluster.nodes().iter().for_each(|node| drop(flip_entry(node, RARE)));
     cluster.run(0, "admin replicas 1 --yes --wait");
     let kept = cluster.map().shard(1).expect("the shard").plan.placed[0];
     assert!(cluster.node(kept).wait_to_say(RELEASED, 1) >= 1);
@@ -99,7 +95,7 @@ fn each_start_names_the_shard_of_a_damaged_log() {
     // A later batch proves that the entry was flushed.
     data.put((0..200).find(|number| shard_of(&map, key(*number).as_bytes()) != shard));
     cluster.kill_all();
-    flip_entry(cluster.node(1));
+    flip_entry(cluster.node(1), RARE);
     for _ in 0..2 {
         let before = cluster.node(1).log_bytes();
         cluster.node_mut(1).start();
@@ -129,7 +125,7 @@ fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {
     // A later batch proves that the entry was flushed.
     data.put([others[0]]);
     cluster.kill_all();
-    let (segment, offset) = flip_entry(cluster.node(1));
+    let (segment, offset) = flip_entry(cluster.node(1), RARE);
     let unrelated = format!("lost-shard-{shard}-00000000abc");
     fs::create_dir(cluster.node(1).data_dir().join("core-0").join(&unrelated)).expect("created");
 
@@ -191,7 +187,7 @@ fn replicas_with_different_damaged_entries_repair_each_other() {
     data.put([0]);
     cluster.wait_until_all_caught_up(SOON);
     cluster.kill_all();
-    (1..=3).for_each(|node| drop(flip_entry_of(cluster.node(node), RARE + node)));
+    (1..=3).for_each(|node| drop(flip_entry(cluster.node(node), RARE + node)));
     cluster.start_all();
     for node in cluster.nodes() {
         assert_eq!(node.wait_to_say("the damaged log of this replica is complete again", 1), 1);
@@ -210,7 +206,7 @@ fn leader_sends_a_snapshot_instead_of_a_damaged_entry() {
     // More than the cache of the log holds.
     data.put(0..1200);
     for node in [1, 2] {
-        flip_entry(cluster.node(node));
+        flip_entry(cluster.node(node), RARE);
     }
     cluster.node_mut(3).start();
     cluster.wait_until_all_caught_up(SOON);

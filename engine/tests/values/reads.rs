@@ -5,7 +5,7 @@ use std::fs;
 use net::resp::Value;
 
 use super::data::{
-    VALUE_BYTES, alone, crash, inodes, pipeline, resume, start, stop, value_file_bytes, wait_for,
+    VALUE_BYTES, alone, crash, inodes, pipeline, reopen, resume, start, stop, value_file_bytes, wait_for,
 };
 use crate::client::Http;
 use crate::harness::{MIB, Node, Redis, SOON, Settings, noise};
@@ -37,8 +37,7 @@ fn reads_that_miss_the_cache_wake_no_thread() {
     const KEYS: u64 = 2000;
     let (mut cluster, mut data) = start(alone());
     data.put(0..KEYS);
-    stop(&mut cluster, 1);
-    resume(&mut cluster, 1);
+    reopen(&mut cluster);
     // The pointers are in the block cache afterwards.
     data.check();
     let node = cluster.node(1);
@@ -81,8 +80,7 @@ fn blocks_and_pages_that_are_not_cached_wake_no_thread() {
         });
         pipeline(&mut redis, &Vec::from_iter(writes));
     }
-    stop(&mut cluster, 1);
-    resume(&mut cluster, 1);
+    reopen(&mut cluster);
     let node = cluster.node(1);
     let mut redis = Redis::connect(node.resp);
     for command in ["GET", "HGET hash"] {
@@ -113,8 +111,7 @@ fn commands_on_headers_read_no_values() {
             assert_eq!(pipeline(&mut redis, &[set]), [Value::OK]);
         }
     }
-    stop(&mut cluster, 1);
-    resume(&mut cluster, 1);
+    reopen(&mut cluster);
     for port in ports {
         let mut redis = Redis::connect(port);
         let mut ask = |commands: Vec<String>| {
@@ -170,8 +167,7 @@ fn http_replies_without_a_body_read_no_values() {
         let tag = http.request("PUT", &target, &[], &value).header("etag").expect("a version").to_owned();
         stored.push((target, tag, value));
     }
-    stop(&mut cluster, 1);
-    resume(&mut cluster, 1);
+    reopen(&mut cluster);
     let node = cluster.node(1);
     let (mut http, before, length) =
         (Http::connect(node.http, SOON), read_bytes(node), VALUE_BYTES.to_string());
@@ -214,8 +210,7 @@ fn strings_keep_their_data_when_their_expiry_changes() {
     for (key, (_, value)) in ["{k}0", "{k}1", "{k}2"].iter().zip(&values) {
         assert_eq!(pipeline(&mut redis, &[vec![&b"SET"[..], key.as_bytes(), &value[..]]]), [Value::OK]);
     }
-    stop(&mut cluster, 1);
-    resume(&mut cluster, 1);
+    reopen(&mut cluster);
     let mut redis = Redis::connect(cluster.node(1).resp);
     let whole = |number: usize| Value::Bulk(values[number].1.clone());
     let (one, length) = (|| Value::Integer(1), || Value::Integer(VALUE_BYTES.cast_signed()));
@@ -237,8 +232,7 @@ fn strings_keep_their_data_when_their_expiry_changes() {
     check(cluster.node(1));
     crash(&mut cluster);
     check(cluster.node(1));
-    stop(&mut cluster, 1);
-    resume(&mut cluster, 1);
+    reopen(&mut cluster);
     check(cluster.node(1));
 }
 
@@ -252,8 +246,7 @@ fn renames_read_and_write_no_values() {
         let key = format!("{{k}}{number}");
         assert_eq!(pipeline(&mut redis, &[vec![&b"SET"[..], key.as_bytes(), &value[..]]]), [Value::OK]);
     }
-    stop(&mut cluster, 1);
-    resume(&mut cluster, 1);
+    reopen(&mut cluster);
     let mut redis = Redis::connect(cluster.node(1).resp);
     let whole = |number: usize| Value::Bulk(values[number].clone());
     let before = (read_bytes(cluster.node(1)), value_file_bytes(cluster.node(1)));

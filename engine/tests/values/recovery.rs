@@ -8,7 +8,7 @@ use net::resp::Value;
 
 use super::super::damage::{flip, leader, restart, settings, stopped_after};
 use super::super::data::{Data, files, key, start, stop, wait_for};
-use super::super::log_damage::flip_entry_of;
+use super::super::log_damage::flip_entry;
 use super::{compact, flip_small, flip_tables, other_replies, recover, set_small, small, tables};
 use crate::harness::{Cluster, Node, Redis, SOON, Settings, key_in, until};
 
@@ -124,7 +124,7 @@ fn logs_with_different_damaged_entries_are_joined() {
     cluster.wait_until_all_caught_up(SOON);
     cluster.kill_all();
     for (node, number) in [(1, 1), (2, 2), (1, 3), (2, 5)] {
-        flip_entry_of(cluster.node(node), FIRST + number);
+        flip_entry(cluster.node(node), FIRST + number);
     }
     let said = recover_two(&mut cluster, &mut data, 0);
     assert!(said.contains("is damaged at offset") && !said.contains("later writes"), "{said}");

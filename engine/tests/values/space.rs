@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 
 use net::ClientError;
 use net::protocol::{Mutation, Refusal, WriteConsistency};
@@ -10,8 +10,8 @@ use net::resp::Value;
 
 use super::damage::{append, flip, is_healed, settings};
 use super::data::{
-    Data, VALUE_BYTES, alone, crash, files, inodes, key, pipeline, resume, start, stop, value_file_bytes,
-    wait_for,
+    Data, VALUE_BYTES, alone, crash, damage_at, files, inodes, key, pipeline, resume, start, stop,
+    value_file_bytes, wait_for,
 };
 use crate::harness::{Cluster, MIB, Redis, SOON, Settings, SmallDisk, bytes_below, noise, until};
 
@@ -313,10 +313,7 @@ fn follower_with_a_damaged_table_and_without_room_gives_its_database_up_for_a_co
     stop(&mut cluster, 1);
     let tables = files(cluster.node(1), "sst").into_iter();
     let (path, about) = tables.max_by_key(|(_, about)| about.len()).expect("the shard has a table");
-    let file = File::options().write(true).open(path).expect("a table");
-    file.write_all_at(b"damage", about.len() / 2).and_then(|()| file.sync_all()).expect("written");
-    // An open file would keep its space.
-    drop(file);
+    damage_at(&path, about.len() / 2);
     // The node would release its ballast, and find room for the copy.
     std::fs::remove_file(cluster.node(1).data_dir().join("ballast")).expect("the disk had room for it");
     // A short disk makes the node free its spare segments.

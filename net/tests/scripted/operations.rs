@@ -50,6 +50,29 @@ macro_rules! every_operation {
 }
 pub(crate) use every_operation;
 
+/// Runs 64 tasks that write and read at the same time, and checks that their requests travel together. `$spawn` starts a
+/// task, and the brackets hold what follows the `.await` of its handle.
+macro_rules! concurrent_requests {
+    ($client:ident, $server:ident, $spawn:path, [$($check:tt)*]) => {{
+        let tasks = Vec::from_iter((0..64).map(|at| {
+            let client = $client.clone();
+            $spawn(async move {
+                for round in 0..20 {
+                    let key = format!("key-{at}-{round}");
+                    client.put(key.clone(), vec![b'v'; 4096]).await.unwrap();
+                    assert_eq!(client.get(key).await.unwrap().unwrap().data.len(), 4096);
+                }
+            })
+        }));
+        for task in tasks {
+            task.await$($check)*;
+        }
+        assert_eq!(($server.writes(), $server.connections()), (64 * 20, 1));
+        assert!($server.largest_batch() > 8, "largest batch read: {}", $server.largest_batch());
+    }};
+}
+pub(crate) use concurrent_requests;
+
 /// Administrative requests.
 macro_rules! administration {
     ($client:ident, [$($await:tt)*]) => {{
