@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_node::data_dir::map_file;
 use net::protocol::{Op, ReadConsistency};
 
 use crate::harness::{
-    Cluster, Groups, Node, Settings, Signal, assert_kept, flip_byte, key_in, until, value_of, voters,
-    with_client, write_kept,
+    Cluster, Groups, Settings, Signal, assert_kept, flip_byte, key_in, until, value_of, voters, with_client,
+    write_kept,
 };
 
 const EXIT: Duration = Duration::from_secs(30);
@@ -226,7 +225,6 @@ fn replicas_without_databases_keep_their_votes_and_get_copies_from_the_last_one(
             Cluster::start(Settings { nodes: nodes.len() as u64, shards: 1, ..Settings::default() });
         let written = write_kept(cluster.endpoints(), 1..300);
         let replica = |cluster: &Cluster, node: &u64| cluster.node(*node).data_dir().join("core-0/shard-1");
-        cluster.nodes().iter().for_each(wait_for_saved_level);
         // From here on, the logs alone do not contain all data.
         cluster.run(0, "admin compact 1 --wait");
         stop(&mut cluster, nodes);
@@ -271,19 +269,10 @@ pub fn remove_roster(replica: &std::path::Path) {
     }
 }
 
-/// Waits until a node would start with the feature level at which damaged replicas keep their ids.
-pub fn wait_for_saved_level(node: &Node) {
-    until("the feature level to rise", SOON, || match map_file::read(&node.data_dir()) {
-        Ok(Some(map)) if map.level.0 >= 8 => Ok(()),
-        _ => Err("it is lower".to_owned()),
-    });
-}
-
 #[test]
 fn start_repairs_the_small_files() {
     let mut cluster = Cluster::start(Settings::single(1));
     let written = write_kept(cluster.endpoints(), 1..300);
-    wait_for_saved_level(cluster.node(1));
     let files = [("core-0/wal/OWNER", "core = "), ("IDENTITY", "node = "), ("cluster.map", "RINGKMAP")];
     // The first bit leaves no text. The second one names another core or node.
     for bit in [0x80, 2] {
@@ -351,9 +340,7 @@ fn a_start_that_hangs_says_what_it_waits_for() {
     held.lock_shared().expect("the file system has locks");
     cluster.node_mut(1).start();
     let words = format!(" s for reading the log in {}", log.display());
-    until("a message", 2 * SOON, || {
-        (cluster.node(1).says(&words) > 0).then_some(()).ok_or(String::from("none"))
-    });
+    cluster.node(1).wait_to_say_within(&words, 1, 2 * SOON);
     drop(held);
     cluster.wait_until_all_shards_have_leaders();
 }

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use net::protocol::{Op, ReadConsistency, Refusal};
 
 use super::data::{Data, alone, crash, files, key, resume, start, stop, wait_for};
-use crate::cluster_start::wait_for_saved_level;
 use crate::harness::{
     Cluster, LEADERS_STAY, Node, SOON, Said, Settings, files_below, flip_byte, shard_of, until,
 };
@@ -51,7 +50,6 @@ fn scrub_heals_the_log_and_the_small_files_of_a_single_node() {
 #[test]
 fn shard_shrinks_only_onto_an_intact_log() {
     let (mut cluster, mut data) = start(Settings { shards: 1, ..Settings::default() });
-    cluster.nodes().iter().for_each(wait_for_saved_level);
     data.put([RARE]);
     cluster.wait_until_all_caught_up(SOON);
     data.put(0..10);
@@ -115,7 +113,6 @@ fn each_start_names_the_shard_of_a_damaged_log() {
 /// shard are only in the log. Returns the stopped node, and the place of the damage in the kept log.
 fn outlive_damage() -> (Cluster, Data, PathBuf, usize) {
     let (mut cluster, mut data) = start(Settings { retained_segments: 4, ..alone() });
-    wait_for_saved_level(cluster.node(1));
     let map = cluster.map();
     let shard = shard_of(&map, key(RARE).as_bytes());
     let (own, others): (Vec<u64>, Vec<u64>) =
@@ -180,7 +177,6 @@ fn replica_returns_if_its_freed_segments_are_intact_after_all() {
 #[test]
 fn replicas_with_different_damaged_entries_repair_each_other() {
     let (mut cluster, mut data) = start(Settings { shards: 1, ..Settings::default() });
-    cluster.nodes().iter().for_each(wait_for_saved_level);
     // Each has an entry of its own. The last one shows where the logs end.
     (RARE + 1..=RARE + 4).for_each(|number| data.put([number]));
     cluster.wait_until_all_caught_up(SOON);
@@ -221,7 +217,6 @@ fn leader_sends_a_snapshot_instead_of_a_damaged_entry() {
 #[test]
 fn replica_keeps_its_vote_without_its_database_and_one_roster() {
     let (mut cluster, mut data) = start(Settings { shards: 1, ..Settings::default() });
-    cluster.nodes().iter().for_each(wait_for_saved_level);
     data.put(0..10);
     let folder = cluster.node(2).data_dir().join("core-0/shard-1");
     // Each copy is damaged once, so the scrub must have repaired the first.
