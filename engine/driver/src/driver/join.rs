@@ -204,6 +204,10 @@ impl Applicant {
         for (node, answer) in self.ask_all(map).await {
             match answer {
                 Ok(reply) => answers.push((node, convert::dir_status(reply.store))),
+                // The other nodes would pass this node's entries on to one that cannot apply them.
+                Err(HandshakeError::Refused(it)) if it.code == ErrorCode::UnsupportedVersion => {
+                    return Err(Trouble::Refused(it.message));
+                }
                 Err(HandshakeError::Refused(report)) => refusals.push(format!("node {}: {report}", node.id)),
                 Err(HandshakeError::Unreachable(why) | HandshakeError::Failed(why)) => {
                     silence.push(format!("node {}: {why}", node.id));

@@ -30,8 +30,11 @@ pub(super) fn enter(
 ) -> Result<ClusterMap, ServeError> {
     let (dir, was_new) = (&config.node.data_dir, data.stage() == Stage::New);
     let map = find_map(config, data, listeners, join)?;
-    if !was_new && map.level < FLOOR {
-        rise_to_floor(config, data, &map)?;
+    if map.level < FLOOR && (!was_new || data.stage() == Stage::Replacing) {
+        check_versions(config, data, &map)?;
+        if !was_new {
+            data.note_floor()?;
+        }
     }
     // The node with the permission calls the other founders. It is busy by now, and would let their calls wait.
     let follows = was_new && data.stage() == Stage::Founding && permission::read(dir).is_none();
@@ -45,14 +48,14 @@ pub(super) fn enter(
     Ok(map)
 }
 
-/// Closes a directory to the releases that could not apply the entries of this node. While such a release runs on another node,
-/// this one could not serve anyway, so it refuses to start and keeps the way back.
-fn rise_to_floor(config: &Arc<Config>, data: &DataDir, map: &ClusterMap) -> Result<(), ServeError> {
+/// Refuses to start while another node runs a release that could not apply the entries of this one. The directory stays open to
+/// that release.
+fn check_versions(config: &Arc<Config>, data: &DataDir, map: &ClusterMap) -> Result<(), ServeError> {
     let own = placement::own_entry(config, data.dir_status().store.0);
     let found = driver::join::incompatible(config.clone(), own, map);
     match found.map_err(|error| start_failed("an executor", &error))? {
         Some(why) => Err(ServeError::Earlier(why)),
-        None => Ok(data.note_floor()?),
+        None => Ok(()),
     }
 }
 
