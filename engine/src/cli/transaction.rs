@@ -107,6 +107,13 @@ fn commands_of(input: &[u8]) -> Result<Vec<Command>, String> {
         let start = input.len() - rest.trim_ascii_start().len();
         let wrong = |why: String| format!("line {}: {why}", line_at(&input, start));
         let Some(command) = next_command(&mut rest).map_err(wrong)? else { return Ok(commands) };
+        // Redis takes both for blanks, so several lines would become one command, such as a `DEL` of all their words.
+        let line = input[start..input.len() - rest.len()].trim_ascii_end();
+        if !line.starts_with(b"*") && line.iter().any(|byte| b"\r\0".contains(byte)) {
+            return Err(wrong(
+                "it has a lone CR or a zero byte; save the input as UTF-8, with LF or CRLF".to_owned(),
+            ));
+        }
         transaction::check(&command).map_err(wrong)?;
         commands.push(command);
     }
@@ -171,7 +178,7 @@ mod tests {
 
     #[test]
     fn an_error_names_its_line() {
-        for wrong in ["SET a \"1", "SET a", "NOTHING a", "PING"] {
+        for wrong in ["SET a \"1", "SET a", "NOTHING a", "PING", "DEL a\rSET b 1"] {
             for input in saved(&format!("GET a\n\n{wrong}\nGET b\n")) {
                 let why = commands_of(&input).unwrap_err();
                 assert!(why.starts_with("line 3: "), "{wrong}: {why}");
