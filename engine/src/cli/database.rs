@@ -205,7 +205,8 @@ pub(super) async fn require_level(client: &Client, needed: net::version::Level, 
     while level < needed {
         anyhow::ensure!(
             begun.elapsed() < WAIT,
-            "{what} need feature level {needed}, but the cluster has {level}; start or upgrade all nodes"
+            "{what} need feature level {needed}, but the cluster has {level}; start or upgrade all nodes, and \
+             remove any cluster.level_max"
         );
         super::executor::pause(Duration::from_millis(100)).await;
         level = client.fetch_cluster_map().await?.level;

@@ -347,7 +347,10 @@ impl Report {
 
     /// Describes the feature level of the cluster, and the nodes that keep it from rising.
     fn level(&self) -> String {
-        let level = self.statuses().map(|(_, status)| field(status, "level")).max().unwrap_or(0);
+        // A node of this version reports at least the floor, also in a cluster that is below it.
+        let levels = || self.statuses().map(|(_, status)| field(status, "level"));
+        let level =
+            levels().find(|level| (1..u64::from(FLOOR.0)).contains(level)).or(levels().max()).unwrap_or(0);
         let newest = self.statuses().map(|(_, status)| field(status, "level_supported")).max().unwrap_or(0);
         let behind = |(id, (_, status)): (&u64, &(String, Result<Value, String>))| {
             let supported = status.as_ref().map_or(0, |status| field(status, "level_supported"));

@@ -334,8 +334,8 @@ pub(super) async fn read_peer_hello(
 pub(super) fn unsupported(node: u64, supported: Level, used: Level) -> ErrorReport {
     let remedy = match supported < FLOOR {
         true => {
-            "a rolling upgrade from there is not possible. Stop all nodes and start them with this version, or first upgrade \
-                 all nodes to release e22ae1d0; remove any cluster.level_max below 8. See docs/upgrades.md"
+            "a rolling upgrade from there is not possible. Stop all nodes and start them with this version, without any \
+             cluster.level_max below 8; see \"Older clusters\" in docs/upgrades.md"
         }
         false => "start a newer version of RingKV there",
     };
