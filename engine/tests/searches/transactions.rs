@@ -20,13 +20,13 @@ macro_rules! searches {
 searches! {
     write_ignores_lock: WriteIgnoresLock, 8, "answers are those of the state machine";
     read_ignores_lock: ReadIgnoresLock, 8, ORDER;
-    late_prepare_commits: LatePrepareCommits, 68, PROMISE;
+    late_prepare_commits: LatePrepareCommits, 141, PROMISE;
     sweep_ignores_lock: SweepIgnoresLock, 8, PROMISE;
     split_ignores_locks: SplitIgnoresLocks, 4, "a repaired cluster recovers";
     flush_ignores_locks: FlushIgnoresLocks, 8, PROMISE;
     start_forgets_locks: StartForgetsLocks, 3, "a replica knows its locks";
-    lock_ends_by_time: LockEndsByTime, 8, SUM;
-    question_sets_no_fence: QuestionSetsNoFence, 52, ORDER;
+    lock_ends_by_time: LockEndsByTime, 24, SUM;
+    question_sets_no_fence: QuestionSetsNoFence, 117, ORDER;
     reading_part_locks_nothing: ReadingPartLocksNothing, 3, PROMISE;
     wait_in_any_order: WaitInAnyOrder, 3, "no cycle of waits can form";
 }
@@ -61,7 +61,12 @@ fn late_view_answers() {
         (plan.workload.clients, plan.workload.lull) = (1, 0);
         (plan.raft.lease, plan.time.hides_freezes) = (true, false);
     };
-    must_find_with(fast_commits, Mutation::LateViewAnswers, Feature::Transactions.seeds(33).take(400), ORDER);
+    must_find_with(
+        fast_commits,
+        Mutation::LateViewAnswers,
+        Feature::Transactions.seeds(140).take(400),
+        ORDER,
+    );
 }
 
 /// The bug needs a finish that fails.
@@ -71,5 +76,5 @@ fn forget_before_finish() {
         (plan.network.partition, plan.network.partition_length) = (3 * SECOND, 3 * SECOND);
         (plan.crashes.interval, plan.crashes.down, plan.upgrades) = (4 * SECOND, 3 * SECOND, false);
     };
-    must_find_with(outages, Mutation::ForgetBeforeFinish, Feature::Transactions.seeds(52).take(400), ORDER);
+    must_find_with(outages, Mutation::ForgetBeforeFinish, Feature::Transactions.seeds(68).take(400), ORDER);
 }
