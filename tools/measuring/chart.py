@@ -11,7 +11,7 @@ Row = dict[str, Any]
 
 LOADS = {"load": "new keys", "write": "overwrites", "read": "uniform reads", "mixed": "half reads, half writes",
          "ycsb-a": "YCSB A", "ycsb-b": "YCSB B", "ycsb-c": "YCSB C", "hset": "HSET", "zadd": "ZADD", "incr": "INCR"}
-NAMES = {"ringkv": "RingKV", "ringkv-tls": "RingKV, TLS", "ringkv-redis": "RingKV, Redis port", "rocksdb": "one RocksDB",
+NAMES = {"ringkv": "RingKV", "ringkv-tls": "RingKV, TLS", "ringkv-redis": "RingKV, cluster port", "rocksdb": "one RocksDB",
          "kvrocks": "one Kvrocks, no sync", "kvrocks-sync": "one Kvrocks"}
 GREY, BLUE = "#757c85", "#2f7fd8"
 LINE, GAP, NAME_WIDTH, BAR_WIDTH, COLUMN_WIDTH = 15, 8, 140, 170, 240

@@ -17,7 +17,7 @@ REDIS_LOADS = {"get": "GET", "mget": "MGET of ten keys", "hgetall": "HGETALL of 
                "limiter": "a rate limiter's script", "bullmq": "jobs of BullMQ",
                "pipelined-get": "GET, in pipelines of 16", "pipelined-limiter": "the limiter's script, in pipelines of 16"}
 PORTS = {"ringkv": "binary protocol", "ringkv-redis": "cluster port", "ringkv-plain": "plain port",
-         "ringkv-one-shard": "one-shard port"}
+         "ringkv-one-shard": "Redis port"}
 PRODUCTS = {"rocksdb": "RocksDB", "etcd": "etcd", "valkey-always": "Valkey", "kvrocks-sync": "Kvrocks"}
 
 
