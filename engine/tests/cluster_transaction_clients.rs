@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use ringkv::{Client, Command, Comparison, Error, Transaction};
+use ringkv::{
+    Client, Command, Comparison, Error, Expected, Mutation, MutationOutcome, PutOptions, Swap, Transaction,
+    WriteConsistency,
+};
 use serde_json::{Value, json};
 
 use crate::client::{Checked, Http};
@@ -71,6 +74,72 @@ async fn conditions_decide(client: &Client) {
             "{guarded:?}"
         );
     }
+}
+
+#[test]
+fn rust_client_reaches_a_redis_database() {
+    let cluster = Cluster::start(Settings { nodes: 1, one_shard: true, ..Settings::default() });
+    let (runtime, namespace) = connect(&cluster);
+    let client = namespace.with_redis_database(3);
+    let mut redis = Redis::when_serving(cluster.node(1).resp_one_shard, 0);
+    redis.ask("SELECT 3");
+    redis.ask("SET greeting hello");
+    runtime.block_on(async {
+        assert_eq!(client.get("greeting").await.unwrap().unwrap().data, "hello");
+        assert_eq!(client.with_namespace(3).exists("greeting").await, Ok(false));
+        assert!(matches!(namespace.with_redis_database(19).get("greeting").await, Err(Error::Refused(_))));
+        for client in [&namespace, &client] {
+            strings_behave(client).await;
+            conditions_decide(client).await;
+        }
+        assert_eq!(
+            client.transaction(transaction(&["RENAME a b", "EVAL return(1) 2 a b"])).await,
+            Ok(Some((true, 1)))
+        );
+        let keys = client.scan_prefix("").sorted().try_collect().await.unwrap();
+        assert_eq!(Vec::from_iter(keys.into_iter().map(|item| item.key)), ["b", "greeting"]);
+        let mut watch = client.watch("job").start().await.unwrap();
+        let lock = client.lock("job", SOON).await.unwrap();
+        assert_eq!(watch.next().await.unwrap().name(), "put");
+        assert_eq!(lock.release().await, Ok(true));
+        assert_eq!(client.execute(command("BLPOP a c 0.05")).await, Ok(None::<()>));
+        assert_eq!(client.delete_prefix("g").await, Ok(1));
+    });
+    assert_eq!(
+        redis.ask("MGET b greeting"),
+        ringkv::Reply::Array(vec![ringkv::Reply::bulk("m"), ringkv::Reply::Null])
+    );
+}
+
+/// Checks what is the same in both kinds of databases.
+async fn strings_behave(client: &Client) {
+    let mismatch = |current| Ok(Swap::Mismatch { current });
+    assert_eq!(client.compare_and_swap("{k}", Expected::Version(0), "1").await, mismatch(None));
+    let options = PutOptions { ttl: Some(Duration::from_secs(900)), ..PutOptions::default() };
+    let version = client.put_with("{k}", "1", options).await.unwrap();
+    assert!(client.execute::<i64>(command("TTL {k}")).await.unwrap() > 0);
+    for wrong in [Expected::Absent, Expected::Version(version + 1), Expected::Value("2".into())] {
+        assert_eq!(client.compare_and_swap("{k}", wrong, "3").await, mismatch(Some(version)));
+    }
+    let swapped = client.compare_and_swap("{k}", Expected::Value("1".into()), "2").await;
+    let value = client.get("{k}").await.unwrap().unwrap();
+    assert_eq!((swapped, &value.data[..]), (Ok(Swap::Done { version: value.version }), &b"2"[..]));
+    assert!(client.get_stale("{k}").await.unwrap().1.is_some());
+    let batch = |expected| {
+        let put = Mutation::Put { key: "{k}2".into(), value: "v".into(), ttl_ms: Some(u64::MAX) };
+        let swap = Mutation::CompareAndSwap { key: "{k}".into(), expected, new: None };
+        client.batch(vec![put, swap], WriteConsistency::Strong)
+    };
+    let refused = [MutationOutcome::NotApplied, MutationOutcome::NotSwapped { current: Some(value.version) }];
+    assert_eq!(batch(Expected::Absent).await.unwrap(), refused);
+    assert_eq!(client.exists("{k}2").await, Ok(false));
+    let done = batch(Expected::Version(value.version)).await.unwrap();
+    let version = client.get("{k}2").await.unwrap().unwrap().version;
+    assert_eq!(done, [MutationOutcome::Put { version }, MutationOutcome::Swapped { version }]);
+    assert_eq!([client.delete("{k}").await, client.delete("{k}2").await], [Ok(false), Ok(true)]);
+    assert_eq!(client.execute(command("SADD {k} a")).await, Ok(1));
+    assert!(matches!(client.get("{k}").await, Err(Error::Refused(why)) if why.contains("WRONGTYPE")));
+    assert_eq!(client.delete("{k}").await, Ok(true));
 }
 
 #[test]

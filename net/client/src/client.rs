@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use net::ClientError;
 use net::keys::{Database, Range};
 use net::protocol::Op;
 use net::tokio::lock::Claim;
@@ -10,7 +12,7 @@ use net::transport::keys::{execute_op, transact};
 use crate::{
     Command, Config, Error, Expected, Freshness, FromReply, IntoBytes, Lock, Mutation, MutationOutcome,
     PutOptions, ReadConsistency, Reply, Result, Scan, Swap, Transaction, Value, WatchOptions,
-    WriteConsistency,
+    WriteConsistency, strings,
 };
 
 /// A client of one cluster.
@@ -19,7 +21,11 @@ use crate::{
 /// within the [time limit](Config::timeout), or fails with an [`Error`]. A write whose future is dropped may
 /// still take effect. Only a command such as `BLPOP` waits longer, for its own timeout.
 #[derive(Clone, Debug)]
-pub struct Client(net::tokio::Client);
+pub struct Client {
+    net: net::tokio::Client,
+    /// True if the namespace of `net` is the number of a Redis database.
+    is_one_shard: bool,
+}
 
 impl Client {
     /// Connects to a cluster: `"host:port"`, several of them separated by commas, or a [`Config`].
@@ -31,39 +37,57 @@ impl Client {
     /// # Panics
     /// Outside of a tokio runtime with I/O and time.
     pub async fn connect(config: impl Into<Config>) -> Result<Client> {
-        Ok(Client(net::tokio::Client::connect(config.into().checked()?).await?))
+        Ok(Client { net: net::tokio::Client::connect(config.into().checked()?).await?, is_one_shard: false })
     }
 
     /// Returns a client for another of the 256 key spaces, on the same connections. The default one is 0.
     #[must_use]
     pub fn with_namespace(&self, namespace: u8) -> Client {
-        Client(self.0.with_namespace(namespace))
+        Client { net: self.net.with_namespace(namespace), is_one_shard: false }
     }
 
-    /// Returns the underlying client, for the cluster map, single shards and administration.
+    /// Returns a client for one of the 16 databases of the Redis port, on the same connections.
+    ///
+    /// Its keys need no hash tags, and its writes are always strong. A comparison needs the permission to read its key, and in a
+    /// [batch](Client::batch) it must precede the other writes of that key.
+    #[must_use]
+    pub fn with_redis_database(&self, number: u8) -> Client {
+        Client { net: self.net.with_namespace(number), is_one_shard: true }
+    }
+
+    /// Returns the underlying client, for the cluster map, single shards and administration. It uses only namespaces.
     #[must_use]
     pub fn as_net(&self) -> &net::tokio::Client {
-        &self.0
+        &self.net
     }
 
     /// Returns the value of a key and its version. The read is linearizable.
     pub async fn get(&self, key: impl IntoBytes) -> Result<Option<Value>> {
-        Ok(self.0.get(key.into_bytes()).await?)
+        self.get_with(key, ReadConsistency::Linearizable).await
     }
 
     /// Like [`Client::get`], with another consistency.
     pub async fn get_with(&self, key: impl IntoBytes, consistency: ReadConsistency) -> Result<Option<Value>> {
-        Ok(self.0.get_with(key.into_bytes(), consistency).await?)
+        if self.is_one_shard {
+            return Ok(strings::get(self, key.into_bytes(), consistency).await?.0);
+        }
+        Ok(self.net.get_with(key.into_bytes(), consistency).await?)
     }
 
     /// Returns the value of a key from any replica, and how old it may be.
     pub async fn get_stale(&self, key: impl IntoBytes) -> Result<(Option<Value>, Option<Freshness>)> {
-        Ok(self.0.get_stale(key.into_bytes()).await?)
+        if self.is_one_shard {
+            return strings::get(self, key.into_bytes(), ReadConsistency::Stale).await;
+        }
+        Ok(self.net.get_stale(key.into_bytes()).await?)
     }
 
     /// Returns true if a key exists. The read is linearizable.
     pub async fn exists(&self, key: impl IntoBytes) -> Result<bool> {
-        Ok(self.0.exists(key.into_bytes()).await?)
+        if self.is_one_shard {
+            return strings::exists(self, key.into_bytes()).await;
+        }
+        Ok(self.net.exists(key.into_bytes()).await?)
     }
 
     /// Stores a value on the disks of a majority of the replicas. Returns its version.
@@ -78,12 +102,20 @@ impl Client {
         value: impl IntoBytes,
         options: PutOptions,
     ) -> Result<u64> {
-        Ok(self.0.put_with(key.into_bytes(), value.into_bytes(), options).await?)
+        let (key, value) = (key.into_bytes(), value.into_bytes());
+        if !self.is_one_shard {
+            return Ok(self.net.put_with(key, value, options).await?);
+        }
+        let ttl_ms = options.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        match strings::apply(self, &[Mutation::Put { key, value, ttl_ms }]).await?[..] {
+            [MutationOutcome::Put { version }] => Ok(version),
+            _ => Err(ClientError::UnexpectedAnswer.into()),
+        }
     }
 
     /// Deletes a key. Returns true if it existed.
     pub async fn delete(&self, key: impl IntoBytes) -> Result<bool> {
-        Ok(self.0.delete(key.into_bytes()).await?)
+        Ok(self.delete_with(key, WriteConsistency::Strong).await?.ok_or(ClientError::UnexpectedAnswer)?)
     }
 
     /// Like [`Client::delete`], with another consistency. Returns `None` if the answer came before the key was looked up.
@@ -92,7 +124,11 @@ impl Client {
         key: impl IntoBytes,
         consistency: WriteConsistency,
     ) -> Result<Option<bool>> {
-        Ok(self.0.delete_with(key.into_bytes(), consistency).await?)
+        if self.is_one_shard {
+            let outcomes = strings::apply(self, &[Mutation::Delete { key: key.into_bytes() }]).await?;
+            return Ok(Some(outcomes == [MutationOutcome::Deleted { existed: true }]));
+        }
+        Ok(self.net.delete_with(key.into_bytes(), consistency).await?)
     }
 
     /// Stores a value if the key is as expected.
@@ -102,12 +138,23 @@ impl Client {
         expected: Expected,
         new: impl IntoBytes,
     ) -> Result<Swap> {
-        Ok(self.0.compare_and_swap(key.into_bytes(), expected, Some(new.into_bytes())).await?)
+        self.swap(key.into_bytes(), expected, Some(new.into_bytes())).await
     }
 
     /// Deletes a key if it is as expected.
     pub async fn compare_and_delete(&self, key: impl IntoBytes, expected: Expected) -> Result<Swap> {
-        Ok(self.0.compare_and_swap(key.into_bytes(), expected, None).await?)
+        self.swap(key.into_bytes(), expected, None).await
+    }
+
+    async fn swap(&self, key: Bytes, expected: Expected, new: Option<Bytes>) -> Result<Swap> {
+        match self
+            .batch(vec![Mutation::CompareAndSwap { key, expected, new }], WriteConsistency::Strong)
+            .await?[..]
+        {
+            [MutationOutcome::Swapped { version }] => Ok(Swap::Done { version }),
+            [MutationOutcome::NotSwapped { current }] => Ok(Swap::Mismatch { current }),
+            _ => Err(ClientError::UnexpectedAnswer.into()),
+        }
     }
 
     /// Applies mutations of keys in one shard, all or none. Returns one outcome for each.
@@ -116,7 +163,10 @@ impl Client {
         mutations: Vec<Mutation>,
         consistency: WriteConsistency,
     ) -> Result<Vec<MutationOutcome>> {
-        Ok(self.0.batch(mutations, consistency).await?)
+        if self.is_one_shard {
+            return strings::apply(self, &mutations).await;
+        }
+        Ok(self.net.batch(mutations, consistency).await?)
     }
 
     /// Scans the keys with a prefix in all shards, ordered by slot and then by key.
@@ -124,7 +174,7 @@ impl Client {
     /// Each key that exists during the whole scan is returned exactly once, even if shards are split. The keys are not read
     /// at one moment. The nodes seek to the prefix in each of the 16,384 slots, or in one if it contains a whole `{hash tag}`.
     pub fn scan_prefix(&self, prefix: impl IntoBytes) -> Scan {
-        Scan::new(self.0.clone(), Range::of_prefix(prefix.into_bytes()))
+        Scan::new(self.net.clone(), self.database(), Range::of_prefix(prefix.into_bytes()))
     }
 
     /// Deletes the keys with a prefix, page by page, and returns their number. An empty prefix is refused. After an
@@ -136,8 +186,8 @@ impl Client {
                 "the prefix is empty; to delete all keys, use `ringkv del '' --prefix --all`".to_owned(),
             ));
         }
-        net::transport::keys::check_deletion(&self.0, self.database(), range.clone()).await?;
-        match net::transport::keys::delete(self.0.clone(), self.database(), range, &mut deleted).await {
+        net::transport::keys::check_deletion(&self.net, self.database(), range.clone()).await?;
+        match net::transport::keys::delete(self.net.clone(), self.database(), range, &mut deleted).await {
             Err(error) if deleted > 0 => {
                 Err(Error::Indeterminate(format!("deleted {deleted} keys, then: {error}")))
             }
@@ -158,16 +208,19 @@ impl Client {
     /// Waits for the lock with this key. If this client cannot renew it, it is free after `ttl`, which must be at least 2 s.
     /// Waiting clients form no queue. They keep waiting while the cluster is away; `tokio::time::timeout` sets a limit.
     pub async fn lock(&self, key: impl IntoBytes, ttl: Duration) -> Result<Lock> {
-        Ok(Lock(Claim::new(self.0.clone(), self.database(), key.into_bytes(), ttl)?.acquire().await?))
+        Ok(Lock(Claim::new(self.net.clone(), self.database(), key.into_bytes(), ttl)?.acquire().await?))
     }
 
     /// Like [`Client::lock`], but returns `None` if the lock is taken. After an error, the lock may stay taken for `ttl`.
     pub async fn try_lock(&self, key: impl IntoBytes, ttl: Duration) -> Result<Option<Lock>> {
-        Ok(Claim::new(self.0.clone(), self.database(), key.into_bytes(), ttl)?.try_acquire().await?.map(Lock))
+        Ok(Claim::new(self.net.clone(), self.database(), key.into_bytes(), ttl)?
+            .try_acquire()
+            .await?
+            .map(Lock))
     }
 
     pub(crate) fn database(&self) -> Database {
-        Database { namespace: self.0.namespace(), is_one_shard: false }
+        Database { namespace: self.net.namespace(), is_one_shard: self.is_one_shard }
     }
 
     /// Runs a Redis command, and converts its reply into `T`. A command such as `BLPOP` waits for its own timeout.
@@ -185,19 +238,19 @@ impl Client {
         if transaction.has_scripts() {
             return self.in_one_shard(transaction).await;
         }
-        converted(transact(&self.0, transaction.prepare(self.0.namespace())).await?)
+        converted(transact(&self.net, transaction.prepare(self.database())).await?)
     }
 
     /// Like [`Client::transaction`], but keys of several shards are an error.
     pub(crate) async fn in_one_shard<T: FromReply>(&self, transaction: Transaction) -> Result<Option<T>> {
-        let transaction = transaction.prepare(self.0.namespace());
+        let transaction = transaction.prepare(self.database());
         if transaction.has_conditions() {
             let why =
                 "a transaction with a script cannot have conditions; use `watch`, or compare in the script";
             return Err(Error::Refused(why.to_owned()));
         }
         let op = Op::Execute { program: transaction.program, consistency: transaction.access };
-        converted(execute_op(&self.0, op).await?)
+        converted(execute_op(&self.net, op).await?)
     }
 }
 

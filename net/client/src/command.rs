@@ -1,6 +1,7 @@
 //! Redis commands and transactions, and their conversion into programs of the binary protocol.
 
 use bytes::Bytes;
+use net::keys::Database;
 use net::keys::transaction::{self, Operand, condition};
 use net::protocol::{Access, Program, ProgramCommand, ReadConsistency, Watched, WriteConsistency};
 use net::slot::slot_of;
@@ -152,7 +153,8 @@ impl Transaction {
         self.commands.iter().any(|command| command.is_one_of("eval eval_ro"))
     }
 
-    pub(crate) fn prepare(self, namespace: u8) -> transaction::Transaction {
+    pub(crate) fn prepare(self, database: Database) -> transaction::Transaction {
+        let namespace = database.namespace;
         let access = match self.commands.iter().all(Command::is_read_only) {
             true => Access::Read(ReadConsistency::Linearizable),
             false => Access::Write(WriteConsistency::Strong),
@@ -162,12 +164,12 @@ impl Transaction {
             Some(wait) if wait.is_one_of("ringkv.wait") => self.watched.first().map(|(key, _)| key),
             first => first.and_then(Command::key),
         };
-        let slot = key.map_or(0, |key| slot_of(key));
+        let slot = database.owner(key.map_or(0, |key| slot_of(key)));
         let with_keys = self.commands.iter().filter(|command| !command.is_one_of("publish ringkv.wait"));
         let slots: Vec<u16> = (with_keys.filter_map(Command::key))
             .chain(self.watched.iter().map(|(key, _)| key))
             .chain(self.conditions.iter().map(|condition| &condition[1]))
-            .map(|key| slot_of(key))
+            .map(|key| database.owner(slot_of(key)))
             .collect();
         let caller = self.has_scripts().then(|| Command::new("RINGKV.CALLER").args(["", "3", "multi"]));
         let watched = (self.watched.into_iter())
@@ -175,6 +177,7 @@ impl Transaction {
             .collect();
         let commands = caller
             .into_iter()
+            .chain(database.is_one_shard.then(|| Command::new("RINGKV.ONESHARD")))
             .chain(self.conditions.into_iter().map(|args| Command { args }))
             .chain(self.commands)
             .map(|Command { args }| ProgramCommand { namespace, args })

@@ -23,6 +23,7 @@ mod into_bytes;
 mod lock;
 mod reply;
 mod scan;
+mod strings;
 mod watch;
 
 pub use bytes::Bytes;

@@ -13,6 +13,7 @@ use crate::{Error, IntoBytes, Result, Value};
 #[must_use = "a scan reads nothing before `try_next` or `try_collect`"]
 pub struct Scan {
     client: net::tokio::Client,
+    database: Database,
     first: List,
     consistency: ReadConsistency,
     left: u64,
@@ -22,10 +23,11 @@ pub struct Scan {
 }
 
 impl Scan {
-    pub(crate) fn new(client: net::tokio::Client, range: Range) -> Scan {
+    pub(crate) fn new(client: net::tokio::Client, database: Database, range: Range) -> Scan {
         let first = List { has_values: true, ..List::of(range) };
         Scan {
             client,
+            database,
             first,
             consistency: ReadConsistency::Linearizable,
             left: u64::MAX,
@@ -77,10 +79,9 @@ impl Scan {
 
     fn begin(&self, place: Option<(u16, bytes::Bytes)>) -> Lister<net::tokio::Client> {
         let limit = self.first.limit.min(u32::try_from(self.left).unwrap_or(u32::MAX)).max(1);
-        let database = Database { namespace: self.client.namespace(), is_one_shard: false };
         Lister::new(
             self.client.clone(),
-            database,
+            self.database,
             List { limit, ..self.first.clone() },
             place,
             self.consistency,
